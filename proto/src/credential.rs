@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
-use crate::trace::Noting;
+use crate::trace::TraceInterceptor;
 
 /// A connection to the API.
-pub type Channel = InterceptedService<tonic::transport::Channel, Noting>;
+pub type Channel = InterceptedService<tonic::transport::Channel, TraceInterceptor>;
 
 /// The name that members have in their certificates, wherever they are.
 pub const SERVER_NAME: &str = "ashlar.internal";
@@ -68,9 +68,9 @@ async fn reach(
 ) -> Result<Channel, String> {
     let endpoint = endpoint.map_err(|error| cause(&error))?.connect_timeout(limit);
     match tokio::time::timeout(limit, endpoint.connect()).await {
-        Ok(connected) => {
-            connected.map(|channel| InterceptedService::new(channel, Noting)).map_err(|error| cause(&error))
-        }
+        Ok(connected) => connected
+            .map(|channel| InterceptedService::new(channel, TraceInterceptor))
+            .map_err(|error| cause(&error)),
         Err(_) => Err(format!("no answer within {limit:?}")),
     }
 }

@@ -39,9 +39,6 @@ pub(crate) struct NodeArgs {
 /// Where the API of the node on this machine is, unless its configuration says otherwise.
 const SOCKET: &str = "/var/lib/ashlar/api.sock";
 
-/// Names a collector of traces, as the OpenTelemetry specification has it.
-const COLLECTOR: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
-
 /// Longer than anybody follows anything.
 const FOREVER: Duration = Duration::from_hours(24 * 365);
 
@@ -123,23 +120,9 @@ impl SocketArgs {
                 |_| Failure::new(Exit::Unavailable, doing, format!("{path} gave no answer within {limit:?}"));
             answer.map_err(late)?.map_err(|status| failure(doing, &status))
         };
-        runtime.block_on(traced(doing, work))
+        let error = |outcome: &Outcome<T>| outcome.as_ref().err().map(Failure::to_string);
+        runtime.block_on(ashlar_telemetry::in_span(doing, SpanKind::Client, work, error))
     }
-}
-
-/// Does what was asked, as the first step of a trace if the environment names a collector (docs/traces.md).
-async fn traced<T>(doing: &str, work: impl Future<Output = Outcome<T>>) -> Outcome<T> {
-    let endpoint = env::var(COLLECTOR).ok().filter(|endpoint| !endpoint.is_empty());
-    let Some(endpoint) = endpoint else { return work.await };
-    let instance = std::process::id().to_string();
-    let settings = ashlar_telemetry::Settings { endpoint, share: 1.0, service: "ashlar", instance };
-    let sending = ashlar_telemetry::start(settings);
-    let sending =
-        sending.map_err(|error| Failure::usage(format!("sending a trace to {COLLECTOR}"), error))?;
-    let error = |outcome: &Outcome<T>| outcome.as_ref().err().map(Failure::to_string);
-    let outcome = ashlar_telemetry::follow((doing, SpanKind::Client), None, work, error).await;
-    sending.finish().await;
-    outcome
 }
 
 /// What a refusal means for whoever asked (CONTROL C14).

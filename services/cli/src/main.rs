@@ -22,6 +22,7 @@ mod random;
 mod replica;
 mod shell;
 mod support;
+mod telemetry;
 mod top;
 mod units;
 mod volume;
@@ -105,6 +106,7 @@ enum Command {
 }
 
 fn run(cli: &Cli) -> Outcome {
+    let _exporter = telemetry::start()?;
     let format = cli.output.choose();
     match &cli.command {
         Command::Perf(args) => perf::run(args, format),

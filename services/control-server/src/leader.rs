@@ -70,7 +70,7 @@ pub(crate) fn refusal(error: AskError) -> Status {
 /// A request as a member passes it on.
 pub(crate) fn passed_on<T>(member: Option<Identity>, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    ashlar_proto::trace::note(request.metadata_mut());
+    ashlar_proto::trace::inject(request.metadata_mut());
     let name = |Identity { cluster, id, disk, .. }: Identity| format!("{cluster}/{id}/{disk}").parse().ok();
     if let Some(name) = member.and_then(name) {
         request.metadata_mut().insert(MEMBER, name);
@@ -82,7 +82,7 @@ pub(crate) fn passed_on<T>(member: Option<Identity>, message: T) -> Request<T> {
 pub(crate) async fn agree(seat: &Seat, entry: Entry) -> Result<Result<Outcome, Refusal>, Status> {
     let work = async { seat.propose(entry).await.map_err(refusal) };
     let error = |agreed: &Result<_, Status>| agreed.as_ref().err().map(|status| status.message().to_owned());
-    ashlar_telemetry::follow(("raft: agree and apply", SpanKind::Internal), None, work, error).await
+    ashlar_telemetry::in_span("raft: agree and apply", SpanKind::Internal, work, error).await
 }
 
 impl ControlPlane {

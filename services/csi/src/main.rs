@@ -25,12 +25,15 @@ use ashlar_csi::v1::controller_server::ControllerServer;
 use ashlar_csi::v1::identity_server::IdentityServer;
 use ashlar_csi::v1::node_server::NodeServer;
 use ashlar_proto::reason::short;
+use ashlar_telemetry::{Exporter, Settings, StartError};
 use axum::middleware::{Next, from_fn};
 use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::{Code, Status};
+use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::prelude::*;
 
 use self::cluster::Cluster;
 use self::controller::Controller;
@@ -77,7 +80,6 @@ async fn stopped() {
 
 async fn serve(arguments: Arguments) -> Result<(), String> {
     let cluster = Arc::new(Cluster::new(arguments.api));
-    let instance = arguments.node.clone().unwrap_or_else(|| "controller".to_owned());
     let services = match arguments.node {
         None => {
             let plugin = Plugin::new(Arc::clone(&cluster), Part::Controller, arguments.near);
@@ -102,18 +104,10 @@ async fn serve(arguments: Arguments) -> Result<(), String> {
     };
     let incoming = listener::listen(&arguments.endpoint)?;
     tracing::info!(endpoint = arguments.endpoint, version = env!("CARGO_PKG_VERSION"), "ready");
-    let traces = arguments.traces.map(|endpoint| {
-        let settings = ashlar_telemetry::Settings { endpoint, share: 1.0, service: "ashlar-csi", instance };
-        ashlar_telemetry::start(settings).map_err(|error| format!("OTEL_EXPORTER_OTLP_ENDPOINT: {error}"))
-    });
-    let traces = traces.transpose()?;
     let services = services.routes().into_axum_router().layer(from_fn(shorten));
-    let services = services.layer(from_fn(ashlar_telemetry::calls::trace));
+    let services = services.layer(from_fn(ashlar_telemetry::grpc::trace));
     let served = Server::builder().add_routes(Routes::from(services));
     let served = served.serve_with_incoming_shutdown(incoming, stopped()).await;
-    if let Some(traces) = traces {
-        traces.finish().await;
-    }
     served.map_err(|error| ashlar_proto::cause(&error))
 }
 
@@ -128,9 +122,29 @@ async fn shorten(request: axum::extract::Request, next: Next) -> axum::response:
     }
 }
 
+/// Starts logging and, if a collector is configured, trace export.
+fn start_telemetry(arguments: &Arguments) -> Result<Option<Exporter>, StartError> {
+    let instance = arguments.node.clone().unwrap_or_else(|| "controller".to_owned());
+    let start =
+        |endpoint| Exporter::start(Settings { endpoint, sample_ratio: 1.0, service: "ashlar-csi", instance });
+    let exporter = arguments.traces.clone().map(start).transpose()?;
+    tracing_subscriber::registry()
+        .with(LevelFilter::INFO)
+        .with(tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false))
+        .with(exporter.as_ref().map(Exporter::layer))
+        .init();
+    Ok(exporter)
+}
+
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
+    let _exporter = match start_telemetry(&arguments) {
+        Ok(exporter) => exporter,
+        Err(error) => {
+            eprintln!("ashlar-csi: {error}; check --traces or OTEL_EXPORTER_OTLP_ENDPOINT");
+            return ExitCode::FAILURE;
+        }
+    };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let outcome = match runtime {
         Ok(runtime) => {

@@ -97,14 +97,20 @@ fn main() -> ExitCode {
         true => MissingDevices::Accept,
         false => MissingDevices::Refuse,
     };
-    let level = match log::start(config.log, arguments.output) {
+    let name = cluster::called(config.cluster.as_ref());
+    let exporter = config.traces.as_ref().map(|settings| traces::start_exporter(settings, name));
+    let level = match log::start(config.log, arguments.output, exporter.iter().flatten().next()) {
         Ok(level) => level,
         Err(error) => {
             eprintln!("logging could not be started: {error}");
             return ExitCode::FAILURE;
         }
     };
+    if let Some(Err(error)) = &exporter {
+        tracing::error!(%error, "failed to start trace export; continuing without it");
+    }
     let exit = serve(&path, &config, level, missing);
+    drop(exporter);
     log::finish();
     exit
 }
@@ -181,7 +187,9 @@ async fn run(
 ) -> Result<(), NodeError> {
     // Before anything is started, so that no signal ends the process half-way.
     let mut signals = Signals::listen().map_err(NodeError::Signals)?;
-    let traces = traces::start(config.traces.as_ref(), cluster::called(config.cluster.as_ref()));
+    if let Some(settings) = &config.traces {
+        traces::sample_writes(settings);
+    }
     let (mut node, addresses) = Node::start(path, config, level, missing).await?;
     tell_ready(&addresses, node.served(), config);
     loop {
@@ -206,18 +214,14 @@ async fn run(
     }
     tracing::info!("stopping; a second signal ends it at once");
     notify::tell(State::Stopping);
-    let result = tokio::select! {
+    tokio::select! {
         result = node.stop() => result,
         () = signals.stop() => {
             tracing::warn!("ended at once");
             log::finish();
             std::process::exit(1);
         }
-    };
-    if let Some(traces) = traces {
-        traces.finish().await;
     }
-    result
 }
 
 /// Tells where the node is reached and what it serves: `served` may be less than `config` names.

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use ashlar_io::follow::{ChangeId, Stage, Step as Told};
 use ashlar_reactor::{Instant, follow};
-use ashlar_telemetry::{Context, KeyValue, Sending, Settings, SpanKind, Step};
+use ashlar_telemetry::{Exporter, FinishedSpan, KeyValue, Settings, SpanKind, StartError};
 use uuid::Uuid;
 
 use crate::config::TraceSettings;
@@ -22,16 +22,22 @@ const EXAMPLE_LASTS: Duration = Duration::from_mins(2);
 /// For the whole process, as what is followed is.
 static EXAMPLES: Mutex<BTreeMap<String, Example>> = Mutex::new(BTreeMap::new());
 
-/// Begins to send, from the present runtime. `None` if nobody wants it; what is wrong with the collector's address the
-/// log tells, and the node does without.
-pub fn start(settings: Option<&TraceSettings>, node: String) -> Option<Sending> {
-    let TraceSettings { endpoint, one_in } = settings?;
-    let share = 1.0 / f64::from(one_in.get());
-    let settings = Settings { endpoint: endpoint.clone(), share, service: "ashlard", instance: node };
-    let sending = ashlar_telemetry::start(settings);
-    let sending =
-        sending.inspect_err(|error| tracing::error!(endpoint, %error, "traces are not sent")).ok()?;
-    follow::follow(share);
+/// Starts the span exporter for the node with this name.
+///
+/// # Errors
+/// The collector endpoint is invalid.
+pub fn start_exporter(settings: &TraceSettings, instance: String) -> Result<Exporter, StartError> {
+    let endpoint = settings.endpoint.clone();
+    Exporter::start(Settings { endpoint, sample_ratio: sample_ratio(settings), service: "ashlard", instance })
+}
+
+fn sample_ratio(settings: &TraceSettings) -> f64 {
+    1.0 / f64::from(settings.one_in.get())
+}
+
+/// Enables sampling on the data cores and spawns the task that exports their spans.
+pub fn sample_writes(settings: &TraceSettings) {
+    follow::follow(sample_ratio(settings));
     tokio::spawn(async {
         loop {
             tokio::time::sleep(LOOK_AGAIN).await;
@@ -42,18 +48,17 @@ pub fn start(settings: Option<&TraceSettings>, node: String) -> Option<Sending> 
                 if told.stage == Stage::Host {
                     keep(&told.change, &step);
                 }
-                ashlar_telemetry::tell(step);
+                step.export();
             });
         }
     });
-    Some(sending)
 }
 
 /// Remembers a write as an example, if it took longer than the one before or that is old.
-fn keep(change: &ChangeId, step: &Step) {
+fn keep(change: &ChangeId, step: &FinishedSpan) {
     let (began, ended) = step.time;
     let took = ended.duration_since(began).unwrap_or_default();
-    let new = Example { trace: step.context.trace, took, ended };
+    let new = Example { trace: step.trace_id, took, ended };
     let mut examples = EXAMPLES.lock().unwrap_or_else(PoisonError::into_inner);
     examples.retain(|_, kept| !is_over(kept, ended));
     let kept = examples.entry(Uuid::from_u128(change.volume).to_string()).or_insert(new);
@@ -83,7 +88,7 @@ fn ids(change: &ChangeId) -> (u128, u64, u64) {
     (trace.as_u128(), host.max(1), order.max(1))
 }
 
-fn step(told: &Told, time: impl Fn(Instant) -> SystemTime) -> Step {
+fn step(told: &Told, time: impl Fn(Instant) -> SystemTime) -> FinishedSpan {
     let ChangeId { volume, segment, shard, epoch, sequence } = told.change;
     let (trace, host, order) = ids(&told.change);
     let other = || Uuid::new_v4().as_u64_pair().0.max(1);
@@ -102,14 +107,14 @@ fn step(told: &Told, time: impl Fn(Instant) -> SystemTime) -> Step {
     if let Stage::Replica(replica) = told.stage {
         attributes.push(KeyValue::new("ashlar.replica", Uuid::from_u128(replica).to_string()));
     }
-    Step {
-        name: name.to_owned(),
-        context: Context { trace, span },
+    FinishedSpan {
+        name,
+        trace_id: trace,
+        span_id: span,
         parent,
         kind,
         time: (time(told.began), time(told.ended)),
         attributes,
-        error: None,
     }
 }
 
@@ -125,9 +130,9 @@ mod tests {
         let time = |at: Instant| SystemTime::UNIX_EPOCH + Duration::from_nanos(at.as_ns());
         let [host, shard, replica, store] = [Stage::Host, Stage::Shard, Stage::Replica(4), Stage::Store]
             .map(|stage| step(&told(stage), time));
-        assert_eq!((host.parent, shard.parent), (None, Some(host.context.span)));
+        assert_eq!((host.parent, shard.parent), (None, Some(host.span_id)));
         for part in [&replica, &store] {
-            assert_eq!((part.parent, part.context.trace), (Some(shard.context.span), host.context.trace));
+            assert_eq!((part.parent, part.trace_id), (Some(shard.span_id), host.trace_id));
         }
         assert_eq!(host.time.1.duration_since(host.time.0).ok(), Some(Duration::from_nanos(4)));
         let next = ChangeId { sequence: 100, ..change };

@@ -432,11 +432,11 @@ impl LocalClusterService for Api {
     }
 }
 
-/// [`ashlar_telemetry::calls::to_its_end`], and says why it was refused.
+/// [`ashlar_telemetry::grpc::run_to_completion`], and says why it was refused.
 async fn to_its_end<T: Send + 'static>(
     work: impl Future<Output = Result<T, PlaneError>> + Send + 'static,
 ) -> Result<T, Status> {
-    ashlar_telemetry::calls::to_its_end(work).await?.map_err(|error| match error {
+    ashlar_telemetry::grpc::run_to_completion(work).await?.map_err(|error| match error {
         PlaneError::AlreadyInside(_) => Reason::AlreadyInCluster.status(error.to_string()),
         PlaneError::NoToken | PlaneError::OldToken => Reason::InvalidField.status(error.to_string()),
         PlaneError::NotReached { .. } => Reason::NotReady.status(error.to_string()),

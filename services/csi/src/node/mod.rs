@@ -163,11 +163,11 @@ impl<M: Machine, C: Cluster> Node<M, C> {
     }
 }
 
-/// [`ashlar_telemetry::calls::to_its_end`], and answers.
+/// [`ashlar_telemetry::grpc::run_to_completion`], and answers.
 async fn to_its_end<T: Send + 'static>(
     work: impl Future<Output = Result<T, Status>> + Send + 'static,
 ) -> Result<Response<T>, Status> {
-    ashlar_telemetry::calls::to_its_end(work)
+    ashlar_telemetry::grpc::run_to_completion(work)
         .await?
         .map(Response::new)
         .inspect_err(|status| tracing::warn!(code = %status.code(), "{}", status.message()))

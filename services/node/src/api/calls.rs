@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ashlar_control_server::roles;
 use ashlar_reactor::latency::Histogram;
-use ashlar_telemetry::calls::{code, name, trace};
+use ashlar_telemetry::grpc::{code_name, response_code, trace};
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
@@ -43,7 +43,7 @@ pub(super) async fn note(State(calls): State<Calls>, request: Request, next: Nex
     let response = trace(request, next).await;
     if let Some(method) = method {
         let mut counts = calls.counts();
-        *counts.calls.entry((method, name(code(&response)))).or_default() += 1;
+        *counts.calls.entry((method, code_name(response_code(&response)))).or_default() += 1;
         counts.latency.note(ashlar_reactor::clock::read().since(began));
     }
     response

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use ashlar_control_server::access::{Secured, Shown};
 use ashlar_control_server::{ControlPlane, MEMBER};
 use ashlar_proto::reason::Reason;
-use ashlar_telemetry::calls::trace;
+use ashlar_telemetry::grpc::trace;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn, from_fn_with_state};

@@ -144,11 +144,11 @@ struct Api {
     serving: Option<Serving>,
 }
 
-/// [`ashlar_telemetry::calls::to_its_end`], and says why it was refused.
+/// [`ashlar_telemetry::grpc::run_to_completion`], and says why it was refused.
 async fn to_its_end<T: Send + 'static>(
     work: impl Future<Output = Result<T, EngineError>> + Send + 'static,
 ) -> Result<T, Status> {
-    ashlar_telemetry::calls::to_its_end(work).await?.map_err(|error| refusal(&error))
+    ashlar_telemetry::grpc::run_to_completion(work).await?.map_err(|error| refusal(&error))
 }
 
 /// A refusal that says why.

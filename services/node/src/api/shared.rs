@@ -170,7 +170,7 @@ impl Api {
         let id = self.decided(called).await?;
         let (api, nqn) = (self.clone(), nqn.to_owned());
         // Also if nobody waits for it any more: nobody else would see a host off.
-        let changed = ashlar_telemetry::calls::to_its_end(async move {
+        let changed = ashlar_telemetry::grpc::run_to_completion(async move {
             api.plane()?.change_host(id, nqn.clone(), access).await?;
             if access == Access::Revoked {
                 api.see_off(id, &nqn).await?;

@@ -4,6 +4,7 @@ mod writer;
 
 use std::io::{self, IsTerminal};
 
+use ashlar_telemetry::Exporter;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::{Layer, Registry, reload};
@@ -28,7 +29,11 @@ impl LevelSwitch {
 ///
 /// # Errors
 /// If the thread that writes cannot be started.
-pub fn start(settings: LogSettings, format: Option<LogFormat>) -> io::Result<LevelSwitch> {
+pub fn start(
+    settings: LogSettings,
+    format: Option<LogFormat>,
+    exporter: Option<&Exporter>,
+) -> io::Result<LevelSwitch> {
     let writer = Writer::start()?;
     let panics = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -42,8 +47,9 @@ pub fn start(settings: LogSettings, format: Option<LogFormat>) -> io::Result<Lev
         LogFormat::Json => layer.json().flatten_event(true).boxed(),
         LogFormat::Text => layer.with_ansi(std::io::stderr().is_terminal()).boxed(),
     };
+    let subscriber = Registry::default().with(level).with(layer).with(exporter.map(Exporter::layer));
     // It fails only if the process logs already, as tests in one process may: that goes on.
-    let _ = tracing::subscriber::set_global_default(Registry::default().with(level).with(layer));
+    let _ = tracing::subscriber::set_global_default(subscriber);
     Ok(LevelSwitch(handle))
 }
 
