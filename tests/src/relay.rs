@@ -2,8 +2,10 @@
 
 use std::io;
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
+
+use parking_lot::Mutex;
 
 /// A relay that listens on a port of 127.0.0.1 until it is dropped.
 #[derive(Debug)]
@@ -48,7 +50,7 @@ impl Relay {
     /// Whether these bytes have passed.
     #[must_use]
     pub fn has_heard(&self, bytes: &[u8]) -> bool {
-        let path = lock(&self.path);
+        let path = self.path.lock();
         path.heard.iter().any(|heard| heard.windows(bytes.len()).any(|part| part == bytes))
     }
 
@@ -74,11 +76,11 @@ impl Relay {
 
     /// Lets new connections through again.
     pub fn mend(&self) {
-        lock(&self.path).state = State::Open;
+        self.path.lock().state = State::Open;
     }
 
     fn change(&self, state: State) {
-        let mut path = lock(&self.path);
+        let mut path = self.path.lock();
         path.state = state;
         for socket in path.sockets.drain(..) {
             // It may have been closed by its ends already.
@@ -97,7 +99,7 @@ impl Drop for Relay {
 
 fn accept(listener: &TcpListener, to: SocketAddr, shared: &Arc<Mutex<Path>>) {
     for client in listener.incoming() {
-        let mut path = lock(shared);
+        let mut path = shared.lock();
         match path.state {
             State::Ended => return,
             State::Cut => continue,
@@ -136,7 +138,7 @@ struct Overheard {
 impl io::Read for Overheard {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.from.read(buffer)?;
-        if let Some(heard) = &mut lock(&self.path).heard {
+        if let Some(heard) = &mut self.path.lock().heard {
             heard.extend_from_slice(&buffer[..read]);
         }
         Ok(read)
@@ -147,11 +149,6 @@ impl io::Read for Overheard {
 fn pump(mut from: impl io::Read, mut to: TcpStream) {
     let _ = io::copy(&mut from, &mut to);
     let _ = to.shutdown(Shutdown::Write);
-}
-
-/// No code that holds the lock panics between two changes that belong together.
-fn lock(path: &Mutex<Path>) -> MutexGuard<'_, Path> {
-    path.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Connections to other nodes are kept: to make one takes longer than most of what is asked over it.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tonic::transport::{Channel, Error};
 
 use crate::dial::Dialer;
@@ -24,8 +24,7 @@ impl Channels {
 
     /// A connection to whoever has this address. It is made when something is asked over it, and again after it broke.
     pub(crate) fn to(&self, address: &str) -> Result<Channel, Error> {
-        // Whole after every statement that changes it.
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.kept.lock();
         if let Some(channel) = kept.get(address) {
             return Ok(channel.clone());
         }

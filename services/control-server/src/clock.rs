@@ -2,10 +2,11 @@
 //! clock that is a year ahead, even for seconds, tokens would have expired before they are used, and answers be
 //! remembered for a year. So each member compares its clock with the others', and goes by the middle one.
 
-use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::Weak;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use ashlar_control::member::Identity;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::plane::ControlPlane;
 
@@ -22,8 +23,7 @@ struct Middle {
 }
 
 fn middle() -> MutexGuard<'static, Option<Middle>> {
-    // Whole after every statement that changes it.
-    MIDDLE.lock().unwrap_or_else(PoisonError::into_inner)
+    MIDDLE.lock()
 }
 
 /// Between two comparisons, and as long as few have answered.

@@ -1,8 +1,8 @@
 //! What can be counted of a member, for metrics.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use ashlar_control::ids::MemberId;
@@ -10,6 +10,7 @@ use ashlar_control::member::storage::{LogWrite, Stored};
 use ashlar_control::member::{Role, Snapshots, Storage, StorageFailure};
 use ashlar_control::state::{Changes, Row};
 use ashlar_io::latency::Histogram;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::api::tolerated;
 use crate::plane::{ControlPlane, Disk, NoMember};
@@ -21,8 +22,7 @@ pub(crate) struct Times(Mutex<Histogram>);
 
 impl Times {
     fn lock(&self) -> MutexGuard<'_, Histogram> {
-        // Whole after every statement that changes it.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn note(&self, took: Duration) {

@@ -5,10 +5,11 @@ use std::collections::HashMap;
 use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -47,8 +48,7 @@ struct Guest {
 impl Guest {
     /// `None` if there are too many of this address.
     fn enter(crowd: &Crowd, from: IpAddr) -> Option<Self> {
-        // Whole after every statement.
-        let mut counts = crowd.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = crowd.lock();
         let count = counts.entry(from).or_default();
         if *count >= CONNECTIONS_PER_ADDRESS {
             return None;
@@ -60,7 +60,7 @@ impl Guest {
 
 impl Drop for Guest {
     fn drop(&mut self) {
-        let mut counts = self.crowd.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.crowd.lock();
         if let Some(count) = counts.get_mut(&self.from) {
             *count -= 1;
             if *count == 0 {

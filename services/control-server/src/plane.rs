@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::mem::take;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::Level;
@@ -15,6 +15,7 @@ use ashlar_proto::cause;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::{AddMemberRequest, AddMemberResponse};
+use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 use uuid::Uuid;
 
@@ -251,9 +252,8 @@ impl ControlPlane {
         }
     }
 
-    fn stage(&self) -> std::sync::MutexGuard<'_, Stage> {
-        // It is replaced as a whole.
-        self.stage.lock().unwrap_or_else(PoisonError::into_inner)
+    fn stage(&self) -> MutexGuard<'_, Stage> {
+        self.stage.lock()
     }
 
     /// The member cannot go on. `is_lost` if no restart helps.

@@ -1,9 +1,9 @@
 //! The thread that owns a member: it tells it of time and messages, and brings out what it wants said (CONTROL C4).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -14,6 +14,7 @@ use ashlar_control::member::{
     Answer, Envelope, Failed, Member, MemberChange, NotChanged, NotProposed, Output, Refused, Standing,
     Ticket,
 };
+use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use crate::clock::now_ms;
@@ -103,7 +104,7 @@ impl Seat {
     pub(crate) fn end(&self) {
         self.is_ending.store(true, Ordering::Release);
         // It looks at each tick. It may be the thread itself that lets go.
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = self.thread.lock().take();
         let thread = thread.filter(|thread| thread.thread().id() != thread::current().id());
         if let Some(thread) = thread {
             // A panic was told already.

@@ -1,8 +1,9 @@
 //! One thing at a time for each volume: who asks for another meanwhile tries again.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tonic::Status;
 
 /// Volumes that something is being done to, by name or id.
@@ -16,8 +17,7 @@ pub(crate) struct Turn(Busy, String);
 impl Busy {
     /// Nobody else does anything to the volume until this is dropped.
     pub(crate) fn begin(&self, volume: &str) -> Result<Turn, Status> {
-        // Whole after every statement.
-        let is_first = self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(volume.to_owned());
+        let is_first = self.0.lock().insert(volume.to_owned());
         if is_first {
             return Ok(Turn(self.clone(), volume.to_owned()));
         }
@@ -28,7 +28,7 @@ impl Busy {
 impl Drop for Turn {
     fn drop(&mut self) {
         let Self(busy, volume) = self;
-        busy.0.lock().unwrap_or_else(PoisonError::into_inner).remove(volume);
+        busy.0.lock().remove(volume);
     }
 }
 

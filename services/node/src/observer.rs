@@ -1,12 +1,13 @@
 //! Looks at the running node for whoever asks: counters for metrics, health for supervisors.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_control_server::ControlPlane;
 use ashlar_reactor::{CoreId, CoresHandle, Instant};
 use ashlar_target::Target;
+use parking_lot::Mutex;
 
 use crate::api::Calls;
 use crate::apply::Outcome;
@@ -62,11 +63,6 @@ struct Failovers {
     newest: Option<u64>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Whole after every statement that changes it.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Observer {
     /// Observes cores that have just started.
     pub fn new(
@@ -99,25 +95,25 @@ impl Observer {
 
     /// Hosts can connect from now on.
     pub fn note_serving(&self) {
-        *lock(&self.phase) = Phase::Serving;
+        *self.phase.lock() = Phase::Serving;
     }
 
     /// Hosts are let go from now on.
     pub fn note_stopping(&self) {
-        *lock(&self.phase) = Phase::Stopping;
+        *self.phase.lock() = Phase::Stopping;
     }
 
     /// The configuration that is known was applied. One that was refused since stays refused.
     pub fn note_start(&self, outcome: Outcome) {
         if !self.is_refused.load(Ordering::Relaxed) {
-            lock(&self.counts).last_reload = result(outcome);
+            self.counts.lock().last_reload = result(outcome);
         }
     }
 
     /// A configuration was read again and applied.
     pub fn note_reload(&self, outcome: Outcome) {
         self.is_refused.store(false, Ordering::Relaxed);
-        let mut counts = lock(&self.counts);
+        let mut counts = self.counts.lock();
         counts.last_reload = result(outcome);
         match counts.last_reload {
             LastReload::Applied => counts.reloads_applied += 1,
@@ -128,7 +124,7 @@ impl Observer {
     /// A configuration was read again and refused.
     pub fn note_refusal(&self) {
         self.is_refused.store(true, Ordering::Relaxed);
-        let mut counts = lock(&self.counts);
+        let mut counts = self.counts.lock();
         counts.last_reload = LastReload::Failed;
         counts.reloads_failed += 1;
     }
@@ -157,9 +153,9 @@ impl Observer {
 
     /// The cluster, if the node is in one.
     async fn cluster(&self) -> Option<ClusterStatus> {
-        let after = lock(&self.failovers).newest;
+        let after = self.failovers.lock().newest;
         let (status, newest) = self.serving.as_ref()?.cluster(after).await.ok()?;
-        let mut told = lock(&self.failovers);
+        let mut told = self.failovers.lock();
         // Another scrape may have counted them meanwhile.
         if told.newest == after {
             told.count += status.failovers;
@@ -175,7 +171,7 @@ impl Observer {
             u64::try_from(ashlar_reactor::clock::read().since(self.started).as_nanos()).unwrap_or(u64::MAX);
         let counters = self.cores.counters(core);
         let now = elapsed_ns.saturating_sub(counters.spin_ns).saturating_sub(counters.sleep_ns);
-        let mut told = lock(&self.busy_ns);
+        let mut told = self.busy_ns.lock();
         let busy_ns = match told.get_mut(core.index()) {
             Some(before) => {
                 *before = now.max(*before);
@@ -197,7 +193,7 @@ impl Source for Observer {
         for id in self.cores.ids() {
             cores.push(self.core(id).await);
         }
-        let node = *lock(&self.counts);
+        let node = *self.counts.lock();
         // A core that does not answer is what /healthz tells.
         let (volumes, devices) = self.volumes().await.unwrap_or_default();
         let cluster = tokio::time::timeout(HEALTHY, self.cluster()).await.ok().flatten();
@@ -213,7 +209,7 @@ impl Source for Observer {
     }
 
     async fn trouble(&self) -> Option<String> {
-        let phase = *lock(&self.phase);
+        let phase = *self.phase.lock();
         match phase {
             Phase::Starting => return Some("the node is starting: hosts cannot connect yet".to_owned()),
             Phase::Stopping => return Some("the node is stopping".to_owned()),

@@ -2,12 +2,12 @@
 //! way through this node (docs/traces.md).
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use ashlar_io::follow::{ChangeId, Stage, Step as Told};
 use ashlar_reactor::{Instant, follow};
 use ashlar_telemetry::{Exporter, FinishedSpan, KeyValue, Settings, SpanKind, StartError};
+use parking_lot::Mutex;
 use uuid::Uuid;
 
 use crate::config::TraceSettings;
@@ -59,7 +59,7 @@ fn keep(change: &ChangeId, step: &FinishedSpan) {
     let (began, ended) = step.time;
     let took = ended.duration_since(began).unwrap_or_default();
     let new = Example { trace: step.trace_id, took, ended };
-    let mut examples = EXAMPLES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut examples = EXAMPLES.lock();
     examples.retain(|_, kept| !is_over(kept, ended));
     let kept = examples.entry(Uuid::from_u128(change.volume).to_string()).or_insert(new);
     if new.took > kept.took {
@@ -74,7 +74,7 @@ fn is_over(example: &Example, now: SystemTime) -> bool {
 /// Of each volume that this node serves a slow write that was followed lately, by the volume's id.
 pub fn examples() -> BTreeMap<String, Example> {
     let now = SystemTime::now();
-    let mut examples = EXAMPLES.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let mut examples = EXAMPLES.lock().clone();
     examples.retain(|_, kept| !is_over(kept, now));
     examples
 }

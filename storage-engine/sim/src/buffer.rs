@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::future::poll_fn;
 use std::ops::{Deref, DerefMut, Range};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Data};
+use parking_lot::Mutex;
 
 /// The memory of a process.
 #[derive(Debug, Clone)]
@@ -25,7 +26,7 @@ impl Pool {
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut Blocks) -> T) -> T {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.0.lock())
     }
 
     /// Waits until `blocks` are free, then fills them with `junk`.

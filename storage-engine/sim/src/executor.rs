@@ -11,10 +11,12 @@ use std::future::{Future, poll_fn};
 use std::panic::Location;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::bugs::Bugs;
 use crate::disk::Device;
@@ -67,7 +69,7 @@ impl Wake for Signal {
 
     fn wake_by_ref(self: &Arc<Self>) {
         if !self.queued.swap(true, Ordering::Relaxed) {
-            self.ready.lock().unwrap_or_else(PoisonError::into_inner).push(self.task);
+            self.ready.lock().push(self.task);
         }
     }
 }
@@ -327,7 +329,7 @@ impl Simulation {
 
     /// Ends after as many polls as tasks are ready now, or when none is.
     pub(crate) async fn after_ready(&self) {
-        let ready = self.inner.ready.lock().unwrap_or_else(PoisonError::into_inner).len();
+        let ready = self.inner.ready.lock().len();
         self.wait_in(&self.inner.by_turn, ready as u64 + 1).await;
     }
 
@@ -419,7 +421,7 @@ impl Simulation {
     }
 
     fn choose(&self) -> Option<TaskId> {
-        let mut ready = self.inner.ready.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ready = self.inner.ready.lock();
         if ready.is_empty() {
             return None;
         }

@@ -2,8 +2,9 @@
 
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
+
+use parking_lot::Mutex;
 
 use crate::bugs::Bugs;
 use crate::scenario::{EVENTS_SHOWN, Outcome, Scenario, run};
@@ -51,12 +52,12 @@ pub fn play(scenario: &dyn Scenario, plan: &Plan) -> Summary {
     let work = || {
         loop {
             let index = next.fetch_add(1, Ordering::Relaxed);
-            let enough = || locked(&summary).failures.len() >= plan.failures_max;
+            let enough = || summary.lock().failures.len() >= plan.failures_max;
             if index >= plan.seeds || enough() {
                 return;
             }
             let outcome = run(scenario, plan.first.wrapping_add(index), plan.bugs, plan.events);
-            let mut summary = locked(&summary);
+            let mut summary = summary.lock();
             summary.steps += outcome.steps;
             if outcome.failure.is_some() {
                 summary.failures.push(outcome);
@@ -70,11 +71,7 @@ pub fn play(scenario: &dyn Scenario, plan: &Plan) -> Summary {
             scope.spawn(work);
         }
     });
-    let mut summary = summary.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let mut summary = summary.into_inner();
     summary.failures.sort_by_key(|outcome| outcome.seed);
     summary
-}
-
-fn locked(summary: &Mutex<Summary>) -> std::sync::MutexGuard<'_, Summary> {
-    summary.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -13,9 +13,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 
+use parking_lot::Mutex;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// Where `ip netns` keeps namespaces.
@@ -111,7 +111,7 @@ impl Network {
 
     /// Loses what is sent from one machine to the other, until [`Network::heal`] was called as often.
     pub(crate) fn cut(&self, from: usize, to: usize) {
-        let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cuts = self.cuts.lock();
         let count = cuts.entry((from, to)).or_default();
         *count += 1;
         if *count == 1 {
@@ -121,7 +121,7 @@ impl Network {
 
     /// Takes back one cut.
     pub(crate) fn heal(&self, from: usize, to: usize) {
-        let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cuts = self.cuts.lock();
         let count = cuts.entry((from, to)).or_default();
         *count = count.saturating_sub(1);
         if *count == 0 {

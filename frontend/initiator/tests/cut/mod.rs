@@ -4,9 +4,11 @@
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread;
+
+use parking_lot::Mutex;
 
 /// Forwards connections to a target.
 #[derive(Debug)]
@@ -39,7 +41,7 @@ impl Proxy {
                     let silent = Arc::clone(&quiet);
                     thread::spawn(move || forward(from, to, &silent));
                 }
-                accepted.lock().expect("nobody panics").extend([near, far]);
+                accepted.lock().extend([near, far]);
             }
         });
         Self { address, open, silent }
@@ -57,7 +59,7 @@ impl Proxy {
 impl Cutter {
     /// Cuts everything that is connected now.
     pub(crate) fn cut(&self) {
-        for stream in self.0.lock().expect("nobody panics").drain(..) {
+        for stream in self.0.lock().drain(..) {
             // One that has ended already needs no cut.
             let _ = stream.shutdown(Shutdown::Both);
         }

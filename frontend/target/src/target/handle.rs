@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_reactor::{CoresHandle, Reply};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::backend::OpenBackend;
 use crate::inventory::{AnaState, Elsewhere, HostAccess, Inventory, Namespace, Portal};
@@ -114,8 +115,7 @@ impl<F: OpenBackend> Target<F> {
     }
 
     fn control(&self) -> MutexGuard<'_, Control<F>> {
-        // What is behind the lock is replaced as a whole, so a panic of another thread leaves it whole.
-        self.control.lock().unwrap_or_else(PoisonError::into_inner)
+        self.control.lock()
     }
 
     /// Changes the inventory and sends it to every core, in the order of changes.

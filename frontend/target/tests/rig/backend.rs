@@ -1,7 +1,7 @@
 //! A disk in memory whose writes can be held or fail, so that a test can act while they are carried out.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ashlar_reactor::{CoreId, IoBuf, sleep};
@@ -9,6 +9,7 @@ use ashlar_target::backend::{
     Backend, BackendError, BackendInfo, ByteRange, Clear, Deallocated, Durability, OpenBackend, ReadData,
     WriteData,
 };
+use parking_lot::Mutex;
 
 #[derive(Clone)]
 pub(crate) struct Disk(Arc<Inner>);
@@ -62,7 +63,7 @@ impl Disk {
     }
 
     pub(crate) fn read(&self, at: usize, len: usize) -> Vec<u8> {
-        self.0.bytes.lock().expect("lock")[at..at + len].to_vec()
+        self.0.bytes.lock()[at..at + len].to_vec()
     }
 
     async fn gate(&self) {
@@ -88,7 +89,7 @@ impl OpenBackend for DiskOpener {
     type Backend = Disk;
 
     fn info(&self) -> BackendInfo {
-        let bytes = self.0.0.bytes.lock().expect("lock").len() as u64;
+        let bytes = self.0.0.bytes.lock().len() as u64;
         BackendInfo { bytes, access_bytes: 512, volatile_cache: true, deallocated: Deallocated::Zeroes }
     }
 
@@ -112,7 +113,7 @@ impl Backend for Disk {
             self.0.failed.fetch_add(1, Ordering::SeqCst);
             return Err(BackendError::WriteFault(std::io::ErrorKind::Other.into()));
         }
-        self.0.bytes.lock().expect("lock")[at..at + data.len()].copy_from_slice(&data);
+        self.0.bytes.lock()[at..at + data.len()].copy_from_slice(&data);
         self.0.writes.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
@@ -125,7 +126,7 @@ impl Backend for Disk {
     async fn clear(&self, range: ByteRange, _: Clear, _: Durability) -> Result<(), BackendError> {
         self.gate().await;
         let (at, end) = (range.offset as usize, range.end() as usize);
-        self.0.bytes.lock().expect("lock")[at..end].fill(0);
+        self.0.bytes.lock()[at..end].fill(0);
         Ok(())
     }
 }

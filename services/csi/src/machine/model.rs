@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_proto::v1::Volume;
+use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 use uuid::Uuid;
 
@@ -89,7 +90,7 @@ impl Model {
     }
 
     pub(crate) fn world(&self) -> MutexGuard<'_, World> {
-        self.0.lock().expect("no test fails with it")
+        self.0.lock()
     }
 
     fn act<T>(&self, change: impl FnOnce(&mut World) -> T) -> io::Result<T> {

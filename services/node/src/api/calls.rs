@@ -1,7 +1,7 @@
 //! What the management API is asked, by method and answer.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use ashlar_control_server::roles;
 use ashlar_reactor::latency::Histogram;
@@ -9,6 +9,7 @@ use ashlar_telemetry::grpc::{code_name, response_code, trace};
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
+use parking_lot::{Mutex, MutexGuard};
 
 /// What was asked so far.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -25,8 +26,7 @@ pub struct Calls(Arc<Mutex<CallCounts>>);
 
 impl Calls {
     fn counts(&self) -> MutexGuard<'_, CallCounts> {
-        // Whole after every statement that changes it.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// What was counted.

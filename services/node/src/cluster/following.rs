@@ -5,8 +5,8 @@
 //! volume holds up no other.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use ashlar_control::Command;
@@ -16,6 +16,7 @@ use ashlar_control::state::{Moment, State, Target, Volume};
 use ashlar_control_server::ControlPlane;
 use ashlar_nvme::ids::Nqn;
 use ashlar_target::target::ChangeError;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
@@ -80,18 +81,13 @@ pub(super) struct Served(Mutex<BTreeMap<VolumeId, u32>>);
 impl Served {
     /// How many there are.
     pub(super) fn count(&self) -> usize {
-        lock(&self.0).len()
+        self.0.lock().len()
     }
 
     /// The epoch under which a volume is served, if it is.
     pub(super) fn epoch(&self, volume: VolumeId) -> Option<u32> {
-        lock(&self.0).get(&volume).copied()
+        self.0.lock().get(&volume).copied()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Whole after every statement that changes it.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A volume could not be brought to what the cluster decided.
@@ -161,7 +157,7 @@ impl Follower {
             self.volumes.get(&id).into_iter().for_each(|wish| wish.send_modify(|wish| wish.looks += 1));
         }
         if let Ok(connected) = self.site.target.connected().await {
-            *lock(&self.site.used) = connected.into_iter().map(|(subsystem, _)| subsystem).collect();
+            *self.site.used.lock() = connected.into_iter().map(|(subsystem, _)| subsystem).collect();
         }
     }
 
@@ -210,7 +206,7 @@ impl Follower {
     /// Tells the tasks of these volumes what has become of them, and all tasks if something is missing elsewhere.
     fn tell(&mut self, changed: BTreeSet<VolumeId>, seen: &Seen) {
         let missing = Missing::of(&seen.state, seen.own.node);
-        if std::mem::replace(&mut *lock(&self.site.missing), missing.clone()) != missing {
+        if std::mem::replace(&mut *self.site.missing.lock(), missing.clone()) != missing {
             self.volumes.values().for_each(|wish| wish.send_modify(|_| {}));
         }
         for id in changed {
@@ -257,7 +253,7 @@ async fn free(site: Site) {
             tracing::debug!(%error, "devices of the cluster were not looked after");
         }
         let in_use = || site.in_use().clone();
-        let served = || lock(&site.served.0).clone();
+        let served = || site.served.0.lock().clone();
         if let Err(error) = site.serving.free_left(in_use, served).await {
             tracing::debug!(%error, "space of deleted volumes is not free yet");
         }
@@ -307,14 +303,14 @@ async fn attend(site: Site, id: VolumeId, mut wishes: watch::Receiver<Wish>) {
 
 impl Site {
     fn in_use(&self) -> MutexGuard<'_, BTreeSet<VolumeId>> {
-        lock(&self.in_use)
+        self.in_use.lock()
     }
 
     /// Volumes that are served here and whose last device has gone.
     async fn closed(&self) -> Vec<VolumeId> {
         // Cores that do not answer are stopping.
         let Ok(closed) = self.serving.suspended().await else { return Vec::new() };
-        let served = lock(&self.served.0);
+        let served = self.served.0.lock();
         closed.into_iter().map(VolumeId).filter(|id| served.contains_key(id)).collect()
     }
 
@@ -341,7 +337,7 @@ impl Site {
                     export.serve(false).await?;
                     self.serving.close(serves).await;
                     here.serves = None;
-                    lock(&self.served.0).remove(&id);
+                    self.served.0.lock().remove(&id);
                 }
                 return Err(error.into());
             }
@@ -354,7 +350,7 @@ impl Site {
                 export.serve(false).await?;
                 self.serving.close(serves).await;
                 here.serves = None;
-                lock(&self.served.0).remove(&id);
+                self.served.0.lock().remove(&id);
                 // Whoever has it by now shall keep it, also this node under a later epoch.
                 if is_present {
                     here.failed = Some(volume.target_epoch);
@@ -386,7 +382,7 @@ impl Site {
                         self.serving.limit_catch_up(serves, volume).await;
                     }
                 }
-                let missing = lock(&self.missing).clone();
+                let missing = self.missing.lock().clone();
                 let is_clear =
                     self.serving.miss_incomplete(serves, volume, &missing, &mut here.lacking).await;
                 // The cluster tells when others are heard again.
@@ -398,7 +394,7 @@ impl Site {
             }
             None => match self.open(id, volume, export.nqn()).await {
                 Ok(serves) => {
-                    lock(&self.served.0).insert(id, serves.epoch());
+                    self.served.0.lock().insert(id, serves.epoch());
                     self.serving.limit_catch_up(&serves, volume).await;
                     here.serves = Some(serves);
                     here.known = Some(Arc::clone(volume));
@@ -417,7 +413,7 @@ impl Site {
 
     /// Opens a volume to serve it. Hosts that are connected do not wait for volumes that nobody uses.
     async fn open(&self, id: VolumeId, volume: &Volume, nqn: &Nqn) -> Result<Serves, NotServed> {
-        let is_used = lock(&self.used).contains(nqn);
+        let is_used = self.used.lock().contains(nqn);
         // It is never closed.
         let _turn = if is_used { None } else { self.turns.acquire().await.ok() };
         self.serving.open(id.0, volume).await
@@ -448,7 +444,7 @@ impl Site {
         // First what commands of hosts may wait for.
         if let Some(serves) = &here.serves {
             self.serving.close(serves).await;
-            lock(&self.served.0).remove(&id);
+            self.served.0.lock().remove(&id);
         }
         if let Some(export) = here.export {
             export.end().await?;

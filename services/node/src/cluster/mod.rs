@@ -15,7 +15,7 @@ mod holding;
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use ashlar_control::member::StorageFailure;
@@ -28,6 +28,7 @@ use ashlar_proto::control::v1::holder_service_server::HolderServiceServer;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::device_service_server::DeviceServiceServer;
 use ashlar_target::Target;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
@@ -187,7 +188,7 @@ impl Cluster {
     }
 
     fn following(&self) -> MutexGuard<'_, JoinSet<()>> {
-        self.following.lock().unwrap_or_else(PoisonError::into_inner)
+        self.following.lock()
     }
 
     /// What can be asked about the cluster.
@@ -197,7 +198,7 @@ impl Cluster {
 
     /// Clients of the management API that come over the network: for the first who asks.
     pub fn guests(&self) -> Option<mpsc::Receiver<Secured>> {
-        self.guests.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.guests.lock().take()
     }
 
     /// Its volumes, if this node has devices.

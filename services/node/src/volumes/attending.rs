@@ -14,7 +14,7 @@ use ashlar_store::SegmentId;
 use uuid::Uuid;
 
 use super::devices::{self, Device, Reach};
-use super::engine::{Engine, EngineError, Stage, lock};
+use super::engine::{Engine, EngineError, Stage};
 use super::lanes::Usable;
 use super::placement::Map;
 use super::records::{Needed, WrittenOff};
@@ -110,7 +110,7 @@ impl Engine {
             let used = self.devices();
             came.into_iter().filter(|id| !used.contains_key(id)).for_each(|id| memory.let_rest(id));
             self.tell_of_devices();
-        } else if !lock(&self.came_up).is_empty() {
+        } else if !self.came_up.lock().is_empty() {
             self.tell_volumes(&mut *self.map.lock().await).await?;
             self.free_deleted().await?;
             self.tell_of_devices();
@@ -230,7 +230,7 @@ impl Engine {
                 Usable::Not(why) => Some(why),
                 usable => {
                     self.use_devices(|used| used.insert(id.0, device.clone()));
-                    lock(&self.came_up).push(device.clone());
+                    self.came_up.lock().push(device.clone());
                     if let Err(error) = self.delete_written_off(&mut map, id.0).await {
                         tracing::warn!(device = %id, %error, "what others have instead is not deleted yet");
                         // As it says: nothing new may come there.
@@ -251,7 +251,7 @@ impl Engine {
 
     /// Gives volumes what is there for them since devices came. What fails here is done again at the next look.
     async fn tell_volumes(&self, map: &mut Map) -> Result<(), EngineError> {
-        let devices = lock(&self.came_up).clone();
+        let devices = self.came_up.lock().clone();
         self.remember_devices(devices).await?;
         for volume in self.served(Stage::Waits) {
             if let Err(error) = self.bring_up(map, volume).await {
@@ -263,7 +263,7 @@ impl Engine {
         for volume in self.served(Stage::Open) {
             self.complete(map, volume).await?;
         }
-        lock(&self.came_up).clear();
+        self.came_up.lock().clear();
         Ok(())
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ashlar_reactor::{CoreId, CoresHandle, Error as ReactorError};
@@ -10,6 +10,7 @@ use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 use ashlar_replication::{Layout, LayoutError};
 use ashlar_store::format::Root;
 use ashlar_store::{SegmentId, ShardId};
+use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use uuid::Uuid;
 
@@ -157,13 +158,8 @@ pub(super) enum Stage {
 
 impl fmt::Debug for Engine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Engine").field("devices", &lock(&self.devices).len()).finish_non_exhaustive()
+        f.debug_struct("Engine").field("devices", &self.devices.lock().len()).finish_non_exhaustive()
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Whole after every statement that changes it.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A volume that is served. It may be opened anew meanwhile, and requests wait then.
@@ -296,7 +292,7 @@ impl Engine {
         let (asked, wanted, present) = (name.clone(), settings.clone(), map.present());
         let made = self.keeper.change(move |state| records::make(state, &asked, &wanted, pools, &present));
         let id = made.await??;
-        let was_served = lock(&self.served).contains_key(&id);
+        let was_served = self.served.lock().contains_key(&id);
         if let Err(error) = self.bring_up(&mut map, id).await {
             // One that hosts know waits for its devices.
             if !was_served {
@@ -336,14 +332,14 @@ impl Engine {
         for (index, segment) in (0..).zip(state.volumes.get(&id).into_iter().flat_map(|one| &one.segments)) {
             self.membership.tell(SegmentId { volume: id, index }, &set_of(segment)).await;
         }
-        lock(&self.served).insert(id, Stage::Open);
+        self.served.lock().insert(id, Stage::Open);
         tracing::info!(volume = %volume.name, %id, epoch = volume.target_epoch, "volume opened");
         Ok(())
     }
 
     /// Lets requests for a volume wait, and ends what is open of it.
     pub(super) async fn suspend(&self, id: Uuid) {
-        if let Some(stage) = lock(&self.served).get_mut(&id) {
+        if let Some(stage) = self.served.lock().get_mut(&id) {
             *stage = Stage::Waits;
         }
         // What was asked before is not decided any more.
@@ -361,7 +357,7 @@ impl Engine {
 
     async fn shut(&self, id: Uuid) {
         self.suspend(id).await;
-        lock(&self.served).remove(&id);
+        self.served.lock().remove(&id);
         for core in self.cores.ids() {
             // As above.
             let _ = self.cores.run_on(core, move || async move { part::close_volume(id) }).await;
@@ -370,33 +366,33 @@ impl Engine {
 
     /// Hosts may know the volume.
     pub(super) fn is_served(&self, id: Uuid) -> bool {
-        lock(&self.served).contains_key(&id)
+        self.served.lock().contains_key(&id)
     }
 
     /// Volumes that are served and are in this stage.
     pub(super) fn served(&self, stage: Stage) -> BTreeSet<Uuid> {
-        let served = lock(&self.served);
+        let served = self.served.lock();
         served.iter().filter(|(_, at)| **at == stage).map(|(id, _)| *id).collect()
     }
 
     /// Devices that are in use.
     pub(super) fn devices(&self) -> BTreeMap<Uuid, Device> {
-        lock(&self.devices).clone()
+        self.devices.lock().clone()
     }
 
     /// Changes which devices are in use.
     pub(super) fn use_devices<T>(&self, change: impl FnOnce(&mut BTreeMap<Uuid, Device>) -> T) -> T {
-        change(&mut lock(&self.devices))
+        change(&mut self.devices.lock())
     }
 
     /// What is wrong with devices that are here.
     pub(super) fn faults(&self) -> BTreeMap<Uuid, String> {
-        lock(&self.faults).clone()
+        self.faults.lock().clone()
     }
 
     /// Notes what is wrong with a device that is here, if anything.
     pub(super) fn note_fault(&self, device: Uuid, fault: Option<String>) {
-        let mut faults = lock(&self.faults);
+        let mut faults = self.faults.lock();
         match fault {
             Some(fault) => faults.insert(device, fault),
             None => faults.remove(&device),

@@ -4,11 +4,12 @@
 //! brought to every core. A replica is added when every core that has shards of the segment said that they are in step.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use ashlar_reactor::{CoreId, CoresHandle};
 use ashlar_replication::{Fault, InSyncSet, Membership, MembershipEpoch, MembershipError, ReplicaId};
 use ashlar_store::SegmentId;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
@@ -123,19 +124,19 @@ impl LocalMembership {
 
     /// These cores have shards of the segment of a volume that is open under `epoch`.
     pub(super) fn expect(&self, segment: SegmentId, epoch: u32, voters: BTreeSet<CoreId>) {
-        lock(&self.ballots).voters.insert(segment, (epoch, voters));
+        self.ballots.lock().voters.insert(segment, (epoch, voters));
     }
 
     /// The volume's segments have no shards open any more.
     pub(super) fn forget(&self, volume: Uuid) {
-        let mut ballots = lock(&self.ballots);
+        let mut ballots = self.ballots.lock();
         ballots.voters.retain(|segment, _| segment.volume != volume);
         ballots.votes.retain(|(segment, _), _| segment.volume != volume);
     }
 
     /// Replicas that left since this was called last, by volume and pool.
     pub(super) fn take_left(&self) -> BTreeSet<(Uuid, Uuid)> {
-        std::mem::take(&mut lock(&self.ballots).left)
+        std::mem::take(&mut self.ballots.lock().left)
     }
 
     /// Brings a decision to every core.
@@ -146,11 +147,6 @@ impl LocalMembership {
             let _ = self.cores.run_on(core, move || async move { part::adopt(segment, set) }).await;
         }
     }
-}
-
-fn lock(ballots: &Mutex<Ballots>) -> MutexGuard<'_, Ballots> {
-    // Whole after every statement that changes it.
-    ballots.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn unavailable(error: impl ToString) -> MembershipError {
@@ -169,14 +165,14 @@ impl Membership for LocalMembership {
         let changed = self.keeper.change(move |state| {
             let (set, pool) = remove(state, segment, at, replica)?;
             // Votes were for the set before.
-            let mut ballots = lock(&ballots);
+            let mut ballots = ballots.lock();
             let void = ballots.votes.extract_if(.., |(of, _), _| *of == segment);
             let waiting: Vec<_> = void.flat_map(|(_, vote)| vote.waiting).collect();
             Ok((set, pool, waiting))
         });
         let (set, pool, waiting) = changed.await.map_err(unavailable)??;
         // Not before everybody can see it in the state: whoever looks would take the replica for one that is back.
-        lock(&self.ballots).left.extend(pool.map(|pool| (segment.volume, pool)));
+        self.ballots.lock().left.extend(pool.map(|pool| (segment.volume, pool)));
         for one in waiting {
             // Whoever asked may have gone.
             let _ = one.send(Err(MembershipError::Stale(set.clone())));
@@ -197,7 +193,7 @@ impl Membership for LocalMembership {
         let (ballots, epoch) = (Arc::clone(&self.ballots), self.epoch);
         let counted = self.keeper.change(move |state| {
             unchanged(state, segment, at)?;
-            let mut ballots = lock(&ballots);
+            let mut ballots = ballots.lock();
             let open = ballots.voters.get(&segment).filter(|(under, _)| *under == epoch);
             let Some(voters) = open.map(|(_, voters)| voters.clone()) else {
                 return Err(unavailable("the volume was closed, or opened anew"));

@@ -7,9 +7,10 @@
 use std::fmt;
 use std::future::{Future, ready};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskGeometry, DiskOperation, Full, Tearing};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::disk::within;
 use crate::buffer::IoBuf;
@@ -50,7 +51,7 @@ impl MemoryDisk {
 
     /// Bytes of memory that it takes at present.
     pub fn memory_bytes(&self) -> u64 {
-        let there = self.shared.parts.iter().filter(|part| lock(part).is_some()).count();
+        let there = self.shared.parts.iter().filter(|part| part.lock().is_some()).count();
         there as u64 * PART_BYTES as u64
     }
 
@@ -69,16 +70,11 @@ impl MemoryDisk {
             let count = (PART_BYTES - inside).min(len - done);
             // Checked to be within the disk.
             let Some(part) = self.shared.parts.get((at / PART_BLOCKS) as usize) else { return };
-            f(lock(part), inside..inside + count, done..done + count);
+            f(part.lock(), inside..inside + count, done..done + count);
             done += count;
             at += (count / BLOCK_BYTES) as u64;
         }
     }
-}
-
-fn lock(part: &Mutex<Part>) -> MutexGuard<'_, Part> {
-    // Whole after every statement that changes it.
-    part.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Disk for MemoryDisk {
@@ -126,7 +122,7 @@ impl Disk for MemoryDisk {
         let last = if end == self.shared.blocks { end.div_ceil(PART_BLOCKS) } else { end / PART_BLOCKS };
         for index in blocks.start.div_ceil(PART_BLOCKS)..last {
             if let Some(part) = self.shared.parts.get(index as usize) {
-                *lock(part) = None;
+                *part.lock() = None;
             }
         }
         Ok(())

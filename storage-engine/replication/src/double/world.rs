@@ -6,13 +6,14 @@ use std::future::{Future, poll_fn};
 use std::ops::{Deref, DerefMut, Range};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use ashlar_io::{
     BLOCK_BYTES, Buffer, Bug, Data, Disk, DiskError, DiskGeometry, Full, Instant, Tearing, World,
 };
+use parking_lot::Mutex;
 
 /// Polls of a test after which it counts as stuck.
 const STEPS_MAX: u64 = 10_000_000;
@@ -127,7 +128,7 @@ struct TaskWaker {
 
 impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
-        let mut woken = self.woken.lock().expect("nobody panics with it");
+        let mut woken = self.woken.lock();
         if !woken.contains(&self.id) {
             woken.push_back(self.id);
         }
@@ -147,7 +148,7 @@ impl TestWorld {
         let mut test = pin!(test);
         self.waker(MAIN).wake();
         for _ in 0..STEPS_MAX {
-            let next = self.0.woken.lock().expect("nobody panics with it").pop_front();
+            let next = self.0.woken.lock().pop_front();
             match next {
                 Some(MAIN) => {
                     let waker = self.waker(MAIN);

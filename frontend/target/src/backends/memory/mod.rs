@@ -11,11 +11,12 @@
 use std::cell::RefCell;
 use std::fmt;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use ashlar_reactor::mailbox::{Receiver, Sender, mailbox};
 use ashlar_reactor::{CoreId, IoBuf, spawn, yield_now};
+use parking_lot::Mutex;
 
 use crate::backend::{
     Backend, BackendError, BackendInfo, ByteRange, Clear, Deallocated, Durability, OpenBackend, ReadData,
@@ -130,7 +131,7 @@ struct Local {
 impl Local {
     /// Takes up what was left with the opener; `None` if the core has no part, or another thread has it.
     fn start(shared: &Arc<Shared>, core: usize) -> Option<Rc<Local>> {
-        let parked = shared.seats.get(core)?.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        let parked = shared.seats.get(core)?.lock().take()?;
         let local = Rc::new(Local {
             core,
             cores: shared.seats.len(),
@@ -244,7 +245,7 @@ async fn serve(local: Rc<Local>, mut receiver: Receiver<Message>) {
     let empty = Shard::new(local.shard.borrow().budget());
     let shard = local.shard.replace(empty);
     if let Some(seat) = local.shared.seats.get(local.core) {
-        *seat.lock().unwrap_or_else(PoisonError::into_inner) = Some(Parked { shard, receiver });
+        *seat.lock() = Some(Parked { shard, receiver });
     }
 }
 

@@ -5,7 +5,7 @@
 //! shards of the segment said that they are in step with one and the same process (PROTOCOL R3).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use ashlar_control::apply::{Outcome, Refusal};
 use ashlar_control::command::{Command, Membership as Change};
@@ -15,6 +15,7 @@ use ashlar_control_server::ControlPlane;
 use ashlar_reactor::{CoreId, CoresHandle};
 use ashlar_replication::{Fault, InSyncSet, Membership, MembershipEpoch, MembershipError, ReplicaId};
 use ashlar_store::SegmentId;
+use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use uuid::Uuid;
 
@@ -109,7 +110,7 @@ impl ClusterMembership {
     /// A core brings a replica of a segment back, which this process has.
     pub(super) fn reached(&self, core: Option<CoreId>, replica: Of, process: Uuid) {
         if let Some(core) = core {
-            lock(&self.0.reached).insert((core, replica), process);
+            self.0.reached.lock().insert((core, replica), process);
         }
     }
 
@@ -145,11 +146,6 @@ impl ClusterMembership {
             let _ = self.0.cores.run_on(core, move || async move { part::adopt(segment, set) }).await;
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    // Whole after every statement that changes it.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Inner {
@@ -218,7 +214,7 @@ impl Membership for ClusterMembership {
         tracing::debug!(%segment, %replica, epoch = set.epoch.0, why = %fault, "a replica left");
         // Votes were for the set before.
         let void: Vec<Vote> = {
-            let mut votes = lock(&self.0.votes);
+            let mut votes = self.0.votes.lock();
             votes.extract_if(.., |(of, _), _| *of == segment.index).map(|(_, vote)| vote).collect()
         };
         for one in void.into_iter().flat_map(|vote| vote.waiting) {
@@ -236,11 +232,11 @@ impl Membership for ClusterMembership {
     ) -> Result<InSyncSet, MembershipError> {
         let core = ashlar_reactor::current_core().ok_or_else(|| unavailable("asked outside a data core"))?;
         let key = (segment.index, replica);
-        let process = lock(&self.0.reached).get(&(core, key)).copied();
+        let process = self.0.reached.lock().get(&(core, key)).copied();
         let process = process.ok_or_else(|| unavailable("the replica was not reached"))?;
         let (answer, answered) = oneshot::channel();
         let (all, void) = {
-            let mut votes = lock(&self.0.votes);
+            let mut votes = self.0.votes.lock();
             // Whoever is in step with another process is so no more, nor whoever knew another set.
             let is_void = |of: &Of, vote: &mut Vote| *of == key && (vote.process, vote.at) != (process, at);
             let void = votes.extract_if(.., is_void).next();

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::Level;
@@ -21,6 +21,7 @@ use ashlar_replication::remote::Identity;
 use ashlar_replication::{Layout, ReplicaId};
 use ashlar_store::{SegmentId, ShardId};
 use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::RwLock;
 use uuid::Uuid;
 
@@ -317,8 +318,7 @@ impl Serving {
     }
 
     fn silent(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        // Whole after every statement that changes it.
-        self.silent.lock().unwrap_or_else(PoisonError::into_inner)
+        self.silent.lock()
     }
 
     /// Nodes that have replicas of what this node serves, and answer.
