@@ -99,13 +99,7 @@ fn main() -> ExitCode {
     };
     let name = cluster::called(config.cluster.as_ref());
     let exporter = config.traces.as_ref().map(|settings| traces::start_exporter(settings, name));
-    let level = match log::start(config.log, arguments.output, exporter.iter().flatten().next()) {
-        Ok(level) => level,
-        Err(error) => {
-            eprintln!("logging could not be started: {error}");
-            return ExitCode::FAILURE;
-        }
-    };
+    let level = log::start(config.log, arguments.output, exporter.iter().flatten().next());
     if let Some(Err(error)) = &exporter {
         tracing::error!(%error, "failed to start trace export; continuing without it");
     }

@@ -2,14 +2,13 @@
 
 mod writer;
 
-use std::io::{self, IsTerminal};
+use std::io::IsTerminal;
 
 use ashlar_telemetry::Exporter;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::{Layer, Registry, reload};
 
-use self::writer::Writer;
 pub use self::writer::finish;
 use crate::config::{LogFormat, LogLevel, LogSettings};
 
@@ -25,24 +24,18 @@ impl LevelSwitch {
     }
 }
 
-/// Starts logging. `format` overrides the one of the settings. The process ends with [`finish`].
-///
-/// # Errors
-/// If the thread that writes cannot be started.
-pub fn start(
-    settings: LogSettings,
-    format: Option<LogFormat>,
-    exporter: Option<&Exporter>,
-) -> io::Result<LevelSwitch> {
-    let writer = Writer::start()?;
+/// Installs the global subscriber. `format` overrides the configured format. Call [`finish`] before exiting.
+pub fn start(settings: LogSettings, format: Option<LogFormat>, exporter: Option<&Exporter>) -> LevelSwitch {
     let panics = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        // What led to it comes first.
-        finish();
+        // An abort would lose the queued lines that explain the panic.
+        if cfg!(panic = "abort") {
+            finish();
+        }
         panics(panic);
     }));
     let (level, handle) = reload::Layer::new(filter(settings.level));
-    let layer = tracing_subscriber::fmt::layer().with_writer(move || writer.clone());
+    let layer = tracing_subscriber::fmt::layer().with_writer(writer::start());
     let layer = match format.unwrap_or(settings.format) {
         LogFormat::Json => layer.json().flatten_event(true).boxed(),
         LogFormat::Text => layer.with_ansi(std::io::stderr().is_terminal()).boxed(),
@@ -50,7 +43,7 @@ pub fn start(
     let subscriber = Registry::default().with(level).with(layer).with(exporter.map(Exporter::layer));
     // It fails only if the process logs already, as tests in one process may: that goes on.
     let _ = tracing::subscriber::set_global_default(subscriber);
-    Ok(LevelSwitch(handle))
+    LevelSwitch(handle)
 }
 
 fn filter(level: LogLevel) -> LevelFilter {
