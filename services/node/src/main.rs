@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use ashlar_node::config::{Config, EXAMPLE, LogFormat};
 use ashlar_node::dev::{self, DevArgs};
 use ashlar_node::node::{Addresses, Node, NodeError};
-use ashlar_node::notify::{self, State};
+use ashlar_node::notify::{self, NotifyState};
 use ashlar_node::recover::{self, RecoverArgs};
 use ashlar_node::signals::{Request, Signals};
 use ashlar_node::volumes::{self, MissingDevices};
@@ -207,7 +207,7 @@ async fn run(
         }
     }
     tracing::info!("stopping; a second signal ends it at once");
-    notify::tell(State::Stopping);
+    notify::send(NotifyState::Stopping);
     tokio::select! {
         result = node.stop() => result,
         () = signals.stop() => {
@@ -227,5 +227,5 @@ fn tell_ready(addresses: &Addresses, served: &Config, config: &Config) {
     let (cores, subsystems) = (config.cores.cpus.len(), served.subsystems.len());
     let version = env!("CARGO_PKG_VERSION");
     tracing::info!(portals, metrics, cluster, cores, subsystems, namespaces, version, "ready");
-    notify::tell(State::Ready);
+    notify::send(NotifyState::Ready);
 }

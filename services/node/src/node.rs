@@ -192,7 +192,7 @@ impl Node {
         }
         observer.note_serving();
         let watched = Arc::clone(&observer);
-        tokio::spawn(notify::keep_telling(async move || watched.trouble().await.is_none()));
+        tokio::spawn(notify::run_watchdog(async move || watched.trouble().await.is_none()));
         let addresses = Addresses { portals, metrics, cluster: cluster.as_ref().map(Cluster::listens) };
         let (path, wanted) = (path.to_owned(), config.clone());
         let node =

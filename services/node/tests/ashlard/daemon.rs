@@ -231,3 +231,19 @@ fn supervisor_is_told_of_start_and_end() {
     };
     assert_eq!([next(), next()], ["READY=1\n", "STOPPING=1\n"]);
 }
+
+#[test]
+fn healthy_daemon_pings_the_watchdog() {
+    let directory = tempfile::tempdir().expect("create temp directory");
+    let path = directory.path().join("notify");
+    let systemd = UnixDatagram::bind(&path).expect("bind socket");
+    let environment = [("NOTIFY_SOCKET", path.as_path()), ("WATCHDOG_USEC", "2000000".as_ref())];
+    let _daemon = Daemon::start_with(SETTINGS, &environment);
+    let mut messages = [(); 2].map(|()| {
+        let mut message = [0; 64];
+        let len = systemd.recv(&mut message).expect("receive notification");
+        String::from_utf8_lossy(&message[..len]).into_owned()
+    });
+    messages.sort();
+    assert_eq!(messages[1], "WATCHDOG=1\n");
+}
