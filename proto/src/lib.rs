@@ -6,6 +6,7 @@ pub mod credential;
 mod json;
 pub mod reason;
 mod room;
+pub mod size;
 pub mod trace;
 
 pub use credential::{SERVER_NAME, cause};

@@ -2,21 +2,7 @@
 
 use std::time::Duration;
 
-const KIB: u64 = 1 << 10;
-
-/// Bytes: `4096`, `4k`, `4KiB`, `1m`, `32G`, `1t`; suffixes are powers of 1024.
-pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
-    let (digits, suffix) = split(text);
-    let factor = match suffix.to_ascii_lowercase().as_str() {
-        "" | "b" => 1,
-        "k" | "ki" | "kib" => KIB,
-        "m" | "mi" | "mib" => KIB.pow(2),
-        "g" | "gi" | "gib" => KIB.pow(3),
-        "t" | "ti" | "tib" => KIB.pow(4),
-        _ => return Err(format!("{text:?} is no size; write bytes, or a number with k, m, g or t")),
-    };
-    scaled(digits, factor).ok_or_else(|| format!("{text:?} is no size that fits 64 bits"))
-}
+pub(crate) use ashlar_proto::size::parse_size;
 
 /// A number of operations: `1000`, `10k`, `1m`; suffixes are powers of 1000.
 pub(crate) fn parse_count(text: &str) -> Result<u64, String> {
@@ -30,20 +16,18 @@ pub(crate) fn parse_count(text: &str) -> Result<u64, String> {
     scaled(digits, factor).ok_or_else(|| format!("{text:?} is no count that fits 64 bits"))
 }
 
-/// A time: `10` and `10s` are seconds, also `500ms`, `2m`, `1h`, `7d`.
+/// Parses a duration such as `500ms`, `2m`, `1h30m` or `7d`, ignoring case. A bare number is seconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let (digits, suffix) = split(text);
-    let ms = match suffix.to_ascii_lowercase().as_str() {
-        "ms" => 1,
-        "" | "s" => 1_000,
-        "m" | "min" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return Err(format!("{text:?} is no time; write seconds, or a number with ms, s, m, h or d")),
-    };
-    scaled(digits, ms)
-        .map(Duration::from_millis)
-        .ok_or_else(|| format!("{text:?} is no time that fits 64 bits"))
+    let normalized = text.trim().to_ascii_lowercase();
+    let seconds = normalized.parse().map(Duration::from_secs);
+    match seconds.or_else(|_| humantime::parse_duration(&normalized)) {
+        // The bound keeps deadline arithmetic from overflowing.
+        Ok(duration) if u64::try_from(duration.as_millis()).is_ok() => Ok(duration),
+        Ok(_) => Err(format!("duration {text:?} is too long")),
+        Err(_) => {
+            Err(format!("invalid duration {text:?}: expected seconds, or a number with ms, s, m, h or d"))
+        }
+    }
 }
 
 fn split(text: &str) -> (&str, &str) {
@@ -110,30 +94,6 @@ pub(crate) fn show_rate(rate: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn sizes_are_powers_of_1024() {
-        for (text, bytes) in [
-            ("0", 0),
-            ("512", 512),
-            ("512b", 512),
-            ("4k", 4096),
-            ("4K", 4096),
-            ("4 KiB", 4096),
-            ("1m", 1 << 20),
-            ("32GiB", 32 << 30),
-            ("1t", 1 << 40),
-        ] {
-            assert_eq!(parse_size(text), Ok(bytes), "{text}");
-        }
-    }
-
-    #[test]
-    fn what_is_no_size_is_refused() {
-        for text in ["", "k", "-1", "4x", "1.5g", "99999999999999999999", "17000000t", "4 k k"] {
-            assert!(parse_size(text).is_err(), "{text}");
-        }
-    }
 
     #[test]
     fn counts_are_powers_of_1000() {

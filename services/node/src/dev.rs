@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_control::scheduler::Size;
 use ashlar_proto::reason::Reason;
+use ashlar_proto::size::parse_size;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::local_cluster_service_client::LocalClusterServiceClient;
 use ashlar_proto::v1::{CreateClusterRequest, CreateJoinTokenRequest, GetClusterRequest, JoinClusterRequest};
@@ -29,7 +30,6 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 use uuid::Uuid;
 
-use crate::config::quantity::parse_size;
 use crate::signals::Signals;
 use crate::state::{Folder, StateError};
 

@@ -137,7 +137,10 @@ impl GroupSpec {
                 "rw" => load.rw = Rw::from_str(value, true).map_err(|_| number())?,
                 "read-percent" => load.read_percent = value.parse().map_err(|_| number())?,
                 "pattern" => load.pattern = Pattern::from_str(value, true).map_err(|_| number())?,
-                "size" => load.size = u32::try_from(parse_size(value)?).map_err(|_| number())?,
+                "size" => {
+                    load.size = u32::try_from(parse_size(value).map_err(|error| error.to_string())?)
+                        .map_err(|_| number())?
+                }
                 "depth" => load.depth = value.parse().map_err(|_| number())?,
                 "queues" => load.queues = value.parse().map_err(|_| number())?,
                 "rate" => load.rate = Some(parse_count(value)?),

@@ -3,12 +3,12 @@
 use std::ops::Range;
 use std::path::PathBuf;
 
+use ashlar_proto::size::parse_size;
 use ashlar_target::inventory::LbaSize;
 use toml::Spanned;
 
 use super::check::Check;
 use super::document::{BackendKind, BackendTable};
-use super::quantity::parse_size;
 use super::{BackendSettings, PageCache, RawExtent};
 
 pub(super) fn settings(

@@ -7,7 +7,6 @@
 //! | `error` | what is wrong with a file |
 //! | `check` | the rules |
 //! | `cores`, `portals`, `subsystems`, `backend`, `pools`, `volumes`, `scrub`, `cluster` | those of one table each |
-//! | [`quantity`] | sizes with units |
 //! | [`identity`] | what follows from an NQN when the file does not say it |
 //!
 //! `docs/configuration.md` describes every key.
@@ -37,7 +36,6 @@ pub mod machine;
 mod name;
 mod pools;
 mod portals;
-pub mod quantity;
 mod scrub;
 mod source;
 mod subsystems;

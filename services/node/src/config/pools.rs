@@ -5,11 +5,11 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ashlar_proto::size::parse_size;
 use toml::Spanned;
 
 use super::check::Check;
 use super::document::{DeviceTable, PoolTable, RebuildTable, StateTable};
-use super::quantity::parse_size;
 use super::{DevicePlace, Name, STATE_DIRECTORY};
 
 /// What stands before the size of a device in memory.

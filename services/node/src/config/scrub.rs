@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use ashlar_proto::size::parse_size;
+
 use super::ScrubSettings;
 use super::check::Check;
 use super::document::ScrubTable;
-use super::quantity::parse_size;
 
 /// Bytes per second, of all copies of all volumes together, unless the file says otherwise: little beside what a device
 /// reads, and 36 TiB per week.

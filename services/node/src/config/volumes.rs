@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use ashlar_nvme::ids::{Nqn, Nsid};
+use ashlar_proto::size::parse_size;
 use toml::Spanned;
 
 use super::check::Check;
 use super::document::{ReplicasValue, VolumeTable};
-use super::quantity::parse_size;
 use super::{
     BackendSettings, DevicePlace, Name, NamespaceSettings, Replicas, SubsystemSettings, VolumeSettings,
     identity, subsystems,
