@@ -8,6 +8,9 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
+
 use crate::built::{self, BuildError};
 
 /// Starting and stopping take well under a second; a busy machine may need longer.
@@ -103,13 +106,10 @@ impl Node {
     /// # Errors
     /// If it has ended.
     pub fn cpu_seconds(&self) -> Result<f64, NodeError> {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid()))
+        let stat = Stat::from_file(format!("/proc/{}/stat", self.pid()))
+            .map_err(io::Error::other)
             .map_err(io_error("reading ashlard's CPU time"))?;
-        // The name, in parentheses, may hold spaces; utime and stime are the 12th and 13th fields behind it.
-        let fields: Vec<&str> = stat.rsplit(") ").next().unwrap_or_default().split(' ').collect();
-        let ticks =
-            |index: usize| fields.get(index).and_then(|text| text.parse::<f64>().ok()).unwrap_or(f64::NAN);
-        Ok((ticks(11) + ticks(12)) / TICKS_PER_SECOND)
+        Ok((stat.utime + stat.stime) as f64 / TICKS_PER_SECOND)
     }
 
     /// Puts a new configuration in place and tells the daemon to read it (SIGHUP).

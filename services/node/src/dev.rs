@@ -23,6 +23,7 @@ use ashlar_reactor::{CoreId, Cores, CoresConfig};
 use ashlar_store::device::{Existing, FormatOptions, TornBlocks, format};
 use ashlar_store::format::{DeviceId, Label};
 use clap::Args;
+use procfs_core::{FromRead, LockType, Locks};
 use rustix::fs::statvfs;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
@@ -247,7 +248,7 @@ fn hold(path: &Path) -> Result<Folder, DevError> {
         StateError::InUse { path } => {
             let inode = fs::metadata(&path).map(|folder| folder.ino()).unwrap_or_default();
             let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
-            let by = holder(&locks, inode).unwrap_or("(not known)").to_owned();
+            let by = holder(&locks, inode).map_or_else(|| "(unknown)".to_owned(), |pid| pid.to_string());
             DevError::Held { path, by }
         }
         other => DevError::Folder(other),
@@ -255,13 +256,9 @@ fn hold(path: &Path) -> Result<Folder, DevError> {
 }
 
 /// Which process has locked a file, by what the kernel lists: `1: FLOCK ADVISORY WRITE 4711 fe:00:42 0 EOF`.
-fn holder(locks: &str, inode: u64) -> Option<&str> {
-    let inode = inode.to_string();
-    locks.lines().find_map(|line| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let [_, "FLOCK", _, _, process, file, ..] = words[..] else { return None };
-        (file.rsplit(':').next() == Some(&inode)).then_some(process)
-    })
+fn holder(locks: &str, inode: u64) -> Option<i32> {
+    let Locks(locks) = Locks::from_read(locks.as_bytes()).ok()?;
+    locks.iter().find(|lock| lock.lock_type == LockType::FLock && lock.inode == inode)?.pid
 }
 
 /// Nobody else runs these nodes: neither another cluster, nor what is left of one that was killed.
@@ -491,6 +488,6 @@ mod tests {
     fn who_holds_a_folder_is_known() {
         let locks =
             "1: POSIX  ADVISORY  WRITE 7 fe:00:42 0 EOF\n2: FLOCK  ADVISORY  WRITE 4711 fe:00:42 0 EOF\n";
-        assert_eq!((holder(locks, 42), holder(locks, 2)), (Some("4711"), None));
+        assert_eq!((holder(locks, 42), holder(locks, 2)), (Some(4711), None));
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::thread::{CapabilitySet, capabilities};
 
 use crate::config::CoreSettings;
 
@@ -43,11 +44,7 @@ pub fn raise(cores: &CoreSettings) {
 
 /// Whether the process has CAP_IPC_LOCK, which lifts the limit on locked memory.
 fn may_lock_anything() -> bool {
-    const CAP_IPC_LOCK: u32 = 14;
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let bits = effective.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok()).unwrap_or_default();
-    bits & (1 << CAP_IPC_LOCK) != 0
+    capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK))
 }
 
 /// Bytes of all cores' I/O buffers.

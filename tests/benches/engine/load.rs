@@ -5,6 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_reactor::{next_turn, now, spawn_join};
+use procfs_core::FromRead;
+use procfs_core::process::{Schedstat, Stat};
 
 use crate::rig::{Opens, Rig, Work};
 
@@ -47,13 +49,9 @@ impl Spread {
 
 /// User and all processor time of this thread, in seconds. The kernel counts user time in ticks of 10 ms.
 fn times() -> (f64, f64) {
-    let read = |name| std::fs::read_to_string(format!("/proc/thread-self/{name}")).unwrap_or_default();
-    let stat = read("stat");
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-    let ticks = |at: usize| fields.get(at).and_then(|text| text.parse::<f64>().ok()).unwrap_or(0.0);
-    let run = read("schedstat");
-    let ns = run.split_whitespace().next().and_then(|text| text.parse::<f64>().ok()).unwrap_or(0.0);
-    (ticks(11) / 100.0, ns / 1e9)
+    let ticks = Stat::from_file("/proc/thread-self/stat").map_or(0, |stat| stat.utime);
+    let ns = Schedstat::from_file("/proc/thread-self/schedstat").map_or(0, |stat| stat.sum_exec_runtime);
+    (ticks as f64 / 100.0, ns as f64 / 1e9)
 }
 
 /// What callgrind counts lies between these two: it is told their names (`ops/bench instructions`).

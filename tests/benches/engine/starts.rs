@@ -9,6 +9,8 @@ use std::rc::Rc;
 use ashlar_reactor::now;
 use ashlar_store::format::Layout;
 use ashlar_store::lane::{Lane, LaneConfig};
+use procfs_core::FromRead;
+use procfs_core::process::StatM;
 
 use crate::Settings;
 use crate::load::{self, Until};
@@ -93,9 +95,8 @@ fn shape(settings: &Settings, path: &Path) -> Result<Shape, String> {
 
 /// Memory that this process has, in bytes.
 fn resident() -> Result<f64, String> {
-    let pages = std::fs::read_to_string("/proc/self/statm").map_err(text("read the use of memory"))?;
-    let pages = pages.split_whitespace().nth(1).and_then(|pages| pages.parse::<f64>().ok());
-    Ok(pages.ok_or("the use of memory is no number")? * 4096.0)
+    let pages = StatM::from_file("/proc/self/statm").map_err(text("read the use of memory"))?;
+    Ok(pages.resident as f64 * 4096.0)
 }
 
 async fn open(shape: &Shape, epoch: u32, after: &str) -> Result<Rc<Rig>, String> {

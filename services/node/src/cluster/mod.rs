@@ -294,6 +294,6 @@ pub fn called(settings: Option<&ClusterSettings>) -> String {
     if let Some(name) = settings.and_then(|settings| settings.name.as_ref()) {
         return name.to_string();
     }
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_lowercase();
+    let name = rustix::system::uname().nodename().to_string_lossy().to_lowercase();
     Name::parse(&name).map_or_else(|_| "node".to_owned(), |name| name.to_string())
 }

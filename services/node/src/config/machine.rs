@@ -1,6 +1,7 @@
 //! What the configuration is checked against beside itself: the CPUs that this process may use.
 
-use std::fs;
+use procfs_core::FromRead;
+use procfs_core::process::Status;
 
 /// The machine that a configuration is for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,9 +13,9 @@ pub struct Machine {
 impl Machine {
     /// This one, as far as the process is allowed to use it (cgroups and taskset count).
     pub fn this() -> Machine {
-        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
-        let cpus = list.map(|list| parse_list(list.trim())).unwrap_or_default();
+        let ranges = Status::from_file("/proc/self/status").ok().and_then(|status| status.cpus_allowed_list);
+        let cpus: Vec<usize> =
+            ranges.into_iter().flatten().flat_map(|(first, last)| first as usize..=last as usize).collect();
         if cpus.is_empty() {
             // Without /proc there is still a number of CPUs; their names are a guess.
             let count = std::thread::available_parallelism().map_or(1, usize::from);
@@ -40,23 +41,13 @@ impl Machine {
     }
 }
 
-/// The kernel's list format (`0-3,8`). What does not fit it is left out.
-fn parse_list(list: &str) -> Vec<usize> {
-    let range = |part: &str| {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        Some(first.parse::<usize>().ok()?..=last.parse::<usize>().ok()?)
-    };
-    list.split(',').filter_map(range).flatten().collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn kernel_lists_are_read_and_written() {
-        let machine = Machine { cpus: parse_list("0-3,8,10-11") };
-        assert_eq!(machine.cpus, [0, 1, 2, 3, 8, 10, 11]);
+    fn cpu_list_uses_kernel_range_syntax() {
+        let machine = Machine { cpus: vec![0, 1, 2, 3, 8, 10, 11] };
         assert_eq!(machine.cpu_list(), "0-3,8,10-11");
     }
 

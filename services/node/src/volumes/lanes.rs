@@ -5,6 +5,7 @@ use std::sync::Arc;
 use ashlar_reactor::world::ReactorWorld;
 use ashlar_reactor::{CoreId, CoresHandle, Error as ReactorError};
 use ashlar_store::lane::{LaneConfig, LaneSite, SlabMap};
+use procfs_core::{FromRead, Meminfo};
 
 use super::devices::Device;
 use super::part;
@@ -16,9 +17,7 @@ const CACHE_PART: u64 = 4;
 
 /// Checksum pages that each of so many lanes may keep: those of all space if memory allows (PROTOCOL S11).
 pub(super) fn config(lanes: u64) -> LaneConfig {
-    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let kib = total.and_then(|rest| rest.trim().trim_end_matches("kB").trim().parse::<u64>().ok());
+    let kib = Meminfo::from_file("/proc/meminfo").ok().map(|memory| memory.mem_total / 1024);
     let default = LaneConfig::default();
     let pages = kib.map(|kib| kib / 4 / CACHE_PART / lanes.max(1));
     let cache_pages = pages.and_then(|pages| usize::try_from(pages).ok()).unwrap_or(default.cache_pages);
