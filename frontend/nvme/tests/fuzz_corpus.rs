@@ -6,6 +6,9 @@ mod harness;
 use std::fs;
 use std::path::Path;
 
+use rand::{RngCore, SeedableRng};
+use rand_xoshiro::SplitMix64;
+
 /// Mutations per corpus file: about two seconds of an unoptimised build for the whole corpus.
 const MUTATIONS: u32 = 500;
 
@@ -22,18 +25,6 @@ fn corpus() -> Vec<(String, Vec<u8>)> {
     files
 }
 
-/// A small generator with a fixed seed, so that a failure comes again.
-struct XorShift(u64);
-
-impl XorShift {
-    fn next(&mut self) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0
-    }
-}
-
 #[test]
 fn corpus_and_its_truncations_keep_every_promise() {
     let files = corpus();
@@ -48,13 +39,13 @@ fn corpus_and_its_truncations_keep_every_promise() {
 
 #[test]
 fn mutations_of_the_corpus_keep_every_promise() {
-    let mut random = XorShift(0x0A51_A201);
+    let mut random = SplitMix64::seed_from_u64(0x0A51_A201);
     for (name, bytes) in corpus() {
         println!("{name}");
         for _ in 0..MUTATIONS {
             let mut mutant = bytes.clone();
-            for _ in 0..=random.next() % 4 {
-                let r = random.next();
+            for _ in 0..=random.next_u64() % 4 {
+                let r = random.next_u64();
                 // Headers are short: half of the mutations hit the first 32 bytes.
                 let reach = if r & 1 == 0 { mutant.len().min(32) } else { mutant.len() };
                 let at = (r >> 8) as usize % reach.max(1);
@@ -69,10 +60,10 @@ fn mutations_of_the_corpus_keep_every_promise() {
 
 #[test]
 fn noise_keeps_every_promise() {
-    let mut random = XorShift(0x5EED);
+    let mut random = SplitMix64::seed_from_u64(0x5EED);
     for len in [0, 1, 7, 8, 16, 24, 72, 128, 160, 1032, 4104] {
         for _ in 0..50 {
-            let noise: Vec<u8> = (0..len).map(|_| random.next() as u8).collect();
+            let noise: Vec<u8> = (0..len).map(|_| random.next_u64() as u8).collect();
             harness::decode_everything(&noise);
         }
     }

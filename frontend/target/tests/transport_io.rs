@@ -4,6 +4,8 @@ mod rig;
 
 use std::collections::BTreeMap;
 
+use rand::{Rng, SeedableRng};
+use rand_xoshiro::SplitMix64;
 use rig::backend::pattern;
 use rig::wire::{Sgl, Wire, flush, read, rw};
 use rig::{Digests, Host, Rig, eventually};
@@ -127,16 +129,6 @@ fn r2ts_ascend_without_gaps_at_every_size() {
     rig.stop();
 }
 
-/// A fixed sequence of numbers.
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self, most: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        1 + (self.0 >> 33) as usize % most
-    }
-}
-
 /// A stream of commands of all kinds, as one string of bytes, and the identifiers in it.
 fn script(io: &Wire) -> (Vec<u8>, Vec<u16>) {
     let mut bytes = Vec::new();
@@ -191,8 +183,8 @@ fn a_stream_cut_after_every_byte_means_the_same() {
 #[test]
 fn a_stream_cut_anywhere_means_the_same() {
     for seed in 0..4 {
-        let mut dice = Dice(seed);
-        replay(Digests::ON, &mut || dice.roll(700));
+        let mut dice = SplitMix64::seed_from_u64(seed);
+        replay(Digests::ON, &mut || dice.random_range(1..=700));
     }
 }
 

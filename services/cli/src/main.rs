@@ -18,7 +18,6 @@ mod operation;
 mod output;
 mod perf;
 mod pool;
-mod random;
 mod replica;
 mod shell;
 mod support;

@@ -1,6 +1,9 @@
 //! Single changes can be followed on their way (docs/traces.md). All nodes choose the same ones, because they choose by
 //! the change's own number: nothing about it travels with the change.
 
+use rand::{RngCore, SeedableRng};
+use rand_xoshiro::SplitMix64;
+
 use crate::Instant;
 
 /// What makes a change one of a kind, on all nodes that see it.
@@ -49,12 +52,8 @@ pub struct Step {
 /// Whether a change with this sequence is one of those that are followed, if `share` of 2^64 are. A power of two in the
 /// sequence, such as every eighth write of a loop, is no pattern here.
 #[inline]
-pub const fn is_chosen(sequence: u64, share: u64) -> bool {
-    // Sebastiano Vigna's finalizer of SplitMix64.
-    let mut mixed = sequence.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    (mixed ^ (mixed >> 31)) < share
+pub fn is_chosen(sequence: u64, share: u64) -> bool {
+    SplitMix64::seed_from_u64(sequence).next_u64() < share
 }
 
 #[cfg(test)]

@@ -7,6 +7,8 @@ use std::time::Duration;
 use ashlar_reactor::{next_turn, now, spawn_join};
 use procfs_core::FromRead;
 use procfs_core::process::{Schedstat, Stat};
+use rand::{RngCore, SeedableRng};
+use rand_xoshiro::SplitMix64;
 
 use crate::rig::{Opens, Rig, Work};
 
@@ -40,8 +42,7 @@ struct Spread(Cell<u64>);
 
 impl Spread {
     fn below(&self, bound: u64) -> u64 {
-        let next =
-            self.0.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        let next = SplitMix64::seed_from_u64(self.0.get()).next_u64();
         self.0.set(next);
         ((u128::from(next) * u128::from(bound)) >> 64) as u64
     }

@@ -4,6 +4,9 @@
 use std::process::Child;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use rand::{Rng, SeedableRng};
+use rand_xoshiro::SplitMix64;
+
 use crate::rig::{Mirror, succeed, wait_until};
 
 /// Rounds where [`ROUNDS_VARIABLE`] does not say how many.
@@ -28,23 +31,19 @@ const OPENING_MS_MAX: u64 = 400;
 const PASSES: &str = "2";
 
 /// Draws the instants of the kills.
-struct Draw(u64);
+struct Draw(SplitMix64);
 
 impl Draw {
     fn new() -> Draw {
         let now_ns = SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |time| time.as_nanos() as u64);
         let seed = std::env::var(SEED_VARIABLE).map_or(now_ns, |seed| seed.parse().expect("a number"));
         println!("{SEED_VARIABLE}={seed}");
-        Draw(seed)
+        Draw(SplitMix64::seed_from_u64(seed))
     }
 
     /// A number below `end` (SplitMix64).
     fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed ^ (mixed >> 31)) % end
+        self.0.random_range(0..end)
     }
 }
 

@@ -1,7 +1,9 @@
 //! Which command comes next: offset and direction, without a division or a system call.
 
+use rand::{Rng, SeedableRng};
+use rand_xoshiro::SplitMix64;
+
 use super::plan::{Part, Pattern};
-use crate::random::Random;
 
 /// Where the next command goes, in units of the command's size, from 0 to below the number of units.
 #[derive(Debug, Clone)]
@@ -9,7 +11,7 @@ pub(crate) enum Offsets {
     /// Anywhere.
     Random {
         /// Source.
-        random: Random,
+        random: SplitMix64,
         /// Number of units.
         units: u64,
     },
@@ -28,7 +30,9 @@ impl Offsets {
     /// For a range of `units` units, at least one.
     pub(crate) fn new(pattern: Pattern, part: Part, units: u64, seed: u64) -> Self {
         match pattern {
-            Pattern::Random => Offsets::Random { random: Random::new(seed), units: units.max(1) },
+            Pattern::Random => {
+                Offsets::Random { random: SplitMix64::seed_from_u64(seed), units: units.max(1) }
+            }
             Pattern::Sequential => {
                 let at =
                     |index: u64| (u128::from(units) * u128::from(index) / u128::from(part.of.max(1))) as u64;
@@ -45,7 +49,7 @@ impl Offsets {
     #[inline]
     pub(crate) fn next(&mut self) -> u64 {
         match self {
-            Offsets::Random { random, units } => random.below(*units),
+            Offsets::Random { random, units } => random.random_range(0..*units),
             Offsets::Sequential { first, end, next } => {
                 let unit = *next;
                 *next = if unit + 1 == *end { *first } else { unit + 1 };

@@ -10,12 +10,13 @@ use std::time::Duration;
 use ashlar_initiator::{Done, Handler, HostError, IoQueue, Payload, Refused, Sink, Submitter, Token};
 use ashlar_nvme::{Lba, Nsid};
 use ashlar_reactor::{Instant, IoBuf, now, sleep_until, spawn_join};
+use rand::{RngCore, SeedableRng};
+use rand_xoshiro::SplitMix64;
 
 use super::offsets::{Offsets, Pace};
 use super::plan::QueuePlan;
 use super::progress::Live;
 use super::report::QueueTally;
-use crate::random::Random;
 
 /// Memory for what a queue writes. Each command in flight has its own bytes up to this; beyond it they share,
 /// so that a deep queue of large writes fits into memory.
@@ -114,7 +115,7 @@ struct Load {
     size: u32,
     blocks: u32,
     offsets: Offsets,
-    mix: Random,
+    mix: SplitMix64,
     /// Of 2^32, how many commands are reads.
     reads: u64,
     pace: Option<Pace>,
@@ -141,7 +142,7 @@ impl Load {
         let depth = usize::from(load.depth);
         // Queues differ, runs do not.
         let seed = u64::from(plan.qid);
-        let mut random = Random::new(seed ^ 0xD15C_0000);
+        let mut random = SplitMix64::seed_from_u64(seed ^ 0xD15C_0000);
         let mut tally = QueueTally::default();
         let mut payloads = Vec::new();
         if load.reads() > 0 {
@@ -152,7 +153,7 @@ impl Load {
             let own = (PAYLOAD_BYTES_MAX / load.size.max(1) as usize).clamp(1, depth);
             payloads.extend((0..own).map(|_| {
                 let mut buffer = IoBuf::heap(load.size as usize);
-                random.fill(&mut buffer);
+                random.fill_bytes(&mut buffer);
                 Payload::from(buffer)
             }));
         }
@@ -206,7 +207,7 @@ impl Load {
         let is_read = match self.reads {
             0 => false,
             reads if reads == 1 << 32 => true,
-            reads => (self.mix.next() >> 32) < reads,
+            reads => (self.mix.next_u64() >> 32) < reads,
         };
         let token = Token(u64::from(slot));
         let (kind, sent) = if is_read {

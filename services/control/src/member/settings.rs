@@ -1,6 +1,8 @@
 //! Who a member is, and its limits.
 
 use raft::{Config, ReadOnlyOption};
+use rand::{RngCore, SeedableRng};
+use rand_xoshiro::SplitMix64;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -96,10 +98,7 @@ impl Settings {
     }
 }
 
-/// A number that looks like chance: the finalizer of SplitMix64.
+/// Scrambles a number deterministically.
 fn mix(number: u64) -> u64 {
-    let mut mixed = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
+    SplitMix64::seed_from_u64(number).next_u64()
 }

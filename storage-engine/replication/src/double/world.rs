@@ -14,6 +14,8 @@ use ashlar_io::{
     BLOCK_BYTES, Buffer, Bug, Data, Disk, DiskError, DiskGeometry, Full, Instant, Tearing, World,
 };
 use parking_lot::Mutex;
+use rand::{RngCore, SeedableRng};
+use rand_xoshiro::SplitMix64;
 
 /// Polls of a test after which it counts as stuck.
 const STEPS_MAX: u64 = 10_000_000;
@@ -235,9 +237,9 @@ impl World for TestWorld {
     }
 
     fn random(&self) -> u64 {
-        let next = self.0.random.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        let next = SplitMix64::seed_from_u64(self.0.random.get()).next_u64();
         self.0.random.set(next);
-        next >> 16
+        next
     }
 
     async fn buffer(&self, blocks: usize) -> Bytes {

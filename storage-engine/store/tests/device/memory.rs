@@ -14,6 +14,8 @@ use ashlar_io::{
     BLOCK_BYTES, Buffer, Bug, Data, Disk, DiskError, DiskGeometry, DiskOperation, Full, Instant, Tearing,
     World,
 };
+use rand::{RngCore, SeedableRng};
+use rand_xoshiro::SplitMix64;
 
 /// Runs what never waits.
 pub(crate) fn run<T>(future: impl Future<Output = T>) -> T {
@@ -340,7 +342,7 @@ pub(crate) struct Coins(pub(crate) u64);
 
 impl Coins {
     pub(crate) fn toss(&mut self) -> bool {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = SplitMix64::seed_from_u64(self.0).next_u64();
         self.0 >> 63 == 1
     }
 }

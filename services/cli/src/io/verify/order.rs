@@ -1,8 +1,8 @@
 //! The order in which a pass visits its units: one after the other, or each exactly once at random.
 
 use clap::ValueEnum;
-
-use crate::random::Random;
+use rand::{RngCore, SeedableRng};
+use rand_xoshiro::SplitMix64;
 
 /// Order of a pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -27,11 +27,11 @@ pub(crate) struct Visits {
 impl Visits {
     /// `seed` decides the order if it is random.
     pub(crate) fn new(order: Order, units: u64, seed: u64) -> Self {
-        let mut random = Random::new(seed);
+        let mut random = SplitMix64::seed_from_u64(seed);
         let bits = u64::BITS - units.saturating_sub(1).leading_zeros();
         Self {
             units,
-            keys: (order == Order::Random).then(|| std::array::from_fn(|_| random.next())),
+            keys: (order == Order::Random).then(|| std::array::from_fn(|_| random.next_u64())),
             half_bits: bits.div_ceil(2).max(1),
         }
     }

@@ -2,8 +2,8 @@
 //! write and a checksum, so that a check can tell what happened to a block that is not what it should be.
 
 use ashlar_nvme::digest::crc32c;
-
-use crate::random::Random;
+use rand::{RngCore, SeedableRng};
+use rand_xoshiro::SplitMix64;
 
 /// A block of the pattern: the atomic unit of the store (NVME N8). A namespace with smaller blocks holds it
 /// in several of them, and must not tear it either.
@@ -12,7 +12,7 @@ pub(crate) const BLOCK_BYTES: usize = 4096;
 /// What is told apart within a block: the smallest logical block.
 const SECTOR_BYTES: usize = 512;
 
-const MAGIC: [u8; 8] = *b"ASHLARv1";
+const MAGIC: [u8; 8] = *b"ASHLARv2";
 
 /// Offsets of the fields in a sector, all little-endian: magic, seed, byte offset in the namespace,
 /// generation, CRC-32C of the sector with this field zero; noise from there on.
@@ -105,7 +105,7 @@ pub(crate) fn fill(block: &mut [u8], seed: u64, offset: u64, generation: Generat
         put(sector, CRC, &[0; 4]);
         let noise = seed ^ at.rotate_left(20) ^ (u64::from(generation.0) << 40);
         if let Some(rest) = sector.get_mut(NOISE..) {
-            Random::new(noise).fill(rest);
+            SplitMix64::seed_from_u64(noise).fill_bytes(rest);
         }
         let crc = crc32c(sector);
         put(sector, CRC, &crc.to_le_bytes());
