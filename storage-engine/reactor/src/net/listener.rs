@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::rc::Rc;
 
 use io_uring::{opcode, types};
@@ -31,14 +31,15 @@ impl std::fmt::Debug for Listener {
 impl Listener {
     /// Listens on `address`; port 0 takes a free one, see [`Listener::local_address`].
     pub fn bind(address: &SocketAddr) -> io::Result<Self> {
-        let fd = sys::tcp_socket(address)?;
-        sys::set_option(fd.as_fd(), libc::SOL_SOCKET, libc::SO_REUSEADDR, 1)?;
+        let socket = sys::tcp_socket(address)?;
+        socket.set_reuse_address(true)?;
         if address.is_ipv6() {
-            sys::set_option(fd.as_fd(), libc::IPPROTO_IPV6, libc::IPV6_V6ONLY, 1)?;
+            socket.set_only_v6(true)?;
         }
-        sys::bind_and_listen(fd.as_fd(), address, BACKLOG)?;
-        let address = sys::local_address(fd.as_fd())?;
-        Ok(Self { fd: Rc::new(fd), address, accepting: None })
+        socket.bind(&(*address).into())?;
+        socket.listen(BACKLOG)?;
+        let address = sys::ip_address(&socket.local_addr()?)?;
+        Ok(Self { fd: Rc::new(socket.into()), address, accepting: None })
     }
 
     /// Where it listens.

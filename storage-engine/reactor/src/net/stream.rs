@@ -2,19 +2,20 @@
 
 use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Shutdown, SocketAddr};
 use std::ops::Range;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::rc::Rc;
 use std::time::Duration;
 
 use io_uring::{opcode, squeue, types};
+use socket2::{SockAddr, SockRef, TcpKeepalive};
 
 use crate::buffer::IoBuf;
 use crate::net::Gather;
 use crate::net::provided::{Group, Received};
 use crate::ops::{Op, StreamOp, no_cleanup};
-use crate::sys::{self, RawAddress};
+use crate::sys;
 
 /// Options of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,15 +94,15 @@ impl Stream {
 
     /// Connects to `address`.
     pub async fn connect(address: &SocketAddr, options: StreamOptions) -> io::Result<Self> {
-        let stream = Self::from_fd(sys::tcp_socket(address)?);
+        let stream = Self::from_fd(sys::tcp_socket(address)?.into());
         // Buffer sizes must be set before the handshake to allow large windows.
         stream.set_options(options)?;
-        let resource = (Box::new(RawAddress::new(address)), Rc::clone(&stream.fd));
+        let resource = (Box::new(SockAddr::from(*address)), Rc::clone(&stream.fd));
         // SAFETY: the address is on the heap and owned by the operation.
         let op = unsafe {
             Op::submit(resource, no_cleanup, |(address, fd)| {
-                let at = (&raw const address.storage).cast();
-                opcode::Connect::new(types::Fd(fd.as_raw_fd()), at, address.len).build()
+                let at = address.as_ptr().cast();
+                opcode::Connect::new(types::Fd(fd.as_raw_fd()), at, address.len()).build()
             })
         };
         op.await.0.value()?;
@@ -110,43 +111,50 @@ impl Stream {
 
     /// Sets the options; Nagle's algorithm is off in any case.
     pub fn set_options(&self, options: StreamOptions) -> io::Result<()> {
-        let fd = self.fd.as_fd();
-        let bytes = i32::try_from(options.buffer_bytes).unwrap_or(i32::MAX);
-        let timeout_ms = i32::try_from(options.user_timeout.as_millis()).unwrap_or(i32::MAX);
-        sys::set_option(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY, 1)?;
-        sys::set_option(fd, libc::SOL_SOCKET, libc::SO_RCVBUF, bytes)?;
-        sys::set_option(fd, libc::SOL_SOCKET, libc::SO_SNDBUF, bytes)?;
-        sys::set_option(fd, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, timeout_ms)?;
+        // The kernel takes both values as an int.
+        let bytes = (options.buffer_bytes as usize).min(i32::MAX as usize);
+        let timeout = options.user_timeout.min(Duration::from_millis(i32::MAX as u64));
+        let socket = self.socket();
+        socket.set_tcp_nodelay(true)?;
+        socket.set_recv_buffer_size(bytes)?;
+        socket.set_send_buffer_size(bytes)?;
+        socket.set_tcp_user_timeout(Some(timeout))?;
         // Several probes within the time, so that one that gets lost ends nothing.
-        let timeout_s = timeout_ms / 1000;
-        sys::set_option(fd, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, (timeout_s / 2).max(1))?;
-        sys::set_option(fd, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, (timeout_s / 6).max(1))?;
-        sys::set_option(fd, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)
+        let [idle, interval] = [timeout / 2, timeout / 6].map(|time| time.max(Duration::from_secs(1)));
+        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(idle).with_interval(interval))
+    }
+
+    fn socket(&self) -> SockRef<'_> {
+        SockRef::from(&self.fd)
     }
 
     /// Our end's address.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
-        sys::local_address(self.fd.as_fd())
+        sys::ip_address(&self.socket().local_addr()?)
     }
 
     /// The other end's address.
     pub fn peer_address(&self) -> io::Result<SocketAddr> {
-        sys::peer_address(self.fd.as_fd())
+        sys::ip_address(&self.socket().peer_addr()?)
     }
 
     /// Ends both directions: receives and sends that wait end, and the peer is told.
     pub fn shut_down(&self) {
-        sys::shut_down(self.fd.as_fd());
+        // Fails only if the connection is already closed.
+        let _ = self.socket().shutdown(Shutdown::Both);
     }
 
     /// As [`Stream::shut_down`], but what the peer does not have yet never reaches it.
     pub fn abort(&self) {
-        sys::abort(self.fd.as_fd());
+        // Connecting to AF_UNSPEC resets the connection and discards unsent data (connect(2)).
+        let _ = rustix::net::connect_unspec(&self.fd);
+        // Wakes pending operations.
+        self.shut_down();
     }
 
     /// Tells the peer that nothing follows what was sent; receiving goes on.
     pub fn finish_sending(&self) {
-        sys::finish_sending(self.fd.as_fd());
+        let _ = self.socket().shutdown(Shutdown::Write);
     }
 
     /// Receives whatever has arrived into a shared buffer; `None` at the end of the stream. Waits for a
