@@ -55,11 +55,6 @@ pub trait Link: 'static {
 
     /// Breaks it, for both sides.
     fn close(&self);
-
-    /// Nobody else reads or changes what passes.
-    fn is_sealed(&self) -> bool {
-        false
-    }
 }
 
 /// Makes connections to one node.

@@ -275,10 +275,6 @@ impl Shared {
 impl Link for TcpLink {
     type Buffer = IoBuf;
 
-    fn is_sealed(&self) -> bool {
-        self.opens.is_some()
-    }
-
     async fn send(&self, head: &[u8], data: Option<FrozenBuf>) -> Result<(), Broken> {
         let shared = &self.shared;
         while shared.waiting_bytes.get() > WAITING_BYTES_MAX {

@@ -12,8 +12,7 @@ use uuid::Uuid;
 
 use super::code::{Coded, whole};
 use super::message::{
-    Address, Answer, Change, Greeting, Hello, HelloBefore, Numbered, PROTOCOL, PROTOCOL_BEFORE, Question,
-    Request, written,
+    Address, Answer, Change, Greeting, Hello, Numbered, PROTOCOL, Question, Request, written,
 };
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
@@ -97,10 +96,11 @@ fn answers() -> Vec<(&'static str, Answer)> {
 #[test]
 fn messages_are_written_as_ever() {
     let mut text = String::new();
-    let before = HelloBefore { protocol: PROTOCOL_BEFORE, cluster: id(1), node: id(2), instance: id(3) };
-    line(&mut text, "hello", &before);
-    let HelloBefore { cluster, node, instance, .. } = before;
-    line(&mut text, "hello-2", &Hello { protocol: PROTOCOL, cluster, node, instance, core: 7 });
+    line(
+        &mut text,
+        "hello",
+        &Hello { protocol: PROTOCOL, cluster: id(1), node: id(2), instance: id(3), core: 7 },
+    );
     line(&mut text, "welcome", &Greeting::Welcome { instance: id(3) });
     line(&mut text, "refused", &Greeting::Refused { why: "no".to_owned() });
     let address = Address { volume: id(4), replica: ReplicaId(id(5)), shard: 6, epoch: 3 };

@@ -51,8 +51,8 @@ pub(super) struct Tenant {
     volumes: RefCell<BTreeMap<Uuid, u32>>,
     /// What was, and under which epochs: most have thousands of volumes, and lose few.
     lost: RefCell<BTreeMap<Uuid, u32>>,
-    /// Its cores. The version before does not say which one it is: all of them are one.
-    callers: RefCell<BTreeMap<Option<u16>, Rc<Caller>>>,
+    /// Session state for each core of the primary.
+    callers: RefCell<BTreeMap<u16, Rc<Caller>>>,
 }
 
 /// A core of such a process.
@@ -84,22 +84,11 @@ impl Tenant {
 
     /// A new session of a core: waits until everything of those before has ended (PROTOCOL R6). `None` if a newer one
     /// came.
-    pub(super) async fn begin(&self, core: Option<u16>) -> Option<(Rc<Caller>, u64)> {
+    pub(super) async fn begin(&self, core: u16) -> Option<(Rc<Caller>, u64)> {
         let caller = Rc::clone(self.callers.borrow_mut().entry(core).or_default());
-        // What a core asked without saying which one it is, it may ask again as itself, and the other way round.
-        let is_one = |other: &Option<u16>| *other == core || core.is_none() || other.is_none();
-        let before: Vec<Rc<Caller>> = self
-            .callers
-            .borrow()
-            .iter()
-            .filter(|(other, _)| is_one(other))
-            .map(|(_, one)| Rc::clone(one))
-            .collect();
-        before.iter().for_each(|one| one.session.set(one.session.get() + 1));
-        let session = caller.session.get();
-        for one in before {
-            one.below(1).await;
-        }
+        let session = caller.session.get() + 1;
+        caller.session.set(session);
+        caller.below(1).await;
         caller.is_newest(session).then_some((caller, session))
     }
 

@@ -17,8 +17,7 @@ use super::code;
 use super::guard::{Guard, Ledger, Tenant};
 use super::held::HeldPeer;
 use super::message::{
-    Address, Answer, Change, Greeting, Hello, HelloBefore, Numbered, PROTOCOL, PROTOCOL_BEFORE, Question,
-    Request, written,
+    Address, Answer, Change, Greeting, Hello, Numbered, PROTOCOL, Question, Request, written,
 };
 use crate::local::LocalPeer;
 use crate::membership::ReplicaId;
@@ -198,12 +197,10 @@ impl<W: World, L: Ledger> Holder<W, L> {
     }
 
     /// Who has connected, or why that is refused.
-    fn greet(&self, head: &[u8]) -> Result<(Rc<Tenant>, Option<u16>), String> {
-        let now = code::whole::<Hello>(head).map(|hello| (hello.common(), Some(hello.core)));
-        let before = || Some((code::whole::<HelloBefore>(head)?, None));
-        let (hello, core) = now.or_else(before).ok_or("it does not begin with a greeting")?;
-        let HelloBefore { protocol, cluster, node, instance } = hello;
-        if ![PROTOCOL_BEFORE, PROTOCOL].contains(&protocol) {
+    fn greet(&self, head: &[u8]) -> Result<(Rc<Tenant>, u16), String> {
+        let Hello { protocol, cluster, node, instance, core } =
+            code::whole(head).ok_or("it does not begin with a greeting")?;
+        if protocol != PROTOCOL {
             return Err(format!(
                 "node {node} speaks version {protocol} of the protocol, and this one {PROTOCOL}"
             ));

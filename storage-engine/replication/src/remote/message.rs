@@ -9,11 +9,8 @@ use crate::digest::Digest;
 use crate::membership::ReplicaId;
 use crate::peer::{Checksums, PeerError, Report};
 
-/// Version of all this. Others are refused, with both named, but for the one before.
+/// Version of the replication protocol. A peer with another version is rejected.
 pub(crate) const PROTOCOL: u32 = 2;
-
-/// The version before: its first message names no core.
-pub(crate) const PROTOCOL_BEFORE: u32 = 1;
 
 /// The first message, by whoever connects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,23 +22,6 @@ pub(crate) struct Hello {
     pub(crate) instance: Uuid,
     /// Which of its cores: each has a session of its own with every core that it needs.
     pub(crate) core: u16,
-}
-
-/// The same in the version before.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct HelloBefore {
-    pub(crate) protocol: u32,
-    pub(crate) cluster: Uuid,
-    pub(crate) node: Uuid,
-    pub(crate) instance: Uuid,
-}
-
-impl Hello {
-    /// What both versions have.
-    pub(crate) fn common(&self) -> HelloBefore {
-        let Self { protocol, cluster, node, instance, .. } = *self;
-        HelloBefore { protocol, cluster, node, instance }
-    }
 }
 
 /// The answer to [`Hello`].
@@ -168,7 +148,6 @@ pub(crate) struct Numbered<T> {
 }
 
 coded!(struct Hello { protocol, cluster, node, instance, core });
-coded!(struct HelloBefore { protocol, cluster, node, instance });
 coded!(enum Greeting { 0 => Welcome { instance }, 1 => Refused { why } });
 coded!(struct Address { volume, replica, shard, epoch });
 coded!(enum Request {

@@ -21,9 +21,7 @@ use uuid::Uuid;
 use super::code;
 use super::guard::{LEASE, TRUSTED};
 use super::holder::Identity;
-use super::message::{
-    Answer, Greeting, Hello, HelloBefore, Numbered, PROTOCOL, PROTOCOL_BEFORE, Request, written,
-};
+use super::message::{Answer, Greeting, Hello, Numbered, PROTOCOL, Request, written};
 use crate::membership::ReplicaId;
 use crate::peer::{DataOf, PeerError};
 
@@ -57,8 +55,6 @@ pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
     own: Identity,
     /// The core that it belongs to.
     core: u16,
-    /// The other side did not take the first message in the form of this version: it may know the one before.
-    speaks_before: Cell<bool>,
     link: RefCell<Option<Rc<D::Link>>>,
     /// The process at the other end, as it was last.
     other: Cell<Option<Uuid>>,
@@ -85,7 +81,6 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             dial,
             own,
             core,
-            speaks_before: Cell::default(),
             link: RefCell::default(),
             other: Cell::default(),
             next: Cell::new(1),
@@ -141,8 +136,6 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
                     self.hear(&link).await;
                     self.link.take();
                     link.close();
-                    // It may have been upgraded.
-                    self.speaks_before.set(false);
                 }
                 Err(error) => {
                     tracing::debug!(%error, "no connection to another node");
@@ -156,25 +149,12 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     async fn greet(&self) -> Result<Rc<D::Link>, Broken> {
         let link = self.dial.dial().await?;
         let Identity { cluster, node, instance } = self.own;
-        // Version 0.1 seals nothing.
-        let speaks_before = self.speaks_before.get() && !link.is_sealed();
-        let hello = if speaks_before {
-            written(&HelloBefore { protocol: PROTOCOL_BEFORE, cluster, node, instance })
-        } else {
-            written(&Hello { protocol: PROTOCOL, cluster, node, instance, core: self.core })
-        };
+        let hello = written(&Hello { protocol: PROTOCOL, cluster, node, instance, core: self.core });
         link.send(&hello, None).await?;
-        // Version 0.1 closes the connection before its refusal is sent.
-        let greeting = link
-            .receive()
-            .await
-            .inspect_err(|_| self.speaks_before.set(!speaks_before && !link.is_sealed()))?;
+        let greeting = link.receive().await?;
         let instance = match code::whole(&greeting.head) {
             Some(Greeting::Welcome { instance }) => instance,
-            Some(Greeting::Refused { why }) => {
-                self.speaks_before.set(!speaks_before);
-                return Err(Broken(why));
-            }
+            Some(Greeting::Refused { why }) => return Err(Broken(why)),
             None => return Err(Broken("the other side does not greet".to_owned())),
         };
         if self.other.replace(Some(instance)) != Some(instance) {
