@@ -58,7 +58,7 @@ pub fn configuration_with(
     device: &str,
 ) -> String {
     // Nodes that want their data sealed, and others, get on with each other.
-    let insecure = name != "b";
+    let insecure = if name == "b" { "false" } else { "\"data\"" };
     let mut text = format!("[state]\ndirectory = \"{}\"\n", folder.join("state").display());
     let _ = write!(
         text,

@@ -1,5 +1,4 @@
-//! Connections to other members, with TLS. Those that a version before runs do not speak it with each other: where it
-//! is allowed, they are spoken to without.
+//! Outgoing TLS connections to other members.
 
 use std::fmt;
 use std::io;
@@ -10,9 +9,9 @@ use std::time::Duration;
 
 use ashlar_proto::SERVER_NAME;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tonic::codegen::{Service, http::Uri};
@@ -23,19 +22,6 @@ use crate::trust::{self, Trust};
 /// How long a member may take to accept a connection, and to answer a ping on one.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Whether nodes take part that show no certificate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unproven {
-    /// They do, as all did in the version before. Whoever has a certificate shows it all the same.
-    Accepted,
-    /// They do not.
-    Refused,
-}
-
-/// A connection, with or without TLS.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
-
 /// What a node shows now.
 type Show = Arc<dyn Fn() -> Option<Arc<ClientConfig>> + Send + Sync>;
 
@@ -43,12 +29,11 @@ type Show = Arc<dyn Fn() -> Option<Arc<ClientConfig>> + Send + Sync>;
 #[derive(Clone)]
 pub(crate) struct Dialer {
     show: Show,
-    unproven: Unproven,
 }
 
 impl fmt::Debug for Dialer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Dialer").field("unproven", &self.unproven).finish_non_exhaustive()
+        f.debug_struct("Dialer").finish_non_exhaustive()
     }
 }
 
@@ -68,14 +53,14 @@ pub(crate) fn endpoint(address: &str) -> Result<Endpoint, Error> {
 /// Nobody is there, or somebody else.
 pub async fn connect_to_join(address: &str, authority: &str) -> Result<Channel, Box<dyn std::error::Error>> {
     let config = Arc::new(trust::joining(authority)?);
-    let dialer = Dialer { show: Arc::new(move || Some(Arc::clone(&config))), unproven: Unproven::Refused };
+    let dialer = Dialer { show: Arc::new(move || Some(Arc::clone(&config))) };
     Ok(dialer.connect(address).await?)
 }
 
 impl Dialer {
     /// Connects as a member.
-    pub(crate) fn member(trust: Arc<Trust>, unproven: Unproven) -> Self {
-        Self { show: Arc::new(move || trust.client()), unproven }
+    pub(crate) fn member(trust: Arc<Trust>) -> Self {
+        Self { show: Arc::new(move || trust.client()) }
     }
 
     /// A connection that is made when something is asked over it, and again after it broke.
@@ -88,32 +73,21 @@ impl Dialer {
         endpoint(address)?.connect_with_connector(self.clone()).await
     }
 
-    async fn dial(self, address: String) -> io::Result<TokioIo<Box<dyn Stream>>> {
-        let connect = async || {
-            let stream = TcpStream::connect(&address).await?;
-            stream.set_nodelay(true)?;
-            io::Result::Ok(stream)
-        };
-        let proven = match (self.show)() {
-            Some(config) => {
-                let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
-                let connected = TlsConnector::from(config).connect(name, connect().await?).await;
-                let connected = connected.map(|stream| TokioIo::new(Box::new(stream) as Box<dyn Stream>));
-                connected.map_err(|error| {
-                    io::Error::other(format!("whoever is there does not show that it is a member: {error}"))
-                })
-            }
-            None => Err(io::Error::other("this node does not know yet by what it knows members")),
-        };
-        match proven {
-            Err(_) if self.unproven == Unproven::Accepted => Ok(TokioIo::new(Box::new(connect().await?))),
-            proven => proven,
-        }
+    async fn dial(self, address: String) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
+        let config =
+            (self.show)().ok_or_else(|| io::Error::other("this node does not have the cluster CA yet"))?;
+        let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
+        let stream = TcpStream::connect(&address).await?;
+        stream.set_nodelay(true)?;
+        let handshake = TlsConnector::from(config).connect(name, stream).await;
+        handshake.map(TokioIo::new).map_err(|error| {
+            io::Error::other(format!("failed to authenticate the peer as a cluster member: {error}"))
+        })
     }
 }
 
 impl Service<Uri> for Dialer {
-    type Response = TokioIo<Box<dyn Stream>>;
+    type Response = TokioIo<TlsStream<TcpStream>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 

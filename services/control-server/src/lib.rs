@@ -63,7 +63,7 @@ mod seat;
 mod trust;
 mod wire;
 
-pub use dial::{Unproven, connect_to_join};
+pub use dial::connect_to_join;
 pub use leader::MEMBER;
 pub use mark::forbid_older;
 pub use plane::{ControlPlane, Disk, PlaneError, Settings};

@@ -22,8 +22,7 @@ use crate::plane::ControlPlane;
 /// What data cores of different nodes tell each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Data {
-    /// Nobody else reads or changes it. Nodes of version 0.1 cannot do that: with them it is in the clear as long as it
-    /// stays on this machine.
+    /// Encrypted and authenticated. Unencrypted connections are rejected.
     Sealed,
     /// It is in the clear, but for nodes that want it otherwise.
     Open,

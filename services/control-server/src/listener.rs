@@ -1,5 +1,4 @@
-//! Connections of members, nodes and people, up to a limit, and none that does not say at once what it wants: HTTP/2,
-//! TLS, or a data core.
+//! Accepts connections on the cluster port, enforces connection limits, and routes each by its first bytes.
 
 use std::collections::HashMap;
 use std::io;
@@ -23,11 +22,8 @@ const CONNECTIONS_MAX: usize = 4096;
 /// Connections of one address at a time; others of it are closed. So nobody alone keeps the others out.
 const CONNECTIONS_PER_ADDRESS: usize = 1024;
 
-/// How long a client may take to say that it speaks HTTP/2.
+/// Maximum time for a client to send the bytes that identify its protocol.
 const GREETING_MAX: Duration = Duration::from_secs(5);
-
-/// What every HTTP/2 client says first (RFC 9113, section 3.4).
-const GREETING: &[u8; GREETING_BYTES] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// What every TLS client says first: a handshake record of a version 3.x (RFC 8446, section 5.1).
 const TLS: &[u8] = &[0x16, 0x03];
@@ -96,12 +92,10 @@ impl Admitted {
 pub struct Doors {
     /// To data cores, in the clear.
     pub links: mpsc::Sender<Link>,
-    /// Whether that is allowed from other machines.
+    /// Whether unencrypted replication connections are accepted.
     pub data: Data,
     /// With TLS.
     pub secured: mpsc::Sender<Admitted>,
-    /// Without, if that is allowed.
-    pub plain: Option<mpsc::Sender<io::Result<Admitted>>>,
 }
 
 /// Accepts connections until nobody takes those with TLS any more.
@@ -119,29 +113,24 @@ pub async fn admit(listener: TcpListener, doors: Doors) {
         };
         let Some(guest) = Guest::enter(&crowd, from.ip()) else { continue };
         let room = Room { _guest: guest, _permit: permit };
-        let Doors { links, data, secured, plain } = doors.clone();
-        let may_be_open = data == Data::Open || from.ip().to_canonical().is_loopback();
+        let Doors { links, data, secured } = doors.clone();
         tokio::spawn(async move {
             // Whoever has gone takes nobody.
-            match (tokio::time::timeout(GREETING_MAX, wish(&stream)).await, plain) {
-                (Ok(Some(Wish::Http)), Some(plain)) => {
-                    drop(plain.send(Ok(Admitted { stream, room })).await);
-                }
-                (Ok(Some(Wish::Http)), None) => {
-                    tracing::debug!(%from, "a connection without TLS was refused");
-                }
-                (Ok(Some(Wish::Tls)), _) => {
+            match tokio::time::timeout(GREETING_MAX, wish(&stream)).await {
+                Ok(Some(Wish::Tls)) => {
                     drop(secured.send(Admitted { stream, room }).await);
                 }
-                (Ok(Some(Wish::Core(core))), _) if may_be_open => {
+                Ok(Some(Wish::Core(core))) if data == Data::Open => {
                     if let Ok(link) = links::accept_open(stream, core, room).await {
                         drop(links.send(link).await);
                     }
                 }
-                (Ok(Some(Wish::Core(_))), _) => {
+                Ok(Some(Wish::Core(_))) => {
                     tracing::debug!(%from, "a data core of another node was refused: it encrypts nothing");
                 }
-                (Ok(None) | Err(_), _) => {}
+                Ok(None) | Err(_) => {
+                    tracing::debug!(%from, "rejected a connection that did not start a TLS handshake")
+                }
             }
         });
     }
@@ -150,7 +139,6 @@ pub async fn admit(listener: TcpListener, doors: Doors) {
 /// What a client wants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Wish {
-    Http,
     Tls,
     Core(u16),
 }
@@ -161,16 +149,13 @@ async fn wish(stream: &TcpStream) -> Option<Wish> {
     loop {
         let len = stream.peek(&mut bytes).await.ok().filter(|len| *len > 0)?;
         let seen = bytes.get(..len)?;
-        if seen == GREETING {
-            return stream.set_nodelay(true).is_ok().then_some(Wish::Http);
-        }
         if seen.starts_with(TLS) {
             return stream.set_nodelay(true).is_ok().then_some(Wish::Tls);
         }
         if len == GREETING_BYTES {
             return links::core_of(seen).map(Wish::Core);
         }
-        if !GREETING.starts_with(seen) && !TLS.starts_with(seen) && !links::may_be(seen) {
+        if !TLS.starts_with(seen) && !links::may_be(seen) {
             return None;
         }
         tokio::time::sleep(PAUSE).await;

@@ -20,7 +20,7 @@ use tonic::Status;
 use uuid::Uuid;
 
 use crate::channels::Channels;
-use crate::dial::{Dialer, Unproven, connect_to_join};
+use crate::dial::{Dialer, connect_to_join};
 use crate::figures::{Counts, Timed};
 use crate::mark::Mark;
 use crate::record::{Place, Record, RecordError};
@@ -39,8 +39,6 @@ pub struct Settings {
     pub folder: PathBuf,
     /// Where others reach it: `HOST:PORT`.
     pub address: String,
-    /// Whether other nodes take part that show no certificate.
-    pub unproven: Unproven,
     /// What people call the node.
     pub name: String,
     /// The node's id, as its devices name it; without devices it is known by its member's disk.
@@ -88,10 +86,9 @@ pub enum PlaneError {
     /// It is no token.
     #[error("that is not a token; `ashlar cluster token` on a member prints one: HOST:PORT/SECRET")]
     NoToken,
-    /// A version before made it.
+    /// The token does not contain a CA fingerprint in the current format.
     #[error(
-        "the token does not say by what members are known: make it on a member that has this version, or join with \
-         insecure = true in the [cluster] of this node's configuration"
+        "the join token is truncated or was issued by Ashlar 0.2 or earlier; create one with `ashlar cluster token` on a member that runs version 0.3 or later"
     )]
     OldToken,
     /// There are databases, and nothing says whose.
@@ -183,7 +180,7 @@ impl ControlPlane {
     /// and stops nothing else: volumes are served without it (design D6).
     pub async fn start(settings: Settings) -> Arc<Self> {
         let trust = Arc::new(Trust::of(&settings.folder));
-        let dialer = Dialer::member(Arc::clone(&trust), settings.unproven);
+        let dialer = Dialer::member(Arc::clone(&trust));
         let plane = Arc::new(Self {
             settings,
             counts: Arc::default(),
@@ -363,15 +360,9 @@ impl ControlPlane {
             }
         };
         let unreached = |why: String| PlaneError::NotReached { address: address.to_owned(), why };
-        let channel = match (trust::authority_in(secret), self.settings.unproven) {
-            (Some(authority), _) => {
-                connect_to_join(address, authority).await.map_err(|error| unreached(cause(&*error)))?
-            }
-            (None, Unproven::Accepted) => {
-                self.dialer.connect(address).await.map_err(|error| unreached(cause(&error)))?
-            }
-            (None, Unproven::Refused) => return Err(PlaneError::OldToken),
-        };
+        let fingerprint = trust::authority_in(secret).ok_or(PlaneError::OldToken)?;
+        let channel =
+            connect_to_join(address, fingerprint).await.map_err(|error| unreached(cause(&*error)))?;
         let request = AddMemberRequest {
             secret: secret.to_owned(),
             disk: record.disk.to_string(),

@@ -15,7 +15,7 @@ use ashlar_control::state::{ClusterChange, ControlMember, State};
 use tonic::Status;
 
 use crate::clock::now_ms;
-use crate::dial::{Dialer, Unproven};
+use crate::dial::Dialer;
 use crate::leader::refusal;
 use crate::living;
 use crate::plane::{ControlPlane, Disk, PlaneError};
@@ -130,7 +130,7 @@ pub fn recover(folder: &Path, open: Open, address: &str) -> Result<PathBuf, Plan
 pub async fn check_lost(salvage: &Salvage) -> Result<(), PlaneError> {
     let Salvage { identity, state, .. } = salvage;
     let trust = Trust::known(identity.cluster, state.authority());
-    let dialer = Dialer::member(Arc::new(trust), Unproven::Accepted);
+    let dialer = Dialer::member(Arc::new(trust));
     living::led(&dialer, *identity, living::others(*identity, state))
         .await
         .map_or(Ok(()), |by| Err(PlaneError::Lives(by)))
@@ -165,7 +165,7 @@ impl ControlPlane {
         let Backup { incarnation, state } = backup;
         let (cluster, incarnation) = (state.cluster, *incarnation);
         let trust = Arc::new(Trust::known(cluster, state.authority()));
-        let dialer = Dialer::member(trust, self.settings.unproven);
+        let dialer = Dialer::member(trust);
         // In the name of a member: strangers are told nothing.
         let Some((id, member)) = state.members.iter().next() else { return Ok(()) };
         let own = Identity { cluster, incarnation, id: *id, disk: member.disk };

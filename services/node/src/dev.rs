@@ -319,7 +319,7 @@ fn configuration(folder: &Path, number: u16, portal: u16) -> String {
     let folder = folder.display();
     format!(
         "[state]\ndirectory = \"{folder}/state\"\n\n[cores]\ncount = 1\npin = false\n\n[metrics]\nlisten = \"127.0.0.1:{metrics}\"\n\n\
-         [cluster]\nlisten = \"127.0.0.1:{cluster}\"\ninsecure = false\nname = \"node-{number}\"\n\n\
+         [cluster]\nlisten = \"127.0.0.1:{cluster}\"\nname = \"node-{number}\"\n\n\
          [[portal]]\nlisten = \"127.0.0.1:{portal}\"\n\n\
          [[pool]]\nname = \"main\"\n\n[[device]]\npath = \"{folder}/device\"\npool = \"main\"\n"
     )

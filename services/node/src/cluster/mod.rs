@@ -22,7 +22,7 @@ use ashlar_control::member::StorageFailure;
 use ashlar_control_server::access::{Hosts, Secured, greet};
 use ashlar_control_server::api::Door;
 use ashlar_control_server::listener::{Doors, admit};
-use ashlar_control_server::{ControlPlane, Disk, NodeFacts, Settings, Unproven, api};
+use ashlar_control_server::{ControlPlane, Disk, NodeFacts, Settings, api};
 use ashlar_control_store::RocksDisk;
 use ashlar_proto::control::v1::holder_service_server::HolderServiceServer;
 use ashlar_proto::reason::Reason;
@@ -101,8 +101,8 @@ impl Cluster {
         let address = settings.advertise.clone().unwrap_or_else(|| listens.to_string());
         let folder = state.join(FOLDER);
         let (name, node) = (called(Some(settings)), engine.and_then(|engine| engine.node()));
-        let (unproven, data) = (settings.unproven, settings.data);
-        let settings = Settings { folder, address, unproven, name, node, rebuild_after, open: open_disk };
+        let data = settings.data;
+        let settings = Settings { folder, address, name, node, rebuild_after, open: open_disk };
         let plane = ControlPlane::start(settings).await;
         let instance = Uuid::new_v4();
         let serving =
@@ -126,15 +126,10 @@ impl Cluster {
             routes.add_service(HolderServiceServer::new(holding));
         }
         let routes = routes.routes();
-        let plain = (unproven == Unproven::Accepted).then(|| {
-            let (plain, incoming) = mpsc::channel(1);
-            tokio::spawn(api::serve(routes.clone(), incoming));
-            plain
-        });
         let (secured, greeted) = mpsc::channel(GUESTS_WAITING);
         let ((member, members), (client, guests)) = (mpsc::channel(1), mpsc::channel(GUESTS_WAITING));
         let hosts = Hosts { members: member, clients: client, links: links.clone() };
-        tokio::spawn(admit(listener, Doors { links, data, secured, plain }));
+        tokio::spawn(admit(listener, Doors { links, data, secured }));
         tokio::spawn(greet(Arc::clone(&plane), greeted, hosts));
         tokio::spawn(api::serve(for_members(routes), members));
         let mut following = JoinSet::new();

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use ashlar_control_server::Unproven;
 use ashlar_control_server::links::Data;
 use toml::{Spanned, Value};
 
@@ -40,10 +39,7 @@ pub(super) fn settings(
 ) -> Option<ClusterSettings> {
     let table = table?.get_ref();
     let listen = check.accept(table.listen.span(), address(table.listen.get_ref(), Some(CLUSTER_PORT)));
-    let insecure = table.insecure.as_ref().and_then(|value| insecure(check, value));
-    // On the loopback there are clusters from before there were certificates.
-    let is_alone = listen.is_some_and(|listen| listen.ip().is_loopback());
-    let insecure = insecure.unwrap_or(if is_alone { Insecure::Everything } else { Insecure::Nothing });
+    let data = table.insecure.as_ref().and_then(|value| insecure(check, value)).unwrap_or(Data::Sealed);
     if let Some(listen) = listen {
         check.refuse_portals_address(table.listen.span(), listen, portals, "nodes need");
     }
@@ -56,32 +52,18 @@ pub(super) fn settings(
         );
     }
     let name = table.name.as_ref().and_then(|name| check.accept(name.span(), Name::parse(name.get_ref())));
-    let (unproven, data) = match insecure {
-        Insecure::Everything => (Unproven::Accepted, Data::Open),
-        Insecure::Data => (Unproven::Refused, Data::Open),
-        Insecure::Nothing => (Unproven::Refused, Data::Sealed),
-    };
     let topology = topology(check, &table.topology);
-    Some(ClusterSettings { listen: listen?, advertise, unproven, data, name, topology })
+    Some(ClusterSettings { listen: listen?, advertise, data, name, topology })
 }
 
-/// What need not be protected between nodes.
-#[derive(Debug, Clone, Copy)]
-enum Insecure {
-    Nothing,
-    Data,
-    Everything,
-}
-
-fn insecure(check: &mut Check<'_>, value: &Spanned<Value>) -> Option<Insecure> {
+fn insecure(check: &mut Check<'_>, value: &Spanned<Value>) -> Option<Data> {
     match value.get_ref() {
-        Value::Boolean(false) => Some(Insecure::Nothing),
-        Value::Boolean(true) => Some(Insecure::Everything),
-        Value::String(text) if text == "data" => Some(Insecure::Data),
+        Value::Boolean(false) => Some(Data::Sealed),
+        Value::String(text) if text == "data" => Some(Data::Open),
         other => {
             check.refuse(
                 value.span(),
-                format!("{other} is not allowed; allowed are true, false and \"data\""),
+                format!("invalid value {other}: expected false, or \"data\" to disable encryption of replication traffic"),
             );
             None
         }

@@ -18,7 +18,6 @@ use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ashlar_control_server::Unproven;
 use ashlar_control_server::links::Data;
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_reactor::BufferCounts;
@@ -117,8 +116,6 @@ pub struct ClusterSettings {
     pub listen: SocketAddr,
     /// Where they reach this node, if not there: `HOST:PORT`.
     pub advertise: Option<String>,
-    /// Whether other nodes take part that show no certificate.
-    pub unproven: Unproven,
     /// Whether others may read what goes to copies.
     pub data: Data,
     /// What people call the node; the machine's name if not given.

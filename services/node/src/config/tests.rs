@@ -233,18 +233,20 @@ fn a_cluster_is_listened_to_where_others_can_reach_it() {
     let cluster = |keys: &str| config(&format!("{PORTAL}[cluster]\n{keys}")).cluster.expect("it is there");
     let settings = cluster("listen = \"127.0.0.1\"\nname = \"a\"\ntopology = { zone = \"z\" }\n");
     assert_eq!(settings.listen, "127.0.0.1:4421".parse().expect("an address"));
+    assert_eq!(settings.data, Data::Sealed, "loopback is no exception");
     assert_eq!(settings.topology, [("zone".to_owned(), "z".to_owned())].into());
-    let open = cluster("listen = \"0.0.0.0\"\nadvertise = \"n1.example:4421\"\ninsecure = true\n");
-    assert_eq!((open.advertise.as_deref(), open.unproven), (Some("n1.example:4421"), Unproven::Accepted));
+    let open = cluster("listen = \"0.0.0.0\"\nadvertise = \"n1.example:4421\"\n");
+    assert_eq!((open.advertise.as_deref(), open.data), (Some("n1.example:4421"), Data::Sealed));
     let closed = cluster("listen = \"192.0.2.1\"\ninsecure = \"data\"\n");
-    assert_eq!((closed.unproven, closed.data), (Unproven::Refused, Data::Open));
+    assert_eq!(closed.data, Data::Open);
     for safe in ["", "insecure = false\n"] {
         let safe = cluster(&format!("listen = \"192.0.2.1\"\n{safe}"));
-        assert_eq!((safe.unproven, safe.data), (Unproven::Refused, Data::Sealed));
+        assert_eq!(safe.data, Data::Sealed);
     }
     for (keys, message) in [
-        ("listen = \"127.0.0.1\"\ninsecure = \"a bit\"", "allowed are true, false"),
-        ("listen = \"0.0.0.0\"\ninsecure = true", "give advertise"),
+        ("listen = \"127.0.0.1\"\ninsecure = \"a bit\"", "expected false, or"),
+        ("listen = \"127.0.0.1\"\ninsecure = true", "expected false, or"),
+        ("listen = \"0.0.0.0\"", "give advertise"),
         ("listen = \"127.0.0.1:4420\"", "nodes need another port"),
         ("listen = \"127.0.0.1\"\nadvertise = \"nowhere\"", "allowed is HOST:PORT"),
         ("listen = \"127.0.0.1\"\nname = \"A b\"", "is not a name"),

@@ -462,8 +462,6 @@ fn a_cluster_that_lost_every_disk_comes_back_from_its_backup() {
     for member in &mut members {
         member.kill();
         std::fs::remove_dir_all(member.place.join("state")).expect("it is there");
-        // Such nodes listen to strangers, and say no to them.
-        member.config = member.config.replace("insecure = false", "insecure = true");
         member.start_again();
     }
     members[0].restore(backup).expect("nobody leads what was lost");
@@ -476,7 +474,7 @@ const GUESSES: u128 = 100;
 #[test]
 fn strangers_on_the_network_change_nothing() {
     let place = folder();
-    let mut node = Member::start(place.path(), "a", "");
+    let node = Member::start(place.path(), "a", "");
     node.found().expect("it is in none");
     let token = node.token().expect("it leads");
     let (address, secret) = token.split_once('/').expect("it has an address");
@@ -518,11 +516,6 @@ fn strangers_on_the_network_change_nothing() {
     });
     assert!(applied(&node) - before < GUESSES as f64, "each guess is in the log");
 
-    // Where nodes of a version before take part, they are listened to, and others speak TLS all the same.
-    node.kill();
-    node.config = node.config.replace("insecure = false", "insecure = true");
-    node.start_again();
-    runtime.block_on(async { assert_eq!(ask(plain()).await, [Code::PermissionDenied; 3]) });
     let other = Member::start(place.path(), "b", "");
     other.join(&token).expect("the token is good");
     other.wait("they hear each other", |cluster| {

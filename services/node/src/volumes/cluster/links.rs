@@ -67,14 +67,14 @@ async fn open(CoreAddress { address, core }: CoreAddress) -> io::Result<TcpLink>
     Ok(TcpLink::new(stream))
 }
 
-/// Connects to a core of a node: as this one wants it, and the other way if that one wants it otherwise.
+/// Dials a data core of another node. The connection is encrypted unless both nodes allow plaintext.
 #[derive(Debug)]
 pub(in crate::volumes) struct CoreDial {
     to: CoreAddress,
     wires: Wires,
     /// The last connection was sealed.
     is_sealed: Cell<bool>,
-    /// Something was heard on it, or it is no matter of seals that it was not made.
+    /// False if the last connection was established but never delivered a message.
     was_good: RefCell<Rc<Cell<bool>>>,
 }
 
@@ -86,11 +86,8 @@ impl CoreDial {
 
     /// Whether the next connection is to be sealed.
     fn seals(&self) -> bool {
-        let is_preferred = self.wires.data == Data::Sealed;
-        // What stays on this machine nobody else reads.
-        let may_be_open = !is_preferred || self.to.address.ip().to_canonical().is_loopback();
-        let wanted = if self.was_good.borrow().get() { is_preferred } else { !self.is_sealed.get() };
-        wanted || !may_be_open
+        let plaintext_was_rejected = !self.is_sealed.get() && !self.was_good.borrow().get();
+        self.wires.data == Data::Sealed || plaintext_was_rejected
     }
 }
 
@@ -104,8 +101,7 @@ impl Dial for CoreDial {
         let made = if seals { self.wires.sealed(self.to).await } else { open(self.to).await };
         *self.was_good.borrow_mut() = match &made {
             Ok(link) => link.is_heard(),
-            // It does not know how to do that.
-            Err(error) => Rc::new(Cell::new(error.kind() != ErrorKind::InvalidData)),
+            Err(_) => Rc::new(Cell::new(true)),
         };
         made.map_err(|error| Broken(format!("{}: {error}", self.to.address)))
     }
