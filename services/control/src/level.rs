@@ -1,14 +1,12 @@
-//! What all members of a cluster understand (CONTROL C8).
+//! Feature levels: the commands and stored formats that every member supports (CONTROL C8).
 //!
-//! A member never proposes what another one could not read, and every version still writes what the one before reads.
-//! So members of two versions that follow each other work together, and the earlier one can take its place again,
-//! until somebody says that this is over: `ashlar cluster finalize-upgrade` raises the level, and what is new can be
-//! used from then on. Members of earlier versions end, and say why.
+//! A member proposes only commands of the cluster's current level. Two consecutive versions can therefore run side by
+//! side, and an upgrade can be rolled back, until `ashlar cluster finalize-upgrade` raises the level. After that,
+//! members of the older version stop with an error.
 //!
-//! | level | since version | brings |
+//! | level | version | adds |
 //! |---|---|---|
-//! | 1 | 0.1 | all that is not named below |
-//! | 2 | 0.2 | classes, block sizes and places of volumes, limits for catching up |
+//! | 3 | 0.3 | baseline; lower levels are not supported |
 
 use serde::{Deserialize, Serialize};
 
@@ -20,21 +18,11 @@ use crate::command::Command;
 pub struct Level(pub u32);
 
 impl Level {
-    /// That of states and members which do not say.
-    pub const FIRST: Self = Self(1);
+    /// Lowest level that this version supports.
+    pub const FIRST: Self = Self(3);
 
     /// What this version understands.
-    pub const NEWEST: Self = Self(2);
-
-    pub(crate) fn is_first(&self) -> bool {
-        *self == Self::FIRST
-    }
-}
-
-impl Default for Level {
-    fn default() -> Self {
-        Self::FIRST
-    }
+    pub const NEWEST: Self = Self(3);
 }
 
 impl std::fmt::Display for Level {
@@ -64,15 +52,10 @@ impl Command {
     /// From which level on it may be proposed.
     pub fn level(&self) -> Level {
         match self {
-            Self::SetClass { .. } | Self::SetCatchUpLimit { .. } => Level(2),
-            Self::CreateVolume { class, block_size, near, .. }
-                if class.is_some() || !block_size.is_usual() || !near.is_empty() =>
-            {
-                Level(2)
-            }
-            // Who does not know this one is to end.
-            Self::SetLevel { .. } => Level::FIRST,
-            Self::AddToken { .. }
+            Self::SetClass { .. }
+            | Self::SetCatchUpLimit { .. }
+            | Self::SetLevel { .. }
+            | Self::AddToken { .. }
             | Self::UseToken { .. }
             | Self::SetAddress { .. }
             | Self::RegisterNode { .. }

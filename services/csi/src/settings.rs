@@ -130,10 +130,8 @@ impl Settings {
     /// Whether a volume is as these settings make one. What only machines need to know it does not show.
     pub(crate) fn fit(&self, volume: &Volume) -> bool {
         let Self { copies, failure_domain, class, block_size, connection: _ } = self;
-        // Nodes of an earlier version know no others, and do not say.
-        let seen = if volume.block_size == 0 { BLOCK_SIZE } else { volume.block_size };
         (copies, failure_domain, class, *block_size)
-            == (&volume.copies, &volume.failure_domain, &volume.class, seen)
+            == (&volume.copies, &volume.failure_domain, &volume.class, volume.block_size)
     }
 }
 

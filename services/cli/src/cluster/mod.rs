@@ -259,9 +259,9 @@ fn is_upgraded(cluster: &Cluster) -> bool {
     cluster.level >= cluster.newest_level
 }
 
-/// The member that was asked. One of a version before does not tell it from the one that answered.
+/// Returns whether this is the member that the CLI contacted.
 fn is_here(cluster: &Cluster, member: &Member) -> bool {
-    member.id == if cluster.asked == 0 { cluster.answered_by } else { cluster.asked }
+    member.id == cluster.asked
 }
 
 fn state(cluster: &Cluster, member: &Member) -> String {

@@ -59,8 +59,7 @@ impl ControlPlane {
                 // It was asked and answered in between.
                 let middle_ms = i64::try_from(begin_ms.midpoint(own_ms())).ok()?;
                 let clock_ahead_ms = millis(&answer.time?).saturating_sub(middle_ms);
-                let level = answer.level.max(Level::FIRST.0);
-                Some(MemberCheck { id: id.0, version: answer.version, clock_ahead_ms, level })
+                Some(MemberCheck { id: id.0, version: answer.version, clock_ahead_ms, level: answer.level })
             });
         }
         let mut members: Vec<MemberCheck> = asked.join_all().await.into_iter().flatten().collect();

@@ -56,7 +56,7 @@ impl ControlPlane {
 
     /// A node that joins understands all that the cluster uses.
     pub(super) async fn check_newcomer(&self, level: u32) -> Result<(), Status> {
-        let (knows, needed) = (Level(level).max(Level::FIRST), self.read(|state| state.level).await?);
+        let (knows, needed) = (Level(level), self.read(|state| state.level).await?);
         if knows >= needed {
             return Ok(());
         }
@@ -93,7 +93,8 @@ mod tests {
 
     #[test]
     fn an_upgrade_is_finalized_when_every_member_has_the_new_version() {
-        let mut state = State { level: Level::FIRST, ..State::new(Uuid::nil()) };
+        let previous = Level(1);
+        let mut state = State { level: previous, ..State::new(Uuid::nil()) };
         for id in [1, 2] {
             let member = ControlMember { disk: DiskId(Uuid::from_u128(id.into())), address: String::new() };
             state.members.insert(MemberId(id), member);
@@ -109,7 +110,7 @@ mod tests {
         };
         let silent = refused(&[check(1, Level::NEWEST)]);
         assert!(silent.contains("member 2 does not answer"), "{silent}");
-        let old = refused(&[check(1, Level::FIRST), check(2, Level::NEWEST)]);
+        let old = refused(&[check(1, previous), check(2, Level::NEWEST)]);
         assert!(old.contains("member 1 runs version 0.1."), "{old}");
         let all = [check(1, Level::NEWEST), check(2, Level::NEWEST)];
         assert_eq!(next(&state, &all).expect("all have it"), Some(Level::NEWEST));

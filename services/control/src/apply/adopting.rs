@@ -6,7 +6,6 @@ use super::Refusal;
 use super::volumes::leave;
 use crate::command::Recollection;
 use crate::ids::{NodeId, PoolId, ReplicaId, VolumeId};
-use crate::level::Level;
 use crate::state::{
     Adoption, Happening, List, Memory, Named, ReplicaChange, Segment, State, Volume, VolumeChange, Witness,
 };
@@ -38,8 +37,7 @@ pub(super) fn recall(
 pub(super) fn give_up(state: &mut State, node: NodeId) -> Result<(), Refusal> {
     let has_some =
         |one: &Adoption| one.newest.volume.pools().into_iter().any(|pool| state.witness_of(pool) == node);
-    // Earlier versions give up only nodes that are known.
-    let may_be_unknown = state.level >= Level(2) && state.adopting.values().any(has_some);
+    let may_be_unknown = state.adopting.values().any(has_some);
     if !state.nodes.contains_key(&node) && !may_be_unknown {
         return Err(Refusal::Unknown(format!("node {node}")));
     }
@@ -57,7 +55,7 @@ pub(super) fn forget(state: &mut State, id: VolumeId) -> Result<(), Refusal> {
         return Err(Refusal::Unknown(format!("volume {id}")));
     };
     let is_awaited = |pool| state.waits_for(state.witness_of(pool));
-    let are_others = state.level >= Level(2) && !state.others_awaited_for(&volume).is_empty();
+    let are_others = !state.others_awaited_for(&volume).is_empty();
     if are_others || volume.pools().into_iter().any(is_awaited) {
         return Err(Refusal::InUse(format!(
             "nodes have yet to say what they have of volume {}",
@@ -91,11 +89,8 @@ fn learn(state: &mut State, one: &Recollection) {
             if held.iter().any(is_left) {
                 return;
             }
-            // Who has given its copy up may be the only one to know who got it: without that, an old copy counts as the
-            // newest. Earlier versions do not mind that.
-            if held.is_empty() && state.level < Level(2) {
-                return;
-            }
+            // Keep the report even if the node has no replica left: it may be the only record of where the replica
+            // moved, without which a stale replica would be taken for the newest.
             Adoption { newest: memory.clone(), epoch: 0, held: BTreeSet::new() }
         }
         (Some(known), Some(memory)) if memory.at > known.newest.at => {
@@ -139,7 +134,7 @@ fn settle(state: &State, adoption: &Adoption) -> Option<Settled> {
         of_pool.insert(pool, *witnesses.get(&state.witness_of(pool))?);
     }
     // Who was given up may have known that others have it by now.
-    if state.level >= Level(2) && !state.others_awaited_for(volume).is_empty() {
+    if !state.others_awaited_for(volume).is_empty() {
         return None;
     }
     let mut settled = Settled { volume: volume.clone(), given_up: Vec::new() };

@@ -27,13 +27,14 @@ mod tests {
     #[test]
     fn the_level_only_rises() {
         let mut state = State { level: Level::FIRST, ..State::new(Uuid::nil()) };
+        let next = Level(Level::FIRST.0 + 1);
         let mut set = |level| {
             let entry = Entry { now_ms: 1, request: None, command: Command::SetLevel { level } };
             let is_done = apply(&mut state, &entry).is_ok();
             (is_done, state.level, state.events.len())
         };
-        assert_eq!(set(Level(2)), (true, Level(2), 1));
-        assert_eq!(set(Level(2)), (true, Level(2), 1), "nothing happens twice");
-        assert_eq!(set(Level(1)), (false, Level(2), 1));
+        assert_eq!(set(next), (true, next, 1));
+        assert_eq!(set(next), (true, next, 1), "nothing happens twice");
+        assert_eq!(set(Level::FIRST), (false, next, 1));
     }
 }

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Refusal, adopting, volumes};
 use crate::ids::{Instance, MemberId, NodeId, PoolId};
-use crate::level::Level;
 use crate::state::{Admission, Node, NodeChange, Pool, Replica, State};
 
 pub(super) fn register(
@@ -131,10 +130,8 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> Result<(), Refusal> {
     let State { devices, pools, .. } = state;
     devices.retain(|_, device| pools.contains_key(&device.pool));
     state.nodes.remove(&id);
-    if state.level >= Level(2) {
-        // Nobody waits for what it remembers any more.
-        adopting::settle_all(state);
-        state.count_promised();
-    }
+    // Nobody waits for what it remembers any more.
+    adopting::settle_all(state);
+    state.count_promised();
     Ok(())
 }

@@ -46,7 +46,6 @@ pub struct State {
     /// The cluster.
     pub cluster: Uuid,
     /// What all members understand.
-    #[serde(default)]
     pub level: Level,
     /// Rises with each command that changed something: watches go on from here (CONTROL C12).
     pub revision: u64,
@@ -59,10 +58,8 @@ pub struct State {
     /// Permissions to join, by the hashes of their secrets.
     pub tokens: Table<String, JoinToken>,
     /// What vouches for members to clients, by number: the last one signs.
-    #[serde(default)]
     pub authorities: Table<u32, Authority>,
     /// Who may manage the cluster over the network, by name.
-    #[serde(default)]
     pub credentials: Table<String, Credential>,
     /// Machines.
     pub nodes: Table<NodeId, Node>,
@@ -76,10 +73,8 @@ pub struct State {
     /// Without this nothing is freed (PROTOCOL R10), and until it is, the space is not promised to anybody else.
     pub leftovers: Table<PoolId, BTreeMap<ReplicaId, u64>>,
     /// Volumes about which a restored control plane knows too little yet to decide anything.
-    #[serde(default)]
     pub adopting: Table<VolumeId, Adoption>,
     /// Nodes that said what they remember, if the control plane was ever restored or recovered.
-    #[serde(default)]
     pub witnesses: Option<BTreeMap<NodeId, Witness>>,
     /// What happened, by number.
     pub events: Table<u64, Event>,

@@ -66,7 +66,6 @@ const HEAD: &str = "state";
 #[serde(deny_unknown_fields)]
 struct Head {
     cluster: Uuid,
-    #[serde(default, skip_serializing_if = "Level::is_first")]
     level: Level,
     revision: u64,
     now_ms: u64,
@@ -78,7 +77,6 @@ struct Head {
 /// What can be read of a [`Head`] of any version.
 #[derive(Debug, Deserialize)]
 struct HeadLevel {
-    #[serde(default)]
     level: Level,
 }
 
@@ -361,14 +359,5 @@ mod tests {
         rows.insert(0, Row { key: b"quota/1".to_vec(), value: b"1".to_vec() });
         let refused = State::from_rows(&rows).expect_err("it is of a later version").to_string();
         assert!(refused.contains("install that version"), "{refused}");
-    }
-
-    #[test]
-    fn before_the_upgrade_is_finalized_rows_are_as_the_version_before_knows_them() {
-        let state = State { level: Level::FIRST, ..State::new(Uuid::nil()) };
-        let head = state.rows().expect("they have a form").remove(0);
-        let text = String::from_utf8(head.value).expect("text");
-        let cluster = Uuid::nil();
-        assert_eq!(text, format!(r#"{{"cluster":"{cluster}","revision":0,"now_ms":0,"last_member":0}}"#));
     }
 }

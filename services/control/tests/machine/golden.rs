@@ -1,8 +1,8 @@
-//! What the first version wrote is read as ever, and gives what it gave: members of both versions apply the same log,
-//! and compare what they know (CONTROL C8).
+//! Golden samples of the Raft log and the resulting state. Members of different versions must encode and apply the
+//! same log identically (CONTROL C8).
 //!
-//! `golden/level-1.log` has at least one of each command of feature level 1. What it leads to is in `level-1.rows`,
-//! which `ASHLAR_WRITE_GOLDEN=1` writes anew: only before the first release.
+//! `golden/level-3.log` contains every command of feature level 3, and `level-3.rows` the resulting state.
+//! `ASHLAR_WRITE_GOLDEN=1` regenerates the rows, which is allowed only while the level is unreleased.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -20,7 +20,7 @@ fn path(name: &str) -> PathBuf {
 }
 
 fn log() -> Vec<String> {
-    let text = fs::read_to_string(path("level-1.log")).expect("it is there");
+    let text = fs::read_to_string(path("level-3.log")).expect("it is there");
     text.lines().map(str::to_owned).collect()
 }
 
@@ -42,8 +42,7 @@ fn the_log_has_each_command_of_its_level_and_is_written_as_ever() {
         let name = text.split("\"command\":{\"").nth(1).and_then(|rest| rest.split('"').next());
         seen.extend(name.map(str::to_owned));
     }
-    let later = ["set_class", "set_catch_up_limit", "set_level"].map(str::to_owned);
-    let first: BTreeSet<String> = commands().into_iter().filter(|name| !later.contains(name)).collect();
+    let first = commands();
     assert!(first.len() > 30, "{first:?}");
     assert_eq!(first.difference(&seen).collect::<Vec<_>>(), Vec::<&String>::new());
 }
@@ -64,7 +63,7 @@ fn the_log_leads_to_the_same_state_as_ever() {
         let (key, value) = (String::from_utf8_lossy(&key), String::from_utf8_lossy(&value));
         writeln!(text, "{key}\t{value}").expect("a string takes everything");
     }
-    let path = path("level-1.rows");
+    let path = path("level-3.rows");
     if std::env::var_os("ASHLAR_WRITE_GOLDEN").is_some() {
         fs::write(&path, &text).expect("the golden folder can be written");
     }

@@ -169,7 +169,7 @@ impl Follower {
         site.target.set_controller_ids(&(first..first + CONTROLLERS));
         let Ok(remembered) = site.serving.remembered() else { return false };
         let Some((at, state)) = site.plane.newer(self.at).await else { return false };
-        if let Err(error) = site.serving.enter(state.level, state.cluster).await {
+        if let Err(error) = site.serving.enter(state.cluster).await {
             tracing::debug!(%error, "it is not noted which cluster this node is in");
             return false;
         }

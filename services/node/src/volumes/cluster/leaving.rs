@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_control::Command;
 use ashlar_control::ids::{NodeId, PoolId, ReplicaId, VolumeId};
 use ashlar_control::state::State;
-use ashlar_control::{Command, Level};
 use ashlar_store::SegmentId;
 use imbl::OrdMap;
 use uuid::Uuid;
@@ -51,15 +51,11 @@ fn forgotten(state: &State, node: NodeId, held: &OrdMap<Uuid, Vec<SegmentState>>
     forgotten
 }
 
-/// Volumes of which nothing is here but records: what was heard of them, who took them over, when they were scrubbed.
-/// Control planes of the first feature level do not mind what was heard in another life of theirs.
-fn recorded(records: &Records, (life, level): (u64, Level)) -> BTreeSet<Uuid> {
+/// Returns the volumes that have metadata on this node (configuration, fencing or scrub records) but no replica.
+fn recorded(records: &Records) -> BTreeSet<Uuid> {
     let all = records.memories.keys().chain(records.taken.keys()).chain(records.scrubs.keys());
-    let is_of_this_life = |id: &Uuid| {
-        level >= Level(2) || records.memories.get(id).is_none_or(|memory| memory.at.incarnation == life)
-    };
     let is_mere = |id: &Uuid| !records.held.contains_key(id) && !records.elsewhere.contains_key(id);
-    all.copied().filter(|id| is_mere(id) && is_of_this_life(id)).collect()
+    all.copied().filter(is_mere).collect()
 }
 
 /// Those of them that were deleted. A control plane that waits for what this node remembers cannot say.
@@ -156,8 +152,7 @@ impl Serving {
     pub async fn forget_deleted(&self, in_use: impl Fn() -> BTreeSet<VolumeId>) -> Result<(), NotServed> {
         let life = || self.plane.identity().map(|identity| identity.incarnation);
         let (node, Some(begun)) = (self.target()?.node, life()) else { return Ok(()) };
-        let level = self.plane.look(|state| state.level).await.map_err(|status| failed(status.message()))?;
-        let recorded = recorded(&*self.engine.keeper.state().map_err(failed)?, (begun, level));
+        let recorded = recorded(&*self.engine.keeper.state().map_err(failed)?);
         let seen = self.plane.look(move |state| deleted(state, node, recorded)).await;
         let seen = seen.map_err(|status| failed(status.message()))?;
         if seen.is_empty() {
@@ -171,7 +166,7 @@ impl Serving {
         if life() != Some(begun) {
             return Ok(());
         }
-        let mut forgotten = self::recorded(&*self.engine.keeper.state().map_err(failed)?, (begun, level));
+        let mut forgotten = self::recorded(&*self.engine.keeper.state().map_err(failed)?);
         let in_use = in_use();
         forgotten.retain(|id| deleted.contains(id) && !in_use.contains(&VolumeId(*id)));
         self.forget(forgotten).await
@@ -231,7 +226,7 @@ mod tests {
             records.taken.insert(id, TakenState { epoch: 1, node: Uuid::nil() });
         }
         records.held.insert(held, Vec::new());
-        assert_eq!(recorded(&records, (1, Level::FIRST)), [taken].into());
+        assert_eq!(recorded(&records), [taken].into());
     }
 
     #[test]

@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use ashlar_control::Command;
 use ashlar_control::command::Recollection;
 use ashlar_control::ids::{PoolId, ReplicaId, VolumeId};
 use ashlar_control::state::{Memory, Moment, Volume};
-use ashlar_control::{Command, Level};
 use ashlar_control_server::ControlPlane;
 use uuid::Uuid;
 
@@ -103,13 +103,13 @@ impl Serving {
             && self.engine.pools().values().all(|pool| state.pools.contains_key(&PoolId(*pool)))
     }
 
-    /// The node is in this cluster: what it remembers of others does not concern it. Anything that is new comes after
-    /// that. The version before does not know what is written then, so it waits for this feature level.
+    /// Records that the node belongs to `cluster` and sets aside the volumes of other clusters. Must be called before
+    /// any volume of `cluster` is recorded.
     ///
     /// # Errors
-    /// The node's state cannot be written.
-    pub async fn enter(&self, level: Level, cluster: Uuid) -> Result<(), NotServed> {
-        if level < Level(2) || self.engine.keeper.state().map_err(failed)?.cluster == Some(cluster) {
+    /// The node metadata cannot be written.
+    pub async fn enter(&self, cluster: Uuid) -> Result<(), NotServed> {
+        if self.engine.keeper.state().map_err(failed)?.cluster == Some(cluster) {
             return Ok(());
         }
         let enter = move |state: &mut State| {

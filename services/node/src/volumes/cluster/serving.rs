@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::Level;
 use ashlar_control::ids::{self, Instance, NodeId, VolumeId};
 use ashlar_control::state::{State, Target, Volume};
 use ashlar_control_server::ControlPlane;
@@ -54,8 +53,7 @@ struct Share {
     segments: Vec<Vec<(Uuid, Uuid)>>,
     /// Devices that take in nothing new.
     leaving: BTreeSet<Uuid>,
-    /// The cluster, and its feature level.
-    of: (Level, Uuid),
+    cluster: Uuid,
 }
 
 impl Share {
@@ -70,7 +68,7 @@ impl Share {
             shards: volume.shards,
             segments: segments.collect(),
             leaving: leaving.map(|(id, _)| id.0).collect(),
-            of: (state.level, state.cluster),
+            cluster: state.cluster,
         })
     }
 }
@@ -229,8 +227,8 @@ impl Serving {
         self.join().await?;
         // From before the look at what the cluster wants.
         let _begins = self.beginning.read().await;
-        let Share { shards, segments, leaving, of: (level, cluster) } = self.share(id).await?;
-        self.enter(level, cluster).await?;
+        let Share { shards, segments, leaving, cluster } = self.share(id).await?;
+        self.enter(cluster).await?;
         let mut map = self.engine.map.lock().await;
         let mut present = map.present();
         present.values_mut().for_each(|devices| devices.retain(|device| !leaving.contains(device)));
