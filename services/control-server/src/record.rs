@@ -16,6 +16,17 @@ const FILE: &str = "member.json";
 /// Written first, then put in the file's place.
 const NEW_FILE: &str = "member.json.new";
 
+/// Format version of the member's directory. Version 1 had no version field.
+const VERSION: u64 = 2;
+
+/// Contents of the file.
+#[derive(Serialize, Deserialize)]
+struct Versioned<T> {
+    version: Option<u64>,
+    #[serde(default)]
+    member: T,
+}
+
 /// See the module.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -71,19 +82,27 @@ impl Record {
     pub(crate) fn load(folder: &Path) -> Result<Option<Self>, RecordError> {
         let path = folder.join(FILE);
         match fs::read(&path) {
-            Ok(bytes) => {
-                let record = serde_json::from_slice(&bytes);
-                record.map(Some).map_err(|error| failed("read", &path)(error.into()))
-            }
+            Ok(bytes) => Self::decode(&bytes).map(Some).map_err(failed("read", &path)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(failed("read", &path)(error)),
         }
     }
 
+    fn decode(bytes: &[u8]) -> io::Result<Self> {
+        let file: Versioned<serde_json::Value> = serde_json::from_slice(bytes)?;
+        let reason = match file.version {
+            Some(VERSION) => return Ok(serde_json::from_value(file.member)?),
+            Some(version) => format!("unsupported format version {version}, expected {VERSION}; upgrade Ashlar"),
+            None => "written by Ashlar 0.2 or earlier (format version 1); use that version to copy the volumes, as described in CHANGELOG.md".to_owned(),
+        };
+        Err(io::Error::new(io::ErrorKind::InvalidData, reason))
+    }
+
     /// It is durable when this returns.
     pub(crate) fn save(&self, folder: &Path) -> Result<(), RecordError> {
         let (new, path) = (folder.join(NEW_FILE), folder.join(FILE));
-        let bytes = serde_json::to_vec_pretty(self).map_err(|error| failed("write", &path)(error.into()))?;
+        let bytes = serde_json::to_vec_pretty(&Versioned { version: Some(VERSION), member: self })
+            .map_err(|error| failed("write", &path)(error.into()))?;
         fs::create_dir_all(folder).map_err(failed("make", folder))?;
         let write = || {
             let mut file = File::create(&new)?;
@@ -93,5 +112,19 @@ impl Record {
             File::open(folder)?.sync_all()
         };
         write().map_err(failed("write", &path))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_format_versions_are_rejected_by_name() {
+        for (file, expected) in [(r#"{"disk": ""}"#, "Ashlar 0.2"), (r#"{"version": 3}"#, "format version 3")]
+        {
+            let error = Record::decode(file.as_bytes()).expect_err("unsupported version").to_string();
+            assert!(error.contains(expected), "{error}");
+        }
     }
 }

@@ -95,12 +95,13 @@ fn hash(authority: &Authority) -> Result<String, NoCertificate> {
 
 /// A secret to join with. Its end says by what the new node knows that it talks to a member.
 pub(crate) fn new_secret(authority: &Authority) -> Result<String, NoCertificate> {
-    Ok(format!("{}{}-{}", Uuid::new_v4().simple(), Uuid::new_v4().simple(), hash(authority)?))
+    Ok(format!("{}{}.{}", Uuid::new_v4().simple(), Uuid::new_v4().simple(), hash(authority)?))
 }
 
-/// That end. Secrets of versions before have none.
+/// Returns the CA fingerprint in a join secret. Secrets issued before version 0.3 use another separator, which keeps
+/// this version from joining such a cluster.
 pub(crate) fn authority_in(secret: &str) -> Option<&str> {
-    secret.split_once('-').map(|(_, authority)| authority)
+    secret.split_once('.').map(|(_, authority)| authority)
 }
 
 fn provider() -> Arc<CryptoProvider> {

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use crate::state::{BadRow, Row, State};
 
 /// Rises when a backup is written that earlier versions would read wrongly.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 const FORMAT: &str = "ashlar control plane backup";
 
@@ -44,6 +44,11 @@ pub enum BadBackup {
     /// Something else.
     #[error("it is no backup of a control plane")]
     Format,
+    /// The backup predates version 0.3.
+    #[error(
+        "the backup was created by Ashlar 0.2 or earlier (format version 1); restore it with that version"
+    )]
+    Obsolete,
     /// A later version made it.
     #[error("it has version {0} of the format, and this version of Ashlar reads {VERSION}: use a later one")]
     Version(u32),
@@ -99,6 +104,7 @@ impl Backup {
         let version = text["version"].as_u64().and_then(|version| u32::try_from(version).ok());
         match version {
             Some(VERSION) => {}
+            Some(..VERSION) => return Err(BadBackup::Obsolete),
             Some(version) => return Err(BadBackup::Version(version)),
             None => return Err(BadBackup::Format),
         }

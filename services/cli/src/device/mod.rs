@@ -93,7 +93,7 @@ fn cannot_hold(doing: &str, error: &HoldError) -> Failure {
 fn cannot_open(doing: &str, error: &OpenError) -> Failure {
     let exit = match error {
         OpenError::NotADevice { .. } => Exit::NotFound,
-        OpenError::Newer(_) | OpenError::Shrunk { .. } => Exit::Precondition,
+        OpenError::Newer(_) | OpenError::Obsolete | OpenError::Shrunk { .. } => Exit::Precondition,
         _ => Exit::Failed,
     };
     Failure::new(exit, doing, error)

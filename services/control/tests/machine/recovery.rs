@@ -300,6 +300,9 @@ fn a_damaged_backup_is_refused() {
     }
     assert!(matches!(Backup::decode(&bytes[..bytes.len() - 9]), Err(BadBackup::Damaged)));
     assert!(matches!(Backup::decode(b"hello\n"), Err(BadBackup::Format)));
-    let later = String::from_utf8(bytes).expect("it is text").replace("\"version\":1", "\"version\":2");
-    assert!(matches!(Backup::decode(later.as_bytes()), Err(BadBackup::Version(2))));
+    let text = String::from_utf8(bytes).expect("backup is UTF-8");
+    let decode =
+        |version| Backup::decode(text.replace("\"version\":2", &format!("\"version\":{version}")).as_bytes());
+    assert!(matches!(decode(3), Err(BadBackup::Version(3))));
+    assert!(matches!(decode(1), Err(BadBackup::Obsolete)));
 }

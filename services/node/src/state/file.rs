@@ -27,7 +27,7 @@ const NEW_FILE: &str = "state.new";
 const MAGIC: &str = "ashlar-state";
 
 /// Version of the document.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 /// The state could not be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -65,6 +65,9 @@ pub enum StateError {
         /// What it is.
         why: String,
     },
+    /// The file predates version 0.3.
+    #[error("{} was written by Ashlar 0.2 or earlier (format version 1) and was left unchanged; use that version to copy the volumes, as described in CHANGELOG.md", .0.display())]
+    Obsolete(PathBuf),
     /// A later program wrote it.
     #[error("{} has version {found}, and this program knows {VERSION}", path.display())]
     Version {
@@ -238,7 +241,10 @@ fn decode(bytes: &[u8], path: &Path) -> Result<Value, StateError> {
         return Err(damaged("its first line is not that of a state"));
     };
     let found = version.parse().map_err(|_| damaged("its version is no number"))?;
-    if found != VERSION {
+    if found < VERSION {
+        return Err(StateError::Obsolete(path.to_owned()));
+    }
+    if found > VERSION {
         return Err(StateError::Version { path: path.to_owned(), found });
     }
     if crc != format!("{:08x}", crc32c::crc32c(body)) {
@@ -365,7 +371,9 @@ mod tests {
 
     #[test]
     fn a_later_version_is_named() {
-        let error = decode(b"ashlar-state 2 crc32c 00000000\n", Path::new("/x/state")).expect_err("too new");
-        assert_eq!(error.to_string(), "/x/state has version 2, and this program knows 1");
+        let obsolete = decode(b"ashlar-state 1 crc32c 00000000\n", Path::new("/x/state"));
+        assert!(matches!(obsolete, Err(StateError::Obsolete(_))), "{obsolete:?}");
+        let error = decode(b"ashlar-state 3 crc32c 00000000\n", Path::new("/x/state")).expect_err("too new");
+        assert_eq!(error.to_string(), "/x/state has version 3, and this program knows 2");
     }
 }

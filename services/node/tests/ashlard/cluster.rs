@@ -478,7 +478,7 @@ fn strangers_on_the_network_change_nothing() {
     node.found().expect("it is in none");
     let token = node.token().expect("it leads");
     let (address, secret) = token.split_once('/').expect("it has an address");
-    let (_, authority) = secret.split_once('-').expect("it says by what members are known");
+    let (_, authority) = secret.split_once('.').expect("it says by what members are known");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let ask = async |channel| {
         let mut stranger = ClusterServiceClient::new(channel);

@@ -64,6 +64,11 @@ pub enum OpenError {
     /// It is of a version that this program does not know.
     #[error("{0}; a newer version of this program opens it")]
     Newer(BadSuperblock),
+    /// The device predates version 0.3.
+    #[error(
+        "the device was formatted by Ashlar 0.2 or earlier (format version 1) and was left unchanged; use that version to copy the volumes, as described in CHANGELOG.md"
+    )]
+    Obsolete,
     /// It has become smaller.
     #[error(
         "it has {found} blocks and had {expected} when it was formatted: give it its size back, or, if the end is lost, \
@@ -127,6 +132,9 @@ pub async fn open<W: World>(world: &W, disk: &W::Disk) -> Result<OpenDevice, Ope
         }
     }
     for (_, copy) in &copies {
+        if let Err(BadSuperblock::Version { found: 1 }) = copy {
+            return Err(OpenError::Obsolete);
+        }
         if let Err(newer @ (BadSuperblock::Version { .. } | BadSuperblock::Features { .. })) = copy {
             return Err(OpenError::Newer(*newer));
         }

@@ -10,7 +10,7 @@ use super::block::{self, BadBlock, BlockKind, DeviceId, HEADER_BYTES, Place};
 use super::layout::{Geometry, Layout, LayoutError, Row};
 
 /// The version of the format that this code writes.
-pub const FORMAT_VERSION: u32 = 1;
+pub const FORMAT_VERSION: u32 = 2;
 /// Longest label, in bytes of UTF-8.
 pub const LABEL_BYTES: usize = 64;
 

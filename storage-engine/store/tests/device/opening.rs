@@ -116,9 +116,12 @@ fn another_version_or_feature_is_refused_even_if_older_copies_are_good() {
     let (disk, superblock) = formatted();
     let newer = Superblock { generation: superblock.generation + 1, ..superblock.clone() };
     let address = superblock.layout.superblocks()[newer.copies()[0]];
-    put(&disk, &newer, address, |block| block[40] = 2);
-    let error = open(&disk).expect_err("nobody knows version 2");
-    assert!(matches!(error, OpenError::Newer(BadSuperblock::Version { found: 2 })), "{error:?}");
+    put(&disk, &newer, address, |block| block[40] = 1);
+    let obsolete = open(&disk).expect_err("obsolete version").to_string();
+    assert!(obsolete.contains("Ashlar 0.2"), "{obsolete}");
+    put(&disk, &newer, address, |block| block[40] = 3);
+    let error = open(&disk).expect_err("unknown version");
+    assert!(matches!(error, OpenError::Newer(BadSuperblock::Version { found: 3 })), "{error:?}");
     put(&disk, &newer, address, |block| block[44] = 4);
     let error = open(&disk).expect_err("nobody knows the feature");
     assert!(matches!(error, OpenError::Newer(BadSuperblock::Features { bits: 4 })), "{error:?}");
