@@ -1,4 +1,4 @@
-# How the .proto files are judged: `make lint` runs it, by ops/buf.
+# How the .proto files are judged: `make lint` runs it, by ops/scripts/buf.
 version: v2
 lint:
   use:
@@ -7,7 +7,7 @@ lint:
     - COMMENTS
 breaking:
   # Compared with released.binpb, the files as of the last release. A release makes it anew:
-  #   ops/buf build proto --exclude-source-info -o proto/released.binpb
+  #   ops/scripts/buf build proto --exclude-source-info -o proto/released.binpb
   # Members and nodes of two releases work together during an upgrade, so what they say to each other counts, too.
   use:
     - PACKAGE

@@ -37,7 +37,7 @@ pub enum BuildError {
 pub fn program(name: &str) -> Result<PathBuf, BuildError> {
     let what = format!("program {name}");
     // With the tests: cargo takes other features of the same libraries for programs alone, and compiles all of them
-    // again. What is optimised is for benchmarks, and `ops/bench` has built just the programs.
+    // again. What is optimised is for benchmarks, and `ops/scripts/bench` has built just the programs.
     let arguments: &[&str] =
         if cfg!(debug_assertions) { &["build", "--bins", "--tests"] } else { &["build", "--bins"] };
     let is_wanted = |artifact: &Artifact| artifact.target == name && !artifact.is_test;

@@ -9,7 +9,7 @@ use std::process::Command;
 #[derive(Debug, thiserror::Error)]
 pub enum DissectError {
     /// tshark could not be run.
-    #[error("running tshark (`ops/setup test` installs it): {0}")]
+    #[error("running tshark (`ops/scripts/setup test` installs it): {0}")]
     Run(#[source] io::Error),
     /// tshark failed.
     #[error("tshark failed: {0}")]

@@ -22,7 +22,7 @@ fn before() -> PathBuf {
     let Some(revision) = std::env::var_os("ASHLAR_BASELINE") else {
         return built::program("ashlard").expect("build ashlard");
     };
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/version-before");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/scripts/build-baseline");
     PathBuf::from(succeed(Command::new(script).arg(revision)).trim()).join("ashlard")
 }
 

@@ -26,7 +26,7 @@ for (const file of readdirSync(place('ops/helm/test/values'))) {
     const made = text.split(/^---\n/m).filter((document) => !isCopy(document)).join('---\n');
     const golden = place(`ops/helm/test/golden/${file}`);
     if (process.env.GOLDEN === 'write') writeFileSync(golden, made);
-    assert.equal(made, readFileSync(golden, 'utf8'), 'if it is meant so: ops/check-helm --write');
+    assert.equal(made, readFileSync(golden, 'utf8'), 'if it is meant so: ops/scripts/check-helm --write');
   });
 }
 

@@ -187,7 +187,7 @@ impl Loop {
             .args(["--find", "--show", "--direct-io=on", "--sector-size", &sector_bytes.to_string()])
             .arg(path)
             .output()
-            .expect("losetup runs: ops/setup installs it");
+            .expect("losetup runs: ops/scripts/setup installs it");
         assert!(output.status.success(), "losetup: {}", String::from_utf8_lossy(&output.stderr));
         Some(Self(String::from_utf8(output.stdout).expect("a path").trim().to_owned()))
     }

@@ -55,7 +55,7 @@ fn times() -> (f64, f64) {
     (ticks as f64 / 100.0, ns as f64 / 1e9)
 }
 
-/// What callgrind counts lies between these two: it is told their names (`ops/bench instructions`).
+/// What callgrind counts lies between these two: it is told their names (`ops/scripts/bench instructions`).
 #[inline(never)]
 fn measuring_begins() {
     std::hint::black_box(());

@@ -13,7 +13,7 @@
 //! `engine [PART]… [--rounds N] [--seconds N] [--cap IOS_PER_S] [--mib-per-s N] [--extents N]`, and for `alone`, which
 //! runs if no part is named, `[--device PATH]… [--depth N] [--lanes N] [--span MIB] [--count N] [--only 1..4]`. A
 //! device is formatted whatever it carries. With `--count` each point ends after so many operations instead, for
-//! `ops/bench instructions`.
+//! `ops/scripts/bench instructions`.
 
 mod alone;
 mod costs;

@@ -9,7 +9,7 @@ use std::time::Duration;
 #[derive(thiserror::Error)]
 pub enum GuestError {
     /// A program that the guest needs is not on this machine.
-    #[error("{program} is not installed; `ops/setup test` installs what the guests need")]
+    #[error("{program} is not installed; `ops/scripts/setup test` installs what the guests need")]
     MissingProgram {
         /// The program's name, as looked for in PATH and the sbin folders.
         program: String,

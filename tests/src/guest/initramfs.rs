@@ -277,6 +277,6 @@ mod tests {
     fn missing_program_is_named_with_the_way_to_get_it() {
         let error = find_program("no-such-program-here").expect_err("it does not exist");
         assert!(error.to_string().contains("no-such-program-here"), "{error}");
-        assert!(error.to_string().contains("ops/setup"), "{error}");
+        assert!(error.to_string().contains("ops/scripts/setup"), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! The kernels that guests boot: fetched once by `ops/guest-kernel`, kept in the cache folder.
+//! The kernels that guests boot: fetched once by `ops/scripts/guest-kernel`, kept in the cache folder.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,14 +27,14 @@ impl Kernel {
 
     /// Fetches the kernel if it is not in the cache yet.
     pub(super) fn fetch(self) -> Result<KernelFiles, GuestError> {
-        let script = repository_root().join("ops/guest-kernel");
+        let script = repository_root().join("ops/scripts/guest-kernel");
         let output = Command::new(&script)
             .arg(self.line())
             .output()
             .map_err(GuestError::io(format!("running {}", script.display())))?;
         if !output.status.success() {
             return Err(GuestError::Program {
-                program: format!("ops/guest-kernel {}", self.line()),
+                program: format!("ops/scripts/guest-kernel {}", self.line()),
                 message: String::from_utf8_lossy(&output.stderr).into_owned(),
             });
         }

@@ -1,4 +1,4 @@
-//! The Helm chart makes what Kubernetes takes, and its document's commands fit it: `ops/check-helm` tries each of them.
+//! The Helm chart makes what Kubernetes takes, and its document's commands fit it: `ops/scripts/check-helm` tries each of them.
 //! The Debian package comes and goes without a trace but for devices: `ops/deb/check`.
 
 use std::fs::File;
@@ -12,7 +12,7 @@ use ashlar_tests::guest::{Guest, Kernel};
 
 #[test]
 fn chart_and_its_document_fit_kubernetes() {
-    succeed(&mut Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/check-helm")));
+    succeed(&mut Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/scripts/check-helm")));
 }
 
 /// A script of the package, with the programs that it is about.

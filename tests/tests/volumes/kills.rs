@@ -1,5 +1,5 @@
 //! A volume whose daemon is killed again and again while it is written to: nothing acknowledged is lost, and after
-//! each round both replicas are sound and hold the same bytes. `ops/kill-loop` runs many rounds.
+//! each round both replicas are sound and hold the same bytes. `ops/scripts/kill-loop` runs many rounds.
 
 use std::process::Child;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

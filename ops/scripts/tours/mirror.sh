@@ -1,5 +1,5 @@
 # The part of `make demo` in which one node keeps a volume on two devices, and loses almost everything but the data.
-# ops/demo runs it.
+# ops/scripts/demo runs it.
 
 VOLUME=nqn.2026-01.io.ashlar:volume:db
 say "Two devices are formatted: each will hold one copy of a volume (files here, disks elsewhere)"

@@ -1,5 +1,5 @@
 # What a Linux guest does in `make demo`: attaches the namespace that the node on this machine serves, makes a
-# file system on it, and finds its data again after a new connection. PORT and NQN are set by ops/demo.
+# file system on it, and finds its data again after a new connection. PORT and NQN are set by ops/scripts/demo.
 HOST_NQN=nqn.2014-08.org.nvmexpress:uuid:a5b1a1d0-0000-4000-8000-00000000d310
 HOST="--hostnqn=$HOST_NQN --hostid=a5b1a1d0-0000-4000-8000-00000000d310"
 

@@ -1,4 +1,4 @@
-# The part of `make demo` with a node that serves memory and a file, also to a real Linux kernel. ops/demo runs it.
+# The part of `make demo` with a node that serves memory and a file, also to a real Linux kernel. ops/scripts/demo runs it.
 
 cat > "$folder/ashlar.toml" << END
 [metrics]
@@ -44,7 +44,7 @@ ashlar perf --subsystem "$NQN" --nsid 1 --rw read --depth 32 --time 3s
 
 if [ "${ASHLAR_DEMO_LINUX:-yes}" = yes ]; then
     say "A real Linux kernel attaches the namespace in memory (QEMU; the first time this fetches a kernel)"
-    cargo run --locked --quiet -p ashlar-tests --example linux -- 6.1 ops/demo-linux.sh PORT="$port" NQN="$NQN"
+    cargo run --locked --quiet -p ashlar-tests --example linux -- 6.1 ops/scripts/tours/linux.sh PORT="$port" NQN="$NQN"
 fi
 
 stop

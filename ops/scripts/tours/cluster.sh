@@ -1,5 +1,5 @@
 # The part of `make demo` with several nodes: the one that serves a volume is killed while a host writes.
-# ops/demo runs it.
+# ops/scripts/demo runs it.
 
 cluster=$folder/cluster
 first=$(free_port 4420 1 2 30 31 32 60 61 62)
