@@ -1,65 +1,74 @@
-# Everything one does often. `make` alone lists it.
+# Common tasks. Run `make` to list them.
 
-# Where rustup puts cargo, for shells that have not been told yet.
+# rustup's default location, in case the shell has not been restarted since Rust was installed.
 export PATH := $(PATH):$(HOME)/.cargo/bin
 CARGO ?= cargo
-# The duration of each fuzz target, and of each point of the benchmark table.
+# Run time of each fuzz target.
 FUZZ_SECONDS ?= 60
-# How many seeds of each scenario the simulator runs, and the first of them; SIM is for further options.
+# Number of simulator seeds per scenario, the first seed, and additional options.
 SEEDS ?= 1000
 SEED ?= 1
 SIM ?=
 
-.PHONY: help setup build deb test test-long lint demo bench sim fuzz clean
+.PHONY: help setup toolchain build deb check test test-long lint clippy demo demo-full bench sim fuzz clean
+# Prerequisites install packages and share one target directory.
+.NOTPARALLEL:
 
-help: ## list these targets
-	@awk -F ':.*## ' '/^[a-z-]+: ?[a-z]*.*## / { printf "make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+help: ## list the targets
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-setup: ## install what the other targets need (apt on Debian; elsewhere it names the packages)
-	@ops/scripts/setup
+demo: ## start three nodes, kill the primary of a volume under load, and verify the data
+	@ops/scripts/demo cluster
 
-build: ## build ashlard and ashlar, optimised
-	@ops/scripts/setup build
-	@ops/scripts/rocksdb
+demo-full: ## also attach a Linux guest in QEMU, and corrupt, remove and replace devices
+	@ops/scripts/setup test
+	@ops/scripts/demo node mirror cluster
+
+build: toolchain ## build the release binaries
 	$(CARGO) build --locked --release --workspace --bins
 
-deb: build ## make a Debian package of them
+deb: build ## build a Debian package
 	@ops/deb/build
 
-test: ## run every test, those with real Linux hosts in QEMU too
-	@ops/scripts/setup build test
-	@ops/scripts/rocksdb
+check: clippy ## before each commit: format, clippy, unit tests and a few simulator seeds
+	@ops/scripts/setup check
+	@ops/scripts/run-tests --profile check
+
+lint: clippy ## check formatting, clippy, and Protobuf style and compatibility
+	@ops/scripts/setup lint
+	ops/scripts/buf lint proto
+	ops/scripts/buf breaking proto --against proto/released.binpb
+
+test: toolchain ## run the test suite, including Linux hosts in QEMU
+	@ops/scripts/setup test
+	$(CARGO) test --locked --workspace --doc --quiet
 	@ops/scripts/run-tests
 
-test-long: ## run what takes too long for every change: an upgrade, another kernel, more faults
-	@ops/scripts/setup build test long
-	@ops/scripts/rocksdb
+test-long: toolchain ## run the slow tests: a second kernel, packaging and long fault injection
+	@ops/scripts/setup test long
 	@ops/scripts/run-long-tests
 
-lint: ## check formatting and the API's files, and let clippy judge; warnings are errors
-	@ops/scripts/setup build lint
-	@ops/scripts/buf lint proto
-	@ops/scripts/buf breaking proto --against proto/released.binpb
-	@ops/scripts/rocksdb
-	$(CARGO) fmt --all --check
-	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
-
-demo: ## serve a real Linux, a mirrored volume through kills and damage, and a cluster that loses a node
-	@ops/scripts/setup build test
-	@ops/scripts/rocksdb
-	@ops/scripts/demo
-
-bench: ## measure and print the table of docs/performance.md
-	@ops/scripts/setup build bench
-	@ops/scripts/rocksdb
+bench: toolchain ## run the benchmarks of docs/performance.md
+	@ops/scripts/setup bench
 	@ops/scripts/bench
 
-sim: ## run the storage engine in a simulated world, SEEDS seeds of each scenario from SEED on
+sim: ## run SEEDS seeds of each simulator scenario, starting at SEED
 	$(CARGO) run --locked --profile sim -p ashlar-sim -- --seeds $(SEEDS) --seed $(SEED) $(SIM)
 
-fuzz: ## throw broken input at every parser for FUZZ_SECONDS each
+fuzz: ## run each fuzz target for FUZZ_SECONDS
 	@ops/scripts/setup build fuzz
 	@FUZZ_SECONDS=$(FUZZ_SECONDS) ops/scripts/fuzz
 
-clean: ## remove what was built (kernels for the tests stay in the cache)
+setup: ## install the dependencies of all targets (each target also installs its own)
+	@ops/scripts/setup
+
+clean: ## remove build output; downloads and RocksDB stay in the cache
 	$(CARGO) clean
+
+toolchain:
+	@ops/scripts/setup build
+	@ops/scripts/rocksdb
+
+clippy: toolchain
+	$(CARGO) fmt --all --check
+	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings

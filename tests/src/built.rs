@@ -1,54 +1,57 @@
-//! The programs of this workspace, built as the tests are, for tests that run them from outside.
+//! Locates workspace binaries for end-to-end tests, building them if necessary.
 
 use std::io::{self, BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-/// A program of the workspace could not be built or found.
+/// A workspace binary could not be built or found.
 #[derive(Debug, thiserror::Error)]
 pub enum BuildError {
     /// Cargo could not be run.
-    #[error("running cargo to build {what}: {source}")]
+    #[error("failed to run cargo to build {what}: {source}")]
     Run {
-        /// What was to be built.
+        /// Description of the binary.
         what: String,
-        /// Why it could not be run.
+        /// Underlying error.
         #[source]
         source: io::Error,
     },
-    /// Cargo failed; it has said why on the standard error stream.
+    /// The build failed. Details are on standard error.
     #[error("cargo failed to build {what}")]
     Failed {
-        /// What was to be built.
+        /// Description of the binary.
         what: String,
     },
-    /// Cargo built no such program.
+    /// The build did not produce the binary.
     #[error("the workspace has no {what}")]
     Missing {
-        /// What was looked for.
+        /// Description of the binary.
         what: String,
     },
 }
 
-/// A program that people run: `ashlard`, `ashlar`.
+/// Returns the path of a binary such as `ashlard`: in `ASHLAR_BIN_DIR` if that is set, otherwise freshly built.
 ///
 /// # Errors
-/// If it does not build, or there is none of this name.
+/// The build failed or has no binary with this name.
 pub fn program(name: &str) -> Result<PathBuf, BuildError> {
-    let what = format!("program {name}");
-    // With the tests: cargo takes other features of the same libraries for programs alone, and compiles all of them
-    // again. What is optimised is for benchmarks, and `ops/scripts/bench` has built just the programs.
+    if let Some(directory) = std::env::var_os("ASHLAR_BIN_DIR") {
+        return Ok(PathBuf::from(directory).join(name));
+    }
+    let what = format!("binary {name}");
+    // Select the same targets as the caller's build (`run-tests` or `bench`). Otherwise Cargo resolves different
+    // features and recompiles the dependencies.
     let arguments: &[&str] =
         if cfg!(debug_assertions) { &["build", "--bins", "--tests"] } else { &["build", "--bins"] };
-    let is_wanted = |artifact: &Artifact| artifact.target == name && !artifact.is_test;
-    let mut found = executables(arguments, &what, is_wanted)?;
+    let filter = |artifact: &Artifact| artifact.target == name && !artifact.is_test;
+    let mut found = executables(arguments, &what, filter)?;
     found.pop().ok_or(BuildError::Missing { what })
 }
 
-/// The test programs of a crate: that of its units and those in its `tests` folder.
+/// Returns a crate's unit and integration test binaries.
 ///
 /// # Errors
-/// If they do not build, or the crate has none.
+/// The build failed or the crate has no tests.
 pub fn test_programs(package: &str) -> Result<Vec<PathBuf>, BuildError> {
     let what = format!("tests of {package}");
     let found = executables(&["test", "--no-run"], &what, |artifact| artifact.is_test_of(package))?;
@@ -58,12 +61,11 @@ pub fn test_programs(package: &str) -> Result<Vec<PathBuf>, BuildError> {
     Ok(found)
 }
 
-/// Runs cargo for the whole workspace, as `make test` does, so that nothing is compiled a second time with
-/// other features; picks executables.
+/// Runs Cargo on the whole workspace, as `make test` does, and returns the matching executables.
 fn executables(
     arguments: &[&str],
     what: &str,
-    is_wanted: impl Fn(&Artifact) -> bool,
+    filter: impl Fn(&Artifact) -> bool,
 ) -> Result<Vec<PathBuf>, BuildError> {
     let run_error = |source| BuildError::Run { what: what.to_owned(), source };
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
@@ -71,11 +73,11 @@ fn executables(
     if !cfg!(debug_assertions) {
         command.arg("--release");
     }
-    // What cargo tells a test of its own package, build scripts take for news of theirs: they run again, and half of
-    // all libraries are compiled again for whoever asks, in turns.
-    let told = std::env::vars_os().map(|(name, _)| name);
-    let is_of_test = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-    for name in told.filter(|name| name.to_str().is_some_and(is_of_test)) {
+    // Build scripts track these variables, so inheriting the test's values would trigger a rebuild.
+    let variables = std::env::vars_os().map(|(name, _)| name);
+    let is_package_variable =
+        |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    for name in variables.filter(|name| name.to_str().is_some_and(is_package_variable)) {
         command.env_remove(name);
     }
     let mut cargo = command
@@ -87,8 +89,8 @@ fn executables(
     let mut found = Vec::new();
     if let Some(stdout) = cargo.stdout.take() {
         for line in BufReader::new(stdout).lines() {
-            let artifact = Artifact::of_message(&line.map_err(run_error)?);
-            found.extend(artifact.filter(|artifact| is_wanted(artifact)).map(|artifact| artifact.executable));
+            let artifact = Artifact::from_message(&line.map_err(run_error)?);
+            found.extend(artifact.filter(|artifact| filter(artifact)).map(|artifact| artifact.executable));
         }
     }
     if !cargo.wait().map_err(run_error)?.success() {
@@ -97,7 +99,7 @@ fn executables(
     Ok(found)
 }
 
-/// An executable that cargo has built, as it tells of it.
+/// An executable reported in Cargo's JSON output.
 #[derive(Debug, PartialEq, Eq)]
 struct Artifact {
     package: String,
@@ -107,7 +109,7 @@ struct Artifact {
 }
 
 impl Artifact {
-    fn of_message(message: &str) -> Option<Self> {
+    fn from_message(message: &str) -> Option<Self> {
         let message: serde_json::Value = serde_json::from_str(message).ok()?;
         Some(Self {
             package: message.get("package_id")?.as_str()?.to_owned(),
@@ -117,7 +119,7 @@ impl Artifact {
         })
     }
 
-    /// The id ends with the package's name and version: `…/folder#name@version`.
+    /// The id ends with the package's name and version: `…/directory#name@version`.
     fn is_test_of(&self, package: &str) -> bool {
         self.is_test && self.package.contains(&format!("#{package}@"))
     }
@@ -137,16 +139,16 @@ mod tests {
 
     #[test]
     fn only_tests_of_the_package_are_picked() {
-        let artifact = Artifact::of_message(MESSAGE).expect("an executable");
+        let artifact = Artifact::from_message(MESSAGE).expect("parse artifact");
         assert!(artifact.is_test_of("ashlar-reactor"));
         assert!(!artifact.is_test_of("ashlar"));
-        let example = Artifact::of_message(&MESSAGE.replace("true", "false")).expect("an executable");
+        let example = Artifact::from_message(&MESSAGE.replace("true", "false")).expect("parse artifact");
         assert!(!example.is_test_of("ashlar-reactor"));
     }
 
     #[test]
-    fn messages_without_an_executable_are_passed_over() {
-        assert_eq!(Artifact::of_message(r#"{"reason":"build-finished","success":true}"#), None);
-        assert_eq!(Artifact::of_message(&MESSAGE.replace("\"/x/stress-1\"", "null")), None);
+    fn messages_without_an_executable_are_skipped() {
+        assert_eq!(Artifact::from_message(r#"{"reason":"build-finished","success":true}"#), None);
+        assert_eq!(Artifact::from_message(&MESSAGE.replace("\"/x/stress-1\"", "null")), None);
     }
 }
