@@ -1,13 +1,13 @@
-# How the .proto files are judged: `make lint` runs it, by ops/scripts/buf.
+# Lint and compatibility rules for the .proto files. `make lint` applies them through ops/scripts/buf.
 version: v2
 lint:
   use:
     - STANDARD
-    # Every service, method, message, field, enum and value says what it is.
+    # Require a comment on every service, method, message, field, enum and value.
     - COMMENTS
 breaking:
-  # Compared with released.binpb, the files as of the last release. A release makes it anew:
+  # The baseline is released.binpb. Regenerate it for each release:
   #   ops/scripts/buf build proto --exclude-source-info -o proto/released.binpb
-  # Members and nodes of two releases work together during an upgrade, so what they say to each other counts, too.
+  # The internal API is checked too, because two releases run side by side during a rolling upgrade.
   use:
     - PACKAGE

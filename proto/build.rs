@@ -5,7 +5,7 @@ use std::path::Path;
 
 use prost::Message;
 
-/// Every file that is compiled.
+/// The .proto files to compile.
 const FILES: &[&str] = &[
     "ashlar/v1/cluster.proto",
     "ashlar/v1/credential.proto",
@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("cargo::rerun-if-changed={file}");
     }
     let files = protox::compile(FILES, ["."])?;
-    let out = std::env::var_os("OUT_DIR").ok_or("cargo gives no OUT_DIR")?;
+    let out = std::env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?;
     std::fs::write(Path::new(&out).join("ashlar.bin"), files.encode_to_vec())?;
     tonic_prost_build::configure().compile_fds(files)?;
     Ok(())

@@ -1,61 +1,60 @@
-# Alerts. `severity` says what is wanted: page (somebody gets up), ticket (in working hours), info (nothing).
-#
-# What concerns volumes is one alert for the cluster, however many volumes there are; $value says how many. The page in
-# docs/runbooks with the name of an alert says what to do: put the address at which you have them before `runbook_url`.
+# Alerting rules. Severities: page (act now), ticket (act during working hours), info (no action). Volume alerts are
+# aggregated rather than raised per volume. Each alert has a runbook of the same name; prefix the `runbook_url` values
+# with the address at which you publish them.
 groups:
   - name: ashlar-nodes
     rules:
-      - alert: AshlarNodeLost
-        expr: max by (cluster) (ashlar_cluster_nodes{state="lost"}) > 0
+      - alert: AshlarNodeDown
+        expr: max by (cluster) (ashlar_cluster_nodes{state="unreachable"}) > 0
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: '{{ $value }} node(s) are not heard by the others'
-          runbook_url: docs/runbooks/AshlarNodeLost.md
+          summary: '{{ $value }} node(s) are unreachable'
+          runbook_url: docs/runbooks/AshlarNodeDown.md
 
-      - alert: AshlarClusterSilent
+      - alert: AshlarClusterUnreachable
         expr: count by (cluster) (up{job="ashlar"} == 0) == count by (cluster) (up{job="ashlar"})
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: 'None of {{ $value }} node(s) gives metrics: all may be down'
-          runbook_url: docs/runbooks/AshlarClusterSilent.md
+          summary: 'All {{ $value }} node(s) are failing scrapes; the cluster may be down'
+          runbook_url: docs/runbooks/AshlarClusterUnreachable.md
 
       - alert: AshlarNoMetrics
         expr: count by (cluster) (up{job="ashlar"} == 0) or absent(up{job="ashlar"})
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $value }} node(s) give no metrics: nothing else can be said of them'
+          summary: '{{ $value }} node(s) cannot be scraped'
           runbook_url: docs/runbooks/AshlarNoMetrics.md
 
-      - alert: AshlarConfigurationRefused
+      - alert: AshlarConfigReloadFailed
         expr: ashlar_config_applied == 0
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $labels.instance }} does not do what its configuration says'
-          runbook_url: docs/runbooks/AshlarConfigurationRefused.md
+          summary: '{{ $labels.instance }} failed to apply its configuration'
+          runbook_url: docs/runbooks/AshlarConfigReloadFailed.md
 
   - name: ashlar-volumes
     rules:
-      - alert: AshlarVolumesUnserved
-        expr: cluster:ashlar_unserved_volumes:count > 0
+      - alert: AshlarVolumesUnavailable
+        expr: cluster:ashlar_unavailable_volumes:count > 0
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: 'Nobody serves {{ $value }} volume(s): their hosts wait'
-          runbook_url: docs/runbooks/AshlarVolumesUnserved.md
+          summary: '{{ $value }} volume(s) are unavailable; host I/O is blocked'
+          runbook_url: docs/runbooks/AshlarVolumesUnavailable.md
 
       - alert: AshlarNoRedundancy
         expr: >-
           count by (cluster) (
-          max by (cluster, volume) (ashlar_volume_copies{state="in_sync"}) == 1
-          < max by (cluster, volume) (ashlar_volume_copies{state="wanted"}))
+          max by (cluster, volume) (ashlar_volume_replicas{state="in_sync"}) == 1
+          < max by (cluster, volume) (ashlar_volume_replicas{state="desired"}))
         for: 10m
         labels: { severity: page }
         annotations:
-          summary: '{{ $value }} volume(s) would not survive the next loss'
+          summary: '{{ $value }} volume(s) have only one in-sync replica'
           runbook_url: docs/runbooks/AshlarNoRedundancy.md
 
       - alert: AshlarVolumesDegraded
@@ -63,36 +62,36 @@ groups:
         for: 1h
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $value }} volume(s) have had too few copies for an hour'
+          summary: '{{ $value }} volume(s) have been degraded for an hour'
           runbook_url: docs/runbooks/AshlarVolumesDegraded.md
 
-      - alert: AshlarCatchUpStalled
+      - alert: AshlarResyncStalled
         expr: >-
           count by (cluster) (
-          min_over_time(ashlar_volume_catch_up_left_bytes[30m]) > 0
-          and delta(ashlar_volume_catch_up_left_bytes[30m]) >= 0)
+          min_over_time(ashlar_volume_resync_remaining_bytes[30m]) > 0
+          and delta(ashlar_volume_resync_remaining_bytes[30m]) >= 0)
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: 'Copies of {{ $value }} volume(s) have not come closer for 30 minutes'
-          runbook_url: docs/runbooks/AshlarCatchUpStalled.md
+          summary: 'Resync of {{ $value }} volume(s) has made no progress for 30 minutes'
+          runbook_url: docs/runbooks/AshlarResyncStalled.md
 
       - alert: AshlarFailover
         expr: max by (cluster) (increase(ashlar_cluster_failovers_total[10m])) > 0
         labels: { severity: info }
         annotations:
-          summary: 'About {{ $value | printf "%.0f" }} volume(s) went to other nodes because theirs was lost'
+          summary: 'About {{ $value | printf "%.0f" }} volume(s) failed over to a new primary'
           runbook_url: docs/runbooks/AshlarFailover.md
 
       - alert: AshlarDataLost
-        # Where a volume has come to, its first figure may be the loss.
+        # The second clause covers a series that starts above zero, for example after a failover.
         expr: >-
           sum by (cluster) (increase(ashlar_volume_blocks_total{event="lost"}[1h])) > 0
           or sum by (cluster) (last_over_time(ashlar_volume_blocks_total{event="lost"}[1h])
           unless last_over_time(ashlar_volume_blocks_total{event="lost"}[1h] offset 1h)) > 0
         labels: { severity: page }
         annotations:
-          summary: 'Hosts read blocks of which no copy is good'
+          summary: 'Reads failed on blocks that have no intact replica'
           runbook_url: docs/runbooks/AshlarDataLost.md
 
       - alert: AshlarCorruption
@@ -102,7 +101,7 @@ groups:
           unless last_over_time(ashlar_volume_blocks_total{event="corrupted"}[1h] offset 1h)) > 0
         labels: { severity: ticket }
         annotations:
-          summary: 'Copies of blocks were corrupted, of volumes that {{ $labels.instance }} serves'
+          summary: 'Corrupt blocks detected in volumes served by {{ $labels.instance }}'
           runbook_url: docs/runbooks/AshlarCorruption.md
 
   - name: ashlar-devices
@@ -112,17 +111,17 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: 'Device {{ $labels.device }} of {{ $labels.instance }} is missing or stopped'
+          summary: 'Device {{ $labels.device }} on {{ $labels.instance }} is missing or has failed'
           runbook_url: docs/runbooks/AshlarDeviceFailed.md
 
       - alert: AshlarDeviceErrors
         expr: sum by (cluster, instance, device) (increase(ashlar_device_errors_total[15m])) > 0
         labels: { severity: ticket }
         annotations:
-          summary: 'Device {{ $labels.device }} of {{ $labels.instance }} fails operations'
+          summary: 'Device {{ $labels.device }} on {{ $labels.instance }} is returning I/O errors'
           runbook_url: docs/runbooks/AshlarDeviceErrors.md
 
-      # A device that works takes well below 10 ms; a volume is as slow as the slowest of its copies.
+      # Healthy devices stay well below 10 ms, and writes wait for the slowest replica.
       - alert: AshlarDeviceSlow
         expr: >-
           sum by (cluster, instance, device) (rate(ashlar_device_latency_seconds_sum{operation="write"}[10m]))
@@ -131,16 +130,16 @@ groups:
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: 'Writes to device {{ $labels.device }} of {{ $labels.instance }} take {{ $value | humanizeDuration }}'
+          summary: 'Writes to device {{ $labels.device }} on {{ $labels.instance }} take {{ $value | humanizeDuration }}'
           runbook_url: docs/runbooks/AshlarDeviceSlow.md
 
-      # In days, if it goes on as in the last six hours.
+      # Days until full, extrapolated from the last six hours.
       - alert: AshlarPoolFilling
         expr: pool:ashlar_free_space:ratio / -(deriv(pool:ashlar_free_space:ratio[6h]) < 0) / 86400 < 4
         for: 1h
         labels: { severity: ticket }
         annotations:
-          summary: 'Pool {{ $labels.pool }} of {{ $labels.instance }} will be full in {{ $value | printf "%.1f" }} days'
+          summary: 'Pool {{ $labels.pool }} on {{ $labels.instance }} will be full in {{ $value | printf "%.1f" }} days'
           runbook_url: docs/runbooks/AshlarPoolFilling.md
 
       - alert: AshlarPoolFull
@@ -148,7 +147,7 @@ groups:
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: 'Pool {{ $labels.pool }} of {{ $labels.instance }} has {{ $value | humanizePercentage }} left'
+          summary: 'Pool {{ $labels.pool }} on {{ $labels.instance }} has {{ $value | humanizePercentage }} free'
           runbook_url: docs/runbooks/AshlarPoolFull.md
 
   - name: ashlar-control
@@ -168,7 +167,7 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: 'With the next member that fails the cluster cannot decide any more'
+          summary: 'The control plane will lose quorum if one more voter fails'
           runbook_url: docs/runbooks/AshlarQuorumAtRisk.md
 
       - alert: AshlarMemberFailed
@@ -176,34 +175,34 @@ groups:
         for: 1m
         labels: { severity: ticket }
         annotations:
-          summary: 'The control-plane member of {{ $labels.instance }} has ended'
+          summary: 'The Raft member on {{ $labels.instance }} has failed'
           runbook_url: docs/runbooks/AshlarMemberFailed.md
 
-      - alert: AshlarCredentialEnds
-        expr: min by (cluster, credential) (ashlar_credential_end_seconds) - time() < 14 * 86400
+      - alert: AshlarCredentialExpiring
+        expr: min by (cluster, credential) (ashlar_credential_expiry_timestamp_seconds) - time() < 14 * 86400
         labels: { severity: ticket }
         annotations:
-          summary: 'Credential {{ $labels.credential }} lasts for {{ $value | humanizeDuration }}'
-          runbook_url: docs/runbooks/AshlarCredentialEnds.md
+          summary: 'Credential {{ $labels.credential }} expires in {{ $value | humanizeDuration }}'
+          runbook_url: docs/runbooks/AshlarCredentialExpiring.md
 
-  # What may go wrong in 30 days is a budget. A page if it would be gone within days, a ticket if before its time; the
-  # short window ends the alert soon after the trouble.
+  # Multiwindow burn-rate alerts on 30-day error budgets: page on a fast burn, ticket on a slow burn. The short window
+  # clears the alert soon after recovery.
   - name: ashlar-budgets
     rules:
       - alert: AshlarAvailabilityBudget
         expr: >-
-          avg_over_time(cluster:ashlar_unserved_volumes:ratio[1h]) > 14.4 * 0.001
-          and avg_over_time(cluster:ashlar_unserved_volumes:ratio[5m]) > 14.4 * 0.001
-          or avg_over_time(cluster:ashlar_unserved_volumes:ratio[6h]) > 6 * 0.001
-          and avg_over_time(cluster:ashlar_unserved_volumes:ratio[30m]) > 6 * 0.001
+          avg_over_time(cluster:ashlar_unavailable_volumes:ratio[1h]) > 14.4 * 0.001
+          and avg_over_time(cluster:ashlar_unavailable_volumes:ratio[5m]) > 14.4 * 0.001
+          or avg_over_time(cluster:ashlar_unavailable_volumes:ratio[6h]) > 6 * 0.001
+          and avg_over_time(cluster:ashlar_unavailable_volumes:ratio[30m]) > 6 * 0.001
         labels: { severity: page }
         annotations: &availability
-          summary: 'Volumes are not served for longer than 99.9% of the time allow'
+          summary: 'Volume availability is below the 99.9% objective'
           runbook_url: docs/runbooks/AshlarAvailabilityBudget.md
       - alert: AshlarAvailabilityBudget
         expr: >-
-          avg_over_time(cluster:ashlar_unserved_volumes:ratio[3d]) > 0.001
-          and avg_over_time(cluster:ashlar_unserved_volumes:ratio[6h]) > 0.001
+          avg_over_time(cluster:ashlar_unavailable_volumes:ratio[3d]) > 0.001
+          and avg_over_time(cluster:ashlar_unavailable_volumes:ratio[6h]) > 0.001
         labels: { severity: ticket }
         annotations: *availability
 
@@ -219,7 +218,7 @@ groups:
           / avg_over_time(cluster:ashlar_operations:rate5m[30m]) > 6 * 0.01
         labels: { severity: page }
         annotations: &latency
-          summary: 'More reads and writes take 8 ms and longer than 1 in 100 allows'
+          summary: 'More than 1% of reads and writes take 8 ms or longer'
           runbook_url: docs/runbooks/AshlarLatencyBudget.md
       - alert: AshlarLatencyBudget
         expr: >-

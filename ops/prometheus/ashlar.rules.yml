@@ -1,24 +1,24 @@
-# What alerts and long time ranges need often. Every node tells the same of its cluster, so `max` is taken.
+# Recording rules. Every node exports the same cluster-wide values, so they are aggregated with `max`.
 groups:
   - name: ashlar
     rules:
       - record: cluster:ashlar_volumes:count
         expr: max by (cluster) (sum by (cluster, instance) (ashlar_cluster_volumes))
 
-      # Volumes that nobody serves. Without a leader nobody says which nodes are lost: then it is those that no node tells of.
-      - record: cluster:ashlar_unserved_volumes:count
+      # Without a leader, node failures are not detected, so count the volumes that no node reports as available.
+      - record: cluster:ashlar_unavailable_volumes:count
         expr: >-
-          max by (cluster) (ashlar_cluster_volumes{state="unserved"})
+          max by (cluster) (ashlar_cluster_volumes{state="unavailable"})
           unless on (cluster) max by (cluster) (ashlar_control_leader_known) == 0
           or clamp_min(cluster:ashlar_volumes:count
-          - count by (cluster) (count by (cluster, volume) (ashlar_volume_health{health!="closed"})), 0)
+          - count by (cluster) (count by (cluster, volume) (ashlar_volume_health{health!="unavailable"})), 0)
           or cluster:ashlar_volumes:count
 
-      # Of all. Promised: less than 1 in 1,000 over 30 days.
-      - record: cluster:ashlar_unserved_volumes:ratio
-        expr: cluster:ashlar_unserved_volumes:count / (cluster:ashlar_volumes:count > 0)
+      # Availability SLO: below 0.1% over 30 days.
+      - record: cluster:ashlar_unavailable_volumes:ratio
+        expr: cluster:ashlar_unavailable_volumes:count / (cluster:ashlar_volumes:count > 0)
 
-      # Reads and writes, and those that took 8 ms and longer. Promised: less than 1 in 100 over 30 days.
+      # All reads and writes, and those that took 8 ms or longer. Latency SLO: fewer than 1% slow over 30 days.
       - record: cluster:ashlar_operations:rate5m
         expr: sum by (cluster) (rate(ashlar_core_latency_seconds_count[5m]))
       - record: cluster:ashlar_slow_operations:rate5m

@@ -1,25 +1,25 @@
-# Each alert stays silent before its trouble, and fires after it: `promtool test rules ashlar.test.yml`.
+# Checks that each alert fires when expected and not earlier. Run with `promtool test rules ashlar.test.yml`.
 rule_files: [ashlar.rules.yml, ashlar.alerts.yml]
 evaluation_interval: 1m
 tests:
-  - name: AshlarNodeLost (page)
+  - name: AshlarNodeDown (page)
     interval: 1m
     input_series:
-      - series: 'ashlar_cluster_nodes{cluster="main", instance="a", state="lost"}'
+      - series: 'ashlar_cluster_nodes{cluster="main", instance="a", state="unreachable"}'
         values: '0x10 1x10'
-      - series: 'ashlar_cluster_nodes{cluster="main", instance="b", state="lost"}'
+      - series: 'ashlar_cluster_nodes{cluster="main", instance="b", state="unreachable"}'
         values: '0x10 1x10'
     alert_rule_test:
-      - { alertname: AshlarNodeLost, eval_time: 11m }
-      - alertname: AshlarNodeLost
+      - { alertname: AshlarNodeDown, eval_time: 11m }
+      - alertname: AshlarNodeDown
         eval_time: 13m
         exp_alerts:
           - exp_labels: { cluster: main, severity: page }
             exp_annotations:
-              summary: '1 node(s) are not heard by the others'
-              runbook_url: docs/runbooks/AshlarNodeLost.md
+              summary: '1 node(s) are unreachable'
+              runbook_url: docs/runbooks/AshlarNodeDown.md
 
-  - name: AshlarClusterSilent (page)
+  - name: AshlarClusterUnreachable (page)
     interval: 1m
     input_series:
       - series: 'up{job="ashlar", cluster="main", instance="a"}'
@@ -29,14 +29,14 @@ tests:
       - series: 'up{job="ashlar", cluster="other", instance="c"}'
         values: '1x30'
     alert_rule_test:
-      - { alertname: AshlarClusterSilent, eval_time: 17m }
-      - alertname: AshlarClusterSilent
+      - { alertname: AshlarClusterUnreachable, eval_time: 17m }
+      - alertname: AshlarClusterUnreachable
         eval_time: 19m
         exp_alerts:
           - exp_labels: { cluster: main, severity: page }
             exp_annotations:
-              summary: 'None of 2 node(s) gives metrics: all may be down'
-              runbook_url: docs/runbooks/AshlarClusterSilent.md
+              summary: 'All 2 node(s) are failing scrapes; the cluster may be down'
+              runbook_url: docs/runbooks/AshlarClusterUnreachable.md
 
   - name: AshlarNoMetrics (ticket)
     interval: 1m
@@ -52,70 +52,70 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, severity: ticket }
             exp_annotations:
-              summary: '1 node(s) give no metrics: nothing else can be said of them'
+              summary: '1 node(s) cannot be scraped'
               runbook_url: docs/runbooks/AshlarNoMetrics.md
 
-  - name: AshlarConfigurationRefused (ticket)
+  - name: AshlarConfigReloadFailed (ticket)
     interval: 1m
     input_series:
       - series: 'ashlar_config_applied{cluster="main", instance="a"}'
         values: '1x10 0x20'
     alert_rule_test:
-      - { alertname: AshlarConfigurationRefused, eval_time: 19m }
-      - alertname: AshlarConfigurationRefused
+      - { alertname: AshlarConfigReloadFailed, eval_time: 19m }
+      - alertname: AshlarConfigReloadFailed
         eval_time: 22m
         exp_alerts:
           - exp_labels: { cluster: main, instance: a, severity: ticket }
             exp_annotations:
-              summary: 'a does not do what its configuration says'
-              runbook_url: docs/runbooks/AshlarConfigurationRefused.md
+              summary: 'a failed to apply its configuration'
+              runbook_url: docs/runbooks/AshlarConfigReloadFailed.md
 
-  - name: AshlarVolumesUnserved (page)
+  - name: AshlarVolumesUnavailable (page)
     interval: 1m
     input_series:
-      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="unserved"}'
+      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="unavailable"}'
         values: '0x10 3x10'
     alert_rule_test:
-      - { alertname: AshlarVolumesUnserved, eval_time: 11m }
-      - alertname: AshlarVolumesUnserved
+      - { alertname: AshlarVolumesUnavailable, eval_time: 11m }
+      - alertname: AshlarVolumesUnavailable
         eval_time: 13m
         exp_alerts:
           - exp_labels: { cluster: main, severity: page }
             exp_annotations:
-              summary: 'Nobody serves 3 volume(s): their hosts wait'
-              runbook_url: docs/runbooks/AshlarVolumesUnserved.md
+              summary: '3 volume(s) are unavailable; host I/O is blocked'
+              runbook_url: docs/runbooks/AshlarVolumesUnavailable.md
 
-  - name: AshlarVolumesUnserved without a leader (page)
+  - name: AshlarVolumesUnavailable without a leader (page)
     interval: 1m
     input_series:
       - series: 'ashlar_control_leader_known{cluster="main", instance="a"}'
         values: '1x10 0x10'
-      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="served"}'
+      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="available"}'
         values: '3x20'
-      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="unserved"}'
+      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="unavailable"}'
         values: '0x20'
       - series: 'ashlar_volume_health{cluster="main", instance="a", volume="v", health="degraded"}'
         values: '1x20'
     alert_rule_test:
-      - { alertname: AshlarVolumesUnserved, eval_time: 11m }
-      - alertname: AshlarVolumesUnserved
+      - { alertname: AshlarVolumesUnavailable, eval_time: 11m }
+      - alertname: AshlarVolumesUnavailable
         eval_time: 13m
         exp_alerts:
           - exp_labels: { cluster: main, severity: page }
             exp_annotations:
-              summary: 'Nobody serves 2 volume(s): their hosts wait'
-              runbook_url: docs/runbooks/AshlarVolumesUnserved.md
+              summary: '2 volume(s) are unavailable; host I/O is blocked'
+              runbook_url: docs/runbooks/AshlarVolumesUnavailable.md
 
   - name: AshlarNoRedundancy (page)
     interval: 1m
     input_series:
-      - series: 'ashlar_volume_copies{cluster="main", instance="a", volume="v", state="wanted"}'
+      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="v", state="desired"}'
         values: '2x40'
-      - series: 'ashlar_volume_copies{cluster="main", instance="a", volume="v", state="in_sync"}'
+      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="v", state="in_sync"}'
         values: '2x10 1x30'
-      - series: 'ashlar_volume_copies{cluster="main", instance="a", volume="single", state="wanted"}'
+      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="single", state="desired"}'
         values: '1x40'
-      - series: 'ashlar_volume_copies{cluster="main", instance="a", volume="single", state="in_sync"}'
+      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="single", state="in_sync"}'
         values: '1x40'
     alert_rule_test:
       - { alertname: AshlarNoRedundancy, eval_time: 19m }
@@ -124,7 +124,7 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, severity: page }
             exp_annotations:
-              summary: '1 volume(s) would not survive the next loss'
+              summary: '1 volume(s) have only one in-sync replica'
               runbook_url: docs/runbooks/AshlarNoRedundancy.md
 
   - name: AshlarVolumesDegraded (ticket)
@@ -141,25 +141,25 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, severity: ticket }
             exp_annotations:
-              summary: '1 volume(s) have had too few copies for an hour'
+              summary: '1 volume(s) have been degraded for an hour'
               runbook_url: docs/runbooks/AshlarVolumesDegraded.md
 
-  - name: AshlarCatchUpStalled (ticket)
+  - name: AshlarResyncStalled (ticket)
     interval: 1m
     input_series:
-      - series: 'ashlar_volume_catch_up_left_bytes{cluster="main", instance="a", volume="v"}'
+      - series: 'ashlar_volume_resync_remaining_bytes{cluster="main", instance="a", volume="v"}'
         values: '1000-10x50 500x60'
-      - series: 'ashlar_volume_catch_up_left_bytes{cluster="main", instance="a", volume="w"}'
+      - series: 'ashlar_volume_resync_remaining_bytes{cluster="main", instance="a", volume="w"}'
         values: '0x110'
     alert_rule_test:
-      - { alertname: AshlarCatchUpStalled, eval_time: 1h }
-      - alertname: AshlarCatchUpStalled
+      - { alertname: AshlarResyncStalled, eval_time: 1h }
+      - alertname: AshlarResyncStalled
         eval_time: 1h35m
         exp_alerts:
           - exp_labels: { cluster: main, severity: ticket }
             exp_annotations:
-              summary: 'Copies of 1 volume(s) have not come closer for 30 minutes'
-              runbook_url: docs/runbooks/AshlarCatchUpStalled.md
+              summary: 'Resync of 1 volume(s) has made no progress for 30 minutes'
+              runbook_url: docs/runbooks/AshlarResyncStalled.md
 
   - name: AshlarFailover (info)
     interval: 1m
@@ -173,7 +173,7 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, severity: info }
             exp_annotations:
-              summary: 'About 10 volume(s) went to other nodes because theirs was lost'
+              summary: 'About 10 volume(s) failed over to a new primary'
               runbook_url: docs/runbooks/AshlarFailover.md
 
   - name: AshlarDataLost (page)
@@ -188,10 +188,10 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, severity: page }
             exp_annotations:
-              summary: 'Hosts read blocks of which no copy is good'
+              summary: 'Reads failed on blocks that have no intact replica'
               runbook_url: docs/runbooks/AshlarDataLost.md
 
-  - name: AshlarDataLost before anybody looked (page)
+  - name: AshlarDataLost before the first scrape (page)
     interval: 1m
     input_series:
       - series: 'ashlar_volume_blocks_total{cluster="main", instance="b", volume="v", event="lost"}'
@@ -203,7 +203,7 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, severity: page }
             exp_annotations:
-              summary: 'Hosts read blocks of which no copy is good'
+              summary: 'Reads failed on blocks that have no intact replica'
               runbook_url: docs/runbooks/AshlarDataLost.md
       - { alertname: AshlarDataLost, eval_time: 90m }
 
@@ -219,7 +219,7 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, instance: a, severity: ticket }
             exp_annotations:
-              summary: 'Copies of blocks were corrupted, of volumes that a serves'
+              summary: 'Corrupt blocks detected in volumes served by a'
               runbook_url: docs/runbooks/AshlarCorruption.md
 
   - name: AshlarDeviceFailed (ticket)
@@ -234,7 +234,7 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, instance: a, device: d, pool: p, severity: ticket }
             exp_annotations:
-              summary: 'Device d of a is missing or stopped'
+              summary: 'Device d on a is missing or has failed'
               runbook_url: docs/runbooks/AshlarDeviceFailed.md
 
   - name: AshlarDeviceErrors (ticket)
@@ -249,7 +249,7 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, instance: a, device: d, severity: ticket }
             exp_annotations:
-              summary: 'Device d of a fails operations'
+              summary: 'Device d on a is returning I/O errors'
               runbook_url: docs/runbooks/AshlarDeviceErrors.md
 
   - name: AshlarDeviceSlow (ticket)
@@ -266,7 +266,7 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, instance: a, device: d, severity: ticket }
             exp_annotations:
-              summary: 'Writes to device d of a take 100ms'
+              summary: 'Writes to device d on a take 100ms'
               runbook_url: docs/runbooks/AshlarDeviceSlow.md
 
   - name: AshlarPoolFilling (ticket)
@@ -276,7 +276,7 @@ tests:
         values: '100000x60 100000-20x440'
       - series: 'ashlar_device_space_bytes{cluster="main", instance="a", device="d", pool="p", state="used"}'
         values: '1000x60 1000+20x440'
-      # This one lasts for almost a week.
+      # This pool has almost a week left.
       - series: 'ashlar_device_space_bytes{cluster="main", instance="b", device="e", pool="q", state="free"}'
         values: '100000x60 100000-10x440'
       - series: 'ashlar_device_space_bytes{cluster="main", instance="b", device="e", pool="q", state="used"}'
@@ -288,10 +288,10 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, instance: a, pool: p, severity: ticket }
             exp_annotations:
-              summary: 'Pool p of a will be full in 3.2 days'
+              summary: 'Pool p on a will be full in 3.2 days'
               runbook_url: docs/runbooks/AshlarPoolFilling.md
 
-  - name: a device that is missing does not fill its pool
+  - name: a missing device does not trigger AshlarPoolFilling
     interval: 1m
     input_series:
       - series: 'ashlar_device_space_bytes{cluster="main", instance="a", device="d", pool="p", state="free"}'
@@ -319,7 +319,7 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, instance: a, pool: p, severity: page }
             exp_annotations:
-              summary: 'Pool p of a has 4% left'
+              summary: 'Pool p on a has 4% free'
               runbook_url: docs/runbooks/AshlarPoolFull.md
 
   - name: AshlarNoLeader (page)
@@ -353,7 +353,7 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, severity: ticket }
             exp_annotations:
-              summary: 'With the next member that fails the cluster cannot decide any more'
+              summary: 'The control plane will lose quorum if one more voter fails'
               runbook_url: docs/runbooks/AshlarQuorumAtRisk.md
 
   - name: AshlarMemberFailed (ticket)
@@ -368,30 +368,30 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, instance: a, severity: ticket }
             exp_annotations:
-              summary: 'The control-plane member of a has ended'
+              summary: 'The Raft member on a has failed'
               runbook_url: docs/runbooks/AshlarMemberFailed.md
 
-  - name: AshlarCredentialEnds (ticket)
+  - name: AshlarCredentialExpiring (ticket)
     interval: 1h
     input_series:
-      - series: 'ashlar_credential_end_seconds{cluster="main", instance="a", credential="csi"}'
+      - series: 'ashlar_credential_expiry_timestamp_seconds{cluster="main", instance="a", credential="csi"}'
         values: '1296000x40'
     alert_rule_test:
-      - { alertname: AshlarCredentialEnds, eval_time: 23h }
-      - alertname: AshlarCredentialEnds
+      - { alertname: AshlarCredentialExpiring, eval_time: 23h }
+      - alertname: AshlarCredentialExpiring
         eval_time: 25h
         exp_alerts:
           - exp_labels: { cluster: main, credential: csi, severity: ticket }
             exp_annotations:
-              summary: 'Credential csi lasts for 13d 23h 0m 0s'
-              runbook_url: docs/runbooks/AshlarCredentialEnds.md
+              summary: 'Credential csi expires in 13d 23h 0m 0s'
+              runbook_url: docs/runbooks/AshlarCredentialExpiring.md
 
   - name: AshlarAvailabilityBudget (page)
     interval: 1m
     input_series:
-      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="served"}'
+      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="available"}'
         values: '100x60 90x60'
-      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="unserved"}'
+      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="unavailable"}'
         values: '0x60 10x60'
     alert_rule_test:
       - { alertname: AshlarAvailabilityBudget, eval_time: 1h }
@@ -400,19 +400,19 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, severity: page }
             exp_annotations:
-              summary: 'Volumes are not served for longer than 99.9% of the time allow'
+              summary: 'Volume availability is below the 99.9% objective'
               runbook_url: docs/runbooks/AshlarAvailabilityBudget.md
           - exp_labels: { cluster: main, severity: ticket }
             exp_annotations:
-              summary: 'Volumes are not served for longer than 99.9% of the time allow'
+              summary: 'Volume availability is below the 99.9% objective'
               runbook_url: docs/runbooks/AshlarAvailabilityBudget.md
 
   - name: AshlarAvailabilityBudget (ticket)
     interval: 1m
     input_series:
-      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="served"}'
+      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="available"}'
         values: '10000x500'
-      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="unserved"}'
+      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="unavailable"}'
         values: '0x60 20x440'
     alert_rule_test:
       - { alertname: AshlarAvailabilityBudget, eval_time: 1h }
@@ -421,7 +421,7 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, severity: ticket }
             exp_annotations:
-              summary: 'Volumes are not served for longer than 99.9% of the time allow'
+              summary: 'Volume availability is below the 99.9% objective'
               runbook_url: docs/runbooks/AshlarAvailabilityBudget.md
 
   - name: AshlarLatencyBudget (page)
@@ -438,11 +438,11 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, severity: page }
             exp_annotations:
-              summary: 'More reads and writes take 8 ms and longer than 1 in 100 allows'
+              summary: 'More than 1% of reads and writes take 8 ms or longer'
               runbook_url: docs/runbooks/AshlarLatencyBudget.md
           - exp_labels: { cluster: main, severity: ticket }
             exp_annotations:
-              summary: 'More reads and writes take 8 ms and longer than 1 in 100 allows'
+              summary: 'More than 1% of reads and writes take 8 ms or longer'
               runbook_url: docs/runbooks/AshlarLatencyBudget.md
 
   - name: AshlarLatencyBudget (ticket)
@@ -459,5 +459,5 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, severity: ticket }
             exp_annotations:
-              summary: 'More reads and writes take 8 ms and longer than 1 in 100 allows'
+              summary: 'More than 1% of reads and writes take 8 ms or longer'
               runbook_url: docs/runbooks/AshlarLatencyBudget.md

@@ -1,4 +1,4 @@
-# An example: Prometheus scrapes the nodes of a cluster and watches them.
+# Example Prometheus configuration for one Ashlar cluster.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -8,7 +8,7 @@ rule_files: [ashlar.rules.yml, ashlar.alerts.yml]
 scrape_configs:
   - job_name: ashlar
     static_configs:
-      # `[metrics] listen` of each node. Rules and dashboards tell clusters apart by the label.
+      # The `[metrics] listen` address of each node. Rules and dashboards group by the `cluster` label.
       - targets: ['192.0.2.1:9420', '192.0.2.2:9420', '192.0.2.3:9420']
         labels: { cluster: main }
 

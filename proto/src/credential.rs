@@ -1,4 +1,4 @@
-//! How clients reach the API: over the socket of a node, or over the network with a credential.
+//! Client connections to the API, over a node's Unix socket or over TLS with a credential.
 
 use std::fs;
 use std::io;
@@ -15,46 +15,46 @@ use crate::trace::TraceInterceptor;
 /// A connection to the API.
 pub type Channel = InterceptedService<tonic::transport::Channel, TraceInterceptor>;
 
-/// The name that members have in their certificates, wherever they are.
+/// TLS server name in every member's certificate, regardless of its address.
 pub const SERVER_NAME: &str = "ashlar.internal";
 
-/// How long one of several members may take to answer before the next is tried.
-const MEMBER_MAX: Duration = Duration::from_secs(3);
+/// Maximum time to spend connecting to one member before trying the next.
+const MEMBER_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the holder of a credential has, as a JSON file. Whoever can read it may do what the credential allows.
+/// Contents of a JSON credential file. The file contains a private key and must be kept secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Credential {
-    /// Where members of the cluster are reached: `HOST:PORT`. The first that answers is asked.
+    /// Member addresses (`HOST:PORT`). The first reachable one is used.
     pub addresses: Vec<String>,
-    /// The cluster's certificate authority, PEM.
-    pub authority: String,
-    /// The holder's certificate, PEM.
+    /// Cluster CA certificate in PEM format.
+    pub ca_certificate: String,
+    /// Client certificate in PEM format.
     pub certificate: String,
-    /// Its key, PKCS #8 in PEM.
+    /// Client private key, PKCS #8 in PEM format.
     pub key: String,
 }
 
-/// The API is not reached.
+/// Failure to connect to the API.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum NotReached {
-    /// There is neither a socket nor a credential.
+pub enum ConnectError {
+    /// The socket or credential file cannot be accessed.
     #[error(transparent)]
     File(#[from] io::Error),
-    /// The file is something else.
-    #[error("it is no credential: {0}")]
-    NoCredential(#[from] serde_json::Error),
-    /// It names nobody.
-    #[error("it names no address of a member")]
+    /// The file is not a valid credential.
+    #[error("invalid credential file: {0}")]
+    InvalidCredential(#[from] serde_json::Error),
+    /// The credential lists no addresses.
+    #[error("credential file contains no member addresses")]
     NoAddress,
-    /// Nobody answers, or not the one that should.
+    /// The connection or TLS handshake failed for every address.
     #[error("{0}")]
-    Silent(String),
+    Unreachable(String),
 }
 
-/// The innermost cause: what is around it only says that something failed.
-pub fn cause(error: &dyn std::error::Error) -> String {
+/// Returns the message of the innermost source error. Outer transport errors carry no detail.
+pub fn root_cause(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {
         innermost = source;
@@ -62,53 +62,58 @@ pub fn cause(error: &dyn std::error::Error) -> String {
     innermost.to_string()
 }
 
-async fn reach(
+async fn connect_endpoint(
     endpoint: Result<Endpoint, tonic::transport::Error>,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Channel, String> {
-    let endpoint = endpoint.map_err(|error| cause(&error))?.connect_timeout(limit);
-    match tokio::time::timeout(limit, endpoint.connect()).await {
+    let endpoint = endpoint.map_err(|error| root_cause(&error))?.connect_timeout(timeout);
+    match tokio::time::timeout(timeout, endpoint.connect()).await {
         Ok(connected) => connected
             .map(|channel| InterceptedService::new(channel, TraceInterceptor))
-            .map_err(|error| cause(&error)),
-        Err(_) => Err(format!("no answer within {limit:?}")),
+            .map_err(|error| root_cause(&error)),
+        Err(_) => Err(format!("timed out after {timeout:?}")),
     }
 }
 
-/// Connects to what a path names: the socket of a node, or a credential.
+/// Connects to the API. `path` is a node's Unix socket or a credential file.
 ///
 /// # Errors
-/// Nobody is reached, or the path names neither.
-pub async fn connect(path: &Path, limit: Duration) -> Result<Channel, NotReached> {
-    connect_from(path, limit, 0).await
+/// Fails if `path` is neither, or if no member is reachable.
+pub async fn connect(path: &Path, timeout: Duration) -> Result<Channel, ConnectError> {
+    connect_from(path, timeout, 0).await
 }
 
-/// The same, but `first` says which address of a credential is tried first. It counts on from the last to the first:
-/// who connects again after a failure, and counts, comes to every member. One that is cut off from the others accepts,
-/// too.
+/// Like [`connect`], but starts at the credential's address with index `first`, wrapping around.
+///
+/// A partitioned member still accepts connections, so callers increment `first` on each reconnect to rotate through all
+/// members.
 ///
 /// # Errors
-/// As [`connect`].
-pub async fn connect_from(path: &Path, limit: Duration, first: usize) -> Result<Channel, NotReached> {
+/// See [`connect`].
+pub async fn connect_from(path: &Path, timeout: Duration, first: usize) -> Result<Channel, ConnectError> {
     if fs::metadata(path)?.file_type().is_socket() {
         let endpoint = Endpoint::from_shared(format!("unix:{}", path.display()));
-        return reach(endpoint, limit).await.map_err(NotReached::Silent);
+        return connect_endpoint(endpoint, timeout).await.map_err(ConnectError::Unreachable);
     }
     let credential: Credential = serde_json::from_slice(&fs::read(path)?)?;
     let tls = ClientTlsConfig::new()
         .domain_name(SERVER_NAME)
-        .ca_certificate(Certificate::from_pem(&credential.authority))
+        .ca_certificate(Certificate::from_pem(&credential.ca_certificate))
         .identity(Identity::from_pem(&credential.certificate, &credential.key));
-    let mut why = Vec::new();
+    let mut errors = Vec::new();
     let first = first.checked_rem(credential.addresses.len()).unwrap_or_default();
-    let (later, sooner) = credential.addresses.split_at(first);
-    for address in sooner.iter().chain(later) {
+    let (head, tail) = credential.addresses.split_at(first);
+    for address in tail.iter().chain(head) {
         let endpoint = Endpoint::from_shared(format!("https://{address}"));
         let endpoint = endpoint.and_then(|endpoint| endpoint.tls_config(tls.clone()));
-        match reach(endpoint, limit.min(MEMBER_MAX)).await {
+        match connect_endpoint(endpoint, timeout.min(MEMBER_CONNECT_TIMEOUT)).await {
             Ok(channel) => return Ok(channel),
-            Err(error) => why.push(format!("{address}: {error}")),
+            Err(error) => errors.push(format!("{address}: {error}")),
         }
     }
-    Err(if why.is_empty() { NotReached::NoAddress } else { NotReached::Silent(why.join("; ")) })
+    Err(if errors.is_empty() {
+        ConnectError::NoAddress
+    } else {
+        ConnectError::Unreachable(errors.join("; "))
+    })
 }

@@ -1,5 +1,4 @@
-//! Messages as JSON, for people and their scripts: with the names of their fields, numbers as numbers, and nothing left
-//! out.
+//! JSON encoding of API messages, with proto field names, 64-bit integers as numbers, and default values included.
 
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, SerializeOptions};
@@ -7,13 +6,13 @@ use serde_json::Value;
 
 use crate::DESCRIPTORS;
 
-/// `message`, whose type is called so in the .proto files: `ashlar.v1.Volume`.
+/// Converts `message` to JSON. `name` is its fully qualified proto type, such as `ashlar.v1.Volume`.
 ///
 /// # Errors
-/// There is no such type, or the message is of another one.
+/// Fails if the type is unknown or `message` does not decode as that type.
 pub fn json<M: Message>(name: &str, message: &M) -> Result<Value, String> {
     let pool = DescriptorPool::decode(DESCRIPTORS).map_err(|error| error.to_string())?;
-    let descriptor = pool.get_message_by_name(name).ok_or_else(|| format!("no message is called {name}"))?;
+    let descriptor = pool.get_message_by_name(name).ok_or_else(|| format!("unknown message type {name}"))?;
     let dynamic = DynamicMessage::decode(descriptor, message.encode_to_vec().as_slice());
     let options = SerializeOptions::new()
         .use_proto_field_name(true)
@@ -29,17 +28,17 @@ mod tests {
     use crate::v1::{Volume, VolumeHealth};
 
     #[test]
-    fn fields_keep_their_names_and_numbers() {
+    fn json_uses_proto_field_names_and_numeric_integers() {
         let volume = Volume {
             display_name: "db".to_owned(),
             size_bytes: 1 << 40,
             health: VolumeHealth::Degraded.into(),
             ..Volume::default()
         };
-        let value = json("ashlar.v1.Volume", &volume).expect("there is such a message");
+        let value = json("ashlar.v1.Volume", &volume).expect("convert to JSON");
         assert_eq!(value["size_bytes"], 1_u64 << 40);
         assert_eq!(value["health"], "VOLUME_HEALTH_DEGRADED");
-        assert_eq!(value["target_epoch"], 0);
+        assert_eq!(value["primary_epoch"], 0);
         assert!(json("ashlar.v1.Nothing", &volume).is_err());
     }
 }

@@ -1,17 +1,17 @@
-//! The management API (`ashlar.v1`): messages, clients and servers, generated from `ashlar/v1/*.proto`, which document
-//! everything; how errors say what is wrong, how clients connect, how large a volume could be, and of which
-//! trace a request is.
+//! The management API (`ashlar.v1`): messages, clients and servers generated from `ashlar/v1/*.proto`, plus error
+//! reasons, client connections, readiness checks, capacity estimation and trace propagation.
 
+mod capacity;
 pub mod credential;
 mod json;
+pub mod readiness;
 pub mod reason;
-mod room;
 pub mod size;
 pub mod trace;
 
-pub use credential::{SERVER_NAME, cause};
+pub use capacity::{VOLUME_BYTES_MAX, max_volume_size};
+pub use credential::{SERVER_NAME, root_cause};
 pub use json::json;
-pub use room::{VOLUME_BYTES_MAX, room};
 
 /// Version 1 of the API.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
@@ -19,7 +19,7 @@ pub mod v1 {
     tonic::include_proto!("ashlar.v1");
 }
 
-/// What members of the control plane say to each other.
+/// Internal API between control plane members.
 pub mod control {
     /// Version 1.
     #[allow(missing_docs, unreachable_pub, clippy::all)]
@@ -28,11 +28,14 @@ pub mod control {
     }
 }
 
-/// All of the above for gRPC reflection: a serialised `FileDescriptorSet`.
+/// Serialized `FileDescriptorSet` of both APIs, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("ashlar");
 
-/// Largest backup of the control plane that is taken: a hundred times that of 10,000 volumes.
+/// Maximum size of a control plane backup: 100 times the size of one with 10,000 volumes.
 pub const BACKUP_BYTES_MAX: usize = 1 << 30;
 
-/// Where a node serves the API, in the folder of its state.
+/// Maximum number of voters. More would slow every commit, and three simultaneous failures are rare.
+pub const VOTERS_MAX: usize = 5;
+
+/// File name of the API socket in a node's state directory.
 pub const SOCKET: &str = "api.sock";

@@ -1,4 +1,4 @@
-//! Why a request was refused: a code that programs can rely on, in `google.rpc.ErrorInfo` (CONTROL C14).
+//! Stable, machine-readable error reasons, sent in `google.rpc.ErrorInfo` (CONTROL C14).
 
 use std::collections::HashMap;
 use std::fmt;
@@ -6,12 +6,12 @@ use std::fmt;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-/// Whose reasons these are, in `ErrorInfo.domain`.
+/// Value of `ErrorInfo.domain` in Ashlar errors.
 pub const DOMAIN: &str = "ashlar.io";
 
 macro_rules! reasons {
     ($($(#[$doc:meta])+ $name:ident = $text:literal, $code:ident;)+) => {
-        /// See the module.
+        /// Machine-readable reason for a rejected request.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         #[non_exhaustive]
         pub enum Reason {
@@ -19,17 +19,17 @@ macro_rules! reasons {
         }
 
         impl Reason {
-            /// All of them.
+            /// Every reason, in declaration order.
             pub const ALL: &'static [Self] = &[$(Self::$name,)+];
 
-            /// Its text in `ErrorInfo.reason`.
+            /// Returns the value for `ErrorInfo.reason`.
             pub const fn text(self) -> &'static str {
                 match self {
                     $(Self::$name => $text,)+
                 }
             }
 
-            /// The gRPC code that goes with it.
+            /// Returns the corresponding gRPC status code.
             pub const fn code(self) -> Code {
                 match self {
                     $(Self::$name => Code::$code,)+
@@ -40,67 +40,67 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// A field of the request makes no sense.
+    /// A request field is invalid.
     InvalidField = "INVALID_FIELD", InvalidArgument;
-    /// There is nothing of this name.
+    /// The named resource does not exist.
     NoSuchResource = "NO_SUCH_RESOURCE", NotFound;
-    /// The volume is served.
+    /// The volume is in use.
     VolumeInUse = "VOLUME_IN_USE", FailedPrecondition;
     /// The device is in use.
     DeviceInUse = "DEVICE_IN_USE", FailedPrecondition;
     /// The device cannot be used.
     DeviceUnusable = "DEVICE_UNUSABLE", FailedPrecondition;
-    /// The device holds the last good copy of something.
+    /// The device holds the last in-sync replica of a segment.
     LastCopy = "LAST_COPY", FailedPrecondition;
-    /// No other device of the pool could take what this one held.
+    /// The pool has no other device to take over this device's data.
     NoOtherDevice = "NO_OTHER_DEVICE", FailedPrecondition;
-    /// The node has no pools, and so no volumes.
+    /// The node has no pools configured.
     NoPools = "NO_POOLS", FailedPrecondition;
-    /// The node is in no cluster.
+    /// The node is not in a cluster.
     NotInCluster = "NOT_IN_CLUSTER", FailedPrecondition;
-    /// The node is in a cluster already.
+    /// The node is already in a cluster.
     AlreadyInCluster = "ALREADY_IN_CLUSTER", AlreadyExists;
-    /// The token to join with is not known, has expired, or was used by another node.
+    /// The join token is unknown, expired or already used by another node.
     BadToken = "BAD_TOKEN", PermissionDenied;
-    /// The member is the only one that votes.
+    /// The member is the only voter.
     LastMember = "LAST_MEMBER", FailedPrecondition;
-    /// The certificate is that of no credential, or it has expired or was deleted.
+    /// The client certificate matches no credential, or the credential has expired or been deleted.
     BadCredential = "BAD_CREDENTIAL", Unauthenticated;
-    /// The credential's role does not allow this.
+    /// The credential's role does not permit the call.
     NotAllowed = "NOT_ALLOWED", PermissionDenied;
-    /// The control plane has no leader: nothing can be changed.
+    /// The control plane has no leader, so changes are blocked.
     NoLeader = "NO_LEADER", Unavailable;
     /// The member was removed from the cluster.
     MemberRemoved = "MEMBER_REMOVED", PermissionDenied;
-    /// Too few members that vote would be left.
+    /// The remaining voters could not form a quorum.
     QuorumLost = "QUORUM_LOST", FailedPrecondition;
-    /// The node holds replicas, or serves volumes.
+    /// The node holds replicas or is the primary of a volume.
     NodeInUse = "NODE_IN_USE", FailedPrecondition;
-    /// What is on the node goes to others.
+    /// The node is draining.
     NodeDraining = "NODE_DRAINING", FailedPrecondition;
-    /// The request came from outside of the cluster.
+    /// The request came from a different cluster.
     OtherCluster = "OTHER_CLUSTER", PermissionDenied;
-    /// The node has not everything of the volume in sync.
+    /// The node does not have an in-sync replica of every segment.
     NotInSync = "NOT_IN_SYNC", FailedPrecondition;
-    /// The control plane is not lost: somebody leads it.
+    /// The existing control plane still has a leader.
     ClusterLives = "CLUSTER_LIVES", FailedPrecondition;
-    /// Hosts may have no path yet to the node.
+    /// Hosts may not have connected to the node yet.
     PathTooNew = "PATH_TOO_NEW", FailedPrecondition;
-    /// The volume lets any host connect.
+    /// The volume allows any host to connect.
     AnyHostAllowed = "ANY_HOST_ALLOWED", FailedPrecondition;
-    /// The volume has a file system already.
+    /// The volume already has a file system.
     HasFilesystem = "HAS_FILESYSTEM", FailedPrecondition;
-    /// Somebody else changed it meanwhile. The same request may succeed the next time.
+    /// The resource was modified concurrently. A retry may succeed.
     Changed = "CHANGED", Aborted;
-    /// Something else has the name.
+    /// The name is already in use.
     NameTaken = "NAME_TAKEN", AlreadyExists;
-    /// There is no room for so many copies of so many bytes.
+    /// There is not enough capacity to place the replicas.
     NoSpace = "NO_SPACE", ResourceExhausted;
-    /// What happened after that revision is not known any more.
+    /// Events after the requested revision are no longer retained.
     RevisionGone = "REVISION_GONE", OutOfRange;
-    /// What a revoked host had begun has not ended yet, as far as known.
+    /// A revoked host may still have commands in flight.
     HostRemains = "HOST_REMAINS", Unavailable;
-    /// Not all members run a version that knows it.
+    /// A member does not support the required feature level.
     NotUpgraded = "NOT_UPGRADED", FailedPrecondition;
     /// The node is starting or stopping.
     NotReady = "NOT_READY", Unavailable;
@@ -112,11 +112,11 @@ impl fmt::Display for Reason {
     }
 }
 
-/// Longest message of a refusal. It travels in a header, and clients take no long ones: they would learn nothing.
+/// Maximum length of a status message. The message travels in an HTTP/2 header, and clients reject oversized headers.
 const MESSAGE_BYTES_MAX: usize = 1500;
 
-/// A message that arrives, whatever it quotes.
-pub fn short(mut message: String) -> String {
+/// Truncates `message` to fit in a gRPC status header.
+pub fn truncate_message(mut message: String) -> String {
     if message.len() > MESSAGE_BYTES_MAX {
         message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
         message.push('…');
@@ -125,14 +125,14 @@ pub fn short(mut message: String) -> String {
 }
 
 impl Reason {
-    /// A refusal for this reason. `message` says what is wrong and what helps.
+    /// Builds a gRPC status with this reason. `message` should give the cause and the remedy.
     pub fn status(self, message: impl Into<String>) -> Status {
         let details = ErrorDetails::with_error_info(self.text(), DOMAIN, HashMap::new());
-        Status::with_error_details(self.code(), short(message.into()), details)
+        Status::with_error_details(self.code(), truncate_message(message.into()), details)
     }
 
-    /// The reason that a refusal gives, if it is one of ours.
-    pub fn of(status: &Status) -> Option<Self> {
+    /// Returns the reason in `status`, if it has one in the Ashlar domain.
+    pub fn from_status(status: &Status) -> Option<Self> {
         let info = status.get_details_error_info().filter(|info| info.domain == DOMAIN)?;
         Self::ALL.iter().copied().find(|reason| reason.text() == info.reason)
     }
@@ -143,17 +143,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_tells_its_reason() {
+    fn reason_round_trips_through_status() {
         for &reason in Reason::ALL {
             let status = reason.status("because");
             assert_eq!((status.code(), status.message()), (reason.code(), "because"));
-            assert_eq!(Reason::of(&status), Some(reason));
+            assert_eq!(Reason::from_status(&status), Some(reason));
         }
-        assert_eq!(Reason::of(&Status::not_found("nothing")), None);
+        assert_eq!(Reason::from_status(&Status::not_found("nothing")), None);
     }
 
     #[test]
-    fn a_refusal_does_not_grow_with_what_it_quotes() {
+    fn long_status_message_is_truncated() {
         let status = Reason::InvalidField.status("ä".repeat(100_000));
         assert!(status.message().len() < 1600 && status.message().ends_with("ä…"));
     }

@@ -1,5 +1,5 @@
-//! Boots a Linux guest, runs a shell script in it and shows what it prints: for `make demo`, and for trying
-//! things out by hand.
+//! Boots a Linux guest, runs a shell script in it and streams the output. Used by `make demo-full` and for manual
+//! experiments.
 //!
 //! ```text
 //! cargo run -p ashlar-tests --example linux -- 6.1|6.12 SCRIPT [NAME=VALUE...]
@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use ashlar_tests::guest::{Guest, Kernel};
 
-/// Long enough to try something out by hand; a forgotten guest still ends.
-const LIMIT: Duration = Duration::from_hours(1);
+/// Long enough for manual experiments, but stops a forgotten guest eventually.
+const TIMEOUT: Duration = Duration::from_hours(1);
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = std::env::args().skip(1);
@@ -28,6 +28,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         let (name, value) = variable.split_once('=').ok_or(usage)?;
         guest = guest.variable(name, value);
     }
-    guest.script(&fs::read_to_string(script)?).start()?.finish(LIMIT, |_| String::new())?;
+    guest.script(&fs::read_to_string(script)?).start()?.finish(TIMEOUT, |_| String::new())?;
     Ok(())
 }

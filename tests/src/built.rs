@@ -34,7 +34,7 @@ pub enum BuildError {
 ///
 /// # Errors
 /// The build failed or has no binary with this name.
-pub fn program(name: &str) -> Result<PathBuf, BuildError> {
+pub fn binary(name: &str) -> Result<PathBuf, BuildError> {
     if let Some(directory) = std::env::var_os("ASHLAR_BIN_DIR") {
         return Ok(PathBuf::from(directory).join(name));
     }
@@ -52,7 +52,7 @@ pub fn program(name: &str) -> Result<PathBuf, BuildError> {
 ///
 /// # Errors
 /// The build failed or the crate has no tests.
-pub fn test_programs(package: &str) -> Result<Vec<PathBuf>, BuildError> {
+pub fn test_binaries(package: &str) -> Result<Vec<PathBuf>, BuildError> {
     let what = format!("tests of {package}");
     let found = executables(&["test", "--no-run"], &what, |artifact| artifact.is_test_of(package))?;
     if found.is_empty() {

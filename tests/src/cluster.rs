@@ -1,4 +1,4 @@
-//! Nodes that form a cluster, asked by the command line.
+//! A cluster of `ashlard` processes, driven through the CLI.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -12,236 +12,239 @@ use crate::command::{ashlar, succeed, wait_until};
 use crate::node::Node;
 use crate::ports::free_ports;
 
-/// What nodes are called, in their order.
+/// Node names, by index.
 pub const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
-/// How long a node may take for an answer. One that stands still gives none.
-const ANSWER_MAX: &str = "5s";
+/// Per-node request timeout, so that a suspended node is skipped.
+const REQUEST_TIMEOUT: &str = "5s";
 
-/// The cluster. Its nodes have a pool with one device each.
+/// A test cluster in which each node has one pool with one device.
 #[derive(Debug)]
 pub struct Cluster {
-    /// Its nodes, called [`NAMES`].
+    /// The nodes, named after [`NAMES`].
     pub nodes: Vec<Node>,
 }
 
-/// The command line, asking the node with its files in this folder.
-fn of(folder: &Path, words: &[&str]) -> Command {
+/// Builds a CLI command for the node whose files are in `directory`.
+fn cli_for(directory: &Path, args: &[&str]) -> Command {
     let mut command = ashlar();
-    command.args(words).arg("--api").arg(folder.join("state/api.sock"));
+    command.args(args).arg("--api").arg(directory.join("state/api.sock"));
     command
 }
 
-/// A node's device.
+/// Returns the path of a node's device.
 #[must_use]
-pub fn device(folder: &Path) -> std::path::PathBuf {
-    folder.join("device")
+pub fn device(directory: &Path) -> std::path::PathBuf {
+    directory.join("device")
 }
 
-/// The configuration of a node for [`Cluster::form`], whose device is formatted.
+/// Formats a device and returns a node configuration suitable for [`Cluster::form`].
 ///
 /// # Panics
-/// If that fails.
+/// If formatting fails.
 #[must_use]
-pub fn configuration(folder: &Path, name: &str, portal: SocketAddr, cluster: SocketAddr) -> String {
-    let device = device(folder);
+pub fn configuration(directory: &Path, name: &str, portal: SocketAddr, cluster: SocketAddr) -> String {
+    let device = device(directory);
     succeed(ashlar().args(["device", "format", "--create", "1g"]).arg(&device));
-    configuration_with(folder, name, (portal, cluster), &device.display().to_string())
+    configuration_with(directory, name, (portal, cluster), &device.display().to_string())
 }
 
-/// The same with a device that is there.
+/// Like [`configuration`], but uses an existing device.
 #[must_use]
 pub fn configuration_with(
-    folder: &Path,
+    directory: &Path,
     name: &str,
     (portal, cluster): (SocketAddr, SocketAddr),
     device: &str,
 ) -> String {
-    // Nodes that want their data sealed, and others, get on with each other.
+    // Mix nodes with and without data encryption to check that they interoperate.
     let insecure = if name == "b" { "false" } else { "\"data\"" };
-    let mut text = format!("[state]\ndirectory = \"{}\"\n", folder.join("state").display());
+    let mut text = format!("[state]\ndirectory = \"{}\"\n", directory.join("state").display());
     let _ = write!(
         text,
         "[cores]\ncount = 1\npin = false\n[buffers]\nblocks = 256\n[metrics]\nenabled = false\n\
-         [[portal]]\nlisten = \"{portal}\"\n[cluster]\nlisten = \"{cluster}\"\ninsecure = {insecure}\nname = \"{name}\"\n\
-         [[pool]]\nname = \"fast\"\n[[device]]\npath = \"{}\"\npool = \"fast\"\n",
+         [[portal]]\nlisten = \"{portal}\"\n[cluster]\nlisten = \"{cluster}\"\ninsecure = {insecure}\nname \
+         = \"{name}\"\n[[pool]]\nname = \"fast\"\n[[device]]\npath = \"{}\"\npool = \"fast\"\n",
         device
     );
     text
 }
 
-/// Such a configuration with another `insecure`.
+/// Returns `configuration` with a different value for `insecure`.
 ///
 /// # Panics
-/// If it has none.
+/// If the configuration has no `insecure` key.
 #[must_use]
-pub fn protected(configuration: &str, insecure: &str) -> String {
-    let (before, rest) = configuration.split_once("insecure = ").expect("it is there");
-    let (_, rest) = rest.split_once('\n').expect("more follows");
+pub fn with_insecure(configuration: &str, insecure: &str) -> String {
+    let (before, rest) = configuration.split_once("insecure = ").expect("find the insecure key");
+    let (_, rest) = rest.split_once('\n').expect("find the end of the line");
     format!("{before}insecure = {insecure}\n{rest}")
 }
 
-/// A node for a cluster, with a device of 1 GiB, that is in none.
+/// Starts a node with a 1 GiB device that has not joined a cluster.
 ///
 /// # Panics
-/// If it does not start.
+/// If the node fails to start.
 #[must_use]
 pub fn node(index: usize, portal: SocketAddr, peers: SocketAddr) -> Node {
-    let node = Node::start(&[portal], |folder| configuration(folder, NAMES[index], portal, peers));
-    node.expect("it starts")
+    let node = Node::start(&[portal], |directory| configuration(directory, NAMES[index], portal, peers));
+    node.expect("start process")
 }
 
 impl Cluster {
-    /// Makes a cluster of so many new nodes.
+    /// Starts `count` nodes and forms a cluster from them.
     ///
     /// # Panics
-    /// If it does not come about.
+    /// If the cluster does not form.
     #[must_use]
     pub fn start(count: usize) -> Self {
-        let ports = free_ports(2 * count).expect("ports");
+        let ports = free_ports(2 * count).expect("reserve ports");
         Self::form((0..count).map(|index| node(index, ports[index], ports[count + index])).collect())
     }
 
-    /// Makes a cluster of nodes that are in none.
+    /// Forms a cluster from nodes that have not joined one.
     ///
     /// # Panics
-    /// If it does not come about.
+    /// If the cluster does not form.
     #[must_use]
     pub fn form(nodes: Vec<Node>) -> Self {
         let cluster = Self { nodes };
-        cluster.done(&["cluster", "init"]);
-        (1..cluster.nodes.len()).for_each(|index| cluster.take_in(index, &[]));
+        cluster.run(&["cluster", "init"]);
+        (1..cluster.nodes.len()).for_each(|index| cluster.join(index, &[]));
         cluster.wait_for_pools();
-        cluster.wait_for_votes();
+        cluster.wait_for_voters();
         cluster
     }
 
-    /// Adds a node that is in no cluster.
+    /// Joins a new node to the cluster.
     ///
     /// # Panics
-    /// If it cannot join.
+    /// If the join fails.
     pub fn add(&mut self, node: Node) {
         self.nodes.push(node);
-        self.take_in(self.nodes.len() - 1, &[]);
+        self.join(self.nodes.len() - 1, &[]);
         self.wait_for_pools();
     }
 
-    /// Lets a node join the cluster of the first one, with these options.
+    /// Joins node `index` to the first node's cluster, passing `options` to `cluster join`.
     ///
     /// # Panics
-    /// If it cannot.
-    pub fn take_in(&self, index: usize, options: &[&str]) {
-        let token = self.done(&["cluster", "token"]);
-        let token = token.split_whitespace().find(|word| word.contains('/')).expect("a token");
+    /// If the join fails.
+    pub fn join(&self, index: usize, options: &[&str]) {
+        let token = self.run(&["cluster", "token"]);
+        let token = token.split_whitespace().find(|word| word.contains('/')).expect("find join token");
         let join = [&["cluster", "join", token], options].concat();
-        succeed(&mut of(self.nodes[index].folder(), &join));
+        succeed(&mut cli_for(self.nodes[index].directory(), &join));
     }
 
     fn wait_for_pools(&self) {
-        wait_until("all pools are known", || {
-            let told: Value =
-                serde_json::from_str(&self.done(&["node", "list", "-o", "json"])).expect("it is JSON");
-            let nodes = told["nodes"].as_array().into_iter().flatten();
+        wait_until("all pools are registered", || {
+            let response: Value =
+                serde_json::from_str(&self.run(&["node", "list", "-o", "json"])).expect("parse JSON");
+            let nodes = response["nodes"].as_array().into_iter().flatten();
             let with_pools =
                 nodes.filter(|node| node["pools"].as_array().is_some_and(|pools| !pools.is_empty()));
             with_pools.count() == self.nodes.len()
         });
     }
 
-    /// Until then the first node leads alone, and without it nobody does.
-    fn wait_for_votes(&self) {
-        let wanted = (self.nodes.len().min(5) - 1) | 1;
-        wait_until("members vote", || {
-            let told: Value =
-                serde_json::from_str(&self.done(&["cluster", "status", "-o", "json"])).expect("it is JSON");
-            let members = told["members"].as_array().into_iter().flatten();
-            members.filter(|member| member["role"] == "MEMBER_ROLE_VOTER").count() == wanted
+    /// Waits for learners to be promoted. Until then the first node is the only voter and cannot be lost.
+    fn wait_for_voters(&self) {
+        let expected = (self.nodes.len().min(5) - 1) | 1;
+        wait_until("learners are promoted to voters", || {
+            let response: Value =
+                serde_json::from_str(&self.run(&["cluster", "status", "-o", "json"])).expect("parse JSON");
+            let members = response["members"].as_array().into_iter().flatten();
+            members.filter(|member| member["role"] == "MEMBER_ROLE_VOTER").count() == expected
         });
     }
 
-    /// A command that the first node answers, to be run by the caller.
+    /// Builds a CLI command addressed to the first node.
     #[must_use]
-    pub fn command(&self, words: &[&str]) -> Command {
-        self.command_of(0, words)
+    pub fn command(&self, args: &[&str]) -> Command {
+        self.command_on(0, args)
     }
 
-    /// A command that this node answers, to be run by the caller.
+    /// Builds a CLI command addressed to `node`.
     #[must_use]
-    pub fn command_of(&self, node: usize, words: &[&str]) -> Command {
-        of(self.nodes[node].folder(), words)
+    pub fn command_on(&self, node: usize, args: &[&str]) -> Command {
+        cli_for(self.nodes[node].directory(), args)
     }
 
-    /// What a command prints that the first node answers.
+    /// Runs a command against the first node and returns its stdout.
     ///
     /// # Panics
-    /// If it fails.
-    pub fn done(&self, words: &[&str]) -> String {
-        succeed(&mut self.command(words))
+    /// If the command fails.
+    pub fn run(&self, args: &[&str]) -> String {
+        succeed(&mut self.command(args))
     }
 
-    /// What a command says that must fail with this code.
+    /// Runs a command that must exit with `code` and returns its stderr.
     ///
     /// # Panics
-    /// If it does not.
-    pub fn refused(&self, words: &[&str], code: i32) -> String {
-        let output = self.command(words).output().expect("it runs");
+    /// If the exit code differs.
+    pub fn expect_failure(&self, args: &[&str], code: i32) -> String {
+        let output = self.command(args).output().expect("run command");
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(code), "{words:?}: {text}");
+        assert_eq!(output.status.code(), Some(code), "{args:?}: {text}");
         text
     }
 
-    /// What some node that runs says to a command with a JSON document.
-    fn told(&self, words: &[&str]) -> Value {
-        let told = self.nodes.iter().find_map(|node| {
-            let output =
-                of(node.folder(), words).args(["-o", "json", "--timeout", ANSWER_MAX]).output().ok()?;
+    /// Returns a command's JSON output from the first node that responds.
+    fn query_any_node(&self, args: &[&str]) -> Value {
+        let response = self.nodes.iter().find_map(|node| {
+            let output = cli_for(node.directory(), args)
+                .args(["-o", "json", "--timeout", REQUEST_TIMEOUT])
+                .output()
+                .ok()?;
             serde_json::from_slice(&output.stdout).ok()
         });
-        told.unwrap_or_default()
+        response.unwrap_or_default()
     }
 
-    /// A volume, as some node that runs tells it.
+    /// Returns a volume's JSON description from the first node that responds.
     #[must_use]
     pub fn volume(&self, name: &str) -> Value {
-        self.told(&["volume", "show", name])["volumes"][0].take()
+        self.query_any_node(&["volume", "show", name])["volumes"][0].take()
     }
 
-    /// Waits until all copies of a volume are in sync.
+    /// Waits until all replicas of a volume are in sync.
     ///
     /// # Panics
-    /// If that does not happen.
+    /// On timeout.
     pub fn wait_until_healthy(&self, volume: &str) {
-        wait_until("all copies are in sync", || self.volume(volume)["health"] == "VOLUME_HEALTH_HEALTHY");
+        wait_until("all replicas are in sync", || self.volume(volume)["health"] == "VOLUME_HEALTH_HEALTHY");
     }
 
-    /// The node that serves a volume.
+    /// Waits until a volume has a primary and returns that node's index.
     ///
     /// # Panics
-    /// If none comes to do so.
+    /// On timeout.
     #[must_use]
-    pub fn target(&self, volume: &str) -> usize {
+    pub fn primary(&self, volume: &str) -> usize {
         let mut found = None;
-        wait_until("the volume is served", || {
-            let told = self.volume(volume);
-            found = NAMES.iter().position(|name| told["target_node"] == *name);
+        wait_until("the volume has a primary", || {
+            let response = self.volume(volume);
+            found = NAMES.iter().position(|name| response["primary_node"] == *name);
             found.is_some()
         });
-        found.expect("waited for")
+        found.expect("primary is set after the wait")
     }
 
-    /// The node that leads the control plane, if one does.
+    /// Returns the index of the Raft leader, if there is one.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
-        let told = self.told(&["cluster", "status"]);
-        let leader = told["members"].as_array()?.iter().find(|member| member["id"] == told["leader_id"])?;
+        let response = self.query_any_node(&["cluster", "status"]);
+        let leader =
+            response["members"].as_array()?.iter().find(|member| member["id"] == response["leader_id"])?;
         NAMES.iter().position(|name| leader["node"] == *name)
     }
 
-    /// Nodes that have a copy of a volume.
+    /// Returns the indices of the nodes that store a replica of the volume.
     #[must_use]
-    pub fn holders(&self, volume: &str) -> BTreeSet<usize> {
-        let told = self.volume(volume);
-        let pools = told["replicas"].as_array().into_iter().flatten();
+    pub fn replica_nodes(&self, volume: &str) -> BTreeSet<usize> {
+        let response = self.volume(volume);
+        let pools = response["replicas"].as_array().into_iter().flatten();
         let node = |pool: &str| NAMES.iter().position(|name| pool.starts_with(name));
         pools.filter_map(|replica| node(replica["pool"].as_str()?)).collect()
     }

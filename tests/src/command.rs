@@ -1,4 +1,4 @@
-//! What tests use to run `ashlar`, and to wait for what it shows.
+//! Runs the `ashlar` CLI and polls for conditions.
 
 use std::path::PathBuf;
 use std::process::{Command, Output};
@@ -8,42 +8,41 @@ use std::time::{Duration, Instant};
 
 use crate::built;
 
-/// A busy machine may need long for what takes seconds.
-pub const LIMIT: Duration = Duration::from_secs(240);
+/// Timeout for polled conditions; generous, to tolerate a loaded machine.
+pub const TIMEOUT: Duration = Duration::from_secs(240);
 
-/// How often a condition is looked at.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The command line.
+/// Returns a command for the `ashlar` binary.
 ///
 /// # Panics
-/// If it does not build.
+/// If the build fails.
 #[must_use]
 pub fn ashlar() -> Command {
-    // Asking cargo takes a while each time.
-    static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| built::program("ashlar").expect("it builds"));
-    Command::new(&*PROGRAM)
+    // Cached, because invoking cargo is slow.
+    static BINARY: LazyLock<PathBuf> = LazyLock::new(|| built::binary("ashlar").expect("build binary"));
+    Command::new(&*BINARY)
 }
 
-/// Runs a command that must succeed, and returns what it printed.
+/// Runs a command and returns its stdout.
 ///
 /// # Panics
-/// If it does not.
+/// If the command fails.
 pub fn succeed(command: &mut Command) -> String {
-    let output: Output = command.output().expect("runs");
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {}\n{errors}", String::from_utf8_lossy(&output.stdout));
+    let output: Output = command.output().expect("run command");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {}\n{stderr}", String::from_utf8_lossy(&output.stdout));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Comes back once `is` says so.
+/// Polls until `condition` is true.
 ///
 /// # Panics
-/// If that does not come true.
-pub fn wait_until(what: &str, mut is: impl FnMut() -> bool) {
+/// After [`TIMEOUT`].
+pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
-    while !is() {
-        assert!(started.elapsed() < LIMIT, "{what}: not within {LIMIT:?}");
-        thread::sleep(LOOK);
+    while !condition() {
+        assert!(started.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?} waiting until {description}");
+        thread::sleep(POLL_INTERVAL);
     }
 }

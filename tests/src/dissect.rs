@@ -1,4 +1,4 @@
-//! Wireshark's NVMe/TCP dissector as an independent reader of captured connections (NVME N15).
+//! Validates packet captures with Wireshark's NVMe/TCP dissector, an independent implementation (NVME N15).
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,27 +9,27 @@ use std::process::Command;
 #[derive(Debug, thiserror::Error)]
 pub enum DissectError {
     /// tshark could not be run.
-    #[error("running tshark (`ops/scripts/setup test` installs it): {0}")]
+    #[error("failed to run tshark (install it with `ops/scripts/setup test`): {0}")]
     Run(#[source] io::Error),
     /// tshark failed.
     #[error("tshark failed: {0}")]
     Failed(String),
 }
 
-/// What the dissector made of a capture.
+/// Summary of a dissected capture.
 #[derive(Debug)]
 pub struct Dissection {
     /// Types of PDUs that were seen (NVMe-TCP 1.0 §3.6.2.1).
     pub pdu_types: BTreeSet<u8>,
-    /// Header digests that were right.
+    /// Number of valid header digests.
     pub good_header_digests: usize,
-    /// Data digests that were right.
+    /// Number of valid data digests.
     pub good_data_digests: usize,
-    /// Frames with something malformed, unknown or with a wrong digest, as tshark describes them.
-    pub complaints: Vec<String>,
+    /// tshark's summaries of frames that are malformed, unknown or have a bad digest.
+    pub bad_frames: Vec<String>,
 }
 
-/// The dissector's word for a digest that is right.
+/// The dissector's status value for a valid digest.
 const GOOD: &str = "1";
 
 /// Reads a capture with NVMe/TCP on the given port.
@@ -37,7 +37,7 @@ const GOOD: &str = "1";
 /// # Errors
 /// If tshark is missing or fails.
 pub fn dissect(capture: &Path, port: u16) -> Result<Dissection, DissectError> {
-    let complaints = tshark(
+    let bad_frames = tshark(
         capture,
         port,
         &[
@@ -55,7 +55,7 @@ pub fn dissect(capture: &Path, port: u16) -> Result<Dissection, DissectError> {
         pdu_types: BTreeSet::new(),
         good_header_digests: 0,
         good_data_digests: 0,
-        complaints: complaints.lines().map(str::to_owned).collect(),
+        bad_frames: bad_frames.lines().map(str::to_owned).collect(),
     };
     for frame in tshark(capture, port, &arguments)?.lines() {
         let mut columns = frame.split('\t').map(|column| column.split(','));
@@ -73,7 +73,7 @@ fn tshark(capture: &Path, port: u16, arguments: &[&str]) -> Result<String, Disse
         .arg("-r")
         .arg(capture)
         .args(["-d", &format!("tcp.port=={port},nvme-tcp")])
-        // Not checked unless asked for.
+        // Digest checks are off by default.
         .args(["-o", "nvme-tcp.check_hdgst:TRUE", "-o", "nvme-tcp.check_ddgst:TRUE"])
         .args(arguments)
         .output()

@@ -1,9 +1,8 @@
-//! Whole-system tests: real Linux hosts, and the rules of the code base itself.
+//! Support library for end-to-end tests (daemons, clusters, QEMU guests), and the repository lints.
 
 pub mod built;
 pub mod cluster;
 pub mod command;
-pub mod copies;
 pub mod dissect;
 pub mod guest;
 pub mod loop_device;
@@ -12,14 +11,15 @@ pub mod node;
 pub mod nvmet;
 pub mod ports;
 pub mod relay;
+pub mod replicas;
 pub mod tidy;
 
 use std::path::PathBuf;
 
-/// The folder in which cargo builds: logs and scratch files go there.
-fn target_folder() -> PathBuf {
+/// Returns cargo's target directory, which also holds test logs and scratch files.
+fn target_directory() -> PathBuf {
     match std::env::var_os("CARGO_TARGET_DIR") {
-        Some(folder) => PathBuf::from(folder),
+        Some(directory) => PathBuf::from(directory),
         None => PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../target")),
     }
 }

@@ -1,5 +1,5 @@
-//! Loop devices over memory: real block devices, as fast as memory or capped to a speed of one's choice. Several that
-//! are capped stand for several independent devices, even on a machine with few cores.
+//! Memory-backed loop devices, optionally throttled. Throttled devices emulate independent drives even on a machine
+//! with few cores.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Where the files are.
-const MEMORY: &str = "/dev/shm";
-/// Where caps are set. The group of this process is made below it.
+/// Directory for the backing files.
+const TMPFS: &str = "/dev/shm";
+/// Root of the blkio cgroup hierarchy.
 const BLKIO: &str = "/sys/fs/cgroup/blkio";
 const MIB: usize = 1 << 20;
 
-/// A loop device over a file in memory. Dropping it takes both away.
+/// A loop device backed by a tmpfs file. Both are removed on drop.
 #[derive(Debug)]
 pub struct LoopDevice {
     path: PathBuf,
@@ -21,21 +21,21 @@ pub struct LoopDevice {
 }
 
 impl LoopDevice {
-    /// One whose every page is there, so that none is missing while it is measured.
+    /// Creates a fully allocated device, so that page allocation does not distort measurements.
     ///
     /// # Errors
-    /// If there is no memory, or the system does not let this process have a loop device.
+    /// If memory is exhausted or the process may not create loop devices.
     pub fn filled(mib: u64) -> io::Result<Self> {
         Self::new(|file| {
-            let part = vec![1; MIB];
-            (0..mib).try_for_each(|_| file.write_all(&part))
+            let chunk = vec![1; MIB];
+            (0..mib).try_for_each(|_| file.write_all(&chunk))
         })
     }
 
-    /// One that takes memory only for what is written.
+    /// Creates a sparse device.
     ///
     /// # Errors
-    /// As [`LoopDevice::filled`].
+    /// See [`LoopDevice::filled`].
     pub fn sparse(mib: u64) -> io::Result<Self> {
         Self::new(|file| file.set_len(mib * MIB as u64))
     }
@@ -43,31 +43,31 @@ impl LoopDevice {
     fn new(fill: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let file = Path::new(MEMORY).join(format!("ashlar-bench-{}-{number}", std::process::id()));
-        // From here on its drop takes away what there is.
+        let file = Path::new(TMPFS).join(format!("ashlar-bench-{}-{number}", std::process::id()));
+        // Constructed early so that `Drop` cleans up after an error.
         let mut device = Self { path: PathBuf::new(), file };
         fill(&mut File::create(&device.file)?)?;
         device.path = set_up(&device.file, true).or_else(|_| set_up(&device.file, false))?;
         Ok(device)
     }
 
-    /// The block device.
+    /// Returns the block device's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Makes it say that it has no volatile cache, as devices for servers do.
+    /// Makes the device report no volatile write cache, like a data center drive.
     ///
     /// # Errors
-    /// If the system refuses.
+    /// If the sysfs write fails.
     pub fn without_cache(&self) -> io::Result<()> {
         fs::write(self.attribute("queue/write_cache"), "write through")
     }
 
-    /// Lets thousands of I/Os wait for it, not a hundred and a few.
+    /// Raises the device's request queue depth to 2048.
     ///
     /// # Errors
-    /// If the system refuses.
+    /// If a sysfs write fails.
     pub fn with_deep_queue(&self) -> io::Result<()> {
         fs::write(self.attribute("queue/scheduler"), "mq-deadline")?;
         fs::write(self.attribute("queue/nr_requests"), "2048")
@@ -80,7 +80,7 @@ impl LoopDevice {
 
 impl Drop for LoopDevice {
     fn drop(&mut self) {
-        // Nothing is left to do about what does not go away.
+        // Cleanup is best effort.
         if self.path != Path::new("") {
             let _ = Command::new("losetup").arg("--detach").arg(&self.path).status();
         }
@@ -90,54 +90,53 @@ impl Drop for LoopDevice {
 
 fn set_up(file: &Path, direct: bool) -> io::Result<PathBuf> {
     let output = Command::new("losetup")
-        // Sectors of a block are written as a whole or not at all.
+        // 4 KiB sectors make block writes atomic.
         .args(["--find", "--show", "--sector-size=4096"])
         .args(direct.then_some("--direct-io=on"))
         .arg(file)
         .output()?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(io::Error::other(format!("losetup: {said}")));
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(io::Error::other(format!("losetup: {stderr}")));
     }
     Ok(String::from_utf8_lossy(&output.stdout).trim().into())
 }
 
-/// The speed that a device is capped to, reading and writing each.
+/// A rate limit, applied separately to reads and writes.
 #[derive(Debug, Clone, Copy)]
-pub enum Cap {
-    /// So many I/Os per second.
-    Ios(u64),
-    /// So many bytes per second.
+pub enum RateLimit {
+    /// I/Os per second.
+    Iops(u64),
+    /// Bytes per second.
     Bytes(u64),
 }
 
-/// Caps the speed of loop devices for this process and what it starts, by a group of version 1 of the kernel's control
-/// groups. Dropping it takes the caps away.
+/// Throttles loop devices for this process and its children through a cgroup v1 blkio group, until dropped.
 #[derive(Debug)]
-pub struct Caps {
+pub struct Throttle {
     group: PathBuf,
 }
 
-impl Caps {
-    /// Moves this process into a group of its own.
+impl Throttle {
+    /// Moves this process into a new cgroup.
     ///
     /// # Errors
-    /// If the system has no such groups, or does not let this process make one.
+    /// If the blkio controller is unavailable or not writable.
     pub fn new() -> io::Result<Self> {
-        let caps = Self { group: Path::new(BLKIO).join(format!("ashlar-bench-{}", std::process::id())) };
-        fs::create_dir(&caps.group)?;
-        move_to(&caps.group)?;
-        Ok(caps)
+        let throttle = Self { group: Path::new(BLKIO).join(format!("ashlar-bench-{}", std::process::id())) };
+        fs::create_dir(&throttle.group)?;
+        move_to(&throttle.group)?;
+        Ok(throttle)
     }
 
-    /// Caps these devices, each for itself.
+    /// Applies the limit to each device separately.
     ///
     /// # Errors
-    /// If the system refuses.
-    pub fn set(&self, devices: &[LoopDevice], cap: Cap) -> io::Result<()> {
-        let (unit, per_s) = match cap {
-            Cap::Ios(per_s) => ("iops", per_s),
-            Cap::Bytes(per_s) => ("bps", per_s),
+    /// If a cgroup write fails.
+    pub fn set(&self, devices: &[LoopDevice], limit: RateLimit) -> io::Result<()> {
+        let (unit, per_s) = match limit {
+            RateLimit::Iops(per_s) => ("iops", per_s),
+            RateLimit::Bytes(per_s) => ("bps", per_s),
         };
         for device in devices {
             let number = fs::read_to_string(device.attribute("dev"))?;
@@ -150,9 +149,9 @@ impl Caps {
     }
 }
 
-impl Drop for Caps {
+impl Drop for Throttle {
     fn drop(&mut self) {
-        // A group that stays is empty and of no consequence.
+        // Best effort: a leftover empty cgroup is harmless.
         let _ = move_to(Path::new(BLKIO));
         let _ = fs::remove_dir(&self.group);
     }

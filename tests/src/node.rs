@@ -1,4 +1,4 @@
-//! A running `ashlard`: started with a configuration, told to read it again, stopped, started again.
+//! Controls an `ashlard` process: start, reload, suspend, stop, kill and restart.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,97 +14,97 @@ use procfs_core::process::Stat;
 use crate::built::{self, BuildError};
 
 /// Starting and stopping take well under a second; a busy machine may need longer.
-const LIMIT: Duration = Duration::from_secs(60);
-/// What a daemon logs once it serves everything (docs/configuration.md).
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Log line that signals readiness (docs/reference/configuration.md).
 const READY: &str = "ready portals=";
 /// Jiffies per second that the kernel shows to user space.
 const TICKS_PER_SECOND: f64 = 100.0;
-/// How often a condition is looked at.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The daemon did not do what the test wants of it.
+/// An error controlling the daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// It could not be built.
+    /// The binary could not be built.
     #[error(transparent)]
     Build(#[from] BuildError),
     /// A file or process operation failed.
-    #[error("{doing}: {source}")]
+    #[error("{context}: {source}")]
     Io {
-        /// What was being done.
-        doing: &'static str,
-        /// Why it failed.
+        /// The operation that failed.
+        context: &'static str,
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// It ended where it should run, or did not end where it should.
-    #[error("ashlard {what}; it said:\n{log}")]
+    /// The daemon exited unexpectedly, or did not start or stop in time.
+    #[error("ashlard {problem}; log:\n{log}")]
     Misbehaved {
-        /// What it did.
-        what: String,
-        /// All that it wrote to its standard streams.
+        /// The unexpected behavior.
+        problem: String,
+        /// The daemon's stdout and stderr.
         log: String,
     },
 }
 
-/// A daemon that serves on the loopback. Dropping it ends its process.
+/// A daemon listening on loopback. The process is killed on drop.
 #[derive(Debug)]
 pub struct Node {
-    folder: tempfile::TempDir,
-    /// Cargo is asked for it once: that takes a while.
-    program: PathBuf,
+    directory: tempfile::TempDir,
+    /// Cached, because invoking cargo is slow.
+    binary: PathBuf,
     process: Child,
-    /// How long the log was when the process was started.
-    log_before: usize,
+    /// Length of the log when the current process started.
+    log_offset: usize,
     portals: Vec<SocketAddr>,
 }
 
 impl Node {
-    /// Starts a daemon and waits until it takes connections on all of `portals`, which the configuration
-    /// names too. The configuration is made by a function that is given the folder for the daemon's files.
+    /// Starts a daemon and waits until all `portals` accept connections. `configuration` receives the daemon's working
+    /// directory and returns a configuration that lists those portals.
     ///
     /// # Errors
-    /// If it cannot be built or started, or ends by itself.
+    /// If the daemon cannot be built or started, or exits early.
     pub fn start(
         portals: &[SocketAddr],
         configuration: impl FnOnce(&Path) -> String,
     ) -> Result<Self, NodeError> {
-        Self::start_as(built::program("ashlard")?, portals, configuration)
+        Self::start_binary(built::binary("ashlard")?, portals, configuration)
     }
 
-    /// The same with a daemon of another version.
+    /// Like [`Node::start`], but runs the given binary.
     ///
     /// # Errors
-    /// If it cannot be started, or ends by itself.
-    pub fn start_as(
-        program: PathBuf,
+    /// If the daemon cannot be started or exits early.
+    pub fn start_binary(
+        binary: PathBuf,
         portals: &[SocketAddr],
         configuration: impl FnOnce(&Path) -> String,
     ) -> Result<Self, NodeError> {
-        let folder = tempfile::tempdir_in(scratch_folder()?).map_err(io_error("making a folder"))?;
-        write_configuration(folder.path(), &configuration(folder.path()))?;
-        let process = spawn(&program, folder.path())?;
-        let mut node = Self { folder, program, process, log_before: 0, portals: portals.to_vec() };
+        let directory =
+            tempfile::tempdir_in(scratch_directory()?).map_err(io_error("creating the node directory"))?;
+        write_configuration(directory.path(), &configuration(directory.path()))?;
+        let process = spawn(&binary, directory.path())?;
+        let mut node = Self { directory, binary, process, log_offset: 0, portals: portals.to_vec() };
         node.wait_until_ready()?;
         Ok(node)
     }
 
-    /// The folder for the daemon's files.
+    /// Returns the directory that holds the daemon's files.
     #[must_use]
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
-    /// The daemon's process.
+    /// Returns the daemon's process ID.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.process.id()
     }
 
-    /// CPU time that the daemon has taken, in seconds.
+    /// Returns the CPU time used by the daemon, in seconds.
     ///
     /// # Errors
-    /// If it has ended.
+    /// If the daemon has exited.
     pub fn cpu_seconds(&self) -> Result<f64, NodeError> {
         let stat = Stat::from_file(format!("/proc/{}/stat", self.pid()))
             .map_err(io::Error::other)
@@ -112,185 +112,186 @@ impl Node {
         Ok((stat.utime + stat.stime) as f64 / TICKS_PER_SECOND)
     }
 
-    /// Puts a new configuration in place and tells the daemon to read it (SIGHUP).
+    /// Replaces the configuration file and sends SIGHUP.
     ///
     /// # Errors
-    /// If the daemon has ended.
+    /// If the daemon has exited.
     pub fn reload(&mut self, configuration: &str) -> Result<(), NodeError> {
         self.expect_running()?;
-        write_configuration(self.folder.path(), configuration)?;
+        write_configuration(self.directory.path(), configuration)?;
         self.signal("HUP")
     }
 
-    /// Lets the daemon's process stand still for this time, as a machine that is suspended does.
+    /// Suspends the daemon for `time`, emulating a paused machine.
     ///
     /// # Errors
-    /// If the daemon has ended.
-    pub fn stand_still(&mut self, time: Duration) -> Result<(), NodeError> {
+    /// If the daemon has exited.
+    pub fn suspend_for(&mut self, time: Duration) -> Result<(), NodeError> {
         self.suspend()?;
         thread::sleep(time);
         self.resume()
     }
 
-    /// Lets the daemon's process stand still until [`Node::resume`].
+    /// Suspends the daemon (SIGSTOP) until [`Node::resume`].
     ///
     /// # Errors
-    /// If the daemon has ended.
+    /// If the daemon has exited.
     pub fn suspend(&mut self) -> Result<(), NodeError> {
         self.expect_running()?;
         self.signal("STOP")
     }
 
-    /// Lets the daemon go on after [`Node::suspend`].
+    /// Resumes the daemon (SIGCONT).
     ///
     /// # Errors
-    /// If the daemon has ended.
+    /// If the daemon has exited.
     pub fn resume(&mut self) -> Result<(), NodeError> {
         self.signal("CONT")
     }
 
-    /// Stops the daemon as an administrator would (SIGTERM), and waits for its end.
+    /// Sends SIGTERM and waits for the daemon to exit.
     ///
     /// # Errors
-    /// If it does not end, or not well.
+    /// On timeout or a non-zero exit status.
     pub fn stop(&mut self) -> Result<(), NodeError> {
         self.expect_running()?;
         self.signal("TERM")?;
-        match self.wait_for_end()? {
+        match self.wait_for_exit()? {
             Some(status) if status.success() => Ok(()),
-            Some(status) => Err(self.misbehaved(format!("ended with {status}"))),
-            None => Err(self.misbehaved("did not end after SIGTERM".to_owned())),
+            Some(status) => Err(self.misbehaved(format!("exited with {status}"))),
+            None => Err(self.misbehaved("did not exit after SIGTERM".to_owned())),
         }
     }
 
-    /// Ends the daemon as a power failure would, and starts it again with the same configuration.
+    /// Kills the daemon and restarts it with the same configuration.
     ///
     /// # Errors
-    /// If it cannot be started, or ends by itself.
-    pub fn crash_and_start_again(&mut self) -> Result<(), NodeError> {
+    /// If the daemon cannot be started or exits early.
+    pub fn crash_and_restart(&mut self) -> Result<(), NodeError> {
         self.crash()?;
-        self.start_again()
+        self.restart()
     }
 
-    /// Ends the daemon as a power failure would, lets another one run for this time, whatever it gets done, and ends
-    /// that the same way.
+    /// Kills the daemon, restarts it, and kills it again after the given delay, whether or not it is ready.
     ///
     /// # Errors
-    /// If it cannot be started or ended.
-    pub fn crash_also_while_it_starts(&mut self, after: Duration) -> Result<(), NodeError> {
+    /// If the daemon cannot be started or killed.
+    pub fn crash_during_startup(&mut self, after: Duration) -> Result<(), NodeError> {
         self.crash()?;
-        self.process = spawn(&self.program, self.folder.path())?;
+        self.process = spawn(&self.binary, self.directory.path())?;
         thread::sleep(after);
         self.crash()
     }
 
-    /// Ends the daemon as a power failure would.
+    /// Kills the daemon with SIGKILL.
     ///
     /// # Errors
-    /// If it cannot be ended.
+    /// If the process cannot be killed or reaped.
     pub fn crash(&mut self) -> Result<(), NodeError> {
         self.process.kill().map_err(io_error("killing ashlard"))?;
-        self.process.wait().map_err(io_error("waiting for ashlard's end"))?;
+        self.process.wait().map_err(io_error("waiting for ashlard to exit"))?;
         Ok(())
     }
 
-    /// Has another version of the daemon run from the next start on.
-    pub fn set_program(&mut self, program: &Path) {
-        program.clone_into(&mut self.program);
+    /// Sets the binary used by subsequent restarts.
+    pub fn set_binary(&mut self, binary: &Path) {
+        binary.clone_into(&mut self.binary);
     }
 
-    /// Starts the daemon after its end, with the same configuration.
+    /// Starts a stopped daemon with the same configuration.
     ///
     /// # Errors
-    /// If it cannot be started, or ends by itself.
-    pub fn start_again(&mut self) -> Result<(), NodeError> {
-        self.log_before = self.log().len();
-        self.process = spawn(&self.program, self.folder.path())?;
+    /// If the daemon cannot be started or exits early.
+    pub fn restart(&mut self) -> Result<(), NodeError> {
+        self.log_offset = self.log().len();
+        self.process = spawn(&self.binary, self.directory.path())?;
         self.wait_until_ready()
     }
 
-    /// Everything that the daemon has written to its standard streams.
+    /// Returns the daemon's stdout and stderr across all restarts.
     #[must_use]
     pub fn log(&self) -> String {
-        String::from_utf8_lossy(&fs::read(log_path(self.folder.path())).unwrap_or_default()).into_owned()
+        String::from_utf8_lossy(&fs::read(log_path(self.directory.path())).unwrap_or_default()).into_owned()
     }
 
     fn wait_until_ready(&mut self) -> Result<(), NodeError> {
         let started = Instant::now();
-        // After a kill the kernel may keep the old process's sockets for a moment, and accept on them: a connection
-        // alone does not tell that the new one is there.
-        while !self.log().get(self.log_before..).is_some_and(|log| log.contains(READY)) {
+        // After a kill, the old process's sockets may briefly keep accepting connections, so a successful connect does
+        // not prove that the new process is ready.
+        while !self.log().get(self.log_offset..).is_some_and(|log| log.contains(READY)) {
             self.expect_running()?;
-            if started.elapsed() > LIMIT {
-                return Err(self.misbehaved("does not say that it is ready".to_owned()));
+            if started.elapsed() > TIMEOUT {
+                return Err(self.misbehaved("did not become ready".to_owned()));
             }
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
         }
         for portal in self.portals.clone() {
             while TcpStream::connect(portal).is_err() {
                 self.expect_running()?;
-                if started.elapsed() > LIMIT {
-                    return Err(self.misbehaved(format!("does not listen on {portal}")));
+                if started.elapsed() > TIMEOUT {
+                    return Err(self.misbehaved(format!("is not listening on {portal}")));
                 }
-                thread::sleep(LOOK);
+                thread::sleep(POLL_INTERVAL);
             }
         }
         Ok(())
     }
 
     fn expect_running(&mut self) -> Result<(), NodeError> {
-        match self.process.try_wait().map_err(io_error("looking at ashlard"))? {
-            Some(status) => Err(self.misbehaved(format!("ended by itself with {status}"))),
+        match self.process.try_wait().map_err(io_error("polling ashlard's exit status"))? {
+            Some(status) => Err(self.misbehaved(format!("exited unexpectedly with {status}"))),
             None => Ok(()),
         }
     }
 
-    fn wait_for_end(&mut self) -> Result<Option<ExitStatus>, NodeError> {
+    fn wait_for_exit(&mut self) -> Result<Option<ExitStatus>, NodeError> {
         let started = Instant::now();
-        while started.elapsed() < LIMIT {
-            if let Some(status) = self.process.try_wait().map_err(io_error("looking at ashlard"))? {
+        while started.elapsed() < TIMEOUT {
+            if let Some(status) =
+                self.process.try_wait().map_err(io_error("polling ashlard's exit status"))?
+            {
                 return Ok(Some(status));
             }
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
         }
         Ok(None)
     }
 
     fn signal(&self, signal: &str) -> Result<(), NodeError> {
-        // The process has not been waited for: its id is still its own.
+        // The child has not been reaped, so its PID cannot have been reused.
         let status = Command::new("sh")
             .args(["-c", "kill -s \"$1\" \"$2\"", "sh", signal, &self.process.id().to_string()])
             .status()
             .map_err(io_error("sending a signal to ashlard"))?;
-        if status.success() { Ok(()) } else { Err(self.misbehaved(format!("took no SIG{signal}"))) }
+        if status.success() { Ok(()) } else { Err(self.misbehaved(format!("could not be sent SIG{signal}"))) }
     }
 
-    fn misbehaved(&self, what: String) -> NodeError {
-        NodeError::Misbehaved { what, log: self.log() }
+    fn misbehaved(&self, problem: String) -> NodeError {
+        NodeError::Misbehaved { problem, log: self.log() }
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // It may have ended by itself; either way it must be waited for.
+        // The process may already have exited, but must still be reaped.
         let _ = self.process.kill();
         let _ = self.process.wait();
         if thread::panicking() {
-            eprintln!("ashlard said:\n{}", self.log());
+            eprintln!("ashlard log:\n{}", self.log());
         }
     }
 }
 
-fn spawn(program: &Path, folder: &Path) -> Result<Child, NodeError> {
+fn spawn(binary: &Path, directory: &Path) -> Result<Child, NodeError> {
     let log = File::options()
         .create(true)
         .append(true)
-        .open(log_path(folder))
+        .open(log_path(directory))
         .map_err(io_error("opening ashlard's log"))?;
     let errors = log.try_clone().map_err(io_error("opening ashlard's log"))?;
-    Command::new(program)
+    Command::new(binary)
         .arg("--config")
-        .arg(configuration_path(folder))
+        .arg(configuration_path(directory))
         .env("RUST_BACKTRACE", "1")
         .stdin(Stdio::null())
         .stdout(log)
@@ -299,25 +300,25 @@ fn spawn(program: &Path, folder: &Path) -> Result<Child, NodeError> {
         .map_err(io_error("starting ashlard"))
 }
 
-fn write_configuration(folder: &Path, text: &str) -> Result<(), NodeError> {
-    fs::write(configuration_path(folder), text).map_err(io_error("writing ashlard's configuration"))
+fn write_configuration(directory: &Path, text: &str) -> Result<(), NodeError> {
+    fs::write(configuration_path(directory), text).map_err(io_error("writing ashlard's configuration"))
 }
 
-fn configuration_path(folder: &Path) -> PathBuf {
-    folder.join("ashlar.toml")
+fn configuration_path(directory: &Path) -> PathBuf {
+    directory.join("ashlar.toml")
 }
 
-fn log_path(folder: &Path) -> PathBuf {
-    folder.join("ashlard.log")
+fn log_path(directory: &Path) -> PathBuf {
+    directory.join("ashlard.log")
 }
 
-/// Where direct I/O works: beside the build, on a real file system.
-fn scratch_folder() -> Result<PathBuf, NodeError> {
-    let folder = crate::target_folder().join("nodes");
-    fs::create_dir_all(&folder).map_err(io_error("making the folder for daemons' files"))?;
-    Ok(folder)
+/// Returns a scratch directory under the target directory, where direct I/O is supported (unlike tmpfs).
+fn scratch_directory() -> Result<PathBuf, NodeError> {
+    let directory = crate::target_directory().join("nodes");
+    fs::create_dir_all(&directory).map_err(io_error("creating the scratch directory"))?;
+    Ok(directory)
 }
 
-fn io_error(doing: &'static str) -> impl FnOnce(io::Error) -> NodeError {
-    move |source| NodeError::Io { doing, source }
+fn io_error(context: &'static str) -> impl FnOnce(io::Error) -> NodeError {
+    move |source| NodeError::Io { context, source }
 }

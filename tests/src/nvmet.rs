@@ -1,4 +1,4 @@
-//! The kernel's own NVMe/TCP target in a guest, as an independent judge of our host (NVME N15).
+//! Runs the Linux NVMe/TCP target (nvmet) in a guest, as an independent check of Ashlar's initiator (NVME N15).
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use crate::guest::{Guest, GuestError, Kernel, Report};
 /// The port inside the guest.
 const PORT: u16 = 4420;
 /// A boot takes seconds, the longest test a minute; a busy machine may need many times that.
-const LIMIT: Duration = Duration::from_mins(10);
+const TIMEOUT: Duration = Duration::from_mins(10);
 
 /// A subsystem that the kernel serves: namespace 1 with blocks of 4096 bytes and namespace 2 with 512, 64 MiB
 /// each, open to any host.
@@ -24,10 +24,10 @@ impl KernelTarget {
     /// Size of each namespace.
     pub const NAMESPACE_BYTES: u64 = 64 << 20;
 
-    /// Boots a guest and waits until its target takes connections. The name is for logs.
+    /// Boots a guest and waits until its target accepts connections. `name` is used for log files.
     ///
     /// # Errors
-    /// If the guest does not get that far.
+    /// If the guest or the target fails to start.
     pub fn start(kernel: Kernel, name: &str) -> Result<Self, GuestError> {
         let mut guest = Guest::builder(kernel, name)
             .variable("NQN", Self::NQN)
@@ -36,22 +36,22 @@ impl KernelTarget {
             .forward(PORT)
             .start()?;
         let address = guest.address_of(PORT).unwrap_or(SocketAddr::from(([127, 0, 0, 1], PORT)));
-        guest.next_ask(LIMIT)?;
+        guest.next_request(TIMEOUT)?;
         Ok(Self { guest, address })
     }
 
-    /// Where the target can be reached from this machine.
+    /// Returns the target's address as seen from the test process.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Ends the guest; the kernel must have nothing to complain of.
+    /// Checks the guest's kernel log and shuts the guest down.
     ///
     /// # Errors
-    /// If it has.
+    /// If the kernel logged errors.
     pub fn finish(mut self) -> Result<Report, GuestError> {
         self.guest.reply("done")?;
-        self.guest.finish(LIMIT, |_| String::new())
+        self.guest.finish(TIMEOUT, |_| String::new())
     }
 }

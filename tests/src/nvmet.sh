@@ -1,16 +1,16 @@
-# Serves two namespaces by the kernel's own target, then waits until the test is done with them.
+# Exports two namespaces through nvmet, then waits for the test to finish.
 modprobe null_blk nr_devices=0
 modprobe -a nvmet nvmet-tcp
 mount -t configfs none /sys/kernel/config
-# null_block NAME MIB BLOCK_SIZE: a disk in memory.
+# null_block NAME MIB BLOCK_SIZE: creates a memory-backed disk.
 null_block() {
-    null_folder=/sys/kernel/config/nullb/$1
-    mkdir "$null_folder"
-    echo "$2" > "$null_folder"/size
-    echo "$3" > "$null_folder"/blocksize
-    echo 1 > "$null_folder"/memory_backed
-    echo 1 > "$null_folder"/discard
-    echo 1 > "$null_folder"/power
+    null_dir=/sys/kernel/config/nullb/$1
+    mkdir "$null_dir"
+    echo "$2" > "$null_dir"/size
+    echo "$3" > "$null_dir"/blocksize
+    echo 1 > "$null_dir"/memory_backed
+    echo 1 > "$null_dir"/discard
+    echo 1 > "$null_dir"/power
 }
 null_block nullb0 64 4096
 null_block nullb1 64 512
@@ -29,7 +29,7 @@ echo ipv4 > $port/addr_adrfam
 echo 0.0.0.0 > $port/addr_traddr
 echo "$PORT" > $port/addr_trsvcid
 ln -s "$subsystem" $port/subsystems/
-# What the kernel says while the test runs belongs into the log.
+# Copy kernel messages into the guest's log.
 cat /proc/kmsg &
-ask ready > /dev/null
-check "nothing went wrong in the kernel" sh -c '! dmesg | grep -E "BUG|WARNING|Oops|Call Trace"'
+request ready > /dev/null
+check "kernel log has no errors" sh -c '! dmesg | grep -E "BUG|WARNING|Oops|Call Trace"'

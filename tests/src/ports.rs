@@ -1,25 +1,25 @@
-//! Ports of the loopback for programs that must find the same ones again when they are started again.
+//! Reserves loopback ports that stay available across daemon restarts.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use tokio::net::TcpSocket;
 
-/// Ports of 127.0.0.1 that the kernel gives nobody else until this process ends. Whoever names one may listen there.
+/// Reserves `count` ports on 127.0.0.1 until this process exits. Other processes can still bind them explicitly.
 ///
 /// # Errors
-/// If the kernel has none.
+/// If no ports are available.
 pub fn free_ports(count: usize) -> io::Result<Vec<SocketAddr>> {
     (0..count).map(|_| free_port()).collect()
 }
 
-/// One of them.
+/// Reserves a single port.
 ///
 /// # Errors
-/// As [`free_ports`].
+/// See [`free_ports`].
 pub fn free_port() -> io::Result<SocketAddr> {
-    // A socket that is bound and does not listen keeps the port from all who ask for any, and from connections. With
-    // this option on both sides another one may listen on it.
+    // A bound, non-listening socket keeps the port out of ephemeral allocation. With SO_REUSEADDR on both sockets,
+    // another one can still listen on it.
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseaddr(true)?;
     socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;

@@ -1,4 +1,4 @@
-//! A network path that a test can cut: relays TCP connections on the loopback to an address.
+//! A loopback TCP proxy for injecting network partitions and recording traffic.
 
 use std::io;
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -14,76 +14,76 @@ pub struct Relay {
     path: Arc<Mutex<Path>>,
 }
 
-/// The state of the path and what runs over it.
+/// State of the proxied path and its open connections.
 #[derive(Debug)]
 struct Path {
     state: State,
     sockets: Vec<TcpStream>,
-    /// All that has passed, if somebody listens.
-    heard: Option<Vec<u8>>,
+    /// All relayed bytes, if recording is enabled.
+    recorded: Option<Vec<u8>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Open,
     Cut,
-    Ended,
+    Closed,
 }
 
 impl Relay {
-    /// Listens on a free port; each connection made to it is made to `to`.
+    /// Listens on a free port and forwards each connection to `to`.
     ///
     /// # Errors
-    /// If no port can be had.
+    /// If binding fails.
     pub fn to(to: SocketAddr) -> io::Result<Self> {
         Self::start(to, None)
     }
 
-    /// The same, which remembers all that passes.
+    /// Like [`Relay::to`], but records all traffic.
     ///
     /// # Errors
-    /// If no port can be had.
-    pub fn that_listens(to: SocketAddr) -> io::Result<Self> {
+    /// If binding fails.
+    pub fn recording(to: SocketAddr) -> io::Result<Self> {
         Self::start(to, Some(Vec::new()))
     }
 
-    /// Whether these bytes have passed.
+    /// Returns whether the recorded traffic contains `bytes`.
     #[must_use]
-    pub fn has_heard(&self, bytes: &[u8]) -> bool {
+    pub fn has_recorded(&self, bytes: &[u8]) -> bool {
         let path = self.path.lock();
-        path.heard.iter().any(|heard| heard.windows(bytes.len()).any(|part| part == bytes))
+        path.recorded.iter().any(|recorded| recorded.windows(bytes.len()).any(|part| part == bytes))
     }
 
-    fn start(to: SocketAddr, heard: Option<Vec<u8>>) -> io::Result<Self> {
+    fn start(to: SocketAddr, recorded: Option<Vec<u8>>) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let address = listener.local_addr()?;
-        let path = Arc::new(Mutex::new(Path { state: State::Open, sockets: Vec::new(), heard }));
+        let path = Arc::new(Mutex::new(Path { state: State::Open, sockets: Vec::new(), recorded }));
         let accepting = Arc::clone(&path);
         thread::spawn(move || accept(&listener, to, &accepting));
         Ok(Self { address, path })
     }
 
-    /// Where the relay listens.
+    /// Returns the relay's listen address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Ends all connections at once; new ones are closed as soon as they are made.
+    /// Closes all connections, and closes new ones immediately.
     pub fn cut(&self) {
-        self.change(State::Cut);
+        self.disconnect_all(State::Cut);
     }
 
-    /// Lets new connections through again.
-    pub fn mend(&self) {
+    /// Resumes forwarding new connections.
+    pub fn restore(&self) {
         self.path.lock().state = State::Open;
     }
 
-    fn change(&self, state: State) {
+    fn disconnect_all(&self, state: State) {
         let mut path = self.path.lock();
         path.state = state;
         for socket in path.sockets.drain(..) {
-            // It may have been closed by its ends already.
+            // The peer may already have closed the socket.
             let _ = socket.shutdown(Shutdown::Both);
         }
     }
@@ -91,8 +91,8 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        self.change(State::Ended);
-        // Wakes the accepting thread, which then sees the end.
+        self.disconnect_all(State::Closed);
+        // Wake the accept thread so that it exits.
         let _ = TcpStream::connect(self.address);
     }
 }
@@ -101,11 +101,11 @@ fn accept(listener: &TcpListener, to: SocketAddr, shared: &Arc<Mutex<Path>>) {
     for client in listener.incoming() {
         let mut path = shared.lock();
         match path.state {
-            State::Ended => return,
+            State::Closed => return,
             State::Cut => continue,
             State::Open => {}
         }
-        // A connection that fails on either side is, to both ends, a path that broke.
+        // A failure on either side looks like a broken path to both endpoints.
         let _ = client.and_then(|client| path.join(client, TcpStream::connect(to)?, shared));
     }
 }
@@ -119,9 +119,9 @@ impl Path {
         self.sockets.push(server.try_clone()?);
         let back = (server.try_clone()?, client.try_clone()?);
         for (from, to) in [(client, server), back] {
-            let listens = self.heard.is_some().then(|| Arc::clone(shared));
-            thread::spawn(move || match listens {
-                Some(path) => pump(Overheard { from, path }, to),
+            let recorder = self.recorded.is_some().then(|| Arc::clone(shared));
+            thread::spawn(move || match recorder {
+                Some(path) => pump(RecordingReader { from, path }, to),
                 None => pump(from, to),
             });
         }
@@ -129,23 +129,23 @@ impl Path {
     }
 }
 
-/// One way, with somebody who listens.
-struct Overheard {
+/// A reader that records the bytes passing through it.
+struct RecordingReader {
     from: TcpStream,
     path: Arc<Mutex<Path>>,
 }
 
-impl io::Read for Overheard {
+impl io::Read for RecordingReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.from.read(buffer)?;
-        if let Some(heard) = &mut self.path.lock().heard {
-            heard.extend_from_slice(&buffer[..read]);
+        if let Some(recorded) = &mut self.path.lock().recorded {
+            recorded.extend_from_slice(&buffer[..read]);
         }
         Ok(read)
     }
 }
 
-/// Moves bytes one way until that way ends, and passes the end on.
+/// Copies bytes in one direction until EOF, then propagates the EOF.
 fn pump(mut from: impl io::Read, mut to: TcpStream) {
     let _ = io::copy(&mut from, &mut to);
     let _ = to.shutdown(Shutdown::Write);
@@ -157,7 +157,7 @@ mod tests {
 
     use super::*;
 
-    /// A server that sends back what it gets.
+    /// Starts an echo server.
     fn echo() -> io::Result<SocketAddr> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let address = listener.local_addr()?;
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_path_ends_connections_and_a_mended_one_takes_new_ones() -> io::Result<()> {
+    fn cut_closes_connections_and_restore_accepts_new_ones() -> io::Result<()> {
         let relay = Relay::to(echo()?)?;
         let mut before = TcpStream::connect(relay.address())?;
         assert!(echoes(&mut before));
@@ -184,17 +184,17 @@ mod tests {
         assert!(!echoes(&mut before));
         let mut during = TcpStream::connect(relay.address())?;
         assert!(!echoes(&mut during));
-        relay.mend();
+        relay.restore();
         assert!(echoes(&mut TcpStream::connect(relay.address())?));
         Ok(())
     }
 
     #[test]
-    fn dropped_relay_listens_no_more() -> io::Result<()> {
+    fn dropped_relay_stops_serving() -> io::Result<()> {
         let relay = Relay::to(echo()?)?;
         let address = relay.address();
         drop(relay);
-        // The last connection may still be in the queue of the ending listener, but none is served.
+        // The connection may still enter the closing listener's backlog, but must not be served.
         let served = TcpStream::connect(address).is_ok_and(|mut stream| echoes(&mut stream));
         assert!(!served);
         Ok(())

@@ -1,4 +1,4 @@
-//! What documents tell to type works to the letter, and references have what there is.
+//! Runs the commands in the documentation and checks that the references are complete and current.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -9,32 +9,32 @@ use std::process::Command;
 use ashlar_tests::built;
 use ashlar_tests::command::{ashlar, succeed};
 
-/// What is to be typed: blocks that are marked as shell.
-fn typed(document: &str) -> Vec<String> {
+/// Returns the contents of a document's `sh` code blocks.
+fn shell_blocks(document: &str) -> Vec<String> {
     let path = format!("{}/../docs/{document}", env!("CARGO_MANIFEST_DIR"));
     let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
     let blocks = text.split("\n```sh\n").skip(1).map(|rest| rest.split("\n```").next().unwrap_or_default());
     blocks.map(str::to_owned).collect()
 }
 
-/// What is waited for in vain would be waited for for ever.
-const LAB_MAX_S: &str = "400";
+/// Timeout in seconds for a documentation script.
+const SCRIPT_TIMEOUT_S: &str = "400";
 
-/// Types a script in a new folder, with ports of its own. What it starts goes with it.
-fn type_in(script: &str) -> (String, usize) {
-    let daemon = built::program("ashlard").expect("it builds");
-    built::program("ashlar").expect("it builds");
-    let programs = daemon.parent().expect("it is in a folder").display().to_string();
-    // On a real file system: devices are opened without the kernel's cache.
-    let place = tempfile::tempdir_in(&programs).expect("a folder");
+/// Runs a script in a new directory and in new network and PID namespaces, so that no process outlives it. Returns its
+/// stdout and the number of files left behind.
+fn run_script(script: &str) -> (String, usize) {
+    let daemon = built::binary("ashlard").expect("build binary");
+    built::binary("ashlar").expect("build binary");
+    let bin_dir = daemon.parent().expect("path has a parent").display().to_string();
+    // Devices use direct I/O, which needs a real file system.
+    let work_dir = tempfile::tempdir_in(&bin_dir).expect("create temp directory");
     let path = std::env::var("PATH").unwrap_or_default();
-    // Not as an argument: `pkill -f` would find it there.
-    let typed = tempfile::NamedTempFile::new().expect("a file");
-    fs::write(typed.path(), format!("set -eu\nip link set lo up\n{script}")).expect("it is written");
+    let script_file = tempfile::NamedTempFile::new().expect("create temp file");
+    fs::write(script_file.path(), format!("set -eu\nip link set lo up\n{script}")).expect("write file");
     let mut shell = Command::new("timeout");
     shell.args([
         "--signal=KILL",
-        LAB_MAX_S,
+        SCRIPT_TIMEOUT_S,
         "unshare",
         "--map-root-user",
         "--net",
@@ -44,50 +44,59 @@ fn type_in(script: &str) -> (String, usize) {
         "--mount-proc",
         "bash",
     ]);
-    shell.arg(typed.path());
-    shell.current_dir(place.path()).env("PATH", format!("{programs}:{path}")).env("HOME", place.path());
+    shell.arg(script_file.path());
+    shell.current_dir(work_dir.path()).env("PATH", format!("{bin_dir}:{path}")).env("HOME", work_dir.path());
     shell.env_remove("ASHLAR_API");
-    let said = succeed(&mut shell);
-    (said, fs::read_dir(place.path()).expect("it is there").count())
+    let stdout = succeed(&mut shell);
+    (stdout, fs::read_dir(work_dir.path()).expect("list directory").count())
 }
 
 #[test]
-fn whoever_types_the_tutorial_gets_a_cluster_that_survives_a_node() {
-    let (said, left) = type_in(&typed("tutorial.md").join("\n"));
-    for expected in ["volume db is made", "\nverified", "the first was lost", "healthy"] {
-        assert!(said.contains(expected), "{expected}:\n{said}");
+fn tutorial_builds_a_cluster_that_survives_node_failure() {
+    let (stdout, leftovers) = run_script(&shell_blocks("tutorial.md").join("\n"));
+    for expected in ["volume db created", "\nverified", "previous primary went down", "healthy"] {
+        assert!(stdout.contains(expected), "{expected}:\n{stdout}");
     }
-    assert_eq!(left, 0, "nothing is left");
+    assert_eq!(leftovers, 0, "the tutorial left files behind");
 }
 
 #[test]
-fn recipes_go_on_where_the_tutorial_has_a_cluster() {
-    let lab = typed("tutorial.md").into_iter().take_while(|block| !block.contains("pkill -KILL"));
-    let (said, _) = type_in(&lab.chain(typed("operations.md")).collect::<Vec<_>>().join("\n"));
-    for expected in
-        ["nothing is left on node b", "The control plane is recovered", "node c is forgotten", "IOPS"]
-    {
-        assert!(said.contains(expected), "{expected}:\n{said}");
+fn operations_guide_runs_on_the_tutorial_cluster() {
+    let setup = shell_blocks("tutorial.md").into_iter().take_while(|block| !block.starts_with("primary="));
+    let (stdout, _) =
+        run_script(&setup.chain(shell_blocks("how-to/operations.md")).collect::<Vec<_>>().join("\n"));
+    for expected in ["node b drained", "Control plane recovered", "node c removed", "IOPS"] {
+        assert!(stdout.contains(expected), "{expected}:\n{stdout}");
     }
 }
 
-/// What follows from the source, as it is committed. `ASHLAR_WRITE=1` writes it anew.
-fn is_as_committed(name: &str, text: &str) {
+#[test]
+fn guides_need_no_retry_loops_or_process_name_matching() {
+    for document in ["tutorial.md", "how-to/operations.md"] {
+        let script = shell_blocks(document).join("\n");
+        let banned =
+            script.split_whitespace().find(|word| ["until", "while", "pkill", "pgrep"].contains(word));
+        assert_eq!(banned, None, "{document}");
+    }
+}
+
+/// Asserts that a generated reference matches the committed file. `ASHLAR_WRITE=1` regenerates the file.
+fn assert_up_to_date(name: &str, text: &str) {
     let path = format!("{}/../docs/reference/{name}", env!("CARGO_MANIFEST_DIR"));
     if std::env::var_os("ASHLAR_WRITE").is_some() {
         fs::write(&path, text).unwrap_or_else(|error| panic!("{path}: {error}"));
     }
     let committed = fs::read_to_string(&path).unwrap_or_default();
-    assert!(committed == text, "docs/reference/{name} is not what the source says: {RENEW}");
+    assert!(committed == text, "docs/reference/{name} is out of date; run: {REGENERATE}");
 }
 
-const RENEW: &str = "ASHLAR_WRITE=1 cargo test --workspace --test documents";
+const REGENERATE: &str = "ASHLAR_WRITE=1 cargo test --workspace --test documents";
 
-/// A command and all below it, as `-h` shows them. The first word is the program, which is at `path`.
+/// Appends the `-h` output of a command and all its subcommands. `words[0]` is the name of the binary at `path`.
 fn add_help(path: &Path, words: &[&str], text: &mut String) {
     let help = succeed(Command::new(path).args(&words[1..]).arg("-h").env_clear());
     let title = words.join(" ");
-    write!(text, "\n## {title}\n\n```text\n{}\n```\n", help.trim_end()).expect("a string takes everything");
+    write!(text, "\n## {title}\n\n```text\n{}\n```\n", help.trim_end()).expect("write to string");
     let commands = help.split("\nCommands:\n").nth(1).and_then(|rest| rest.split("\n\n").next());
     let names = commands.into_iter().flat_map(str::lines).filter_map(|line| line.strip_prefix("  "));
     for name in names.filter_map(|line| line.split(' ').next()).filter(|name| !["", "help"].contains(name)) {
@@ -97,26 +106,30 @@ fn add_help(path: &Path, words: &[&str], text: &mut String) {
 
 #[test]
 fn every_command_is_in_the_reference() {
-    let mut text =
-        format!("# Commands\n\nWhat `-h` says of each. [What they are for](../cli.md). Made by `{RENEW}`.\n");
+    let mut text = format!(
+        "# Command reference\n\nThe `-h` output of every command. See also the [CLI guide](cli.md).\n\
+         Generated by `{REGENERATE}`.\n"
+    );
     for program in ["ashlar", "ashlard", "ashlar-csi"] {
-        add_help(&built::program(program).expect("it builds"), &[program], &mut text);
+        add_help(&built::binary(program).expect("build binary"), &[program], &mut text);
     }
-    is_as_committed("cli.md", &text);
+    assert_up_to_date("commands.md", &text);
 }
 
 #[test]
 fn every_method_is_in_the_reference() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto/ashlar/v1");
-    let mut files: Vec<_> =
-        fs::read_dir(&folder).expect("a folder").map(|entry| entry.expect("an entry").path()).collect();
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto/ashlar/v1");
+    let mut files: Vec<_> = fs::read_dir(&directory)
+        .expect("list directory")
+        .map(|entry| entry.expect("read directory entry").path())
+        .collect();
     files.sort();
     let mut text = format!(
-        "# Methods of the management API\n\n`ashlar.v1`, by gRPC. Messages and their fields are in [proto](../../proto/ashlar/v1). Made \
-         by `{RENEW}`.\n"
+        "# Management API reference\n\nThe gRPC methods of `ashlar.v1`. Messages and fields are \
+         documented in the [proto files](../../proto/ashlar/v1).\nGenerated by `{REGENERATE}`.\n"
     );
     for file in files {
-        let source = fs::read_to_string(&file).expect("it is text");
+        let source = fs::read_to_string(&file).expect("valid UTF-8");
         let mut comment: Vec<&str> = Vec::new();
         for line in source.lines().map(str::trim) {
             let title = match line.split_once(' ') {
@@ -129,45 +142,46 @@ fn every_method_is_in_the_reference() {
             match (line.strip_prefix("//"), title) {
                 (Some(more), _) => comment.push(more.trim()),
                 (None, Some(title)) => {
-                    let said = comment.join("\n");
-                    write!(text, "\n{title}\n\n{said}\n").expect("a string takes everything");
+                    let description = comment.join("\n");
+                    write!(text, "\n{title}\n\n{description}\n").expect("write to string");
                     comment.clear();
                 }
                 (None, None) => comment.clear(),
             }
         }
     }
-    is_as_committed("api.md", &text);
+    assert_up_to_date("api.md", &text);
 }
 
-/// Keys that a table of the configuration may have, by what the daemon says of one that it does not know.
+/// Returns the valid keys of a configuration table, extracted from the daemon's unknown-key error.
 fn keys(table: &str) -> BTreeSet<String> {
-    let daemon = built::program("ashlard").expect("it builds");
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("ashlard.toml");
-    // One table lies in another.
+    let daemon = built::binary("ashlard").expect("build binary");
+    let directory = tempfile::tempdir().expect("create temp directory");
+    let file = directory.path().join("ashlard.toml");
+    // A nested table needs its parent.
     let before = if table.contains('.') { "[[subsystem]]\n" } else { "" };
-    fs::write(&file, format!("{before}{table}\nnonsense = 1\n")).expect("it can be written");
-    let output = Command::new(daemon).arg("--config").arg(&file).arg("--check").output().expect("it runs");
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    let line = said.lines().find_map(|line| line.split_once("nonsense: unknown key; "));
-    let (_, known) = line.unwrap_or_else(|| panic!("{table}: {said}"));
+    fs::write(&file, format!("{before}{table}\nnonsense = 1\n")).expect("write file");
+    let output =
+        Command::new(daemon).arg("--config").arg(&file).arg("--check").output().expect("run command");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    let line = stderr.lines().find_map(|line| line.split_once("nonsense: unknown key; "));
+    let (_, known) = line.unwrap_or_else(|| panic!("{table}: {stderr}"));
     known.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
 #[test]
 fn every_key_of_the_configuration_is_documented() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/configuration.md");
-    let document = fs::read_to_string(path).expect("it is there");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/configuration.md");
+    let document = fs::read_to_string(path).expect("read document");
     let mut tables = keys("");
     for section in document.split("\n## ").skip(1).filter(|section| section.starts_with("`[")) {
-        let (title, text) = section.split_once('\n').expect("it has more than a title");
+        let (title, text) = section.split_once('\n').expect("section has a body");
         let named: Vec<&str> =
             title.split('`').skip(1).step_by(2).filter(|name| name.starts_with('[')).collect();
         let mut known: BTreeSet<String> = named.iter().flat_map(|table| keys(table)).collect();
-        // A table of its own has a section of its own.
+        // Nested tables are documented in their own sections.
         known.retain(|key| !document.contains(&format!(".{key}]]`: ")));
-        // Other tables are about values.
+        // Skip Markdown tables that describe values instead of keys.
         let tables_of_keys = text.split("\n\n").filter(|part| {
             part.trim_start().starts_with("| key |") || part.trim_start().starts_with("| `[[")
         });
@@ -184,13 +198,13 @@ fn every_key_of_the_configuration_is_documented() {
 }
 
 #[test]
-fn commands_of_the_upgrade_are_there() {
-    let text =
-        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/upgrade.md")).expect("it is there");
+fn upgrade_guide_uses_existing_commands() {
+    let text = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/how-to/upgrade.md"))
+        .expect("read document");
     let lines = text.lines().filter_map(|line| line.strip_prefix("    ashlar "));
     let mut count = 0;
     for line in lines {
-        // Before what somebody chooses: names of files, and options.
+        // The first two words are the subcommand; the rest are arguments.
         let command: Vec<&str> = line.split(' ').take(2).collect();
         let help = succeed(ashlar().args(&command).arg("--help"));
         let options = line.split(' ').filter(|word| word.starts_with("--"));
@@ -200,31 +214,34 @@ fn commands_of_the_upgrade_are_there() {
     assert!(count >= 4, "{count}");
 }
 
-/// All source files of a folder.
-fn sources(folder: &Path, text: &mut String) {
-    for entry in fs::read_dir(folder).expect("a folder") {
-        let path = entry.expect("an entry").path();
+/// Appends the contents of all Rust files under `directory`.
+fn sources(directory: &Path, text: &mut String) {
+    for entry in fs::read_dir(directory).expect("list directory") {
+        let path = entry.expect("read directory entry").path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if path.is_dir() && !matches!(name, "target" | "node_modules" | ".git") {
             sources(&path, text);
         } else if name.ends_with(".rs") {
-            text.push_str(&fs::read_to_string(&path).expect("it is text"));
+            text.push_str(&fs::read_to_string(&path).expect("valid UTF-8"));
         }
     }
 }
 
 #[test]
-fn tests_that_hold_a_promise_are_there() {
+fn tests_cited_by_guarantees_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let document = fs::read_to_string(root.join("docs/specification.md")).expect("it is there");
+    let document = fs::read_to_string(root.join("docs/reference/guarantees.md")).expect("read document");
     let names = document.split('`').skip(1).step_by(2);
-    // Tests say what they show; nothing else has names of so many words.
+    // Treat identifiers of four or more words as test names.
     let names: Vec<&str> =
         names.filter(|name| name.matches('_').count() > 2 && !name.contains(['/', ' '])).collect();
     assert!(names.len() > 10, "{names:?}");
     let mut text = String::new();
     sources(&root, &mut text);
     for name in names {
-        assert!(text.contains(&format!("fn {name}(")), "{name}: docs/specification.md names it");
+        assert!(
+            text.contains(&format!("fn {name}(")),
+            "docs/reference/guarantees.md cites a test that does not exist: {name}"
+        );
     }
 }

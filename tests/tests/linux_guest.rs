@@ -1,14 +1,14 @@
-//! The guests themselves work: without this, a failure of a whole-system test could be the harness's.
+//! Self-tests of the guest harness, to distinguish harness failures from product failures.
 
 use std::time::Duration;
 
 use ashlar_tests::guest::{Guest, GuestError, Kernel};
 
 /// A boot takes about ten seconds; a busy machine may need many times that.
-const LIMIT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Inside the guest the kernel serves a namespace to itself: the modules are complete and work.
-const KERNEL_TALKS_TO_ITSELF: &str = r#"
+/// Connects the guest's NVMe host to its own nvmet target, which exercises all packed modules.
+const LOOPBACK_SCRIPT: &str = r#"
 modprobe null_blk nr_devices=1 memory_backed=1 gb=1 bs=4096
 modprobe -a nvmet nvmet-tcp nvme-tcp xfs ext4
 mount -t configfs none /sys/kernel/config
@@ -29,50 +29,50 @@ eventually "device appears" test -b /dev/nvme0n1
 check "identifies" nvme id-ctrl /dev/nvme0
 check "fio verifies" fio --name=v --filename=/dev/nvme0n1 --size=4M --rw=write --bs=64k --direct=1 \
     --verify=crc32c
-equal "the test answers" "$(ask reach 4420)" "reached"
+equal "the test answers" "$(request reach 4420)" "reached"
 check "disconnects" nvme disconnect -n nqn.test
 "#;
 
-fn kernel_talks_to_itself(kernel: Kernel) -> Result<(), GuestError> {
-    let guest = Guest::builder(kernel, "itself").script(KERNEL_TALKS_TO_ITSELF).forward(4420).start()?;
-    let address = guest.address_of(4420).expect("it was asked for");
-    let report = guest.finish(LIMIT, |words| {
+fn check_loopback(kernel: Kernel) -> Result<(), GuestError> {
+    let guest = Guest::builder(kernel, "itself").script(LOOPBACK_SCRIPT).forward(4420).start()?;
+    let address = guest.address_of(4420).expect("port is forwarded");
+    let report = guest.finish(TIMEOUT, |words| {
         assert_eq!(words, ["reach", "4420"]);
-        std::net::TcpStream::connect(address).expect("the guest's target can be reached from here");
+        std::net::TcpStream::connect(address).expect("connect to the guest's target");
         "reached".to_owned()
     })?;
-    assert!(report.release.starts_with(&format!("{}.", kernel.line())), "{}", report.release);
+    assert!(report.release.starts_with(&format!("{}.", kernel.series())), "{}", report.release);
     for check in ["connects", "identifies", "fio verifies", "the test answers", "disconnects"] {
-        assert!(report.held(check), "{check} did not run: {report:?}");
+        assert!(report.passed(check), "{check} did not run: {report:?}");
     }
     Ok(())
 }
 
 #[test]
-#[ignore = "make test-long: another kernel is tried each time"]
+#[ignore = "make test-long: make test covers the other kernel"]
 fn linux_6_1_guest_has_a_working_nvme_tcp_host_and_target() -> Result<(), GuestError> {
-    kernel_talks_to_itself(Kernel::V6_1)
+    check_loopback(Kernel::V6_1)
 }
 
 #[test]
-#[ignore = "make test-long: whatever uses a guest shows it, too"]
+#[ignore = "make test-long: other guest tests cover this implicitly"]
 fn linux_6_12_guest_has_a_working_nvme_tcp_host_and_target() -> Result<(), GuestError> {
-    kernel_talks_to_itself(Kernel::V6_12)
+    check_loopback(Kernel::V6_12)
 }
 
 #[test]
-fn failing_script_is_a_failure_that_shows_its_output() -> Result<(), GuestError> {
+fn script_failure_reports_its_output() -> Result<(), GuestError> {
     let guest = Guest::builder(Kernel::V6_1, "failing").script("echo before; check 'truth' false").start()?;
-    let error = guest.finish(LIMIT, |_| String::new()).expect_err("the check does not hold");
+    let error = guest.finish(TIMEOUT, |_| String::new()).expect_err("the check fails");
     let text = error.to_string();
     assert!(text.contains("before") && text.contains("NOT OK: truth"), "{text}");
     Ok(())
 }
 
 #[test]
-fn kernel_panic_is_a_failure_that_shows_the_kernel_log() -> Result<(), GuestError> {
+fn kernel_panic_reports_the_kernel_log() -> Result<(), GuestError> {
     let guest = Guest::builder(Kernel::V6_1, "panic").script("echo c > /proc/sysrq-trigger").start()?;
-    let error = guest.finish(LIMIT, |_| String::new()).expect_err("nothing runs after a panic");
+    let error = guest.finish(TIMEOUT, |_| String::new()).expect_err("nothing runs after a panic");
     assert!(error.to_string().contains("Kernel panic"), "{error}");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The product with real Linux kernels as its hosts: everything that an administrator does with a disk.
+//! Interoperability with Linux NVMe/TCP hosts: discovery, I/O, file systems, namespace changes and multipath.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -12,8 +12,8 @@ use ashlar_tests::node::Node;
 use ashlar_tests::ports::free_ports;
 use ashlar_tests::relay::Relay;
 
-/// A run takes one to two minutes; emulation on a busy machine makes several times that of it.
-const LIMIT: Duration = Duration::from_mins(15);
+/// A run takes one to two minutes, and several times longer on a loaded machine.
+const TIMEOUT: Duration = Duration::from_mins(15);
 
 const NQN: &str = "nqn.2014-08.io.ashlar:main";
 const HIDDEN_NQN: &str = "nqn.2014-08.io.ashlar:hidden";
@@ -21,19 +21,19 @@ const HOST_NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:a5b1a1d0-0000-4000-8000-
 /// The smallest that mkfs.xfs accepts is 300 MiB.
 const LARGE_BYTES: u64 = 320 << 20;
 
-const WORDS: &str = include_str!("linux_host/words.sh");
+const SHELL_LIBRARY: &str = include_str!("linux_host/lib.sh");
 
-/// What is served; changed while a host is connected.
-struct Served {
+/// The node's exports, which tests change while a host is connected.
+struct Exports {
     portals: Vec<SocketAddr>,
-    /// Where hosts are told to find each portal.
+    /// The advertised address of each portal.
     advertised: Vec<SocketAddr>,
     large_bytes: u64,
     third_namespace: bool,
 }
 
-impl Served {
-    fn configuration(&self, folder: &Path) -> String {
+impl Exports {
+    fn configuration(&self, directory: &Path) -> String {
         let mut text = String::from("[metrics]\nenabled = false\n[cores]\ncount = 2\npin = false\n");
         for (number, (listen, advertise)) in self.portals.iter().zip(&self.advertised).enumerate() {
             let port = advertise.port();
@@ -45,7 +45,7 @@ impl Served {
             );
         }
         let _ = writeln!(text, "[[subsystem]]\nnqn = \"{NQN}\"\nhosts = [\"{HOST_NQN}\"]");
-        let raw = folder.join("namespace-4");
+        let raw = directory.join("namespace-4");
         let mut namespaces = vec![
             (1, 4096, format!("kind = \"memory\", size = \"{} B\"", self.large_bytes)),
             (2, 512, "kind = \"memory\", size = \"128 MiB\"".to_owned()),
@@ -73,80 +73,84 @@ impl Served {
     }
 }
 
-/// A node, the path to its second portal, and what the guest may ask for.
-struct Stage {
-    served: Served,
+/// A node with a relay in front of its second portal.
+struct Fixture {
+    exports: Exports,
     node: Node,
     second_path: Relay,
 }
 
-impl Stage {
-    fn set() -> Result<Self, Box<dyn Error>> {
+impl Fixture {
+    fn start() -> Result<Self, Box<dyn Error>> {
         let portals = free_ports(3)?;
         let second_path = Relay::to(portals[1])?;
         let advertised = vec![portals[0], second_path.address(), portals[2]];
-        let served =
-            Served { portals: portals.clone(), advertised, large_bytes: LARGE_BYTES, third_namespace: false };
-        let node = Node::start(&portals, |folder| served.configuration(folder))?;
-        Ok(Self { served, node, second_path })
+        let exports = Exports {
+            portals: portals.clone(),
+            advertised,
+            large_bytes: LARGE_BYTES,
+            third_namespace: false,
+        };
+        let node = Node::start(&portals, |directory| exports.configuration(directory))?;
+        Ok(Self { exports, node, second_path })
     }
 
-    fn play(&mut self, kernel: Kernel, name: &str, scripts: &[&str]) -> Result<Report, Box<dyn Error>> {
+    fn run_guest(&mut self, kernel: Kernel, name: &str, scripts: &[&str]) -> Result<Report, Box<dyn Error>> {
         let mut guest = Guest::builder(kernel, name)
-            .variable("PORT_A", self.served.advertised[0].port())
-            .variable("PORT_B", self.served.advertised[1].port())
-            .variable("DISCOVERY_PORT", self.served.advertised[2].port())
+            .variable("PORT_A", self.exports.advertised[0].port())
+            .variable("PORT_B", self.exports.advertised[1].port())
+            .variable("DISCOVERY_PORT", self.exports.advertised[2].port())
             .variable("NQN", NQN)
             .variable("HIDDEN_NQN", HIDDEN_NQN)
-            .script(WORDS);
+            .script(SHELL_LIBRARY);
         for script in scripts {
             guest = guest.script(script);
         }
-        Ok(guest.start()?.finish(LIMIT, |words| self.answer(words))?)
+        Ok(guest.start()?.finish(TIMEOUT, |words| self.handle_request(words))?)
     }
 
-    /// Does what the guest asks for. A failure here goes back to the guest, whose check shows it.
-    fn answer(&mut self, words: &[&str]) -> String {
-        let done = match words {
+    /// Handles a guest request. Errors are returned to the guest, where they fail its check.
+    fn handle_request(&mut self, words: &[&str]) -> String {
+        let result = match words {
             ["resize", "1", bytes] => match bytes.parse() {
                 Ok(bytes) => {
-                    self.served.large_bytes = bytes;
+                    self.exports.large_bytes = bytes;
                     self.reload()
                 }
-                Err(error) => Err(format!("{bytes} is no size: {error}")),
+                Err(error) => Err(format!("invalid size {bytes}: {error}")),
             },
             ["add", "3"] => {
-                self.served.third_namespace = true;
+                self.exports.third_namespace = true;
                 self.reload()
             }
             ["remove", "3"] => {
-                self.served.third_namespace = false;
+                self.exports.third_namespace = false;
                 self.reload()
             }
             ["cut"] => {
                 self.second_path.cut();
                 Ok(())
             }
-            ["mend"] => {
-                self.second_path.mend();
+            ["restore"] => {
+                self.second_path.restore();
                 Ok(())
             }
-            ["restart"] => self.node.crash_and_start_again().map_err(|error| error.to_string()),
-            other => Err(format!("nobody here knows {other:?}")),
+            ["restart"] => self.node.crash_and_restart().map_err(|error| error.to_string()),
+            other => Err(format!("unknown request {other:?}")),
         };
-        match done {
+        match result {
             Ok(()) => "done".to_owned(),
             Err(problem) => problem.replace('\n', " | "),
         }
     }
 
     fn reload(&mut self) -> Result<(), String> {
-        let text = self.served.configuration(self.node.folder());
+        let text = self.exports.configuration(self.node.directory());
         self.node.reload(&text).map_err(|error| error.to_string())
     }
 }
 
-fn everything(kernel: Kernel) -> Result<(), Box<dyn Error>> {
+fn run_all_scripts(kernel: Kernel) -> Result<(), Box<dyn Error>> {
     let scripts = [
         include_str!("linux_host/discover.sh"),
         include_str!("linux_host/connect.sh"),
@@ -157,22 +161,22 @@ fn everything(kernel: Kernel) -> Result<(), Box<dyn Error>> {
         include_str!("linux_host/paths.sh"),
         include_str!("linux_host/compare.sh"),
     ];
-    let mut stage = Stage::set()?;
-    let report = stage.play(kernel, "host", &scripts)?;
+    let mut fixture = Fixture::start()?;
+    let report = fixture.run_guest(kernel, "host", &scripts)?;
     for last in [
-        "discovery answers a stranger",
-        "disconnects with a deeper queue than Linux offers by itself",
+        "discovery accepts an unknown host",
+        "disconnects with queue size 1024",
         "disconnects after identify",
         "disconnects after the device",
-        "disconnects at last",
+        "disconnects after fsck",
         "disconnects after changes",
         "disconnects both paths",
-        "disconnects what discovery named",
+        "disconnects after connect-all",
         "disconnects from the kernel",
     ] {
-        assert!(report.held(last), "'{last}' did not run: {:?}", report.checks);
+        assert!(report.passed(last), "'{last}' did not run: {:?}", report.checks);
     }
-    stage.node.stop()?;
+    fixture.node.stop()?;
     Ok(())
 }
 
@@ -180,33 +184,33 @@ fn everything(kernel: Kernel) -> Result<(), Box<dyn Error>> {
 const PDU_TYPES: [u8; 7] = [0, 1, 4, 5, 6, 7, 9];
 
 #[test]
-fn wireshark_understands_all_that_linux_and_the_target_say() -> Result<(), Box<dyn Error>> {
-    let stage = Stage::set()?;
-    let port = stage.served.portals[0].port();
+fn wireshark_dissects_all_traffic_without_errors() -> Result<(), Box<dyn Error>> {
+    let fixture = Fixture::start()?;
+    let port = fixture.exports.portals[0].port();
     let guest = Guest::builder(Kernel::V6_12, "capture")
         .variable("PORT_A", port)
         .variable("NQN", NQN)
-        .script(WORDS)
+        .script(SHELL_LIBRARY)
         .script(include_str!("linux_host/capture.sh"))
         .capture()
         .start()?;
     let capture = guest.capture_path();
-    let report = guest.finish(LIMIT, |_| String::new())?;
-    assert!(report.held("disconnects after the capture"), "{:?}", report.checks);
+    let report = guest.finish(TIMEOUT, |_| String::new())?;
+    assert!(report.passed("disconnects after the capture"), "{:?}", report.checks);
     let dissection = dissect(&capture, port)?;
-    assert!(dissection.complaints.is_empty(), "{}", dissection.complaints.join("\n"));
+    assert!(dissection.bad_frames.is_empty(), "{}", dissection.bad_frames.join("\n"));
     assert_eq!(dissection.pdu_types.iter().copied().collect::<Vec<_>>(), PDU_TYPES);
     assert!(dissection.good_header_digests > 50 && dissection.good_data_digests > 10, "{dissection:?}");
     Ok(())
 }
 
 #[test]
-#[ignore = "make test-long: another kernel is tried each time"]
-fn linux_6_1_uses_everything_that_is_served() -> Result<(), Box<dyn Error>> {
-    everything(Kernel::V6_1)
+#[ignore = "make test-long: make test covers the other kernel"]
+fn linux_6_1_host_interoperates() -> Result<(), Box<dyn Error>> {
+    run_all_scripts(Kernel::V6_1)
 }
 
 #[test]
-fn linux_6_12_uses_everything_that_is_served() -> Result<(), Box<dyn Error>> {
-    everything(Kernel::V6_12)
+fn linux_6_12_host_interoperates() -> Result<(), Box<dyn Error>> {
+    run_all_scripts(Kernel::V6_12)
 }

@@ -1,4 +1,4 @@
-//! The kernel's own target judges our host: what it misunderstands there is wrong here (NVME N15).
+//! Tests the CLI's initiator against the Linux nvmet target (NVME N15).
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ struct Ashlar {
 }
 
 impl Ashlar {
-    /// Runs a command that must succeed; its output comes back.
+    /// Runs a command that must succeed and returns its stdout.
     fn run(&self, arguments: &[&str]) -> Result<String, Box<dyn Error>> {
         let output = Command::new(&self.program)
             .args(arguments)
@@ -32,13 +32,13 @@ impl Ashlar {
             return Ok(text);
         }
         let problem = String::from_utf8_lossy(&output.stderr);
-        Err(format!("ashlar {arguments:?} ended with {}:\n{text}{problem}", output.status).into())
+        Err(format!("ashlar {arguments:?} exited with {}:\n{text}{problem}", output.status).into())
     }
 }
 
-fn kernel_understands_our_host(kernel: Kernel) -> Result<(), Box<dyn Error>> {
+fn run_cli_against_nvmet(kernel: Kernel) -> Result<(), Box<dyn Error>> {
     let target = KernelTarget::start(kernel, "nvmet")?;
-    let ashlar = Ashlar { program: built::program("ashlar")?, address: target.address().to_string() };
+    let ashlar = Ashlar { program: built::binary("ashlar")?, address: target.address().to_string() };
 
     let discovered = ashlar.run(&["nvme", "discover", "-o", "json"])?;
     assert!(discovered.contains(KernelTarget::NQN), "{discovered}");
@@ -63,7 +63,7 @@ fn kernel_understands_our_host(kernel: Kernel) -> Result<(), Box<dyn Error>> {
             ashlar.run(&arguments)?;
         }
     }
-    // Both block sizes, written in one order and checked in another command.
+    // For both block sizes, write in random order and verify in a separate run.
     for nsid in ["1", "2"] {
         let verify = ["io", "verify", "--nsid", nsid, "--length", "8M", "--tag", "judge", "--yes"];
         ashlar.run(&[&verify[..], &["--phase", "write", "--order", "random", "--size", "64k"]].concat())?;
@@ -71,17 +71,17 @@ fn kernel_understands_our_host(kernel: Kernel) -> Result<(), Box<dyn Error>> {
     }
 
     let report = target.finish()?;
-    assert!(report.held("nothing went wrong in the kernel"), "{report:?}");
+    assert!(report.passed("kernel log has no errors"), "{report:?}");
     Ok(())
 }
 
 #[test]
-#[ignore = "make test-long: another kernel is tried each time"]
-fn target_of_linux_6_1_understands_our_host() -> Result<(), Box<dyn Error>> {
-    kernel_understands_our_host(Kernel::V6_1)
+#[ignore = "make test-long: make test covers the other kernel"]
+fn cli_interoperates_with_linux_6_1_nvmet() -> Result<(), Box<dyn Error>> {
+    run_cli_against_nvmet(Kernel::V6_1)
 }
 
 #[test]
-fn target_of_linux_6_12_understands_our_host() -> Result<(), Box<dyn Error>> {
-    kernel_understands_our_host(Kernel::V6_12)
+fn cli_interoperates_with_linux_6_12_nvmet() -> Result<(), Box<dyn Error>> {
+    run_cli_against_nvmet(Kernel::V6_12)
 }

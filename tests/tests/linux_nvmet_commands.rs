@@ -1,5 +1,5 @@
-//! Our host's every command against the kernel's own target, over each framing, with its data: whether both
-//! ends of Ashlar read the specification right cannot be told by connecting them to one another (NVME N15).
+//! Runs every initiator command against Linux nvmet with each combination of connection options. Testing only against
+//! Ashlar's target would hide a misreading of the specification shared by both sides (NVME N15).
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -26,10 +26,10 @@ const BLOCK: usize = 4096;
 /// The first namespace has 64 MiB.
 const BLOCKS: u64 = 64 * 1024 * 1024 / BLOCK as u64;
 
-/// What a host asks for, in one run. In-capsule data is always what the controller takes: nvmet never asks
-/// for the data of a write that would have fitted the capsule.
+/// Connection options for one run. The in-capsule data size always follows the controller, because nvmet never sends an
+/// R2T for a write that would fit in the capsule.
 #[derive(Debug, Clone, Copy)]
-struct Wishes {
+struct HostOptions {
     header_digest: DigestUse,
     data_digest: DigestUse,
     flow_control: FlowControl,
@@ -37,15 +37,15 @@ struct Wishes {
     queue_entries: u16,
 }
 
-const WISHES: [Wishes; 4] = [
-    Wishes {
+const HOST_OPTIONS: [HostOptions; 4] = [
+    HostOptions {
         header_digest: DigestUse::Off,
         data_digest: DigestUse::Off,
         flow_control: FlowControl::Enabled,
         io_queues: 1,
         queue_entries: 128,
     },
-    Wishes {
+    HostOptions {
         header_digest: DigestUse::On,
         data_digest: DigestUse::On,
         flow_control: FlowControl::Disabled,
@@ -53,14 +53,14 @@ const WISHES: [Wishes; 4] = [
         queue_entries: 32,
     },
     // A queue that is nearly always full.
-    Wishes {
+    HostOptions {
         header_digest: DigestUse::On,
         data_digest: DigestUse::Off,
         flow_control: FlowControl::Disabled,
         io_queues: 2,
         queue_entries: 4,
     },
-    Wishes {
+    HostOptions {
         header_digest: DigestUse::Off,
         data_digest: DigestUse::On,
         flow_control: FlowControl::Enabled,
@@ -69,21 +69,21 @@ const WISHES: [Wishes; 4] = [
     },
 ];
 
-fn config(wishes: Wishes) -> Result<HostConfig, Box<dyn Error>> {
+fn config(options: HostOptions) -> Result<HostConfig, Box<dyn Error>> {
     let host_nqn = Nqn::parse("nqn.2014-08.org.nvmexpress:uuid:6a1c0c4e-5a9e-4b7e-9d1a-0f0e0d0c0b0a")?;
     Ok(HostConfig {
-        header_digest: wishes.header_digest,
-        data_digest: wishes.data_digest,
-        flow_control: wishes.flow_control,
-        io_queues: wishes.io_queues,
-        queue_entries: wishes.queue_entries,
-        // An emulated processor may be slow to answer; nothing here depends on a loss being noticed.
+        header_digest: options.header_digest,
+        data_digest: options.data_digest,
+        flow_control: options.flow_control,
+        io_queues: options.io_queues,
+        queue_entries: options.queue_entries,
+        // The emulated guest can be slow, and this test does not rely on failure detection.
         io_timeout: Duration::from_mins(2),
         ..HostConfig::new(host_nqn, HostId([0x5a; 16]))
     })
 }
 
-/// Different in every run, block and place.
+/// Returns data that varies with the seed and offset.
 fn pattern(seed: u32, len: usize) -> Vec<u8> {
     let word = |i: u32| (i ^ seed.rotate_left(16)).wrapping_mul(2_654_435_761).rotate_left(11);
     (0..len.div_ceil(4) as u32).flat_map(|i| word(i).to_le_bytes()).take(len).collect()
@@ -102,22 +102,22 @@ fn status<T>(result: Result<T, HostError>) -> Option<Status> {
     result.err().as_ref().and_then(HostError::status)
 }
 
-/// Writes of all sizes, read back over another queue than they were written with.
-async fn sizes_survive(queues: &[IoQueue], seed: u32) -> Result<(), HostError> {
+/// Writes various sizes and reads them back, on a different queue where possible.
+async fn check_transfer_sizes(queues: &[IoQueue], seed: u32) -> Result<(), HostError> {
     let mut lba = 4096;
     for (i, blocks) in [1, 2, 3, 4, 5, 16, 31, 32, 33, 128, 256].into_iter().enumerate() {
         let data = pattern(seed ^ blocks, blocks as usize * BLOCK);
         let fua = if i % 2 == 0 { Fua::Yes } else { Fua::No };
         queues[i % queues.len()].write(NSID, Lba(lba), blocks, payload(&data), fua).await?;
         let back = read(&queues[(i + 1) % queues.len()], lba, blocks).await?;
-        assert!(back == data, "{blocks} blocks come back");
+        assert!(back == data, "data mismatch in a transfer of {blocks} blocks");
         lba += u64::from(blocks);
     }
     queues[0].flush(NSID).await
 }
 
-/// Many commands at once on every queue, more than it has entries.
-async fn crowds_survive(queues: &[IoQueue], seed: u32) -> Result<(), HostError> {
+/// Runs many commands concurrently, more than the small queues can hold.
+async fn check_concurrent_io(queues: &[IoQueue], seed: u32) -> Result<(), HostError> {
     let mut tasks = Vec::new();
     for number in 0..96_u32 {
         let queue = queues[number as usize % queues.len()].clone();
@@ -131,13 +131,13 @@ async fn crowds_survive(queues: &[IoQueue], seed: u32) -> Result<(), HostError> 
         }));
     }
     for task in tasks {
-        task.await.expect("it runs to its end")?;
+        task.await.expect("join task")?;
     }
     Ok(())
 }
 
-/// Write Zeroes, Dataset Management, and what is not there.
-async fn others_do_what_they_say(queue: &IoQueue) -> Result<(), HostError> {
+/// Checks Write Zeroes, Dataset Management, and reads of an invalid LBA or namespace.
+async fn check_zeroing_and_invalid_reads(queue: &IoQueue) -> Result<(), HostError> {
     let data = pattern(9, 8 * BLOCK);
     queue.write(NSID, Lba(64), 8, payload(&data), Fua::No).await?;
     queue.write_zeroes(NSID, Lba(66), 2, Deac::No).await?;
@@ -154,13 +154,13 @@ async fn others_do_what_they_say(queue: &IoQueue) -> Result<(), HostError> {
     assert!(status(beyond).is_some(), "a read beyond the end is refused");
     let nowhere = queue.read(Nsid(77), Lba(0), 1, IoBuf::heap(BLOCK)).await;
     assert!(status(nowhere).is_some(), "a namespace that is not there is refused");
-    // Refusals leave the queue whole.
+    // The queue must remain usable after errors.
     assert!(read(queue, 64, 8).await? == back);
     Ok(())
 }
 
-/// Commands that nvmet does not have.
-async fn refusals_leave_the_queue_whole(queue: &IoQueue, controller: &Controller) -> Result<(), HostError> {
+/// Checks optional commands that nvmet may not support.
+async fn check_optional_commands(queue: &IoQueue, controller: &Controller) -> Result<(), HostError> {
     let back = read(queue, 64, 1).await?;
     let oncs = controller.info().identify.oncs.get();
     let compare = queue.compare(NSID, Lba(64), 1, payload(&back)).await;
@@ -183,7 +183,7 @@ async fn refusals_leave_the_queue_whole(queue: &IoQueue, controller: &Controller
     Ok(())
 }
 
-async fn admin_answers(controller: &Controller) -> Result<(), HostError> {
+async fn check_admin_commands(controller: &Controller) -> Result<(), HostError> {
     let info = controller.info();
     assert_eq!(
         info.identify.subsystem().map(|nqn| nqn.as_str().to_owned()),
@@ -198,38 +198,38 @@ async fn admin_answers(controller: &Controller) -> Result<(), HostError> {
     assert_eq!(controller.log_page(smart, Nsid::BROADCAST).await?.len(), SmartLog::SIZE);
     let (kato_ms, _) =
         controller.get_feature(FeatureId::KeepAliveTimer, Select::Current, Nsid::NONE, 0).await?;
-    assert!(kato_ms >= 5000, "KATO is what was asked for or rounded up: {kato_ms}");
+    assert!(kato_ms >= 5000, "KATO is at least the requested value: {kato_ms}");
     controller.keep_alive().await?;
     let unknown =
         controller.get_feature(FeatureId::HostBehaviorSupport, Select::Current, Nsid::NONE, 512).await;
-    // Either answer is one; what matters is that the queue goes on.
+    // Success or failure are both valid, as long as the queue remains usable.
     drop(unknown);
     controller.keep_alive().await
 }
 
-async fn run(address: SocketAddr, wishes: Wishes, seed: u32) -> Result<(), HostError> {
-    let config = config(wishes).expect("the host's name is right");
-    let subsystem = Nqn::parse(KernelTarget::NQN).expect("the subsystem's name is right");
+async fn run(address: SocketAddr, options: HostOptions, seed: u32) -> Result<(), HostError> {
+    let config = config(options).expect("valid host NQN");
+    let subsystem = Nqn::parse(KernelTarget::NQN).expect("valid subsystem NQN");
     let Association { controller, queues } = Association::connect(address, &subsystem, &config).await?;
-    // The guest has two processors, and nvmet grants what is asked up to its own limit.
-    assert_eq!(queues.len(), usize::from(wishes.io_queues));
+    // nvmet grants the requested number of queues, up to its own limit.
+    assert_eq!(queues.len(), usize::from(options.io_queues));
     for queue in &queues {
-        let disabled = wishes.flow_control == FlowControl::Disabled;
-        assert_eq!(queue.flow_control_is_disabled(), disabled, "nvmet grants it");
+        let disabled = options.flow_control == FlowControl::Disabled;
+        assert_eq!(queue.flow_control_is_disabled(), disabled, "nvmet honors the flow control setting");
     }
-    admin_answers(&controller).await?;
-    sizes_survive(&queues, seed).await?;
-    crowds_survive(&queues, seed).await?;
-    others_do_what_they_say(&queues[0]).await?;
-    refusals_leave_the_queue_whole(&queues[0], &controller).await?;
+    check_admin_commands(&controller).await?;
+    check_transfer_sizes(&queues, seed).await?;
+    check_concurrent_io(&queues, seed).await?;
+    check_zeroing_and_invalid_reads(&queues[0]).await?;
+    check_optional_commands(&queues[0], &controller).await?;
     drop(queues);
     controller.shut_down().await
 }
 
-/// Several reads and writes at once through a session, whose association is one as Linux would have it.
+/// Writes and reads through a `Session`.
 async fn session(address: SocketAddr) -> Result<(), HostError> {
-    let config = config(WISHES[1]).expect("the host's name is right");
-    let subsystem = Nqn::parse(KernelTarget::NQN).expect("the subsystem's name is right");
+    let config = config(HOST_OPTIONS[1]).expect("valid host NQN");
+    let subsystem = Nqn::parse(KernelTarget::NQN).expect("valid subsystem NQN");
     let session = Session::open(&[address], subsystem, NSID, config, Duration::from_mins(1)).await?;
     for number in 0..8_u32 {
         let data = pattern(number, 64 * 1024);
@@ -241,8 +241,8 @@ async fn session(address: SocketAddr) -> Result<(), HostError> {
     session.close().await
 }
 
-async fn discovered(address: SocketAddr) -> Result<(), HostError> {
-    let config = config(WISHES[0]).expect("the host's name is right");
+async fn check_discovery(address: SocketAddr) -> Result<(), HostError> {
+    let config = config(HOST_OPTIONS[0]).expect("valid host NQN");
     let log = discover(address, &config).await?;
     let names: Vec<_> = log.entries.iter().filter_map(|entry| entry.subsystem().ok()).collect();
     assert!(names.iter().any(|name| name.as_str() == KernelTarget::NQN), "{names:?}");
@@ -252,23 +252,23 @@ async fn discovered(address: SocketAddr) -> Result<(), HostError> {
 fn every_command_works_against(kernel: Kernel) -> Result<(), Box<dyn Error>> {
     let target = KernelTarget::start(kernel, "commands")?;
     let address = target.address();
-    let cores = Cores::start(&CoresConfig::floating(1))?;
+    let cores = Cores::start(&CoresConfig::unpinned(1))?;
     let core = CoreId(0);
-    cores.handle().run_on(core, move || discovered(address)).wait()??;
-    for (number, wishes) in WISHES.into_iter().enumerate() {
+    cores.handle().run_on(core, move || check_discovery(address)).wait()??;
+    for (number, options) in HOST_OPTIONS.into_iter().enumerate() {
         let seed = 0x5eed_0000 + ((number as u32) << 8);
-        let outcome = cores.handle().run_on(core, move || run(address, wishes, seed)).wait()?;
-        outcome.map_err(|error| format!("{wishes:?}: {error}"))?;
+        let outcome = cores.handle().run_on(core, move || run(address, options, seed)).wait()?;
+        outcome.map_err(|error| format!("{options:?}: {error}"))?;
     }
     cores.handle().run_on(core, move || session(address)).wait()??;
     cores.stop(Duration::from_secs(30))?;
     let report = target.finish()?;
-    assert!(report.held("nothing went wrong in the kernel"), "{report:?}");
+    assert!(report.passed("kernel log has no errors"), "{report:?}");
     Ok(())
 }
 
 #[test]
-#[ignore = "make test-long: another kernel is tried each time"]
+#[ignore = "make test-long: make test covers the other kernel"]
 fn every_command_works_against_the_target_of_linux_6_1() -> Result<(), Box<dyn Error>> {
     every_command_works_against(Kernel::V6_1)
 }

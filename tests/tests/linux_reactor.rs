@@ -1,4 +1,4 @@
-//! The runtime works on the oldest kernel that is supported: its own tests, run there.
+//! Runs the reactor's test suite on the oldest supported kernel.
 
 use std::error::Error;
 use std::time::Duration;
@@ -6,26 +6,26 @@ use std::time::Duration;
 use ashlar_tests::built;
 use ashlar_tests::guest::{Guest, Kernel};
 
-/// The runtime's tests take seconds; emulation and a busy machine make minutes of them.
-const LIMIT: Duration = Duration::from_mins(8);
+/// The tests take seconds natively, but minutes under emulation on a loaded machine.
+const TIMEOUT: Duration = Duration::from_mins(8);
 
-/// Direct I/O needs a file system on a block device: 6.1's tmpfs has none.
+/// Creates an ext4 file system, because tmpfs in Linux 6.1 does not support direct I/O.
 const DISK: &str = r#"
 modprobe brd rd_nr=1 rd_size=262144
 check "file system" mkfs.ext4 -q /dev/ram0
 mount -t ext4 /dev/ram0 /mnt
 export TMPDIR=/mnt RUST_BACKTRACE=1
-# The folder that cargo gives integration tests, at the path that was compiled into them.
+# Provide CARGO_TARGET_TMPDIR at the path compiled into the tests.
 mkdir -p "${CARGO_TMP%/*}"
 ln -s /mnt "$CARGO_TMP"
 cd /mnt
 "#;
 
 #[test]
-fn runtime_works_on_linux_6_1() -> Result<(), Box<dyn Error>> {
-    let programs = built::test_programs("ashlar-reactor")?;
+fn reactor_tests_pass_on_linux_6_1() -> Result<(), Box<dyn Error>> {
+    let programs = built::test_binaries("ashlar-reactor")?;
     // target/PROFILE/deps/program and target/tmp.
-    let target = programs[0].ancestors().nth(3).ok_or("a test program lies in target/PROFILE/deps")?;
+    let target = programs[0].ancestors().nth(3).ok_or("test binary is not in target/PROFILE/deps")?;
     let mut guest = Guest::builder(Kernel::V6_1, "reactor")
         .variable("CARGO_TMP", target.join("tmp").display())
         .script(DISK);
@@ -35,9 +35,9 @@ fn runtime_works_on_linux_6_1() -> Result<(), Box<dyn Error>> {
         guest = guest.script(&format!("check '{name}' {name} --test-threads 2")).program(&program);
         checks.push(name);
     }
-    let report = guest.start()?.finish(LIMIT, |_| String::new())?;
+    let report = guest.start()?.finish(TIMEOUT, |_| String::new())?;
     for check in &checks {
-        assert!(report.held(check), "{check} did not run: {report:?}");
+        assert!(report.passed(check), "{check} did not run: {report:?}");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The repository keeps its own rules.
+//! Runs the repository lints.
 
 use std::path::Path;
 
@@ -10,6 +10,6 @@ fn repository_is_tidy() -> Result<(), tidy::TidyError> {
     assert!(sources.len() > 10, "git lists the repository's files");
     let findings = tidy::findings(&sources);
     let text: Vec<_> = findings.iter().map(ToString::to_string).collect();
-    assert!(findings.is_empty(), "{} places break a rule:\n{}", findings.len(), text.join("\n"));
+    assert!(findings.is_empty(), "{} lint violations:\n{}", findings.len(), text.join("\n"));
     Ok(())
 }

@@ -18,106 +18,106 @@ use serde_json::Value;
 const VOLUME: &str = "db";
 
 /// Returns the daemon to upgrade from.
-fn before() -> PathBuf {
+fn baseline_binary() -> PathBuf {
     let Some(revision) = std::env::var_os("ASHLAR_BASELINE") else {
-        return built::program("ashlard").expect("build ashlard");
+        return built::binary("ashlard").expect("build ashlard");
     };
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/scripts/build-baseline");
     PathBuf::from(succeed(Command::new(script).arg(revision)).trim()).join("ashlard")
 }
 
-/// Three nodes of a version, with a volume that each has a copy of.
+/// Starts three nodes from `program` and creates a volume with a replica on each.
 fn cluster(program: &Path) -> Cluster {
-    let ports = free_ports(6).expect("ports");
+    let ports = free_ports(6).expect("reserve ports");
     let node = |index: usize| {
         let (portal, peers) = (ports[index], ports[3 + index]);
-        let configuration = |folder: &Path| configuration(folder, NAMES[index], portal, peers);
-        Node::start_as(program.to_owned(), &[portal], configuration).expect("it starts")
+        let configuration = |directory: &Path| configuration(directory, NAMES[index], portal, peers);
+        Node::start_binary(program.to_owned(), &[portal], configuration).expect("start process")
     };
     let cluster = Cluster::form((0..3).map(node).collect());
-    cluster.done(&["volume", "create", VOLUME, "--size", "64m", "--copies", "3", "--allow-any-host"]);
+    cluster.run(&["volume", "create", VOLUME, "--size", "64m", "--replicas", "3", "--allow-any-host"]);
     cluster.wait_until_healthy(VOLUME);
     cluster
 }
 
-/// Writes and checks until `is_over`. Each turn connects anew, to whatever versions there are, and finds what the turns
-/// before have written.
-fn write_and_check(mut verify: Command, is_over: &AtomicBool) -> usize {
-    let mut turns = 0;
-    while !is_over.load(Ordering::Relaxed) {
-        let output = verify.output().expect("it runs");
+/// Repeats `verify` until `stop` is set. Each pass reconnects and checks the data of earlier passes.
+fn write_and_check(mut verify: Command, stop: &AtomicBool) -> usize {
+    let mut passes = 0;
+    while !stop.load(Ordering::Relaxed) {
+        let output = verify.output().expect("run command");
         let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "turn {turns}: {report}\n{errors}");
-        assert_eq!(report["check"]["wrong_blocks"], 0, "turn {turns}: {report}");
-        turns += 1;
+        assert!(output.status.success(), "pass {passes}: {report}\n{errors}");
+        assert_eq!(report["check"]["wrong_blocks"], 0, "pass {passes}: {report}");
+        passes += 1;
     }
-    turns
+    passes
 }
 
-/// No member knows something else than the leader.
-fn agree(cluster: &Cluster) {
-    let told: Value =
-        serde_json::from_str(&cluster.done(&["cluster", "status", "-o", "json"])).expect("it is JSON");
-    let members = told["members"].as_array().expect("they are listed");
+/// Asserts that no member's state has diverged from the leader's.
+fn assert_no_divergence(cluster: &Cluster) {
+    let response: Value =
+        serde_json::from_str(&cluster.run(&["cluster", "status", "-o", "json"])).expect("parse JSON");
+    let members = response["members"].as_array().expect("value is an array");
     assert_eq!(members.len(), 3);
-    assert!(members.iter().all(|member| member["differs"] != true), "{told}");
+    assert!(members.iter().all(|member| member["diverged"] != true), "{response}");
 }
 
-/// Stops a node, which hands over what it serves, and starts it in another version.
+/// Stops a node gracefully, which switches over its volumes, and restarts it with another binary.
 fn restart(node: &mut Node, program: &Path) -> Result<(), NodeError> {
     node.stop()?;
-    node.set_program(program);
-    node.start_again()
+    node.set_binary(program);
+    node.restart()
 }
 
 fn replace(cluster: &mut Cluster, index: usize, program: &Path) {
-    // As docs/upgrade.md says: never while a copy is missing.
+    // As required by docs/how-to/upgrade.md, never stop a node while a volume is degraded.
     cluster.wait_until_healthy(VOLUME);
     restart(&mut cluster.nodes[index], program).expect("the other version starts");
     cluster.wait_until_healthy(VOLUME);
-    agree(cluster);
+    assert_no_divergence(cluster);
 }
 
-/// Lets the host end, however the test does.
-struct Over<'a>(&'a AtomicBool);
+/// Stops the host thread even if the test panics.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 #[test]
-fn nodes_are_upgraded_one_by_one_and_hosts_do_not_notice() {
-    let (old, new) = (before(), built::program("ashlard").expect("it builds"));
+fn rolling_upgrade_does_not_interrupt_io() {
+    let (old, new) = (baseline_binary(), built::binary("ashlard").expect("build binary"));
     let mut cluster = cluster(&old);
-    let folder = tempfile::tempdir().expect("a folder");
-    let state = folder.path().join("state").display().to_string();
+    let directory = tempfile::tempdir().expect("create temp directory");
+    let state = directory.path().join("state").display().to_string();
     let verify = ["io", "verify", "--state", &state, "-o", "json", "--order", "random", "--size", "16k"];
-    let told = cluster.volume(VOLUME);
-    let addresses = told["addresses"].as_array().expect("they are listed").iter().filter_map(Value::as_str);
-    let (addresses, subsystem) = (Vec::from_iter(addresses).join(","), told["subsystem_nqn"].as_str());
+    let response = cluster.volume(VOLUME);
+    let addresses =
+        response["addresses"].as_array().expect("value is an array").iter().filter_map(Value::as_str);
+    let (addresses, subsystem) = (Vec::from_iter(addresses).join(","), response["subsystem_nqn"].as_str());
     let mut host = ashlar_tests::command::ashlar();
     host.args(verify).args(["--time", "10s", "--address", &addresses]);
-    host.args(["--subsystem", subsystem.expect("it has one")]);
-    let is_over = AtomicBool::new(false);
+    host.args(["--subsystem", subsystem.expect("field is set")]);
+    let stop = AtomicBool::new(false);
     thread::scope(|scope| {
-        let writing = scope.spawn(|| write_and_check(host, &is_over));
-        let over = Over(&is_over);
-        let set = |cluster: &Cluster| cluster.command(&["volume", "set", VOLUME, "--catch-up-limit", "1g"]);
+        let writing = scope.spawn(|| write_and_check(host, &stop));
+        let stop_guard = StopOnDrop(&stop);
+        let set = |cluster: &Cluster| cluster.command(&["volume", "set", VOLUME, "--resync-limit", "1g"]);
         replace(&mut cluster, 0, &new);
         replace(&mut cluster, 1, &new);
-        // Second thoughts.
+        // Roll one node back, then forward again.
         replace(&mut cluster, 1, &old);
         replace(&mut cluster, 1, &new);
         replace(&mut cluster, 2, &new);
-        cluster.done(&["cluster", "finalize-upgrade"]);
+        cluster.run(&["cluster", "finalize-upgrade"]);
         succeed(&mut set(&cluster));
         cluster.wait_until_healthy(VOLUME);
-        agree(&cluster);
-        drop(over);
-        println!("{} turns of a host during the upgrade", writing.join().expect("no read was wrong"));
+        assert_no_divergence(&cluster);
+        drop(stop_guard);
+        println!("{} verification passes during the upgrade", writing.join().expect("all reads verify"));
     });
     assert!(fs::metadata(&state).is_ok_and(|state| state.len() > 4096), "something was written");
 }

@@ -19,25 +19,24 @@ use crate::controller::{Aborted, Controller, Namespace};
 use crate::data::{Data, Payload};
 use crate::error::{HostError, ProtocolError};
 
-/// Most bytes of a log that one command reads. Every controller's MDTS is at least that of one page; where it
-/// is larger, this is enough for the entries of 63 subsystems.
-const LOG_PIECE_MAX: u32 = 64 * 1024;
+/// Maximum log bytes per command, further limited by MDTS. Enough for a discovery log with 63 entries.
+const LOG_CHUNK_MAX: u32 = 64 * 1024;
 
 /// The command identifier is filled in when the command gets its slot.
 const CID: CommandId = CommandId(0);
 
 impl Controller {
-    /// An admin command that reads `len` bytes.
+    /// Runs an admin command that reads `len` bytes.
     async fn read_bytes(&self, sqe: Sqe, len: u32) -> Result<(u64, Vec<u8>), HostError> {
         let data = if len == 0 { Data::None } else { Data::into_buffer(IoBuf::heap(len as usize)) };
-        let done = self.admin_command(sqe, data).await?;
-        Ok((done.result, done.buffer.map_or_else(Vec::new, |buffer| buffer.to_vec())))
+        let completion = self.admin_command(sqe, data).await?;
+        Ok((completion.result, completion.buffer.map_or_else(Vec::new, |buffer| buffer.to_vec())))
     }
 
-    /// Identify: the 4096 bytes of any structure.
+    /// Runs Identify and returns the raw 4096-byte data structure.
     ///
     /// # Errors
-    /// As for [`Controller::admin_command`].
+    /// See [`Controller::admin_command`].
     pub async fn identify(&self, command: IdentifyCommand, nsid: Nsid) -> Result<Vec<u8>, HostError> {
         Ok(self.read_bytes(command.to_sqe(CID, nsid), IDENTIFY_SIZE as u32).await?.1)
     }
@@ -45,23 +44,22 @@ impl Controller {
     async fn identify_as<T: Wire>(&self, cns: Cns, nsid: Nsid) -> Result<Box<T>, HostError> {
         let bytes = self.identify(IdentifyCommand::new(cns), nsid).await?;
         <T as Wire>::read_from(&bytes).map(Box::new).map_err(|_| {
-            ProtocolError::Content { what: "length of an Identify structure", value: bytes.len() as u64 }
-                .into()
+            ProtocolError::InvalidData { field: "Identify data length", value: bytes.len() as u64 }.into()
         })
     }
 
-    /// Identify Controller, afresh.
+    /// Runs Identify Controller.
     ///
     /// # Errors
-    /// As for [`Controller::admin_command`].
+    /// See [`Controller::admin_command`].
     pub async fn identify_controller(&self) -> Result<Box<IdentifyController>, HostError> {
         self.identify_as(Cns::Controller, Nsid::NONE).await
     }
 
-    /// Size and format of a namespace.
+    /// Returns the size and format of a namespace.
     ///
     /// # Errors
-    /// [`HostError::NoNamespace`] if it is not active; as for [`Controller::admin_command`].
+    /// [`HostError::NoNamespace`] if the namespace is inactive. See also [`Controller::admin_command`].
     pub async fn namespace(&self, nsid: Nsid) -> Result<Namespace, HostError> {
         let identify: Box<IdentifyNamespace> = self.identify_as(Cns::Namespace, nsid).await?;
         let blocks = identify.nsze.get();
@@ -71,15 +69,15 @@ impl Controller {
         let block_bytes = identify.block_size().and_then(|bytes| u32::try_from(bytes).ok());
         let Some(block_bytes) = block_bytes else {
             let value = u64::from(identify.format().lbads());
-            return Err(ProtocolError::Content { what: "LBADS of the format in use", value }.into());
+            return Err(ProtocolError::InvalidData { field: "LBADS of the format in use", value }.into());
         };
         Ok(Namespace { nsid, blocks, block_bytes, identify })
     }
 
-    /// All active namespaces, ascending.
+    /// Lists all active namespaces in ascending order.
     ///
     /// # Errors
-    /// As for [`Controller::admin_command`].
+    /// See [`Controller::admin_command`].
     pub async fn active_namespaces(&self) -> Result<Vec<Nsid>, HostError> {
         let mut all = Vec::new();
         let mut last = Nsid(0);
@@ -89,7 +87,11 @@ impl Controller {
             for nsid in list.iter() {
                 if nsid <= last {
                     let value = u64::from(nsid.0);
-                    return Err(ProtocolError::Content { what: "a namespace list's order, at", value }.into());
+                    return Err(ProtocolError::InvalidData {
+                        field: "NSID order in the namespace list",
+                        value,
+                    }
+                    .into());
                 }
                 last = nsid;
                 all.push(nsid);
@@ -101,30 +103,30 @@ impl Controller {
         }
     }
 
-    /// Get Log Page. Logs longer than a transfer are read in pieces; events are then cleared with the last
-    /// one. The length is rounded up to a multiple of 4.
+    /// Runs Get Log Page, rounding the length up to a multiple of 4. A long log is read in chunks, and only the last
+    /// chunk clears the asynchronous event.
     ///
     /// # Errors
-    /// As for [`Controller::admin_command`].
+    /// See [`Controller::admin_command`].
     pub async fn log_page(&self, command: GetLogPageCommand, nsid: Nsid) -> Result<Vec<u8>, HostError> {
-        let most = u64::from(LOG_PIECE_MAX.min(self.info().transfer_max));
+        let max = u64::from(LOG_CHUNK_MAX.min(self.info().transfer_max));
         let total = command.len.div_ceil(4).max(1) * 4;
         let mut log = Vec::new();
         while (log.len() as u64) < total {
-            let done = log.len() as u64;
-            let len = (total - done).min(most);
-            let rae = if done + len < total { RetainEvent::Retain } else { command.rae };
-            let piece = GetLogPageCommand { len, lpo: command.lpo + done, rae, ..command };
-            log.extend(self.read_bytes(piece.to_sqe(CID, nsid), len as u32).await?.1);
+            let offset = log.len() as u64;
+            let len = (total - offset).min(max);
+            let rae = if offset + len < total { RetainEvent::Retain } else { command.rae };
+            let chunk = GetLogPageCommand { len, lpo: command.lpo + offset, rae, ..command };
+            log.extend(self.read_bytes(chunk.to_sqe(CID, nsid), len as u32).await?.1);
         }
         Ok(log)
     }
 
-    /// How a namespace can be reached through this controller, by the ANA log. A controller without one has nothing but
-    /// optimized paths. Events of ANA changes are cleared.
+    /// Reads a namespace's ANA state on this controller and clears any ANA change event. Returns `Optimized` if the
+    /// controller does not support ANA.
     ///
     /// # Errors
-    /// If the log does not have the namespace's group; as for [`Controller::admin_command`].
+    /// If the namespace's group is missing from the log. See also [`Controller::admin_command`].
     pub async fn ana_state(&self, namespace: &Namespace) -> Result<AnaState, HostError> {
         if self.info().identify.cmic & cmic::ANA == 0 {
             return Ok(AnaState::Optimized);
@@ -140,14 +142,14 @@ impl Controller {
         let id = namespace.identify.anagrpid;
         let group = AnaGroups::new(&log).ok().and_then(|mut all| all.find(|(group, _)| group.anagrpid == id));
         group.and_then(|(group, _)| group.state().ok()).ok_or_else(|| {
-            ProtocolError::Content { what: "ANA group of a namespace", value: u64::from(id.get()) }.into()
+            ProtocolError::InvalidData { field: "ANA group ID", value: u64::from(id.get()) }.into()
         })
     }
 
-    /// Get Features: DW0, and `data_len` bytes of data for features that have some.
+    /// Runs Get Features and returns DW0 and `data_len` bytes of feature data.
     ///
     /// # Errors
-    /// As for [`Controller::admin_command`].
+    /// See [`Controller::admin_command`].
     pub async fn get_feature(
         &self,
         feature: FeatureId,
@@ -160,10 +162,10 @@ impl Controller {
         Ok((result as u32, data))
     }
 
-    /// Set Features: DW0.
+    /// Runs Set Features and returns DW0.
     ///
     /// # Errors
-    /// As for [`Controller::admin_command`].
+    /// See [`Controller::admin_command`].
     pub async fn set_feature(
         &self,
         feature: FeatureId,
@@ -176,15 +178,15 @@ impl Controller {
         Ok(self.admin_command(sqe, data).await?.result as u32)
     }
 
-    /// Aborts a command; says whether it was aborted.
+    /// Runs Abort and returns whether the command was aborted.
     ///
     /// # Errors
-    /// As for [`Controller::admin_command`].
+    /// See [`Controller::admin_command`].
     pub async fn abort(&self, queue: Qid, command: CommandId) -> Result<Aborted, HostError> {
         let sqe = AbortCommand { sqid: queue, cid: command }.to_sqe(CID);
-        let done = self.admin_command(sqe, Data::None).await?;
-        let not = done.result as u32 & AbortCommand::DW0_NOT_ABORTED != 0;
-        Ok(if not { Aborted::No } else { Aborted::Yes })
+        let completion = self.admin_command(sqe, Data::None).await?;
+        let not_aborted = completion.result as u32 & AbortCommand::DW0_NOT_ABORTED != 0;
+        Ok(if not_aborted { Aborted::No } else { Aborted::Yes })
     }
 
     /// Sends a Keep Alive now.
@@ -195,10 +197,10 @@ impl Controller {
         self.admin_command(ashlar_nvme::admin::keep_alive(CID), Data::None).await.map(drop)
     }
 
-    /// Property Get.
+    /// Reads a controller property (Property Get).
     ///
     /// # Errors
-    /// As for [`Controller::admin_command`].
+    /// See [`Controller::admin_command`].
     pub async fn property(&self, property: Property) -> Result<u64, HostError> {
         let command = PropertyCommand::get(CID, property.code(), property.size());
         let value = self.admin_command(*command.as_sqe(), Data::None).await?.result;
@@ -208,10 +210,10 @@ impl Controller {
         })
     }
 
-    /// Property Set.
+    /// Writes a controller property (Property Set).
     ///
     /// # Errors
-    /// As for [`Controller::admin_command`].
+    /// See [`Controller::admin_command`].
     pub async fn set_property(&self, property: Property, value: u64) -> Result<(), HostError> {
         let command = PropertyCommand::set(CID, property.code(), property.size(), value);
         self.admin_command(*command.as_sqe(), Data::None).await.map(drop)

@@ -1,4 +1,4 @@
-//! An association as a whole: a controller and its connected queues, which live and end together (NVME N6).
+//! An association: a controller and its I/O queues, which share one lifetime (NVME N6).
 
 use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
@@ -17,15 +17,15 @@ use crate::queue::IoQueue;
 pub struct Association {
     /// The controller.
     pub controller: Controller,
-    /// Its I/O queues, all on this core.
+    /// The I/O queues, all on the current core.
     pub queues: Vec<IoQueue>,
 }
 
 impl Association {
-    /// Connects the controller and all its queues, once.
+    /// Connects the controller and all its queues, without retrying.
     ///
     /// # Errors
-    /// As for [`Controller::connect`] and [`IoQueue::connect`].
+    /// See [`Controller::connect`] and [`IoQueue::connect`].
     pub async fn connect(
         address: SocketAddr,
         subsystem: &Nqn,
@@ -36,32 +36,32 @@ impl Association {
         Ok(Self { controller, queues })
     }
 
-    /// Whether one of its connections is lost. Then the controller is, too.
+    /// Returns whether any connection is lost, which ends the whole association.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.controller.is_lost() || self.queues.iter().any(IoQueue::is_lost)
     }
 
-    /// Ends when one of its connections is lost, with the reason.
+    /// Waits until any connection is lost and returns the cause.
     pub async fn lost(&self) -> HostError {
-        let mut all: Vec<Pin<Box<dyn Future<Output = HostError> + '_>>> =
+        let mut waits: Vec<Pin<Box<dyn Future<Output = HostError> + '_>>> =
             vec![Box::pin(self.controller.lost())];
         for queue in &self.queues {
-            all.push(Box::pin(queue.lost()));
+            waits.push(Box::pin(queue.lost()));
         }
         poll_fn(|context| {
-            let ended = all.iter_mut().find_map(|one| match one.as_mut().poll(context) {
+            let first_error = waits.iter_mut().find_map(|wait| match wait.as_mut().poll(context) {
                 Poll::Ready(error) => Some(error),
                 Poll::Pending => None,
             });
-            ended.map_or(Poll::Pending, Poll::Ready)
+            first_error.map_or(Poll::Pending, Poll::Ready)
         })
         .await
     }
 
-    /// Ends what is left of it at once: commands that wait on other queues end, and can be sent elsewhere.
-    pub(crate) fn abandon(&self) {
-        self.controller.abandon();
-        self.queues.iter().for_each(IoQueue::abandon);
+    /// Aborts all remaining connections so that their outstanding commands fail and can be retried on another path.
+    pub(crate) fn tear_down(&self) {
+        self.controller.tear_down();
+        self.queues.iter().for_each(IoQueue::tear_down);
     }
 }

@@ -9,45 +9,45 @@ use ashlar_nvme::CommandId;
 
 use crate::connection::Connection;
 use crate::error::{CommandError, HostError};
-use crate::load::Outcome;
+use crate::handler::Outcome;
 use crate::queue::Completion;
 
-/// A submitted command, to be awaited. Dropping it lets the command go on and forgets its outcome.
+/// A future for a submitted command. Dropping it discards the result but does not abort the command.
 #[derive(Debug)]
-pub struct Pending {
+pub struct PendingCommand {
     connection: Rc<Connection>,
     index: usize,
     opcode: u8,
-    ended: bool,
+    completed: bool,
 }
 
-impl Pending {
+impl PendingCommand {
     pub(crate) fn new(connection: Rc<Connection>, index: usize, opcode: u8) -> Self {
-        Self { connection, index, opcode, ended: false }
+        Self { connection, index, opcode, completed: false }
     }
 
-    /// The command's identifier, for Abort.
+    /// Returns the command identifier, for use with Abort.
     #[must_use]
     pub fn command_id(&self) -> CommandId {
-        self.connection.with_engine(|engine| engine.command_id(self.index))
+        self.connection.with_queue_state(|engine| engine.command_id(self.index))
     }
 }
 
-impl Future for Pending {
+impl Future for PendingCommand {
     type Output = Result<Completion, HostError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let index = self.index;
-        let ended = self.connection.with_engine(|engine| {
-            let ended = engine.take_ended(index);
-            if ended.is_none() {
+        let completed = self.connection.with_queue_state(|engine| {
+            let completed = engine.take_completed(index);
+            if completed.is_none() {
                 engine.set_waker(index, context.waker());
             }
-            ended
+            completed
         });
-        let Some((outcome, result, buffer)) = ended else { return Poll::Pending };
-        self.ended = true;
-        self.connection.freed();
+        let Some((outcome, result, buffer)) = completed else { return Poll::Pending };
+        self.completed = true;
+        self.connection.notify_slot_freed();
         Poll::Ready(match outcome {
             Outcome::Completed(field) if field.status().is_success() => Ok(Completion { result, buffer }),
             Outcome::Completed(field) => {
@@ -59,11 +59,11 @@ impl Future for Pending {
     }
 }
 
-impl Drop for Pending {
+impl Drop for PendingCommand {
     fn drop(&mut self) {
-        if !self.ended {
-            self.connection.with_engine(|engine| engine.forget(self.index));
-            self.connection.freed();
+        if !self.completed {
+            self.connection.with_queue_state(|engine| engine.detach(self.index));
+            self.connection.notify_slot_freed();
         }
     }
 }

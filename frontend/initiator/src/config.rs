@@ -1,4 +1,4 @@
-//! How a host presents itself and what it asks for.
+//! Host identity and connection settings.
 
 use std::time::Duration;
 
@@ -6,14 +6,13 @@ use ashlar_nvme::pdu::DigestUse;
 use ashlar_nvme::{HostId, Nqn};
 use ashlar_reactor::net::StreamOptions;
 
-/// Entries of an I/O queue that a host asks for by itself: what Linux asks for.
+/// Default I/O queue size, the same as in Linux.
 pub const QUEUE_ENTRIES_DEFAULT: u16 = 128;
 
-/// Most entries of a queue: a command identifier holds the slot's number in its low 12 bits and counts the
-/// uses of the slot in the others.
+/// Maximum queue size. A command identifier has 12 bits for the slot index; the rest are a generation counter.
 pub const QUEUE_ENTRIES_MAX: u16 = 4096;
 
-/// Fewest entries of a queue: with flow control one entry always stays empty.
+/// Minimum queue size. With flow control, one entry always stays empty.
 pub const QUEUE_ENTRIES_MIN: u16 = 2;
 
 /// Whether the host asks to disable submission queue flow control (NVMe Base 2.0 §6.3, NVME N1).
@@ -22,84 +21,84 @@ pub enum FlowControl {
     /// Every completion carries SQHD, and reads end with a response.
     #[default]
     Enabled,
-    /// Asked to be disabled: if granted, reads may end with the success flag alone.
+    /// Request that flow control be disabled. If granted, a read can complete with just the C2HData success flag.
     Disabled,
 }
 
-/// What it means for a namespace that was never seen if a controller's node does not know it.
+/// How to handle a subsystem or namespace that does not exist when a session is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub enum Unknown {
-    /// There is none.
+pub enum MissingNamespace {
+    /// Fail immediately.
     #[default]
-    Absent,
-    /// It was made just now: the node has yet to hear of it.
-    Awaited,
+    Fail,
+    /// Keep retrying. Use this for a new volume that the node may not have exported yet.
+    Wait,
 }
 
-/// How long and how often a lost association is set up again. A node that has forgotten the namespace is as good as
-/// lost.
+/// Backoff and timeout for reconnecting a lost association. Also applies if the namespace disappears from the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReconnectPolicy {
-    /// Wait before the second attempt; each further one doubles it.
-    pub first_delay: Duration,
-    /// The doubling ends here.
-    pub longest_delay: Duration,
-    /// Time after the loss at which nobody waits for it any more.
+    /// Initial backoff, doubled after each failed attempt.
+    pub initial_backoff: Duration,
+    /// Maximum backoff.
+    pub max_backoff: Duration,
+    /// Time after a disconnect at which commands stop waiting for the path.
     pub give_up_after: Duration,
-    /// Whether a namespace that is not there at first is waited for as long.
-    pub unknown: Unknown,
+    /// Whether to also wait for a namespace that does not exist yet.
+    pub missing_namespace: MissingNamespace,
 }
 
 impl Default for ReconnectPolicy {
-    /// 100 ms, doubled up to 5 s, for ten minutes: Linux gives a controller up after that time.
+    /// Backs off from 100 ms to 5 s and gives up after ten minutes, Linux's default controller loss timeout.
     fn default() -> Self {
         Self {
-            first_delay: Duration::from_millis(100),
-            longest_delay: Duration::from_secs(5),
+            initial_backoff: Duration::from_millis(100),
+            max_backoff: Duration::from_secs(5),
             give_up_after: Duration::from_mins(10),
-            unknown: Unknown::default(),
+            missing_namespace: MissingNamespace::default(),
         }
     }
 }
 
-/// Everything that a host decides before it connects.
+/// Settings of an NVMe/TCP host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostConfig {
-    /// Host NQN, by which targets allow or deny.
+    /// The host NQN, which targets use for access control.
     pub host_nqn: Nqn,
     /// Host identifier; never zero over Fabrics.
     pub host_id: HostId,
-    /// Header digest to be asked for. It must be granted exactly.
+    /// Whether to use header digests. The controller must grant exactly this setting.
     pub header_digest: DigestUse,
-    /// Data digest to be asked for. It must be granted exactly.
+    /// Whether to use data digests. The controller must grant exactly this setting.
     pub data_digest: DigestUse,
-    /// Entries of each I/O queue, [`QUEUE_ENTRIES_MIN`]–[`QUEUE_ENTRIES_MAX`]; cut to what the controller
-    /// takes. One command fewer can be outstanding.
+    /// I/O queue size, from [`QUEUE_ENTRIES_MIN`] to [`QUEUE_ENTRIES_MAX`], capped at the controller's limit. The
+    /// usable depth is one less.
     pub queue_entries: u16,
-    /// I/O queues to be asked for. 0 for a discovery controller.
+    /// Number of I/O queues to request; 0 for a discovery controller.
     pub io_queues: u16,
-    /// Keep alive timeout; zero turns it off. A Keep Alive is sent every half of it. A controller that is cut off is
-    /// noticed after one and a half of it at most: with several paths, say a second.
+    /// Keep Alive timeout; zero disables it. Keep Alive is sent at half this interval, so an unreachable controller is
+    /// detected within 1.5 times the timeout. Use about one second with multipath.
     pub keep_alive: Duration,
     /// Submission queue flow control.
     pub flow_control: FlowControl,
-    /// Most data that a write sends in its capsule, in bytes; cut to what the controller takes. Leave it at
-    /// that: Linux's target never asks for the data of a write that would have fitted the capsule.
+    /// Maximum in-capsule data in bytes, capped at the controller's limit. Keep the default with the Linux target,
+    /// which never sends an R2T for a write that would fit in the capsule.
     pub in_capsule_max: u32,
     /// R2Ts that a controller may have outstanding for one command, 1 or more.
     pub r2t_max: u32,
     /// Options of each TCP connection.
     pub stream: StreamOptions,
-    /// Limit of connecting a queue, and of each admin command.
+    /// Timeout for connecting a queue and for each admin command.
     pub admin_timeout: Duration,
-    /// An I/O command older than this ends its queue. Checked every quarter of it; zero turns it off.
+    /// Timeout for an I/O command, after which its queue is disconnected. Checked four times per period; zero disables
+    /// it.
     pub io_timeout: Duration,
-    /// What [`crate::Session`] does when a path is lost.
+    /// How [`crate::Session`] reconnects a lost path.
     pub reconnect: ReconnectPolicy,
 }
 
 impl HostConfig {
-    /// A host with the usual settings: one I/O queue of 128 entries, no digests, 5 s keep alive.
+    /// Creates the default configuration: one I/O queue of 128 entries, no digests, and a 5 s Keep Alive timeout.
     #[must_use]
     pub fn new(host_nqn: Nqn, host_id: HostId) -> Self {
         Self {

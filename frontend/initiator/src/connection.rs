@@ -1,7 +1,7 @@
-//! A queue's connection: the task that sends, the task that receives, and how both end.
+//! The TCP connection of one queue: its send task, receive task and teardown.
 //!
-//! What a turn submits goes out in one gathered send; while it is under way the next gather is filled. What
-//! was received is worked off in the buffer in which it came.
+//! Commands submitted during one reactor iteration go out in a single vectored send, while the next batch is collected.
+//! Received PDUs are parsed in place.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -15,33 +15,33 @@ use ashlar_nvme::{Qid, Sqe};
 use ashlar_reactor::net::{Gather, Stream};
 use ashlar_reactor::{IoBuf, Notify, spawn, timeout};
 
-use crate::command::Pending;
+use crate::command::PendingCommand;
 use crate::config::HostConfig;
 use crate::data::Data;
-use crate::engine::Engine;
-use crate::error::{HostError, Loss, ProtocolError};
-use crate::handshake::shake_hands;
-use crate::incoming::Digests;
-use crate::load::{Handler, Idle, Submitter};
-use crate::receive::{Direct, Parser};
+use crate::error::{DisconnectReason, HostError, ProtocolError};
+use crate::handler::{Handler, NoopHandler, Submitter};
+use crate::handshake::negotiate;
+use crate::parser::{DirectReceive, Parser};
+use crate::pdu_header::Digests;
+use crate::queue_state::QueueState;
 use crate::slot::Owner;
 
-/// In-capsule data that every admin queue takes, and every queue before it is connected (NVME N4).
+/// In-capsule data size supported by every admin queue, and by any queue for its Connect command (NVME N4).
 pub(crate) const ADMIN_IN_CAPSULE: u32 = 8192;
 
 /// How long a termination request may take to be sent before the socket is closed.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const TERM_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Bytes of an I/O queue's receive buffer: 31 reads of 4 KiB. Its own, and used again and again, because it
-/// stays in the cache; buffers that the core's connections share go round in megabytes.
-const RECEIVE: usize = 128 * 1024;
+/// Size of an I/O queue's receive buffer: 31 reads of 4 KiB. A dedicated, reused buffer has better cache locality than
+/// the core's provided buffers.
+const RECEIVE_BUFFER_BYTES: usize = 128 * 1024;
 
-/// Bytes of the admin queue's.
-const ADMIN_RECEIVE: usize = 8 * 1024;
+/// Size of the admin queue's receive buffer.
+const ADMIN_RECEIVE_BUFFER_BYTES: usize = 8 * 1024;
 
-/// Data of which less is left than this comes through the receive buffer: one copy costs less than one
+/// Minimum remaining data to receive directly into the caller's buffer. Below this, a copy is cheaper than an extra
 /// operation.
-const DIRECT_MIN: u32 = 32 * 1024;
+const DIRECT_RECEIVE_MIN: u32 = 32 * 1024;
 
 type SharedHandler = Rc<RefCell<dyn Handler>>;
 
@@ -50,20 +50,20 @@ pub(crate) struct Connection {
     qid: Qid,
     state: RefCell<State>,
     handler: RefCell<SharedHandler>,
-    /// The sending task, when it has nothing to do.
+    /// Waker of the send task while it is idle.
     sender: Cell<Option<Waker>>,
-    /// Who waits for the handler to be done.
+    /// Waker of the task waiting for the handler to finish.
     runner: Cell<Option<Waker>>,
-    room: Notify,
-    waiting: Cell<usize>,
+    slot_freed: Notify,
+    slot_waiters: Cell<usize>,
     lost: Notify,
     closing: Cell<bool>,
-    /// The sending task has ended.
-    silent: Cell<bool>,
+    /// The send task has exited.
+    sender_exited: Cell<bool>,
 }
 
 struct State {
-    engine: Engine,
+    queue_state: QueueState,
     parser: Parser,
 }
 
@@ -74,7 +74,7 @@ impl std::fmt::Debug for Connection {
 }
 
 impl Connection {
-    /// Connects and agrees on digests; the queue is then ready for its Connect command.
+    /// Connects and performs the ICReq/ICResp handshake. The queue is then ready for its Connect command.
     pub(crate) async fn open(
         address: SocketAddr,
         qid: Qid,
@@ -85,81 +85,85 @@ impl Connection {
             let stream = Stream::connect(&address, config.stream)
                 .await
                 .map_err(|error| HostError::Connect { address, kind: error.kind() })?;
-            let (agreed, surplus) = shake_hands(&stream, qid, config).await?;
+            let (negotiated, surplus) = negotiate(&stream, qid, config).await?;
             let digests = Digests { header: config.header_digest.is_on(), data: config.data_digest.is_on() };
             let state = State {
-                engine: Engine::new(entries, agreed, ADMIN_IN_CAPSULE),
+                queue_state: QueueState::new(entries, negotiated, ADMIN_IN_CAPSULE),
                 parser: Parser::new(digests),
             };
             let connection = Rc::new(Self {
                 stream,
                 qid,
                 state: RefCell::new(state),
-                handler: RefCell::new(Rc::new(RefCell::new(Idle))),
+                handler: RefCell::new(Rc::new(RefCell::new(NoopHandler))),
                 sender: Cell::new(None),
                 runner: Cell::new(None),
-                room: Notify::new(),
-                waiting: Cell::new(0),
+                slot_freed: Notify::new(),
+                slot_waiters: Cell::new(0),
                 lost: Notify::new(),
                 closing: Cell::new(false),
-                silent: Cell::new(false),
+                sender_exited: Cell::new(false),
             });
-            spawn(Rc::clone(&connection).send_all());
-            spawn(Rc::clone(&connection).receive_all(surplus));
+            spawn(Rc::clone(&connection).send_loop());
+            spawn(Rc::clone(&connection).receive_loop(surplus));
             Ok(connection)
         };
         let limit = config.admin_timeout;
         timeout(limit, opening)
             .await
-            .unwrap_or(Err(HostError::TimedOut { what: "connecting a queue", limit }))
+            .unwrap_or(Err(HostError::TimedOut { operation: "queue connection", limit }))
     }
 
-    pub(crate) fn with_engine<R>(&self, f: impl FnOnce(&mut Engine) -> R) -> R {
-        f(&mut self.state.borrow_mut().engine)
+    pub(crate) fn with_queue_state<R>(&self, f: impl FnOnce(&mut QueueState) -> R) -> R {
+        f(&mut self.state.borrow_mut().queue_state)
     }
 
-    pub(crate) fn loss(&self) -> Option<Loss> {
-        self.state.borrow().engine.loss()
+    pub(crate) fn disconnect_reason(&self) -> Option<DisconnectReason> {
+        self.state.borrow().queue_state.disconnect_reason()
     }
 
-    /// The error of commands on a lost connection.
+    /// Returns the error for commands on a lost connection.
     pub(crate) fn lost_error(&self) -> HostError {
-        HostError::ConnectionLost { qid: self.qid, cause: self.loss().unwrap_or(Loss::Closed) }
+        HostError::ConnectionLost {
+            qid: self.qid,
+            cause: self.disconnect_reason().unwrap_or(DisconnectReason::Closed),
+        }
     }
 
-    /// Ends once the connection is lost.
+    /// Waits until the connection is lost.
     pub(crate) async fn until_lost(&self) -> HostError {
-        while self.loss().is_none() {
+        while self.disconnect_reason().is_none() {
             self.lost.notified().await;
         }
         self.lost_error()
     }
 
-    /// Ends the connection after what was submitted has been sent.
+    /// Closes the connection once all submitted commands have been sent.
     pub(crate) fn close(&self) {
         self.closing.set(true);
-        self.kick();
+        self.wake_sender();
     }
 
     // ---- commands ----
 
-    /// Submits a command as soon as `entries` entries are free.
-    async fn wait_for_room(&self, entries: usize) -> Result<(), HostError> {
+    /// Waits until `entries` command slots are free.
+    async fn wait_for_slots(&self, entries: usize) -> Result<(), HostError> {
         loop {
-            let (room, loss) = self.with_engine(|engine| (engine.room(), engine.loss()));
-            if loss.is_some() || self.closing.get() {
+            let (free_slots, disconnect_reason) = self
+                .with_queue_state(|queue_state| (queue_state.free_slots(), queue_state.disconnect_reason()));
+            if disconnect_reason.is_some() || self.closing.get() {
                 return Err(self.lost_error());
             }
-            if room >= entries {
+            if free_slots >= entries {
                 return Ok(());
             }
-            let _counted = Counted::new(&self.waiting);
-            self.room.notified().await;
+            let _waiter = WaiterGuard::new(&self.slot_waiters);
+            self.slot_freed.notified().await;
         }
     }
 
-    pub(crate) async fn submit(self: &Rc<Self>, sqe: Sqe, data: Data) -> Result<Pending, HostError> {
-        self.wait_for_room(1).await?;
+    pub(crate) async fn submit(self: &Rc<Self>, sqe: Sqe, data: Data) -> Result<PendingCommand, HostError> {
+        self.wait_for_slots(1).await?;
         self.submit_now(sqe, data)
     }
 
@@ -168,37 +172,38 @@ impl Connection {
         self: &Rc<Self>,
         first: (Sqe, Data),
         second: (Sqe, Data),
-    ) -> Result<(Pending, Pending), HostError> {
-        let depth = self.with_engine(|engine| engine.depth());
+    ) -> Result<(PendingCommand, PendingCommand), HostError> {
+        let depth = self.with_queue_state(|queue_state| queue_state.depth());
         if depth < 2 {
-            let (value, most) = (2, depth as u64);
-            return Err(HostError::Limit { what: "commands of a fused pair", value, most });
+            let (value, max) = (2, depth as u64);
+            return Err(HostError::Limit { parameter: "queue depth for a fused operation", value, max });
         }
-        self.wait_for_room(2).await?;
+        self.wait_for_slots(2).await?;
         let first = self.submit_now(first.0, first.1)?;
         Ok((first, self.submit_now(second.0, second.1)?))
     }
 
-    fn submit_now(self: &Rc<Self>, sqe: Sqe, data: Data) -> Result<Pending, HostError> {
-        let submitted = self.with_engine(|engine| engine.submit(Owner::Future(None), sqe, data));
-        // There is room, so a refusal means loss.
+    fn submit_now(self: &Rc<Self>, sqe: Sqe, data: Data) -> Result<PendingCommand, HostError> {
+        let submitted =
+            self.with_queue_state(|queue_state| queue_state.submit(Owner::Future(None), sqe, data));
+        // A slot is free, so submission can only fail if the connection is lost.
         let index = submitted.map_err(|_| self.lost_error())?;
-        self.kick();
-        Ok(Pending::new(Rc::clone(self), index, sqe.opcode))
+        self.wake_sender();
+        Ok(PendingCommand::new(Rc::clone(self), index, sqe.opcode))
     }
 
-    /// A command's entry is free again.
-    pub(crate) fn freed(&self) {
-        if self.waiting.get() > 0 {
-            self.room.notify_one();
+    /// Wakes a task that is waiting for a command slot.
+    pub(crate) fn notify_slot_freed(&self) {
+        if self.slot_waiters.get() > 0 {
+            self.slot_freed.notify_one();
         }
     }
 
     // ---- the handler ----
 
     pub(crate) fn submit_with<R>(&self, submit: impl FnOnce(&mut Submitter<'_>) -> R) -> R {
-        let result = self.with_engine(|engine| submit(&mut Submitter { engine }));
-        self.kick();
+        let result = self.with_queue_state(|queue_state| submit(&mut Submitter { queue_state }));
+        self.wake_sender();
         self.wake_runner();
         result
     }
@@ -208,25 +213,25 @@ impl Connection {
     }
 
     fn install(&self, handler: SharedHandler) {
-        self.with_engine(|engine| {
+        self.with_queue_state(|queue_state| {
             let mut handler = handler.borrow_mut();
-            handler.begin(&mut Submitter { engine });
-            handler.end_of_batch(&mut Submitter { engine });
+            handler.begin(&mut Submitter { queue_state });
+            handler.end_of_batch(&mut Submitter { queue_state });
         });
         *self.handler.borrow_mut() = handler;
-        self.kick();
+        self.wake_sender();
     }
 
     fn uninstall(&self) {
-        self.with_engine(Engine::forget_handler);
-        *self.handler.borrow_mut() = Rc::new(RefCell::new(Idle));
+        self.with_queue_state(QueueState::detach_handler);
+        *self.handler.borrow_mut() = Rc::new(RefCell::new(NoopHandler));
     }
 
-    /// Whether the handler's run is over.
+    /// Returns whether the handler has finished or the connection is lost.
     pub(crate) fn is_run_over(&self) -> bool {
         let state = self.state.borrow();
-        let nothing_left = state.engine.handled == 0 && self.handler().borrow().is_done();
-        state.engine.loss().is_some() || nothing_left
+        let handler_done = state.queue_state.handler_commands == 0 && self.handler().borrow().is_done();
+        state.queue_state.disconnect_reason().is_some() || handler_done
     }
 
     pub(crate) fn set_runner(&self, waker: &Waker) {
@@ -234,7 +239,7 @@ impl Connection {
     }
 
     fn wake_runner(&self) {
-        if self.state.borrow().engine.handled == 0
+        if self.state.borrow().queue_state.handler_commands == 0
             && let Some(waker) = self.runner.take()
         {
             waker.wake();
@@ -243,22 +248,22 @@ impl Connection {
 
     // ---- sending ----
 
-    /// Has the sending task look at what there is to send.
-    pub(crate) fn kick(&self) {
+    /// Wakes the send task.
+    pub(crate) fn wake_sender(&self) {
         if let Some(waker) = self.sender.take() {
             waker.wake();
         }
     }
 
-    async fn send_all(self: Rc<Self>) {
+    async fn send_loop(self: Rc<Self>) {
         let mut spare: Option<Box<Gather>> = Some(Box::default());
         loop {
             let next = poll_fn(|context| {
                 let mut state = self.state.borrow_mut();
-                if let Some(filled) = state.engine.take_filled(&mut spare) {
+                if let Some(filled) = state.queue_state.take_filled(&mut spare) {
                     return Poll::Ready(Some(filled));
                 }
-                if state.engine.loss().is_some() || self.closing.get() {
+                if state.queue_state.disconnect_reason().is_some() || self.closing.get() {
                     return Poll::Ready(None);
                 }
                 self.sender.set(Some(context.waker().clone()));
@@ -270,73 +275,74 @@ impl Connection {
                 let (result, rest) = self.stream.send(gather).await;
                 gather = rest;
                 if let Err(error) = result {
-                    self.lose(Loss::Io(error.kind()), None);
+                    self.disconnect(DisconnectReason::Io(error.kind()), None);
                     gather.clear();
                 }
             }
             spare = Some(gather);
         }
-        self.lose(Loss::Closed, None);
+        self.disconnect(DisconnectReason::Closed, None);
         self.stream.shut_down();
-        self.silent.set(true);
+        self.sender_exited.set(true);
         self.lost.notify_all();
     }
 
-    /// Ends once nothing more will be sent.
-    async fn until_silent(&self) {
-        while !self.silent.get() {
+    /// Waits until the send task has exited.
+    async fn until_sender_exits(&self) {
+        while !self.sender_exited.get() {
             self.lost.notified().await;
         }
     }
 
     fn deliver_drained(&self) {
-        if self.state.borrow().engine.has_drained() {
+        if self.state.borrow().queue_state.has_drained() {
             let handler = self.handler();
-            self.with_engine(|engine| engine.finish_drained(&mut *handler.borrow_mut()));
-            self.freed();
+            self.with_queue_state(|queue_state| queue_state.finish_drained(&mut *handler.borrow_mut()));
+            self.notify_slot_freed();
             self.wake_runner();
         }
     }
 
     // ---- receiving ----
 
-    async fn receive_all(self: Rc<Self>, surplus: Vec<u8>) {
-        let mut buffer = IoBuf::heap(if self.qid.is_admin() { ADMIN_RECEIVE } else { RECEIVE });
-        let mut result = self.take_in(&surplus);
-        while result.is_ok() && self.loss().is_none() {
+    async fn receive_loop(self: Rc<Self>, surplus: Vec<u8>) {
+        let mut buffer =
+            IoBuf::heap(if self.qid.is_admin() { ADMIN_RECEIVE_BUFFER_BYTES } else { RECEIVE_BUFFER_BYTES });
+        let mut result = self.process_received(&surplus);
+        while result.is_ok() && self.disconnect_reason().is_none() {
             let direct = {
                 let state = self.state.borrow();
-                state.parser.direct(&state.engine).filter(|direct| direct.len >= DIRECT_MIN)
+                state.parser.direct(&state.queue_state).filter(|direct| direct.len >= DIRECT_RECEIVE_MIN)
             };
             result = match direct {
                 Some(direct) => self.receive_directly(direct).await,
                 None => {
-                    let (received, whole) = self.stream.receive_into(buffer, 0).await;
-                    buffer = whole;
+                    let (received, returned) = self.stream.receive_into(buffer, 0).await;
+                    buffer = returned;
                     match received {
-                        Ok(0) => Err(Loss::ClosedByPeer),
-                        Ok(received) => self.take_in(buffer.get(..received).unwrap_or_default()),
-                        Err(error) => Err(Loss::Io(error.kind())),
+                        Ok(0) => Err(DisconnectReason::ClosedByPeer),
+                        Ok(received) => self.process_received(buffer.get(..received).unwrap_or_default()),
+                        Err(error) => Err(DisconnectReason::Io(error.kind())),
                     }
                 }
             };
         }
-        if let Err(loss) = result {
-            let last_words = match loss {
-                Loss::Protocol(error) => self.termination_request(&error),
+        if let Err(disconnect_reason) = result {
+            let term_request = match disconnect_reason {
+                DisconnectReason::Protocol(error) => self.termination_request(&error),
                 _ => None,
             };
-            self.lose(loss, last_words);
+            self.disconnect(disconnect_reason, term_request);
         }
     }
 
-    fn take_in(&self, bytes: &[u8]) -> Result<(), Loss> {
+    fn process_received(&self, bytes: &[u8]) -> Result<(), DisconnectReason> {
         let handler = self.handler();
         let mut handler = handler.borrow_mut();
         let mut state = self.state.borrow_mut();
-        let State { engine, parser } = &mut *state;
-        let result = parser.feed(engine, &mut *handler, bytes);
-        handler.end_of_batch(&mut Submitter { engine });
+        let State { queue_state, parser } = &mut *state;
+        let result = parser.feed(queue_state, &mut *handler, bytes);
+        handler.end_of_batch(&mut Submitter { queue_state });
         drop(state);
         drop(handler);
         self.after_receiving();
@@ -344,82 +350,91 @@ impl Connection {
     }
 
     fn after_receiving(&self) {
-        self.kick();
-        self.freed();
+        self.wake_sender();
+        self.notify_slot_freed();
         self.wake_runner();
     }
 
-    async fn receive_directly(&self, direct: Direct) -> Result<(), Loss> {
-        let Some(buffer) = self.with_engine(|engine| engine.take_sink(direct.index)) else { return Ok(()) };
+    async fn receive_directly(&self, direct: DirectReceive) -> Result<(), DisconnectReason> {
+        let Some(buffer) = self.with_queue_state(|queue_state| queue_state.take_sink(direct.index)) else {
+            return Ok(());
+        };
         let from = direct.offset as usize;
-        let (result, buffer) = self.stream.receive_part(buffer, from..from + direct.len as usize).await;
+        let (result, buffer) = self.stream.receive_range(buffer, from..from + direct.len as usize).await;
         let received = match result {
             // The caller's buffer is shorter than the command's data: the receive buffer takes the rest.
             Ok(0) if buffer.len() <= from => return Ok(()),
-            Ok(0) => return Err(Loss::ClosedByPeer),
+            Ok(0) => return Err(DisconnectReason::ClosedByPeer),
             Ok(received) => received as u32,
-            Err(error) => return Err(Loss::Io(error.kind())),
+            Err(error) => return Err(DisconnectReason::Io(error.kind())),
         };
-        if self.loss().is_some() {
+        if self.disconnect_reason().is_some() {
             return Ok(());
         }
         let handler = self.handler();
         let mut handler = handler.borrow_mut();
         let mut state = self.state.borrow_mut();
-        let State { engine, parser } = &mut *state;
-        engine.put_sink(direct.index, buffer);
-        parser.received_directly(engine, &mut *handler, received);
+        let State { queue_state, parser } = &mut *state;
+        queue_state.put_sink(direct.index, buffer);
+        parser.received_directly(queue_state, &mut *handler, received);
         drop(state);
         drop(handler);
         self.after_receiving();
         Ok(())
     }
 
-    // ---- the end ----
+    // ---- teardown ----
 
     fn termination_request(&self, error: &ProtocolError) -> Option<Vec<u8>> {
         let error = header_error(error)?;
         let state = self.state.borrow();
         let mut message = vec![0; TermReq::PLEN_MAX];
-        let offending = &state.parser.judged;
+        let offending = &state.parser.offending_header;
         let len = TermReq::put_with(Direction::HostToController, error, offending, &mut message).ok()?;
         message.truncate(len);
         Some(message)
     }
 
-    /// The connection is lost: every command ends, nothing more is taken. `last_words` are still sent.
-    pub(crate) fn lose(self: &Rc<Self>, loss: Loss, last_words: Option<Vec<u8>>) {
-        if self.loss().is_some() {
+    /// Marks the connection as lost and fails all outstanding and future commands. Sends `term_request` first, if given
+    /// and safe.
+    pub(crate) fn disconnect(
+        self: &Rc<Self>,
+        disconnect_reason: DisconnectReason,
+        term_request: Option<Vec<u8>>,
+    ) {
+        if self.disconnect_reason().is_some() {
             return;
         }
-        // Writes may be sent again over another path at once. What is still to be sent here would come after them.
-        let is_overtaken = !self.qid.is_admin() && self.with_engine(|engine| engine.has_writes());
-        let last_words = last_words.filter(|_| !is_overtaken);
+        // Writes may be retried on another path immediately. A graceful close could deliver the originals after the
+        // retries, so skip the termination request and reset instead.
+        let has_writes =
+            !self.qid.is_admin() && self.with_queue_state(|queue_state| queue_state.has_writes());
+        let term_request = term_request.filter(|_| !has_writes);
         {
             let handler = self.handler();
-            self.with_engine(|engine| {
-                engine.lose(loss, &mut *handler.borrow_mut());
-                if let Some(message) = &last_words {
-                    engine.put_last(message);
+            self.with_queue_state(|queue_state| {
+                queue_state.disconnect(disconnect_reason, &mut *handler.borrow_mut());
+                if let Some(message) = &term_request {
+                    queue_state.put_term_request(message);
                 }
             });
         }
-        tracing::debug!(qid = %self.qid, cause = %loss, "queue ended");
-        if last_words.is_some() {
+        tracing::debug!(qid = %self.qid, cause = %disconnect_reason, "queue disconnected");
+        if term_request.is_some() {
             let connection = Rc::clone(self);
             spawn(async move {
-                if timeout(LAST_WORDS, connection.until_silent()).await.is_err() {
+                if timeout(TERM_REQUEST_TIMEOUT, connection.until_sender_exits()).await.is_err() {
                     connection.stream.shut_down();
                 }
             });
-        } else if loss == Loss::Closed {
+        } else if disconnect_reason == DisconnectReason::Closed {
             self.stream.shut_down();
         } else {
-            // What was lost may be sent again over another path. Nothing of it may arrive here after that.
+            // Reset the connection so that buffered commands cannot arrive after their retries on another path.
             self.stream.abort();
         }
-        self.kick();
-        self.room.notify_all();
+        self.wake_sender();
+        self.slot_freed.notify_all();
         self.lost.notify_all();
         if let Some(waker) = self.runner.take() {
             waker.wake();
@@ -427,7 +442,7 @@ impl Connection {
     }
 }
 
-/// What a termination request says about an error; nothing for those that are none of the transport's.
+/// Maps an error to the FES and FEI of a termination request. Returns `None` if it is not a transport error.
 fn header_error(error: &ProtocolError) -> Option<HeaderError> {
     let invalid = |fei| HeaderError { fes: FatalErrorStatus::InvalidHeaderField, fei };
     Some(match *error {
@@ -435,75 +450,75 @@ fn header_error(error: &ProtocolError) -> Option<HeaderError> {
         ProtocolError::Field { offset, .. } => invalid(u32::from(offset)),
         ProtocolError::HeaderDigest { received, .. } => HeaderError::header_digest(received),
         // CCCID, or CID within the completion.
-        ProtocolError::UnknownCommand { kind: crate::incoming::CAPSULE_RESP, .. } => invalid(20),
+        ProtocolError::UnknownCommand { kind: crate::pdu_header::CAPSULE_RESP, .. } => invalid(20),
         ProtocolError::UnknownCommand { .. } | ProtocolError::WrongDirection { .. } => invalid(8),
         ProtocolError::OutOfRange { .. } => HeaderError::out_of_range(),
-        ProtocolError::Last { .. } | ProtocolError::SuccessFlag { .. } => invalid(1),
+        ProtocolError::LastFlag { .. } | ProtocolError::SuccessFlag { .. } => invalid(1),
         ProtocolError::TooManyR2ts { .. } => HeaderError::limit_exceeded(),
         ProtocolError::Sqhd { .. } => invalid(16),
-        ProtocolError::Short { .. } => HeaderError::sequence(),
-        ProtocolError::Content { .. } => return None,
+        ProtocolError::ShortTransfer { .. } => HeaderError::sequence(),
+        ProtocolError::InvalidData { .. } => return None,
     })
 }
 
-/// One who waits, counted.
-struct Counted<'a>(&'a Cell<usize>);
+/// Increments a waiter count for its lifetime.
+struct WaiterGuard<'a>(&'a Cell<usize>);
 
-impl<'a> Counted<'a> {
+impl<'a> WaiterGuard<'a> {
     fn new(count: &'a Cell<usize>) -> Self {
         count.set(count.get() + 1);
         Self(count)
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
 }
 
-/// Closes the connection when the last who uses it is gone.
+/// Closes the connection when dropped.
 #[derive(Debug)]
-pub(crate) struct Link(pub(crate) Rc<Connection>);
+pub(crate) struct ConnectionGuard(pub(crate) Rc<Connection>);
 
-impl Drop for Link {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.close();
     }
 }
 
-/// Ends a queue whose oldest command is older than `limit`.
-pub(crate) async fn watch(connection: Rc<Connection>, limit: Duration) {
-    /// Rounds within the limit, and one because a command is submitted in mid-round.
-    const ROUNDS: u32 = 4 + 1;
+/// Disconnects the queue if any command is outstanding for longer than `limit`.
+pub(crate) async fn run_watchdog(connection: Rc<Connection>, limit: Duration) {
+    /// Four watchdog ticks per timeout, plus one because commands are submitted between ticks.
+    const TICKS: u32 = 4 + 1;
     while timeout(limit / 4, connection.until_lost()).await.is_err() {
-        let late = connection.with_engine(|engine| {
-            engine.epoch = engine.epoch.wrapping_add(1);
-            engine.has_older_than(ROUNDS)
+        let timed_out = connection.with_queue_state(|queue_state| {
+            queue_state.tick = queue_state.tick.wrapping_add(1);
+            queue_state.has_older_than(TICKS)
         });
-        if late {
-            connection.lose(Loss::CommandTimeout(limit), None);
+        if timed_out {
+            connection.disconnect(DisconnectReason::CommandTimeout(limit), None);
         }
     }
 }
 
-/// Awaits `future`, at most `limit`; the queue is lost if it takes longer.
-pub(crate) async fn limited<T>(
+/// Awaits `future` with a timeout, disconnecting the queue if it expires.
+pub(crate) async fn with_timeout<T>(
     connection: &Rc<Connection>,
     limit: Duration,
-    what: &'static str,
+    operation: &'static str,
     future: impl Future<Output = Result<T, HostError>>,
 ) -> Result<T, HostError> {
     match timeout(limit, future).await {
         Ok(result) => result,
         Err(_) => {
-            connection.lose(Loss::CommandTimeout(limit), None);
-            Err(HostError::TimedOut { what, limit })
+            connection.disconnect(DisconnectReason::CommandTimeout(limit), None);
+            Err(HostError::TimedOut { operation, limit })
         }
     }
 }
 
-/// Runs a handler to its end; see [`crate::IoQueue::run`].
+/// Runs a handler to completion; see [`crate::IoQueue::run`].
 pub(crate) async fn run<H: Handler + 'static>(
     connection: &Connection,
     handler: H,
@@ -526,9 +541,9 @@ pub(crate) async fn run<H: Handler + 'static>(
     })
     .await;
     drop(guard);
-    let result = if connection.loss().is_some() { Err(connection.lost_error()) } else { Ok(()) };
+    let result = if connection.disconnect_reason().is_some() { Err(connection.lost_error()) } else { Ok(()) };
     match Rc::try_unwrap(handler) {
         Ok(handler) => (result, handler.into_inner()),
-        Err(_) => unreachable!("the connection gave its reference up, and nobody else is given one"),
+        Err(_) => unreachable!("the handler has no other references after uninstall"),
     }
 }

@@ -1,4 +1,4 @@
-//! A controller: how an association is set up and ended (NVMe Base 2.0 §3.5, §3.6, §6.3).
+//! Controller initialization and shutdown (NVMe Base 2.0 §3.5, §3.6, §6.3).
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -15,27 +15,27 @@ use ashlar_nvme::wire::Wire;
 use ashlar_nvme::{Cntlid, CommandId, Nqn, Nsid, Qid, Sqe};
 use ashlar_reactor::{now, sleep, spawn, timeout};
 
-use crate::command::Pending;
+use crate::command::PendingCommand;
 use crate::config::{FlowControl, HostConfig, QUEUE_ENTRIES_MAX, QUEUE_ENTRIES_MIN};
-use crate::connection::{ADMIN_IN_CAPSULE, Connection, Link, limited, watch};
+use crate::connection::{ADMIN_IN_CAPSULE, Connection, ConnectionGuard, run_watchdog, with_timeout};
 use crate::data::{Data, Payload};
-use crate::engine::HeadPointer;
-use crate::error::{HostError, Loss, ProtocolError};
+use crate::error::{DisconnectReason, HostError, ProtocolError};
 use crate::queue::{Completion, IoQueue};
+use crate::queue_state::SqhdMode;
 
-/// Entries of the admin queue: what every controller takes (ASQSZ is at least 32).
+/// Admin queue size. Every controller supports this, because ASQSZ is at least 32.
 const ADMIN_ENTRIES: u16 = 32;
 
-/// Time between two looks at CSTS.
+/// Interval for polling CSTS.
 const READY_POLL: Duration = Duration::from_millis(5);
 
-/// CAP.TO and CRTO count in this.
+/// The unit of CAP.TO and CRTO.
 const READY_UNIT: Duration = Duration::from_millis(500);
 
-/// How long a shutdown may take where the controller does not say (RTD3E).
-const SHUTDOWN_LIMIT: Duration = Duration::from_secs(5);
+/// Shutdown timeout, unless the controller reports a longer RTD3E.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a controller said about itself when it was connected.
+/// Controller properties and limits, read at connection time.
 #[derive(Debug, Clone)]
 pub struct ControllerInfo {
     /// Controller identifier.
@@ -46,9 +46,9 @@ pub struct ControllerInfo {
     pub vs: Vs,
     /// Identify Controller.
     pub identify: Box<IdentifyController>,
-    /// Most data of a command in bytes (MDTS); `u32::MAX` without a limit.
+    /// Maximum data transfer size in bytes (MDTS), or `u32::MAX` if unlimited.
     pub transfer_max: u32,
-    /// Most data in an I/O capsule in bytes.
+    /// Maximum in-capsule data on I/O queues, in bytes.
     pub in_capsule_max: u32,
     /// Entries of each I/O queue.
     pub queue_entries: u16,
@@ -59,19 +59,19 @@ pub struct ControllerInfo {
 /// A namespace as a host sees it.
 #[derive(Debug, Clone)]
 pub struct Namespace {
-    /// Its identifier.
+    /// The namespace identifier.
     pub nsid: Nsid,
     /// Size in blocks.
     pub blocks: u64,
-    /// Bytes of a block.
+    /// Logical block size in bytes.
     pub block_bytes: u32,
-    /// The whole structure.
+    /// The Identify Namespace data structure.
     pub identify: Box<IdentifyNamespace>,
 }
 
-/// What it takes to connect an I/O queue of a controller, also on another core.
+/// The parameters needed to connect a controller's I/O queues. Can be sent to another core.
 #[derive(Debug, Clone)]
-pub struct Ticket {
+pub struct QueueConnector {
     address: SocketAddr,
     subsystem: Nqn,
     config: HostConfig,
@@ -82,62 +82,63 @@ pub struct Ticket {
     transfer_max: u32,
 }
 
-impl Ticket {
+impl QueueConnector {
     pub(crate) fn transfer_max(&self) -> u32 {
         self.transfer_max
     }
 
-    /// I/O queues granted.
+    /// Returns the number of I/O queues granted.
     #[must_use]
     pub fn io_queues(&self) -> u16 {
         self.io_queues
     }
 
-    pub(crate) async fn connect_queue(&self, qid: Qid) -> Result<Link, HostError> {
+    pub(crate) async fn connect_queue(&self, qid: Qid) -> Result<ConnectionGuard, HostError> {
         if qid.is_admin() || qid.0 > self.io_queues {
-            let (value, most) = (u64::from(qid.0), u64::from(self.io_queues));
-            return Err(HostError::Limit { what: "I/O queue", value, most });
+            let (value, max) = (u64::from(qid.0), u64::from(self.io_queues));
+            return Err(HostError::Limit { parameter: "I/O queue ID", value, max });
         }
-        let link = Link(Connection::open(self.address, qid, self.queue_entries, &self.config).await?);
+        let link =
+            ConnectionGuard(Connection::open(self.address, qid, self.queue_entries, &self.config).await?);
         connect_command(&link.0, self, qid, self.queue_entries).await?;
-        link.0.with_engine(|engine| engine.in_capsule_max = self.in_capsule_max);
+        link.0.with_queue_state(|queue_state| queue_state.in_capsule_max = self.in_capsule_max);
         if !self.config.io_timeout.is_zero() {
-            spawn(watch(Rc::clone(&link.0), self.config.io_timeout));
+            spawn(run_watchdog(Rc::clone(&link.0), self.config.io_timeout));
         }
         Ok(link)
     }
 }
 
-/// Connect, on a queue's fresh connection; learns whether flow control is disabled. Returns the controller.
+/// Sends Connect on a new connection, records whether flow control was disabled, and returns the controller ID.
 async fn connect_command(
     connection: &Rc<Connection>,
-    ticket: &Ticket,
+    connector: &QueueConnector,
     qid: Qid,
     entries: u16,
 ) -> Result<Cntlid, HostError> {
-    let config = &ticket.config;
-    let asked = config.flow_control == FlowControl::Disabled;
-    let attributes = ConnectAttributes(0).with_disable_flow_control(asked);
+    let config = &connector.config;
+    let requested = config.flow_control == FlowControl::Disabled;
+    let attributes = ConnectAttributes(0).with_disable_flow_control(requested);
     let kato_ms = if qid.is_admin() { keep_alive_ms(config) } else { 0 };
     let command = ConnectCommand::new(CommandId(0), qid, entries - 1, attributes, kato_ms);
-    let data = ConnectData::new(config.host_id, ticket.cntlid, &ticket.subsystem, &config.host_nqn);
+    let data = ConnectData::new(config.host_id, connector.cntlid, &connector.subsystem, &config.host_nqn);
     let pending = connection.submit(*command.as_sqe(), Data::Out(Payload::copy_of(data.bytes()))).await?;
-    let done = limited(connection, config.admin_timeout, "Connect", pending).await?;
-    let response = ConnectResponse(done.result as u32);
+    let completion = with_timeout(connection, config.admin_timeout, "Connect", pending).await?;
+    let response = ConnectResponse(completion.result as u32);
     if response.atr() || response.ascr() {
         return Err(HostError::AuthenticationRequired);
     }
     let cntlid = Cntlid(response.cntlid());
-    if (!qid.is_admin() && cntlid != ticket.cntlid) || cntlid.0 >= Cntlid::RESERVED_FROM {
+    if (!qid.is_admin() && cntlid != connector.cntlid) || cntlid.0 >= Cntlid::RESERVED_FROM {
         let value = u64::from(cntlid.0);
-        return Err(ProtocolError::Content { what: "CNTLID in the answer to Connect", value }.into());
+        return Err(ProtocolError::InvalidData { field: "CNTLID in the Connect response", value }.into());
     }
-    connection.with_engine(|engine| {
-        // FFFFh in the answer is how a controller grants it (NVMe Base 2.0 §6.3).
-        engine.heads = if asked && engine.last_sqhd == u16::MAX {
-            HeadPointer::Disabled
+    connection.with_queue_state(|queue_state| {
+        // An SQHD of FFFFh in the response means that flow control is disabled (NVMe Base 2.0 §6.3).
+        queue_state.sqhd_mode = if requested && queue_state.last_sqhd == u16::MAX {
+            SqhdMode::Disabled
         } else {
-            HeadPointer::Within(entries)
+            SqhdMode::Within(entries)
         };
     });
     Ok(cntlid)
@@ -151,26 +152,27 @@ fn keep_alive_ms(config: &HostConfig) -> u32 {
 /// controller.
 #[derive(Debug)]
 pub struct Controller {
-    link: Link,
-    ticket: Ticket,
+    link: ConnectionGuard,
+    connector: QueueConnector,
     info: ControllerInfo,
     /// The Asynchronous Event Request that is outstanding.
-    event: RefCell<Option<Pending>>,
+    event: RefCell<Option<PendingCommand>>,
 }
 
 impl Controller {
-    /// Connects to `subsystem` at `address`: admin queue, enable, identify, number of queues. Keep Alive runs
-    /// from then on. I/O queues are connected by [`IoQueue::connect`].
+    /// Connects the admin queue to `subsystem` at `address`, initializes the controller and starts Keep Alive. Use
+    /// [`IoQueue::connect`] for the I/O queues.
     ///
     /// # Errors
-    /// If there is no connection, the controller refuses, or does not become ready in the time that it names.
+    /// If the connection fails, the controller rejects a command, or it does not become ready within its advertised
+    /// timeout.
     pub async fn connect(
         address: SocketAddr,
         subsystem: &Nqn,
         config: &HostConfig,
     ) -> Result<Self, HostError> {
-        let link = Link(Connection::open(address, Qid::ADMIN, ADMIN_ENTRIES, config).await?);
-        let mut ticket = Ticket {
+        let link = ConnectionGuard(Connection::open(address, Qid::ADMIN, ADMIN_ENTRIES, config).await?);
+        let mut connector = QueueConnector {
             address,
             subsystem: subsystem.clone(),
             config: config.clone(),
@@ -180,9 +182,9 @@ impl Controller {
             in_capsule_max: 0,
             transfer_max: u32::MAX,
         };
-        ticket.cntlid = connect_command(&link.0, &ticket, Qid::ADMIN, ADMIN_ENTRIES).await?;
+        connector.cntlid = connect_command(&link.0, &connector, Qid::ADMIN, ADMIN_ENTRIES).await?;
         let info = ControllerInfo {
-            cntlid: ticket.cntlid,
+            cntlid: connector.cntlid,
             cap: Cap(0),
             vs: Vs(0),
             identify: Box::new(IdentifyController::zeroed()),
@@ -191,9 +193,9 @@ impl Controller {
             queue_entries: 0,
             io_queues: 0,
         };
-        let mut controller = Self { link, ticket, info, event: RefCell::new(None) };
+        let mut controller = Self { link, connector, info, event: RefCell::new(None) };
         controller.enable().await?;
-        controller.learn().await?;
+        controller.configure().await?;
         controller.start_keep_alive();
         Ok(controller)
     }
@@ -205,7 +207,9 @@ impl Controller {
         self.info.vs = Vs(self.property(Property::Vs).await? as u32);
         if cap.mpsmin() > 0 {
             let value = u64::from(cap.mpsmin());
-            return Err(ProtocolError::Content { what: "CAP.MPSMIN (4 KiB pages are needed)", value }.into());
+            return Err(
+                ProtocolError::InvalidData { field: "CAP.MPSMIN (4 KiB pages are needed)", value }.into()
+            );
         }
         let mut units = u32::from(cap.to());
         if cap.crwms() {
@@ -213,7 +217,7 @@ impl Controller {
             units = units.max(u32::from(crto.crwmt()));
         }
         let limit = READY_UNIT * units.max(1);
-        // 110b: all command sets that Identify names.
+        // 110b: all supported I/O command sets.
         let css = if cap.css() & CSS_IOCS != 0 { 0b110 } else { 0 };
         let cc = Cc(0).with_en(true).with_css(css).with_iosqes(6).with_iocqes(4);
         self.set_property(Property::Cc, u64::from(cc.0)).await?;
@@ -227,21 +231,21 @@ impl Controller {
                 return Ok(());
             }
             if now() >= deadline {
-                return Err(HostError::TimedOut { what: "becoming ready", limit });
+                return Err(HostError::TimedOut { operation: "controller enable", limit });
             }
             sleep(READY_POLL).await;
         }
     }
 
-    /// Identifies the controller, agrees on the number of queues, and asks for its events.
-    async fn learn(&mut self) -> Result<(), HostError> {
+    /// Identifies the controller, negotiates the number of queues, and enables asynchronous events.
+    async fn configure(&mut self) -> Result<(), HostError> {
         let identify = self.identify_controller().await?;
-        if identify.controller() != self.ticket.cntlid {
+        if identify.controller() != self.connector.cntlid {
             let value = u64::from(identify.cntlid.get());
-            return Err(ProtocolError::Content { what: "CNTLID in Identify Controller", value }.into());
+            return Err(ProtocolError::InvalidData { field: "CNTLID in Identify Controller", value }.into());
         }
-        let config = &self.ticket.config;
-        // MDTS counts in the smallest page, which is 4 KiB: `enable` saw to that.
+        let config = &self.connector.config;
+        // MDTS is in units of the minimum page size, which `enable` verified to be 4 KiB.
         self.info.transfer_max = match identify.mdts {
             0 => u32::MAX,
             mdts => 4096_u32.checked_shl(u32::from(mdts)).filter(|max| *max > 0).unwrap_or(u32::MAX),
@@ -252,64 +256,64 @@ impl Controller {
             .queue_entries
             .min(self.info.cap.mqes().saturating_add(1))
             .clamp(QUEUE_ENTRIES_MIN, QUEUE_ENTRIES_MAX);
-        let asked = config.io_queues;
+        let requested = config.io_queues;
         let discovery = identify.cntrltype == ControllerType::Discovery.code();
-        if asked > 0 && !discovery && !self.ticket.subsystem.is_discovery() {
-            let want = NumberOfQueues(0).with_nsq(asked - 1).with_ncq(asked - 1);
-            let dw0 = self.set_feature(FeatureId::NumberOfQueues, Nsid::NONE, want.0, None).await?;
+        if requested > 0 && !discovery && !self.connector.subsystem.is_discovery() {
+            let queue_count = NumberOfQueues(0).with_nsq(requested - 1).with_ncq(requested - 1);
+            let dw0 = self.set_feature(FeatureId::NumberOfQueues, Nsid::NONE, queue_count.0, None).await?;
             let granted = NumberOfQueues(dw0);
             let granted = granted.nsq().min(granted.ncq()).saturating_add(1);
-            self.info.io_queues = granted.min(asked);
+            self.info.io_queues = granted.min(requested);
         }
-        let wanted = AsyncEventConfig(0)
+        let event_config = AsyncEventConfig(0)
             .with_namespace_attribute(true)
             .with_ana_change(true)
             .with_discovery_change(true);
-        let events = identify.oaes.get() & wanted.0;
+        let events = identify.oaes.get() & event_config.0;
         if events != 0 {
             self.set_feature(FeatureId::AsyncEventConfiguration, Nsid::NONE, events, None).await?;
         }
         self.info.identify = identify;
-        self.ticket.queue_entries = self.info.queue_entries;
-        self.ticket.io_queues = self.info.io_queues;
-        self.ticket.in_capsule_max = self.info.in_capsule_max;
-        self.ticket.transfer_max = self.info.transfer_max;
+        self.connector.queue_entries = self.info.queue_entries;
+        self.connector.io_queues = self.info.io_queues;
+        self.connector.in_capsule_max = self.info.in_capsule_max;
+        self.connector.transfer_max = self.info.transfer_max;
         Ok(())
     }
 
-    /// Sends a Keep Alive every half of the timeout. Traffic alone is not relied on: a controller need not
-    /// count it (NVME N7).
+    /// Sends Keep Alive at half the timeout interval, even under load, because traffic-based Keep Alive is optional
+    /// (NVME N7).
     fn start_keep_alive(&self) {
-        let limit = self.ticket.config.keep_alive;
+        let limit = self.connector.config.keep_alive;
         if limit.is_zero() || self.info.identify.kas.get() == 0 {
             return;
         }
         let connection = Rc::clone(&self.link.0);
         spawn(async move {
             while timeout(limit / 2, connection.until_lost()).await.is_err() {
-                let answer = async {
+                let response = async {
                     let sqe = ashlar_nvme::admin::keep_alive(CommandId(0));
                     connection.submit(sqe, Data::None).await?.await
                 };
-                match timeout(limit, answer).await {
+                match timeout(limit, response).await {
                     Ok(Ok(_)) => {}
                     Ok(Err(error)) => tracing::warn!(%error, "Keep Alive failed"),
-                    Err(_) => connection.lose(Loss::KeepAlive(limit), None),
+                    Err(_) => connection.disconnect(DisconnectReason::KeepAlive(limit), None),
                 }
             }
         });
     }
 
-    /// What it said about itself.
+    /// Returns the controller's properties and limits.
     #[must_use]
     pub fn info(&self) -> &ControllerInfo {
         &self.info
     }
 
-    /// For [`IoQueue::connect`].
+    /// Returns the parameters for [`IoQueue::connect`].
     #[must_use]
-    pub fn ticket(&self) -> Ticket {
-        self.ticket.clone()
+    pub fn connector(&self) -> QueueConnector {
+        self.connector.clone()
     }
 
     /// Connects all granted I/O queues on this core.
@@ -319,25 +323,25 @@ impl Controller {
     pub async fn connect_queues(&self) -> Result<Vec<IoQueue>, HostError> {
         let mut queues = Vec::new();
         for qid in 1..=self.info.io_queues {
-            queues.push(IoQueue::connect(&self.ticket, Qid(qid)).await?);
+            queues.push(IoQueue::connect(&self.connector, Qid(qid)).await?);
         }
         Ok(queues)
     }
 
-    /// Any admin command; its command identifier and data pointer are filled in.
+    /// Runs an arbitrary admin command, filling in its command identifier and data pointer.
     ///
     /// # Errors
-    /// If the controller completed it with an error, did not answer in time, or the connection is lost.
+    /// If the command fails or times out, or the connection is lost.
     pub async fn admin_command(&self, sqe: Sqe, data: Data) -> Result<Completion, HostError> {
         let connection = &self.link.0;
-        let answer = async { connection.submit(sqe, data).await?.await };
-        limited(connection, self.ticket.config.admin_timeout, "an admin command", answer).await
+        let response = async { connection.submit(sqe, data).await?.await };
+        with_timeout(connection, self.connector.config.admin_timeout, "admin command", response).await
     }
 
-    /// The next asynchronous event. It stays masked until its log is read.
+    /// Waits for the next asynchronous event. Its type stays masked until the associated log page is read.
     ///
     /// # Errors
-    /// If the connection is lost, or the controller takes no Asynchronous Event Requests.
+    /// If the connection is lost or the controller rejects Asynchronous Event Requests.
     pub async fn next_event(&self) -> Result<Event, HostError> {
         if self.event.borrow().is_none() {
             let request = ashlar_nvme::admin::async_event_request(CommandId(0));
@@ -345,41 +349,40 @@ impl Controller {
             *self.event.borrow_mut() = Some(pending);
         }
         // The request stays here when this future is dropped, so that no event is missed.
-        let done = std::future::poll_fn(|context| match self.event.borrow_mut().as_mut() {
+        let completion = std::future::poll_fn(|context| match self.event.borrow_mut().as_mut() {
             Some(pending) => std::pin::Pin::new(pending).poll(context),
             None => std::task::Poll::Pending,
         })
         .await;
         *self.event.borrow_mut() = None;
-        let dw0 = done?.result as u32;
-        Ok(Event { dw0, known: AsyncEvent::from_dw0(dw0).ok() })
+        let dw0 = completion?.result as u32;
+        Ok(Event { dw0, decoded: AsyncEvent::from_dw0(dw0).ok() })
     }
 
-    /// Ends the admin connection at once, because an I/O queue is lost.
-    pub(crate) fn abandon(&self) {
-        self.link.0.lose(Loss::Association, None);
+    /// Aborts the admin connection because the association has failed.
+    pub(crate) fn tear_down(&self) {
+        self.link.0.disconnect(DisconnectReason::Association, None);
     }
 
-    /// Whether the admin connection is lost.
+    /// Returns whether the admin connection is lost.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.link.0.loss().is_some()
+        self.link.0.disconnect_reason().is_some()
     }
 
-    /// Ends when the admin connection is lost, with the reason.
+    /// Waits until the admin connection is lost and returns the cause.
     pub async fn lost(&self) -> HostError {
         self.link.0.until_lost().await
     }
 
-    /// Orderly end: shutdown notification, wait for the controller to be done, close. Close the I/O queues
-    /// first.
+    /// Performs a normal controller shutdown and closes the connection. Close the I/O queues first.
     ///
     /// # Errors
-    /// If the controller does not report the shutdown as complete; it is closed all the same.
+    /// If the controller does not report that shutdown is complete. The connection is closed regardless.
     pub async fn shut_down(self) -> Result<(), HostError> {
-        // RTD3E is the time that it needs at most, in µs.
-        let says = Duration::from_micros(u64::from(self.info.identify.rtd3e.get()));
-        let limit = says.max(SHUTDOWN_LIMIT);
+        // RTD3E is the expected shutdown latency in microseconds.
+        let reported = Duration::from_micros(u64::from(self.info.identify.rtd3e.get()));
+        let limit = reported.max(SHUTDOWN_TIMEOUT);
         let cc = Cc(self.property(Property::Cc).await? as u32).with_shn(Shn::Normal.code());
         self.set_property(Property::Cc, u64::from(cc.0)).await?;
         let deadline = now() + limit;
@@ -389,27 +392,27 @@ impl Controller {
                 return Ok(());
             }
             if now() >= deadline {
-                return Err(HostError::TimedOut { what: "shutting the controller down", limit });
+                return Err(HostError::TimedOut { operation: "controller shutdown", limit });
             }
             sleep(READY_POLL).await;
         }
     }
 }
 
-/// What Abort says.
+/// The result of an Abort command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Aborted {
     /// The command was aborted.
     Yes,
-    /// It was not found, or was too far.
+    /// The command was not found or could no longer be aborted.
     No,
 }
 
-/// An asynchronous event as it came.
+/// An asynchronous event reported by the controller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Event {
     /// DW0 of the completion.
     pub dw0: u32,
-    /// What it means, if it is one of those that are known.
-    pub known: Option<AsyncEvent>,
+    /// The decoded event, if recognized.
+    pub decoded: Option<AsyncEvent>,
 }

@@ -1,11 +1,11 @@
-//! The data of a command: where it comes from or goes to.
+//! Data buffers of commands.
 
 use std::ops::Range;
 use std::rc::Rc;
 
 use ashlar_reactor::IoBuf;
 
-/// Bytes to be sent, where they lie. Clones share them; they are sent without being copied.
+/// A byte range of a shared buffer, sent without copying.
 #[derive(Debug, Clone)]
 pub struct Payload {
     pub(crate) buffer: Rc<IoBuf>,
@@ -14,21 +14,21 @@ pub struct Payload {
 }
 
 impl Payload {
-    /// All of a buffer.
+    /// Creates a payload from an entire buffer.
     #[must_use]
     pub fn new(buffer: Rc<IoBuf>) -> Self {
         let len = buffer.len() as u32;
         Self { buffer, start: 0, len }
     }
 
-    /// A part of a buffer; `None` if it is not within it.
+    /// Creates a payload from a range of a buffer. Returns `None` if the range is out of bounds.
     #[must_use]
-    pub fn part(buffer: Rc<IoBuf>, range: Range<usize>) -> Option<Self> {
+    pub fn from_range(buffer: Rc<IoBuf>, range: Range<usize>) -> Option<Self> {
         let within = range.start <= range.end && range.end <= buffer.len();
         within.then(|| Self { start: range.start as u32, len: range.len() as u32, buffer })
     }
 
-    /// Copies `bytes` into a buffer of their own.
+    /// Creates a payload by copying `bytes` into a new buffer.
     #[must_use]
     pub fn copy_of(bytes: &[u8]) -> Self {
         let mut buffer = IoBuf::heap(bytes.len());
@@ -36,19 +36,19 @@ impl Payload {
         Self::new(Rc::new(buffer))
     }
 
-    /// Bytes.
+    /// Returns the length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len as usize
     }
 
-    /// Whether there are none.
+    /// Returns whether the payload is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The bytes.
+    /// Returns the payload's bytes.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         let start = self.start as usize;
@@ -67,31 +67,31 @@ impl From<IoBuf> for Payload {
     }
 }
 
-/// What happens to data that a command reads.
+/// The destination of data that a command reads.
 #[derive(Debug, Default)]
 pub enum Sink {
-    /// It is received (and its digest checked) and forgotten.
+    /// Discard the data after verifying its digest.
     #[default]
     Discard,
-    /// It is put into a buffer, which comes back with the completion.
+    /// Store the data in this buffer, which is returned with the completion.
     Into(IoBuf),
-    /// [`crate::Handler::data`] is shown each piece where it was received.
+    /// Pass each chunk to [`crate::Handler::data`] without copying.
     Handler,
 }
 
 /// A command's data.
 #[derive(Debug, Default)]
 pub enum Data {
-    /// None.
+    /// No data transfer.
     #[default]
     None,
     /// To the controller.
     Out(Payload),
     /// From the controller.
     In {
-        /// Bytes.
+        /// The transfer length in bytes.
         len: u32,
-        /// Where they go.
+        /// The destination of the data.
         sink: Sink,
     },
 }
@@ -103,7 +103,7 @@ impl Data {
         Self::In { len: buffer.len() as u32, sink: Sink::Into(buffer) }
     }
 
-    /// Bytes.
+    /// Returns the transfer length in bytes.
     #[must_use]
     pub fn len(&self) -> u32 {
         match self {
@@ -113,7 +113,7 @@ impl Data {
         }
     }
 
-    /// Whether there are none.
+    /// Returns whether no data is transferred.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0

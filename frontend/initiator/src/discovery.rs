@@ -1,4 +1,4 @@
-//! Discovery: the log of a discovery controller, read until it is consistent.
+//! Reads a consistent snapshot of the discovery log.
 
 use std::net::SocketAddr;
 
@@ -11,13 +11,13 @@ use crate::config::HostConfig;
 use crate::controller::Controller;
 use crate::error::{HostError, ProtocolError};
 
-/// Most entries that are read: a log of 16 MiB.
+/// Maximum number of entries accepted (a 16 MiB log).
 const ENTRIES_MAX: u64 = 16 * 1024;
 
-/// Times that a changing log is read again.
+/// Maximum attempts to read a log that keeps changing.
 const ATTEMPTS: u32 = 16;
 
-/// A discovery log as it was at one moment.
+/// A consistent snapshot of a discovery log.
 #[derive(Debug, Clone)]
 pub struct DiscoveryLog {
     /// Generation counter.
@@ -34,23 +34,25 @@ pub async fn discover(address: SocketAddr, config: &HostConfig) -> Result<Discov
     let config = HostConfig { io_queues: 0, ..config.clone() };
     let controller = Controller::connect(address, &Nqn::discovery(), &config).await?;
     let log = read_log(&controller).await?;
-    // The log is there; a controller that does not end in order ends with its connection.
+    // A failed shutdown is harmless: the log has been read, and closing the connection removes the controller.
     if let Err(error) = controller.shut_down().await {
-        tracing::debug!(%error, "the discovery controller was not shut down");
+        tracing::debug!(%error, "failed to shut down discovery controller");
     }
     Ok(log)
 }
 
-/// Reads the log of a connected discovery controller; again if its generation changes meanwhile (NVME N13).
+/// Reads the log of a connected discovery controller, retrying if the generation counter changes (NVME N13).
 ///
 /// # Errors
-/// [`HostError::DiscoveryUnstable`] if it does not stop changing; as for [`Controller::admin_command`].
+/// [`HostError::DiscoveryUnstable`] if the log keeps changing. See also [`Controller::admin_command`].
 pub async fn read_log(controller: &Controller) -> Result<DiscoveryLog, HostError> {
     let mut before = read_header(controller, RetainEvent::Retain).await?;
     for _ in 0..ATTEMPTS {
         let (generation, count) = (before.genctr.get(), before.numrec.get());
         if count > ENTRIES_MAX {
-            return Err(ProtocolError::Content { what: "NUMREC of the discovery log", value: count }.into());
+            return Err(
+                ProtocolError::InvalidData { field: "NUMREC of the discovery log", value: count }.into()
+            );
         }
         let mut entries = Vec::new();
         if count > 0 {
@@ -78,7 +80,6 @@ async fn read_header(controller: &Controller, rae: RetainEvent) -> Result<Discov
     let command = GetLogPageCommand { rae, ..GetLogPageCommand::new(LogId::Discovery, 0, len) };
     let bytes = controller.log_page(command, Nsid::NONE).await?;
     DiscoveryHeader::read_from(&bytes).map_err(|_| {
-        ProtocolError::Content { what: "length of the discovery log's header", value: bytes.len() as u64 }
-            .into()
+        ProtocolError::InvalidData { field: "discovery log header length", value: bytes.len() as u64 }.into()
     })
 }

@@ -1,4 +1,4 @@
-//! What can go wrong between a host and a controller: refused commands, lost connections, broken rules.
+//! Host errors: failed commands, lost connections and protocol violations.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,26 +14,26 @@ use ashlar_nvme::{Nsid, Qid, Status};
 pub struct CommandError {
     /// The whole status field: status, DNR, More, CRD.
     pub field: StatusField,
-    /// Dwords 0 and 1 of the completion: what was wrong with a Connect, for example.
+    /// Dwords 0 and 1 of the completion. For Connect, they identify the invalid parameter.
     pub result: u64,
     /// The command's opcode.
     pub opcode: u8,
 }
 
 impl CommandError {
-    /// The status.
+    /// Returns the status code.
     #[must_use]
     pub const fn status(&self) -> Status {
         self.field.status()
     }
 
-    /// Do Not Retry.
+    /// Returns the Do Not Retry bit.
     #[must_use]
     pub const fn dnr(&self) -> bool {
         self.field.dnr()
     }
 
-    /// The error log has more about it.
+    /// Returns the More bit, which indicates details in the error log.
     #[must_use]
     pub const fn more(&self) -> bool {
         self.field.more()
@@ -46,7 +46,7 @@ impl std::fmt::Display for CommandError {
         let retry = if self.dnr() { ", do not retry" } else { "" };
         let (opcode, sct, sc) = (self.opcode, status.sct(), status.sc());
         write!(f, "command {opcode:02x}h failed: ")?;
-        // Codes of Fabrics commands have other names than those of the NVM command set.
+        // Command-specific status codes have different meanings for Fabrics and NVM commands.
         match status.fabrics_name() {
             Some(name) if opcode == ashlar_nvme::opcode::FABRICS => f.write_str(name)?,
             _ => write!(f, "{status}")?,
@@ -57,41 +57,42 @@ impl std::fmt::Display for CommandError {
 
 impl std::error::Error for CommandError {}
 
-/// A rule of NVMe/TCP or NVMe that the controller broke. The connection ends, with a termination request
-/// where the specification has one for it.
+/// A violation of NVMe or NVMe/TCP by the controller. Transport violations terminate the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProtocolError {
-    /// A PDU type that a controller does not send, or not now.
-    #[error("PDU of type {kind:02x}h may not come now")]
+    /// A PDU type that is invalid from a controller or in the current state.
+    #[error("unexpected PDU type {kind:02x}h")]
     UnexpectedPdu {
         /// PDU-Type.
         kind: u8,
     },
-    /// A header field with a value that it may not have.
-    #[error("PDU of type {kind:02x}h: {field} is {value:#x}, which is not allowed")]
+    /// An invalid header field.
+    #[error("PDU type {kind:02x}h has invalid {field} {value:#x}")]
     Field {
         /// PDU-Type.
         kind: u8,
         /// The field's name in the specification.
         field: &'static str,
-        /// Its byte offset in the PDU.
+        /// The field's byte offset in the PDU.
         offset: u8,
-        /// Its value.
+        /// The received value.
         value: u32,
     },
     /// The header does not match its digest.
-    #[error("PDU of type {kind:02x}h: header digest {received:#010x} came, {computed:#010x} was computed")]
+    #[error(
+        "header digest mismatch in PDU type {kind:02x}h: received {received:#010x}, computed {computed:#010x}"
+    )]
     HeaderDigest {
         /// PDU-Type.
         kind: u8,
-        /// What came.
+        /// The received digest.
         received: u32,
-        /// What the header's bytes give.
+        /// The digest computed from the header.
         computed: u32,
     },
     /// A command identifier that no outstanding command has.
-    #[error("PDU of type {kind:02x}h names command {cid:#06x}, which is not outstanding")]
+    #[error("PDU type {kind:02x}h refers to command {cid:#06x}, which is not outstanding")]
     UnknownCommand {
         /// PDU-Type.
         kind: u8,
@@ -99,34 +100,35 @@ pub enum ProtocolError {
         cid: u16,
     },
     /// Data for a command that reads none, or an R2T for one that has none to send.
-    #[error("PDU of type {kind:02x}h for command {cid:#06x}, whose data does not move that way")]
+    #[error("PDU type {kind:02x}h does not match the data direction of command {cid:#06x}")]
     WrongDirection {
         /// PDU-Type.
         kind: u8,
         /// The command.
         cid: u16,
     },
-    /// Data or R2T that does not continue where the one before ended, or reaches beyond the command's length.
+    /// A C2HData or R2T range that is not contiguous with the previous one or exceeds the transfer length.
     #[error(
-        "PDU of type {kind:02x}h for command {cid:#06x}: {offset}+{len}, but {expected} of {total} is next"
+        "PDU type {kind:02x}h for command {cid:#06x} has invalid range {offset}+{len}: expected offset \
+         {expected} in a transfer of {total} bytes"
     )]
     OutOfRange {
         /// PDU-Type.
         kind: u8,
         /// The command.
         cid: u16,
-        /// Offset named.
+        /// The offset in the PDU.
         offset: u32,
-        /// Length named.
+        /// The length in the PDU.
         len: u32,
         /// Offset expected.
         expected: u32,
         /// The command's length.
         total: u32,
     },
-    /// LAST_PDU set before the end or missing at it.
+    /// LAST_PDU is set too early or is missing from the final PDU.
     #[error("C2HData for command {cid:#06x}: LAST does not mark the end of its data")]
-    Last {
+    LastFlag {
         /// The command.
         cid: u16,
     },
@@ -136,120 +138,122 @@ pub enum ProtocolError {
         /// The command.
         cid: u16,
     },
-    /// Success although not all data was moved.
-    #[error("command {cid:#06x} succeeded with {moved} of {total} bytes moved")]
-    Short {
+    /// A successful completion before all data was transferred.
+    #[error("command {cid:#06x} succeeded after transferring only {transferred} of {total} bytes")]
+    ShortTransfer {
         /// The command.
         cid: u16,
-        /// Bytes moved, or asked for by R2T.
-        moved: u32,
+        /// Bytes received, or requested by R2T.
+        transferred: u32,
         /// The command's length.
         total: u32,
     },
     /// More R2Ts outstanding than granted.
-    #[error("command {cid:#06x} has more than {most} R2Ts outstanding")]
+    #[error("command {cid:#06x} has more than {max} R2Ts outstanding")]
     TooManyR2ts {
         /// The command.
         cid: u16,
         /// MAXR2T + 1.
-        most: u32,
+        max: u32,
     },
     /// SQHD outside the queue.
-    #[error("completion of command {cid:#06x}: SQHD {sqhd} in a queue of {entries} entries")]
+    #[error(
+        "completion of command {cid:#06x} has SQHD {sqhd}, out of range for a queue of {entries} entries"
+    )]
     Sqhd {
         /// The command.
         cid: u16,
-        /// What came.
+        /// The received SQHD.
         sqhd: u16,
         /// Entries of the queue.
         entries: u16,
     },
-    /// ICResp did not grant what it must.
-    #[error("ICResp: {what} is {value}, {expected} was expected")]
+    /// An ICResp that is malformed or does not match the request.
+    #[error("invalid ICResp: {field} is {value}, expected {expected}")]
     IcResp {
         /// The field.
-        what: &'static str,
-        /// Its value.
+        field: &'static str,
+        /// The received value.
         value: u32,
-        /// What would have been right.
+        /// A description of the valid values.
         expected: &'static str,
     },
-    /// A structure in a command's data that contradicts itself or the specification.
-    #[error("{what} is {value}, which cannot be")]
-    Content {
+    /// An invalid value in the result or data of a command.
+    #[error("invalid {field}: {value}")]
+    InvalidData {
         /// The structure and field.
-        what: &'static str,
-        /// Its value.
+        field: &'static str,
+        /// The received value.
         value: u64,
     },
 }
 
-/// Why something asked of a controller did not happen.
+/// An error from an operation on a controller.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum HostError {
     /// The TCP connection could not be made.
-    #[error("connecting to {address}: {kind}")]
+    #[error("failed to connect to {address}: {kind}")]
     Connect {
-        /// Whom.
+        /// The target's address.
         address: SocketAddr,
-        /// The kernel's reason.
+        /// The kind of OS error.
         kind: io::ErrorKind,
     },
-    /// Nothing came within the limit.
-    #[error("{what} took longer than {limit:?}")]
+    /// An operation timed out.
+    #[error("{operation} timed out after {limit:?}")]
     TimedOut {
-        /// What was waited for.
-        what: &'static str,
-        /// The limit.
+        /// The operation that timed out.
+        operation: &'static str,
+        /// The timeout.
         limit: Duration,
     },
     /// The connection ended; whether the command was executed is unknown.
-    #[error("queue {qid}: the connection was lost: {cause}")]
+    #[error("connection lost on queue {qid}: {cause}")]
     ConnectionLost {
         /// The queue.
         qid: Qid,
-        /// Why.
-        cause: Loss,
+        /// The reason for the disconnect.
+        cause: DisconnectReason,
     },
     /// The controller completed the command with an error.
     #[error(transparent)]
     Command(#[from] CommandError),
-    /// The data of this command does not match its digest. The connection goes on.
-    #[error("the data received does not match its digest")]
+    /// The command's data does not match its digest. The connection remains usable.
+    #[error("data digest mismatch")]
     DataDigest,
-    /// The controller's answer to an admin command makes no sense.
-    #[error("the controller broke the protocol: {0}")]
+    /// The controller returned an invalid response to an admin command.
+    #[error("controller protocol violation: {0}")]
     Protocol(#[from] ProtocolError),
-    /// The controller says that it is broken (CSTS.CFS).
+    /// The controller reports a fatal status (CSTS.CFS).
     #[error("the controller reports a fatal status")]
     ControllerFatal,
-    /// What was asked for cannot be asked of this controller.
-    #[error("{what}: {value} is not possible, at most {most}")]
+    /// A parameter is outside the supported range.
+    #[error("invalid {parameter}: {value} (maximum {max})")]
     Limit {
-        /// What.
-        what: &'static str,
-        /// Asked for.
+        /// The parameter's name.
+        parameter: &'static str,
+        /// The requested value.
         value: u64,
-        /// Possible.
-        most: u64,
+        /// The maximum value.
+        max: u64,
     },
-    /// The namespace is not there or not active.
+    /// The namespace does not exist or is inactive.
     #[error("namespace {0} is not active")]
     NoNamespace(Nsid),
-    /// The controller wants in-band authentication, which this host does not have.
-    #[error("the controller asks for authentication, which is not supported")]
+    /// The controller requires in-band authentication, which is not implemented.
+    #[error("the controller requires authentication, which is not supported")]
     AuthenticationRequired,
-    /// What is there is not the namespace that the other paths lead to.
-    #[error("{address} has another namespace {nsid} than the other paths")]
-    OtherNamespace {
-        /// Where.
+    /// A path leads to a different namespace than the session's other paths.
+    #[error("namespace {nsid} at {address} does not match the namespace on the other paths")]
+    NamespaceMismatch {
+        /// The path's address.
         address: SocketAddr,
-        /// Its identifier.
+        /// The namespace identifier.
         nsid: Nsid,
     },
     /// No path to the namespace could be used in time.
-    #[error("no path to the namespace could be used for {0:?}")]
+    #[error("no usable path to the namespace within {0:?}")]
     NoPath(Duration),
     /// The discovery log kept changing while it was read.
     #[error("the discovery log changed {0} times while it was read")]
@@ -257,13 +261,13 @@ pub enum HostError {
 }
 
 impl HostError {
-    /// Whether the association is gone and only a new one helps.
+    /// Returns whether recovery requires a new association.
     #[must_use]
     pub const fn is_lost(&self) -> bool {
         matches!(self, Self::ConnectionLost { .. } | Self::Connect { .. } | Self::TimedOut { .. })
     }
 
-    /// The status, if the controller completed the command with an error.
+    /// Returns the status if the controller completed the command with an error.
     #[must_use]
     pub const fn status(&self) -> Option<Status> {
         match self {
@@ -272,10 +276,10 @@ impl HostError {
         }
     }
 
-    /// Whether the same thing may succeed over a new association, or at a later time.
-    pub(crate) fn may_pass(&self) -> bool {
+    /// Returns whether a retry may succeed, later or on a new association.
+    pub(crate) fn is_retryable(&self) -> bool {
         match self {
-            // A queue's Connect that names a controller which is gone by now: the next association has another.
+            // The controller was removed before this I/O queue connected. A new association gets a new controller.
             Self::Command(error)
                 if error.status() == Status::CONNECT_INVALID_PARAMETERS
                     && error.result == u64::from(InvalidParameter::CNTLID.dw0()) =>
@@ -288,8 +292,8 @@ impl HostError {
         }
     }
 
-    /// Whether the node does not know the subsystem, or not its namespace: perhaps not yet, or not any more.
-    pub(crate) fn is_unknown(&self) -> bool {
+    /// Returns whether the target does not currently export the subsystem or namespace.
+    pub(crate) fn is_not_found(&self) -> bool {
         match self {
             Self::Command(error) => match error.status() {
                 Status::CONNECT_INVALID_PARAMETERS => {
@@ -301,21 +305,22 @@ impl HostError {
         }
     }
 
-    /// Whether it says something about the path and nothing about the command: another path may do.
-    pub(crate) fn is_of_path(&self) -> bool {
-        let of_path = |status: Status| status.is_path_related() || status == Status::ABORTED_SQ_DELETION;
-        self.is_lost() || self.status().is_some_and(of_path)
+    /// Returns whether the error is specific to the path, so that another path may succeed.
+    pub(crate) fn is_path_error(&self) -> bool {
+        let is_path_status =
+            |status: Status| status.is_path_related() || status == Status::ABORTED_SQ_DELETION;
+        self.is_lost() || self.status().is_some_and(is_path_status)
     }
 }
 
 /// Why a connection ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Loss {
-    /// We closed it.
+pub enum DisconnectReason {
+    /// The host closed the connection.
     #[error("closed by this host")]
     Closed,
-    /// The controller closed it.
+    /// The controller closed the connection.
     #[error("closed by the controller")]
     ClosedByPeer,
     /// The controller sent a termination request.
@@ -326,17 +331,17 @@ pub enum Loss {
         /// FEI.
         information: u32,
     },
-    /// The controller broke the protocol and we terminated.
-    #[error("the controller broke the protocol: {0}")]
+    /// The host terminated the connection after a protocol violation.
+    #[error("controller protocol violation: {0}")]
     Protocol(ProtocolError),
     /// The kernel reported an error.
     #[error("{0}")]
     Io(io::ErrorKind),
-    /// A command was not completed within the limit.
-    #[error("a command was outstanding for longer than {0:?}")]
+    /// A command timed out.
+    #[error("command timed out after {0:?}")]
     CommandTimeout(Duration),
-    /// Keep Alive was not answered.
-    #[error("Keep Alive was not answered within {0:?}")]
+    /// Keep Alive timed out.
+    #[error("Keep Alive timed out after {0:?}")]
     KeepAlive(Duration),
     /// Another connection to the same controller was lost, and the controller with it.
     #[error("another connection of the association was lost")]
@@ -351,10 +356,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statuses_are_named_after_the_command_that_they_answer() {
+    fn status_name_depends_on_opcode() {
         let field = StatusField::new(Status::CONNECT_INVALID_PARAMETERS, Retry::Futile);
-        let told = |opcode| CommandError { field, result: 0, opcode }.to_string();
-        let (connect, write) = (told(FABRICS), told(1));
+        let message = |opcode| CommandError { field, result: 0, opcode }.to_string();
+        let (connect, write) = (message(FABRICS), message(1));
         assert!(
             connect.starts_with("command 7fh failed: Connect Invalid Parameters (status 1h/82h"),
             "{connect}"

@@ -7,22 +7,22 @@ use ashlar_nvme::wire::Wire;
 use ashlar_reactor::net::{Gather, Stream};
 
 use crate::config::HostConfig;
-use crate::engine::Agreed;
-use crate::error::{HostError, Loss, ProtocolError};
-use crate::incoming::C2H_TERM_REQ;
+use crate::error::{DisconnectReason, HostError, ProtocolError};
+use crate::pdu_header::C2H_TERM_REQ;
+use crate::queue_state::NegotiatedParams;
 
-/// Bytes of ICResp.
-const IC_RESP: usize = 128;
+/// Size of an ICResp PDU.
+const IC_RESP_BYTES: usize = 128;
 const IC_RESP_TYPE: u8 = 0x01;
-/// Smallest MAXH2CDATA that a controller may name.
-const DATA_MAX_LEAST: u32 = 4096;
+/// Minimum valid MAXH2CDATA.
+const MAXH2CDATA_MIN: u32 = 4096;
 
-/// Exchanges ICReq and ICResp. Also returns bytes that came after it, which a controller should not send yet.
-pub(crate) async fn shake_hands(
+/// Exchanges ICReq and ICResp. Also returns any bytes received after ICResp, although a controller should send none.
+pub(crate) async fn negotiate(
     stream: &Stream,
     qid: Qid,
     config: &HostConfig,
-) -> Result<(Agreed, Vec<u8>), HostError> {
+) -> Result<(NegotiatedParams, Vec<u8>), HostError> {
     let lost = |cause| HostError::ConnectionLost { qid, cause };
     let digests = DigestGrant { header: config.header_digest, data: config.data_digest };
     let request = IcReq::new(Pda::NONE, digests, config.r2t_max);
@@ -32,55 +32,59 @@ pub(crate) async fn shake_hands(
     }
     while !gather.is_empty() {
         let (result, rest) = stream.send(gather).await;
-        result.map_err(|error| lost(Loss::Io(error.kind())))?;
+        result.map_err(|error| lost(DisconnectReason::Io(error.kind())))?;
         gather = rest;
     }
-    let mut bytes = Vec::with_capacity(IC_RESP);
-    while bytes.len() < needed(&bytes) {
+    let mut bytes = Vec::with_capacity(IC_RESP_BYTES);
+    while bytes.len() < expected_len(&bytes) {
         match stream.receive().await {
             Ok(Some(received)) => bytes.extend_from_slice(&received),
-            Ok(None) => return Err(lost(Loss::ClosedByPeer)),
-            Err(error) => return Err(lost(Loss::Io(error.kind()))),
+            Ok(None) => return Err(lost(DisconnectReason::ClosedByPeer)),
+            Err(error) => return Err(lost(DisconnectReason::Io(error.kind()))),
         }
     }
-    let agreed = judge(&bytes, config).map_err(lost)?;
-    Ok((agreed, bytes.split_off(IC_RESP)))
+    let negotiated = parse_response(&bytes, config).map_err(lost)?;
+    Ok((negotiated, bytes.split_off(IC_RESP_BYTES)))
 }
 
-fn needed(bytes: &[u8]) -> usize {
+fn expected_len(bytes: &[u8]) -> usize {
     match bytes.first() {
-        // A termination request may be shorter; its header says enough.
+        // A termination request can be shorter than ICResp, and only its header is needed.
         Some(&C2H_TERM_REQ) => 24,
-        _ => IC_RESP,
+        _ => IC_RESP_BYTES,
     }
 }
 
-fn judge(bytes: &[u8], config: &HostConfig) -> Result<Agreed, Loss> {
-    let byte = |at: usize| bytes.get(at).copied().unwrap_or_default();
-    let number = |at: usize, len: usize| (0..len).fold(0, |sum, i| sum | u32::from(byte(at + i)) << (8 * i));
+fn parse_response(bytes: &[u8], config: &HostConfig) -> Result<NegotiatedParams, DisconnectReason> {
+    let byte = |offset: usize| bytes.get(offset).copied().unwrap_or_default();
+    let read_le = |offset: usize, len: usize| {
+        (0..len).fold(0, |value, i| value | u32::from(byte(offset + i)) << (8 * i))
+    };
     if byte(0) == C2H_TERM_REQ {
-        let reason = FatalErrorStatus::try_from(number(8, 2) as u16).ok();
-        return Err(Loss::Terminated { reason, information: number(10, 4) });
+        let reason = FatalErrorStatus::try_from(read_le(8, 2) as u16).ok();
+        return Err(DisconnectReason::Terminated { reason, information: read_le(10, 4) });
     }
-    let wrong = |what, value, expected| Err(Loss::Protocol(ProtocolError::IcResp { what, value, expected }));
+    let invalid = |field, value, expected| {
+        Err(DisconnectReason::Protocol(ProtocolError::IcResp { field, value, expected }))
+    };
     if byte(0) != IC_RESP_TYPE {
-        return wrong("PDU-Type", byte(0).into(), "01h");
+        return invalid("PDU-Type", byte(0).into(), "01h");
     }
-    if byte(2) as usize != IC_RESP || number(4, 4) as usize != IC_RESP {
-        return wrong("PLEN", number(4, 4), "128, with HLEN 128");
+    if byte(2) as usize != IC_RESP_BYTES || read_le(4, 4) as usize != IC_RESP_BYTES {
+        return invalid("PLEN", read_le(4, 4), "128, with HLEN 128");
     }
-    if number(8, 2) != 0 {
-        return wrong("PFV", number(8, 2), "0");
+    if read_le(8, 2) != 0 {
+        return invalid("PFV", read_le(8, 2), "0");
     }
-    let Some(alignment) = Pda::new(byte(10)) else { return wrong("CPDA", byte(10).into(), "0 to 31") };
-    let asked = u32::from(config.header_digest.is_on()) | u32::from(config.data_digest.is_on()) << 1;
-    if number(11, 1) != asked {
-        return wrong("DGST", number(11, 1), "what was asked for");
+    let Some(alignment) = Pda::new(byte(10)) else { return invalid("CPDA", byte(10).into(), "0 to 31") };
+    let requested = u32::from(config.header_digest.is_on()) | u32::from(config.data_digest.is_on()) << 1;
+    if read_le(11, 1) != requested {
+        return invalid("DGST", read_le(11, 1), "the requested digests");
     }
-    let data_max = number(12, 4);
-    if data_max < DATA_MAX_LEAST || !data_max.is_multiple_of(4) {
-        return wrong("MAXH2CDATA", data_max, "at least 4096 and a multiple of 4");
+    let data_max = read_le(12, 4);
+    if data_max < MAXH2CDATA_MIN || !data_max.is_multiple_of(4) {
+        return invalid("MAXH2CDATA", data_max, "at least 4096 and a multiple of 4");
     }
     let framing = Framing { header_digest: config.header_digest, data_digest: config.data_digest, alignment };
-    Ok(Agreed { framing, data_max, r2t_max: config.r2t_max.max(1) })
+    Ok(NegotiatedParams { framing, data_max, r2t_max: config.r2t_max.max(1) })
 }

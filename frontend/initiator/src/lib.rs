@@ -1,19 +1,19 @@
-//! NVMe/TCP host in user space, on the reactor.
+//! A user-space NVMe/TCP host that runs on the reactor.
 //!
-//! It connects to a controller, speaks all commands that the target serves, and believes nothing: every PDU
-//! that comes is checked against what was asked, by code of its own.
+//! It supports every command that the Ashlar target implements. Each received PDU is validated against the outstanding
+//! commands, using a decoder that is independent of the target's.
 //!
-//! | module | what |
+//! | module | contents |
 //! |---|---|
-//! | [`config`] | what a host asks for |
-//! | [`controller`] | the association and its admin commands |
-//! | [`queue`] | I/O queues: async commands |
-//! | [`load`] | I/O queues: completions handed to a handler, for load generators |
-//! | [`data`] | where a command's data comes from or goes to |
+//! | [`config`] | host settings |
+//! | [`controller`] | controller initialization, shutdown and admin commands |
+//! | [`queue`] | async API for I/O queues |
+//! | [`handler`] | callback API for I/O queues, for load generators |
+//! | [`data`] | command data buffers |
 //! | [`discovery`] | the discovery log |
 //! | [`association`] | a controller with all its queues |
-//! | [`session`] | a namespace over all its paths: reconnects and repeats |
-//! | [`error`] | what goes wrong |
+//! | [`session`] | multipath access to a namespace, with reconnects and retries |
+//! | [`error`] | error types |
 
 mod admin;
 pub mod association;
@@ -23,24 +23,24 @@ mod connection;
 pub mod controller;
 pub mod data;
 pub mod discovery;
-mod engine;
 pub mod error;
+pub mod handler;
 mod handshake;
-mod incoming;
-pub mod load;
+mod parser;
 mod path;
+mod pdu_header;
 pub mod queue;
-mod receive;
+mod queue_state;
 pub mod session;
 mod slot;
 
 pub use association::Association;
-pub use command::Pending;
-pub use config::{FlowControl, HostConfig, ReconnectPolicy, Unknown};
-pub use controller::{Aborted, Controller, ControllerInfo, Event, Namespace, Ticket};
+pub use command::PendingCommand;
+pub use config::{FlowControl, HostConfig, MissingNamespace, ReconnectPolicy};
+pub use controller::{Aborted, Controller, ControllerInfo, Event, Namespace, QueueConnector};
 pub use data::{Data, Payload, Sink};
 pub use discovery::{DiscoveryLog, discover};
-pub use error::{CommandError, HostError, Loss, ProtocolError};
-pub use load::{Done, Handler, Outcome, Refused, Submitter, Token};
+pub use error::{CommandError, DisconnectReason, HostError, ProtocolError};
+pub use handler::{CompletedCommand, Handler, Outcome, SubmitError, Submitter, Token};
 pub use queue::{Completion, Deac, Fua, IoQueue};
 pub use session::Session;

@@ -1,5 +1,4 @@
-//! One path to a namespace: an association that is set up again whenever it is lost, and what its controller says of
-//! the path (ANA).
+//! One path to a namespace: an automatically reconnected association and its ANA state.
 
 use std::cell::{Cell, RefCell};
 use std::future::pending;
@@ -15,180 +14,180 @@ use ashlar_nvme::{Nqn, Nsid};
 use ashlar_reactor::{Notify, first, now, sleep};
 
 use crate::association::Association;
-use crate::config::{HostConfig, Unknown};
+use crate::config::{HostConfig, MissingNamespace};
 use crate::controller::{Controller, Event, Namespace};
 use crate::error::{HostError, ProtocolError};
 
-/// Wait before a command is repeated that the controller could not do now, and before a path that failed one is looked
-/// at again.
-pub(crate) const BUSY_DELAY: Duration = Duration::from_millis(50);
+/// Delay before retrying a command after a transient error, and before rereading the ANA state after a path error.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Most bytes of one command, where the controller takes more: larger ones gain nothing.
+/// Maximum transfer size, even if the controller allows more. Larger transfers are no faster.
 const TRANSFER_MAX: u32 = 1024 * 1024;
 
-/// The namespace as a path shows it.
+/// A namespace's identity and limits as reported on one path.
 #[derive(Debug, Clone)]
-pub(crate) struct Seen {
+pub(crate) struct NamespaceInfo {
     pub(crate) namespace: Namespace,
-    /// NGUID, UUID and EUI64: by these it is known again.
+    /// NGUID, UUID and EUI64, which identify the namespace across paths.
     ids: Vec<NsIdDescriptor>,
     pub(crate) transfer_max: u32,
-    /// Commands that can be outstanding.
+    /// Total depth of the I/O queues.
     pub(crate) depth: usize,
 }
 
-impl Seen {
-    async fn look(association: &Association, nsid: Nsid) -> Result<Self, HostError> {
+impl NamespaceInfo {
+    async fn identify(association: &Association, nsid: Nsid) -> Result<Self, HostError> {
         let controller = &association.controller;
         let namespace = controller.namespace(nsid).await?;
         let ids = controller.identify(IdentifyCommand::new(Cns::NamespaceDescriptors), nsid).await?;
         let ids = NsIdDescriptors::new(&ids).filter(|id| !matches!(id, NsIdDescriptor::Csi(_))).collect();
-        let most = controller.info().transfer_max.min(TRANSFER_MAX);
-        let transfer_max = most - most % namespace.block_bytes;
+        let max = controller.info().transfer_max.min(TRANSFER_MAX);
+        let transfer_max = max - max % namespace.block_bytes;
         if transfer_max == 0 || association.queues.is_empty() {
             let value = u64::from(controller.info().transfer_max);
-            return Err(ProtocolError::Content { what: "MDTS, or the number of I/O queues,", value }.into());
+            return Err(ProtocolError::InvalidData { field: "I/O queue count or MDTS", value }.into());
         }
         let depth = association.queues.iter().map(crate::IoQueue::depth).sum();
         Ok(Self { namespace, ids, transfer_max, depth })
     }
 
-    /// Whether a path that shows `other` leads to the same, and takes the same commands.
-    fn is_same(&self, other: &Self) -> bool {
+    /// Returns whether `other` is the same namespace, with the same block size and at least the same transfer size.
+    fn is_compatible(&self, other: &Self) -> bool {
         self.ids == other.ids
             && self.namespace.block_bytes == other.namespace.block_bytes
             && self.transfer_max <= other.transfer_max
     }
 }
 
-/// What the paths to one namespace have in common.
+/// State shared by all paths to a namespace.
 #[derive(Debug)]
-pub(crate) struct Common {
+pub(crate) struct SessionState {
     pub(crate) subsystem: Nqn,
     pub(crate) nsid: Nsid,
     pub(crate) config: HostConfig,
-    /// What the first path that was connected showed.
-    pub(crate) seen: RefCell<Option<Seen>>,
-    /// A path is there, is lost, or can be used in another way.
+    /// The namespace as reported by the first path to connect.
+    pub(crate) namespace_info: RefCell<Option<NamespaceInfo>>,
+    /// Notified when a path connects, fails or changes ANA state.
     pub(crate) changed: Notify,
 }
 
-/// See the module.
+/// One path to a namespace.
 #[derive(Debug)]
 pub(crate) struct Path {
     pub(crate) address: SocketAddr,
-    common: Rc<Common>,
+    session: Rc<SessionState>,
     association: RefCell<Option<Rc<Association>>>,
-    /// What the controller says; nothing while that is in doubt.
-    access: Cell<Option<AnaState>>,
-    /// Why nobody should wait for it. It is tried again all the same.
-    refusal: RefCell<Option<HostError>>,
-    doubted: Notify,
+    /// The last reported ANA state, or `None` while it is being refreshed.
+    ana_state: Cell<Option<AnaState>>,
+    /// Set if commands should no longer wait for this path. Reconnection continues regardless.
+    failure: RefCell<Option<HostError>>,
+    ana_invalidated: Notify,
     connections: Cell<u64>,
 }
 
 impl Path {
-    pub(crate) fn new(address: SocketAddr, common: Rc<Common>) -> Self {
+    pub(crate) fn new(address: SocketAddr, session: Rc<SessionState>) -> Self {
         Self {
             address,
-            common,
+            session,
             association: RefCell::default(),
-            access: Cell::new(None),
-            refusal: RefCell::default(),
-            doubted: Notify::new(),
+            ana_state: Cell::new(None),
+            failure: RefCell::default(),
+            ana_invalidated: Notify::new(),
             connections: Cell::new(0),
         }
     }
 
-    /// Associations that were set up so far.
+    /// Returns the number of associations established so far.
     pub(crate) fn connections(&self) -> u64 {
         self.connections.get()
     }
 
-    /// What the controller says of the path, if it is connected.
-    pub(crate) fn access(&self) -> Option<AnaState> {
-        let is_there = self.association.borrow().as_ref().is_some_and(|association| !association.is_lost());
-        self.access.get().filter(|_| is_there)
+    /// Returns the ANA state if the path is connected and the state is known.
+    pub(crate) fn ana_state(&self) -> Option<AnaState> {
+        let is_connected =
+            self.association.borrow().as_ref().is_some_and(|association| !association.is_lost());
+        self.ana_state.get().filter(|_| is_connected)
     }
 
-    /// Why nobody should wait for it, if there is a reason.
-    pub(crate) fn refusal(&self) -> Option<HostError> {
-        self.refusal.borrow().clone()
+    /// Returns the error that makes this path not worth waiting for, if any.
+    pub(crate) fn failure(&self) -> Option<HostError> {
+        self.failure.borrow().clone()
     }
 
-    /// The association, as it is now.
+    /// Returns the current association.
     pub(crate) fn association(&self) -> Option<Rc<Association>> {
         self.association.borrow().clone()
     }
 
-    /// Gives the association up, to be ended in order.
+    /// Takes the association so that the caller can shut it down.
     pub(crate) fn take(&self) -> Option<Rc<Association>> {
         self.association.take()
     }
 
-    /// A command failed for reasons of the path: it is not used before the controller was asked about it, as in Linux.
-    pub(crate) fn doubt(&self) {
-        self.access.set(None);
-        self.doubted.notify_one();
+    /// Suspends the path after a path error until its ANA state has been reread, as Linux does.
+    pub(crate) fn invalidate_ana_state(&self) {
+        self.ana_state.set(None);
+        self.ana_invalidated.notify_one();
     }
 
-    /// Connects, and connects again by the policy of the host's config, for ever.
-    pub(crate) async fn tend(self: Rc<Self>) {
-        let policy = self.common.config.reconnect;
-        let (mut lost_at, mut delay) = (now(), policy.first_delay);
+    /// Keeps the path connected according to the reconnect policy. Never returns.
+    pub(crate) async fn run(self: Rc<Self>) {
+        let policy = self.session.config.reconnect;
+        let (mut lost_at, mut delay) = (now(), policy.initial_backoff);
         loop {
             match self.connect().await {
                 Ok(association) => {
-                    let error = self.follow(&association).await;
-                    tracing::info!(address = %self.address, %error, "a path was lost");
-                    association.abandon();
+                    let error = self.monitor(&association).await;
+                    tracing::info!(address = %self.address, %error, "path lost");
+                    association.tear_down();
                     self.association.take();
-                    (lost_at, delay) = (now(), policy.first_delay);
-                    self.common.changed.notify_all();
+                    (lost_at, delay) = (now(), policy.initial_backoff);
+                    self.session.changed.notify_all();
                 }
                 Err(error) => {
-                    tracing::debug!(address = %self.address, %error, ?delay, "not connected, trying again");
-                    let is_first = self.common.seen.borrow().is_none();
-                    let is_over = now() + delay > lost_at + policy.give_up_after;
-                    let is_awaited = match error.is_unknown() {
-                        true => !is_first || policy.unknown == Unknown::Awaited,
-                        // Before there is any path, one attempt is all that is worth waiting for.
-                        false => !is_first && error.may_pass(),
+                    tracing::debug!(address = %self.address, %error, ?delay, "failed to connect path; retrying");
+                    let is_opening = self.session.namespace_info.borrow().is_none();
+                    let is_expired = now() + delay > lost_at + policy.give_up_after;
+                    let should_wait = match error.is_not_found() {
+                        true => !is_opening || policy.missing_namespace == MissingNamespace::Wait,
+                        // While the session is being opened, wait for only one attempt per path.
+                        false => !is_opening && error.is_retryable(),
                     };
-                    let refusal = (is_over || !is_awaited).then_some(error);
-                    self.refusal.replace(refusal);
-                    self.common.changed.notify_all();
+                    let failure = (is_expired || !should_wait).then_some(error);
+                    self.failure.replace(failure);
+                    self.session.changed.notify_all();
                     sleep(delay).await;
-                    delay = (delay * 2).min(policy.longest_delay);
+                    delay = (delay * 2).min(policy.max_backoff);
                 }
             }
         }
     }
 
     async fn connect(&self) -> Result<Rc<Association>, HostError> {
-        let Common { subsystem, nsid, config, seen: known, .. } = &*self.common;
+        let SessionState { subsystem, nsid, config, namespace_info: known, .. } = &*self.session;
         let association = Association::connect(self.address, subsystem, config).await?;
-        let seen = Seen::look(&association, *nsid).await?;
-        let access = association.controller.ana_state(&seen.namespace).await?;
-        if !known.borrow_mut().get_or_insert_with(|| seen.clone()).is_same(&seen) {
-            return Err(HostError::OtherNamespace { address: self.address, nsid: *nsid });
+        let namespace_info = NamespaceInfo::identify(&association, *nsid).await?;
+        let ana_state = association.controller.ana_state(&namespace_info.namespace).await?;
+        if !known.borrow_mut().get_or_insert_with(|| namespace_info.clone()).is_compatible(&namespace_info) {
+            return Err(HostError::NamespaceMismatch { address: self.address, nsid: *nsid });
         }
         let association = Rc::new(association);
         self.association.replace(Some(Rc::clone(&association)));
-        self.refusal.take();
+        self.failure.take();
         self.connections.set(self.connections.get() + 1);
-        self.set_access(access);
+        self.set_ana_state(ana_state);
         Ok(association)
     }
 
-    fn set_access(&self, access: AnaState) {
-        tracing::debug!(address = %self.address, ?access, "a path is there");
-        self.access.set(Some(access));
-        self.common.changed.notify_all();
+    fn set_ana_state(&self, ana_state: AnaState) {
+        tracing::debug!(address = %self.address, ?ana_state, "path ANA state updated");
+        self.ana_state.set(Some(ana_state));
+        self.session.changed.notify_all();
     }
 
-    /// Keeps up with what the controller says of the path, until the association is lost.
-    async fn follow(&self, association: &Association) -> HostError {
+    /// Tracks ANA state changes until the association is lost.
+    async fn monitor(&self, association: &Association) -> HostError {
         let controller = &association.controller;
         let mut has_events = true;
         loop {
@@ -198,41 +197,47 @@ impl Path {
                     false => pending().await,
                 }
             };
-            let followed = match first(association.lost(), first(self.doubted.notified(), event)).await {
+            let result = match first(association.lost(), first(self.ana_invalidated.notified(), event)).await
+            {
                 Ok(lost) => return lost,
                 Err(Ok(())) => {
-                    sleep(BUSY_DELAY).await;
-                    self.ask(controller).await
+                    sleep(RETRY_DELAY).await;
+                    self.refresh_ana_state(controller).await
                 }
-                Err(Err(Ok(event))) if event.known == Some(AsyncEvent::AnaChange) => {
-                    self.ask(controller).await
+                Err(Err(Ok(event))) if event.decoded == Some(AsyncEvent::AnaChange) => {
+                    self.refresh_ana_state(controller).await
                 }
                 Err(Err(Ok(event))) => unmask(controller, event).await,
-                // A controller without events: errors of commands tell.
+                // The controller does not support events; rely on command errors instead.
                 Err(Err(Err(error))) if !error.is_lost() => {
                     has_events = false;
                     Ok(())
                 }
                 Err(Err(Err(error))) => Err(error),
             };
-            if let Err(error) = followed {
+            if let Err(error) = result {
                 return error;
             }
         }
     }
 
-    async fn ask(&self, controller: &Controller) -> Result<(), HostError> {
-        let namespace = self.common.seen.borrow().as_ref().map(|seen| seen.namespace.clone());
+    async fn refresh_ana_state(&self, controller: &Controller) -> Result<(), HostError> {
+        let namespace = self
+            .session
+            .namespace_info
+            .borrow()
+            .as_ref()
+            .map(|namespace_info| namespace_info.namespace.clone());
         if let Some(namespace) = namespace {
-            self.set_access(controller.ana_state(&namespace).await?);
+            self.set_ana_state(controller.ana_state(&namespace).await?);
         }
         Ok(())
     }
 }
 
-/// Reads the log of an event that means nothing here: until then others of its type do not come.
+/// Reads the log page of an ignored event, to unmask further events of its type.
 async fn unmask(controller: &Controller, event: Event) -> Result<(), HostError> {
-    /// Every log has as much; what it says does not matter.
+    /// A length that every log page supports. The content is discarded.
     const BYTES: u32 = 512;
     match LogId::try_from(EventDw0(event.dw0).lid()) {
         Ok(log) => {

@@ -10,98 +10,98 @@ use ashlar_nvme::wire::{U32, Wire};
 use ashlar_nvme::{CommandId, Lba, Nsid, Qid, Sqe, Status};
 use ashlar_reactor::IoBuf;
 
-use crate::command::Pending;
-use crate::connection::{self, Connection, Link};
-use crate::controller::Ticket;
+use crate::command::PendingCommand;
+use crate::connection::{self, Connection, ConnectionGuard};
+use crate::controller::QueueConnector;
 use crate::data::{Data, Payload, Sink};
-use crate::error::{HostError, Loss};
-use crate::load::{Handler, RunResult, Submitter, blocks_command};
+use crate::error::{DisconnectReason, HostError};
+use crate::handler::{Handler, RunResult, Submitter, blocks_command};
 
 /// Whether a write must be on the medium when it completes (FUA).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Fua {
-    /// It may be in a volatile cache.
+    /// The data may stay in a volatile cache.
     #[default]
     No,
-    /// It is on the medium.
+    /// The data must be on non-volatile media.
     Yes,
 }
 
 /// Whether Write Zeroes may deallocate (DEAC).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Deac {
-    /// No.
+    /// Do not request deallocation.
     #[default]
     No,
-    /// Yes.
+    /// Request deallocation.
     Yes,
 }
 
-/// What a command brought.
+/// The result of a successful command.
 #[derive(Debug)]
 pub struct Completion {
     /// Dwords 0 and 1 of the completion.
     pub result: u64,
-    /// The data that it read.
+    /// The buffer that data was read into, if any.
     pub buffer: Option<IoBuf>,
 }
 
-/// One I/O queue of a controller. It belongs to the core on which it was connected; clones are the same
-/// queue, and with the last one it is closed.
+/// An I/O queue, bound to the core that connected it. Clones share the queue, which closes when the last one is
+/// dropped.
 #[derive(Debug, Clone)]
 pub struct IoQueue {
-    link: Rc<Link>,
+    link: Rc<ConnectionGuard>,
     qid: Qid,
     transfer_max: u32,
 }
 
 impl IoQueue {
-    /// Connects queue `qid` (1 up to the controller's number of queues) of the ticket's controller, on this
-    /// core.
+    /// Connects I/O queue `qid` on the current core. Queue IDs range from 1 to the number of queues granted.
     ///
     /// # Errors
-    /// If there is no connection, or the controller refuses.
-    pub async fn connect(ticket: &Ticket, qid: Qid) -> Result<Self, HostError> {
-        let link = ticket.connect_queue(qid).await?;
-        Ok(Self { link: Rc::new(link), qid, transfer_max: ticket.transfer_max() })
+    /// If the connection fails or the controller rejects it.
+    pub async fn connect(connector: &QueueConnector, qid: Qid) -> Result<Self, HostError> {
+        let link = connector.connect_queue(qid).await?;
+        Ok(Self { link: Rc::new(link), qid, transfer_max: connector.transfer_max() })
     }
 
     fn connection(&self) -> &Rc<Connection> {
         &self.link.0
     }
 
-    /// Its number.
+    /// Returns the queue ID.
     #[must_use]
     pub fn qid(&self) -> Qid {
         self.qid
     }
 
-    /// Commands that can be outstanding.
+    /// Returns the maximum number of outstanding commands.
     #[must_use]
     pub fn depth(&self) -> usize {
-        self.connection().with_engine(|engine| engine.depth())
+        self.connection().with_queue_state(|queue_state| queue_state.depth())
     }
 
-    /// Whether reads may end without a response: flow control was asked to be disabled, and is (NVME N1).
+    /// Returns whether flow control is disabled, which lets reads complete without a response capsule (NVME N1).
     #[must_use]
     pub fn flow_control_is_disabled(&self) -> bool {
-        self.connection().with_engine(|engine| engine.heads == crate::engine::HeadPointer::Disabled)
+        self.connection()
+            .with_queue_state(|queue_state| queue_state.sqhd_mode == crate::queue_state::SqhdMode::Disabled)
     }
 
-    /// Reads `blocks` blocks into `buffer`, which must have exactly their bytes.
+    /// Reads `blocks` blocks into `buffer`, whose length must match exactly.
     ///
     /// # Errors
-    /// As for [`IoQueue::command`].
+    /// See [`IoQueue::command`].
     pub async fn read(&self, nsid: Nsid, slba: Lba, blocks: u32, buffer: IoBuf) -> Result<IoBuf, HostError> {
         let sqe = blocks_command(NvmOpcode::Read, nsid, slba, blocks);
-        let done = self.command(sqe, Data::into_buffer(buffer)).await?;
-        done.buffer.ok_or_else(|| self.connection().lost_error())
+        let completion = self.command(sqe, Data::into_buffer(buffer)).await?;
+        completion.buffer.ok_or_else(|| self.connection().lost_error())
     }
 
-    /// Writes `blocks` blocks from `payload`, which must have exactly their bytes.
+    /// Writes `blocks` blocks from `payload`, whose length must match exactly.
     ///
     /// # Errors
-    /// As for [`IoQueue::command`].
+    /// See [`IoQueue::command`].
     pub async fn write(
         &self,
         nsid: Nsid,
@@ -115,10 +115,10 @@ impl IoQueue {
         self.command(sqe, Data::Out(payload)).await.map(drop)
     }
 
-    /// Everything that was acknowledged before is on the medium afterwards.
+    /// Makes all previously completed writes durable.
     ///
     /// # Errors
-    /// As for [`IoQueue::command`].
+    /// See [`IoQueue::command`].
     pub async fn flush(&self, nsid: Nsid) -> Result<(), HostError> {
         self.command(ashlar_nvme::nvm::flush(CommandId(0), nsid), Data::None).await.map(drop)
     }
@@ -145,8 +145,8 @@ impl IoQueue {
     /// As for [`IoQueue::command`].
     pub async fn deallocate(&self, nsid: Nsid, ranges: &[DsmRange]) -> Result<(), HostError> {
         if ranges.is_empty() || ranges.len() > DSM_RANGES_MAX {
-            let (value, most) = (ranges.len() as u64, DSM_RANGES_MAX as u64);
-            return Err(HostError::Limit { what: "ranges to deallocate", value, most });
+            let (value, max) = (ranges.len() as u64, DSM_RANGES_MAX as u64);
+            return Err(HostError::Limit { parameter: "number of ranges to deallocate", value, max });
         }
         let attributes = DsmAttributes(0).with_ad(true);
         let command = DsmCommand { nr: ranges.len() as u16, attributes };
@@ -155,10 +155,10 @@ impl IoQueue {
         self.command(sqe, Data::Out(Payload::copy_of(&bytes))).await.map(drop)
     }
 
-    /// Compares blocks with `payload`; different ones are Compare Failure.
+    /// Compares blocks with `payload`. A mismatch fails with Compare Failure.
     ///
     /// # Errors
-    /// As for [`IoQueue::command`].
+    /// See [`IoQueue::command`].
     pub async fn compare(
         &self,
         nsid: Nsid,
@@ -170,10 +170,10 @@ impl IoQueue {
         self.command(sqe, Data::Out(payload)).await.map(drop)
     }
 
-    /// Fused Compare and Write: writes `new` if the blocks hold `expected`.
+    /// Runs a fused Compare and Write: writes `new` if the blocks contain `expected`.
     ///
     /// # Errors
-    /// As for [`IoQueue::command`]; of two errors, the one that is not only a consequence of the other.
+    /// See [`IoQueue::command`]. If both commands fail, returns the root cause.
     pub async fn compare_and_write(
         &self,
         nsid: Nsid,
@@ -197,77 +197,76 @@ impl IoQueue {
         }
     }
 
-    /// Reads blocks within the controller, without transfer.
+    /// Verifies blocks on the controller without transferring data.
     ///
     /// # Errors
-    /// As for [`IoQueue::command`].
+    /// See [`IoQueue::command`].
     pub async fn verify(&self, nsid: Nsid, slba: Lba, blocks: u32) -> Result<(), HostError> {
         let sqe = blocks_command(NvmOpcode::Verify, nsid, slba, blocks);
         self.command(sqe, Data::None).await.map(drop)
     }
 
-    /// Any command; its command identifier and data pointer are filled in. Waits for a free entry. If the
-    /// future is dropped the command goes on and its outcome is forgotten.
+    /// Runs an arbitrary command once a slot is free, filling in its command identifier and data pointer. Dropping the
+    /// future does not abort the command.
     ///
     /// # Errors
-    /// If the controller completed it with an error, its data was damaged, or the connection is lost.
+    /// If the command fails, its data digest does not match, or the connection is lost.
     pub async fn command(&self, sqe: Sqe, data: Data) -> Result<Completion, HostError> {
         self.submit(sqe, data).await?.await
     }
 
-    /// The first half of [`IoQueue::command`]: the command is on its way, and its identifier known.
+    /// Like [`IoQueue::command`], but returns after submission, when the command identifier is known.
     ///
     /// # Errors
-    /// If the connection is lost, or the data is longer than a command's may be.
-    pub async fn submit(&self, sqe: Sqe, data: Data) -> Result<Pending, HostError> {
+    /// If the connection is lost or the data exceeds the maximum transfer size.
+    pub async fn submit(&self, sqe: Sqe, data: Data) -> Result<PendingCommand, HostError> {
         self.check_length(data.len())?;
         if let Data::In { len, sink: Sink::Into(buffer) } = &data
             && buffer.len() < *len as usize
         {
-            let (value, most) = (u64::from(*len), buffer.len() as u64);
-            return Err(HostError::Limit { what: "bytes to be read into the buffer", value, most });
+            let (value, max) = (u64::from(*len), buffer.len() as u64);
+            return Err(HostError::Limit { parameter: "read length for this buffer", value, max });
         }
         self.connection().submit(sqe, data).await
     }
 
     fn check_length(&self, len: u32) -> Result<(), HostError> {
         if len > self.transfer_max {
-            let (value, most) = (u64::from(len), u64::from(self.transfer_max));
-            return Err(HostError::Limit { what: "bytes of one command", value, most });
+            let (value, max) = (u64::from(len), u64::from(self.transfer_max));
+            return Err(HostError::Limit { parameter: "transfer length", value, max });
         }
         Ok(())
     }
 
-    /// Puts `handler` to work until it is done and none of its commands is outstanding, or the connection is
-    /// lost; then it is given a [`crate::Outcome::Lost`] for each outstanding command first. One handler at a
-    /// time.
+    /// Runs `handler` until it is done and has no outstanding commands. If the connection is lost, each outstanding
+    /// command first completes with [`crate::Outcome::Lost`]. Only one handler may run at a time.
     pub async fn run<H: Handler + 'static>(&self, handler: H) -> (RunResult, H) {
         connection::run(self.connection(), handler).await
     }
 
-    /// Submits commands for the handler at work from outside of its callbacks, for example when a timer of a
-    /// rate limit is due. Not to be called from within the handler.
+    /// Submits commands for the running handler from outside its callbacks, for example from a rate limiter's timer.
+    /// Must not be called from within the handler.
     pub fn submit_with<R>(&self, submit: impl FnOnce(&mut Submitter<'_>) -> R) -> R {
         self.connection().submit_with(submit)
     }
 
-    /// Ends the connection after what was submitted has been sent. Outstanding commands are lost.
+    /// Closes the connection once all submitted commands have been sent. Outstanding commands fail.
     pub fn close(&self) {
         self.connection().close();
     }
 
-    /// Ends the connection at once, because its controller is lost.
-    pub(crate) fn abandon(&self) {
-        self.connection().lose(Loss::Association, None);
+    /// Aborts the connection because the association has failed.
+    pub(crate) fn tear_down(&self) {
+        self.connection().disconnect(DisconnectReason::Association, None);
     }
 
-    /// Whether the connection is lost.
+    /// Returns whether the connection is lost.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.connection().loss().is_some()
+        self.connection().disconnect_reason().is_some()
     }
 
-    /// Ends when the connection is lost, with the reason.
+    /// Waits until the connection is lost and returns the cause.
     pub async fn lost(&self) -> HostError {
         self.connection().until_lost().await
     }

@@ -1,20 +1,18 @@
-//! A namespace that outlives its associations: reached over one path or several, with reads and writes that are sent
-//! again when a path fails them, as Linux multipath does.
+//! Multipath access to a namespace, with reconnects and retries modeled on Linux NVMe multipath.
 //!
-//! Every path has a controller of its own and is set up again when it is lost. Commands take one that is optimized, and
-//! stay on it. What happens to a command that fails:
+//! Each path has its own controller and reconnects when lost. Commands prefer an optimized path and keep using the same
+//! one. Failures are handled as follows:
 //!
-//! | error | then |
+//! | error | action |
 //! |---|---|
-//! | the connection is lost, or a path-related status | it is sent again as soon as any path can be used |
-//! | another status without Do Not Retry | it is sent again after a moment |
-//! | anything else | it is the command's result |
+//! | lost connection or path-related status | retry as soon as any path is usable |
+//! | other status without Do Not Retry | retry after a short delay |
+//! | anything else | return the error |
 //!
-//! A write whose connection is lost may have been carried out or not, and is sent again as Linux does it. That is right
-//! because of what both ends see to: here the lost connection is reset first, so that nothing of it arrives later;
-//! there a command never starts after its controller has ended, and replicas take nothing from a target that was
-//! replaced (PROTOCOL R6, R9). It is not right if somebody else writes the same blocks: a repeated write may follow
-//! another's.
+//! A write on a lost connection may or may not have been executed. Retrying it is safe because the original cannot take
+//! effect later: the host resets the connection first, the target starts no command after its controller is removed,
+//! and replicas reject writes from a demoted primary (PROTOCOL R6, R9). It is not safe if another host writes the same
+//! blocks, because the retry could overwrite that host's newer data.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -31,66 +29,66 @@ use crate::config::HostConfig;
 use crate::controller::Namespace;
 use crate::data::Payload;
 use crate::error::{HostError, ProtocolError};
-use crate::path::{BUSY_DELAY, Common, Path, Seen};
+use crate::path::{NamespaceInfo, Path, RETRY_DELAY, SessionState};
 use crate::queue::{Fua, IoQueue};
 
-/// Most paths to a namespace: each has a controller here and there. A volume has at most three.
+/// Maximum paths per session. Each path needs a controller; an Ashlar volume has at most three.
 pub const PATHS_MAX: usize = 16;
 
-/// The paths, and the tasks that keep them up. Dropping it ends both.
+/// A session's paths and their reconnect tasks. Dropping it stops the tasks.
 #[derive(Debug)]
 struct Paths {
-    common: Rc<Common>,
+    session: Rc<SessionState>,
     all: Vec<Rc<Path>>,
     tasks: Vec<JoinHandle<()>>,
-    /// Tells the tasks to end.
-    end: Rc<End>,
-    /// The path that commands took last.
+    /// Signals the tasks to stop.
+    stop: Rc<StopSignal>,
+    /// Index of the most recently used path.
     current: Cell<Option<usize>>,
     changes: Cell<u64>,
 }
 
 #[derive(Debug, Default)]
-struct End {
-    is_over: Cell<bool>,
-    over: Notify,
+struct StopSignal {
+    is_set: Cell<bool>,
+    notify: Notify,
 }
 
-impl End {
-    async fn comes(&self) {
-        while !self.is_over.get() {
-            self.over.notified().await;
+impl StopSignal {
+    async fn wait(&self) {
+        while !self.is_set.get() {
+            self.notify.notified().await;
         }
     }
 }
 
 impl Drop for Paths {
     fn drop(&mut self) {
-        self.end.is_over.set(true);
-        self.end.over.notify_all();
+        self.stop.is_set.set(true);
+        self.stop.notify.notify_all();
     }
 }
 
 impl Paths {
-    fn new(addresses: &[SocketAddr], common: Common) -> Self {
-        let (common, end) = (Rc::new(common), Rc::new(End::default()));
-        let of = |address: &SocketAddr| Rc::new(Path::new(*address, Rc::clone(&common)));
-        let all: Vec<_> = addresses.iter().map(of).collect();
-        let tend = |path: &Rc<Path>| {
-            let (path, end) = (Rc::clone(path), Rc::clone(&end));
+    fn new(addresses: &[SocketAddr], session: SessionState) -> Self {
+        let (session, stop) = (Rc::new(session), Rc::new(StopSignal::default()));
+        let new_path = |address: &SocketAddr| Rc::new(Path::new(*address, Rc::clone(&session)));
+        let all: Vec<_> = addresses.iter().map(new_path).collect();
+        let spawn_path = |path: &Rc<Path>| {
+            let (path, stop) = (Rc::clone(path), Rc::clone(&stop));
             spawn_join(async move {
-                // Whichever: only the end comes.
-                let _ = first(end.comes(), path.tend()).await;
+                // `run` never returns, so only the stop signal ends this.
+                let _ = first(stop.wait(), path.run()).await;
             })
         };
-        let tasks = all.iter().map(tend).collect();
-        Self { common, all, tasks, end, current: Cell::new(None), changes: Cell::new(0) }
+        let tasks = all.iter().map(spawn_path).collect();
+        Self { session, all, tasks, stop, current: Cell::new(None), changes: Cell::new(0) }
     }
 
-    /// The best path: an optimized one, if possible that of the last command.
+    /// Selects a usable path, preferring optimized paths and then the current one.
     fn best(&self) -> Option<(Rc<Path>, Rc<Association>)> {
         let current = self.current.get();
-        let usable = self.all.iter().enumerate().filter_map(|(index, path)| match path.access() {
+        let usable = self.all.iter().enumerate().filter_map(|(index, path)| match path.ana_state() {
             Some(AnaState::Optimized) => Some((2, Some(index) == current, Reverse(index))),
             Some(AnaState::NonOptimized) => Some((1, Some(index) == current, Reverse(index))),
             _ => None,
@@ -98,84 +96,88 @@ impl Paths {
         let (.., Reverse(index)) = usable.max()?;
         let path = self.all.get(index)?;
         if self.current.replace(Some(index)).is_some_and(|last| last != index) {
-            tracing::info!(address = %path.address, "commands take another path");
+            tracing::info!(address = %path.address, "switched to another path");
             self.changes.set(self.changes.get() + 1);
         }
         Some((Rc::clone(path), path.association()?))
     }
 
-    /// As [`Paths::best`], as soon as there is one.
+    /// Waits until [`Paths::best`] returns a path.
     async fn usable(&self) -> Result<(Rc<Path>, Rc<Association>), HostError> {
         loop {
             if let Some(best) = self.best() {
                 return Ok(best);
             }
-            self.hope()?;
-            self.common.changed.notified().await;
+            self.check_not_all_failed()?;
+            self.session.changed.notified().await;
         }
     }
 
-    /// An error if no path is worth waiting for. What a controller answered says more than that nobody did.
-    fn hope(&self) -> Result<(), HostError> {
-        let Some(refusals) = self.all.iter().map(|path| path.refusal()).collect::<Option<Vec<_>>>() else {
+    /// Returns an error if all paths have failed. Prefers a controller's rejection, which is more informative than a
+    /// connection error.
+    fn check_not_all_failed(&self) -> Result<(), HostError> {
+        let Some(failures) = self.all.iter().map(|path| path.failure()).collect::<Option<Vec<_>>>() else {
             return Ok(());
         };
-        refusals.into_iter().min_by_key(HostError::is_lost).map_or(Ok(()), Err)
+        failures.into_iter().min_by_key(HostError::is_lost).map_or(Ok(()), Err)
     }
 
-    /// Ends all associations in order.
+    /// Shuts down all associations gracefully.
     async fn close(mut self) -> Result<(), HostError> {
-        self.end.is_over.set(true);
-        self.end.over.notify_all();
+        self.stop.is_set.set(true);
+        self.stop.notify.notify_all();
         for task in std::mem::take(&mut self.tasks) {
-            // Only a stopping core drops it.
+            // Joining fails only if the core is stopping.
             let _ = task.await;
         }
-        // All at a time: one that is cut off takes long.
-        let ending: Vec<_> =
-            self.all.iter().filter_map(|path| path.take()).map(|one| spawn_join(end(one))).collect();
+        // Shut down concurrently, because an unreachable controller has to time out.
+        let shutdowns: Vec<_> = self
+            .all
+            .iter()
+            .filter_map(|path| path.take())
+            .map(|association| spawn_join(shut_down(association)))
+            .collect();
         let mut result = Ok(());
-        for one in ending {
-            result = result.and(one.await.unwrap_or(Ok(())));
+        for shutdown in shutdowns {
+            result = result.and(shutdown.await.unwrap_or(Ok(())));
         }
         result
     }
 }
 
-async fn end(association: Rc<Association>) -> Result<(), HostError> {
+async fn shut_down(association: Rc<Association>) -> Result<(), HostError> {
     match Rc::try_unwrap(association) {
         Ok(Association { controller, queues }) => {
             drop(queues);
             controller.shut_down().await
         }
-        // Somebody still uses it; it ends with its last user.
+        // Still in use; the association closes when its last reference is dropped.
         Err(_) => Ok(()),
     }
 }
 
-/// Reads and writes of one namespace that are repeated over all its paths until a deadline. Only for data that nobody
-/// else writes at the same time: see the module.
+/// Reads and writes a namespace, retrying across paths until a deadline. Not safe for blocks that another host writes
+/// concurrently, because a retry could overwrite newer data.
 #[derive(Debug)]
 pub struct Session {
     paths: Paths,
-    seen: Seen,
+    namespace_info: NamespaceInfo,
     limit: Duration,
-    next: Cell<usize>,
+    next_queue: Cell<usize>,
 }
 
 impl Session {
-    /// Connects to the subsystem at each address, and looks at the namespace. It is open as soon as one path is there;
-    /// others join when they lead to the same namespace (by NGUID, UUID and EUI64).
+    /// Connects to the subsystem at each address and returns as soon as one path is connected. Further paths are used
+    /// if they lead to the same namespace (by NGUID, UUID and EUI64).
     ///
-    /// Each command may take up to `limit`, repetitions included; then it ends with its last error. One that is under
-    /// way at that moment is waited for, for at most `config.io_timeout`.
+    /// Each command is retried for up to `limit` and then fails with its last error. An attempt that is in flight at
+    /// the deadline can take up to `config.io_timeout` longer.
     ///
     /// # Errors
-    /// That of an address, when the first attempt has failed at each, or for longer than `config.reconnect` has
-    /// patience if the namespace is awaited ([`Unknown`]); as for [`Controller::connect`] and
-    /// [`Controller::namespace`].
+    /// If the first attempt fails at every address; see [`Controller::connect`] and [`Controller::namespace`]. With
+    /// [`MissingNamespace::Wait`], a missing namespace is retried until `config.reconnect` gives up.
     ///
-    /// [`Unknown`]: crate::Unknown
+    /// [`MissingNamespace::Wait`]: crate::MissingNamespace::Wait
     /// [`Controller::connect`]: crate::Controller::connect
     /// [`Controller::namespace`]: crate::Controller::namespace
     pub async fn open(
@@ -186,149 +188,149 @@ impl Session {
         limit: Duration,
     ) -> Result<Self, HostError> {
         if addresses.is_empty() || addresses.len() > PATHS_MAX {
-            let (value, most) = (addresses.len() as u64, PATHS_MAX as u64);
-            return Err(HostError::Limit { what: "paths to a namespace", value, most });
+            let (value, max) = (addresses.len() as u64, PATHS_MAX as u64);
+            return Err(HostError::Limit { parameter: "number of paths", value, max });
         }
-        let (seen, changed) = (RefCell::default(), Notify::new());
-        let paths = Paths::new(addresses, Common { subsystem, nsid, config, seen, changed });
+        let (namespace_info, changed) = (RefCell::default(), Notify::new());
+        let paths = Paths::new(addresses, SessionState { subsystem, nsid, config, namespace_info, changed });
         loop {
-            let seen = paths.common.seen.borrow().clone();
-            if let Some(seen) = seen {
-                return Ok(Self { paths, seen, limit, next: Cell::new(0) });
+            let namespace_info = paths.session.namespace_info.borrow().clone();
+            if let Some(namespace_info) = namespace_info {
+                return Ok(Self { paths, namespace_info, limit, next_queue: Cell::new(0) });
             }
-            paths.hope()?;
-            paths.common.changed.notified().await;
+            paths.check_not_all_failed()?;
+            paths.session.changed.notified().await;
         }
     }
 
-    /// The namespace, as it was when the session was opened.
+    /// Returns the namespace as identified when the session was opened.
     #[must_use]
     pub fn namespace(&self) -> &Namespace {
-        &self.seen.namespace
+        &self.namespace_info.namespace
     }
 
-    /// Most data of one read or write, in bytes; a multiple of the block size.
+    /// Returns the maximum size of a read or write in bytes, a multiple of the block size.
     #[must_use]
     pub fn transfer_max(&self) -> u32 {
-        self.seen.transfer_max
+        self.namespace_info.transfer_max
     }
 
-    /// Commands that can be outstanding at the same time over all queues of a path.
+    /// Returns the total queue depth of one path.
     #[must_use]
     pub fn depth(&self) -> usize {
-        self.seen.depth
+        self.namespace_info.depth
     }
 
-    /// Associations set up after the first of each path.
+    /// Returns the number of reconnects across all paths.
     #[must_use]
     pub fn reconnects(&self) -> u64 {
         self.paths.all.iter().map(|path| path.connections().saturating_sub(1)).sum()
     }
 
-    /// How often commands went on over another path.
+    /// Returns how many times I/O has switched to another path.
     #[must_use]
     pub fn path_changes(&self) -> u64 {
         self.paths.changes.get()
     }
 
-    /// Each address, and how the namespace can be reached there; nothing while that is not known.
+    /// Returns each path's address and its ANA state, if known.
     #[must_use]
     pub fn paths(&self) -> Vec<(SocketAddr, Option<AnaState>)> {
-        self.paths.all.iter().map(|path| (path.address, path.access())).collect()
+        self.paths.all.iter().map(|path| (path.address, path.ana_state())).collect()
     }
 
-    /// Sends a command until it succeeds, fails for good, or the time is up.
-    async fn repeat<T>(
-        &self,
-        attempt: impl AsyncFn(IoQueue) -> Result<T, HostError>,
-    ) -> Result<T, HostError> {
+    /// Retries a command until it succeeds, fails permanently, or the deadline passes.
+    async fn retry<T>(&self, attempt: impl AsyncFn(IoQueue) -> Result<T, HostError>) -> Result<T, HostError> {
         let deadline = now() + self.limit;
-        let mut last = None;
+        let mut last_error = None;
         loop {
             let error = match timeout(deadline - now(), self.paths.usable()).await {
-                Err(_) => return Err(last.unwrap_or(HostError::NoPath(self.limit))),
-                Ok(Err(error)) => return Err(last.unwrap_or(error)),
+                Err(_) => return Err(last_error.unwrap_or(HostError::NoPath(self.limit))),
+                Ok(Err(error)) => return Err(last_error.unwrap_or(error)),
                 Ok(Ok((path, association))) => {
                     let queue = self.queue(&association)?;
                     // Commands in flight do not keep an association alive.
                     drop(association);
                     match attempt(queue).await {
                         Ok(result) => return Ok(result),
-                        Err(error) if error.is_of_path() && !error.is_lost() && error.may_pass() => {
-                            path.doubt();
+                        Err(error) if error.is_path_error() && !error.is_lost() && error.is_retryable() => {
+                            path.invalidate_ana_state();
                             error
                         }
                         Err(error) => error,
                     }
                 }
             };
-            if !error.may_pass() || now() >= deadline {
+            if !error.is_retryable() || now() >= deadline {
                 return Err(error);
             }
-            if !error.is_of_path() {
-                sleep(BUSY_DELAY).await;
+            if !error.is_path_error() {
+                sleep(RETRY_DELAY).await;
             }
-            last = Some(error);
+            last_error = Some(error);
         }
     }
 
-    /// The next queue in turn.
+    /// Selects a queue in round-robin order.
     fn queue(&self, association: &Association) -> Result<IoQueue, HostError> {
-        let turn = self.next.get();
-        self.next.set(turn.wrapping_add(1));
+        let counter = self.next_queue.get();
+        self.next_queue.set(counter.wrapping_add(1));
         let queues = &association.queues;
-        let queue = turn.checked_rem(queues.len()).and_then(|index| queues.get(index)).cloned();
-        // A path without queues is none: see `Seen`.
-        queue.ok_or_else(|| ProtocolError::Content { what: "number of I/O queues", value: 0 }.into())
+        let queue = counter.checked_rem(queues.len()).and_then(|index| queues.get(index)).cloned();
+        // `NamespaceInfo::identify` rejects paths without I/O queues.
+        queue.ok_or_else(|| ProtocolError::InvalidData { field: "number of I/O queues", value: 0 }.into())
     }
 
     fn blocks(&self, len: u32) -> Result<u32, HostError> {
         let block = self.namespace().block_bytes;
         if len == 0 || !len.is_multiple_of(block) || len > self.transfer_max() {
-            let (value, most) = (u64::from(len), u64::from(self.transfer_max()));
-            return Err(HostError::Limit { what: "bytes of whole blocks in one transfer", value, most });
+            let (value, max) = (u64::from(len), u64::from(self.transfer_max()));
+            return Err(HostError::Limit {
+                parameter: "transfer length (must be a nonzero multiple of the block size)",
+                value,
+                max,
+            });
         }
         Ok(len / block)
     }
 
-    /// Reads `len` bytes from block `slba` on, repeated until the deadline. `len` is a multiple of the block
-    /// size.
+    /// Reads `len` bytes starting at block `slba`, with retries. `len` must be a multiple of the block size.
     ///
     /// # Errors
-    /// What no repetition helps against, or the last error when the time is up.
+    /// A non-retryable error, or the last error when the deadline passes.
     pub async fn read(&self, slba: Lba, len: u32) -> Result<IoBuf, HostError> {
         let (blocks, nsid) = (self.blocks(len)?, self.namespace().nsid);
-        self.repeat(async |queue| {
+        self.retry(async |queue| {
             let buffer = IoBuf::take(len as usize).unwrap_or_else(|| IoBuf::heap(len as usize));
             queue.read(nsid, slba, blocks, buffer).await
         })
         .await
     }
 
-    /// Writes `payload` from block `slba` on, repeated until the deadline. After an error it may have been carried out
-    /// or not.
+    /// Writes `payload` starting at block `slba`, with retries. After an error, the write may or may not have been
+    /// executed.
     ///
     /// # Errors
-    /// As for [`Session::read`].
+    /// See [`Session::read`].
     pub async fn write(&self, slba: Lba, payload: Payload, fua: Fua) -> Result<(), HostError> {
         let (blocks, nsid) = (self.blocks(payload.len)?, self.namespace().nsid);
-        self.repeat(async |queue| queue.write(nsid, slba, blocks, payload.clone(), fua).await).await
+        self.retry(async |queue| queue.write(nsid, slba, blocks, payload.clone(), fua).await).await
     }
 
-    /// Flushes the namespace. If the association was lost since the writes that it is for, those are not
-    /// repeated: whether they are kept is the controller's promise.
+    /// Flushes the namespace. Writes that completed on an association that has since been lost are not resent; their
+    /// durability is the target's responsibility.
     ///
     /// # Errors
-    /// As for [`Session::read`].
+    /// See [`Session::read`].
     pub async fn flush(&self) -> Result<(), HostError> {
         let nsid = self.namespace().nsid;
-        self.repeat(async |queue| queue.flush(nsid).await).await
+        self.retry(async |queue| queue.flush(nsid).await).await
     }
 
-    /// Orderly end.
+    /// Shuts down all controllers and closes the session.
     ///
     /// # Errors
-    /// If a controller does not report its shutdown as complete.
+    /// If a controller does not report that shutdown is complete.
     pub async fn close(self) -> Result<(), HostError> {
         self.paths.close().await
     }

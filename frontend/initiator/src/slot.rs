@@ -6,36 +6,36 @@ use ashlar_nvme::status::StatusField;
 use ashlar_reactor::IoBuf;
 
 use crate::data::{Payload, Sink};
-use crate::load::{Outcome, Token};
+use crate::handler::{Outcome, Token};
 
-/// Bits of a command identifier that hold the slot's number. The others count its uses, so that an answer to
-/// an earlier command of the slot is noticed. No slot has the number FFFh, so no identifier is FFFFh.
+/// Bits of a command identifier that hold the slot index. The rest are a generation counter that detects stale
+/// responses. No slot has index FFFh, so the identifier is never FFFFh.
 pub(crate) const SLOT_BITS: u32 = 12;
 
 const SLOT_MASK: u16 = (1 << SLOT_BITS) - 1;
 
-/// Number of the slot that a command identifier names.
+/// Returns the slot index encoded in a command identifier.
 pub(crate) fn index_of(cid: u16) -> usize {
     usize::from(cid & SLOT_MASK)
 }
 
-/// Who is told when the command ends.
+/// The recipient of a command's completion.
 #[derive(Debug)]
 pub(crate) enum Owner {
-    /// Nobody: the future was dropped, or the slot is free.
-    Nobody,
+    /// The future was dropped, or the slot is free.
+    Detached,
     /// The handler.
     Handler(Token),
     /// A future.
     Future(Option<Waker>),
 }
 
-/// How the command's data moves.
+/// The data transfer that follows the command capsule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Movement {
-    /// There is none, or it went in the capsule.
-    Done,
-    /// To the controller, when it asks for it.
+pub(crate) enum DataPhase {
+    /// No data, or in-capsule data.
+    Absent,
+    /// Host to controller, in response to R2Ts.
     Out,
     /// From the controller.
     In,
@@ -45,27 +45,27 @@ pub(crate) enum Movement {
 pub(crate) enum Phase {
     Free,
     Active,
-    /// The response came while data that the controller had asked for was still to be sent.
-    Answered(StatusField, u64),
-    /// The outcome waits for the future.
-    Ended(Outcome, u64),
+    /// The response arrived before all data requested by R2T was sent.
+    EarlyResponse(StatusField, u64),
+    /// Completed, but the future has not taken the outcome yet.
+    Completed(Outcome, u64),
 }
 
 #[derive(Debug)]
 pub(crate) struct Slot {
     pub(crate) cid: u16,
     pub(crate) phase: Phase,
-    pub(crate) movement: Movement,
-    /// The data's digest was wrong.
-    pub(crate) damaged: bool,
-    /// Requests for data that are not answered yet.
-    pub(crate) requests: u32,
-    /// Bytes of data.
+    pub(crate) data_phase: DataPhase,
+    /// A data digest did not match.
+    pub(crate) digest_mismatch: bool,
+    /// Number of R2Ts whose data has not been fully sent.
+    pub(crate) pending_r2ts: u32,
+    /// The transfer length in bytes.
     pub(crate) len: u32,
-    /// Bytes received, or asked for.
-    pub(crate) moved: u32,
-    /// The watch's count when it was submitted.
-    pub(crate) epoch: u32,
+    /// Bytes received, or requested by R2T.
+    pub(crate) transferred: u32,
+    /// The watchdog tick at submission.
+    pub(crate) submit_tick: u32,
     pub(crate) owner: Owner,
     pub(crate) payload: Option<Payload>,
     pub(crate) sink: Sink,
@@ -76,19 +76,19 @@ impl Slot {
         Self {
             cid: index,
             phase: Phase::Free,
-            movement: Movement::Done,
-            damaged: false,
-            requests: 0,
+            data_phase: DataPhase::Absent,
+            digest_mismatch: false,
+            pending_r2ts: 0,
             len: 0,
-            moved: 0,
-            epoch: 0,
-            owner: Owner::Nobody,
+            transferred: 0,
+            submit_tick: 0,
+            owner: Owner::Detached,
             payload: None,
             sink: Sink::Discard,
         }
     }
 
-    /// The identifier of the slot's next command.
+    /// Advances the generation and returns the new command identifier.
     pub(crate) fn next_cid(&mut self) -> u16 {
         self.cid = self.cid.wrapping_add(1 << SLOT_BITS);
         self.cid
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slots_identifiers_differ_in_sixteen_uses_and_never_are_ffff() {
+    fn command_ids_are_unique_for_16_generations_and_never_ffff() {
         let last = 4094;
         let mut slot = Slot::new(last);
         let mut seen = std::collections::BTreeSet::new();

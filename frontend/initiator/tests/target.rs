@@ -1,15 +1,15 @@
-//! The host and the target together: every command with its data, over each framing, and through cut
-//! connections.
+//! Tests of the host against the real target: all commands, each framing option, and dropped connections.
 
-mod cut;
+mod proxy;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_initiator::{
-    Aborted, Association, Controller, Data, Deac, Done, FlowControl, Fua, Handler, HostConfig, HostError,
-    IoQueue, Loss, Payload, ReconnectPolicy, Refused, Session, Sink, Submitter, Token, discover,
+    Aborted, Association, CompletedCommand, Controller, Data, Deac, DisconnectReason, FlowControl, Fua,
+    Handler, HostConfig, HostError, IoQueue, Payload, ReconnectPolicy, Session, Sink, SubmitError, Submitter,
+    Token, discover,
 };
 use ashlar_nvme::admin::GetLogPageCommand;
 use ashlar_nvme::event::AsyncEvent;
@@ -28,15 +28,15 @@ use uuid::Uuid;
 const NSID: Nsid = Nsid(1);
 const BLOCK: usize = 4096;
 const BLOCKS: u64 = 16 * 1024;
-/// Nothing here takes longer unless it hangs.
-const LIMIT: Duration = Duration::from_secs(60);
+/// Upper bound that only a hang exceeds.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn subsystem() -> Nqn {
-    Nqn::parse("nqn.2014-08.org.example:both").expect("an NQN")
+    Nqn::parse("nqn.2014-08.org.example:both").expect("parse NQN")
 }
 
 fn config() -> HostConfig {
-    let host_nqn = Nqn::parse("nqn.2014-08.org.example:host").expect("an NQN");
+    let host_nqn = Nqn::parse("nqn.2014-08.org.example:host").expect("parse NQN");
     HostConfig::new(host_nqn, HostId([7; 16]))
 }
 
@@ -53,64 +53,67 @@ fn namespace(nsid: u32) -> NewNamespace {
 
 async fn memory(bytes: u64) -> AnyOpener {
     let source = BackendSource::Memory { bytes, memory_max: None };
-    AnyOpener::prepare(source.hold().expect("it has a size"), 1).await.expect("memory is there")
+    AnyOpener::prepare(source.claim().expect("create memory backend"), 1).await.expect("prepare backend")
 }
 
 /// A running target with one namespace of 64 MiB of memory.
-struct Served {
+struct TargetFixture {
     cores: Cores,
     target: Arc<Target<AnyOpener>>,
     address: SocketAddr,
 }
 
-impl Served {
+impl TargetFixture {
     fn start() -> Self {
-        let cores = Cores::start(&CoresConfig::floating(1)).expect("a core");
+        let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
         let handle = cores.handle();
         let serve = move || async move {
-            let target = Target::start(handle).await.expect("it starts");
+            let target = Target::start(handle).await.expect("start target");
             let (serial, model, hosts) = ("1".to_owned(), "Ashlar".to_owned(), HostAccess::Any);
             target
                 .add_subsystem(NewSubsystem { nqn: subsystem(), serial, model, hosts })
                 .await
-                .expect("a subsystem");
+                .expect("add subsystem");
             let opener = memory(BLOCKS * BLOCK as u64).await;
-            target.add_namespace(&subsystem(), namespace(1), opener).await.expect("a namespace");
+            target.add_namespace(&subsystem(), namespace(1), opener).await.expect("add namespace");
             let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
             let portal = Portal { listen, advertise: None, port_id: 1, discovery_only: false };
-            let address = target.add_portal(portal).await.expect("a portal");
+            let address = target.add_portal(portal).await.expect("add portal");
             (Arc::new(target), address)
         };
-        let (target, address) = cores.handle().run_on(CoreId(0), serve).wait().expect("it runs");
+        let (target, address) = cores.handle().run_on(CoreId(0), serve).wait().expect("run on core");
         Self { cores, target, address }
     }
 
-    /// Runs `host` on a core of its own, then stops both ends clean.
+    /// Runs `host` on its own core, then stops both sides and checks for leaks.
     fn with_host<F, Fut>(self, host: F)
     where
         F: FnOnce(SocketAddr, Arc<Target<AnyOpener>>) -> Fut + Send + 'static,
         Fut: Future<Output = ()> + 'static,
     {
-        let cores = Cores::start(&CoresConfig::floating(1)).expect("a core");
+        let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
         let (address, target) = (self.address, Arc::clone(&self.target));
-        let limited = move || async move { timeout(LIMIT, host(address, target)).await };
-        let ended = cores.handle().run_on(CoreId(0), limited).wait().expect("it runs");
-        ended.expect("the host ends in time");
-        cores.stop(LIMIT).expect("nothing of the host is left over");
+        let with_timeout = move || async move { timeout(TIMEOUT, host(address, target)).await };
+        let result = cores.handle().run_on(CoreId(0), with_timeout).wait().expect("run on core");
+        result.expect("host finishes before the timeout");
+        cores.stop(TIMEOUT).expect("stop host cores without leaks");
         let target = self.target;
-        let stop = move || async move { target.stop().await.expect("it stops") };
-        self.cores.handle().run_on(CoreId(0), stop).wait().expect("it runs");
-        self.cores.stop(LIMIT).expect("nothing of the target is left over");
+        let stop = move || async move { target.stop().await.expect("stop target") };
+        self.cores.handle().run_on(CoreId(0), stop).wait().expect("run on core");
+        self.cores.stop(TIMEOUT).expect("stop target cores without leaks");
     }
 }
 
-/// Repeats what a lost connection interrupted: a target whose core ran late closes its connections (PROTOCOL
-/// R9), and on a busy machine that happens. No other loss is put up with.
-async fn persist<T>(mut attempt: impl AsyncFnMut() -> Result<T, HostError>) -> T {
+/// Retries `attempt` if the target closes the connection, which it does after a CPU stall on a loaded machine (PROTOCOL
+/// R9). Panics on any other error.
+async fn retry_on_disconnect<T>(mut attempt: impl AsyncFnMut() -> Result<T, HostError>) -> T {
     loop {
         match attempt().await {
             Ok(result) => return result,
-            Err(HostError::ConnectionLost { cause: Loss::ClosedByPeer | Loss::Io(_), .. }) => {}
+            Err(HostError::ConnectionLost {
+                cause: DisconnectReason::ClosedByPeer | DisconnectReason::Io(_),
+                ..
+            }) => {}
             Err(error) => panic!("{error}"),
         }
     }
@@ -139,7 +142,7 @@ async fn all_commands(queue: &IoQueue) -> Result<(), HostError> {
     for blocks in [1, 2, 4, 5, 8, 31, 32, 33, 255, 256] {
         let data = pattern(blocks, blocks as usize * BLOCK);
         queue.write(NSID, Lba(lba), blocks, payload(&data), Fua::No).await?;
-        assert!(read(queue, lba, blocks).await? == data, "{blocks} blocks come back");
+        assert!(read(queue, lba, blocks).await? == data, "read back {blocks} blocks");
         queue.compare(NSID, Lba(lba), blocks, payload(&data)).await?;
         lba += u64::from(blocks);
     }
@@ -148,23 +151,23 @@ async fn all_commands(queue: &IoQueue) -> Result<(), HostError> {
     let (old, new) = (pattern(1, BLOCK), pattern(1000, BLOCK));
     queue.compare_and_write(NSID, Lba(0), 1, payload(&old), payload(&new)).await?;
     assert!(read(queue, 0, 1).await? == new);
-    let lost = queue.compare_and_write(NSID, Lba(0), 1, payload(&old), payload(&old)).await;
-    assert_eq!(status(lost), Some(Status::COMPARE_FAILURE));
+    let mismatch = queue.compare_and_write(NSID, Lba(0), 1, payload(&old), payload(&old)).await;
+    assert_eq!(status(mismatch), Some(Status::COMPARE_FAILURE));
     assert!(read(queue, 0, 1).await? == new, "a failed comparison writes nothing");
     let other = queue.compare(NSID, Lba(0), 1, payload(&old)).await;
     assert_eq!(status(other), Some(Status::COMPARE_FAILURE));
     queue.write_zeroes(NSID, Lba(1), 2, Deac::Yes).await?;
     assert!(read(queue, 1, 2).await?.iter().all(|byte| *byte == 0));
     queue.deallocate(NSID, &[DsmRange::new(Lba(0), 1), DsmRange::new(Lba(9), 3)]).await?;
-    assert!(read(queue, 0, 1).await?.iter().all(|byte| *byte == 0), "memory forgets what is discarded");
+    assert!(read(queue, 0, 1).await?.iter().all(|byte| *byte == 0), "deallocated blocks read as zeroes");
     let beyond = read(queue, BLOCKS - 1, 2).await;
     assert_eq!(status(beyond), Some(Status::LBA_OUT_OF_RANGE));
     Ok(())
 }
 
 fn all_commands_work(config: HostConfig) {
-    Served::start().with_host(|address, _| async move {
-        persist(async || {
+    TargetFixture::start().with_host(|address, _| async move {
+        retry_on_disconnect(async || {
             let host = Association::connect(address, &subsystem(), &config).await?;
             let Association { controller, queues } = host;
             assert_eq!(queues.len(), usize::from(config.io_queues));
@@ -209,11 +212,11 @@ fn all_commands_work_without_in_capsule_data_on_a_tiny_queue() {
 }
 
 #[test]
-fn admin_commands_and_discovery_answer() {
-    Served::start().with_host(|address, _| async move {
-        let log = persist(async || discover(address, &config()).await).await;
+fn admin_commands_and_discovery_succeed() {
+    TargetFixture::start().with_host(|address, _| async move {
+        let log = retry_on_disconnect(async || discover(address, &config()).await).await;
         assert!(log.entries.iter().any(|entry| entry.subsystem() == Ok(subsystem())), "{log:?}");
-        persist(async || {
+        retry_on_disconnect(async || {
             let controller = Controller::connect(address, &subsystem(), &config()).await?;
             assert_eq!(controller.active_namespaces().await?, [NSID]);
             let namespace = controller.namespace(NSID).await?;
@@ -226,7 +229,11 @@ fn admin_commands_and_discovery_answer() {
             let log = GetLogPageCommand::new(LogId::ErrorInformation, 0, 64 * 64);
             assert_eq!(controller.log_page(log, Nsid::BROADCAST).await?.len(), 64 * 64);
             controller.keep_alive().await?;
-            assert_eq!(controller.abort(Qid(1), CommandId(5)).await?, Aborted::No, "there is none");
+            assert_eq!(
+                controller.abort(Qid(1), CommandId(5)).await?,
+                Aborted::No,
+                "the command does not exist"
+            );
             controller.shut_down().await
         })
         .await;
@@ -235,18 +242,18 @@ fn admin_commands_and_discovery_answer() {
 
 #[test]
 fn added_namespace_is_announced_by_an_event() {
-    Served::start().with_host(|address, target| async move {
-        persist(async || {
+    TargetFixture::start().with_host(|address, target| async move {
+        retry_on_disconnect(async || {
             let controller = Controller::connect(address, &subsystem(), &config()).await?;
             // The request is outstanding before anything changes, and is kept when its future is dropped.
             let early = timeout(Duration::from_millis(20), controller.next_event()).await;
             assert!(!matches!(early, Ok(Ok(_))), "nothing has happened yet");
             let opener = memory(1 << 20).await;
-            target.add_namespace(&subsystem(), namespace(2), opener).await.expect("it is added");
+            target.add_namespace(&subsystem(), namespace(2), opener).await.expect("add namespace");
             let event = controller.next_event().await;
             let list = controller.active_namespaces().await;
-            target.remove_namespace(&subsystem(), Nsid(2)).await.expect("it is removed");
-            assert_eq!(event?.known, Some(AsyncEvent::NamespaceAttributeChanged));
+            target.remove_namespace(&subsystem(), Nsid(2)).await.expect("remove namespace");
+            assert_eq!(event?.decoded, Some(AsyncEvent::NamespaceAttributeChanged));
             assert_eq!(list?, [NSID, Nsid(2)]);
             Ok(())
         })
@@ -254,24 +261,24 @@ fn added_namespace_is_announced_by_an_event() {
     });
 }
 
-/// Reads everything once, `depth` at a time, and writes nothing.
+/// Writes `payload` to 4096 blocks, or reads and verifies them, keeping the queue full.
 struct Sweep {
     next: u64,
-    right: u64,
+    succeeded: u64,
     payload: Option<Payload>,
 }
 
 impl Sweep {
     fn submit(&mut self, queue: &mut Submitter<'_>) {
-        while queue.room() > 0 && self.next < 4096 {
+        while queue.free_slots() > 0 && self.next < 4096 {
             let (token, lba) = (Token(self.next), Lba(self.next));
-            let taken = match &self.payload {
+            let submitted = match &self.payload {
                 Some(payload) => queue.write(token, NSID, lba, 1, payload),
                 None => queue.read(token, NSID, lba, 1, BLOCK as u32, Sink::Handler),
             };
-            match taken {
+            match submitted {
                 Ok(()) => self.next += 1,
-                Err(Refused::Lost) => return,
+                Err(SubmitError::Lost) => return,
                 Err(full) => panic!("{full}"),
             }
         }
@@ -288,8 +295,8 @@ impl Handler for Sweep {
         assert!(expected[offset as usize..offset as usize + bytes.len()] == *bytes);
     }
 
-    fn complete(&mut self, queue: &mut Submitter<'_>, done: Done) {
-        self.right += u64::from(done.is_success());
+    fn complete(&mut self, queue: &mut Submitter<'_>, done: CompletedCommand) {
+        self.succeeded += u64::from(done.is_success());
         self.submit(queue);
     }
 }
@@ -297,13 +304,13 @@ impl Handler for Sweep {
 #[test]
 fn handler_keeps_a_full_queue_busy_until_everything_is_done() {
     let config = HostConfig { flow_control: FlowControl::Disabled, ..config() };
-    Served::start().with_host(|address, _| async move {
-        persist(async || {
+    TargetFixture::start().with_host(|address, _| async move {
+        retry_on_disconnect(async || {
             let host = Association::connect(address, &subsystem(), &config).await?;
             for payload in [Some(payload(&pattern(77, BLOCK))), None] {
-                let (result, sweep) = host.queues[0].run(Sweep { next: 0, right: 0, payload }).await;
+                let (result, sweep) = host.queues[0].run(Sweep { next: 0, succeeded: 0, payload }).await;
                 result?;
-                assert_eq!(sweep.right, 4096);
+                assert_eq!(sweep.succeeded, 4096);
             }
             Ok(())
         })
@@ -313,19 +320,19 @@ fn handler_keeps_a_full_queue_busy_until_everything_is_done() {
 
 #[test]
 fn queues_of_one_controller_work_on_several_cores() {
-    let served = Served::start();
-    let address = served.address;
-    let cores = Cores::start(&CoresConfig::floating(2)).expect("cores");
+    let fixture = TargetFixture::start();
+    let address = fixture.address;
+    let cores = Cores::start(&CoresConfig::unpinned(2)).expect("start cores");
     let handle = cores.handle();
     let host = move || async move {
-        persist(async || {
+        retry_on_disconnect(async || {
             let config = HostConfig { io_queues: 2, ..config() };
             let controller = Controller::connect(address, &subsystem(), &config).await?;
             let mut others = Vec::new();
             for core in handle.ids() {
-                let (ticket, qid) = (controller.ticket(), Qid(core.0 + 1));
+                let (connector, qid) = (controller.connector(), Qid(core.0 + 1));
                 others.push(handle.run_on(core, move || async move {
-                    let queue = IoQueue::connect(&ticket, qid).await?;
+                    let queue = IoQueue::connect(&connector, qid).await?;
                     let (lba, data) = (u64::from(qid.0) * 100, pattern(u32::from(qid.0), BLOCK));
                     queue.write(NSID, Lba(lba), 1, payload(&data), Fua::No).await?;
                     assert!(read(&queue, lba, 1).await? == data);
@@ -333,27 +340,27 @@ fn queues_of_one_controller_work_on_several_cores() {
                 }));
             }
             for other in others {
-                other.await.expect("it runs to its end")?;
+                other.await.expect("join task")?;
             }
             Ok(())
         })
         .await;
     };
-    cores.handle().run_on(CoreId(0), host).wait().expect("it runs");
-    cores.stop(LIMIT).expect("nothing is left over");
-    served.with_host(|_, _| async {});
+    cores.handle().run_on(CoreId(0), host).wait().expect("run on core");
+    cores.stop(TIMEOUT).expect("stop cores without leaks");
+    fixture.with_host(|_, _| async {});
 }
 
 #[test]
-fn session_survives_cuts_and_finds_every_byte_again() {
-    let served = Served::start();
-    let proxy = cut::Proxy::start(served.address);
-    let (address, cutter) = (proxy.address(), proxy.cutter());
-    served.with_host(move |_, _| async move {
-        let reconnect = ReconnectPolicy { first_delay: Duration::from_millis(5), ..Default::default() };
+fn session_preserves_data_across_disconnects() {
+    let fixture = TargetFixture::start();
+    let proxy = proxy::Proxy::start(fixture.address);
+    let (address, faults) = (proxy.address(), proxy.fault_injector());
+    fixture.with_host(move |_, _| async move {
+        let reconnect = ReconnectPolicy { initial_backoff: Duration::from_millis(5), ..Default::default() };
         let config = HostConfig { io_queues: 2, reconnect, ..config() };
-        let open = async || Session::open(&[address], subsystem(), NSID, config.clone(), LIMIT).await;
-        let session = persist(open).await;
+        let open = async || Session::open(&[address], subsystem(), NSID, config.clone(), TIMEOUT).await;
+        let session = retry_on_disconnect(open).await;
         let session = std::rc::Rc::new(session);
         let mut tasks = Vec::new();
         for task in 0..4_u32 {
@@ -362,38 +369,38 @@ fn session_survives_cuts_and_finds_every_byte_again() {
                 for round in 0..50_u32 {
                     let lba = Lba(u64::from(task * 1000 + round * 8));
                     let data = pattern(task << 16 | round, 8 * BLOCK);
-                    session.write(lba, payload(&data), Fua::No).await.expect("it succeeds in the end");
-                    let back = session.read(lba, 8 * BLOCK as u32).await.expect("it succeeds in the end");
-                    assert!(back[..] == data[..], "task {task}, round {round}");
+                    session.write(lba, payload(&data), Fua::No).await.expect("write with retries");
+                    let read_back = session.read(lba, 8 * BLOCK as u32).await.expect("read with retries");
+                    assert!(read_back[..] == data[..], "task {task}, round {round}");
                 }
             }));
         }
         let done = std::rc::Rc::new(std::cell::Cell::new(false));
-        let cutting = spawn_join({
+        let fault_task = spawn_join({
             let done = std::rc::Rc::clone(&done);
             async move {
-                // Cut first, so that at least one cut happens.
+                // Disconnect before sleeping, so that it happens at least once.
                 while !done.get() {
-                    cutter.cut();
+                    faults.disconnect_all();
                     ashlar_reactor::sleep(Duration::from_millis(40)).await;
                 }
             }
         });
         for task in tasks {
-            task.await.expect("it runs to its end");
+            task.await.expect("join task");
         }
         done.set(true);
-        cutting.await.expect("it ends");
+        fault_task.await.expect("join task");
         for task in 0..4_u32 {
             for round in 0..50_u32 {
                 let lba = Lba(u64::from(task * 1000 + round * 8));
-                let back = session.read(lba, 8 * BLOCK as u32).await.expect("it is read");
-                assert!(back[..] == pattern(task << 16 | round, 8 * BLOCK)[..]);
+                let read_back = session.read(lba, 8 * BLOCK as u32).await.expect("read");
+                assert!(read_back[..] == pattern(task << 16 | round, 8 * BLOCK)[..]);
             }
         }
-        assert!(session.reconnects() > 0, "connections were cut");
-        let session = std::rc::Rc::into_inner(session).expect("nobody else uses it");
-        session.flush().await.expect("it succeeds");
+        assert!(session.reconnects() > 0, "expected at least one reconnect");
+        let session = std::rc::Rc::into_inner(session).expect("session has no other references");
+        session.flush().await.expect("run command");
         drop(session.close().await);
     });
     drop(proxy);
@@ -401,13 +408,13 @@ fn session_survives_cuts_and_finds_every_byte_again() {
 
 #[test]
 fn abort_finds_a_command_by_its_identifier() {
-    Served::start().with_host(|address, _| async move {
-        persist(async || {
+    TargetFixture::start().with_host(|address, _| async move {
+        retry_on_disconnect(async || {
             let host = Association::connect(address, &subsystem(), &config()).await?;
             let flush = ashlar_nvme::nvm::flush(CommandId(0), NSID);
             let pending = host.queues[0].submit(flush, Data::None).await?;
             let aborted = host.controller.abort(Qid(1), pending.command_id()).await?;
-            // It may have ended before; either answer is one, and the command's own outcome agrees with it.
+            // Abort races with completion. Either result is valid as long as the command's status agrees.
             match (aborted, pending.await) {
                 (Aborted::Yes, Err(error)) if error.status() == Some(Status::ABORT_REQUESTED) => Ok(()),
                 (Aborted::No, Ok(_)) => Ok(()),

@@ -1,4 +1,4 @@
-//! What fuzzer and corpus replay do with any bytes: decode them as everything, and check what must then hold.
+//! Harness shared by the fuzzer and the corpus test: runs every decoder on arbitrary bytes and checks invariants.
 
 use ashlar_nvme::admin::*;
 use ashlar_nvme::command::*;
@@ -15,7 +15,7 @@ use ashlar_nvme::pdu::*;
 use ashlar_nvme::sgl::*;
 use ashlar_nvme::wire::{DecodeError, Wire};
 
-/// Decodes `data` in every way there is. Panics where a promise of the crate does not hold.
+/// Runs every decoder on `data`. Panics if an invariant is violated.
 pub(crate) fn decode_everything(data: &[u8]) {
     structures(data);
     let Some((setup, rest)) = data.split_first_chunk::<8>() else { return };
@@ -28,11 +28,11 @@ pub(crate) fn decode_everything(data: &[u8]) {
 
 fn structure<T: Wire>(data: &[u8]) {
     match <T as Wire>::ref_from(data) {
-        Ok(t) => assert_eq!(Some(t.bytes()), data.get(..T::SIZE), "{} changes its bytes", T::NAME),
+        Ok(t) => assert_eq!(Some(t.bytes()), data.get(..T::SIZE), "{} does not round-trip", T::NAME),
         Err(e) => {
             let want = DecodeError::Truncated { what: T::NAME, need: T::SIZE, have: data.len() };
             assert_eq!(e, want);
-            assert!(data.len() < T::SIZE, "{} refuses enough bytes", T::NAME);
+            assert!(data.len() < T::SIZE, "{} rejected input of sufficient length", T::NAME);
         }
     }
 }
@@ -53,7 +53,7 @@ fn structures(data: &[u8]) {
     each!(data, H2cData, C2hData, R2t);
 }
 
-/// Rules that 8 bytes choose; every combination can be reached.
+/// Derives header rules from 8 input bytes; every combination is reachable.
 fn rules(setup: &[u8; 8]) -> HeaderRules {
     let [bits, pda, capsule, _, data @ ..] = setup;
     HeaderRules {
@@ -67,23 +67,27 @@ fn rules(setup: &[u8; 8]) -> HeaderRules {
     }
 }
 
-/// What must hold for the header of a PDU.
+/// Checks the invariants of PDU header validation.
 fn pdu(rules: &HeaderRules, bytes: &[u8]) {
     let Ok(ch) = CommonHeader::ref_from(bytes) else { return };
     let layout = match rules.check(ch) {
         Ok(layout) => layout,
         Err(e) => {
             if e.fes == FatalErrorStatus::InvalidHeaderField {
-                assert!(e.fei <= 4, "names a field of the common header");
+                assert!(e.fei <= 4, "FEI must identify a field of the common header");
             } else {
                 assert_eq!(e.fei, 0);
             }
             let mut out = [0; TermReq::PLEN_MAX];
-            let n =
-                TermReq::put_with(Direction::ControllerToHost, e, bytes, &mut out).expect("it always fits");
+            let n = TermReq::put_with(Direction::ControllerToHost, e, bytes, &mut out)
+                .expect("termination request fits in PLEN_MAX");
             let peer = HeaderRules { direction: Direction::ControllerToHost, ..*rules };
             let sent = CommonHeader::ref_from(&out).expect("8 bytes");
-            assert_eq!(peer.check(sent).map(|l| l.plen() as usize), Ok(n), "the peer reads our termination");
+            assert_eq!(
+                peer.check(sent).map(|l| l.plen() as usize),
+                Ok(n),
+                "termination request must be valid"
+            );
             return;
         }
     };
@@ -166,7 +170,7 @@ fn completion(cqe: &Cqe) {
     let _ = (ConnectResponse(cqe.dw0.get()).cntlid(), InvalidParameter::from_dw0(cqe.dw0.get()));
 }
 
-/// What must hold for a submission entry whose capsule carries `capsule_data` bytes.
+/// Checks the invariants of a submission entry whose capsule carries `capsule_data` bytes.
 fn command(sqe: &Sqe, capsule_data: u32) {
     match DataPointer::parse(sqe, capsule_data) {
         Ok(DataPointer::InCapsule { offset, len }) => {
@@ -191,7 +195,7 @@ fn command(sqe: &Sqe, capsule_data: u32) {
     let _ = (ConnectCommand::of(sqe).attributes(), PropertyCommand::of(sqe).size());
 }
 
-/// Variable-length contents: lists, logs, names.
+/// Decodes variable-length data: lists, logs and NQNs.
 fn views(data: &[u8]) {
     assert!(NsIdDescriptors::new(data).count() <= data.len());
     if let Ok(groups) = AnaGroups::new(data) {

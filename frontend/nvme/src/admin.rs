@@ -12,9 +12,9 @@ use zerocopy::little_endian::U32;
 /// Identify (NVMe Base 2.0 §5.17).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IdentifyCommand {
-    /// CNS as received; [`Cns::try_from`] says whether it is defined.
+    /// Raw CNS value; decode it with [`Cns::try_from`].
     pub cns: u8,
-    /// CNTID: controller the list starts at, or that is asked about.
+    /// CNTID: the controller to query, or the start of a controller list.
     pub cntid: Cntlid,
     /// CNS specific identifier.
     pub cnssid: u16,
@@ -25,7 +25,7 @@ pub struct IdentifyCommand {
 }
 
 impl IdentifyCommand {
-    /// What `sqe` carries.
+    /// Decodes the command from `sqe`.
     #[must_use]
     pub fn from_sqe(sqe: &Sqe) -> IdentifyCommand {
         let (cdw10, cdw11) = (sqe.cdw10.get(), sqe.cdw11.get());
@@ -38,13 +38,13 @@ impl IdentifyCommand {
         }
     }
 
-    /// An Identify of the NVM command set without further selectors.
+    /// Creates an Identify for the NVM command set with no further selectors.
     #[must_use]
     pub fn new(cns: Cns) -> IdentifyCommand {
         IdentifyCommand { cns: cns.code(), cntid: Cntlid(0), cnssid: 0, csi: 0, uuid_index: 0 }
     }
 
-    /// Builds the entry; the answer is always 4096 bytes.
+    /// Builds the entry. Identify data is always 4096 bytes.
     #[must_use]
     pub fn to_sqe(&self, cid: CommandId, nsid: Nsid) -> Sqe {
         let mut sqe = Sqe::new(AdminOpcode::Identify.code(), cid, nsid);
@@ -61,11 +61,11 @@ impl IdentifyCommand {
 pub enum RetainEvent {
     /// RAE 0: the event is unmasked again (NVME N11).
     Clear,
-    /// RAE 1: it stays masked.
+    /// RAE 1: the event stays masked.
     Retain,
 }
 
-/// What the log page offset counts (OT).
+/// Unit of the log page offset (OT).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum OffsetType {
     /// Bytes.
@@ -77,7 +77,7 @@ pub enum OffsetType {
 /// Get Log Page (NVMe Base 2.0 §5.16).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GetLogPageCommand {
-    /// LID as received; [`LogId::try_from`] says whether it is defined.
+    /// Raw LID value; decode it with [`LogId::try_from`].
     pub lid: u8,
     /// Log specific field, 7 bits.
     pub lsp: u8,
@@ -98,7 +98,7 @@ pub struct GetLogPageCommand {
 }
 
 impl GetLogPageCommand {
-    /// `len` bytes of a log from `lpo` on, events cleared.
+    /// Creates a command that reads `len` bytes at offset `lpo` with RAE 0.
     #[must_use]
     pub fn new(lid: LogId, lpo: u64, len: u32) -> GetLogPageCommand {
         GetLogPageCommand {
@@ -114,7 +114,7 @@ impl GetLogPageCommand {
         }
     }
 
-    /// What `sqe` carries.
+    /// Decodes the command from `sqe`.
     #[must_use]
     pub fn from_sqe(sqe: &Sqe) -> GetLogPageCommand {
         let (cdw10, cdw11, cdw14) = (sqe.cdw10.get(), sqe.cdw11.get(), sqe.cdw14.get());
@@ -132,7 +132,7 @@ impl GetLogPageCommand {
         }
     }
 
-    /// Builds the entry. A length that is no multiple of 4 is rounded up; 0 is taken as 4.
+    /// Builds the entry. The length is rounded up to a non-zero multiple of 4.
     #[must_use]
     pub fn to_sqe(&self, cid: CommandId, nsid: Nsid) -> Sqe {
         let mut sqe = Sqe::new(AdminOpcode::GetLogPage.code(), cid, nsid);
@@ -168,7 +168,7 @@ pub struct GetFeaturesCommand {
 }
 
 impl GetFeaturesCommand {
-    /// What `sqe` carries.
+    /// Decodes the command from `sqe`.
     #[must_use]
     pub fn from_sqe(sqe: &Sqe) -> GetFeaturesCommand {
         let cdw10 = sqe.cdw10.get();
@@ -199,7 +199,7 @@ pub struct SetFeaturesCommand {
 }
 
 impl SetFeaturesCommand {
-    /// What `sqe` carries.
+    /// Decodes the command from `sqe`.
     #[must_use]
     pub fn from_sqe(sqe: &Sqe) -> SetFeaturesCommand {
         let cdw10 = sqe.cdw10.get();
@@ -222,22 +222,22 @@ impl SetFeaturesCommand {
     }
 }
 
-/// Abort (NVMe Base 2.0 §5.1): which command.
+/// Abort (NVMe Base 2.0 §5.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AbortCommand {
     /// Queue of the command.
     pub sqid: Qid,
-    /// The command.
+    /// The command to abort.
     pub cid: CommandId,
 }
 
 impl AbortCommand {
     /// DW0 of the completion when the command was not aborted (bit 0).
     pub const DW0_NOT_ABORTED: u32 = 1;
-    /// DW0 when it was aborted.
+    /// DW0 of the completion when the command was aborted.
     pub const DW0_ABORTED: u32 = 0;
 
-    /// What `sqe` carries.
+    /// Decodes the command from `sqe`.
     #[must_use]
     pub fn from_sqe(sqe: &Sqe) -> AbortCommand {
         let cdw10 = sqe.cdw10.get();

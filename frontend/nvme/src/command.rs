@@ -20,7 +20,7 @@ coded! {
 }
 
 coded! {
-    /// PSDT: what the data pointer holds (NVMe Base 2.0 figure 91).
+    /// PSDT: the data pointer type (NVMe Base 2.0 figure 91).
     Psdt: u8, "PSDT" {
         /// Physical region pages; never over Fabrics.
         Prp = 0,
@@ -35,7 +35,7 @@ coded! {
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct Sqe {
-    /// Opcode; bits 1:0 say the data direction.
+    /// Opcode; bits 1:0 give the data direction.
     pub opcode: u8,
     /// FUSE in bits 1:0, PSDT in bits 7:6.
     pub flags: u8,
@@ -66,7 +66,7 @@ pub struct Sqe {
 }
 
 impl Sqe {
-    /// A command with SGL use as Fabrics asks (PSDT 01b), all else zero.
+    /// Creates a command with PSDT 01b (SGL), as Fabrics requires, and all other fields zero.
     #[must_use]
     pub fn new(opcode: u8, cid: CommandId, nsid: Nsid) -> Sqe {
         let mut sqe = Sqe::zeroed();
@@ -144,13 +144,13 @@ impl Cqe {
     /// SQHD of a queue without flow control.
     pub const SQHD_DISABLED: u16 = 0xFFFF;
 
-    /// A completion; DNR follows the status' rule.
+    /// Creates a completion with the default DNR bit for `status`.
     #[must_use]
     pub fn new(cid: CommandId, sqhd: u16, status: Status) -> Cqe {
         Cqe::with_field(cid, sqhd, StatusField::from(status))
     }
 
-    /// A completion with an explicit status field.
+    /// Creates a completion with an explicit status field.
     #[must_use]
     pub fn with_field(cid: CommandId, sqhd: u16, status: StatusField) -> Cqe {
         let mut cqe = Cqe::zeroed();

@@ -1,6 +1,6 @@
 //! Header and data digests: CRC-32C, little-endian on the wire (NVMe-TCP 1.0 §3.3.1.1).
 
-/// Bytes of a digest.
+/// Size of a digest in bytes.
 pub const DIGEST_SIZE: usize = 4;
 
 /// CRC-32C of `bytes`.
@@ -9,30 +9,30 @@ pub fn crc32c(bytes: &[u8]) -> u32 {
     crc32c::crc32c(bytes)
 }
 
-/// The digest of `bytes` as it travels.
+/// Returns the digest of `bytes` in wire byte order.
 #[must_use]
 pub fn digest(bytes: &[u8]) -> [u8; DIGEST_SIZE] {
     crc32c(bytes).to_le_bytes()
 }
 
-/// CRC-32C over pieces that arrive one after the other.
+/// Incremental CRC-32C.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Crc32c(u32);
 
 impl Crc32c {
-    /// Takes the next piece.
+    /// Adds `bytes` to the checksum.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0 = crc32c::crc32c_append(self.0, bytes);
     }
 
-    /// The sum of all pieces.
+    /// Returns the checksum of all bytes added so far.
     #[must_use]
     pub const fn finish(&self) -> u32 {
         self.0
     }
 }
 
-/// Whether `digest`, as received, belongs to `bytes`.
+/// Returns whether `received` is the digest of `bytes`.
 #[must_use]
 pub fn matches(bytes: &[u8], received: [u8; DIGEST_SIZE]) -> bool {
     digest(bytes) == received
@@ -42,9 +42,9 @@ pub fn matches(bytes: &[u8], received: [u8; DIGEST_SIZE]) -> bool {
 mod tests {
     use super::*;
 
-    /// RFC 3720 §B.4 gives these sums.
+    /// Test vectors from RFC 3720 §B.4.
     #[test]
-    fn sums_are_those_of_the_iscsi_standard() {
+    fn digests_match_iscsi_test_vectors() {
         assert_eq!(digest(&[0; 32]), [0xAA, 0x36, 0x91, 0x8A]);
         assert_eq!(digest(&[0xFF; 32]), [0x43, 0xAB, 0xA8, 0x62]);
         let ascending: Vec<u8> = (0..32).collect();
@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_give_the_sum_of_the_whole() {
+    fn incremental_digest_matches_one_shot_digest() {
         let whole: Vec<u8> = (0..5000u32).map(|i| (i * 7) as u8).collect();
         for cut in [0, 1, 3, 24, 4096, 5000] {
             let (a, b) = whole.split_at(cut);
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn one_flipped_bit_is_noticed() {
+    fn single_bit_flip_is_detected() {
         let mut bytes = vec![7u8; 4096];
         let good = digest(&bytes);
         assert!(matches(&bytes, good));

@@ -4,7 +4,7 @@ use crate::log::LogId;
 use crate::wire::{DecodeError, bits, coded};
 
 coded! {
-    /// Type of an event; all events of a type are masked together until its log is read (NVME N11).
+    /// Asynchronous event type.
     EventType: u8, "event type" {
         /// Error status.
         Error = 0,
@@ -35,33 +35,33 @@ bits! {
 
 macro_rules! events {
     ($($(#[$meta:meta])* $name:ident = $ty:ident, $info:literal, $lid:ident;)+) => {
-        /// The events that a target of ours can raise, or a host of ours meet.
+        /// The events that Ashlar's target can raise or its initiator can decode.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         pub enum AsyncEvent { $($(#[$meta])* $name,)+ }
 
         impl AsyncEvent {
-            /// All of them.
+            /// All known events.
             pub const ALL: &'static [AsyncEvent] = &[$(AsyncEvent::$name,)+];
 
-            /// Its type.
+            /// Returns the event type.
             #[must_use]
             pub const fn event_type(self) -> EventType {
                 match self { $(AsyncEvent::$name => EventType::$ty,)+ }
             }
 
-            /// Its information code.
+            /// Returns the event information code.
             #[must_use]
             pub const fn info(self) -> u8 {
                 match self { $(AsyncEvent::$name => $info,)+ }
             }
 
-            /// The log page that clears it.
+            /// Returns the log page that must be read to clear the event.
             #[must_use]
             pub const fn log(self) -> LogId {
                 match self { $(AsyncEvent::$name => LogId::$lid,)+ }
             }
 
-            /// Reads DW0; the log identifier in it is not judged.
+            /// Decodes DW0, ignoring its log page identifier.
             pub fn from_dw0(dw0: u32) -> Result<AsyncEvent, DecodeError> {
                 let d = EventDw0(dw0);
                 match (EventType::try_from(d.event_type())?, d.info()) {
@@ -103,7 +103,7 @@ events! {
 }
 
 impl AsyncEvent {
-    /// DW0 that reports it.
+    /// Encodes the event as completion DW0.
     #[must_use]
     pub const fn dw0(self) -> u32 {
         EventDw0(0)

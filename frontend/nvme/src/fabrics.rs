@@ -39,7 +39,7 @@ pub struct ConnectCommand {
     /// 01h.
     pub fctype: u8,
     _rsvd5: [u8; 19],
-    /// Where the 1024 bytes of [`ConnectData`] are.
+    /// Data pointer to the 1024-byte [`ConnectData`].
     pub sgl1: SglDescriptor,
     /// Record format, 0.
     pub recfmt: U16,
@@ -136,7 +136,7 @@ impl ConnectData {
     }
 }
 
-/// Which field of a Connect was refused: DW0 of Connect Invalid Parameters (NVMe Base 2.0 §6.3).
+/// The invalid field of a Connect: DW0 of Connect Invalid Parameters (NVMe Base 2.0 §6.3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum InvalidParameter {
     /// A field of the submission entry.
@@ -187,7 +187,7 @@ impl InvalidParameter {
         if dw0 & (1 << 16) == 0 { InvalidParameter::Command { ipo } } else { InvalidParameter::Data { ipo } }
     }
 
-    /// The completion that says so.
+    /// Builds the Connect Invalid Parameters completion for this field.
     #[must_use]
     pub fn completion(self, cid: CommandId, sqhd: u16) -> Cqe {
         let status = StatusField::new(Status::CONNECT_INVALID_PARAMETERS, Retry::Futile);
@@ -268,7 +268,7 @@ impl PropertyCommand {
         c
     }
 
-    /// The size asked for; reserved values are Invalid Field.
+    /// Returns the requested size; reserved values are Invalid Field.
     pub fn size(&self) -> Result<PropertySize, Status> {
         match self.attrib & 0b111 {
             0 => Ok(PropertySize::Four),
@@ -313,13 +313,13 @@ macro_rules! over_sqe {
     ($($ty:ty),+) => {
         $(
             impl $ty {
-                /// The same 64 bytes as a Fabrics command.
+                /// Reinterprets a submission entry as this Fabrics command.
                 #[must_use]
                 pub fn of(sqe: &Sqe) -> &$ty {
                     zerocopy::transmute_ref!(sqe)
                 }
 
-                /// The same 64 bytes as a submission entry.
+                /// Reinterprets the command as a submission entry.
                 #[must_use]
                 pub fn as_sqe(&self) -> &Sqe {
                     zerocopy::transmute_ref!(self)
@@ -330,8 +330,7 @@ macro_rules! over_sqe {
 }
 over_sqe!(ConnectCommand, PropertyCommand, DisconnectCommand);
 
-/// Where Connect's data is: 1024 bytes, in the capsule or by transport. Another length is Data SGL Length
-/// Invalid.
+/// Parses Connect's data pointer. Any length other than 1024 bytes is Data SGL Length Invalid.
 pub fn connect_data_pointer(sqe: &Sqe, capsule_data: u32) -> Result<DataPointer, Status> {
     let data = DataPointer::parse(sqe, capsule_data)?;
     if data.len() as usize == ConnectData::SIZE { Ok(data) } else { Err(Status::DATA_SGL_LENGTH_INVALID) }

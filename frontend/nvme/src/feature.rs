@@ -73,7 +73,7 @@ coded! {
 }
 
 coded! {
-    /// SEL: which value of a feature.
+    /// SEL: selects the feature value to return.
     Select: u8, "SEL" {
         /// Current.
         Current = 0,
@@ -81,7 +81,7 @@ coded! {
         Default = 1,
         /// Saved.
         Saved = 2,
-        /// What can be done with it; DW0 is [`SupportedCapabilities`].
+        /// Supported capabilities; DW0 is [`SupportedCapabilities`].
         SupportedCapabilities = 3,
     }
 }
@@ -153,7 +153,7 @@ bits! {
 }
 
 bits! {
-    /// Number of queues (FID 07h), in dword 11 as asked and in DW0 as granted. FFFFh is an error when asked.
+    /// Number of queues (FID 07h): requested in dword 11 and granted in DW0. Requesting FFFFh is an error.
     NumberOfQueues: u32 {
         /// Submission queues, 0-based, without the admin queue.
         nsq, with_nsq: 0..16 as u16;
@@ -165,7 +165,7 @@ bits! {
 bits! {
     /// Write atomicity normal (FID 0Ah).
     WriteAtomicity: u32 {
-        /// Disable normal: only the power-fail limits hold.
+        /// Disable normal: only the power-fail atomicity limits apply.
         dn, with_dn: 0..1 as bool;
     }
 }
@@ -216,7 +216,7 @@ bits! {
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct HostBehaviorSupport {
-    /// Advanced command retry enable, 0 or 1: the host honours CRD.
+    /// Advanced command retry enable, 0 or 1: the host honors CRD.
     pub acre: u8,
     /// Extended telemetry data area 4 supported, 0 or 1.
     pub etdas: u8,

@@ -1,4 +1,4 @@
-//! Newtypes for every kind of number and name that identifies something.
+//! Newtypes for NVMe identifiers, addresses and qualified names.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ impl Nsid {
     /// All namespaces of the controller.
     pub const BROADCAST: Nsid = Nsid(0xFFFF_FFFF);
 
-    /// Whether it can name one namespace: neither 0, FFFFFFFFh nor the reserved FFFFFFFEh.
+    /// Returns whether the ID can identify a single namespace: not 0, FFFFFFFFh or the reserved FFFFFFFEh.
     #[must_use]
     pub const fn is_valid(self) -> bool {
         self.0 != 0 && self.0 < 0xFFFF_FFFE
@@ -35,7 +35,7 @@ impl Cntlid {
     pub const DYNAMIC: Cntlid = Cntlid(0xFFFF);
     /// In an admin Connect to the static model: any available controller.
     pub const STATIC_ANY: Cntlid = Cntlid(0xFFFE);
-    /// Identifiers from here on are reserved (NVMe Base 2.0 §3.1).
+    /// First reserved controller ID (NVMe Base 2.0 §3.1).
     pub const RESERVED_FROM: u16 = 0xFFF0;
 }
 
@@ -53,7 +53,7 @@ impl Qid {
     /// The admin queue.
     pub const ADMIN: Qid = Qid(0);
 
-    /// Whether it is the admin queue.
+    /// Returns whether this is the admin queue.
     #[must_use]
     pub const fn is_admin(self) -> bool {
         self.0 == 0
@@ -81,22 +81,22 @@ pub const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
 /// Longest NQN in bytes, without the terminator (NVMe Base 2.0 §4.5).
 pub const NQN_MAX: usize = 223;
 
-/// Bytes of an NQN field in a structure.
+/// Size of an NQN field in bytes.
 pub const NQN_FIELD: usize = 256;
 
 const UUID_PREFIX: &str = "nqn.2014-08.org.nvmexpress:uuid:";
 
-/// Why a string or field is no NQN.
+/// Error parsing an NQN.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NqnError {
-    /// Nothing there.
+    /// The NQN is empty.
     #[error("the NQN is empty")]
     Empty,
     /// Longer than [`NQN_MAX`] bytes, or a field without its terminator.
     #[error("the NQN has {0} bytes, at most {NQN_MAX} are allowed")]
     TooLong(usize),
-    /// Bytes that are no UTF-8, or control characters.
-    #[error("the NQN holds bytes that are not printable UTF-8")]
+    /// Invalid UTF-8 or control characters.
+    #[error("the NQN contains invalid UTF-8 or control characters")]
     NotText,
     /// Not `nqn.yyyy-mm.reverse.domain[:name]`.
     #[error("the NQN {0:?} does not have the form nqn.yyyy-mm.reverse.domain[:name]")]
@@ -106,12 +106,12 @@ pub enum NqnError {
     Uuid(String),
 }
 
-/// NVMe qualified name, valid by construction. A clone is a reference count.
+/// NVMe Qualified Name, valid by construction and cheap to clone.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Nqn(Arc<str>);
 
 impl Nqn {
-    /// Checks the form that NVMe Base 2.0 §4.5 gives.
+    /// Parses and validates an NQN according to NVMe Base 2.0 §4.5.
     pub fn parse(text: &str) -> Result<Nqn, NqnError> {
         if text.is_empty() {
             return Err(NqnError::Empty);
@@ -133,7 +133,7 @@ impl Nqn {
         Ok(Nqn(Arc::from(text)))
     }
 
-    /// From a zero-terminated field of a structure. What follows the terminator is ignored.
+    /// Parses a zero-terminated NQN field, ignoring bytes after the terminator.
     pub fn from_field(field: &[u8; NQN_FIELD]) -> Result<Nqn, NqnError> {
         let len = field.iter().position(|&b| b == 0).unwrap_or(field.len());
         if len > NQN_MAX {
@@ -144,7 +144,7 @@ impl Nqn {
         Nqn::parse(text)
     }
 
-    /// The zero-filled field of a structure.
+    /// Encodes the NQN as a zero-padded field.
     #[must_use]
     pub fn to_field(&self) -> [u8; NQN_FIELD] {
         let mut field = [0; NQN_FIELD];
@@ -154,13 +154,13 @@ impl Nqn {
         field
     }
 
-    /// The discovery subsystem's well-known name.
+    /// Returns the well-known NQN of the discovery subsystem.
     #[must_use]
     pub fn discovery() -> Nqn {
         Nqn(Arc::from(DISCOVERY_NQN))
     }
 
-    /// `nqn.2014-08.org.nvmexpress:uuid:…` of a UUID's 16 bytes in their printed order.
+    /// Builds `nqn.2014-08.org.nvmexpress:uuid:…` from a UUID's 16 bytes in printed order.
     #[must_use]
     pub fn from_uuid(uuid: [u8; 16]) -> Nqn {
         use std::fmt::Write;
@@ -175,19 +175,19 @@ impl Nqn {
         Nqn(Arc::from(text))
     }
 
-    /// Whether it is the well-known discovery name.
+    /// Returns whether this is the well-known discovery NQN.
     #[must_use]
     pub fn is_discovery(&self) -> bool {
         &*self.0 == DISCOVERY_NQN
     }
 
-    /// Whether it has the UUID form.
+    /// Returns whether the NQN is UUID based.
     #[must_use]
     pub fn is_uuid_form(&self) -> bool {
         self.0.starts_with(UUID_PREFIX)
     }
 
-    /// The text.
+    /// Returns the NQN as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -208,17 +208,18 @@ fn has_date_form(text: &str) -> bool {
         && !domain.starts_with(':')
 }
 
-/// Characters of a UUID, and how many of them tell apart what a person has to tell apart.
+/// Length of a UUID in text form.
 const UUID_CHARS: usize = 36;
+/// Length of the UUID prefix that redaction keeps, enough to distinguish hosts.
 const UUID_CHARS_SHOWN: usize = 8;
 
-/// A host's NQN without most of the UUID at its end. Whoever knows the whole name may be let in by it, so logs and
-/// people who may only look get this. Names without a UUID were not made up to be secret.
+/// Redacts all but the start of a host NQN's trailing UUID. The full NQN acts as an access credential, so logs and
+/// read-only users get this form. NQNs without a UUID are not considered secret and are returned unchanged.
 #[must_use]
-pub fn veiled(host_nqn: &str) -> String {
+pub fn redact_host_nqn(host_nqn: &str) -> String {
     let parts = host_nqn.len().checked_sub(UUID_CHARS).and_then(|start| host_nqn.split_at_checked(start));
     match parts {
-        Some((kept, uuid)) if is_uuid(uuid) => format!("{kept}{}…", &uuid[..UUID_CHARS_SHOWN]),
+        Some((prefix, uuid)) if is_uuid(uuid) => format!("{prefix}{}…", &uuid[..UUID_CHARS_SHOWN]),
         _ => host_nqn.to_owned(),
     }
 }
@@ -262,7 +263,7 @@ impl std::str::FromStr for Nqn {
 pub struct HostId(pub [u8; 16]);
 
 impl HostId {
-    /// Whether it is all zero, which over Fabrics no host may use (NVMe Base 2.0 §6.3).
+    /// Returns whether the identifier is all zero, which is invalid over Fabrics (NVMe Base 2.0 §6.3).
     #[must_use]
     pub fn is_zero(&self) -> bool {
         self.0 == [0; 16]
@@ -282,11 +283,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lets_a_host_in_is_cut_off() {
+    fn redaction_truncates_only_trailing_uuids() {
         let name = |end: &str| format!("nqn.2014-08.org.nvmexpress:uuid:47c4e13d{end}");
-        assert_eq!(veiled(&name("-648a-4739-83f5-b6323569d949")), name("…"));
+        assert_eq!(redact_host_nqn(&name("-648a-4739-83f5-b6323569d949")), name("…"));
         for other in ["nqn.2026-01.example:host-1", "*", "", "ä-648a-4739-83f5-b6323569d9490123456"] {
-            assert_eq!(veiled(other), other);
+            assert_eq!(redact_host_nqn(other), other);
         }
     }
 }

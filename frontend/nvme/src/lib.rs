@@ -1,15 +1,16 @@
 //! NVMe, NVMe over Fabrics and NVMe/TCP structures and constants; no I/O.
 //!
 //! - [`wire`]: checked access to bytes, shared by all structures
-//! - [`ids`]: namespace, controller, queue and command ids, LBAs, NQNs
-//! - [`status`]: status codes, Do-Not-Retry, the completion's status field
-//! - [`command`], [`opcode`], [`sgl`]: entries, opcodes, data pointers
-//! - [`nvm`]: the NVM command set; [`admin`]: Identify, Get Log Page, Features, Abort, Keep Alive as commands
+//! - [`ids`]: namespace, controller, queue and command IDs, LBAs, NQNs
+//! - [`status`]: status codes, Do Not Retry, the completion's status field
+//! - [`command`], [`opcode`], [`sgl`]: queue entries, opcodes, data pointers
+//! - [`nvm`]: the NVM command set
+//! - [`admin`]: the Identify, Get Log Page, Features, Abort and Keep Alive commands
 //! - [`fabrics`], [`registers`]: Connect, properties, Disconnect
-//! - [`identify`], [`log`], [`feature`], [`event`]: what the admin queue reads and sets
+//! - [`identify`], [`log`], [`feature`], [`event`]: data structures of the admin commands
 //! - [`pdu`], [`digest`]: NVMe/TCP
 //!
-//! Any bytes may be decoded: nothing here panics.
+//! Decoding never panics, whatever the input.
 
 pub mod admin;
 pub mod command;
@@ -29,6 +30,6 @@ pub mod status;
 pub mod wire;
 
 pub use command::{Cqe, Sqe};
-pub use ids::{Cntlid, CommandId, HostId, Lba, Nqn, Nsid, Qid, veiled};
+pub use ids::{Cntlid, CommandId, HostId, Lba, Nqn, Nsid, Qid, redact_host_nqn};
 pub use status::Status;
 pub use wire::{DecodeError, Wire};

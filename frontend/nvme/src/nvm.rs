@@ -26,7 +26,7 @@ bits! {
     }
 }
 
-/// A range of logical blocks that a Read, Write, Compare, Verify or Write Zeroes names.
+/// Block range and flags of a Read, Write, Compare, Verify or Write Zeroes command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RwCommand {
     /// First logical block.
@@ -38,20 +38,20 @@ pub struct RwCommand {
 }
 
 impl RwCommand {
-    /// The range and flags that `sqe` carries.
+    /// Decodes the range and flags from `sqe`.
     #[must_use]
     pub fn from_sqe(sqe: &Sqe) -> RwCommand {
         let control = RwControl(sqe.cdw12.get());
         RwCommand { slba: Lba(sqe.cdw10_11()), nlb: u32::from(control.nlb()) + 1, control }
     }
 
-    /// The block after the last, or nothing if the range wraps.
+    /// Returns the exclusive end LBA, or `None` on overflow.
     #[must_use]
     pub fn end(&self) -> Option<u64> {
         self.slba.0.checked_add(u64::from(self.nlb))
     }
 
-    /// Whether the range is inside a namespace of `nsze` blocks; else LBA Out of Range.
+    /// Returns whether the range lies within a namespace of `nsze` blocks.
     #[must_use]
     pub fn fits(&self, nsze: u64) -> bool {
         self.end().is_some_and(|end| end <= nsze)
@@ -75,7 +75,7 @@ impl RwCommand {
         self.control.deac()
     }
 
-    /// Builds the entry for `opcode`. `nlb` 0 and above 65536 are taken as the nearest limit.
+    /// Builds the entry for `opcode`, clamping `nlb` to 1–65536.
     #[must_use]
     pub fn to_sqe(&self, opcode: NvmOpcode, cid: CommandId, nsid: Nsid, data: DataPointer) -> Sqe {
         let mut sqe = Sqe::new(opcode.code(), cid, nsid);
@@ -87,11 +87,11 @@ impl RwCommand {
     }
 }
 
-/// Most ranges of one Dataset Management command (NVM Command Set 1.0 §3.2.3).
+/// Maximum ranges per Dataset Management command (NVM Command Set 1.0 §3.2.3).
 pub const DSM_RANGES_MAX: usize = 256;
 
 bits! {
-    /// Dword 11 of Dataset Management: what the ranges are for.
+    /// Dword 11 of Dataset Management: attributes of the ranges.
     DsmAttributes: u32 {
         /// IDR: integral dataset for read.
         idr, with_idr: 0..1 as bool;
@@ -107,12 +107,12 @@ bits! {
 pub struct DsmCommand {
     /// Number of ranges, 1–256 (the wire's NR is one less).
     pub nr: u16,
-    /// What they are for.
+    /// Attributes that apply to all ranges.
     pub attributes: DsmAttributes,
 }
 
 impl DsmCommand {
-    /// What `sqe` carries.
+    /// Decodes the command from `sqe`.
     #[must_use]
     pub fn from_sqe(sqe: &Sqe) -> DsmCommand {
         let nr = u16::from(sqe.cdw10.get() as u8) + 1;
@@ -125,7 +125,7 @@ impl DsmCommand {
         u32::from(self.nr) * DsmRange::SIZE as u32
     }
 
-    /// Builds the entry. `nr` 0 and above 256 are taken as the nearest limit.
+    /// Builds the entry, clamping `nr` to 1–256.
     #[must_use]
     pub fn to_sqe(&self, cid: CommandId, nsid: Nsid, data: DataPointer) -> Sqe {
         let mut sqe = Sqe::new(NvmOpcode::DatasetManagement.code(), cid, nsid);
@@ -161,7 +161,7 @@ impl DsmRange {
         self.slba.get().checked_add(u64::from(self.nlb.get())).is_some_and(|end| end <= nsze)
     }
 
-    /// The whole ranges in `bytes`, in place; a broken rest is left out.
+    /// Reinterprets `bytes` as ranges, ignoring a trailing partial range.
     #[must_use]
     pub fn slice_from(bytes: &[u8]) -> &[DsmRange] {
         let whole = bytes.len() / DsmRange::SIZE;

@@ -1,11 +1,11 @@
-//! Opcodes of the admin and NVM command sets and of Fabrics, and the direction that their low bits give.
+//! Admin, NVM and Fabrics opcodes and their data directions.
 
 use crate::wire::coded;
 
-/// Opcode of every Fabrics command; FCTYPE says which (NVMe Base 2.0 §6).
+/// Opcode of all Fabrics commands; FCTYPE selects the command (NVMe Base 2.0 §6).
 pub const FABRICS: u8 = 0x7F;
 
-/// Which way data moves: bits 1:0 of an opcode, or of FCTYPE (NVMe Base 2.0 figure 91).
+/// Data transfer direction: bits 1:0 of an opcode or FCTYPE (NVMe Base 2.0 figure 91).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DataDirection {
     /// No data.
@@ -14,12 +14,12 @@ pub enum DataDirection {
     HostToController,
     /// Controller to host.
     ControllerToHost,
-    /// Both ways; no command of ours does that.
+    /// Both directions; not used by any supported command.
     Bidirectional,
 }
 
 impl DataDirection {
-    /// By the low two bits of an opcode or FCTYPE.
+    /// Decodes the low two bits of an opcode or FCTYPE.
     #[must_use]
     pub const fn of(code: u8) -> DataDirection {
         match code & 0b11 {
@@ -168,7 +168,7 @@ coded! {
 }
 
 impl AdminOpcode {
-    /// Which way its data moves.
+    /// Returns the data transfer direction.
     #[must_use]
     pub const fn direction(self) -> DataDirection {
         DataDirection::of(self.code())
@@ -176,7 +176,7 @@ impl AdminOpcode {
 }
 
 impl NvmOpcode {
-    /// Which way its data moves.
+    /// Returns the data transfer direction.
     #[must_use]
     pub const fn direction(self) -> DataDirection {
         DataDirection::of(self.code())
@@ -184,7 +184,7 @@ impl NvmOpcode {
 }
 
 impl FabricsType {
-    /// Which way its data moves.
+    /// Returns the data transfer direction.
     #[must_use]
     pub const fn direction(self) -> DataDirection {
         DataDirection::of(self.code())

@@ -22,7 +22,7 @@ coded! {
 }
 
 impl Property {
-    /// Its size.
+    /// Returns the size of the property.
     #[must_use]
     pub const fn size(self) -> PropertySize {
         match self {
@@ -41,7 +41,7 @@ bits! {
         cqr, with_cqr: 16..1 as bool;
         /// Arbitration mechanisms supported.
         ams, with_ams: 17..2 as u8;
-        /// Worst time to become ready, in units of 500 ms.
+        /// Worst-case time to become ready, in units of 500 ms.
         to, with_to: 24..8 as u8;
         /// Doorbell stride; 0 over Fabrics.
         dstrd, with_dstrd: 32..4 as u8;
@@ -170,5 +170,5 @@ bits! {
     }
 }
 
-/// The value that NSSR takes to reset the subsystem: "NVMe".
+/// The value written to NSSR to reset the subsystem: "NVMe".
 pub const NSSR_RESET: u32 = 0x4E56_4D65;

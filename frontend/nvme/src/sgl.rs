@@ -1,4 +1,4 @@
-//! SGL descriptors as NVMe/TCP uses them, and the checked meaning of a command's data pointer.
+//! SGL descriptors for NVMe/TCP, and validation of a command's data pointer.
 
 use crate::command::{Psdt, Sqe};
 use crate::status::Status;
@@ -25,7 +25,7 @@ pub const DATA_BLOCK_OFFSET: u8 = 0x01;
 pub const TRANSPORT_DATA_BLOCK: u8 = 0x5A;
 
 impl SglDescriptor {
-    /// Data inside the command capsule.
+    /// Creates a descriptor for in-capsule data.
     #[must_use]
     pub fn in_capsule(offset: u64, length: u32) -> SglDescriptor {
         SglDescriptor {
@@ -36,7 +36,7 @@ impl SglDescriptor {
         }
     }
 
-    /// Data that travels in data PDUs.
+    /// Creates a descriptor for data transferred in data PDUs.
     #[must_use]
     pub fn transport(length: u32) -> SglDescriptor {
         SglDescriptor {
@@ -48,7 +48,7 @@ impl SglDescriptor {
     }
 }
 
-/// Where a command's data is.
+/// The validated location of a command's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DataPointer {
     /// Length 0: no data.
@@ -57,12 +57,12 @@ pub enum DataPointer {
     InCapsule {
         /// Bytes from the start of the capsule's data (ICDOFF is 0, NVME N2).
         offset: u32,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
     },
     /// In data PDUs.
     Transport {
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
     },
 }
@@ -96,7 +96,7 @@ impl DataPointer {
         self.len() == 0
     }
 
-    /// The descriptor that says so. No data is a transport data block of length 0.
+    /// Encodes the pointer as an SGL descriptor. `None` becomes a transport data block of length 0.
     #[must_use]
     pub fn descriptor(self) -> SglDescriptor {
         match self {

@@ -41,10 +41,10 @@ macro_rules! statuses {
                 pub const $name: Status = Status(($sct << 8) | $sc);
             )+
 
-            /// Every status that has a name here.
+            /// All named statuses.
             pub const ALL: &'static [Status] = &[$(Status::$name,)+];
 
-            /// The specification's name, if the status has one here.
+            /// Returns the name from the specification, if the status is known.
             #[must_use]
             pub const fn name(self) -> Option<&'static str> {
                 match (self.0 >> 8, self.0 & 0xFF) {
@@ -53,8 +53,8 @@ macro_rules! statuses {
                 }
             }
 
-            /// The Do-Not-Retry rule (NVME N12): set for what the host did wrong and for denied Connects;
-            /// clear for what passes (starting, draining, moved, busy) and for everything path-related.
+            /// Returns the Do Not Retry rule (NVME N12). DNR is set for host errors and denied Connects, and clear for
+            /// transient conditions (starting, draining, moved, busy) and all path-related statuses.
             #[must_use]
             pub const fn retry(self) -> Retry {
                 match (self.0 >> 8, self.0 & 0xFF) {
@@ -72,13 +72,13 @@ statuses! {
     INVALID_OPCODE = 0, 0x01, "Invalid Command Opcode", Futile;
     INVALID_FIELD = 0, 0x02, "Invalid Field in Command", Futile;
     COMMAND_ID_CONFLICT = 0, 0x03, "Command ID Conflict", Futile;
-    /// A transfer on the transport failed; the data may arrive at the next try.
+    /// A transport transfer failed; a retry may succeed.
     DATA_TRANSFER_ERROR = 0, 0x04, "Data Transfer Error", MaySucceed;
     ABORTED_POWER_LOSS = 0, 0x05, "Commands Aborted due to Power Loss Notification", MaySucceed;
     INTERNAL_ERROR = 0, 0x06, "Internal Error", MaySucceed;
     ABORT_REQUESTED = 0, 0x07, "Command Abort Requested", MaySucceed;
     ABORTED_SQ_DELETION = 0, 0x08, "Command Aborted due to SQ Deletion", MaySucceed;
-    /// The pair fails together: the other half's own status says whether a retry helps.
+    /// The other command of the pair failed; its status determines whether a retry can succeed.
     ABORTED_FAILED_FUSED = 0, 0x09, "Command Aborted due to Failed Fused Command", MaySucceed;
     ABORTED_MISSING_FUSED = 0, 0x0A, "Command Aborted due to Missing Fused Command", Futile;
     INVALID_NAMESPACE_OR_FORMAT = 0, 0x0B, "Invalid Namespace or Format", Futile;
@@ -141,9 +141,9 @@ statuses! {
     IDENTIFIER_UNAVAILABLE = 1, 0x2D, "Identifier Unavailable", Futile;
     INVALID_DISCOVERY_INFORMATION = 1, 0x2F, "Invalid Discovery Information", Futile;
     INSUFFICIENT_DISCOVERY_RESOURCES = 1, 0x32, "Insufficient Discovery Resources", MaySucceed;
-    /// Of a Dataset Management, Read, Write or Compare command in the NVM command set.
+    /// Returned by Dataset Management, Read, Write or Compare in the NVM command set.
     CONFLICTING_ATTRIBUTES = 1, 0x80, "Conflicting Attributes", Futile;
-    /// The number is also Controller Busy of Connect, whose rule stands here: no namespace of ours has
+    /// Shares its code with Connect's Controller Busy and uses that retry rule, because Ashlar namespaces have no
     /// protection information.
     INVALID_PROTECTION_INFORMATION = 1, 0x81, "Invalid Protection Information", MaySucceed;
     WRITE_TO_READ_ONLY_RANGE = 1, 0x82, "Attempted Write to Read Only Range", Futile;
@@ -168,23 +168,23 @@ statuses! {
     ABORTED_BY_HOST = 3, 0x71, "Command Aborted By Host", MaySucceed;
 }
 
-/// Codes of Fabrics commands. They share numbers with the NVM command set: which applies, the opcode says.
-/// The retry rule of a shared number suits both.
+/// Statuses of Fabrics commands. Their codes overlap with the NVM command set, so the opcode determines the meaning.
+/// Each shared code has a retry rule that suits both.
 impl Status {
     /// Incompatible Format: a RECFMT that is not supported. Connect, Disconnect.
     pub const CONNECT_INCOMPATIBLE_FORMAT: Status = Status(0x180);
     /// Controller Busy: the controller already has an association.
     pub const CONNECT_CONTROLLER_BUSY: Status = Status(0x181);
-    /// Connect Invalid Parameters; DW0 says which (see `fabrics::InvalidParameter`).
+    /// Connect Invalid Parameters; DW0 identifies the field (see `fabrics::InvalidParameter`).
     pub const CONNECT_INVALID_PARAMETERS: Status = Status(0x182);
-    /// Connect Restart Discovery: the subsystem is no longer here.
+    /// Connect Restart Discovery: the subsystem is no longer available on this port.
     pub const CONNECT_RESTART_DISCOVERY: Status = Status(0x183);
     /// Connect Invalid Host: the host may not use this subsystem.
     pub const CONNECT_INVALID_HOST: Status = Status(0x184);
     /// Invalid Queue Type: Disconnect on the admin queue.
     pub const DISCONNECT_INVALID_QUEUE_TYPE: Status = Status(0x185);
 
-    /// Names of the Fabrics codes (NVMe Base 2.0 figure 98).
+    /// Returns the name that the status has for Fabrics commands (NVMe Base 2.0 figure 98).
     #[must_use]
     pub const fn fabrics_name(self) -> Option<&'static str> {
         match self.0 {
@@ -198,7 +198,7 @@ impl Status {
         }
     }
 
-    /// From a code type and a code. Bits of `sct` above 2 are dropped.
+    /// Builds a status from its type and code. Only the low three bits of `sct` are used.
     #[must_use]
     pub const fn from_parts(sct: u8, sc: u8) -> Status {
         Status((((sct & 7) as u16) << 8) | sc as u16)
@@ -216,7 +216,7 @@ impl Status {
         self.0 as u8
     }
 
-    /// Whether it is Successful Completion.
+    /// Returns whether this is Successful Completion.
     #[must_use]
     pub const fn is_success(self) -> bool {
         self.0 == 0
@@ -228,7 +228,7 @@ impl Status {
         self.sct() == StatusCodeType::Path.code()
     }
 
-    /// Whether the Do Not Retry bit belongs to it; see [`Status::retry`].
+    /// Returns whether this status sets the Do Not Retry bit; see [`Status::retry`].
     #[must_use]
     pub const fn dnr(self) -> bool {
         matches!(self.retry(), Retry::Futile)
@@ -244,8 +244,8 @@ impl Status {
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.name(), self.fabrics_name()) {
-            // The number alone does not say which command set's it is.
-            (Some(name), Some(fabrics)) if name != fabrics => write!(f, "{name} (of Fabrics: {fabrics})"),
+            // The code alone is ambiguous, so show both names.
+            (Some(name), Some(fabrics)) if name != fabrics => write!(f, "{name} (Fabrics: {fabrics})"),
             (Some(name), _) | (None, Some(name)) => f.write_str(name),
             (None, None) => write!(f, "status {:x}h/{:02x}h", self.sct(), self.sc()),
         }
@@ -290,13 +290,13 @@ impl StatusField {
         self.0 & StatusField::DNR != 0
     }
 
-    /// More: the error log has more about this command.
+    /// More: the error log has additional information about this command.
     #[must_use]
     pub const fn more(self) -> bool {
         self.0 & StatusField::MORE != 0
     }
 
-    /// With the More bit set.
+    /// Sets the More bit.
     #[must_use]
     pub const fn with_more(self) -> StatusField {
         StatusField(self.0 | StatusField::MORE)
@@ -308,7 +308,7 @@ impl StatusField {
         ((self.0 >> 12) & 3) as u8
     }
 
-    /// With a command retry delay index (two bits).
+    /// Sets the two-bit command retry delay index.
     #[must_use]
     pub const fn with_crd(self, crd: u8) -> StatusField {
         StatusField((self.0 & !(3 << 12)) | (((crd & 3) as u16) << 12))

@@ -1,64 +1,64 @@
-//! What all wire structures share: checked access to bytes, and a size fixed at compile time.
+//! Checked byte access and compile-time size checks for all wire structures.
 
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// The little-endian integers that the structures' fields are.
+/// Little-endian integer types used for structure fields.
 pub use zerocopy::little_endian::{U16, U32, U64, U128};
 
-/// Bytes that are no valid structure.
+/// Error decoding a wire structure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// Fewer bytes than the structure has.
-    #[error("decoding {what}: {have} bytes, {need} needed")]
+    /// The input is shorter than the structure.
+    #[error("failed to decode {what}: got {have} bytes, need {need}")]
     Truncated {
-        /// The structure.
+        /// Name of the structure.
         what: &'static str,
-        /// Its size in bytes.
+        /// Required size in bytes.
         need: usize,
-        /// Bytes given.
+        /// Actual size in bytes.
         have: usize,
     },
     /// A field holds a value that the specification does not define.
-    #[error("decoding {what}: field {field} has the undefined value {value:#x}")]
+    #[error("failed to decode {what}: undefined value {value:#x} in field {field}")]
     Undefined {
-        /// The structure.
+        /// Name of the structure.
         what: &'static str,
         /// The field's name in the specification.
         field: &'static str,
-        /// Its value.
+        /// The undefined value.
         value: u64,
     },
 }
 
-/// A little-endian structure without padding or alignment: any bytes of its size are a value of it.
+/// A little-endian structure without padding or alignment, for which every bit pattern is valid.
 pub trait Wire: FromBytes + IntoBytes + Immutable + KnownLayout + Unaligned + Sized {
     /// The specification's name of the structure, for messages.
     const NAME: &'static str;
     /// Size in bytes.
     const SIZE: usize = size_of::<Self>();
 
-    /// The structure at the start of `bytes`, in place.
+    /// Borrows the structure at the start of `bytes`.
     fn ref_from(bytes: &[u8]) -> Result<&Self, DecodeError> {
         Self::ref_from_prefix(bytes).map(|(v, _)| v).map_err(|_| Self::truncated(bytes.len()))
     }
 
-    /// The structure at the start of `bytes` and what follows it.
+    /// Borrows the structure at the start of `bytes`, and returns it with the remaining bytes.
     fn split_from(bytes: &[u8]) -> Result<(&Self, &[u8]), DecodeError> {
         Self::ref_from_prefix(bytes).map_err(|_| Self::truncated(bytes.len()))
     }
 
-    /// A copy of the structure at the start of `bytes`.
+    /// Copies the structure from the start of `bytes`.
     fn read_from(bytes: &[u8]) -> Result<Self, DecodeError> {
         Self::read_from_prefix(bytes).map(|(v, _)| v).map_err(|_| Self::truncated(bytes.len()))
     }
 
-    /// The structure at the start of `bytes`, to be filled in place. Old bytes stay until written.
+    /// Mutably borrows the structure at the start of `bytes`, without clearing it.
     fn mut_from(bytes: &mut [u8]) -> Result<&mut Self, DecodeError> {
         let have = bytes.len();
         Self::mut_from_prefix(bytes).map(|(v, _)| v).map_err(|_| Self::truncated(have))
     }
 
-    /// The structure's bytes as they travel.
+    /// Returns the wire representation.
     fn bytes(&self) -> &[u8] {
         self.as_bytes()
     }
@@ -70,18 +70,18 @@ pub trait Wire: FromBytes + IntoBytes + Immutable + KnownLayout + Unaligned + Si
         Ok(Self::SIZE)
     }
 
-    /// All fields zero, as reserved fields must be.
+    /// Returns a value with all fields zero, as reserved fields must be.
     fn zeroed() -> Self {
         <Self as FromZeros>::new_zeroed()
     }
 
-    /// The error for too few bytes.
+    /// Returns the error for an input of only `have` bytes.
     fn truncated(have: usize) -> DecodeError {
         DecodeError::Truncated { what: Self::NAME, need: Self::SIZE, have }
     }
 }
 
-/// Implements [`Wire`] and proves the size at compile time.
+/// Implements [`Wire`] and asserts the size at compile time.
 macro_rules! wire {
     ($($ty:ty = $size:expr, $name:literal;)+) => {
         $(
@@ -94,7 +94,7 @@ macro_rules! wire {
 }
 pub(crate) use wire;
 
-/// A C-like enum with its codes: `TryFrom` the code type, `code()`.
+/// Defines a C-like enum with `code()` and `TryFrom` conversions for its wire values.
 macro_rules! coded {
     ($(#[$meta:meta])* $name:ident: $int:ty, $field:literal {
         $($(#[$vmeta:meta])* $variant:ident = $code:expr,)+
@@ -133,7 +133,7 @@ macro_rules! coded {
 }
 pub(crate) use coded;
 
-/// A newtype over an integer register or dword with bit accessors and `with_` builders.
+/// Defines a newtype over a register or dword, with bit-field accessors and `with_` builders.
 macro_rules! bits {
     ($(#[$meta:meta])* $name:ident: $int:ty {
         $($(#[$fmeta:meta])* $get:ident, $with:ident: $low:literal .. $width:literal as $ty:tt;)*
@@ -150,7 +150,7 @@ macro_rules! bits {
                     $crate::wire::bits!(@get self.0, $low, $width, $int, $ty)
                 }
 
-                /// The same with this field replaced; excess high bits of `value` are dropped.
+                /// Returns a copy with this field set; excess high bits of `value` are dropped.
                 #[must_use]
                 pub const fn $with(self, value: $ty) -> Self {
                     let mask: $int = ((1 as $int) << ($width - 1)) | (((1 as $int) << ($width - 1)) - 1);

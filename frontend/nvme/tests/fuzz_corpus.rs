@@ -9,16 +9,16 @@ use std::path::Path;
 use rand::{RngCore, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
-/// Mutations per corpus file: about two seconds of an unoptimised build for the whole corpus.
+/// Mutations per corpus file. The whole corpus takes about two seconds in an unoptimized build.
 const MUTATIONS: u32 = 500;
 
 fn corpus() -> Vec<(String, Vec<u8>)> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/decode");
-    let mut files: Vec<_> = fs::read_dir(folder)
-        .expect("the corpus is part of the repository")
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/decode");
+    let mut files: Vec<_> = fs::read_dir(directory)
+        .expect("read corpus directory")
         .map(|entry| {
-            let path = entry.expect("readable folder").path();
-            (path.display().to_string(), fs::read(&path).expect("readable file"))
+            let path = entry.expect("read directory entry").path();
+            (path.display().to_string(), fs::read(&path).expect("read corpus file"))
         })
         .collect();
     files.sort();
@@ -26,7 +26,7 @@ fn corpus() -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
-fn corpus_and_its_truncations_keep_every_promise() {
+fn invariants_hold_for_truncated_corpus() {
     let files = corpus();
     assert!(files.len() >= 16, "only {} files in the corpus", files.len());
     for (name, bytes) in &files {
@@ -38,7 +38,7 @@ fn corpus_and_its_truncations_keep_every_promise() {
 }
 
 #[test]
-fn mutations_of_the_corpus_keep_every_promise() {
+fn invariants_hold_for_mutated_corpus() {
     let mut random = SplitMix64::seed_from_u64(0x0A51_A201);
     for (name, bytes) in corpus() {
         println!("{name}");
@@ -59,7 +59,7 @@ fn mutations_of_the_corpus_keep_every_promise() {
 }
 
 #[test]
-fn noise_keeps_every_promise() {
+fn invariants_hold_for_random_input() {
     let mut random = SplitMix64::seed_from_u64(0x5EED);
     for len in [0, 1, 7, 8, 16, 24, 72, 128, 160, 1032, 4104] {
         for _ in 0..50 {

@@ -1,4 +1,4 @@
-//! Whole entries and PDUs, byte by byte, written out by hand from the specifications.
+//! Golden encodings of queue entries and PDUs, written by hand from the specifications.
 
 use ashlar_nvme::admin::{GetLogPageCommand, IdentifyCommand};
 use ashlar_nvme::command::{Cqe, FusedOperation};
@@ -22,7 +22,7 @@ use ashlar_nvme::sgl::DataPointer;
 use ashlar_nvme::status::{Retry, Status, StatusField};
 use ashlar_nvme::wire::Wire;
 
-/// `hex` with spaces, followed by zeroes up to `len` bytes.
+/// Parses space-separated `hex` and pads it with zeroes to `len` bytes.
 fn bytes(hex: &str, len: usize) -> Vec<u8> {
     let mut out: Vec<u8> =
         hex.split_whitespace().map(|b| u8::from_str_radix(b, 16).expect("two hex digits")).collect();
@@ -158,19 +158,20 @@ fn response_and_data_pdus() {
 fn termination_echoes_the_header_up_to_128_bytes() {
     let mut out = [0xEE; 200];
     let error = HeaderError::header_digest(0xAABB_CCDD);
-    let n = TermReq::put_with(Direction::ControllerToHost, error, &[0x11; 300], &mut out).expect("room");
+    let n = TermReq::put_with(Direction::ControllerToHost, error, &[0x11; 300], &mut out)
+        .expect("encode termination request");
     assert_eq!(n, 152);
     assert_eq!(out[..24], bytes("03 00 18 00  98 00 00 00  03 00 dd cc bb aa", 24));
     assert_eq!(out[24..152], [0x11; 128]);
     assert_eq!(out[152..], [0xEE; 48]);
     let n = TermReq::put_with(Direction::HostToController, HeaderError::invalid(3), &[9; 8], &mut out)
-        .expect("room");
+        .expect("encode termination request");
     assert_eq!(out[..n], [bytes("02 00 18 00  20 00 00 00  01 00 03", 24), vec![9; 8]].concat());
     assert!(TermReq::put_with(Direction::HostToController, error, &[9; 8], &mut [0; 31]).is_err());
 }
 
 #[test]
-fn registers_have_their_bits() {
+fn register_bits_match_specification() {
     let cap = Cap(0).with_mqes(1023).with_cqr(true).with_to(30).with_css(0x41).with_crwms(true);
     assert_eq!(cap.0, 0x0800_0820_1E01_03FF);
     assert_eq!(Cc(0x0046_0001), Cc(0).with_en(true).with_iosqes(6).with_iocqes(4));
@@ -181,7 +182,7 @@ fn registers_have_their_bits() {
 }
 
 #[test]
-fn events_have_their_dwords() {
+fn event_encodings_match_specification() {
     assert_eq!(AsyncEvent::NamespaceAttributeChanged.dw0(), 0x0004_0002);
     assert_eq!(AsyncEvent::AnaChange.dw0(), 0x000C_0302);
     assert_eq!(AsyncEvent::DiscoveryLogChange.dw0(), 0x0070_F002);
@@ -191,7 +192,7 @@ fn events_have_their_dwords() {
 }
 
 #[test]
-fn retry_rules_follow_who_is_to_blame() {
+fn dnr_is_set_for_host_errors_and_clear_for_transient_errors() {
     // NVME N12.
     for status in [
         Status::INVALID_FIELD,
@@ -228,13 +229,13 @@ fn statuses_are_distinct_and_named() {
     codes.dedup();
     assert_eq!(codes.len(), Status::ALL.len());
     for status in Status::ALL {
-        let name = status.name().expect("listed");
+        let name = status.name().expect("status has a name");
         assert!(status.to_string().starts_with(name), "{status}");
     }
     assert_eq!(Status::CONNECT_INVALID_HOST.to_string(), "Connect Invalid Host");
     assert_eq!(
         Status::CONNECT_INVALID_PARAMETERS.to_string(),
-        "Attempted Write to Read Only Range (of Fabrics: Connect Invalid Parameters)"
+        "Attempted Write to Read Only Range (Fabrics: Connect Invalid Parameters)"
     );
     assert_eq!(Status::from_parts(7, 0xAB).to_string(), "status 7h/abh");
 }

@@ -1,5 +1,4 @@
-//! Byte offsets of the structures' fields, as the specification's figures give them. Sizes are asserted in
-//! the crate.
+//! Checks field offsets against the specifications. Structure sizes are asserted at compile time in the crate.
 
 use ashlar_nvme::command::{Cqe, Sqe};
 use ashlar_nvme::fabrics::{ConnectCommand, ConnectData, DisconnectCommand, PropertyCommand};
@@ -18,7 +17,7 @@ macro_rules! offsets {
 }
 
 #[test]
-fn entries_lie_as_in_the_base_specification() {
+fn queue_entry_layouts_match_specification() {
     offsets!(Sqe: opcode = 0, flags = 1, cid = 2, nsid = 4, cdw2 = 8, cdw3 = 12, mptr = 16, dptr = 24, cdw10 =
         40, cdw11 = 44, cdw12 = 48, cdw13 = 52, cdw14 = 56, cdw15 = 60);
     offsets!(Cqe: dw0 = 0, dw1 = 4, sqhd = 8, sqid = 10, cid = 12, status = 14);
@@ -27,7 +26,7 @@ fn entries_lie_as_in_the_base_specification() {
 }
 
 #[test]
-fn fabrics_commands_lie_as_in_the_base_specification() {
+fn fabrics_command_layouts_match_specification() {
     offsets!(ConnectCommand: opcode = 0, flags = 1, cid = 2, fctype = 4, sgl1 = 24, recfmt = 40, qid = 42,
         sqsize = 44, cattr = 46, kato = 48);
     offsets!(ConnectData: hostid = 0, cntlid = 16, subnqn = 256, hostnqn = 512);
@@ -36,7 +35,7 @@ fn fabrics_commands_lie_as_in_the_base_specification() {
 }
 
 #[test]
-fn identify_controller_lies_as_in_the_base_specification() {
+fn identify_controller_layout_matches_specification() {
     offsets!(IdentifyController: vid = 0, ssvid = 2, sn = 4, mn = 24, fr = 64, rab = 72, ieee = 73, cmic = 76,
         mdts = 77, cntlid = 78, ver = 80, rtd3r = 84, rtd3e = 88, oaes = 92, ctratt = 96, rrls = 100,
         cntrltype = 111, fguid = 112, crdt1 = 128, crdt2 = 130, crdt3 = 132, nvmsr = 253, vwci = 254, mec =
@@ -54,7 +53,7 @@ fn identify_controller_lies_as_in_the_base_specification() {
 }
 
 #[test]
-fn identify_namespace_lies_as_in_the_nvm_command_set() {
+fn identify_namespace_layout_matches_specification() {
     offsets!(IdentifyNamespace: nsze = 0, ncap = 8, nuse = 16, nsfeat = 24, nlbaf = 25, flbas = 26, mc = 27,
         dpc = 28, dps = 29, nmic = 30, rescap = 31, fpi = 32, dlfeat = 33, nawun = 34, nawupf = 36, nacwu =
         38, nabsn = 40, nabo = 42, nabspf = 44, noiob = 46, nvmcap = 48, npwg = 64, npwa = 66, npdg = 68, npda
@@ -73,7 +72,7 @@ fn identify_namespace_lies_as_in_the_nvm_command_set() {
 }
 
 #[test]
-fn logs_lie_as_in_the_base_specification() {
+fn log_page_layouts_match_specification() {
     offsets!(ErrorEntry: error_count = 0, sqid = 8, cid = 10, status = 12, location = 14, lba = 16, nsid = 24,
         vs = 28, trtype = 29, cs = 32, trtype_specific = 40);
     offsets!(SmartLog: critical_warning = 0, composite_temperature = 1, avail_spare = 3, spare_thresh = 4,
@@ -92,13 +91,13 @@ fn logs_lie_as_in_the_base_specification() {
 }
 
 #[test]
-fn features_lie_as_in_the_base_specification() {
+fn feature_layouts_match_specification() {
     offsets!(HostBehaviorSupport: acre = 0, etdas = 1, lbafee = 2);
     offsets!(Timestamp: ms_low = 0, ms_high = 4, attributes = 6);
 }
 
 #[test]
-fn pdus_lie_as_in_the_tcp_specification() {
+fn pdu_layouts_match_specification() {
     offsets!(CommonHeader: pdu_type = 0, flags = 1, hlen = 2, pdo = 3, plen = 4);
     offsets!(IcReq: ch = 0, pfv = 8, hpda = 10, dgst = 11, maxr2t = 12);
     offsets!(IcResp: ch = 0, pfv = 8, cpda = 10, dgst = 11, maxh2cdata = 12);

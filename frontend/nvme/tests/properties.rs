@@ -1,4 +1,4 @@
-//! Properties of builders and decoders: what is built is read back, and one wrong field is named exactly.
+//! Property tests: builders and decoders round-trip, and errors identify the invalid field.
 
 use ashlar_nvme::admin::{AbortCommand, GetLogPageCommand, IdentifyCommand, OffsetType, RetainEvent};
 use ashlar_nvme::command::{Cqe, FusedOperation, Psdt, Sqe};
@@ -32,7 +32,7 @@ fn framing() -> impl Strategy<Value = Framing> {
     })
 }
 
-/// Rules under which everything that `framing` builds is right.
+/// Returns the receiver rules that match `framing`.
 fn rules_for(framing: Framing, direction: Direction) -> HeaderRules {
     HeaderRules {
         direction,
@@ -60,7 +60,7 @@ fn direction_of(kind: PduKind) -> Direction {
 
 proptest! {
     #[test]
-    fn what_framing_builds_the_peer_takes(
+    fn built_headers_pass_validation(
         f in framing(), kind in data_pdu_kind(), dwords in 0u32..4096, last in any::<bool>(),
     ) {
         let len = dwords * 4;
@@ -78,7 +78,7 @@ proptest! {
     }
 
     #[test]
-    fn data_pdus_come_back(
+    fn data_pdus_round_trip(
         f in framing(), cid: u16, ttag: u16, at in 0u32..0x4000_0000, dwords in 1u32..0x8000,
     ) {
         let (datao, datal) = (at & !3, dwords * 4);
@@ -99,7 +99,7 @@ proptest! {
     }
 
     #[test]
-    fn every_wrong_hlen_is_named(f in framing(), kind in data_pdu_kind(), hlen: u8) {
+    fn invalid_hlen_is_reported(f in framing(), kind in data_pdu_kind(), hlen: u8) {
         let mut ch = f.header(kind, 0, 4);
         prop_assume!(ch.hlen != hlen);
         ch.hlen = hlen;
@@ -107,7 +107,7 @@ proptest! {
     }
 
     #[test]
-    fn every_wrong_pdo_is_named(f in framing(), kind in data_pdu_kind(), pdo: u8) {
+    fn invalid_pdo_is_reported(f in framing(), kind in data_pdu_kind(), pdo: u8) {
         let mut ch = f.header(kind, 0, 1024);
         prop_assume!(pdo < ch.pdo || u32::from(pdo) % f.alignment.bytes() != 0);
         ch.pdo = pdo;
@@ -115,7 +115,7 @@ proptest! {
     }
 
     #[test]
-    fn a_plen_without_room_for_data_is_named(f in framing(), kind in data_pdu_kind(), plen in 0u32..300) {
+    fn too_small_plen_is_reported(f in framing(), kind in data_pdu_kind(), plen in 0u32..300) {
         let mut ch = f.header(kind, 0, 4);
         let head = u32::from(kind.hlen()) + f.header_digest.bytes();
         prop_assume!(plen < ch.plen.get() - 3 && plen != head);
@@ -124,7 +124,7 @@ proptest! {
     }
 
     #[test]
-    fn every_digest_flag_that_was_not_negotiated_is_named(
+    fn digest_flag_mismatch_is_reported(
         f in framing(), kind in data_pdu_kind(), flip in 1u8..4,
     ) {
         let mut ch = f.header(kind, 0, 512);
@@ -133,7 +133,7 @@ proptest! {
     }
 
     #[test]
-    fn undefined_types_are_named(pdu_type: u8, f in framing(), from_host: bool) {
+    fn undefined_types_are_reported(pdu_type: u8, f in framing(), from_host: bool) {
         prop_assume!(PduKind::try_from(pdu_type).is_err());
         let mut ch = f.header(PduKind::CapsuleCmd, 0, 0);
         ch.pdu_type = pdu_type;
@@ -142,7 +142,7 @@ proptest! {
     }
 
     #[test]
-    fn data_beyond_the_limit_is_refused(f in framing(), over in 1u32..1_000_000) {
+    fn data_beyond_the_limit_is_rejected(f in framing(), over in 1u32..1_000_000) {
         let rules = rules_for(f, Direction::HostToController);
         let ch = f.header(PduKind::H2cData, 0, rules.data_max + over);
         prop_assert_eq!(rules.check(&ch), Err(HeaderError::limit_exceeded()));
@@ -151,7 +151,7 @@ proptest! {
     }
 
     #[test]
-    fn connection_setup_comes_back(
+    fn connection_setup_round_trips(
         hpda in 0..=Pda::MAX, header: bool, data: bool, r2t in 1u32.., max in 4096u32..,
     ) {
         let pda = Pda::new(hpda).expect("in range");
@@ -163,7 +163,7 @@ proptest! {
     }
 
     #[test]
-    fn ranges_come_back(slba: u64, nlb in 1u32..=65536, fua: bool, deac: bool, cid: u16, nsid: u32) {
+    fn ranges_round_trip(slba: u64, nlb in 1u32..=65536, fua: bool, deac: bool, cid: u16, nsid: u32) {
         let control = RwControl(0).with_fua(fua).with_deac(deac).with_nlb((nlb - 1) as u16);
         let rw = RwCommand { slba: Lba(slba), nlb, control };
         let sqe = rw.to_sqe(NvmOpcode::WriteZeroes, CommandId(cid), Nsid(nsid), DataPointer::None);
@@ -176,7 +176,7 @@ proptest! {
         let rw = RwCommand { slba: Lba(slba), nlb, control: RwControl(0) };
         let dsm = DsmRange::new(Lba(slba), nlb);
         let end = u128::from(slba) + u128::from(nlb);
-        // Sizes around the range's end, where a wrong comparison shows, and any size.
+        // Test sizes near the end of the range to catch off-by-one errors, plus an arbitrary size.
         let near = u64::try_from(end.saturating_add_signed(off)).unwrap_or(u64::MAX);
         for nsze in [near, any_size] {
             prop_assert_eq!(rw.fits(nsze), end <= u128::from(nsze));
@@ -185,14 +185,14 @@ proptest! {
     }
 
     #[test]
-    fn dataset_management_comes_back(nr in 1u16..=256, ad: bool) {
+    fn dataset_management_round_trips(nr in 1u16..=256, ad: bool) {
         let dsm = DsmCommand { nr, attributes: DsmAttributes(0).with_ad(ad) };
         let sqe = dsm.to_sqe(CommandId(1), Nsid(1), DataPointer::Transport { len: dsm.bytes() });
         prop_assert_eq!(DsmCommand::from_sqe(&sqe), dsm);
     }
 
     #[test]
-    fn data_pointers_come_back(offset in 0u32..8192, len in 1u32..8192, mptr in any::<bool>()) {
+    fn data_pointers_round_trip(offset in 0u32..8192, len in 1u32..8192, mptr in any::<bool>()) {
         let mut sqe = Sqe::new(1, CommandId(0), Nsid(1));
         sqe.set_psdt(if mptr { Psdt::SglMptrSegment } else { Psdt::SglMptrAddress });
         sqe.set_fused(FusedOperation::Second);
@@ -211,7 +211,7 @@ proptest! {
     }
 
     #[test]
-    fn other_descriptors_are_refused(identifier: u8, len: u32) {
+    fn unsupported_sgl_types_are_rejected(identifier: u8, len: u32) {
         prop_assume!(identifier != 0x01 && identifier != 0x5A);
         let mut d = SglDescriptor::transport(len);
         d.identifier = identifier;
@@ -219,7 +219,7 @@ proptest! {
     }
 
     #[test]
-    fn log_requests_come_back(
+    fn log_requests_round_trip(
         lid: u8, lsp in 0u8..128, dwords in 1u64..=1 << 32, lpo: u64, lsi: u16, csi: u8,
         retain: bool, index: bool,
     ) {
@@ -238,7 +238,7 @@ proptest! {
     }
 
     #[test]
-    fn admin_commands_come_back(cns: u8, cntid: u16, cnssid: u16, csi: u8, sqid: u16, cid: u16) {
+    fn admin_commands_round_trip(cns: u8, cntid: u16, cnssid: u16, csi: u8, sqid: u16, cid: u16) {
         let want = IdentifyCommand { cns, cntid: Cntlid(cntid), cnssid, csi, uuid_index: 0 };
         prop_assert_eq!(IdentifyCommand::from_sqe(&want.to_sqe(CommandId(0), Nsid(1))), want);
         let want = AbortCommand { sqid: Qid(sqid), cid: CommandId(cid) };
@@ -246,7 +246,7 @@ proptest! {
     }
 
     #[test]
-    fn connects_come_back(
+    fn connects_round_trip(
         hostid: [u8; 16], cntlid: u16, qid: u16, sqsize: u16, kato: u32, name in "[a-z0-9:]{1,150}",
     ) {
         let nqn = Nqn::parse(&format!("nqn.2026-01.io.{name}x")).or_else(|_| Nqn::parse("nqn.2026-01.io.x"));
@@ -263,14 +263,14 @@ proptest! {
     }
 
     #[test]
-    fn invalid_parameters_come_back(ipo: u16) {
+    fn invalid_parameters_round_trip(ipo: u16) {
         for p in [InvalidParameter::Command { ipo }, InvalidParameter::Data { ipo }] {
             prop_assert_eq!(InvalidParameter::from_dw0(p.dw0()), p);
         }
     }
 
     #[test]
-    fn statuses_come_back(sct in 0u8..8, sc: u8, cid: u16, sqhd: u16, result: u64) {
+    fn statuses_round_trip(sct in 0u8..8, sc: u8, cid: u16, sqhd: u16, result: u64) {
         let status = Status::from_parts(sct, sc);
         let cqe = Cqe::new(CommandId(cid), sqhd, status).with_result(result);
         let field = cqe.status_field();
@@ -285,7 +285,7 @@ proptest! {
     }
 
     #[test]
-    fn register_fields_do_not_touch_each_other(raw: u64, mqes: u16, css: u8) {
+    fn register_fields_are_independent(raw: u64, mqes: u16, css: u8) {
         let cap = Cap(raw).with_mqes(mqes).with_css(css);
         prop_assert_eq!((cap.mqes(), cap.css()), (mqes, css));
         let others = !(0xFFFF | (0xFF << 37));
@@ -295,7 +295,7 @@ proptest! {
     }
 
     #[test]
-    fn lists_come_back(ids in prop::collection::btree_set(1u32..0xFFFF_FFFE, 0..1200)) {
+    fn lists_round_trip(ids in prop::collection::btree_set(1u32..0xFFFF_FFFE, 0..1200)) {
         let nsids: Vec<Nsid> = ids.iter().map(|&n| Nsid(n)).collect();
         let list = NamespaceList::from_ids(nsids.iter().copied());
         let fit = nsids.len().min(NamespaceList::MAX);
@@ -305,7 +305,7 @@ proptest! {
     }
 
     #[test]
-    fn ana_logs_come_back(sizes in prop::collection::vec(0u32..20, 0..20), chgcnt: u64) {
+    fn ana_logs_round_trip(sizes in prop::collection::vec(0u32..20, 0..20), chgcnt: u64) {
         let mut log = AnaLogHeader::new(chgcnt, sizes.len() as u16).bytes().to_vec();
         for (group, &n) in (1..).zip(&sizes) {
             log.extend_from_slice(AnaGroupDescriptor::new(group, n, chgcnt, AnaState::Optimized).bytes());
@@ -315,12 +315,12 @@ proptest! {
         }
         let total: u32 = sizes.iter().sum();
         prop_assert_eq!(ana_log_bytes(sizes.len() as u64, u64::from(total)), log.len() as u64);
-        let groups: Vec<u32> = AnaGroups::new(&log).expect("a header").map(|(_, n)| n.len() as u32).collect();
+        let groups: Vec<u32> = AnaGroups::new(&log).expect("parse log header").map(|(_, n)| n.len() as u32).collect();
         prop_assert_eq!(groups, sizes);
     }
 
     #[test]
-    fn namespace_descriptors_come_back(nguid: [u8; 16], uuid: [u8; 16], eui: [u8; 8], csi: u8) {
+    fn namespace_descriptors_round_trip(nguid: [u8; 16], uuid: [u8; 16], eui: [u8; 8], csi: u8) {
         let want = [
             NsIdDescriptor::Eui64(Eui64(eui)),
             NsIdDescriptor::Nguid(Nguid(nguid)),
@@ -332,7 +332,7 @@ proptest! {
     }
 
     #[test]
-    fn names_are_taken_or_refused_without_panic(text in ".{0,260}", field: [u8; 256]) {
+    fn nqn_parsing_never_panics(text in ".{0,260}", field: [u8; 256]) {
         if let Ok(nqn) = Nqn::parse(&text) {
             prop_assert_eq!(nqn.as_str(), &text);
             prop_assert_eq!(Nqn::from_field(&nqn.to_field()), Ok(nqn));
@@ -369,7 +369,7 @@ fn pdus_out_of_sequence_are_sequence_errors() {
 }
 
 #[test]
-fn pdus_of_the_other_direction_are_refused_by_type() {
+fn pdus_in_wrong_direction_are_rejected() {
     for &kind in PduKind::ALL {
         let other = match direction_of(kind) {
             Direction::HostToController => Direction::ControllerToHost,
@@ -381,7 +381,7 @@ fn pdus_of_the_other_direction_are_refused_by_type() {
 }
 
 #[test]
-fn success_without_last_is_refused() {
+fn success_without_last_is_rejected() {
     let ch = Framing::PLAIN.header(PduKind::C2hData, flags::SUCCESS, 8);
     let rules = rules_for(Framing::PLAIN, Direction::ControllerToHost);
     assert_eq!(rules.check(&ch), Err(HeaderError::invalid(1)));
@@ -398,7 +398,7 @@ fn a_data_digest_flag_without_data_means_no_digest() {
 }
 
 #[test]
-fn empty_data_pdus_are_refused() {
+fn empty_data_pdus_are_rejected() {
     // NVME N5: never a zero-length transfer.
     let rules = rules_for(Framing::PLAIN, Direction::HostToController);
     let ch = Framing::PLAIN.header(PduKind::H2cData, flags::LAST_PDU, 0);
@@ -407,7 +407,7 @@ fn empty_data_pdus_are_refused() {
 }
 
 #[test]
-fn data_fields_that_disagree_are_named() {
+fn inconsistent_data_fields_are_reported() {
     let rules = rules_for(Framing::PLAIN, Direction::HostToController);
     let mut p = H2cData::new(Framing::PLAIN, CommandId(0), 0, 4, 512, Last::Yes);
     let layout = rules.check(&p.ch).expect("valid");
@@ -421,7 +421,7 @@ fn data_fields_that_disagree_are_named() {
 }
 
 #[test]
-fn setup_fields_are_named() {
+fn invalid_icreq_and_icresp_fields_are_reported() {
     let mut p = IcReq::new(Pda::NONE, DigestGrant::default(), 1);
     p.dgst = 4;
     assert_eq!(p.params(), Err(HeaderError::invalid(11)));
@@ -448,7 +448,7 @@ fn prp_and_reserved_psdt_are_invalid_fields() {
 }
 
 #[test]
-fn opcodes_tell_their_direction() {
+fn opcodes_encode_data_direction() {
     assert_eq!(NvmOpcode::Read.direction(), DataDirection::ControllerToHost);
     assert_eq!(NvmOpcode::Compare.direction(), DataDirection::HostToController);
     assert_eq!(NvmOpcode::WriteZeroes.direction(), DataDirection::None);
@@ -460,7 +460,7 @@ fn opcodes_tell_their_direction() {
 }
 
 #[test]
-fn names_of_the_wrong_form_are_refused() {
+fn malformed_nqns_are_rejected() {
     for text in [
         "",
         "nqn",
@@ -482,7 +482,7 @@ fn names_of_the_wrong_form_are_refused() {
 }
 
 #[test]
-fn fields_of_text_are_padded_and_cut() {
+fn ascii_fields_are_padded_or_truncated() {
     assert_eq!(&ascii_field::<8>("Ashlar"), b"Ashlar  ");
     assert_eq!(&ascii_field::<4>("Ashlar"), b"Ashl");
 }

@@ -1,7 +1,7 @@
-//! What stands behind a namespace: a narrow, asynchronous trait, one handle per core.
+//! The asynchronous storage interface behind a namespace, with one handle per core.
 //!
-//! A backend knows bytes, not LBAs: the target has checked every range against the namespace's size and LBA
-//! format before it calls. Calls of one core overlap freely; a backend orders what must be ordered.
+//! Backends use byte offsets, not LBAs. The target validates every range against the namespace's size and LBA format
+//! first. Calls on one core may run concurrently; any required ordering is up to the backend.
 
 use std::fmt;
 use std::future::Future;
@@ -9,11 +9,11 @@ use std::ops::{Deref, Range};
 use std::rc::Rc;
 
 use ashlar_nvme::Status;
-use ashlar_reactor::net::Received;
+use ashlar_reactor::net::ReceivedBuf;
 use ashlar_reactor::{CoreId, IoBuf};
 use uuid::Uuid;
 
-/// A range of bytes of a namespace, within its size, aligned to its LBA size, not empty.
+/// A non-empty, LBA-aligned byte range within a namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ByteRange {
     /// First byte.
@@ -23,67 +23,68 @@ pub struct ByteRange {
 }
 
 impl ByteRange {
-    /// First byte behind the range.
+    /// Returns the exclusive end offset.
     pub const fn end(self) -> u64 {
         self.offset + self.len
     }
 
-    /// Some byte is in both.
+    /// Returns whether the ranges share at least one byte.
     pub const fn overlaps(self, other: ByteRange) -> bool {
         self.offset < other.end() && other.offset < self.end()
     }
 }
 
-/// When a write is done.
+/// The condition under which a write is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// When a later read sees it; durable after the next flush, or at once if there is no volatile cache.
+    /// The write is visible to later reads. It is durable after the next flush, or immediately if there is no volatile
+    /// cache.
     Cached,
-    /// When it is durable (FUA, or the volatile write cache is switched off; NVME N16).
+    /// The write is durable (FUA, or the volatile write cache is disabled; NVME N16).
     Durable,
 }
 
-/// What becomes of a cleared range.
+/// The way in which a range is cleared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Clear {
-    /// It reads as zeroes; its space is given back if the backend can.
+    /// The range reads as zeroes, and its space is freed if the backend supports that.
     Deallocate,
-    /// It reads as zeroes and stays allocated if the backend knows the difference.
+    /// The range reads as zeroes and stays allocated, if the backend makes that distinction.
     Zero,
-    /// Dataset Management: a hint. What it reads as afterwards is what [`BackendInfo::deallocated`] says.
+    /// A Dataset Management hint. [`BackendInfo::deallocated`] describes the result of later reads.
     Discard,
 }
 
-/// What a deallocated block reads as (DLFEAT).
+/// Read behavior of deallocated blocks (DLFEAT).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Deallocated {
-    /// Zeroes, certainly.
+    /// Reads are guaranteed to return zeroes.
     Zeroes,
-    /// Nothing is promised.
+    /// Reads may return any data.
     Unspecified,
 }
 
-/// What is constant about a backend while it is open.
+/// Backend properties that stay constant while the backend is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackendInfo {
     /// Size in bytes.
     pub bytes: u64,
     /// Smallest unit of access in bytes: 512 or 4096. The namespace's LBA is at least this.
     pub access_bytes: u32,
-    /// Acknowledged writes can be lost with the power until a flush (VWC).
+    /// Whether acknowledged but unflushed writes can be lost on power failure (VWC).
     pub volatile_cache: bool,
-    /// What discarded blocks read as.
+    /// Read behavior of discarded blocks.
     pub deallocated: Deallocated,
 }
 
-/// Why a backend could not do it.
+/// Error returned by a backend operation.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackendError {
-    /// The data is lost or fails its checksum, with no good copy.
+    /// The data is lost or fails its checksum, and no intact replica exists.
     #[error("unrecovered read error at byte {offset}")]
     Unrecovered {
-        /// First byte concerned.
+        /// Offset of the first affected byte.
         offset: u64,
     },
     /// The device failed a write.
@@ -93,18 +94,18 @@ pub enum BackendError {
     #[error("read failed: {0}")]
     ReadFault(#[source] std::io::Error),
     /// No space is left for new data.
-    #[error("no space is left")]
+    #[error("no space left")]
     CapacityExceeded,
-    /// This node is no longer the one to ask: the host shall take another path.
+    /// This node no longer serves the volume; the host must use another path.
     #[error("this path no longer serves the volume")]
     PathLost,
-    /// Not now: starting, moving, overloaded. The host shall try again.
-    #[error("not ready")]
+    /// The backend is starting, moving or overloaded; the host should retry.
+    #[error("backend is not ready")]
     NotReady,
 }
 
 impl BackendError {
-    /// The status that the host gets (NVME N12).
+    /// Returns the NVMe status to report to the host (NVME N12).
     pub fn status(&self) -> Status {
         match self {
             BackendError::Unrecovered { .. } | BackendError::ReadFault(_) => Status::UNRECOVERED_READ,
@@ -116,19 +117,19 @@ impl BackendError {
     }
 }
 
-/// What a read brings.
+/// Data returned by a read.
 pub enum ReadData {
     /// The bytes, in a buffer of exactly the range's length.
     Buffer(IoBuf),
-    /// The whole range reads as zeroes: nothing was touched.
+    /// The whole range reads as zeroes, so no buffer is needed.
     Zeroes,
 }
 
-/// What a write carries.
+/// Payload of a write.
 #[derive(Debug)]
 pub enum WriteData {
-    /// Bytes where they arrived, in a shared receive buffer, at any alignment. Use them during the call or
-    /// copy them ([`WriteData::into_buffer`]): shared buffers are few.
+    /// Unaligned bytes in a shared receive buffer. Receive buffers are scarce, so consume the bytes during the call or
+    /// copy them with [`WriteData::into_buffer`].
     Received(ReceivedSlice),
     /// An aligned buffer of exactly the range's length.
     Buffer(IoBuf),
@@ -146,16 +147,16 @@ impl Deref for WriteData {
 }
 
 impl WriteData {
-    /// The bytes in memory of their own. Who holds a buffer of a core and waits for another one, as many others do,
-    /// may wait for ever.
+    /// Copies the payload to the heap and releases its pool buffer. Tasks that hold one pool buffer while waiting for
+    /// another can deadlock.
     pub(crate) fn into_heap(self) -> IoBuf {
-        let mut own = IoBuf::heap(self.len());
-        own.copy_from_slice(&self);
-        own
+        let mut copy = IoBuf::heap(self.len());
+        copy.copy_from_slice(&self);
+        copy
     }
 
-    /// The bytes in an aligned buffer: copied if they are not in one yet. Waits for a buffer if none is free;
-    /// `None` if there are more than fit into the largest one.
+    /// Returns the payload in an aligned buffer, copying it if necessary. Waits if no buffer is free. Returns `None` if
+    /// the payload exceeds the largest buffer size.
     pub async fn into_buffer(self) -> Option<IoBuf> {
         match self {
             WriteData::Buffer(buffer) => Some(buffer),
@@ -168,16 +169,16 @@ impl WriteData {
     }
 }
 
-/// A part of a receive buffer, which stays alive with it.
+/// A slice of a receive buffer that keeps the buffer alive.
 #[derive(Clone)]
 pub struct ReceivedSlice {
-    received: Rc<Received>,
+    received: Rc<ReceivedBuf>,
     range: Range<usize>,
 }
 
 impl ReceivedSlice {
-    /// `range` of `received`; `None` if it is not within it.
-    pub fn new(received: Rc<Received>, range: Range<usize>) -> Option<Self> {
+    /// Returns `range` of `received`, or `None` if it is out of bounds.
+    pub fn new(received: Rc<ReceivedBuf>, range: Range<usize>) -> Option<Self> {
         received.get(range.clone())?;
         Some(Self { received, range })
     }
@@ -198,9 +199,10 @@ impl fmt::Debug for ReceivedSlice {
     }
 }
 
-/// One core's handle on a namespace's storage.
+/// Per-core handle to a namespace's storage.
 ///
-/// All futures may be dropped at any await: the operation then has or has not happened, as with a power loss.
+/// Any future may be dropped at any await point. As after a power loss, the operation then may or may not have taken
+/// effect.
 pub trait Backend: 'static {
     /// Reads a range.
     fn read(&self, range: ByteRange) -> impl Future<Output = Result<ReadData, BackendError>>;
@@ -213,32 +215,32 @@ pub trait Backend: 'static {
         durability: Durability,
     ) -> impl Future<Output = Result<(), BackendError>>;
 
-    /// Makes every write that was acknowledged before durable, on whichever core it was done. A failure is
-    /// never followed by a success that would cover the same writes (NVME N16).
+    /// Makes all previously acknowledged writes durable, including those from other cores. After a failed flush, no
+    /// later flush covering the same writes may succeed (NVME N16).
     fn flush(&self) -> impl Future<Output = Result<(), BackendError>>;
 
-    /// Clears a range, which can be of any length; long ones yield to other work in between (NVME N10).
+    /// Clears a range of any length, yielding to other tasks periodically if it is long (NVME N10).
     fn clear(
         &self,
         range: ByteRange,
-        how: Clear,
+        mode: Clear,
         durability: Durability,
     ) -> impl Future<Output = Result<(), BackendError>>;
 }
 
 /// Opens a namespace's storage on each core.
 pub trait OpenBackend: Send + Sync + 'static {
-    /// What it opens.
+    /// The per-core handle type.
     type Backend: Backend;
 
-    /// What is constant about it; the same on all cores.
+    /// Returns the backend's constant properties, which are the same on all cores.
     fn info(&self) -> BackendInfo;
 
-    /// The volume that it opens, if it is one.
+    /// Returns the volume ID if the backend is a volume.
     fn volume(&self) -> Option<Uuid> {
         None
     }
 
-    /// Makes the handle of one core; called on that core.
+    /// Opens the handle for `core`. Must be called on that core.
     fn open(&self, core: CoreId) -> impl Future<Output = Result<Self::Backend, BackendError>>;
 }

@@ -1,4 +1,4 @@
-//! What is served and to whom: immutable descriptions that cores share and replace as a whole.
+//! Immutable description of the exported subsystems and portals, shared by all cores and replaced as a whole.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ pub enum LbaSize {
 }
 
 impl LbaSize {
-    /// In bytes, as a power of two.
+    /// Returns the base-2 logarithm of the size in bytes.
     pub const fn shift(self) -> u32 {
         match self {
             LbaSize::B512 => 9,
@@ -29,56 +29,56 @@ impl LbaSize {
         }
     }
 
-    /// In bytes.
+    /// Returns the size in bytes.
     pub const fn bytes(self) -> u32 {
         1 << self.shift()
     }
 }
 
-/// How a namespace can be reached through this target (ANA).
+/// Asymmetric Namespace Access (ANA) state of a namespace on this target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum AnaState {
-    /// Served here.
+    /// This target serves the namespace.
     #[default]
     Optimized,
-    /// Served elsewhere.
+    /// This target does not serve the namespace; hosts must use another path.
     Inaccessible,
-    /// Changing.
+    /// The state is changing.
     Transition,
 }
 
 /// A namespace as hosts see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Namespace {
-    /// Its id in its subsystem.
+    /// Namespace ID within the subsystem.
     pub nsid: Nsid,
-    /// Stable wherever it is served, unique in the target.
+    /// Namespace UUID: identical on all paths and unique within the target.
     pub uuid: Uuid,
-    /// Stable wherever it is served.
+    /// Namespace GUID: identical on all paths.
     pub nguid: Nguid,
     /// Logical block size.
     pub lba: LbaSize,
     /// Size in logical blocks.
     pub blocks: u64,
-    /// What its backend is like.
+    /// Properties of the backend.
     pub backend: BackendInfo,
     /// ANA group: one per namespace, from 1.
     pub ana_group: u32,
-    /// ANA state of that group here.
+    /// State of the ANA group on this target.
     pub ana_state: AnaState,
 }
 
-/// Who may connect to a subsystem. Nobody unless it is said (denied by default).
+/// The hosts allowed to connect to a subsystem. The default denies all hosts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostAccess {
-    /// These host NQNs.
+    /// Only the listed host NQNs.
     Listed(BTreeSet<Nqn>),
     /// Any host: only by explicit configuration (`allow_any_host`).
     Any,
 }
 
 impl HostAccess {
-    /// This host may connect.
+    /// Returns whether `host` may connect.
     pub fn allows(&self, host: &Nqn) -> bool {
         match self {
             HostAccess::Listed(hosts) => hosts.contains(host),
@@ -96,64 +96,66 @@ impl Default for HostAccess {
 /// An NVM subsystem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subsystem {
-    /// Its name.
+    /// Subsystem NQN.
     pub nqn: Nqn,
     /// Serial number, at most 20 ASCII characters.
     pub serial: String,
     /// Model number, at most 40 ASCII characters.
     pub model: String,
-    /// Who may connect.
+    /// Hosts allowed to connect.
     pub hosts: HostAccess,
-    /// Its namespaces.
+    /// Namespaces by ID.
     pub namespaces: BTreeMap<Nsid, Arc<Namespace>>,
 }
 
 /// An address that the target listens on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Portal {
-    /// Where it listens; the address may be a wildcard.
+    /// Listen address; may be a wildcard.
     pub listen: SocketAddr,
-    /// What discovery tells hosts, if not the address that they connected to (NVME N13).
+    /// Address to report in the discovery log instead of the one the host connected to (NVME N13).
     pub advertise: Option<SocketAddr>,
-    /// PORTID of its discovery entries, counted from that of the target's first one.
+    /// PORTID in discovery entries, relative to [`Inventory::port_id_base`].
     pub port_id: u16,
     /// Only discovery is served here (the well-known port 8009).
     pub discovery_only: bool,
 }
 
-/// A subsystem as other targets serve it: discovery tells hosts of that, too.
+/// A subsystem exported by other targets, which this target also lists in its discovery log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Elsewhere {
-    /// Who may connect.
+pub struct RemoteSubsystem {
+    /// Hosts allowed to connect.
     pub hosts: HostAccess,
-    /// Where hosts reach it, each with its PORTID.
+    /// Address and PORTID of each remote portal.
     pub portals: Vec<(SocketAddr, u16)>,
 }
 
-/// Everything that is served at one moment.
+/// A snapshot of everything the target exports.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Inventory {
-    /// Subsystems by name. Inventories share what is the same.
+    /// Subsystems by NQN. Successive inventories share unchanged entries.
     pub subsystems: OrdMap<Nqn, Arc<Subsystem>>,
     /// Portals.
     pub portals: Vec<Portal>,
-    /// What other targets serve.
-    pub elsewhere: Arc<BTreeMap<Nqn, Elsewhere>>,
-    /// Added to the PORTIDs of the portals, so that targets which know of each other have none in common.
-    pub port_ids_from: u16,
-    /// More subsystems are to be served than are known yet: a host that asks for another one may try again.
+    /// Subsystems exported by other targets.
+    pub remote_subsystems: Arc<BTreeMap<Nqn, RemoteSubsystem>>,
+    /// Offset added to each portal's PORTID to keep the IDs unique across the targets of a cluster.
+    pub port_id_base: u16,
+    /// More subsystems are still being loaded, so a Connect to an unknown one gets a retryable status.
     pub is_incomplete: bool,
-    /// Rises with every change.
+    /// Incremented on every change.
     pub revision: u64,
 }
 
 impl Inventory {
-    /// Subsystems that are others in the inventory that follows this one, or new there, or `None` where they are gone.
-    /// What is the same costs nearly nothing: one of thousands changes at a time.
+    /// Returns the subsystems that were added, updated or removed (`None`) in `next`. Unchanged entries cost almost
+    /// nothing, which matters because typically one of thousands changes at a time.
     pub(crate) fn changed<'a>(&'a self, next: &'a Inventory) -> Vec<(&'a Nqn, Option<&'a Arc<Subsystem>>)> {
-        let changed = self.subsystems.diff(&next.subsystems).map(|one| match one {
-            DiffItem::Add(nqn, now) | DiffItem::Update { new: (nqn, now), .. } => (nqn, Some(now)),
-            DiffItem::Remove(gone, _) => (gone, None),
+        let changed = self.subsystems.diff(&next.subsystems).map(|item| match item {
+            DiffItem::Add(nqn, current) | DiffItem::Update { new: (nqn, current), .. } => {
+                (nqn, Some(current))
+            }
+            DiffItem::Remove(removed, _) => (removed, None),
         });
         changed.collect()
     }
@@ -164,8 +166,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_changed_is_told() {
-        let name = |name: &str| Nqn::parse(&format!("nqn.2014-08.org.example:{name}")).expect("a name");
+    fn diff_contains_only_changed_subsystems() {
+        let name = |name: &str| Nqn::parse(&format!("nqn.2014-08.org.example:{name}")).expect("parse NQN");
         let new = |serial: &str| {
             Arc::new(Subsystem {
                 nqn: name("x"),
@@ -177,14 +179,18 @@ mod tests {
         };
         let (same, other) = (new("1"), new("2"));
         let inventory = |subsystems: &[(&str, &Arc<Subsystem>)]| Inventory {
-            subsystems: subsystems.iter().map(|(one, known)| (name(one), Arc::clone(known))).collect(),
+            subsystems: subsystems
+                .iter()
+                .map(|(suffix, subsystem)| (name(suffix), Arc::clone(subsystem)))
+                .collect(),
             ..Inventory::default()
         };
         let old = inventory(&[("a", &same), ("b", &same), ("c", &same), ("e", &same)]);
         let next = inventory(&[("b", &same), ("c", &other), ("d", &same)]);
         let changed = old.changed(&next);
-        let told: Vec<_> = changed.iter().map(|(nqn, now)| (nqn.to_string().pop(), now.is_some())).collect();
-        let told_of = |name, is_there| (Some(name), is_there);
-        assert_eq!(told, [told_of('a', false), told_of('c', true), told_of('d', true), told_of('e', false)]);
+        let diff: Vec<_> =
+            changed.iter().map(|(nqn, current)| (nqn.to_string().pop(), current.is_some())).collect();
+        let entry = |name, exists| (Some(name), exists);
+        assert_eq!(diff, [entry('a', false), entry('c', true), entry('d', true), entry('e', false)]);
     }
 }

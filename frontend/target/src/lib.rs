@@ -1,16 +1,16 @@
-//! NVMe/TCP target: subsystems and controllers over TCP, on the data cores, in front of any [`Backend`].
+//! NVMe/TCP target: serves subsystems and controllers on the data cores, on top of any [`Backend`](backend::Backend).
 //!
-//! | module | what | runs on |
+//! | module | contents | runs on |
 //! |---|---|---|
-//! | [`backend`] | the trait behind every namespace, with its data types | data core |
-//! | [`inventory`] | what is served, to whom | everywhere, immutable |
-//! | [`controller`] | a controller's state machine and all admin commands; no sockets | owner core |
+//! | [`backend`] | the namespace storage trait and its data types | data core |
+//! | [`inventory`] | immutable description of subsystems, portals and host access | any thread |
+//! | [`controller`] | controller state machine and admin commands; no sockets | owner core |
 //! | [`io`] | execution of I/O commands against a backend | data core |
-//! | [`backends`] | what can stand behind a namespace: null, memory, raw | data core |
-//! | [`target`] | start, change, look at, stop; what each core keeps | control threads, data cores |
-//! | `transport` | connections: PDUs, queues, placement | data core |
-//! | `write_cache` | a feature that controllers keep and writes obey | everywhere |
-//! | [`limits`] | named limits | |
+//! | [`backends`] | built-in backends: null, memory, raw | data core |
+//! | [`target`] | startup, reconfiguration, metrics, shutdown; per-core state | control threads, data cores |
+//! | `transport` | connections: PDUs, queues, queue placement | data core |
+//! | `write_cache` | the Volatile Write Cache setting | any thread |
+//! | [`limits`] | size limits and timeouts | |
 
 pub mod backend;
 pub mod backends;

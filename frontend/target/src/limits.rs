@@ -1,12 +1,11 @@
-//! Named limits of the target, each with its reason.
+//! Size limits and timeouts of the target.
 
 use std::time::Duration;
 
-/// In-capsule data that an I/O queue takes, in bytes: writes up to this size need no R2T round trip.
+/// Maximum in-capsule data on an I/O queue, in bytes. Writes up to this size need no R2T round trip.
 pub const IN_CAPSULE_BYTES: u32 = 16 * 1024;
 
-/// In-capsule data that an admin queue takes, in bytes (NVMe-TCP: at least 8 KiB whatever IOCCSZ says; NVME
-/// N4).
+/// Maximum in-capsule data on an admin queue, in bytes. NVMe/TCP requires 8 KiB regardless of IOCCSZ (NVME N4).
 pub const ADMIN_IN_CAPSULE_BYTES: u32 = 8 * 1024;
 
 /// Largest transfer of one command, in bytes.
@@ -15,35 +14,36 @@ pub const MAX_TRANSFER_BYTES: u32 = 1024 * 1024;
 /// MDTS for [`MAX_TRANSFER_BYTES`] in units of 4 KiB (CAP.MPSMIN), as a power of two.
 pub const MDTS: u8 = 8;
 
-/// Largest part of a transfer that moves at once: one C2HData or H2CData sequence, one buffer (NVME N5, N14).
+/// Size of the slices that a transfer is split into. Each uses one buffer and one C2HData or H2CData sequence (NVME N5,
+/// N14).
 pub const SLICE_BYTES: u32 = 128 * 1024;
 
-/// Slices of one command that are asked for by R2T at a time, those included that have come and are not being written
-/// yet, if the host takes so many: 512 KiB keep a connection of 40 Gbit/s busy for 100 µs, a round trip and a write,
-/// and are an eighth of what one queue may ask for.
+/// Maximum slices of one command requested by R2T at a time, if the host allows that many. Slices that have arrived but
+/// are not yet being written count too. 512 KiB keeps a 40 Gbit/s link busy for 100 µs (a round trip plus a write) and
+/// is an eighth of the per-queue budget.
 pub const R2TS_PER_COMMAND: usize = 4;
 
-/// Largest Write Zeroes in bytes: Linux truncates the number of blocks to 16 bits and minds only WZSL, so this is
-/// 65536 blocks of the smallest size (NVME N9).
+/// Largest Write Zeroes in bytes. Linux truncates the block count to 16 bits and honors only WZSL, so this is 65536
+/// blocks of the smallest size (NVME N9).
 pub const WRITE_ZEROES_BYTES_MAX: u64 = 65536 * 512;
 
 /// WZSL for [`WRITE_ZEROES_BYTES_MAX`] in units of 4 KiB (CAP.MPSMIN), as a power of two.
 pub const WZSL: u8 = 13;
 
-/// Entries of an I/O submission queue (CAP.MQES + 1). A host uses as deep a queue as is offered.
+/// Maximum entries of an I/O submission queue (CAP.MQES + 1).
 pub const QUEUE_ENTRIES_MAX: u16 = 1024;
 
-/// Entries of an admin queue that are accepted at most.
+/// Maximum entries of an admin queue.
 pub const ADMIN_QUEUE_ENTRIES_MAX: u16 = 256;
 
-/// I/O queues that one controller may have.
+/// Maximum I/O queues per controller.
 pub const IO_QUEUES_MAX: u16 = 128;
 
-/// Largest namespace id and number of namespaces of a subsystem (NN, MNAN). Its ANA log with one group per
-/// namespace takes 160 KiB and stays below MDTS, beyond which Linux turns ANA off.
+/// Largest NSID and maximum namespaces per subsystem (NN, MNAN). With one group per namespace the ANA log takes 160
+/// KiB. It must stay below MDTS, or Linux disables ANA.
 pub const NAMESPACES_MAX: u32 = 4096;
 
-/// Asynchronous Event Requests that a controller holds (AERL + 1).
+/// Maximum outstanding Asynchronous Event Requests per controller (AERL + 1).
 pub const ASYNC_EVENTS_MAX: usize = 4;
 
 /// Entries of the error log (ELPE + 1).
@@ -52,61 +52,61 @@ pub const ERROR_LOG_ENTRIES: usize = 64;
 /// Keep-alive granularity (KAS × 100 ms): a smaller KATO is rounded up to this (NVME N7).
 pub const KEEP_ALIVE_GRANULARITY: Duration = Duration::from_secs(1);
 
-/// How long an association without keep-alive survives idle discovery use (NVME N7).
-pub const DISCOVERY_IDLE: Duration = Duration::from_secs(120);
+/// Idle timeout of a discovery association without keep-alive (NVME N7).
+pub const DISCOVERY_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long an association survives a controller that was reset or shut down (NVME N6).
-pub const DISABLED_ASSOCIATION: Duration = Duration::from_secs(120);
+/// How long an association is kept after a controller reset or shutdown (NVME N6).
+pub const DISABLED_ASSOCIATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Time for a new connection to finish ICReq and Connect.
-pub const CONNECT_TIME: Duration = Duration::from_secs(10);
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time that a host waits for its refusal: who was let in, or got a volume, a moment ago may be faster than the news of
-/// it, and Linux does not try again.
-pub const NEWS_TAKE: Duration = Duration::from_millis(300);
+/// Grace period before a Connect is rejected. A host that was just granted access may connect before the grant reaches
+/// this node, and Linux does not retry a rejected Connect.
+pub const CONNECT_GRACE_PERIOD: Duration = Duration::from_millis(300);
 
-/// Time in which a started PDU, or data that was asked for by R2T, must make progress.
+/// Timeout for progress on a partially received PDU or on data requested by R2T.
 pub const RECEIVE_PROGRESS: Duration = Duration::from_secs(30);
 
-/// Data of one R2T must all have come after so many times [`RECEIVE_PROGRESS`]: who sends a byte now and then holds a
-/// command, a buffer, and whoever waits for the command's end.
-pub const RECEIVE_PROGRESS_TIMES: u32 = 4;
+/// All data of one R2T must arrive within this multiple of [`RECEIVE_PROGRESS`]. Otherwise a host that trickles bytes
+/// could pin a command and a buffer indefinitely, and block anything waiting for that command.
+pub const R2T_TIMEOUT_FACTOR: u32 = 4;
 
-/// Time in which a peer must take in something of what is being sent to it.
+/// Timeout for the peer to accept any of the data being sent to it.
 pub const SEND_PROGRESS: Duration = Duration::from_secs(30);
 
-/// Unsent bytes of a connection above which no further command of it starts (NVME N14).
+/// A connection starts no new commands while it has more unsent bytes than this (NVME N14).
 pub const UNSENT_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// A core that ran later than this against its timer closes its host connections without executing what was
-/// not started (PROTOCOL R9).
-pub const LATENESS_MAX: Duration = Duration::from_millis(250);
+/// A core that stalls for longer than this closes its host connections and discards commands that have not started
+/// (PROTOCOL R9).
+pub const STALL_MAX: Duration = Duration::from_millis(250);
 
-/// Connections of the whole target.
+/// Maximum connections to the target.
 pub const CONNECTIONS_MAX: usize = 16_384;
 
-/// Connections that one host address may have before they have authenticated themselves by Connect.
+/// Maximum connections per peer address that have not yet completed Connect.
 pub const UNBOUND_CONNECTIONS_PER_PEER: usize = 256;
 
-/// Time after which a peer counts as gone that acknowledges neither data nor, when there is none, probes.
+/// A peer is considered dead after acknowledging neither data nor TCP keepalive probes for this long.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Controllers that one host NQN may have at a time: several paths, reconnects that overlap, discovery.
+/// Maximum controllers per host NQN. Allows for multiple paths, overlapping reconnects and discovery.
 pub const CONTROLLERS_PER_HOST: usize = 1024;
 
-/// The limits that a target can be given others of: tests cannot wait for the named ones, or reach them.
+/// Limits that can be overridden, mainly so that tests can reach them quickly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// [`CONNECT_TIME`]
-    pub connect_time: Duration,
+    /// [`CONNECT_TIMEOUT`]
+    pub connect_timeout: Duration,
     /// [`RECEIVE_PROGRESS`]
     pub receive_progress: Duration,
     /// [`SEND_PROGRESS`]
     pub send_progress: Duration,
     /// [`PEER_TIMEOUT`]
     pub peer_timeout: Duration,
-    /// [`LATENESS_MAX`]
-    pub lateness: Duration,
+    /// [`STALL_MAX`]
+    pub stall_max: Duration,
     /// [`CONNECTIONS_MAX`]
     pub connections: usize,
     /// [`UNBOUND_CONNECTIONS_PER_PEER`]
@@ -118,11 +118,11 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            connect_time: CONNECT_TIME,
+            connect_timeout: CONNECT_TIMEOUT,
             receive_progress: RECEIVE_PROGRESS,
             send_progress: SEND_PROGRESS,
             peer_timeout: PEER_TIMEOUT,
-            lateness: LATENESS_MAX,
+            stall_max: STALL_MAX,
             connections: CONNECTIONS_MAX,
             unbound_connections_per_peer: UNBOUND_CONNECTIONS_PER_PEER,
             controllers_per_host: CONTROLLERS_PER_HOST,

@@ -1,6 +1,6 @@
-//! Whether acknowledged writes may lie in a volatile cache (the Volatile Write Cache feature, NVMe Base 2.0 §5.27.1.4).
+//! The Volatile Write Cache feature (NVMe Base 2.0 §5.27.1.4).
 
-/// State of the feature.
+/// Whether a controller's volatile write cache is enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteCache {
     /// Writes may be acknowledged before they are durable, if the backend has a cache.

@@ -1,50 +1,51 @@
-//! A process without a descriptor left: who is connected goes on, who comes waits. A file of its own, as the limit is
-//! the process's.
+//! File descriptor exhaustion: existing connections keep working and new ones wait. This is a separate test binary
+//! because the limit is process-wide.
 
-mod rig;
+mod fixture;
 
 use std::fs::File;
 
-use rig::wire::flush;
-use rig::{Digests, HOST, Rig, SUBSYSTEM, eventually};
+use fixture::wire::flush;
+use fixture::{Digests, Fixture, HOST, SUBSYSTEM, eventually};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Descriptors that the target, its hosts and the test's own files may have.
+/// Descriptor limit shared by the target, its hosts and the test.
 const DESCRIPTORS: u64 = 128;
 
-/// How many this process has, that with which they are counted included.
+/// Counts open descriptors, including the one used for counting.
 fn descriptors() -> usize {
-    std::fs::read_dir("/proc/self/fd").expect("there is one left for this").count()
+    std::fs::read_dir("/proc/self/fd").expect("read /proc/self/fd").count()
 }
 
 #[test]
-fn without_a_descriptor_who_is_connected_goes_on_and_who_comes_is_served_later() {
-    // The kernel takes the limit that holds when accepting begins.
+fn descriptor_exhaustion_delays_only_new_connections() {
+    // io_uring captures the limit when the accept is submitted, so lower it first.
     let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: Some(DESCRIPTORS), ..limit }).expect("lowered");
-    let (rig, mut host, mut io) = Rig::with_io(2);
-    let (own, mut files) = (descriptors(), Vec::new());
+    setrlimit(Resource::Nofile, Rlimit { current: Some(DESCRIPTORS), ..limit })
+        .expect("lower resource limit");
+    let (fixture, mut host, mut io) = Fixture::with_io(2);
+    let (baseline, mut files) = (descriptors(), Vec::new());
     while let Ok(file) = File::open("/dev/null") {
         files.push(file);
     }
     for round in 0..3 {
-        // One for the host's end, none for the target's.
+        // Free one descriptor for the host's socket, leaving none for the target's.
         drop(files.pop());
-        let mut late = rig.connect();
-        late.send(&rig::wire::Wire::icreq(Digests::OFF, 0, 0));
+        let mut late = fixture.connect();
+        late.send(&fixture::wire::Wire::icreq(Digests::OFF, 0, 0));
         for cid in 0..100 {
-            assert_eq!(io.command(&flush(cid), &[]).status(), 0, "who is connected goes on");
+            assert_eq!(io.command(&flush(cid), &[]).status(), 0, "existing connection keeps working");
         }
-        assert_eq!(rig.target.metrics().connections, 2, "there is no descriptor for the late one");
-        // One for its end, and one to spare.
+        assert_eq!(fixture.target.metrics().connections, 2, "new connection cannot be accepted yet");
+        // Free one descriptor for the target's socket, plus a spare.
         files.truncate(files.len() - 2);
         assert_eq!(late.pdu().kind, 1, "ICResp in round {round}");
         let response = late.fabrics_connect(0, 31, 0, 0xFFFF, SUBSYSTEM, HOST);
         assert_eq!(response.status(), 0);
         drop(late);
-        eventually("it is gone", || rig.target.metrics().connections == 2);
-        // The target gives its end back a moment after it has forgotten it.
-        eventually("so are its descriptors", || descriptors() == own + files.len());
+        eventually("connection closes", || fixture.target.metrics().connections == 2);
+        // The target closes its socket shortly after decrementing the connection count.
+        eventually("descriptors are closed", || descriptors() == baseline + files.len());
         while let Ok(file) = File::open("/dev/null") {
             files.push(file);
         }
@@ -52,5 +53,5 @@ fn without_a_descriptor_who_is_connected_goes_on_and_who_comes_is_served_later()
     drop(files);
     assert_eq!(host.admin.property_get(0x1C, false).status(), 0);
     drop((host, io));
-    rig.stop();
+    fixture.stop();
 }

@@ -1,6 +1,6 @@
-//! What happens when buffers run out: commands wait and are answered, nothing is lost and nothing is left over.
+//! Buffer exhaustion: commands wait and eventually complete, without data loss or leaks.
 
-mod rig;
+mod fixture;
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -8,41 +8,40 @@ use std::thread;
 use std::time::Duration;
 
 use ashlar_reactor::{BufferCounts, CoresConfig};
-use rig::wire::{Sgl, Wire, flush, read, rw};
-use rig::{Rig, eventually, limits};
+use fixture::wire::{Sgl, Wire, flush, read, rw};
+use fixture::{Fixture, eventually, limits};
 
 /// Receive buffers that the connections of a core share.
 const RECEIVE_BUFFERS: u16 = 256;
 
-/// Commands that a queue has under way.
+/// Queue depth of the workload.
 const DEPTH: u16 = 24;
 
-fn starved(blocks: u32, capsules: u32, slices: u32) -> Rig {
-    let mut config = CoresConfig::floating(1);
+fn starved(blocks: u32, capsules: u32, slices: u32) -> Fixture {
+    let mut config = CoresConfig::unpinned(1);
     config.buffers = BufferCounts { blocks, capsules, slices };
-    Rig::start_with(&config, limits())
+    Fixture::start_with(&config, limits())
 }
 
-/// Lengths in blocks: of every size of buffer, and of several.
+/// Transfer lengths in blocks, covering every buffer class and multi-slice transfers.
 const LENGTHS: [u32; 6] = [1, 8, 33, 256, 300, 1024];
 
-/// Writes and reads with everything under way at once, in a part of the disk that is this queue's alone; every byte
-/// read is compared.
-fn work(io: &mut Wire, base: u64, rounds: u16) {
+/// Runs concurrent writes and then reads in a region private to this queue, and verifies the data.
+fn run_workload(io: &mut Wire, base: u64, rounds: u16) {
     for round in 0..rounds {
         let fill = |cid: u16| (cid ^ (round * 37)) as u8;
-        // Writes by R2T do not overlap: each has a place of its own.
-        let place = |cid: u16| base + u64::from(cid) * 64;
+        // Each write has its own range.
+        let lba = |cid: u16| base + u64::from(cid) * 64;
         let blocks = |cid: u16| LENGTHS[usize::from(cid) % LENGTHS.len()].min(64);
         let mut bytes = Vec::new();
         for cid in 0..DEPTH {
             bytes.extend(
-                io.capsule(&rw(1, cid, place(cid), blocks(cid), Sgl::Transport(blocks(cid) * 512)), &[]),
+                io.capsule(&rw(1, cid, lba(cid), blocks(cid), Sgl::Transport(blocks(cid) * 512)), &[]),
             );
         }
         io.send(&bytes);
-        let mut left = DEPTH;
-        while left > 0 {
+        let mut remaining = DEPTH;
+        while remaining > 0 {
             let pdu = io.pdu();
             if pdu.kind == 9 {
                 let data = vec![fill(pdu.cccid()); pdu.length() as usize];
@@ -50,28 +49,31 @@ fn work(io: &mut Wire, base: u64, rounds: u16) {
                 io.send(&data);
             } else {
                 assert_eq!(pdu.status(), 0);
-                left -= 1;
+                remaining -= 1;
             }
         }
-        // Long reads go over what others write; only their length is known.
+        // Long reads overlap other queues' writes, so only their length is checked.
         let mut bytes = Vec::new();
         for cid in 0..DEPTH {
-            bytes.extend(io.capsule(&read(cid, place(cid), blocks(cid)), &[]));
+            bytes.extend(io.capsule(&read(cid, lba(cid), blocks(cid)), &[]));
             bytes.extend(io.capsule(&read(1000 + cid, 0, LENGTHS[usize::from(cid) % LENGTHS.len()]), &[]));
         }
         io.send(&bytes);
         let mut got: BTreeMap<u16, usize> = BTreeMap::new();
-        let mut left = 2 * DEPTH;
-        while left > 0 {
+        let mut remaining = 2 * DEPTH;
+        while remaining > 0 {
             let pdu = io.pdu();
             if pdu.kind == 5 {
                 assert_eq!(pdu.status(), 0);
-                left -= 1;
+                remaining -= 1;
                 continue;
             }
             let cid = pdu.cccid();
             *got.entry(cid).or_default() += pdu.data.len();
-            assert!(cid >= 1000 || pdu.data.iter().all(|byte| *byte == fill(cid)), "what was written");
+            assert!(
+                cid >= 1000 || pdu.data.iter().all(|byte| *byte == fill(cid)),
+                "read must return the written data"
+            );
         }
         for cid in 0..DEPTH {
             assert_eq!(got[&cid], blocks(cid) as usize * 512);
@@ -81,149 +83,149 @@ fn work(io: &mut Wire, base: u64, rounds: u16) {
 }
 
 #[test]
-fn queues_that_share_too_few_buffers_are_all_answered() {
+fn all_commands_complete_with_scarce_buffers() {
     for (blocks, capsules, slices) in [(2, 2, 2), (1, 1, 1), (64, 1, 4)] {
-        let rig = starved(blocks, capsules, slices);
-        let host = rig.host();
+        let fixture = starved(blocks, capsules, slices);
+        let host = fixture.host();
         let mut queues: Vec<Wire> = (1..=4).map(|qid| host.io_with_r2ts(qid, 127, 0, 3)).collect();
         thread::scope(|scope| {
             for (io, base) in queues.iter_mut().zip([0, 4096, 8192, 12288]) {
-                scope.spawn(move || work(io, base, 3));
+                scope.spawn(move || run_workload(io, base, 3));
             }
         });
         drop((host, queues));
-        rig.stop();
+        fixture.stop();
     }
 }
 
 #[test]
-fn hosts_that_go_while_others_wait_for_their_buffers_free_them() {
-    let rig = starved(4, 2, 2);
-    let host = rig.host();
+fn disconnect_frees_buffers_for_waiting_queues() {
+    let fixture = starved(4, 2, 2);
+    let host = fixture.host();
     let mut greedy = host.io_with_r2ts(1, 127, 0, 3);
-    let mut patient = host.io(2, 127, 0);
+    let mut waiting = host.io(2, 127, 0);
     for cid in 0..DEPTH {
         let capsule = greedy.capsule(&rw(1, cid, 0, 1024, Sgl::Transport(1024 * 512)), &[]);
         greedy.send(&capsule);
     }
-    // It has what it gets, and sends nothing.
+    // This host pins buffers by never sending the requested data.
     assert_eq!(greedy.pdu().kind, 9);
     let mut bytes = Vec::new();
     for cid in 0..DEPTH {
-        bytes.extend(patient.capsule(&read(cid, 0, 256), &[]));
+        bytes.extend(waiting.capsule(&read(cid, 0, 256), &[]));
     }
-    patient.send(&bytes);
+    waiting.send(&bytes);
     drop(greedy);
-    let mut left = DEPTH;
-    while left > 0 {
-        let pdu = patient.pdu();
-        left -= u16::from(pdu.kind == 5 && pdu.status() == 0);
+    let mut remaining = DEPTH;
+    while remaining > 0 {
+        let pdu = waiting.pdu();
+        remaining -= u16::from(pdu.kind == 5 && pdu.status() == 0);
     }
-    drop((host, patient));
-    rig.stop();
+    drop((host, waiting));
+    fixture.stop();
 }
 
 #[test]
-fn a_host_that_sends_nothing_leaves_buffers_for_others() {
-    let rig = starved(4, 2, 2);
-    let host = rig.host();
-    let mut silent = host.io_with_r2ts(1, 127, 0, 3);
+fn stalled_host_cannot_pin_all_buffers() {
+    let fixture = starved(4, 2, 2);
+    let host = fixture.host();
+    let mut stalled = host.io_with_r2ts(1, 127, 0, 3);
     let mut other = host.io(2, 127, 0);
     for cid in 0..DEPTH {
-        let capsule = silent.capsule(&rw(1, cid, 0, 1024, Sgl::Transport(1024 * 512)), &[]);
-        silent.send(&capsule);
+        let capsule = stalled.capsule(&rw(1, cid, 0, 1024, Sgl::Transport(1024 * 512)), &[]);
+        stalled.send(&capsule);
     }
-    assert_eq!(silent.pdu().kind, 9);
+    assert_eq!(stalled.pdu().kind, 9);
     for cid in 0..DEPTH {
         let capsule = other.capsule(&read(cid, 0, 256), &[]);
         other.send(&capsule);
         while other.pdu().kind != 5 {}
     }
-    drop((host, silent, other));
-    rig.stop();
+    drop((host, stalled, other));
+    fixture.stop();
 }
 
 #[test]
-fn bytes_that_a_command_does_not_name_hold_no_receive_buffer() {
-    let rig = Rig::start(1);
-    let host = rig.host();
+fn unreferenced_capsule_data_does_not_pin_receive_buffer() {
+    let fixture = Fixture::start(1);
+    let host = fixture.host();
     let mut io = host.io(1, 1023, 0);
     for cid in 0..RECEIVE_BUFFERS + 10 {
-        // Its data is to come later, and never does. What comes beside the command is nothing.
+        // The SGL selects R2T data, which is never sent. The in-capsule bytes are unreferenced.
         let capsule = io.capsule(&rw(1, cid, 0, 1, Sgl::Transport(512)), &[1; 512]);
         io.send(&capsule);
-        // So that the next one lies in another buffer.
+        // A round trip ensures that the next command arrives in a different buffer.
         let capsule = io.capsule(&flush(1000 + cid), &[]);
         io.send(&capsule);
         while io.pdu().kind == 9 {}
     }
     drop((host, io));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn answers_that_nobody_reads_are_no_more_than_the_queue_has_entries() {
-    /// More than sockets have room for, many times over.
+fn unread_responses_are_bounded_by_queue_size() {
+    /// Far more than the socket buffers can hold.
     const BYTES_MAX: usize = 64 << 20;
-    let (rig, host, mut io) = Rig::with_io(1);
+    let (fixture, host, mut io) = Fixture::with_io(1);
     let capsule = io.capsule(&rw(1, 5, 0, 1, Sgl::Transport(512)), &[]);
     io.send(&capsule);
-    // Each names the command that is there already.
+    // Each of these reuses the ID of the pending command.
     let many = io.capsule(&flush(5), &[]).repeat(1000);
-    io.stream.set_write_timeout(Some(Duration::from_millis(500))).expect("an option");
+    io.stream.set_write_timeout(Some(Duration::from_millis(500))).expect("set write timeout");
     let mut sent = 0;
     while sent < BYTES_MAX && io.stream.write_all(&many).is_ok() {
         sent += many.len();
     }
-    assert!(sent < BYTES_MAX, "it takes whatever comes");
+    assert!(sent < BYTES_MAX, "target accepted unbounded input");
     drop((host, io));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn commands_that_hold_every_receive_buffer_are_answered_and_so_are_those_behind_them() {
-    let rig = Rig::start(1);
-    let host = rig.host();
+fn commands_complete_after_receive_buffer_exhaustion() {
+    let fixture = Fixture::start(1);
+    let host = fixture.host();
     let mut io = host.io(1, 1023, 0);
     let mut other = host.io(2, 31, 0);
-    rig.disk.hold(true);
-    // One by one, so that each lies in a buffer of its own and keeps it.
+    fixture.disk.hold(true);
+    // Send one at a time, so that each write pins its own receive buffer.
     let writes = RECEIVE_BUFFERS + 60;
     for cid in 0..writes {
         let capsule = io.capsule(&rw(1, cid, u64::from(cid), 1, Sgl::Capsule(512)), &[cid as u8; 512]);
         io.send(&capsule);
         if cid < RECEIVE_BUFFERS {
-            eventually("it is carried out", || rig.disk.waiting() == usize::from(cid) + 1);
+            eventually("write reaches the backend", || fixture.disk.waiting() == usize::from(cid) + 1);
         }
     }
     let capsule = other.capsule(&flush(1), &[]);
     other.send(&capsule);
     assert_eq!(
-        rig.disk.waiting(),
+        fixture.disk.waiting(),
         usize::from(RECEIVE_BUFFERS),
         "there is no buffer to receive the rest into"
     );
-    rig.disk.hold(false);
+    fixture.disk.hold(false);
     let mut done: Vec<u16> = (0..writes).map(|_| io.pdu()).map(|pdu| pdu.response_cid()).collect();
     done.sort_unstable();
     assert_eq!(done, (0..writes).collect::<Vec<_>>());
     assert_eq!(other.pdu().status(), 0);
     for cid in 0..writes {
-        assert!(rig.disk.read(usize::from(cid) * 512, 512) == [cid as u8; 512], "write {cid}");
+        assert!(fixture.disk.read(usize::from(cid) * 512, 512) == [cid as u8; 512], "write {cid}");
     }
     drop((host, io, other));
-    rig.stop();
+    fixture.stop();
 }
 
-/// Everybody who reaches a portal may ask for log pages.
+/// Any peer that can reach a portal can request log pages.
 #[test]
-fn answers_that_nobody_takes_hold_up_no_reads() {
-    let rig = starved(64, 16, 4);
-    let (mut idle, host) = (rig.host(), rig.host());
+fn unread_admin_responses_do_not_block_reads() {
+    let fixture = starved(64, 16, 4);
+    let (mut idle, host) = (fixture.host(), fixture.host());
     for cid in 1..=30 {
-        // The error log, in 1 MiB (NVMe Base Specification section 5.1.12).
+        // Read 1 MiB of the error log (NVMe Base Specification section 5.1.12).
         let mut log = rw(2, cid, 0, 1, Sgl::Transport(1 << 20));
-        // Of the controller, not of a namespace.
+        // NSID FFFFFFFFh selects controller scope.
         log[4..8].fill(0xFF);
         log[40..].fill(0);
         log[40] = 1;
@@ -231,11 +233,11 @@ fn answers_that_nobody_takes_hold_up_no_reads() {
         let capsule = idle.admin.capsule(&log, &[]);
         idle.admin.send(&capsule);
     }
-    assert_eq!(idle.admin.pdu().kind, 7, "they are answered");
+    assert_eq!(idle.admin.pdu().kind, 7, "expected C2HData");
     let mut io = host.io(1, 31, 0);
     let capsule = io.capsule(&read(1, 0, 256), &[]);
     io.send(&capsule);
     while io.pdu().kind == 7 {}
     drop((idle, host, io));
-    rig.stop();
+    fixture.stop();
 }

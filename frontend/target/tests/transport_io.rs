@@ -1,38 +1,38 @@
-//! Reads and writes through real sockets: in capsules, by R2T, cut anywhere, with and without digests.
+//! Reads and writes over real sockets: in-capsule and by R2T, arbitrarily fragmented, with and without digests.
 
-mod rig;
+mod fixture;
 
 use std::collections::BTreeMap;
 
+use fixture::backend::pattern;
+use fixture::wire::{Sgl, Wire, flush, read, rw};
+use fixture::{Digests, Fixture, Host, eventually};
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
-use rig::backend::pattern;
-use rig::wire::{Sgl, Wire, flush, read, rw};
-use rig::{Digests, Host, Rig, eventually};
 
-fn expected(at: usize, len: usize) -> Vec<u8> {
-    (at..at + len).map(|at| pattern(at as u64)).collect()
+fn expected(position: usize, len: usize) -> Vec<u8> {
+    (position..position + len).map(|position| pattern(position as u64)).collect()
 }
 
 #[test]
-fn a_read_brings_the_disks_bytes_with_a_response() {
-    let (rig, host, mut io) = Rig::with_io(1);
+fn read_returns_data_followed_by_response() {
+    let (fixture, host, mut io) = Fixture::with_io(1);
     for (lba, blocks) in [(0, 1), (8, 8), (16, 2048)] {
         let cid = io.cid();
         let capsule = io.capsule(&read(cid, lba, blocks), &[]);
         io.send(&capsule);
         let (data, response) = io.collect(cid);
         assert!(data == expected(lba as usize * 512, blocks as usize * 512), "{blocks} blocks");
-        assert_eq!(response.expect("flow control is on, so a response").status(), 0);
+        assert_eq!(response.expect("response is required with flow control").status(), 0);
     }
     drop((io, host));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn the_success_flag_answers_only_without_flow_control() {
-    let rig = Rig::start(1);
-    let host = rig.host();
+fn success_flag_is_used_only_without_flow_control() {
+    let fixture = Fixture::start(1);
+    let host = fixture.host();
     let mut io = host.io(1, 31, 4);
     let capsule = io.capsule(&read(5, 0, 8), &[]);
     io.send(&capsule);
@@ -40,61 +40,68 @@ fn the_success_flag_answers_only_without_flow_control() {
     assert_eq!((data.len(), response), (4096, None));
     let response = io.command(&flush(6), &[]);
     assert_eq!(response.sqhd(), 0xFFFF);
-    // A failing read has no data and so a response.
+    // A failed read has no data PDU, so it needs a response capsule.
     let response = io.command(&read(7, 1 << 40, 8), &[]);
     assert_eq!(response.status(), 0x080, "LBA Out of Range");
     drop((io, host));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
 fn sqhd_counts_modulo_the_queues_entries() {
-    let rig = Rig::start(1);
-    let host = rig.host();
+    let fixture = Fixture::start(1);
+    let host = fixture.host();
     // Connect itself was the first of four entries.
     let mut io = host.io(1, 3, 0);
     let heads: Vec<u16> = (0..6).map(|cid| io.command(&flush(cid), &[]).sqhd()).collect();
     assert_eq!(heads, [2, 3, 0, 1, 2, 3]);
     drop((io, host));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
 fn a_write_in_the_capsule_is_read_back() {
     for digests in [Digests::OFF, Digests::ON] {
-        let rig = Rig::start(1);
-        let host = Host::new(rig.address, digests);
+        let fixture = Fixture::start(1);
+        let host = Host::new(fixture.address, digests);
         let mut io = host.io(1, 31, 0);
         let data: Vec<u8> = (0..16384u32).map(|i| (i * 31) as u8).collect();
         let cid = io.cid();
         let response = io.command(&rw(1, cid, 8, 32, Sgl::Capsule(16384)), &data);
         assert_eq!(response.status(), 0);
-        assert!(rig.disk.read(4096, 16384) == data);
+        assert!(fixture.disk.read(4096, 16384) == data);
         let cid = io.cid();
         let capsule = io.capsule(&read(cid, 8, 32), &[]);
         io.send(&capsule);
         assert!(io.collect(cid).0 == data);
         drop((io, host));
-        rig.stop();
+        fixture.stop();
     }
 }
 
-/// Answers R2Ts with PDUs of at most `piece` bytes until the write is answered; returns what was asked for.
+/// Serves R2Ts with PDUs of at most `piece` bytes until the write completes. Returns the requested ranges and the
+/// status.
 fn feed(io: &mut Wire, cid: u16, data: &[u8], piece: usize) -> (Vec<(u32, u32)>, u16) {
-    let mut asked = Vec::new();
+    let mut requested = Vec::new();
     loop {
         let pdu = io.pdu();
         if pdu.kind == 5 {
             assert_eq!(pdu.response_cid(), cid);
-            return (asked, pdu.status());
+            return (requested, pdu.status());
         }
         assert_eq!((pdu.kind, pdu.cccid()), (9, cid), "R2T");
-        asked.push((pdu.offset(), pdu.length()));
+        requested.push((pdu.offset(), pdu.length()));
         let (from, len) = (pdu.offset() as usize, pdu.length() as usize);
         let mut bytes = Vec::new();
-        for at in (from..from + len).step_by(piece) {
-            let end = (at + piece).min(from + len);
-            bytes.extend(io.h2c_data(cid, pdu.ttag(), at as u32, &data[at..end], end == from + len));
+        for position in (from..from + len).step_by(piece) {
+            let end = (position + piece).min(from + len);
+            bytes.extend(io.h2c_data(
+                cid,
+                pdu.ttag(),
+                position as u32,
+                &data[position..end],
+                end == from + len,
+            ));
         }
         io.send(&bytes);
     }
@@ -102,9 +109,9 @@ fn feed(io: &mut Wire, cid: u16, data: &[u8], piece: usize) -> (Vec<(u32, u32)>,
 
 #[test]
 fn r2ts_ascend_without_gaps_at_every_size() {
-    let rig = Rig::start(1);
+    let fixture = Fixture::start(1);
     for digests in [Digests::OFF, Digests::ON] {
-        let host = Host::new(rig.address, digests);
+        let host = Host::new(fixture.address, digests);
         let mut io = host.io(1, 31, 0);
         for blocks in [1, 8, 33, 255, 256, 257, 511, 512, 2048] {
             let len = blocks as usize * 512;
@@ -113,23 +120,23 @@ fn r2ts_ascend_without_gaps_at_every_size() {
                 let cid = io.cid();
                 let capsule = io.capsule(&rw(1, cid, 0, blocks, Sgl::Transport(len as u32)), &[]);
                 io.send(&capsule);
-                let (asked, status) = feed(&mut io, cid, &data, piece);
+                let (requested, status) = feed(&mut io, cid, &data, piece);
                 assert_eq!(status, 0);
                 let mut next = 0;
-                for (offset, len) in asked {
+                for (offset, len) in requested {
                     assert_eq!(offset, next);
                     assert!(len > 0 && len <= 131_072);
                     next += len;
                 }
                 assert_eq!(next as usize, len);
-                assert!(rig.disk.read(0, len) == data, "{blocks} blocks in pieces of {piece}");
+                assert!(fixture.disk.read(0, len) == data, "{blocks} blocks in pieces of {piece}");
             }
         }
     }
-    rig.stop();
+    fixture.stop();
 }
 
-/// A stream of commands of all kinds, as one string of bytes, and the identifiers in it.
+/// Returns an encoded stream of flushes, writes and reads, and their command IDs.
 fn script(io: &Wire) -> (Vec<u8>, Vec<u16>) {
     let mut bytes = Vec::new();
     let mut cids = Vec::new();
@@ -149,8 +156,8 @@ fn script(io: &Wire) -> (Vec<u8>, Vec<u16>) {
 }
 
 fn replay(digests: Digests, cut: &mut dyn FnMut() -> usize) {
-    let rig = Rig::start(1);
-    let host = Host::new(rig.address, digests);
+    let fixture = Fixture::start(1);
+    let host = Host::new(fixture.address, digests);
     let mut io = host.io(1, 31, 0);
     let (bytes, mut cids) = script(&io);
     let mut rest = &bytes[..];
@@ -168,34 +175,34 @@ fn replay(digests: Digests, cut: &mut dyn FnMut() -> usize) {
     }
     for index in (1..12).step_by(3) {
         let data: Vec<u8> = (0..2048u32).map(|i| (i + index) as u8).collect();
-        assert!(rig.disk.read(index as usize * 4096, 2048) == data);
+        assert!(fixture.disk.read(index as usize * 4096, 2048) == data);
     }
     drop((io, host));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn a_stream_cut_after_every_byte_means_the_same() {
+fn stream_fragmented_at_every_byte_is_parsed() {
     replay(Digests::OFF, &mut || 1);
     replay(Digests::ON, &mut || 1);
 }
 
 #[test]
-fn a_stream_cut_anywhere_means_the_same() {
+fn randomly_fragmented_stream_is_parsed() {
     for seed in 0..4 {
-        let mut dice = SplitMix64::seed_from_u64(seed);
-        replay(Digests::ON, &mut || dice.random_range(1..=700));
+        let mut rng = SplitMix64::seed_from_u64(seed);
+        replay(Digests::ON, &mut || rng.random_range(1..=700));
     }
 }
 
 #[test]
-fn host_data_alignment_is_kept() {
-    let rig = Rig::start(1);
-    let host = rig.host();
-    let mut io = rig.connect();
+fn c2h_data_honors_hpda() {
+    let fixture = Fixture::start(1);
+    let host = fixture.host();
+    let mut io = fixture.connect();
     // HPDA 31: data starts at multiples of 128 bytes.
     io.initialize(Digests { header: true, data: false }, 31, 0);
-    let response = io.fabrics_connect(1, 31, 0, host.cntlid, rig::SUBSYSTEM, rig::HOST);
+    let response = io.fabrics_connect(1, 31, 0, host.cntlid, fixture::SUBSYSTEM, fixture::HOST);
     assert_eq!(response.status(), 0);
     let capsule = io.capsule(&read(9, 0, 8), &[]);
     io.send(&capsule);
@@ -204,13 +211,13 @@ fn host_data_alignment_is_kept() {
     assert!(pdu.data == expected(0, 4096));
     assert_eq!(io.pdu().status(), 0);
     drop((io, host));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn a_small_read_passes_eight_large_ones() {
-    let rig = Rig::start(1);
-    let host = rig.host();
+fn small_read_overtakes_large_reads() {
+    let fixture = Fixture::start(1);
+    let host = fixture.host();
     let mut io = host.io(1, 31, 4);
     let mut bytes = Vec::new();
     for cid in 0..8 {
@@ -219,47 +226,47 @@ fn a_small_read_passes_eight_large_ones() {
     bytes.extend(io.capsule(&read(100, 0, 8), &[]));
     io.send(&bytes);
     let mut before = 0;
-    let mut left = 9;
+    let mut remaining = 9;
     let mut small_seen = false;
-    while left > 0 {
+    while remaining > 0 {
         let pdu = io.pdu();
-        left -= i32::from(pdu.flags & 8 != 0);
+        remaining -= i32::from(pdu.flags & 8 != 0);
         if pdu.cccid() == 100 {
             small_seen = true;
         } else if !small_seen {
             before += pdu.data.len();
         }
     }
-    // Eight megabytes were asked for before it.
+    // 8 MiB of reads were submitted before the small one.
     assert!(before <= 2 * 131_072, "{before} bytes came first");
     drop((io, host));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn metrics_count_what_was_done() {
-    let (rig, host, mut io) = Rig::with_io(2);
+fn metrics_count_operations_and_connections() {
+    let (fixture, host, mut io) = Fixture::with_io(2);
     for cid in 0..5 {
         assert_eq!(io.command(&flush(cid), &[]).status(), 0);
     }
     assert_eq!(io.command(&read(9, 1 << 40, 1), &[]).status(), 0x080);
-    let metrics = rig.target.metrics();
+    let metrics = fixture.target.metrics();
     assert_eq!(metrics.namespaces.len(), 1);
     assert_eq!(metrics.namespaces[0].counts.operations[2], 5);
     assert_eq!(metrics.connections, 2);
     drop((io, host));
-    eventually("both connections are gone", || rig.target.metrics().connections == 0);
-    rig.stop();
+    eventually("both connections are gone", || fixture.target.metrics().connections == 0);
+    fixture.stop();
 }
 
-/// Failures that were counted for a namespace, by status.
-fn errors(rig: &Rig) -> BTreeMap<u16, u64> {
-    let errors = rig.target.metrics().namespaces[0].counts.errors.clone();
+/// Returns the namespace's error counts by status.
+fn errors(fixture: &Fixture) -> BTreeMap<u16, u64> {
+    let errors = fixture.target.metrics().namespaces[0].counts.errors.clone();
     errors.into_iter().map(|(status, count)| (status.code(), count)).collect()
 }
 
 #[test]
-fn commands_that_are_refused_count_as_errors_of_their_namespace_and_as_no_operation() {
+fn rejected_commands_count_as_errors_but_not_operations() {
     const LBA_OUT_OF_RANGE: u16 = 0x080;
     const INVALID_OPCODE: u16 = 0x001;
     const INVALID_FIELD: u16 = 0x002;
@@ -268,8 +275,8 @@ fn commands_that_are_refused_count_as_errors_of_their_namespace_and_as_no_operat
     const MISSING_FUSED: u16 = 0x00A;
     const LENGTH_INVALID: u16 = 0x00F;
     const TRANSIENT_TRANSPORT_ERROR: u16 = 0x022;
-    let rig = Rig::start(2);
-    let host = Host::new(rig.address, Digests::ON);
+    let fixture = Fixture::start(2);
+    let host = Host::new(fixture.address, Digests::ON);
     let mut io = host.io(1, 31, 0);
     let sgl = Sgl::Transport(512);
     assert_eq!(io.command(&read(1, 1 << 40, 1), &[]).status(), LBA_OUT_OF_RANGE);
@@ -279,10 +286,10 @@ fn commands_that_are_refused_count_as_errors_of_their_namespace_and_as_no_operat
     assert_eq!(io.command(&half(read(1, 0, 1), 3), &[]).status(), INVALID_FIELD, "a reserved FUSE");
     assert_eq!(io.command(&half(rw(1, 1, 0, 1, sgl), 2), &[]).status(), MISSING_FUSED);
     let mut capsule = io.capsule(&rw(1, 1, 0, 1, Sgl::Capsule(512)), &[1; 512]);
-    *capsule.last_mut().expect("the digest") ^= 1;
+    *capsule.last_mut().expect("PDU has a digest") ^= 1;
     io.send(&capsule);
     assert_eq!(io.pdu().status(), TRANSIENT_TRANSPORT_ERROR);
-    // The halves of a pair are in different places; and one that waits for its second gets another command.
+    // Pairs with mismatched or out-of-range LBAs, then a first half followed by an unfused command.
     for bytes in [
         [half(rw(5, 1, 0, 1, sgl), 1), half(rw(1, 2, 8, 1, sgl), 2)],
         [half(rw(5, 1, 0, 1, sgl), 1), half(rw(1, 2, 1 << 40, 1, sgl), 2)],
@@ -290,12 +297,16 @@ fn commands_that_are_refused_count_as_errors_of_their_namespace_and_as_no_operat
     ] {
         let bytes = bytes.map(|sqe| io.capsule(&sqe, &[])).concat();
         io.send(&bytes);
-        let answers = [io.pdu().status(), io.pdu().status()];
-        assert!(answers.iter().all(|status| *status != 0), "{answers:x?}");
+        let completions = [io.pdu().status(), io.pdu().status()];
+        assert!(completions.iter().all(|status| *status != 0), "{completions:x?}");
     }
-    let mut elsewhere = read(1, 1 << 40, 1);
-    elsewhere[4] = 9;
-    assert_eq!(io.command(&elsewhere, &[]).status(), INVALID_FIELD, "no such namespace, so nobody's error");
+    let mut unknown_namespace = read(1, 1 << 40, 1);
+    unknown_namespace[4] = 9;
+    assert_eq!(
+        io.command(&unknown_namespace, &[]).status(),
+        INVALID_FIELD,
+        "unknown namespace, so the error is not counted"
+    );
     let expected = [
         (LBA_OUT_OF_RANGE, 4),
         (INVALID_OPCODE, 1),
@@ -305,20 +316,21 @@ fn commands_that_are_refused_count_as_errors_of_their_namespace_and_as_no_operat
         (TRANSIENT_TRANSPORT_ERROR, 1),
         (FAILED_FUSED, 1),
     ];
-    assert_eq!(errors(&rig), BTreeMap::from(expected));
-    let operations = |rig: &Rig| rig.target.metrics().namespaces[0].counts.operations.iter().sum::<u64>();
-    assert_eq!(operations(&rig), 0, "nothing was carried out");
-    // An identifier that lives.
-    rig.disk.hold(true);
+    assert_eq!(errors(&fixture), BTreeMap::from(expected));
+    let operations =
+        |fixture: &Fixture| fixture.target.metrics().namespaces[0].counts.operations.iter().sum::<u64>();
+    assert_eq!(operations(&fixture), 0, "no command was executed");
+    // Reuse the ID of a running command.
+    fixture.disk.hold(true);
     let capsules = [io.capsule(&flush(5), &[]), io.capsule(&flush(5), &[])].concat();
     io.send(&capsules);
     assert_eq!(io.pdu().status(), ID_CONFLICT);
-    assert_eq!(errors(&rig).get(&ID_CONFLICT), Some(&1));
-    rig.disk.hold(false);
+    assert_eq!(errors(&fixture).get(&ID_CONFLICT), Some(&1));
+    fixture.disk.hold(false);
     assert_eq!(io.pdu().status(), 0);
-    assert_eq!(operations(&rig), 1, "the one that lived");
+    assert_eq!(operations(&fixture), 1, "only the original command was executed");
     drop((io, host));
-    rig.stop();
+    fixture.stop();
 }
 
 /// A half of a fused pair: FUSE in bits 1:0 of byte 1.
@@ -328,12 +340,12 @@ fn half(mut sqe: [u8; 64], fuse: u8) -> [u8; 64] {
 }
 
 #[test]
-fn fused_halves_are_found_in_the_stream_and_answered_in_order() {
+fn fused_commands_are_paired_and_complete_in_order() {
     const COMPARE_FAILURE: u16 = 0x285;
     const FAILED_FUSED: u16 = 0x009;
     const MISSING_FUSED: u16 = 0x00A;
-    let (rig, host, mut io) = Rig::with_io(1);
-    let answers = |io: &mut Wire, count: usize| -> Vec<(u16, u16)> {
+    let (fixture, host, mut io) = Fixture::with_io(1);
+    let completions = |io: &mut Wire, count: usize| -> Vec<(u16, u16)> {
         (0..count).map(|_| io.pdu()).map(|pdu| (pdu.response_cid(), pdu.status())).collect()
     };
     let pair = |io: &Wire, old: &[u8], new: &[u8]| {
@@ -343,18 +355,18 @@ fn fused_halves_are_found_in_the_stream_and_answered_in_order() {
     };
     let bytes = pair(&io, &expected(4096, 512), &[8; 512]);
     io.send(&bytes);
-    assert_eq!(answers(&mut io, 2), [(1, 0), (2, 0)]);
-    assert!(rig.disk.read(4096, 512) == [8; 512]);
+    assert_eq!(completions(&mut io, 2), [(1, 0), (2, 0)]);
+    assert!(fixture.disk.read(4096, 512) == [8; 512]);
     let bytes = pair(&io, &expected(4096, 512), &[9; 512]);
     io.send(&bytes);
-    assert_eq!(answers(&mut io, 2), [(1, COMPARE_FAILURE), (2, FAILED_FUSED)]);
-    assert!(rig.disk.read(4096, 512) == [8; 512]);
+    assert_eq!(completions(&mut io, 2), [(1, COMPARE_FAILURE), (2, FAILED_FUSED)]);
+    assert!(fixture.disk.read(4096, 512) == [8; 512]);
     // A first half without its second, then a second without its first.
     let mut bytes = io.capsule(&half(rw(5, 1, 8, 1, Sgl::Capsule(512)), 1), &[8; 512]);
     bytes.extend(io.capsule(&flush(3), &[]));
     bytes.extend(io.capsule(&half(rw(1, 2, 8, 1, Sgl::Capsule(512)), 2), &[9; 512]));
     io.send(&bytes);
-    assert_eq!(answers(&mut io, 3), [(1, MISSING_FUSED), (3, 0), (2, MISSING_FUSED)]);
+    assert_eq!(completions(&mut io, 3), [(1, MISSING_FUSED), (3, 0), (2, MISSING_FUSED)]);
     drop((io, host));
-    rig.stop();
+    fixture.stop();
 }

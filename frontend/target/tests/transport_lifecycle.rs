@@ -1,6 +1,6 @@
-//! How connections, controllers and namespaces come and go, with commands under way.
+//! Lifecycle of connections, controllers and namespaces with commands in flight.
 
-mod rig;
+mod fixture;
 
 use std::time::Duration;
 
@@ -9,165 +9,169 @@ use ashlar_reactor::CoreId;
 use ashlar_target::inventory::{AnaState, HostAccess};
 use ashlar_target::limits::Limits;
 use ashlar_target::target::{ChangeError, NewNamespace};
-use rig::backend::{Disk, DiskOpener};
-use rig::wire::{Sgl, Wire, flush, read, rw};
-use rig::{BYTES, Digests, HOST, Host, Rig, SUBSYSTEM, eventually, limits, namespace, nqn};
+use fixture::backend::{Disk, DiskOpener};
+use fixture::wire::{Sgl, Wire, flush, read, rw};
+use fixture::{BYTES, Digests, Fixture, HOST, Host, SUBSYSTEM, eventually, limits, namespace, nqn};
 
 /// CC with the queue entry sizes, disabled.
 const DISABLED: u32 = 0x0046_0000;
 const CC: u32 = 0x14;
 const CSTS: u32 = 0x1C;
 
-fn connect_io(rig: &Rig, qid: u16, cntlid: u16, host: &str) -> (u16, u32) {
-    let mut io = rig.connect();
+fn connect_io(fixture: &Fixture, qid: u16, cntlid: u16, host: &str) -> (u16, u32) {
+    let mut io = fixture.connect();
     io.initialize(Digests::OFF, 0, 0);
     let response = io.fabrics_connect(qid, 31, 0, cntlid, SUBSYSTEM, host);
     (response.status(), response.dw0())
 }
 
 #[test]
-fn controllers_get_ids_of_the_target_s_own_range() {
-    let rig = Rig::start(2);
-    rig.target.set_controller_ids(&(100..104));
-    // All stay, so that the last one gets the only id that is left.
-    let hosts: Vec<Host> = (0..4).map(|_| rig.host()).collect();
+fn controller_ids_come_from_configured_range() {
+    let fixture = Fixture::start(2);
+    fixture.target.set_controller_ids(&(100..104));
+    // All hosts stay connected, so the last one gets the only remaining ID.
+    let hosts: Vec<Host> = (0..4).map(|_| fixture.host()).collect();
     let mut ids: Vec<u16> = hosts.iter().map(|host| host.cntlid).collect();
     ids.sort_unstable();
     assert_eq!(ids, [100, 101, 102, 103]);
     drop(hosts);
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn every_admin_connect_makes_a_controller_and_evicts_nobody() {
-    let rig = Rig::start(2);
-    let mut hosts: Vec<Host> = (0..6).map(|_| rig.host()).collect();
+fn admin_connect_creates_controller_without_evicting_others() {
+    let fixture = Fixture::start(2);
+    let mut hosts: Vec<Host> = (0..6).map(|_| fixture.host()).collect();
     let mut ids: Vec<u16> = hosts.iter().map(|host| host.cntlid).collect();
     ids.sort_unstable();
     ids.dedup();
-    assert_eq!(ids.len(), 6, "all different");
+    assert_eq!(ids.len(), 6, "controller IDs must be unique");
     for host in &mut hosts {
         assert_eq!(host.admin.property_get(CSTS, false).dw0() & 1, 1, "still ready");
     }
-    let last = hosts.pop().expect("six").cntlid;
-    eventually("it is gone", || rig.target.metrics().connections == 5);
-    assert_ne!(rig.host().cntlid, last, "not soon used again");
+    let last = hosts.pop().expect("last host").cntlid;
+    eventually("connection closes", || fixture.target.metrics().connections == 5);
+    assert_ne!(fixture.host().cntlid, last, "controller ID must not be reused immediately");
     drop(hosts);
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn a_host_reconnects_at_once_while_its_old_association_lives() {
-    let rig = Rig::start(2);
-    let old = rig.host();
+fn host_can_reconnect_while_old_association_exists() {
+    let fixture = Fixture::start(2);
+    let old = fixture.host();
     let mut old_io = old.io(1, 31, 0);
-    let new = rig.host();
+    let new = fixture.host();
     let mut new_io = new.io(1, 31, 0);
     assert_eq!(new_io.command(&flush(1), &[]).status(), 0);
     assert_eq!(old_io.command(&flush(1), &[]).status(), 0);
     drop((old, old_io, new, new_io));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
 fn io_connects_must_match_their_controller() {
     const INVALID_PARAMETERS: u16 = 0x182;
-    let (rig, mut host, _io) = Rig::with_io(2);
+    let (fixture, mut host, _io) = Fixture::with_io(2);
     let unknown = host.cntlid + 2;
-    assert_eq!(connect_io(&rig, 2, unknown, HOST), (INVALID_PARAMETERS, 0x1_0010), "no such controller");
-    let (status, _) = connect_io(&rig, 2, host.cntlid, "nqn.2026-01.io.ashlar:other");
+    assert_eq!(connect_io(&fixture, 2, unknown, HOST), (INVALID_PARAMETERS, 0x1_0010), "no such controller");
+    let (status, _) = connect_io(&fixture, 2, host.cntlid, "nqn.2026-01.io.ashlar:other");
     assert_ne!(status, 0, "another host's controller");
-    assert_ne!(connect_io(&rig, 1, host.cntlid, HOST).0, 0, "the queue exists");
+    assert_ne!(connect_io(&fixture, 1, host.cntlid, HOST).0, 0, "the queue exists");
     assert_eq!(host.admin.property_set(CC, DISABLED).status(), 0);
-    assert_ne!(connect_io(&rig, 2, host.cntlid, HOST).0, 0, "disabled");
+    assert_ne!(connect_io(&fixture, 2, host.cntlid, HOST).0, 0, "disabled");
     drop(host);
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
 fn hosts_that_are_not_allowed_are_denied() {
     const CONNECT_INVALID_HOST: u16 = 0x184;
-    let rig = Rig::start(1);
-    let mut connected = rig.host();
-    rig.block_on(|target| async move { target.set_hosts(&nqn(), HostAccess::default()).await.expect("set") });
-    let mut admin = rig.connect();
+    let fixture = Fixture::start(1);
+    let mut connected = fixture.host();
+    fixture.block_on(|target| async move {
+        target.set_hosts(&nqn(), HostAccess::default()).await.expect("update target")
+    });
+    let mut admin = fixture.connect();
     admin.initialize(Digests::OFF, 0, 0);
     let response = admin.fabrics_connect(0, 31, 0, 0xFFFF, SUBSYSTEM, HOST);
     assert_eq!(response.status(), CONNECT_INVALID_HOST);
-    admin.expect_end();
+    admin.expect_closed();
     connected.admin.drain();
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn a_host_that_is_let_go_is_there_until_its_last_command_has_ended() {
-    let (rig, host, mut io) = Rig::with_io(2);
+fn revoked_host_is_reported_until_last_command_finishes() {
+    let (fixture, host, mut io) = Fixture::with_io(2);
     let has_host = |name: &'static str| {
-        let host = ashlar_nvme::ids::Nqn::parse(name).expect("an NQN");
-        rig.block_on(|target| async move { target.has_host(&nqn(), &host).await.expect("the cores answer") })
+        let host = ashlar_nvme::ids::Nqn::parse(name).expect("parse NQN");
+        fixture.block_on(|target| async move { target.has_host(&nqn(), &host).await.expect("query cores") })
     };
     assert!(has_host(HOST) && !has_host("nqn.2026-01.io.ashlar:other"));
-    rig.disk.hold(true);
+    fixture.disk.hold(true);
     let capsule = io.capsule(&flush(1), &[]);
     io.send(&capsule);
-    eventually("it runs", || rig.disk.waiting() == 1);
-    rig.block_on(|target| async move { target.set_hosts(&nqn(), HostAccess::default()).await.expect("set") });
+    eventually("command reaches the backend", || fixture.disk.waiting() == 1);
+    fixture.block_on(|target| async move {
+        target.set_hosts(&nqn(), HostAccess::default()).await.expect("update target")
+    });
     io.drain();
-    assert!(has_host(HOST), "a command is under way");
-    rig.disk.hold(false);
-    eventually("nothing of it is left", || !has_host(HOST));
+    assert!(has_host(HOST), "a command is still in flight");
+    fixture.disk.hold(false);
+    eventually("host is no longer reported", || !has_host(HOST));
     drop((host, io));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
 fn io_queues_are_spread_over_the_cores() {
-    let rig = Rig::start(2);
-    let hosts: Vec<Host> = (0..3).map(|_| rig.host()).collect();
+    let fixture = Fixture::start(2);
+    let hosts: Vec<Host> = (0..3).map(|_| fixture.host()).collect();
     let queues: Vec<Wire> = hosts.iter().flat_map(|host| (1..=3).map(|qid| host.io(qid, 31, 0))).collect();
-    let cores: Vec<_> = rig.target.metrics().cores.into_iter().map(|core| core.queues).collect();
+    let cores: Vec<_> = fixture.target.metrics().cores.into_iter().map(|core| core.queues).collect();
     assert_eq!(cores.iter().map(|core| core.io).sum::<usize>(), 9);
     assert!(cores[0].io.abs_diff(cores[1].io) <= 1, "{cores:?}");
     assert!(cores[0].admin.abs_diff(cores[1].admin) <= 1, "{cores:?}");
     drop((queues, hosts));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
 fn disabling_closes_the_io_queues_and_keeps_the_admin_queue() {
-    let rig = Rig::start(2);
-    let mut host = rig.host();
+    let fixture = Fixture::start(2);
+    let mut host = fixture.host();
     let mut queues: Vec<Wire> = (1..=4).map(|qid| host.io(qid, 31, 0)).collect();
-    rig.disk.hold(true);
+    fixture.disk.hold(true);
     let capsule = queues[0].capsule(&flush(1), &[]);
     queues[0].send(&capsule);
-    eventually("it runs", || rig.disk.waiting() == 1);
+    eventually("command reaches the backend", || fixture.disk.waiting() == 1);
     assert_eq!(host.admin.property_set(CC, DISABLED).status(), 0);
     for queue in &mut queues {
         queue.drain();
     }
-    assert_eq!(host.admin.property_get(CSTS, false).dw0() & 1, 1, "a command is not accounted for yet");
-    rig.disk.hold(false);
+    assert_eq!(host.admin.property_get(CSTS, false).dw0() & 1, 1, "RDY stays set while a command is running");
+    fixture.disk.hold(false);
     let mut ready = 1;
-    let deadline = std::time::Instant::now() + rig::PATIENCE;
+    let deadline = std::time::Instant::now() + fixture::TIMEOUT;
     while ready == 1 && std::time::Instant::now() < deadline {
         ready = host.admin.property_get(CSTS, false).dw0() & 1;
     }
-    assert_eq!(ready, 0, "every command is accounted for");
+    assert_eq!(ready, 0, "RDY clears after all commands finish");
     assert_eq!(host.admin.property_set(CC, DISABLED | 1).status(), 0);
     let mut io = host.io(1, 31, 0);
-    assert_eq!(io.command(&flush(1), &[]).status(), 0, "enabled once more");
+    assert_eq!(io.command(&flush(1), &[]).status(), 0, "I/O works after re-enabling");
     drop((host, io, queues));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
 fn losing_the_admin_queue_ends_the_io_queues() {
-    let rig = Rig::start(2);
-    let host = rig.host();
+    let fixture = Fixture::start(2);
+    let host = fixture.host();
     let cntlid = host.cntlid;
     let mut queues: Vec<Wire> = (1..=4).map(|qid| host.io(qid, 31, 0)).collect();
-    // Asked for data that never comes.
+    // Leave an R2T outstanding.
     let capsule = queues[1].capsule(&rw(1, 1, 0, 1, Sgl::Transport(512)), &[]);
     queues[1].send(&capsule);
     assert_eq!(queues[1].pdu().kind, 9);
@@ -175,114 +179,114 @@ fn losing_the_admin_queue_ends_the_io_queues() {
     for queue in &mut queues {
         queue.drain();
     }
-    assert_ne!(connect_io(&rig, 5, cntlid, HOST).0, 0, "its controller is dying or gone");
-    eventually("nothing is left", || rig.target.metrics().connections == 0);
-    assert_eq!(rig.disk.writes(), 0);
-    rig.stop();
+    assert_ne!(connect_io(&fixture, 5, cntlid, HOST).0, 0, "controller has ended");
+    eventually("all connections close", || fixture.target.metrics().connections == 0);
+    assert_eq!(fixture.disk.writes(), 0);
+    fixture.stop();
 }
 
 #[test]
-fn an_io_connect_beside_a_dying_admin_queue_is_answered_cleanly() {
-    let rig = Rig::start(2);
+fn io_connect_racing_with_admin_disconnect_is_closed_cleanly() {
+    let fixture = Fixture::start(2);
     for _ in 0..50 {
-        let host = rig.host();
+        let host = fixture.host();
         let cntlid = host.cntlid;
-        let mut io = rig.connect();
+        let mut io = fixture.connect();
         io.initialize(Digests::OFF, 0, 0);
         let capsule = io.connect_capsule(1, 31, 0, cntlid, SUBSYSTEM, HOST);
         drop(host);
         io.send(&capsule);
-        // Refused, or admitted and then closed; never left open.
+        // The Connect is rejected, or admitted and then closed. The queue never stays open.
         if let Some(response) = io.try_pdu() {
             assert!(matches!(response.status(), 0 | 0x182), "{:#x}", response.status());
-            assert!(!response.is_final(), "a host that is told so never comes back");
+            assert!(!response.dnr(), "DNR would stop the host from reconnecting");
         }
         io.drain();
     }
-    eventually("nothing is left", || rig.target.metrics().connections == 0);
-    rig.stop();
+    eventually("all connections close", || fixture.target.metrics().connections == 0);
+    fixture.stop();
 }
 
 #[test]
 fn disconnect_ends_one_queue_and_no_other() {
-    let (rig, host, mut one) = Rig::with_io(2);
-    let mut two = host.io(2, 31, 0);
+    let (fixture, host, mut first) = Fixture::with_io(2);
+    let mut second = host.io(2, 31, 0);
     let mut sqe = [0; 64];
     sqe[0] = 0x7F;
     sqe[1] = 0x40;
     sqe[2] = 9;
     sqe[4] = 8;
-    assert_eq!(one.command(&sqe, &[]).status(), 0);
-    one.expect_end();
-    drop(one);
-    assert_eq!(two.command(&flush(1), &[]).status(), 0);
-    eventually("one is gone", || rig.target.metrics().connections == 2);
+    assert_eq!(first.command(&sqe, &[]).status(), 0);
+    first.expect_closed();
+    drop(first);
+    assert_eq!(second.command(&flush(1), &[]).status(), 0);
+    eventually("disconnected queue closes", || fixture.target.metrics().connections == 2);
     let mut again = host.io(1, 31, 0);
-    assert_eq!(again.command(&flush(1), &[]).status(), 0, "its id is free");
-    drop((host, again, two));
-    rig.stop();
+    assert_eq!(again.command(&flush(1), &[]).status(), 0, "queue ID is reusable");
+    drop((host, again, second));
+    fixture.stop();
 }
 
 #[test]
-fn a_controller_whose_host_keeps_silent_expires() {
-    let rig = Rig::start(2);
-    let mut admin = rig.connect();
+fn controller_expires_without_keep_alive() {
+    let fixture = Fixture::start(2);
+    let mut admin = fixture.connect();
     admin.initialize(Digests::OFF, 0, 0);
     let mut capsule = admin.connect_capsule(0, 31, 0, 0xFFFF, SUBSYSTEM, HOST);
     // KATO, 1000 ms, at byte 48 of the command.
     capsule[8 + 48..8 + 52].copy_from_slice(&1000u32.to_le_bytes());
     admin.send(&capsule);
     assert_eq!(admin.pdu().status(), 0);
-    let mut lasting = rig.host();
+    let mut without_keep_alive = fixture.host();
     admin.drain();
-    assert_eq!(lasting.admin.property_get(CSTS, false).status(), 0, "KATO 0 does not expire");
-    drop(lasting);
-    rig.stop();
+    assert_eq!(without_keep_alive.admin.property_get(CSTS, false).status(), 0, "KATO 0 does not expire");
+    drop(without_keep_alive);
+    fixture.stop();
 }
 
 #[test]
-fn a_peer_that_says_nothing_is_dropped() {
-    let rig = Rig::limited(Limits { connect_time: Duration::from_millis(500), ..limits() });
-    let mut silent = rig.connect();
-    let mut halfway = rig.connect();
+fn incomplete_handshake_times_out() {
+    let fixture = Fixture::limited(Limits { connect_timeout: Duration::from_millis(500), ..limits() });
+    let mut idle = fixture.connect();
+    let mut halfway = fixture.connect();
     halfway.initialize(Digests::OFF, 0, 0);
     halfway.send(&[4, 0, 72]);
-    silent.expect_end();
-    halfway.expect_end();
-    eventually("nothing is left", || rig.target.metrics().connections == 0);
-    rig.stop();
+    idle.expect_closed();
+    halfway.expect_closed();
+    eventually("all connections close", || fixture.target.metrics().connections == 0);
+    fixture.stop();
 }
 
 #[test]
-fn a_host_that_reads_nothing_harms_nobody_and_gets_everything_later() {
-    let rig = Rig::start(1);
-    let host = rig.host();
-    let mut lazy = host.io(1, 127, 4);
+fn slow_reader_does_not_block_other_queues_or_lose_data() {
+    let fixture = Fixture::start(1);
+    let host = fixture.host();
+    let mut slow_reader = host.io(1, 127, 4);
     let mut busy = host.io(2, 31, 0);
     let mut bytes = Vec::new();
     for cid in 0..100 {
-        bytes.extend(lazy.capsule(&read(cid, 0, 2048), &[]));
+        bytes.extend(slow_reader.capsule(&read(cid, 0, 2048), &[]));
     }
-    lazy.send(&bytes);
+    slow_reader.send(&bytes);
     for cid in 0..200 {
         assert_eq!(busy.command(&flush(cid), &[]).status(), 0);
     }
     let mut got = 0;
     let mut last = 0;
     while last < 100 {
-        let pdu = lazy.pdu();
+        let pdu = slow_reader.pdu();
         got += pdu.data.len();
         last += usize::from(pdu.flags & 8 != 0);
     }
     assert_eq!(got, 100 << 20);
-    drop((host, lazy, busy));
-    rig.stop();
+    drop((host, slow_reader, busy));
+    fixture.stop();
 }
 
 #[test]
-fn hosts_that_stop_in_mid_transfer_leave_nothing_behind() {
-    let rig = Rig::start(1);
-    let host = rig.host();
+fn disconnect_mid_transfer_leaks_nothing() {
+    let fixture = Fixture::start(1);
+    let host = fixture.host();
     let mut io = host.io(1, 127, 0);
     for cid in 0..100 {
         let capsule = io.capsule(&rw(1, cid, 0, 2048, Sgl::Transport(1 << 20)), &[]);
@@ -294,32 +298,32 @@ fn hosts_that_stop_in_mid_transfer_leave_nothing_behind() {
     let mut other = host.io(2, 31, 0);
     assert_eq!(other.command(&rw(1, 1, 0, 1, Sgl::Capsule(512)), &[5; 512]).status(), 0);
     drop(io);
-    eventually("it is gone", || rig.target.metrics().connections == 2);
+    eventually("connection closes", || fixture.target.metrics().connections == 2);
     drop((host, other));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn a_namespace_is_removed_only_when_none_of_its_commands_runs() {
-    let (rig, host, mut io) = Rig::with_io(2);
-    rig.disk.hold(true);
+fn namespace_removal_waits_for_running_commands() {
+    let (fixture, host, mut io) = Fixture::with_io(2);
+    fixture.disk.hold(true);
     let capsule = io.capsule(&rw(1, 1, 0, 1, Sgl::Capsule(512)), &[1; 512]);
     io.send(&capsule);
-    eventually("it runs", || rig.disk.waiting() == 1);
-    let target = rig.target.clone();
-    let cores = rig.cores.as_ref().expect("running").handle();
+    eventually("command reaches the backend", || fixture.disk.waiting() == 1);
+    let target = fixture.target.clone();
+    let cores = fixture.cores.as_ref().expect("cores are running").handle();
     let removed = cores.run_on(CoreId(0), move || async move {
-        target.remove_namespace(&nqn(), Nsid(1)).await.expect("removed");
+        target.remove_namespace(&nqn(), Nsid(1)).await.expect("remove namespace");
         target.metrics().namespaces.len()
     });
-    eventually("new commands find none", || io_status(&mut io, 2) == 0x002);
-    assert_eq!(rig.disk.writes(), 0);
-    rig.disk.hold(false);
-    assert_eq!(removed.wait().expect("ran"), 0);
-    assert_eq!(rig.disk.writes(), 1, "the removal waited for the write");
-    assert_eq!(io.pdu().status(), 0, "and the write was answered");
+    eventually("new commands are rejected", || io_status(&mut io, 2) == 0x002);
+    assert_eq!(fixture.disk.writes(), 0);
+    fixture.disk.hold(false);
+    assert_eq!(removed.wait().expect("run task on core"), 0);
+    assert_eq!(fixture.disk.writes(), 1, "the removal waited for the write");
+    assert_eq!(io.pdu().status(), 0, "write completed successfully");
     drop((host, io));
-    rig.stop();
+    fixture.stop();
 }
 
 fn io_status(io: &mut Wire, cid: u16) -> u16 {
@@ -327,35 +331,36 @@ fn io_status(io: &mut Wire, cid: u16) -> u16 {
 }
 
 #[test]
-fn namespaces_come_and_change_while_hosts_are_connected() {
-    let (rig, host, mut io) = Rig::with_io(2);
+fn namespaces_can_change_while_hosts_are_connected() {
+    let (fixture, host, mut io) = Fixture::with_io(2);
     let mut second = read(1, 0, 1);
     second[4] = 2;
-    assert_eq!(io.command(&second, &[]).status(), 0x002, "not there yet");
-    rig.block_on(|target| async move {
+    assert_eq!(io.command(&second, &[]).status(), 0x002, "namespace does not exist yet");
+    fixture.block_on(|target| async move {
         let opener = DiskOpener(Disk::new(1 << 20));
-        target.add_namespace(&nqn(), namespace(2), opener).await.expect("added");
-        target.resize_namespace(&nqn(), Nsid(1), 8).await.expect("resized");
+        target.add_namespace(&nqn(), namespace(2), opener).await.expect("add namespace");
+        target.resize_namespace(&nqn(), Nsid(1), 8).await.expect("resize namespace");
     });
     let capsule = io.capsule(&second, &[]);
     io.send(&capsule);
     assert_eq!(io.collect(1).0.len(), 512);
-    assert_eq!(io.command(&read(2, 8, 1), &[]).status(), 0x080, "behind its new end");
-    rig.block_on(|target| async move {
-        target.set_ana_state(&nqn(), Nsid(1), AnaState::Inaccessible).await.expect("set");
+    assert_eq!(io.command(&read(2, 8, 1), &[]).status(), 0x080, "read past the new size");
+    fixture.block_on(|target| async move {
+        target.set_ana_state(&nqn(), Nsid(1), AnaState::Inaccessible).await.expect("update target");
     });
     assert_eq!(io.command(&read(3, 0, 1), &[]).status(), 0x302, "Asymmetric Access Inaccessible");
     drop((host, io));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn changes_that_cannot_be_are_refused() {
-    let rig = Rig::start(1);
+fn invalid_changes_are_rejected() {
+    let fixture = Fixture::start(1);
     let opener = || DiskOpener(Disk::new(1 << 20));
-    let errors = rig.block_on(move |target| async move {
-        let add =
-            async |new: NewNamespace| target.add_namespace(&nqn(), new, opener()).await.expect_err("refused");
+    let errors = fixture.block_on(move |target| async move {
+        let add = async |new: NewNamespace| {
+            target.add_namespace(&nqn(), new, opener()).await.expect_err("reject change")
+        };
         let other = namespace(2);
         let too_large = NewNamespace { blocks: Some(BYTES as u64), ..other };
         vec![
@@ -365,59 +370,59 @@ fn changes_that_cannot_be_are_refused() {
             add(NewNamespace { nguid: Nguid::default(), ..other }).await,
             add(NewNamespace { nsid: Nsid(4097), ..other }).await,
             add(too_large).await,
-            target.resize_namespace(&nqn(), Nsid(1), 1 << 40).await.expect_err("refused"),
-            target.remove_namespace(&nqn(), Nsid(9)).await.expect_err("refused"),
+            target.resize_namespace(&nqn(), Nsid(1), 1 << 40).await.expect_err("reject change"),
+            target.remove_namespace(&nqn(), Nsid(9)).await.expect_err("reject change"),
         ]
     });
     let kinds: Vec<bool> = vec![
         matches!(errors[0], ChangeError::NamespaceExists { nsid: Nsid(1), .. }),
-        matches!(errors[1], ChangeError::IdentityTaken { what: "UUID", .. }),
-        matches!(errors[2], ChangeError::IdentityTaken { what: "NGUID", .. }),
-        matches!(errors[3], ChangeError::NoIdentity { what: "NGUID", .. }),
+        matches!(errors[1], ChangeError::IdentityTaken { field: "UUID", .. }),
+        matches!(errors[2], ChangeError::IdentityTaken { field: "NGUID", .. }),
+        matches!(errors[3], ChangeError::NoIdentity { field: "NGUID", .. }),
         matches!(errors[4], ChangeError::BadNsid(Nsid(4097))),
         matches!(errors[5], ChangeError::BadSize { .. }),
         matches!(errors[6], ChangeError::BadSize { .. }),
         matches!(errors[7], ChangeError::NoNamespace { .. }),
     ];
     assert!(kinds.iter().all(|right| *right), "{kinds:?} {errors:?}");
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn a_core_that_was_late_executes_nothing_that_waited() {
-    let rig = Rig::limited(Limits::default());
-    let mut host = rig.host();
+fn stalled_core_discards_delayed_commands() {
+    let fixture = Fixture::limited(Limits::default());
+    let mut host = fixture.host();
     let mut io = host.io(1, 31, 0);
     assert_eq!(io.command(&flush(1), &[]).status(), 0);
-    let cores = rig.cores.as_ref().expect("running").handle();
-    // A stall that the core cannot see coming.
+    let cores = fixture.cores.as_ref().expect("cores are running").handle();
+    // Block the core's thread to simulate a stall.
     let stalled = cores.run_on(CoreId(0), || async { std::thread::sleep(Duration::from_millis(600)) });
     std::thread::sleep(Duration::from_millis(50));
     let capsule = io.capsule(&rw(1, 2, 0, 1, Sgl::Capsule(512)), &[1; 512]);
     io.send(&capsule);
-    stalled.wait().expect("ran");
-    io.expect_end();
+    stalled.wait().expect("run task on core");
+    io.expect_closed();
     host.admin.drain();
-    assert_eq!(rig.disk.writes(), 0, "the write waited too long to be executed");
+    assert_eq!(fixture.disk.writes(), 0, "a write delayed by the stall must not execute");
     drop((host, io));
-    let host = rig.host();
+    let host = fixture.host();
     let mut io = host.io(1, 31, 0);
-    assert_eq!(io.command(&flush(1), &[]).status(), 0, "hosts can come back");
+    assert_eq!(io.command(&flush(1), &[]).status(), 0, "hosts can reconnect");
     drop((host, io));
-    rig.stop();
+    fixture.stop();
 }
 
-/// The core stands still after it has looked at its timers.
+/// The core stalls after it has checked its timers.
 #[test]
-fn a_core_that_was_late_in_the_middle_of_a_turn_executes_nothing_that_waited() {
-    let rig = Rig::limited(Limits::default());
-    let host = rig.host();
+fn stall_within_iteration_discards_delayed_commands() {
+    let fixture = Fixture::limited(Limits::default());
+    let host = fixture.host();
     let mut io = host.io(1, 31, 0);
     assert_eq!(io.command(&flush(1), &[]).status(), 0);
-    let cores = rig.cores.as_ref().expect("running").handle();
+    let cores = fixture.cores.as_ref().expect("cores are running").handle();
     let stalled = cores.run_on(CoreId(0), || async {
         let due = ashlar_reactor::now() + Duration::from_millis(50);
-        // The next turn finds this one due, and the write.
+        // The next iteration sees both this expired timer and the write.
         std::thread::sleep(Duration::from_millis(100));
         ashlar_reactor::sleep_until(due).await;
         std::thread::sleep(Duration::from_millis(600));
@@ -425,18 +430,18 @@ fn a_core_that_was_late_in_the_middle_of_a_turn_executes_nothing_that_waited() {
     std::thread::sleep(Duration::from_millis(50));
     let capsule = io.capsule(&rw(1, 2, 0, 1, Sgl::Capsule(512)), &[1; 512]);
     io.send(&capsule);
-    stalled.wait().expect("ran");
-    io.expect_end();
-    assert_eq!(rig.disk.writes(), 0, "the write waited too long to be executed");
+    stalled.wait().expect("run task on core");
+    io.expect_closed();
+    assert_eq!(fixture.disk.writes(), 0, "a write delayed by the stall must not execute");
     drop((host, io));
-    rig.stop();
+    fixture.stop();
 }
 
-/// The host may have come back, and written there.
+/// The host may have reconnected and written to the remaining ranges.
 #[test]
-fn a_discard_ends_with_its_controller() {
-    let (rig, mut host, mut io) = Rig::with_io(1);
-    rig.disk.hold(true);
+fn discard_stops_when_controller_is_disabled() {
+    let (fixture, mut host, mut io) = Fixture::with_io(1);
+    fixture.disk.hold(true);
     let mut discard = rw(9, 1, 0, 1, Sgl::Capsule(32));
     // Two ranges, to be deallocated (NVM Command Set 1.0 section 3.2.3).
     discard[40..].fill(0);
@@ -444,68 +449,68 @@ fn a_discard_ends_with_its_controller() {
     let range = |lba: u64| [&[0; 4][..], &1_u32.to_le_bytes(), &lba.to_le_bytes()].concat();
     let capsule = io.capsule(&discard, &[range(0), range(8)].concat());
     io.send(&capsule);
-    eventually("it runs", || rig.disk.waiting() == 1);
+    eventually("command reaches the backend", || fixture.disk.waiting() == 1);
     let disabled = host.admin.property_set(0x14, 0x0046_0000);
     assert_eq!(disabled.status(), 0);
-    io.expect_end();
-    let before = rig.disk.read(8 * 512, 512);
-    rig.disk.hold(false);
-    let disk = rig.disk.clone();
+    io.expect_closed();
+    let before = fixture.disk.read(8 * 512, 512);
+    fixture.disk.hold(false);
+    let disk = fixture.disk.clone();
     drop((host, io));
-    rig.stop();
+    fixture.stop();
     assert_eq!(disk.read(8 * 512, 512), before);
     assert!(before.iter().any(|byte| *byte != 0) && disk.read(0, 512).iter().all(|byte| *byte == 0));
 }
 
 #[test]
-fn a_host_that_connects_while_its_core_is_late_goes_on() {
-    let rig = Rig::limited(Limits::default());
-    let host = rig.host();
-    let cores = rig.cores.as_ref().expect("running").handle();
+fn stall_keeps_admin_queue_of_connecting_host() {
+    let fixture = Fixture::limited(Limits::default());
+    let host = fixture.host();
+    let cores = fixture.cores.as_ref().expect("cores are running").handle();
     let stalled = cores.run_on(CoreId(0), || async { std::thread::sleep(Duration::from_millis(600)) });
-    stalled.wait().expect("ran");
+    stalled.wait().expect("run task on core");
     let mut io = host.io(1, 31, 0);
     assert_eq!(io.command(&flush(1), &[]).status(), 0);
     drop((host, io));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
 fn a_thousand_connects_leak_no_descriptor() {
-    let rig = Rig::start(2);
-    let descriptors = || std::fs::read_dir("/proc/self/fd").expect("procfs").count();
-    drop(rig.host());
-    eventually("it is gone", || rig.target.metrics().connections == 0);
+    let fixture = Fixture::start(2);
+    let descriptors = || std::fs::read_dir("/proc/self/fd").expect("read procfs").count();
+    drop(fixture.host());
+    eventually("connection closes", || fixture.target.metrics().connections == 0);
     let before = descriptors();
     for round in 0..1000 {
         match round % 4 {
-            0 => drop(rig.host().io(1, 31, 0)),
-            1 => drop(rig.connect()),
-            2 => drop(rig.connect().initialize(Digests::OFF, 0, 0)),
-            _ => drop(rig.host()),
+            0 => drop(fixture.host().io(1, 31, 0)),
+            1 => drop(fixture.connect()),
+            2 => drop(fixture.connect().initialize(Digests::OFF, 0, 0)),
+            _ => drop(fixture.host()),
         }
     }
-    eventually("all are gone", || rig.target.metrics().connections == 0);
+    eventually("all connections close", || fixture.target.metrics().connections == 0);
     // Other tests of this process have descriptors of their own.
-    eventually("no descriptor is left", || descriptors() <= before + 64);
-    rig.stop();
+    eventually("descriptors are closed", || descriptors() <= before + 64);
+    fixture.stop();
 }
 
 #[test]
-fn stopping_waits_for_what_runs() {
-    let (rig, _host, mut io) = Rig::with_io(2);
-    rig.disk.hold(true);
+fn stop_waits_for_running_commands() {
+    let (fixture, _host, mut io) = Fixture::with_io(2);
+    fixture.disk.hold(true);
     let capsule = io.capsule(&rw(1, 1, 0, 1, Sgl::Capsule(512)), &[1; 512]);
     io.send(&capsule);
-    eventually("it runs", || rig.disk.waiting() == 1);
-    let disk = rig.disk.clone();
+    eventually("command reaches the backend", || fixture.disk.waiting() == 1);
+    let disk = fixture.disk.clone();
     let release = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(100));
         disk.hold(false);
     });
-    let disk = rig.disk.clone();
-    rig.stop();
+    let disk = fixture.disk.clone();
+    fixture.stop();
     assert_eq!(disk.writes(), 1);
-    release.join().expect("joins");
+    release.join().expect("join thread");
     io.drain();
 }

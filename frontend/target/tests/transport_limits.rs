@@ -1,13 +1,13 @@
-//! Hosts that stop, vanish or are too many: each limit that keeps them from holding what others need.
+//! Timeouts and connection limits that protect the target from stalled, dead or too many hosts.
 
-mod rig;
+mod fixture;
 
 use std::io::Write as _;
 use std::time::Duration;
 
 use ashlar_target::limits::Limits;
-use rig::wire::{Pdu, Sgl, Wire, flush, read, rw};
-use rig::{Digests, HOST, Host, Rig, SUBSYSTEM, eventually, limits};
+use fixture::wire::{Pdu, Sgl, Wire, flush, read, rw};
+use fixture::{Digests, Fixture, HOST, Host, SUBSYSTEM, eventually, limits};
 
 /// Short enough for a test, long enough for a busy machine to make progress in.
 const SHORT: Duration = Duration::from_millis(500);
@@ -22,7 +22,7 @@ fn send(io: &mut Wire, sqe: &[u8; 64]) {
     io.send(&capsule);
 }
 
-fn asked(io: &mut Wire, blocks: u32) -> Pdu {
+fn start_r2t_write(io: &mut Wire, blocks: u32) -> Pdu {
     send(io, &rw(1, 7, 0, blocks, Sgl::Transport(blocks * 512)));
     let r2t = io.pdu();
     assert_eq!(r2t.kind, 9);
@@ -30,9 +30,9 @@ fn asked(io: &mut Wire, blocks: u32) -> Pdu {
 }
 
 #[test]
-fn what_has_begun_and_makes_no_progress_ends_its_connection_and_no_other() {
-    let rig = Rig::limited(Limits { receive_progress: SHORT, ..limits() });
-    let host = rig.host();
+fn receive_timeout_closes_only_the_stalled_connection() {
+    let fixture = Fixture::limited(Limits { receive_progress: SHORT, ..limits() });
+    let host = fixture.host();
     let mut idle = host.io(1, 31, 0);
     type Stall<'a> = (&'a dyn Fn(&mut Wire), &'a str);
     let stalls: [Stall<'_>; 6] = [
@@ -47,38 +47,38 @@ fn what_has_begun_and_makes_no_progress_ends_its_connection_and_no_other() {
         ),
         (
             &|io| {
-                asked(io, 2);
+                start_r2t_write(io, 2);
             },
-            "before data that was asked for",
+            "before R2T data",
         ),
         (
             &|io| {
-                let r2t = asked(io, SLICE / 512);
+                let r2t = start_r2t_write(io, SLICE / 512);
                 let data = io.h2c_data(7, r2t.ttag(), 0, &[1; SLICE as usize], true);
                 io.send(&data[..60_000]);
             },
-            "in data that was asked for",
+            "in R2T data",
         ),
         (
             &|io| {
-                let r2t = asked(io, 2 * SLICE / 512);
-                rig.disk.fail_at(0);
+                let r2t = start_r2t_write(io, 2 * SLICE / 512);
+                fixture.disk.fail_at(0);
                 let data = io.h2c_data(7, r2t.ttag(), 0, &[1; SLICE as usize], true);
                 io.send(&data);
-                assert_eq!(io.pdu().kind, 9, "the second part is asked for before the first fails");
+                assert_eq!(io.pdu().kind, 9, "second R2T is sent before the first slice fails");
             },
-            "before data that a failed command owes",
+            "before R2T data of a failed command",
         ),
     ];
-    for (stall, what) in stalls {
+    for (stall, case) in stalls {
         let mut io = host.io(2, 31, 0);
         stall(&mut io);
-        assert!(io.try_pdu().is_none(), "a host that stops {what} is let go");
-        eventually("its queue is gone", || rig.target.metrics().connections == 2);
+        assert!(io.try_pdu().is_none(), "a host that stalls {case} must be disconnected");
+        eventually("queue closes", || fixture.target.metrics().connections == 2);
     }
-    assert_eq!(idle.command(&flush(1), &[]).status(), 0, "nothing was asked of this one");
+    assert_eq!(idle.command(&flush(1), &[]).status(), 0, "idle queue must stay open");
     drop((host, idle));
-    rig.stop();
+    fixture.stop();
 }
 
 fn flush_capsule(io: &Wire) -> Vec<u8> {
@@ -86,70 +86,70 @@ fn flush_capsule(io: &Wire) -> Vec<u8> {
 }
 
 #[test]
-fn a_host_that_is_slow_and_goes_on_is_not_let_go() {
-    // Its data takes twice as long as it may stop.
+fn slow_host_making_progress_stays_connected() {
+    // The whole transfer takes twice the progress timeout.
     let limit = Duration::from_secs(2);
-    let rig = Rig::limited(Limits { receive_progress: limit, ..limits() });
-    let host = rig.host();
+    let fixture = Fixture::limited(Limits { receive_progress: limit, ..limits() });
+    let host = fixture.host();
     let mut io = host.io(1, 31, 0);
-    let r2t = asked(&mut io, 8);
+    let r2t = start_r2t_write(&mut io, 8);
     let data = io.h2c_data(7, r2t.ttag(), 0, &[3; 4096], true);
     for piece in data.chunks(data.len() / 40 + 1) {
         std::thread::sleep(limit / 20);
         io.send(piece);
     }
     assert_eq!(io.pdu().status(), 0);
-    assert!(rig.disk.read(0, 4096) == [3; 4096]);
+    assert!(fixture.disk.read(0, 4096) == [3; 4096]);
     drop((host, io));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn a_host_that_sends_a_byte_now_and_then_is_let_go() {
-    let rig = Rig::limited(Limits { receive_progress: SHORT, ..limits() });
-    let host = rig.host();
+fn host_trickling_bytes_is_disconnected() {
+    let fixture = Fixture::limited(Limits { receive_progress: SHORT, ..limits() });
+    let host = fixture.host();
     let mut io = host.io(1, 31, 0);
-    let r2t = asked(&mut io, SLICE / 512);
+    let r2t = start_r2t_write(&mut io, SLICE / 512);
     let data = io.h2c_data(7, r2t.ttag(), 0, &[3; SLICE as usize], true);
     let mut bytes = data.chunks(1);
-    eventually("its queue is gone", || {
-        // The last ones may find nobody.
+    eventually("queue closes", || {
+        // Writes fail once the target has closed the connection.
         let _ = bytes.next().map(|byte| io.stream.write_all(byte));
-        rig.target.metrics().connections == 1
+        fixture.target.metrics().connections == 1
     });
     drop((host, io));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn a_host_that_takes_nothing_is_let_go_and_others_go_on() {
-    let rig = Rig::limited(Limits { send_progress: SHORT, ..limits() });
-    let host = rig.host();
-    let mut lazy = host.io(1, 127, 4);
+fn send_timeout_closes_only_the_stalled_connection() {
+    let fixture = Fixture::limited(Limits { send_progress: SHORT, ..limits() });
+    let host = fixture.host();
+    let mut slow_reader = host.io(1, 127, 4);
     let mut busy = host.io(2, 31, 0);
     let mut bytes = Vec::new();
     for cid in 0..100 {
-        bytes.extend(lazy.capsule(&read(cid, 0, 2048), &[]));
+        bytes.extend(slow_reader.capsule(&read(cid, 0, 2048), &[]));
     }
-    lazy.send(&bytes);
-    eventually("it is let go", || {
+    slow_reader.send(&bytes);
+    eventually("stalled connection closes", || {
         assert_eq!(busy.command(&flush(1), &[]).status(), 0);
-        rig.target.metrics().connections == 2
+        fixture.target.metrics().connections == 2
     });
-    drop((host, lazy, busy));
-    rig.stop();
+    drop((host, slow_reader, busy));
+    fixture.stop();
 }
 
 #[test]
-fn a_host_whose_every_packet_is_lost_is_let_go() {
+fn unreachable_host_is_disconnected_by_tcp_timeout() {
     type Act = fn(&mut Wire);
-    let vanish: [(Act, &str); 3] = [
-        (|_| {}, "with nothing under way"),
+    let cases: [(Act, &str); 3] = [
+        (|_| {}, "disconnect while idle"),
         (
             |io| {
-                asked(io, 8);
+                start_r2t_write(io, 8);
             },
-            "before data that was asked for",
+            "disconnect with R2T outstanding",
         ),
         (
             |io| {
@@ -158,98 +158,104 @@ fn a_host_whose_every_packet_is_lost_is_let_go() {
                 }
                 assert_eq!(io.pdu().kind, 7);
             },
-            "in mid-transfer",
+            "disconnect during read",
         ),
     ];
-    for (act, what) in vanish {
-        // Only the kernel notices: no limit of a connection's own is near.
-        let rig = Rig::limited(Limits { peer_timeout: Duration::from_secs(2), ..limits() });
-        let mut host = rig.host();
+    for (act, case) in cases {
+        // Only the TCP timeout can fire; the target's own timeouts are much longer.
+        let fixture = Fixture::limited(Limits { peer_timeout: Duration::from_secs(2), ..limits() });
+        let mut host = fixture.host();
         let mut io = host.io(1, 127, 0);
         act(&mut io);
-        // Neither end of a connection is heard of any more; KATO is 0.
-        io.vanish();
-        eventually(what, || rig.target.metrics().connections == 1);
-        assert_eq!(host.admin.property_get(0x1C, false).status(), 0, "the admin queue's peer is there");
-        host.admin.vanish();
-        eventually(what, || rig.target.metrics().connections == 0);
+        // Drop all packets on this connection. KATO is 0, so keep-alive does not apply.
+        io.blackhole();
+        eventually(case, || fixture.target.metrics().connections == 1);
+        assert_eq!(host.admin.property_get(0x1C, false).status(), 0, "admin queue is unaffected");
+        host.admin.blackhole();
+        eventually(case, || fixture.target.metrics().connections == 0);
         drop((host, io));
-        rig.stop();
+        fixture.stop();
     }
 }
 
-fn admin_connect(rig: &Rig, host: &str) -> (Wire, u16) {
-    let mut admin = rig.connect();
+fn admin_connect(fixture: &Fixture, host: &str) -> (Wire, u16) {
+    let mut admin = fixture.connect();
     admin.initialize(Digests::OFF, 0, 0);
     let status = admin.fabrics_connect(0, 31, 0, 0xFFFF, SUBSYSTEM, host).status();
     (admin, status)
 }
 
 #[test]
-fn a_host_has_no_more_controllers_than_its_share() {
+fn controllers_are_limited_per_host() {
     const OTHER: &str = "nqn.2026-01.io.ashlar:other";
-    let rig = Rig::limited(Limits { controllers_per_host: 2, ..limits() });
-    let (first, one) = admin_connect(&rig, HOST);
-    let (second, two) = admin_connect(&rig, HOST);
-    assert_eq!((one, two), (0, 0));
+    let fixture = Fixture::limited(Limits { controllers_per_host: 2, ..limits() });
+    let (first, first_status) = admin_connect(&fixture, HOST);
+    let (second, second_status) = admin_connect(&fixture, HOST);
+    assert_eq!((first_status, second_status), (0, 0));
     for _ in 0..3 {
-        let (mut third, status) = admin_connect(&rig, HOST);
+        let (mut third, status) = admin_connect(&fixture, HOST);
         assert_eq!(status, CONTROLLER_BUSY);
-        third.expect_end();
+        third.expect_closed();
     }
-    let (other, status) = admin_connect(&rig, OTHER);
-    assert_eq!(status, 0, "another host has a share of its own");
+    let (other, status) = admin_connect(&fixture, OTHER);
+    assert_eq!(status, 0, "limit applies per host");
     drop(first);
-    eventually("its place is free", || admin_connect(&rig, HOST).1 == 0);
+    eventually("slot is released", || admin_connect(&fixture, HOST).1 == 0);
     drop((second, other));
-    // What is refused for another reason takes no share.
-    eventually("all are gone", || rig.target.metrics().connections == 0);
-    rig.block_on(|target| async move {
-        target.set_hosts(&rig::nqn(), ashlar_target::inventory::HostAccess::default()).await.expect("set");
+    // Connects rejected for other reasons do not count against the limit.
+    eventually("all connections close", || fixture.target.metrics().connections == 0);
+    fixture.block_on(|target| async move {
+        target
+            .set_hosts(&fixture::nqn(), ashlar_target::inventory::HostAccess::default())
+            .await
+            .expect("update target");
     });
     for _ in 0..5 {
-        assert_eq!(admin_connect(&rig, HOST).1, INVALID_HOST);
+        assert_eq!(admin_connect(&fixture, HOST).1, INVALID_HOST);
     }
-    rig.block_on(|target| async move {
-        target.set_hosts(&rig::nqn(), ashlar_target::inventory::HostAccess::Any).await.expect("set");
+    fixture.block_on(|target| async move {
+        target
+            .set_hosts(&fixture::nqn(), ashlar_target::inventory::HostAccess::Any)
+            .await
+            .expect("update target");
     });
-    let kept = [admin_connect(&rig, HOST), admin_connect(&rig, HOST)];
+    let kept = [admin_connect(&fixture, HOST), admin_connect(&fixture, HOST)];
     assert_eq!([kept[0].1, kept[1].1], [0, 0]);
     drop(kept);
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
 fn connections_that_wait_for_connect_are_limited_per_peer() {
-    let rig = Rig::limited(Limits { unbound_connections_per_peer: 3, ..limits() });
+    let fixture = Fixture::limited(Limits { unbound_connections_per_peer: 3, ..limits() });
     // A queue that has connected does not count.
-    let mut host = rig.host();
-    let silent: Vec<Wire> = (0..3).map(|_| rig.connect()).collect();
-    eventually("all are accepted", || rig.target.metrics().connections == 4);
-    rig.connect().expect_end();
-    assert_eq!(rig.target.metrics().refused, 1);
+    let mut host = fixture.host();
+    let idle: Vec<Wire> = (0..3).map(|_| fixture.connect()).collect();
+    eventually("all are accepted", || fixture.target.metrics().connections == 4);
+    fixture.connect().expect_closed();
+    assert_eq!(fixture.target.metrics().refused, 1);
     assert_eq!(host.admin.property_get(0x1C, false).status(), 0);
-    drop(silent);
-    eventually("their places are free", || rig.target.metrics().connections == 1);
+    drop(idle);
+    eventually("idle connections close", || fixture.target.metrics().connections == 1);
     let queues: Vec<Wire> = (1..=6).map(|qid| host.io(qid, 31, 0)).collect();
-    assert_eq!(rig.target.metrics().refused, 1, "one after the other is never too many");
+    assert_eq!(fixture.target.metrics().refused, 1, "sequential connects stay within the limit");
     drop((host, queues));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn the_target_has_no_more_connections_than_it_takes() {
-    let rig = Rig::limited(Limits { connections: 3, ..limits() });
-    let host = rig.host();
+fn total_connections_are_limited() {
+    let fixture = Fixture::limited(Limits { connections: 3, ..limits() });
+    let host = fixture.host();
     let mut io = host.io(1, 31, 0);
-    let unbound = rig.connect();
-    eventually("it is accepted", || rig.target.metrics().connections == 3);
-    rig.connect().expect_end();
-    assert_eq!(rig.target.metrics().refused, 1);
+    let unbound = fixture.connect();
+    eventually("connection is accepted", || fixture.target.metrics().connections == 3);
+    fixture.connect().expect_closed();
+    assert_eq!(fixture.target.metrics().refused, 1);
     assert_eq!(io.command(&flush(1), &[]).status(), 0);
     drop(unbound);
-    eventually("its place is free", || rig.target.metrics().connections == 2);
-    let another = Host::new(rig.address, Digests::ON);
+    eventually("slot is released", || fixture.target.metrics().connections == 2);
+    let another = Host::new(fixture.address, Digests::ON);
     drop((host, io, another));
-    rig.stop();
+    fixture.stop();
 }

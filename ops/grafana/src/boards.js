@@ -10,6 +10,6 @@ import volume from './volume.js';
 
 export const BOARDS = [cluster, node, volume, device, hosts, control, csi];
 
-// The file that Grafana reads.
+// Path and contents of a generated dashboard file.
 export const file = ({ uid }) => new URL(`../dashboards/${uid}.json`, import.meta.url);
 export const text = (board) => `${JSON.stringify(board, null, 2)}\n`;

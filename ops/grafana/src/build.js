@@ -1,4 +1,4 @@
-// Writes the dashboards as Grafana reads them.
+// Generates the dashboard JSON files.
 
 import { writeFileSync } from 'node:fs';
 

@@ -1,127 +1,129 @@
-// Can the cluster decide, and how fast?
+// Raft quorum, replication lag, credentials and management API calls.
 
-import { board, bottom, graph, number, quantile, top } from './panels.js';
+import { board, bottom, graphPanel, statPanel, quantile, top } from './panels.js';
 
 export default board(
   'control',
   'Control plane',
-  'Can the cluster decide things, how many members may still fail, and who is behind?',
+  'Raft quorum, replication lag, credentials and management API calls.',
   ['cluster', 'node'],
   {
-    'Can it decide?': [
-      number({
+    Quorum: [
+      statPanel({
         title: 'Leader',
-        answers: '1 if a member leads. Without a leader nothing can be changed and no volume fails over.',
+        description: '1 if there is a leader. Configuration changes and failover require one.',
         unit: 'short',
         queries: { leader: 'max(ashlar_control_leader)' },
         good: 1,
       }),
-      number({
-        title: 'May still fail',
-        answers: 'How many voters may fail at the same time, and the cluster still decides?',
+      statPanel({
+        title: 'Tolerated failures',
+        description: 'Additional voters that can fail without loss of quorum.',
         unit: 'short',
         queries: { members: 'max(ashlar_control_tolerated_failures)' },
         good: 1,
       }),
-      number({
+      statPanel({
         title: 'Voters',
-        answers: 'Members that vote.',
+        description: 'Number of voting Raft members.',
         unit: 'short',
         queries: { members: 'max(ashlar_control_members{role="voter"})' },
       }),
-      number({
-        title: 'Members that ended',
-        answers: 'Nodes whose member cannot go on. `ashlar cluster status` there says why.',
+      statPanel({
+        title: 'Failed members',
+        description: 'Members stopped by a fatal error. Run `ashlar cluster status` on the node for the cause.',
         unit: 'short',
         queries: { members: 'sum(ashlar_control_failed)' },
         bad: 1,
       }),
-      number({
-        title: 'Failovers in a day',
-        answers: 'Volumes that got another target because the first was lost.',
+      statPanel({
+        title: 'Failovers (24h)',
+        description: 'Volumes that failed over to a new primary.',
         unit: 'short',
         queries: { volumes: 'max(increase(ashlar_cluster_failovers_total[1d]))' },
         span: 8,
       }),
-      graph({
+      graphPanel({
         title: 'Elections',
-        answers: 'Does the leader change again and again? Then a disk or the network is too slow.',
+        description: 'Leader elections. Frequent elections indicate a slow disk or network.',
         unit: 'short',
         queries: { elections: 'max(increase(ashlar_control_elections_total[$__rate_interval]))' },
         span: 12,
       }),
-      graph({
+      graphPanel({
         title: 'Term',
-        answers: 'Since when does the present leader lead?',
+        description: 'Current Raft term. Each increase is an election.',
         unit: 'short',
         queries: { term: 'max(ashlar_control_term)' },
         span: 12,
       }),
     ],
-    'How fast?': [
-      graph({
-        title: 'Commit latency, 99 of 100',
-        answers: 'How long does a decision take? Failovers wait for it.',
+    'Raft log': [
+      graphPanel({
+        title: 'Commit latency (p99)',
+        description: 'Time to commit a command. This adds to failover time.',
         unit: 's',
         queries: { commit: quantile(0.99, 'control_commit') },
       }),
-      graph({
-        title: 'Log writes, 99 of 100',
-        answers: 'On which node does a durable write of the log take longest?',
+      graphPanel({
+        title: 'Log fsync latency (p99)',
+        description: 'Latency of durable Raft log writes, by node.',
         unit: 's',
         queries: { '{{instance}}': top(20, quantile(0.99, 'control_fsync', '', 'instance')) },
       }),
-      graph({
-        title: 'Behind the leader',
-        answers: 'Which members lack entries of the log?',
+      graphPanel({
+        title: 'Replication lag',
+        description: 'Log entries not yet replicated to each member.',
         unit: 'short',
         queries: { 'member {{member}}': top(20, 'ashlar_control_member_lag_entries') },
       }),
-      graph({
-        title: 'Log',
-        answers: 'Does the log grow without being compacted?',
+      graphPanel({
+        title: 'Log size',
+        description: 'Size of the retained Raft log. Unbounded growth means that compaction is not running.',
         unit: 'bytes',
         queries: { '{{instance}}': top(20, 'ashlar_control_log_bytes') },
       }),
-      graph({
-        title: 'Not applied yet',
-        answers: 'Is the state of a member behind its own log?',
+      graphPanel({
+        title: 'Apply lag',
+        description: 'Log entries not yet applied to the state machine, by node.',
         unit: 'short',
         queries: { '{{instance}}': top(20, 'ashlar_control_lag_entries') },
       }),
-      graph({
+      graphPanel({
         title: 'Snapshots',
-        answers: 'Are members so far behind that they need the whole state?',
+        description: 'Raft snapshots transferred to lagging members.',
         unit: 'short',
         queries: {
           '{{direction}}': 'sum by (direction) (increase(ashlar_control_snapshots_total[$__rate_interval]))',
         },
       }),
     ],
-    'Who manages it over the network?': [
-      graph({
-        title: 'Credentials',
-        answers: 'How long do credentials last? Whoever has one that has ended is refused.',
+    Credentials: [
+      graphPanel({
+        title: 'Time until expiry',
+        description: 'Remaining validity of API credentials. Expired credentials are rejected.',
         unit: 's',
-        queries: { '{{credential}}': bottom(20, 'min by (credential) (ashlar_credential_end_seconds) - time()') },
+        queries: {
+          '{{credential}}': bottom(20, 'min by (credential) (ashlar_credential_expiry_timestamp_seconds) - time()'),
+        },
       }),
     ],
-    'What is asked of it?': [
-      graph({
-        title: 'Calls',
-        answers: 'Which methods of the management API are called, by people, programs and the Kubernetes plugin?',
+    'Management API': [
+      graphPanel({
+        title: 'Calls by method',
+        description: 'Management API calls per second, including those from the CSI plugin.',
         unit: 'reqps',
         queries: { '{{method}}': top(20, 'sum by (method) (rate(ashlar_api_calls_total[$__rate_interval]))') },
       }),
-      graph({
-        title: 'Answers',
-        answers: 'Are calls refused? Then `ashlar events` and the caller\'s log say more.',
+      graphPanel({
+        title: 'Calls by status code',
+        description: 'Responses by gRPC status code. For errors, see `ashlar events` and the client log.',
         unit: 'reqps',
         queries: { '{{code}}': 'sum by (code) (rate(ashlar_api_calls_total[$__rate_interval]))' },
       }),
-      graph({
-        title: 'Time to an answer, 99 of 100',
-        answers: 'How long do callers wait?',
+      graphPanel({
+        title: 'API latency (p99)',
+        description: 'Time from a request to the start of its response.',
         unit: 's',
         queries: { call: quantile(0.99, 'api') },
       }),

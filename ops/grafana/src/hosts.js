@@ -1,47 +1,46 @@
-// Are hosts connected, and what are they told?
+// NVMe/TCP host connections and command errors.
 
-import { board, graph, top } from './panels.js';
+import { board, graphPanel, top } from './panels.js';
 
 export default board(
   'hosts',
   'Hosts and connections',
-  'Are hosts connected, are they refused, and which errors do they get?',
+  'NVMe/TCP host connections and command errors.',
   ['cluster', 'node'],
   {
     Connections: [
-      graph({
+      graphPanel({
         title: 'Connections',
-        answers: 'How many TCP connections do hosts have to each node?',
+        description: 'Host TCP connections, by node.',
         unit: 'short',
         queries: { '{{instance}}': top(20, 'ashlar_connections') },
       }),
-      graph({
+      graphPanel({
         title: 'Controllers',
-        answers:
-          'How many hosts and paths are connected? A fall without a rise elsewhere is a host that lost a path.',
+        description: 'One controller per host and path. A drop without a rise elsewhere indicates a lost path.',
         unit: 'short',
         queries: { '{{instance}}': top(20, 'ashlar_controllers') },
       }),
-      graph({
-        title: 'Refused',
-        answers: 'Are connections refused because a limit was reached?',
+      graphPanel({
+        title: 'Refused connections',
+        description: 'Connections refused because a limit was reached.',
         unit: 'cps',
         queries: { '{{instance}}': top(20, 'rate(ashlar_connections_refused_total[$__rate_interval])') },
       }),
     ],
     Errors: [
-      graph({
+      graphPanel({
         title: 'Errors by status',
-        answers: 'What are hosts told? Asymmetric Access statuses are normal while a volume moves.',
+        description: 'Failed commands by NVMe status. Asymmetric Access errors are normal while a volume moves.',
         unit: 'ops',
         queries: {
           '{{status}}': top(20, 'sum by (status) (rate(ashlar_command_errors_total[$__rate_interval]))'),
         },
         span: 12,
       }),
-      graph({
+      graphPanel({
         title: 'Errors by node',
-        answers: 'On which nodes do commands fail?',
+        description: 'Failed host commands per second, by node.',
         unit: 'ops',
         queries: {
           '{{instance}}': top(20, 'sum by (instance) (rate(ashlar_command_errors_total[$__rate_interval]))'),

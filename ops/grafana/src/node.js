@@ -1,63 +1,62 @@
-// Which node, which core is hot?
+// CPU usage, queues and latency by node, core and stage.
 
-import { board, graph, number, quantile, top } from './panels.js';
+import { board, graphPanel, statPanel, quantile, top } from './panels.js';
 
 export default board(
   'node',
   'Nodes and cores',
-  'Which node is hot, which of its cores, and what does it do with its time?',
+  'CPU usage, queues and latency by node, core and stage.',
   ['cluster', 'node'],
   {
     Nodes: [
-      number({
-        title: 'Nodes that answer',
-        answers: 'Nodes whose metrics are there.',
+      statPanel({
+        title: 'Nodes up',
+        description: 'Nodes that are exporting metrics.',
         unit: 'short',
         queries: { nodes: 'count(ashlar_build_info)' },
         good: 1,
       }),
-      number({
+      statPanel({
         title: 'Versions',
-        answers: 'How many different versions run? More than one only while an upgrade is under way.',
+        description: 'Number of distinct running versions. Should be 1 except during an upgrade.',
         unit: 'short',
         queries: { versions: 'count(count by (version) (ashlar_build_info))' },
         bad: 2,
       }),
-      number({
-        title: 'Youngest process',
-        answers: 'How long ago was a node started last?',
+      statPanel({
+        title: 'Shortest uptime',
+        description: 'Time since the most recent node start.',
         unit: 's',
         queries: { age: 'time() - max(ashlar_start_time_seconds)' },
       }),
-      number({
-        title: 'Configurations refused',
-        answers: 'Nodes that do not do what their file says. Their logs say why.',
+      statPanel({
+        title: 'Failed config reloads',
+        description: 'Nodes that failed to apply their configuration. See their logs for the cause.',
         unit: 'short',
         queries: { nodes: 'count(ashlar_config_applied == 0)' },
         bad: 1,
       }),
-      number({
+      statPanel({
         title: 'Volumes served',
-        answers: 'How many volumes do these nodes serve?',
+        description: 'Volumes whose primary is one of the selected nodes.',
         unit: 'short',
         queries: { volumes: 'count(ashlar_volume_info)' },
         span: 8,
       }),
     ],
-    'Where does the time go?': [
-      graph({
+    CPU: [
+      graphPanel({
         title: 'Busiest cores',
-        answers: 'Which cores have no time left? At 100% their volumes get slow.',
+        description: 'Top 20 data cores by utilization. Latency rises as a core approaches 100%.',
         unit: 'percentunit',
         queries: {
-          '{{instance}} core {{core}}':
-            top(20, 'rate(ashlar_core_time_seconds_total{state="busy"}[$__rate_interval])'),
+          '{{instance}} core {{core}}': top(20, 'rate(ashlar_core_time_seconds_total{state="busy"}[$__rate_interval])'),
         },
         span: 12,
       }),
-      graph({
-        title: 'Time of all cores',
-        answers: 'Do cores work, poll for work, or sleep?',
+      graphPanel({
+        title: 'Core time by state',
+        description: 'Share of data core time spent busy, spinning and sleeping.',
         unit: 'percentunit',
         queries: {
           '{{state}}':
@@ -67,13 +66,11 @@ export default board(
         span: 12,
       }),
     ],
-    'Where do commands wait?': [
+    'Latency by stage': [
       ...Object.entries({ Reads: 'read', Writes: 'write' }).map(([title, operation]) =>
-        graph({
+        graphPanel({
           title: `${title} by stage`,
-          answers:
-            'Where does the time of a command go? With the host, between cores, or until replicas have answered;' +
-            ' devices are a part of that.',
+          description: 'Average latency per stage. The replication stage includes device time.',
           unit: 's',
           queries: {
             '{{stage}}':
@@ -82,54 +79,53 @@ export default board(
           },
         }),
       ),
-      graph({
-        title: 'Replication by size, 99 of 100',
-        answers: 'Is it large commands that wait, or all of them?',
+      graphPanel({
+        title: 'Replication latency by size (p99)',
+        description: 'Latency of the replication stage, by I/O size.',
         unit: 's',
         queries: { '{{size}}': quantile(0.99, 'stage', 'stage="replication"', 'size') },
       }),
     ],
-    'Who waits?': [
-      graph({
-        title: 'Backlog',
-        answers: 'On which cores do most commands run or wait?',
+    Load: [
+      graphPanel({
+        title: 'Commands in flight',
+        description: 'Top 20 cores by host commands in flight.',
         unit: 'short',
         queries: { '{{instance}} core {{core}}': top(20, 'ashlar_core_commands') },
       }),
-      graph({
-        title: 'Read latency by node, 99 of 100',
-        answers: 'On which node do reads take longest?',
+      graphPanel({
+        title: 'Read latency by node (p99)',
+        description: 'Top 20 nodes by read latency.',
         unit: 's',
         queries: { '{{instance}}': top(20, quantile(0.99, 'core', 'operation="read"', 'instance')) },
       }),
-      graph({
-        title: 'Write latency by node, 99 of 100',
-        answers: 'On which node do writes take longest?',
+      graphPanel({
+        title: 'Write latency by node (p99)',
+        description: 'Top 20 nodes by write latency.',
         unit: 's',
         queries: { '{{instance}}': top(20, quantile(0.99, 'core', 'operation="write"', 'instance')) },
       }),
-      graph({
+      graphPanel({
         title: 'Queues by core',
-        answers: 'Are hosts spread evenly over cores?',
+        description: 'NVMe I/O queues per core. They should be evenly distributed.',
         unit: 'short',
         queries: { '{{instance}} core {{core}}': top(20, 'ashlar_core_queues{kind="io"}') },
       }),
-      graph({
+      graphPanel({
         title: 'System calls per operation',
-        answers: 'How well are operations batched? It falls as load rises.',
+        description: 'A measure of batching. The value should fall as load rises.',
         unit: 'short',
         queries: {
-          '{{instance}}':
-            top(
-              20,
-              'sum by (instance) (rate(ashlar_core_syscalls_total[$__rate_interval]))' +
-                ' / (sum by (instance) (rate(ashlar_volume_operations_total[$__rate_interval])) > 0)',
-            ),
+          '{{instance}}': top(
+            20,
+            'sum by (instance) (rate(ashlar_core_syscalls_total[$__rate_interval]))' +
+              ' / (sum by (instance) (rate(ashlar_volume_operations_total[$__rate_interval])) > 0)',
+          ),
         },
       }),
-      graph({
+      graphPanel({
         title: 'Tasks',
-        answers: 'Does something pile up on a core?',
+        description: 'Live tasks per core. Steady growth indicates a backlog or a leak.',
         unit: 'short',
         queries: { '{{instance}} core {{core}}': top(20, 'ashlar_core_tasks') },
       }),

@@ -1,4 +1,4 @@
-// What all dashboards are made of.
+// Panel and query builders shared by all dashboards.
 
 import common from '@grafana/grafana-foundation-sdk/common';
 import dashboard from '@grafana/grafana-foundation-sdk/dashboard';
@@ -9,87 +9,85 @@ import timeseries from '@grafana/grafana-foundation-sdk/timeseries';
 
 export const DATASOURCE = { type: 'prometheus', uid: '${datasource}' };
 
-// The label that each variable chooses by.
+// The label that each dashboard variable filters on.
 const LABELS = { cluster: 'cluster', node: 'instance', volume: 'volume' };
 
-// Keeps every metric of an expression to what the variables of its dashboard choose.
+// Adds the dashboard variables as label matchers to every Ashlar metric in an expression.
 function scoped(expression, variables) {
-  const chosen = variables.map((name) => `${LABELS[name]}=~"$${name}"`);
+  const matchers = variables.map((name) => `${LABELS[name]}=~"$${name}"`);
   return expression.replace(/\b(ashlar_\w+)(?:\{(.*?)\})?/g, (_, metric, labels) => {
-    return `${metric}{${[...chosen, ...(labels ? [labels] : [])].join(', ')}}`;
+    return `${metric}{${[...matchers, ...(labels ? [labels] : [])].join(', ')}}`;
   });
 }
 
-// Gives volumes the names that people know.
-export const named = (expression) =>
+// Joins the volume name onto an expression.
+export const withName = (expression) =>
   `(${expression}) * on (volume) group_left (name) max by (volume, name) (ashlar_volume_info)`;
 
-// What a part of all operations took at most, by the labels in `by`.
-export const quantile = (part, histogram, labels = '', by = '') => {
+// Builds a latency quantile query, grouped by the labels in `by`.
+export const quantile = (fraction, histogram, labels = '', by = '') => {
   const buckets = `rate(ashlar_${histogram}_latency_seconds_bucket${labels && `{${labels}}`}[$__rate_interval])`;
-  return `histogram_quantile(${part}, sum by (le${by && `, ${by}`}) (${buckets}))`;
+  return `histogram_quantile(${fraction}, sum by (le${by && `, ${by}`}) (${buckets}))`;
 };
 
-// The series that are highest, or lowest, at some moment of the time that is shown. `topk` alone would choose others at
-// each step: many series in all, each in pieces.
-const chosen = (choose, extreme) => (count, expression) =>
+// Selects the highest or lowest series over the whole time range. Plain `topk` selects per step, which yields many
+// fragmented series.
+const stableRank = (choose, extreme) => (count, expression) =>
   `((${expression}) and ${choose}(${count}, ${extreme}((${expression})[$__range:$__interval] @ end())))`;
-export const top = chosen('topk', 'max_over_time');
-export const bottom = chosen('bottomk', 'min_over_time');
+export const top = stableRank('topk', 'max_over_time');
+export const bottom = stableRank('bottomk', 'min_over_time');
 
 const link = ([name, url]) => new dashboard.DashboardLinkBuilder(name).url(url);
 
-// Link from a panel's series to the dashboard of their volume.
+// Data link from a series to its volume dashboard.
 export const TO_VOLUME = ['Volume', '/d/ashlar-volume?${cluster:queryparam}&var-volume=${__field.labels.volume}'];
 
-function panel(builder, { title, answers, unit, queries, links = [], span, height }, variables) {
-  builder.title(title).description(answers).unit(unit).datasource(DATASOURCE).span(span).height(height);
+function panel(builder, { title, description, unit, queries, links = [], span, height }, variables) {
+  builder.title(title).description(description).unit(unit).datasource(DATASOURCE).span(span).height(height);
   const isGraph = builder instanceof timeseries.PanelBuilder;
   for (const [index, [legend, expression]] of Object.entries(queries).entries()) {
     const query = new prometheus.DataqueryBuilder().expr(scoped(expression, variables)).legendFormat(legend);
     query.refId(String.fromCharCode(65 + index));
-    // Traces of slow writes, as points beside the line.
+    // Show exemplars that link to traces of slow writes.
     if (expression.includes('ashlar_volume_latency')) query.exemplar(true);
     builder.withTarget(
-      isGraph
-        ? query.range()
-        : query.instant().format(builder instanceof table.PanelBuilder ? 'table' : 'time_series'),
+      isGraph ? query.range() : query.instant().format(builder instanceof table.PanelBuilder ? 'table' : 'time_series'),
     );
   }
   return links.length ? builder.dataLinks(links.map(link)) : builder;
 }
 
-// How something changes with time.
-export const graph = (what) => (variables) => {
+// Time series panel.
+export const graphPanel = (options) => (variables) => {
   const legend = new common.VizLegendOptionsBuilder().showLegend(true).displayMode('table').placement('bottom');
-  const built = panel(new timeseries.PanelBuilder(), { span: 8, height: 8, ...what }, variables);
-  return built
+  const result = panel(new timeseries.PanelBuilder(), { span: 8, height: 8, ...options }, variables);
+  return result
     .min(0)
     .fillOpacity(10)
     .legend(legend.calcs(['lastNotNull', 'max']));
 };
 
-// One number: red from `bad` on, or, if `good` is given, below that.
-export const number =
-  ({ bad, good, none = '0', ...what }) =>
+// Single-value panel. Red at or above `bad`, or below `good`.
+export const statPanel =
+  ({ bad, good, none = '0', ...options }) =>
   (variables) => {
     const colors = good === undefined ? ['green', 'red'] : ['red', 'green'];
     const steps = [null, bad ?? good].filter((value) => value !== undefined);
     const thresholds = new dashboard.ThresholdsConfigBuilder().mode('absolute');
-    const built = panel(new stat.PanelBuilder(), { span: 4, height: 4, ...what }, variables);
-    return built
+    const result = panel(new stat.PanelBuilder(), { span: 4, height: 4, ...options }, variables);
+    return result
       .thresholds(thresholds.steps(steps.map((value, index) => ({ value, color: colors[index] }))))
       .reduceOptions(new common.ReduceDataOptionsBuilder().calcs(['lastNotNull']))
       .graphMode('none')
       .noValue(none);
   };
 
-// A line for each thing; `columns` says what labels and queries are called, all others are left out.
-export const list =
-  ({ columns, ...what }) =>
+// Table panel. `columns` maps the fields to show to their headings.
+export const tablePanel =
+  ({ columns, ...options }) =>
   (variables) => {
-    const built = panel(new table.PanelBuilder(), { span: 12, height: 8, ...what }, variables).noValue('none');
-    return built
+    const result = panel(new table.PanelBuilder(), { span: 12, height: 8, ...options }, variables).noValue('none');
+    return result
       .withTransformation({ id: 'merge', options: {} })
       .withTransformation({ id: 'filterFieldsByName', options: { include: { names: Object.keys(columns) } } })
       .withTransformation({ id: 'organize', options: { renameByName: columns } });
@@ -98,7 +96,7 @@ export const list =
 const VARIABLES = {
   cluster: ['Cluster', 'label_values(ashlar_build_info, cluster)'],
   node: ['Node', 'label_values(ashlar_build_info{cluster=~"$cluster"}, instance)'],
-  // Chosen by name, used by id.
+  // Displays the volume name and selects by ID.
   volume: [
     'Volume',
     'query_result(ashlar_volume_info{cluster=~"$cluster"})',
@@ -108,40 +106,38 @@ const VARIABLES = {
 
 function variable(name) {
   const [label, query, regex] = VARIABLES[name];
-  const built = new dashboard.QueryVariableBuilder(name).label(label).datasource(DATASOURCE).refresh(2).sort(1);
-  built.query({ query, refId: name });
-  if (regex) built.regex(regex);
-  // A volume is looked at alone.
-  return name === 'volume' ? built : built.multi(true).includeAll(true).allValue('.*').current(ALL);
+  const result = new dashboard.QueryVariableBuilder(name).label(label).datasource(DATASOURCE).refresh(2).sort(1);
+  result.query({ query, refId: name });
+  if (regex) result.regex(regex);
+  // Only one volume can be selected at a time.
+  return name === 'volume' ? result : result.multi(true).includeAll(true).allValue('.*').current(ALL);
 }
 
 const ALL = { selected: true, text: ['All'], value: ['$__all'] };
 
-// A dashboard: rows of panels, all kept to what the variables choose.
-export function board(name, title, answers, variables, rows) {
-  const built = new dashboard.DashboardBuilder(`Ashlar / ${title}`)
+// Builds a dashboard from rows of panels, all filtered by `variables`.
+export function board(name, title, description, variables, rows) {
+  const result = new dashboard.DashboardBuilder(`Ashlar / ${title}`)
     .uid(`ashlar-${name}`)
-    .description(answers)
+    .description(description)
     .tags(['ashlar'])
     .time({ from: 'now-3h', to: 'now' })
     .refresh('30s')
     .tooltip(1)
     .readonly()
-    .link(
-      link(['Ashlar', '']).type('dashboards').tags(['ashlar']).asDropdown(true).includeVars(true).keepTime(true),
-    )
+    .link(link(['Ashlar', '']).type('dashboards').tags(['ashlar']).asDropdown(true).includeVars(true).keepTime(true))
     .withVariable(new dashboard.DatasourceVariableBuilder('datasource').label('Data source').type('prometheus'));
-  for (const one of variables) built.withVariable(variable(one));
+  for (const item of variables) result.withVariable(variable(item));
   for (const [row, panels] of Object.entries(rows)) {
-    built.withRow(new dashboard.RowBuilder(row));
-    for (const make of panels) built.withPanel(make(variables));
+    result.withRow(new dashboard.RowBuilder(row));
+    for (const createPanel of panels) result.withPanel(createPanel(variables));
   }
-  const json = JSON.parse(JSON.stringify(built.build()));
-  // The SDK writes defaults that belong to other kinds of variables, or to older tables.
-  for (const one of json.templating.list) for (const key of ['auto', 'auto_min', 'auto_count']) delete one[key];
-  json.panels.forEach((one, index) => {
-    one.id = index + 1;
-    if (one.type === 'table') delete one.options.footer;
+  const json = JSON.parse(JSON.stringify(result.build()));
+  // Remove SDK defaults that apply only to other variable types or to older table panels.
+  for (const item of json.templating.list) for (const key of ['auto', 'auto_min', 'auto_count']) delete item[key];
+  json.panels.forEach((item, index) => {
+    item.id = index + 1;
+    if (item.type === 'table') delete item.options.footer;
   });
   return json;
 }

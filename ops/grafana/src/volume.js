@@ -1,111 +1,111 @@
-// What does a volume do, how does it feel, how safe is it?
+// Replication state, I/O, latency and data integrity of one volume.
 
-import { board, graph, number, quantile } from './panels.js';
+import { board, graphPanel, statPanel, quantile } from './panels.js';
 
 const latency = (operation) => ({
-  'half of them': quantile(0.5, 'volume', `operation="${operation}"`),
-  '99 of 100': quantile(0.99, 'volume', `operation="${operation}"`),
+  p50: quantile(0.5, 'volume', `operation="${operation}"`),
+  p99: quantile(0.99, 'volume', `operation="${operation}"`),
 });
 
 export default board(
   'volume',
   'Volume',
-  'What do hosts do with a volume, how long do they wait, and how safe is its data?',
+  'Replication state, I/O, latency and data integrity of one volume.',
   ['cluster', 'volume'],
   {
-    'How safe is it?': [
-      number({
-        title: 'Copies in sync',
-        answers: 'Copies that every part of the volume has, and shall have. With one, the next loss takes it away.',
+    Status: [
+      statPanel({
+        title: 'In-sync replicas',
+        description: 'Lowest in-sync replica count of any segment, and the desired count.',
         unit: 'short',
         queries: {
-          there: 'max(ashlar_volume_copies{state="in_sync"})',
-          wanted: 'max(ashlar_volume_copies{state="wanted"})',
+          'in sync': 'max(ashlar_volume_replicas{state="in_sync"})',
+          desired: 'max(ashlar_volume_replicas{state="desired"})',
         },
         good: 2,
       }),
-      number({
-        title: 'Left to compare',
-        answers: 'What copies must still compare until they are in sync.',
+      statPanel({
+        title: 'Resync remaining',
+        description: 'Estimated data left to resync.',
         unit: 'bytes',
-        queries: { left: 'max(ashlar_volume_catch_up_left_bytes)' },
+        queries: { remaining: 'max(ashlar_volume_resync_remaining_bytes)' },
         bad: 1,
       }),
-      number({
-        title: 'In sync in about',
-        answers: 'How long will copies take that are brought into step?',
+      statPanel({
+        title: 'Resync ETA',
+        description: 'Estimated time until all running resyncs complete.',
         unit: 's',
-        // One more byte per second, so that nothing left takes no time.
+        // Add 1 to the rate so that an idle volume shows 0 instead of NaN.
         queries: {
-          left: 'max(ashlar_volume_catch_up_left_bytes) / (max(ashlar_volume_catch_up_bytes_per_second) + 1)',
+          remaining: 'max(ashlar_volume_resync_remaining_bytes) / (max(ashlar_volume_resync_bytes_per_second) + 1)',
         },
       }),
-      number({
-        title: 'Blocks lost',
-        answers: 'Reads of blocks of which no copy is good, in a day.',
+      statPanel({
+        title: 'Lost blocks (24h)',
+        description: 'Reads of blocks that have no intact replica.',
         unit: 'short',
         queries: { blocks: 'sum(increase(ashlar_volume_blocks_total{event="lost"}[1d]))' },
         bad: 1,
       }),
-      number({
+      statPanel({
         title: 'Last scrub',
-        answers: 'How long ago were all copies verified? "never" if that has not happened yet.',
+        description: 'Time since the last completed scrub.',
         unit: 's',
-        queries: { age: 'time() - max(ashlar_volume_scrub_ended_seconds > 0)' },
+        queries: { age: 'time() - max(ashlar_volume_last_scrub_timestamp_seconds > 0)' },
         none: 'never',
       }),
-      number({
-        title: 'Used and size',
-        answers: 'How much space does a copy take, and how large do hosts see it?',
+      statPanel({
+        title: 'Usage and size',
+        description: 'Space used by one replica, and the provisioned size.',
         unit: 'bytes',
         queries: { used: 'max(ashlar_volume_used_bytes)', size: 'max(ashlar_volume_size_bytes)' },
       }),
     ],
-    'What do hosts do with it?': [
-      graph({
+    Workload: [
+      graphPanel({
         title: 'Operations',
-        answers: 'How many, and of what kind?',
+        description: 'Host commands per second, by type.',
         unit: 'iops',
         queries: {
           '{{operation}}': 'sum by (operation) (rate(ashlar_volume_operations_total[$__rate_interval]))',
         },
       }),
-      graph({
+      graphPanel({
         title: 'Throughput',
-        answers: 'How much data?',
+        description: 'Data read and written by hosts.',
         unit: 'Bps',
         queries: {
           '{{operation}}': 'sum by (operation) (rate(ashlar_volume_data_bytes_total[$__rate_interval]))',
         },
       }),
-      graph({
-        title: 'Commands under way',
-        answers: 'How deep are the queues of its hosts? With a deep queue each command waits longer.',
+      graphPanel({
+        title: 'Queue depth',
+        description: 'Host commands in flight. Deeper queues increase latency.',
         unit: 'short',
         queries: { commands: 'sum(ashlar_volume_commands)' },
       }),
     ],
-    'How long do they wait?': [
-      graph({ title: 'Read latency', answers: 'How long do reads take?', unit: 's', queries: latency('read') }),
-      graph({ title: 'Write latency', answers: 'How long do writes take?', unit: 's', queries: latency('write') }),
-      graph({
+    'Latency and errors': [
+      graphPanel({ title: 'Read latency', description: 'Median and p99.', unit: 's', queries: latency('read') }),
+      graphPanel({ title: 'Write latency', description: 'Median and p99.', unit: 's', queries: latency('write') }),
+      graphPanel({
         title: 'Errors',
-        answers: 'Do commands fail? The dashboard of hosts says with which status.',
+        description: 'Failed host commands. See the "Hosts and connections" dashboard for statuses.',
         unit: 'ops',
         queries: { errors: 'sum(rate(ashlar_volume_errors_total[$__rate_interval]))' },
       }),
     ],
-    'What was wrong with its blocks?': [
-      graph({
-        title: 'Blocks',
-        answers: 'Were copies of blocks corrupted, and could they be repaired?',
+    'Data integrity': [
+      graphPanel({
+        title: 'Block errors',
+        description: 'Corrupted, repaired and lost blocks.',
         unit: 'short',
         queries: { '{{event}}': 'sum by (event) (increase(ashlar_volume_blocks_total[$__rate_interval]))' },
         span: 12,
       }),
-      graph({
-        title: 'Verified by scrubs',
-        answers: 'How fast do scrubs read its copies?',
+      graphPanel({
+        title: 'Scrub throughput',
+        description: 'Replica data verified per second.',
         unit: 'Bps',
         queries: { verified: 'sum(rate(ashlar_volume_scrub_verified_bytes_total[$__rate_interval]))' },
         span: 12,

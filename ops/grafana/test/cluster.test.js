@@ -1,4 +1,4 @@
-// A cluster under load and faults: every expression of dashboards and rules brings data, and what it says is true.
+// Tests dashboards, rules and runbooks against a real cluster under load and faults.
 
 import assert from 'node:assert/strict';
 import { appendFileSync, closeSync, openSync, readFileSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
@@ -10,49 +10,51 @@ import { BOARDS } from '../src/boards.js';
 import {
   NODES,
   ashlar,
-  ask,
+  useNode,
   file,
   isHealthy,
-  processOf,
+  pidOf,
   startCluster,
   startPrometheus,
-  told,
+  ashlarJson,
   volume,
 } from './cluster.js';
-import { STEP_S, largeHistory } from './large.js';
-import { startAlertmanager } from './pager.js';
-import { atEnd, eventually, folder, run, start } from './programs.js';
+import { STEP_S, largeHistory } from './large-cluster.js';
+import { startAlertmanager } from './alertmanager.js';
+import { onCleanup, eventually, tempDir, run, start } from './programs.js';
 import { commands } from './runbooks.js';
 
 const MIB = 1 << 20;
 const WRITTEN = 16 * MIB;
 const COMMAND = 64 << 10;
-const place = (path) => fileURLToPath(new URL(`../../../${path}`, import.meta.url));
+const repoPath = (path) => fileURLToPath(new URL(`../../../${path}`, import.meta.url));
 
-const home = folder();
-const began = Date.now() / 1000;
+const home = tempDir();
+const startTime = Date.now() / 1000;
 let metrics;
 let prometheus;
-// The parts that nodes play: one has no copy of the volume, the other serves it until it dies.
+// `idle` has no replica of the volume. `dead` is the primary that the tests stop.
 let idle;
 let dead;
 
-// An expression with everything chosen of a cluster, and what else is said.
-const filled = (expression, names) => expression.replaceAll(/\$(\w+)/g, (_, name) => names[name] ?? '.+');
+// Substitutes dashboard variables. Variables not in `names` match everything.
+const substitute = (expression, names) => expression.replaceAll(/\$(\w+)/g, (_, name) => names[name] ?? '.+');
 const MAIN = { cluster: 'main', __rate_interval: '10s', __range: '10m', __interval: '5s' };
 
-// Makes a file of so many bytes.
+// Creates a zero-filled file.
 function zeros(path, bytes) {
   closeSync(openSync(path, 'w'));
   truncateSync(path, bytes);
   return path;
 }
 
-// What a panel shows now.
-async function shown(board, title, names) {
+// Returns the current samples of a panel.
+async function panelSamples(board, title, names) {
   const { panels } = BOARDS.find(({ uid }) => uid === `ashlar-${board}`);
   const { targets } = panels.find((panel) => panel.title === title);
-  return (await Promise.all(targets.map(({ expr }) => prometheus.query(filled(expr, { ...MAIN, ...names }))))).flat();
+  return (
+    await Promise.all(targets.map(({ expr }) => prometheus.query(substitute(expr, { ...MAIN, ...names }))))
+  ).flat();
 }
 
 async function value(expression) {
@@ -60,49 +62,53 @@ async function value(expression) {
   return sample && Number(sample.value[1]);
 }
 
-// What panels must show, by the API.
+// Computes the expected panel values from the API.
 function expected() {
-  const { volumes } = told('volume', 'list');
-  const nodes = told('node', 'list').nodes.filter(({ silent }) => !silent);
-  const devices = told('device', 'list').devices.filter(({ node }) => nodes.some((one) => one.display_name === node));
-  const working = devices.filter(({ health }) => health === 'DEVICE_HEALTH_WORKING');
-  const { leader_id: leader, members, tolerated_failures: tolerated } = told('cluster', 'status');
-  const served = volumes.filter(({ health }) => health !== 'VOLUME_HEALTH_CLOSED');
-  const inSync = ({ replicas }) => replicas.filter((one) => !one.segments_away && !one.segments_catching_up).length;
+  const { volumes } = ashlarJson('volume', 'list');
+  const nodes = ashlarJson('node', 'list').nodes.filter(({ unreachable }) => !unreachable);
+  const devices = ashlarJson('device', 'list').devices.filter(({ node }) =>
+    nodes.some((item) => item.display_name === node),
+  );
+  const working = devices.filter(({ health }) => health === 'DEVICE_HEALTH_HEALTHY');
+  const { leader_id: leader, members, tolerated_failures: tolerated } = ashlarJson('cluster', 'status');
+  const served = volumes.filter(({ health }) => health !== 'VOLUME_HEALTH_UNAVAILABLE');
+  const inSync = ({ replicas }) => replicas.filter((item) => !item.segments_offline && !item.segments_resyncing).length;
   const db = volumes.find(({ display_name: name }) => name === 'db');
-  const sum = (list, key) => list.reduce((total, one) => total + one[key], 0);
+  const sum = (list, key) => list.reduce((total, item) => total + item[key], 0);
   const used = (list) => sum(list, 'used_bytes') / (sum(list, 'used_bytes') + sum(list, 'free_bytes'));
   const pools = nodes.flatMap(({ pools }) => pools);
   return {
-    'cluster: Volumes that nobody serves': [volumes.length - served.length],
-    'cluster: Nodes lost': [NODES.length - nodes.length],
-    'cluster: Volumes without redundancy': [served.filter((one) => inSync(one) === 1 && one.copies > 1).length],
-    'cluster: Volumes that are not healthy': [served.filter(({ health }) => health !== 'VOLUME_HEALTH_HEALTHY').length],
-    'cluster: Devices failed': [devices.length - working.length],
-    'cluster: Space': [used(working)],
-    'cluster: Promised to volumes': [sum(pools, 'promised_bytes') / sum(pools, 'capacity_bytes')],
-    'node: Nodes that answer': [nodes.length],
+    'cluster: Unavailable volumes': [volumes.length - served.length],
+    'cluster: Unreachable nodes': [NODES.length - nodes.length],
+    'cluster: Volumes without redundancy': [
+      served.filter((item) => inSync(item) === 1 && item.replica_count > 1).length,
+    ],
+    'cluster: Unhealthy volumes': [served.filter(({ health }) => health !== 'VOLUME_HEALTH_HEALTHY').length],
+    'cluster: Failed devices': [devices.length - working.length],
+    'cluster: Used capacity': [used(working)],
+    'cluster: Provisioned capacity': [sum(pools, 'provisioned_bytes') / sum(pools, 'capacity_bytes')],
+    'node: Nodes up': [nodes.length],
     'node: Volumes served': [served.length],
-    'volume: Copies in sync': [inSync(db), db.copies],
-    // Nothing was written to other volumes.
-    'volume: Used and size': [working.find(({ node }) => node === db.target_node).used_bytes, db.size_bytes],
+    'volume: In-sync replicas': [inSync(db), db.replica_count],
+    // No data was written to other volumes.
+    'volume: Usage and size': [working.find(({ node }) => node === db.primary_node).used_bytes, db.size_bytes],
     'device: Space used': working.map((device) => used([device])),
     'control: Leader': [Number(leader > 0)],
     'control: Voters': [members.filter(({ role }) => role === 'MEMBER_ROLE_VOTER').length],
-    'control: May still fail': [tolerated],
+    'control: Tolerated failures': [tolerated],
   };
 }
 
-// Waits until panels show what the API tells, which must have what is to be seen.
-const panelsAgree = (seen) =>
-  eventually('panels show what the API tells', async () => {
+// Waits until the API reports the `required` values and all panels match the API.
+const panelsAgree = (required) =>
+  eventually('panels match the API', async () => {
     const names = { volume: volume().uid };
     const all = expected();
-    for (const [title, figure] of Object.entries(seen)) assert.deepEqual(all[title], [figure], title);
+    for (const [title, expectedValue] of Object.entries(required)) assert.deepEqual(all[title], [expectedValue], title);
     const found = {};
     for (const panel of Object.keys(all)) {
-      const samples = await shown(...panel.split(': '), names);
-      // Where nothing is wrong, nothing is counted.
+      const samples = await panelSamples(...panel.split(': '), names);
+      // A count over no series returns no sample, which the panel shows as 0.
       found[panel] = samples.length ? samples.map(({ value }) => Number(value[1])).sort() : [0];
       all[panel].sort();
     }
@@ -110,7 +116,7 @@ const panelsAgree = (seen) =>
     return true;
   });
 
-// What Kubernetes tells of the plugin, after so many seconds.
+// Returns fake kubelet and CSI sidecar metrics after `seconds` of uptime.
 function kubernetes(seconds) {
   const histogram = (metric, method, code) => {
     const labels = `driver_name="csi.ashlar.io", method_name="/csi.v1.${method}", grpc_status_code="${code}"`;
@@ -126,145 +132,149 @@ function kubernetes(seconds) {
   ].join('');
 }
 
-// The alerts that there are or will be if all stays as it is, but for those of speed: this machine may be slow, and
-// what is written in a moment would soon fill a pool.
+// Returns pending and firing alerts, except rate-dependent ones: the test machine may be slow, and a write burst
+// extrapolates to a full pool.
 const alerts = async () =>
   (await prometheus.alerts()).filter(({ labels }) => !/Latency|Slow|Filling/.test(labels.alertname));
 
 before(async () => {
   metrics = await startCluster();
   ashlar('credential', 'create', 'viewer', `${home}/viewer.json`);
-  ashlar('volume', 'create', 'db', '--size', '256m', '--copies', '2', '--allow-any-host');
+  ashlar('volume', 'create', 'db', '--size', '256m', '--replicas', '2', '--allow-any-host');
   await eventually('the volume is healthy', isHealthy);
 
-  const kubelet = createServer((_, answer) => {
-    answer.setHeader('content-type', 'text/plain; version=0.0.4');
-    answer.end(kubernetes(Date.now() / 1000 - began));
+  const kubelet = createServer((_, response) => {
+    response.setHeader('content-type', 'text/plain; version=0.0.4');
+    response.end(kubernetes(Date.now() / 1000 - startTime));
   });
   await new Promise((resolve) => kubelet.listen(0, '127.0.0.1', resolve));
-  atEnd(() => kubelet.close());
+  onCleanup(() => kubelet.close());
   const job = (job_name, ports, labels) => ({
     job_name,
     static_configs: [{ targets: ports.map((port) => `127.0.0.1:${port}`), labels }],
   });
   prometheus = await startPrometheus({
     global: { scrape_interval: '1s', evaluation_interval: '1s' },
-    rule_files: ['rules', 'alerts'].map((name) => place(`ops/prometheus/ashlar.${name}.yml`)),
+    rule_files: ['rules', 'alerts'].map((name) => repoPath(`ops/prometheus/ashlar.${name}.yml`)),
     scrape_configs: [job('ashlar', metrics, { cluster: 'main' }), job('kubernetes', [kubelet.address().port])],
   });
   await eventually('all nodes are scraped', async () => (await value('sum(up{job="ashlar"})')) === NODES.length);
 });
 
-test('panels agree with what hosts did and with the API', async () => {
+test('panels match host I/O and the API', async () => {
   const counted = (operation) => `ashlar_volume_data_bytes_total{volume="${volume().uid}", operation="${operation}"}`;
   const written = counted('write');
   await eventually('the volume is known', async () => (await value(written)) === 0);
   const data = zeros(`${home}/written`, WRITTEN);
   const load = ['--volume', 'db', '--size', String(COMMAND)];
   const reports = {
-    write: told('io', 'write', ...load, '--from', data),
-    read: told('io', 'read', ...load, '--length', String(WRITTEN / 2), '--to', '/dev/null'),
+    write: ashlarJson('io', 'write', ...load, '--from', data),
+    read: ashlarJson('io', 'read', ...load, '--length', String(WRITTEN / 2), '--to', '/dev/null'),
   };
   for (const [operation, { bytes }] of Object.entries(reports)) {
     await eventually(`each ${operation} is counted`, async () => (await value(counted(operation))) === bytes);
   }
   assert.equal(reports.write.bytes, WRITTEN);
-  // All of it was within this time. A rate supposes that the counter rose before the first sample and after the last,
-  // too, for at most 1.1 times what lies between two samples.
+  // The window covers all I/O. rate() extrapolates by up to 1.1 scrape intervals at each end.
   const window_s = 600;
-  const most = 1 + 2.2 / ((await value(`count_over_time(${written}[${window_s}s])`)) - 1);
+  const maxRatio = 1 + 2.2 / ((await value(`count_over_time(${written}[${window_s}s])`)) - 1);
   for (const [title, unit] of Object.entries({ Throughput: 1, Operations: COMMAND })) {
-    const samples = await shown('volume', title, { volume: volume().uid, __rate_interval: `${window_s}s` });
+    const samples = await panelSamples('volume', title, { volume: volume().uid, __rate_interval: `${window_s}s` });
     const rates = Object.fromEntries(samples.map(({ metric, value }) => [metric.operation, Number(value[1])]));
     for (const [operation, { bytes }] of Object.entries(reports)) {
       const ratio = (rates[operation] * window_s * unit) / bytes;
-      assert.ok(ratio > 0.999 && ratio < most, `${title}, ${operation}: ${ratio} of the report, not 1 to ${most}`);
+      assert.ok(
+        ratio > 0.999 && ratio < maxRatio,
+        `${title}, ${operation}: ${ratio} of the report, not 1 to ${maxRatio}`,
+      );
     }
   }
-  await panelsAgree({ 'cluster: Nodes lost': 0, 'cluster: Devices failed': 0 });
-  assert.deepEqual(await alerts(), [], 'a healthy cluster wakes nobody');
+  await panelsAgree({ 'cluster: Unreachable nodes': 0, 'cluster: Failed devices': 0 });
+  assert.deepEqual(await alerts(), [], 'a healthy cluster raises no alerts');
 });
 
-test('a dead node is seen in panels, and pages once', async () => {
-  const { target_node: target, replicas } = volume();
-  const holders = replicas.map(({ pool }) => pool.split('/')[0]);
-  idle = NODES.find((node) => !holders.includes(node));
-  dead = holders.find((node) => node !== target);
-  ask(idle);
-  // A volume with its only copy on the node that is to die.
-  for (const node of [idle, target]) ashlar('node', 'cordon', node);
-  ashlar('volume', 'create', 'scratch', '--size', '64m', '--copies', '1', '--allow-any-host');
-  for (const node of [idle, target]) ashlar('node', 'uncordon', node);
+test('a node failure shows in panels and pages once', async () => {
+  const { primary_node: primary, replicas } = volume();
+  const replicaNodes = replicas.map(({ pool }) => pool.split('/')[0]);
+  idle = NODES.find((node) => !replicaNodes.includes(node));
+  dead = replicaNodes.find((node) => node !== primary);
+  useNode(idle);
+  // Create a volume whose only replica is on the node that will fail.
+  for (const node of [idle, primary]) ashlar('node', 'cordon', node);
+  ashlar('volume', 'create', 'scratch', '--size', '64m', '--replicas', '1', '--allow-any-host');
+  for (const node of [idle, primary]) ashlar('node', 'uncordon', node);
   const writing = ['io', 'verify', '--volume', 'db', '--phase', 'write', '--order', 'random', '--time', '10m'];
   start('ashlar', ...writing, '--length', String(WRITTEN), '--state', `${home}/verify`);
   ashlar('volume', 'move', 'db', dead);
-  await eventually('the volume moves', () => volume().target_node === dead);
-  // Somebody breaks a configuration, a device goes, and the node that serves the volume stands still.
+  await eventually('the volume moves', () => volume().primary_node === dead);
+  // Inject three faults: an invalid configuration, a missing device and a stalled primary.
   writeFileSync(file(idle, 'ashlard.toml'), 'broken');
-  process.kill(processOf(idle), 'SIGHUP');
+  process.kill(pidOf(idle), 'SIGHUP');
   rmSync(file(idle, 'device'));
-  process.kill(processOf(dead), 'SIGSTOP');
+  process.kill(pidOf(dead), 'SIGSTOP');
   await panelsAgree({
-    'cluster: Volumes that nobody serves': 1,
-    'cluster: Nodes lost': 1,
+    'cluster: Unavailable volumes': 1,
+    'cluster: Unreachable nodes': 1,
     'cluster: Volumes without redundancy': 1,
-    'cluster: Volumes that are not healthy': 1,
-    'cluster: Devices failed': 1,
-    'control: May still fail': 0,
+    'cluster: Unhealthy volumes': 1,
+    'cluster: Failed devices': 1,
+    'control: Tolerated failures': 0,
   });
 
-  const follow = ['VolumesUnserved', 'NoMetrics', 'NoRedundancy', 'VolumesDegraded', 'QuorumAtRisk'];
-  const kinds = ['NodeLost', ...follow, 'DeviceFailed', 'ConfigurationRefused'];
+  const consequences = ['VolumesUnavailable', 'NoMetrics', 'NoRedundancy', 'VolumesDegraded', 'QuorumAtRisk'];
+  const kinds = ['NodeDown', ...consequences, 'DeviceFailed', 'ConfigReloadFailed'];
   const raised = await eventually('all alerts are raised', async () => {
     const found = await alerts();
     const names = found.map(({ labels }) => labels.alertname);
     for (const kind of kinds) assert.ok(names.includes(`Ashlar${kind}`), kind);
     return found;
   });
-  const { notifications, tell } = await startAlertmanager(place('ops/prometheus/alertmanager.yml'));
-  await tell(raised);
-  const pages = () => notifications.filter((one) => one.startsWith('pager'));
-  await eventually('somebody is paged', () => pages().length);
-  // Prometheus tells again and again. Who is told of another cluster after that would have been told of this one, too.
+  const { notifications, sendAlerts } = await startAlertmanager(repoPath('ops/prometheus/alertmanager.yml'));
+  await sendAlerts(raised);
+  const pages = () => notifications.filter((item) => item.startsWith('pager'));
+  await eventually('a page is sent', () => pages().length);
+  // Resend the alerts, as Prometheus does. The second cluster's page is a barrier: a duplicate would arrive before it.
   const other = raised.find(({ labels }) => labels.alertname === 'AshlarNoRedundancy');
-  await tell([...raised, { ...other, labels: { ...other.labels, cluster: 'other' } }]);
-  await eventually('another cluster is another page', () => notifications.length > 2 && pages().length > 1);
+  await sendAlerts([...raised, { ...other, labels: { ...other.labels, cluster: 'other' } }]);
+  await eventually('a second cluster pages separately', () => notifications.length > 2 && pages().length > 1);
   assert.deepEqual(notifications.sort(), [
-    'pager main: AshlarNodeLost AshlarVolumesUnserved',
+    'pager main: AshlarNodeDown AshlarVolumesUnavailable',
     'pager other: AshlarNoRedundancy',
-    'tickets main: AshlarConfigurationRefused AshlarDeviceFailed',
+    'tickets main: AshlarConfigReloadFailed AshlarDeviceFailed',
   ]);
 });
 
-test('every expression brings data', async () => {
+test('every expression returns data', async () => {
   ashlar('io', 'read', '--volume', 'db', '--length', String(WRITTEN), '--to', '/dev/null');
-  // When the dead node is back, it serves the volume again, and scrubs it.
+  // After the failed node restarts, make it the primary again so that it scrubs the volume.
   appendFileSync(file(dead, 'ashlard.toml'), '[scrub]\ninterval_h = 0\nrate = "1 GiB"\n');
-  process.kill(processOf(dead), 'SIGKILL');
+  process.kill(pidOf(dead), 'SIGKILL');
   await eventually('the volume fails over', () => value('max(ashlar_cluster_failovers_total)'));
   await eventually('the volume is healthy again', isHealthy);
   ashlar('volume', 'move', 'db', dead);
-  await eventually('the volume is scrubbed', () => value('sum(ashlar_volume_scrub_ended_seconds)'));
-  const recorded = [...readFileSync(place('ops/prometheus/ashlar.rules.yml'), 'utf8').matchAll(/record: (.+)/g)];
+  await eventually('the volume is scrubbed', () => value('sum(ashlar_volume_last_scrub_timestamp_seconds)'));
+  const recorded = [...readFileSync(repoPath('ops/prometheus/ashlar.rules.yml'), 'utf8').matchAll(/record: (.+)/g)];
   const panels = BOARDS.flatMap(({ uid, panels }) =>
-    panels.flatMap(({ title, targets = [] }) => targets.map(({ expr }) => [`${uid}, ${title}`, filled(expr, MAIN)])),
+    panels.flatMap(({ title, targets = [] }) =>
+      targets.map(({ expr }) => [`${uid}, ${title}`, substitute(expr, MAIN)]),
+    ),
   );
   let missing = [...panels, ...recorded.map(([, name]) => ['a rule', name])];
-  await eventually('all expressions have brought data', async () => {
+  await eventually('all expressions have returned data', async () => {
     const now = Date.now() / 1000;
-    const found = await Promise.all(missing.map(([, expression]) => prometheus.range(expression, began, now, 1)));
+    const found = await Promise.all(missing.map(([, expression]) => prometheus.range(expression, startTime, now, 1)));
     missing = missing.filter((_, index) => found[index].length === 0);
     assert.deepEqual(missing, []);
     return true;
   });
 });
 
-test('panels show no more than 500 series of a thousand volumes, and each of them all the time', async () => {
+test('with 1,000 volumes, panels show at most 500 series and none has gaps', async () => {
   const page = async (port) => (await fetch(`http://127.0.0.1:${port}/metrics`)).text();
   const pages = await Promise.all(metrics.map(page));
   const { data, first, last } = largeHistory(pages, volume().uid);
   const large = await startPrometheus({}, data);
-  // A rate needs some samples.
+  // rate() needs at least two samples.
   const begin = first + 2 * STEP_S;
   const steps = (last - begin) / STEP_S + 1;
   const step = `${STEP_S}s`;
@@ -273,24 +283,24 @@ test('panels show no more than 500 series of a thousand volumes, and each of the
   for (const { uid, panels } of BOARDS) {
     for (const { title, targets = [] } of panels) {
       for (const { expr, range } of targets) {
-        const expression = filled(expr, names);
+        const expression = substitute(expr, names);
         const series = await (range ? large.range(expression, begin, last, STEP_S) : large.query(expression, last));
         const where = `${uid}, ${title}`;
         assert.ok(series.length <= 500, `${where}: ${series.length} series`);
-        for (const { values } of range ? series : []) assert.equal(values.length, steps, `${where}: in pieces`);
+        for (const { values } of range ? series : []) assert.equal(values.length, steps, `${where}: series has gaps`);
         lengths[where] = series.length;
       }
     }
   }
   assert.equal(lengths['ashlar-cluster, Busiest volumes'], 10);
-  assert.equal(lengths['ashlar-cluster, Volumes that are not healthy'], 100);
+  assert.equal(lengths['ashlar-cluster, Unhealthy volumes'], 100);
 });
 
-test('what runbooks tell to type works', () => {
+test('runbook commands work', () => {
   const device = zeros(file(idle, 'device'), 1 << 30);
-  const { member_id: member } = told('node', 'list').nodes.find((node) => node.display_name === idle);
-  const holder = NODES.find((node) => node !== idle && node !== dead);
-  ask(holder);
+  const { member_id: member } = ashlarJson('node', 'list').nodes.find((node) => node.display_name === idle);
+  const survivor = NODES.find((node) => node !== idle && node !== dead);
+  useNode(survivor);
   const names = {
     VOLUME: 'db',
     NODE: idle,
@@ -301,21 +311,22 @@ test('what runbooks tell to type works', () => {
     'new.json': `${home}/new.json`,
     '/dev/DISK': device,
     '/etc/ashlar/ashlard.toml': file(dead, 'ashlard.toml'),
-    'http://NODE:9420/healthz': `http://127.0.0.1:${metrics[NODES.indexOf(holder)]}/healthz`,
+    'http://NODE:9420/healthz': `http://127.0.0.1:${metrics[NODES.indexOf(survivor)]}/healthz`,
   };
-  const others = { 'volume move': { NODE: holder }, 'volume delete': { VOLUME: 'scratch' } };
-  // Who is removed cannot be drained any more.
+  const others = { 'volume move': { NODE: survivor }, 'volume delete': { VOLUME: 'scratch' } };
+  // Run `remove` last, because a removed node cannot be drained.
   const isLast = ({ command }) => command.includes('remove');
-  for (const { command, isBlock } of commands(place('docs/runbooks')).sort((a, b) => isLast(a) - isLast(b))) {
-    const [program, ...words] = command.split(' ');
-    const [verbs] = /^([a-z]+( |$))*/.exec(words.join(' '));
+  for (const { command, isBlock } of commands(repoPath('docs/runbooks')).sort((a, b) => isLast(a) - isLast(b))) {
+    const [program, ...args] = command.split(' ');
+    const [verbs] = /^([a-z]+( |$))*/.exec(args.join(' '));
     const help = run(program, ...verbs.split(' ').filter(Boolean), '--help');
-    for (const option of words.filter((word) => program !== 'curl' && word.startsWith('-')))
+    for (const option of args.filter((word) => program !== 'curl' && word.startsWith('-')))
       assert.match(help, new RegExp(`^ +(-\\w, )?${option}\\b`, 'm'), command);
     if (!isBlock) continue;
-    const type = () => run(program, ...words.map((word) => ({ ...names, ...others[verbs.trim()] })[word] ?? word));
-    // Nothing is lost here.
-    if (verbs.trim() === 'volume recover') assert.throws(type, /nodes that answer have its newest data/);
-    else type();
+    const execute = () => run(program, ...args.map((word) => ({ ...names, ...others[verbs.trim()] })[word] ?? word));
+    // No data is lost in this cluster, so recovery must be rejected.
+    if (verbs.trim() === 'volume recover')
+      assert.throws(execute, /the latest data is still available on reachable nodes/);
+    else execute();
   }
 });

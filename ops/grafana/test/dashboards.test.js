@@ -1,22 +1,22 @@
-// The dashboards keep to the rules, and the rules find what does not.
+// Lints the dashboards and tests the linter.
 
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
 
 import { BOARDS, file, text } from '../src/boards.js';
-import { misuses, problems } from './rules.js';
+import { lintExpression, problems } from './lint.js';
 
 const UIDS = BOARDS.map(({ uid }) => uid);
 
 for (const board of BOARDS) {
-  test(`${board.uid} keeps to the rules`, () => assert.deepEqual(problems(board, UIDS), []));
-  test(`${board.uid} is what its source says (npm run build)`, () => {
+  test(`${board.uid} passes lint`, () => assert.deepEqual(problems(board, UIDS), []));
+  test(`${board.uid} matches its source (npm run build)`, () => {
     assert.equal(readFileSync(file(board), 'utf8'), text(board));
   });
 }
 
-test('what breaks a rule is found', () => {
+test('lint detects violations', () => {
   const broken = structuredClone(BOARDS[0]);
   const [, panel, other] = broken.panels;
   panel.id = other.id;
@@ -27,14 +27,23 @@ test('what breaks a rule is found', () => {
   Object.assign(other.targets[0], { range: true, expr: 'topk(5, ashlar_cluster_nodes)' });
   broken.refresh = 30;
   const found = problems(broken, UIDS.slice(0, 1)).join('\n');
-  for (const word of ['twice', 'answers', 'unit', 'colorMode', 'nowhere', 'each step', 'refresh', 'ashlar-volume']) {
+  for (const word of [
+    'duplicate',
+    'description',
+    'unit',
+    'colorMode',
+    'nowhere',
+    'each step',
+    'refresh',
+    'ashlar-volume',
+  ]) {
     assert.match(found, new RegExp(word));
   }
 });
 
-test('rates are those of counters, and counters have rates', () => {
-  assert.deepEqual(misuses('sum(rate(ashlar_volume_errors_total[5m])) / max(ashlar_connections)'), []);
+test('rate functions are required for counters and rejected for gauges', () => {
+  assert.deepEqual(lintExpression('sum(rate(ashlar_volume_errors_total[5m])) / max(ashlar_connections)'), []);
   for (const wrong of ['rate(ashlar_connections[5m])', 'sum(ashlar_volume_errors_total)', 'ashlar_nothing']) {
-    assert.equal(misuses(wrong).length, 1, wrong);
+    assert.equal(lintExpression(wrong).length, 1, wrong);
   }
 });

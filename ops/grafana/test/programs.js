@@ -1,4 +1,4 @@
-// Runs what the tests need beside them, and ends it with them.
+// Child processes, temporary directories and polling for tests, with automatic cleanup.
 
 import assert from 'node:assert/strict';
 import { spawn, spawnSync } from 'node:child_process';
@@ -9,51 +9,51 @@ import { join } from 'node:path';
 import { after } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 
-// What takes seconds may take long on a busy machine.
-const LIMIT_MS = 240_000;
-const LOOK_MS = 200;
+// Generous, to allow for heavily loaded machines.
+const TIMEOUT_MS = 240_000;
+const POLL_MS = 200;
 
-const endings = [];
+const cleanups = [];
 after(async () => {
-  for (const end of endings.reverse()) await end();
+  for (const cleanup of cleanups.reverse()) await cleanup();
 });
 
-// Has something done when the tests have ended: what began last ends first.
-export const atEnd = (end) => endings.push(end);
+// Registers a function to run after the tests, in reverse order of registration.
+export const onCleanup = (cleanup) => cleanups.push(cleanup);
 
-// A folder that goes with the tests.
-export function folder() {
+// Creates a temporary directory that is removed after the tests.
+export function tempDir() {
   const path = mkdtempSync(join(tmpdir(), 'ashlar-'));
-  atEnd(() => rmSync(path, { recursive: true }));
+  onCleanup(() => rmSync(path, { recursive: true }));
   return path;
 }
 
-// A program that runs until the tests end.
-export function start(program, ...words) {
-  const child = spawn(program, words, { stdio: ['ignore', 'ignore', 'pipe'] });
+// Starts a background process that is killed after the tests.
+export function start(program, ...args) {
+  const child = spawn(program, args, { stdio: ['ignore', 'ignore', 'pipe'] });
   const ended = new Promise((resolve) => child.once('exit', resolve));
   let log = '';
   child.stderr.on('data', (text) => (log = (log + text).slice(-10_000)));
   child.on('error', (error) => (log += error));
-  atEnd(() => (child.kill(), ended));
+  onCleanup(() => (child.kill(), ended));
   return { log: () => log };
 }
 
-// What a program prints that must succeed.
-export function run(program, ...words) {
-  const { status, stdout, stderr, error } = spawnSync(program, words, { encoding: 'utf8', timeout: LIMIT_MS });
-  assert.equal(status, 0, `${program} ${words.join(' ')}: ${error ?? ''}${stdout}${stderr}`);
+// Runs a command, asserts that it succeeds and returns its standard output.
+export function run(program, ...args) {
+  const { status, stdout, stderr, error } = spawnSync(program, args, { encoding: 'utf8', timeout: TIMEOUT_MS });
+  assert.equal(status, 0, `${program} ${args.join(' ')}: ${error ?? ''}${stdout}${stderr}`);
   return stdout;
 }
 
-// The first port of as many free ones as are asked for, each `step` above the one before.
+// Returns a base port for which the port at each offset in `steps` is free.
 export async function freePort(steps = [0]) {
   const isFree = (port) =>
     new Promise((resolve) => {
       const server = createServer().once('error', () => resolve(false));
       server.listen(port, '127.0.0.1', () => server.close(() => resolve(true)));
     });
-  // Tests that run at the same time look in different places.
+  // Derive the start from the PID so that concurrent tests use different ranges.
   for (let first = 20_000 + (process.pid % 100) * 100; ; first += 100) {
     const free = await Promise.all(steps.map((step) => isFree(first + step)));
     if (free.every(Boolean)) return first;
@@ -61,22 +61,22 @@ export async function freePort(steps = [0]) {
 }
 
 export async function getJson(url, options) {
-  const answer = await fetch(url, options);
-  const text = await answer.text();
-  assert.ok(answer.ok, `${url}: ${text}`);
+  const response = await fetch(url, options);
+  const text = await response.text();
+  assert.ok(response.ok, `${url}: ${text}`);
   return text && JSON.parse(text);
 }
 
-// Comes back with what `look` finds, as soon as it finds something.
-export async function eventually(what, look) {
+// Polls `check` until it returns a truthy value, and returns that value.
+export async function eventually(description, check) {
   let last;
-  for (const until = Date.now() + LIMIT_MS; Date.now() < until; await sleep(LOOK_MS)) {
+  for (const until = Date.now() + TIMEOUT_MS; Date.now() < until; await sleep(POLL_MS)) {
     try {
-      const found = await look();
+      const found = await check();
       if (found) return found;
     } catch (error) {
       last = error;
     }
   }
-  assert.fail(`${what}: not within ${LIMIT_MS} ms${last ? `; at last: ${last}` : ''}`);
+  assert.fail(`${description}: timed out after ${TIMEOUT_MS} ms${last ? `; last error: ${last}` : ''}`);
 }

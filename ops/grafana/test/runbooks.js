@@ -1,18 +1,18 @@
-// What runbooks tell to type.
+// Extracts commands from the runbooks.
 
 import { readFileSync, readdirSync } from 'node:fs';
 
-// Programs that are not ours: the machine of the tests may lack them, or what they look at.
-const OTHERS = /^(dmesg|fstrim|iostat|ip|journalctl|mount|ping|smartctl|systemctl) /;
+// System tools that may be missing or unusable in the test environment.
+const EXTERNAL_COMMANDS = /^(dmesg|fstrim|iostat|ip|journalctl|mount|ping|smartctl|systemctl) /;
 
-// All commands, in blocks (`isBlock`) and in sentences.
-export function commands(folder) {
+// Returns all commands from code blocks (`isBlock`) and inline code.
+export function commands(directory) {
   const found = new Map();
-  for (const page of readdirSync(folder)) {
-    const text = readFileSync(`${folder}/${page}`, 'utf8');
-    for (const [, block, sentence] of text.matchAll(/^ {4,}(\w.+?)(?: +#|$)|`(ashlard? [^`]+)`/gm)) {
-      const command = block ?? sentence;
-      if (!OTHERS.test(command)) found.set(command, found.get(command) || Boolean(block));
+  for (const page of readdirSync(directory)) {
+    const text = readFileSync(`${directory}/${page}`, 'utf8');
+    for (const [, block, inline] of text.matchAll(/^ {4,}(\w.+?)(?: +#|$)|`(ashlard? [^`]+)`/gm)) {
+      const command = block ?? inline;
+      if (!EXTERNAL_COMMANDS.test(command)) found.set(command, found.get(command) || Boolean(block));
     }
   }
   return [...found].map(([command, isBlock]) => ({ command, isBlock }));

@@ -1,8 +1,8 @@
 apiVersion: v2
 name: ashlar
-description: Volumes of an Ashlar cluster for Kubernetes, with alerts and dashboards
+description: CSI plugin, StorageClasses, alerts and dashboards for Ashlar block storage
 type: application
-# Both are the version in Cargo.toml.
-version: 0.2.0
-appVersion: 0.2.0
+# Both must match the version in Cargo.toml.
+version: 0.3.0-a1
+appVersion: 0.3.0-a1
 kubeVersion: '>= 1.30.0-0'

@@ -1,4 +1,4 @@
-// The chart as Kubernetes gets it.
+// Renders the chart and parses its manifests.
 
 import { fileURLToPath } from 'node:url';
 
@@ -6,11 +6,11 @@ import { parseAllDocuments } from 'yaml';
 
 import { run } from '../../grafana/test/programs.js';
 
-export const place = (path) => fileURLToPath(new URL(`../../../${path}`, import.meta.url));
+export const repoPath = (path) => fileURLToPath(new URL(`../../../${path}`, import.meta.url));
 
-export const CHART = place('ops/helm/ashlar');
+export const CHART = repoPath('ops/helm/ashlar');
 
-// What the chart makes with these options of Helm, for the oldest Kubernetes that it is for.
+// Renders the chart with the given Helm options for the oldest supported Kubernetes version.
 export const render = (...options) =>
   run('helm', 'template', 'ashlar', CHART, '--namespace', 'ashlar', '--kube-version', '1.30', ...options);
 

@@ -1,4 +1,4 @@
-// The kubelet starts the plugin again when it does not answer, and not because the cluster is away.
+// The liveness probe must fail if the plugin is unresponsive, but not if the Ashlar cluster is unreachable.
 
 import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
@@ -8,24 +8,24 @@ import { test } from 'node:test';
 
 import { objects, render } from './chart.js';
 
-// What the sidecar livenessprobe answers, with what the plugin answered to it.
-const ANSWERS = [
+// Status and body from the livenessprobe sidecar, and whether the probe should pass.
+const RESPONSES = [
   [200, 'ok', true],
   [500, 'driver responded but is not ready', true],
   [500, 'rpc error: code = DeadlineExceeded desc = context deadline exceeded', false],
 ];
 
-test('plugin lives as long as it answers', async () => {
-  let answer;
-  const sidecar = createServer((_, response) => response.writeHead(answer[0]).end(answer[1]));
+test('liveness probe passes whenever the plugin responds', async () => {
+  let response;
+  const sidecar = createServer((_, reply) => reply.writeHead(response[0]).end(response[1]));
   await once(sidecar.listen(0, '127.0.0.1'), 'listening');
   const all = objects(render('--set', `image=x,node.healthPort=${sidecar.address().port}`));
   const { livenessProbe } = all.find(({ kind }) => kind === 'DaemonSet').spec.template.spec.containers[0];
-  const [program, ...words] = livenessProbe.exec.command;
-  const isAlive = async () => (await once(spawn(program, words, { stdio: 'ignore' }), 'exit'))[0] === 0;
+  const [program, ...args] = livenessProbe.exec.command;
+  const isAlive = async () => (await once(spawn(program, args, { stdio: 'ignore' }), 'exit'))[0] === 0;
 
-  for (answer of ANSWERS) assert.equal(await isAlive(), answer[2], answer[1]);
+  for (response of RESPONSES) assert.equal(await isAlive(), response[2], response[1]);
   sidecar.close();
   await once(sidecar, 'close');
-  assert.equal(await isAlive(), false, 'nobody listens');
+  assert.equal(await isAlive(), false, 'probe should fail when the sidecar is down');
 });

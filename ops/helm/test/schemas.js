@@ -1,30 +1,30 @@
-// What Kubernetes would say to objects.
+// Validates objects against the Kubernetes API schemas.
 
 import { readFileSync, readdirSync } from 'node:fs';
 
 import { Ajv2020 as Ajv } from 'ajv/dist/2020.js';
 
-const FOLDER = `${process.env.TOOLS}/schemas`;
+const DIRECTORY = `${process.env.TOOLS}/schemas`;
 
-// For each version of Kubernetes that there are schemas of: what says why an object is none of its.
-const JUDGES = readdirSync(FOLDER).map((version) => {
-  const read = (name) => JSON.parse(readFileSync(`${FOLDER}/${version}/${name}.json`, 'utf8'));
+// One function per Kubernetes version, each returning an object's validation errors.
+const VALIDATORS = readdirSync(DIRECTORY).map((version) => {
+  const read = (name) => JSON.parse(readFileSync(`${DIRECTORY}/${version}/${name}.json`, 'utf8'));
   const ajv = new Ajv({ strict: false, validateFormats: false });
   ajv.addSchema(read('_definitions'), '/api/_definitions.json');
   return (object) => {
-    // Such as clusterrole-rbac-v1 and secret-v1.
+    // Schema names look like clusterrole-rbac-v1 or secret-v1.
     const [, group, number] = /^(?:([^./]*)[^/]*\/)?(.*)$/.exec(object.apiVersion);
     const name = [object.kind.toLowerCase(), ...(group ? [group] : []), number].join('-');
-    const fits = ajv.getSchema(name) ?? ajv.addSchema(read(name), name).getSchema(name);
-    return fits(object) ? [] : [`Kubernetes ${version}: ${ajv.errorsText(fits.errors)}`];
+    const validate = ajv.getSchema(name) ?? ajv.addSchema(read(name), name).getSchema(name);
+    return validate(object) ? [] : [`Kubernetes ${version}: ${ajv.errorsText(validate.errors)}`];
   };
 });
 
-export function misfits(all) {
-  // Kubernetes itself knows nothing of what is for the Prometheus Operator.
+export function schemaErrors(all) {
+  // The schemas do not cover the Prometheus Operator's custom resources.
   const known = all.filter(({ apiVersion }) => !apiVersion.startsWith('monitoring.coreos.com/'));
   return known.flatMap((object) => {
     const name = `${object.kind} ${object.metadata.name}`;
-    return JUDGES.flatMap((judge) => judge(object)).map((why) => `${name}: ${why}`);
+    return VALIDATORS.flatMap((validate) => validate(object)).map((error) => `${name}: ${error}`);
   });
 }

@@ -1,10 +1,10 @@
-//! The management API of a running node: on its socket, or over the network with a credential.
+//! Management API client: endpoint selection, timeouts, and mapping of gRPC errors to exit codes.
 
 use std::env;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ashlar_proto::credential::{Channel, NotReached, connect};
+use ashlar_proto::credential::{Channel, ConnectError, connect};
 use ashlar_proto::reason::Reason;
 use ashlar_telemetry::SpanKind;
 use clap::Args;
@@ -14,63 +14,62 @@ use crate::context::Contexts;
 use crate::exit::{Exit, Failure, Outcome};
 use crate::units::parse_duration;
 
-/// Where the node is.
+/// Options that select the API endpoint.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct SocketArgs {
-    /// Socket of a node's API, in the folder of its state; or a file of `ashlar credential create`. Else what
-    /// ASHLAR_API names, or the context in use, or /var/lib/ashlar/api.sock
+pub(crate) struct EndpointArgs {
+    /// API socket or credential file. Defaults to $ASHLAR_API, then the current context, then /var/lib/ashlar/api.sock
     #[arg(long, value_name = "PATH")]
     api: Option<PathBuf>,
-    /// Cluster to ask, as `ashlar context list` shows it; else what ASHLAR_CONTEXT names
+    /// Name of the context to use. Defaults to $ASHLAR_CONTEXT
     #[arg(long, value_name = "NAME", conflicts_with = "api")]
     context: Option<String>,
 }
 
-/// Where the node is and how long it may take, for every command that asks one.
+/// Options shared by all commands that call the management API.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct NodeArgs {
+pub(crate) struct ApiArgs {
     #[command(flatten)]
-    pub(crate) socket: SocketArgs,
-    /// Longest time to wait for the answer
+    pub(crate) endpoint: EndpointArgs,
+    /// Request timeout
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     pub(crate) timeout: Duration,
 }
 
-/// Where the API of the node on this machine is, unless its configuration says otherwise.
-const SOCKET: &str = "/var/lib/ashlar/api.sock";
+/// Default API socket of the local node.
+const DEFAULT_SOCKET: &str = "/var/lib/ashlar/api.sock";
 
-/// Longer than anybody follows anything.
-const FOREVER: Duration = Duration::from_hours(24 * 365);
+/// Effectively unlimited timeout, for streaming calls.
+const NO_TIMEOUT: Duration = Duration::from_hours(24 * 365);
 
-impl NodeArgs {
-    /// Longest time to wait for an answer.
-    pub(crate) fn limit(&self) -> Duration {
+impl ApiArgs {
+    /// Returns the request timeout.
+    pub(crate) fn timeout(&self) -> Duration {
         self.timeout
     }
 
-    /// For what has no end.
-    pub(crate) fn unhurried(&self) -> Self {
-        Self { timeout: FOREVER, ..self.clone() }
+    /// Returns a copy with the timeout disabled, for streaming calls.
+    pub(crate) fn without_timeout(&self) -> Self {
+        Self { timeout: NO_TIMEOUT, ..self.clone() }
     }
 
-    /// Connects and does something. `doing` begins with a gerund, as in every failure.
-    pub(crate) fn ask<T>(
+    /// Connects to the API and runs `work`. `action` labels errors and the trace span; see [`Failure::new`].
+    pub(crate) fn call<T>(
         &self,
-        doing: &str,
+        action: &str,
         work: impl AsyncFnOnce(Channel) -> Result<T, Status>,
     ) -> Outcome<T> {
-        self.socket.ask(self.timeout, doing, work)
+        self.endpoint.call(self.timeout, action, work)
     }
 }
 
-impl SocketArgs {
-    /// How the API is reached: what the command says counts more than the environment, and that more than what was
-    /// chosen once for all commands.
-    fn place(&self) -> Outcome<PathBuf> {
-        let set = |name| env::var_os(name).filter(|value| !value.is_empty());
-        let of = |name: &str| {
-            let contexts = Contexts::own().ok_or_else(|| {
-                Failure::new(Exit::NotFound, format!("looking for context {name}"), "HOME is not set")
+impl EndpointArgs {
+    /// Returns the path of the socket or credential file. Flags take precedence over environment variables, which take
+    /// precedence over the current context.
+    fn resolve(&self) -> Outcome<PathBuf> {
+        let env_var = |name| env::var_os(name).filter(|value| !value.is_empty());
+        let context_path = |name: &str| {
+            let contexts = Contexts::for_current_user().ok_or_else(|| {
+                Failure::new(Exit::NotFound, format!("loading context {name}"), "HOME is not set")
             });
             contexts?.find(name)
         };
@@ -78,55 +77,58 @@ impl SocketArgs {
             return Ok(path.clone());
         }
         if let Some(name) = &self.context {
-            return of(name);
+            return context_path(name);
         }
-        if let Some(path) = set("ASHLAR_API") {
+        if let Some(path) = env_var("ASHLAR_API") {
             return Ok(path.into());
         }
-        if let Some(name) = set("ASHLAR_CONTEXT") {
-            return of(&name.to_string_lossy());
+        if let Some(name) = env_var("ASHLAR_CONTEXT") {
+            return context_path(&name.to_string_lossy());
         }
-        let chosen = Contexts::own().map(|contexts| contexts.chosen()).transpose()?.flatten();
-        Ok(chosen.unwrap_or_else(|| PathBuf::from(SOCKET)))
+        let current =
+            Contexts::for_current_user().map(|contexts| contexts.current_endpoint()).transpose()?.flatten();
+        Ok(current.unwrap_or_else(|| PathBuf::from(DEFAULT_SOCKET)))
     }
 
-    /// As [`NodeArgs::ask`], within `limit`.
-    pub(crate) fn ask<T>(
+    /// Like [`ApiArgs::call`], with an explicit timeout.
+    pub(crate) fn call<T>(
         &self,
-        limit: Duration,
-        doing: &str,
+        timeout: Duration,
+        action: &str,
         work: impl AsyncFnOnce(Channel) -> Result<T, Status>,
     ) -> Outcome<T> {
-        let api = self.place()?;
+        let api = self.resolve()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| Failure::new(Exit::Failed, doing, error))?;
+        let runtime = runtime.map_err(|error| Failure::new(Exit::Failed, action, error))?;
         let work = async {
             let path = api.display();
-            let unreachable = |why: String| {
-                Failure::new(Exit::Unavailable, doing, format!("{path}: {why}")).next(
-                    "check that ashlard runs with [[pool]]s or [cluster] and that you may use its socket, or name another with --api",
+            let unreachable = |reason: String| {
+                Failure::new(Exit::Unavailable, action, format!("{path}: {reason}")).hint(
+                    "check that ashlard is running with [cluster] or [[pool]] configured and that you \
+                     have access to its socket, or set --api",
                 )
             };
-            let connected = connect(&api, limit).await;
+            let connected = connect(&api, timeout).await;
             let channel = connected.map_err(|error| match error {
-                NotReached::NoCredential(_) | NotReached::NoAddress => {
-                    let why = format!("{path} is neither the socket of a node nor a credential: {error}");
-                    Failure::usage(doing, why).next("make one with `ashlar credential create`")
+                ConnectError::InvalidCredential(_) | ConnectError::NoAddress => {
+                    let reason = format!("{path} is not an API socket or a credential file: {error}");
+                    Failure::usage(action, reason).hint("create a credential with `ashlar credential create`")
                 }
                 _ => unreachable(error.to_string()),
             })?;
-            let answer = tokio::time::timeout(limit, work(channel)).await;
-            let late =
-                |_| Failure::new(Exit::Unavailable, doing, format!("{path} gave no answer within {limit:?}"));
-            answer.map_err(late)?.map_err(|status| failure(doing, &status))
+            let response = tokio::time::timeout(timeout, work(channel)).await;
+            let timed_out = |_| {
+                Failure::new(Exit::Unavailable, action, format!("no response from {path} within {timeout:?}"))
+            };
+            response.map_err(timed_out)?.map_err(|status| status_to_failure(action, &status))
         };
         let error = |outcome: &Outcome<T>| outcome.as_ref().err().map(Failure::to_string);
-        runtime.block_on(ashlar_telemetry::in_span(doing, SpanKind::Client, work, error))
+        runtime.block_on(ashlar_telemetry::in_span(action, SpanKind::Client, work, error))
     }
 }
 
-/// What a refusal means for whoever asked (CONTROL C14).
-fn failure(doing: &str, status: &Status) -> Failure {
+/// Converts a gRPC status to a failure with an exit code and a hint (CONTROL C14).
+fn status_to_failure(action: &str, status: &Status) -> Failure {
     let exit = match status.code() {
         Code::InvalidArgument | Code::OutOfRange => Exit::Usage,
         Code::NotFound => Exit::NotFound,
@@ -137,24 +139,24 @@ fn failure(doing: &str, status: &Status) -> Failure {
         | Code::Unauthenticated => Exit::Precondition,
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => Exit::Unavailable,
         Code::Unimplemented => {
-            let why =
-                "ashlard does not do this: its configuration lacks [cluster] or [[pool]], or it is older";
-            return Failure::new(Exit::Precondition, doing, why);
+            let reason = "not supported by this node: [cluster] or [[pool]] is not configured, or ashlard is an \
+                 older version";
+            return Failure::new(Exit::Precondition, action, reason);
         }
-        // The connection broke before the answer came.
-        Code::Unknown if Reason::of(status).is_none() => {
-            let why = format!("ashlard went away ({})", status.message());
-            return Failure::new(Exit::Unavailable, doing, why)
-                .next("look whether it was done, then try again");
+        // The connection was lost before the response arrived.
+        Code::Unknown if Reason::from_status(status).is_none() => {
+            let reason = format!("lost connection to ashlard ({})", status.message());
+            return Failure::new(Exit::Unavailable, action, reason)
+                .hint("check whether the change was applied before retrying");
         }
         _ => Exit::Failed,
     };
-    let failure = Failure::new(exit, doing, status.message());
-    match Reason::of(status) {
+    let failure = Failure::new(exit, action, status.message());
+    match Reason::from_status(status) {
         Some(Reason::AnyHostAllowed) => {
-            failure.next("`ashlar volume grant VOLUME NQN --only` lets in that host, and no other any more")
+            failure.hint("run `ashlar volume grant VOLUME NQN --only` to restrict the volume to one host")
         }
-        Some(Reason::NoOtherDevice) => failure.next("format another device and add it to the pool"),
+        Some(Reason::NoOtherDevice) => failure.hint("format another device and add it to the pool"),
         _ => failure,
     }
 }

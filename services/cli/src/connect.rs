@@ -1,4 +1,4 @@
-//! The way to a target that all commands share: options, data cores, errors turned into exit codes.
+//! NVMe/TCP connection setup shared by all commands: options, data cores, and mapping of errors to exit codes.
 
 use std::fmt;
 use std::future::Future;
@@ -12,16 +12,16 @@ use ashlar_reactor::{BufferCounts, CoreId, Cores, CoresConfig};
 use clap::{Args, ValueEnum};
 
 use crate::exit::{Exit, Failure, Outcome};
-use crate::identity::Machine;
+use crate::identity::IdentityFiles;
 use crate::units::parse_duration;
 
-/// Port of NVMe/TCP if an address names none (NVMe-TCP 1.0 §3.1.1).
+/// Default NVMe/TCP port (NVMe-TCP 1.0 §3.1.1).
 const PORT_DEFAULT: u16 = 4420;
 
-/// How long the cores may take to end by themselves when a command is over.
-const DRAIN: Duration = Duration::from_secs(5);
+/// Time allowed for the data cores to finish their tasks at exit.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// On or off, where a bare flag would not say which is the default.
+/// An explicit on/off value, for options whose default a bare flag would hide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Switch {
     /// On.
@@ -30,32 +30,32 @@ pub(crate) enum Switch {
     Off,
 }
 
-/// Which target, and who we are to it.
+/// Target address and connection options.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct HostArgs {
-    /// Address of the target, as HOST or HOST:PORT; the port is 4420 if not given
+    /// Target address, as HOST or HOST:PORT (default port 4420)
     #[arg(short = 'a', long, env = "ASHLAR_ADDRESS", default_value = "127.0.0.1:4420")]
     pub(crate) address: String,
     #[command(flatten)]
     pub(crate) connection: ConnectionArgs,
 }
 
-/// Who we are to a target, and how we connect.
+/// Host identity and NVMe/TCP connection options.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ConnectionArgs {
-    /// Host NQN; else /etc/nvme/hostnqn, else made from /etc/machine-id
+    /// Host NQN. Defaults to /etc/nvme/hostnqn, or is derived from /etc/machine-id
     #[arg(long, value_name = "NQN", env = "ASHLAR_HOST_NQN")]
     host_nqn: Option<String>,
-    /// Host identifier, a UUID; else /etc/nvme/hostid, else the UUID of the host NQN
+    /// Host identifier. Defaults to /etc/nvme/hostid, or is derived from the host NQN
     #[arg(long, value_name = "UUID", env = "ASHLAR_HOST_ID")]
     host_id: Option<String>,
-    /// Ask for header digests
+    /// Enable header digests
     #[arg(long)]
     header_digest: bool,
-    /// Ask for data digests
+    /// Enable data digests
     #[arg(long)]
     data_digest: bool,
-    /// Give up connecting and admin commands after this time
+    /// Timeout for connecting and for admin commands
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     pub(crate) timeout: Duration,
 }
@@ -71,20 +71,20 @@ pub(crate) struct NamespaceArgs {
     pub(crate) nsid: u32,
 }
 
-/// The first address that a name stands for.
+/// Resolves `HOST` or `HOST:PORT` and returns the first address.
 pub(crate) fn resolve(text: &str) -> Outcome<SocketAddr> {
-    let doing = || format!("resolving the address {text:?}");
+    let action = || format!("resolving address {text:?}");
     let bare_v6 = text.parse::<std::net::Ipv6Addr>().ok();
-    let found = match bare_v6 {
+    let resolved = match bare_v6 {
         Some(address) => return Ok(SocketAddr::from((address, PORT_DEFAULT))),
         None if has_port(text) => text.to_socket_addrs(),
         None => (text, PORT_DEFAULT).to_socket_addrs(),
     };
-    let not_found = |why: &dyn fmt::Display| {
-        Failure::new(Exit::NotFound, doing(), why)
-            .next("give a name that this machine can resolve, or an address: HOST or HOST:PORT")
+    let not_found = |reason: &dyn fmt::Display| {
+        Failure::new(Exit::NotFound, action(), reason)
+            .hint("specify a resolvable name or an IP address, as HOST or HOST:PORT")
     };
-    found.map_err(|error| not_found(&error))?.next().ok_or_else(|| not_found(&"it has no address"))
+    resolved.map_err(|error| not_found(&error))?.next().ok_or_else(|| not_found(&"no addresses found"))
 }
 
 fn has_port(text: &str) -> bool {
@@ -95,15 +95,15 @@ fn has_port(text: &str) -> bool {
     })
 }
 
-/// The NQN of `--subsystem`.
-pub(crate) fn subsystem(text: &str) -> Outcome<Nqn> {
-    Nqn::parse(text).map_err(|error| Failure::usage("reading the NQN of --subsystem", error))
+/// Parses the value of `--subsystem`.
+pub(crate) fn parse_subsystem(text: &str) -> Outcome<Nqn> {
+    Nqn::parse(text).map_err(|error| Failure::usage("parsing --subsystem", error))
 }
 
 impl ConnectionArgs {
-    /// What the initiator is asked to do; queues are the caller's to fill in.
+    /// Builds the initiator configuration. The caller sets the queue parameters.
     pub(crate) fn config(&self) -> Outcome<HostConfig> {
-        let identity = Machine::read().identity(self.host_nqn.as_deref(), self.host_id.as_deref())?;
+        let identity = IdentityFiles::read().identity(self.host_nqn.as_deref(), self.host_id.as_deref())?;
         let digest = |on| if on { DigestUse::On } else { DigestUse::Off };
         let mut config = HostConfig::new(identity.nqn, identity.id);
         config.header_digest = digest(self.header_digest);
@@ -113,52 +113,52 @@ impl ConnectionArgs {
         Ok(config)
     }
 
-    /// Whether header and data digests are asked for.
+    /// Returns whether header and data digests are requested.
     pub(crate) fn digests(&self) -> (bool, bool) {
         (self.header_digest, self.data_digest)
     }
 }
 
-/// Buffers of each core. To lock 64 MiB, as a target does, takes longer than most commands; where these do not suffice,
-/// the heap has more.
+/// Per-core buffer counts. Locking 64 MiB, as a target does, would take longer than most commands run. Additional
+/// buffers come from the heap.
 const BUFFERS: BufferCounts = BufferCounts { blocks: 256, capsules: 64, slices: 32 };
 
 /// The data cores of one command.
 #[derive(Debug)]
-pub(crate) struct Host {
+pub(crate) struct DataCores {
     cores: Cores,
 }
 
-impl Host {
-    /// One core per entry, pinned to that CPU or floating.
+impl DataCores {
+    /// Starts one core per entry, pinned to the given CPU, or unpinned for `None`.
     pub(crate) fn start(cpus: Vec<Option<usize>>) -> Outcome<Self> {
-        Self::with(cpus, BUFFERS)
+        Self::with_buffers(cpus, BUFFERS)
     }
 
-    /// A core for work on devices: that waits for buffers.
+    /// Starts one core with full-size buffer pools, because device I/O waits for pooled buffers.
     pub(crate) fn for_devices() -> Outcome<Self> {
-        Self::with(vec![None], BufferCounts::default())
+        Self::with_buffers(vec![None], BufferCounts::default())
     }
 
-    fn with(cpus: Vec<Option<usize>>, buffers: BufferCounts) -> Outcome<Self> {
-        // Where the kernel does not say, starting the core tells.
+    fn with_buffers(cpus: Vec<Option<usize>>, buffers: BufferCounts) -> Outcome<Self> {
+        // If the affinity mask is unavailable, an invalid CPU is reported when its core starts.
         let usable = rustix::thread::sched_getaffinity(None).ok();
         let is_missing = |cpu: &&usize| usable.as_ref().is_some_and(|usable| !usable.is_set(**cpu));
         if let Some(cpu) = cpus.iter().flatten().find(is_missing) {
-            let why = format!("CPU {cpu} is not there, or not for this process");
-            return Err(Failure::usage("starting the data cores", why)
-                .next("name others with --cpus, or use --cores"));
+            let reason = format!("CPU {cpu} is not available to this process");
+            return Err(Failure::usage("starting the data cores", reason)
+                .hint("select other CPUs with --cpus, or use --cores"));
         }
-        let mut config = CoresConfig::floating(cpus.len());
+        let mut config = CoresConfig::unpinned(cpus.len());
         (config.cpus, config.buffers) = (cpus, buffers);
         let cores = Cores::start(&config).map_err(|error| {
             Failure::new(Exit::Failed, "starting the data cores", error)
-                .next("io_uring of Linux 6.1 or later is needed, and may be switched off in containers")
+                .hint("io_uring (Linux 6.1 or later) is required; container runtimes may disable it")
         })?;
         Ok(Self { cores })
     }
 
-    /// The cores, for everything that the other functions do not cover.
+    /// Returns the underlying cores.
     pub(crate) fn cores(&self) -> &Cores {
         &self.cores
     }
@@ -180,82 +180,84 @@ impl Host {
         F: FnOnce() -> Fut + Send + 'static,
         Fut: Future<Output = Outcome<T>> + 'static,
     {
-        self.cores.handle().run_on(CoreId(core), work).wait().map_err(core_gone)?
+        self.cores.handle().run_on(CoreId(core), work).wait().map_err(core_failure)?
     }
 
-    /// Stops the cores. What is left over by then is a fault of ours, not of the command's result.
+    /// Stops the cores. A shutdown error is printed but does not change the command's result.
     pub(crate) fn stop(self) {
-        if let Err(error) = self.cores.stop(DRAIN) {
-            eprintln!("ashlar: stopping the data cores: {error}");
+        if let Err(error) = self.cores.stop(SHUTDOWN_TIMEOUT) {
+            eprintln!("ashlar: failed to stop the data cores: {error}");
         }
     }
 }
 
-/// Options of `nvme connect`, for hosts with other paths: a node that falls silent is noticed within 2 s (PROTOCOL
-/// R18), a path is taken up as soon as its node is back, and however long all are away, the disk waits for them.
-pub(crate) const LINUX_PATIENCE: &str = "--keep-alive-tmo=1 --reconnect-delay=1 --ctrl-loss-tmo=-1";
+/// Recommended `nvme connect` options for multipath hosts: detect an unreachable node within 2 s (PROTOCOL R18),
+/// reconnect as soon as it returns, and queue I/O indefinitely while all paths are down.
+pub(crate) const NVME_CONNECT_OPTIONS: &str = "--keep-alive-tmo=1 --reconnect-delay=1 --ctrl-loss-tmo=-1";
 
-/// A core that does not answer.
-pub(crate) fn core_gone(error: ashlar_reactor::Error) -> Failure {
+/// Converts the error from a stopped data core to a failure.
+pub(crate) fn core_failure(error: ashlar_reactor::Error) -> Failure {
     Failure::new(Exit::Failed, "running on a data core", error)
 }
 
-/// What was being done to whom when an error came up.
+/// The action in progress, used as context for initiator errors.
 #[derive(Debug, Clone)]
-pub(crate) struct Doing(String);
+pub(crate) struct ErrorContext(String);
 
-impl Doing {
-    /// Begins with a gerund and names the object.
+impl ErrorContext {
+    /// Creates a context from an action such as "connecting to NQN".
     pub(crate) fn new(text: impl Into<String>) -> Self {
         Self(text.into())
     }
 
-    /// As a failure with the exit code and the next step that belong to the error.
+    /// Converts `error` to a failure with the matching exit code and hint.
     pub(crate) fn failed(&self, error: &HostError) -> Failure {
-        let (exit, next) = judge(error);
+        let (exit, hint) = classify_error(error);
         let failure = Failure::new(exit, &*self.0, error);
-        match next {
-            Some(step) => failure.next(step),
+        match hint {
+            Some(text) => failure.hint(text),
             None => failure,
         }
     }
 }
 
-fn judge(error: &HostError) -> (Exit, Option<&'static str>) {
+fn classify_error(error: &HostError) -> (Exit, Option<&'static str>) {
     match error {
         HostError::Connect { .. } => {
-            (Exit::Unavailable, Some("check the address and that the target is running there"))
+            (Exit::Unavailable, Some("check the address and that the target is running"))
         }
         HostError::TimedOut { .. } => {
-            (Exit::Unavailable, Some("check the network and the target's load, or raise --timeout"))
+            (Exit::Unavailable, Some("check the network and the target's load, or increase --timeout"))
         }
         HostError::ConnectionLost { .. } => (Exit::Unavailable, Some("see the target's log for the reason")),
         HostError::NoPath(_) => {
-            (Exit::Unavailable, Some("check that the nodes that have the volume run, or raise --reconnect"))
+            (Exit::Unavailable, Some("check that the volume's nodes are running, or increase --reconnect"))
         }
-        HostError::OtherNamespace { .. } => (Exit::Conflict, Some("name only addresses that serve the same")),
-        HostError::NoNamespace(_) => (Exit::NotFound, Some("`ashlar nvme list` shows the namespaces")),
+        HostError::NamespaceMismatch { .. } => {
+            (Exit::Conflict, Some("specify only addresses that export the same namespace"))
+        }
+        HostError::NoNamespace(_) => (Exit::NotFound, Some("run `ashlar nvme list` to see the namespaces")),
         HostError::AuthenticationRequired | HostError::Limit { .. } => (Exit::Precondition, None),
-        HostError::Command(error) => judge_status(error.status()),
+        HostError::Command(error) => classify_status(error.status()),
         _ => (Exit::Failed, None),
     }
 }
 
-fn judge_status(status: Status) -> (Exit, Option<&'static str>) {
+fn classify_status(status: Status) -> (Exit, Option<&'static str>) {
     match status {
         Status::CONNECT_INVALID_HOST => (
             Exit::Precondition,
             Some(
-                "let this host's NQN in (`ashlar nvme discover` shows it): `ashlar volume grant` for a volume of a cluster, \
-                 else the target's config; or give another with --host-nqn",
+                "allow this host's NQN (printed by `ashlar nvme discover`) with `ashlar volume grant` or \
+                 in the target's configuration, or set --host-nqn",
             ),
         ),
         Status::CONNECT_INVALID_PARAMETERS => {
-            (Exit::NotFound, Some("`ashlar nvme discover` shows the subsystems of this host"))
+            (Exit::NotFound, Some("run `ashlar nvme discover` to see the subsystems available to this host"))
         }
         Status::CONNECT_CONTROLLER_BUSY => (Exit::Unavailable, Some("try again")),
         Status::INVALID_NAMESPACE_OR_FORMAT => {
-            (Exit::NotFound, Some("`ashlar nvme list` shows the namespaces"))
+            (Exit::NotFound, Some("run `ashlar nvme list` to see the namespaces"))
         }
         Status::NAMESPACE_NOT_READY | Status::TRANSIENT_TRANSPORT_ERROR | Status::COMMAND_INTERRUPTED => {
             (Exit::Unavailable, Some("try again"))
@@ -271,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_port_may_be_left_out() {
+    fn port_defaults_to_4420() {
         for (text, address) in [
             ("127.0.0.1", "127.0.0.1:4420"),
             ("127.0.0.1:8009", "127.0.0.1:8009"),
@@ -283,26 +285,26 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_does_not_resolve_is_not_found() {
+    fn unresolvable_address_is_not_found() {
         let failure = resolve("").expect_err("no address");
         assert_eq!(failure.exit(), Exit::NotFound);
         assert!(failure.to_string().contains("HOST:PORT"));
     }
 
     #[test]
-    fn denied_hosts_are_told_what_to_do() {
-        let (exit, next) = judge_status(Status::CONNECT_INVALID_HOST);
+    fn denied_host_error_has_hint() {
+        let (exit, hint) = classify_status(Status::CONNECT_INVALID_HOST);
         assert_eq!(exit, Exit::Precondition);
-        assert!(next.is_some_and(|step| step.contains("--host-nqn")));
+        assert!(hint.is_some_and(|text| text.contains("--host-nqn")));
     }
 
     #[test]
-    fn a_dead_target_is_unavailable() {
+    fn refused_connection_is_unavailable() {
         let error = HostError::Connect {
             address: SocketAddr::from(([127, 0, 0, 1], 4420)),
             kind: std::io::ErrorKind::ConnectionRefused,
         };
-        let failure = Doing::new("connecting to nqn.2024-01.example:a").failed(&error);
+        let failure = ErrorContext::new("connecting to nqn.2024-01.example:a").failed(&error);
         assert_eq!(failure.exit(), Exit::Unavailable);
         let text = failure.to_string();
         assert!(text.contains("127.0.0.1:4420") && text.contains("running"), "{text}");

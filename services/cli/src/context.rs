@@ -1,9 +1,9 @@
-//! `ashlar context`: clusters by names, each with the credential that manages it.
+//! `ashlar context`: named API endpoints, like kubectl contexts.
 //!
 //! ```text
 //! $XDG_CONFIG_HOME/ashlar/     or ~/.config/ashlar/
-//!   contexts/NAME              a credential, or a link to the socket of a node
-//!   current                    the name of the one that is used if a command names none
+//!   contexts/NAME              a credential file, or a symlink to a node's API socket
+//!   current                    the name of the current context
 //! ```
 
 use std::env;
@@ -17,89 +17,89 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Column, Format, lines, table};
+use crate::output::{self, Column, Format, render_table, table};
 
-/// Longest name: what a credential may be called, too.
+/// Maximum length of a context name, the same as for credential names.
 const NAME_MAX: usize = 63;
 
-/// Names for clusters, so that commands need not say each time how one is reached
+/// Manage named cluster connections
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ContextCommand {
-    /// Show all contexts
+    /// List contexts
     List,
-    /// Have commands that name no cluster use this one
+    /// Set the current context
     Use(UseArgs),
-    /// Give a cluster a name
+    /// Add a context from a credential file or an API socket
     Add(AddArgs),
-    /// Forget a context, and the credential that it has
+    /// Remove a context and its copy of the credential
     Remove(NameArgs),
 }
 
 /// Options of `ashlar context use`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct UseArgs {
-    /// Name of the context; without it commands ask the node on this machine again
+    /// Context name. Omit to unset the current context and use the local node
     name: Option<String>,
 }
 
 /// Options of `ashlar context add`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct AddArgs {
-    /// Its name: lower-case letters, digits and dashes
+    /// Context name: lowercase letters, digits and hyphens
     name: String,
-    /// What `ashlar credential create` has written, which is copied; or the socket of a node
+    /// Credential file from `ashlar credential create` (copied), or a node's API socket (linked)
     file: PathBuf,
 }
 
 /// Options of `ashlar context remove`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NameArgs {
-    /// Name of the context
+    /// Context name
     name: String,
 }
 
-/// Where contexts are kept.
+/// The directory in which contexts are stored.
 #[derive(Debug, Clone)]
 pub(crate) struct Contexts(PathBuf);
 
 impl Contexts {
-    /// Those of whoever runs this. `None` if that is nobody with a folder.
-    pub(crate) fn own() -> Option<Self> {
-        let set = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-        let folder = set("XDG_CONFIG_HOME").or_else(|| Some(set("HOME")?.join(".config")));
-        folder.map(|folder| Self(folder.join("ashlar")))
+    /// Returns the current user's contexts, or `None` if the user has no configuration directory.
+    pub(crate) fn for_current_user() -> Option<Self> {
+        let env_path = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+        let directory = env_path("XDG_CONFIG_HOME").or_else(|| Some(env_path("HOME")?.join(".config")));
+        directory.map(|directory| Self(directory.join("ashlar")))
     }
 
-    fn place(&self, name: &str) -> PathBuf {
+    fn path(&self, name: &str) -> PathBuf {
         self.0.join("contexts").join(name)
     }
 
-    fn marker(&self) -> PathBuf {
+    fn current_file(&self) -> PathBuf {
         self.0.join("current")
     }
 
-    /// The name of the one that is used if a command names none.
+    /// Returns the name of the current context.
     fn current(&self) -> io::Result<Option<String>> {
-        match fs::read_to_string(self.marker()) {
-            Ok(name) => Ok(Some(name.trim().to_owned()).filter(|name| is_name(name))),
+        match fs::read_to_string(self.current_file()) {
+            Ok(name) => Ok(Some(name.trim().to_owned()).filter(|name| is_valid_name(name))),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// How the cluster of this name is reached.
+    /// Returns the socket or credential path of the named context.
     pub(crate) fn find(&self, name: &str) -> Outcome<PathBuf> {
-        let place = self.place(name);
-        if is_name(name) && place.symlink_metadata().is_ok() {
-            return Ok(place);
+        let path = self.path(name);
+        if is_valid_name(name) && path.symlink_metadata().is_ok() {
+            return Ok(path);
         }
-        let failure = Failure::new(Exit::NotFound, format!("looking for context {name}"), "there is none");
-        Err(failure.next("`ashlar context list` shows all, and `ashlar context add` makes one"))
+        let failure = Failure::new(Exit::NotFound, format!("loading context {name}"), "context not found");
+        Err(failure.hint("run `ashlar context list` to see all contexts, or `ashlar context add` to add one"))
     }
 
-    /// How the one is reached that is used if a command names none, if there is one.
-    pub(crate) fn chosen(&self) -> Outcome<Option<PathBuf>> {
-        let current = self.current().map_err(|error| Failure::file("looking for the context", &error))?;
+    /// Returns the socket or credential path of the current context, if one is set.
+    pub(crate) fn current_endpoint(&self) -> Outcome<Option<PathBuf>> {
+        let current = self.current().map_err(|error| Failure::file("reading the current context", &error))?;
         current.map(|name| self.find(&name)).transpose()
     }
 
@@ -110,121 +110,121 @@ impl Contexts {
         };
         let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
         let mut names: Vec<String> = names.collect::<io::Result<_>>()?;
-        names.retain(|name| is_name(name));
+        names.retain(|name| is_valid_name(name));
         names.sort();
         Ok(names)
     }
 
-    /// Nobody else may read what is in here.
-    fn make_folders(&self) -> io::Result<()> {
+    /// Creates the directories with owner-only access, because they hold private keys.
+    fn create_directories(&self) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(self.0.join("contexts"))
     }
 }
 
-fn is_name(name: &str) -> bool {
-    let is_good = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(is_good)
+fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
 /// Runs `ashlar context`.
 pub(crate) fn run(command: &ContextCommand, format: Format) -> Outcome {
-    let no_folder = || {
-        let failure =
-            Failure::new(Exit::Precondition, "looking for the contexts", "there is no folder for them");
-        failure.next("set HOME or XDG_CONFIG_HOME")
+    let no_directory = || {
+        let failure = Failure::new(Exit::Precondition, "loading contexts", "no configuration directory");
+        failure.hint("set HOME or XDG_CONFIG_HOME")
     };
-    let contexts = Contexts::own().ok_or_else(no_folder)?;
+    let contexts = Contexts::for_current_user().ok_or_else(no_directory)?;
     match command {
         ContextCommand::List => output::print(&list(&contexts, format)?),
-        ContextCommand::Use(args) => choose(&contexts, args.name.as_deref()),
+        ContextCommand::Use(args) => set_current(&contexts, args.name.as_deref()),
         ContextCommand::Add(args) => add(&contexts, args),
         ContextCommand::Remove(args) => remove(&contexts, &args.name),
     }
 }
 
-/// Where the members of a context's cluster are reached, or the node.
-fn reached_at(place: &Path) -> String {
-    if let Ok(socket) = fs::read_link(place) {
+/// Returns a context's member addresses or socket path, for display.
+fn endpoints(path: &Path) -> String {
+    if let Ok(socket) = fs::read_link(path) {
         return socket.display().to_string();
     }
-    let held = fs::read(place).ok().and_then(|text| serde_json::from_slice::<Credential>(&text).ok());
-    held.map_or_else(|| "it cannot be read".to_owned(), |held| held.addresses.join(" "))
+    let credential = fs::read(path).ok().and_then(|text| serde_json::from_slice::<Credential>(&text).ok());
+    credential.map_or_else(|| "(unreadable)".to_owned(), |credential| credential.addresses.join(" "))
 }
 
 fn list(contexts: &Contexts, format: Format) -> Outcome<String> {
-    let failed = |error| Failure::file("looking at the contexts", &error);
+    let failed = |error| Failure::file("listing contexts", &error);
     let (names, current) = (contexts.names().map_err(failed)?, contexts.current().map_err(failed)?);
     let all = names.into_iter().map(|name| {
         let is_current = current.as_ref() == Some(&name);
-        let reached_at = reached_at(&contexts.place(&name));
-        (name, is_current, reached_at)
+        let endpoints = endpoints(&contexts.path(&name));
+        (name, is_current, endpoints)
     });
-    if format == Format::Json {
-        let shown = all.map(|(name, current, api)| json!({ "name": name, "current": current, "api": api }));
-        return output::document(&json!({ "contexts": shown.collect::<Vec<_>>() }));
+    if format == Format::Structured {
+        let rendered =
+            all.map(|(name, current, api)| json!({ "name": name, "current": current, "api": api }));
+        return output::document(&json!({ "contexts": rendered.collect::<Vec<_>>() }));
     }
-    let mut rows = table(&[Column::Id("context"), Column::Text("used"), Column::Text("reached at")]);
-    for (name, is_current, reached_at) in all {
-        rows.add_row([name.as_str(), if is_current { "yes" } else { "" }, &reached_at]);
+    let mut rows = table(&[Column::Id("context"), Column::Text("current"), Column::Text("endpoints")]);
+    for (name, is_current, endpoints) in all {
+        rows.add_row([name.as_str(), if is_current { "yes" } else { "" }, &endpoints]);
     }
-    Ok(lines(&rows))
+    Ok(render_table(&rows))
 }
 
-fn choose(contexts: &Contexts, name: Option<&str>) -> Outcome {
-    let failed = |error| Failure::file("choosing a context", &error);
+fn set_current(contexts: &Contexts, name: Option<&str>) -> Outcome {
+    let failed = |error| Failure::file("setting the current context", &error);
     let Some(name) = name else {
-        return match fs::remove_file(contexts.marker()) {
+        return match fs::remove_file(contexts.current_file()) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(error)),
-            _ => output::done("commands ask the node on this machine from now on"),
+            _ => output::print_success("current context unset; using the local node"),
         };
     };
     contexts.find(name)?;
-    fs::write(contexts.marker(), format!("{name}\n")).map_err(failed)?;
-    output::done(&format!("commands that name no other cluster use {name} from now on"))
+    fs::write(contexts.current_file(), format!("{name}\n")).map_err(failed)?;
+    output::print_success(&format!("switched to context {name}"))
 }
 
 fn add(contexts: &Contexts, args: &AddArgs) -> Outcome {
     let AddArgs { name, file } = args;
-    let doing = format!("adding context {name}");
-    if !is_name(name) {
-        let why = format!("a name has 1 to {NAME_MAX} lower-case letters, digits and dashes");
-        return Err(Failure::usage(doing, why));
+    let action = format!("adding context {name}");
+    if !is_valid_name(name) {
+        let reason = format!("name must be 1 to {NAME_MAX} lowercase letters, digits and hyphens");
+        return Err(Failure::usage(action, reason));
     }
-    let reading = |error| Failure::file(format!("reading {}", file.display()), &error);
-    let is_socket = fs::metadata(file).map_err(reading)?.file_type().is_socket();
-    let place = contexts.place(name);
+    let read_error = |error| Failure::file(format!("reading {}", file.display()), &error);
+    let is_socket = fs::metadata(file).map_err(read_error)?.file_type().is_socket();
+    let path = contexts.path(name);
     let add = || {
-        contexts.make_folders()?;
+        contexts.create_directories()?;
         if is_socket {
-            return symlink(fs::canonicalize(file)?, &place);
+            return symlink(fs::canonicalize(file)?, &path);
         }
         let text = fs::read(file)?;
         serde_json::from_slice::<Credential>(&text)?;
-        let mut copy = File::options().write(true).create_new(true).mode(0o600).open(&place)?;
+        let mut copy = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
         copy.write_all(&text)?;
         copy.sync_all()
     };
     add().map_err(|error| match error.kind() {
-        ErrorKind::AlreadyExists => Failure::new(Exit::Conflict, &doing, "there is one of this name")
-            .next(format!("`ashlar context remove {name}` forgets it")),
+        ErrorKind::AlreadyExists => Failure::new(Exit::Conflict, &action, "context already exists")
+            .hint(format!("remove it first with `ashlar context remove {name}`")),
         ErrorKind::InvalidData | ErrorKind::UnexpectedEof => {
-            let why = format!("{} is neither a credential nor the socket of a node", file.display());
-            Failure::usage(&doing, why).next("make one with `ashlar credential create`")
+            let reason = format!("{} is not an API socket or a credential file", file.display());
+            Failure::usage(&action, reason).hint("create a credential with `ashlar credential create`")
         }
-        _ => Failure::file(&doing, &error),
+        _ => Failure::file(&action, &error),
     })?;
-    output::done(&format!(
-        "--context {name} names this cluster; `ashlar context use {name}` has all commands use it"
+    output::print_success(&format!(
+        "context {name} added; select it with --context {name} or `ashlar context use {name}`"
     ))
 }
 
 fn remove(contexts: &Contexts, name: &str) -> Outcome {
     let failed = |error| Failure::file(format!("removing context {name}"), &error);
-    let place = contexts.find(name)?;
-    // No command shall go to another cluster than the one that was meant before.
+    let path = contexts.find(name)?;
+    // Unset it, so that a later context with the same name does not silently become current.
     if contexts.current().map_err(failed)?.as_deref() == Some(name) {
-        fs::remove_file(contexts.marker()).map_err(failed)?;
+        fs::remove_file(contexts.current_file()).map_err(failed)?;
     }
-    fs::remove_file(place).map_err(failed)?;
-    output::done(&format!("context {name} is forgotten"))
+    fs::remove_file(path).map_err(failed)?;
+    output::print_success(&format!("context {name} removed"))
 }

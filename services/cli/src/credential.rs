@@ -1,4 +1,4 @@
-//! `ashlar credential`: who may manage the cluster over the network.
+//! `ashlar credential`: credentials for remote API access.
 
 use std::fs;
 use std::io::Write as _;
@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ashlar_proto::credential::Credential as Held;
+use ashlar_proto::credential::Credential as CredentialFile;
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
 use ashlar_proto::v1::{
     CreateCredentialRequest, Credential, CredentialRole, DeleteCredentialRequest, ListCredentialsRequest,
@@ -15,60 +15,60 @@ use clap::{Args, Subcommand, ValueEnum};
 use rcgen::{CertificateParams, DnType, KeyPair};
 use serde_json::json;
 
-use crate::api::NodeArgs;
+use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Column, Format, lines, table};
+use crate::output::{self, Column, Format, render_table, table};
 use crate::units::parse_duration;
 use crate::watch::ListArgs;
 
-/// Who may manage the cluster over the network
+/// Manage credentials for remote API access
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum CredentialCommand {
-    /// Show all credentials
+    /// List credentials
     List(ListArgs),
-    /// Make a credential, and write it to a file for `--api`
+    /// Create a credential and write it to a file for use with `--api`
     Create(CreateArgs),
-    /// End a credential: whoever has it is refused from then on
+    /// Delete a credential, revoking its access
     Delete(DeleteArgs),
 }
 
-/// What a credential is for.
+/// Set of permissions granted to a credential.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Role {
-    /// Everything that is possible over the network.
+    /// Full access to the remote API.
     Admin,
-    /// Looking at everything, and changing nothing.
+    /// Read-only access.
     Viewer,
-    /// What the controller of ashlar-csi does, Kubernetes' plugin.
+    /// Access for the CSI controller plugin.
     CsiController,
-    /// What ashlar-csi does on each machine.
+    /// Access for the CSI node plugin.
     CsiNode,
 }
 
 /// Options of `ashlar credential create`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CreateArgs {
-    /// Name of the credential: 1 to 63 lower-case letters, digits and dashes
+    /// Credential name: 1 to 63 lowercase letters, digits and hyphens
     name: String,
-    /// Where to write it. Whoever can read that may do what the credential allows
+    /// Output file. Contains the private key; keep it secret
     file: PathBuf,
-    /// What it is for
+    /// Role to grant
     #[arg(long, value_enum, default_value = "viewer")]
     role: Role,
-    /// How long it can be used
+    /// Credential lifetime
     #[arg(long, value_name = "TIME", default_value = "8760h", value_parser = parse_duration)]
     ttl: Duration,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
 /// Options of `ashlar credential delete`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DeleteArgs {
-    /// Name of the credential
+    /// Credential name
     name: String,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
 /// Runs `ashlar credential`.
@@ -80,7 +80,7 @@ pub(crate) fn run(command: &CredentialCommand, format: Format) -> Outcome {
     }
 }
 
-fn role(credential: &Credential) -> &'static str {
+fn role_name(credential: &Credential) -> &'static str {
     match credential.role() {
         CredentialRole::Admin => "admin",
         CredentialRole::Viewer => "viewer",
@@ -90,31 +90,32 @@ fn role(credential: &Credential) -> &'static str {
     }
 }
 
-/// All credentials of the cluster.
-pub(crate) fn all(node: &NodeArgs, doing: &str) -> Outcome<Vec<Credential>> {
-    let answer = node.ask(doing, async |channel| {
+/// Fetches all credentials.
+pub(crate) fn fetch_all(node: &ApiArgs, action: &str) -> Outcome<Vec<Credential>> {
+    let response = node.call(action, async |channel| {
         CredentialServiceClient::new(channel).list_credentials(ListCredentialsRequest {}).await
     })?;
-    Ok(answer.into_inner().credentials)
+    Ok(response.into_inner().credentials)
 }
 
-fn list(node: &NodeArgs, format: Format) -> Outcome<String> {
-    let doing = "looking at the credentials";
-    let credentials = all(node, doing)?;
-    if format == Format::Json {
-        let shown = credentials.iter().map(|one| output::message(doing, "ashlar.v1.Credential", one));
-        return output::document(&json!({ "credentials": shown.collect::<Outcome<Vec<_>>>()? }));
+fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
+    let action = "listing credentials";
+    let credentials = fetch_all(node, action)?;
+    if format == Format::Structured {
+        let rendered =
+            credentials.iter().map(|credential| output::message(action, "ashlar.v1.Credential", credential));
+        return output::document(&json!({ "credentials": rendered.collect::<Outcome<Vec<_>>>()? }));
     }
-    let mut rows = table(&[Column::Id("name"), Column::Text("role"), Column::Text("until")]);
-    for one in &credentials {
-        let until = one.expire_time.as_ref().map_or_else(String::new, ToString::to_string);
-        rows.add_row([one.display_name.clone(), role(one).to_owned(), until]);
+    let mut rows = table(&[Column::Id("name"), Column::Text("role"), Column::Text("expires")]);
+    for credential in &credentials {
+        let expires = credential.expire_time.as_ref().map_or_else(String::new, ToString::to_string);
+        rows.add_row([credential.display_name.clone(), role_name(credential).to_owned(), expires]);
     }
-    Ok(lines(&rows))
+    Ok(render_table(&rows))
 }
 
-/// A key, and the certificate by which the cluster knows it.
-fn new_key(name: &str) -> Result<(KeyPair, rcgen::Certificate), rcgen::Error> {
+/// Generates a key pair and a self-signed client certificate.
+fn generate_key(name: &str) -> Result<(KeyPair, rcgen::Certificate), rcgen::Error> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -123,33 +124,34 @@ fn new_key(name: &str) -> Result<(KeyPair, rcgen::Certificate), rcgen::Error> {
 }
 
 fn create(args: &CreateArgs) -> Outcome {
-    let doing = format!("making credential {}", args.name);
+    let action = format!("creating credential {}", args.name);
     let writing = format!("writing {}", args.file.display());
-    // Nothing is lost that somebody still needs, and nobody is let in whose key could not be written.
+    // Create the file first, without overwriting, so that an unusable path fails before the credential is registered.
     let file = fs::File::options().write(true).create_new(true).mode(0o600).open(&args.file);
     let mut file = file.map_err(|error| Failure::file(&writing, &error))?;
-    let made = hold(args, &doing).and_then(|(credential, held)| {
-        let text = serde_json::to_vec_pretty(&held);
-        let text = text.map_err(|error| Failure::new(Exit::Failed, &doing, error))?;
+    let created = register(args, &action).and_then(|(credential, contents)| {
+        let text = serde_json::to_vec_pretty(&contents);
+        let text = text.map_err(|error| Failure::new(Exit::Failed, &action, error))?;
         let written = file.write_all(&text).and_then(|()| file.sync_all());
         written.map_err(|error| Failure::file(&writing, &error))?;
         Ok(credential)
     });
-    let credential = made.inspect_err(|_| {
-        // It has nothing that anybody could use.
+    let credential = created.inspect_err(|_| {
+        // Remove the empty or incomplete file.
         let _ = fs::remove_file(&args.file);
     })?;
-    let (file, until) = (args.file.display(), credential.expire_time.unwrap_or_default());
-    output::done(&format!(
-        "{file} lets {} in as {} until {until}: with --api {file}, or that in ASHLAR_API",
+    let (file, expires) = (args.file.display(), credential.expire_time.unwrap_or_default());
+    output::print_success(&format!(
+        "credential {} created (role {}, expires {expires}); use it with --api {file} or ASHLAR_API",
         args.name,
-        role(&credential),
+        role_name(&credential),
     ))
 }
 
-/// Has the cluster know a new key. Returns what its holder needs.
-fn hold(args: &CreateArgs, doing: &str) -> Outcome<(Credential, Held)> {
-    let (key, certificate) = new_key(&args.name).map_err(|error| Failure::new(Exit::Failed, doing, error))?;
+/// Generates a key and registers its certificate. Returns the credential and the contents of its file.
+fn register(args: &CreateArgs, action: &str) -> Outcome<(Credential, CredentialFile)> {
+    let (key, certificate) =
+        generate_key(&args.name).map_err(|error| Failure::new(Exit::Failed, action, error))?;
     let role = match args.role {
         Role::Admin => CredentialRole::Admin,
         Role::Viewer => CredentialRole::Viewer,
@@ -163,22 +165,22 @@ fn hold(args: &CreateArgs, doing: &str) -> Outcome<(Credential, Held)> {
         certificate: certificate.der().to_vec(),
         ttl: Some(prost_types::Duration { seconds, nanos: 0 }),
     };
-    let answer = args.node.ask(doing, async |channel| {
+    let response = args.node.call(action, async |channel| {
         Ok(CredentialServiceClient::new(channel).create_credential(request).await?.into_inner())
     })?;
-    let held = Held {
-        addresses: answer.addresses,
-        authority: answer.authority,
+    let contents = CredentialFile {
+        addresses: response.addresses,
+        ca_certificate: response.ca_certificate,
         certificate: certificate.pem(),
         key: key.serialize_pem(),
     };
-    Ok((answer.credential.unwrap_or_default(), held))
+    Ok((response.credential.unwrap_or_default(), contents))
 }
 
 fn delete(args: &DeleteArgs) -> Outcome {
     let request = DeleteCredentialRequest { name: format!("credentials/{}", args.name) };
-    args.node.ask(&format!("deleting credential {}", args.name), async |channel| {
+    args.node.call(&format!("deleting credential {}", args.name), async |channel| {
         CredentialServiceClient::new(channel).delete_credential(request).await
     })?;
-    output::done(&format!("{} is let in no more", args.name))
+    output::print_success(&format!("credential {} deleted", args.name))
 }

@@ -1,4 +1,4 @@
-//! `ashlar events`: what happened in a cluster, and what happens.
+//! `ashlar events`: lists and follows cluster events.
 
 use std::time::{Duration, Instant};
 
@@ -9,58 +9,64 @@ use clap::Args;
 use prost_types::Timestamp;
 use tonic::{Code, Status};
 
-use crate::api::NodeArgs;
+use crate::api::ApiArgs;
 use crate::exit::Outcome;
-use crate::output::{self, Format, Reader, readable};
+use crate::output::{self, Format, PipeState, wrap_to_terminal};
 
-/// Pause before a node is asked again that went away.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+/// Delay before restarting an interrupted watch.
+const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Options of `ashlar events`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct EventsArgs {
-    /// Most events to show
+    /// Maximum number of past events to show
     #[arg(short = 'n', long, value_name = "COUNT", default_value_t = 100)]
     count: usize,
-    /// Go on with what happens from now on
+    /// Stream new events as they occur
     #[arg(short, long)]
     follow: bool,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
-/// Shows them in the order in which they happened.
+/// Runs `ashlar events`, printing events oldest first.
 pub(crate) fn run(args: &EventsArgs, format: Format) -> Outcome {
-    let doing = "looking at the events";
-    let found = args.node.ask(doing, async |channel| newest(channel, args.count).await)?;
+    let action = "listing events";
+    let recent = args.node.call(action, async |channel| fetch_recent(channel, args.count).await)?;
     match format {
         _ if args.follow => {}
-        Format::Json => return output::print_message(doing, "ashlar.v1.ListEventsResponse", &found),
-        Format::Table => return output::print(&readable(found.events.iter().map(line).collect())),
+        Format::Structured => return output::print_message(action, "ashlar.v1.ListEventsResponse", &recent),
+        Format::Table => {
+            return output::print(&wrap_to_terminal(recent.events.iter().map(render_event).collect()));
+        }
     }
     let show = |event: &Event| match format {
-        Format::Table => output::print_to(&readable(line(event))),
-        Format::Json => output::print_to(&output::part(&output::message(doing, "ashlar.v1.Event", event)?)),
+        Format::Table => output::print_streaming(&wrap_to_terminal(render_event(event))),
+        Format::Structured => {
+            output::print_streaming(&output::stream_item(&output::message(action, "ashlar.v1.Event", event)?))
+        }
     };
-    for event in &found.events {
-        if show(event)? == Reader::Gone {
+    for event in &recent.events {
+        if show(event)? == PipeState::Closed {
             return Ok(());
         }
     }
-    let patience = args.node.limit();
-    args.node.unhurried().ask(doing, async |channel| follow(channel, found.revision, patience, show).await)?
+    let reconnect_timeout = args.node.timeout();
+    args.node
+        .without_timeout()
+        .call(action, async |channel| follow(channel, recent.revision, reconnect_timeout, show).await)?
 }
 
-/// The newest events, the oldest first.
-pub(crate) async fn newest(channel: Channel, count: usize) -> Result<ListEventsResponse, Status> {
+/// Fetches the `count` most recent events, ordered oldest first.
+pub(crate) async fn fetch_recent(channel: Channel, count: usize) -> Result<ListEventsResponse, Status> {
     let mut client = EventServiceClient::new(channel);
     let mut all = ListEventsResponse::default();
     let mut page_token = String::new();
     loop {
-        // Also without events it is to be known after which revision to go on.
+        // Request a page even if `count` is 0, to get the revision to watch from.
         let page_size = u32::try_from(count - all.events.len()).unwrap_or(u32::MAX).max(1);
         let page = client.list_events(ListEventsRequest { page_size, page_token }).await?.into_inner();
-        // What happens meanwhile is told by whoever goes on from the first page.
+        // Keep the first page's revision, so that a watch includes events that occur while paging.
         all.revision = if all.revision == 0 { page.revision } else { all.revision };
         all.events.extend(page.events);
         page_token = page.next_page_token;
@@ -73,48 +79,50 @@ pub(crate) async fn newest(channel: Channel, count: usize) -> Result<ListEventsR
     Ok(all)
 }
 
-/// Shows what happens after a revision, until nobody reads it. A node that goes away may take `patience` to return.
+/// Streams events after `revision` until stdout is closed. Reconnects for up to `reconnect_timeout` after the last
+/// response.
 async fn follow(
     channel: Channel,
     mut revision: u64,
-    patience: Duration,
-    show: impl Fn(&Event) -> Outcome<Reader>,
+    reconnect_timeout: Duration,
+    show: impl Fn(&Event) -> Outcome<PipeState>,
 ) -> Result<Outcome, Status> {
     let mut client = EventServiceClient::new(channel);
-    let mut heard = Instant::now();
+    let mut last_response = Instant::now();
     loop {
         let request = WatchEventsRequest { after_revision: Some(revision) };
-        let ended = match client.watch_events(request).await {
+        let error = match client.watch_events(request).await {
             Err(status) => status,
-            Ok(answers) => {
-                let mut answers = answers.into_inner();
+            Ok(responses) => {
+                let mut responses = responses.into_inner();
                 loop {
-                    let answer = match answers.message().await {
-                        Ok(Some(answer)) => answer,
-                        Ok(None) => break Status::unavailable("the node stops"),
+                    let response = match responses.message().await {
+                        Ok(Some(response)) => response,
+                        Ok(None) => break Status::unavailable("node is shutting down"),
                         Err(status) => break status,
                     };
-                    heard = Instant::now();
-                    revision = answer.revision;
-                    for event in &answer.events {
+                    last_response = Instant::now();
+                    revision = response.revision;
+                    for event in &response.events {
                         match show(event) {
-                            Ok(Reader::There) => {}
-                            Ok(Reader::Gone) => return Ok(Ok(())),
+                            Ok(PipeState::Open) => {}
+                            Ok(PipeState::Closed) => return Ok(Ok(())),
                             Err(failure) => return Ok(Err(failure)),
                         }
                     }
                 }
             }
         };
-        let may_return = matches!(ended.code(), Code::Unavailable | Code::Unknown | Code::FailedPrecondition);
-        if !may_return || heard.elapsed() > patience {
-            return Err(ended);
+        let is_retryable =
+            matches!(error.code(), Code::Unavailable | Code::Unknown | Code::FailedPrecondition);
+        if !is_retryable || last_response.elapsed() > reconnect_timeout {
+            return Err(error);
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(RETRY_BACKOFF).await;
     }
 }
 
-fn line(event: &Event) -> String {
+fn render_event(event: &Event) -> String {
     let seconds = event.time.as_ref().map_or(0, |time| time.seconds);
     format!("{}  {}\n", Timestamp { seconds, nanos: 0 }, event.message)
 }
@@ -122,23 +130,24 @@ fn line(event: &Event) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::tests::{fits_and_names, long_name};
+    use crate::layout::tests::{assert_fits_with_names, long_name};
 
     #[test]
-    fn a_long_event_fits_a_terminal() {
-        let [volume, one, other] = ["db", "a", "b"].map(long_name);
-        let message = format!("volume {volume} moved from node {one} to node {other}: the first was lost");
+    fn long_event_fits_terminal() {
+        let [volume, from, to] = ["db", "a", "b"].map(long_name);
+        let message =
+            format!("volume {volume} failed over from node {from} to node {to}: the primary is down");
         let event = Event { message, ..Event::default() };
-        fits_and_names(&line(&event), &[&volume, &one, &other]);
+        assert_fits_with_names(&render_event(&event), &[&volume, &from, &to]);
     }
 
     #[test]
-    fn an_event_is_a_line_with_its_time() {
+    fn event_line_starts_with_timestamp() {
         let event = Event {
             time: Some(Timestamp { seconds: 1_700_000_000, nanos: 5 }),
             message: "volume db was created".to_owned(),
             ..Event::default()
         };
-        assert_eq!(line(&event), "2023-11-14T22:13:20Z  volume db was created\n");
+        assert_eq!(render_event(&event), "2023-11-14T22:13:20Z  volume db was created\n");
     }
 }

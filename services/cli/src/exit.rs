@@ -1,77 +1,77 @@
-//! How a command ends: exit codes and the one line that says why.
+//! Exit codes and one-line error messages.
 
 use std::fmt;
 use std::process::ExitCode;
 
-/// Exit codes of every command (CONTROL C14); `docs/cli.md` lists them.
+/// Exit codes of all commands (CONTROL C14), documented in `docs/reference/cli.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Exit {
-    /// The work was tried and failed.
+    /// The operation failed.
     Failed = 1,
-    /// The command line makes no sense; clap uses the same number.
+    /// The arguments are invalid. Clap uses the same code.
     Usage = 2,
-    /// What was named does not exist.
+    /// The resource does not exist.
     NotFound = 3,
-    /// It exists already, or somebody else has it.
+    /// The resource already exists or is in use.
     Conflict = 4,
-    /// It exists, but its state or an access rule forbids this.
+    /// The resource's state or an access rule forbids the operation.
     Precondition = 5,
-    /// Nobody answered, or not in time.
+    /// The server is unreachable or timed out.
     Unavailable = 6,
 }
 
-/// Why a command failed: what was being done and to what, the cause, and what to try next.
+/// A command error: the action that failed, the cause, and an optional hint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Failure {
     exit: Exit,
-    doing: String,
-    why: String,
-    next: Option<String>,
+    action: String,
+    reason: String,
+    hint: Option<String>,
 }
 
-/// What every command returns.
+/// Result of a command.
 pub(crate) type Outcome<T = ()> = Result<T, Failure>;
 
 impl Failure {
-    /// `doing` begins with a gerund and names the object: "connecting to 127.0.0.1:4420".
-    pub(crate) fn new(exit: Exit, doing: impl Into<String>, why: impl fmt::Display) -> Self {
-        Self { exit, doing: doing.into(), why: why.to_string(), next: None }
+    /// Creates a failure. `action` is a gerund phrase that names the object: "connecting to 127.0.0.1:4420".
+    pub(crate) fn new(exit: Exit, action: impl Into<String>, reason: impl fmt::Display) -> Self {
+        Self { exit, action: action.into(), reason: reason.to_string(), hint: None }
     }
 
-    /// Adds what to try next, as an imperative.
-    pub(crate) fn next(mut self, step: impl Into<String>) -> Self {
-        self.next = Some(step.into());
+    /// Adds a suggested remedy, phrased as an imperative.
+    pub(crate) fn hint(mut self, text: impl Into<String>) -> Self {
+        self.hint = Some(text.into());
         self
     }
 
-    /// A command line that parses but makes no sense.
-    pub(crate) fn usage(doing: impl Into<String>, why: impl fmt::Display) -> Self {
-        Self::new(Exit::Usage, doing, why)
+    /// Creates a failure for arguments that parse but are invalid.
+    pub(crate) fn usage(action: impl Into<String>, reason: impl fmt::Display) -> Self {
+        Self::new(Exit::Usage, action, reason)
     }
 
-    /// A local file that could not be used.
-    pub(crate) fn file(doing: impl Into<String>, error: &std::io::Error) -> Self {
+    /// Creates a failure for a local file error, with the exit code that matches its kind.
+    pub(crate) fn file(action: impl Into<String>, error: &std::io::Error) -> Self {
         let exit = match error.kind() {
             std::io::ErrorKind::NotFound => Exit::NotFound,
             std::io::ErrorKind::AlreadyExists => Exit::Conflict,
             std::io::ErrorKind::PermissionDenied => Exit::Precondition,
             _ => Exit::Failed,
         };
-        Self::new(exit, doing, error)
+        Self::new(exit, action, error)
     }
 
-    /// Its exit code.
+    /// Returns the exit code.
     pub(crate) fn exit(&self) -> Exit {
         self.exit
     }
 
-    /// The cause alone.
-    pub(crate) fn why(&self) -> &str {
-        &self.why
+    /// Returns the cause without the action or hint.
+    pub(crate) fn reason(&self) -> &str {
+        &self.reason
     }
 
-    /// For the end of `main`.
+    /// Returns the exit code in the form that `main` returns.
     pub(crate) fn code(&self) -> ExitCode {
         ExitCode::from(self.exit as u8)
     }
@@ -79,9 +79,9 @@ impl Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.doing, self.why)?;
-        if let Some(next) = &self.next {
-            write!(f, "; {next}")?;
+        write!(f, "error {}: {}", self.action, self.reason)?;
+        if let Some(hint) = &self.hint {
+            write!(f, "; {hint}")?;
         }
         Ok(())
     }
@@ -92,16 +92,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_one_line_with_action_cause_and_next_step() {
+    fn failure_displays_action_cause_and_hint() {
         let failure = Failure::new(Exit::Unavailable, "connecting to 127.0.0.1:4420", "connection refused")
-            .next("check that ashlard runs there");
+            .hint("check that ashlard is running");
         let text = failure.to_string();
-        assert_eq!(text, "connecting to 127.0.0.1:4420: connection refused; check that ashlard runs there");
+        assert_eq!(
+            text,
+            "error connecting to 127.0.0.1:4420: connection refused; check that ashlard is running"
+        );
         assert_eq!(failure.exit(), Exit::Unavailable);
     }
 
     #[test]
-    fn file_errors_keep_their_kind() {
+    fn file_error_kind_selects_exit_code() {
         let missing = std::io::Error::from(std::io::ErrorKind::NotFound);
         assert_eq!(Failure::file("opening /nowhere", &missing).exit(), Exit::NotFound);
         let denied = std::io::Error::from(std::io::ErrorKind::PermissionDenied);

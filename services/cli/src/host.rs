@@ -1,4 +1,4 @@
-//! `ashlar host`: who may use which volumes, and who does.
+//! `ashlar host`: host access and connections to volumes.
 
 use std::collections::BTreeSet;
 
@@ -8,16 +8,16 @@ use clap::Subcommand;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::api::NodeArgs;
+use crate::api::ApiArgs;
 use crate::exit::Outcome;
-use crate::output::{self, Column, Format, lines, table};
+use crate::output::{self, Column, Format, render_table, table};
 use crate::volume::list::all_volumes;
 use crate::watch::ListArgs;
 
-/// Hosts of the volumes of a cluster
+/// List hosts and their access to volumes
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum HostCommand {
-    /// Show which hosts may use which volumes, and which are connected
+    /// List each host's volumes, access and connection state
     List(ListArgs),
 }
 
@@ -27,70 +27,70 @@ pub(crate) fn run(command: &HostCommand, format: Format) -> Outcome {
     args.watch.show(|| list(&args.node, format))
 }
 
-/// Whether a host may use a volume.
+/// A host's access to a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Access {
-    /// It is named.
+    /// The host is in the volume's allowed list.
     Granted,
-    /// Any host may.
+    /// The volume allows any host.
     AnyHost,
-    /// It is revoked, and something of it may still come.
-    Leaving,
+    /// Access was revoked, but the host may still have writes in flight.
+    Revoking,
 }
 
-/// A host, and a volume that it may use or uses.
+/// Access and connection state of one host for one volume.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-struct Use {
+struct Attachment {
     host_nqn: String,
     volume: String,
     access: Access,
     connected: bool,
 }
 
-fn uses(volume: &Volume) -> BTreeSet<Use> {
-    let all = volume.host_nqns.iter().chain(&volume.leaving_host_nqns).chain(&volume.connected_host_nqns);
-    let of = |host: &String| Use {
+fn attachments(volume: &Volume) -> BTreeSet<Attachment> {
+    let all = volume.host_nqns.iter().chain(&volume.revoking_host_nqns).chain(&volume.connected_host_nqns);
+    let attachment = |host: &String| Attachment {
         host_nqn: host.clone(),
         volume: volume.display_name.clone(),
         access: match () {
             () if volume.host_nqns.contains(host) => Access::Granted,
             () if volume.allow_any_host => Access::AnyHost,
-            () => Access::Leaving,
+            () => Access::Revoking,
         },
         connected: volume.connected_host_nqns.contains(host),
     };
-    all.map(of).collect()
+    all.map(attachment).collect()
 }
 
-fn list(node: &NodeArgs, format: Format) -> Outcome<String> {
-    let doing = "looking at the hosts";
+fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
+    let action = "listing hosts";
     let volumes =
-        node.ask(doing, async |channel| all_volumes(&mut VolumeServiceClient::new(channel)).await)?;
-    let uses: BTreeSet<Use> = volumes.iter().flat_map(uses).collect();
+        node.call(action, async |channel| all_volumes(&mut VolumeServiceClient::new(channel)).await)?;
+    let attachments: BTreeSet<Attachment> = volumes.iter().flat_map(attachments).collect();
     match format {
-        Format::Table => Ok(text(&uses)),
-        Format::Json => output::document(&json!({ "hosts": uses })),
+        Format::Table => Ok(render(&attachments)),
+        Format::Structured => output::document(&json!({ "hosts": attachments })),
     }
 }
 
-fn text(uses: &BTreeSet<Use>) -> String {
+fn render(attachments: &BTreeSet<Attachment>) -> String {
     let mut rows = table(&[
         Column::Id("host"),
         Column::Text("volume"),
         Column::Text("access"),
         Column::Text("connected"),
     ]);
-    for one in uses {
-        let access = match one.access {
+    for attachment in attachments {
+        let access = match attachment.access {
             Access::Granted => "granted",
             Access::AnyHost => "any host",
-            Access::Leaving => "revoked",
+            Access::Revoking => "revoking",
         };
-        let connected = if one.connected { "yes" } else { "no" };
-        rows.add_row([one.host_nqn.as_str(), &one.volume, access, connected]);
+        let connected = if attachment.connected { "yes" } else { "no" };
+        rows.add_row([attachment.host_nqn.as_str(), &attachment.volume, access, connected]);
     }
-    lines(&rows)
+    render_table(&rows)
 }
 
 #[cfg(test)]
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_told_with_what_they_may_and_do() {
+    fn attachments_report_access_and_connection_state() {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
         let volume = |allow_any_host| Volume {
             display_name: "db".to_owned(),
@@ -107,14 +107,16 @@ mod tests {
             allow_any_host,
             ..Volume::default()
         };
-        let told = |allow_any_host| {
-            let uses = uses(&volume(allow_any_host)).into_iter();
-            uses.map(|one| (one.host_nqn, one.access, one.connected)).collect::<Vec<_>>()
+        let summary = |allow_any_host| {
+            let attachments = attachments(&volume(allow_any_host)).into_iter();
+            attachments
+                .map(|attachment| (attachment.host_nqn, attachment.access, attachment.connected))
+                .collect::<Vec<_>>()
         };
         let (one, two) =
             (("one".to_owned(), Access::Granted, false), ("two".to_owned(), Access::Granted, true));
         let stranger = |access| ("stranger".to_owned(), access, true);
-        assert_eq!(told(true), [one.clone(), stranger(Access::AnyHost), two.clone()]);
-        assert_eq!(told(false), [one, stranger(Access::Leaving), two]);
+        assert_eq!(summary(true), [one.clone(), stranger(Access::AnyHost), two.clone()]);
+        assert_eq!(summary(false), [one, stranger(Access::Revoking), two]);
     }
 }

@@ -1,4 +1,4 @@
-//! Who we are to a target: host NQN and host identifier, the same at every run on one machine.
+//! Derives a host NQN and host identifier that are stable for a machine.
 
 use std::fs;
 use std::path::Path;
@@ -8,9 +8,9 @@ use uuid::Uuid;
 
 use crate::exit::{Exit, Failure, Outcome};
 
-/// Name space (RFC 9562 §6.6) under which the machine's identifier becomes ours, so that the machine-id
-/// itself, which machine-id(5) asks to keep confidential, is not sent to targets.
-const MACHINES: Uuid = Uuid::from_u128(0x6f0b_2d53_9c1e_4f7a_8a54_3d1f_6e27_b0c9);
+/// UUID namespace (RFC 9562 §6.6) for hashing the machine ID, which machine-id(5) says must not be exposed on the
+/// network.
+const MACHINE_ID_NAMESPACE: Uuid = Uuid::from_u128(0x6f0b_2d53_9c1e_4f7a_8a54_3d1f_6e27_b0c9);
 
 const NQN_UUID_PREFIX: &str = "nqn.2014-08.org.nvmexpress:uuid:";
 
@@ -23,9 +23,9 @@ pub(crate) struct Identity {
     pub(crate) id: HostId,
 }
 
-/// What a machine says of itself; files' contents, so that tests can have others.
+/// Contents of the machine's identity files, held as values so that tests can substitute them.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Machine {
+pub(crate) struct IdentityFiles {
     /// `/etc/nvme/hostnqn`, which nvme-cli uses too.
     hostnqn: Option<String>,
     /// `/etc/nvme/hostid`.
@@ -34,7 +34,7 @@ pub(crate) struct Machine {
     machine_id: Option<String>,
 }
 
-impl Machine {
+impl IdentityFiles {
     /// Reads the files that exist.
     pub(crate) fn read() -> Self {
         let first_line = |path: &str| {
@@ -49,32 +49,35 @@ impl Machine {
         }
     }
 
-    /// Arguments win over `/etc/nvme`, that over the machine-id; without any of them a name for this run
-    /// only.
+    /// Resolves the identity from the arguments, then `/etc/nvme`, then the machine ID. Falls back to a random
+    /// identity.
     pub(crate) fn identity(&self, nqn: Option<&str>, id: Option<&str>) -> Outcome<Identity> {
         let machine = self.machine_uuid();
         let nqn_text = nqn.or(self.hostnqn.as_deref());
         let nqn = match nqn_text {
             Some(text) => Nqn::parse(text).map_err(|error| {
-                let given = if nqn.is_some() { "--host-nqn" } else { "/etc/nvme/hostnqn" };
-                Failure::new(Exit::Usage, format!("reading the host NQN from {given}"), error)
+                let source = if nqn.is_some() { "--host-nqn" } else { "/etc/nvme/hostnqn" };
+                Failure::new(Exit::Usage, format!("reading the host NQN from {source}"), error)
             })?,
             None => Nqn::from_uuid(*machine.as_bytes()),
         };
         let id_text = id.or(self.hostid.as_deref());
         let id = match id_text {
             Some(text) => {
-                let given = if id.is_some() { "--host-id" } else { "/etc/nvme/hostid" };
-                let doing = format!("reading the host identifier {text:?} from {given}");
+                let source = if id.is_some() { "--host-id" } else { "/etc/nvme/hostid" };
+                let action = format!("reading the host identifier {text:?} from {source}");
                 let uuid =
-                    Uuid::parse_str(text).map_err(|error| Failure::new(Exit::Usage, &*doing, error))?;
+                    Uuid::parse_str(text).map_err(|error| Failure::new(Exit::Usage, &*action, error))?;
                 if uuid.is_nil() {
-                    return Err(Failure::new(Exit::Usage, doing, "over Fabrics it may not be zero"));
+                    return Err(Failure::new(
+                        Exit::Usage,
+                        action,
+                        "NVMe over Fabrics requires a non-zero host identifier",
+                    ));
                 }
                 uuid
             }
-            // One host has one identifier: two NQNs with the same one, or the other way round, confuse
-            // targets.
+            // Derive the identifier from the NQN, because targets expect a one-to-one mapping between the two.
             None => nqn
                 .as_str()
                 .strip_prefix(NQN_UUID_PREFIX)
@@ -86,7 +89,7 @@ impl Machine {
 
     fn machine_uuid(&self) -> Uuid {
         match &self.machine_id {
-            Some(text) => Uuid::new_v5(&MACHINES, text.as_bytes()),
+            Some(text) => Uuid::new_v5(&MACHINE_ID_NAMESPACE, text.as_bytes()),
             None => Uuid::new_v4(),
         }
     }
@@ -96,14 +99,17 @@ impl Machine {
 mod tests {
     use super::*;
 
-    fn machine() -> Machine {
-        Machine { machine_id: Some("0123456789abcdef0123456789abcdef".into()), ..Machine::default() }
+    fn machine() -> IdentityFiles {
+        IdentityFiles {
+            machine_id: Some("0123456789abcdef0123456789abcdef".into()),
+            ..IdentityFiles::default()
+        }
     }
 
     #[test]
-    fn the_same_machine_has_the_same_identity_at_every_run() {
-        let first = machine().identity(None, None).expect("an identity");
-        assert_eq!(machine().identity(None, None).expect("an identity"), first);
+    fn identity_is_stable_for_a_machine() {
+        let first = machine().identity(None, None).expect("resolve identity");
+        assert_eq!(machine().identity(None, None).expect("resolve identity"), first);
         let uuid = Uuid::from_bytes(first.id.0);
         assert_eq!(uuid.get_version_num(), 5);
         assert_eq!(first.nqn.as_str(), format!("{NQN_UUID_PREFIX}{uuid}"));
@@ -111,40 +117,40 @@ mod tests {
     }
 
     #[test]
-    fn nvme_clis_files_win_over_the_machine_id() {
+    fn nvme_cli_files_override_machine_id() {
         let uuid = "5a3b4c5d-1111-4222-8333-444455556666";
         let machine =
-            Machine { hostnqn: Some(format!("{NQN_UUID_PREFIX}{uuid}")), hostid: None, ..machine() };
-        let identity = machine.identity(None, None).expect("an identity");
+            IdentityFiles { hostnqn: Some(format!("{NQN_UUID_PREFIX}{uuid}")), hostid: None, ..machine() };
+        let identity = machine.identity(None, None).expect("resolve identity");
         assert_eq!(identity.nqn.as_str(), format!("{NQN_UUID_PREFIX}{uuid}"));
         assert_eq!(Uuid::from_bytes(identity.id.0).to_string(), uuid);
     }
 
     #[test]
-    fn arguments_win_over_files() {
-        let machine = Machine { hostnqn: Some("nqn.2024-01.example:file".into()), ..machine() };
+    fn arguments_override_files() {
+        let machine = IdentityFiles { hostnqn: Some("nqn.2024-01.example:file".into()), ..machine() };
         let other = "00000000-0000-4000-8000-000000000001";
         let identity =
-            machine.identity(Some("nqn.2024-01.example:argument"), Some(other)).expect("an identity");
+            machine.identity(Some("nqn.2024-01.example:argument"), Some(other)).expect("resolve identity");
         assert_eq!(identity.nqn.as_str(), "nqn.2024-01.example:argument");
         assert_eq!(Uuid::from_bytes(identity.id.0).to_string(), other);
     }
 
     #[test]
-    fn two_names_on_one_machine_have_two_identifiers() {
-        let a = machine().identity(Some("nqn.2024-01.example:a"), None).expect("an identity");
-        let b = machine().identity(Some("nqn.2024-01.example:b"), None).expect("an identity");
+    fn different_nqns_get_different_identifiers() {
+        let a = machine().identity(Some("nqn.2024-01.example:a"), None).expect("resolve identity");
+        let b = machine().identity(Some("nqn.2024-01.example:b"), None).expect("resolve identity");
         assert_ne!(a.id, b.id);
     }
 
     #[test]
-    fn broken_names_are_usage_errors() {
+    fn invalid_nqn_or_id_is_usage_error() {
         for (nqn, id) in [
             (Some("iqn.2024-01.example:a"), None),
             (None, Some("no uuid")),
             (None, Some("00000000-0000-0000-0000-000000000000")),
         ] {
-            let failure = machine().identity(nqn, id).expect_err("refused");
+            let failure = machine().identity(nqn, id).expect_err("invalid identity");
             assert_eq!(failure.exit(), Exit::Usage);
         }
     }

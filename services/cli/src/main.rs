@@ -1,4 +1,4 @@
-//! The Ashlar command line.
+//! The `ashlar` command-line tool.
 
 mod api;
 mod cluster;
@@ -25,6 +25,7 @@ mod telemetry;
 mod top;
 mod units;
 mod volume;
+mod wait;
 mod watch;
 mod yaml;
 
@@ -34,79 +35,79 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::exit::Outcome;
-use crate::output::Notation;
+use crate::output::OutputFormat;
 
-/// Exit codes and environment, at the end of `--help` and of the man page.
-const AFTER_HELP: &str = "Exit codes: 0 done, 1 failed, 2 usage, 3 not found, 4 conflict, 5 precondition, \
-                          6 unavailable or timed out.";
+/// Footer of `--help` and of the man page.
+const AFTER_HELP: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 conflict,\n\
+     5 failed precondition, 6 unavailable or timed out.";
 
-/// Block storage over NVMe/TCP: measure, move and verify data, look at targets, devices and volumes
+/// Manage, inspect and benchmark Ashlar block storage
 #[derive(Debug, Parser)]
 #[command(name = "ashlar", version, after_help = AFTER_HELP, max_term_width = 100)]
 struct Cli {
-    /// Form of the output
+    /// Output format
     #[arg(short, long, global = true, value_enum, default_value = "table")]
-    output: Notation,
+    output: OutputFormat,
     #[command(subcommand)]
     command: Command,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Measure what a namespace can do
+    /// Benchmark an NVMe/TCP namespace
     Perf(Box<perf::PerfArgs>),
-    /// Look at targets: discovery, identification, logs
+    /// Discover and inspect NVMe/TCP targets
     #[command(subcommand)]
     Nvme(nvme::NvmeCommand),
-    /// Move data in and out of namespaces, and verify it
+    /// Read, write and verify namespace data
     #[command(subcommand)]
     Io(io::IoCommand),
-    /// Devices: make, look at and verify them offline; those of a running node
+    /// Manage storage devices
     #[command(subcommand)]
     Device(device::DeviceCommand),
-    /// Volumes of a running node
+    /// Manage volumes
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
-    /// Copies of volumes
+    /// List volume replicas
     #[command(subcommand)]
     Replica(replica::ReplicaCommand),
-    /// Hosts of the volumes of a cluster
+    /// List hosts and their access to volumes
     #[command(subcommand)]
     Host(host::HostCommand),
-    /// Show what hosts do with volumes and nodes now, the busiest first
+    /// Show live I/O statistics for volumes or nodes
     Top(top::TopArgs),
-    /// The cluster that a node is in, or is to be in
+    /// Create, join and maintain a cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Who may manage the cluster over the network
+    /// Manage credentials for remote API access
     #[command(subcommand)]
     Credential(credential::CredentialCommand),
-    /// Names for clusters, so that commands need not say each time how one is reached
+    /// Manage named cluster connections
     #[command(subcommand)]
     Context(context::ContextCommand),
-    /// Nodes of a cluster
+    /// Manage cluster nodes
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// Pools of the nodes of a cluster
+    /// Show storage pools and their capacity
     #[command(subcommand)]
     Pool(pool::PoolCommand),
-    /// Long work: what is being emptied, moved and rebuilt
+    /// List and watch long-running operations
     #[command(subcommand)]
     Operation(operation::OperationCommand),
-    /// Show what happened in a cluster, and what happens
+    /// List or follow cluster events
     Events(events::EventsArgs),
-    /// Write a file with what others need to see to help: state, configuration, metrics and logs, without secrets
+    /// Collect state, configuration, metrics and logs into an archive, with secrets redacted
     SupportBundle(support::SupportArgs),
-    /// Print the completion script of a shell
+    /// Generate a shell completion script
     Completion(shell::CompletionArgs),
-    /// Write the man pages
+    /// Generate man pages
     #[command(hide = true)]
     Man(shell::ManArgs),
 }
 
 fn run(cli: &Cli) -> Outcome {
     let _exporter = telemetry::start()?;
-    let format = cli.output.choose();
+    let format = cli.output.install();
     match &cli.command {
         Command::Perf(args) => perf::run(args, format),
         Command::Nvme(command) => nvme::run(command, format),
@@ -133,7 +134,7 @@ fn main() -> ExitCode {
     match run(&Cli::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            // Whoever reads it may have gone.
+            // Ignore write errors: stderr may be closed.
             let _ = writeln!(std::io::stderr(), "ashlar: {failure}");
             failure.code()
         }
@@ -147,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 }

@@ -1,4 +1,4 @@
-//! `ashlar operation`: long work that goes on by itself, and how far it is.
+//! `ashlar operation`: progress of long-running operations.
 
 use std::time::Duration;
 
@@ -6,27 +6,27 @@ use ashlar_proto::v1::operation_service_client::OperationServiceClient;
 use ashlar_proto::v1::{GetOperationRequest, ListOperationsRequest, ListOperationsResponse, Operation};
 use clap::{Args, Subcommand};
 
-use crate::api::NodeArgs;
+use crate::api::ApiArgs;
 use crate::exit::Outcome;
 use crate::io::progress::Progress;
 use crate::output::{self, Format};
-use crate::units::show_bytes;
+use crate::units::format_bytes;
 use crate::watch::{ListArgs, WatchArgs};
 
-/// How often it is asked how far something is.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// Interval between progress polls.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What stands before an operation's id in its name.
+/// Prefix of an operation's resource name.
 const COLLECTION: &str = "operations/";
 
-/// Long work: what is being emptied, moved and rebuilt
+/// List and watch long-running operations
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum OperationCommand {
-    /// Show all that runs or waits
+    /// List running and blocked operations
     List(ListArgs),
-    /// Show one
+    /// Show an operation
     Show(ShowArgs),
-    /// Show how far one is until it has ended
+    /// Show an operation's progress until it completes
     Watch(NamedArgs),
 }
 
@@ -39,57 +39,57 @@ pub(crate) struct ShowArgs {
     watch: WatchArgs,
 }
 
-/// Options of the commands about one operation.
+/// Options of commands that take one operation.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NamedArgs {
-    /// Id of the operation, as `ashlar operation list` shows it
+    /// Operation ID, from `ashlar operation list`
     id: String,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
 /// Runs `ashlar operation`.
 pub(crate) fn run(command: &OperationCommand, format: Format) -> Outcome {
     match command {
         OperationCommand::List(args) => args.watch.show(|| {
-            let doing = "looking at the operations";
-            let operations = all(&args.node, doing)?;
+            let action = "listing operations";
+            let operations = fetch_all(&args.node, action)?;
             match format {
-                Format::Table => Ok(operations.iter().map(text).collect()),
-                Format::Json => {
+                Format::Table => Ok(operations.iter().map(render).collect()),
+                Format::Structured => {
                     let all = ListOperationsResponse { operations, ..ListOperationsResponse::default() };
-                    output::document(&output::message(doing, "ashlar.v1.ListOperationsResponse", &all)?)
+                    output::document(&output::message(action, "ashlar.v1.ListOperationsResponse", &all)?)
                 }
             }
         }),
         OperationCommand::Show(args) => args.watch.show(|| {
-            let (doing, operation) = get(&args.named)?;
+            let (action, operation) = get(&args.named)?;
             match format {
-                Format::Table => Ok(text(&operation)),
-                Format::Json => {
-                    output::document(&output::message(&doing, "ashlar.v1.Operation", &operation)?)
+                Format::Table => Ok(render(&operation)),
+                Format::Structured => {
+                    output::document(&output::message(&action, "ashlar.v1.Operation", &operation)?)
                 }
             }
         }),
         OperationCommand::Watch(args) => {
-            let (doing, Operation { name, message, .. }) = get(args)?;
-            wait(&args.node, &doing, "moving", |operation| operation.name == name)?;
-            output::done(&format!("ended: {message}"))
+            let (action, Operation { name, message, .. }) = get(args)?;
+            wait(&args.node, &action, "moving", |operation| operation.name == name)?;
+            output::print_success(&format!("completed: {message}"))
         }
     }
 }
 
 fn get(args: &NamedArgs) -> Outcome<(String, Operation)> {
-    let doing = format!("looking at operation {}", args.id);
+    let action = format!("getting operation {}", args.id);
     let name = format!("{COLLECTION}{}", args.id.trim_start_matches(COLLECTION));
-    let answer = args.node.ask(&doing, async |channel| {
+    let response = args.node.call(&action, async |channel| {
         OperationServiceClient::new(channel).get_operation(GetOperationRequest { name }).await
     })?;
-    Ok((doing, answer.into_inner().operation.unwrap_or_default()))
+    Ok((action, response.into_inner().operation.unwrap_or_default()))
 }
 
-fn all(node: &NodeArgs, doing: &str) -> Outcome<Vec<Operation>> {
-    node.ask(doing, async |channel| {
+fn fetch_all(node: &ApiArgs, action: &str) -> Outcome<Vec<Operation>> {
+    node.call(action, async |channel| {
         let mut client = OperationServiceClient::new(channel);
         let (mut operations, mut page_token) = (Vec::new(), String::new());
         loop {
@@ -104,44 +104,47 @@ fn all(node: &NodeArgs, doing: &str) -> Outcome<Vec<Operation>> {
     })
 }
 
-/// Shows how far an operation is until it has ended. Returns how many bytes were left at first.
+/// Shows a progress bar until no operation satisfies `is_match`. Returns the total bytes seen in the first poll.
 pub(crate) fn wait(
-    node: &NodeArgs,
-    doing: &str,
-    what: &'static str,
-    is_it: impl Fn(&Operation) -> bool,
+    node: &ApiArgs,
+    action: &str,
+    label: &'static str,
+    is_match: impl Fn(&Operation) -> bool,
 ) -> Outcome<u64> {
-    let (mut bar, mut total, mut obstacle) = (None, 0, String::new());
-    while let Some(now) = all(node, doing)?.into_iter().find(&is_it) {
+    let (mut bar, mut total, mut blocked_reason) = (None, 0, String::new());
+    while let Some(operation) = fetch_all(node, action)?.into_iter().find(&is_match) {
         let bar = bar.get_or_insert_with(|| {
-            total = now.total_bytes.unwrap_or(now.left_bytes);
-            Progress::new(what, Some(total))
+            total = operation.total_bytes.unwrap_or(operation.remaining_bytes);
+            Progress::new(label, Some(total))
         });
-        if now.obstacle != obstacle && !now.obstacle.is_empty() {
-            bar.say(&format!("ashlar: {doing}: {}; it goes on when that has changed", now.obstacle));
+        if operation.blocked_reason != blocked_reason && !operation.blocked_reason.is_empty() {
+            bar.println(&format!(
+                "ashlar: {action}: blocked: {}; will resume automatically",
+                operation.blocked_reason
+            ));
         }
-        bar.set(total.saturating_sub(now.left_bytes));
-        obstacle = now.obstacle;
-        std::thread::sleep(ASK_AGAIN);
+        bar.set(total.saturating_sub(operation.remaining_bytes));
+        blocked_reason = operation.blocked_reason;
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(total)
 }
 
-/// What is done, how far it is, and by which name to ask for it.
-fn text(operation: &Operation) -> String {
+/// Renders an operation's description, ID and progress.
+fn render(operation: &Operation) -> String {
     let id = operation.name.trim_start_matches(COLLECTION);
-    let mut text = format!("{}\n  {id}  {} left", operation.message, show_bytes(operation.left_bytes));
+    let mut text = format!("{}\n  {id}  {} left", operation.message, format_bytes(operation.remaining_bytes));
     if let Some(total) = operation.total_bytes {
-        text.push_str(&format!(" of {}", show_bytes(total)));
+        text.push_str(&format!(" of {}", format_bytes(total)));
     }
     if operation.bytes_per_second > 0 {
-        text.push_str(&format!(", {}/s", show_bytes(operation.bytes_per_second)));
+        text.push_str(&format!(", {}/s", format_bytes(operation.bytes_per_second)));
     }
     if let Some(remaining) = operation.remaining {
-        text.push_str(&format!(", {} s", remaining.seconds));
+        text.push_str(&format!(", ETA {} s", remaining.seconds));
     }
-    if !operation.obstacle.is_empty() {
-        text.push_str(&format!("\n  waits: {}", operation.obstacle));
+    if !operation.blocked_reason.is_empty() {
+        text.push_str(&format!("\n  blocked: {}", operation.blocked_reason));
     }
     text + "\n"
 }
@@ -149,33 +152,34 @@ fn text(operation: &Operation) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::tests::{fits_and_names, long_name};
+    use crate::layout::tests::{assert_fits_with_names, long_name};
 
     #[test]
     fn long_names_fit_a_terminal() {
         let [volume, node] = ["db", "a"].map(long_name);
         let name = format!("operations/fill-{}", uuid::Uuid::nil());
-        let message = format!("volume {volume} gets its copies in {node}/fast");
-        let obstacle = format!("2 nodes are needed, and 1 has a pool with 8 GiB left to promise: {node}");
-        let operation = Operation { name, message, obstacle, ..Operation::default() };
-        fits_and_names(&text(&operation), &[&volume, &node, &uuid::Uuid::nil().to_string()]);
+        let message = format!("syncing replicas of volume {volume} in {node}/fast");
+        let blocked_reason =
+            format!("2 nodes are required, but only 1 has a pool with 8 GiB of free capacity: {node}");
+        let operation = Operation { name, message, blocked_reason, ..Operation::default() };
+        assert_fits_with_names(&render(&operation), &[&volume, &node, &uuid::Uuid::nil().to_string()]);
     }
 
     #[test]
-    fn an_operation_tells_how_far_it_is_and_what_it_waits_for() {
+    fn operation_shows_progress_and_blocked_reason() {
         let operation = Operation {
             name: "operations/fill-7".to_owned(),
-            message: "volume db gets its copies in b/fast".to_owned(),
-            left_bytes: 1 << 30,
+            message: "syncing replicas of volume db in b/fast".to_owned(),
+            remaining_bytes: 1 << 30,
             total_bytes: Some(4 << 30),
             bytes_per_second: 1 << 20,
             remaining: Some(prost_types::Duration { seconds: 1024, nanos: 0 }),
             ..Operation::default()
         };
         let expected =
-            "volume db gets its copies in b/fast\n  fill-7  1 GiB left of 4 GiB, 1 MiB/s, 1024 s\n";
-        assert_eq!(text(&operation), expected);
-        let waits = Operation { obstacle: "no room".to_owned(), ..Operation::default() };
-        assert!(text(&waits).ends_with("\n  waits: no room\n"));
+            "syncing replicas of volume db in b/fast\n  fill-7  1 GiB left of 4 GiB, 1 MiB/s, ETA 1024 s\n";
+        assert_eq!(render(&operation), expected);
+        let blocked = Operation { blocked_reason: "no capacity".to_owned(), ..Operation::default() };
+        assert!(render(&blocked).ends_with("\n  blocked: no capacity\n"));
     }
 }

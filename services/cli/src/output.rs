@@ -1,4 +1,4 @@
-//! What a command prints: a table for people, JSON or YAML for programs.
+//! Command output as a table, JSON or YAML.
 
 use std::io::{self, Write};
 use std::sync::OnceLock;
@@ -9,16 +9,16 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::exit::{Exit, Failure, Outcome};
-use crate::layout::{fitted, wrapped};
+use crate::layout::{fit_table, wrap};
 use crate::yaml::yaml;
 
-/// Widest table where no terminal says otherwise: what one shows without being made larger.
+/// Table width when stdout is not a terminal.
 const TABLE_COLUMNS_MAX: u16 = 80;
 
-/// Form of the output, as it is asked for.
+/// Value of `--output`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub(crate) enum Notation {
-    /// For people.
+pub(crate) enum OutputFormat {
+    /// Human-readable text.
     #[default]
     Table,
     /// One JSON document.
@@ -27,40 +27,40 @@ pub(crate) enum Notation {
     Yaml,
 }
 
-/// Form of the output, for whoever makes it.
+/// Kind of output that a command produces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Format {
-    /// For people.
+    /// Human-readable text.
     Table,
-    /// A document with everything. How documents are written is the same for the whole run.
-    Json,
+    /// A structured document, which [`document`] serializes as JSON or YAML.
+    Structured,
 }
 
-/// How documents are written.
-static NOTATION: OnceLock<Notation> = OnceLock::new();
+/// The `--output` value of this process.
+static OUTPUT_FORMAT: OnceLock<OutputFormat> = OnceLock::new();
 
-impl Notation {
-    /// Has all documents of this run written so.
-    pub(crate) fn choose(self) -> Format {
-        match *NOTATION.get_or_init(|| self) {
-            Notation::Table => Format::Table,
-            Notation::Json | Notation::Yaml => Format::Json,
+impl OutputFormat {
+    /// Sets the process-wide output format and returns the kind of output to produce.
+    pub(crate) fn install(self) -> Format {
+        match *OUTPUT_FORMAT.get_or_init(|| self) {
+            OutputFormat::Table => Format::Table,
+            OutputFormat::Json | OutputFormat::Yaml => Format::Structured,
         }
     }
 }
 
-/// How a column is set.
+/// A table column: its header and layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Column {
-    /// Text, set to the left.
+    /// Left-aligned text.
     Text(&'static str),
-    /// Text that is to be copied: never broken.
+    /// An identifier. Never wrapped, so that it can be copied.
     Id(&'static str),
-    /// A number, set to the right.
+    /// A right-aligned number.
     Number(&'static str),
 }
 
-/// A table without lines.
+/// Creates a borderless table.
 pub(crate) fn table(columns: &[Column]) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
@@ -69,11 +69,11 @@ pub(crate) fn table(columns: &[Column]) -> Table {
     }));
     for (index, column) in columns.iter().enumerate() {
         match (column, table.column_mut(index)) {
-            (Column::Number(_), Some(set)) => {
-                set.set_cell_alignment(CellAlignment::Right);
+            (Column::Number(_), Some(table_column)) => {
+                table_column.set_cell_alignment(CellAlignment::Right);
             }
-            (Column::Id(_), Some(set)) => {
-                set.set_constraint(ColumnConstraint::ContentWidth);
+            (Column::Id(_), Some(table_column)) => {
+                table_column.set_constraint(ColumnConstraint::ContentWidth);
             }
             _ => {}
         }
@@ -81,94 +81,99 @@ pub(crate) fn table(columns: &[Column]) -> Table {
     table
 }
 
-/// Columns of the terminal that shows the output, if one does. Tests see none, wherever they run.
+/// Returns the terminal width, or `None` if stdout is not a terminal. Always `None` in tests.
 fn terminal_columns() -> Option<u16> {
     if cfg!(test) { None } else { Table::new().width() }
 }
 
-/// The table as lines without trailing blanks that fit the terminal.
-pub(crate) fn lines(table: &Table) -> String {
-    fitted(table, terminal_columns().unwrap_or(TABLE_COLUMNS_MAX).into())
+/// Renders `table` to fit the terminal, without trailing whitespace.
+pub(crate) fn render_table(table: &Table) -> String {
+    fit_table(table, terminal_columns().unwrap_or(TABLE_COLUMNS_MAX).into())
 }
 
-/// What is to be read, with lines that fit the terminal. Where there is none programs may read it, line by line.
-pub(crate) fn readable(text: String) -> String {
-    match (NOTATION.get(), terminal_columns()) {
-        (None | Some(Notation::Table), Some(columns)) => wrapped(&text, columns.into()),
+/// Wraps human-readable text to the terminal width. Piped output is left unwrapped for line-based tools.
+pub(crate) fn wrap_to_terminal(text: String) -> String {
+    match (OUTPUT_FORMAT.get(), terminal_columns()) {
+        (None | Some(OutputFormat::Table), Some(columns)) => wrap(&text, columns.into()),
         _ => text,
     }
 }
 
-/// Whether anybody reads what is printed.
+/// State of stdout after a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reader {
-    /// As far as is known.
-    There,
-    /// Not any more (`| head`).
-    Gone,
+pub(crate) enum PipeState {
+    /// The write succeeded.
+    Open,
+    /// The reader closed the pipe, as with `| head`.
+    Closed,
 }
 
-/// Writes to standard output. A reader that has gone is no failure.
+/// Writes to stdout. A broken pipe is not an error.
 pub(crate) fn print(text: &str) -> Outcome {
-    print_to(text).map(drop)
+    print_streaming(text).map(drop)
 }
 
-/// The same, for who would go on and on.
-pub(crate) fn print_to(text: &str) -> Outcome<Reader> {
+/// Like [`print()`], but reports a broken pipe so that streaming commands can stop.
+pub(crate) fn print_streaming(text: &str) -> Outcome<PipeState> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Ok(()) => Ok(Reader::There),
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(Reader::Gone),
-        Err(error) => Err(Failure::new(Exit::Failed, "writing the result to standard output", error)),
+        Ok(()) => Ok(PipeState::Open),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(PipeState::Closed),
+        Err(error) => Err(Failure::new(Exit::Failed, "writing to standard output", error)),
     }
 }
 
-/// Says what a command has done, and nothing more.
-pub(crate) fn done(what: &str) -> Outcome {
-    match NOTATION.get() {
-        None | Some(Notation::Table) => print(&format!("{what}\n")),
-        _ => print_json(&serde_json::json!({ "message": what })),
+/// Prints a success message.
+pub(crate) fn print_success(summary: &str) -> Outcome {
+    match OUTPUT_FORMAT.get() {
+        None | Some(OutputFormat::Table) => print(&format!("{summary}\n")),
+        _ => print_document(&serde_json::json!({ "message": summary })),
     }
 }
 
-/// Says what a command has changed; programs get the whole of it, as it is now.
-pub(crate) fn changed<M: prost::Message>(doing: &str, name: &str, now: &M, what: &str) -> Outcome {
-    match NOTATION.get() {
-        None | Some(Notation::Table) => done(what),
-        _ => print_message(doing, name, now),
+/// Prints a success message, or the updated resource if the output is structured.
+pub(crate) fn print_updated<M: prost::Message>(
+    action: &str,
+    name: &str,
+    resource: &M,
+    summary: &str,
+) -> Outcome {
+    match OUTPUT_FORMAT.get() {
+        None | Some(OutputFormat::Table) => print_success(summary),
+        _ => print_message(action, name, resource),
     }
 }
 
-/// A value as one document, indented.
+/// Serializes `value` as an indented JSON or YAML document.
 pub(crate) fn document(value: &impl Serialize) -> Outcome<String> {
-    let failed = |error| Failure::new(Exit::Failed, "writing the result as a document", error);
-    match NOTATION.get() {
-        Some(Notation::Yaml) => Ok(yaml(&serde_json::to_value(value).map_err(failed)?)),
+    let failed = |error| Failure::new(Exit::Failed, "serializing the output", error);
+    match OUTPUT_FORMAT.get() {
+        Some(OutputFormat::Yaml) => Ok(yaml(&serde_json::to_value(value).map_err(failed)?)),
         _ => Ok(serde_json::to_string_pretty(value).map_err(failed)? + "\n"),
     }
 }
 
-/// A value as one document of many, which follow each other.
-pub(crate) fn part(value: &Value) -> String {
-    match NOTATION.get() {
-        Some(Notation::Yaml) => format!("---\n{}", yaml(value)),
+/// Serializes `value` as one item of a stream: a JSON line or a YAML document.
+pub(crate) fn stream_item(value: &Value) -> String {
+    match OUTPUT_FORMAT.get() {
+        Some(OutputFormat::Yaml) => format!("---\n{}", yaml(value)),
         _ => format!("{value}\n"),
     }
 }
 
-/// An answer of the management API as a value. `name` is that of its type in the .proto files.
-pub(crate) fn message<M: prost::Message>(doing: &str, name: &str, message: &M) -> Outcome<Value> {
-    ashlar_proto::json(name, message).map_err(|error| Failure::new(Exit::Failed, doing, error))
+/// Converts an API message to a JSON value. `name` is its fully qualified proto type.
+pub(crate) fn message<M: prost::Message>(action: &str, name: &str, message: &M) -> Outcome<Value> {
+    ashlar_proto::json(name, message).map_err(|error| Failure::new(Exit::Failed, action, error))
 }
 
-/// Writes a value as one document.
-pub(crate) fn print_json(value: &impl Serialize) -> Outcome {
+/// Prints `value` as a JSON or YAML document.
+pub(crate) fn print_document(value: &impl Serialize) -> Outcome {
     print(&document(value)?)
 }
 
-/// Writes an answer of the management API as one document.
-pub(crate) fn print_message<M: prost::Message>(doing: &str, name: &str, value: &M) -> Outcome {
-    print_json(&message(doing, name, value)?)
+/// Prints an API message as a JSON or YAML document.
+pub(crate) fn print_message<M: prost::Message>(action: &str, name: &str, value: &M) -> Outcome {
+    print_document(&message(action, name, value)?)
 }
 
 #[cfg(test)]
@@ -179,17 +184,17 @@ mod tests {
     fn tables_stay_within_80_columns() {
         let mut wide = table(&[Column::Text("name"), Column::Number("count")]);
         wide.add_row(["nqn.2014-08.org.nvmexpress:uuid:".repeat(8), "1".to_owned()]);
-        for line in lines(&wide).lines() {
+        for line in render_table(&wide).lines() {
             assert!(line.chars().count() <= usize::from(TABLE_COLUMNS_MAX), "{line:?}");
         }
     }
 
     #[test]
-    fn numbers_are_set_to_the_right() {
+    fn numbers_are_right_aligned() {
         let mut small = table(&[Column::Text("name"), Column::Number("count")]);
         small.add_row(["a", "7"]);
         small.add_row(["b", "12345"]);
-        let text = lines(&small);
+        let text = render_table(&small);
         assert!(text.contains(" a         7\n"), "{text}");
     }
 }

@@ -1,8 +1,8 @@
-//! `ashlar pool`: what the nodes of a cluster offer, and what is there.
+//! `ashlar pool`: capacity and contents of storage pools.
 
 use ashlar_proto::credential::Channel;
+use ashlar_proto::max_volume_size;
 use ashlar_proto::reason::Reason;
-use ashlar_proto::room;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{CheckVolumeRequest, CreateVolumeRequest, ListNodesRequest, Node, Pool, Volume};
@@ -11,49 +11,49 @@ use serde_json::json;
 use tonic::Status;
 use uuid::Uuid;
 
-use crate::api::NodeArgs;
+use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Column, Format, lines, table};
-use crate::units::show_bytes;
+use crate::output::{self, Column, Format, render_table, table};
+use crate::units::format_bytes;
 use crate::volume::list::all_volumes;
 use crate::watch::{ListArgs, WatchArgs};
 
-/// Pools of the nodes of a cluster
+/// Show storage pools and their capacity
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum PoolCommand {
-    /// Show all pools
+    /// List pools
     List(ListArgs),
-    /// Show a pool and the volumes that have copies in it
+    /// Show a pool and the replicas in it
     Show(ShowArgs),
-    /// Say how large a new volume can be
+    /// Show the maximum size of a new volume
     QuerySize(QueryArgs),
 }
 
 /// Options of `ashlar pool query-size`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct QueryArgs {
-    /// Copies of each block
+    /// Number of replicas
     #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3))]
-    copies: u32,
-    /// What must not take two copies with it: node, device, or a key of the nodes' topology
+    replicas: u32,
+    /// Failure domain for replica placement: node, device or a topology key
     #[arg(long, value_name = "DOMAIN", default_value = "node")]
     failure_domain: String,
-    /// Class of the pools that its copies are in; else any
+    /// Only use pools of this class
     #[arg(long, value_name = "CLASS")]
     class: Option<String>,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
 /// Options of `ashlar pool show`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ShowArgs {
-    /// The pool: NODE/POOL, as `ashlar pool list` shows it, or its id
+    /// Pool name (NODE/POOL) or ID
     name: String,
     #[command(flatten)]
     watch: WatchArgs,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
 /// Runs `ashlar pool`.
@@ -65,136 +65,141 @@ pub(crate) fn run(command: &PoolCommand, format: Format) -> Outcome {
     }
 }
 
-/// Nodes of the cluster, and its volumes.
+/// Fetches all nodes and volumes.
 pub(crate) async fn nodes_and_volumes(channel: Channel) -> Result<(Vec<Node>, Vec<Volume>), Status> {
     let nodes = NodeServiceClient::new(channel.clone()).list_nodes(ListNodesRequest {}).await?;
     Ok((nodes.into_inner().nodes, all_volumes(&mut VolumeServiceClient::new(channel)).await?))
 }
 
-/// What people call a pool, as volumes name it.
-fn name(node: &Node, pool: &Pool) -> String {
+/// Returns `NODE/POOL`, the form used in `Replica.pool`.
+fn qualified_name(node: &Node, pool: &Pool) -> String {
     format!("{}/{}", node.display_name, pool.display_name)
 }
 
-fn list(node: &NodeArgs, format: Format) -> Outcome<String> {
-    let doing = "looking at the pools";
-    let nodes = crate::node::all(node, doing)?.nodes;
+fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
+    let action = "listing pools";
+    let nodes = crate::node::fetch_all(node, action)?.nodes;
     let pools = || nodes.iter().flat_map(|node| node.pools.iter().map(move |pool| (node, pool)));
-    if format == Format::Json {
-        let shown = pools().map(|(node, pool)| {
-            let (name, pool) = (&node.display_name, output::message(doing, "ashlar.v1.Pool", pool)?);
-            Ok(json!({ "node": name, "silent": node.silent, "pool": pool }))
+    if format == Format::Structured {
+        let rendered = pools().map(|(node, pool)| {
+            let (name, pool) = (&node.display_name, output::message(action, "ashlar.v1.Pool", pool)?);
+            Ok(json!({ "node": name, "unreachable": node.unreachable, "pool": pool }))
         });
-        return output::document(&json!({ "pools": shown.collect::<Outcome<Vec<_>>>()? }));
+        return output::document(&json!({ "pools": rendered.collect::<Outcome<Vec<_>>>()? }));
     }
     let mut rows = table(&[
         Column::Id("pool"),
         Column::Text("class"),
         Column::Number("capacity"),
-        Column::Number("promised"),
+        Column::Number("provisioned"),
         Column::Number("free"),
     ]);
     for (node, pool) in pools() {
         rows.add_row([
-            name(node, pool),
+            qualified_name(node, pool),
             pool.class.clone(),
-            show_bytes(pool.capacity_bytes),
-            show_bytes(pool.promised_bytes),
-            // What a node has that is not heard nobody gets.
-            if node.silent {
-                "node silent".to_owned()
+            format_bytes(pool.capacity_bytes),
+            format_bytes(pool.provisioned_bytes),
+            // Free capacity on an unreachable node cannot be used.
+            if node.unreachable {
+                "node unreachable".to_owned()
             } else {
-                show_bytes(pool.capacity_bytes.saturating_sub(pool.promised_bytes))
+                format_bytes(pool.capacity_bytes.saturating_sub(pool.provisioned_bytes))
             },
         ]);
     }
-    Ok(lines(&rows))
+    Ok(render_table(&rows))
 }
 
 fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
-    let doing = format!("looking at pool {}", args.name);
-    let (nodes, volumes) = args.node.ask(&doing, nodes_and_volumes)?;
+    let action = format!("getting pool {}", args.name);
+    let (nodes, volumes) = args.node.call(&action, nodes_and_volumes)?;
     let mut pools = nodes.iter().flat_map(|node| node.pools.iter().map(move |pool| (node, pool)));
-    let found = pools.find(|(node, pool)| pool.uid == args.name || name(node, pool) == args.name);
+    let found = pools.find(|(node, pool)| pool.uid == args.name || qualified_name(node, pool) == args.name);
     let (node, pool) = found.ok_or_else(|| {
-        Failure::new(Exit::NotFound, &doing, "there is no such pool").next("`ashlar pool list` shows all")
+        Failure::new(Exit::NotFound, &action, "pool not found")
+            .hint("run `ashlar pool list` to see all pools")
     })?;
-    let called = name(node, pool);
-    let here = volumes.iter().filter_map(|volume| {
-        let replica = volume.replicas.iter().find(|replica| replica.pool == called)?;
-        // Volumes that the node keeps by itself are not of the cluster's pools.
+    let pool_name = qualified_name(node, pool);
+    let in_pool = volumes.iter().filter_map(|volume| {
+        let replica = volume.replicas.iter().find(|replica| replica.pool == pool_name)?;
+        // Skip standalone volumes, which the cluster does not manage.
         (!volume.subsystem_nqn.is_empty()).then_some((volume, replica))
     });
-    if format == Format::Json {
-        let copies = here.map(|(volume, replica)| {
-            let replica = output::message(&doing, "ashlar.v1.Replica", replica)?;
+    if format == Format::Structured {
+        let replicas = in_pool.map(|(volume, replica)| {
+            let replica = output::message(&action, "ashlar.v1.Replica", replica)?;
             Ok(json!({ "volume": volume.display_name, "replica": replica }))
         });
-        let copies = copies.collect::<Outcome<Vec<_>>>()?;
-        let pool = output::message(&doing, "ashlar.v1.Pool", pool)?;
-        return output::document(&json!({ "node": node.display_name, "pool": pool, "copies": copies }));
+        let replicas = replicas.collect::<Outcome<Vec<_>>>()?;
+        let pool = output::message(&action, "ashlar.v1.Pool", pool)?;
+        return output::document(&json!({ "node": node.display_name, "pool": pool, "replicas": replicas }));
     }
-    let mut copies =
-        table(&[Column::Text("volume"), Column::Number("in sync"), Column::Number("not in sync")]);
-    for (volume, replica) in here {
-        copies.add_row([
+    let mut replicas =
+        table(&[Column::Text("volume"), Column::Number("in sync"), Column::Number("out of sync")]);
+    for (volume, replica) in in_pool {
+        replicas.add_row([
             volume.display_name.clone(),
             replica.segments_in_sync.to_string(),
-            (replica.segments_catching_up + replica.segments_away).to_string(),
+            (replica.segments_resyncing + replica.segments_offline).to_string(),
         ]);
     }
-    let (capacity, promised) = (show_bytes(pool.capacity_bytes), show_bytes(pool.promised_bytes));
+    let (capacity, provisioned) = (format_bytes(pool.capacity_bytes), format_bytes(pool.provisioned_bytes));
     Ok(format!(
-        "pool {called}, {}\nclass {}, {promised} of {capacity} promised\n\nsegments\n{}",
+        "pool {pool_name}, {}\nclass {}, {provisioned} of {capacity} provisioned\n\nsegments\n{}",
         pool.uid,
         pool.class,
-        lines(&copies)
+        render_table(&replicas)
     ))
 }
 
-/// The largest volume that the cluster would make.
-async fn largest(channel: Channel, args: &QueryArgs) -> Result<u64, Status> {
+/// Finds the largest size that CheckVolume accepts, by binary search.
+async fn find_max_size(channel: Channel, args: &QueryArgs) -> Result<u64, Status> {
     const MIB: u64 = 1 << 20;
     let nodes =
         NodeServiceClient::new(channel.clone()).list_nodes(ListNodesRequest {}).await?.into_inner().nodes;
     let class = args.class.clone().unwrap_or_default();
-    let most = room(&nodes, args.copies, &args.failure_domain, &class) / MIB;
+    let upper_bound = max_volume_size(&nodes, args.replicas, &args.failure_domain, &class) / MIB;
     let mut client = VolumeServiceClient::new(channel);
-    // Where not even that fits, the cluster says why.
-    let (mut yes, mut no, mut next) = (0, most.max(1) + 1, most.max(1));
+    // Try at least 1 MiB, so that the server gives a reason if nothing fits.
+    let (mut low, mut high, mut next) = (0, upper_bound.max(1) + 1, upper_bound.max(1));
     let mut shortage = None;
-    while yes + 1 < no {
-        let wanted = CreateVolumeRequest {
-            // Nobody has it.
+    while low + 1 < high {
+        let request = CreateVolumeRequest {
+            // A random name avoids conflicts with existing volumes.
             display_name: format!("size-{}", Uuid::new_v4()),
             size_bytes: next * MIB,
-            copies: args.copies,
+            replica_count: args.replicas,
             failure_domain: args.failure_domain.clone(),
             class: class.clone(),
             ..CreateVolumeRequest::default()
         };
-        match client.check_volume(CheckVolumeRequest { wanted: Some(wanted) }).await {
-            Ok(_) => yes = next,
-            Err(status) if Reason::of(&status) == Some(Reason::NoSpace) => {
-                (no, shortage) = (next, Some(status));
+        match client.check_volume(CheckVolumeRequest { request: Some(request) }).await {
+            Ok(_) => low = next,
+            Err(status) if Reason::from_status(&status) == Some(Reason::NoSpace) => {
+                (high, shortage) = (next, Some(status));
             }
             Err(status) => return Err(status),
         }
-        next = yes.midpoint(no);
+        next = low.midpoint(high);
     }
     match shortage {
-        Some(status) if yes == 0 => Err(status),
-        _ => Ok(yes * MIB),
+        Some(status) if low == 0 => Err(status),
+        _ => Ok(low * MIB),
     }
 }
 
 fn query_size(args: &QueryArgs, format: Format) -> Outcome {
-    let QueryArgs { copies, failure_domain, class, node } = args;
-    let bytes = node.ask("looking for room", async |channel| largest(channel, args).await)?;
+    let QueryArgs { replicas, failure_domain, class, node } = args;
+    let bytes =
+        node.call("querying the maximum volume size", async |channel| find_max_size(channel, args).await)?;
     match format {
-        Format::Table => output::print(&format!("{}: --size {}m\n", show_bytes(bytes), bytes >> 20)),
-        Format::Json => output::print_json(
-            &json!({ "size_bytes": bytes, "copies": copies, "failure_domain": failure_domain, "class": class }),
-        ),
+        Format::Table => output::print(&format!("{}: --size {}m\n", format_bytes(bytes), bytes >> 20)),
+        Format::Structured => output::print_document(&json!({
+            "size_bytes": bytes,
+            "replica_count": replicas,
+            "failure_domain": failure_domain,
+            "class": class,
+        })),
     }
 }

@@ -1,39 +1,39 @@
-//! `ashlar replica`: copies of volumes, a line each.
+//! `ashlar replica`: location and state of volume replicas.
 
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{Replica, Volume};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::api::NodeArgs;
+use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::volume::list::all_volumes;
-use crate::volume::replicas;
+use crate::volume::replica_table;
 use crate::watch::WatchArgs;
 
-/// Copies of volumes
+/// List volume replicas
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ReplicaCommand {
-    /// Show where copies are, and whether they have everything
+    /// List replicas with their pools and sync state
     List(ListArgs),
 }
 
 /// Options of `ashlar replica list`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ListArgs {
-    /// The volume; all if not given
+    /// Volume name or ID. Defaults to all volumes
     volume: Option<String>,
-    /// Only copies in this pool, or in pools of this node
-    #[arg(long, value_name = "NODE[/POOL]")]
-    on: Option<String>,
-    /// Only copies that have not everything
+    /// Only show replicas on this node or in this pool
+    #[arg(long = "node", value_name = "NODE[/POOL]")]
+    location: Option<String>,
+    /// Only show replicas that are not fully in sync
     #[arg(long)]
-    lacking: bool,
+    degraded: bool,
     #[command(flatten)]
     watch: WatchArgs,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
 /// Runs `ashlar replica`.
@@ -43,38 +43,38 @@ pub(crate) fn run(command: &ReplicaCommand, format: Format) -> Outcome {
 }
 
 fn list(args: &ListArgs, format: Format) -> Outcome<String> {
-    let doing = "looking at the copies";
+    let action = "listing replicas";
     let mut volumes =
-        args.node.ask(doing, async |channel| all_volumes(&mut VolumeServiceClient::new(channel)).await)?;
+        args.node.call(action, async |channel| all_volumes(&mut VolumeServiceClient::new(channel)).await)?;
     if let Some(name) = &args.volume {
         volumes.retain(|volume| volume.display_name == *name || volume.uid == *name);
         if volumes.is_empty() {
-            let failure = Failure::new(Exit::NotFound, doing, format!("there is no volume {name}"));
-            return Err(failure.next("`ashlar volume list` shows all"));
+            let failure = Failure::new(Exit::NotFound, action, format!("volume {name} not found"));
+            return Err(failure.hint("run `ashlar volume list` to see all volumes"));
         }
     }
-    let wanted = volumes.iter().flat_map(|volume| {
+    let matching = volumes.iter().flat_map(|volume| {
         volume
             .replicas
             .iter()
-            .filter(|replica| is_wanted(args, replica))
+            .filter(|replica| matches_filters(args, replica))
             .map(move |replica| (volume, replica))
     });
-    let wanted: Vec<(&Volume, &Replica)> = wanted.collect();
+    let matching: Vec<(&Volume, &Replica)> = matching.collect();
     if format == Format::Table {
-        return Ok(replicas(wanted));
+        return Ok(replica_table(matching));
     }
-    let shown = wanted.iter().map(|(volume, replica)| {
-        let replica = output::message(doing, "ashlar.v1.Replica", *replica)?;
+    let rendered = matching.iter().map(|(volume, replica)| {
+        let replica = output::message(action, "ashlar.v1.Replica", *replica)?;
         Ok(json!({ "volume": volume.display_name, "volume_uid": volume.uid, "replica": replica }))
     });
-    output::document(&json!({ "replicas": shown.collect::<Outcome<Vec<_>>>()? }))
+    output::document(&json!({ "replicas": rendered.collect::<Outcome<Vec<_>>>()? }))
 }
 
-fn is_wanted(args: &ListArgs, replica: &Replica) -> bool {
-    let is_on = |on: &String| {
-        replica.pool.strip_prefix(on).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+fn matches_filters(args: &ListArgs, replica: &Replica) -> bool {
+    let is_at = |location: &String| {
+        replica.pool.strip_prefix(location).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
-    let is_lacking = replica.segments_away + replica.segments_catching_up > 0;
-    args.on.as_ref().is_none_or(is_on) && (is_lacking || !args.lacking)
+    let is_degraded = replica.segments_offline + replica.segments_resyncing > 0;
+    args.location.as_ref().is_none_or(is_at) && (is_degraded || !args.degraded)
 }

@@ -1,5 +1,4 @@
-//! What packages install beside the program: completion scripts and man pages, made from the command line
-//! itself.
+//! Generates shell completion scripts and man pages from the clap definition.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,7 +12,7 @@ use crate::output;
 /// Options of `ashlar completion`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CompletionArgs {
-    /// The shell
+    /// Shell to generate the script for
     #[arg(value_enum)]
     shell: Shell,
 }
@@ -21,8 +20,8 @@ pub(crate) struct CompletionArgs {
 /// Options of `ashlar man`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ManArgs {
-    /// Folder for one page per command; without it the main page goes to standard output
-    folder: Option<PathBuf>,
+    /// Output directory for one page per command. If omitted, the main page is printed
+    directory: Option<PathBuf>,
 }
 
 /// Prints a completion script.
@@ -34,15 +33,15 @@ pub(crate) fn completion<C: CommandFactory>(args: &CompletionArgs) -> Outcome {
 
 /// Prints the man page, or writes one per command.
 pub(crate) fn man<C: CommandFactory>(args: &ManArgs) -> Outcome {
-    let Some(folder) = &args.folder else {
+    let Some(directory) = &args.directory else {
         let mut page = Vec::new();
         clap_mangen::Man::new(C::command())
             .render(&mut page)
             .map_err(|error| Failure::new(Exit::Failed, "writing the man page", error))?;
         return output::print(&String::from_utf8_lossy(&page));
     };
-    let doing = || format!("writing man pages to {}", folder.display());
-    fs::create_dir_all(folder)
-        .and_then(|()| clap_mangen::generate_to(C::command(), folder))
-        .map_err(|error| Failure::file(doing(), &error))
+    let action = || format!("writing man pages to {}", directory.display());
+    fs::create_dir_all(directory)
+        .and_then(|()| clap_mangen::generate_to(C::command(), directory))
+        .map_err(|error| Failure::file(action(), &error))
 }

@@ -1,4 +1,4 @@
-//! `ashlar top`: what hosts do with volumes and nodes now, the busiest first.
+//! `ashlar top`: live I/O statistics for volumes or nodes, sorted by IOPS.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,46 +10,46 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::api::NodeArgs;
+use crate::api::ApiArgs;
 use crate::exit::Outcome;
-use crate::output::{self, Column, Format, lines, table};
-use crate::units::{parse_duration, show_bytes, show_ns, show_rate};
+use crate::output::{self, Column, Format, render_table, table};
+use crate::units::{format_bytes, format_ns, format_rate, parse_duration};
 use crate::volume::list::all_volumes;
 use crate::watch::WatchArgs;
 
-/// What is shown.
+/// Resource by which statistics are grouped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Subject {
-    /// Each volume.
+enum GroupBy {
+    /// One row per volume.
     Volumes,
-    /// Each node, with all volumes that it serves.
+    /// One row per node, summed over its primary volumes.
     Nodes,
 }
 
 /// Options of `ashlar top`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TopArgs {
-    /// What to show
+    /// Resource type to show
     #[arg(value_enum, default_value = "volumes")]
-    subject: Subject,
-    /// Most lines
+    resource: GroupBy,
+    /// Maximum number of rows
     #[arg(short = 'n', long, value_name = "COUNT", default_value_t = 20)]
     count: usize,
-    /// Time over which is measured, and after which it is shown again
+    /// Sampling and refresh interval
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     interval: Duration,
-    /// Show it once
+    /// Print one sample and exit
     #[arg(long)]
     once: bool,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
-/// What was done within a time.
+/// I/O rates and mean latencies over one interval.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 struct Row {
     name: String,
-    /// Who serves a volume.
+    /// The volume's primary. `None` in node rows.
     #[serde(skip_serializing_if = "Option::is_none")]
     node: Option<String>,
     reads_per_second: f64,
@@ -60,45 +60,47 @@ struct Row {
     mean_write_ns: f64,
 }
 
-/// Volumes at a moment.
+/// Volume counters at one point in time.
 struct Sample {
     at: Instant,
     volumes: Vec<Volume>,
 }
 
-/// Shows it until nobody reads it any more.
+/// Runs `ashlar top` until interrupted or stdout is closed, unless `--once` is set.
 pub(crate) fn run(args: &TopArgs, format: Format) -> Outcome {
-    let doing = "looking at what hosts do";
-    let look = || {
+    let action = "getting I/O statistics";
+    let sample = || {
         let work = async |channel| all_volumes(&mut VolumeServiceClient::new(channel)).await;
-        Ok(Sample { volumes: args.node.ask(doing, work)?, at: Instant::now() })
+        Ok(Sample { volumes: args.node.call(action, work)?, at: Instant::now() })
     };
-    let last = RefCell::new(look()?);
+    let last = RefCell::new(sample()?);
     std::thread::sleep(args.interval);
-    let watch = if args.once { WatchArgs::default() } else { WatchArgs::each(args.interval) };
+    let watch = if args.once { WatchArgs::default() } else { WatchArgs::every(args.interval) };
     watch.show(|| {
-        let now = look()?;
+        let now = sample()?;
         let before = last.replace(now);
-        let mut rows = rows(&before, &last.borrow(), args.subject);
+        let mut rows = rows(&before, &last.borrow(), args.resource);
         rows.truncate(args.count);
         match format {
-            Format::Table => Ok(text(&rows, args.subject)),
-            Format::Json if args.subject == Subject::Nodes => output::document(&json!({ "nodes": rows })),
-            Format::Json => output::document(&json!({ "volumes": rows })),
+            Format::Table => Ok(render(&rows, args.resource)),
+            Format::Structured if args.resource == GroupBy::Nodes => {
+                output::document(&json!({ "nodes": rows }))
+            }
+            Format::Structured => output::document(&json!({ "volumes": rows })),
         }
     })
 }
 
-/// What has been done since. Another process that serves the volume has counts of its own.
-fn since(before: &VolumeLoad, now: &VolumeLoad) -> VolumeLoad {
-    let of = |field: fn(&VolumeLoad) -> u64| field(now).checked_sub(field(before)).unwrap_or(field(now));
+/// Returns the counter increases between two samples. A decrease is treated as a counter reset.
+fn load_delta(before: &VolumeLoad, now: &VolumeLoad) -> VolumeLoad {
+    let delta = |field: fn(&VolumeLoad) -> u64| field(now).checked_sub(field(before)).unwrap_or(field(now));
     VolumeLoad {
-        reads: of(|load| load.reads),
-        writes: of(|load| load.writes),
-        read_bytes: of(|load| load.read_bytes),
-        written_bytes: of(|load| load.written_bytes),
-        reads_ns: of(|load| load.reads_ns),
-        writes_ns: of(|load| load.writes_ns),
+        reads: delta(|load| load.reads),
+        writes: delta(|load| load.writes),
+        read_bytes: delta(|load| load.read_bytes),
+        written_bytes: delta(|load| load.written_bytes),
+        reads_ns: delta(|load| load.reads_ns),
+        writes_ns: delta(|load| load.writes_ns),
     }
 }
 
@@ -111,19 +113,21 @@ fn add(sum: &mut VolumeLoad, more: &VolumeLoad) {
     sum.writes_ns += more.writes_ns;
 }
 
-/// The busiest first.
-fn rows(before: &Sample, now: &Sample, subject: Subject) -> Vec<Row> {
-    let known: BTreeMap<_, _> = before.volumes.iter().map(|volume| (&volume.uid, volume)).collect();
+/// Computes the rates between two samples, sorted by descending IOPS.
+fn rows(before: &Sample, now: &Sample, resource: GroupBy) -> Vec<Row> {
+    let baseline: BTreeMap<_, _> = before.volumes.iter().map(|volume| (&volume.uid, volume)).collect();
     let mut loads: BTreeMap<(&str, Option<&str>), VolumeLoad> = BTreeMap::new();
     for volume in &now.volumes {
-        let of = match subject {
-            Subject::Volumes => (volume.display_name.as_str(), Some(volume.target_node.as_str())),
-            Subject::Nodes => (volume.target_node.as_str(), None),
+        let key = match resource {
+            GroupBy::Volumes => (volume.display_name.as_str(), Some(volume.primary_node.as_str())),
+            GroupBy::Nodes => (volume.primary_node.as_str(), None),
         };
-        // What is new since then is not measured yet, nor what another node serves by now.
-        let former = known.get(&volume.uid).filter(|former| former.target_epoch == volume.target_epoch);
-        let load = former.and_then(|former| Some(since(former.load.as_ref()?, volume.load.as_ref()?)));
-        add(loads.entry(of).or_default(), &load.unwrap_or_default());
+        // A volume that is new or has changed primary has no baseline yet.
+        let previous =
+            baseline.get(&volume.uid).filter(|previous| previous.primary_epoch == volume.primary_epoch);
+        let load =
+            previous.and_then(|previous| Some(load_delta(previous.load.as_ref()?, volume.load.as_ref()?)));
+        add(loads.entry(key).or_default(), &load.unwrap_or_default());
     }
     let seconds = now.at.duration_since(before.at).as_secs_f64();
     let rate = |count: u64| count as f64 / seconds;
@@ -139,31 +143,31 @@ fn rows(before: &Sample, now: &Sample, subject: Subject) -> Vec<Row> {
         mean_write_ns: mean(load.writes_ns, load.writes),
     };
     let mut rows: Vec<Row> = loads.into_iter().map(row).collect();
-    let busy = |row: &Row| row.reads_per_second + row.writes_per_second;
-    rows.sort_by(|one, other| busy(other).total_cmp(&busy(one)));
+    let iops = |row: &Row| row.reads_per_second + row.writes_per_second;
+    rows.sort_by(|a, b| iops(b).total_cmp(&iops(a)));
     rows
 }
 
-fn text(rows: &[Row], subject: Subject) -> String {
-    let mut columns = match subject {
-        Subject::Volumes => vec![Column::Text("volume"), Column::Text("node")],
-        Subject::Nodes => vec![Column::Text("node")],
+fn render(rows: &[Row], resource: GroupBy) -> String {
+    let mut columns = match resource {
+        GroupBy::Volumes => vec![Column::Text("volume"), Column::Text("primary")],
+        GroupBy::Nodes => vec![Column::Text("node")],
     };
-    columns.extend(["reads/s", "writes/s", "data/s", "read in", "write in"].map(Column::Number));
-    let mut shown = table(&columns);
+    columns.extend(["reads/s", "writes/s", "data/s", "read lat", "write lat"].map(Column::Number));
+    let mut rendered = table(&columns);
     for row in rows {
-        let took = |ns: f64| if ns > 0.0 { show_ns(ns) } else { String::new() };
+        let latency = |ns: f64| if ns > 0.0 { format_ns(ns) } else { String::new() };
         let bytes = row.read_bytes_per_second + row.written_bytes_per_second;
-        let figures = [
-            show_rate(row.reads_per_second),
-            show_rate(row.writes_per_second),
-            show_bytes(bytes as u64),
-            took(row.mean_read_ns),
-            took(row.mean_write_ns),
+        let cells = [
+            format_rate(row.reads_per_second),
+            format_rate(row.writes_per_second),
+            format_bytes(bytes as u64),
+            latency(row.mean_read_ns),
+            latency(row.mean_write_ns),
         ];
-        shown.add_row([row.name.clone()].into_iter().chain(row.node.clone()).chain(figures));
+        rendered.add_row([row.name.clone()].into_iter().chain(row.node.clone()).chain(cells));
     }
-    lines(&shown)
+    render_table(&rendered)
 }
 
 #[cfg(test)]
@@ -171,12 +175,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_of_the_time_between_two_looks() {
+    fn rates_are_computed_between_two_samples() {
         let volume = |name: &str, node: &str, epoch, writes| Volume {
             uid: name.to_owned(),
             display_name: name.to_owned(),
-            target_node: node.to_owned(),
-            target_epoch: epoch,
+            primary_node: node.to_owned(),
+            primary_epoch: epoch,
             load: Some(VolumeLoad {
                 writes,
                 written_bytes: writes << 20,
@@ -193,16 +197,16 @@ mod tests {
         let volumes =
             vec![volume("idle", "a", 1, 7), volume("db", "a", 1, 300), volume("moved", "b", 2, 900)];
         let now = Sample { at: at + Duration::from_secs(2), volumes };
-        let told = |subject| {
-            let rows = rows(&before, &now, subject).into_iter();
+        let write_rates = |resource| {
+            let rows = rows(&before, &now, resource).into_iter();
             rows.map(|row| (row.name, row.writes_per_second)).collect::<Vec<_>>()
         };
         let expected = |names: &[(&str, f64)]| {
             names.iter().map(|(name, rate)| ((*name).to_owned(), *rate)).collect::<Vec<_>>()
         };
-        assert_eq!(told(Subject::Volumes), expected(&[("db", 100.0), ("idle", 0.0), ("moved", 0.0)]));
-        assert_eq!(told(Subject::Nodes), expected(&[("a", 100.0), ("b", 0.0)]));
-        let text = text(&rows(&before, &now, Subject::Volumes), Subject::Volumes);
+        assert_eq!(write_rates(GroupBy::Volumes), expected(&[("db", 100.0), ("idle", 0.0), ("moved", 0.0)]));
+        assert_eq!(write_rates(GroupBy::Nodes), expected(&[("a", 100.0), ("b", 0.0)]));
+        let text = render(&rows(&before, &now, GroupBy::Volumes), GroupBy::Volumes);
         assert!(text.contains("100 MiB") && text.contains("1.00 µs"), "{text}");
         assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
     }

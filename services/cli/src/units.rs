@@ -1,19 +1,20 @@
-//! Sizes, counts and durations: as people type them and as they are shown.
+//! Parsing and formatting of sizes, counts and durations.
 
 use std::time::Duration;
 
 pub(crate) use ashlar_proto::size::parse_size;
 
-/// A number of operations: `1000`, `10k`, `1m`; suffixes are powers of 1000.
+/// Parses a count such as `1000`, `10k` or `1m`. Suffixes are powers of 1000.
 pub(crate) fn parse_count(text: &str) -> Result<u64, String> {
     let (digits, suffix) = split(text);
     let factor = match suffix.to_ascii_lowercase().as_str() {
         "" => 1,
         "k" => 1_000,
         "m" => 1_000_000,
-        _ => return Err(format!("{text:?} is no count; write a number, or one with k or m")),
+        _ => return Err(format!("invalid count {text:?}; expected a number with an optional k or m suffix")),
     };
-    scaled(digits, factor).ok_or_else(|| format!("{text:?} is no count that fits 64 bits"))
+    scaled(digits, factor)
+        .ok_or_else(|| format!("invalid count {text:?}; expected a number that fits in 64 bits"))
 }
 
 /// Parses a duration such as `500ms`, `2m`, `1h30m` or `7d`, ignoring case. A bare number is seconds.
@@ -41,8 +42,8 @@ fn scaled(digits: &str, factor: u64) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(factor)
 }
 
-/// Bytes in the largest unit that keeps them at 1 or above: `4 KiB`, `1.5 GiB`.
-pub(crate) fn show_bytes(bytes: u64) -> String {
+/// Formats a size in the largest binary unit that keeps the value at least 1: `4 KiB`, `1.5 GiB`.
+pub(crate) fn format_bytes(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let mut value = bytes as f64;
     let mut unit = 0;
@@ -54,8 +55,8 @@ pub(crate) fn show_bytes(bytes: u64) -> String {
     format!("{text} {}", UNITS.get(unit).copied().unwrap_or("EiB"))
 }
 
-/// Nanoseconds with at least three digits that count: `8.31 µs`, `146 µs`, `1.21 ms`.
-pub(crate) fn show_ns(ns: f64) -> String {
+/// Formats nanoseconds with three significant digits: `8.31 µs`, `146 µs`, `1.21 ms`.
+pub(crate) fn format_ns(ns: f64) -> String {
     let (value, unit) = match ns {
         _ if ns < 1e3 => return format!("{ns:.0} ns"),
         _ if ns < 999.5e3 => (ns / 1e3, "µs"),
@@ -69,12 +70,12 @@ pub(crate) fn show_ns(ns: f64) -> String {
     }
 }
 
-/// A whole number with its thousands apart: `1,104,233`.
-pub(crate) fn show_count(count: u64) -> String {
+/// Formats an integer with thousands separators: `1,104,233`.
+pub(crate) fn format_count(count: u64) -> String {
     let digits = count.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -82,8 +83,8 @@ pub(crate) fn show_count(count: u64) -> String {
     text
 }
 
-/// A rate in short: `985`, `812k`, `1.10M`.
-pub(crate) fn show_rate(rate: f64) -> String {
+/// Formats a rate compactly: `985`, `812k`, `1.10M`.
+pub(crate) fn format_rate(rate: f64) -> String {
     match rate {
         _ if rate < 9_999.5 => format!("{rate:.0}"),
         _ if rate < 999_500.0 => format!("{:.0}k", rate / 1e3),
@@ -116,21 +117,21 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_shown_with_units_that_fit() {
-        assert_eq!(show_bytes(0), "0 B");
-        assert_eq!(show_bytes(4096), "4 KiB");
-        assert_eq!(show_bytes(3 << 29), "1.5 GiB");
-        assert_eq!(show_ns(830.0), "830 ns");
-        assert_eq!(show_ns(8_310.0), "8.31 µs");
-        assert_eq!(show_ns(48_040.0), "48.0 µs");
-        assert_eq!(show_ns(146_400.0), "146 µs");
-        assert_eq!(show_ns(999_900.0), "1.00 ms");
-        assert_eq!(show_ns(2.5e9), "2.50 s");
-        assert_eq!(show_count(7), "7");
-        assert_eq!(show_count(1_104_233), "1,104,233");
-        assert_eq!(show_rate(985.0), "985");
-        assert_eq!(show_rate(812_345.0), "812k");
-        assert_eq!(show_rate(1_104_233.0), "1.10M");
+    fn numbers_are_formatted_with_scaled_units() {
+        assert_eq!(format_bytes(0), "0 B");
+        assert_eq!(format_bytes(4096), "4 KiB");
+        assert_eq!(format_bytes(3 << 29), "1.5 GiB");
+        assert_eq!(format_ns(830.0), "830 ns");
+        assert_eq!(format_ns(8_310.0), "8.31 µs");
+        assert_eq!(format_ns(48_040.0), "48.0 µs");
+        assert_eq!(format_ns(146_400.0), "146 µs");
+        assert_eq!(format_ns(999_900.0), "1.00 ms");
+        assert_eq!(format_ns(2.5e9), "2.50 s");
+        assert_eq!(format_count(7), "7");
+        assert_eq!(format_count(1_104_233), "1,104,233");
+        assert_eq!(format_rate(985.0), "985");
+        assert_eq!(format_rate(812_345.0), "812k");
+        assert_eq!(format_rate(1_104_233.0), "1.10M");
     }
 
     proptest::proptest! {

@@ -1,25 +1,25 @@
-//! `--watch`: a state is shown again and again.
+//! `--watch`: refreshes a command's output periodically.
 
 use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
 
-use crate::api::NodeArgs;
+use crate::api::ApiArgs;
 use crate::exit::Outcome;
-use crate::output::{self, Reader, readable};
+use crate::output::{self, PipeState, wrap_to_terminal};
 use crate::units::parse_duration;
 
 /// Moves to the upper left corner and clears the terminal (ECMA-48).
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
-/// Shortest pause between two looks: each asks the cluster.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// Minimum refresh interval, to limit API load.
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// For every command that shows a state.
+/// The `--watch` option of list and show commands.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct WatchArgs {
-    /// Show it again and again, each second or as often as is said
+    /// Refresh the output at this interval (1s if no value is given)
     #[arg(
         long,
         value_name = "TIME",
@@ -31,27 +31,28 @@ pub(crate) struct WatchArgs {
     watch: Option<Duration>,
 }
 
-/// Options of commands that list what there is.
+/// Options shared by list commands.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ListArgs {
     #[command(flatten)]
     pub(crate) watch: WatchArgs,
     #[command(flatten)]
-    pub(crate) node: NodeArgs,
+    pub(crate) node: ApiArgs,
 }
 
 impl WatchArgs {
-    /// Again and again.
-    pub(crate) fn each(pause: Duration) -> Self {
-        Self { watch: Some(pause) }
+    /// Returns options equivalent to `--watch=interval`.
+    pub(crate) fn every(interval: Duration) -> Self {
+        Self { watch: Some(interval) }
     }
 
-    /// Prints what `look` returns, once or until nobody reads it.
-    pub(crate) fn show(&self, look: impl Fn() -> Outcome<String>) -> Outcome {
-        let Some(pause) = self.watch else { return output::print(&readable(look()?)) };
-        let before = if std::io::stdout().is_terminal() { CLEAR } else { "" };
-        while output::print_to(&format!("{before}{}", readable(look()?)))? == Reader::There {
-            std::thread::sleep(pause.max(PAUSE_MIN));
+    /// Prints the output of `render`, once or, with `--watch`, until stdout is closed.
+    pub(crate) fn show(&self, render: impl Fn() -> Outcome<String>) -> Outcome {
+        let Some(interval) = self.watch else { return output::print(&wrap_to_terminal(render()?)) };
+        let prefix = if std::io::stdout().is_terminal() { CLEAR } else { "" };
+        while output::print_streaming(&format!("{prefix}{}", wrap_to_terminal(render()?)))? == PipeState::Open
+        {
+            std::thread::sleep(interval.max(INTERVAL_MIN));
         }
         Ok(())
     }

@@ -1,53 +1,54 @@
-//! Names for clusters. `tests/tests/cluster` asks one by its name.
+//! Tests of `ashlar context`. Contexts with a live cluster are tested in `tests/tests/cluster`.
 
-mod rig;
+mod fixture;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixListener;
 use std::process::Command;
 
-use rig::{ashlar, fail, succeed};
+use fixture::{ashlar, fail, succeed};
 
 #[test]
-fn contexts_are_added_used_and_forgotten() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let place = |name: &str| folder.path().join(name);
-    let of = |words: &[&str]| -> Command {
+fn contexts_are_added_used_and_removed() {
+    let directory = tempfile::tempdir().expect("create temp directory");
+    let path = |name: &str| directory.path().join(name);
+    let cli = |args: &[&str]| -> Command {
         let mut command = ashlar();
-        command.args(words).env("XDG_CONFIG_HOME", place("config"));
+        command.args(args).env("XDG_CONFIG_HOME", path("config"));
         command.env_remove("ASHLAR_API").env_remove("ASHLAR_CONTEXT");
         command
     };
-    let text = |name: &str| place(name).to_str().expect("text").to_owned();
-    let credential = r#"{"addresses":["10.0.0.1:4421"],"authority":"","certificate":"","key":"k"}"#;
-    fs::write(place("credential"), credential).expect("it is written");
-    fs::write(place("other"), "{}").expect("it is written");
-    let _socket = UnixListener::bind(place("socket")).expect("it is free");
+    let path_string = |name: &str| path(name).to_str().expect("valid UTF-8 string").to_owned();
+    let credential = r#"{"addresses":["10.0.0.1:4421"],"ca_certificate":"","certificate":"","key":"k"}"#;
+    fs::write(path("credential"), credential).expect("write file");
+    fs::write(path("other"), "{}").expect("write file");
+    let _socket = UnixListener::bind(path("socket")).expect("bind socket");
 
-    assert_eq!(succeed(&mut of(&["context", "list"])).lines().count(), 1);
-    succeed(&mut of(&["context", "add", "prod", &text("credential")]));
-    succeed(&mut of(&["context", "add", "lab", &text("socket")]));
-    let mode = fs::metadata(place("config/ashlar/contexts/prod")).expect("it is there").permissions().mode();
-    assert_eq!(mode & 0o777, 0o600, "it has a key");
-    fail(&mut of(&["context", "add", "prod", &text("credential")]), 4);
-    fail(&mut of(&["context", "add", "../prod", &text("credential")]), 2);
-    fail(&mut of(&["context", "add", "bad", &text("other")]), 2);
-    fail(&mut of(&["context", "add", "bad", &text("nothing")]), 3);
-    succeed(&mut of(&["context", "use", "prod"]));
-    let shown = succeed(&mut of(&["context", "list"]));
-    let lines: Vec<Vec<&str>> = shown.lines().skip(1).map(|line| line.split_whitespace().collect()).collect();
-    assert_eq!(lines, [vec!["lab", text("socket").as_str()], vec!["prod", "yes", "10.0.0.1:4421"]]);
+    assert_eq!(succeed(&mut cli(&["context", "list"])).lines().count(), 1);
+    succeed(&mut cli(&["context", "add", "prod", &path_string("credential")]));
+    succeed(&mut cli(&["context", "add", "lab", &path_string("socket")]));
+    let mode = fs::metadata(path("config/ashlar/contexts/prod")).expect("file exists").permissions().mode();
+    assert_eq!(mode & 0o777, 0o600, "the file contains a private key");
+    fail(&mut cli(&["context", "add", "prod", &path_string("credential")]), 4);
+    fail(&mut cli(&["context", "add", "../prod", &path_string("credential")]), 2);
+    fail(&mut cli(&["context", "add", "bad", &path_string("other")]), 2);
+    fail(&mut cli(&["context", "add", "bad", &path_string("nothing")]), 3);
+    succeed(&mut cli(&["context", "use", "prod"]));
+    let rendered = succeed(&mut cli(&["context", "list"]));
+    let lines: Vec<Vec<&str>> =
+        rendered.lines().skip(1).map(|line| line.split_whitespace().collect()).collect();
+    assert_eq!(lines, [vec!["lab", path_string("socket").as_str()], vec!["prod", "yes", "10.0.0.1:4421"]]);
 
-    // The credential is used, which has no authority, and not the node on this machine.
-    let refused = fail(&mut of(&["volume", "list"]), 6);
-    assert!(refused.contains("contexts/prod"), "{refused}");
-    let refused = fail(of(&["volume", "list"]).env("ASHLAR_API", place("gone")), 6);
-    assert!(refused.contains("gone"), "{refused}");
-    fail(&mut of(&["volume", "list", "--context", "nobody"]), 3);
-    let both = of(&["volume", "list", "--context", "lab", "--api", "x"]).output().expect("it runs");
+    // The context's credential is used instead of the local node, and fails because it has no CA certificate.
+    let error = fail(&mut cli(&["volume", "list"]), 6);
+    assert!(error.contains("contexts/prod"), "{error}");
+    let error = fail(cli(&["volume", "list"]).env("ASHLAR_API", path("gone")), 6);
+    assert!(error.contains("gone"), "{error}");
+    fail(&mut cli(&["volume", "list", "--context", "missing"]), 3);
+    let both = cli(&["volume", "list", "--context", "lab", "--api", "x"]).output().expect("run ashlar");
     assert_eq!(both.status.code(), Some(2));
-    succeed(&mut of(&["context", "remove", "prod"]));
-    assert!(fail(&mut of(&["volume", "list"]), 6).contains("/var/lib/ashlar/api.sock"));
-    fail(&mut of(&["context", "use", "prod"]), 3);
+    succeed(&mut cli(&["context", "remove", "prod"]));
+    assert!(fail(&mut cli(&["volume", "list"]), 6).contains("/var/lib/ashlar/api.sock"));
+    fail(&mut cli(&["context", "use", "prod"]), 3);
 }

@@ -1,10 +1,10 @@
-//! `ashlar perf` against a target.
+//! Tests of `ashlar perf` against an in-process target.
 
-mod rig;
+mod fixture;
 
 use ashlar_target::backends::BackendSource;
 use ashlar_target::inventory::LbaSize;
-use rig::{BYTES, Rig, memory};
+use fixture::{BYTES, Fixture, memory};
 use serde_json::Value;
 
 fn null() -> BackendSource {
@@ -17,8 +17,8 @@ fn number(report: &Value, pointer: &str) -> f64 {
 
 #[test]
 fn every_queue_is_driven_and_reported() {
-    let rig = Rig::start(null(), LbaSize::B4096);
-    let report = rig.json(
+    let fixture = Fixture::start(null(), LbaSize::B4096);
+    let report = fixture.json(
         "perf --time 500ms --warmup 100ms --cores 2 --rw mixed --read-percent 70 \
          --group few:queues=3,depth=4 --group many:queues=1,depth=64,size=16k",
     );
@@ -34,16 +34,16 @@ fn every_queue_is_driven_and_reported() {
     }
     let reads = number(&report, "/total/read/ops");
     let share = reads / number(&report, "/total/all/ops");
-    assert!((0.5..0.9).contains(&share), "70% reads were asked for, {share} came");
+    assert!((0.5..0.9).contains(&share), "expected 70% reads, got {share}");
     assert_eq!(report["cores"].as_array().map(Vec::len), Some(2));
     assert_eq!(report["target"]["namespace_bytes"], BYTES);
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
 fn writes_sequential_with_digests_and_flow_control() {
-    let rig = Rig::start(memory(), LbaSize::B512);
-    let report = rig.json(
+    let fixture = Fixture::start(memory(), LbaSize::B512);
+    let report = fixture.json(
         "perf --rw write --pattern sequential --size 128k --depth 8 --queues 2 --time 300ms --warmup 0s \
          --header-digest --data-digest --sq-flow-control on",
     );
@@ -51,38 +51,38 @@ fn writes_sequential_with_digests_and_flow_control() {
     assert_eq!(report["target"]["sq_flow_control"], true);
     assert_eq!(report["target"]["data_digest"], true);
     assert_eq!(report["target"]["block_bytes"], 512);
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn a_rate_is_kept() {
-    let rig = Rig::start(null(), LbaSize::B4096);
-    let report = rig.json("perf --rate 2000 --depth 16 --queues 2 --time 1s --warmup 200ms");
+fn rate_limit_is_enforced() {
+    let fixture = Fixture::start(null(), LbaSize::B4096);
+    let report = fixture.json("perf --rate 2000 --depth 16 --queues 2 --time 1s --warmup 200ms");
     let iops = number(&report, "/total/all/iops");
-    // A machine under load may do less, none may do more.
+    // A loaded machine may fall below the limit, so only the upper bound is tight.
     assert!(iops > 0.0 && iops <= 2_100.0, "{iops}");
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
 fn the_table_fits_a_terminal() {
-    let rig = Rig::start(null(), LbaSize::B4096);
-    let table = rig.ok("perf --time 200ms --warmup 0s");
+    let fixture = Fixture::start(null(), LbaSize::B4096);
+    let table = fixture.ok("perf --time 200ms --warmup 0s");
     assert!(table.contains("p99.99") && table.contains("IOPS"), "{table}");
     assert!(table.lines().all(|line| line.chars().count() <= 80), "{table}");
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
-fn what_cannot_be_measured_is_refused_with_its_exit_code() {
-    let rig = Rig::start(null(), LbaSize::B4096);
-    rig.fails("perf --size 1000", 2);
-    rig.fails("perf --size 512", 2);
-    rig.fails("perf --offset 64m", 2);
-    rig.fails("perf --group a:depth=1 --group a:depth=2", 2);
-    assert!(rig.fails("perf --nsid 7", 3).contains("nvme list"));
-    rig.fails("perf --subsystem nqn.2026-01.io.ashlar:nobody", 3);
-    assert!(rig.fails("perf --volume db", 2).contains("leave one of them out"));
-    assert!(rig.fails(&format!("perf --subsystem {}", rig::PRIVATE), 5).contains("--host-nqn"));
-    rig.stop();
+fn invalid_workloads_fail_with_matching_exit_codes() {
+    let fixture = Fixture::start(null(), LbaSize::B4096);
+    fixture.fails("perf --size 1000", 2);
+    fixture.fails("perf --size 512", 2);
+    fixture.fails("perf --offset 64m", 2);
+    fixture.fails("perf --group a:depth=1 --group a:depth=2", 2);
+    assert!(fixture.fails("perf --nsid 7", 3).contains("nvme list"));
+    fixture.fails("perf --subsystem nqn.2026-01.io.ashlar:missing", 3);
+    assert!(fixture.fails("perf --volume db", 2).contains("mutually exclusive"));
+    assert!(fixture.fails(&format!("perf --subsystem {}", fixture::PRIVATE), 5).contains("--host-nqn"));
+    fixture.stop();
 }

@@ -1,17 +1,17 @@
-//! What needs no target: help, version, completion, man pages, usage.
+//! Tests of help, version, completion, man pages and usage errors.
 
-mod rig;
+mod fixture;
 
-use rig::{ashlar, succeed};
+use fixture::{ashlar, succeed};
 
 #[test]
-fn the_version_is_the_packages() {
+fn version_matches_package() {
     let text = succeed(ashlar().arg("--version"));
     assert_eq!(text.trim(), format!("ashlar {}", env!("CARGO_PKG_VERSION")));
 }
 
 #[test]
-fn completion_scripts_know_the_commands() {
+fn completion_scripts_include_subcommands() {
     for shell in ["bash", "zsh", "fish"] {
         let script = succeed(ashlar().args(["completion", shell]));
         assert!(script.contains("perf") && script.contains("discover"), "{shell}");
@@ -19,32 +19,32 @@ fn completion_scripts_know_the_commands() {
 }
 
 #[test]
-fn there_is_a_man_page_per_command() {
-    let folder = tempfile::tempdir().expect("a folder");
-    succeed(ashlar().arg("man").arg(folder.path()));
+fn man_writes_one_page_per_command() {
+    let directory = tempfile::tempdir().expect("create temp directory");
+    succeed(ashlar().arg("man").arg(directory.path()));
     for page in
         ["ashlar.1", "ashlar-perf.1", "ashlar-io-verify.1", "ashlar-nvme-log.1", "ashlar-device-check.1"]
     {
-        assert!(folder.path().join(page).exists(), "{page}");
+        assert!(directory.path().join(page).exists(), "{page}");
     }
 }
 
 #[test]
-fn a_wrong_command_line_is_usage() {
-    for words in [&["perf"][..], &["perf", "--rw", "sideways"], &["fly"], &[]] {
-        let output = ashlar().args(words).output().expect("runs");
-        assert_eq!(output.status.code(), Some(2), "{words:?}");
+fn invalid_arguments_are_usage_errors() {
+    for args in [&["perf"][..], &["perf", "--rw", "sideways"], &["fly"], &[]] {
+        let output = ashlar().args(args).output().expect("run ashlar");
+        assert_eq!(output.status.code(), Some(2), "{args:?}");
     }
 }
 
 #[test]
-fn a_name_that_is_no_nqn_is_usage() {
-    let error = rig::fail(ashlar().args(["perf", "--subsystem", "my-volume"]), 2);
+fn invalid_nqn_is_usage_error() {
+    let error = fixture::fail(ashlar().args(["perf", "--subsystem", "my-volume"]), 2);
     assert!(error.contains("nqn."), "{error}");
 }
 
 #[test]
-fn exit_codes_are_told_by_help() {
+fn help_lists_exit_codes() {
     let help = succeed(ashlar().arg("--help"));
     assert!(help.contains("6 unavailable"), "{help}");
 }

@@ -1,117 +1,117 @@
-//! A member that is reached elsewhere than before says so: others look for it where it was, and so it does not hear
-//! who leads.
+//! Announces this member's address after it changes. Peers keep sending to the old address, so the member cannot learn
+//! the leader and must try each peer.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use ashlar_control::ids::MemberId;
-use ashlar_control::member::Identity;
+use ashlar_control::raft::Identity;
 use ashlar_control::{Command, Entry};
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
-use ashlar_proto::control::v1::{GreetRequest, ProposeRequest};
+use ashlar_proto::control::v1::{ProbeRequest, ProposeRequest};
 
 use crate::clock::now_ms;
 use crate::plane::ControlPlane;
-use crate::seat::Seat;
+use crate::raft_driver::RaftHandle;
 
-/// Pause between looks.
-const AGAIN: Duration = Duration::from_secs(1);
+/// Interval between address checks.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Looks in a row at which the member hears of no leader before it says where it is: what it knows itself may be out of
-/// date. Others may have heard of a place where it was meanwhile, and look for it there.
-const UNLED_MAX: u32 = 5;
+/// Number of consecutive leaderless polls after which the address is announced anyway. The local state may be stale,
+/// and peers may have recorded a different address.
+const LEADERLESS_POLLS_MAX: u32 = 5;
 
-/// How often who is at the place before is asked.
-const ASKED: u32 = 3;
+/// Number of times to probe the previous address.
+const PROBE_ATTEMPTS: u32 = 3;
 
-/// How long it may take to answer.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+/// Timeout for one probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a member knows of who is where.
-struct Known {
-    own: String,
+/// Member addresses according to the local state.
+struct MemberAddresses {
+    local: String,
     others: Vec<String>,
-    is_led: bool,
+    has_leader: bool,
 }
 
-async fn look(seat: &Seat, own: MemberId) -> Option<Option<Known>> {
-    let known = seat.look(move |member| {
-        let is_led = member.standing().leader.is_some();
+async fn read_addresses(raft: &RaftHandle, local: MemberId) -> Option<Option<MemberAddresses>> {
+    let known = raft.read_local(move |member| {
+        let has_leader = member.status().leader.is_some();
         let all = member.state().members.iter();
         let mut all: BTreeMap<_, _> = all.map(|(id, member)| (*id, member.address.clone())).collect();
-        all.remove(&own).map(|own| Known { own, others: all.into_values().collect(), is_led })
+        all.remove(&local).map(|local| MemberAddresses {
+            local,
+            others: all.into_values().collect(),
+            has_leader,
+        })
     });
     known.await.ok()
 }
 
-/// Has the others know where this member is, whichever of them leads.
-pub(crate) async fn keep(plane: Weak<ControlPlane>) {
-    let mut unled = 0;
+/// Keeps this member's registered address up to date until the member stops.
+pub(crate) async fn run(plane: Weak<ControlPlane>) {
+    let mut leaderless_polls = 0;
     loop {
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let Some(plane) = plane.upgrade() else { return };
-        let (Some(identity), Ok(seat)) = (plane.identity(), plane.seat()) else { return };
-        let known = match look(&seat, identity.id).await {
+        let (Some(identity), Ok(raft)) = (plane.identity(), plane.raft()) else { return };
+        let known = match read_addresses(&raft, identity.id).await {
             Some(Some(known)) => known,
-            // It has yet to hear that it was added.
+            // The member has not applied its own addition yet.
             Some(None) => continue,
             None => return,
         };
-        if known.own == plane.address() {
-            unled = if known.is_led { 0 } else { unled + 1 };
-            if unled < UNLED_MAX {
+        if known.local == plane.address() {
+            leaderless_polls = if known.has_leader { 0 } else { leaderless_polls + 1 };
+            if leaderless_polls < LEADERLESS_POLLS_MAX {
                 continue;
             }
-            unled = 0;
-        } else if is_elsewhere(&plane, identity, &known.own).await {
-            drop(seat);
-            plane.end_copy(&known.own).await;
+            leaderless_polls = 0;
+        } else if has_duplicate(&plane, identity, &known.local).await {
+            drop(raft);
+            plane.stop_duplicate(&known.local).await;
             return;
         } else {
-            tracing::info!(
-                before = known.own,
-                now = plane.address(),
-                "this member is reached elsewhere than before"
-            );
+            tracing::info!(previous = known.local, current = plane.address(), "member address has changed");
         }
-        say(&plane, &seat, identity, known.others).await;
+        announce(&plane, &raft, identity, known.others).await;
     }
 }
 
-/// Whether another process is this member, at the place before: its folder was copied. It may be slow, or just be
-/// starting.
-async fn is_elsewhere(plane: &ControlPlane, identity: Identity, before: &str) -> bool {
-    for _ in 1..ASKED {
-        if answers_elsewhere(plane, identity, before).await {
+/// Returns whether another process with this identity runs at the previous address, which means that the control
+/// directory was copied. Probes repeatedly in case that process is slow or still starting.
+async fn has_duplicate(plane: &ControlPlane, identity: Identity, previous_address: &str) -> bool {
+    for _ in 1..PROBE_ATTEMPTS {
+        if probe_duplicate(plane, identity, previous_address).await {
             return true;
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    answers_elsewhere(plane, identity, before).await
+    probe_duplicate(plane, identity, previous_address).await
 }
 
-async fn answers_elsewhere(plane: &ControlPlane, identity: Identity, before: &str) -> bool {
-    let Some(channel) = plane.channel(before) else { return false };
+async fn probe_duplicate(plane: &ControlPlane, identity: Identity, previous_address: &str) -> bool {
+    let Some(channel) = plane.channel(previous_address) else { return false };
     let mut client = MemberServiceClient::new(channel);
-    let greeted = tokio::time::timeout(ANSWER_MAX, client.greet(plane.passed_on(GreetRequest {}))).await;
-    let Ok(Ok(answer)) = greeted else { return false };
-    let answer = answer.into_inner();
-    answer.disk == identity.disk.0.as_bytes() && answer.process != plane.process.as_bytes()
+    let result = tokio::time::timeout(PROBE_TIMEOUT, client.probe(plane.peer_request(ProbeRequest {}))).await;
+    let Ok(Ok(response)) = result else { return false };
+    let response = response.into_inner();
+    response.disk == identity.disk.0.as_bytes() && response.process != plane.process.as_bytes()
 }
 
-async fn say(plane: &ControlPlane, seat: &Arc<Seat>, identity: Identity, others: Vec<String>) {
+async fn announce(plane: &ControlPlane, raft: &Arc<RaftHandle>, identity: Identity, others: Vec<String>) {
     let address = plane.address().to_owned();
     let command = Command::SetAddress { member: identity.id, disk: identity.disk, address };
     let entry = Entry { now_ms: now_ms(), request: None, command };
-    if seat.propose(entry.clone()).await.is_ok() {
+    if raft.propose(entry.clone()).await.is_ok() {
         return;
     }
     let Ok(entry) = entry.encode() else { return };
     for other in others {
         let Some(channel) = plane.channel(&other) else { continue };
         let mut client = MemberServiceClient::new(channel);
-        if client.propose(plane.passed_on(ProposeRequest { entry: entry.clone() })).await.is_ok() {
+        if client.propose(plane.peer_request(ProposeRequest { entry: entry.clone() })).await.is_ok() {
             return;
         }
     }

@@ -1,38 +1,38 @@
-//! Connections to other nodes are kept: to make one takes longer than most of what is asked over it.
+//! Caches gRPC channels to other nodes, because connecting takes longer than most calls.
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use tonic::transport::{Channel, Error};
 
-use crate::dial::Dialer;
+use crate::dialer::Dialer;
 
-/// Nodes to which connections are kept. If there are more, those that nobody needs any more must be among them.
-const KEPT_MAX: usize = 256;
+/// Maximum number of cached channels. The cache is cleared at the limit, which evicts stale addresses.
+const CHANNELS_MAX: usize = 256;
 
-/// See the module.
+/// gRPC channels by peer address.
 #[derive(Debug)]
-pub(crate) struct Channels {
+pub(crate) struct ChannelCache {
     dialer: Dialer,
-    kept: Mutex<BTreeMap<String, Channel>>,
+    channels: Mutex<BTreeMap<String, Channel>>,
 }
 
-impl Channels {
+impl ChannelCache {
     pub(crate) fn new(dialer: Dialer) -> Self {
-        Self { dialer, kept: Mutex::default() }
+        Self { dialer, channels: Mutex::default() }
     }
 
-    /// A connection to whoever has this address. It is made when something is asked over it, and again after it broke.
-    pub(crate) fn to(&self, address: &str) -> Result<Channel, Error> {
-        let mut kept = self.kept.lock();
-        if let Some(channel) = kept.get(address) {
+    /// Returns the channel for `address`. It connects on first use and reconnects after a failure.
+    pub(crate) fn get(&self, address: &str) -> Result<Channel, Error> {
+        let mut channels = self.channels.lock();
+        if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }
-        let channel = self.dialer.lazily(address)?;
-        if kept.len() >= KEPT_MAX {
-            kept.clear();
+        let channel = self.dialer.connect_lazy(address)?;
+        if channels.len() >= CHANNELS_MAX {
+            channels.clear();
         }
-        kept.insert(address.to_owned(), channel.clone());
+        channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
     }
 }

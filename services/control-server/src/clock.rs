@@ -1,81 +1,82 @@
-//! The cluster's time. What was decided at a time that is yet to come cannot be taken back (CONTROL C8): with one
-//! clock that is a year ahead, even for seconds, tokens would have expired before they are used, and answers be
-//! remembered for a year. So each member compares its clock with the others', and goes by the middle one.
+//! Cluster time: the median of the members' clocks.
+//!
+//! State machine time never goes backward (CONTROL C8). One command from a clock that is a year ahead would make new
+//! tokens expire immediately and stall request cache expiry for a year.
 
 use std::sync::Weak;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use ashlar_control::member::Identity;
+use ashlar_control::raft::Identity;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::plane::ControlPlane;
 
-/// The middle clock, as it was at the last comparison. For the whole process.
-static MIDDLE: Mutex<Option<Middle>> = Mutex::new(None);
+/// The latest sample of the median clock, shared by the whole process.
+static LAST_SAMPLE: Mutex<Option<ClockSample>> = Mutex::new(None);
 
-/// See [`MIDDLE`].
+/// The median cluster time, paired with a monotonic timestamp.
 #[derive(Debug, Clone, Copy)]
-struct Middle {
-    at: Instant,
+struct ClockSample {
+    sampled_at: Instant,
     time_ms: u64,
-    /// How far the machine's clock was ahead.
-    ahead_ms: i64,
+    /// How far the system clock was ahead of the median.
+    offset_ms: i64,
 }
 
-fn middle() -> MutexGuard<'static, Option<Middle>> {
-    MIDDLE.lock()
+fn last_sample() -> MutexGuard<'static, Option<ClockSample>> {
+    LAST_SAMPLE.lock()
 }
 
-/// Between two comparisons, and as long as few have answered.
-const AGAIN: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(500));
+/// Sampling intervals: normally, and while no majority responds.
+const SAMPLE_INTERVALS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(500));
 
-/// Clocks that are less apart are as good as each other.
-const APART_MS_MAX: i64 = 1000;
+/// Offsets below this are ignored.
+const SKEW_MS_MAX: i64 = 1000;
 
-/// Milliseconds since 1970-01-01 UTC by the machine's clock.
-pub(crate) fn own_ms() -> u64 {
+/// Returns the system time in milliseconds since the Unix epoch.
+pub(crate) fn system_time_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Milliseconds since 1970-01-01 UTC by the middle clock of the cluster. That the machine's clock is set in between
-/// changes nothing.
+/// Returns the cluster time in milliseconds since the Unix epoch. Steps of the system clock between samples do not
+/// affect it.
 pub(crate) fn now_ms() -> u64 {
-    let Some(Middle { at, time_ms, .. }) = *middle() else { return own_ms() };
-    time_ms.saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX))
+    let Some(ClockSample { sampled_at, time_ms, .. }) = *last_sample() else { return system_time_ms() };
+    time_ms.saturating_add(u64::try_from(sampled_at.elapsed().as_millis()).unwrap_or(u64::MAX))
 }
 
-/// How far this clock is ahead of the middle one, by how far others are ahead of this one. Of two the one behind
-/// counts.
-fn ahead_ms(others: impl IntoIterator<Item = i64>) -> i64 {
+/// Returns the local clock's offset from the median, given the peers' offsets from the local clock. Uses the lower
+/// median for an even count.
+fn offset_ms(others: impl IntoIterator<Item = i64>) -> i64 {
     let mut all: Vec<i64> = others.into_iter().chain([0]).collect();
     all.sort_unstable();
-    let middle = all.get((all.len() - 1) / 2).copied().unwrap_or(0);
-    if middle.abs() < APART_MS_MAX { 0 } else { middle.saturating_neg() }
+    let median = all.get((all.len() - 1) / 2).copied().unwrap_or(0);
+    if median.abs() < SKEW_MS_MAX { 0 } else { median.saturating_neg() }
 }
 
-/// Compares clocks as long as the node is this member.
-pub(crate) async fn keep(plane: Weak<ControlPlane>, own: Identity) {
-    while let Some(plane) = plane.upgrade().filter(|plane| plane.identity() == Some(own)) {
-        let members = plane.greet_members().await.unwrap_or_default();
-        let known = plane.look(|state| state.members.len()).await.unwrap_or_default();
+/// Samples the members' clocks for as long as the node has this identity.
+pub(crate) async fn run(plane: Weak<ControlPlane>, local: Identity) {
+    while let Some(plane) = plane.upgrade().filter(|plane| plane.identity() == Some(local)) {
+        let members = plane.probe_members().await.unwrap_or_default();
+        let member_count = plane.read_local(|state| state.members.len()).await.unwrap_or_default();
         drop(plane);
-        let others = members.iter().filter(|member| member.id != own.id.0);
-        let ahead = ahead_ms(others.map(|member| member.clock_ahead_ms));
-        let now = Middle {
-            at: Instant::now(),
-            time_ms: own_ms().saturating_add_signed(ahead.saturating_neg()),
-            ahead_ms: ahead,
+        let others = members.iter().filter(|member| member.id != local.id.0);
+        let offset = offset_ms(others.map(|member| member.clock_offset_ms));
+        let now = ClockSample {
+            sampled_at: Instant::now(),
+            time_ms: system_time_ms().saturating_add_signed(offset.saturating_neg()),
+            offset_ms: offset,
         };
-        let before = middle().replace(now).map_or(0, |before| before.ahead_ms);
-        if ahead != 0 && (ahead - before).abs() > APART_MS_MAX {
+        let before = last_sample().replace(now).map_or(0, |before| before.offset_ms);
+        if offset != 0 && (offset - before).abs() > SKEW_MS_MAX {
             tracing::error!(
-                ahead_s = ahead / 1000,
-                "this machine's clock is wrong: the cluster goes by those of others"
+                offset_s = offset / 1000,
+                "system clock is skewed; using the cluster's median time instead"
             );
         }
-        let is_settled = known > 0 && members.len() > known / 2;
-        tokio::time::sleep(if is_settled { AGAIN.0 } else { AGAIN.1 }).await;
+        let has_majority = member_count > 0 && members.len() > member_count / 2;
+        tokio::time::sleep(if has_majority { SAMPLE_INTERVALS.0 } else { SAMPLE_INTERVALS.1 }).await;
     }
 }
 
@@ -84,9 +85,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_clock_alone_decides_nothing() {
+    fn median_ignores_single_skewed_clock() {
         const YEAR: i64 = 365 * 24 * 3600 * 1000;
-        for (others, ahead) in [
+        for (others, offset) in [
             (vec![], 0),
             (vec![3, -2], 0),
             (vec![YEAR, 5], 0),
@@ -95,7 +96,7 @@ mod tests {
             (vec![-YEAR], YEAR),
             (vec![YEAR, YEAR + 2], -YEAR),
         ] {
-            assert_eq!(ahead_ms(others.clone()), ahead, "{others:?}");
+            assert_eq!(offset_ms(others.clone()), offset, "{others:?}");
         }
     }
 }

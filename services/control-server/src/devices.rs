@@ -1,4 +1,4 @@
-//! Devices that are to leave their pools: first others get what they hold (CONTROL C11).
+//! Device drain: moves replicas off a device before it is removed from its pool (CONTROL C11).
 
 use std::collections::BTreeSet;
 
@@ -11,44 +11,44 @@ use tonic::Status;
 use uuid::Uuid;
 
 use crate::plane::ControlPlane;
-use crate::rebuilding::{Leaving, check_room};
+use crate::rebuild::{DrainSet, check_drain_capacity};
 
-/// What is left on a device that is to leave its pool.
+/// Returns the progress of a device's removal, or `None` if it is not being drained.
 pub fn removal(state: &State, device: DeviceId) -> Option<DeviceRemoval> {
-    let replicas = state.devices.get(&device)?.leaving.clone()?;
-    let (replicas, replica_bytes) = Leaving { replicas, ..Leaving::default() }.left(state);
+    let replicas = state.devices.get(&device)?.draining.clone()?;
+    let (replicas, replica_bytes) = DrainSet { replicas, ..DrainSet::default() }.remaining(state);
     Some(DeviceRemoval { replicas, replica_bytes })
 }
 
 impl ControlPlane {
-    /// Nodes that the leader hears.
-    pub(crate) async fn living(&self) -> Result<BTreeSet<NodeId>, Status> {
-        let heard = self.nodes(false).await?.into_iter().filter(|node| !node.silent);
-        Ok(heard.filter_map(|node| Uuid::parse_str(&node.uid).ok().map(NodeId)).collect())
+    /// Returns the nodes that the leader can reach.
+    pub(crate) async fn live_nodes(&self) -> Result<BTreeSet<NodeId>, Status> {
+        let reachable = self.nodes(false).await?.into_iter().filter(|node| !node.unreachable);
+        Ok(reachable.filter_map(|node| Uuid::parse_str(&node.uid).ok().map(NodeId)).collect())
     }
 
-    /// Has these replicas, which are on a device, made elsewhere, so that it can leave its pool.
+    /// Starts moving the given replicas off a device.
     ///
     /// # Errors
-    /// There is no room for them, the device is not known, or no quorum answers.
-    pub async fn empty_device(&self, device: DeviceId, replicas: BTreeSet<ReplicaId>) -> Result<(), Status> {
-        let living = self.living().await?;
-        let leaving = Leaving { replicas: replicas.clone(), ..Leaving::default() };
-        let room = self.read(move |state| check_room(state, &living, &leaving)).await?;
-        room.map_err(|no_place| Reason::NoSpace.status(no_place.to_string()))?;
-        self.change_leaving(device, Some(replicas)).await
+    /// Fails if there is no capacity elsewhere, the device is unknown or there is no quorum.
+    pub async fn drain_device(&self, device: DeviceId, replicas: BTreeSet<ReplicaId>) -> Result<(), Status> {
+        let live_nodes = self.live_nodes().await?;
+        let draining = DrainSet { replicas: replicas.clone(), ..DrainSet::default() };
+        let capacity = self.read(move |state| check_drain_capacity(state, &live_nodes, &draining)).await?;
+        capacity.map_err(|error| Reason::NoSpace.status(error.to_string()))?;
+        self.set_device_drain(device, Some(replicas)).await
     }
 
-    /// Says which replicas have to leave a device, without looking for room; or that it stays.
+    /// Sets the replicas to move off a device without checking capacity. `None` cancels the drain.
     ///
     /// # Errors
-    /// The device is not known, or no quorum answers.
-    pub async fn change_leaving(
+    /// Fails if the device is unknown or there is no quorum.
+    pub async fn set_device_drain(
         &self,
         device: DeviceId,
         replicas: Option<BTreeSet<ReplicaId>>,
     ) -> Result<(), Status> {
-        let emptied = self.propose(Command::EmptyDevice { device, replicas }).await?;
-        emptied.map(drop).map_err(|refusal| Reason::NoSuchResource.status(refusal.to_string()))
+        let result = self.propose(Command::DrainDevice { device, replicas }).await?;
+        result.map(drop).map_err(|rejection| Reason::NoSuchResource.status(rejection.to_string()))
     }
 }

@@ -1,20 +1,21 @@
-//! What only the leader can do is passed on to it, once. Who asks while there is none waits for the next (CONTROL C9).
+//! Proposals, reads and leader forwarding. A request is forwarded at most one hop and waits for an election if there is
+//! no leader (CONTROL C9).
 
 use std::error::Error as _;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::apply::{Outcome, Refusal};
-use ashlar_control::command::Request as Asked;
+use ashlar_control::apply::{Outcome, Rejection};
+use ashlar_control::command::RequestKey;
 use ashlar_control::ids::MemberId;
-use ashlar_control::member::{Identity, NotChanged};
-use ashlar_control::state::{Moment, State};
+use ashlar_control::raft::{Identity, MemberChangeError};
+use ashlar_control::state::{Revision, State};
 use ashlar_control::{Command, Entry};
-use ashlar_proto::cause;
 use ashlar_proto::control::v1::ProposeRequest;
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
 use ashlar_proto::reason::Reason;
+use ashlar_proto::root_cause;
 use ashlar_telemetry::SpanKind;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -24,139 +25,140 @@ use tonic::{Code, Request, Status};
 use uuid::Uuid;
 
 use crate::clock::now_ms;
-use crate::plane::{ControlPlane, NoMember};
-use crate::seat::{AskError, Seat};
+use crate::plane::{ControlPlane, MemberUnavailable};
+use crate::raft_driver::{RaftError, RaftHandle};
 
-/// Says that a request comes from a member, and from which. Where nodes take part that show no certificate, it is what
-/// keeps strangers out (CONTROL C13).
-pub const MEMBER: &str = "ashlar-member";
+/// The gRPC metadata key that identifies the calling member (CONTROL C13).
+pub const MEMBER_HEADER: &str = "ashlar-member";
 
-/// How long a request waits for a leader. The next one is there within 2 s, if a quorum is.
-pub(crate) const LEADER_MAX: Duration = Duration::from_secs(8);
+/// How long a request waits for a leader. With a quorum, an election normally completes within 2 s.
+pub(crate) const LEADER_WAIT_MAX: Duration = Duration::from_secs(8);
 
-/// Pause before a leader is asked again.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Delay before retrying a request to the leader.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Where the leader is.
+/// A handle to the local or remote leader.
 pub(crate) enum Leader {
-    Here(Arc<Seat>),
-    There(MemberId, Channel),
+    Local(Arc<RaftHandle>),
+    Remote(MemberId, Channel),
 }
 
-/// What is done there.
-pub(crate) type Work<T> = Pin<Box<dyn Future<Output = Result<T, Status>> + Send>>;
+/// A call in progress on the leader.
+pub(crate) type LeaderCall<T> = Pin<Box<dyn Future<Output = Result<T, Status>> + Send>>;
 
-/// A refusal after which the same can be asked again.
-pub(crate) fn no_leader(why: impl Into<String>) -> Status {
-    Reason::NoLeader.status(why)
+/// Builds a retryable `NoLeader` status.
+pub(crate) fn no_leader(reason: impl Into<String>) -> Status {
+    Reason::NoLeader.status(reason)
 }
 
-/// The leader has changed or is about to, or the connection to it broke: whoever is at its other end gives no source.
-fn is_passing(status: &Status) -> bool {
+/// Returns whether an error is due to a leader change or a transport failure. Only transport errors have a source.
+fn is_transient(status: &Status) -> bool {
     status.code() == Code::Unavailable || status.source().is_some()
 }
 
-/// Says no in terms of the API.
-pub(crate) fn refusal(error: AskError) -> Status {
+/// Converts a Raft driver error to a gRPC status.
+pub(crate) fn raft_error_status(error: RaftError) -> Status {
     let text = error.to_string();
     match error {
-        AskError::NotLeader { .. } | AskError::Busy(_) | AskError::Unknown => no_leader(text),
-        AskError::Ended => Reason::NotReady.status(text),
-        AskError::NotChanged(NotChanged::Quorum { .. }) => Reason::QuorumLost.status(text),
-        AskError::NotChanged(_) => Reason::InvalidField.status(text),
+        RaftError::NotLeader { .. } | RaftError::Busy(_) | RaftError::OutcomeUnknown => no_leader(text),
+        RaftError::Stopped => Reason::NotReady.status(text),
+        RaftError::MemberChange(MemberChangeError::WouldLoseQuorum { .. }) => Reason::QuorumLost.status(text),
+        RaftError::MemberChange(_) => Reason::InvalidField.status(text),
     }
 }
 
-/// A request as a member passes it on.
-pub(crate) fn passed_on<T>(member: Option<Identity>, message: T) -> Request<T> {
+/// Builds a request that carries the member's identity and the trace context.
+pub(crate) fn peer_request<T>(member: Option<Identity>, message: T) -> Request<T> {
     let mut request = Request::new(message);
     ashlar_proto::trace::inject(request.metadata_mut());
     let name = |Identity { cluster, id, disk, .. }: Identity| format!("{cluster}/{id}/{disk}").parse().ok();
     if let Some(name) = member.and_then(name) {
-        request.metadata_mut().insert(MEMBER, name);
+        request.metadata_mut().insert(MEMBER_HEADER, name);
     }
     request
 }
 
-/// Has the members agree on a command, and applies it.
-pub(crate) async fn agree(seat: &Seat, entry: Entry) -> Result<Result<Outcome, Refusal>, Status> {
-    let work = async { seat.propose(entry).await.map_err(refusal) };
-    let error = |agreed: &Result<_, Status>| agreed.as_ref().err().map(|status| status.message().to_owned());
-    ashlar_telemetry::in_span("raft: agree and apply", SpanKind::Internal, work, error).await
+/// Proposes an entry on the local leader and waits until it is applied.
+pub(crate) async fn commit(raft: &RaftHandle, entry: Entry) -> Result<Result<Outcome, Rejection>, Status> {
+    let work = async { raft.propose(entry).await.map_err(raft_error_status) };
+    let error = |result: &Result<_, Status>| result.as_ref().err().map(|status| status.message().to_owned());
+    ashlar_telemetry::in_span("raft: commit and apply", SpanKind::Internal, work, error).await
 }
 
 impl ControlPlane {
-    /// A request as members pass it on.
-    pub fn passed_on<T>(&self, message: T) -> Request<T> {
-        passed_on(self.identity(), message)
+    /// Builds a request to a peer, carrying this member's identity and the trace context.
+    pub fn peer_request<T>(&self, message: T) -> Request<T> {
+        peer_request(self.identity(), message)
     }
 
-    /// A member of this cluster has passed it on.
-    pub async fn is_passed_on(&self, metadata: &MetadataMap) -> bool {
-        let named = metadata.get(MEMBER).and_then(|value| value.to_str().ok()).map(str::to_owned);
-        let (Some(named), Ok(seat)) = (named, self.seat()) else { return false };
-        let is_member = seat.look(move |member| {
+    /// Returns whether the request metadata names a current member of this cluster.
+    pub async fn is_from_member(&self, metadata: &MetadataMap) -> bool {
+        let claimed = metadata.get(MEMBER_HEADER).and_then(|value| value.to_str().ok()).map(str::to_owned);
+        let (Some(claimed), Ok(raft)) = (claimed, self.raft()) else { return false };
+        let is_member = raft.read_local(move |member| {
             let cluster = member.identity().cluster;
             let mut members = member.state().members.iter();
-            members.any(|(id, known)| format!("{cluster}/{id}/{}", known.disk) == named)
+            members.any(|(id, known)| format!("{cluster}/{id}/{}", known.disk) == claimed)
         });
         is_member.await.unwrap_or(false)
     }
 
     /// Waits for a leader.
-    pub(crate) async fn leader(&self, until: Instant, is_passed_on: bool) -> Result<Leader, Status> {
-        let seat = self.member()?;
-        let leader = seat.leader(until).await.map_err(refusal)?;
+    pub(crate) async fn leader(&self, deadline: Instant, is_forwarded: bool) -> Result<Leader, Status> {
+        let raft = self.member()?;
+        let leader = raft.leader(deadline).await.map_err(raft_error_status)?;
         let leader = leader.ok_or_else(|| {
             no_leader(
-                "the control plane has no leader: `ashlar cluster status` shows which members are missing",
+                "the control plane has no leader; run `ashlar cluster status` to see which members are unreachable",
             )
         })?;
-        let known = seat.look(move |member| {
+        let known = raft.read_local(move |member| {
             let address = member.state().members.get(&leader).map(|member| member.address.clone());
             (member.identity().id, address)
         });
-        let (own, address) = known.await.map_err(refusal)?;
-        if own == leader {
-            return Ok(Leader::Here(seat));
+        let (local, address) = known.await.map_err(raft_error_status)?;
+        if local == leader {
+            return Ok(Leader::Local(raft));
         }
-        if is_passed_on {
-            return Err(no_leader("the leader of the control plane has just changed"));
+        if is_forwarded {
+            return Err(no_leader("the control plane leader has changed; try again"));
         }
         let address = address
-            .ok_or_else(|| no_leader(format!("member {leader} leads, and its address is not known")))?;
-        let channel = self.channels.to(&address).map_err(|error| no_leader(cause(&error)))?;
-        Ok(Leader::There(leader, channel))
+            .ok_or_else(|| no_leader(format!("address of the leader (member {leader}) is unknown")))?;
+        let channel = self.channels.get(&address).map_err(|error| no_leader(root_cause(&error)))?;
+        Ok(Leader::Remote(leader, channel))
     }
 
-    /// Has the leader do something that can be done twice; again if it changes meanwhile.
-    pub(crate) async fn at_leader<T>(
+    /// Runs an idempotent call on the leader, retrying across leader changes.
+    pub(crate) async fn call_leader<T>(
         &self,
-        is_passed_on: bool,
-        work: impl Fn(Leader) -> Work<T> + Send + Sync,
+        is_forwarded: bool,
+        work: impl Fn(Leader) -> LeaderCall<T> + Send + Sync,
     ) -> Result<T, Status> {
-        let until = Instant::now() + LEADER_MAX;
+        let deadline = Instant::now() + LEADER_WAIT_MAX;
         loop {
-            let outcome = match self.leader(until, is_passed_on).await {
-                Ok(Leader::There(leader, channel)) => {
-                    // One whose disk hangs keeps the connection, and answers nothing.
-                    let seat = self.member()?;
+            let outcome = match self.leader(deadline, is_forwarded).await {
+                Ok(Leader::Remote(leader, channel)) => {
+                    // A leader with a stalled disk keeps the connection open but never responds.
+                    let raft = self.member()?;
                     tokio::select! {
-                        outcome = work(Leader::There(leader, channel)) => outcome,
-                        () = seat.is_led_no_more(leader) => Err(no_leader(format!("member {leader} leads no more"))),
+                        outcome = work(Leader::Remote(leader, channel)) => outcome,
+                        () = raft.wait_for_leader_change(leader) => {
+                            Err(no_leader(format!("member {leader} is no longer the leader")))
+                        }
                     }
                 }
-                Ok(here) => work(here).await,
+                Ok(local_leader) => work(local_leader).await,
                 Err(status) => Err(status),
             };
             match outcome {
-                Err(status) if is_passing(&status) && !is_passed_on && Instant::now() < until => {
-                    tokio::time::sleep(PAUSE).await;
+                Err(status) if is_transient(&status) && !is_forwarded && Instant::now() < deadline => {
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
-                // The connection's own words say only that.
-                Err(status) if is_passing(&status) && Reason::of(&status).is_none() => {
+                // Add context to bare transport errors.
+                Err(status) if is_transient(&status) && Reason::from_status(&status).is_none() => {
                     return Err(no_leader(format!(
-                        "the control plane's leader is not reached: {}",
+                        "failed to reach the control plane leader: {}",
                         status.message()
                     )));
                 }
@@ -165,28 +167,30 @@ impl ControlPlane {
         }
     }
 
-    /// Has a command agreed on and applied, exactly once. Says what came of it.
+    /// Commits a command through the leader and returns its result. Internal retries never repeat its effect.
     ///
     /// # Errors
-    /// The node is in no cluster, or nobody leads it.
-    pub async fn propose(&self, command: Command) -> Result<Result<Outcome, Refusal>, Status> {
-        self.check_level(&command).await?;
-        let caller = self.member()?.look(|member| member.identity().id).await.map_err(refusal)?;
+    /// Fails if the node is not in a cluster or there is no leader.
+    pub async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, Status> {
+        self.check_feature_level(&command).await?;
+        let caller =
+            self.member()?.read_local(|member| member.identity().id).await.map_err(raft_error_status)?;
         let id = Uuid::new_v4().to_string();
-        let asked = Asked { caller: format!("member {caller}"), method: "Propose".to_owned(), id, body: 0 };
-        let request = (!command.is_repeatable()).then_some(asked);
+        let key =
+            RequestKey { caller: format!("member {caller}"), method: "Propose".to_owned(), id, body_hash: 0 };
+        let request = (!command.is_idempotent()).then_some(key);
         let entry = Entry { now_ms: now_ms(), request, command };
-        self.at_leader(false, |leader| {
+        self.call_leader(false, |leader| {
             let entry = entry.clone();
-            let request = entry.encode().map(|entry| self.passed_on(ProposeRequest { entry }));
+            let request = entry.encode().map(|entry| self.peer_request(ProposeRequest { entry }));
             Box::pin(async move {
-                let unreadable = |error: serde_json::Error| Status::internal(error.to_string());
+                let codec_error = |error: serde_json::Error| Status::internal(error.to_string());
                 match leader {
-                    Leader::Here(seat) => agree(&seat, entry).await,
-                    Leader::There(_, channel) => {
-                        let answer =
-                            MemberServiceClient::new(channel).propose(request.map_err(unreadable)?).await?;
-                        serde_json::from_slice(&answer.get_ref().answer).map_err(unreadable)
+                    Leader::Local(raft) => commit(&raft, entry).await,
+                    Leader::Remote(_, channel) => {
+                        let response =
+                            MemberServiceClient::new(channel).propose(request.map_err(codec_error)?).await?;
+                        serde_json::from_slice(&response.get_ref().result).map_err(codec_error)
                     }
                 }
             })
@@ -194,60 +198,61 @@ impl ControlPlane {
         .await
     }
 
-    /// Looks at a state that has everything that was ever answered.
+    /// Performs a linearizable read of the state.
     ///
     /// # Errors
-    /// The node is in no cluster, or no quorum answers.
+    /// Fails if the node is not in a cluster or there is no quorum.
     pub async fn read<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&State) -> T + Send + 'static,
+        query: impl FnOnce(&State) -> T + Send + 'static,
     ) -> Result<T, Status> {
-        self.member()?.read(|member| look(member.state())).await.map_err(refusal)
+        self.member()?.read(|member| query(member.state())).await.map_err(raft_error_status)
     }
 
-    /// Looks at the state as it is here, which may be a moment old.
+    /// Reads the local state, which may be stale.
     ///
     /// # Errors
-    /// The node is in no cluster.
-    pub async fn look<T: Send + 'static>(
+    /// Fails if the node is not in a cluster.
+    pub async fn read_local<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&State) -> T + Send + 'static,
+        query: impl FnOnce(&State) -> T + Send + 'static,
     ) -> Result<T, Status> {
-        self.member()?.look(|member| look(member.state())).await.map_err(refusal)
+        self.member()?.read_local(|member| query(member.state())).await.map_err(raft_error_status)
     }
 
-    /// Follows the revision of the state as it is here.
+    /// Subscribes to the local state's revision.
     pub(crate) fn revisions(&self) -> Result<watch::Receiver<u64>, Status> {
         Ok(self.member()?.revisions())
     }
 
-    /// The state as it is here, and of when, unless that was seen. Copies share what is the same, so the member's
-    /// thread is not held up. A member that has yet to get the state knows of nothing, and that means nothing
-    /// (CONTROL C12).
-    pub async fn newer(&self, seen: Option<Moment>) -> Option<(Moment, State)> {
+    /// Returns a cheap clone of the local state and its revision, unless the revision equals `seen`.
+    ///
+    /// Also returns `None` until a new member has received the state, so that an empty state is never mistaken for
+    /// deletions (CONTROL C12).
+    pub async fn state_if_changed(&self, seen: Option<Revision>) -> Option<(Revision, State)> {
         let member = self.identity()?;
-        let at = |revision| Moment { incarnation: member.incarnation, revision };
+        let to_revision = |revision| Revision { incarnation: member.incarnation, revision };
         let revision = *self.revisions().ok()?.borrow();
-        if seen == Some(at(revision)) {
+        if seen == Some(to_revision(revision)) {
             return None;
         }
-        let state = self.look(State::clone).await.ok()?;
-        state.members.contains_key(&member.id).then(|| (at(state.revision), state))
+        let state = self.read_local(State::clone).await.ok()?;
+        state.members.contains_key(&member.id).then(|| (to_revision(state.revision), state))
     }
 
-    /// A connection to another node.
+    /// Returns a gRPC channel to another node.
     pub fn channel(&self, address: &str) -> Option<Channel> {
-        self.channels.to(address).ok()
+        self.channels.get(address).ok()
     }
 
-    /// The member, or why there is none.
-    pub(crate) fn member(&self) -> Result<Arc<Seat>, Status> {
-        self.seat().map_err(|none| {
-            let reason = match none {
-                NoMember::Outside | NoMember::Failed(_) => Reason::NotInCluster,
-                NoMember::Stopping => Reason::NotReady,
+    /// Returns the Raft handle, or a status that explains why there is no running member.
+    pub(crate) fn member(&self) -> Result<Arc<RaftHandle>, Status> {
+        self.raft().map_err(|error| {
+            let reason = match error {
+                MemberUnavailable::Unjoined | MemberUnavailable::Failed(_) => Reason::NotInCluster,
+                MemberUnavailable::Stopping => Reason::NotReady,
             };
-            reason.status(none.to_string())
+            reason.status(error.to_string())
         })
     }
 }

@@ -1,71 +1,65 @@
-//! A member of the control plane at work: its thread, its connections to the others, and the part of the management API
-//! that is about members (design §8).
+//! The control plane runtime: the Raft driver, peer transport, leader reconcilers and cluster API handlers (design §8).
 //!
-//! What a member decides and promises is in `ashlar-control`, which has no clock, thread, file or socket. This
-//! crate has them. On which disk a member lives is for its owner to say ([`Settings::open`]).
+//! `ashlar-control` contains the sans-I/O logic; this crate adds clocks, threads, files and sockets. The caller
+//! supplies the storage backend ([`Settings::open`]).
 //!
-//! | module | what |
+//! | module | contents |
 //! |---|---|
-//! | [`plane`] | a node's part in the control plane: none, joining, a member, or one that failed |
-//! | `record` | what a node remembers of its membership |
-//! | `mark` | how far it was, in case that an older folder takes its place |
-//! | `seat` | the thread that owns the member |
-//! | `peers` | connections to other members, with a queue for each kind of message |
-//! | `wire` | messages between members, as they travel |
-//! | [`recovery`] | a control plane goes on that was lost |
-//! | [`figures`] | what metrics tell |
-//! | `living` | whether one lives that is said to be lost |
-//! | `leader` | what only the leader can do, from anywhere |
-//! | `trust` | by what members know each other |
-//! | `dial`, `channels` | connections to other nodes |
-//! | [`access`] | who comes over the network, and who manages the cluster there |
-//! | [`roles`] | what they may call |
-//! | `clock` | what time it is |
-//! | `address` | a member that has moved |
-//! | `promotion` | learners get a vote |
-//! | `appointing` | volumes get a node that serves them |
-//! | `rebuilding` | what a node or a device had that stays away goes to others |
-//! | [`devices`] | devices leave their pools |
-//! | `operations` | long work, as it can be seen |
-//! | [`volumes`] | volumes are made and deleted |
-//! | [`changing`] | what is wanted of them changes |
-//! | `registration` | what a node tells the cluster of itself |
-//! | [`api`] | the parts of the management API that are about the cluster, and `MemberService` |
-//! | [`listener`], [`links`] | connections, up to a limit, and those between data cores |
+//! | [`plane`] | member lifecycle: bootstrap, join, start, stop |
+//! | `raft_driver` | the thread that owns the Raft member |
+//! | `leader` | proposals, reads and forwarding to the leader |
+//! | `member_record` | the member identity file |
+//! | `rollback_guard` | detection of a rolled-back control directory |
+//! | [`recovery`], `split_brain` | backup, restore and recovery from quorum loss |
+//! | `failover` | reconciler for volume primaries |
+//! | `rebuild` | reconciler for replicas: rebuild, drain, count and class changes |
+//! | `learner_promotion` | promotion of Raft learners to voters |
+//! | `registration`, `address` | publishing this node's inventory and address |
+//! | `clock` | cluster time |
+//! | [`volumes`], [`volume_update`] | volume operations |
+//! | [`devices`], `operations` | device drain and drain progress |
+//! | [`api`] | gRPC handlers |
+//! | `pki` | cluster CA and node certificates |
+//! | [`auth`], [`roles`] | authentication and authorization |
+//! | [`listener`] | connection limits and protocol detection |
+//! | [`data_links`] | handshake for connections between data cores |
+//! | `dialer`, `channels` | outgoing gRPC connections |
+//! | `peers`, `wire` | Raft message transport and encoding |
+//! | [`metrics`] | Raft metrics |
 
-pub mod access;
 pub mod api;
-pub mod changing;
+pub mod auth;
+pub mod data_links;
 pub mod devices;
-pub mod figures;
-pub mod links;
 pub mod listener;
+pub mod metrics;
 pub mod plane;
 pub mod recovery;
 pub mod roles;
+pub mod volume_update;
 pub mod volumes;
 
 mod address;
-mod appointing;
 mod channels;
 mod clock;
-mod dial;
+mod dialer;
+mod failover;
 mod leader;
-mod living;
-mod mark;
+mod learner_promotion;
+mod member_record;
 mod operations;
 mod peers;
-mod promotion;
-mod rebuilding;
-mod record;
+mod pki;
+mod raft_driver;
+mod rebuild;
 mod registration;
-mod seat;
-mod trust;
+mod rollback_guard;
+mod split_brain;
 mod wire;
 
-pub use dial::connect_to_join;
-pub use leader::MEMBER;
-pub use mark::forbid_older;
-pub use plane::{ControlPlane, Disk, PlaneError, Settings};
-pub use registration::{DeviceFacts, NodeFacts, PoolFacts};
-pub use seat::AskError;
+pub use dialer::connect_to_join;
+pub use leader::MEMBER_HEADER;
+pub use plane::{ControlPlane, ControlPlaneError, DynStorage, Settings};
+pub use raft_driver::RaftError;
+pub use registration::{DeviceInventory, NodeInventory, PoolInventory};
+pub use rollback_guard::mark_rolled_back;

@@ -14,49 +14,51 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-use crate::links::{self, Data, GREETING_BYTES, Link};
+use crate::data_links::{self, Link, LinkSecurity, PREAMBLE_BYTES};
 
-/// Connections at a time; others wait to be accepted. Each member has four, each command one.
+/// Maximum number of open connections; further ones wait in the accept backlog. Each member uses four, each CLI command
+/// one.
 const CONNECTIONS_MAX: usize = 4096;
 
-/// Connections of one address at a time; others of it are closed. So nobody alone keeps the others out.
+/// Maximum number of connections per source address, so that one client cannot exhaust the listener. Further ones are
+/// closed.
 const CONNECTIONS_PER_ADDRESS: usize = 1024;
 
 /// Maximum time for a client to send the bytes that identify its protocol.
-const GREETING_MAX: Duration = Duration::from_secs(5);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What every TLS client says first: a handshake record of a version 3.x (RFC 8446, section 5.1).
-const TLS: &[u8] = &[0x16, 0x03];
+/// The start of a TLS handshake record of version 3.x (RFC 8446, section 5.1).
+const TLS_PREFIX: &[u8] = &[0x16, 0x03];
 
-/// Pause after the system refused a connection, or before a greeting is looked at again that came in pieces.
-const PAUSE: Duration = Duration::from_millis(250);
+/// Delay after a failed accept, and between peeks at an incomplete preamble.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Connections by the address from which they come.
-type Crowd = Arc<Mutex<HashMap<IpAddr, usize>>>;
+/// Open connection counts by source address.
+type AddressCounts = Arc<Mutex<HashMap<IpAddr, usize>>>;
 
-/// One of them.
+/// Counts one connection against its source address until dropped.
 #[derive(Debug)]
-struct Guest {
-    crowd: Crowd,
+struct AddressPermit {
+    per_address: AddressCounts,
     from: IpAddr,
 }
 
-impl Guest {
-    /// `None` if there are too many of this address.
-    fn enter(crowd: &Crowd, from: IpAddr) -> Option<Self> {
-        let mut counts = crowd.lock();
+impl AddressPermit {
+    /// Returns `None` if the address has reached its limit.
+    fn acquire(per_address: &AddressCounts, from: IpAddr) -> Option<Self> {
+        let mut counts = per_address.lock();
         let count = counts.entry(from).or_default();
         if *count >= CONNECTIONS_PER_ADDRESS {
             return None;
         }
         *count += 1;
-        Some(Self { crowd: Arc::clone(crowd), from })
+        Some(Self { per_address: Arc::clone(per_address), from })
     }
 }
 
-impl Drop for Guest {
+impl Drop for AddressPermit {
     fn drop(&mut self) {
-        let mut counts = self.crowd.lock();
+        let mut counts = self.per_address.lock();
         if let Some(count) = counts.get_mut(&self.from) {
             *count -= 1;
             if *count == 0 {
@@ -66,67 +68,67 @@ impl Drop for Guest {
     }
 }
 
-/// The place that a connection takes, in all and among those of its address. Dropped, it makes room for another.
+/// Counts a connection against the global and per-address limits until dropped.
 #[derive(Debug)]
-pub struct Room {
-    _guest: Guest,
+pub struct ConnectionSlot {
+    _address_permit: AddressPermit,
     _permit: OwnedSemaphorePermit,
 }
 
-/// A connection that was let in.
+/// An accepted connection that holds a listener slot.
 #[derive(Debug)]
-pub struct Admitted {
+pub struct Connection {
     stream: TcpStream,
-    room: Room,
+    slot: ConnectionSlot,
 }
 
-impl Admitted {
-    /// Leaves the control side.
-    pub(crate) fn leave(self) -> (TcpStream, Room) {
-        (self.stream, self.room)
+impl Connection {
+    /// Splits the connection into its socket and slot.
+    pub(crate) fn into_parts(self) -> (TcpStream, ConnectionSlot) {
+        (self.stream, self.slot)
     }
 }
 
-/// Who takes connections, by what they want.
+/// Destinations for accepted connections, by protocol.
 #[derive(Debug, Clone)]
-pub struct Doors {
-    /// To data cores, in the clear.
+pub struct Acceptor {
+    /// Receives plaintext data links.
     pub links: mpsc::Sender<Link>,
     /// Whether unencrypted replication connections are accepted.
-    pub data: Data,
-    /// With TLS.
-    pub secured: mpsc::Sender<Admitted>,
+    pub link_security: LinkSecurity,
+    /// Receives TLS connections.
+    pub tls: mpsc::Sender<Connection>,
 }
 
-/// Accepts connections until nobody takes those with TLS any more.
-pub async fn admit(listener: TcpListener, doors: Doors) {
-    let (room, crowd) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), Crowd::default());
-    while let Ok(permit) = Arc::clone(&room).acquire_owned().await {
+/// Accepts connections until the receiver for TLS connections is dropped.
+pub async fn accept_loop(listener: TcpListener, acceptor: Acceptor) {
+    let (limit, per_address) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), AddressCounts::default());
+    while let Ok(permit) = Arc::clone(&limit).acquire_owned().await {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = doors.secured.closed() => return,
+            () = acceptor.tls.closed() => return,
         };
         let Ok((stream, from)) = accepted else {
-            // No descriptor is left, say.
-            tokio::time::sleep(PAUSE).await;
+            // For example, the process is out of file descriptors.
+            tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };
-        let Some(guest) = Guest::enter(&crowd, from.ip()) else { continue };
-        let room = Room { _guest: guest, _permit: permit };
-        let Doors { links, data, secured } = doors.clone();
+        let Some(address_permit) = AddressPermit::acquire(&per_address, from.ip()) else { continue };
+        let slot = ConnectionSlot { _address_permit: address_permit, _permit: permit };
+        let Acceptor { links, link_security, tls } = acceptor.clone();
         tokio::spawn(async move {
-            // Whoever has gone takes nobody.
-            match tokio::time::timeout(GREETING_MAX, wish(&stream)).await {
-                Ok(Some(Wish::Tls)) => {
-                    drop(secured.send(Admitted { stream, room }).await);
+            // Sending fails only if the handler has shut down.
+            match tokio::time::timeout(DETECTION_TIMEOUT, detect_protocol(&stream)).await {
+                Ok(Some(Protocol::Tls)) => {
+                    drop(tls.send(Connection { stream, slot }).await);
                 }
-                Ok(Some(Wish::Core(core))) if data == Data::Open => {
-                    if let Ok(link) = links::accept_open(stream, core, room).await {
+                Ok(Some(Protocol::DataLink(core))) if link_security == LinkSecurity::Plaintext => {
+                    if let Ok(link) = data_links::accept_plaintext(stream, core, slot).await {
                         drop(links.send(link).await);
                     }
                 }
-                Ok(Some(Wish::Core(_))) => {
-                    tracing::debug!(%from, "a data core of another node was refused: it encrypts nothing");
+                Ok(Some(Protocol::DataLink(_))) => {
+                    tracing::debug!(%from, "rejected unencrypted data link");
                 }
                 Ok(None) | Err(_) => {
                     tracing::debug!(%from, "rejected a connection that did not start a TLS handshake")
@@ -136,33 +138,33 @@ pub async fn admit(listener: TcpListener, doors: Doors) {
     }
 }
 
-/// What a client wants.
+/// The protocol of an incoming connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Wish {
+enum Protocol {
     Tls,
-    Core(u16),
+    DataLink(u16),
 }
 
-/// What the client wants, if that makes sense.
-async fn wish(stream: &TcpStream) -> Option<Wish> {
-    let mut bytes = [0; GREETING_BYTES];
+/// Peeks at the first bytes to identify the protocol. Returns `None` if it is unknown.
+async fn detect_protocol(stream: &TcpStream) -> Option<Protocol> {
+    let mut bytes = [0; PREAMBLE_BYTES];
     loop {
         let len = stream.peek(&mut bytes).await.ok().filter(|len| *len > 0)?;
         let seen = bytes.get(..len)?;
-        if seen.starts_with(TLS) {
-            return stream.set_nodelay(true).is_ok().then_some(Wish::Tls);
+        if seen.starts_with(TLS_PREFIX) {
+            return stream.set_nodelay(true).is_ok().then_some(Protocol::Tls);
         }
-        if len == GREETING_BYTES {
-            return links::core_of(seen).map(Wish::Core);
+        if len == PREAMBLE_BYTES {
+            return data_links::parse_preamble(seen).map(Protocol::DataLink);
         }
-        if !TLS.starts_with(seen) && !links::may_be(seen) {
+        if !TLS_PREFIX.starts_with(seen) && !data_links::is_preamble_prefix(seen) {
             return None;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-impl AsyncRead for Admitted {
+impl AsyncRead for Connection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -172,7 +174,7 @@ impl AsyncRead for Admitted {
     }
 }
 
-impl AsyncWrite for Admitted {
+impl AsyncWrite for Connection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -192,9 +194,9 @@ impl AsyncWrite for Admitted {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        pieces: &[io::IoSlice<'_>],
+        buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, pieces)
+        Pin::new(&mut self.stream).poll_write_vectored(context, buffers)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -202,7 +204,7 @@ impl AsyncWrite for Admitted {
     }
 }
 
-impl Connected for Admitted {
+impl Connected for Connection {
     type ConnectInfo = TcpConnectInfo;
 
     fn connect_info(&self) -> TcpConnectInfo {

@@ -1,5 +1,5 @@
-//! Long work of the cluster. It is told from what was decided and is not done yet, so that nothing has to be kept in
-//! step with that (CONTROL C10, C14).
+//! Long-running drain operations. They are derived from the cluster state, so there is no separate record to keep
+//! consistent (CONTROL C10, C14).
 
 use std::collections::BTreeSet;
 
@@ -8,52 +8,52 @@ use ashlar_control::state::{Device, State};
 use ashlar_proto::v1::{Drain, Operation, OperationType};
 use tonic::Status;
 
-use crate::api::left;
+use crate::api::drain_progress;
 use crate::plane::ControlPlane;
-use crate::rebuilding::{Leaving, check_room};
+use crate::rebuild::{DrainSet, check_drain_capacity};
 
 impl ControlPlane {
-    /// Nodes and devices that are being emptied.
+    /// Lists the node and device drains in progress.
     ///
     /// # Errors
-    /// No quorum answers.
-    pub async fn emptying(&self) -> Result<Vec<Operation>, Status> {
-        let living = self.living().await?;
-        self.read(move |state| emptying(state, &living)).await
+    /// Fails if there is no quorum.
+    pub async fn drain_operations(&self) -> Result<Vec<Operation>, Status> {
+        let live_nodes = self.live_nodes().await?;
+        self.read(move |state| drain_operations(state, &live_nodes)).await
     }
 }
 
-fn emptying(state: &State, living: &BTreeSet<NodeId>) -> Vec<Operation> {
+fn drain_operations(state: &State, live_nodes: &BTreeSet<NodeId>) -> Vec<Operation> {
     let drained = state.nodes.keys().filter(|node| state.is_draining(**node)).filter_map(|node| {
-        let Drain { replica_bytes, obstacle, done, .. } = left(state, living, *node);
+        let Drain { replica_bytes, blocked_reason, done, .. } = drain_progress(state, live_nodes, *node);
         let name = state.node_name(*node);
         (!done).then(|| Operation {
             name: format!("operations/drain-{node}"),
             r#type: OperationType::DrainNode.into(),
             message: format!("node {name} is being drained"),
             node: name,
-            left_bytes: replica_bytes,
-            obstacle,
+            remaining_bytes: replica_bytes,
+            blocked_reason,
             ..Operation::default()
         })
     });
-    let removed = state.devices.iter().filter_map(|(id, device)| removal(state, living, *id, device));
+    let removed = state.devices.iter().filter_map(|(id, device)| removal(state, live_nodes, *id, device));
     drained.chain(removed).collect()
 }
 
-fn removal(state: &State, living: &BTreeSet<NodeId>, id: DeviceId, device: &Device) -> Option<Operation> {
-    let leaving = Leaving { replicas: device.leaving.clone()?, ..Leaving::default() };
+fn removal(state: &State, live_nodes: &BTreeSet<NodeId>, id: DeviceId, device: &Device) -> Option<Operation> {
+    let draining = DrainSet { replicas: device.draining.clone()?, ..DrainSet::default() };
     let node = state.node_of(device.pool).map(|node| state.node_name(node)).unwrap_or_default();
     Some(Operation {
         name: format!("operations/remove-{id}"),
         r#type: OperationType::RemoveDevice.into(),
-        message: format!("device {} of node {node} is being emptied", device.place),
+        message: format!("device {} on node {node} is being drained", device.path),
         node,
         device_uid: id.to_string(),
-        left_bytes: leaving.left(state).1,
-        obstacle: check_room(state, living, &leaving)
+        remaining_bytes: draining.remaining(state).1,
+        blocked_reason: check_drain_capacity(state, live_nodes, &draining)
             .err()
-            .map(|no_place| no_place.to_string())
+            .map(|error| error.to_string())
             .unwrap_or_default(),
         ..Operation::default()
     })
@@ -63,29 +63,35 @@ fn removal(state: &State, living: &BTreeSet<NodeId>, id: DeviceId, device: &Devi
 mod tests {
     use ashlar_control::Command;
     use ashlar_control::ids::{PoolId, ReplicaId};
-    use ashlar_control::state::Admission;
+    use ashlar_control::state::SchedulingState;
 
     use super::*;
-    use crate::appointing::tests::{cluster, done, id};
+    use crate::failover::tests::{apply_ok, cluster, id};
 
     #[test]
-    fn what_is_being_emptied_is_told_until_it_is_empty() {
+    fn drains_are_listed_until_complete() {
         let mut state = cluster(1);
-        let living: BTreeSet<NodeId> = [1, 2, 3].map(|node| NodeId(id(node))).into();
-        assert_eq!(emptying(&state, &living), []);
-        done(&mut state, Command::SetAdmission { node: NodeId(id(1)), admission: Admission::Draining });
-        done(&mut state, Command::SetAdmission { node: NodeId(id(3)), admission: Admission::Draining });
+        let live_nodes: BTreeSet<NodeId> = [1, 2, 3].map(|node| NodeId(id(node))).into();
+        assert_eq!(drain_operations(&state, &live_nodes), []);
+        apply_ok(
+            &mut state,
+            Command::SetScheduling { node: NodeId(id(1)), scheduling: SchedulingState::Draining },
+        );
+        apply_ok(
+            &mut state,
+            Command::SetScheduling { node: NodeId(id(3)), scheduling: SchedulingState::Draining },
+        );
         let (device, pool) = (DeviceId(id(7)), PoolId(id(2)));
-        done(&mut state, Command::SetDevice { device, pool, place: "/x".to_owned(), is_missing: false });
+        apply_ok(&mut state, Command::SetDevice { device, pool, path: "/x".to_owned(), is_missing: false });
         let replicas = Some([ReplicaId(id(12))].into());
-        done(&mut state, Command::EmptyDevice { device, replicas });
+        apply_ok(&mut state, Command::DrainDevice { device, replicas });
         let [drain, removal] =
-            <[Operation; 2]>::try_from(emptying(&state, &living)).expect("node 3 is empty");
-        assert_eq!((drain.node.as_str(), drain.left_bytes), ("n1", 64 << 20));
-        assert_eq!((removal.node.as_str(), removal.left_bytes), ("n2", 64 << 20));
+            <[Operation; 2]>::try_from(drain_operations(&state, &live_nodes)).expect("node 3 is empty");
+        assert_eq!((drain.node.as_str(), drain.remaining_bytes), ("n1", 64 << 20));
+        assert_eq!((removal.node.as_str(), removal.remaining_bytes), ("n2", 64 << 20));
         assert!(
-            removal.obstacle.contains("volume v1"),
-            "both copies must go, and nobody is left: {removal:?}"
+            removal.blocked_reason.contains("volume v1"),
+            "no node is left to take the replicas: {removal:?}"
         );
     }
 }

@@ -1,16 +1,16 @@
-//! Connections to other members. Each has a queue for what is urgent and one for what is large (CONTROL C6).
-//! Nothing waits for a slow one: Raft sends again what was lost.
+//! Raft message transport, with an urgent and a bulk queue per peer (CONTROL C6). Sending never blocks: overflow is
+//! dropped, and Raft retransmits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ashlar_control::ids::MemberId;
-use ashlar_control::member::{Envelope, Lane, Outgoing};
-use ashlar_proto::cause;
-use ashlar_proto::control::v1::CarryRequest;
+use ashlar_control::raft::{Envelope, Outgoing, Priority};
+use ashlar_proto::control::v1::DeliverRequest;
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
 use ashlar_proto::reason::Reason;
+use ashlar_proto::root_cause;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -18,37 +18,37 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::dial::Dialer;
+use crate::dialer::Dialer;
 use crate::wire;
 
-/// Messages that may wait for a connection. One of the large kind has 1 MiB at most, and Raft has 64 of them under way.
+/// Queue capacity, which matches Raft's limit of 64 in-flight messages of about 1 MiB each.
 const QUEUE_MAX: usize = 64;
 
-/// Pause after a connection that failed.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Delay before reconnecting.
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
-/// How often it is told that the same member is not reached.
-const TELL_AGAIN: Duration = Duration::from_secs(60);
+/// Minimum interval between warnings about one unreachable peer.
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What is found out about other members.
+/// A notification from the transport to the Raft driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum News {
-    /// Messages for it were lost.
-    Lost(MemberId),
-    /// It says that this member was removed.
+pub(crate) enum PeerEvent {
+    /// Messages to the peer were dropped.
+    Unreachable(MemberId),
+    /// A peer reports that this member was removed.
     Removed,
 }
 
-/// Whoever is told.
-type Tell = Arc<dyn Fn(News) + Send + Sync>;
+/// The callback for transport events.
+type EventCallback = Arc<dyn Fn(PeerEvent) + Send + Sync>;
 
-/// See the module.
+/// The outgoing queues and sender tasks for all peers.
 pub(crate) struct Peers {
     runtime: Handle,
     dialer: Dialer,
-    tell: Tell,
+    notify: EventCallback,
     addresses: BTreeMap<MemberId, String>,
-    queues: BTreeMap<(MemberId, Lane), Queue>,
+    queues: BTreeMap<(MemberId, Priority), Queue>,
 }
 
 struct Queue {
@@ -65,13 +65,19 @@ impl Drop for Queue {
 impl Peers {
     pub(crate) fn new(
         (runtime, dialer): (Handle, Dialer),
-        tell: impl Fn(News) + Send + Sync + 'static,
+        notify: impl Fn(PeerEvent) + Send + Sync + 'static,
     ) -> Self {
-        Self { runtime, dialer, tell: Arc::new(tell), addresses: BTreeMap::new(), queues: BTreeMap::new() }
+        Self {
+            runtime,
+            dialer,
+            notify: Arc::new(notify),
+            addresses: BTreeMap::new(),
+            queues: BTreeMap::new(),
+        }
     }
 
-    /// These are the others from now on.
-    pub(crate) fn follow(&mut self, addresses: BTreeMap<MemberId, String>) {
+    /// Updates the peer addresses and drops the queues of removed or moved peers.
+    pub(crate) fn set_addresses(&mut self, addresses: BTreeMap<MemberId, String>) {
         if self.addresses == addresses {
             return;
         }
@@ -79,74 +85,78 @@ impl Peers {
         self.queues.retain(|(member, _), _| old.get(member) == self.addresses.get(member));
     }
 
-    /// Sends a message as soon as it can be. False if it was dropped.
+    /// Queues a message. Returns false if it was dropped.
     pub(crate) fn send(&mut self, outgoing: Outgoing) -> bool {
-        let Outgoing { lane, envelope } = outgoing;
+        let Outgoing { priority, envelope } = outgoing;
         let member = envelope.to;
         let Some(address) = self.addresses.get(&member) else { return false };
-        let queue = self.queues.entry((member, lane)).or_insert_with(|| {
-            let (messages, waiting) = mpsc::channel(QUEUE_MAX);
+        let queue = self.queues.entry((member, priority)).or_insert_with(|| {
+            let (messages, receiver) = mpsc::channel(QUEUE_MAX);
             let to = (member, address.clone());
-            let carry = carry(self.dialer.clone(), to, waiting, Arc::clone(&self.tell));
-            Queue { messages, task: self.runtime.spawn(carry) }
+            let sender = send_loop(self.dialer.clone(), to, receiver, Arc::clone(&self.notify));
+            Queue { messages, task: self.runtime.spawn(sender) }
         });
         queue.messages.try_send(envelope).is_ok()
     }
 }
 
-/// Keeps a connection as long as there is anything to send.
-async fn carry(
+/// Drains one queue, connecting and reconnecting on demand.
+async fn send_loop(
     dialer: Dialer,
     (member, address): (MemberId, String),
-    mut waiting: mpsc::Receiver<Envelope>,
-    tell: Tell,
+    mut receiver: mpsc::Receiver<Envelope>,
+    notify: EventCallback,
 ) {
-    let mut told: Option<Instant> = None;
-    while let Some(first) = waiting.recv().await {
-        let mut is_outside = false;
-        let why = match dialer.connect(&address).await {
-            Ok(channel) => match stream(channel, first, &mut waiting).await {
+    let mut last_warning: Option<Instant> = None;
+    while let Some(first) = receiver.recv().await {
+        let mut is_unjoined = false;
+        let reason = match dialer.connect(&address).await {
+            Ok(channel) => match stream(channel, first, &mut receiver).await {
                 Some(status) => {
-                    if Reason::of(&status) == Some(Reason::MemberRemoved) {
-                        tell(News::Removed);
+                    if Reason::from_status(&status) == Some(Reason::MemberRemoved) {
+                        notify(PeerEvent::Removed);
                     }
-                    // It is about to join, or to stop.
-                    is_outside = Reason::of(&status) == Some(Reason::NotInCluster);
+                    // Expected while the peer is joining or stopping.
+                    is_unjoined = Reason::from_status(&status) == Some(Reason::NotInCluster);
                     status.message().to_owned()
                 }
-                None => "it ended the stream".to_owned(),
+                None => "peer closed the stream".to_owned(),
             },
-            Err(error) => cause(&error),
+            Err(error) => root_cause(&error),
         };
-        // `ashlar cluster status` shows how it is now.
-        if !is_outside && told.is_none_or(|told| told.elapsed() >= TELL_AGAIN) {
-            tracing::warn!(%member, address, why, "a member of the control plane is not reached");
-            told = Some(Instant::now());
+        // Rate-limited; `ashlar cluster status` shows the current state.
+        if !is_unjoined && last_warning.is_none_or(|last_warning| last_warning.elapsed() >= WARN_INTERVAL) {
+            tracing::warn!(%member, address, reason, "control plane member is unreachable");
+            last_warning = Some(Instant::now());
         }
-        tell(News::Lost(member));
-        tokio::time::sleep(PAUSE).await;
-        // What waited so long is out of date. Raft sends again what counts.
-        while waiting.try_recv().is_ok() {}
+        notify(PeerEvent::Unreachable(member));
+        tokio::time::sleep(RECONNECT_DELAY).await;
+        // Discard stale messages. Raft retransmits what is still needed.
+        while receiver.try_recv().is_ok() {}
     }
 }
 
-/// Sends until the other side or the connection ends the stream; the status says why, if anybody does.
-async fn stream(channel: Channel, first: Envelope, waiting: &mut mpsc::Receiver<Envelope>) -> Option<Status> {
-    let (messages, travelling) = mpsc::channel::<CarryRequest>(1);
+/// Streams messages until the call ends, and returns its error status, if any.
+async fn stream(
+    channel: Channel,
+    first: Envelope,
+    receiver: &mut mpsc::Receiver<Envelope>,
+) -> Option<Status> {
+    let (messages, outgoing) = mpsc::channel::<DeliverRequest>(1);
     let mut client = MemberServiceClient::new(channel);
-    let call = client.carry(ReceiverStream::new(travelling));
+    let call = client.deliver(ReceiverStream::new(outgoing));
     let feed = async {
         let mut next = Some(first);
         while let Some(envelope) = next {
             if messages.send(wire::encode(envelope)).await.is_err() {
-                // The call has ended, and says why.
+                // The call has ended; let the other branch return its status.
                 return std::future::pending().await;
             }
-            next = waiting.recv().await;
+            next = receiver.recv().await;
         }
     };
     tokio::select! {
-        answer = call => answer.err(),
+        response = call => response.err(),
         () = feed => None,
     }
 }

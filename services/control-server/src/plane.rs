@@ -1,4 +1,4 @@
-//! A node's part in the control plane: it may have none yet, be a member, or have been one that cannot go on.
+//! Lifecycle of a node's control plane member: bootstrap, join, start, failure and shutdown.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,166 +7,167 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::Level;
+use ashlar_control::FeatureLevel;
 use ashlar_control::ids::{DiskId, MemberId};
-use ashlar_control::member::{Failed, Identity, Member, Role, Storage, StorageFailure, found};
-use ashlar_control::state::{Authority, ControlMember, Secret};
-use ashlar_proto::cause;
+use ashlar_control::raft::{FatalError, Identity, Member, Role, Storage, StorageFailure, bootstrap};
+use ashlar_control::state::{CertificateAuthority, ControlMember, Secret};
 use ashlar_proto::reason::Reason;
+use ashlar_proto::root_cause;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::{AddMemberRequest, AddMemberResponse};
 use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 use uuid::Uuid;
 
-use crate::channels::Channels;
-use crate::dial::{Dialer, connect_to_join};
-use crate::figures::{Counts, Timed};
-use crate::mark::Mark;
-use crate::record::{Place, Record, RecordError};
-use crate::recovery::Open;
-use crate::seat::{Ending, Owned, Seat, older};
-use crate::trust::Trust;
-use crate::{address, appointing, clock, promotion, rebuilding, recovery, trust};
+use crate::channels::ChannelCache;
+use crate::dialer::{Dialer, connect_to_join};
+use crate::member_record::{ClusterMembership, MemberRecord, RecordError};
+use crate::metrics::{RaftCounters, TimedStorage};
+use crate::pki::Pki;
+use crate::raft_driver::{ExitReason, LocalMember, RaftHandle, rollback_error};
+use crate::recovery::OpenStorage;
+use crate::rollback_guard::RollbackGuard;
+use crate::{address, clock, failover, learner_promotion, pki, rebuild, recovery};
 
-/// Where a member keeps log and state.
-pub type Disk = Box<dyn Storage + Send>;
+/// Type-erased storage for a member's log and state.
+pub type DynStorage = Box<dyn Storage + Send>;
 
-/// Where a node's member lives.
+/// Configuration of a node's control plane member.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The folder for everything of the member.
-    pub folder: PathBuf,
-    /// Where others reach it: `HOST:PORT`.
+    /// The directory that holds the member's files.
+    pub directory: PathBuf,
+    /// The advertised peer address, as `HOST:PORT`.
     pub address: String,
-    /// What people call the node.
+    /// The node name.
     pub name: String,
-    /// The node's id, as its devices name it; without devices it is known by its member's disk.
+    /// The node ID recorded on its devices. A node without devices uses its member's disk ID.
     pub node: Option<Uuid>,
-    /// After what time others get the replicas of a node that is silent, if they do.
+    /// How long a node or device may be down before its replicas are rebuilt elsewhere. `None` disables this.
     pub rebuild_after: Option<Duration>,
-    /// Opens the two databases in a folder.
-    pub open: Open,
+    /// Opens the log and state databases in a directory.
+    pub open: OpenStorage,
 }
 
-/// How long another member may take to lead before this one ends.
-const HAND_OVER_MAX: Duration = Duration::from_secs(1);
+/// Time allowed for the leadership transfer at shutdown.
+const LEADER_TRANSFER_MAX: Duration = Duration::from_secs(1);
 
-/// Between two looks at whether it does.
-const LED_AGAIN: Duration = Duration::from_millis(20);
+/// Polling interval during a leadership transfer.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Ticks after which who asks hears that there is no answer: 6 s, before commands give up by themselves.
-const PATIENCE_TICKS: u32 = 60;
+/// Timeout for Raft requests: 6 s, which is shorter than the CLI's timeout.
+const REQUEST_TIMEOUT_TICKS: u32 = 60;
 
-/// A node could not get a part in a control plane.
+/// Failure to create, join, start or recover a control plane.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum PlaneError {
-    /// It has one.
+pub enum ControlPlaneError {
+    /// The node already belongs to a cluster.
     #[error(
-        "this node is in cluster {0} already; if that is lost, `--leave-former` of `ashlar cluster join` and `ashlar \
-         cluster restore` gives up the membership"
+        "this node is already a member of cluster {0}; if that cluster is lost, pass `--leave-current` to \
+         `ashlar cluster join` or `ashlar cluster restore`"
     )]
-    AlreadyInside(Uuid),
-    /// What it remembers.
+    AlreadyInCluster(Uuid),
+    /// The member record cannot be read or written.
     #[error(transparent)]
     Record(#[from] RecordError),
-    /// Its databases.
+    /// The databases cannot be opened or accessed.
     #[error(transparent)]
     Storage(#[from] StorageFailure),
-    /// It cannot go on from what they have.
+    /// The member cannot start from its stored data.
     #[error(transparent)]
-    Member(#[from] Failed),
-    /// There is no member.
-    #[error("{} has no member of a control plane: is that the node's state folder?", .0.display())]
+    Member(#[from] FatalError),
+    /// The directory contains no member.
+    #[error("no control plane member found in {}; check the node's state directory", .0.display())]
     NoMember(PathBuf),
-    /// The system gives it no thread, or does not let it rename a folder.
-    #[error("the system refuses what a member needs: {0}")]
+    /// An OS operation failed, such as spawning a thread or renaming a directory.
+    #[error("system error in the control plane: {0}")]
     System(#[from] std::io::Error),
-    /// It is no token.
-    #[error("that is not a token; `ashlar cluster token` on a member prints one: HOST:PORT/SECRET")]
-    NoToken,
+    /// The join token is malformed.
+    #[error(
+        "invalid join token: expected HOST:PORT/SECRET.FINGERPRINT, as printed by `ashlar cluster token` on a member"
+    )]
+    InvalidToken,
     /// The token does not contain a CA fingerprint in the current format.
     #[error(
-        "the join token is truncated or was issued by Ashlar 0.2 or earlier; create one with `ashlar cluster token` on a member that runs version 0.3 or later"
+        "the join token is truncated or was issued by Ashlar 0.2 or earlier; create one with `ashlar \
+         cluster token` on a member that runs version 0.3 or later"
     )]
     OldToken,
-    /// There are databases, and nothing says whose.
-    #[error("{} has databases of a member that is not known any more: delete it first", .0.display())]
-    Leftover(PathBuf),
-    /// Neither the member of before nor that which takes its place is where it belongs.
+    /// The directory has databases but no member record.
+    #[error("{} contains databases but no member record; delete the directory first", .0.display())]
+    OrphanedDatabases(PathBuf),
+    /// A recovery was interrupted between its two directory renames.
     #[error(
-        "the recovery of {} was cut short when it was nearly done: `ashlard control recover --yes`, repeated on this node \
-         while ashlard is stopped, ends it", .0.display()
+        "recovery of {} was interrupted; stop ashlard and run `ashlard control recover --yes` again to \
+         complete it", .0.display()
     )]
-    CutShort(PathBuf),
-    /// There is no quorum to be lost.
+    RecoveryInterrupted(PathBuf),
+    /// A single-member cluster cannot lose quorum.
+    #[error("nothing to recover: member {0} is already the only member of its cluster; start ashlard")]
+    SoleMember(MemberId),
+    /// The existing control plane is still running.
     #[error(
-        "member {0} is the only one of its cluster, as after a recovery: there is nothing to recover, start ashlard"
+        "the control plane is still running (member at {0}), and creating a second one would cause split \
+         brain; rejoin this node with `ashlar cluster join TOKEN --leave-current`, or pass \
+         `--force-new-cluster` to abandon the running control plane"
     )]
-    Alone(MemberId),
-    /// It is not lost.
-    #[error(
-        "the control plane lives: its member at {0} knows who leads, and a second one would decide beside it about the \
-         same volumes. A node that has lost its part joins anew (`ashlar cluster join TOKEN --leave-former`); \
-         `--despite-living` is for a control plane that nobody shall use any more"
-    )]
-    Lives(String),
-    /// Nobody is there.
-    #[error("member {address} is not reached: {why}")]
-    NotReached {
-        /// Where it should be.
+    StillRunning(String),
+    /// The member named in the token is unreachable.
+    #[error("failed to reach member at {address}: {reason}")]
+    Unreachable {
+        /// The member's address.
         address: String,
-        /// Why it is not.
-        why: String,
+        /// The connection error.
+        reason: String,
     },
-    /// The member says no.
-    #[error("member {address} says: {}", status.message())]
-    Refused {
-        /// Where it is.
+    /// The member rejected the join request.
+    #[error("member at {address} rejected the join request: {}", status.message())]
+    Rejected {
+        /// The member's address.
         address: String,
-        /// What it says.
+        /// The returned status.
         status: Box<Status>,
     },
-    /// Its answer makes no sense.
-    #[error("member {0} gave an answer that makes no sense: is it of another version?")]
-    Answer(String),
+    /// The join response is malformed.
+    #[error("invalid join response from member at {0}; check that both nodes run compatible versions")]
+    InvalidResponse(String),
 }
 
 #[derive(Clone)]
-enum Stage {
-    Outside,
-    Inside(Arc<Seat>, Identity),
+enum Lifecycle {
+    Unjoined,
+    Running(Arc<RaftHandle>, Identity),
     Failed(Arc<str>),
     Stopping,
 }
 
-/// Why a node has no member that could be asked.
+/// The reason a node has no running member.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NoMember {
+pub(crate) enum MemberUnavailable {
     #[error(
-        "this node is in no cluster: `ashlar cluster init` founds one, `ashlar cluster join` joins one that is there, and \
-         `ashlar cluster restore` brings back one that was lost with all its members, from a backup"
+        "this node is not in a cluster; create one with `ashlar cluster init`, join one with `ashlar \
+         cluster join`, or restore a backup with `ashlar cluster restore`"
     )]
-    Outside,
-    #[error("this node's member of the control plane has ended: {0}")]
+    Unjoined,
+    #[error("this node's control plane member has stopped: {0}")]
     Failed(Arc<str>),
     #[error("the node is stopping")]
     Stopping,
 }
 
-/// See the module.
+/// A node's interface to the control plane. Owns the local Raft member, if there is one.
 pub struct ControlPlane {
     pub(crate) settings: Settings,
-    pub(crate) counts: Arc<Counts>,
-    /// Drawn at each start.
+    pub(crate) counters: Arc<RaftCounters>,
+    /// A random ID of this process, used to detect duplicate members.
     pub(crate) process: Uuid,
-    stage: Mutex<Stage>,
-    pub(crate) trust: Arc<Trust>,
+    lifecycle: Mutex<Lifecycle>,
+    pub(crate) pki: Arc<Pki>,
     pub(crate) dialer: Dialer,
-    pub(crate) channels: Channels,
-    /// Founding and joining: one at a time.
-    pub(crate) changing: tokio::sync::Mutex<()>,
+    pub(crate) channels: ChannelCache,
+    /// Serializes bootstrap, join, restore and leave.
+    pub(crate) membership_lock: tokio::sync::Mutex<()>,
 }
 
 impl fmt::Debug for ControlPlane {
@@ -176,285 +177,317 @@ impl fmt::Debug for ControlPlane {
 }
 
 impl ControlPlane {
-    /// Takes up the node's part in a control plane, if it has one. A member that cannot go on is told in the log,
-    /// and stops nothing else: volumes are served without it (design D6).
+    /// Starts the node's member if the node belongs to a cluster. A failure is logged but not fatal, because I/O does
+    /// not depend on the control plane (design D6).
     pub async fn start(settings: Settings) -> Arc<Self> {
-        let trust = Arc::new(Trust::of(&settings.folder));
-        let dialer = Dialer::member(Arc::clone(&trust));
+        let pki = Arc::new(Pki::load(&settings.directory));
+        let dialer = Dialer::member(Arc::clone(&pki));
         let plane = Arc::new(Self {
             settings,
-            counts: Arc::default(),
+            counters: Arc::default(),
             process: Uuid::new_v4(),
-            stage: Mutex::new(Stage::Outside),
-            trust,
-            channels: Channels::new(dialer.clone()),
+            lifecycle: Mutex::new(Lifecycle::Unjoined),
+            pki,
+            channels: ChannelCache::new(dialer.clone()),
             dialer,
-            changing: tokio::sync::Mutex::default(),
+            membership_lock: tokio::sync::Mutex::default(),
         });
-        let outcome = match Record::load(&plane.settings.folder) {
-            Ok(Some(record)) if record.place.is_some() => plane.begin(record).await,
-            Ok(None) => recovery::check_whole(&plane.settings.folder),
+        let outcome = match MemberRecord::load(&plane.settings.directory) {
+            Ok(Some(record)) if record.membership.is_some() => plane.start_member(record).await,
+            Ok(None) => recovery::check_not_interrupted(&plane.settings.directory),
             Ok(_) => Ok(()),
             Err(error) => Err(error.into()),
         };
-        if let Err(error @ PlaneError::CutShort(_)) = outcome {
-            tracing::error!(%error, "this node has no member of the control plane for now");
-            *plane.stage() = Stage::Failed(error.to_string().into());
+        if let Err(error @ ControlPlaneError::RecoveryInterrupted(_)) = outcome {
+            tracing::error!(%error, "failed to start control plane member");
+            *plane.lifecycle() = Lifecycle::Failed(error.to_string().into());
         } else if let Err(error) = outcome {
-            plane.fail(&error.to_string(), matches!(error, PlaneError::Member(Failed::Lost(_))));
+            plane.fail(
+                &error.to_string(),
+                matches!(error, ControlPlaneError::Member(FatalError::DataLoss(_))),
+            );
         }
         plane
     }
 
-    /// Ends the member, with the node. Its databases are closed when this returns.
+    /// Stops the member at node shutdown. The databases are closed on return.
     pub async fn stop(&self) {
-        // Otherwise the others would notice first, and then look for a leader.
-        let _late = tokio::time::timeout(HAND_OVER_MAX, self.let_lead()).await;
-        self.end(Stage::Stopping).await;
+        // Transfer leadership first, so that the others need not wait for an election timeout.
+        let _timed_out = tokio::time::timeout(LEADER_TRANSFER_MAX, self.step_down()).await;
+        self.stop_member(Lifecycle::Stopping).await;
     }
 
-    /// Lets another member lead, if this one does and there is one.
-    async fn let_lead(&self) {
-        let Ok(seat) = self.member() else { return };
-        let Ok(Some(next)) = seat.next_leader().await else { return };
-        seat.hand_over(next);
-        let leads = || seat.look(|member| member.standing().role == Role::Leader);
-        while leads().await.unwrap_or(false) {
-            tokio::time::sleep(LED_AGAIN).await;
+    /// Transfers leadership if this member is the leader and another voter is reachable.
+    async fn step_down(&self) {
+        let Ok(raft) = self.member() else { return };
+        let Ok(Some(next)) = raft.transfer_candidate().await else { return };
+        raft.transfer_leadership(next);
+        let is_leader = || raft.read_local(|member| member.status().role == Role::Leader);
+        while is_leader().await.unwrap_or(false) {
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
         }
     }
 
-    /// Ends the member because its folder is a copy: the node that has the other one is the member.
-    pub(crate) async fn end_copy(&self, elsewhere: &str) {
-        let why = format!("another node, at {elsewhere}, is this member: it has the same folder");
-        self.end(self.failed(&why, true)).await;
+    /// Stops the member because its directory was copied from a node that is still running.
+    pub(crate) async fn stop_duplicate(&self, other_address: &str) {
+        let reason =
+            format!("duplicate member: the node at {other_address} has a copy of the same control directory");
+        self.stop_member(self.log_failure(&reason, true)).await;
     }
 
-    /// Ends the member because the node leaves its cluster.
-    pub(crate) async fn leave_member(&self) {
-        self.end(Stage::Outside).await;
+    /// Stops the member because the node is leaving its cluster.
+    pub(crate) async fn stop_for_leave(&self) {
+        self.stop_member(Lifecycle::Unjoined).await;
     }
 
-    async fn end(&self, next: Stage) {
-        let stage = std::mem::replace(&mut *self.stage(), next);
-        // Its thread may be waiting for a disk.
-        let ended = tokio::task::spawn_blocking(move || {
-            if let Stage::Inside(seat, _) = stage {
-                seat.end();
+    async fn stop_member(&self, next: Lifecycle) {
+        let lifecycle = std::mem::replace(&mut *self.lifecycle(), next);
+        // Joining the driver thread can block on disk I/O.
+        let stopped = tokio::task::spawn_blocking(move || {
+            if let Lifecycle::Running(raft, _) = lifecycle {
+                raft.stop();
             }
         });
-        let ended = ended.await;
-        if let Err(error) = ended {
-            tracing::error!(%error, "the control thread did not end well");
+        let stopped = stopped.await;
+        if let Err(error) = stopped {
+            tracing::error!(%error, "control thread did not shut down cleanly");
         }
     }
 
-    fn stage(&self) -> MutexGuard<'_, Stage> {
-        self.stage.lock()
+    fn lifecycle(&self) -> MutexGuard<'_, Lifecycle> {
+        self.lifecycle.lock()
     }
 
-    /// The member cannot go on. `is_lost` if no restart helps.
-    fn fail(&self, why: &str, is_lost: bool) {
-        *self.stage() = self.failed(why, is_lost);
+    /// Marks the member as failed. `is_permanent` means that a restart cannot fix the failure.
+    fn fail(&self, reason: &str, is_permanent: bool) {
+        *self.lifecycle() = self.log_failure(reason, is_permanent);
     }
 
-    fn failed(&self, why: &str, is_lost: bool) -> Stage {
-        let folder = self.settings.folder.display();
-        let anew = format!(
-            "remove it on another node (`ashlar cluster remove`), delete {folder} here, restart ashlard, and join anew"
+    fn log_failure(&self, reason: &str, is_permanent: bool) -> Lifecycle {
+        let directory = self.settings.directory.display();
+        let rejoin = format!(
+            "run `ashlar cluster remove` for this member on another node, delete {directory} here, \
+             restart ashlard and rejoin"
         );
-        let next = match is_lost {
-            true => format!("if {folder} is a copy of what another node has, delete it here; if not, {anew}"),
+        let remedy = match is_permanent {
+            true => {
+                format!("if {directory} was copied from another node, delete it here; otherwise {rejoin}")
+            }
             false => format!(
-                "see that its disk works and has room, and restart ashlard; if that does not help, {anew}"
+                "check that the disk is healthy and has free space, then restart ashlard; if that does \
+                 not help, {rejoin}"
             ),
         };
-        tracing::error!(why, next, "this node's member of the control plane cannot go on");
-        Stage::Failed(format!("{why}; {next}").into())
+        tracing::error!(reason, remedy, "control plane member failed");
+        Lifecycle::Failed(format!("{reason}; {remedy}").into())
     }
 
-    /// The member, if there is one that works.
-    pub(crate) fn seat(&self) -> Result<Arc<Seat>, NoMember> {
-        match &*self.stage() {
-            Stage::Inside(seat, _) => Ok(Arc::clone(seat)),
-            Stage::Outside => Err(NoMember::Outside),
-            Stage::Failed(why) => Err(NoMember::Failed(Arc::clone(why))),
-            Stage::Stopping => Err(NoMember::Stopping),
+    /// Returns the Raft handle if the member is running.
+    pub(crate) fn raft(&self) -> Result<Arc<RaftHandle>, MemberUnavailable> {
+        match &*self.lifecycle() {
+            Lifecycle::Running(raft, _) => Ok(Arc::clone(raft)),
+            Lifecycle::Unjoined => Err(MemberUnavailable::Unjoined),
+            Lifecycle::Failed(reason) => Err(MemberUnavailable::Failed(Arc::clone(reason))),
+            Lifecycle::Stopping => Err(MemberUnavailable::Stopping),
         }
     }
 
-    /// Which member of what this node is.
+    /// Returns the identity of the running member, if any.
     pub fn identity(&self) -> Option<Identity> {
-        match &*self.stage() {
-            Stage::Inside(_, identity) => Some(*identity),
-            Stage::Outside | Stage::Failed(_) | Stage::Stopping => None,
+        match &*self.lifecycle() {
+            Lifecycle::Running(_, identity) => Some(*identity),
+            Lifecycle::Unjoined | Lifecycle::Failed(_) | Lifecycle::Stopping => None,
         }
     }
 
-    /// The node is in no cluster: there is nothing that it should know and does not.
-    pub fn is_outside(&self) -> bool {
-        matches!(&*self.stage(), Stage::Outside)
+    /// Returns whether the node belongs to no cluster, as opposed to having a failed or stopping member.
+    pub fn is_unjoined(&self) -> bool {
+        matches!(&*self.lifecycle(), Lifecycle::Unjoined)
     }
 
-    /// Where others reach this node.
+    /// Returns this node's advertised peer address.
     pub(crate) fn address(&self) -> &str {
         &self.settings.address
     }
 
-    /// What the node remembers, if it is in no cluster.
-    pub(crate) fn outside(&self) -> Result<Record, PlaneError> {
-        let folder = &self.settings.folder;
-        recovery::check_whole(folder)?;
-        let record = match Record::load(folder)? {
+    /// Loads or creates the member record. Fails if the node already belongs to a cluster.
+    pub(crate) fn unjoined_record(&self) -> Result<MemberRecord, ControlPlaneError> {
+        let directory = &self.settings.directory;
+        recovery::check_not_interrupted(directory)?;
+        let record = match MemberRecord::load(directory)? {
             Some(record) => record,
-            None if folder.read_dir().is_ok_and(|mut entries| entries.next().is_some()) => {
-                return Err(PlaneError::Leftover(folder.clone()));
+            None if directory.read_dir().is_ok_and(|mut entries| entries.next().is_some()) => {
+                return Err(ControlPlaneError::OrphanedDatabases(directory.clone()));
             }
-            None => Record::new(),
+            None => MemberRecord::new(),
         };
-        match &record.place {
-            Some(place) => Err(PlaneError::AlreadyInside(place.identity.cluster)),
+        match &record.membership {
+            Some(membership) => Err(ControlPlaneError::AlreadyInCluster(membership.identity.cluster)),
             None => Ok(record),
         }
     }
 
-    /// Founds a cluster with this node as its only member.
+    /// Creates a cluster with this node as its only member.
     ///
     /// # Errors
-    /// It is in one, or its disk fails.
-    pub async fn found(self: &Arc<Self>) -> Result<(), PlaneError> {
-        let _changing = self.changing.lock().await;
-        let mut record = self.outside()?;
+    /// Fails if the node is already in a cluster or on a storage error.
+    pub async fn bootstrap(self: &Arc<Self>) -> Result<(), ControlPlaneError> {
+        let _guard = self.membership_lock.lock().await;
+        let mut record = self.unjoined_record()?;
         let identity =
             Identity { cluster: Uuid::new_v4(), incarnation: 1, id: MemberId(1), disk: record.disk };
-        record.place = Some(Place { identity, is_founder: true, is_begun: false, others: BTreeMap::new() });
-        record.save(&self.settings.folder)?;
-        self.begin(record).await
+        record.membership = Some(ClusterMembership {
+            identity,
+            is_first_member: true,
+            is_initialized: false,
+            seed_peers: BTreeMap::new(),
+        });
+        record.save(&self.settings.directory)?;
+        self.start_member(record).await
     }
 
-    /// Joins a cluster with a token of one of its members. Returns this node's id as a member. If it `leaves` the
-    /// cluster that it is in, it does so when the other one has taken it in.
+    /// Joins a cluster and returns the new member ID. With `leave_current`, the node leaves its current cluster once
+    /// the new one has accepted it.
     ///
     /// # Errors
-    /// It is in one, the member is not reached or says no, or the disk fails. It can be tried again with the same
-    /// token.
-    pub async fn join(self: &Arc<Self>, token: &str, leaves: bool) -> Result<MemberId, PlaneError> {
-        let _changing = self.changing.lock().await;
-        // One that cannot be read is left as well.
-        let former = self.outside().err().filter(|_| leaves).map(|_| {
-            let known = Record::load(&self.settings.folder).ok().flatten();
+    /// Fails if the node is already in a cluster, the member is unreachable or rejects the request, or storage fails.
+    /// The call can be retried with the same token.
+    pub async fn join(
+        self: &Arc<Self>,
+        token: &str,
+        leave_current: bool,
+    ) -> Result<MemberId, ControlPlaneError> {
+        let _guard = self.membership_lock.lock().await;
+        // An unreadable membership is abandoned too.
+        let previous_disk = self.unjoined_record().err().filter(|_| leave_current).map(|_| {
+            let known = MemberRecord::load(&self.settings.directory).ok().flatten();
             known.map_or(DiskId(Uuid::nil()), |known| known.disk)
         });
         let parts = token.trim().split_once('/').filter(|(address, secret)| {
             let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
             port.is_some() && !secret.is_empty()
         });
-        let (address, secret) = parts.ok_or(PlaneError::NoToken)?;
-        let mut record = match former {
-            Some(former) => Record::after(former, &self.settings.address, secret),
+        let (address, secret) = parts.ok_or(ControlPlaneError::InvalidToken)?;
+        let mut record = match previous_disk {
+            Some(previous_disk) => MemberRecord::for_rejoin(previous_disk, &self.settings.address, secret),
             None => {
-                let record = self.outside()?;
-                // By this it is known if the answer is lost.
-                record.save(&self.settings.folder)?;
+                let record = self.unjoined_record()?;
+                // Persist the disk ID first, so that a retry after a lost response is recognized.
+                record.save(&self.settings.directory)?;
                 record
             }
         };
-        let unreached = |why: String| PlaneError::NotReached { address: address.to_owned(), why };
-        let fingerprint = trust::authority_in(secret).ok_or(PlaneError::OldToken)?;
+        let unreachable =
+            |reason: String| ControlPlaneError::Unreachable { address: address.to_owned(), reason };
+        let fingerprint = pki::ca_fingerprint_in(secret).ok_or(ControlPlaneError::OldToken)?;
         let channel =
-            connect_to_join(address, fingerprint).await.map_err(|error| unreached(cause(&*error)))?;
+            connect_to_join(address, fingerprint).await.map_err(|error| unreachable(root_cause(&*error)))?;
         let request = AddMemberRequest {
             secret: secret.to_owned(),
             disk: record.disk.to_string(),
             address: self.settings.address.clone(),
             node_name: self.settings.name.clone(),
             node_uid: self.settings.node.unwrap_or(record.disk.0).to_string(),
-            level: Level::NEWEST.0,
+            feature_level: FeatureLevel::NEWEST.0,
         };
-        let answer = ClusterServiceClient::new(channel).add_member(request).await;
-        let answer = answer.map_err(|status| match Reason::of(&status) {
-            // Whatever is there does not speak to members.
-            None => unreached(format!("{}; is that a node's [cluster] address?", status.message())),
-            Some(_) => PlaneError::Refused { address: address.to_owned(), status: Box::new(status) },
+        let response = ClusterServiceClient::new(channel).add_member(request).await;
+        let response = response.map_err(|status| match Reason::from_status(&status) {
+            // The peer does not speak the member protocol.
+            None => {
+                unreachable(format!("{}; check that this is a node's [cluster] address", status.message()))
+            }
+            Some(_) => ControlPlaneError::Rejected { address: address.to_owned(), status: Box::new(status) },
         })?;
-        let mut answer = answer.into_inner();
-        let (certificate, key) = (take(&mut answer.authority), Secret(take(&mut answer.authority_key)));
-        let place = place(record.disk, answer).ok_or_else(|| PlaneError::Answer(address.to_owned()))?;
-        let Identity { id, cluster, .. } = place.identity;
-        if former.is_some() {
-            self.put_aside().await?;
+        let mut response = response.into_inner();
+        let (certificate, key) = (take(&mut response.ca_certificate), Secret(take(&mut response.ca_key)));
+        let membership = parse_membership(record.disk, response)
+            .ok_or_else(|| ControlPlaneError::InvalidResponse(address.to_owned()))?;
+        let Identity { id, cluster, .. } = membership.identity;
+        if previous_disk.is_some() {
+            self.archive_membership().await?;
         }
         if !certificate.is_empty() {
-            self.trust.learn(cluster, &Authority { certificate, key });
+            self.pki.set_ca(cluster, &CertificateAuthority { certificate, key });
         }
-        record.place = Some(place);
-        record.save(&self.settings.folder)?;
-        self.begin(record).await?;
+        record.membership = Some(membership);
+        record.save(&self.settings.directory)?;
+        self.start_member(record).await?;
         Ok(id)
     }
 
-    /// Starts the member that the record names.
-    pub(crate) async fn begin(self: &Arc<Self>, record: Record) -> Result<(), PlaneError> {
-        let (settings, counts) = (self.settings.clone(), Arc::clone(&self.counts));
-        let hints = record.place.iter().flat_map(|place| place.others.clone()).collect();
-        let opened = tokio::task::spawn_blocking(move || open(&settings, counts, record)).await;
+    /// Starts the member described by `record`, along with its background tasks.
+    pub(crate) async fn start_member(
+        self: &Arc<Self>,
+        record: MemberRecord,
+    ) -> Result<(), ControlPlaneError> {
+        let (settings, counters) = (self.settings.clone(), Arc::clone(&self.counters));
+        let seed_peers =
+            record.membership.iter().flat_map(|membership| membership.seed_peers.clone()).collect();
+        let opened = tokio::task::spawn_blocking(move || open_member(&settings, counters, record)).await;
         let member = opened.map_err(std::io::Error::other)??;
         let identity = member.identity();
         let Identity { cluster, id, disk, .. } = identity;
-        let mark = Mark::new(&self.settings.folder, disk);
-        if mark.noted() > member.last() {
-            return Err(older().into());
+        let rollback_guard = RollbackGuard::new(&self.settings.directory, disk);
+        if rollback_guard.recorded_index() > member.last_index() {
+            return Err(rollback_error().into());
         }
         let plane = Arc::downgrade(self);
-        let ended = move |ending: Ending| {
+        let on_exit = move |exit: ExitReason| {
             if let Some(plane) = plane.upgrade() {
-                let is_lost = matches!(ending, Ending::Removed | Ending::Failed(Failed::Lost(_)));
-                plane.fail(&ending.to_string(), is_lost);
+                let is_permanent =
+                    matches!(exit, ExitReason::Removed | ExitReason::Failed(FatalError::DataLoss(_)));
+                plane.fail(&exit.to_string(), is_permanent);
             }
         };
         let runtime = (tokio::runtime::Handle::current(), self.dialer.clone());
-        let counts = Arc::clone(&self.counts);
-        let seat = Arc::new(Seat::start(member, runtime, (hints, mark, counts), ended)?);
-        tokio::spawn(promotion::promote(Arc::downgrade(&seat)));
-        tokio::spawn(appointing::appoint(Arc::downgrade(&seat)));
-        tokio::spawn(rebuilding::rebuild(Arc::downgrade(&seat), self.settings.rebuild_after));
-        *self.stage() = Stage::Inside(seat, identity);
-        tokio::spawn(address::keep(Arc::downgrade(self)));
-        tokio::spawn(trust::keep(Arc::downgrade(self)));
-        tokio::spawn(clock::keep(Arc::downgrade(self), identity));
-        tracing::info!(%cluster, member = %id, "this node is a member of the control plane");
+        let counters = Arc::clone(&self.counters);
+        let raft =
+            Arc::new(RaftHandle::start(member, runtime, (seed_peers, rollback_guard, counters), on_exit)?);
+        tokio::spawn(learner_promotion::run(Arc::downgrade(&raft)));
+        tokio::spawn(failover::run(Arc::downgrade(&raft)));
+        tokio::spawn(rebuild::run(Arc::downgrade(&raft), self.settings.rebuild_after));
+        *self.lifecycle() = Lifecycle::Running(raft, identity);
+        tokio::spawn(address::run(Arc::downgrade(self)));
+        tokio::spawn(pki::initialize(Arc::downgrade(self)));
+        tokio::spawn(clock::run(Arc::downgrade(self), identity));
+        tracing::info!(%cluster, member = %id, "control plane member started");
         Ok(())
     }
 }
 
-/// Opens the databases, and makes the member of what they have.
-fn open(settings: &Settings, counts: Arc<Counts>, mut record: Record) -> Result<Owned, PlaneError> {
-    let Some(place) = record.place.as_mut() else { return Err(Failed::Halted.into()) };
-    let (identity, address) = (place.identity, settings.address.clone());
-    let mut disk: Disk = Box::new(Timed { disk: (settings.open)(&settings.folder)?, counts });
-    if place.is_begun {
-        if disk.load()?.head.is_none() {
-            return Err(Failed::Lost("its databases are blank").into());
+/// Opens the databases and starts a Raft member from them.
+fn open_member(
+    settings: &Settings,
+    counters: Arc<RaftCounters>,
+    mut record: MemberRecord,
+) -> Result<LocalMember, ControlPlaneError> {
+    let Some(membership) = record.membership.as_mut() else { return Err(FatalError::Halted.into()) };
+    let (identity, address) = (membership.identity, settings.address.clone());
+    let mut disk: DynStorage =
+        Box::new(TimedStorage { disk: (settings.open)(&settings.directory)?, counters });
+    if membership.is_initialized {
+        if disk.load()?.header.is_none() {
+            return Err(FatalError::DataLoss("the databases are empty").into());
         }
-    } else if place.is_founder {
-        let founder = ControlMember { disk: identity.disk, address };
-        found(&mut disk, identity, &[(identity.id, founder)].into())?;
+    } else if membership.is_first_member {
+        let first_member = ControlMember { disk: identity.disk, address };
+        bootstrap(&mut disk, identity, &[(identity.id, first_member)].into())?;
     }
     let (seed, _) = identity.disk.0.as_u64_pair();
-    let patience_ticks = PATIENCE_TICKS;
-    let how = ashlar_control::member::Settings { seed, patience_ticks, ..Default::default() };
-    let member = Member::start(identity, disk, how)?;
-    if !place.is_begun {
-        // Before it promises anybody anything.
-        place.is_begun = true;
-        record.save(&settings.folder)?;
+    let request_timeout_ticks = REQUEST_TIMEOUT_TICKS;
+    let raft_settings = ashlar_control::raft::Settings { seed, request_timeout_ticks, ..Default::default() };
+    let member = Member::start(identity, disk, raft_settings)?;
+    if !membership.is_initialized {
+        // Record this before the member votes or acknowledges any entry.
+        membership.is_initialized = true;
+        record.save(&settings.directory)?;
     }
     Ok(member)
 }
 
-/// What a member's answer to one that joins says.
-fn place(disk: DiskId, answer: AddMemberResponse) -> Option<Place> {
-    let AddMemberResponse { cluster, incarnation, member_id, members, .. } = answer;
+/// Parses the membership from a join response.
+fn parse_membership(disk: DiskId, response: AddMemberResponse) -> Option<ClusterMembership> {
+    let AddMemberResponse { cluster, incarnation, member_id, members, .. } = response;
     let identity = Identity {
         cluster: Uuid::parse_str(&cluster).ok()?,
         incarnation,
@@ -463,5 +496,5 @@ fn place(disk: DiskId, answer: AddMemberResponse) -> Option<Place> {
     };
     let others = members.into_iter().map(|member| (MemberId(member.id), member.address));
     let others = others.filter(|(id, _)| *id != identity.id).collect();
-    Some(Place { identity, is_founder: false, is_begun: false, others })
+    Some(ClusterMembership { identity, is_first_member: false, is_initialized: false, seed_peers: others })
 }

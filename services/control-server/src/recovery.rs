@@ -1,6 +1,7 @@
-//! A control plane goes on although its quorum was lost, or all of it (CONTROL C13): from what one member has, or from
-//! a backup. Either way it has a new incarnation, so that members of before are strangers to it, and asks its nodes
-//! what they know better (PROTOCOL R10).
+//! Disaster recovery from a surviving member or from a backup (CONTROL C13).
+//!
+//! Both start a new incarnation, which shuts out the old members, and then adopt newer volume state from the nodes
+//! (PROTOCOL R10).
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -10,220 +11,237 @@ use std::sync::Arc;
 
 use ashlar_control::backup::Backup;
 use ashlar_control::ids::{DiskId, MemberId};
-use ashlar_control::member::{Identity, Salvage, StorageFailure, found_with, salvage};
+use ashlar_control::raft::{Identity, SalvagedState, StorageFailure, bootstrap_from_state, salvage};
 use ashlar_control::state::{ClusterChange, ControlMember, State};
 use tonic::Status;
 
 use crate::clock::now_ms;
-use crate::dial::Dialer;
-use crate::leader::refusal;
-use crate::living;
-use crate::plane::{ControlPlane, Disk, PlaneError};
-use crate::record::{Place, Record};
-use crate::trust::Trust;
+use crate::dialer::Dialer;
+use crate::leader::raft_error_status;
+use crate::member_record::{ClusterMembership, MemberRecord};
+use crate::pki::Pki;
+use crate::plane::{ControlPlane, ControlPlaneError, DynStorage};
+use crate::split_brain;
 
-/// Opens the two databases in a folder.
-pub type Open = fn(&Path) -> Result<Disk, StorageFailure>;
+/// Opens the log and state databases in a directory.
+pub type OpenStorage = fn(&Path) -> Result<DynStorage, StorageFailure>;
 
-/// Founds a cluster that goes on from a state, on a blank disk.
-fn found_anew(
-    (folder, open): (&Path, Open),
+/// Bootstraps a new incarnation of a cluster from `state` on blank storage.
+fn bootstrap_incarnation(
+    (directory, open): (&Path, OpenStorage),
     (disk, address): (DiskId, &str),
-    (mut state, former): (State, u64),
+    (mut state, previous): (State, u64),
     change: ClusterChange,
-) -> Result<Record, PlaneError> {
+) -> Result<MemberRecord, ControlPlaneError> {
     let id = MemberId(state.last_member.0 + 1);
-    // Of two recoveries from the same state neither may take the other's members for its own.
-    let incarnation = former.saturating_add(1).max(now_ms() / 1000);
+    // Use the time so that two recoveries from the same state get different incarnations.
+    let incarnation = previous.saturating_add(1).max(now_ms() / 1000);
     let identity = Identity { cluster: state.cluster, incarnation, id, disk };
-    state.begin_again(former, (id, ControlMember { disk, address: address.to_owned() }), change);
-    found_with(&mut open(folder)?, identity, &state)?;
-    let record = Record {
+    state.reset_for_recovery(previous, (id, ControlMember { disk, address: address.to_owned() }), change);
+    bootstrap_from_state(&mut open(directory)?, identity, &state)?;
+    let record = MemberRecord {
         disk,
-        place: Some(Place { identity, is_founder: true, is_begun: true, others: BTreeMap::new() }),
+        membership: Some(ClusterMembership {
+            identity,
+            is_first_member: true,
+            is_initialized: true,
+            seed_peers: BTreeMap::new(),
+        }),
     };
-    record.save(folder)?;
+    record.save(directory)?;
     Ok(record)
 }
 
-/// Where a folder goes that is not used any more, and may be needed after all.
-fn aside(folder: &Path) -> PathBuf {
-    folder.with_extension(format!("before-{}", now_ms() / 1000))
+/// Returns a timestamped path for keeping a replaced directory.
+fn archive_path(directory: &Path) -> PathBuf {
+    directory.with_extension(format!("before-{}", now_ms() / 1000))
 }
 
-/// Renames a folder, durably.
-fn put(from: &Path, to: &Path) -> io::Result<()> {
+/// Renames a directory and syncs its parent.
+fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
     to.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
 
-/// What takes a folder's place as soon as it has everything.
-fn successor(folder: &Path) -> PathBuf {
-    folder.with_extension("new")
+/// Returns the path at which a replacement directory is built.
+fn staging_path(directory: &Path) -> PathBuf {
+    directory.with_extension("new")
 }
 
-/// No recovery was cut short between taking the folder away and putting the new one in its place.
-pub(crate) fn check_whole(folder: &Path) -> Result<(), PlaneError> {
-    // A record is written when all else is there.
-    match Record::load(folder)?.is_none() && Record::load(&successor(folder))?.is_some() {
-        true => Err(PlaneError::CutShort(folder.to_owned())),
+/// Fails if a recovery was interrupted between archiving the old directory and installing the new one.
+pub(crate) fn check_not_interrupted(directory: &Path) -> Result<(), ControlPlaneError> {
+    // The record is written last, so it marks a complete directory.
+    match MemberRecord::load(directory)?.is_none() && MemberRecord::load(&staging_path(directory))?.is_some()
+    {
+        true => Err(ControlPlaneError::RecoveryInterrupted(directory.to_owned())),
         false => Ok(()),
     }
 }
 
-/// Where the folder went that was put aside last.
-fn last_aside(folder: &Path) -> io::Result<PathBuf> {
-    let begin = folder.with_extension("before-");
-    let all = fs::read_dir(folder.parent().unwrap_or(folder))?;
+/// Returns the most recently archived directory.
+fn latest_archive(directory: &Path) -> io::Result<PathBuf> {
+    let prefix = directory.with_extension("before-");
+    let all = fs::read_dir(directory.parent().unwrap_or(directory))?;
     let all = all.filter_map(|entry| Some(entry.ok()?.path()));
-    let is_aside = |path: &PathBuf| {
-        path.as_os_str().as_encoded_bytes().starts_with(begin.as_os_str().as_encoded_bytes())
+    let is_archive = |path: &PathBuf| {
+        path.as_os_str().as_encoded_bytes().starts_with(prefix.as_os_str().as_encoded_bytes())
     };
-    Ok(all.filter(is_aside).max().unwrap_or_default())
+    Ok(all.filter(is_archive).max().unwrap_or_default())
 }
 
-/// What the member in a folder has. Its node must not run.
+/// Reads the state of the member in `directory`. The node must be stopped.
 ///
 /// # Errors
-/// It cannot be read, or has lost data.
-pub fn look(folder: &Path, open: Open) -> Result<Salvage, PlaneError> {
-    check_whole(folder)?;
-    if Record::load(folder)?.is_none() {
-        return Err(PlaneError::NoMember(folder.to_owned()));
+/// Fails if the member is missing, unreadable or has lost data.
+pub fn inspect(directory: &Path, open: OpenStorage) -> Result<SalvagedState, ControlPlaneError> {
+    check_not_interrupted(directory)?;
+    if MemberRecord::load(directory)?.is_none() {
+        return Err(ControlPlaneError::NoMember(directory.to_owned()));
     }
-    Ok(salvage(&mut open(folder)?)?)
+    Ok(salvage(&mut open(directory)?)?)
 }
 
-/// Lets the member in a folder found its cluster anew, alone. Its node must not run; where it is reached it says itself
-/// when it does. Returns the folder that has everything as it was. Cut short at any moment, it is ended by doing it
-/// again.
+/// Turns the stopped member in `directory` into a single-member cluster and returns the path of the archived original.
+///
+/// The member corrects its address when it starts. An interrupted recovery is completed by running it again.
 ///
 /// # Errors
-/// It cannot be read, or has lost data, it is the only one, or the disk fails.
-pub fn recover(folder: &Path, open: Open, address: &str) -> Result<PathBuf, PlaneError> {
-    let new = successor(folder);
-    if let Err(PlaneError::CutShort(_)) = check_whole(folder) {
-        put(&new, folder)?;
-        return Ok(last_aside(folder)?);
+/// Fails if the member is unreadable, has lost data or is already the only member, or on an I/O error.
+pub fn recover(directory: &Path, open: OpenStorage, address: &str) -> Result<PathBuf, ControlPlaneError> {
+    let new = staging_path(directory);
+    if let Err(ControlPlaneError::RecoveryInterrupted(_)) = check_not_interrupted(directory) {
+        rename_durably(&new, directory)?;
+        return Ok(latest_archive(directory)?);
     }
-    let Salvage { identity, state, .. } = look(folder, open)?;
+    let SalvagedState { identity, state, .. } = inspect(directory, open)?;
     if state.members.len() == 1 && state.members.contains_key(&identity.id) {
-        return Err(PlaneError::Alone(identity.id));
+        return Err(ControlPlaneError::SoleMember(identity.id));
     }
     if new.exists() {
-        // An attempt that was cut short before it changed anything.
+        // Remove the remains of an attempt that was interrupted before the renames.
         fs::remove_dir_all(&new)?;
     }
-    let old = aside(folder);
-    let Record { disk, .. } = Record::new();
+    let old = archive_path(directory);
+    let MemberRecord { disk, .. } = MemberRecord::new();
     let from = (state, identity.incarnation);
-    found_anew((&new, open), (disk, address), from, ClusterChange::Recovered)?;
-    put(folder, &old)?;
-    put(&new, folder)?;
+    bootstrap_incarnation((&new, open), (disk, address), from, ClusterChange::Recovered)?;
+    rename_durably(directory, &old)?;
+    rename_durably(&new, directory)?;
     Ok(old)
 }
 
-/// The control plane of a member that was looked at does not live without it, as far as others can be reached.
+/// Checks that the salvaged member's cluster is not still running.
 ///
 /// # Errors
-/// It does: somebody leads it.
-pub async fn check_lost(salvage: &Salvage) -> Result<(), PlaneError> {
-    let Salvage { identity, state, .. } = salvage;
-    let trust = Trust::known(identity.cluster, state.authority());
-    let dialer = Dialer::member(Arc::new(trust));
-    living::led(&dialer, *identity, living::others(*identity, state))
+/// Fails if a reachable member shows that it is.
+pub async fn check_cluster_down(salvage: &SalvagedState) -> Result<(), ControlPlaneError> {
+    let SalvagedState { identity, state, .. } = salvage;
+    let pki = Pki::from_ca(identity.cluster, state.ca());
+    let dialer = Dialer::member(Arc::new(pki));
+    split_brain::find_active_member(&dialer, *identity, split_brain::peer_addresses(*identity, state))
         .await
-        .map_or(Ok(()), |by| Err(PlaneError::Lives(by)))
+        .map_or(Ok(()), |address| Err(ControlPlaneError::StillRunning(address)))
 }
 
 impl ControlPlane {
-    /// The cluster that this node is in is lost, as far as other members can be reached.
+    /// Checks that this node's current cluster is not still running.
     ///
     /// # Errors
-    /// It is not: somebody leads it.
-    pub async fn check_former(&self) -> Result<(), PlaneError> {
-        let known = match self.seat() {
-            Ok(seat) => seat
-                .look(|member| (member.identity(), living::others(member.identity(), member.state())))
+    /// Fails if a reachable member shows that it is.
+    pub async fn check_current_cluster_down(&self) -> Result<(), ControlPlaneError> {
+        let known = match self.raft() {
+            Ok(raft) => raft
+                .read_local(|member| {
+                    (member.identity(), split_brain::peer_addresses(member.identity(), member.state()))
+                })
                 .await
                 .ok(),
             Err(_) => None,
         };
-        let remembered = || {
-            let place = Record::load(&self.settings.folder).ok()??.place?;
-            Some((place.identity, place.others.into_values().collect()))
+        let from_record = || {
+            let membership = MemberRecord::load(&self.settings.directory).ok()??.membership?;
+            Some((membership.identity, membership.seed_peers.into_values().collect()))
         };
-        let Some((own, others)) = known.or_else(remembered) else { return Ok(()) };
-        living::led(&self.dialer, own, others).await.map_or(Ok(()), |by| Err(PlaneError::Lives(by)))
+        let Some((local, others)) = known.or_else(from_record) else { return Ok(()) };
+        split_brain::find_active_member(&self.dialer, local, others)
+            .await
+            .map_or(Ok(()), |address| Err(ControlPlaneError::StillRunning(address)))
     }
 
-    /// The cluster of a backup is lost, as far as its members can be reached.
+    /// Checks that the backup's cluster is not still running.
     ///
     /// # Errors
-    /// It is not: somebody leads it.
-    pub async fn check_backup(&self, backup: &Backup) -> Result<(), PlaneError> {
+    /// Fails if a reachable member shows that it is.
+    pub async fn check_backup_cluster_down(&self, backup: &Backup) -> Result<(), ControlPlaneError> {
         let Backup { incarnation, state } = backup;
         let (cluster, incarnation) = (state.cluster, *incarnation);
-        let trust = Arc::new(Trust::known(cluster, state.authority()));
-        let dialer = Dialer::member(trust);
-        // In the name of a member: strangers are told nothing.
+        let pki = Arc::new(Pki::from_ca(cluster, state.ca()));
+        let dialer = Dialer::member(pki);
+        // Use a member's identity, because peers reject requests from non-members.
         let Some((id, member)) = state.members.iter().next() else { return Ok(()) };
-        let own = Identity { cluster, incarnation, id: *id, disk: member.disk };
+        let local = Identity { cluster, incarnation, id: *id, disk: member.disk };
         let all = state.members.values().map(|member| member.address.clone()).collect();
-        living::led(&dialer, own, all).await.map_or(Ok(()), |by| Err(PlaneError::Lives(by)))
+        split_brain::find_active_member(&dialer, local, all)
+            .await
+            .map_or(Ok(()), |address| Err(ControlPlaneError::StillRunning(address)))
     }
 
-    /// Everything that was decided, for [`ControlPlane::restore`].
+    /// Creates a backup for [`ControlPlane::restore`].
     ///
     /// # Errors
-    /// The node is in no cluster, or no quorum answers.
+    /// Fails if the node is not in a cluster or there is no quorum.
     pub async fn back_up(&self) -> Result<Vec<u8>, Status> {
-        let seat = self.member()?;
-        let seen = seat.read(|member| {
+        let raft = self.member()?;
+        let backup = raft.read(|member| {
             let (incarnation, state) = (member.identity().incarnation, member.state().clone());
             Backup { incarnation, state }
         });
-        seen.await.map_err(refusal)?.encode().map_err(|error| Status::internal(error.to_string()))
+        backup.await.map_err(raft_error_status)?.encode().map_err(|error| Status::internal(error.to_string()))
     }
 
-    /// Founds the cluster of a backup anew, with this node as its only member.
+    /// Restores a cluster from a backup, with this node as its only member.
     ///
     /// # Errors
-    /// The node is in a cluster, or its disk fails.
-    pub async fn restore(self: &Arc<Self>, backup: Backup) -> Result<(), PlaneError> {
-        let _changing = self.changing.lock().await;
-        let record = self.outside()?;
+    /// Fails if the node is already in a cluster or on a storage error.
+    pub async fn restore(self: &Arc<Self>, backup: Backup) -> Result<(), ControlPlaneError> {
+        let _guard = self.membership_lock.lock().await;
+        let record = self.unjoined_record()?;
         let settings = self.settings.clone();
-        let founded = tokio::task::spawn_blocking(move || {
+        let result = tokio::task::spawn_blocking(move || {
             let Backup { incarnation, state } = backup;
-            let own = (record.disk, settings.address.as_str());
-            found_anew((&settings.folder, settings.open), own, (state, incarnation), ClusterChange::Restored)
+            let local = (record.disk, settings.address.as_str());
+            bootstrap_incarnation(
+                (&settings.directory, settings.open),
+                local,
+                (state, incarnation),
+                ClusterChange::Restored,
+            )
         });
-        let record = founded.await.map_err(io::Error::other)??;
-        self.begin(record).await
+        let record = result.await.map_err(io::Error::other)??;
+        self.start_member(record).await
     }
 
-    /// Gives up the node's membership, also if nobody is left who could remove it. Its folder is put aside, and volumes
-    /// are served on.
+    /// Leaves the current cluster without contacting it and archives the control directory. Volumes keep serving I/O.
     ///
     /// # Errors
-    /// The folder cannot be renamed.
-    pub async fn leave_former(&self) -> Result<(), PlaneError> {
-        let _changing = self.changing.lock().await;
-        self.put_aside().await
+    /// Fails if the directory cannot be renamed.
+    pub async fn leave_current(&self) -> Result<(), ControlPlaneError> {
+        let _guard = self.membership_lock.lock().await;
+        self.archive_membership().await
     }
 
-    /// The same, by whoever changes the node's part in a cluster.
-    pub(crate) async fn put_aside(&self) -> Result<(), PlaneError> {
-        self.leave_member().await;
-        self.trust.forget();
-        let folder = &self.settings.folder;
-        // The latter if a recovery was cut short.
-        let former = [folder.clone(), successor(folder)].into_iter().find(|former| former.exists());
-        if let Some(former) = former {
-            let old = aside(folder);
-            put(&former, &old)?;
-            tracing::warn!(kept = %old.display(), "this node has given up its membership");
+    /// Like [`Self::leave_current`], for callers that hold the membership lock.
+    pub(crate) async fn archive_membership(&self) -> Result<(), ControlPlaneError> {
+        self.stop_for_leave().await;
+        self.pki.clear();
+        let directory = &self.settings.directory;
+        // After an interrupted recovery, only the staging directory exists.
+        let previous =
+            [directory.clone(), staging_path(directory)].into_iter().find(|previous| previous.exists());
+        if let Some(previous) = previous {
+            let old = archive_path(directory);
+            rename_durably(&previous, &old)?;
+            tracing::warn!(archive = %old.display(), "left the cluster");
         }
         Ok(())
     }

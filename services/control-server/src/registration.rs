@@ -1,115 +1,117 @@
-//! What a node tells the cluster of itself: once, and again when it has changed. An idle cluster agrees on nothing
+//! Registers this node's inventory with the cluster. Only differences are proposed, so an idle cluster commits nothing
 //! (CONTROL C10).
 
 use std::collections::BTreeMap;
 
 use ashlar_control::Command;
 use ashlar_control::ids::{DeviceId, Instance, NodeId, PoolId};
-use ashlar_control::member::Identity;
+use ashlar_control::raft::Identity;
 use ashlar_control::state::State;
 use tonic::Status;
 use uuid::Uuid;
 
-use crate::leader::refusal;
+use crate::leader::raft_error_status;
 use crate::plane::ControlPlane;
 
-/// What a node is and offers.
+/// A node's identity, pools and devices.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeFacts {
-    /// Its id, as its devices name it; without devices it is known by its member's disk.
+pub struct NodeInventory {
+    /// The node ID recorded on its devices. A node without devices uses its member's disk ID.
     pub id: Option<Uuid>,
-    /// Drawn when its process started (PROTOCOL R3).
+    /// The instance ID, generated at process start (PROTOCOL R3).
     pub instance: Uuid,
-    /// What people call it; unique.
+    /// The node name, unique in the cluster.
     pub name: String,
-    /// Where hosts connect.
+    /// NVMe/TCP portals for hosts.
     pub addresses: Vec<String>,
-    /// Failure domains by their keys.
+    /// Topology labels, such as `zone`.
     pub topology: BTreeMap<String, String>,
-    /// Its pools.
-    pub pools: Vec<PoolFacts>,
-    /// Devices of those, also missing ones.
-    pub devices: Vec<DeviceFacts>,
+    /// The node's pools.
+    pub pools: Vec<PoolInventory>,
+    /// The devices of those pools, including missing ones.
+    pub devices: Vec<DeviceInventory>,
 }
 
-/// A device as its node finds it.
+/// A device as observed by its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DeviceFacts {
-    /// Its id.
+pub struct DeviceInventory {
+    /// The device ID.
     pub id: Uuid,
-    /// Its pool.
+    /// The pool ID.
     pub pool: Uuid,
-    /// Where it is, or was found last.
-    pub place: String,
-    /// It is not there, or does not work.
+    /// The current or last known path.
+    pub path: String,
+    /// The device is absent or has failed.
     pub is_missing: bool,
-    /// Bytes that may be promised on it.
+    /// Bytes available for provisioning.
     pub bytes: u64,
 }
 
-/// What a pool offers.
+/// A pool as observed by its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PoolFacts {
-    /// Its id.
+pub struct PoolInventory {
+    /// The pool ID.
     pub id: Uuid,
-    /// What people call it; unique on its node.
+    /// The pool name, unique on its node.
     pub name: String,
-    /// What kind of devices it has.
+    /// The device class.
     pub class: String,
-    /// With their power, its devices may lose what was acknowledged and not flushed.
+    /// The devices have a volatile write cache and may lose unflushed writes on power loss.
     pub is_volatile: bool,
 }
 
 impl ControlPlane {
-    /// Has the cluster know what this node is, if it does not yet.
+    /// Brings the cluster's record of this node up to date.
     ///
     /// # Errors
-    /// The node is in no cluster, nobody leads it, or it says no: the name is taken, say.
-    pub async fn register(&self, facts: &NodeFacts) -> Result<(), Status> {
-        let mut wanted = facts.clone();
-        let seat = self.member()?;
-        let missing = seat.look(move |member| {
-            let (state, own) = (member.state(), member.identity());
-            wanted.name = name(state, own, &wanted)?;
-            Some((missing(state, own, &wanted), wanted.name))
+    /// Fails if the node is not in a cluster, there is no leader or the registration is rejected, for example because
+    /// the name is taken.
+    pub async fn register(&self, inventory: &NodeInventory) -> Result<(), Status> {
+        let mut desired = inventory.clone();
+        let raft = self.member()?;
+        let commands = raft.read_local(move |member| {
+            let (state, local) = (member.state(), member.identity());
+            desired.name = effective_name(state, local, &desired)?;
+            Some((plan_updates(state, local, &desired), desired.name))
         });
-        let taken = |so_far: &str| {
+        let name_conflict = |detail: &str| {
             Status::failed_precondition(format!(
-                "another node of the cluster is called {}: give this one{so_far} a `name` of its own in the [cluster] of \
-                 its configuration, and restart ashlard",
-                facts.name
+                "node name {} is already in use{detail}; set a unique `name` in the [cluster] section of \
+                 the configuration and restart ashlard",
+                inventory.name
             ))
         };
-        let (missing, known_as) = missing.await.map_err(refusal)?.ok_or_else(|| taken(""))?;
-        for command in missing {
-            let refused = self.propose(command).await?.err();
-            refused.map_or(Ok(()), |refused| Err(Status::failed_precondition(refused.to_string())))?;
+        let (commands, known_as) =
+            commands.await.map_err(raft_error_status)?.ok_or_else(|| name_conflict(""))?;
+        for command in commands {
+            let rejection = self.propose(command).await?.err();
+            rejection.map_or(Ok(()), |rejection| Err(Status::failed_precondition(rejection.to_string())))?;
         }
-        if known_as == facts.name {
+        if known_as == inventory.name {
             Ok(())
         } else {
-            Err(taken(&format!(", which stays {known_as} until then,")))
+            Err(name_conflict(&format!(" (this node remains {known_as})")))
         }
     }
 }
 
-fn id(own: Identity, facts: &NodeFacts) -> NodeId {
-    NodeId(facts.id.unwrap_or(own.disk.0))
+fn node_id(local: Identity, inventory: &NodeInventory) -> NodeId {
+    NodeId(inventory.id.unwrap_or(local.disk.0))
 }
 
-/// What the cluster calls a node: as before if another one has the new name; nothing if there is no before.
-fn name(state: &State, own: Identity, facts: &NodeFacts) -> Option<String> {
-    let id = id(own, facts);
-    match state.nodes.iter().any(|(other, node)| *other != id && node.name == facts.name) {
+/// Returns the name to register. On a conflict, that is the node's previous name, or `None` for a new node.
+fn effective_name(state: &State, local: Identity, inventory: &NodeInventory) -> Option<String> {
+    let id = node_id(local, inventory);
+    match state.nodes.iter().any(|(other, node)| *other != id && node.name == inventory.name) {
         true => state.nodes.get(&id).map(|node| node.name.clone()),
-        false => Some(facts.name.clone()),
+        false => Some(inventory.name.clone()),
     }
 }
 
-/// What the state lacks of a node.
-fn missing(state: &State, own: Identity, facts: &NodeFacts) -> Vec<Command> {
-    let (id, instance, member) = (id(own, facts), Instance(facts.instance), own.id);
-    let NodeFacts { name, addresses, topology, .. } = facts.clone();
+/// Returns the commands needed to make the state match the inventory.
+fn plan_updates(state: &State, local: Identity, inventory: &NodeInventory) -> Vec<Command> {
+    let (id, instance, member) = (node_id(local, inventory), Instance(inventory.instance), local.id);
+    let NodeInventory { name, addresses, topology, .. } = inventory.clone();
     let is_known = state.nodes.get(&id).is_some_and(|node| {
         (&node.name, node.instance, node.member) == (&name, instance, member)
             && (&node.addresses, &node.topology) == (&addresses, &topology)
@@ -122,21 +124,21 @@ fn missing(state: &State, own: Identity, facts: &NodeFacts) -> Vec<Command> {
         addresses,
         topology,
     });
-    // On a device that is to leave nothing is promised any more.
-    let leaves = |device: &&DeviceFacts| {
-        state.devices.get(&DeviceId(device.id)).is_some_and(|known| known.leaving.is_some())
+    // A draining device contributes no capacity.
+    let is_draining = |device: &&DeviceInventory| {
+        state.devices.get(&DeviceId(device.id)).is_some_and(|known| known.draining.is_some())
     };
-    let capacity_bytes = |pool: &PoolFacts| -> u64 {
-        let of_pool = facts.devices.iter().filter(|device| device.pool == pool.id);
-        of_pool.filter(|device| !leaves(device)).map(|device| device.bytes).sum()
+    let capacity_bytes = |pool: &PoolInventory| -> u64 {
+        let in_pool = inventory.devices.iter().filter(|device| device.pool == pool.id);
+        in_pool.filter(|device| !is_draining(device)).map(|device| device.bytes).sum()
     };
-    let pools = facts.pools.iter().filter(|pool| {
+    let pools = inventory.pools.iter().filter(|pool| {
         state.pools.get(&PoolId(pool.id)).is_none_or(|known| {
             (&known.name, &known.class, known.capacity_bytes, known.is_volatile)
                 != (&pool.name, &pool.class, capacity_bytes(pool), pool.is_volatile)
         })
     });
-    let set = |pool: &PoolFacts| Command::SetPool {
+    let set = |pool: &PoolInventory| Command::SetPool {
         pool: PoolId(pool.id),
         node: id,
         name: pool.name.clone(),
@@ -144,21 +146,22 @@ fn missing(state: &State, own: Identity, facts: &NodeFacts) -> Vec<Command> {
         capacity_bytes: capacity_bytes(pool),
         is_volatile: pool.is_volatile,
     };
-    let devices = facts.devices.iter().filter(|device| {
+    let devices = inventory.devices.iter().filter(|device| {
         state.devices.get(&DeviceId(device.id)).is_none_or(|known| {
-            (known.pool.0, &known.place, known.is_missing) != (device.pool, &device.place, device.is_missing)
+            (known.pool.0, &known.path, known.is_missing) != (device.pool, &device.path, device.is_missing)
         })
     });
-    let set_device = |device: &DeviceFacts| Command::SetDevice {
+    let set_device = |device: &DeviceInventory| Command::SetDevice {
         device: DeviceId(device.id),
         pool: PoolId(device.pool),
-        place: device.place.clone(),
+        path: device.path.clone(),
         is_missing: device.is_missing,
     };
-    let gone = state.devices.iter().filter(|(device, known)| {
-        state.node_of(known.pool) == Some(id) && facts.devices.iter().all(|one| one.id != device.0)
+    let removed = state.devices.iter().filter(|(device, known)| {
+        state.node_of(known.pool) == Some(id)
+            && inventory.devices.iter().all(|local_device| local_device.id != device.0)
     });
-    let remove = gone.map(|(device, _)| Command::RemoveDevice { device: *device });
+    let remove = removed.map(|(device, _)| Command::RemoveDevice { device: *device });
     node.into_iter().chain(pools.map(set)).chain(devices.map(set_device)).chain(remove).collect()
 }
 
@@ -170,51 +173,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_proposed_that_is_known() {
-        let pool = |number| PoolFacts {
+    fn only_changes_are_proposed() {
+        let pool = |number| PoolInventory {
             id: Uuid::from_u128(number),
             name: number.to_string(),
             class: "nvme".to_owned(),
             is_volatile: false,
         };
-        let mut facts = NodeFacts {
+        let mut inventory = NodeInventory {
             id: None,
             instance: Uuid::from_u128(2),
             name: "a".to_owned(),
             addresses: vec!["127.0.0.1:4420".to_owned()],
             topology: BTreeMap::new(),
             pools: vec![pool(3), pool(4)],
-            devices: vec![DeviceFacts {
+            devices: vec![DeviceInventory {
                 id: Uuid::from_u128(8),
                 pool: Uuid::from_u128(3),
-                place: "/dev/x".to_owned(),
+                path: "/dev/x".to_owned(),
                 is_missing: false,
                 bytes: 5,
             }],
         };
         let disk = DiskId(Uuid::from_u128(1));
-        let own = Identity { cluster: Uuid::nil(), incarnation: 1, id: MemberId(1), disk };
+        let local = Identity { cluster: Uuid::nil(), incarnation: 1, id: MemberId(1), disk };
         let mut state = State::new(Uuid::nil());
-        let mut tell = |facts: &NodeFacts| {
-            let commands = missing(&state, own, facts);
+        let mut register = |inventory: &NodeInventory| {
+            let commands = plan_updates(&state, local, inventory);
             let count = commands.len();
             for command in commands {
-                apply(&mut state, &Entry { now_ms: 0, request: None, command }).expect("it is accepted");
+                apply(&mut state, &Entry { now_ms: 0, request: None, command }).expect("apply command");
             }
             count
         };
-        assert_eq!([tell(&facts), tell(&facts)], [4, 0]);
-        facts.instance = Uuid::from_u128(7);
-        facts.devices[0].bytes = 6;
-        assert_eq!([tell(&facts), tell(&facts)], [2, 0]);
-        facts.devices[0].is_missing = true;
-        assert_eq!([tell(&facts), tell(&facts)], [1, 0]);
-        facts.devices.clear();
-        assert_eq!([tell(&facts), tell(&facts)], [2, 0]);
-        assert_eq!(name(&state, own, &facts).as_deref(), Some("a"));
-        let other = Identity { disk: DiskId(Uuid::from_u128(9)), ..own };
-        assert_eq!(name(&state, other, &facts), None, "a new node needs a name of its own");
-        let other = NodeFacts { name: "b".to_owned(), ..facts.clone() };
-        assert_eq!(name(&state, own, &other).as_deref(), Some("b"));
+        assert_eq!([register(&inventory), register(&inventory)], [4, 0]);
+        inventory.instance = Uuid::from_u128(7);
+        inventory.devices[0].bytes = 6;
+        assert_eq!([register(&inventory), register(&inventory)], [2, 0]);
+        inventory.devices[0].is_missing = true;
+        assert_eq!([register(&inventory), register(&inventory)], [1, 0]);
+        inventory.devices.clear();
+        assert_eq!([register(&inventory), register(&inventory)], [2, 0]);
+        assert_eq!(effective_name(&state, local, &inventory).as_deref(), Some("a"));
+        let other = Identity { disk: DiskId(Uuid::from_u128(9)), ..local };
+        assert_eq!(effective_name(&state, other, &inventory), None, "a new node needs a unique name");
+        let other = NodeInventory { name: "b".to_owned(), ..inventory.clone() };
+        assert_eq!(effective_name(&state, local, &other).as_deref(), Some("b"));
     }
 }

@@ -1,17 +1,17 @@
-//! What the holders of credentials may call over the network, by their roles.
+//! Role-based access control for the management API.
 
 use ashlar_control::state::CredentialRole;
 use ashlar_control::state::CredentialRole::{Admin, CsiController, CsiNode, Viewer};
 
-/// What stands before the names of the API's methods.
+/// The path prefix of management API methods.
 const PACKAGE: &str = "/ashlar.v1.";
 
-/// Every method of the API, and whose credentials allow it. Of two of them not everything is allowed, which they see to
-/// themselves: `CsiController` only lets volumes grow, and `CsiNode` has to name the host that a volume is attached to.
+/// Every API method and the roles that may call it. The handlers add two restrictions: `CsiController` may update only
+/// a volume's size, and `CsiNode` must name a host that the volume is attached to.
 pub const METHODS: &[(&str, &[CredentialRole])] = &[
-    // For nodes that join, with a token.
+    // Authorized by a join token instead.
     ("ClusterService/AddMember", &[]),
-    // It has keys in it.
+    // Backups contain the CA key.
     ("ClusterService/BackupCluster", &[Admin]),
     ("ClusterService/CheckMembers", &[Admin, Viewer]),
     ("ClusterService/CreateJoinToken", &[Admin]),
@@ -26,13 +26,13 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("DeviceService/RemoveDevice", &[Admin]),
     ("EventService/ListEvents", &[Admin, Viewer]),
     ("EventService/WatchEvents", &[Admin, Viewer]),
-    // What makes a node a member is for its own socket.
+    // Available only on the node's local socket.
     ("LocalClusterService/CreateCluster", &[]),
     ("LocalClusterService/JoinCluster", &[]),
     ("LocalClusterService/RestoreCluster", &[]),
     ("NodeService/CordonNode", &[Admin]),
     ("NodeService/DrainNode", &[Admin]),
-    ("NodeService/GiveUpNode", &[Admin]),
+    ("NodeService/MarkNodeLost", &[Admin]),
     ("NodeService/ListNodes", &[Admin, Viewer, CsiController]),
     ("NodeService/RemoveNode", &[Admin]),
     ("NodeService/UncordonNode", &[Admin]),
@@ -53,8 +53,8 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", &[Admin, Viewer]),
 ];
 
-/// The method with this path, and whose credentials allow it. `None` if there is no such method.
-pub fn of(path: &str) -> Option<(&'static str, &'static [CredentialRole])> {
+/// Returns the method name and allowed roles for a gRPC path, or `None` if the method is unknown.
+pub fn lookup(path: &str) -> Option<(&'static str, &'static [CredentialRole])> {
     let method = path.strip_prefix(PACKAGE).unwrap_or(path);
     METHODS.iter().find(|(name, _)| *name == method).copied()
 }

@@ -1,34 +1,44 @@
-//! Messages between members, as they travel: every field that must be there is, or the message is none.
+//! Conversion between Raft envelopes and their protobuf representation.
 
 use ashlar_control::ids::{DiskId, MemberId};
-use ashlar_control::member::{Body, Envelope, Position};
+use ashlar_control::raft::{Body, Envelope, Position};
 use ashlar_control::state::Row;
 use ashlar_proto::control::v1 as wire;
 use uuid::Uuid;
 
-fn place(at: Position) -> Option<wire::Position> {
-    Some(wire::Position { index: at.index, term: at.term })
+fn encode_position(position: Position) -> Option<wire::Position> {
+    Some(wire::Position { index: position.index, term: position.term })
 }
 
-fn position(at: wire::Position) -> Position {
-    Position { index: at.index, term: at.term }
+fn decode_position(position: wire::Position) -> Position {
+    Position { index: position.index, term: position.term }
 }
 
-/// For sending.
-pub(crate) fn encode(envelope: Envelope) -> wire::CarryRequest {
+/// Converts an envelope to protobuf.
+pub(crate) fn encode(envelope: Envelope) -> wire::DeliverRequest {
     let Envelope { cluster, incarnation, from, disk, to, body } = envelope;
     let body = match body {
-        Body::Raft(bytes) => wire::carry_request::Body::Raft(bytes),
-        Body::AskPart { at, part } => {
-            wire::carry_request::Body::PartWanted(wire::PartWanted { at: place(at), part })
+        Body::Raft(bytes) => wire::deliver_request::Body::Raft(bytes),
+        Body::ChunkRequest { position, chunk } => {
+            wire::deliver_request::Body::ChunkRequest(wire::ChunkRequest {
+                position: encode_position(position),
+                chunk,
+            })
         }
-        Body::Part { at, part, rows } => {
+        Body::Chunk { position, chunk, rows } => {
             let rows = rows.into_iter().map(|Row { key, value }| wire::Row { key, value }).collect();
-            wire::carry_request::Body::Part(wire::Part { at: place(at), part, rows })
+            wire::deliver_request::Body::Chunk(wire::Chunk {
+                position: encode_position(position),
+                chunk,
+                rows,
+            })
         }
-        Body::Digest { at, sum } => wire::carry_request::Body::Digest(wire::Digest { at: place(at), sum }),
+        Body::Digest { position, checksum } => wire::deliver_request::Body::Digest(wire::Digest {
+            position: encode_position(position),
+            checksum,
+        }),
     };
-    wire::CarryRequest {
+    wire::DeliverRequest {
         cluster: cluster.as_bytes().to_vec(),
         incarnation,
         from: from.0,
@@ -38,19 +48,19 @@ pub(crate) fn encode(envelope: Envelope) -> wire::CarryRequest {
     }
 }
 
-/// What was received; `None` if a part is missing.
-pub(crate) fn decode(request: wire::CarryRequest) -> Option<Envelope> {
+/// Converts a received message. Returns `None` if a field is missing or malformed.
+pub(crate) fn decode(request: wire::DeliverRequest) -> Option<Envelope> {
     let body = match request.body? {
-        wire::carry_request::Body::Raft(bytes) => Body::Raft(bytes),
-        wire::carry_request::Body::PartWanted(wire::PartWanted { at, part }) => {
-            Body::AskPart { at: position(at?), part }
+        wire::deliver_request::Body::Raft(bytes) => Body::Raft(bytes),
+        wire::deliver_request::Body::ChunkRequest(wire::ChunkRequest { position, chunk }) => {
+            Body::ChunkRequest { position: decode_position(position?), chunk }
         }
-        wire::carry_request::Body::Part(wire::Part { at, part, rows }) => {
+        wire::deliver_request::Body::Chunk(wire::Chunk { position, chunk, rows }) => {
             let rows = rows.into_iter().map(|wire::Row { key, value }| Row { key, value }).collect();
-            Body::Part { at: position(at?), part, rows }
+            Body::Chunk { position: decode_position(position?), chunk, rows }
         }
-        wire::carry_request::Body::Digest(wire::Digest { at, sum }) => {
-            Body::Digest { at: position(at?), sum }
+        wire::deliver_request::Body::Digest(wire::Digest { position, checksum }) => {
+            Body::Digest { position: decode_position(position?), checksum }
         }
     };
     Some(Envelope {
@@ -68,11 +78,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_arrive_as_they_were() {
-        let at = Position { index: 7, term: 3 };
+    fn envelopes_round_trip() {
+        let position = Position { index: 7, term: 3 };
         let rows = vec![Row { key: vec![1], value: vec![2, 3] }];
-        let parts = [Body::AskPart { at, part: 2 }, Body::Part { at, part: 1, rows }];
-        for body in parts.into_iter().chain([Body::Raft(vec![5; 9]), Body::Digest { at, sum: u64::MAX }]) {
+        let chunks = [Body::ChunkRequest { position, chunk: 2 }, Body::Chunk { position, chunk: 1, rows }];
+        for body in
+            chunks.into_iter().chain([Body::Raft(vec![5; 9]), Body::Digest { position, checksum: u64::MAX }])
+        {
             let envelope = Envelope {
                 cluster: Uuid::from_u128(1),
                 incarnation: 2,
@@ -82,7 +94,7 @@ mod tests {
                 body,
             };
             assert_eq!(decode(encode(envelope.clone())), Some(envelope.clone()));
-            let broken = wire::CarryRequest { disk: vec![1; 15], ..encode(envelope) };
+            let broken = wire::DeliverRequest { disk: vec![1; 15], ..encode(envelope) };
             assert_eq!(decode(broken), None);
         }
     }

@@ -1,11 +1,8 @@
-//! Where a member of the control plane keeps its log and its state: two RocksDB databases in one folder (CONTROL C3).
+//! RocksDB implementation of a Raft member's [`Storage`](ashlar_control::raft::Storage): separate log and state
+//! databases in one directory (CONTROL C3).
 //!
-//! A crate of its own, as RocksDB's C++ compiles for minutes: only what starts members needs it.
-//!
-//! | module | what |
-//! |---|---|
-//! | `disk` | the two databases as a member's [`Storage`](ashlar_control::member::Storage) |
+//! This is a separate crate because RocksDB takes minutes to compile and only the daemon needs it.
 
-mod disk;
+mod storage;
 
-pub use disk::RocksDisk;
+pub use storage::RocksStorage;

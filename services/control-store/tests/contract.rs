@@ -1,55 +1,55 @@
-//! RocksDB keeps to what a member takes for granted of its storage (CONTROL C5).
+//! Runs the storage contract tests against RocksDB (CONTROL C5).
 
-// The simulated disk keeps to the same.
+// Shared with the simulated disk.
 #[path = "../../control/tests/member/contract.rs"]
 mod contract;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use ashlar_control::member::{Member, StorageFailure};
-use ashlar_control_store::RocksDisk;
+use ashlar_control::raft::{Member, StorageFailure};
+use ashlar_control_store::RocksStorage;
 
-/// A folder of a test that is not there yet, and is gone after it.
-struct Folder(PathBuf);
+/// A unique temporary directory path that is removed on drop.
+struct Directory(PathBuf);
 
-impl Folder {
+impl Directory {
     fn new() -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let name = format!("control-store-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
         Self(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name))
     }
 
-    fn open(&self) -> Result<RocksDisk, StorageFailure> {
-        RocksDisk::open(&self.0)
+    fn open(&self) -> Result<RocksStorage, StorageFailure> {
+        RocksStorage::open(&self.0)
     }
 }
 
-impl Drop for Folder {
+impl Drop for Directory {
     fn drop(&mut self) {
-        // Who cleans the target folder finds what is left.
+        // Best effort: `cargo clean` removes anything left behind.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
 #[test]
-fn the_contract_holds() {
-    contract::holds(|| {
-        let folder = Folder::new();
-        move || folder.open().expect("nobody else has it open")
+fn rocksdb_satisfies_storage_contract() {
+    contract::check(|| {
+        let directory = Directory::new();
+        move || directory.open().expect("open storage")
     });
 }
 
 #[test]
-fn a_member_can_have_a_thread_of_its_own() {
-    fn can_move<T: Send>() {}
-    can_move::<Member<RocksDisk>>();
+fn member_is_send() {
+    fn assert_send<T: Send>() {}
+    assert_send::<Member<RocksStorage>>();
 }
 
 #[test]
-fn a_folder_that_is_open_is_not_opened_again() {
-    let folder = Folder::new();
-    let _first = folder.open().expect("nobody else has it open");
-    let second = folder.open().err().expect("somebody has it open");
-    assert!(second.to_string().contains(&folder.0.display().to_string()), "{second}");
+fn open_directory_is_locked() {
+    let directory = Directory::new();
+    let _first = directory.open().expect("open storage");
+    let second = directory.open().err().expect("second open fails");
+    assert!(second.to_string().contains(&directory.0.display().to_string()), "{second}");
 }

@@ -1,79 +1,83 @@
-//! A backup of the control plane: its whole state as lines of text, so that it can be looked at, compared and searched
-//! (CONTROL C13). With the key of the cluster's certificate authority in it, whoever has one can pass himself off as a
-//! member to clients: it is kept as keys are. Of tokens and credentials it has only hashes.
+//! Control plane backup format: the full state as text that can be diffed and searched (CONTROL C13).
 //!
-//! The first line says what it is, with a checksum of all others. Each of those is a row: its key, a tab, its value.
+//! A backup contains the cluster CA's private key, which is enough to impersonate a member, so it must be protected
+//! like a key. Join tokens and credentials appear only as hashes.
+//!
+//! The first line is a JSON header with a checksum of the remaining lines. Each remaining line is one row: key, tab,
+//! value.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::state::{BadRow, Row, State};
+use crate::state::{Row, RowError, State};
 
-/// Rises when a backup is written that earlier versions would read wrongly.
+/// Format version. Increment it for any change that older releases would misread.
 const VERSION: u32 = 2;
 
 const FORMAT: &str = "ashlar control plane backup";
 
-/// See the module.
+/// A full copy of the control plane state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backup {
-    /// Incarnation that the cluster had.
+    /// Cluster incarnation at the time of the backup.
     pub incarnation: u64,
-    /// Everything that was decided.
+    /// The replicated state.
     pub state: State,
 }
 
-/// The first line.
+/// The first line of a backup file.
 #[derive(Debug, Serialize, Deserialize)]
-struct Head {
+struct Header {
     format: String,
     version: u32,
     cluster: Uuid,
     incarnation: u64,
     revision: u64,
-    /// When something was decided last, in milliseconds since 1970-01-01 UTC.
+    /// Time of the last applied command, in milliseconds since the Unix epoch.
     now_ms: u64,
     rows: usize,
-    /// CRC-32C of what follows.
+    /// CRC-32C of all lines after the header.
     checksum: u32,
 }
 
-/// Something is no backup that can be used.
+/// Failure to decode a backup.
 #[derive(Debug, thiserror::Error)]
-pub enum BadBackup {
-    /// Something else.
-    #[error("it is no backup of a control plane")]
+pub enum BackupError {
+    /// The header is missing or has a different format name.
+    #[error("not a control plane backup")]
     Format,
     /// The backup predates version 0.3.
     #[error(
         "the backup was created by Ashlar 0.2 or earlier (format version 1); restore it with that version"
     )]
     Obsolete,
-    /// A later version made it.
-    #[error("it has version {0} of the format, and this version of Ashlar reads {VERSION}: use a later one")]
+    /// The format version is not supported.
+    #[error(
+        "unsupported backup format version {0} (expected {VERSION}); use the Ashlar release that created the backup"
+    )]
     Version(u32),
-    /// It is not as it was written.
-    #[error("it is damaged: its checksum does not fit. Use another copy of it")]
-    Damaged,
-    /// It was written so.
-    #[error("what it holds cannot be read: {0}")]
-    State(#[from] BadRow),
+    /// The rows do not match the header.
+    #[error("backup is corrupt (checksum mismatch); use another copy")]
+    Corrupt,
+    /// The checksum matches, but a row is invalid.
+    #[error("backup contains invalid state: {0}")]
+    State(#[from] RowError),
 }
 
 impl Backup {
-    /// As bytes.
+    /// Serializes the backup.
     ///
     /// # Errors
-    /// Never, as far as is known: every field has a form.
+    /// Propagates JSON serialization errors; none is expected.
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
         let rows = self.state.rows()?;
         let mut lines = Vec::new();
         for Row { key, value } in &rows {
-            // Both are JSON but for a table's name: no tab or line end stands in them.
+            // Apart from the table name, keys and values are compact JSON and contain no tab or newline.
             lines.extend([key.as_slice(), b"\t", value.as_slice(), b"\n"].concat());
         }
         let State { cluster, revision, now_ms, .. } = self.state;
-        let mut bytes = serde_json::to_vec(&Head {
+        let mut bytes = serde_json::to_vec(&Header {
             format: FORMAT.to_owned(),
             version: VERSION,
             cluster,
@@ -88,41 +92,41 @@ impl Backup {
         Ok(bytes)
     }
 
-    /// From bytes.
+    /// Parses and verifies a backup.
     ///
     /// # Errors
-    /// They are no backup, are damaged, or of a later version.
-    pub fn decode(bytes: &[u8]) -> Result<Self, BadBackup> {
-        let end = bytes.iter().position(|byte| *byte == b'\n').ok_or(BadBackup::Format)?;
-        let (head, lines) = bytes.split_at(end);
+    /// Fails if the input is not a backup, is corrupt or has an unsupported version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, BackupError> {
+        let end = bytes.iter().position(|byte| *byte == b'\n').ok_or(BackupError::Format)?;
+        let (header, lines) = bytes.split_at(end);
         let lines = lines.get(1..).unwrap_or_default();
-        // Later versions may have other fields.
-        let text: serde_json::Value = serde_json::from_slice(head).map_err(|_| BadBackup::Format)?;
-        if text["format"] != FORMAT {
-            return Err(BadBackup::Format);
+        // Check the version first: other versions may have different header fields.
+        let json: serde_json::Value = serde_json::from_slice(header).map_err(|_| BackupError::Format)?;
+        if json["format"] != FORMAT {
+            return Err(BackupError::Format);
         }
-        let version = text["version"].as_u64().and_then(|version| u32::try_from(version).ok());
+        let version = json["version"].as_u64().and_then(|version| u32::try_from(version).ok());
         match version {
             Some(VERSION) => {}
-            Some(..VERSION) => return Err(BadBackup::Obsolete),
-            Some(version) => return Err(BadBackup::Version(version)),
-            None => return Err(BadBackup::Format),
+            Some(..VERSION) => return Err(BackupError::Obsolete),
+            Some(version) => return Err(BackupError::Version(version)),
+            None => return Err(BackupError::Format),
         }
-        let head: Head = serde_json::from_value(text).map_err(|_| BadBackup::Format)?;
+        let header: Header = serde_json::from_value(json).map_err(|_| BackupError::Format)?;
         let row = |line: &[u8]| {
             let tab = line.iter().position(|byte| *byte == b'\t')?;
             let (key, value) = line.split_at(tab);
             Some(Row { key: key.to_vec(), value: value.get(1..)?.to_vec() })
         };
         let rows = lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).map(row);
-        let rows: Vec<Row> = rows.collect::<Option<_>>().ok_or(BadBackup::Damaged)?;
-        if crc32c::crc32c(lines) != head.checksum || rows.len() != head.rows {
-            return Err(BadBackup::Damaged);
+        let rows: Vec<Row> = rows.collect::<Option<_>>().ok_or(BackupError::Corrupt)?;
+        if crc32c::crc32c(lines) != header.checksum || rows.len() != header.rows {
+            return Err(BackupError::Corrupt);
         }
         let state = State::from_rows(&rows)?;
-        if state.cluster != head.cluster {
-            return Err(BadBackup::Damaged);
+        if state.cluster != header.cluster {
+            return Err(BackupError::Corrupt);
         }
-        Ok(Self { incarnation: head.incarnation, state })
+        Ok(Self { incarnation: header.incarnation, state })
     }
 }

@@ -1,353 +1,353 @@
-//! What the cluster can be asked to decide. Each command carries what it was based on, and everything that was drawn or
-//! looked up for it: ids, placements, the time (CONTROL C8).
+//! State machine commands. Each carries its preconditions and all nondeterministic inputs, such as IDs, placements and
+//! the time (CONTROL C8).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
+use crate::feature_level::{FeatureLevel, UnsupportedFeatureLevel};
 use crate::ids::{DeviceId, DiskId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::level::{Level, TooNew};
-use crate::state::{Admission, Authority, BlockSize, Credential, Domain, Format, Memory, Target};
+use crate::state::{
+    BlockSize, CertificateAuthority, Credential, FailureDomain, Format, Primary, SchedulingState,
+    VolumeRecord,
+};
 
-/// A command as the log has it. A member that does not know a command or a field of it stops, instead of going on
-/// without (CONTROL C8).
+/// The payload of a Raft log entry. An unknown command or field halts the member; it is never skipped (CONTROL C8).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Entry {
-    /// The proposer's clock, in milliseconds since 1970-01-01 UTC.
+    /// The proposer's time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
-    /// Who asked, if it may ask again.
-    pub request: Option<Request>,
-    /// What is asked.
+    /// Deduplication key, for commands that may be retried.
+    pub request: Option<RequestKey>,
+    /// The command to apply.
     pub command: Command,
 }
 
-/// By which a repeated request is known (CONTROL C9).
+/// Identifies a request so that retries can be deduplicated (CONTROL C9).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Request {
-    /// Who asks.
+pub struct RequestKey {
+    /// The caller's identity.
     pub caller: String,
-    /// What is called.
+    /// The method name.
     pub method: String,
-    /// Chosen by the caller, anew for each thing that it wants.
+    /// A unique ID chosen by the caller and reused for retries.
     pub id: String,
     /// Hash of the request's body.
-    pub body: u64,
+    pub body_hash: u64,
 }
 
-impl Request {
+impl RequestKey {
     pub(crate) fn key(&self) -> String {
-        // Lengths keep parts from running into each other.
+        // Length prefixes keep the concatenation unambiguous.
         format!("{}:{}{}:{}{}", self.caller.len(), self.caller, self.method.len(), self.method, self.id)
     }
 }
 
-/// Where a new replica goes.
+/// The location of a new replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Placement {
-    /// Its id, new.
+    /// A newly generated replica ID.
     pub replica: ReplicaId,
-    /// Its pool.
+    /// The pool that will hold the replica.
     pub pool: PoolId,
 }
 
-/// Why a volume gets another target: for the events, and for nothing else.
+/// The reason for a primary change, reported in events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Cause {
-    /// Somebody wants it so.
-    Asked,
-    /// Nobody serves it.
-    Unserved,
-    /// The one before is not heard, or is another process by now.
-    Lost,
-    /// What the one before has goes elsewhere.
-    Drained,
-    /// The one before is about to stop.
-    Stops,
-    /// The one before cannot serve it.
+pub enum PrimaryChangeCause {
+    /// An API call or a node requested the change.
+    Requested,
+    /// The volume had no primary.
+    Unassigned,
+    /// The previous primary is unreachable or has restarted.
+    NodeDown,
+    /// The previous primary's node or replicas are being drained.
+    Drain,
+    /// The previous primary is shutting down.
+    Shutdown,
+    /// The previous primary failed to serve the volume.
     Failed,
-    /// A device is missing that the volume is on.
-    Lacks,
+    /// A device that holds the volume's data is missing.
+    DeviceMissing,
 }
 
-/// Another target for a volume (PROTOCOL R1, R14).
+/// Assigns or clears a volume's primary (PROTOCOL R1, R14).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Move {
+pub struct PrimaryChange {
     /// The volume.
     pub volume: VolumeId,
-    /// Its target epoch as the proposer knew it.
+    /// The expected primary epoch (compare-and-set).
     pub epoch: u32,
-    /// Who shall serve it, or nobody.
-    pub target: Option<Target>,
-    /// Why.
-    pub cause: Cause,
+    /// The new primary, or `None` to leave the volume without one.
+    pub primary: Option<Primary>,
+    /// The reason for the change.
+    pub cause: PrimaryChangeCause,
 }
 
-/// A change of who is in sync (PROTOCOL R2, R15).
+/// Adds a replica to a segment's in-sync set or removes it (PROTOCOL R2, R15).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Membership {
+pub struct InSyncChange {
     /// The segment.
     pub segment: SegmentId,
-    /// Its membership epoch as the proposer knew it.
+    /// The expected membership epoch (compare-and-set).
     pub epoch: u64,
-    /// The target epoch under which the proposer serves the volume: nothing of an earlier one counts.
-    pub target_epoch: u32,
+    /// The proposer's primary epoch. Changes from an earlier epoch are rejected.
+    pub primary_epoch: u32,
     /// The replica.
     pub replica: ReplicaId,
-    /// Whether it joins: the process that is in step; otherwise it leaves.
+    /// The instance that joins the in-sync set, or `None` to remove the replica from it.
     pub joins: Option<Instance>,
-    /// It leaves because it lacks something: nothing is lost with it.
+    /// The replica is being removed because it is missing data, so removing it cannot lose writes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_incomplete: bool,
 }
 
-/// What a node remembers of a volume (PROTOCOL R10).
+/// A node's report about one volume after a control plane restore or recovery (PROTOCOL R10).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Recollection {
+pub struct VolumeReport {
     /// The volume.
     pub volume: VolumeId,
-    /// The highest target epoch that it has heard of.
+    /// The highest primary epoch the node has seen.
     pub epoch: u32,
-    /// The newest that it has heard of what was decided.
-    pub memory: Option<Memory>,
-    /// Copies that it has.
-    pub held: BTreeSet<ReplicaId>,
+    /// The latest volume configuration the node has persisted.
+    pub record: Option<VolumeRecord>,
+    /// The replicas stored on the node.
+    pub stored_replicas: BTreeSet<ReplicaId>,
 }
 
-/// See the module. Those with lists are judged item by item (CONTROL C2).
+/// A change to the cluster state. Batched primary and in-sync changes succeed or fail per item (CONTROL C2).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Command {
-    /// Lets one who knows a secret join as a member (CONTROL C13).
+    /// Registers a join token (CONTROL C13).
     AddToken {
         /// Hash of the secret.
         hash: String,
-        /// Until when, in milliseconds since 1970-01-01 UTC.
-        until_ms: u64,
+        /// Expiry time, in milliseconds since the Unix epoch.
+        expires_at_ms: u64,
     },
-    /// Somebody joins with a secret.
+    /// Redeems a join token.
     UseToken {
         /// Hash of the secret.
         hash: String,
-        /// Who.
+        /// The joining member's disk ID.
         disk: DiskId,
     },
-    /// A member is reached elsewhere from now on.
+    /// Updates a member's address.
     SetAddress {
         /// The member.
         member: MemberId,
-        /// Its disk: another one is another member.
+        /// The member's disk ID, which must match the registered one.
         disk: DiskId,
-        /// Where it is reached: HOST:PORT.
+        /// The new address, as HOST:PORT.
         address: String,
     },
-    /// A node has started, or is new.
+    /// Registers a new or restarted node.
     RegisterNode {
         /// The node.
         node: NodeId,
-        /// What people call it.
+        /// The node name.
         name: String,
-        /// Its process.
+        /// The node's current process instance.
         instance: Instance,
-        /// The member of the control plane that runs in it.
+        /// The Raft member that runs on the node.
         member: MemberId,
-        /// Where hosts reach it.
+        /// NVMe/TCP portals for hosts.
         addresses: Vec<String>,
-        /// Where it stands.
+        /// Topology labels, such as `zone`.
         topology: BTreeMap<String, String>,
     },
-    /// What a node offers has changed.
+    /// Creates or updates a pool.
     SetPool {
         /// The pool.
         pool: PoolId,
-        /// Its node.
+        /// The node that owns the pool.
         node: NodeId,
-        /// What people call it.
+        /// The pool name.
         name: String,
-        /// What kind of devices it has.
+        /// The device class.
         class: String,
-        /// Bytes that may be promised.
+        /// Bytes available for provisioning.
         capacity_bytes: u64,
-        /// With their power, its devices may lose what was acknowledged and not flushed.
+        /// The devices have a volatile write cache and may lose unflushed writes on power loss.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_volatile: bool,
     },
-    /// A device of a pool is new, has failed, or is there again.
+    /// Records that a device was added, failed or recovered.
     SetDevice {
         /// The device.
         device: DeviceId,
-        /// Its pool.
+        /// The device's pool.
         pool: PoolId,
-        /// Where it is on its node, or was found last.
-        place: String,
-        /// It is not there, or does not work.
+        /// The device's current or last known path.
+        path: String,
+        /// The device is absent or has failed.
         is_missing: bool,
     },
-    /// A device is to leave its pool, as soon as others have what it holds; or it stays after all.
-    EmptyDevice {
+    /// Starts or cancels draining a device before its removal.
+    DrainDevice {
         /// The device.
         device: DeviceId,
-        /// Replicas that are on it, and go elsewhere. `None`: it stays.
+        /// The replicas to move off the device, or `None` to cancel the drain.
         replicas: Option<BTreeSet<ReplicaId>>,
     },
-    /// A device is in its pool no more.
+    /// Removes a device from its pool.
     RemoveDevice {
         /// The device.
         device: DeviceId,
     },
-    /// Replicas have lost a part of what they had, with a device that never returns with it: whatever is left is not
-    /// the volume (PROTOCOL R4). All of them, or none.
-    LoseReplicas {
-        /// Which; at most [`ITEMS_MAX`].
+    /// Atomically marks replicas as blank after a permanent device loss destroyed part of their data (PROTOCOL R4).
+    InvalidateReplicas {
+        /// The affected replicas; at most [`ITEMS_MAX`].
         replicas: Vec<(SegmentId, ReplicaId)>,
     },
-    /// Says what may be placed on a node.
-    SetAdmission {
+    /// Cordons, drains or uncordons a node.
+    SetScheduling {
         /// The node.
         node: NodeId,
-        /// What may, from now on.
-        admission: Admission,
+        /// The new scheduling state.
+        scheduling: SchedulingState,
     },
-    /// The leader does not hear a node any more, or hears it again. That is for the events: who decides something asks
-    /// the leader.
-    SetLost {
+    /// Records that a node went down or came back up. Failover uses the leader's failure detector, not this flag.
+    SetNodeDown {
         /// The node.
         node: NodeId,
-        /// Whether it is lost from now on.
-        is_lost: bool,
+        /// Whether the node is down.
+        is_down: bool,
     },
-    /// A node that holds nothing any more is forgotten.
+    /// Removes a node that no longer holds needed data.
     RemoveNode {
         /// The node.
         node: NodeId,
     },
-    /// Makes a volume.
+    /// Creates a volume.
     CreateVolume {
-        /// Its id, new.
+        /// A newly generated volume ID.
         volume: VolumeId,
-        /// What people call it.
+        /// The volume name.
         name: String,
         /// Size in bytes.
         bytes: u64,
-        /// Bytes of each segment but the last.
+        /// Segment size in bytes. The last segment may be shorter.
         segment_bytes: u64,
-        /// Shards of each segment.
+        /// Number of shards per segment.
         shards: u32,
-        /// Copies that are wanted.
-        copies: u32,
-        /// What keeps them apart: whoever places more of them later needs it.
-        domain: Domain,
-        /// Class of the pools that they are in; `None`: any.
+        /// Desired number of replicas.
+        replica_count: u32,
+        /// Failure domain for replica placement, kept for later rebuilds.
+        domain: FailureDomain,
+        /// Required pool class, or `None` for any.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         class: Option<String>,
-        /// Blocks that hosts see.
-        #[serde(default, skip_serializing_if = "BlockSize::is_usual")]
+        /// Logical block size presented to hosts.
+        #[serde(default, skip_serializing_if = "BlockSize::is_default")]
         block_size: BlockSize,
-        /// Where its hosts stand, by keys of nodes' topology.
+        /// Topology labels of the preferred location for the primary.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-        near: BTreeMap<String, String>,
+        preferred_topology: BTreeMap<String, String>,
         /// Host NQNs that may connect.
         hosts: BTreeSet<String>,
         /// Replicas of each segment.
         segments: Vec<Vec<Placement>>,
     },
-    /// Lets a volume grow.
+    /// Expands a volume.
     GrowVolume {
         /// The volume.
         volume: VolumeId,
-        /// Its new size in bytes.
+        /// The new size in bytes.
         bytes: u64,
-        /// Replicas of the segments that are new.
+        /// Replica placements for the added segments.
         segments: Vec<Vec<Placement>>,
     },
-    /// The cluster gets its certificate authority.
-    SetAuthority {
-        /// The authority, drawn by whoever proposes it.
-        authority: Authority,
+    /// Stores the cluster's certificate authority (CA).
+    SetCa {
+        /// The CA, generated by the proposer.
+        ca: CertificateAuthority,
     },
-    /// Lets somebody manage the cluster over the network.
+    /// Adds a credential for remote access to the management API.
     AddCredential {
-        /// What people call the credential.
+        /// The credential name.
         name: String,
-        /// What it is.
+        /// The certificate fingerprint, role and expiry.
         credential: Credential,
     },
-    /// Somebody may manage the cluster no more.
+    /// Revokes a credential.
     RemoveCredential {
-        /// What people call the credential.
+        /// The credential name.
         name: String,
     },
-    /// Sets how many copies a volume shall have. They are made and taken away after that.
-    SetCopies {
+    /// Sets a volume's desired replica count. The leader adds or removes replicas asynchronously.
+    SetReplicaCount {
         /// The volume.
         volume: VolumeId,
-        /// Copies that are wanted.
-        copies: u32,
+        /// Desired number of replicas.
+        replica_count: u32,
     },
-    /// Sets in which pools a volume's copies shall be. They move there after that.
+    /// Sets a volume's pool class. The leader migrates replicas asynchronously.
     SetClass {
         /// The volume.
         volume: VolumeId,
-        /// Class of the pools; `None`: any.
+        /// Required pool class, or `None` for any.
         class: Option<String>,
     },
-    /// Sets how fast a volume's copies may be brought into step.
-    SetCatchUpLimit {
+    /// Sets a volume's resync bandwidth limit.
+    SetResyncLimit {
         /// The volume.
         volume: VolumeId,
-        /// `None`: as fast as hosts' own requests allow.
+        /// The limit. With `None`, resync is throttled only in favor of host I/O.
         bytes_per_s: Option<NonZeroU64>,
     },
-    /// All members understand so much from now on.
-    SetLevel {
-        /// It never falls.
-        level: Level,
+    /// Raises the cluster's feature level.
+    SetFeatureLevel {
+        /// The new level, which must not be lower than the current one.
+        level: FeatureLevel,
     },
-    /// Sets who may connect to a volume.
+    /// Replaces a volume's list of allowed hosts.
     SetHosts {
         /// The volume.
         volume: VolumeId,
         /// Host NQNs.
         hosts: BTreeSet<String>,
     },
-    /// Lets a host connect to a volume, beside those that may.
+    /// Grants a host access to a volume.
     GrantHost {
         /// The volume.
         volume: VolumeId,
         /// The host's NQN.
         host: String,
-        /// Only if no other host may, and none is left that might still write.
+        /// Reject the grant if another host has access or is still being revoked.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        alone: bool,
+        exclusive: bool,
     },
-    /// A host may connect to a volume no more; the others may.
+    /// Starts revoking a host's access to a volume.
     RevokeHost {
         /// The volume.
         volume: VolumeId,
         /// The host's NQN.
         host: String,
     },
-    /// Nothing more can come from hosts that were revoked.
-    HostGone {
+    /// Completes a revocation once the host can no longer have I/O in flight.
+    CompleteRevocation {
         /// The volume.
         volume: VolumeId,
         /// The host's NQN.
         host: String,
     },
-    /// A host makes a file system on a volume, or has made it.
+    /// Records that a host started or finished creating a file system on a volume.
     RecordFormat {
         /// The volume.
         volume: VolumeId,
-        /// The host's NQN: it may connect.
+        /// The host's NQN. The host must have access to the volume.
         host: String,
-        /// What there will be.
+        /// The file system type and progress.
         format: Format,
     },
     /// Deletes a volume.
@@ -355,103 +355,104 @@ pub enum Command {
         /// The volume.
         volume: VolumeId,
     },
-    /// Volumes get other targets.
-    MoveTargets {
-        /// Which; at most [`ITEMS_MAX`].
-        moves: Vec<Move>,
+    /// Changes the primaries of a batch of volumes.
+    ChangePrimaries {
+        /// The changes; at most [`ITEMS_MAX`].
+        moves: Vec<PrimaryChange>,
     },
-    /// Replicas leave in-sync sets or join them.
-    ChangeMembers {
-        /// The target that asks: it answers, and knows.
-        target: Target,
-        /// Which; at most [`ITEMS_MAX`].
-        changes: Vec<Membership>,
+    /// Applies a batch of in-sync set changes.
+    ChangeInSyncSets {
+        /// The proposer, which must be each volume's current primary.
+        primary: Primary,
+        /// The changes; at most [`ITEMS_MAX`].
+        changes: Vec<InSyncChange>,
     },
-    /// A segment gets a new replica, out of sync at first; an old one may go for it.
+    /// Adds a blank replica to a segment, optionally replacing an out-of-sync one.
     PlaceReplica {
         /// The segment.
         segment: SegmentId,
-        /// Its membership epoch as the proposer knew it.
+        /// The expected membership epoch (compare-and-set).
         epoch: u64,
         /// The new replica.
         new: Placement,
-        /// One that is not in sync and goes.
+        /// The out-of-sync replica to replace.
         old: Option<ReplicaId>,
     },
-    /// A segment has more replicas than are wanted, and one goes. Those that stay hold as many copies as are wanted.
+    /// Removes a surplus replica. The remaining replicas must satisfy the desired count.
     RemoveReplica {
         /// The segment.
         segment: SegmentId,
-        /// Its membership epoch as the proposer knew it.
+        /// The expected membership epoch (compare-and-set).
         epoch: u64,
         /// The replica.
         replica: ReplicaId,
     },
-    /// A volume goes on with older data: nodes with the newest of some segments are lost for good.
-    AcceptLoss {
+    /// Recovers a volume from stale replicas after the nodes with its latest data were permanently lost.
+    AcceptDataLoss {
         /// The volume.
         volume: VolumeId,
-        /// Its target epoch as the proposer knew it.
+        /// The expected primary epoch (compare-and-set).
         epoch: u32,
-        /// The node whose copies of those segments count from now on.
+        /// The node whose replicas become authoritative for the affected segments.
         from: NodeId,
-        /// Nodes that nobody hears.
+        /// The unreachable nodes.
         lost: BTreeSet<NodeId>,
     },
-    /// A node says what it remembers to a control plane that was restored or recovered.
-    Recall {
+    /// Reports a node's volumes to a restored or recovered control plane.
+    ReportVolumes {
         /// The node.
         node: NodeId,
-        /// Its volumes, or some of them.
-        volumes: Vec<Recollection>,
-        /// It has said everything with these.
-        is_all: bool,
+        /// One batch of the node's volumes.
+        volumes: Vec<VolumeReport>,
+        /// Whether this is the node's final batch.
+        is_last: bool,
     },
-    /// What a node remembers is not waited for any more: it is lost for good.
-    GiveUpNode {
+    /// Marks a node as permanently lost, so that recovery stops waiting for its report.
+    MarkNodeLost {
         /// The node.
         node: NodeId,
     },
-    /// Nodes have freed replicas that were of no use any more.
-    Freed {
-        /// Their pool.
+    /// Clears the tombstones of replicas whose space a node has freed.
+    ClearTombstones {
+        /// The pool that held the replicas.
         pool: PoolId,
-        /// Which.
+        /// The freed replicas.
         replicas: BTreeSet<ReplicaId>,
     },
 }
 
 impl Command {
-    /// Done twice it does no more than once, or is refused the second time: it need not be remembered (CONTROL C9).
-    /// All that nodes ask for by themselves is so, or a bad day would fill the memory for what people ask for.
-    pub fn is_repeatable(&self) -> bool {
+    /// Returns whether a second application has no effect or is rejected, so the command needs no deduplication
+    /// (CONTROL C9). All commands that nodes issue automatically are idempotent; otherwise a burst of failures could
+    /// fill the request cache and block operators.
+    pub fn is_idempotent(&self) -> bool {
         match self {
             Self::SetAddress { .. }
             | Self::RegisterNode { .. }
             | Self::SetPool { .. }
             | Self::SetDevice { .. }
-            | Self::EmptyDevice { .. }
+            | Self::DrainDevice { .. }
             | Self::RemoveDevice { .. }
-            | Self::LoseReplicas { .. }
-            | Self::SetAdmission { .. }
-            | Self::SetLost { .. }
-            | Self::SetAuthority { .. }
-            | Self::SetCopies { .. }
+            | Self::InvalidateReplicas { .. }
+            | Self::SetScheduling { .. }
+            | Self::SetNodeDown { .. }
+            | Self::SetCa { .. }
+            | Self::SetReplicaCount { .. }
             | Self::SetClass { .. }
-            | Self::SetCatchUpLimit { .. }
-            | Self::SetLevel { .. }
+            | Self::SetResyncLimit { .. }
+            | Self::SetFeatureLevel { .. }
             | Self::SetHosts { .. }
             | Self::GrantHost { .. }
             | Self::RevokeHost { .. }
-            | Self::HostGone { .. }
+            | Self::CompleteRevocation { .. }
             | Self::RecordFormat { .. }
-            | Self::MoveTargets { .. }
-            | Self::ChangeMembers { .. }
+            | Self::ChangePrimaries { .. }
+            | Self::ChangeInSyncSets { .. }
             | Self::PlaceReplica { .. }
             | Self::RemoveReplica { .. }
-            | Self::Recall { .. }
-            | Self::GiveUpNode { .. }
-            | Self::Freed { .. } => true,
+            | Self::ReportVolumes { .. }
+            | Self::MarkNodeLost { .. }
+            | Self::ClearTombstones { .. } => true,
             Self::AddToken { .. }
             | Self::UseToken { .. }
             | Self::AddCredential { .. }
@@ -460,41 +461,41 @@ impl Command {
             | Self::CreateVolume { .. }
             | Self::GrowVolume { .. }
             | Self::DeleteVolume { .. }
-            | Self::AcceptLoss { .. } => false,
+            | Self::AcceptDataLoss { .. } => false,
         }
     }
 }
 
-/// Most items of a command: they are judged one by one, and a command should not hold up others for long (CONTROL C2).
+/// Maximum number of items in a batched command, which bounds the time needed to apply it (CONTROL C2).
 pub const ITEMS_MAX: usize = 1000;
 
-/// A command could not be read from the log.
+/// Failure to decode a log entry.
 #[derive(Debug, thiserror::Error)]
 pub enum UnknownCommand {
-    /// It has another form.
-    #[error("a command of the log is not known to this version: {0}")]
-    Form(#[from] serde_json::Error),
-    /// From now on there may be anything.
+    /// The entry is malformed or has an unknown command or field.
+    #[error("Raft log contains a command that this version does not support: {0}")]
+    Decode(#[from] serde_json::Error),
+    /// The entry raises the feature level beyond what this version supports.
     #[error(transparent)]
-    Level(#[from] TooNew),
+    Level(#[from] UnsupportedFeatureLevel),
 }
 
 impl Entry {
-    /// For the log.
+    /// Serializes the entry for the Raft log.
     ///
     /// # Errors
-    /// Never, as far as is known: every field has a form.
+    /// Propagates JSON serialization errors; none is expected.
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
         serde_json::to_vec(self)
     }
 
-    /// From the log.
+    /// Parses an entry from the Raft log.
     ///
     /// # Errors
-    /// It has a command or a field that nobody here knows. The member must not go on.
+    /// Fails on an unknown command, field or feature level. The member must then halt.
     pub fn decode(bytes: &[u8]) -> Result<Self, UnknownCommand> {
         let entry: Self = serde_json::from_slice(bytes)?;
-        if let Command::SetLevel { level } = entry.command {
+        if let Command::SetFeatureLevel { level } = entry.command {
             level.check()?;
         }
         Ok(entry)
@@ -508,25 +509,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_of_a_later_version_stops_the_member() {
+    fn commands_from_newer_versions_fail_to_decode() {
         let entry = Entry {
             now_ms: 5,
             request: None,
-            command: Command::SetAdmission {
+            command: Command::SetScheduling {
                 node: NodeId(Uuid::from_u128(1)),
-                admission: Admission::Cordoned,
+                scheduling: SchedulingState::Cordoned,
             },
         };
-        let bytes = entry.encode().expect("it has a form");
-        assert_eq!(Entry::decode(&bytes).expect("it reads back"), entry);
-        let text = String::from_utf8(bytes).expect("text");
-        for later in [text.replace("cordoned", "condemned"), text.replace("set_admission", "set_quota")] {
-            assert!(Entry::decode(later.as_bytes()).is_err(), "{later}");
+        let bytes = entry.encode().expect("serialize value");
+        assert_eq!(Entry::decode(&bytes).expect("deserialize value"), entry);
+        let text = String::from_utf8(bytes).expect("valid UTF-8");
+        for newer in [text.replace("cordoned", "condemned"), text.replace("set_scheduling", "set_quota")] {
+            assert!(Entry::decode(newer.as_bytes()).is_err(), "{newer}");
         }
-        let level = |level| Entry { command: Command::SetLevel { level }, ..entry.clone() };
-        let decode = |entry: Entry| Entry::decode(&entry.encode().expect("it has a form"));
-        assert!(decode(level(Level::NEWEST)).is_ok());
-        let later = decode(level(Level(Level::NEWEST.0 + 1)));
-        assert!(matches!(later, Err(UnknownCommand::Level(_))), "{later:?}");
+        let level = |level| Entry { command: Command::SetFeatureLevel { level }, ..entry.clone() };
+        let decode = |entry: Entry| Entry::decode(&entry.encode().expect("serialize value"));
+        assert!(decode(level(FeatureLevel::NEWEST)).is_ok());
+        let newer = decode(level(FeatureLevel(FeatureLevel::NEWEST.0 + 1)));
+        assert!(matches!(newer, Err(UnknownCommand::Level(_))), "{newer:?}");
     }
 }

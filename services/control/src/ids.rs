@@ -1,4 +1,4 @@
-//! Names of things. None is ever used again (PROTOCOL R10).
+//! Identifier types. IDs are never reused (PROTOCOL R10).
 
 use std::fmt;
 
@@ -21,23 +21,23 @@ macro_rules! ids {
 }
 
 ids! {
-    /// A machine that runs `ashlard`.
+    /// Identifies a machine that runs `ashlard`.
     NodeId,
-    /// One life of a process: a node that was started again is another instance (PROTOCOL R3).
+    /// Identifies one run of a node's process. Every restart creates a new instance (PROTOCOL R3).
     Instance,
-    /// Devices of a node that share a class.
+    /// Identifies a pool: a group of devices of one class on one node.
     PoolId,
-    /// What a pool is made of, by the id that stands on it.
+    /// Identifies a device, as recorded in its superblock.
     DeviceId,
-    /// What a host sees as one namespace.
+    /// Identifies a volume.
     VolumeId,
-    /// One copy of one segment.
+    /// Identifies one replica of one segment.
     ReplicaId,
-    /// One life of a control member's disk: drawn when the disk is blank (CONTROL C7).
+    /// Identifies a Raft member's storage. Generated when the storage is blank (CONTROL C7).
     DiskId,
 }
 
-/// A member of the control plane, as Raft knows it.
+/// The Raft ID of a control plane member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct MemberId(pub u64);
@@ -52,9 +52,9 @@ impl fmt::Display for MemberId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SegmentId {
-    /// Its volume.
+    /// The volume that contains the segment.
     pub volume: VolumeId,
-    /// Which slice.
+    /// Zero-based position within the volume.
     pub index: u32,
 }
 

@@ -1,33 +1,32 @@
-//! The control plane's state machine: what a cluster has decided, and how commands change it (design §8).
+//! The control plane's replicated state machine and its Raft driver, without I/O (design §8).
 //!
-//! It is a pure function: the same commands in the same order give the same state on every member, to the byte (CONTROL
-//! C8). Whoever proposes a command has looked around, chosen and compared; applying it only checks that what it was
-//! based on still holds. Raft carries commands here; nothing in this crate reads a clock, draws a number or talks to
-//! anybody.
+//! The state machine is deterministic: the same commands in the same order produce byte-identical state on every member
+//! (CONTROL C8). The proposer makes all choices, such as IDs and placement; applying a command only validates its
+//! preconditions. This crate uses no clock, random source or network.
 //!
-//! | module | what |
+//! | module | contents |
 //! |---|---|
-//! | [`ids`] | names of things |
-//! | [`state`] | nodes, pools, volumes, and what remains of deleted ones |
-//! | [`command`] | what can be asked |
-//! | [`apply`] | what comes of it |
-//! | [`backup`] | all of it in a file |
-//! | [`level`] | what all members understand |
-//! | [`member`] | carries commands to every member's state: Raft |
-//! | [`opening`] | what a node has decided that takes a volume over |
-//! | [`scheduler`] | where replicas go: run by whoever proposes |
+//! | [`ids`] | identifier types |
+//! | [`state`] | nodes, pools, volumes, events and tombstones |
+//! | [`command`] | commands stored in the Raft log |
+//! | [`apply`](mod@apply) | command validation and execution |
+//! | [`backup`] | backup file format |
+//! | [`feature_level`] | feature gating for rolling upgrades |
+//! | [`raft`] | the Raft member that replicates commands |
+//! | [`takeover`] | in-sync set changes made by a new primary |
+//! | [`scheduler`] | replica placement, run by the proposer |
 
 pub mod apply;
 pub mod backup;
 pub mod command;
+pub mod feature_level;
 pub mod ids;
-pub mod level;
-pub mod member;
-pub mod opening;
+pub mod raft;
 pub mod scheduler;
 pub mod state;
+pub mod takeover;
 
-pub use apply::{Outcome, Refusal, apply};
+pub use apply::{Outcome, Rejection, apply};
 pub use command::{Command, Entry};
-pub use level::Level;
+pub use feature_level::FeatureLevel;
 pub use state::State;

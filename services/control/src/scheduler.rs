@@ -1,58 +1,59 @@
-//! Where replicas go: different failure domains, and there where most can still be promised (CONTROL C8, C11).
+//! Replica placement: spreads replicas across failure domains and prefers the pools with the largest share of free
+//! capacity (CONTROL C8, C11).
 //!
-//! Whoever proposes a command runs this; applying the command only checks that the space is still there.
+//! The proposer runs the scheduler. Applying the command only checks that the capacity is still available.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::ids::{NodeId, PoolId};
-pub use crate::state::Domain;
-use crate::state::{Admission, Node, Pool, State};
+pub use crate::state::FailureDomain;
+use crate::state::{Node, Pool, SchedulingState, State};
 
-/// What is to be placed.
+/// Placement requirements for new segments.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Need {
-    /// Copies of each segment.
-    pub copies: u32,
-    /// Bytes of each segment.
+pub struct PlacementRequest {
+    /// Number of replicas per segment.
+    pub replica_count: u32,
+    /// Size of each segment in bytes.
     pub segments: Vec<u64>,
-    /// Class of the pools, if it matters.
+    /// Required pool class, or `None` for any.
     pub class: Option<String>,
-    /// No two replicas in one of these.
-    pub required: Domain,
-    /// Nor, if it can be had, in one of these.
-    pub preferred: Option<Domain>,
-    /// One of each segment is here, if it can be had: where its hosts stand.
-    pub near: BTreeMap<String, String>,
+    /// Failure domain that replicas of a segment must not share.
+    pub required: FailureDomain,
+    /// Failure domain that replicas should not share, if possible.
+    pub preferred: Option<FailureDomain>,
+    /// Topology labels of the preferred location for one replica of each segment.
+    pub preferred_topology: BTreeMap<String, String>,
 }
 
-/// Why it cannot be placed: what there is, and what is missing.
+/// Too few failure domains have enough free capacity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{needed} {domain}s are needed, and {} {} a pool{} with {} left to promise{}: {}",
-    there.len(),
-    if there.len() == 1 { "has" } else { "have" },
+    "need {needed} {domain}s, but {} {} a pool{} with {} of unprovisioned capacity{}: {}",
+    eligible.len(),
+    if eligible.len() == 1 { "has" } else { "have" },
     class.as_ref().map_or_else(String::new, |class| format!(" of class {class}")),
     Size(*bytes),
-    if *placed == 0 { String::new() } else { format!(" after the first {}", Size(*placed)) },
-    if there.is_empty() { "none".to_owned() } else { there.join(", ") }
+    if *placed == 0 { String::new() } else { format!(" after placing the first {}", Size(*placed)) },
+    if eligible.is_empty() { "none".to_owned() } else { eligible.join(", ") }
 )]
-pub struct Shortage {
-    /// How many domains are needed.
+pub struct InsufficientCapacity {
+    /// Number of failure domains required.
     pub needed: u32,
-    /// Of which kind.
-    pub domain: Domain,
-    /// Class that was asked for.
+    /// The kind of failure domain.
+    pub domain: FailureDomain,
+    /// The requested pool class.
     pub class: Option<String>,
-    /// Bytes that each must have.
+    /// Free bytes required in each domain.
     pub bytes: u64,
-    /// Bytes of the volume that would fit.
+    /// Bytes of the volume that were placed before the failure.
     pub placed: u64,
-    /// Those that have them.
-    pub there: Vec<String>,
+    /// The domains that do have enough capacity.
+    pub eligible: Vec<String>,
 }
 
-/// Bytes, for people.
+/// Displays a byte count in binary units.
 #[derive(Debug, Clone, Copy)]
 pub struct Size(pub u64);
 
@@ -71,74 +72,88 @@ impl fmt::Display for Size {
     }
 }
 
-/// One more replica of a segment that has others.
+/// Placement requirements for an additional replica of an existing segment.
 #[derive(Debug, Clone, Copy)]
-pub struct OneMore<'a> {
-    /// Bytes of the segment.
+pub struct ReplicaRequest<'a> {
+    /// Segment size in bytes.
     pub bytes: u64,
-    /// Class of the pools that it is in.
+    /// Required pool class.
     pub class: &'a str,
-    /// No two replicas in one of these.
-    pub domain: &'a Domain,
-    /// Pools of the others.
+    /// Failure domain that replicas must not share.
+    pub domain: &'a FailureDomain,
+    /// Pools of the replicas that will remain.
     pub others: &'a [PoolId],
-    /// Pools with replicas that go when it has everything: a pool never has two of a segment.
-    pub taken: &'a [PoolId],
+    /// Pools of the replicas being replaced. A pool never holds two replicas of one segment.
+    pub excluded: &'a [PoolId],
 }
 
-/// What pools on nodes that live can still be promised. Each replica that is placed leaves less for the next.
-pub struct Room<'a> {
+/// Tracks the free capacity of pools on live nodes across a series of placements.
+pub struct CapacityTracker<'a> {
     state: &'a State,
     candidates: Vec<Candidate<'a>>,
 }
 
-impl<'a> Room<'a> {
-    /// On nodes that live.
-    pub fn new(state: &'a State, lives: impl Fn(NodeId) -> bool) -> Self {
-        Self { state, candidates: candidates(state).filter(|one| lives(one.pool.node)).collect() }
+impl<'a> CapacityTracker<'a> {
+    /// Creates a tracker for the schedulable pools on live nodes.
+    pub fn new(state: &'a State, is_live: impl Fn(NodeId) -> bool) -> Self {
+        Self {
+            state,
+            candidates: candidates(state).filter(|candidate| is_live(candidate.pool.node)).collect(),
+        }
     }
 
-    /// A pool for one more replica, in another domain than the others.
+    /// Picks a pool in an unused failure domain and reserves capacity in it.
     ///
     /// # Errors
-    /// What is missing.
-    pub fn take(&mut self, one: &OneMore<'_>) -> Result<PoolId, Shortage> {
-        let OneMore { bytes, class, domain, others, taken: full } = *one;
-        let known = others.iter().filter_map(|id| Candidate::of(self.state, *id)?.within(domain));
+    /// Fails if no such pool has enough capacity.
+    pub fn reserve(&mut self, request: &ReplicaRequest<'_>) -> Result<PoolId, InsufficientCapacity> {
+        let ReplicaRequest { bytes, class, domain, others, excluded } = *request;
+        let known = others.iter().filter_map(|id| Candidate::new(self.state, *id)?.domain_name(domain));
         let taken: BTreeSet<String> = known.collect();
-        let fits = |one: &Candidate<'_>| {
-            one.pool.class == class && one.free_bytes >= bytes && !full.contains(&one.id)
+        let fits = |candidate: &Candidate<'_>| {
+            candidate.pool.class == class
+                && candidate.free_bytes >= bytes
+                && !excluded.contains(&candidate.id)
         };
-        let is_apart =
-            |one: &Candidate<'_>| one.within(domain).is_some_and(|within| !taken.contains(&within));
-        let rank = |one: &&mut Candidate<'_>| (one.room(bytes), std::cmp::Reverse(one.id));
-        if let Some(best) =
-            self.candidates.iter_mut().filter(|one| fits(one) && is_apart(one)).max_by_key(rank)
+        let is_in_unused_domain = |candidate: &Candidate<'_>| {
+            candidate.domain_name(domain).is_some_and(|domain_name| !taken.contains(&domain_name))
+        };
+        let rank =
+            |candidate: &&mut Candidate<'_>| (candidate.free_ppm(bytes), std::cmp::Reverse(candidate.id));
+        if let Some(best) = self
+            .candidates
+            .iter_mut()
+            .filter(|candidate| fits(candidate) && is_in_unused_domain(candidate))
+            .max_by_key(rank)
         {
             best.free_bytes -= bytes;
             return Ok(best.id);
         }
-        let there = self.candidates.iter().filter(|one| fits(one)).filter_map(|one| one.within(domain));
-        Err(Shortage {
+        let eligible = self
+            .candidates
+            .iter()
+            .filter(|candidate| fits(candidate))
+            .filter_map(|candidate| candidate.domain_name(domain));
+        Err(InsufficientCapacity {
             needed: u32::try_from(taken.len() + 1).unwrap_or(u32::MAX),
             domain: domain.clone(),
             class: Some(class.to_owned()),
             bytes,
             placed: 0,
-            there: there.chain(taken.iter().cloned()).collect::<BTreeSet<_>>().into_iter().collect(),
+            eligible: eligible.chain(taken.iter().cloned()).collect::<BTreeSet<_>>().into_iter().collect(),
         })
     }
 }
 
-/// A pool is in the same domain as one of the others.
-pub fn is_shared(
+/// Returns whether `pool` shares a failure domain with any of `others`.
+pub fn shares_domain(
     state: &State,
-    domain: &Domain,
+    domain: &FailureDomain,
     pool: PoolId,
     mut others: impl Iterator<Item = PoolId>,
 ) -> bool {
-    let within = |pool| Candidate::of(state, pool)?.within(domain);
-    within(pool).is_some_and(|own| others.any(|other| within(other).as_ref() == Some(&own)))
+    let domain_name = |pool| Candidate::new(state, pool)?.domain_name(domain);
+    domain_name(pool).is_some_and(|own| others.any(|other| domain_name(other).as_ref() == Some(&own)))
 }
 
 /// A pool that may be chosen.
@@ -146,95 +161,110 @@ struct Candidate<'a> {
     id: PoolId,
     pool: &'a Pool,
     node: &'a Node,
-    /// What can still be promised, after what was chosen before.
+    /// Unprovisioned bytes, less earlier placements in this run.
     free_bytes: u64,
 }
 
 impl<'a> Candidate<'a> {
-    fn of(state: &'a State, id: PoolId) -> Option<Self> {
+    fn new(state: &'a State, id: PoolId) -> Option<Self> {
         let pool = state.pools.get(&id)?;
         Some(Self { id, pool, node: state.nodes.get(&pool.node)?, free_bytes: pool.free_bytes() })
     }
 
-    /// The domain that it is in; `None` if its node does not say.
-    fn within(&self, domain: &Domain) -> Option<String> {
+    /// Returns the pool's failure domain, or `None` if its node does not have the topology label.
+    fn domain_name(&self, domain: &FailureDomain) -> Option<String> {
         match domain {
-            Domain::Device => Some(self.id.to_string()),
-            Domain::Node => Some(self.node.name.clone()),
-            Domain::Topology(key) => self.node.topology.get(key).cloned(),
+            FailureDomain::Device => Some(self.id.to_string()),
+            FailureDomain::Node => Some(self.node.name.clone()),
+            FailureDomain::Topology(key) => self.node.topology.get(key).cloned(),
         }
     }
 
-    /// Share of the pool that is free after `bytes` more, in millionths: no floats, whose rounding may differ.
-    fn room(&self, bytes: u64) -> u128 {
+    /// Returns the free share of the pool after placing `bytes`, in parts per million. Integers keep the ranking
+    /// deterministic.
+    fn free_ppm(&self, bytes: u64) -> u128 {
         let free = u128::from(self.free_bytes.saturating_sub(bytes));
         free * 1_000_000 / u128::from(self.pool.capacity_bytes.max(1))
     }
 }
 
-/// The pools of each segment's replicas.
+/// Chooses pools for the replicas of each segment.
 ///
 /// # Errors
-/// What is missing.
-pub fn place(state: &State, need: &Need) -> Result<Vec<Vec<PoolId>>, Shortage> {
+/// Fails if too few failure domains have enough capacity.
+pub fn place(state: &State, request: &PlacementRequest) -> Result<Vec<Vec<PoolId>>, InsufficientCapacity> {
     let mut candidates: Vec<Candidate<'_>> = candidates(state)
-        .filter(|one| need.class.as_ref().is_none_or(|class| *class == one.pool.class))
+        .filter(|candidate| request.class.as_ref().is_none_or(|class| *class == candidate.pool.class))
         .collect();
     let mut placed = 0;
     let place = |bytes: &u64| {
-        let chosen = segment(&mut candidates, need, *bytes);
-        let chosen = chosen.map_err(|shortage| Shortage { placed, ..shortage });
+        let chosen = place_segment(&mut candidates, request, *bytes);
+        let chosen = chosen.map_err(|shortage| InsufficientCapacity { placed, ..shortage });
         placed += bytes;
         chosen
     };
-    need.segments.iter().map(place).collect()
+    request.segments.iter().map(place).collect()
 }
 
-/// Pools on nodes that are neither cordoned nor drained.
+/// Returns the pools on nodes that are neither cordoned nor draining.
 fn candidates(state: &State) -> impl Iterator<Item = Candidate<'_>> {
-    let all = state.pools.keys().filter_map(|id| Candidate::of(state, *id));
-    all.filter(|one| one.node.admission == Admission::Open)
+    let all = state.pools.keys().filter_map(|id| Candidate::new(state, *id));
+    all.filter(|candidate| candidate.node.scheduling == SchedulingState::Ready)
 }
 
-fn segment(candidates: &mut [Candidate<'_>], need: &Need, bytes: u64) -> Result<Vec<PoolId>, Shortage> {
+fn place_segment(
+    candidates: &mut [Candidate<'_>],
+    request: &PlacementRequest,
+    bytes: u64,
+) -> Result<Vec<PoolId>, InsufficientCapacity> {
     let mut chosen = Vec::<PoolId>::new();
     let (mut taken, mut avoided) = (BTreeSet::new(), BTreeSet::new());
-    for _ in 0..need.copies {
+    for _ in 0..request.replica_count {
         let free = |candidate: &&mut Candidate<'_>| {
-            let domain = candidate.within(&need.required);
+            let domain = candidate.domain_name(&request.required);
             candidate.free_bytes >= bytes && domain.is_some_and(|domain| !taken.contains(&domain))
         };
         let rank = |candidate: &&mut Candidate<'_>| {
-            let preferred = need.preferred.as_ref().and_then(|domain| candidate.within(domain));
+            let preferred = request.preferred.as_ref().and_then(|domain| candidate.domain_name(domain));
             let spreads = preferred.is_some_and(|domain| !avoided.contains(&domain));
-            let nearness = if chosen.is_empty() { candidate.node.nearness(&need.near) } else { 0 };
-            let (room, id) = (candidate.room(bytes), std::cmp::Reverse(candidate.id));
-            // A copy on a node that is away lacks everything from the first write on.
-            (!candidate.node.is_lost, nearness, spreads, room, id)
+            let affinity =
+                if chosen.is_empty() { candidate.node.affinity(&request.preferred_topology) } else { 0 };
+            let (free_ppm, id) = (candidate.free_ppm(bytes), std::cmp::Reverse(candidate.id));
+            // Avoid nodes that are down: a replica there would be out of sync from the first write.
+            (!candidate.node.is_down, affinity, spreads, free_ppm, id)
         };
         let Some(best) = candidates.iter_mut().filter(free).max_by_key(rank) else {
-            return Err(shortage(candidates, need, bytes, &chosen));
+            return Err(shortage(candidates, request, bytes, &chosen));
         };
         best.free_bytes -= bytes;
-        taken.extend(best.within(&need.required));
-        avoided.extend(need.preferred.as_ref().and_then(|domain| best.within(domain)));
+        taken.extend(best.domain_name(&request.required));
+        avoided.extend(request.preferred.as_ref().and_then(|domain| best.domain_name(domain)));
         chosen.push(best.id);
     }
     Ok(chosen)
 }
 
-fn shortage(candidates: &[Candidate<'_>], need: &Need, bytes: u64, chosen: &[PoolId]) -> Shortage {
-    // What was chosen for this very segment has it, too.
-    let has = |one: &&Candidate<'_>| one.free_bytes >= bytes || chosen.contains(&one.id);
-    let there = candidates.iter().filter(has).filter_map(|one| one.within(&need.required));
-    let there: BTreeSet<String> = there.collect();
-    Shortage {
-        needed: need.copies,
-        domain: need.required.clone(),
-        class: need.class.clone(),
+fn shortage(
+    candidates: &[Candidate<'_>],
+    request: &PlacementRequest,
+    bytes: u64,
+    chosen: &[PoolId],
+) -> InsufficientCapacity {
+    // Pools already chosen for this segment had enough capacity too.
+    let has_capacity =
+        |candidate: &&Candidate<'_>| candidate.free_bytes >= bytes || chosen.contains(&candidate.id);
+    let eligible = candidates
+        .iter()
+        .filter(has_capacity)
+        .filter_map(|candidate| candidate.domain_name(&request.required));
+    let eligible: BTreeSet<String> = eligible.collect();
+    InsufficientCapacity {
+        needed: request.replica_count,
+        domain: request.required.clone(),
+        class: request.class.clone(),
         bytes,
         placed: 0,
-        there: there.into_iter().collect(),
+        eligible: eligible.into_iter().collect(),
     }
 }
 
@@ -249,7 +279,7 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    /// Nodes 1.. with a pool each, in these zones, with so many GiB.
+    /// Builds a cluster with one node and pool per `(zone, GiB)` pair, numbered from 1.
     fn cluster(nodes: &[(&str, u64)]) -> State {
         let mut state = State::new(Uuid::nil());
         for (number, (zone, gib)) in (1..).zip(nodes) {
@@ -264,8 +294,8 @@ mod tests {
                     member: MemberId(0),
                     addresses: Vec::new(),
                     topology,
-                    admission: Admission::Open,
-                    is_lost: false,
+                    scheduling: SchedulingState::Ready,
+                    is_down: false,
                 },
             );
             let pool = Pool {
@@ -274,16 +304,23 @@ mod tests {
                 class: "nvme".to_owned(),
                 capacity_bytes: gib * GIB,
                 is_volatile: false,
-                promised_bytes: 0,
+                provisioned_bytes: 0,
             };
             state.pools.insert(PoolId(Uuid::from_u128(number)), pool);
         }
         state
     }
 
-    fn need(copies: u32, segments: usize, required: Domain) -> Need {
-        let (class, preferred, near) = (Some("nvme".to_owned()), None, BTreeMap::new());
-        Need { copies, segments: vec![10 * GIB; segments], class, required, preferred, near }
+    fn request(replica_count: u32, segments: usize, required: FailureDomain) -> PlacementRequest {
+        let (class, preferred, preferred_topology) = (Some("nvme".to_owned()), None, BTreeMap::new());
+        PlacementRequest {
+            replica_count,
+            segments: vec![10 * GIB; segments],
+            class,
+            required,
+            preferred,
+            preferred_topology,
+        }
     }
 
     fn numbers(placed: &[Vec<PoolId>]) -> Vec<Vec<u128>> {
@@ -291,100 +328,131 @@ mod tests {
     }
 
     #[test]
-    fn segments_spread_by_what_is_free() {
+    fn segments_are_spread_by_free_capacity() {
         let state = cluster(&[("a", 40), ("b", 40), ("c", 40), ("d", 40)]);
-        let placed = place(&state, &need(2, 8, Domain::Node)).expect("there is room for just that");
+        let placed = place(&state, &request(2, 8, FailureDomain::Node)).expect("volume fits exactly");
         let mut count = BTreeMap::<u128, u32>::new();
         for pools in numbers(&placed) {
             assert_ne!(pools[0], pools[1]);
             pools.into_iter().for_each(|pool| *count.entry(pool).or_default() += 1);
         }
         assert_eq!(count.into_values().collect::<Vec<_>>(), [4, 4, 4, 4]);
-        let refused = place(&state, &need(2, 9, Domain::Node)).expect_err("it is full then");
+        let rejected = place(&state, &request(2, 9, FailureDomain::Node)).expect_err("cluster is full");
         assert_eq!(
-            refused.to_string(),
-            "2 nodes are needed, and 0 have a pool of class nvme with 10 GiB left to promise after the first 80 GiB: none"
+            rejected.to_string(),
+            "need 2 nodes, but 0 have a pool of class nvme with 10 GiB of unprovisioned capacity after \
+             placing the first 80 GiB: none"
         );
     }
 
     #[test]
-    fn one_copy_is_where_the_hosts_stand() {
+    fn one_replica_is_placed_in_preferred_topology() {
         let state = cluster(&[("a", 40), ("b", 80), ("b", 80), ("c", 80)]);
-        let near = |zone: &str| [("zone".to_owned(), zone.to_owned())].into();
-        let placed = |near| place(&state, &Need { near, ..need(2, 5, Domain::Node) }).expect("there is room");
+        let preferred_topology = |zone: &str| [("zone".to_owned(), zone.to_owned())].into();
+        let placed = |preferred_topology| {
+            place(&state, &PlacementRequest { preferred_topology, ..request(2, 5, FailureDomain::Node) })
+                .expect("place replicas")
+        };
         let with_first = |placed: &[Vec<u128>]| placed.iter().filter(|pools| pools.contains(&1)).count();
-        assert_eq!(with_first(&numbers(&placed(near("a")))), 4, "it has room for so many");
-        assert!(with_first(&numbers(&placed(near("nowhere")))) < 4);
-        let state = cluster(&[("b", 40), ("b", 10), ("c", 10)]);
-        let placed = place(&state, &Need { near: near("c"), ..need(2, 1, Domain::Node) });
-        assert_eq!(numbers(&placed.expect("there is room")), [[3, 1]], "the others where most is free");
-    }
-
-    #[test]
-    fn a_refusal_says_what_is_missing() {
-        let state = cluster(&[("a", 40), ("a", 40), ("b", 40), ("c", 5)]);
-        let refused = place(&state, &need(3, 1, Domain::Topology("zone".to_owned()))).expect_err("two zones");
         assert_eq!(
-            refused.to_string(),
-            "3 zones are needed, and 2 have a pool of class nvme with 10 GiB left to promise: a, b"
+            with_first(&numbers(&placed(preferred_topology("a")))),
+            4,
+            "zone a has capacity for four segments"
+        );
+        assert!(with_first(&numbers(&placed(preferred_topology("nowhere")))) < 4);
+        let state = cluster(&[("b", 40), ("b", 10), ("c", 10)]);
+        let placed = place(
+            &state,
+            &PlacementRequest {
+                preferred_topology: preferred_topology("c"),
+                ..request(2, 1, FailureDomain::Node)
+            },
+        );
+        assert_eq!(
+            numbers(&placed.expect("place replicas")),
+            [[3, 1]],
+            "other replicas are placed by free capacity"
         );
     }
 
     #[test]
-    fn a_preferred_domain_is_kept_to_while_it_can_be() {
-        let state = cluster(&[("a", 80), ("a", 80), ("b", 20)]);
-        let preferred = Some(Domain::Topology("zone".to_owned()));
-        let placed = place(&state, &Need { preferred, ..need(2, 3, Domain::Node) }).expect("it fits");
-        let zones: Vec<bool> = numbers(&placed).iter().map(|pools| pools.contains(&3)).collect();
-        assert_eq!(zones, [true, true, false], "zone b is full then");
+    fn placement_error_lists_eligible_domains() {
+        let state = cluster(&[("a", 40), ("a", 40), ("b", 40), ("c", 5)]);
+        let rejected =
+            place(&state, &request(3, 1, FailureDomain::Topology("zone".to_owned()))).expect_err("two zones");
+        assert_eq!(
+            rejected.to_string(),
+            "need 3 zones, but 2 have a pool of class nvme with 10 GiB of unprovisioned capacity: a, b"
+        );
     }
 
     #[test]
-    fn one_more_replica_goes_where_none_is_and_somebody_lives() {
+    fn preferred_domain_is_used_until_full() {
+        let state = cluster(&[("a", 80), ("a", 80), ("b", 20)]);
+        let preferred = Some(FailureDomain::Topology("zone".to_owned()));
+        let placed = place(&state, &PlacementRequest { preferred, ..request(2, 3, FailureDomain::Node) })
+            .expect("place replicas");
+        let zones: Vec<bool> = numbers(&placed).iter().map(|pools| pools.contains(&3)).collect();
+        assert_eq!(zones, [true, true, false], "zone b is full after two segments");
+    }
+
+    #[test]
+    fn additional_replica_uses_live_node_in_unused_domain() {
         let state = cluster(&[("a", 40), ("b", 80), ("b", 60), ("c", 5)]);
         let pool = |number| PoolId(Uuid::from_u128(number));
-        let one = |domain: Domain, others: &[PoolId], dead: u128| {
-            let mut room = Room::new(&state, |node| node.0.as_u128() != dead);
-            let one = OneMore { bytes: 10 * GIB, class: "nvme", domain: &domain, others, taken: &[] };
-            room.take(&one).map(|pool| pool.0.as_u128())
+        let reserve = |domain: FailureDomain, others: &[PoolId], dead: u128| {
+            let mut tracker = CapacityTracker::new(&state, |node| node.0.as_u128() != dead);
+            let spec =
+                ReplicaRequest { bytes: 10 * GIB, class: "nvme", domain: &domain, others, excluded: &[] };
+            tracker.reserve(&spec).map(|pool| pool.0.as_u128())
         };
         let first = [pool(1)];
-        assert_eq!([one(Domain::Node, &first, 0), one(Domain::Node, &first, 2)], [Ok(2), Ok(3)]);
-        let zone = Domain::Topology("zone".to_owned());
-        let refused = one(zone, &[pool(1), pool(2)], 0).expect_err("zone c has no room");
-        assert_eq!((refused.needed, refused.there), (3, vec!["a".to_owned(), "b".to_owned()]));
+        assert_eq!(
+            [reserve(FailureDomain::Node, &first, 0), reserve(FailureDomain::Node, &first, 2)],
+            [Ok(2), Ok(3)]
+        );
+        let zone = FailureDomain::Topology("zone".to_owned());
+        let rejected = reserve(zone, &[pool(1), pool(2)], 0).expect_err("zone c has too little capacity");
+        assert_eq!((rejected.needed, rejected.eligible), (3, vec!["a".to_owned(), "b".to_owned()]));
     }
 
     #[test]
-    fn what_was_placed_leaves_less_for_the_next() {
+    fn reservations_reduce_remaining_capacity() {
         let state = cluster(&[("a", 40), ("b", 20), ("c", 10)]);
-        let mut room = Room::new(&state, |_| true);
+        let mut tracker = CapacityTracker::new(&state, |_| true);
         let others = [PoolId(Uuid::from_u128(1))];
-        let one =
-            OneMore { bytes: 10 * GIB, class: "nvme", domain: &Domain::Node, others: &others, taken: &[] };
-        let placed: Vec<_> = (0..4).map(|_| room.take(&one).ok().map(|pool| pool.0.as_u128())).collect();
+        let spec = ReplicaRequest {
+            bytes: 10 * GIB,
+            class: "nvme",
+            domain: &FailureDomain::Node,
+            others: &others,
+            excluded: &[],
+        };
+        let placed: Vec<_> =
+            (0..4).map(|_| tracker.reserve(&spec).ok().map(|pool| pool.0.as_u128())).collect();
         assert_eq!(placed, [Some(2), Some(2), Some(3), None]);
     }
 
     #[test]
-    fn copies_go_to_nodes_that_are_heard_as_long_as_there_are_enough() {
+    fn down_nodes_are_used_only_as_last_resort() {
         let mut state = cluster(&[("a", 80), ("b", 40), ("c", 40)]);
         let largest = NodeId(Uuid::from_u128(1));
-        state.nodes.get_mut(&largest).expect("it is there").is_lost = true;
-        let placed = |copies| {
-            let placed = place(&state, &need(copies, 1, Domain::Node)).expect("there is room");
+        state.nodes.get_mut(&largest).expect("node exists").is_down = true;
+        let placed = |replica_count| {
+            let placed =
+                place(&state, &request(replica_count, 1, FailureDomain::Node)).expect("place replicas");
             numbers(&placed).concat().into_iter().collect::<BTreeSet<_>>()
         };
         assert_eq!((placed(2), placed(3)), ([2, 3].into(), [1, 2, 3].into()));
     }
 
     #[test]
-    fn nothing_goes_to_a_cordoned_node() {
+    fn cordoned_nodes_are_skipped() {
         let mut state = cluster(&[("a", 40), ("b", 40), ("c", 40)]);
         if let Some(node) = state.nodes.get_mut(&NodeId(Uuid::from_u128(2))) {
-            node.admission = Admission::Cordoned;
+            node.scheduling = SchedulingState::Cordoned;
         }
-        let placed = place(&state, &need(2, 2, Domain::Node)).expect("two others are there");
+        let placed = place(&state, &request(2, 2, FailureDomain::Node)).expect("two others are there");
         assert!(numbers(&placed).iter().all(|pools| !pools.contains(&2)));
     }
 }

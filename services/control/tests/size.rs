@@ -1,28 +1,28 @@
-//! What a large cluster's decisions take (CONTROL C10). Bytes are judged; times are printed (`-- --nocapture`).
+//! State size for large clusters (CONTROL C10). Sizes are asserted; timings are only printed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use ashlar_control::apply::Outcome;
-use ashlar_control::command::{Cause, Membership, Move, Placement};
+use ashlar_control::command::{InSyncChange, Placement, PrimaryChange, PrimaryChangeCause};
 use ashlar_control::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use ashlar_control::state::{BlockSize, Domain, Row, Target};
+use ashlar_control::state::{BlockSize, FailureDomain, Primary, Row};
 use ashlar_control::{Command, Entry, State, apply};
 use uuid::Uuid;
 
-/// Bytes of a segment: those of the largest volume that there can be have this size.
-const SEGMENT: u64 = 4 << 30;
+/// Segment size, which makes the largest volume 64 TiB.
+const SEGMENT_BYTES: u64 = 4 << 30;
 
-/// Most bytes that a segment with three replicas may take in the state.
-const SEGMENT_BYTES_MAX: usize = 600;
+/// Maximum state size of a segment with three replicas.
+const SEGMENT_ROW_BYTES_MAX: usize = 600;
 
 fn id(kind: u128, number: usize) -> Uuid {
-    // Spread as real ids are.
+    // Scatter the IDs like random UUIDs.
     Uuid::from_u128((kind << 64 | number as u128).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835))
 }
 
-fn target() -> Target {
-    Target { node: NodeId(id(1, 0)), instance: Instance(id(5, 0)) }
+fn primary() -> Primary {
+    Primary { node: NodeId(id(1, 0)), instance: Instance(id(5, 0)) }
 }
 
 fn entry(command: Command) -> Entry {
@@ -44,31 +44,31 @@ fn cluster() -> State {
         };
         let (class, capacity_bytes) = ("nvme".to_owned(), u64::MAX / 2);
         let pool = PoolId(id(2, number));
-        let offer = Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: true };
-        for command in [register, offer] {
-            apply(&mut state, &entry(command)).expect("it is new");
+        let set_pool = Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: true };
+        for command in [register, set_pool] {
+            apply(&mut state, &entry(command)).expect("apply command");
         }
     }
     state
 }
 
 fn create(number: usize, segments: usize) -> Entry {
-    let replica = |segment: usize, copy| ReplicaId(id(4, (number << 32) + segment * 3 + copy));
-    let placement = |segment, copy| Placement { replica: replica(segment, copy), pool: PoolId(id(2, copy)) };
+    let replica = |segment: usize, slot| ReplicaId(id(4, (number << 32) + segment * 3 + slot));
+    let placement = |segment, slot| Placement { replica: replica(segment, slot), pool: PoolId(id(2, slot)) };
     entry(Command::CreateVolume {
         volume: VolumeId(id(3, number)),
         name: format!("volume-{number}"),
-        bytes: SEGMENT * segments as u64,
-        segment_bytes: SEGMENT,
+        bytes: SEGMENT_BYTES * segments as u64,
+        segment_bytes: SEGMENT_BYTES,
         shards: 4,
-        copies: 3,
-        domain: Domain::Node,
+        replica_count: 3,
+        domain: FailureDomain::Node,
         class: None,
         block_size: BlockSize::default(),
-        near: BTreeMap::new(),
+        preferred_topology: BTreeMap::new(),
         hosts: BTreeSet::new(),
         segments: (0..segments)
-            .map(|segment| (0..3).map(|copy| placement(segment, copy)).collect())
+            .map(|segment| (0..3).map(|slot| placement(segment, slot)).collect())
             .collect(),
     })
 }
@@ -77,64 +77,69 @@ fn bytes(rows: &[Row]) -> usize {
     rows.iter().map(|row| row.key.len() + row.value.len()).sum()
 }
 
-fn timed<T>(what: &str, work: impl FnOnce() -> T) -> T {
+fn timed<T>(label: &str, work: impl FnOnce() -> T) -> T {
     let start = Instant::now();
     let result = work();
-    println!("{what}: {} ms", start.elapsed().as_millis());
+    println!("{label}: {} ms", start.elapsed().as_millis());
     result
 }
 
 #[test]
-fn ten_thousand_volumes_are_small() {
+fn state_scales_to_ten_thousand_volumes() {
     let mut state = cluster();
-    timed("10,000 volumes are created", || {
+    timed("create 10,000 volumes", || {
         for number in 0..10_000 {
             assert_eq!(apply(&mut state, &create(number, 1)), Ok(Outcome::Done));
         }
     });
-    timed("their changes become rows", || state.take_changes().expect("they have a form"));
-    let rows = timed("the state becomes rows, as for a snapshot", || state.rows().expect("they have a form"));
-    let restored = timed("rows become the state, as at a start", || State::from_rows(&rows));
-    assert_eq!(restored.expect("they are whole"), state);
+    timed("serialize changes", || state.take_changes().expect("serialize rows"));
+    let rows = timed("serialize snapshot", || state.rows().expect("serialize rows"));
+    let restored = timed("load state", || State::from_rows(&rows));
+    assert_eq!(restored.expect("load state from rows"), state);
     println!("{} bytes, {} per volume", bytes(&rows), bytes(&rows) / 10_000);
     let volume = VolumeId(id(3, 77));
-    let moves = vec![Move { volume, epoch: 0, target: Some(target()), cause: Cause::Asked }];
-    apply(&mut state, &entry(Command::MoveTargets { moves })).expect("it is known");
-    let changes = state.take_changes().expect("they have a form");
-    assert_eq!(changes.put.len(), 3, "only the volume, the event and the head are written");
+    let moves = vec![PrimaryChange {
+        volume,
+        epoch: 0,
+        primary: Some(primary()),
+        cause: PrimaryChangeCause::Requested,
+    }];
+    apply(&mut state, &entry(Command::ChangePrimaries { moves })).expect("volume exists");
+    let changes = state.take_changes().expect("serialize rows");
+    assert_eq!(changes.put.len(), 3, "only the volume, event and header rows are written");
 }
 
 #[test]
-fn the_largest_volume_is_small() {
+fn state_of_largest_volume_is_compact() {
     const SEGMENTS: usize = 16_384;
     let mut state = cluster();
     let create = create(0, SEGMENTS);
-    println!("the command has {} bytes", create.encode().expect("it has a form").len());
+    println!("command size: {} bytes", create.encode().expect("serialize value").len());
     assert_eq!(apply(&mut state, &create), Ok(Outcome::Done));
-    let changes = state.take_changes().expect("they have a form");
+    let changes = state.take_changes().expect("serialize rows");
     let per_segment = bytes(&changes.put) / SEGMENTS;
     println!("{} bytes, {per_segment} per segment", bytes(&changes.put));
-    assert!(per_segment <= SEGMENT_BYTES_MAX, "{per_segment} bytes per segment");
+    assert!(per_segment <= SEGMENT_ROW_BYTES_MAX, "{per_segment} bytes per segment");
     let volume = VolumeId(id(3, 0));
-    let moves = vec![Move { volume, epoch: 0, target: Some(target()), cause: Cause::Asked }];
-    apply(&mut state, &entry(Command::MoveTargets { moves })).expect("it is known");
-    state.take_changes().expect("they have a form");
-    let change = Membership {
+    let moves = vec![PrimaryChange {
+        volume,
+        epoch: 0,
+        primary: Some(primary()),
+        cause: PrimaryChangeCause::Requested,
+    }];
+    apply(&mut state, &entry(Command::ChangePrimaries { moves })).expect("volume exists");
+    state.take_changes().expect("serialize rows");
+    let change = InSyncChange {
         segment: SegmentId { volume, index: 5 },
         epoch: 1,
-        target_epoch: 1,
+        primary_epoch: 1,
         replica: ReplicaId(id(4, 5 * 3 + 1)),
         joins: None,
         is_incomplete: false,
     };
-    let change = entry(Command::ChangeMembers { target: target(), changes: vec![change] });
+    let change = entry(Command::ChangeInSyncSets { primary: primary(), changes: vec![change] });
     assert_eq!(apply(&mut state, &change), Ok(Outcome::Items(vec![Ok(2)])));
-    let changes =
-        timed("a change of one of its segments", || state.take_changes().expect("they have a form"));
-    println!("it writes {} bytes", bytes(&changes.put));
-    assert_eq!(
-        changes.put.len(),
-        4,
-        "only the segment, what the volume is besides, the event, and the head are written"
-    );
+    let changes = timed("serialize one segment change", || state.take_changes().expect("serialize rows"));
+    println!("change size: {} bytes", bytes(&changes.put));
+    assert_eq!(changes.put.len(), 4, "only the segment, volume, event and header rows are written");
 }

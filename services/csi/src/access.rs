@@ -1,4 +1,4 @@
-//! How a volume is to be used, and whether it can be.
+//! Validation of volume capabilities: access modes and file system types.
 
 use tonic::Status;
 
@@ -6,70 +6,70 @@ use ashlar_csi::v1::VolumeCapability;
 use ashlar_csi::v1::volume_capability::access_mode::Mode;
 use ashlar_csi::v1::volume_capability::{AccessType, MountVolume};
 
-/// File systems that can be asked for, the first if none is, and how many bytes each needs at least. `mkfs.xfs` makes
-/// none on less.
+/// Supported file systems and their minimum sizes in bytes. The first is the default. `mkfs.xfs` rejects devices below
+/// 300 MiB.
 const FILESYSTEMS: [(&str, u64); 2] = [("ext4", 0), ("xfs", 300 << 20)];
 
-/// A file system that is asked for, and how many bytes it needs at least.
-pub(crate) fn filesystem(wanted: &MountVolume) -> Result<(&'static str, u64), Status> {
-    let is_wanted = |(name, _): &(&str, u64)| wanted.fs_type.is_empty() || wanted.fs_type == *name;
-    FILESYSTEMS.into_iter().find(is_wanted).ok_or_else(|| {
-        let known = FILESYSTEMS.map(|(name, _)| name).join(" and ");
-        let why = format!("{} is not known here; allowed are {known}", wanted.fs_type);
-        Status::invalid_argument(format!("volume_capability: fs_type: {why}"))
+/// Returns the requested file system and its minimum size in bytes.
+pub(crate) fn filesystem(mount: &MountVolume) -> Result<(&'static str, u64), Status> {
+    let is_requested = |(name, _): &(&str, u64)| mount.fs_type.is_empty() || mount.fs_type == *name;
+    FILESYSTEMS.into_iter().find(is_requested).ok_or_else(|| {
+        let supported = FILESYSTEMS.map(|(name, _)| name).join(" and ");
+        let reason = format!("unsupported file system {}; allowed values are {supported}", mount.fs_type);
+        Status::invalid_argument(format!("volume_capability: fs_type: {reason}"))
     })
 }
 
-/// Which machines have the volume at a time.
+/// How many hosts may attach a volume at the same time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Machines {
-    /// One.
-    One,
-    /// Any number. What they write they have to agree on themselves.
-    Many,
+pub(crate) enum Sharing {
+    /// A single host.
+    Exclusive,
+    /// Any number of hosts, which must coordinate their own writes.
+    Shared,
 }
 
-/// Which machines may have the volume if it is used so; an error says why it cannot be.
-pub(crate) fn machines(capability: &VolumeCapability) -> Result<Machines, Status> {
-    let refused = |why: &str| Err(Status::invalid_argument(format!("volume_capability: {why}")));
-    let Some(kind) = &capability.access_type else { return refused("access_type is missing") };
+/// Validates a capability and returns whether it allows several hosts to attach the volume.
+pub(crate) fn sharing(capability: &VolumeCapability) -> Result<Sharing, Status> {
+    let invalid = |reason: &str| Err(Status::invalid_argument(format!("volume_capability: {reason}")));
+    let Some(kind) = &capability.access_type else { return invalid("access_type is missing") };
     let mode = capability.access_mode.map(|mode| mode.mode());
-    let machines = match mode {
-        None | Some(Mode::Unknown) => return refused("access_mode is missing, or not known here"),
+    let sharing = match mode {
+        None | Some(Mode::Unknown) => return invalid("access_mode is missing or unsupported"),
         Some(
             Mode::SingleNodeWriter
             | Mode::SingleNodeReaderOnly
             | Mode::SingleNodeSingleWriter
             | Mode::SingleNodeMultiWriter,
-        ) => Machines::One,
+        ) => Sharing::Exclusive,
         Some(Mode::MultiNodeReaderOnly | Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter) => {
-            Machines::Many
+            Sharing::Shared
         }
     };
     if let AccessType::Mount(mount) = kind {
         filesystem(mount)?;
     }
-    match (kind, machines) {
-        (AccessType::Mount(_), Machines::Many) => {
-            refused("a file system cannot be on several machines at a time; raw block volumes can")
+    match (kind, sharing) {
+        (AccessType::Mount(_), Sharing::Shared) => {
+            invalid("multi-node access modes require a raw block volume")
         }
-        _ => Ok(machines),
+        _ => Ok(sharing),
     }
 }
 
-/// The same for all ways in which a volume is to be used. Returns how many bytes it needs for them at least.
+/// Validates all capabilities and returns the minimum volume size that they require, in bytes.
 pub(crate) fn check(capabilities: &[VolumeCapability]) -> Result<u64, Status> {
     if capabilities.is_empty() {
-        return Err(Status::invalid_argument("volume_capabilities: at least one is needed"));
+        return Err(Status::invalid_argument("volume_capabilities: at least one is required"));
     }
     let bytes = |capability: &VolumeCapability| -> Result<u64, Status> {
-        machines(capability)?;
+        sharing(capability)?;
         match &capability.access_type {
             Some(AccessType::Mount(mount)) => Ok(filesystem(mount)?.1),
             _ => Ok(0),
         }
     };
-    capabilities.iter().try_fold(0, |most, capability| Ok(most.max(bytes(capability)?)))
+    capabilities.iter().try_fold(0, |max, capability| Ok(max.max(bytes(capability)?)))
 }
 
 #[cfg(test)]
@@ -82,27 +82,29 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn only_raw_blocks_are_on_several_machines() {
+    fn multi_node_access_requires_raw_block() {
         let (mount, block) =
             (|| AccessType::Mount(MountVolume::default()), || AccessType::Block(BlockVolume {}));
         for mode in [Mode::SingleNodeWriter, Mode::SingleNodeSingleWriter, Mode::SingleNodeMultiWriter] {
-            assert_eq!(machines(&capability(mount(), mode)).ok(), Some(Machines::One));
+            assert_eq!(sharing(&capability(mount(), mode)).ok(), Some(Sharing::Exclusive));
         }
-        assert_eq!(machines(&capability(block(), Mode::MultiNodeMultiWriter)).ok(), Some(Machines::Many));
-        assert!(machines(&capability(mount(), Mode::MultiNodeMultiWriter)).is_err());
-        assert!(machines(&capability(mount(), Mode::Unknown)).is_err());
-        assert!(machines(&VolumeCapability::default()).is_err());
+        assert_eq!(sharing(&capability(block(), Mode::MultiNodeMultiWriter)).ok(), Some(Sharing::Shared));
+        assert!(sharing(&capability(mount(), Mode::MultiNodeMultiWriter)).is_err());
+        assert!(sharing(&capability(mount(), Mode::Unknown)).is_err());
+        assert!(sharing(&VolumeCapability::default()).is_err());
         assert!(check(&[]).is_err());
     }
 
     #[test]
-    fn file_systems_are_known_and_need_their_room() {
-        let of = |fs_type: &str| {
+    fn filesystem_type_is_validated_and_sets_minimum_size() {
+        let with_filesystem = |fs_type: &str| {
             let mount = MountVolume { fs_type: fs_type.to_owned(), ..MountVolume::default() };
             capability(AccessType::Mount(mount), Mode::SingleNodeWriter)
         };
-        assert_eq!(check(&[of(""), of("ext4")]).ok(), Some(0));
-        assert_eq!(check(&[of("xfs"), of("ext4")]).ok(), Some(300 << 20));
-        assert!(check(&[of("btrfs")]).is_err_and(|status| status.message().contains("ext4 and xfs")));
+        assert_eq!(check(&[with_filesystem(""), with_filesystem("ext4")]).ok(), Some(0));
+        assert_eq!(check(&[with_filesystem("xfs"), with_filesystem("ext4")]).ok(), Some(300 << 20));
+        assert!(
+            check(&[with_filesystem("btrfs")]).is_err_and(|status| status.message().contains("ext4 and xfs"))
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The management API of the cluster, as the plugin uses it.
+//! The plugin's client for the cluster management API.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,183 +21,192 @@ use uuid::Uuid;
 
 use crate::node;
 
-/// How long the cluster may take to be reached.
-const CONNECT_MAX: Duration = Duration::from_secs(5);
+/// Timeout for connecting to the cluster.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long an answer may take. A host is seen off within ten seconds, or not.
-const ANSWER_MAX: Duration = Duration::from_secs(20);
+/// Timeout for a request. Longer than the ten seconds that revoking a host can take.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A host that no volume lets in: who mounts volumes is only told of those of a host.
-const NOBODY: &str = "nqn.2026-01.io.ashlar:nobody";
+/// A host NQN with no access to any volume. The probe needs one because node plugin credentials may only look up
+/// volumes by host.
+const PROBE_HOST_NQN: &str = "nqn.2026-01.io.ashlar:nobody";
 
-/// See the module.
+/// A management API client that connects on demand.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     api: PathBuf,
-    /// Kept from call to call, until it fails.
+    /// Reused until a call fails.
     channel: Mutex<Option<Channel>>,
-    /// How often it was connected. Each time begins with another member.
-    connected: AtomicUsize,
+    /// Number of connection attempts. Each attempt starts with a different member.
+    connect_attempts: AtomicUsize,
 }
 
-/// A call that is under way. Without a good end the next one connects anew: another member may do better, or another
-/// credential, if it was replaced. Whoever stops waiting has seen no good end either.
-struct Trial<'a> {
+/// Discards the cached channel unless the call received a response. After a failed or canceled call, the next one
+/// reconnects, which picks up another member or a replaced credential.
+struct ReconnectGuard<'a> {
     cluster: &'a Cluster,
-    is_good: bool,
+    keep_channel: bool,
 }
 
-impl Drop for Trial<'_> {
+impl Drop for ReconnectGuard<'_> {
     fn drop(&mut self) {
-        // While it is locked, somebody connects anew already.
-        if !self.is_good
-            && let Ok(mut kept) = self.cluster.channel.try_lock()
+        // If the mutex is held, another call is already reconnecting.
+        if !self.keep_channel
+            && let Ok(mut cached) = self.cluster.channel.try_lock()
         {
-            kept.take();
+            cached.take();
         }
     }
 }
 
-/// Whether a refusal is about what was asked, and not about who asked whom.
-fn is_answer(status: &Status) -> bool {
-    let of_connection = [Code::Unavailable, Code::Unauthenticated, Code::PermissionDenied];
-    Reason::of(status).is_some_and(|reason| !of_connection.contains(&reason.code()))
+/// Returns whether an error concerns the request itself, as opposed to the connection or the credential.
+fn is_request_error(status: &Status) -> bool {
+    let connection_codes = [Code::Unavailable, Code::Unauthenticated, Code::PermissionDenied];
+    Reason::from_status(status).is_some_and(|reason| !connection_codes.contains(&reason.code()))
 }
 
-/// What orchestrators make of it: the same code, and what is wrong.
-fn told(status: &Status) -> Status {
+/// Converts an API error to a CSI error, keeping the message and dropping the details.
+fn to_csi_status(status: &Status) -> Status {
     let code = match status.code() {
-        // The connection broke: nobody knows whether it was done, and it can be asked again.
+        // The connection failed, so the outcome is unknown and the caller should retry.
         Code::Unknown | Code::Cancelled => Code::Unavailable,
         code => code,
     };
     Status::new(code, status.message())
 }
 
-/// Nothing of this id was ever there, or it is there no more.
-pub(crate) fn is_unknown(status: &Status) -> bool {
+/// Returns whether the error is `NOT_FOUND`.
+pub(crate) fn is_not_found(status: &Status) -> bool {
     status.code() == Code::NotFound
 }
 
 impl Cluster {
-    /// Nothing is reached yet.
+    /// Creates a client without connecting.
     pub(crate) fn new(api: PathBuf) -> Self {
-        Self { api, channel: Mutex::default(), connected: AtomicUsize::new(0) }
+        Self { api, channel: Mutex::default(), connect_attempts: AtomicUsize::new(0) }
     }
 
-    async fn ask<T>(&self, work: impl AsyncFnOnce(Channel) -> Result<T, Status>) -> Result<T, Status> {
+    async fn call<T>(&self, rpc: impl AsyncFnOnce(Channel) -> Result<T, Status>) -> Result<T, Status> {
         let channel = {
-            let mut kept = self.channel.lock().await;
-            match &*kept {
+            let mut cached = self.channel.lock().await;
+            match &*cached {
                 Some(channel) => channel.clone(),
                 None => {
-                    let first = self.connected.fetch_add(1, Ordering::Relaxed);
-                    let reached = connect_from(&self.api, CONNECT_MAX, first).await;
-                    let channel = reached.map_err(|error| {
-                        Status::unavailable(format!("{} is not reached: {error}", self.api.display()))
+                    let first = self.connect_attempts.fetch_add(1, Ordering::Relaxed);
+                    let connected = connect_from(&self.api, CONNECT_TIMEOUT, first).await;
+                    let channel = connected.map_err(|error| {
+                        Status::unavailable(format!(
+                            "failed to connect to the cluster using {}: {error}",
+                            self.api.display()
+                        ))
                     })?;
-                    kept.insert(channel).clone()
+                    cached.insert(channel).clone()
                 }
             }
         };
-        let mut trial = Trial { cluster: self, is_good: false };
-        let late = |_| Err(Status::deadline_exceeded(format!("no answer within {ANSWER_MAX:?}")));
-        let answer = tokio::time::timeout(ANSWER_MAX, work(channel)).await.unwrap_or_else(late);
-        trial.is_good = answer.as_ref().err().is_none_or(is_answer);
-        answer
+        let mut guard = ReconnectGuard { cluster: self, keep_channel: false };
+        let timed_out = |_| {
+            Err(Status::deadline_exceeded(format!("the cluster did not respond within {REQUEST_TIMEOUT:?}")))
+        };
+        let result = tokio::time::timeout(REQUEST_TIMEOUT, rpc(channel)).await.unwrap_or_else(timed_out);
+        guard.keep_channel = result.as_ref().err().is_none_or(is_request_error);
+        result
     }
 
-    /// Whether somebody answers, and lets the plugin in: asked for a volume that there cannot be.
+    /// Checks connectivity and authorization by looking up a volume that cannot exist.
     pub(crate) async fn probe(&self) -> Result<(), Status> {
-        match self.get(&Uuid::nil().to_string(), NOBODY.to_owned()).await {
-            Err(status) if is_unknown(&status) => Ok(()),
-            answer => answer.map(drop),
+        match self.get(&Uuid::nil().to_string(), PROBE_HOST_NQN.to_owned()).await {
+            Err(status) if is_not_found(&status) => Ok(()),
+            result => result.map(drop),
         }
     }
 
-    /// The volume that is called so.
-    pub(crate) async fn named(&self, name: &str) -> Result<Volume, Status> {
+    /// Looks up a volume by name.
+    pub(crate) async fn volume_by_name(&self, name: &str) -> Result<Volume, Status> {
         self.get(name, String::new()).await
     }
 
-    /// A volume, if this host may connect to it. An empty one is any.
+    /// Looks up a volume. Unless `host_nqn` is empty, that host must have access to it.
     async fn get(&self, name: &str, host_nqn: String) -> Result<Volume, Status> {
         let request = GetVolumeRequest { name: format!("volumes/{name}"), host_nqn, ..Default::default() };
         let found =
-            self.ask(async |channel| VolumeServiceClient::new(channel).get_volume(request).await).await;
-        Ok(found.map_err(|status| told(&status))?.into_inner().volume.unwrap_or_default())
+            self.call(async |channel| VolumeServiceClient::new(channel).get_volume(request).await).await;
+        Ok(found.map_err(|status| to_csi_status(&status))?.into_inner().volume.unwrap_or_default())
     }
 
-    /// The volume with this id.
+    /// Looks up a volume by ID.
     pub(crate) async fn volume(&self, id: &str) -> Result<Volume, Status> {
-        let unknown = || Status::not_found(format!("there is no volume {id}"));
-        let uid = Uuid::parse_str(id).map_err(|_| unknown())?;
-        let volume = self.named(id).await?;
-        // Something else may be called so.
-        let is_it = volume.uid == uid.to_string() && !volume.subsystem_nqn.is_empty();
-        if is_it { Ok(volume) } else { Err(unknown()) }
+        let not_found = || Status::not_found(format!("volume {id} not found"));
+        let uid = Uuid::parse_str(id).map_err(|_| not_found())?;
+        let volume = self.volume_by_name(id).await?;
+        // Exclude node-local volumes and volumes whose name merely looks like this ID.
+        let is_match = volume.uid == uid.to_string() && !volume.subsystem_nqn.is_empty();
+        if is_match { Ok(volume) } else { Err(not_found()) }
     }
 
-    /// Makes one. `None` if something is called so already.
+    /// Creates a volume. Returns `None` if the name is taken.
     pub(crate) async fn create(&self, request: CreateVolumeRequest) -> Result<Option<Volume>, Status> {
-        let made =
-            self.ask(async |channel| VolumeServiceClient::new(channel).create_volume(request).await).await;
-        match made {
-            Ok(made) => Ok(Some(made.into_inner().volume.unwrap_or_default())),
-            Err(status) if Reason::of(&status) == Some(Reason::NameTaken) => Ok(None),
-            Err(status) => Err(told(&status)),
+        let created =
+            self.call(async |channel| VolumeServiceClient::new(channel).create_volume(request).await).await;
+        match created {
+            Ok(created) => Ok(Some(created.into_inner().volume.unwrap_or_default())),
+            Err(status) if Reason::from_status(&status) == Some(Reason::NameTaken) => Ok(None),
+            Err(status) => Err(to_csi_status(&status)),
         }
     }
 
     pub(crate) async fn delete(&self, id: &str) -> Result<(), Status> {
         let request = DeleteVolumeRequest { name: format!("volumes/{id}") };
         let deleted =
-            self.ask(async |channel| VolumeServiceClient::new(channel).delete_volume(request).await).await;
-        deleted.map(drop).map_err(|status| told(&status))
+            self.call(async |channel| VolumeServiceClient::new(channel).delete_volume(request).await).await;
+        deleted.map(drop).map_err(|status| to_csi_status(&status))
     }
 
-    pub(crate) async fn grow(&self, id: &str, size_bytes: u64) -> Result<Volume, Status> {
+    pub(crate) async fn resize(&self, id: &str, size_bytes: u64) -> Result<Volume, Status> {
         let volume = Volume { name: format!("volumes/{id}"), size_bytes, ..Volume::default() };
         let update_mask = Some(FieldMask { paths: vec!["size_bytes".to_owned()] });
         let request = UpdateVolumeRequest { volume: Some(volume), update_mask };
-        let grown =
-            self.ask(async |channel| VolumeServiceClient::new(channel).update_volume(request).await).await;
-        Ok(grown.map_err(|status| told(&status))?.into_inner().volume.unwrap_or_default())
+        let resized =
+            self.call(async |channel| VolumeServiceClient::new(channel).update_volume(request).await).await;
+        Ok(resized.map_err(|status| to_csi_status(&status))?.into_inner().volume.unwrap_or_default())
     }
 
-    /// Lets a host connect; `alone`: only if no other can, nor may still write.
-    pub(crate) async fn grant(&self, id: &str, host_nqn: String, alone: bool) -> Result<(), Status> {
-        let request = GrantHostRequest { name: format!("volumes/{id}"), host_nqn, alone };
+    /// Grants a host access. With `exclusive`, fails if another host has access or is still being revoked.
+    pub(crate) async fn grant(&self, id: &str, host_nqn: String, exclusive: bool) -> Result<(), Status> {
+        let request = GrantHostRequest { name: format!("volumes/{id}"), host_nqn, exclusive };
         let granted =
-            self.ask(async |channel| VolumeServiceClient::new(channel).grant_host(request).await).await;
-        granted.map(drop).map_err(|status| told(&status))
+            self.call(async |channel| VolumeServiceClient::new(channel).grant_host(request).await).await;
+        granted.map(drop).map_err(|status| to_csi_status(&status))
     }
 
-    /// At return nothing more can come from the host.
+    /// Revokes a host's access and returns once the host is fenced.
     pub(crate) async fn revoke(&self, id: &str, host_nqn: String) -> Result<(), Status> {
         let request = RevokeHostRequest { name: format!("volumes/{id}"), host_nqn };
         let revoked =
-            self.ask(async |channel| VolumeServiceClient::new(channel).revoke_host(request).await).await;
-        revoked.map(drop).map_err(|status| told(&status))
+            self.call(async |channel| VolumeServiceClient::new(channel).revoke_host(request).await).await;
+        revoked.map(drop).map_err(|status| to_csi_status(&status))
     }
 
-    /// Some volumes, those of single nodes among them.
-    pub(crate) async fn page(&self, request: ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
+    /// Lists one page of volumes, including node-local ones.
+    pub(crate) async fn list_volumes(
+        &self,
+        request: ListVolumesRequest,
+    ) -> Result<ListVolumesResponse, Status> {
         let page =
-            self.ask(async |channel| VolumeServiceClient::new(channel).list_volumes(request).await).await;
-        Ok(page.map_err(|status| told(&status))?.into_inner())
+            self.call(async |channel| VolumeServiceClient::new(channel).list_volumes(request).await).await;
+        Ok(page.map_err(|status| to_csi_status(&status))?.into_inner())
     }
 
     pub(crate) async fn nodes(&self) -> Result<Vec<Node>, Status> {
         let nodes = self
-            .ask(async |channel| NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await)
+            .call(async |channel| NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await)
             .await;
-        Ok(nodes.map_err(|status| told(&status))?.into_inner().nodes)
+        Ok(nodes.map_err(|status| to_csi_status(&status))?.into_inner().nodes)
     }
 }
 
 impl node::Cluster for Arc<Cluster> {
-    async fn attached(&self, id: Uuid, host: &str) -> Result<Volume, Status> {
+    async fn attached_volume(&self, id: Uuid, host: &str) -> Result<Volume, Status> {
         self.get(&id.to_string(), host.to_owned()).await
     }
 
@@ -205,7 +214,7 @@ impl node::Cluster for Arc<Cluster> {
         let (name, host_nqn, filesystem) = (format!("volumes/{id}"), host.to_owned(), filesystem.to_owned());
         let request = RecordFormatRequest { name, host_nqn, filesystem, done };
         let recorded =
-            self.ask(async |channel| VolumeServiceClient::new(channel).record_format(request).await).await;
-        recorded.map(drop).map_err(|status| told(&status))
+            self.call(async |channel| VolumeServiceClient::new(channel).record_format(request).await).await;
+        recorded.map(drop).map_err(|status| to_csi_status(&status))
     }
 }

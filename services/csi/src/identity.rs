@@ -1,4 +1,4 @@
-//! Who the plugin is, and whether it works.
+//! The CSI Identity service: plugin name, capabilities and readiness.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,33 +14,33 @@ use ashlar_csi::v1::{
     PluginCapability, ProbeRequest, ProbeResponse,
 };
 
-/// What Kubernetes calls the plugin, in StorageClasses and elsewhere.
+/// The driver name used in StorageClasses and the CSIDriver object.
 pub(crate) const NAME: &str = "csi.ashlar.io";
 
-/// How long the cluster may take to answer: who asks for the plugin's health waits for seconds.
-const PROBE_MAX: Duration = Duration::from_secs(2);
+/// Timeout for probing the cluster. Short, because health checks time out within seconds.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// Implements the CSI Identity service.
 #[derive(Debug)]
 pub(crate) struct Plugin {
     cluster: Arc<Cluster>,
-    part: Part,
-    /// Machines say where they stand.
+    mode: PluginMode,
+    /// Whether the node plugins report topology labels.
     has_topology: bool,
 }
 
-/// What a process of the plugin does.
+/// The role of a plugin process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Part {
-    /// Makes volumes, and says who may use them.
+pub(crate) enum PluginMode {
+    /// Provisions volumes and controls host access.
     Controller,
-    /// Mounts them on a machine.
+    /// Connects and mounts volumes on a host.
     Node,
 }
 
 impl Plugin {
-    pub(crate) fn new(cluster: Arc<Cluster>, part: Part, has_topology: bool) -> Self {
-        Self { cluster, part, has_topology }
+    pub(crate) fn new(cluster: Arc<Cluster>, mode: PluginMode, has_topology: bool) -> Self {
+        Self { cluster, mode, has_topology }
     }
 }
 
@@ -58,23 +58,23 @@ impl Identity for Plugin {
         &self,
         _: Request<GetPluginCapabilitiesRequest>,
     ) -> Result<Response<GetPluginCapabilitiesResponse>, Status> {
-        let service = |offered: service::Type| Type::Service(Service { r#type: offered.into() });
+        let service = |service_type: service::Type| Type::Service(Service { r#type: service_type.into() });
         let expansion = VolumeExpansion { r#type: volume_expansion::Type::Online.into() };
-        let controller = (self.part == Part::Controller).then_some(service(service::Type::ControllerService));
-        // Without it nobody tells for which machine a volume is.
+        let controller =
+            (self.mode == PluginMode::Controller).then_some(service(service::Type::ControllerService));
+        // Without this capability, CreateVolume receives no topology preference.
         let topology = self.has_topology.then_some(service(service::Type::VolumeAccessibilityConstraints));
         let all = controller.into_iter().chain(topology).chain([Type::VolumeExpansion(expansion)]);
-        let capabilities = all.map(|one| PluginCapability { r#type: Some(one) }).collect();
+        let capabilities = all.map(|capability| PluginCapability { r#type: Some(capability) }).collect();
         Ok(Response::new(GetPluginCapabilitiesResponse { capabilities }))
     }
 
     async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
-        // One that does not reach the cluster is not broken: to start it again would not help.
-        let answer = tokio::time::timeout(PROBE_MAX, self.cluster.probe()).await;
-        let ready = answer
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded("it takes too long")))
-            .inspect_err(|status| {
-                tracing::warn!(why = status.message(), "the cluster does not answer");
+        // Report an unreachable cluster as not ready instead of as an error: restarting the plugin would not help.
+        let result = tokio::time::timeout(PROBE_TIMEOUT, self.cluster.probe()).await;
+        let ready =
+            result.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out"))).inspect_err(|status| {
+                tracing::warn!(error = status.message(), "cluster probe failed");
             });
         Ok(Response::new(ProbeResponse { ready: Some(ready.is_ok()) }))
     }

@@ -1,6 +1,6 @@
-//! Messages and services of the Container Storage Interface, as far as `ashlar-csi` has them: `proto/csi.proto`.
+//! Generated code for the subset of the Container Storage Interface that `ashlar-csi` implements (`proto/csi.proto`).
 
-/// Version 1, as the specification numbers it.
+/// The `csi.v1` package.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod v1 {
     tonic::include_proto!("csi.v1");

@@ -7,31 +7,36 @@ use std::path::Path;
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
 
-/// The path of `unix:///csi/csi.sock`, or of the same with fewer slashes.
+/// Extracts the socket path from `unix:///PATH`, `unix:/PATH` or a bare path.
 fn path(endpoint: &str) -> Result<&Path, String> {
     let path = endpoint.strip_prefix("unix:").unwrap_or(endpoint);
     let path = path.strip_prefix("//").unwrap_or(path);
     if path.is_empty() || path.contains("://") {
-        return Err(format!("{endpoint} is no path of a socket; one is unix:///csi/csi.sock"));
+        return Err(format!(
+            "invalid endpoint {endpoint}: expected a Unix socket such as unix:///csi/csi.sock"
+        ));
     }
     Ok(Path::new(path))
 }
 
-/// Listens there. Whoever can use the socket can delete volumes, so only its owner can.
+/// Listens on `endpoint`. The socket is restricted to its owner because its clients can delete volumes.
 pub(crate) fn listen(endpoint: &str) -> Result<UnixListenerStream, String> {
     let path = path(endpoint)?;
-    let failed = |what, error: std::io::Error| format!("could not {what} {}: {error}", path.display());
+    let failed =
+        |operation, error: std::io::Error| format!("failed to {operation} {}: {error}", path.display());
     match fs::symlink_metadata(path) {
-        // Of a plugin that ended: nobody listens any more.
-        Ok(found) if found.file_type().is_socket() => {
-            fs::remove_file(path).map_err(|error| failed("remove the old socket", error))?;
+        // A stale socket from a previous process.
+        Ok(metadata) if metadata.file_type().is_socket() => {
+            fs::remove_file(path).map_err(|error| failed("remove stale socket", error))?;
         }
-        Ok(_) => return Err(format!("{} is no socket, and stays as it is", path.display())),
+        Ok(_) => {
+            return Err(format!("{} exists and is not a socket; refusing to replace it", path.display()));
+        }
         Err(_) => {}
     }
-    let listener = UnixListener::bind(path).map_err(|error| failed("make the socket", error))?;
-    let own = fs::Permissions::from_mode(0o600);
-    fs::set_permissions(path, own).map_err(|error| failed("protect the socket", error))?;
+    let listener = UnixListener::bind(path).map_err(|error| failed("bind socket", error))?;
+    let owner_only = fs::Permissions::from_mode(0o600);
+    fs::set_permissions(path, owner_only).map_err(|error| failed("set permissions of socket", error))?;
     Ok(UnixListenerStream::new(listener))
 }
 
@@ -40,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_written_in_several_ways() {
+    fn parses_unix_endpoints_and_rejects_others() {
         for endpoint in ["unix:///csi/csi.sock", "unix:/csi/csi.sock", "/csi/csi.sock"] {
             assert_eq!(path(endpoint), Ok(Path::new("/csi/csi.sock")));
         }

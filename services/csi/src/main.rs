@@ -1,20 +1,20 @@
-//! `ashlar-csi`: volumes of an Ashlar cluster for Kubernetes and whoever else speaks the Container Storage Interface.
+//! `ashlar-csi`: the Container Storage Interface (CSI) plugin for Ashlar.
 //!
-//! A process has one job: it is the controller, which makes volumes and says which machine may use them, or it is on
-//! one of these machines and mounts them. It keeps nothing: what is attached where the cluster knows, what is mounted
-//! the kernel, and any copy of the plugin can go on where another one stopped.
+//! A process runs either as the controller plugin, which provisions and attaches volumes, or as a node plugin, which
+//! mounts them on one host. Both are stateless: the cluster records attachments and the kernel records mounts, so a
+//! restarted plugin can resume any operation.
 
 mod access;
 mod attachment;
-mod busy;
 mod capacity;
 mod cluster;
 mod controller;
+mod host;
 mod identity;
 mod listener;
-mod machine;
+mod locks;
 mod node;
-mod settings;
+mod parameters;
 mod topology;
 
 use std::path::PathBuf;
@@ -24,7 +24,7 @@ use std::sync::Arc;
 use ashlar_csi::v1::controller_server::ControllerServer;
 use ashlar_csi::v1::identity_server::IdentityServer;
 use ashlar_csi::v1::node_server::NodeServer;
-use ashlar_proto::reason::short;
+use ashlar_proto::reason::truncate_message;
 use ashlar_telemetry::{Exporter, Settings, StartError};
 use axum::middleware::{Next, from_fn};
 use clap::Parser;
@@ -37,40 +37,40 @@ use tracing_subscriber::prelude::*;
 
 use self::cluster::Cluster;
 use self::controller::Controller;
-use self::identity::{Part, Plugin};
-use self::machine::Linux;
-use self::node::{Node, SeveralCopies};
+use self::host::Linux;
+use self::identity::{Plugin, PluginMode};
+use self::node::{MultipathPolicy, Node};
 
-/// Serves the volumes of an Ashlar cluster by the Container Storage Interface: makes them, and says which machine may
-/// use them; or mounts them, with `--node`
+/// Container Storage Interface (CSI) plugin for Ashlar. Runs as the controller plugin, or as a node plugin with
+/// `--node`
 #[derive(Debug, Parser)]
 #[command(name = "ashlar-csi", version)]
 struct Arguments {
-    /// Socket that the plugin makes and listens on
+    /// Unix socket to listen on
     #[arg(long, value_name = "unix:PATH", env = "CSI_ENDPOINT", default_value = "unix:///csi/csi.sock")]
     endpoint: String,
-    /// Socket of a node's API, or a file of `ashlar credential create`
+    /// Path to a node's API socket, or to a credential file from `ashlar credential create`
     #[arg(long, value_name = "PATH", env = "ASHLAR_API", default_value = "/var/lib/ashlar/api.sock")]
     api: PathBuf,
-    /// Mount volumes on this machine, which the orchestrator calls so
+    /// Run as the node plugin for this host, using NAME as its node ID
     #[arg(long, value_name = "NAME", env = "NODE_NAME")]
     node: Option<String>,
-    /// Use volumes with several copies also if this machine's kernel joins no paths, and loses them with one node
+    /// Allow replicated volumes without native NVMe multipath; I/O then cannot fail over to another node
     #[arg(long, requires = "node")]
     allow_single_path: bool,
-    /// Label that says where this machine stands, such as topology.kubernetes.io/zone=a; can be given several times
+    /// Topology label of this host, such as topology.kubernetes.io/zone=a (repeatable)
     #[arg(long, value_name = "KEY=VALUE", requires = "node", value_parser = topology::parse)]
     topology: Vec<(String, String)>,
-    /// All machines say where they stand: volumes are made near those that use them first
+    /// Place new volumes near their first consumer; requires --topology on all node plugins
     #[arg(long, conflicts_with = "node")]
-    near: bool,
-    /// Collector of traces, for OTLP over gRPC: each call of the plugin is followed
+    preferred_topology: bool,
+    /// OTLP/gRPC endpoint to export traces to; every CSI call is traced
     #[arg(long, value_name = "http://HOST:PORT", env = "OTEL_EXPORTER_OTLP_ENDPOINT")]
     traces: Option<String>,
 }
 
-/// Ends when somebody ends the plugin.
-async fn stopped() {
+/// Waits for SIGTERM or SIGINT.
+async fn shutdown_signal() {
     let Ok(mut terminated) = signal(SignalKind::terminate()) else { return std::future::pending().await };
     tokio::select! {
         _ = terminated.recv() => {}
@@ -82,21 +82,26 @@ async fn serve(arguments: Arguments) -> Result<(), String> {
     let cluster = Arc::new(Cluster::new(arguments.api));
     let services = match arguments.node {
         None => {
-            let plugin = Plugin::new(Arc::clone(&cluster), Part::Controller, arguments.near);
+            let plugin =
+                Plugin::new(Arc::clone(&cluster), PluginMode::Controller, arguments.preferred_topology);
             let identity = IdentityServer::new(plugin);
             let mut services = Routes::builder();
             services.add_service(identity).add_service(ControllerServer::new(Controller::new(cluster)));
             services
         }
         Some(name) => {
-            attachment::check_node(&name).map_err(|status| format!("--node: {}", status.message()))?;
-            let several_copies =
-                if arguments.allow_single_path { SeveralCopies::Anyhow } else { SeveralCopies::WithAllPaths };
+            attachment::validate_node_id(&name).map_err(|status| format!("--node: {}", status.message()))?;
+            let multipath_policy = if arguments.allow_single_path {
+                MultipathPolicy::Optional
+            } else {
+                MultipathPolicy::Required
+            };
             let has_topology = !arguments.topology.is_empty();
             let topology = arguments.topology.into_iter().collect();
-            let identity = IdentityServer::new(Plugin::new(Arc::clone(&cluster), Part::Node, has_topology));
-            let node = Arc::new(Node::new((name, topology), Linux::new()?, cluster, several_copies));
-            tokio::spawn(Arc::clone(&node).keep());
+            let identity =
+                IdentityServer::new(Plugin::new(Arc::clone(&cluster), PluginMode::Node, has_topology));
+            let node = Arc::new(Node::new((name, topology), Linux::new()?, cluster, multipath_policy));
+            tokio::spawn(Arc::clone(&node).run_path_reconciler());
             let mut services = Routes::builder();
             services.add_service(identity).add_service(NodeServer::new(node::Service(node)));
             services
@@ -104,21 +109,21 @@ async fn serve(arguments: Arguments) -> Result<(), String> {
     };
     let incoming = listener::listen(&arguments.endpoint)?;
     tracing::info!(endpoint = arguments.endpoint, version = env!("CARGO_PKG_VERSION"), "ready");
-    let services = services.routes().into_axum_router().layer(from_fn(shorten));
+    let services = services.routes().into_axum_router().layer(from_fn(truncate_errors));
     let services = services.layer(from_fn(ashlar_telemetry::grpc::trace));
     let served = Server::builder().add_routes(Routes::from(services));
-    let served = served.serve_with_incoming_shutdown(incoming, stopped()).await;
-    served.map_err(|error| ashlar_proto::cause(&error))
+    let served = served.serve_with_incoming_shutdown(incoming, shutdown_signal()).await;
+    served.map_err(|error| ashlar_proto::root_cause(&error))
 }
 
-/// Has refusals arrive that quote what was asked for, however long that was.
-async fn shorten(request: axum::extract::Request, next: Next) -> axum::response::Response {
-    let answer = next.run(request).await;
-    match Status::from_header_map(answer.headers()) {
+/// Truncates error messages, which may quote arbitrarily long input, so that they fit in gRPC headers.
+async fn truncate_errors(request: axum::extract::Request, next: Next) -> axum::response::Response {
+    let response = next.run(request).await;
+    match Status::from_header_map(response.headers()) {
         Some(status) if status.code() != Code::Ok => {
-            Status::new(status.code(), short(status.message().to_owned())).into_http()
+            Status::new(status.code(), truncate_message(status.message().to_owned())).into_http()
         }
-        _ => answer,
+        _ => response,
     }
 }
 
@@ -149,7 +154,7 @@ fn main() -> ExitCode {
     let outcome = match runtime {
         Ok(runtime) => {
             let outcome = runtime.block_on(serve(arguments));
-            // What waits for a dead volume may never end.
+            // Do not wait for threads blocked on an unreachable volume; they may never finish.
             runtime.shutdown_background();
             outcome
         }
@@ -157,8 +162,8 @@ fn main() -> ExitCode {
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            tracing::error!("{why}");
+        Err(reason) => {
+            tracing::error!("{reason}");
             ExitCode::FAILURE
         }
     }

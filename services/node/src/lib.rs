@@ -1,30 +1,32 @@
-//! The storage node: its configuration, and what turns one into running data cores.
+//! The `ashlard` storage node: configuration, startup, and the wiring between the NVMe-oF target, the storage engine
+//! and the control plane.
 //!
-//! | module | what |
+//! | module | contents |
 //! |---|---|
-//! | [`api`] | the management API, on a local socket |
-//! | [`apply`] | brings the target to what a configuration asks for |
-//! | [`changes`] | the difference between two configurations, as steps |
-//! | [`cluster`] | the node's part in a cluster |
-//! | [`config`] | the configuration file: reading, checking, what it means |
-//! | [`dev`] | a whole cluster on one machine, to try things |
-//! | [`limits`] | limits of the system and of the node itself |
-//! | [`log`] | text or JSON, level |
-//! | [`metrics`] | what Prometheus is told |
-//! | [`node`] | a running node, from start to stop |
-//! | [`notify`] | the service supervisor |
-//! | [`observer`] | counters and health of a running node |
-//! | [`recover`] | a control plane whose quorum is lost |
-//! | [`signals`] | reload, stop |
-//! | [`state`] | what is remembered about volumes |
-//! | [`storage`] | what stands behind the namespaces |
-//! | [`volumes`] | devices, lanes, replicas: what stands behind volumes |
+//! | [`api`] | management API handlers |
+//! | [`cluster`] | cluster membership and the volume reconciler |
+//! | [`config`] | configuration parsing and validation |
+//! | [`config_apply`] | applies a configuration to the NVMe-oF target |
+//! | [`config_diff`] | computes the changes between two configurations |
+//! | [`dev`] | `ashlard dev`, a local development cluster |
+//! | [`limits`] | resource limits and the shutdown timeout |
+//! | [`log`] | log format and level |
+//! | [`metrics`] | Prometheus metrics |
+//! | [`node`] | startup, reload and shutdown |
+//! | [`notify`] | systemd readiness and watchdog notifications |
+//! | [`observer`] | metrics snapshots and health checks |
+//! | [`quorum_recovery`] | `ashlard control recover` |
+//! | [`signals`] | signal handling |
+//! | [`state`] | persistent node metadata |
+//! | [`storage`] | namespace backends |
+//! | [`traces`] | OpenTelemetry trace export |
+//! | [`volumes`] | devices, lanes, shard placement and replicas |
 
 pub mod api;
-pub mod apply;
-pub mod changes;
 pub mod cluster;
 pub mod config;
+pub mod config_apply;
+pub mod config_diff;
 pub mod dev;
 pub mod limits;
 pub mod log;
@@ -32,7 +34,7 @@ pub mod metrics;
 pub mod node;
 pub mod notify;
 pub mod observer;
-pub mod recover;
+pub mod quorum_recovery;
 pub mod signals;
 pub mod state;
 pub mod storage;

@@ -1,4 +1,4 @@
-//! Limits that the system puts on this process, and those that the node puts on itself.
+//! Process resource limits and the shutdown timeout.
 
 use std::time::Duration;
 
@@ -7,47 +7,46 @@ use rustix::thread::{CapabilitySet, capabilities};
 
 use crate::config::CoreSettings;
 
-/// How long hosts' commands may take to end when the node stops. Hosts give up after 30 s by default
-/// (nvme_core.io_timeout), and service supervisors after 90 s.
-pub const DRAIN: Duration = Duration::from_secs(10);
+/// Time allowed for in-flight host commands to complete at shutdown. Shorter than the default host I/O timeout (30 s,
+/// nvme_core.io_timeout) and systemd's stop timeout (90 s).
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Descriptors that a node may need: connections, files, rings.
+/// Recommended file descriptor limit, covering connections, files and rings.
 const DESCRIPTORS: u64 = 65_536;
 
-/// Raises the limit on open descriptors as far as the system lets it, and warns of limits that are too low.
+/// Raises the file descriptor limit, and warns if it or the locked-memory limit is too low.
 pub fn raise(cores: &CoreSettings) {
     let before = getrlimit(Resource::Nofile);
     let unlimited = |value: Option<u64>| value.unwrap_or(u64::MAX);
     if unlimited(before.current) < DESCRIPTORS {
-        let wanted = unlimited(before.maximum).min(DESCRIPTORS);
-        match setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum: before.maximum }) {
-            Ok(()) if wanted < DESCRIPTORS => tracing::warn!(
-                limit = wanted,
-                wanted = DESCRIPTORS,
-                "few descriptors are allowed, so few hosts can connect; raise LimitNOFILE"
+        let new_limit = unlimited(before.maximum).min(DESCRIPTORS);
+        match setrlimit(Resource::Nofile, Rlimit { current: Some(new_limit), maximum: before.maximum }) {
+            Ok(()) if new_limit < DESCRIPTORS => tracing::warn!(
+                limit = new_limit,
+                recommended = DESCRIPTORS,
+                "low file descriptor limit restricts the number of host connections; raise LimitNOFILE"
             ),
             Ok(()) => {}
-            Err(error) => tracing::warn!(%error, "the limit on descriptors cannot be raised"),
+            Err(error) => tracing::warn!(%error, "failed to raise file descriptor limit"),
         }
     }
     let locked = unlimited(getrlimit(Resource::Memlock).current);
     let needed = buffer_bytes(cores);
-    if locked < needed && !may_lock_anything() {
+    if locked < needed && !has_cap_ipc_lock() {
         tracing::warn!(
             limit_bytes = locked,
             needed_bytes = needed,
-            "less memory may be locked than the I/O buffers take, so they may work unregistered and a little \
-             slower; raise LimitMEMLOCK"
+            "locked-memory limit is too low to register I/O buffers, which may reduce performance; raise LimitMEMLOCK"
         );
     }
 }
 
 /// Whether the process has CAP_IPC_LOCK, which lifts the limit on locked memory.
-fn may_lock_anything() -> bool {
+fn has_cap_ipc_lock() -> bool {
     capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK))
 }
 
-/// Bytes of all cores' I/O buffers.
+/// Returns the total size of all cores' I/O buffers in bytes.
 fn buffer_bytes(cores: &CoreSettings) -> u64 {
     let [block, capsule, slice] = ashlar_reactor::buffer::CLASS_BYTES.map(|bytes| bytes as u64);
     let counts = cores.buffers;

@@ -1,4 +1,4 @@
-//! The Ashlar daemon: serves what its configuration names.
+//! Entry point of the Ashlar daemon.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use ashlar_node::config::{Config, EXAMPLE, LogFormat};
 use ashlar_node::dev::{self, DevArgs};
 use ashlar_node::node::{Addresses, Node, NodeError};
 use ashlar_node::notify::{self, NotifyState};
-use ashlar_node::recover::{self, RecoverArgs};
+use ashlar_node::quorum_recovery::{self, RecoverArgs};
 use ashlar_node::signals::{Request, Signals};
 use ashlar_node::volumes::{self, MissingDevices};
 use ashlar_node::{cluster, limits, log, traces};
@@ -17,38 +17,38 @@ use clap::{Parser, Subcommand};
 use rustix::fs::Mode;
 use rustix::process::{Pid, Signal};
 
-/// Serves namespaces to hosts over NVMe/TCP.
+/// Ashlar storage node: exports volumes to hosts over NVMe/TCP.
 ///
-/// SIGHUP reads the configuration again and applies what changed; SIGTERM and SIGINT end it.
+/// SIGHUP reloads the configuration. SIGTERM and SIGINT shut the node down.
 #[derive(Parser)]
 #[command(version, name = "ashlard", args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 struct Arguments {
     #[command(subcommand)]
     command: Option<Subcommands>,
-    /// The configuration file (TOML; see docs/configuration.md)
+    /// Configuration file (TOML; see docs/reference/configuration.md)
     #[arg(long, value_name = "FILE", required_unless_present = "print_example_config")]
     config: Option<PathBuf>,
-    /// Only say whether the configuration is valid
+    /// Validate the configuration and exit
     #[arg(long, requires = "config")]
     check: bool,
-    /// Print a configuration to start from
+    /// Print an example configuration and exit
     #[arg(long, conflicts_with_all = ["config", "check"])]
     print_example_config: bool,
-    /// Go on although the node's state was lost and devices that it counted on are missing: they are lost, too
+    /// Restore lost node state from the devices even if some are missing; newer data on those devices is lost
     #[arg(long, requires = "config")]
     accept_missing_devices: bool,
-    /// How to write logs, whatever the configuration says
+    /// Log format (overrides the configuration)
     #[arg(short = 'o', long = "output", value_name = "FORMAT")]
     output: Option<LogFormat>,
-    /// Ends when this process does, which has started it
-    #[arg(long, value_name = "PROCESS", requires = "config", hide = true)]
-    ends_with: Option<i32>,
+    /// Exit when this parent process exits
+    #[arg(long, value_name = "PID", requires = "config", hide = true)]
+    exit_with_parent: Option<i32>,
 }
 
 #[derive(Subcommand)]
 enum Subcommands {
     Dev(DevArgs),
-    /// The node's member of the control plane, while the node is stopped
+    /// Offline control plane maintenance (the node must be stopped)
     #[command(subcommand)]
     Control(ControlCommand),
 }
@@ -60,13 +60,13 @@ enum ControlCommand {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    // Its state has keys, and its devices the data of others.
+    // State files contain private keys, and device files contain user data.
     rustix::process::umask(Mode::from_raw_mode(0o077));
     match &arguments.command {
-        Some(Subcommands::Dev(args)) => return develop(args),
+        Some(Subcommands::Dev(args)) => return run_dev_cluster(args),
         Some(Subcommands::Control(ControlCommand::Recover(args))) => {
-            return match recover::run(args) {
-                Ok(text) => say(&text),
+            return match quorum_recovery::run(args) {
+                Ok(text) => print(&text),
                 Err(error) => {
                     eprintln!("{error}");
                     ExitCode::FAILURE
@@ -75,12 +75,12 @@ fn main() -> ExitCode {
         }
         None => {}
     }
-    if let Some(parent) = arguments.ends_with
-        && !ends_with(parent)
+    if let Some(parent) = arguments.exit_with_parent
+        && !exit_with_parent(parent)
     {
         return ExitCode::FAILURE;
     }
-    let Some(path) = arguments.config else { return say(EXAMPLE) };
+    let Some(path) = arguments.config else { return print(EXAMPLE) };
     let config = match Config::load(&path) {
         Ok(config) => config,
         Err(error) => {
@@ -89,15 +89,15 @@ fn main() -> ExitCode {
         }
     };
     if arguments.check {
-        // No reason to refuse it: volumes do without a device, and it may come.
-        volumes::unusable(&config.pools).iter().for_each(|wrong| eprintln!("warning: {wrong}"));
-        return say(&format!("{} is valid\n", path.display()));
+        // Only a warning: the node can run with a missing device, which may appear later.
+        volumes::check_devices(&config.pools).iter().for_each(|problem| eprintln!("warning: {problem}"));
+        return print(&format!("{} is valid\n", path.display()));
     }
     let missing = match arguments.accept_missing_devices {
         true => MissingDevices::Accept,
-        false => MissingDevices::Refuse,
+        false => MissingDevices::Reject,
     };
-    let name = cluster::called(config.cluster.as_ref());
+    let name = cluster::node_name(config.cluster.as_ref());
     let exporter = config.traces.as_ref().map(|settings| traces::start_exporter(settings, name));
     let level = log::start(config.log, arguments.output, exporter.iter().flatten().next());
     if let Some(Err(error)) = &exporter {
@@ -109,20 +109,20 @@ fn main() -> ExitCode {
     exit
 }
 
-/// Has the kernel ask this process to stop when its parent ends, however that ends. No, if it has ended already.
-fn ends_with(parent: i32) -> bool {
-    let told = rustix::process::set_parent_process_death_signal(Some(Signal::TERM));
-    told.is_ok() && Pid::as_raw(rustix::process::getppid()) == parent
+/// Requests SIGTERM when the parent process exits. Returns false if it has already exited.
+fn exit_with_parent(parent: i32) -> bool {
+    let result = rustix::process::set_parent_process_death_signal(Some(Signal::TERM));
+    result.is_ok() && Pid::as_raw(rustix::process::getppid()) == parent
 }
 
-/// Runs a cluster until it is asked to stop.
-fn develop(args: &DevArgs) -> ExitCode {
+/// Runs `ashlard dev` until a stop signal arrives.
+fn run_dev_cluster(args: &DevArgs) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let outcome = match runtime {
-        // Who does not read it does without.
+        // A failed write to standard output must not stop the cluster.
         Ok(runtime) => runtime
             .block_on(dev::run(args, |text| {
-                say(text);
+                print(text);
             }))
             .map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),
@@ -136,15 +136,15 @@ fn develop(args: &DevArgs) -> ExitCode {
     }
 }
 
-/// Runs the node until it is asked to stop.
-fn serve(path: &Path, config: &Config, level: log::LevelSwitch, missing: MissingDevices) -> ExitCode {
+/// Creates the control runtime and runs the node on it.
+fn serve(path: &Path, config: &Config, level: log::LevelHandle, missing: MissingDevices) -> ExitCode {
     limits::raise(&config.cores);
-    // The control side has little to do; the data cores need the CPUs.
+    // One worker is enough for the control path and leaves the CPUs to the data cores.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(error) => {
-            tracing::error!(%error, "the control thread could not be started");
+            tracing::error!(%error, "failed to start control runtime");
             return ExitCode::FAILURE;
         }
     };
@@ -160,71 +160,71 @@ fn serve(path: &Path, config: &Config, level: log::LevelSwitch, missing: Missing
     }
 }
 
-/// Writes to standard output. Whoever reads it may have gone, and its disk may be full.
-fn say(text: &str) -> ExitCode {
+/// Writes to standard output without panicking on a closed pipe or full disk.
+fn print(text: &str) -> ExitCode {
     let mut output = std::io::stdout();
     match output.write_all(text.as_bytes()).and_then(|()| output.flush()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("writing to standard output: {error}");
+            eprintln!("failed to write to standard output: {error}");
             ExitCode::FAILURE
         }
     }
 }
 
-/// Serves until it is asked to stop.
+/// Starts the node and handles signals until shutdown.
 async fn run(
     path: &Path,
     config: &Config,
-    level: log::LevelSwitch,
+    level: log::LevelHandle,
     missing: MissingDevices,
 ) -> Result<(), NodeError> {
-    // Before anything is started, so that no signal ends the process half-way.
+    // Install handlers first, so that a signal cannot kill the process partway through startup.
     let mut signals = Signals::listen().map_err(NodeError::Signals)?;
     if let Some(settings) = &config.traces {
         traces::sample_writes(settings);
     }
     let (mut node, addresses) = Node::start(path, config, level, missing).await?;
-    tell_ready(&addresses, node.served(), config);
+    report_ready(&addresses, node.applied_config(), config);
     loop {
         let request = tokio::select! {
             request = signals.next() => Some(request),
-            () = node.devices_came() => None,
+            () = node.wait_for_new_devices() => None,
         };
         let change = async {
             match request {
                 Some(_) => node.reload().await,
-                None => node.serve().await,
+                None => node.reapply_config().await,
             }
         };
         if request == Some(Request::Stop) {
             break;
         }
-        // A change waits for commands on storage, which may hang: the node must end all the same.
+        // Applying a change waits for in-flight I/O, which can hang. Shutdown must still work.
         tokio::select! {
             () = change => {}
             () = signals.stop() => break,
         }
     }
-    tracing::info!("stopping; a second signal ends it at once");
+    tracing::info!("stopping; send a second signal to exit immediately");
     notify::send(NotifyState::Stopping);
     tokio::select! {
         result = node.stop() => result,
         () = signals.stop() => {
-            tracing::warn!("ended at once");
+            tracing::warn!("exiting immediately");
             log::finish();
             std::process::exit(1);
         }
     }
 }
 
-/// Tells where the node is reached and what it serves: `served` may be less than `config` names.
-fn tell_ready(addresses: &Addresses, served: &Config, config: &Config) {
+/// Logs the `ready` line and notifies systemd. `applied` is the subset of `config` that is in effect.
+fn report_ready(addresses: &Addresses, applied: &Config, config: &Config) {
     let portals = addresses.portals.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
     let metrics = addresses.metrics.map_or_else(|| "off".to_owned(), |address| address.to_string());
-    let namespaces: usize = served.subsystems.values().map(|subsystem| subsystem.namespaces.len()).sum();
+    let namespaces: usize = applied.subsystems.values().map(|subsystem| subsystem.namespaces.len()).sum();
     let cluster = addresses.cluster.map_or_else(|| "off".to_owned(), |address| address.to_string());
-    let (cores, subsystems) = (config.cores.cpus.len(), served.subsystems.len());
+    let (cores, subsystems) = (config.cores.cpus.len(), applied.subsystems.len());
     let version = env!("CARGO_PKG_VERSION");
     tracing::info!(portals, metrics, cluster, cores, subsystems, namespaces, version, "ready");
     notify::send(NotifyState::Ready);

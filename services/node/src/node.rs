@@ -1,4 +1,4 @@
-//! A running node: data cores, the target on them, what it serves, and its metrics; from start to stop.
+//! Node startup, configuration reload and shutdown.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -11,72 +11,69 @@ use ashlar_target::Target;
 use ashlar_target::inventory::Portal;
 use ashlar_target::target::ChangeError;
 
-use crate::api::{self, Calls};
-use crate::apply::Served;
+use crate::api::{self, RequestMetrics};
 use crate::cluster::Cluster;
 use crate::cluster::discovery::PORT_IDS;
 use crate::config::{Config, ConfigError, PortalSettings};
-use crate::limits::DRAIN;
-use crate::log::LevelSwitch;
+use crate::config_apply::ConfigApplier;
+use crate::limits::DRAIN_TIMEOUT;
+use crate::log::LevelHandle;
 use crate::metrics::server::{self, Source as _};
 use crate::notify;
 use crate::observer::Observer;
-use crate::state::{Folder, StateError};
-use crate::storage::{Means, Storage};
+use crate::state::{StateDirectory, StateError};
+use crate::storage::{Storage, StorageContext};
 use crate::volumes::{Engine, EngineError, MissingDevices};
 
-/// How long the cores may take to say what happened last.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+/// Timeout for collecting the last volume health events from the cores at shutdown.
+const FINAL_LOG_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why a node cannot start or did not stop well.
+/// Error starting or stopping a node.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// The data cores.
-    #[error("the data cores: {0}")]
+    /// The data cores failed to start or stop.
+    #[error("data core error: {0}")]
     Cores(#[from] ReactorError),
-    /// A portal, mostly.
+    /// An NVMe-oF target operation failed, usually binding a portal.
     #[error(transparent)]
     Target(#[from] ChangeError),
-    /// The address of the metrics.
+    /// The metrics address could not be bound.
     #[error(
-        "could not listen on {address} for metrics: {source}; [metrics] listen gives another address, \
-         enabled = false does without"
+        "failed to listen on {address} for metrics: {source}; change [metrics] listen, or set enabled = false"
     )]
     Metrics {
-        /// The address.
+        /// The listen address.
         address: SocketAddr,
-        /// The system's reason.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The management API.
-    #[error("could not listen on a socket in {} for the management API: {source}", folder.display())]
+    /// The management API socket could not be created.
+    #[error("failed to create the management API socket in {}: {source}", directory.display())]
     Api {
-        /// The folder of the state.
-        folder: PathBuf,
-        /// The system's reason.
+        /// The state directory.
+        directory: PathBuf,
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The address for other nodes.
-    #[error(
-        "could not listen on {address} for other nodes: {source}; [cluster] listen gives another address"
-    )]
+    /// The cluster address could not be bound.
+    #[error("failed to listen on {address} for cluster traffic: {source}; change [cluster] listen")]
     Cluster {
-        /// The address.
+        /// The listen address.
         address: SocketAddr,
-        /// The system's reason.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The folder of the state.
+    /// The state directory is unusable.
     #[error(transparent)]
     State(#[from] StateError),
-    /// What volumes need.
-    #[error("the volumes cannot be started: {0}")]
+    /// The storage engine failed to start.
+    #[error("failed to start storage engine: {0}")]
     Engine(#[from] EngineError),
-    /// Signals cannot be heeded.
-    #[error("signals cannot be heeded: {0}")]
+    /// Signal handlers could not be installed.
+    #[error("failed to install signal handlers: {0}")]
     Signals(#[source] io::Error),
-    /// Commands of hosts, or what they hold, did not end in time.
-    #[error("hosts' commands did not end within {} s and were given up", DRAIN.as_secs())]
+    /// In-flight host commands did not complete before the shutdown timeout.
+    #[error("abandoned host commands that did not complete within {} s", DRAIN_TIMEOUT.as_secs())]
     Drain,
 }
 
@@ -88,36 +85,36 @@ pub struct Node {
     target: Target<Storage>,
     engine: Option<Arc<Engine>>,
     cluster: Option<Cluster>,
-    /// Held here if there are no volumes, whose state is in it.
-    _folder: Option<Folder>,
-    /// What shall be served.
-    wanted: Config,
-    served: Served,
+    /// Lock on the state directory, if there is no engine to hold it.
+    _directory: Option<StateDirectory>,
+    /// The last valid configuration, which may be only partly applied.
+    desired: Config,
+    applier: ConfigApplier,
     observer: Arc<Observer>,
-    level: LevelSwitch,
+    level: LevelHandle,
 }
 
-/// Where a node can be reached.
+/// The addresses a node listens on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Addresses {
-    /// Portals, in the order of the configuration.
+    /// NVMe/TCP portals, in configuration order.
     pub portals: Vec<SocketAddr>,
-    /// Metrics, if they are served.
+    /// The metrics endpoint, if enabled.
     pub metrics: Option<SocketAddr>,
-    /// Where other nodes are listened to, if it takes part in a cluster.
+    /// The cluster endpoint, if `[cluster]` is configured.
     pub cluster: Option<SocketAddr>,
 }
 
 impl Node {
-    /// Starts a node that serves what `config` says. `path` is where the configuration is read again. Storage that is
-    /// not usable is logged and left out: the rest is served. `missing` matters only if the node's state was lost.
+    /// Starts a node. Unusable storage is logged and skipped. `path` is the file to read on reload, and `missing`
+    /// applies only if the node's state must be restored from its devices.
     ///
     /// # Errors
-    /// If the cores do not start, or an address cannot be listened on.
+    /// Fails if the cores or the storage engine cannot start, or an address cannot be bound.
     pub async fn start(
         path: &Path,
         config: &Config,
-        level: LevelSwitch,
+        level: LevelHandle,
         missing: MissingDevices,
     ) -> Result<(Self, Addresses), NodeError> {
         let cores = Cores::start(&CoresConfig {
@@ -130,8 +127,8 @@ impl Node {
             true => None,
             false => Some(Engine::start(cores.handle(), config, missing).await?),
         };
-        let folder = match (&engine, &config.cluster) {
-            (None, Some(_)) => Some(Folder::hold(&config.state_directory)?),
+        let directory = match (&engine, &config.cluster) {
+            (None, Some(_)) => Some(StateDirectory::lock(&config.state_directory)?),
             _ => None,
         };
         let cluster = match &config.cluster {
@@ -146,22 +143,27 @@ impl Node {
                 Some(started.map_err(|source| NodeError::Cluster { address: settings.listen, source })?)
             }
         };
-        let serving = cluster.as_ref().and_then(Cluster::serving);
-        let calls = Calls::default();
+        let cluster_volumes = cluster.as_ref().and_then(Cluster::cluster_volumes);
+        let request_metrics = RequestMetrics::default();
         if engine.is_some() || cluster.is_some() {
-            let folder = &config.state_directory;
-            let listener =
-                api::listen(folder).map_err(|source| NodeError::Api { folder: folder.clone(), source })?;
-            let plane = cluster.as_ref().map(|cluster| (cluster.plane(), cluster.guests()));
-            let listener = (listener, calls.clone());
-            tokio::spawn(api::serve(listener, engine.clone(), plane, (target.clone(), serving.clone())));
+            let directory = &config.state_directory;
+            let listener = api::listen(directory)
+                .map_err(|source| NodeError::Api { directory: directory.clone(), source })?;
+            let plane = cluster.as_ref().map(|cluster| (cluster.plane(), cluster.take_api_connections()));
+            let listener = (listener, request_metrics.clone());
+            tokio::spawn(api::serve(
+                listener,
+                engine.clone(),
+                plane,
+                (target.clone(), cluster_volumes.clone()),
+            ));
         }
         let observer = Arc::new(Observer::new(
             cores.handle(),
             target.clone(),
             engine.clone(),
-            (cluster.as_ref().map(Cluster::plane), serving),
-            calls,
+            (cluster.as_ref().map(Cluster::plane), cluster_volumes),
+            request_metrics,
         ));
         let metrics = match config.metrics {
             None => None,
@@ -172,94 +174,105 @@ impl Node {
                 Some(bound)
             }
         };
-        let means = Means { cores: cores.handle(), engine: engine.clone() };
-        let mut served = Served::nothing(target.clone(), means, config);
-        observer.note_start(served.apply(config).await);
+        let context = StorageContext { cores: cores.handle(), engine: engine.clone() };
+        let mut applier = ConfigApplier::new(target.clone(), context, config);
+        observer.record_apply(applier.apply(config).await);
         for (nqn, subsystem) in &config.subsystems {
             if subsystem.hosts == ashlar_target::inventory::HostAccess::default() {
-                tracing::warn!(subsystem = %nqn, "no host may connect: give hosts or allow_any_host");
+                tracing::warn!(subsystem = %nqn, "no host is allowed to connect; set hosts or allow_any_host");
             }
         }
         if let Some(cluster) = &cluster {
-            cluster.follow(&target).await;
+            cluster.start_reconciler(&target).await;
         }
         let mut portals = Vec::new();
-        for portal in numbered(config) {
+        for portal in assign_port_ids(config) {
             portals.push(target.add_portal(portal).await?);
         }
         if let (Some(cluster), Some(settings)) = (&cluster, &config.cluster) {
-            cluster.tell(settings, engine.as_ref(), &reached_at(config, &portals));
+            cluster.start_registration(settings, engine.as_ref(), &advertised_addresses(config, &portals));
         }
-        observer.note_serving();
+        observer.set_serving();
         let watched = Arc::clone(&observer);
-        tokio::spawn(notify::run_watchdog(async move || watched.trouble().await.is_none()));
-        let addresses = Addresses { portals, metrics, cluster: cluster.as_ref().map(Cluster::listens) };
-        let (path, wanted) = (path.to_owned(), config.clone());
-        let node =
-            Self { path, cores, target, engine, cluster, _folder: folder, wanted, served, observer, level };
+        tokio::spawn(notify::run_watchdog(async move || watched.health_error().await.is_none()));
+        let addresses =
+            Addresses { portals, metrics, cluster: cluster.as_ref().map(Cluster::listen_address) };
+        let (path, desired) = (path.to_owned(), config.clone());
+        let node = Self {
+            path,
+            cores,
+            target,
+            engine,
+            cluster,
+            _directory: directory,
+            desired,
+            applier,
+            observer,
+            level,
+        };
         Ok((node, addresses))
     }
 
-    /// What is served now.
-    pub fn served(&self) -> &Config {
-        self.served.config()
+    /// Returns the currently applied configuration.
+    pub fn applied_config(&self) -> &Config {
+        self.applier.config()
     }
 
-    /// Reads the configuration again and serves what it says. If it is not valid, nothing changes.
+    /// Reloads and applies the configuration file. An invalid file changes nothing.
     pub async fn reload(&mut self) {
         let config = match Config::load(&self.path) {
             Ok(config) => config,
-            Err(error) => return self.refuse(&error),
+            Err(error) => return self.reject_config(&error),
         };
         self.level.set(config.log.level);
-        let outcome = self.served.apply(&config).await;
-        self.wanted = config;
-        self.observer.note_reload(outcome);
+        let outcome = self.applier.apply(&config).await;
+        self.desired = config;
+        self.observer.record_reload(outcome);
         let (applied, failed) = (outcome.applied, outcome.failed);
-        tracing::info!(applied, failed, "configuration read again");
+        tracing::info!(applied, failed, "configuration reloaded");
     }
 
-    /// Waits until devices come: volumes that could not be served may be servable now, by [`Node::serve`].
-    pub async fn devices_came(&self) {
+    /// Waits until a device is attached, after which [`Node::reapply_config`] may be able to open more volumes.
+    pub async fn wait_for_new_devices(&self) {
         match &self.engine {
-            Some(engine) => engine.devices_came().await,
+            Some(engine) => engine.wait_for_new_devices().await,
             None => std::future::pending().await,
         }
     }
 
-    /// Serves what the configuration names and what could not be served yet.
-    pub async fn serve(&mut self) {
-        let outcome = self.served.apply(&self.wanted).await;
-        self.observer.note_start(outcome);
+    /// Retries configuration changes that failed earlier.
+    pub async fn reapply_config(&mut self) {
+        let outcome = self.applier.apply(&self.desired).await;
+        self.observer.record_apply(outcome);
     }
 
-    fn refuse(&self, error: &ConfigError) {
-        self.observer.note_refusal();
+    fn reject_config(&self, error: &ConfigError) {
+        self.observer.record_rejected_reload();
         for line in error.to_string().lines() {
-            tracing::error!("configuration refused: {line}");
+            tracing::error!("configuration rejected: {line}");
         }
-        tracing::error!("everything stays as it was");
+        tracing::error!("keeping the previous configuration");
     }
 
-    /// Lets hosts go, waits for their commands, stops the cores.
+    /// Disconnects hosts, drains in-flight commands and stops the cores.
     ///
     /// # Errors
-    /// If something had to be given up.
+    /// Fails if commands or core tasks do not finish within the timeout.
     pub async fn stop(self) -> Result<(), NodeError> {
-        let begin = Instant::now();
-        self.observer.note_stopping();
+        let start = Instant::now();
+        self.observer.set_stopping();
         if let Some(cluster) = &self.cluster {
             cluster.stop().await;
         }
-        let drained = tokio::time::timeout(DRAIN, self.target.stop()).await;
+        let drained = tokio::time::timeout(DRAIN_TIMEOUT, self.target.stop()).await;
         if let Some(engine) = &self.engine {
-            // What hosts were answered last must be in the log, too. A core that does not answer has nothing to tell.
-            let _ = tokio::time::timeout(LAST_WORDS, engine.tell()).await;
+            // Errors just returned to hosts must also appear in the log. Unresponsive cores are skipped.
+            let _ = tokio::time::timeout(FINAL_LOG_TIMEOUT, engine.log_health()).await;
         }
-        drop((self.served, self.target, self.observer, self.engine));
+        drop((self.applier, self.target, self.observer, self.engine));
         let cores = self.cores;
-        let left = DRAIN.saturating_sub(begin.elapsed());
-        let stopped = tokio::task::spawn_blocking(move || cores.stop(left)).await;
+        let remaining = DRAIN_TIMEOUT.saturating_sub(start.elapsed());
+        let stopped = tokio::task::spawn_blocking(move || cores.stop(remaining)).await;
         match stopped {
             Ok(result) => result?,
             Err(panic) => std::panic::resume_unwind(panic.into_panic()),
@@ -269,33 +282,33 @@ impl Node {
     }
 }
 
-/// Where hosts reach the portals that are listened on: not at an address that stands for all.
-fn reached_at(config: &Config, bound: &[SocketAddr]) -> Vec<SocketAddr> {
+/// Returns the portal addresses to register with the cluster. Wildcard addresses are never included.
+fn advertised_addresses(config: &Config, bound: &[SocketAddr]) -> Vec<SocketAddr> {
     let all = config.portals.iter().zip(bound);
-    let told = all.filter_map(|(settings, bound)| {
-        let ip = told_ip(config, settings)?;
+    let advertised = all.filter_map(|(settings, bound)| {
+        let ip = advertised_ip(config, settings)?;
         Some(SocketAddr::new(ip, settings.advertise.unwrap_or(*bound).port()))
     });
-    told.collect()
+    advertised.collect()
 }
 
-/// By which address other nodes tell hosts of a portal, if they do.
-fn told_ip(config: &Config, settings: &PortalSettings) -> Option<IpAddr> {
+/// Returns the IP address that other nodes advertise for a portal, if any.
+fn advertised_ip(config: &Config, settings: &PortalSettings) -> Option<IpAddr> {
     let ip = settings.advertise.unwrap_or(settings.listen).ip();
     let cluster = config.cluster.as_ref().map(|cluster| cluster.listen.ip());
     let ip = cluster.filter(|_| ip.is_unspecified()).unwrap_or(ip);
     (!settings.discovery_only && !ip.is_unspecified()).then_some(ip)
 }
 
-/// The portals of the configuration. Other nodes number those that they tell of by themselves, from 1 on; the rest is
-/// counted down.
-fn numbered(config: &Config) -> Vec<Portal> {
-    let (mut told, mut others) = (1.., (1..PORT_IDS).rev());
+/// Assigns a PORTID to each portal. Advertised portals count up from 1, which matches how other nodes number them. The
+/// others count down from the end of the range.
+fn assign_port_ids(config: &Config) -> Vec<Portal> {
+    let (mut advertised, mut others) = (1.., (1..PORT_IDS).rev());
     let number = |settings: &PortalSettings| {
         let PortalSettings { listen, advertise, discovery_only } = *settings;
-        let is_told = config.cluster.is_none() || told_ip(config, settings).is_some();
-        let port_id = if is_told { told.next() } else { others.next() };
-        // There are at most half as many portals as numbers.
+        let is_advertised = config.cluster.is_none() || advertised_ip(config, settings).is_some();
+        let port_id = if is_advertised { advertised.next() } else { others.next() };
+        // The range holds twice the maximum number of portals, so it is never exhausted.
         Portal { listen, advertise, port_id: port_id.unwrap_or(PORT_IDS), discovery_only }
     };
     config.portals.iter().map(number).collect()

@@ -1,4 +1,4 @@
-//! Looks at the running node for whoever asks: counters for metrics, health for supervisors.
+//! Collects metrics snapshots and runs health checks on a running node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,48 +9,48 @@ use ashlar_reactor::{CoreId, CoresHandle, Instant};
 use ashlar_target::Target;
 use parking_lot::Mutex;
 
-use crate::api::Calls;
-use crate::apply::Outcome;
+use crate::api::RequestMetrics;
+use crate::config_apply::Outcome;
 use crate::metrics::server::Source;
 use crate::metrics::{CoreSnapshot, LastReload, NodeCounts, Snapshot};
 use crate::storage::Storage;
 use crate::traces;
-use crate::volumes::{ClusterStatus, DeviceStatus, Engine, Serving, VolumeStatus};
+use crate::volumes::{ClusterStatus, ClusterVolumes, DeviceStatus, Engine, VolumeStatus};
 
-/// How long a scrape waits for a core to tell the time that it has just slept. A core that is too busy for
-/// that has not slept.
-const FRESH: Duration = Duration::from_millis(100);
+/// How long a scrape waits for a core to wake up and account for its sleep time. A core that takes longer is busy, so
+/// it has no sleep time to add.
+const CORE_WAKE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How long a core may take to answer and still be called healthy.
-const HEALTHY: Duration = Duration::from_secs(2);
+/// A core that does not respond within this time is unhealthy.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How far the node's life has gone.
+/// Lifecycle phase of the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Storage is opened; hosts cannot connect.
+    /// Storage is being opened; hosts cannot connect yet.
     Starting,
     /// Hosts can connect.
     Serving,
-    /// Hosts are let go.
+    /// Hosts are being disconnected.
     Stopping,
 }
 
-/// See the module.
+/// Data source of the metrics and health endpoints.
 #[derive(Debug)]
 pub struct Observer {
     cores: CoresHandle,
     target: Target<Storage>,
     engine: Option<Arc<Engine>>,
-    /// If the node is in a cluster.
-    serving: Option<Serving>,
+    /// Set if the node is configured for a cluster and has pools.
+    cluster_volumes: Option<ClusterVolumes>,
     plane: Option<Arc<ControlPlane>>,
-    calls: Calls,
+    calls: RequestMetrics,
     started: Instant,
     counts: Mutex<NodeCounts>,
-    /// The configuration as it is in its file was refused.
-    is_refused: AtomicBool,
+    /// Whether the last reload rejected the configuration file.
+    is_config_rejected: AtomicBool,
     phase: Mutex<Phase>,
-    /// Busy time that was told last, per core: a counter never falls.
+    /// Last reported busy time per core, used to keep the counter monotonic.
     busy_ns: Mutex<Vec<u64>>,
     failovers: Mutex<Failovers>,
 }
@@ -59,60 +59,60 @@ pub struct Observer {
 #[derive(Debug, Default)]
 struct Failovers {
     count: u64,
-    /// The newest event that was looked at.
-    newest: Option<u64>,
+    /// Sequence number of the last event counted.
+    last_event: Option<u64>,
 }
 
 impl Observer {
-    /// Observes cores that have just started.
+    /// Creates an observer. Busy time is measured from now, so the cores must have just started.
     pub fn new(
         cores: CoresHandle,
         target: Target<Storage>,
         engine: Option<Arc<Engine>>,
-        (plane, serving): (Option<Arc<ControlPlane>>, Option<Serving>),
-        calls: Calls,
+        (plane, cluster_volumes): (Option<Arc<ControlPlane>>, Option<ClusterVolumes>),
+        calls: RequestMetrics,
     ) -> Self {
         let start_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let busy_ns = Mutex::new(vec![0; cores.count()]);
         let counts = Mutex::new(NodeCounts { start_s, ..NodeCounts::default() });
         let (started, phase) = (ashlar_reactor::clock::read(), Mutex::new(Phase::Starting));
-        let (failovers, is_refused) = (Mutex::default(), AtomicBool::new(false));
+        let (failovers, is_config_rejected) = (Mutex::default(), AtomicBool::new(false));
         Self {
             cores,
             target,
             engine,
-            serving,
+            cluster_volumes,
             plane,
             calls,
             started,
             counts,
-            is_refused,
+            is_config_rejected,
             phase,
             busy_ns,
             failovers,
         }
     }
 
-    /// Hosts can connect from now on.
-    pub fn note_serving(&self) {
+    /// Records that the node accepts host connections.
+    pub fn set_serving(&self) {
         *self.phase.lock() = Phase::Serving;
     }
 
-    /// Hosts are let go from now on.
-    pub fn note_stopping(&self) {
+    /// Records that the node is shutting down.
+    pub fn set_stopping(&self) {
         *self.phase.lock() = Phase::Stopping;
     }
 
-    /// The configuration that is known was applied. One that was refused since stays refused.
-    pub fn note_start(&self, outcome: Outcome) {
-        if !self.is_refused.load(Ordering::Relaxed) {
+    /// Records the result of applying the last valid configuration. Does not clear a rejected reload.
+    pub fn record_apply(&self, outcome: Outcome) {
+        if !self.is_config_rejected.load(Ordering::Relaxed) {
             self.counts.lock().last_reload = result(outcome);
         }
     }
 
-    /// A configuration was read again and applied.
-    pub fn note_reload(&self, outcome: Outcome) {
-        self.is_refused.store(false, Ordering::Relaxed);
+    /// Records the result of reloading a valid configuration.
+    pub fn record_reload(&self, outcome: Outcome) {
+        self.is_config_rejected.store(false, Ordering::Relaxed);
         let mut counts = self.counts.lock();
         counts.last_reload = result(outcome);
         match counts.last_reload {
@@ -121,58 +121,58 @@ impl Observer {
         }
     }
 
-    /// A configuration was read again and refused.
-    pub fn note_refusal(&self) {
-        self.is_refused.store(true, Ordering::Relaxed);
+    /// Records a reload that failed validation.
+    pub fn record_rejected_reload(&self) {
+        self.is_config_rejected.store(true, Ordering::Relaxed);
         let mut counts = self.counts.lock();
         counts.last_reload = LastReload::Failed;
         counts.reloads_failed += 1;
     }
 
-    /// Whether a core answers in time.
-    async fn answers(&self, core: CoreId, within: Duration) -> bool {
+    /// Returns whether a core responds within `timeout`.
+    async fn is_responsive(&self, core: CoreId, timeout: Duration) -> bool {
         let reply = self.cores.run_on(core, || async {});
-        matches!(tokio::time::timeout(within, reply).await, Ok(Ok(())))
+        matches!(tokio::time::timeout(timeout, reply).await, Ok(Ok(())))
     }
 
-    /// Volumes and devices as they are now; `None` if they do not answer in time.
+    /// Returns the current volume and device status, or `None` on error or timeout.
     async fn volumes(&self) -> Option<(Vec<VolumeStatus>, Vec<DeviceStatus>)> {
         let engine = self.engine.as_ref()?;
         let both = async {
             let mut volumes = engine.volumes().await.ok()?;
-            let shared = match &self.serving {
-                // Outside of a cluster there are none.
-                Some(serving) => serving.volumes().await.unwrap_or_default(),
+            let clustered = match &self.cluster_volumes {
+                // Fails if the node has not joined a cluster, in which case there are no cluster volumes.
+                Some(cluster_volumes) => cluster_volumes.volumes().await.unwrap_or_default(),
                 None => Vec::new(),
             };
-            volumes.extend(shared);
+            volumes.extend(clustered);
             Some((volumes, engine.device_statuses().await.ok()?))
         };
-        tokio::time::timeout(HEALTHY, both).await.ok()?
+        tokio::time::timeout(HEALTH_TIMEOUT, both).await.ok()?
     }
 
-    /// The cluster, if the node is in one.
+    /// Returns the cluster status, if the node is in a cluster.
     async fn cluster(&self) -> Option<ClusterStatus> {
-        let after = self.failovers.lock().newest;
-        let (status, newest) = self.serving.as_ref()?.cluster(after).await.ok()?;
-        let mut told = self.failovers.lock();
-        // Another scrape may have counted them meanwhile.
-        if told.newest == after {
-            told.count += status.failovers;
-            told.newest = Some(newest);
+        let after = self.failovers.lock().last_event;
+        let (status, last_event) = self.cluster_volumes.as_ref()?.cluster_status(after).await.ok()?;
+        let mut reported = self.failovers.lock();
+        // A concurrent scrape may already have counted these failovers.
+        if reported.last_event == after {
+            reported.count += status.failovers;
+            reported.last_event = Some(last_event);
         }
-        Some(ClusterStatus { failovers: told.count, ..status })
+        Some(ClusterStatus { failovers: reported.count, ..status })
     }
 
     async fn core(&self, core: CoreId) -> CoreSnapshot {
-        // A sleeping core tells how long it slept when it wakes.
-        self.answers(core, FRESH).await;
+        // A core updates its sleep counter only when it wakes up.
+        self.is_responsive(core, CORE_WAKE_TIMEOUT).await;
         let elapsed_ns =
             u64::try_from(ashlar_reactor::clock::read().since(self.started).as_nanos()).unwrap_or(u64::MAX);
         let counters = self.cores.counters(core);
         let now = elapsed_ns.saturating_sub(counters.spin_ns).saturating_sub(counters.sleep_ns);
-        let mut told = self.busy_ns.lock();
-        let busy_ns = match told.get_mut(core.index()) {
+        let mut reported = self.busy_ns.lock();
+        let busy_ns = match reported.get_mut(core.index()) {
             Some(before) => {
                 *before = now.max(*before);
                 *before
@@ -194,21 +194,21 @@ impl Source for Observer {
             cores.push(self.core(id).await);
         }
         let node = *self.counts.lock();
-        // A core that does not answer is what /healthz tells.
+        // Unresponsive cores are reported by /healthz.
         let (volumes, devices) = self.volumes().await.unwrap_or_default();
-        let cluster = tokio::time::timeout(HEALTHY, self.cluster()).await.ok().flatten();
+        let cluster = tokio::time::timeout(HEALTH_TIMEOUT, self.cluster()).await.ok().flatten();
         let member = match &self.plane {
-            // Its thread may be waiting for a disk.
-            Some(plane) => tokio::time::timeout(HEALTHY, plane.figures()).await.ok().flatten(),
+            // The Raft thread may be blocked on disk I/O.
+            Some(plane) => tokio::time::timeout(HEALTH_TIMEOUT, plane.metrics()).await.ok().flatten(),
             None => None,
         };
-        let (target, calls) = (self.target.metrics(), self.calls.noted());
+        let (target, calls) = (self.target.metrics(), self.calls.snapshot());
         let stages = self.cores.stages();
-        let examples = traces::examples();
-        Snapshot { cores, stages, node, target, volumes, devices, cluster, member, calls, examples }
+        let exemplars = traces::exemplars();
+        Snapshot { cores, stages, node, target, volumes, devices, cluster, member, calls, exemplars }
     }
 
-    async fn trouble(&self) -> Option<String> {
+    async fn health_error(&self) -> Option<String> {
         let phase = *self.phase.lock();
         match phase {
             Phase::Starting => return Some("the node is starting: hosts cannot connect yet".to_owned()),
@@ -216,8 +216,8 @@ impl Source for Observer {
             Phase::Serving => {}
         }
         for id in self.cores.ids() {
-            if !self.answers(id, HEALTHY).await {
-                return Some(format!("data core {id} does not answer"));
+            if !self.is_responsive(id, HEALTH_TIMEOUT).await {
+                return Some(format!("data core {id} is not responding"));
             }
         }
         None
@@ -232,16 +232,17 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn node_is_healthy_only_while_hosts_can_connect() {
-        let cores = Cores::start(&CoresConfig::floating(1)).expect("a core");
-        let target = Target::start(cores.handle()).await.expect("a target");
-        let observer = Observer::new(cores.handle(), target.clone(), None, (None, None), Calls::default());
-        assert!(observer.trouble().await.is_some_and(|reason| reason.contains("starting")));
-        observer.note_serving();
-        assert_eq!(observer.trouble().await, None);
-        observer.note_stopping();
-        assert!(observer.trouble().await.is_some_and(|reason| reason.contains("stopping")));
-        target.stop().await.expect("nothing is under way");
+        let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
+        let target = Target::start(cores.handle()).await.expect("start target");
+        let observer =
+            Observer::new(cores.handle(), target.clone(), None, (None, None), RequestMetrics::default());
+        assert!(observer.health_error().await.is_some_and(|reason| reason.contains("starting")));
+        observer.set_serving();
+        assert_eq!(observer.health_error().await, None);
+        observer.set_stopping();
+        assert!(observer.health_error().await.is_some_and(|reason| reason.contains("stopping")));
+        target.stop().await.expect("stop target");
         drop((observer, target));
-        cores.stop(HEALTHY).expect("nothing is left over");
+        cores.stop(HEALTH_TIMEOUT).expect("stop cores");
     }
 }

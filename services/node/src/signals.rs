@@ -1,51 +1,51 @@
-//! What the system asks of the node by signals.
+//! Unix signal handling for reload and shutdown.
 
 use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// What is asked.
+/// The action requested by a signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Request {
-    /// SIGHUP: read the configuration again.
+    /// SIGHUP: reload the configuration.
     Reload,
-    /// SIGTERM or SIGINT: end.
+    /// SIGTERM or SIGINT: shut down.
     Stop,
 }
 
-/// The signals that the node heeds.
+/// Receiver for the signals the node handles.
 #[derive(Debug)]
 pub struct Signals {
     hangup: Signal,
     terminate: Signal,
     interrupt: Signal,
-    /// A reload was asked for while only a stop was waited for.
-    is_reload_due: bool,
+    /// Whether SIGHUP arrived during [`Signals::stop`].
+    is_reload_pending: bool,
 }
 
 impl Signals {
-    /// Heeds them from now on.
+    /// Installs the signal handlers.
     ///
     /// # Errors
-    /// If the system does not let it.
+    /// Fails if a handler cannot be registered.
     pub fn listen() -> io::Result<Self> {
         Ok(Self {
             hangup: signal(SignalKind::hangup())?,
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
-            is_reload_due: false,
+            is_reload_pending: false,
         })
     }
 
-    /// Waits for the next one.
+    /// Waits for the next request.
     pub async fn next(&mut self) -> Request {
-        match std::mem::take(&mut self.is_reload_due) {
+        match std::mem::take(&mut self.is_reload_pending) {
             true => Request::Reload,
-            false => self.heard().await,
+            false => self.recv().await,
         }
     }
 
-    async fn heard(&mut self) -> Request {
+    async fn recv(&mut self) -> Request {
         tokio::select! {
             _ = self.hangup.recv() => Request::Reload,
             _ = self.terminate.recv() => Request::Stop,
@@ -53,10 +53,10 @@ impl Signals {
         }
     }
 
-    /// Waits for the next request to stop. What else is asked for meanwhile is heard after that.
+    /// Waits for a stop request. A reload received in the meantime is returned by the next call to [`Signals::next`].
     pub async fn stop(&mut self) {
-        while self.heard().await != Request::Stop {
-            self.is_reload_due = true;
+        while self.recv().await != Request::Stop {
+            self.is_reload_pending = true;
         }
     }
 }

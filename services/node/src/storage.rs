@@ -1,4 +1,4 @@
-//! What stands behind the namespaces of this node: made ready, given to the target, grown while it is served.
+//! Backing storage of a namespace: opening it, resizing it online, and dispatching I/O to it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,84 +15,84 @@ use ashlar_target::backends::{AnyBackend, AnyOpener, BackendSource, PageCache, P
 use uuid::Uuid;
 
 use crate::config::{self, BackendSettings, NamespaceSettings, RawExtent, VolumeSettings};
-use crate::volumes::{Engine, EngineError, OpenVolume, VolumeBackend};
+use crate::volumes::{Engine, EngineError, VolumeBackend, VolumeHandle};
 
-/// Why a namespace's storage could not be made ready or grown.
+/// Error opening or resizing a namespace's storage.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    /// It cannot be used.
+    /// The backend could not be opened or resized.
     #[error(transparent)]
     Prepare(#[from] PrepareError),
-    /// Its size could not be found out.
-    #[error("could not find the end of {}: {source}", path.display())]
-    End {
+    /// The size of a file or device could not be determined.
+    #[error("failed to determine the size of {}: {source}", path.display())]
+    Size {
         /// The file or device.
         path: PathBuf,
-        /// The system's reason.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// A volume could not be opened.
     #[error(transparent)]
     Volume(#[from] EngineError),
     /// There were no pools when the node started.
-    #[error("volume {0} needs pools, and there were none when the node started")]
+    #[error("cannot open volume {0}: no pools were configured at startup; restart the node")]
     NoPools(config::Name),
-    /// The thread that was to open it has gone.
-    #[error("could not wait for storage to be opened: {0}")]
-    Opening(#[from] tokio::task::JoinError),
+    /// The blocking task that opens the storage panicked or was canceled.
+    #[error("storage open task failed: {0}")]
+    Join(#[from] tokio::task::JoinError),
     /// A data core could not be reached.
-    #[error("a data core could not be reached: {0}")]
+    #[error("failed to reach data core: {0}")]
     Core(#[from] ReactorError),
 }
 
-/// What can stand behind a namespace.
+/// The kind of storage behind a namespace.
 #[derive(Debug, Clone)]
 enum Kind {
-    /// One thing, read and written as it is.
+    /// An unreplicated null, memory or raw backend.
     Plain(Arc<AnyOpener>),
     /// A volume on this node's pools.
-    Volume(OpenVolume),
+    Volume(VolumeHandle),
 }
 
-/// The storage of one namespace. Clones are the same storage.
+/// The storage of one namespace. Clones share the same storage.
 #[derive(Debug, Clone)]
 pub struct Storage {
     kind: Kind,
-    /// What it has; follows what the namespace was given room for.
+    /// Current size in bytes, updated on resize.
     bytes: Arc<AtomicU64>,
 }
 
-/// What storage is made of.
+/// Node resources needed to open storage.
 #[derive(Debug, Clone)]
-pub struct Means {
+pub struct StorageContext {
     /// The data cores.
     pub cores: CoresHandle,
-    /// What opens volumes, if there are pools.
+    /// The storage engine, if pools are configured.
     pub engine: Option<Arc<Engine>>,
 }
 
 impl Storage {
-    /// Makes it ready. `volumes` says what volumes shall be like.
+    /// Opens the backend described by `settings`. Volume backends are looked up in `volumes`.
     ///
     /// # Errors
-    /// If a file or device cannot be used, or a volume cannot be opened.
+    /// Fails if the file, device or volume cannot be opened.
     pub async fn prepare(
-        means: &Means,
+        context: &StorageContext,
         settings: &BackendSettings,
         volumes: &BTreeMap<config::Name, VolumeSettings>,
     ) -> Result<Self, StorageError> {
-        let kind = match plain(settings) {
+        let kind = match plain_source(settings) {
             Ok(source) => {
-                let count = means.cores.count();
-                // A device may take its time to be opened.
-                let held = tokio::task::spawn_blocking(move || source.hold()).await??;
+                let count = context.cores.count();
+                // Opening a device can block.
+                let opened = tokio::task::spawn_blocking(move || source.claim()).await??;
                 // Any core will do.
-                let prepared = means
+                let prepared = context
                     .cores
-                    .run_on(CoreId(0), move || async move { AnyOpener::prepare(held, count).await });
+                    .run_on(CoreId(0), move || async move { AnyOpener::prepare(opened, count).await });
                 Kind::Plain(Arc::new(prepared.await??))
             }
-            Err(name) => match (&means.engine, volumes.get(name)) {
+            Err(name) => match (&context.engine, volumes.get(name)) {
                 (Some(engine), Some(settings)) => Kind::Volume(engine.open(name, settings).await?),
                 _ => return Err(StorageError::NoPools(name.clone())),
             },
@@ -104,25 +104,25 @@ impl Storage {
         Ok(Self { kind, bytes: Arc::new(AtomicU64::new(bytes)) })
     }
 
-    /// That of a volume that the cluster looks after.
-    pub fn of_volume(volume: OpenVolume) -> Self {
+    /// Wraps a cluster volume.
+    pub fn from_volume(volume: VolumeHandle) -> Self {
         let bytes = Arc::new(AtomicU64::new(volume.bytes()));
         Self { kind: Kind::Volume(volume), bytes }
     }
 
-    /// Notes that it has grown. Returns its size before.
+    /// Sets the size in bytes and returns the previous size.
     pub fn set_bytes(&self, bytes: u64) -> u64 {
         self.bytes.swap(bytes, Ordering::AcqRel)
     }
 
-    /// Makes room for what the settings ask for; returns the namespace's size in bytes. `volumes` says what volumes
-    /// shall be like.
+    /// Grows the storage to match `settings` and returns the new size in bytes. Volume backends are looked up in
+    /// `volumes`.
     ///
     /// # Errors
-    /// If a file cannot grow, or a device has not grown, or a volume cannot be opened with its new size.
+    /// Fails if a file cannot grow, a device is too small, or a volume cannot be reopened at the new size.
     pub async fn resize(
         &self,
-        means: &Means,
+        context: &StorageContext,
         settings: &BackendSettings,
         volumes: &BTreeMap<config::Name, VolumeSettings>,
     ) -> Result<u64, StorageError> {
@@ -132,29 +132,29 @@ impl Storage {
             | BackendSettings::Volume { bytes, .. }
             | BackendSettings::Raw { extent: RawExtent::Create { bytes }, .. } => *bytes,
             BackendSettings::Raw { path, extent: RawExtent::Whole, .. } => {
-                end_of(path).map_err(|source| StorageError::End { path: path.clone(), source })?
+                size_of_file(path).map_err(|source| StorageError::Size { path: path.clone(), source })?
             }
         };
         match (&self.kind, settings) {
             (Kind::Plain(opener), _) => opener.resize(bytes)?,
             (Kind::Volume(_), BackendSettings::Volume { name, .. }) => {
-                let (Some(engine), Some(settings)) = (&means.engine, volumes.get(name)) else {
+                let (Some(engine), Some(settings)) = (&context.engine, volumes.get(name)) else {
                     return Err(StorageError::NoPools(name.clone()));
                 };
                 if self.bytes.load(Ordering::Acquire) != bytes {
                     engine.open(name, settings).await?;
                 }
             }
-            // Another backend is another disk, not another size.
+            // A change of backend replaces the namespace, so it never gets here as a resize.
             (Kind::Volume(_), _) => {}
         }
         self.bytes.store(bytes, Ordering::Release);
         Ok(bytes)
     }
 
-    /// Gives up what nothing uses any more.
-    pub async fn close(&self, means: &Means) {
-        if let (Kind::Volume(volume), Some(engine)) = (&self.kind, &means.engine) {
+    /// Closes the storage. The namespace must already have been removed.
+    pub async fn close(&self, context: &StorageContext) {
+        if let (Kind::Volume(volume), Some(engine)) = (&self.kind, &context.engine) {
             engine.close(volume.id()).await;
         }
     }
@@ -189,7 +189,7 @@ impl OpenBackend for Storage {
 /// One core's handle on the storage of a namespace.
 #[derive(Debug)]
 pub enum NodeBackend {
-    /// One thing, read and written as it is.
+    /// An unreplicated null, memory or raw backend.
     Plain(AnyBackend),
     /// A volume.
     Volume(VolumeBackend),
@@ -222,21 +222,21 @@ impl Backend for NodeBackend {
         }
     }
 
-    async fn clear(&self, range: ByteRange, how: Clear, durability: Durability) -> Result<(), BackendError> {
+    async fn clear(&self, range: ByteRange, mode: Clear, durability: Durability) -> Result<(), BackendError> {
         match self {
-            NodeBackend::Plain(backend) => backend.clear(range, how, durability).await,
-            NodeBackend::Volume(backend) => backend.clear(range, how, durability).await,
+            NodeBackend::Plain(backend) => backend.clear(range, mode, durability).await,
+            NodeBackend::Volume(backend) => backend.clear(range, mode, durability).await,
         }
     }
 }
 
 /// Size of a file or block device.
-fn end_of(path: &Path) -> io::Result<u64> {
+fn size_of_file(path: &Path) -> io::Result<u64> {
     fs::File::open(path)?.seek(SeekFrom::End(0))
 }
 
-/// What the settings name, or else the volume.
-fn plain(settings: &BackendSettings) -> Result<BackendSource, &config::Name> {
+/// Converts the settings to a plain backend source. For a volume backend, returns the volume name as `Err`.
+fn plain_source(settings: &BackendSettings) -> Result<BackendSource, &config::Name> {
     Ok(match settings {
         BackendSettings::Volume { name, .. } => return Err(name),
         BackendSettings::Null { bytes } => BackendSource::Null { bytes: *bytes },
@@ -257,7 +257,7 @@ fn plain(settings: &BackendSettings) -> Result<BackendSource, &config::Name> {
     })
 }
 
-/// Size in logical blocks that the settings give a namespace; `None`: all that its storage has.
+/// Returns the configured namespace size in logical blocks, or `None` to use the whole file or device.
 pub fn blocks(settings: &NamespaceSettings) -> Option<u64> {
     let bytes = match &settings.backend {
         BackendSettings::Null { bytes }
@@ -278,15 +278,15 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     #[tokio::test(flavor = "multi_thread")]
     async fn storage_is_opened_and_sized_without_a_data_core() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("file");
-        let cores = Cores::start(&CoresConfig::floating(1)).expect("a core");
+        let directory = tempfile::tempdir().expect("create temp directory");
+        let path = directory.path().join("file");
+        let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
         let handle = cores.handle();
-        // The only core is busy until it is told.
+        // Block the only core until it is released.
         let (release, released) = mpsc::channel::<()>();
         let busy = handle.run_on(CoreId(0), move || async move { released.recv().is_ok() });
         let settings = BackendSettings::Raw {
@@ -294,19 +294,19 @@ mod tests {
             extent: RawExtent::Create { bytes: 1 << 20 },
             page_cache: config::PageCache::Used,
         };
-        let means = Means { cores: handle, engine: None };
+        let context = StorageContext { cores: handle, engine: None };
         let prepared =
-            tokio::spawn(async move { Storage::prepare(&means, &settings, &BTreeMap::new()).await });
-        let deadline = Instant::now() + PATIENCE;
+            tokio::spawn(async move { Storage::prepare(&context, &settings, &BTreeMap::new()).await });
+        let deadline = Instant::now() + TIMEOUT;
         while !fs::metadata(&path).is_ok_and(|file| file.len() == 1 << 20) {
-            assert!(Instant::now() < deadline, "the file waits for the core");
+            assert!(Instant::now() < deadline, "file creation is blocked by the busy core");
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        release.send(()).expect("it waits for this");
-        assert!(busy.await.expect("it goes on"));
-        let storage = prepared.await.expect("it ends").expect("it is ready");
+        release.send(()).expect("release core");
+        assert!(busy.await.expect("join blocking task"));
+        let storage = prepared.await.expect("join prepare task").expect("prepare storage");
         assert_eq!(storage.info().bytes, 1 << 20);
         drop(storage);
-        cores.stop(PATIENCE).expect("nothing is left over");
+        cores.stop(TIMEOUT).expect("stop cores");
     }
 }

@@ -1,26 +1,25 @@
-//! Sends traces, if the configuration wants it: what the management API was asked, and single writes of hosts on their
-//! way through this node (docs/traces.md).
+//! Exports traces of management API calls and sampled host writes (docs/how-to/tracing.md).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use ashlar_io::follow::{ChangeId, Stage, Step as Told};
-use ashlar_reactor::{Instant, follow};
+use ashlar_io::trace::{ChangeId, Stage, Step};
+use ashlar_reactor::{Instant, trace};
 use ashlar_telemetry::{Exporter, FinishedSpan, KeyValue, Settings, SpanKind, StartError};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
 use crate::config::TraceSettings;
-use crate::metrics::Example;
+use crate::metrics::Exemplar;
 
-/// How often the data cores' queue is emptied.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+/// Interval for draining the data cores' span queue.
+const EXPORT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long a slow write is shown as an example: several looks of whoever collects metrics.
-const EXAMPLE_LASTS: Duration = Duration::from_mins(2);
+/// Lifetime of a slow-write exemplar, long enough to span several scrapes.
+const EXEMPLAR_TTL: Duration = Duration::from_mins(2);
 
-/// For the whole process, as what is followed is.
-static EXAMPLES: Mutex<BTreeMap<String, Example>> = Mutex::new(BTreeMap::new());
+/// Exemplars by volume ID. Process-wide, like the span queue.
+static EXEMPLARS: Mutex<BTreeMap<String, Exemplar>> = Mutex::new(BTreeMap::new());
 
 /// Starts the span exporter for the node with this name.
 ///
@@ -32,79 +31,80 @@ pub fn start_exporter(settings: &TraceSettings, instance: String) -> Result<Expo
 }
 
 fn sample_ratio(settings: &TraceSettings) -> f64 {
-    1.0 / f64::from(settings.one_in.get())
+    1.0 / f64::from(settings.sample_every.get())
 }
 
 /// Enables sampling on the data cores and spawns the task that exports their spans.
 pub fn sample_writes(settings: &TraceSettings) {
-    follow::follow(sample_ratio(settings));
+    trace::set_sample_ratio(sample_ratio(settings));
     tokio::spawn(async {
         loop {
-            tokio::time::sleep(LOOK_AGAIN).await;
-            let (now, then) = (SystemTime::now(), ashlar_reactor::clock::read());
-            let time = |at: Instant| now.checked_sub(then.since(at)).unwrap_or(now);
-            follow::told().for_each(|told| {
-                let step = step(&told, time);
-                if told.stage == Stage::Host {
-                    keep(&told.change, &step);
+            tokio::time::sleep(EXPORT_INTERVAL).await;
+            let (now, monotonic_now) = (SystemTime::now(), ashlar_reactor::clock::read());
+            let time = |at: Instant| now.checked_sub(monotonic_now.since(at)).unwrap_or(now);
+            trace::drain_steps().for_each(|record| {
+                let span = to_span(&record, time);
+                if record.stage == Stage::Host {
+                    record_exemplar(&record.change, &span);
                 }
-                step.export();
+                span.export();
             });
         }
     });
 }
 
-/// Remembers a write as an example, if it took longer than the one before or that is old.
-fn keep(change: &ChangeId, step: &FinishedSpan) {
-    let (began, ended) = step.time;
-    let took = ended.duration_since(began).unwrap_or_default();
-    let new = Example { trace: step.trace_id, took, ended };
-    let mut examples = EXAMPLES.lock();
-    examples.retain(|_, kept| !is_over(kept, ended));
-    let kept = examples.entry(Uuid::from_u128(change.volume).to_string()).or_insert(new);
-    if new.took > kept.took {
-        *kept = new;
+/// Makes a write its volume's exemplar if the current exemplar is faster or has expired.
+fn record_exemplar(change: &ChangeId, span: &FinishedSpan) {
+    let (began, ended) = span.time;
+    let duration = ended.duration_since(began).unwrap_or_default();
+    let new = Exemplar { trace: span.trace_id, latency: duration, ended };
+    let mut exemplars = EXEMPLARS.lock();
+    exemplars.retain(|_, current| !is_expired(current, ended));
+    let current = exemplars.entry(Uuid::from_u128(change.volume).to_string()).or_insert(new);
+    if new.latency > current.latency {
+        *current = new;
     }
 }
 
-fn is_over(example: &Example, now: SystemTime) -> bool {
-    now.duration_since(example.ended).is_ok_and(|age| age > EXAMPLE_LASTS)
+fn is_expired(exemplar: &Exemplar, now: SystemTime) -> bool {
+    now.duration_since(exemplar.ended).is_ok_and(|age| age > EXEMPLAR_TTL)
 }
 
-/// Of each volume that this node serves a slow write that was followed lately, by the volume's id.
-pub fn examples() -> BTreeMap<String, Example> {
+/// Returns the slowest recently traced write of each volume, by volume ID.
+pub fn exemplars() -> BTreeMap<String, Exemplar> {
     let now = SystemTime::now();
-    let mut examples = EXAMPLES.lock().clone();
-    examples.retain(|_, kept| !is_over(kept, now));
-    examples
+    let mut exemplars = EXEMPLARS.lock().clone();
+    exemplars.retain(|_, current| !is_expired(current, now));
+    exemplars
 }
 
-/// Ids that every node gives to a change: its trace, and the steps that others are parts of.
-fn ids(change: &ChangeId) -> (u128, u64, u64) {
+/// Derives a write's trace ID and the IDs of its `write` and `replicate` spans. All nodes derive the same values, so no
+/// trace context is sent to replicas.
+fn trace_ids(change: &ChangeId) -> (u128, u64, u64) {
     let ChangeId { volume, segment, shard, epoch, sequence } = change;
     let name = format!("{segment}/{shard}/{epoch}/{sequence}");
     let trace = Uuid::new_v5(&Uuid::from_u128(*volume), name.as_bytes());
-    let (host, order) = Uuid::new_v5(&trace, b"steps").as_u64_pair();
-    (trace.as_u128(), host.max(1), order.max(1))
+    let (host, replicate) = Uuid::new_v5(&trace, b"steps").as_u64_pair();
+    (trace.as_u128(), host.max(1), replicate.max(1))
 }
 
-fn step(told: &Told, time: impl Fn(Instant) -> SystemTime) -> FinishedSpan {
-    let ChangeId { volume, segment, shard, epoch, sequence } = told.change;
-    let (trace, host, order) = ids(&told.change);
-    let other = || Uuid::new_v4().as_u64_pair().0.max(1);
-    let (name, span, parent, kind) = match told.stage {
+fn to_span(record: &Step, time: impl Fn(Instant) -> SystemTime) -> FinishedSpan {
+    let ChangeId { volume, segment, shard, epoch, sequence } = record.change;
+    let (trace, host, replicate) = trace_ids(&record.change);
+    let random_span_id = || Uuid::new_v4().as_u64_pair().0.max(1);
+    let (name, span, parent, kind) = match record.stage {
         Stage::Host => ("write", host, None, SpanKind::Server),
-        Stage::Shard => ("replicate", order, Some(host), SpanKind::Internal),
-        Stage::Replica(_) => ("replica", other(), Some(order), SpanKind::Client),
-        Stage::Store => ("store", other(), Some(order), SpanKind::Internal),
+        Stage::Shard => ("replicate", replicate, Some(host), SpanKind::Internal),
+        Stage::Replica(_) => ("replica", random_span_id(), Some(replicate), SpanKind::Client),
+        Stage::Store => ("store", random_span_id(), Some(replicate), SpanKind::Internal),
     };
     let mut attributes = vec![
         KeyValue::new("ashlar.volume", Uuid::from_u128(volume).to_string()),
         KeyValue::new("ashlar.shard", format!("{segment}/{shard}")),
         KeyValue::new("ashlar.version", format!("{epoch}.{sequence}")),
-        KeyValue::new("ashlar.bytes", i64::from(told.bytes)),
+        KeyValue::new("ashlar.bytes", i64::from(record.bytes)),
     ];
-    if let Stage::Replica(replica) = told.stage {
+    if let Stage::Replica(replica) = record.stage {
         attributes.push(KeyValue::new("ashlar.replica", Uuid::from_u128(replica).to_string()));
     }
     FinishedSpan {
@@ -113,7 +113,7 @@ fn step(told: &Told, time: impl Fn(Instant) -> SystemTime) -> FinishedSpan {
         span_id: span,
         parent,
         kind,
-        time: (time(told.began), time(told.ended)),
+        time: (time(record.began), time(record.ended)),
         attributes,
     }
 }
@@ -123,19 +123,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_agree_on_a_trace_without_a_word() {
+    fn trace_ids_are_derived_without_propagation() {
         let change = ChangeId { volume: 7, segment: 0, shard: 3, epoch: 2, sequence: 99 };
         let at = |ns| Instant::from_ns(ns);
-        let told = |stage| Told { change, stage, began: at(5), ended: at(9), bytes: 4096 };
+        let record = |stage| Step { change, stage, began: at(5), ended: at(9), bytes: 4096 };
         let time = |at: Instant| SystemTime::UNIX_EPOCH + Duration::from_nanos(at.as_ns());
         let [host, shard, replica, store] = [Stage::Host, Stage::Shard, Stage::Replica(4), Stage::Store]
-            .map(|stage| step(&told(stage), time));
+            .map(|stage| to_span(&record(stage), time));
         assert_eq!((host.parent, shard.parent), (None, Some(host.span_id)));
-        for part in [&replica, &store] {
-            assert_eq!((part.parent, part.trace_id), (Some(shard.span_id), host.trace_id));
+        for child in [&replica, &store] {
+            assert_eq!((child.parent, child.trace_id), (Some(shard.span_id), host.trace_id));
         }
         assert_eq!(host.time.1.duration_since(host.time.0).ok(), Some(Duration::from_nanos(4)));
         let next = ChangeId { sequence: 100, ..change };
-        assert_ne!(ids(&next).0, ids(&change).0);
+        assert_ne!(trace_ids(&next).0, trace_ids(&change).0);
     }
 }

@@ -1,25 +1,25 @@
-//! Time as the engine sees it: nanoseconds of a clock that goes on while the machine is suspended.
+//! Monotonic time that keeps advancing during system suspend.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// A moment on `CLOCK_BOOTTIME`, in nanoseconds. Leases must count suspension (PROTOCOL R12), which
-/// `std::time::Instant` does not.
+/// A `CLOCK_BOOTTIME` timestamp in nanoseconds. Leases must include time spent suspended (PROTOCOL R12), which
+/// `std::time::Instant` omits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Instant(u64);
 
 impl Instant {
-    /// The moment `ns` nanoseconds after the machine started.
+    /// Creates a timestamp from nanoseconds since boot.
     pub const fn from_ns(ns: u64) -> Self {
         Self(ns)
     }
 
-    /// Nanoseconds since the machine started.
+    /// Returns nanoseconds since boot.
     pub const fn as_ns(self) -> u64 {
         self.0
     }
 
-    /// Time since `earlier`, zero if `earlier` is later.
+    /// Returns the time elapsed since `earlier`, saturating at zero.
     pub fn since(self, earlier: Instant) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }

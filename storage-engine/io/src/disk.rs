@@ -1,4 +1,4 @@
-//! One block device, as the store sees it: an array of 4 KiB blocks.
+//! Block device abstraction: an array of 4 KiB blocks.
 
 use std::fmt;
 use std::fmt::Debug;
@@ -7,33 +7,34 @@ use std::ops::Range;
 
 use crate::Buffer;
 
-/// What a 4 KiB write may leave after a power loss (PROTOCOL S9).
+/// Power-fail atomicity of 4 KiB writes (PROTOCOL S9).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tearing {
-    /// An aligned block is old or new as a whole.
+    /// An aligned block is written completely or not at all.
     Atomic,
-    /// A block can be part old, part new.
+    /// A block may be partially written.
     Torn,
-    /// Who asks is not allowed to know. A new device counts as torn; of one that is in use its superblock says it.
+    /// The process lacks permission to query the device. Formatting treats this as `Torn`; for a formatted device the
+    /// superblock flag applies.
     Unknown,
 }
 
-/// What is known about a disk.
+/// Size and capabilities of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskGeometry {
-    /// Its size in whole blocks.
+    /// Size in blocks, rounded down.
     pub blocks: u64,
-    /// A power loss can take completed writes that no flush followed (PROTOCOL S6).
+    /// Whether completed but unflushed writes can be lost on power failure (PROTOCOL S6).
     pub volatile_cache: bool,
-    /// What a power loss does to a block that is being written.
+    /// Power-fail atomicity of block writes.
     pub tearing: Tearing,
-    /// It can give back the space of discarded blocks.
+    /// Whether the disk supports discard.
     pub discard: bool,
-    /// It takes space for blocks when they are first written, from what others take from, too: see [`Disk::reserve`].
+    /// Whether space is allocated on first write from shared backing storage; see [`Disk::reserve`].
     pub sparse: bool,
 }
 
-/// What was asked of a disk.
+/// Type of a disk operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskOperation {
     /// A read.
@@ -47,7 +48,7 @@ pub enum DiskOperation {
 }
 
 impl DiskOperation {
-    /// What it is called.
+    /// Returns the lowercase name used in errors and metric labels.
     pub const fn name(self) -> &'static str {
         match self {
             DiskOperation::Read => "read",
@@ -64,42 +65,43 @@ impl fmt::Display for DiskOperation {
     }
 }
 
-/// A disk did not do what it was asked.
+/// A failed disk operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{operation} at block {block} failed: {cause}")]
 pub struct DiskError {
-    /// What was asked.
+    /// The operation that failed.
     pub operation: DiskOperation,
-    /// First block concerned.
+    /// First block of the operation.
     pub block: u64,
-    /// What the disk or the system said.
+    /// Error reported by the device or the operating system.
     pub cause: String,
 }
 
-/// There is no space left where a sparse disk takes it from.
+/// The backing storage of a sparse disk is out of space.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Full(pub String);
+pub struct DiskFull(pub String);
 
-/// A disk, open on one core. Clones are the same disk.
+/// Handle to a disk opened on one core. Clones refer to the same disk.
 ///
-/// Operations of one disk overlap freely and have no order but that of their completions. A future that is dropped
-/// leaves its operation to itself: it happens or does not, and its memory stays alive until then.
+/// Concurrent operations are unordered. Dropping a future detaches its operation: it may or may not take effect, and
+/// its buffer stays alive until the operation finishes.
 pub trait Disk: Clone + Debug + 'static {
-    /// Memory that it reads into.
+    /// Buffer type for reads.
     type Buffer: Buffer;
 
-    /// Size and promises; constant while it is open.
+    /// Returns the size and capabilities, which are constant while the disk is open.
     fn geometry(&self) -> DiskGeometry;
 
-    /// Fills `buffer` from `block` on. The buffer comes back in every case; after an error its content is arbitrary.
+    /// Reads into `buffer`, starting at `block`. The buffer is always returned; after an error its contents are
+    /// unspecified.
     fn read(
         &self,
         block: u64,
         buffer: Self::Buffer,
     ) -> impl Future<Output = (Result<(), DiskError>, Self::Buffer)>;
 
-    /// Writes `data` from `block` on. After an error each block is old, new or, if the disk tears, anything.
+    /// Writes `data`, starting at `block`. After an error each block is old, new or, without atomic writes, torn.
     fn write(
         &self,
         block: u64,
@@ -109,11 +111,11 @@ pub trait Disk: Clone + Debug + 'static {
     /// Makes every write that completed before this was called durable.
     fn flush(&self) -> impl Future<Output = Result<(), DiskError>>;
 
-    /// Takes space for `blocks` on a disk that is sparse, so that writing them does not fail for want of it. Their
-    /// content stays as it is. Other disks have their space.
-    fn reserve(&self, blocks: Range<u64>) -> impl Future<Output = Result<(), Full>>;
+    /// Preallocates `blocks` on a sparse disk so that writing them cannot run out of space. Contents are unchanged.
+    /// Does nothing on other disks.
+    fn reserve(&self, blocks: Range<u64>) -> impl Future<Output = Result<(), DiskFull>>;
 
-    /// Gives up the content of `blocks`: what they read as afterwards is arbitrary. A hint, which a disk that cannot
-    /// ignores with success.
+    /// Discards `blocks`, leaving their contents unspecified. This is a hint: a disk without discard support returns
+    /// success.
     fn discard(&self, blocks: Range<u64>) -> impl Future<Output = Result<(), DiskError>>;
 }

@@ -1,18 +1,18 @@
-//! The few traits through which the storage engine touches the world (design §4, §10): disks, links to other nodes,
-//! buffers, the clock, randomness and tasks.
+//! Traits through which the storage engine accesses its environment (design §4, §10): disks, peer links, buffers, the
+//! clock, randomness and tasks.
 //!
-//! The store and replication are generic over [`World`]. The reactor implements it with io_uring, the simulator with
-//! seeded models of everything: the code between is the same. All of it runs on one core: nothing here is shared
-//! between threads but [`Data`], which may be written by another core's disk.
+//! The store and replication crates are generic over [`World`]. The reactor implements it with io_uring and the
+//! simulator with seeded models, so both run the same engine code. A `World` belongs to one core. Only [`Data`] crosses
+//! threads, so that another core can write it to its disk.
 
 mod buffer;
 mod bug;
 mod clock;
 mod disk;
-pub mod follow;
 pub mod latency;
 mod link;
 pub mod sync;
+pub mod trace;
 
 use std::future::Future;
 use std::time::Duration;
@@ -20,53 +20,54 @@ use std::time::Duration;
 pub use buffer::{BLOCK_BYTES, Buffer, Data};
 pub use bug::{Bug, UnknownBug};
 pub use clock::Instant;
-pub use disk::{Disk, DiskError, DiskGeometry, DiskOperation, Full, Tearing};
-pub use link::{Broken, Dial, KEY_BYTES, Link, LinkKeys, Message};
+pub use disk::{Disk, DiskError, DiskFull, DiskGeometry, DiskOperation, Tearing};
+pub use link::{Dial, KEY_BYTES, Link, LinkError, LinkKeys, Message};
 
-/// What surrounds the engine on one core.
+/// Per-core runtime environment of the storage engine.
 pub trait World: Clone + 'static {
-    /// Disks of this world.
+    /// Block device type.
     type Disk: Disk<Buffer = Self::Buffer>;
-    /// Memory that its disks can read into.
+    /// I/O buffer type.
     type Buffer: Buffer;
 
-    /// The clock, which counts suspension (PROTOCOL R12). It is read once per turn, so asking costs nothing.
+    /// Returns the current time on a clock that includes system suspend (PROTOCOL R12). The value is cached once per
+    /// reactor iteration, so the call is cheap.
     fn now(&self) -> Instant;
 
-    /// Ends after `duration`, or somewhat later.
+    /// Sleeps for at least `duration`.
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()>;
 
-    /// Starts a task on this core. It ends when its future does, or with the core.
+    /// Spawns a task on this core. The task runs until it completes or the core shuts down.
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
 
-    /// Lets everything else that is due run first: what works through much calls it now and then.
-    fn next_turn(&self) -> impl Future<Output = ()>;
+    /// Yields to other ready tasks. Long-running work calls this periodically.
+    fn yield_now(&self) -> impl Future<Output = ()>;
 
-    /// Sixty-four random bits.
+    /// Returns 64 random bits.
     fn random(&self) -> u64;
 
-    /// A buffer of `blocks` blocks, whose content is arbitrary. Waits until one is free. At most
-    /// [`World::MAX_BUFFER_BLOCKS`].
+    /// Allocates a pooled buffer of `blocks` blocks (at most [`World::MAX_BUFFER_BLOCKS`]), waiting until one is free.
+    /// The contents are unspecified.
     fn buffer(&self, blocks: usize) -> impl Future<Output = Self::Buffer>;
 
-    /// The same without waiting, for what others' buffers wait for: journal blocks, tables, checksum pages. Whoever
-    /// asks has a bound of his own.
+    /// Allocates a buffer without waiting. Use this for I/O that holders of pooled buffers depend on (journal blocks,
+    /// tables, checksum pages), where waiting could deadlock. The caller must bound its own usage.
     fn spare_buffer(&self, blocks: usize) -> Self::Buffer;
 
-    /// Blocks of the largest buffer, at least 32.
+    /// Maximum buffer size in blocks; at least 32.
     const MAX_BUFFER_BLOCKS: usize;
 
-    /// Somebody follows the changes with this sequence: tell of their steps.
+    /// Returns whether changes with this sequence number are sampled for tracing.
     #[inline(always)]
-    fn follows(&self, _sequence: u64) -> bool {
+    fn is_traced(&self, _sequence: u64) -> bool {
         false
     }
 
-    /// A step of a change that is followed has ended.
-    fn tell(&self, _step: follow::Step) {}
+    /// Records a completed step of a traced change.
+    fn record_step(&self, _step: trace::Step) {}
 
-    /// The rule that `bug` breaks is left out here. The simulator's world alone can say so; in every other this is
-    /// the constant false, and the code behind it is not compiled in.
+    /// Returns whether `bug` is injected. Only the simulator overrides this; elsewhere it is the constant `false` and
+    /// the faulty branch is compiled out.
     #[inline(always)]
     fn bug(&self, _bug: Bug) -> bool {
         false

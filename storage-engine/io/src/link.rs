@@ -5,20 +5,20 @@ use std::future::Future;
 
 use crate::buffer::Buffer;
 
-/// A connection broke, or was not made. Of what was sent and not answered, anything may have arrived.
+/// A connection failed or could not be established. Unacknowledged messages may or may not have been delivered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Broken(pub String);
+pub struct LinkError(pub String);
 
-/// Bytes of a key.
+/// Key length in bytes.
 pub const KEY_BYTES: usize = 32;
 
-/// Keys of a connection of which nobody else reads or changes anything, as one end has them.
+/// Encryption keys for one end of a connection.
 #[derive(Clone, PartialEq, Eq)]
 pub struct LinkKeys {
-    /// For what it sends.
+    /// Key for outgoing messages.
     pub sent: [u8; KEY_BYTES],
-    /// For what it receives.
+    /// Key for incoming messages.
     pub received: [u8; KEY_BYTES],
 }
 
@@ -28,42 +28,41 @@ impl fmt::Debug for LinkKeys {
     }
 }
 
-/// What arrives: a few bytes that say what it is, and whole blocks if it carries any.
+/// A received message: a short header and an optional block-aligned payload.
 #[derive(Debug)]
 pub struct Message<B> {
-    /// What it is.
+    /// Encoded header.
     pub head: Vec<u8>,
-    /// Its blocks.
+    /// Payload blocks.
     pub data: Option<B>,
 }
 
-/// A connection to a process of another node. What arrives is what was sent, whole, in its order and once; where that
-/// cannot be kept up, the connection breaks.
+/// A connection to another node. Messages are delivered intact, in order and exactly once, or the connection fails.
 pub trait Link: 'static {
-    /// Memory that data arrives in.
+    /// Buffer type for received payloads.
     type Buffer: Buffer;
 
-    /// Sends a message. At return it may be on its way still. Several may be sent at a time.
+    /// Sends a message. Success does not imply delivery. May be called concurrently.
     fn send(
         &self,
         head: &[u8],
         data: Option<<Self::Buffer as Buffer>::Data>,
-    ) -> impl Future<Output = Result<(), Broken>>;
+    ) -> impl Future<Output = Result<(), LinkError>>;
 
-    /// The next message. Only one task at a time asks.
-    fn receive(&self) -> impl Future<Output = Result<Message<Self::Buffer>, Broken>>;
+    /// Receives the next message. Only one task may call this at a time.
+    fn receive(&self) -> impl Future<Output = Result<Message<Self::Buffer>, LinkError>>;
 
-    /// Breaks it, for both sides.
+    /// Closes the connection in both directions.
     fn close(&self);
 }
 
-/// Makes connections to one node.
+/// Opens connections to one node.
 pub trait Dial: 'static {
-    /// Memory that data arrives in.
+    /// Buffer type for received payloads.
     type Buffer: Buffer;
-    /// What it makes.
+    /// Connection type.
     type Link: Link<Buffer = Self::Buffer>;
 
-    /// Connects. May take for ever where nobody answers.
-    fn dial(&self) -> impl Future<Output = Result<Self::Link, Broken>>;
+    /// Connects to the node. There is no timeout, so this may never complete if the peer is unreachable.
+    fn dial(&self) -> impl Future<Output = Result<Self::Link, LinkError>>;
 }

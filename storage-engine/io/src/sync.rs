@@ -1,4 +1,4 @@
-//! Waiting for one another within a core: no atomics, no locks. Pure futures: they work on any executor.
+//! Synchronization primitives for tasks on one core. They use no atomics or locks and work on any executor.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -8,19 +8,19 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-/// Wakes tasks of the same core that wait for something to happen.
+/// Notifies waiting tasks on the same core.
 ///
-/// `notify_one` wakes the longest waiting task, or lets the next `notified` pass at once if none waits.
-/// `notify_all` wakes those that wait now.
+/// `notify_one` wakes the oldest waiter or, if there is none, stores a permit for the next `notified` call.
+/// `notify_all` wakes only the current waiters.
 #[derive(Default)]
 pub struct Notify {
     permit: Cell<bool>,
     waiting: RefCell<VecDeque<Rc<Waiter>>>,
-    /// Length of the list at which those who have gone are swept out.
+    /// Queue length at which canceled waiters are removed.
     sweep_at: Cell<usize>,
 }
 
-/// Shortest list that is worth sweeping.
+/// Minimum queue length that triggers a sweep.
 const SWEEP_MIN: usize = 16;
 
 struct Waiter {
@@ -35,7 +35,7 @@ impl fmt::Debug for Notify {
 }
 
 impl Notify {
-    /// Nobody waits yet.
+    /// Creates a `Notify` with no waiters and no permit.
     pub fn new() -> Self {
         Self::default()
     }
@@ -47,11 +47,11 @@ impl Notify {
         }
     }
 
-    /// Wakes the longest waiting task; false, and nothing is stored, if none waits.
+    /// Wakes the oldest waiter. Returns false, without storing a permit, if there is none.
     pub fn notify_waiter(&self) -> bool {
         loop {
             let Some(waiter) = self.waiting.borrow_mut().pop_front() else { return false };
-            // One reference is ours; without a second the waiter has gone.
+            // If this is the only reference, the waiting future was dropped.
             if Rc::strong_count(&waiter) > 1 {
                 waiter.woken.set(true);
                 waiter.waker.borrow().wake_by_ref();
@@ -60,7 +60,7 @@ impl Notify {
         }
     }
 
-    /// Wakes everybody who waits.
+    /// Wakes all current waiters.
     pub fn notify_all(&self) {
         for waiter in self.waiting.take() {
             waiter.woken.set(true);
@@ -77,7 +77,7 @@ impl Notify {
         waiting.push_back(waiter);
     }
 
-    /// Waits to be woken. The place in the queue is taken at the first poll.
+    /// Waits for a notification. The future joins the queue when first polled.
     pub fn notified(&self) -> Notified<'_> {
         Notified { notify: self, waiter: None }
     }
@@ -123,119 +123,119 @@ impl Future for Notified<'_> {
 
 impl Drop for Notified<'_> {
     fn drop(&mut self) {
-        // A wake-up that nobody will see goes to the next.
+        // Forward an unconsumed notification to the next waiter.
         if self.waiter.take().is_some_and(|waiter| waiter.woken.get()) {
             self.notify.notify_one();
         }
     }
 }
 
-/// Something that happens once, and that many tasks of a core wait for.
+/// A one-shot event that any number of tasks on one core can wait for.
 #[derive(Default)]
 pub struct Event {
-    happened: Cell<bool>,
+    is_set: Cell<bool>,
     waiting: RefCell<Vec<Waker>>,
 }
 
 impl fmt::Debug for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Event").field("happened", &self.happened.get()).finish_non_exhaustive()
+        f.debug_struct("Event").field("is_set", &self.is_set.get()).finish_non_exhaustive()
     }
 }
 
 impl Event {
-    /// It has not happened yet.
+    /// Creates an unset event.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// It has happened.
-    pub fn has_happened(&self) -> bool {
-        self.happened.get()
+    /// Returns whether the event has been set.
+    pub fn is_set(&self) -> bool {
+        self.is_set.get()
     }
 
-    /// It happens now: everybody who waits goes on.
-    pub fn happen(&self) {
-        self.happened.set(true);
+    /// Sets the event and wakes all waiters.
+    pub fn set(&self) {
+        self.is_set.set(true);
         self.waiting.take().into_iter().for_each(Waker::wake);
     }
 
-    /// Waits until it has happened.
-    pub fn happened(&self) -> Happened<'_> {
-        Happened { event: self, place: None }
+    /// Waits until the event is set.
+    pub fn wait(&self) -> EventWait<'_> {
+        EventWait { event: self, waker_index: None }
     }
 }
 
-/// See [`Event::happened`].
+/// Future returned by [`Event::wait`].
 #[derive(Debug)]
 #[must_use = "does nothing until it is awaited"]
-pub struct Happened<'a> {
+pub struct EventWait<'a> {
     event: &'a Event,
-    /// Where our waker is in the list.
-    place: Option<usize>,
+    /// Index of this future's waker in the event's list.
+    waker_index: Option<usize>,
 }
 
-impl Future for Happened<'_> {
+impl Future for EventWait<'_> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if self.event.happened.get() {
+        if self.event.is_set.get() {
             return Poll::Ready(());
         }
         let mut waiting = self.event.waiting.borrow_mut();
-        match self.place.and_then(|place| waiting.get_mut(place)) {
+        match self.waker_index.and_then(|waker_index| waiting.get_mut(waker_index)) {
             Some(waker) => waker.clone_from(context.waker()),
             None => {
                 waiting.push(context.waker().clone());
-                let place = waiting.len() - 1;
+                let waker_index = waiting.len() - 1;
                 drop(waiting);
-                self.place = Some(place);
+                self.waker_index = Some(waker_index);
             }
         }
         Poll::Pending
     }
 }
 
-/// A line in which tasks of a core stand: one at a time has its turn, strictly in the order in which they came.
+/// An async mutex for tasks on one core, acquired in strict FIFO order.
 #[derive(Debug, Default)]
-pub struct Line {
-    busy: Cell<bool>,
-    /// Told when a turn is handed on; whoever is told has it.
-    freed: Notify,
+pub struct FifoMutex {
+    locked: Cell<bool>,
+    /// Transfers the lock to the notified waiter.
+    unlocked: Notify,
 }
 
-/// A turn in a [`Line`], until it is dropped.
+/// Holds a [`FifoMutex`] until dropped.
 #[derive(Debug)]
-#[must_use = "the turn ends when this is dropped"]
-pub struct Turn<'a> {
-    line: &'a Line,
+#[must_use = "the lock is released when the guard is dropped"]
+pub struct FifoMutexGuard<'a> {
+    mutex: &'a FifoMutex,
 }
 
-impl Line {
-    /// Nobody stands in it.
+impl FifoMutex {
+    /// Creates an unlocked mutex.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Somebody has the turn.
-    pub fn is_busy(&self) -> bool {
-        self.busy.get()
+    /// Returns whether the mutex is held.
+    pub fn is_locked(&self) -> bool {
+        self.locked.get()
     }
 
-    /// Waits for one's turn.
-    pub async fn turn(&self) -> Turn<'_> {
-        if self.busy.replace(true) {
-            // The turn is handed on while `busy`, so no newcomer can take it in between.
-            self.freed.notified().await;
+    /// Acquires the mutex.
+    pub async fn lock(&self) -> FifoMutexGuard<'_> {
+        if self.locked.replace(true) {
+            // `locked` stays set during the transfer, so a new caller cannot jump the queue.
+            self.unlocked.notified().await;
         }
-        Turn { line: self }
+        FifoMutexGuard { mutex: self }
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for FifoMutexGuard<'_> {
     fn drop(&mut self) {
-        if !self.line.freed.notify_waiter() {
-            self.line.busy.set(false);
+        if !self.mutex.unlocked.notify_waiter() {
+            self.mutex.locked.set(false);
         }
     }
 }
@@ -250,32 +250,32 @@ mod tests {
     use super::*;
 
     #[derive(Default)]
-    struct Wakes(AtomicUsize);
+    struct WakeCounter(AtomicUsize);
 
-    impl Wake for Wakes {
+    impl Wake for WakeCounter {
         fn wake(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     #[test]
-    fn an_event_wakes_whoever_waits_by_the_waker_that_was_seen_last() {
+    fn event_wakes_each_waiter_through_its_latest_waker() {
         let event = Event::new();
-        let (former, latter) = (Arc::new(Wakes::default()), Arc::new(Wakes::default()));
-        let mut first = pin!(event.happened());
-        let mut second = pin!(event.happened());
+        let (old_waker, new_waker) = (Arc::new(WakeCounter::default()), Arc::new(WakeCounter::default()));
+        let mut first = pin!(event.wait());
+        let mut second = pin!(event.wait());
         assert!(
-            first.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&former)))).is_pending()
+            first.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&old_waker)))).is_pending()
         );
         assert!(
-            second.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&latter)))).is_pending()
+            second.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&new_waker)))).is_pending()
         );
         assert!(
-            first.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&latter)))).is_pending()
+            first.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&new_waker)))).is_pending()
         );
-        event.happen();
-        assert_eq!((former.0.load(Ordering::Relaxed), latter.0.load(Ordering::Relaxed)), (0, 2));
+        event.set();
+        assert_eq!((old_waker.0.load(Ordering::Relaxed), new_waker.0.load(Ordering::Relaxed)), (0, 2));
         assert!(first.poll(&mut Context::from_waker(Waker::noop())).is_ready());
-        assert!(pin!(event.happened()).poll(&mut Context::from_waker(Waker::noop())).is_ready());
+        assert!(pin!(event.wait()).poll(&mut Context::from_waker(Waker::noop())).is_ready());
     }
 }

@@ -1,7 +1,8 @@
-//! What the runtime alone costs: one core answers 72-byte requests with 4120 bytes, another asks at a given depth.
+//! Benchmarks the runtime alone: one core sends 72-byte requests at a given queue depth, and another returns 4120-byte
+//! responses.
 //!
-//! `pingpong [DEPTH] [SECONDS]` prints requests per second and, per core, busy time, system calls and polls per
-//! request. It is the ceiling for reads over NVMe/TCP: the same messages without the protocol.
+//! `pingpong [DEPTH] [SECONDS]` prints requests per second and each core's busy time, system calls and polls per
+//! request. The message sizes match 4 KiB NVMe/TCP reads, so the result is an upper bound for those.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -18,9 +19,9 @@ const PAYLOAD: usize = 4096;
 
 async fn send_all(stream: &Stream, mut gather: Box<Gather>) -> std::io::Result<Box<Gather>> {
     while !gather.is_empty() {
-        let (result, back) = stream.send(gather).await;
+        let (result, returned) = stream.send(gather).await;
         result?;
-        gather = back;
+        gather = returned;
     }
     Ok(gather)
 }
@@ -28,31 +29,31 @@ async fn send_all(stream: &Stream, mut gather: Box<Gather>) -> std::io::Result<B
 async fn serve(stream: Stream) -> std::io::Result<()> {
     stream.set_options(StreamOptions::default())?;
     let mut gather = Box::new(Gather::new());
-    let mut carried = 0;
+    let mut partial_bytes = 0;
     let mut next = stream.receive().await?;
     while let Some(bytes) = next {
-        let have = carried + bytes.len();
-        carried = have % REQUEST;
-        for _ in 0..have / REQUEST {
-            if !gather.has_room(HEADER) {
+        let available = partial_bytes + bytes.len();
+        partial_bytes = available % REQUEST;
+        for _ in 0..available / REQUEST {
+            if !gather.has_capacity(HEADER) {
                 gather = send_all(&stream, gather).await?;
             }
             if let Some(header) = gather.header(HEADER) {
                 header[0] = 7;
             }
-            assert!(gather.zeroes(PAYLOAD), "room was checked");
-            // What a command costs that never waits.
+            assert!(gather.zeroes(PAYLOAD), "capacity was checked");
+            // Include the cost of spawning a command that completes immediately.
             spawn_now(std::future::ready(()));
         }
         drop(bytes);
-        // Both go to the kernel in one call.
-        let (received, sent) = both(stream.receive(), send_all(&stream, gather)).await;
+        // The receive and the send are submitted in one system call.
+        let (received, sent) = join(stream.receive(), send_all(&stream, gather)).await;
         (next, gather) = (received?, sent?);
     }
     Ok(())
 }
 
-async fn both<A: Future, B: Future>(a: A, b: B) -> (A::Output, B::Output) {
+async fn join<A: Future, B: Future>(a: A, b: B) -> (A::Output, B::Output) {
     let (mut a, mut b) = (pin!(a), pin!(b));
     let (mut done_a, mut done_b) = (None, None);
     poll_fn(|context| {
@@ -77,27 +78,27 @@ async fn both<A: Future, B: Future>(a: A, b: B) -> (A::Output, B::Output) {
     .await
 }
 
-async fn ask(address: SocketAddr, depth: usize, time: Duration) -> std::io::Result<u64> {
+async fn run_client(address: SocketAddr, depth: usize, time: Duration) -> std::io::Result<u64> {
     let stream = Stream::connect(&address, StreamOptions::default()).await?;
     let end = ashlar_reactor::clock::read() + time;
     let mut gather = Box::new(Gather::new());
-    let (mut to_send, mut carried, mut answered) = (depth, 0, 0u64);
+    let (mut to_send, mut partial_bytes, mut completed) = (depth, 0, 0u64);
     while ashlar_reactor::now() < end {
         for _ in 0..to_send {
             if let Some(request) = gather.header(REQUEST) {
                 request[0] = 4;
             }
         }
-        let (received, sent) = both(stream.receive(), send_all(&stream, gather)).await;
+        let (received, sent) = join(stream.receive(), send_all(&stream, gather)).await;
         gather = sent?;
         let Some(bytes) = received? else { break };
-        let have = carried + bytes.len();
-        to_send = have / (HEADER + PAYLOAD);
-        carried = have % (HEADER + PAYLOAD);
-        answered += to_send as u64;
+        let available = partial_bytes + bytes.len();
+        to_send = available / (HEADER + PAYLOAD);
+        partial_bytes = available % (HEADER + PAYLOAD);
+        completed += to_send as u64;
     }
     stream.shut_down();
-    Ok(answered)
+    Ok(completed)
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -105,7 +106,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let depth = arguments.next().map_or(Ok(128), |text| text.parse())?;
     let seconds = arguments.next().map_or(Ok(3), |text| text.parse())?;
     let time = Duration::from_secs(seconds);
-    let mut config = CoresConfig::floating(2);
+    let mut config = CoresConfig::unpinned(2);
     config.cpus = vec![Some(0), Some(1)];
     let cores = Cores::start(&config)?;
     let handle = cores.handle();
@@ -116,7 +117,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             let address = listener.local_address();
             ashlar_reactor::spawn(async move {
                 if let Ok(stream) = listener.accept().await {
-                    // The other end closes when time is up.
+                    // An error is expected when the client disconnects at the end of the run.
                     let _ = serve(stream).await;
                 }
             });
@@ -124,18 +125,18 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         })
         .wait()??;
     let before: Vec<_> = handle.ids().map(|core| handle.counters(core)).collect();
-    let answered = handle.run_on(CoreId(1), move || ask(address, depth, time)).wait()??;
-    println!("depth {depth}: {:.0} requests per second", answered as f64 / time.as_secs_f64());
+    let completed = handle.run_on(CoreId(1), move || run_client(address, depth, time)).wait()??;
+    println!("depth {depth}: {:.0} requests per second", completed as f64 / time.as_secs_f64());
     for (core, before) in handle.ids().zip(before) {
         let after = handle.counters(core);
         let idle = (after.sleep_ns - before.sleep_ns) + (after.spin_ns - before.spin_ns);
-        let per = |value: u64| value as f64 / answered as f64;
+        let per_request = |value: u64| value as f64 / completed as f64;
         println!(
             "core {core}: busy {:.0} ns, {:.3} system calls, {:.3} submissions, {:.3} polls per request",
-            per((time.as_nanos() as u64).saturating_sub(idle)),
-            per(after.enters - before.enters),
-            per(after.submissions - before.submissions),
-            per(after.polls - before.polls),
+            per_request((time.as_nanos() as u64).saturating_sub(idle)),
+            per_request(after.enters - before.enters),
+            per_request(after.submissions - before.submissions),
+            per_request(after.polls - before.polls),
         );
     }
     cores.stop(Duration::from_secs(5))?;

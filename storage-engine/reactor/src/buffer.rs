@@ -1,9 +1,8 @@
-//! I/O buffers: aligned memory from one arena per process, divided among the cores, registered with every
-//! ring.
+//! Aligned I/O buffers from one arena that is partitioned among the cores and registered with every ring.
 //!
-//! A buffer may travel to another core, work there with that core's ring, and be dropped there: it goes home
-//! over a lock-free list. Handing one out costs a pop from a vector. When a size is used up, those who wait
-//! are served in the order in which they came.
+//! A buffer can be moved to another core, used with that core's ring, and dropped there; it returns to its owner
+//! through a lock-free queue. Allocation is a `Vec::pop`. When a size class is exhausted, waiters are served in FIFO
+//! order.
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::cell::{Cell, RefCell};
@@ -28,10 +27,10 @@ pub const CLASS_BYTES: [usize; 3] = [4 * 1024, 16 * 1024, 128 * 1024];
 /// Alignment of every buffer: that of the strictest device, and of a page.
 pub const ALIGNMENT: usize = 4096;
 
-/// Class of a buffer from the heap.
+/// Size class that marks a heap-allocated buffer.
 const HEAP: u8 = u8::MAX;
 
-/// How many buffers of each class a core has.
+/// Number of buffers per core in each size class.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BufferCounts {
     /// Buffers of 4 KiB.
@@ -50,24 +49,24 @@ impl Default for BufferCounts {
 }
 
 impl BufferCounts {
-    fn of(self, class: usize) -> u32 {
+    fn for_class(self, class: usize) -> u32 {
         [self.blocks, self.capsules, self.slices][class]
     }
 
-    /// Those of the current core.
+    /// Returns the buffer counts of the current core.
     ///
     /// # Panics
-    /// If the thread is not a data core.
+    /// If called outside a data core.
     pub fn current() -> Self {
         core::with(|core| core.pool.arena.counts)
     }
 
     fn buffers(self) -> usize {
-        (0..CLASS_BYTES.len()).map(|class| self.of(class) as usize).sum()
+        (0..CLASS_BYTES.len()).map(|class| self.for_class(class) as usize).sum()
     }
 
     fn bytes(self) -> usize {
-        (0..CLASS_BYTES.len()).map(|class| self.of(class) as usize * CLASS_BYTES[class]).sum()
+        (0..CLASS_BYTES.len()).map(|class| self.for_class(class) as usize * CLASS_BYTES[class]).sum()
     }
 }
 
@@ -75,44 +74,43 @@ impl BufferCounts {
 pub(crate) struct Arena {
     base: NonNull<u8>,
     counts: BufferCounts,
-    cores: Vec<Home>,
-    /// For each buffer, how many hold it frozen (see `frozen`): one count each for all of its life, so that sharing a
-    /// buffer allocates nothing.
-    holders: Box<[AtomicU32]>,
+    cores: Vec<ReturnQueues>,
+    /// One reference count per buffer, used while it is frozen. Preallocated so that sharing a buffer does not
+    /// allocate.
+    ref_counts: Box<[AtomicU32]>,
 }
 
-/// Where a core's buffers come back to from elsewhere.
-struct Home {
+/// Queues through which other threads return a core's buffers.
+struct ReturnQueues {
     returned: [ArrayQueue<u32>; CLASS_BYTES.len()],
-    /// Somebody on the owning core waits for a buffer.
-    wanted: AtomicBool,
+    /// Set while a task on the owning core is waiting for a buffer.
+    has_waiters: AtomicBool,
     remote: Arc<Remote>,
 }
 
-// SAFETY: `base` is only an address here; the memory is reached through buffers, each of which has its part
-// alone.
+// SAFETY: the arena never dereferences `base`. Memory is accessed through buffers, which own disjoint ranges.
 unsafe impl Send for Arena {}
-// SAFETY: as above; everything else in it is Sync by itself.
+// SAFETY: as above; all other fields are `Sync`.
 unsafe impl Sync for Arena {}
 
 impl Arena {
     pub(crate) fn new(counts: BufferCounts, remotes: &[Arc<Remote>]) -> std::io::Result<Self> {
         let base = sys::map_memory((counts.bytes() * remotes.len()).max(ALIGNMENT))?;
-        let queue = |class| ArrayQueue::new(counts.of(class).max(1) as usize);
+        let queue = |class| ArrayQueue::new(counts.for_class(class).max(1) as usize);
         let cores = remotes
             .iter()
-            .map(|remote| Home {
+            .map(|remote| ReturnQueues {
                 returned: std::array::from_fn(queue),
-                wanted: AtomicBool::new(false),
+                has_waiters: AtomicBool::new(false),
                 remote: Arc::clone(remote),
             })
             .collect();
-        let holders = (0..counts.buffers() * remotes.len()).map(|_| AtomicU32::new(0)).collect();
-        Ok(Self { base, counts, cores, holders })
+        let ref_counts = (0..counts.buffers() * remotes.len()).map(|_| AtomicU32::new(0)).collect();
+        Ok(Self { base, counts, cores, ref_counts })
     }
 
-    /// One part per core, to be registered with every ring; a part's index is its core's number.
-    pub(crate) fn parts(&self) -> Vec<libc::iovec> {
+    /// Returns the memory regions to register with every ring, indexed by owning core.
+    pub(crate) fn regions(&self) -> Vec<libc::iovec> {
         let bytes = self.counts.bytes();
         (0..self.cores.len())
             .map(|core| libc::iovec {
@@ -127,42 +125,42 @@ impl Arena {
     }
 
     fn address(&self, core: CoreId, class: usize, index: u32) -> NonNull<u8> {
-        let before: usize =
-            (0..class).map(|smaller| self.counts.of(smaller) as usize * CLASS_BYTES[smaller]).sum();
-        let offset = core.index() * self.counts.bytes() + before + index as usize * CLASS_BYTES[class];
+        let class_start: usize =
+            (0..class).map(|smaller| self.counts.for_class(smaller) as usize * CLASS_BYTES[smaller]).sum();
+        let offset = core.index() * self.counts.bytes() + class_start + index as usize * CLASS_BYTES[class];
         // SAFETY: `index` is below the class's count, so the offset is within the mapping.
         unsafe { self.base.add(offset) }
     }
 }
 
 impl Arena {
-    /// Number of a buffer among all.
-    fn number(&self, core: CoreId, class: usize, index: u32) -> usize {
-        let before: usize = (0..class).map(|smaller| self.counts.of(smaller) as usize).sum();
-        core.index() * self.counts.buffers() + before + index as usize
+    /// Returns a buffer's index across all cores and size classes.
+    fn global_index(&self, core: CoreId, class: usize, index: u32) -> usize {
+        let class_start: usize = (0..class).map(|smaller| self.counts.for_class(smaller) as usize).sum();
+        core.index() * self.counts.buffers() + class_start + index as usize
     }
 }
 
 impl Drop for Arena {
     fn drop(&mut self) {
-        // SAFETY: every buffer holds the arena (see `Pool` and `Cores::stop`): when it is dropped no buffer
-        // is out, and the rings that had it registered are closed.
+        // SAFETY: the arena is only dropped when no buffer is outstanding (see `Pool` and `Cores::stop`) and the rings
+        // that registered it are closed.
         unsafe { sys::unmap_memory(self.base, (self.counts.bytes() * self.cores.len()).max(ALIGNMENT)) };
     }
 }
 
-/// A core's own view of its buffers.
+/// Per-core buffer allocator.
 pub(crate) struct Pool {
     arena: Arc<Arena>,
     core: CoreId,
     free: RefCell<[Vec<u32>; CLASS_BYTES.len()]>,
-    waiting: RefCell<[VecDeque<Rc<Ticket>>; CLASS_BYTES.len()]>,
+    waiting: RefCell<[VecDeque<Rc<Waiter>>; CLASS_BYTES.len()]>,
     waiters: Cell<usize>,
-    /// The arena's parts are registered, so fixed reads and writes work.
+    /// Whether the arena is registered with the ring, which enables fixed reads and writes.
     registered: Cell<bool>,
 }
 
-struct Ticket {
+struct Waiter {
     buffer: Cell<Option<IoBuf>>,
     waker: RefCell<Waker>,
 }
@@ -170,7 +168,7 @@ struct Ticket {
 impl Pool {
     pub(crate) fn new(arena: Arc<Arena>, core: CoreId) -> Self {
         // Low addresses last, so that they are handed out first and stay in the cache.
-        let free = std::array::from_fn(|class| (0..arena.counts.of(class)).rev().collect());
+        let free = std::array::from_fn(|class| (0..arena.counts.for_class(class)).rev().collect());
         Self {
             arena,
             core,
@@ -193,10 +191,12 @@ impl Pool {
         Some(self.buffer(class, index?))
     }
 
-    fn has_plenty(&self, class: usize) -> bool {
-        let (here, enough) = (self.free.borrow()[class].len(), self.arena.counts.of(class) as usize / 2);
-        // Those that were used elsewhere come back to another place.
-        here > enough || here + self.arena.cores[self.core.index()].returned[class].len() > enough
+    fn is_mostly_free(&self, class: usize) -> bool {
+        let (local_free, threshold) =
+            (self.free.borrow()[class].len(), self.arena.counts.for_class(class) as usize / 2);
+        // Also count buffers that other cores have returned.
+        local_free > threshold
+            || local_free + self.arena.cores[self.core.index()].returned[class].len() > threshold
     }
 
     fn buffer(&self, class: usize, index: u32) -> IoBuf {
@@ -210,69 +210,69 @@ impl Pool {
         }
     }
 
-    fn give_back(&self, class: usize, index: u32) {
+    fn release(&self, class: usize, index: u32) {
         while self.waiters.get() > 0 {
-            let Some(ticket) = self.waiting.borrow_mut()[class].pop_front() else { break };
+            let Some(waiter) = self.waiting.borrow_mut()[class].pop_front() else { break };
             self.waiters.set(self.waiters.get() - 1);
-            // One reference is ours; without a second the waiter has gone.
-            if Rc::strong_count(&ticket) > 1 {
-                ticket.buffer.set(Some(self.buffer(class, index)));
-                ticket.waker.borrow().wake_by_ref();
+            // If we hold the only reference, the wait was canceled.
+            if Rc::strong_count(&waiter) > 1 {
+                waiter.buffer.set(Some(self.buffer(class, index)));
+                waiter.waker.borrow().wake_by_ref();
                 return;
             }
         }
         self.free.borrow_mut()[class].push(index);
     }
 
-    /// Serves those who wait: from what other cores gave back, and from what is free because those in front of them
-    /// have gone. Once per turn.
-    pub(crate) fn serve_waiting(&self) {
+    /// Gives waiters the buffers that other cores returned or canceled waiters left free. Called once per loop
+    /// iteration.
+    pub(crate) fn serve_waiters(&self) {
         if self.waiters.get() == 0 {
             return;
         }
-        let home = &self.arena.cores[self.core.index()];
+        let queues = &self.arena.cores[self.core.index()];
         for class in 0..CLASS_BYTES.len() {
             while !self.waiting.borrow()[class].is_empty() {
-                let index = self.free.borrow_mut()[class].pop().or_else(|| home.returned[class].pop());
+                let index = self.free.borrow_mut()[class].pop().or_else(|| queues.returned[class].pop());
                 let Some(index) = index else { break };
-                self.give_back(class, index);
+                self.release(class, index);
             }
         }
-        home.wanted.store(self.waiters.get() > 0, Ordering::SeqCst);
+        queues.has_waiters.store(self.waiters.get() > 0, Ordering::SeqCst);
     }
 
-    /// Buffers of this core that are still out. Called when all cores have stopped.
+    /// Returns the number of this core's buffers still in use. Called after all cores have stopped.
     pub(crate) fn outstanding(&self) -> usize {
-        let home = &self.arena.cores[self.core.index()];
+        let queues = &self.arena.cores[self.core.index()];
         let free = self.free.borrow();
         (0..CLASS_BYTES.len())
             .map(|class| {
-                self.arena.counts.of(class) as usize - free[class].len() - home.returned[class].len()
+                self.arena.counts.for_class(class) as usize - free[class].len() - queues.returned[class].len()
             })
             .sum()
     }
 }
 
-/// An aligned buffer. Its bytes are initialised, but left over from earlier use.
+/// An aligned buffer. Its bytes are initialized but may contain data from a previous use.
 pub struct IoBuf {
     address: NonNull<u8>,
     len: u32,
-    /// Its number in its class; of one from the heap, how many pages it has.
+    /// Index within the size class, or the page count for a heap buffer.
     index: u32,
     class: u8,
     owner: CoreId,
-    /// The arena outlives its buffers: `Cores::stop` never frees one while a buffer is out.
+    /// The arena outlives its buffers: `Cores::stop` leaks it if any buffer is outstanding.
     arena: *const Arena,
 }
 
-// SAFETY: a buffer has its memory to itself, and going home from another thread uses atomic lists only.
+// SAFETY: a buffer owns its memory exclusively, and releasing it from another thread uses only lock-free queues.
 unsafe impl Send for IoBuf {}
 // SAFETY: a shared reference only reads the bytes.
 unsafe impl Sync for IoBuf {}
 
 impl IoBuf {
-    /// A buffer of at least `len` bytes from the current core's pool, its length set to `len`. `None` if the
-    /// pool has none left, or `len` is above the largest class (128 KiB).
+    /// Takes a buffer of length `len` from the current core's pool. Returns `None` if the pool is exhausted or `len`
+    /// exceeds the largest class (128 KiB).
     pub fn take(len: usize) -> Option<IoBuf> {
         let class = class_for(len)?;
         core::with(|core| {
@@ -283,43 +283,44 @@ impl IoBuf {
         })
     }
 
-    /// As [`IoBuf::take`], but only while more than half of the core's buffers of that size are free: for what can as
-    /// well be done later.
+    /// Like [`IoBuf::take`], but succeeds only while more than half of the size class is free. For work that can be
+    /// deferred.
     pub fn take_spare(len: usize) -> Option<IoBuf> {
         let class = class_for(len)?;
-        let plenty = core::with(|core| core.pool.has_plenty(class));
-        if plenty { IoBuf::take(len) } else { None }
+        let mostly_free = core::with(|core| core.pool.is_mostly_free(class));
+        if mostly_free { IoBuf::take(len) } else { None }
     }
 
-    /// As [`IoBuf::take`], but waits for its turn while there is none. `None` only if `len` is too large.
+    /// Like [`IoBuf::take`], but waits in FIFO order if the pool is exhausted. Returns `None` only if `len` is too
+    /// large.
     pub async fn wait(len: usize) -> Option<IoBuf> {
         let class = class_for(len)?;
-        let nobody_waits = core::with(|core| core.pool.waiting.borrow()[class].is_empty());
-        if nobody_waits && let Some(buffer) = IoBuf::take(len) {
+        let no_waiters = core::with(|core| core.pool.waiting.borrow()[class].is_empty());
+        if no_waiters && let Some(buffer) = IoBuf::take(len) {
             return Some(buffer);
         }
-        let mut ticket: Option<Rc<Ticket>> = None;
-        let mut buffer = std::future::poll_fn(|context| match &ticket {
+        let mut waiter: Option<Rc<Waiter>> = None;
+        let mut buffer = std::future::poll_fn(|context| match &waiter {
             None => {
                 let new =
-                    Rc::new(Ticket { buffer: Cell::new(None), waker: RefCell::new(context.waker().clone()) });
+                    Rc::new(Waiter { buffer: Cell::new(None), waker: RefCell::new(context.waker().clone()) });
                 core::with(|core| {
                     let pool = &core.pool;
                     pool.waiting.borrow_mut()[class].push_back(Rc::clone(&new));
                     pool.waiters.set(pool.waiters.get() + 1);
-                    // Whoever gives a buffer back from elsewhere looks at this after having done so.
-                    pool.arena.cores[pool.core.index()].wanted.store(true, Ordering::SeqCst);
+                    // Other threads check this flag after returning a buffer.
+                    pool.arena.cores[pool.core.index()].has_waiters.store(true, Ordering::SeqCst);
                     fence(Ordering::SeqCst);
-                    pool.serve_waiting();
+                    pool.serve_waiters();
                 });
                 let ready = new.buffer.take();
-                ticket = Some(new);
+                waiter = Some(new);
                 ready.map_or(Poll::Pending, Poll::Ready)
             }
-            Some(ticket) => match ticket.buffer.take() {
+            Some(waiter) => match waiter.buffer.take() {
                 Some(buffer) => Poll::Ready(buffer),
                 None => {
-                    *ticket.waker.borrow_mut() = context.waker().clone();
+                    *waiter.waker.borrow_mut() = context.waker().clone();
                     Poll::Pending
                 }
             },
@@ -329,8 +330,8 @@ impl IoBuf {
         Some(buffer)
     }
 
-    /// A zeroed buffer from the heap, aligned like the others: for any size, on any thread, without
-    /// registration. At most 4 GiB − 4 KiB; the length is rounded up in memory only.
+    /// Allocates a zeroed, aligned, unregistered buffer on the heap. Works on any thread. `len` is capped at just under
+    /// 4 GiB; the capacity is rounded up to whole pages.
     pub fn heap(len: usize) -> IoBuf {
         let len = len.min(u32::MAX as usize - ALIGNMENT);
         let pages = len.div_ceil(ALIGNMENT).max(1) as u32;
@@ -342,7 +343,7 @@ impl IoBuf {
         IoBuf { address, len: len as u32, index: pages, class: HEAP, owner, arena }
     }
 
-    /// Bytes that it can hold.
+    /// Returns the capacity in bytes.
     pub fn capacity(&self) -> usize {
         match CLASS_BYTES.get(self.class as usize) {
             Some(&bytes) => bytes,
@@ -350,7 +351,7 @@ impl IoBuf {
         }
     }
 
-    /// Sets the length, at most to the capacity. Bytes that come to it are left over from earlier use.
+    /// Sets the length, capped at the capacity. Newly exposed bytes may contain data from a previous use.
     pub fn set_len(&mut self, len: usize) {
         self.len = len.min(self.capacity()) as u32;
     }
@@ -359,19 +360,20 @@ impl IoBuf {
         self.address.as_ptr()
     }
 
-    /// The arena's count of those who hold this buffer frozen; `None` for a buffer from the heap. It lives as long as
-    /// the buffer.
-    pub(crate) fn holders(&self) -> Option<NonNull<AtomicU32>> {
+    /// Returns the arena's reference count for this buffer, or `None` for a heap buffer. The pointer is valid for the
+    /// buffer's lifetime.
+    pub(crate) fn ref_count(&self) -> Option<NonNull<AtomicU32>> {
         if self.class == HEAP {
             return None;
         }
         // SAFETY: the arena outlives its buffers.
         let arena = unsafe { &*self.arena };
-        let number = arena.number(self.owner, self.class as usize, self.index);
-        arena.holders.get(number).map(NonNull::from)
+        let global_index = arena.global_index(self.owner, self.class as usize, self.index);
+        arena.ref_counts.get(global_index).map(NonNull::from)
     }
 
-    /// Index of the registered part that the buffer lies in, for fixed reads and writes on the current core.
+    /// Returns the index of the registered region containing the buffer, for fixed reads and writes on the current
+    /// core.
     pub(crate) fn fixed_index(&self) -> Option<u16> {
         if self.class == HEAP {
             return None;
@@ -384,7 +386,7 @@ impl IoBuf {
 }
 
 fn heap_layout(pages: u32) -> Layout {
-    // The alignment is a power of two and there are less than 4 GiB, so a layout always exists.
+    // The layout is always valid: the alignment is a power of two and the size is at most 4 GiB.
     Layout::from_size_align(pages as usize * ALIGNMENT, ALIGNMENT).unwrap_or(Layout::new::<[u8; ALIGNMENT]>())
 }
 
@@ -396,14 +398,14 @@ impl Deref for IoBuf {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the buffer has these initialised bytes to itself.
+        // SAFETY: these bytes are initialized and owned exclusively by the buffer.
         unsafe { slice::from_raw_parts(self.address.as_ptr(), self.len as usize) }
     }
 }
 
 impl DerefMut for IoBuf {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as above, and we are borrowed mutably.
+        // SAFETY: as above, and `self` is borrowed mutably.
         unsafe { slice::from_raw_parts_mut(self.address.as_ptr(), self.len as usize) }
     }
 }
@@ -422,24 +424,24 @@ impl Drop for IoBuf {
             return;
         }
         let class = self.class as usize;
-        let home_is_here = core::try_with(|core| {
-            let here = core.id == self.owner && std::ptr::eq(self.arena, Arc::as_ptr(&core.pool.arena));
-            if here {
-                core.pool.give_back(class, self.index);
+        let released_locally = core::try_with(|core| {
+            let is_owner = core.id == self.owner && std::ptr::eq(self.arena, Arc::as_ptr(&core.pool.arena));
+            if is_owner {
+                core.pool.release(class, self.index);
             }
-            here
+            is_owner
         });
-        if home_is_here == Some(true) {
+        if released_locally == Some(true) {
             return;
         }
         // SAFETY: the arena outlives its buffers.
         let arena = unsafe { &*self.arena };
-        let home = &arena.cores[self.owner.index()];
-        // The queue has room for every buffer of its class.
-        let _ = home.returned[class].push(self.index);
+        let queues = &arena.cores[self.owner.index()];
+        // Cannot fail: the queue has capacity for every buffer of its class.
+        let _ = queues.returned[class].push(self.index);
         fence(Ordering::SeqCst);
-        if home.wanted.load(Ordering::Relaxed) {
-            home.remote.nudge();
+        if queues.has_waiters.load(Ordering::Relaxed) {
+            queues.remote.notify();
         }
     }
 }

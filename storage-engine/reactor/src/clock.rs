@@ -1,8 +1,8 @@
-//! The clock of the data cores: `CLOCK_BOOTTIME`, which goes on while the machine is suspended (PROTOCOL R12).
+//! The data cores' clock: `CLOCK_BOOTTIME`, which keeps running during system suspend (PROTOCOL R12).
 
 pub use ashlar_io::Instant;
 
-/// Reads the clock. On a data core prefer [`crate::now`], which costs nothing.
+/// Reads the clock. On a data core, prefer the cached [`crate::now`].
 pub fn read() -> Instant {
     crate::sys::boottime()
 }
@@ -12,7 +12,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_clock_moves_forward() {
+    fn clock_is_monotonic() {
         let first = read();
         assert!(read() >= first);
         assert!(first.as_ns() > 0);

@@ -1,9 +1,13 @@
-//! A core: one thread, one ring, and the loop that turns between tasks and the kernel.
+//! The event loop of a data core: one thread and one io_uring.
 //!
-//! A turn: run the tasks that are ready; hand all their submissions to the kernel in one call, which also
-//! brings completions; if there are none, look for a while without sleeping, then sleep until the nearest
-//! timer; read the clock; wake whose timers are due, first, so that a task which watches for lateness runs
-//! before input that waited meanwhile (PROTOCOL R9); wake whose operations completed.
+//! Each iteration does the following:
+//!
+//! 1. Polls the ready tasks.
+//! 2. Submits their operations and collects completions in one system call.
+//! 3. If idle, busy-polls briefly, then sleeps until an event or the next timer.
+//! 4. Reads the clock and fires due timers. Timers go first so that stall detection runs before any input that arrived
+//!    during a stall is processed (PROTOCOL R9).
+//! 5. Wakes the tasks whose operations completed.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -21,9 +25,9 @@ use io_uring::{IoUring, opcode, squeue, types};
 use crate::buffer::{Arena, Pool};
 use crate::clock::Instant;
 use crate::limits::{
-    COMPLETION_ENTRIES, FIXED_FILES, LOCK_ATTEMPTS, LOCK_PAUSE, SUBMISSION_ENTRIES, TASKS_PER_TURN,
+    COMPLETION_ENTRIES, FIXED_FILES, LOCK_ATTEMPTS, LOCK_BACKOFF, SUBMISSION_ENTRIES, TASKS_PER_ITERATION,
 };
-use crate::net::provided::{Group, Provided};
+use crate::net::provided::{BufferGroup, ProvidedBuffers};
 use crate::ops::{self, Completion, OpTable};
 use crate::remote::Remote;
 use crate::spin::Spin;
@@ -32,34 +36,37 @@ use crate::task::{CLASS_BYTES, Header, TaskMemory, TaskRef};
 use crate::timer::Timers;
 use crate::{CoreId, Error};
 
-/// User data of completions that concern nobody.
+/// `user_data` of completions that are discarded.
 pub(crate) const IGNORED: u64 = 1 << 63;
-/// User data of the read on the bell.
-const BELL: u64 = IGNORED | 1;
-/// User data of a message from another core's ring: it only wakes.
+/// `user_data` of the read on the wakeup eventfd.
+const EVENT_FD: u64 = IGNORED | 1;
+/// `user_data` of a wakeup message from another core's ring.
 const PEER: u64 = IGNORED | 2;
 
-/// Task memory kept per size class.
+/// Maximum number of task allocations cached per size class.
 const RECYCLED_MAX: usize = 8192;
 
 thread_local! {
     static CURRENT: Cell<*const Core> = const { Cell::new(std::ptr::null()) };
 }
 
-/// Calls `f` with the core that this thread is.
+/// Calls `f` with the current thread's core.
 ///
 /// # Panics
-/// If the thread is not a data core.
+/// If called outside a data core.
 pub(crate) fn with<R>(f: impl FnOnce(&Core) -> R) -> R {
     match try_with(f) {
         Some(result) => result,
-        None => panic!("called outside a data core: this belongs on a thread of ashlar_reactor::Cores"),
+        None => panic!(
+            "called outside a data core: this function must run on a thread started by ashlar_reactor::Cores"
+        ),
     }
 }
 
 pub(crate) fn try_with<R>(f: impl FnOnce(&Core) -> R) -> Option<R> {
     let core = CURRENT.get();
-    // SAFETY: `CURRENT` is set for the time that `Core::run` runs on this very thread, and holds its `self`.
+    // SAFETY: `CURRENT` is null or points to the core running on this thread; it is cleared before that core is moved
+    // or dropped.
     unsafe { core.as_ref() }.map(f)
 }
 
@@ -70,29 +77,29 @@ pub(crate) struct Core {
     pub(crate) ops: RefCell<OpTable>,
     pub(crate) timers: RefCell<Timers>,
     pub(crate) pool: Pool,
-    /// Receive buffers, by their groups.
-    pub(crate) provided: Provided,
-    pub(crate) prompt: Provided,
+    /// Provided receive buffers, one field per buffer group.
+    pub(crate) retained_buffers: ProvidedBuffers,
+    pub(crate) transient_buffers: ProvidedBuffers,
     pub(crate) fixed_files: RefCell<Vec<u32>>,
-    /// Told in every turn once a stop was asked for.
+    /// Notified on every iteration once shutdown has been requested.
     pub(crate) stop: Rc<Notify>,
     run_queue: RefCell<VecDeque<TaskRef>>,
-    /// Tasks that go on behind what the next look at the ring brings.
-    next_turn: RefCell<VecDeque<Waker>>,
-    /// Every task that has not ended.
+    /// Tasks to wake after the next batch of completions.
+    next_iteration: RefCell<VecDeque<Waker>>,
+    /// All unfinished tasks.
     tasks: RefCell<Vec<Option<TaskRef>>>,
     vacant: RefCell<Vec<u32>>,
     recycled: RefCell<[Vec<TaskMemory>; CLASS_BYTES.len()]>,
     now: Cell<Instant>,
-    urgent: Cell<bool>,
-    bell_value: Box<Cell<u64>>,
-    bell_armed: Cell<bool>,
-    counts: Counts,
+    wake_to_front: Cell<bool>,
+    event_fd_value: Box<Cell<u64>>,
+    event_fd_armed: Cell<bool>,
+    counts: LocalCounters,
 }
 
 #[derive(Default)]
-struct Counts {
-    turns: Cell<u64>,
+struct LocalCounters {
+    iterations: Cell<u64>,
     enters: Cell<u64>,
     submissions: Cell<u64>,
     completions: Cell<u64>,
@@ -102,15 +109,15 @@ struct Counts {
     live: Cell<usize>,
 }
 
-fn add(cell: &Cell<u64>, more: u64) {
-    cell.set(cell.get() + more);
+fn add(cell: &Cell<u64>, amount: u64) {
+    cell.set(cell.get() + amount);
 }
 
-/// Does at start what takes locked memory ([`LOCK_ATTEMPTS`]).
-fn locking<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+/// Runs a setup step that locks memory, trying up to [`LOCK_ATTEMPTS`] times while it fails with `ENOMEM`.
+fn retry_on_enomem<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     for _ in 1..LOCK_ATTEMPTS {
         match attempt() {
-            Err(error) if error.kind() == io::ErrorKind::OutOfMemory => std::thread::sleep(LOCK_PAUSE),
+            Err(error) if error.kind() == io::ErrorKind::OutOfMemory => std::thread::sleep(LOCK_BACKOFF),
             other => return other,
         }
     }
@@ -127,17 +134,18 @@ impl Core {
                 .setup_cqsize(COMPLETION_ENTRIES)
                 .build(SUBMISSION_ENTRIES)
         };
-        let ring = locking(build).map_err(|source| Error::Ring { core: id, source })?;
+        let ring = retry_on_enomem(build).map_err(|source| Error::Ring { core: id, source })?;
         let pool = Pool::new(Arc::clone(&arena), id);
-        // Without CAP_IPC_LOCK the limit on locked memory may forbid it. Then I/O works through unregistered
-        // buffers, a little slower.
+        // Without CAP_IPC_LOCK, registration may exceed RLIMIT_MEMLOCK. I/O then uses unregistered buffers, which is
+        // slightly slower.
         if arena.bytes_per_core() > 0 {
-            // SAFETY: the parts stay mapped until the arena is dropped, which is after the ring is closed.
-            match unsafe { ring.submitter().register_buffers(&arena.parts()) } {
+            // SAFETY: the regions stay mapped until the arena is dropped, which is after the ring is closed.
+            match unsafe { ring.submitter().register_buffers(&arena.regions()) } {
                 Ok(()) => pool.set_registered(),
                 Err(error) => {
-                    tracing::warn!(core = %id, %error, "I/O buffers are not registered with the ring; \
-                                             raise the limit on locked memory (LimitMEMLOCK)")
+                    tracing::warn!(core = %id, %error,
+                        "failed to register I/O buffers with io_uring; raise the locked-memory limit \
+                         (LimitMEMLOCK)")
                 }
             }
         }
@@ -146,14 +154,15 @@ impl Core {
             Err(_) => Vec::new(),
         };
         remote.ring_fd.store(std::os::fd::AsRawFd::as_raw_fd(&ring), Ordering::Release);
-        let provided = |group| {
-            locking(|| Provided::register(&ring, group)).map_err(|source| Error::Start {
+        let register_group = |group| {
+            retry_on_enomem(|| ProvidedBuffers::register(&ring, group)).map_err(|source| Error::Start {
                 core: id,
-                what: "register receive buffers",
+                operation: "register receive buffers",
                 source,
             })
         };
-        let (provided, prompt) = (provided(Group::Kept)?, provided(Group::Prompt)?);
+        let (retained_buffers, transient_buffers) =
+            (register_group(BufferGroup::Retained)?, register_group(BufferGroup::Transient)?);
         Ok(Self {
             id,
             remote,
@@ -161,20 +170,20 @@ impl Core {
             ops: RefCell::new(OpTable::new()),
             timers: RefCell::default(),
             pool,
-            provided,
-            prompt,
+            retained_buffers,
+            transient_buffers,
             fixed_files: RefCell::new(fixed_files),
             stop: Rc::default(),
             run_queue: RefCell::new(VecDeque::with_capacity(4096)),
-            next_turn: RefCell::default(),
+            next_iteration: RefCell::default(),
             tasks: RefCell::default(),
             vacant: RefCell::default(),
             recycled: RefCell::default(),
             now: Cell::new(crate::clock::read()),
-            urgent: Cell::new(false),
-            bell_value: Box::new(Cell::new(0)),
-            bell_armed: Cell::new(false),
-            counts: Counts::default(),
+            wake_to_front: Cell::new(false),
+            event_fd_value: Box::new(Cell::new(0)),
+            event_fd_armed: Cell::new(false),
+            counts: LocalCounters::default(),
         })
     }
 
@@ -182,23 +191,23 @@ impl Core {
         self.now.get()
     }
 
-    pub(crate) fn ring_operation<R>(&self, f: impl FnOnce(&IoUring) -> R) -> R {
+    pub(crate) fn with_ring<R>(&self, f: impl FnOnce(&IoUring) -> R) -> R {
         f(&self.ring.borrow())
     }
 
-    /// Puts an entry into the submission queue; it goes to the kernel with this turn's others.
+    /// Queues an entry for submission with the rest of this iteration's batch.
     ///
     /// # Safety
-    /// What the entry names must stay valid until its completion.
+    /// All memory and descriptors that the entry references must stay valid until it completes.
     pub(crate) unsafe fn push(&self, entry: squeue::Entry) {
         let mut ring = self.ring.borrow_mut();
         add(&self.counts.submissions, 1);
         // SAFETY: by this function's contract.
         while unsafe { ring.submission().push(&entry) }.is_err() {
             add(&self.counts.enters, 1);
-            // A full queue is emptied by the call; EBUSY, EAGAIN and EINTR pass.
+            // Submitting drains the full queue. EBUSY, EAGAIN and EINTR are transient.
             if let Err(error) = ring.submit() {
-                assert!(passing(&error), "core {}: the kernel takes no submissions: {error}", self.id);
+                assert!(is_transient(&error), "core {}: io_uring submission failed: {error}", self.id);
             }
         }
     }
@@ -215,35 +224,35 @@ impl Core {
             }
         };
         task.set_slot(slot);
-        tasks[slot as usize] = Some(task.another());
+        tasks[slot as usize] = Some(task.clone_ref());
         self.counts.live.set(self.counts.live.get() + 1);
     }
 
     fn remove(&self, task: &TaskRef) {
         let slot = task.slot();
-        let ended = self.tasks.borrow_mut().get_mut(slot as usize).and_then(Option::take);
-        if ended.is_some() {
+        let finished = self.tasks.borrow_mut().get_mut(slot as usize).and_then(Option::take);
+        if finished.is_some() {
             self.vacant.borrow_mut().push(slot);
             self.counts.live.set(self.counts.live.get() - 1);
         }
     }
 
-    fn make(&self, future: impl Future<Output = ()> + 'static) -> TaskRef {
+    fn new_task(&self, future: impl Future<Output = ()> + 'static) -> TaskRef {
         TaskRef::new(future, &self.remote, |class| {
             self.recycled.borrow_mut().get_mut(class as usize).and_then(Vec::pop)
         })
     }
 
     pub(crate) fn spawn(&self, future: impl Future<Output = ()> + 'static) {
-        let task = self.make(future);
+        let task = self.new_task(future);
         self.insert(&task);
         task.mark_queued();
         self.run_queue.borrow_mut().push_back(task);
     }
 
-    /// Polls the future at once; only if it is not done then does it become a task like others.
+    /// Polls the future immediately and registers it as a task only if it is pending.
     pub(crate) fn spawn_now(&self, future: impl Future<Output = ()> + 'static) {
-        let task = self.make(future);
+        let task = self.new_task(future);
         add(&self.counts.polls, 1);
         if !task.poll() {
             self.insert(&task);
@@ -251,7 +260,7 @@ impl Core {
     }
 
     fn run_tasks(&self) {
-        for _ in 0..TASKS_PER_TURN {
+        for _ in 0..TASKS_PER_ITERATION {
             let Some(task) = self.run_queue.borrow_mut().pop_front() else { return };
             add(&self.counts.polls, 1);
             if task.poll() {
@@ -260,9 +269,9 @@ impl Core {
         }
     }
 
-    /// Takes in what other threads left: tasks that they woke, closures to run.
-    fn take_remote(&self) {
-        self.remote.heed_nudge();
+    /// Processes wakeups and closures queued by other threads.
+    fn drain_remote(&self) {
+        self.remote.clear_notification();
         let mut woken = self.remote.take_woken();
         while let Some(task) = NonNull::new(woken) {
             woken = Header::next(task);
@@ -270,63 +279,65 @@ impl Core {
             self.run_queue.borrow_mut().push_back(unsafe { TaskRef::from_raw(task) });
         }
         while let Some(closure) = self.remote.pop_closure() {
-            // What control threads told all cores may be known where this comes from.
-            self.follow_orders();
+            // Run control closures first: the sending core may already have applied an update that was broadcast to all
+            // cores.
+            self.run_control_closures();
             closure();
         }
-        self.follow_orders();
-        self.pool.serve_waiting();
+        self.run_control_closures();
+        self.pool.serve_waiters();
         if self.remote.stopping.load(Ordering::Acquire) {
             self.stop.notify_all();
         }
     }
 
-    fn follow_orders(&self) {
-        while let Some(order) = self.remote.pop_order() {
-            order();
+    fn run_control_closures(&self) {
+        while let Some(closure) = self.remote.pop_control_closure() {
+            closure();
         }
     }
 
     // ---- the loop ----
 
-    /// Runs until a stop was asked for and no task is left, or `deadline` after the request has passed.
+    /// Runs until shutdown is requested and either all tasks have finished or the deadline returned by `drain` has
+    /// passed.
     pub(crate) fn run(&self, spin: &mut Spin, drain: impl Fn() -> Option<Instant>) {
         CURRENT.set(std::ptr::from_ref(self));
         loop {
             self.run_tasks();
-            self.take_remote();
+            self.drain_remote();
             if self.remote.stopping.load(Ordering::Acquire) {
                 let none_left = self.counts.live.get() == 0;
                 if none_left || drain().is_some_and(|deadline| self.now() >= deadline) {
                     break;
                 }
             }
-            let idle = self.run_queue.borrow().is_empty() && self.next_turn.borrow().is_empty();
+            let idle = self.run_queue.borrow().is_empty() && self.next_iteration.borrow().is_empty();
             self.enter(idle, spin, drain().filter(|_| self.remote.stopping.load(Ordering::Relaxed)));
             self.read_clock();
             self.fire_timers();
             self.reap();
-            self.wake_next_turn();
-            self.publish();
+            self.wake_next_iteration();
+            self.publish_counters();
         }
     }
 
-    /// Drops what is left and waits for the kernel to give back all operations. Returns how many tasks were
-    /// dropped, and how many operations and buffers never came back.
-    pub(crate) fn wind_up(&self, wait: Duration) -> (usize, usize) {
+    /// Drops the remaining tasks and waits up to `wait` for in-flight operations. Returns the number of tasks dropped
+    /// and the number of operations still in flight.
+    pub(crate) fn shut_down(&self, wait: Duration) -> (usize, usize) {
         let dropped = self.counts.live.get();
-        // Dropping a task can wake others or start new ones, so look until none is left.
+        // Dropping a task can wake or spawn others, so repeat until none is left.
         loop {
             let task = self.tasks.borrow_mut().iter_mut().find_map(Option::take);
             let Some(task) = task else { break };
             task.discard_future();
         }
         self.run_queue.borrow_mut().clear();
-        self.next_turn.borrow_mut().clear();
-        self.remote.refuse_closures();
-        self.cancel_bell();
-        // Other cores' wake-ups may be among what was not handed over yet.
-        self.kernel(0, None);
+        self.next_iteration.borrow_mut().clear();
+        self.remote.close_inboxes();
+        self.cancel_event_fd();
+        // Flush pending submissions, which may include wakeups for other cores.
+        self.enter_kernel(0, None);
         let deadline = crate::clock::read() + wait;
         while self.ops.borrow().live() > 0 && self.now() < deadline {
             self.sleep_in_kernel(Some(deadline));
@@ -339,15 +350,15 @@ impl Core {
         (dropped, self.ops.borrow().live())
     }
 
-    pub(crate) fn leave_thread(&self) {
+    pub(crate) fn clear_current(&self) {
         CURRENT.set(std::ptr::null());
     }
 
-    /// Hands over submissions and gets completions; sleeps only when `idle` and nothing comes.
+    /// Submits queued entries and collects completions. Sleeps only if `idle` and busy-polling finds no work.
     fn enter(&self, idle: bool, spin: &mut Spin, drain_deadline: Option<Instant>) {
-        self.arm_bell();
-        if self.wants_enter() {
-            self.kernel(0, None);
+        self.arm_event_fd();
+        if self.needs_enter() {
+            self.enter_kernel(0, None);
         }
         if !idle || self.has_completions() {
             return;
@@ -358,13 +369,13 @@ impl Core {
             (a, b) => a.or(b),
         };
         let before = crate::clock::read();
-        let found = spin.look(before, deadline, || {
-            self.wants_enter() || self.has_completions() || self.remote.has_work()
+        let found = spin.poll(before, deadline, || {
+            self.needs_enter() || self.has_completions() || self.remote.has_work()
         });
         let after = crate::clock::read();
         add(&self.counts.spin_ns, (after - before).as_nanos() as u64);
-        if self.wants_enter() {
-            self.kernel(0, None);
+        if self.needs_enter() {
+            self.enter_kernel(0, None);
         }
         if found || self.has_completions() {
             return;
@@ -376,19 +387,19 @@ impl Core {
             return;
         }
         self.sleep_in_kernel(deadline);
-        self.remote.awake();
+        self.remote.mark_awake();
         let slept = crate::clock::read() - after;
-        spin.slept(slept);
+        spin.record_sleep(slept);
         add(&self.counts.sleep_ns, slept.as_nanos() as u64);
     }
 
     fn sleep_in_kernel(&self, deadline: Option<Instant>) {
         let limit =
             deadline.map(|deadline| deadline.since(crate::clock::read()).max(Duration::from_nanos(1)));
-        self.kernel(1, limit);
+        self.enter_kernel(1, limit);
     }
 
-    fn wants_enter(&self) -> bool {
+    fn needs_enter(&self) -> bool {
         let mut ring = self.ring.borrow_mut();
         let queue = ring.submission();
         !queue.is_empty() || queue.taskrun() || queue.cq_overflow()
@@ -398,23 +409,25 @@ impl Core {
         !self.ring.borrow_mut().completion().is_empty()
     }
 
-    fn kernel(&self, want: usize, limit: Option<Duration>) {
+    fn enter_kernel(&self, min_complete: usize, limit: Option<Duration>) {
         add(&self.counts.enters, 1);
         let mut ring = self.ring.borrow_mut();
         let result = match limit {
             Some(limit) => {
                 let time = types::Timespec::from(limit);
-                ring.submitter().submit_with_args(want, &types::SubmitArgs::new().timespec(&time))
+                ring.submitter().submit_with_args(min_complete, &types::SubmitArgs::new().timespec(&time))
             }
             None => {
                 let queued = ring.submission().len() as u32;
                 const GETEVENTS: u32 = 1;
-                // SAFETY: without an argument the kernel reads no memory of ours beyond the ring.
-                unsafe { ring.submitter().enter::<libc::sigset_t>(queued, want as u32, GETEVENTS, None) }
+                // SAFETY: no argument is passed, so the call itself accesses only the ring.
+                unsafe {
+                    ring.submitter().enter::<libc::sigset_t>(queued, min_complete as u32, GETEVENTS, None)
+                }
             }
         };
         if let Err(error) = result {
-            assert!(passing(&error), "core {}: io_uring_enter: {error}", self.id);
+            assert!(is_transient(&error), "core {}: io_uring_enter: {error}", self.id);
         }
     }
 
@@ -427,24 +440,24 @@ impl Core {
         while let Some(waker) = self.timers.borrow_mut().pop_due(self.now()) {
             due.push(waker);
         }
-        self.urgent.set(true);
+        self.wake_to_front.set(true);
         // Each goes to the front of the queue: the last one woken runs first.
         for waker in due.into_iter().rev() {
             waker.wake();
         }
-        self.urgent.set(false);
+        self.wake_to_front.set(false);
     }
 
-    /// Wakes a task behind those that the next look at the ring makes ready.
-    pub(crate) fn on_next_turn(&self, waker: Waker) {
-        self.next_turn.borrow_mut().push_back(waker);
+    /// Schedules `waker` to be woken after the next batch of completions.
+    pub(crate) fn on_next_iteration(&self, waker: Waker) {
+        self.next_iteration.borrow_mut().push_back(waker);
     }
 
-    fn wake_next_turn(&self) {
-        let waiting = self.next_turn.borrow().len();
+    fn wake_next_iteration(&self) {
+        let waiting = self.next_iteration.borrow().len();
         for _ in 0..waiting {
-            // Not borrowed while waking.
-            let waker = self.next_turn.borrow_mut().pop_front();
+            // Release the borrow before waking.
+            let waker = self.next_iteration.borrow_mut().pop_front();
             if let Some(waker) = waker {
                 waker.wake();
             }
@@ -458,7 +471,7 @@ impl Core {
             add(&self.counts.completions, 1);
             match entry.user_data() {
                 IGNORED | PEER => {}
-                BELL => self.bell_armed.set(false),
+                EVENT_FD => self.event_fd_armed.set(false),
                 operation => {
                     let completion = Completion { result: entry.result(), flags: entry.flags() };
                     ops::deliver(self, operation, completion);
@@ -467,28 +480,27 @@ impl Core {
         }
     }
 
-    fn arm_bell(&self) {
-        if self.bell_armed.replace(true) {
+    fn arm_event_fd(&self) {
+        if self.event_fd_armed.replace(true) {
             return;
         }
-        let fd = types::Fd(self.remote.bell_fd());
-        let entry = opcode::Read::new(fd, self.bell_value.as_ptr().cast(), 8).build().user_data(BELL);
-        // SAFETY: the value lives in a box and the descriptor in the Remote, both until after the ring is
-        // closed.
+        let fd = types::Fd(self.remote.raw_event_fd());
+        let entry = opcode::Read::new(fd, self.event_fd_value.as_ptr().cast(), 8).build().user_data(EVENT_FD);
+        // SAFETY: the boxed value and the descriptor in `Remote` both outlive the ring.
         unsafe { self.push(entry) };
     }
 
-    fn cancel_bell(&self) {
-        if self.bell_armed.get() {
-            // SAFETY: a cancellation names no memory.
-            unsafe { self.push(opcode::AsyncCancel::new(BELL).build().user_data(IGNORED)) };
+    fn cancel_event_fd(&self) {
+        if self.event_fd_armed.get() {
+            // SAFETY: a cancellation references no memory.
+            unsafe { self.push(opcode::AsyncCancel::new(EVENT_FD).build().user_data(IGNORED)) };
         }
     }
 
-    fn publish(&self) {
-        add(&self.counts.turns, 1);
+    fn publish_counters(&self) {
+        add(&self.counts.iterations, 1);
         let (counts, shared) = (&self.counts, &self.remote.counters);
-        shared.turns.store(counts.turns.get(), Ordering::Relaxed);
+        shared.iterations.store(counts.iterations.get(), Ordering::Relaxed);
         shared.enters.store(counts.enters.get(), Ordering::Relaxed);
         shared.submissions.store(counts.submissions.get(), Ordering::Relaxed);
         shared.completions.store(counts.completions.get(), Ordering::Relaxed);
@@ -499,11 +511,11 @@ impl Core {
     }
 }
 
-fn passing(error: &io::Error) -> bool {
+fn is_transient(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EINTR | libc::EAGAIN | libc::EBUSY | libc::ETIME))
 }
 
-/// Queues a woken task if this thread is its core; gives it back otherwise.
+/// Queues a woken task if the current thread is its core; otherwise returns it as `Err`.
 pub(crate) fn enqueue_local(remote: *const Remote, task: TaskRef) -> Result<(), TaskRef> {
     let mut task = Some(task);
     try_with(|core| {
@@ -511,33 +523,32 @@ pub(crate) fn enqueue_local(remote: *const Remote, task: TaskRef) -> Result<(), 
             && let Some(task) = task.take()
         {
             let mut queue = core.run_queue.borrow_mut();
-            if core.urgent.get() { queue.push_front(task) } else { queue.push_back(task) }
+            if core.wake_to_front.get() { queue.push_front(task) } else { queue.push_back(task) }
         }
     });
     task.map_or(Ok(()), Err)
 }
 
-/// Keeps an ended task's memory if this thread is its core and has room; frees it otherwise.
+/// Caches a finished task's memory if the current thread is its core and the cache is not full; otherwise frees it.
 pub(crate) fn recycle(remote: *const Remote, memory: TaskMemory) {
     let mut memory = Some(memory);
     try_with(|core| {
         if std::ptr::eq(Arc::as_ptr(&core.remote), remote) {
-            // Borrowed already only while the kept memory itself is being dropped, when nothing is to be
-            // kept.
+            // The borrow fails only while the cache is being cleared, in which case the memory should be freed anyway.
             if let (Ok(mut recycled), Some(memory)) = (core.recycled.try_borrow_mut(), memory.take())
-                && let Some(kept) = recycled.get_mut(memory.class() as usize)
-                && kept.len() < RECYCLED_MAX
+                && let Some(cache) = recycled.get_mut(memory.class() as usize)
+                && cache.len() < RECYCLED_MAX
             {
-                kept.push(memory);
+                cache.push(memory);
             }
         }
     });
 }
 
-/// Wakes another core through the current core's ring. False if this thread is no core.
-pub(crate) fn ring_peer(fd: i32) -> bool {
+/// Wakes another core through the current core's ring. Returns false outside a data core.
+pub(crate) fn wake_peer(fd: i32) -> bool {
     let entry = opcode::MsgRingData::new(types::Fd(fd), 0, PEER, None).build().user_data(IGNORED);
-    // SAFETY: a message names no memory; if the peer has gone the kernel says so and nobody needs it.
+    // SAFETY: the message references no memory. If the peer has stopped, the operation fails and the error is ignored.
     try_with(|core| unsafe { core.push(entry) }).is_some()
 }
 
@@ -546,9 +557,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_that_others_lock_for_a_moment_is_waited_for() {
-        let (mut busy, mut refused) = (2, 0);
-        let locked = locking(|| match busy {
+    fn memory_locking_is_retried_only_on_enomem() {
+        let (mut busy, mut attempts) = (2, 0);
+        let locked = retry_on_enomem(|| match busy {
             0 => Ok(()),
             _ => {
                 busy -= 1;
@@ -556,10 +567,10 @@ mod tests {
             }
         });
         assert!(locked.is_ok());
-        let other = locking(|| {
-            refused += 1;
+        let other = retry_on_enomem(|| {
+            attempts += 1;
             Err::<(), _>(io::ErrorKind::PermissionDenied.into())
         });
-        assert!(other.is_err() && refused == 1, "time changes nothing about it");
+        assert!(other.is_err() && attempts == 1, "other errors must not be retried");
     }
 }

@@ -1,4 +1,4 @@
-//! Starting, reaching and stopping the data cores.
+//! Starting and stopping the data cores, and running functions on them.
 
 use std::fmt;
 use std::future::Future;
@@ -21,20 +21,20 @@ use crate::spin::Spin;
 use crate::stages::Stages;
 use crate::{CoreId, Error, sys};
 
-/// How the data cores are set up.
+/// Configuration of the data cores.
 #[derive(Debug, Clone)]
 pub struct CoresConfig {
-    /// One entry per data core: the CPU that its thread is pinned to, or `None` to let it float.
+    /// One entry per data core: the CPU to pin its thread to, or `None` to leave it unpinned.
     pub cpus: Vec<Option<usize>>,
     /// Buffers per core.
     pub buffers: BufferCounts,
-    /// Longest time that a core polls before it sleeps, at most [`SPIN_MAX`]; zero to sleep at once.
+    /// Maximum busy-poll time before sleeping, capped at [`SPIN_MAX`]. Zero disables busy-polling.
     pub spin: Duration,
 }
 
 impl CoresConfig {
-    /// `count` cores that are not pinned.
-    pub fn floating(count: usize) -> Self {
+    /// Returns a configuration for `count` unpinned cores.
+    pub fn unpinned(count: usize) -> Self {
         Self { cpus: vec![None; count], buffers: BufferCounts::default(), spin: SPIN_MAX }
     }
 }
@@ -43,11 +43,11 @@ impl CoresConfig {
 #[derive(Debug)]
 pub struct Cores {
     handle: CoresHandle,
-    threads: Vec<thread::JoinHandle<Option<Ended>>>,
+    threads: Vec<thread::JoinHandle<Option<StoppedCore>>>,
     drain_until: Arc<AtomicU64>,
 }
 
-/// Reaches the cores from any thread.
+/// A handle to the data cores that can be used from any thread.
 #[derive(Clone)]
 pub struct CoresHandle {
     remotes: Arc<[Arc<Remote>]>,
@@ -59,51 +59,51 @@ impl fmt::Debug for CoresHandle {
     }
 }
 
-/// What a core thread leaves behind.
-struct Ended {
+/// A stopped core, with counts of the tasks it dropped and the operations still in flight.
+struct StoppedCore {
     core: Core,
     tasks: usize,
     operations: usize,
 }
 
-// SAFETY: the core comes back after its loop ended and left its thread; its tasks and operations are gone,
-// and with the thread ended nothing of it is used from two threads. Only counts are read and fields dropped.
-unsafe impl Send for Ended {}
+// SAFETY: the core is sent only after its loop has exited and its tasks are dropped, so it is never used by two
+// threads. The receiver only reads counts and drops it.
+unsafe impl Send for StoppedCore {}
 
-/// What a core has done so far.
+/// Activity counters of one core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CoreCounters {
-    /// Turns of the loop.
-    pub turns: u64,
-    /// System calls into the ring.
+    /// Event loop iterations.
+    pub iterations: u64,
+    /// `io_uring_enter` system calls.
     pub enters: u64,
     /// Operations submitted.
     pub submissions: u64,
-    /// Completions taken.
+    /// Completions processed.
     pub completions: u64,
-    /// Times that a task was polled.
+    /// Task polls.
     pub polls: u64,
-    /// Nanoseconds spent looking for work before sleeping.
+    /// Nanoseconds spent busy-polling.
     pub spin_ns: u64,
-    /// Nanoseconds asleep in the kernel. Busy time is what remains of the clock.
+    /// Nanoseconds asleep in the kernel. Busy time is elapsed time minus `spin_ns` and `sleep_ns`.
     pub sleep_ns: u64,
-    /// Tasks alive at present.
+    /// Current number of tasks.
     pub tasks: u64,
 }
 
 impl Cores {
-    /// Starts one thread per configured core. Returns when all of them run, or none does.
+    /// Starts one thread per configured core and waits until all are running. On failure, no core is left running.
     pub fn start(config: &CoresConfig) -> Result<Self, Error> {
-        let (mut cores, starts) = Self::prepare(config)?;
-        let count = starts.len();
+        let (mut cores, launchers) = Self::prepare(config)?;
+        let count = launchers.len();
         let (started, outcomes) = mpsc::channel();
-        for start in starts {
-            let id = start.remote.id;
+        for launcher in launchers {
+            let id = launcher.remote.id;
             let started = started.clone();
             let thread = thread::Builder::new()
                 .name(format!("core-{}", id.0))
-                .spawn(move || start.run(&started))
-                .map_err(|source| Error::Start { core: id, what: "start its thread", source })?;
+                .spawn(move || launcher.run(&started))
+                .map_err(|source| Error::Start { core: id, operation: "spawn thread", source })?;
             cores.threads.push(thread);
         }
         drop(started);
@@ -113,47 +113,47 @@ impl Cores {
         Ok(cores)
     }
 
-    /// Runs an async function on a core that is the calling thread, and stops the core when it has ended, as
-    /// [`Cores::stop`] does. Without other threads a run can be followed by tools that look at each instruction.
+    /// Runs an async function using the calling thread as the only core, then stops the core like [`Cores::stop`].
+    /// Useful for instruction-level profiling, because no other thread is involved.
     ///
     /// # Panics
-    /// If not exactly one core is configured.
+    /// Unless exactly one core is configured.
     pub fn run_here<T, F, Fut>(config: &CoresConfig, drain: Duration, function: F) -> Result<T, Error>
     where
         T: Send + 'static,
         F: FnOnce() -> Fut + Send + 'static,
         Fut: Future<Output = T> + 'static,
     {
-        assert_eq!(config.cpus.len(), 1, "a thread is one core");
-        let (cores, starts) = Self::prepare(config)?;
+        assert_eq!(config.cpus.len(), 1, "run_here requires exactly one core");
+        let (cores, launchers) = Self::prepare(config)?;
         let (handle, drain_until) = (cores.handle(), Arc::clone(&cores.drain_until));
-        let answer = cores.handle.run_on(CoreId(0), move || async move {
+        let reply = cores.handle.run_on(CoreId(0), move || async move {
             let value = function().await;
-            handle.ask_to_stop(&drain_until, drain);
+            handle.request_stop(&drain_until, drain);
             value
         });
         let (started, outcomes) = mpsc::channel();
-        let ended = starts.into_iter().filter_map(|start| start.run(&started)).collect();
+        let stopped_cores = launchers.into_iter().filter_map(|launcher| launcher.run(&started)).collect();
         drop(started);
         outcomes.iter().collect::<Result<(), Error>>()?;
-        Self::leftovers(ended)?;
-        answer.wait()
+        Self::check_leaks(stopped_cores)?;
+        reply.wait()
     }
 
-    /// Everything that cores need before their threads run.
-    fn prepare(config: &CoresConfig) -> Result<(Self, Vec<Start>), Error> {
+    /// Allocates the state that the cores need before their threads start.
+    fn prepare(config: &CoresConfig) -> Result<(Self, Vec<CoreLauncher>), Error> {
         if config.cpus.is_empty() {
             return Err(Error::NoCores);
         }
         let mut remotes = Vec::with_capacity(config.cpus.len());
         for index in 0..config.cpus.len() {
             let id = CoreId(index as u16);
-            let bell = sys::event_fd().map_err(|source| Error::Start {
+            let event_fd = sys::event_fd().map_err(|source| Error::Start {
                 core: id,
-                what: "make an eventfd",
+                operation: "create eventfd",
                 source,
             })?;
-            remotes.push(Arc::new(Remote::new(id, bell)));
+            remotes.push(Arc::new(Remote::new(id, event_fd)));
         }
         let arena = Arena::new(config.buffers, &remotes).map_err(|source| Error::Arena {
             bytes: remotes.len() * config.buffers.blocks as usize * 4096,
@@ -162,7 +162,7 @@ impl Cores {
         let arena = Arc::new(arena);
         let drain_until = Arc::new(AtomicU64::new(u64::MAX));
         let handle = CoresHandle { remotes: remotes.into() };
-        let starts = handle.remotes.iter().zip(&config.cpus).map(|(remote, cpu)| Start {
+        let launchers = handle.remotes.iter().zip(&config.cpus).map(|(remote, cpu)| CoreLauncher {
             remote: Arc::clone(remote),
             arena: Arc::clone(&arena),
             cpu: *cpu,
@@ -170,40 +170,41 @@ impl Cores {
             drain_until: Arc::clone(&drain_until),
             peers: handle.clone(),
         });
-        let starts = starts.collect();
-        Ok((Cores { handle, threads: Vec::new(), drain_until }, starts))
+        let launchers = launchers.collect();
+        Ok((Cores { handle, threads: Vec::new(), drain_until }, launchers))
     }
 
-    /// Reaches the cores from any thread.
+    /// Returns a handle that can be used from any thread.
     pub fn handle(&self) -> CoresHandle {
         self.handle.clone()
     }
 
-    /// Asks all cores to stop ([`crate::stop_requested`] ends), waits up to `drain` for their tasks to end by
-    /// themselves, then drops the rest. An error says what was left over; everything has stopped all the
-    /// same.
+    /// Requests shutdown (see [`crate::stop_requested`]), waits up to `drain` for tasks to finish, then drops the rest.
+    ///
+    /// # Errors
+    /// [`Error::Leaked`] if tasks, operations or buffers were left over. The cores are stopped regardless.
     pub fn stop(mut self, drain: Duration) -> Result<(), Error> {
         self.stop_all(drain)
     }
 
     fn stop_all(&mut self, drain: Duration) -> Result<(), Error> {
-        self.handle.ask_to_stop(&self.drain_until, drain);
-        // A thread that panicked has taken the process down; one that could not start has nothing to end.
-        Self::leftovers(self.threads.drain(..).filter_map(|thread| thread.join().ok().flatten()).collect())
+        self.handle.request_stop(&self.drain_until, drain);
+        // A panic aborts the process, and a thread that failed to start returns `None`.
+        Self::check_leaks(self.threads.drain(..).filter_map(|thread| thread.join().ok().flatten()).collect())
     }
 
-    /// What the cores did not end by themselves.
-    fn leftovers(ended: Vec<Ended>) -> Result<(), Error> {
+    /// Returns an error if any core stopped with unfinished tasks, operations or buffers.
+    fn check_leaks(stopped_cores: Vec<StoppedCore>) -> Result<(), Error> {
         let mut result = Ok(());
-        for end in ended {
-            let buffers = end.core.pool.outstanding();
-            if end.tasks + end.operations + buffers > 0 {
-                let (core, tasks, operations) = (end.core.id, end.tasks, end.operations);
+        for stopped in stopped_cores {
+            let buffers = stopped.core.pool.outstanding();
+            if stopped.tasks + stopped.operations + buffers > 0 {
+                let (core, tasks, operations) = (stopped.core.id, stopped.tasks, stopped.operations);
                 result = Err(Error::Leaked { core, tasks, operations, buffers });
             }
-            if end.operations + buffers > 0 {
-                // The kernel or a buffer's holder may still write to the arena: it is never unmapped.
-                std::mem::forget(end);
+            if stopped.operations + buffers > 0 {
+                // The kernel or a buffer's owner may still write to the arena, so leak it instead of unmapping it.
+                std::mem::forget(stopped);
             }
         }
         result
@@ -213,13 +214,13 @@ impl Cores {
 impl Drop for Cores {
     fn drop(&mut self) {
         if !self.threads.is_empty() {
-            // The reason was the caller's to look at, by calling `stop`.
+            // Callers that need the error use `stop`.
             let _ = self.stop_all(Duration::ZERO);
         }
     }
 }
 
-struct Start {
+struct CoreLauncher {
     remote: Arc<Remote>,
     arena: Arc<Arena>,
     cpu: Option<usize>,
@@ -228,17 +229,17 @@ struct Start {
     peers: CoresHandle,
 }
 
-impl Start {
-    fn run(self, started: &mpsc::Sender<Result<(), Error>>) -> Option<Ended> {
+impl CoreLauncher {
+    fn run(self, started: &mpsc::Sender<Result<(), Error>>) -> Option<StoppedCore> {
         let id = self.remote.id;
-        // Half a process would go on acknowledging writes that nobody carries out.
+        // Abort on panic: the surviving cores could otherwise acknowledge writes that are never executed.
         let guard = AbortOnPanic(id);
         let set_up = || {
-            sys::prefer_this_thread(CORE_NICE);
+            sys::set_thread_nice(CORE_NICE);
             if let Some(cpu) = self.cpu {
                 sys::pin_to_cpu(cpu).map_err(|source| Error::Start {
                     core: id,
-                    what: "pin its thread to the CPU",
+                    operation: "pin thread to CPU",
                     source,
                 })?;
             }
@@ -247,7 +248,7 @@ impl Start {
         let core = match set_up() {
             Ok(core) => core,
             Err(error) => {
-                // The starter is waiting for this, so the channel is open.
+                // The receiver is only gone if startup has already failed.
                 let _ = started.send(Err(error));
                 std::mem::forget(guard);
                 return None;
@@ -260,11 +261,11 @@ impl Start {
             (ns != u64::MAX).then(|| Instant::from_ns(ns))
         };
         core.run(&mut Spin::new(self.spin), until);
-        let (tasks, operations) = core.wind_up(CANCEL_WAIT);
+        let (tasks, operations) = core.shut_down(CANCEL_WAIT);
         crate::clear_peers();
-        core.leave_thread();
+        core.clear_current();
         std::mem::forget(guard);
-        Some(Ended { core, tasks, operations })
+        Some(StoppedCore { core, tasks, operations })
     }
 }
 
@@ -272,36 +273,36 @@ struct AbortOnPanic(CoreId);
 
 impl Drop for AbortOnPanic {
     fn drop(&mut self) {
-        eprintln!("data core {} panicked; the process stops so that no half of it goes on", self.0);
+        eprintln!("data core {} panicked; aborting the process", self.0);
         std::process::abort();
     }
 }
 
 impl CoresHandle {
-    fn ask_to_stop(&self, drain_until: &AtomicU64, drain: Duration) {
+    fn request_stop(&self, drain_until: &AtomicU64, drain: Duration) {
         drain_until.store((crate::clock::read() + drain).as_ns(), Ordering::Release);
         for remote in self.remotes.iter() {
             remote.stopping.store(true, Ordering::Release);
-            remote.nudge();
+            remote.notify();
         }
     }
 
-    /// Number of cores.
+    /// Returns the number of cores.
     pub fn count(&self) -> usize {
         self.remotes.len()
     }
 
-    /// All cores.
+    /// Returns the IDs of all cores.
     pub fn ids(&self) -> impl Iterator<Item = CoreId> + use<> {
         (0..self.remotes.len() as u16).map(CoreId)
     }
 
-    /// What a core has done so far; zeroes for a core that does not exist.
+    /// Returns a core's counters, or zeroes if the core does not exist.
     pub fn counters(&self, core: CoreId) -> CoreCounters {
         let Some(remote) = self.remotes.get(core.index()) else { return CoreCounters::default() };
         let (load, counters) = (|value: &AtomicU64| value.load(Ordering::Relaxed), &remote.counters);
         CoreCounters {
-            turns: load(&counters.turns),
+            iterations: load(&counters.iterations),
             enters: load(&counters.enters),
             submissions: load(&counters.submissions),
             completions: load(&counters.completions),
@@ -312,62 +313,62 @@ impl CoresHandle {
         }
     }
 
-    /// Where the time of hosts' commands went, on all cores together.
+    /// Returns the per-stage latency of host commands, summed over all cores.
     pub fn stages(&self) -> Stages {
         let mut sum = Stages::default();
         self.remotes.iter().for_each(|remote| remote.stages.add_to(&mut sum));
         sum
     }
 
-    /// Runs an async function on a core; what it returns can be awaited anywhere, or waited for with
-    /// [`Reply::wait`] on a thread that is no core.
+    /// Runs an async function on a core. The result can be awaited anywhere, or obtained with the blocking
+    /// [`Reply::wait`] outside the data cores.
     pub fn run_on<T, F, Fut>(&self, core: CoreId, function: F) -> Reply<T>
     where
         T: Send + 'static,
         F: FnOnce() -> Fut + Send + 'static,
         Fut: Future<Output = T> + 'static,
     {
-        let shared = Arc::new(Answer::new());
-        let giver = Giver(Arc::clone(&shared));
-        let mut reply = Reply { core, shared, refused: false };
+        let shared = Arc::new(ReplySlot::new());
+        let sender = ReplySender(Arc::clone(&shared));
+        let mut reply = Reply { core, shared, inbox_full: false };
         let Some(remote) = self.remotes.get(core.index()) else {
-            // Nobody answers for a core that does not exist.
-            drop(giver);
+            // No such core: dropping the sender resolves the reply to `Error::Stopped`.
+            drop(sender);
             return reply;
         };
         let closure = Box::new(move || {
             crate::spawn_now(async move {
                 let value = function().await;
-                giver.give(value);
+                sender.send(value);
             });
         });
-        reply.refused = remote.push_closure(closure).is_err();
+        reply.inbox_full = remote.push_closure(closure).is_err();
         reply
     }
 }
 
-struct Answer<T> {
+struct ReplySlot<T> {
     value: ArrayQueue<T>,
-    /// No value comes any more, beside one that is there. Set before the waker is taken.
+    /// The sender was dropped, possibly after sending a value. Set before the waker is taken.
     closed: AtomicBool,
     waker: AtomicWaker,
 }
 
-impl<T> Answer<T> {
+impl<T> ReplySlot<T> {
     fn new() -> Self {
         Self { value: ArrayQueue::new(1), closed: AtomicBool::new(false), waker: AtomicWaker::new() }
     }
 
-    /// Nobody is left to give a value. Returns who waits: whoever registers from now on sees that it is closed.
+    /// Marks the slot closed and returns the registered waker. A receiver that registers later sees the flag.
     fn close(&self) -> Option<Waker> {
         self.closed.store(true, Ordering::Release);
         self.waker.take()
     }
 
-    /// The value; `None` if there will be none.
+    /// Polls for the value. Resolves to `None` if the sender was dropped without sending.
     fn poll(&self, context: &mut Context<'_>) -> Poll<Option<T>> {
         self.waker.register(context.waker());
-        // Looked at before the value, which is given before it is closed.
+        // Load the flag first: the sender stores the value before closing.
         let closed = self.closed.load(Ordering::Acquire);
         match self.value.pop() {
             Some(value) => Poll::Ready(Some(value)),
@@ -377,16 +378,16 @@ impl<T> Answer<T> {
     }
 }
 
-struct Giver<T>(Arc<Answer<T>>);
+struct ReplySender<T>(Arc<ReplySlot<T>>);
 
-impl<T> Giver<T> {
-    fn give(&self, value: T) {
-        // The queue is empty: an answer is given once.
+impl<T> ReplySender<T> {
+    fn send(&self, value: T) {
+        // Cannot fail: only one value is ever sent.
         let _ = self.0.value.push(value);
     }
 }
 
-impl<T> Drop for Giver<T> {
+impl<T> Drop for ReplySender<T> {
     fn drop(&mut self) {
         if let Some(waker) = self.0.close() {
             waker.wake();
@@ -394,11 +395,11 @@ impl<T> Drop for Giver<T> {
     }
 }
 
-/// The answer of a core to [`CoresHandle::run_on`]. Dropping it does not stop the function.
+/// The pending result of [`CoresHandle::run_on`]. Dropping it does not cancel the function.
 pub struct Reply<T> {
     core: CoreId,
-    shared: Arc<Answer<T>>,
-    refused: bool,
+    shared: Arc<ReplySlot<T>>,
+    inbox_full: bool,
 }
 
 impl<T> fmt::Debug for Reply<T> {
@@ -411,7 +412,7 @@ impl<T> Future for Reply<T> {
     type Output = Result<T, Error>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        if self.refused {
+        if self.inbox_full {
             return Poll::Ready(Err(Error::InboxFull { core: self.core }));
         }
         let core = self.core;
@@ -428,7 +429,7 @@ impl Wake for Unpark {
 }
 
 impl<T> Reply<T> {
-    /// Blocks this thread until the answer is there. Not for data cores.
+    /// Blocks the thread until the result is available. Must not be called on a data core.
     pub fn wait(mut self) -> Result<T, Error> {
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
         let mut context = Context::from_waker(&waker);
@@ -449,17 +450,17 @@ mod tests {
     use super::*;
 
     #[derive(Default)]
-    struct Wakes(AtomicUsize);
+    struct WakeCounter(AtomicUsize);
 
-    impl Wake for Wakes {
+    impl Wake for WakeCounter {
         fn wake(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::SeqCst);
         }
     }
 
-    fn reply<T>() -> (Giver<T>, Reply<T>) {
-        let shared = Arc::new(Answer::new());
-        (Giver(Arc::clone(&shared)), Reply { core: CoreId(3), shared, refused: false })
+    fn reply<T>() -> (ReplySender<T>, Reply<T>) {
+        let shared = Arc::new(ReplySlot::new());
+        (ReplySender(Arc::clone(&shared)), Reply { core: CoreId(3), shared, inbox_full: false })
     }
 
     fn poll<T>(reply: &mut Reply<T>, waker: &Waker) -> Poll<Result<T, Error>> {
@@ -467,28 +468,31 @@ mod tests {
     }
 
     #[test]
-    fn whoever_asks_while_the_giver_gives_up_is_told_so() {
-        let (giver, mut reply) = reply::<u8>();
-        // The giver is half-way through its drop: it has taken the waker, of which there was none.
-        assert!(giver.0.close().is_none());
-        let told = poll(&mut reply, Waker::noop());
-        assert!(matches!(told, Poll::Ready(Err(Error::Stopped { core: CoreId(3) }))), "nobody would wake it");
+    fn poll_during_sender_drop_returns_stopped() {
+        let (sender, mut reply) = reply::<u8>();
+        // Simulate a sender in the middle of `drop`: it has looked for a waker and found none.
+        assert!(sender.0.close().is_none());
+        let result = poll(&mut reply, Waker::noop());
+        assert!(
+            matches!(result, Poll::Ready(Err(Error::Stopped { core: CoreId(3) }))),
+            "a pending reply would never be woken"
+        );
     }
 
     #[test]
-    fn whoever_waits_is_woken_when_the_giver_goes_with_and_without_a_value() {
+    fn sender_drop_wakes_receiver_with_or_without_value() {
         for value in [None, Some(7)] {
-            let (giver, mut reply) = reply::<u8>();
-            let wakes = Arc::new(Wakes::default());
+            let (sender, mut reply) = reply::<u8>();
+            let wakes = Arc::new(WakeCounter::default());
             let waker = Waker::from(Arc::clone(&wakes));
             assert!(poll(&mut reply, &waker).is_pending());
             if let Some(value) = value {
-                giver.give(value);
+                sender.send(value);
             }
-            drop(giver);
+            drop(sender);
             assert_eq!(wakes.0.load(Ordering::SeqCst), 1);
             match (poll(&mut reply, &waker), value) {
-                (Poll::Ready(Ok(got)), Some(given)) => assert_eq!(got, given),
+                (Poll::Ready(Ok(received)), Some(sent)) => assert_eq!(received, sent),
                 (Poll::Ready(Err(Error::Stopped { .. })), None) => {}
                 (other, _) => panic!("{other:?}"),
             }
@@ -496,29 +500,29 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_to_a_core_that_does_not_exist_ends_at_once() {
+    fn run_on_nonexistent_core_fails_immediately() {
         let handle = CoresHandle { remotes: Arc::new([]) };
-        let answer = handle.run_on(CoreId(0), || async {}).wait();
-        assert!(matches!(answer, Err(Error::Stopped { core: CoreId(0) })));
+        let result = handle.run_on(CoreId(0), || async {}).wait();
+        assert!(matches!(result, Err(Error::Stopped { core: CoreId(0) })));
     }
 
     #[test]
-    fn no_wake_is_missed_between_two_threads() {
+    fn concurrent_send_and_wait_lose_no_wakeup() {
         for round in 0..2000 {
-            let (giver, reply) = reply::<u32>();
-            let start = Arc::new(Barrier::new(2));
-            let there = Arc::clone(&start);
+            let (sender, reply) = reply::<u32>();
+            let barrier = Arc::new(Barrier::new(2));
+            let thread_barrier = Arc::clone(&barrier);
             let other = thread::spawn(move || {
-                there.wait();
+                thread_barrier.wait();
                 if round % 2 == 0 {
-                    giver.give(round);
+                    sender.send(round);
                 }
             });
-            start.wait();
-            // Without a wake this hangs.
-            let answer = reply.wait();
-            assert_eq!(answer.ok(), (round % 2 == 0).then_some(round));
-            other.join().expect("joins");
+            barrier.wait();
+            // Hangs if the wakeup is lost.
+            let result = reply.wait();
+            assert_eq!(result.ok(), (round % 2 == 0).then_some(round));
+            other.join().expect("join thread");
         }
     }
 }

@@ -1,76 +1,76 @@
-//! Errors of starting and stopping the runtime. Operations return `std::io::Error`, the kernel's own.
+//! Runtime startup and shutdown errors. I/O operations return `std::io::Error` instead.
 
 use std::io;
 
 use crate::CoreId;
 
-/// What helps against a refusal.
-fn remedy(refusal: &io::Error) -> &'static str {
-    match refusal.kind() {
+/// Returns the suggested fix for a failed io_uring setup.
+fn remedy(error: &io::Error) -> &'static str {
+    match error.kind() {
         io::ErrorKind::OutOfMemory => {
-            "all programs of this user together may not lock more memory: raise the limit (LimitMEMLOCK, ulimit -l)"
+            "the per-user locked-memory limit is exhausted; raise it (LimitMEMLOCK, ulimit -l)"
         }
-        _ => "Linux 6.1 or newer is needed, and /proc/sys/kernel/io_uring_disabled must be 0",
+        _ => "Linux 6.1 or newer is required, and /proc/sys/kernel/io_uring_disabled must be 0",
     }
 }
 
-/// Why the runtime could not start, run something, or stop cleanly.
+/// An error from starting the cores, running a function on one, or stopping them.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// No core was configured.
-    #[error("no data core is configured: give at least one")]
+    #[error("no data cores are configured; at least one is required")]
     NoCores,
     /// The buffer arena could not be mapped.
-    #[error("could not map {bytes} bytes for I/O buffers: {source}")]
+    #[error("failed to map {bytes} bytes for I/O buffers: {source}")]
     Arena {
-        /// Bytes asked for, all cores together.
+        /// Requested size in bytes, for all cores.
         bytes: usize,
-        /// The kernel's reason.
+        /// The underlying OS error.
         source: io::Error,
     },
-    /// The kernel refused the ring.
-    #[error("core {core}: the kernel refused an io_uring ({source}); {}", remedy(source))]
+    /// The io_uring could not be created.
+    #[error("core {core}: failed to create io_uring: {source}; {}", remedy(source))]
     Ring {
         /// The core that was starting.
         core: CoreId,
-        /// The kernel's reason.
+        /// The underlying OS error.
         source: io::Error,
     },
-    /// Something beside the ring failed at start.
-    #[error("core {core}: could not {what}: {source}")]
+    /// Another startup step failed.
+    #[error("core {core}: failed to {operation}: {source}")]
     Start {
         /// The core that was starting.
         core: CoreId,
-        /// What it was doing.
-        what: &'static str,
-        /// The kernel's reason.
+        /// The step that failed.
+        operation: &'static str,
+        /// The underlying OS error.
         source: io::Error,
     },
     /// The core's inbox is full, see [`crate::limits::INBOX_CAPACITY`].
-    #[error("core {core} has {capacity} requests waiting and takes no more now", capacity = crate::limits::INBOX_CAPACITY)]
+    #[error("inbox of core {core} is full ({capacity} requests)", capacity = crate::limits::INBOX_CAPACITY)]
     InboxFull {
-        /// The core asked.
+        /// The destination core.
         core: CoreId,
     },
-    /// The core stopped before it answered.
-    #[error("core {core} stopped before it answered")]
+    /// The core stopped before replying.
+    #[error("core {core} stopped before replying")]
     Stopped {
-        /// The core asked.
+        /// The destination core.
         core: CoreId,
     },
-    /// A core stopped with something left over.
+    /// A core stopped with unfinished tasks or leaked resources.
     #[error(
-        "core {core} stopped with {tasks} tasks cancelled, {operations} operations and {buffers} buffers lost"
+        "core {core} stopped with {tasks} tasks canceled, {operations} operations and {buffers} buffers leaked"
     )]
     Leaked {
         /// The core that stopped.
         core: CoreId,
-        /// Tasks that had not ended by the deadline and were dropped.
+        /// Tasks that were dropped because they had not finished by the deadline.
         tasks: usize,
-        /// Operations that never came back from the kernel.
+        /// Operations that the kernel never completed.
         operations: usize,
-        /// Buffers that were not given back.
+        /// Buffers that were not released.
         buffers: usize,
     },
 }

@@ -1,4 +1,4 @@
-//! Files and block devices through the ring: direct I/O, registered files and buffers, syncs, holes.
+//! File and block device I/O on io_uring: direct I/O, registered files and buffers, sync, hole punching.
 
 use std::ffi::CString;
 use std::fmt;
@@ -28,11 +28,11 @@ pub struct OpenOptions {
     pub create: bool,
     /// Bypass the page cache: buffers, offsets and lengths must be multiples of the logical block size.
     pub direct: bool,
-    /// For block devices: fail if somebody else has it open exclusively or mounted.
+    /// For block devices: fail if the device is mounted or already opened exclusively.
     pub exclusive: bool,
 }
 
-/// What kind of thing was opened.
+/// The type of an open file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileKind {
     /// A regular file.
@@ -41,19 +41,19 @@ pub enum FileKind {
     BlockDevice,
 }
 
-/// Size and alignment of what was opened.
+/// Size, alignment and capabilities of a file or block device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Geometry {
     /// File or block device.
     pub kind: FileKind,
     /// Size in bytes.
     pub bytes: u64,
-    /// Smallest unit of direct I/O, in bytes. For a regular file what direct I/O is sure to take: 4096.
+    /// Smallest unit of direct I/O, in bytes. Regular files report a conservative 4096.
     pub logical_block_bytes: u32,
     /// Unit that the device writes without read-modify-write, in bytes.
     pub physical_block_bytes: u32,
-    /// The device has a cache that a power loss empties. Files count as having one: theirs is the page
-    /// cache's and the file system's journal.
+    /// The device has a volatile write cache. Always true for regular files, because of the page cache and the file
+    /// system journal.
     pub volatile_cache: bool,
     /// The device supports discard.
     pub discard: bool,
@@ -68,34 +68,34 @@ pub enum Durability {
     Through,
 }
 
-/// What becomes of a range.
+/// How [`File::clear`] zeroes a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Clear {
-    /// Reads as zeroes and its space is given back.
+pub enum ClearMode {
+    /// Zero the range and release its space.
     Deallocate,
-    /// Reads as zeroes and stays allocated.
+    /// Zero the range and keep it allocated.
     Zero,
 }
 
 /// An open file or block device, on one core.
 #[derive(Debug, Clone)]
 pub struct File {
-    shared: Rc<Shared>,
+    shared: Rc<FileInner>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct FileInner {
     fd: OwnedFd,
     /// Slot in the ring's file table.
     slot: Option<u32>,
 }
 
-impl Drop for Shared {
+impl Drop for FileInner {
     fn drop(&mut self) {
         let Some(slot) = self.slot else { return };
         core::with(|core| {
-            // Once unregistered the kernel lets go of the file when the operations in flight have ended.
-            if core.ring_operation(|ring| ring.submitter().register_files_update(slot, &[-1])).is_ok() {
+            // After unregistering, the kernel releases the file once in-flight operations complete.
+            if core.with_ring(|ring| ring.submitter().register_files_update(slot, &[-1])).is_ok() {
                 core.fixed_files.borrow_mut().push(slot);
             }
         });
@@ -107,12 +107,12 @@ impl File {
     pub async fn open(path: &Path, options: OpenOptions) -> io::Result<File> {
         let path = CString::new(path.as_os_str().as_bytes())?;
         let mut flags = libc::O_CLOEXEC | if options.write { libc::O_RDWR } else { libc::O_RDONLY };
-        for (wanted, flag) in [
+        for (enabled, flag) in [
             (options.create, libc::O_CREAT),
             (options.direct, libc::O_DIRECT),
             (options.exclusive, libc::O_EXCL),
         ] {
-            if wanted {
+            if enabled {
                 flags |= flag;
             }
         }
@@ -127,23 +127,23 @@ impl File {
         Ok(File::adopt(sys::adopt(completion.result)))
     }
 
-    /// Uses what is open already on the current core. Descriptors of one open file can be used by several cores at the
-    /// same time: a lock or an exclusive opening that belongs to it then ends only with the last operation of all.
+    /// Registers an open descriptor with the current core. Several cores may use duplicates of one descriptor; a lock
+    /// or exclusive open is then held until the last operation on any of them completes.
     pub fn adopt(fd: OwnedFd) -> File {
         let slot = core::with(|core| {
             let slot = core.fixed_files.borrow_mut().pop()?;
             let update =
                 |ring: &io_uring::IoUring| ring.submitter().register_files_update(slot, &[fd.as_raw_fd()]);
-            if core.ring_operation(update).is_ok() {
+            if core.with_ring(update).is_ok() {
                 return Some(slot);
             }
             core.fixed_files.borrow_mut().push(slot);
             None
         });
-        File { shared: Rc::new(Shared { fd, slot }) }
+        File { shared: Rc::new(FileInner { fd, slot }) }
     }
 
-    /// Size and alignment. Reads sysfs for a block device: for set-up, not for the hot path.
+    /// Returns the size and alignment. Reads sysfs for a block device, so avoid it on the hot path.
     pub fn geometry(&self) -> io::Result<Geometry> {
         geometry(self.shared.fd.as_fd())
     }
@@ -153,26 +153,26 @@ impl File {
         std::fs::File::from(self.shared.fd.try_clone()?).set_len(bytes)
     }
 
-    /// What `build` makes of the file's descriptor, or of its slot in the ring's table if it has one.
+    /// Builds a submission entry using the fixed file slot if there is one, or else the descriptor.
     fn entry(&self, build: impl FnOnce(types::Fd) -> squeue::Entry) -> squeue::Entry {
         match self.shared.slot {
-            // A slot is named where a descriptor is, and told apart by the flag.
+            // With FIXED_FILE, the descriptor field holds the slot index.
             Some(slot) => build(types::Fd(slot as i32)).flags(squeue::Flags::FIXED_FILE),
             None => build(types::Fd(self.shared.fd.as_raw_fd())),
         }
     }
 
-    /// Reads `buffer.len()` bytes at `offset`. Fewer only at the end of the file.
+    /// Reads `buffer.len()` bytes at `offset`. A short read occurs only at the end of the file.
     pub fn read_at(&self, buffer: IoBuf, offset: u64) -> Transfer<IoBuf> {
         let resource = (buffer, Rc::clone(&self.shared));
         // SAFETY: the bytes belong to the buffer, which the operation owns; moving an `IoBuf` does not move
         // them.
         Transfer(unsafe {
             Op::submit(resource, no_cleanup, |(buffer, _)| {
-                let (at, len) = (buffer.pointer(), buffer.len() as u32);
+                let (pointer, len) = (buffer.pointer(), buffer.len() as u32);
                 self.entry(|fd| match buffer.fixed_index() {
-                    Some(index) => opcode::ReadFixed::new(fd, at, len, index).offset(offset).build(),
-                    None => opcode::Read::new(fd, at, len).offset(offset).build(),
+                    Some(index) => opcode::ReadFixed::new(fd, pointer, len, index).offset(offset).build(),
+                    None => opcode::Read::new(fd, pointer, len).offset(offset).build(),
                 })
             })
         })
@@ -184,7 +184,7 @@ impl File {
         self.write(buffer, offset, durability)
     }
 
-    /// As [`File::write_at`], for bytes that others may be writing elsewhere at the same time.
+    /// Like [`File::write_at`], for a shared buffer that may be part of several concurrent writes.
     pub fn write_frozen_at(
         &self,
         buffer: FrozenBuf,
@@ -200,23 +200,24 @@ impl File {
             Durability::Through => libc::RWF_DSYNC,
         };
         let resource = (buffer, Rc::clone(&self.shared));
-        // SAFETY: the bytes stay where they are while the operation owns the buffer, by `StableBytes`.
+        // SAFETY: `StableBytes` guarantees that the bytes do not move while the operation owns the buffer.
         Transfer(unsafe {
             Op::submit(resource, no_cleanup, |(buffer, _)| {
-                let (at, len) = buffer.stable_bytes();
-                self.entry(|fd| match buffer.registered_part() {
-                    Some(part) => {
-                        opcode::WriteFixed::new(fd, at, len, part).offset(offset).rw_flags(flags).build()
-                    }
-                    None => opcode::Write::new(fd, at, len).offset(offset).rw_flags(flags).build(),
+                let (pointer, len) = buffer.stable_bytes();
+                self.entry(|fd| match buffer.registered_region() {
+                    Some(region) => opcode::WriteFixed::new(fd, pointer, len, region)
+                        .offset(offset)
+                        .rw_flags(flags)
+                        .build(),
+                    None => opcode::Write::new(fd, pointer, len).offset(offset).rw_flags(flags).build(),
                 })
             })
         })
     }
 
-    /// Makes everything written before durable, as `fdatasync`.
+    /// Makes all completed writes durable (`fdatasync`).
     pub async fn sync_data(&self) -> io::Result<()> {
-        // SAFETY: a sync names no memory.
+        // SAFETY: the operation references no memory.
         let op = unsafe {
             Op::submit(Rc::clone(&self.shared), no_cleanup, |_| {
                 self.entry(|fd| opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build())
@@ -225,23 +226,23 @@ impl File {
         op.await.0.value().map(drop)
     }
 
-    /// Takes space for a range on its file system. What is there stays as it is.
+    /// Allocates file system space for a range without changing existing data.
     pub async fn allocate(&self, offset: u64, len: u64) -> io::Result<()> {
         self.fallocate(offset, len, libc::FALLOC_FL_KEEP_SIZE).await
     }
 
-    /// Makes a range read as zeroes. On a block device both kinds are done by the device where it can.
-    pub async fn clear(&self, offset: u64, len: u64, how: Clear) -> io::Result<()> {
+    /// Zeroes a range. On a block device, both modes are offloaded to the device if supported.
+    pub async fn clear(&self, offset: u64, len: u64, clear_mode: ClearMode) -> io::Result<()> {
         let mode = libc::FALLOC_FL_KEEP_SIZE
-            | match how {
-                Clear::Deallocate => libc::FALLOC_FL_PUNCH_HOLE,
-                Clear::Zero => libc::FALLOC_FL_ZERO_RANGE,
+            | match clear_mode {
+                ClearMode::Deallocate => libc::FALLOC_FL_PUNCH_HOLE,
+                ClearMode::Zero => libc::FALLOC_FL_ZERO_RANGE,
             };
         self.fallocate(offset, len, mode).await
     }
 
     async fn fallocate(&self, offset: u64, len: u64, mode: i32) -> io::Result<()> {
-        // SAFETY: no memory is named.
+        // SAFETY: the operation references no memory.
         let op = unsafe {
             Op::submit(Rc::clone(&self.shared), no_cleanup, |_| {
                 self.entry(|fd| opcode::Fallocate::new(fd, len).offset(offset).mode(mode).build())
@@ -251,11 +252,11 @@ impl File {
     }
 }
 
-/// A read or write, on its way since it was asked for. Brings the number of bytes, and the buffer back.
+/// A submitted read or write. Resolves to the number of bytes transferred and the buffer.
 ///
-/// Written by hand, because it is in every request's future, and an `async fn` has its arguments twice.
-#[must_use = "the buffer comes back with it"]
-pub struct Transfer<B: 'static>(Op<(B, Rc<Shared>)>);
+/// Implemented by hand to keep request futures small: an `async fn` stores its arguments twice.
+#[must_use = "await the transfer to get the result and the buffer"]
+pub struct Transfer<B: 'static>(Op<(B, Rc<FileInner>)>);
 
 impl<B> fmt::Debug for Transfer<B> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -272,7 +273,7 @@ impl<B> Future for Transfer<B> {
     }
 }
 
-/// Size and alignment of what `fd` names.
+/// Returns the geometry of the file or block device `fd`.
 pub(crate) fn geometry(fd: BorrowedFd<'_>) -> io::Result<Geometry> {
     let Some(number) = sys::block_device_number(fd)? else {
         let bytes = std::fs::File::from(fd.try_clone_to_owned()?).metadata()?.len();
@@ -293,6 +294,6 @@ pub(crate) fn geometry(fd: BorrowedFd<'_>) -> io::Result<Geometry> {
         logical_block_bytes,
         physical_block_bytes,
         volatile_cache: attribute("write_cache").is_none_or(|mode| mode != "write through"),
-        discard: attribute("discard_max_bytes").is_some_and(|most| most != "0"),
+        discard: attribute("discard_max_bytes").is_some_and(|max_bytes| max_bytes != "0"),
     })
 }

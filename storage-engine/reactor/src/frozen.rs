@@ -1,8 +1,7 @@
-//! Buffers whose content is final: shared, cheap to clone, written by several disks at once, also by those of other
-//! cores.
+//! Immutable, reference-counted buffers that can be written to several disks at once, from any core.
 //!
-//! Each buffer of the arena has a count of its holders, which lives as long as the arena: freezing, cloning and
-//! slicing allocate nothing. The last holder gives the buffer back, on whichever core that is.
+//! The arena holds a reference count for each buffer, so freezing, cloning and slicing do not allocate. Dropping the
+//! last reference, on any core, releases the buffer.
 
 use std::fmt;
 use std::mem::ManuallyDrop;
@@ -12,103 +11,105 @@ use std::sync::atomic::{AtomicU32, Ordering, fence};
 
 use crate::buffer::IoBuf;
 
-/// Most holders of a buffer. Far more than there can be, far fewer than the count can tell apart: leaked clones must
-/// not make it wrap and free what is in use.
-const HOLDERS_MAX: u32 = u32::MAX / 2;
+/// Maximum reference count. Prevents leaked clones from overflowing the count and freeing a buffer that is in use.
+const REF_COUNT_MAX: u32 = u32::MAX / 2;
 
-/// What a disk can be asked to write.
+/// A buffer that can be the source of an asynchronous write.
 ///
 /// # Safety
-/// The bytes stay valid, at the same address and unchanged, as long as the value lives, also when it is moved.
+/// The bytes must stay valid, unchanged and at the same address for the value's lifetime, even if it is moved.
 pub(crate) unsafe trait StableBytes: 'static {
-    /// Where they are and how many.
+    /// Returns the address and length of the bytes.
     fn stable_bytes(&self) -> (*const u8, u32);
 
-    /// Index of the registered part that they lie in, for fixed writes on the current core.
-    fn registered_part(&self) -> Option<u16>;
+    /// Returns the index of the registered region containing the bytes, for fixed writes on the current core.
+    fn registered_region(&self) -> Option<u16>;
 }
 
-// SAFETY: a buffer's memory is its own until it is dropped, and to change it takes a mutable reference, which the
-// operation that owns it does not give out.
+// SAFETY: a buffer owns its memory until it is dropped. Modifying it requires a mutable reference, which the owning
+// operation does not expose.
 unsafe impl StableBytes for IoBuf {
     fn stable_bytes(&self) -> (*const u8, u32) {
         (self.pointer().cast_const(), self.len() as u32)
     }
 
-    fn registered_part(&self) -> Option<u16> {
+    fn registered_region(&self) -> Option<u16> {
         self.fixed_index()
     }
 }
 
-/// A part of a buffer whose content no longer changes.
+/// An immutable, reference-counted slice of a buffer.
 pub struct FrozenBuf {
-    /// Dropped by the last holder.
+    /// Dropped with the last reference.
     buffer: ManuallyDrop<IoBuf>,
-    holders: NonNull<AtomicU32>,
-    /// The part, within the buffer.
+    ref_count: NonNull<AtomicU32>,
+    /// Offset of the slice within the buffer.
     start: u32,
     len: u32,
 }
 
-// SAFETY: the bytes are only read as long as anybody holds them, the count is atomic, and the last holder has the
-// buffer to itself, which may be sent.
+// SAFETY: the bytes are read-only while shared, the count is atomic, and the last reference has exclusive ownership of
+// an `IoBuf`, which is `Send`.
 unsafe impl Send for FrozenBuf {}
 // SAFETY: as above.
 unsafe impl Sync for FrozenBuf {}
 
-// SAFETY: the buffer is alive while this holder is, and nobody gets a mutable reference to it.
+// SAFETY: this reference keeps the buffer alive, and no mutable access is possible.
 unsafe impl StableBytes for FrozenBuf {
     fn stable_bytes(&self) -> (*const u8, u32) {
         (self.buffer.pointer().wrapping_add(self.start as usize).cast_const(), self.len)
     }
 
-    fn registered_part(&self) -> Option<u16> {
+    fn registered_region(&self) -> Option<u16> {
         self.buffer.fixed_index()
     }
 }
 
 impl IoBuf {
-    /// Makes the content final. A buffer of the arena costs no allocation, one from the heap a small one.
+    /// Makes the buffer immutable and shareable. Only heap buffers need an allocation, for the reference count.
     pub fn freeze(self) -> FrozenBuf {
-        let holders = self.holders().unwrap_or_else(|| NonNull::from(Box::leak(Box::new(AtomicU32::new(0)))));
+        let ref_count =
+            self.ref_count().unwrap_or_else(|| NonNull::from(Box::leak(Box::new(AtomicU32::new(0)))));
         // SAFETY: the count lives as long as the buffer.
-        unsafe { holders.as_ref() }.store(1, Ordering::Relaxed);
+        unsafe { ref_count.as_ref() }.store(1, Ordering::Relaxed);
         let len = self.len() as u32;
-        FrozenBuf { buffer: ManuallyDrop::new(self), holders, start: 0, len }
+        FrozenBuf { buffer: ManuallyDrop::new(self), ref_count, start: 0, len }
     }
 }
 
 impl FrozenBuf {
-    /// A part of it.
+    /// Returns a new reference to a byte range of this buffer.
     ///
     /// # Panics
-    /// If `part` is not within its length.
-    pub fn part(&self, part: Range<usize>) -> FrozenBuf {
+    /// If the range is out of bounds.
+    pub fn subrange(&self, subrange: Range<usize>) -> FrozenBuf {
         assert!(
-            part.start <= part.end && part.end <= self.len(),
-            "{part:?} of a buffer of {} bytes",
+            subrange.start <= subrange.end && subrange.end <= self.len(),
+            "range {subrange:?} is out of bounds for a buffer of {} bytes",
             self.len()
         );
         let mut clone = self.clone();
-        clone.start += part.start as u32;
-        clone.len = part.len() as u32;
+        clone.start += subrange.start as u32;
+        clone.len = subrange.len() as u32;
         clone
     }
 
     fn count(&self) -> &AtomicU32 {
-        // SAFETY: the count lives as long as the buffer, of which this is a holder.
-        unsafe { self.holders.as_ref() }
+        // SAFETY: the count lives as long as the buffer, which `self` keeps alive.
+        unsafe { self.ref_count.as_ref() }
     }
 }
 
 impl Clone for FrozenBuf {
     fn clone(&self) -> Self {
         let before = self.count().fetch_add(1, Ordering::Relaxed);
-        assert!(before < HOLDERS_MAX, "a buffer has {before} holders: they are leaked somewhere");
-        // SAFETY: a second value of the same buffer, but only the last holder drops it, and until then all of them
-        // only read.
+        assert!(
+            before < REF_COUNT_MAX,
+            "buffer reference count reached {before}: references are being leaked"
+        );
+        // SAFETY: this duplicates the `IoBuf`, but all references only read it and only the last one drops it.
         let buffer = unsafe { ptr::read(&raw const self.buffer) };
-        Self { buffer, holders: self.holders, start: self.start, len: self.len }
+        Self { buffer, ref_count: self.ref_count, start: self.start, len: self.len }
     }
 }
 
@@ -117,14 +118,14 @@ impl Drop for FrozenBuf {
         if self.count().fetch_sub(1, Ordering::Release) != 1 {
             return;
         }
-        // What others read of the bytes comes before they are written again.
+        // Order all reads through other references before the buffer is reused.
         fence(Ordering::Acquire);
-        let in_arena = self.buffer.holders().is_some();
+        let in_arena = self.buffer.ref_count().is_some();
         if !in_arena {
-            // SAFETY: made by `freeze` from a box, and this was the last holder.
-            drop(unsafe { Box::from_raw(self.holders.as_ptr()) });
+            // SAFETY: `freeze` created the pointer from a box, and this was the last reference.
+            drop(unsafe { Box::from_raw(self.ref_count.as_ptr()) });
         }
-        // SAFETY: this was the last holder, and it is not used again.
+        // SAFETY: this was the last reference, and the buffer is not used again.
         unsafe { ManuallyDrop::drop(&mut self.buffer) };
     }
 }
@@ -134,7 +135,7 @@ impl Deref for FrozenBuf {
 
     fn deref(&self) -> &[u8] {
         let range = self.start as usize..(self.start + self.len) as usize;
-        // Within the buffer since it was frozen: parts only get smaller.
+        // Always in bounds: slicing only shrinks the range.
         self.buffer.get(range).unwrap_or_default()
     }
 }
@@ -154,14 +155,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_share_the_bytes_and_the_last_holder_frees_them() {
+    fn slices_share_memory_and_reference_count() {
         let mut buffer = IoBuf::heap(3 * 4096);
         for (number, block) in buffer.chunks_mut(4096).enumerate() {
             block.fill(number as u8);
         }
         let whole = buffer.freeze();
-        let tail = whole.part(4096..3 * 4096);
-        let last = tail.part(4096..8192);
+        let tail = whole.subrange(4096..3 * 4096);
+        let last = tail.subrange(4096..8192);
         let address = whole.as_ptr();
         drop(whole);
         assert_eq!(tail.as_ptr(), address.wrapping_add(4096));
@@ -171,30 +172,30 @@ mod tests {
     }
 
     #[test]
-    fn a_part_outside_is_refused() {
+    fn out_of_bounds_slice_panics() {
         let frozen = IoBuf::heap(4096).freeze();
-        let outside = std::panic::catch_unwind(|| frozen.part(0..4097));
+        let outside = std::panic::catch_unwind(|| frozen.subrange(0..4097));
         assert!(outside.is_err());
     }
 
     #[test]
-    fn holders_on_many_threads_read_the_same_bytes() {
+    fn clones_can_be_read_from_many_threads() {
         let mut buffer = IoBuf::heap(4096);
         buffer.fill(7);
         let frozen = buffer.freeze();
         let readers: Vec<_> = (0..4)
             .map(|_| {
-                let mine = frozen.clone();
+                let shared = frozen.clone();
                 std::thread::spawn(move || {
                     (0..1000).all(|_| {
-                        let again = mine.clone();
-                        again.iter().all(|&byte| byte == 7)
+                        let clone = shared.clone();
+                        clone.iter().all(|&byte| byte == 7)
                     })
                 })
             })
             .collect();
         for reader in readers {
-            assert!(reader.join().expect("a reader ends"));
+            assert!(reader.join().expect("join reader"));
         }
         assert_eq!(frozen.count().load(Ordering::Relaxed), 1);
     }

@@ -1,23 +1,23 @@
 //! Per-core executor on io_uring: tasks, timers, files, sockets, buffers, and mailboxes between cores.
 //!
-//! [`Cores::start`] starts one thread per data core. What runs there is `async` code of one thread: it needs
-//! no locks, and what belongs to a core (tasks, files, streams, timers) cannot leave it. Other threads reach
-//! a core by [`CoresHandle::run_on`] and by [`mailbox`].
+//! [`Cores::start`] starts one thread per data core. Each runs single-threaded `async` code that needs no locks; tasks,
+//! files, streams and timers cannot leave their core. Other threads communicate with a core through
+//! [`CoresHandle::run_on`] and [`mailbox`].
 //!
-//! | module | what |
+//! | module | contents |
 //! |---|---|
-//! | `core` | the loop: tasks, submissions, completions, timers, sleep |
-//! | `cores` | start, stop, [`CoresHandle::run_on`] |
-//! | `task` | a future behind a header; wakers |
-//! | `ops` | operations in flight, as futures |
-//! | `remote`, [`mailbox`] | what other threads may touch |
-//! | [`buffer`], `frozen` | aligned, registered buffers; shared ones |
+//! | `core` | the event loop: tasks, submissions, completions, timers, sleep |
+//! | `cores` | startup, shutdown, [`CoresHandle::run_on`] |
+//! | `task` | task allocation and wakers |
+//! | `ops` | futures for in-flight io_uring operations |
+//! | `remote`, [`mailbox`] | cross-thread wakeups and queues |
+//! | [`buffer`], `frozen` | aligned, registered buffers; immutable shared buffers |
 //! | [`file`], [`net`] | files, block devices, TCP |
-//! | [`world`] | disks and the rest of what the storage engine asks for |
-//! | [`sync`], [`timer`], [`clock`] | waiting: for one another, for a moment |
-//! | [`latency`], [`stages`] | how long operations took, and parts of them |
+//! | [`world`] | implementations of the storage engine's I/O traits |
+//! | [`sync`], [`timer`], [`clock`] | task synchronization and time |
+//! | [`latency`], [`stages`], [`trace`] | latency histograms and write tracing |
 
-#![allow(unsafe_code, reason = "the one crate that talks to the kernel; every use argues its safety")]
+#![allow(unsafe_code, reason = "this crate wraps the kernel interfaces; every use has a SAFETY comment")]
 
 use std::cell::RefCell;
 use std::fmt;
@@ -29,7 +29,6 @@ mod core;
 mod cores;
 mod error;
 pub mod file;
-pub mod follow;
 mod frozen;
 pub mod limits;
 pub mod mailbox;
@@ -42,6 +41,7 @@ pub mod sync;
 mod sys;
 mod task;
 pub mod timer;
+pub mod trace;
 pub mod world;
 
 pub use ashlar_io::latency;
@@ -51,15 +51,15 @@ pub use cores::{CoreCounters, Cores, CoresConfig, CoresHandle, Reply};
 pub use error::Error;
 pub use file::{File, FileKind, Geometry, OpenOptions};
 pub use frozen::FrozenBuf;
-pub use sync::{JoinHandle, Line, Notify, first, next_turn, spawn_join, yield_now};
+pub use sync::{FifoMutex, JoinHandle, Notify, first, next_iteration, spawn_join, yield_now};
 pub use timer::{Elapsed, sleep, sleep_until, timeout};
 
-/// Number of a data core, counted from zero.
+/// Zero-based index of a data core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CoreId(pub u16);
 
 impl CoreId {
-    /// As an index into per-core tables.
+    /// Returns the index into per-core tables.
     pub const fn index(self) -> usize {
         self.0 as usize
     }
@@ -83,45 +83,45 @@ fn clear_peers() {
     PEERS.with_borrow_mut(|peers| *peers = None);
 }
 
-/// The data core that this thread is, if it is one.
+/// Returns the ID of the current data core, or `None` on any other thread.
 pub fn current_core() -> Option<CoreId> {
     core::try_with(|core| core.id)
 }
 
-/// All cores of this process's group, seen from one of them. `None` outside a data core.
+/// Returns a handle to all cores that were started with the current one, or `None` outside a data core.
 pub fn peers() -> Option<CoresHandle> {
     PEERS.with_borrow(Clone::clone)
 }
 
-/// This turn's clock value: read once per turn, after completions were taken from the kernel.
+/// Returns the cached time, which is updated once per loop iteration after the kernel call.
 ///
 /// # Panics
-/// Outside a data core.
+/// If called outside a data core.
 pub fn now() -> Instant {
     core::with(core::Core::now)
 }
 
-/// Starts a task on the current core.
+/// Spawns a task on the current core.
 ///
 /// # Panics
-/// Outside a data core.
+/// If called outside a data core.
 pub fn spawn(future: impl Future<Output = ()> + 'static) {
     core::with(|core| core.spawn(future));
 }
 
-/// Starts a task on the current core and runs it at once until it first waits. A future that never waits
-/// costs no more than the call.
+/// Spawns a task on the current core and polls it immediately. A future that completes on the first poll is never
+/// queued.
 ///
 /// # Panics
-/// Outside a data core.
+/// If called outside a data core.
 pub fn spawn_now(future: impl Future<Output = ()> + 'static) {
     core::with(|core| core.spawn_now(future));
 }
 
-/// Ends once the cores were asked to stop. Tasks that run for ever select on it and end.
+/// Waits until shutdown is requested. Long-running tasks select on this to exit.
 ///
 /// # Panics
-/// Outside a data core.
+/// If called outside a data core.
 pub async fn stop_requested() {
     let stop = core::with(|core| std::rc::Rc::clone(&core.stop));
     while !is_stopping() {
@@ -129,10 +129,10 @@ pub async fn stop_requested() {
     }
 }
 
-/// The cores were asked to stop.
+/// Returns whether shutdown has been requested.
 ///
 /// # Panics
-/// Outside a data core.
+/// If called outside a data core.
 pub fn is_stopping() -> bool {
     core::with(|core| core.remote.stopping.load(std::sync::atomic::Ordering::Acquire))
 }

@@ -1,8 +1,7 @@
 //! Mailboxes: typed, bounded queues from any thread to a core.
 //!
-//! A sender on a busy core pays for one push. Only the first message to a receiver that waits wakes it, and
-//! only if its core sleeps is a wake-up sent, through the sender's own ring, together with that turn's
-//! submissions.
+//! Sending to a busy core costs one push. Only the first message wakes a waiting receiver, and the kernel is involved
+//! only if the receiver's core is asleep. A data core batches that wakeup with its other submissions.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -13,16 +12,16 @@ use std::task::{Context, Poll};
 use atomic_waker::AtomicWaker;
 use crossbeam_queue::ArrayQueue;
 
-struct Shared<T> {
+struct Channel<T> {
     queue: ArrayQueue<T>,
     receiver: AtomicWaker,
     senders: AtomicUsize,
     closed: AtomicBool,
 }
 
-/// Makes a mailbox that holds up to `capacity` messages (at least one).
+/// Creates a mailbox that holds up to `capacity` messages (at least one).
 pub fn mailbox<T: Send>(capacity: usize) -> (Sender<T>, Receiver<T>) {
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(Channel {
         queue: ArrayQueue::new(capacity.max(1)),
         receiver: AtomicWaker::new(),
         senders: AtomicUsize::new(1),
@@ -31,24 +30,24 @@ pub fn mailbox<T: Send>(capacity: usize) -> (Sender<T>, Receiver<T>) {
     (Sender { shared: Arc::clone(&shared) }, Receiver { shared })
 }
 
-/// Puts messages in, from any thread.
+/// The sending half of a mailbox. Usable from any thread.
 pub struct Sender<T> {
-    shared: Arc<Shared<T>>,
+    shared: Arc<Channel<T>>,
 }
 
-/// Takes messages out, on one core.
+/// The receiving half of a mailbox.
 pub struct Receiver<T> {
-    shared: Arc<Shared<T>>,
+    shared: Arc<Channel<T>>,
 }
 
-/// Why a message was not taken; it comes back.
+/// A failed send, containing the unsent message.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError<T> {
     /// The mailbox is full.
-    #[error("the mailbox is full")]
+    #[error("mailbox is full")]
     Full(T),
-    /// The receiver is gone.
-    #[error("the receiver is gone")]
+    /// The receiver was dropped.
+    #[error("mailbox is closed")]
     Closed(T),
 }
 
@@ -87,7 +86,7 @@ impl<T> Drop for Receiver<T> {
 }
 
 impl<T: Send> Sender<T> {
-    /// Puts a message in, or gives it back.
+    /// Sends a message without waiting. On failure, the error contains the message.
     pub fn try_send(&self, message: T) -> Result<(), SendError<T>> {
         if self.shared.closed.load(Ordering::Acquire) {
             return Err(SendError::Closed(message));
@@ -99,27 +98,27 @@ impl<T: Send> Sender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// The next message, if there is one.
+    /// Returns the next message without waiting, if there is one.
     pub fn try_recv(&mut self) -> Option<T> {
         self.shared.queue.pop()
     }
 
-    /// The next message; `None` once all senders are gone and the mailbox is empty.
+    /// Waits for the next message. Returns `None` once all senders are dropped and the mailbox is empty.
     pub async fn recv(&mut self) -> Option<T> {
         poll_fn(|context| self.poll_recv(context)).await
     }
 
-    /// As [`Receiver::recv`], for hand-written futures.
+    /// Polling variant of [`Receiver::recv`].
     pub fn poll_recv(&mut self, context: &mut Context<'_>) -> Poll<Option<T>> {
         if let Some(message) = self.shared.queue.pop() {
             return Poll::Ready(Some(message));
         }
         self.shared.receiver.register(context.waker());
-        // Between the look and the registration a message may have come, or the last sender gone.
-        let gone = self.shared.senders.load(Ordering::Acquire) == 0;
+        // Check again: a message may have arrived, or the last sender been dropped, before the waker was registered.
+        let disconnected = self.shared.senders.load(Ordering::Acquire) == 0;
         match self.shared.queue.pop() {
             Some(message) => Poll::Ready(Some(message)),
-            None if gone => Poll::Ready(None),
+            None if disconnected => Poll::Ready(None),
             None => Poll::Pending,
         }
     }

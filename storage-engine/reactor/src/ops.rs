@@ -1,9 +1,8 @@
-//! Operations in flight: from a submission to its completion, as futures.
+//! Futures for in-flight io_uring operations.
 //!
-//! An operation owns its *resource*: the buffer, the message header, the descriptor that the kernel works on.
-//! If the future is dropped first, the operation is cancelled and the table keeps the resource until the
-//! kernel has given it back. So memory that the kernel may still write to is never reused, and a descriptor
-//! is never closed and handed out again under a submission that still names it.
+//! An operation owns its *resource*: the buffer, message header or descriptor that the kernel uses. If the future is
+//! dropped early, the operation is canceled and the table keeps the resource until the final completion. This prevents
+//! reuse of memory that the kernel may still write to, and of a descriptor that a submission still references.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -17,7 +16,7 @@ use io_uring::{cqueue, opcode, squeue};
 use crate::core::{self, Core};
 use crate::sys;
 
-/// What the kernel said.
+/// Result and flags of a completion queue entry.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Completion {
     pub(crate) result: i32,
@@ -30,13 +29,12 @@ impl Completion {
     }
 }
 
-/// Puts right what a completion brings that nobody waits for any more: closes a descriptor, gives a buffer
-/// back.
+/// Releases the descriptor or buffer delivered by a completion whose future was dropped.
 pub(crate) type Cleanup = fn(&Core, Completion);
 
 pub(crate) fn no_cleanup(_: &Core, _: Completion) {}
 
-/// For operations that make a descriptor.
+/// Cleans up after an operation that creates a descriptor.
 pub(crate) fn close_descriptor(_: &Core, completion: Completion) {
     if completion.result >= 0 {
         drop(sys::adopt(completion.result));
@@ -56,8 +54,7 @@ struct Entry {
     slot: Slot,
 }
 
-/// Names an operation in the table; its generation guards against a completion that comes after the slot
-/// was given to another.
+/// Identifies an operation in the table. The generation guards against a late completion for a reused slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Key {
     index: u32,
@@ -65,7 +62,7 @@ struct Key {
 }
 
 impl Key {
-    /// User data with the top bit set belongs to the core itself.
+    /// Encodes the key. The top bit stays clear: it is reserved for the event loop's own operations.
     fn user_data(self) -> u64 {
         (u64::from(self.generation) << 32) | u64::from(self.index)
     }
@@ -75,10 +72,10 @@ impl Key {
     }
 }
 
-const END: u32 = u32::MAX;
+const FREE_LIST_END: u32 = u32::MAX;
 const GENERATION_MASK: u32 = 0x7fff_ffff;
 
-/// All operations of a core.
+/// The in-flight operations of a core.
 pub(crate) struct OpTable {
     entries: Vec<Entry>,
     free: u32,
@@ -87,7 +84,7 @@ pub(crate) struct OpTable {
 
 impl OpTable {
     pub(crate) fn new() -> Self {
-        Self { entries: Vec::with_capacity(4096), free: END, live: 0 }
+        Self { entries: Vec::with_capacity(4096), free: FREE_LIST_END, live: 0 }
     }
 
     pub(crate) fn live(&self) -> usize {
@@ -96,7 +93,7 @@ impl OpTable {
 
     fn insert(&mut self, slot: Slot) -> Key {
         self.live += 1;
-        if self.free == END {
+        if self.free == FREE_LIST_END {
             let index = self.entries.len() as u32;
             self.entries.push(Entry { generation: 0, slot });
             return Key { index, generation: 0 };
@@ -124,8 +121,7 @@ impl OpTable {
         (entry.generation == key.generation).then_some(&mut entry.slot)
     }
 
-    /// Takes a completion in; gives back whom to wake and what to clean up, to be done once the table is
-    /// no longer borrowed.
+    /// Records a completion. Returns the action to perform once the table is no longer borrowed.
     fn complete(&mut self, key: Key, completion: Completion) -> Outcome {
         let more = cqueue::more(completion.flags);
         let Some(slot) = self.get(key) else { return Outcome::Nothing };
@@ -156,7 +152,7 @@ enum Outcome {
     CleanUp(Cleanup, Option<Slot>),
 }
 
-/// Hands a completion to its operation.
+/// Delivers a completion to its operation.
 pub(crate) fn deliver(core: &Core, user_data: u64, completion: Completion) {
     let outcome = core.ops.borrow_mut().complete(Key::from_user_data(user_data), completion);
     match outcome {
@@ -177,11 +173,11 @@ pub(crate) struct Op<T: 'static> {
 }
 
 impl<T: 'static> Op<T> {
-    /// Submits on the current core what `build` makes of `resource`.
+    /// Submits the entry returned by `build` on the current core.
     ///
     /// # Safety
-    /// Every address in the entry must stay valid until the completion while `resource` is alive, also when
-    /// `resource` itself is moved: it may point to the heap, not into `resource`.
+    /// Every address in the entry must stay valid while `resource` is alive, even if it is moved. Addresses may point
+    /// to heap memory that `resource` owns, but not into `resource` itself.
     pub(crate) unsafe fn submit(
         resource: T,
         cleanup: Cleanup,
@@ -220,7 +216,7 @@ impl<T: 'static> Future for Op<T> {
                 }
                 _ => {}
             }
-            unreachable!("an operation was polled after it had completed")
+            unreachable!("operation polled after completion")
         })
     }
 }
@@ -262,10 +258,10 @@ pub(crate) struct StreamOp<T: 'static> {
 }
 
 impl<T: 'static> StreamOp<T> {
-    /// Submits on the current core what `build` makes of `resource`.
+    /// Submits the entry returned by `build` on the current core.
     ///
     /// # Safety
-    /// As for [`Op::submit`].
+    /// Same requirements as [`Op::submit`].
     pub(crate) unsafe fn submit(
         resource: T,
         cleanup: Cleanup,
@@ -280,7 +276,7 @@ impl<T: 'static> StreamOp<T> {
         })
     }
 
-    /// The next completion; `None` once the kernel has ended the stream and all are taken.
+    /// Polls for the next completion. Yields `None` after the final one.
     pub(crate) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Completion>> {
         core::with(|core| {
             let mut ops = core.ops.borrow_mut();
@@ -327,7 +323,7 @@ impl<T: 'static> Drop for StreamOp<T> {
 
 fn cancel(core: &Core, key: Key) {
     let entry = opcode::AsyncCancel::new(key.user_data()).build().user_data(core::IGNORED);
-    // SAFETY: a cancellation names no memory.
+    // SAFETY: a cancellation references no memory.
     unsafe { core.push(entry) };
 }
 
@@ -336,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_completion_does_not_reach_the_slots_next_tenant() {
+    fn late_completion_for_reused_slot_is_ignored() {
         let mut table = OpTable::new();
         let first = table.insert(Slot::Waiting { waker: None });
         table.remove(first);
@@ -348,14 +344,14 @@ mod tests {
     }
 
     #[test]
-    fn user_data_names_the_operation() {
+    fn key_round_trips_through_user_data() {
         let key = Key { index: 12, generation: GENERATION_MASK };
         assert_eq!(Key::from_user_data(key.user_data()), key);
-        assert_eq!(key.user_data() >> 63, 0, "the top bit belongs to the core");
+        assert_eq!(key.user_data() >> 63, 0, "the top bit is reserved");
     }
 
     #[test]
-    fn an_orphan_keeps_its_resource_until_the_kernel_is_done() {
+    fn orphan_keeps_resource_until_final_completion() {
         let mut table = OpTable::new();
         let key = table.insert(Slot::Orphan { _resource: Box::new(5u8), cleanup: no_cleanup });
         let more = Completion { result: 1, flags: 2 };

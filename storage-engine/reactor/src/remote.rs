@@ -1,9 +1,8 @@
-//! What other threads may touch of a core: its inbox, the list of tasks they woke, and the bell that wakes
-//! it from its sleep.
+//! The thread-safe part of a core: closure queues, the list of remotely woken tasks, and the wakeup eventfd.
 //!
-//! The sleep protocol: a core sets `sleeping`, then looks at both lists and for a nudge once more, then waits
-//! in the kernel. Whoever adds to a list, or nudges, looks at `sleeping` afterwards. Both sides fence in
-//! between, so at least one of them sees the other: either the core does not sleep, or it is rung.
+//! Sleep protocol: the core sets `sleeping`, rechecks the queues and `notified`, then waits in the kernel. A producer
+//! publishes its work, then checks `sleeping`. Both sides fence between the two steps, so either the core sees the work
+//! or the producer sees that it must wake the core.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::ptr::{self, NonNull};
@@ -17,36 +16,36 @@ use crate::limits::INBOX_CAPACITY;
 use crate::stages::StageLatencies;
 use crate::task::Header;
 
-/// Runs on the core and may start tasks there.
+/// A function to run on a core. It may spawn tasks there.
 pub(crate) type Closure = Box<dyn FnOnce() + Send>;
 
 pub(crate) struct Remote {
     pub(crate) id: CoreId,
     /// Descriptor of the core's ring, −1 before it exists and after it stopped.
     pub(crate) ring_fd: AtomicI32,
-    bell: OwnedFd,
+    event_fd: OwnedFd,
     sleeping: CachePadded<AtomicBool>,
     /// Tasks woken by other threads, newest first, linked through their headers.
     woken: CachePadded<AtomicPtr<Header>>,
-    /// Closures of other cores.
+    /// Closures sent by other cores.
     inbox: ArrayQueue<Closure>,
-    /// Those of control threads. They must not fail because hosts keep the cores busy, and they are few: whoever sends
-    /// one waits for its answer.
-    orders: SegQueue<Closure>,
+    /// Closures sent by control threads. Unbounded so that host load cannot make them fail; the queue stays short
+    /// because each sender waits for its reply.
+    control_inbox: SegQueue<Closure>,
     pub(crate) stopping: AtomicBool,
-    /// Nobody runs closures any more.
+    /// The core no longer runs closures.
     stopped: AtomicBool,
-    /// Something outside the two lists wants the core's attention: a buffer came back, a stop was asked for.
-    nudged: AtomicBool,
+    /// There is work outside the queues: a buffer was returned or shutdown was requested.
+    notified: AtomicBool,
     pub(crate) counters: CachePadded<Counters>,
-    /// Written by the core alone, too.
+    /// Written only by the owning core.
     pub(crate) stages: CachePadded<StageLatencies>,
 }
 
-/// Written by the core alone, read by anybody.
+/// Counters written by the owning core and readable from any thread.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
-    pub(crate) turns: AtomicU64,
+    pub(crate) iterations: AtomicU64,
     pub(crate) enters: AtomicU64,
     pub(crate) submissions: AtomicU64,
     pub(crate) completions: AtomicU64,
@@ -57,28 +56,28 @@ pub(crate) struct Counters {
 }
 
 impl Remote {
-    pub(crate) fn new(id: CoreId, bell: OwnedFd) -> Self {
+    pub(crate) fn new(id: CoreId, event_fd: OwnedFd) -> Self {
         Self {
             id,
             ring_fd: AtomicI32::new(-1),
-            bell,
+            event_fd,
             sleeping: CachePadded::new(AtomicBool::new(false)),
             woken: CachePadded::new(AtomicPtr::new(ptr::null_mut())),
             inbox: ArrayQueue::new(INBOX_CAPACITY),
-            orders: SegQueue::new(),
+            control_inbox: SegQueue::new(),
             stopping: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
-            nudged: AtomicBool::new(false),
+            notified: AtomicBool::new(false),
             counters: CachePadded::default(),
             stages: CachePadded::default(),
         }
     }
 
-    pub(crate) fn bell_fd(&self) -> i32 {
-        self.bell.as_raw_fd()
+    pub(crate) fn raw_event_fd(&self) -> i32 {
+        self.event_fd.as_raw_fd()
     }
 
-    /// Puts a task, whose reference the caller hands over, on the list and rings.
+    /// Pushes a task onto the woken list and wakes the core. Takes over the caller's reference.
     pub(crate) fn push_woken(&self, task: NonNull<Header>) {
         let mut head = self.woken.load(Ordering::Relaxed);
         loop {
@@ -88,7 +87,7 @@ impl Remote {
                 Err(actual) => head = actual,
             }
         }
-        self.ring();
+        self.wake();
     }
 
     /// Takes the whole list, newest first.
@@ -102,56 +101,56 @@ impl Remote {
     pub(crate) fn push_closure(&self, closure: Closure) -> Result<(), Closure> {
         match crate::core::try_with(|_| ()) {
             Some(()) => self.inbox.push(closure)?,
-            None => self.orders.push(closure),
+            None => self.control_inbox.push(closure),
         }
-        self.ring();
-        // After the fence of `ring`: either the core finds it when it stops, or it is seen here that it has.
+        self.wake();
+        // The fence in `wake` ensures that either the stopping core sees the closure or we see `stopped`.
         if self.stopped.load(Ordering::Relaxed) {
             self.drop_closures();
         }
         Ok(())
     }
 
-    /// The core has stopped: whoever waits for an answer hears that there is none.
-    pub(crate) fn refuse_closures(&self) {
+    /// Drops all queued and future closures, which resolves their replies to an error.
+    pub(crate) fn close_inboxes(&self) {
         self.stopped.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
         self.drop_closures();
     }
 
     fn drop_closures(&self) {
-        while self.pop_closure().or_else(|| self.pop_order()).is_some() {}
+        while self.pop_closure().or_else(|| self.pop_control_closure()).is_some() {}
     }
 
     pub(crate) fn pop_closure(&self) -> Option<Closure> {
         self.inbox.pop()
     }
 
-    pub(crate) fn pop_order(&self) -> Option<Closure> {
-        self.orders.pop()
+    pub(crate) fn pop_control_closure(&self) -> Option<Closure> {
+        self.control_inbox.pop()
     }
 
     pub(crate) fn has_work(&self) -> bool {
         !self.woken.load(Ordering::Acquire).is_null()
             || !self.inbox.is_empty()
-            || !self.orders.is_empty()
-            || self.nudged.load(Ordering::Relaxed)
+            || !self.control_inbox.is_empty()
+            || self.notified.load(Ordering::Relaxed)
     }
 
-    /// Makes the core turn once more, whatever it is about to do.
-    pub(crate) fn nudge(&self) {
-        self.nudged.store(true, Ordering::SeqCst);
-        self.ring();
+    /// Forces the core to run another loop iteration.
+    pub(crate) fn notify(&self) {
+        self.notified.store(true, Ordering::SeqCst);
+        self.wake();
     }
 
-    /// Called by the core before it looks at what a nudge may be about.
-    pub(crate) fn heed_nudge(&self) {
-        if self.nudged.load(Ordering::Relaxed) {
-            self.nudged.swap(false, Ordering::SeqCst);
+    /// Clears the notification. The core calls this before checking for returned buffers and shutdown.
+    pub(crate) fn clear_notification(&self) {
+        if self.notified.load(Ordering::Relaxed) {
+            self.notified.swap(false, Ordering::SeqCst);
         }
     }
 
-    /// Announces sleep; false if there is work after all.
+    /// Marks the core as sleeping. Returns false, leaving it awake, if there is pending work.
     pub(crate) fn prepare_sleep(&self) -> bool {
         self.sleeping.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
@@ -162,19 +161,19 @@ impl Remote {
         true
     }
 
-    pub(crate) fn awake(&self) {
+    pub(crate) fn mark_awake(&self) {
         self.sleeping.store(false, Ordering::SeqCst);
     }
 
     /// Wakes the core if it sleeps: through the ring when the caller is a core, else through an eventfd.
-    fn ring(&self) {
+    fn wake(&self) {
         fence(Ordering::SeqCst);
         if !self.sleeping.load(Ordering::Relaxed) || !self.sleeping.swap(false, Ordering::AcqRel) {
             return;
         }
         let fd = self.ring_fd.load(Ordering::Acquire);
-        if fd < 0 || !crate::core::ring_peer(fd) {
-            crate::sys::ring_bell(&self.bell);
+        if fd < 0 || !crate::core::wake_peer(fd) {
+            crate::sys::signal_event_fd(&self.event_fd);
         }
     }
 }

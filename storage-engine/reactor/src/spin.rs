@@ -1,30 +1,29 @@
-//! How long a core looks for work before it sleeps: bounded, and adapted to what looking brought before.
+//! Adaptive, bounded busy-polling before a core sleeps.
 
 use std::time::Duration;
 
 use crate::clock::Instant;
 use crate::limits::{SPIN_MAX, SPIN_MIN};
 
-/// Looks between two readings of the clock, which is not free.
-const LOOKS_PER_READING: u32 = 16;
+/// Number of polls between clock reads, to amortize their cost.
+const POLLS_PER_CLOCK_READ: u32 = 16;
 
-/// The time that a core may poll before it sleeps. A look that finds work, or a sleep so short that a longer
-/// look would have spared it, doubles it up to the limit; a look followed by a long sleep halves it: a core
-/// whose work comes seldom soon sleeps at once.
+/// A core's busy-poll budget. It doubles, up to the limit, when polling finds work or the following sleep is short
+/// enough that longer polling would have avoided it. It halves after a long sleep, so a mostly idle core barely polls.
 #[derive(Debug)]
 pub(crate) struct Spin {
     budget: Duration,
-    most: Duration,
+    max_budget: Duration,
 }
 
 impl Spin {
-    pub(crate) fn new(most: Duration) -> Self {
-        let most = most.min(SPIN_MAX);
-        Self { budget: most, most }
+    pub(crate) fn new(max_budget: Duration) -> Self {
+        let max_budget = max_budget.min(SPIN_MAX);
+        Self { budget: max_budget, max_budget }
     }
 
-    /// Looks until `found` is true, the budget is spent, or `deadline` has come. Says whether it was found.
-    pub(crate) fn look(
+    /// Polls `found` until it returns true, the budget is spent, or `deadline` passes. Returns whether work was found.
+    pub(crate) fn poll(
         &mut self,
         start: Instant,
         deadline: Option<Instant>,
@@ -33,9 +32,9 @@ impl Spin {
         let end = start + self.budget;
         let end = deadline.map_or(end, |deadline| deadline.min(end));
         loop {
-            for _ in 0..LOOKS_PER_READING {
+            for _ in 0..POLLS_PER_CLOCK_READ {
                 if found() {
-                    self.lengthen();
+                    self.grow_budget();
                     return true;
                 }
                 std::hint::spin_loop();
@@ -46,17 +45,17 @@ impl Spin {
         }
     }
 
-    /// Learns how long the core slept after a look in vain.
-    pub(crate) fn slept(&mut self, time: Duration) {
-        if time <= self.most {
-            self.lengthen();
+    /// Adjusts the budget based on how long the core slept after polling found no work.
+    pub(crate) fn record_sleep(&mut self, time: Duration) {
+        if time <= self.max_budget {
+            self.grow_budget();
         } else {
-            self.budget = (self.budget / 2).max(SPIN_MIN.min(self.most));
+            self.budget = (self.budget / 2).max(SPIN_MIN.min(self.max_budget));
         }
     }
 
-    fn lengthen(&mut self) {
-        self.budget = (self.budget * 2).clamp(SPIN_MIN.min(self.most), self.most);
+    fn grow_budget(&mut self) {
+        self.budget = (self.budget * 2).clamp(SPIN_MIN.min(self.max_budget), self.max_budget);
     }
 }
 
@@ -65,28 +64,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn looking_in_vain_gets_shorter_and_success_longer() {
+    fn budget_shrinks_when_idle_and_grows_when_work_is_found() {
         let mut spin = Spin::new(SPIN_MAX);
         let past = Instant::from_ns(0);
         for _ in 0..10 {
-            assert!(!spin.look(past, Some(past), || false));
-            spin.slept(Duration::from_millis(1));
+            assert!(!spin.poll(past, Some(past), || false));
+            spin.record_sleep(Duration::from_millis(1));
         }
         assert_eq!(spin.budget, SPIN_MIN);
         for _ in 0..10 {
-            assert!(spin.look(past, None, || true));
+            assert!(spin.poll(past, None, || true));
         }
         assert_eq!(spin.budget, SPIN_MAX);
     }
 
     #[test]
-    fn a_core_that_was_woken_soon_after_it_fell_asleep_looks_longer_next_time() {
+    fn budget_grows_after_short_sleeps() {
         let mut spin = Spin::new(SPIN_MAX);
         for _ in 0..10 {
-            spin.slept(Duration::from_secs(1));
+            spin.record_sleep(Duration::from_secs(1));
         }
         for _ in 0..10 {
-            spin.slept(Duration::from_micros(10));
+            spin.record_sleep(Duration::from_micros(10));
         }
         assert_eq!(spin.budget, SPIN_MAX);
     }

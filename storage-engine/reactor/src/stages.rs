@@ -1,24 +1,24 @@
-//! Where the time of hosts' reads and writes goes: how long each stage took, by size. Each core counts for itself,
-//! anybody reads.
+//! Latency of host reads and writes by processing stage and I/O size. Each core records its own histograms; any thread
+//! can read them.
 
 use std::time::Duration;
 
 use crate::latency::{Histogram, Latencies};
 
-/// A part of a command's way.
+/// A stage in the processing of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// With the host and its connection: for the data of a write, for room to send what was read, for buffers.
+    /// Waiting on the host connection: for write data, for send capacity, or for buffers.
     Frontend,
-    /// From the core of the connection to that of the data, and back.
+    /// Round trip between the connection's core and the shard's core.
     CrossCore,
-    /// From the order that the shard gave until as many replicas as it takes had answered.
+    /// From when the shard orders the request until all required replicas have responded.
     Replication,
-    /// One operation of a device of this node, metadata included: a part of the stage before, here or on another node.
+    /// One operation on a local device, including metadata I/O. Part of the replication stage on this or another node.
     Device,
 }
 
-/// Which way data goes.
+/// Direction of a data transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
     /// To the host.
@@ -27,32 +27,32 @@ pub enum Direction {
     Write,
 }
 
-/// How much data it is.
+/// Size class of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Size {
     /// Up to 4 KiB.
     Block,
     /// Up to 64 KiB.
     Medium,
-    /// More.
+    /// More than 64 KiB.
     Large,
 }
 
 impl Stage {
-    /// All of them, in order.
+    /// All stages, in order.
     pub const ALL: [Stage; 4] = [Stage::Frontend, Stage::CrossCore, Stage::Replication, Stage::Device];
 }
 
 impl Direction {
-    /// Both.
+    /// Both directions.
     pub const ALL: [Direction; 2] = [Direction::Read, Direction::Write];
 }
 
 impl Size {
-    /// All of them, in order.
+    /// All size classes, in ascending order.
     pub const ALL: [Size; 3] = [Size::Block, Size::Medium, Size::Large];
 
-    const fn of(bytes: usize) -> Self {
+    const fn from_bytes(bytes: usize) -> Self {
         match bytes {
             0..=4096 => Size::Block,
             4097..=65_536 => Size::Medium,
@@ -64,39 +64,41 @@ impl Size {
 /// Latencies by stage, direction and size.
 type Table<T> = [[[T; Size::ALL.len()]; Direction::ALL.len()]; Stage::ALL.len()];
 
-/// One core's.
+/// The stage histograms of one core.
 #[derive(Debug, Default)]
 pub(crate) struct StageLatencies(Table<Latencies>);
 
-/// What was noted, by one core or by several.
+/// A snapshot of the stage histograms of one or more cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Stages(Table<Histogram>);
 
-/// Notes on the current core how long a stage took.
+/// Records a stage's latency on the current core.
 ///
 /// # Panics
-/// Outside a data core.
-pub fn note(stage: Stage, direction: Direction, bytes: usize, took: Duration) {
+/// If called outside a data core.
+pub fn record(stage: Stage, direction: Direction, bytes: usize, elapsed: Duration) {
     crate::core::with(|core| {
-        core.remote.stages.0[stage as usize][direction as usize][Size::of(bytes) as usize].note(took);
+        core.remote.stages.0[stage as usize][direction as usize][Size::from_bytes(bytes) as usize]
+            .record(elapsed);
     });
 }
 
 impl StageLatencies {
     pub(crate) fn add_to(&self, sum: &mut Stages) {
         let sums = sum.0.as_flattened_mut().as_flattened_mut().iter_mut();
-        sums.zip(self.0.as_flattened().as_flattened()).for_each(|(sum, one)| *sum += one.noted());
+        sums.zip(self.0.as_flattened().as_flattened())
+            .for_each(|(sum, latencies)| *sum += latencies.snapshot());
     }
 }
 
 impl Stages {
-    /// How long a stage took.
-    pub fn of(&self, stage: Stage, direction: Direction, size: Size) -> &Histogram {
+    /// Returns the histogram for a stage, direction and size class.
+    pub fn get(&self, stage: Stage, direction: Direction, size: Size) -> &Histogram {
         &self.0[stage as usize][direction as usize][size as usize]
     }
 
-    /// The same, to be written.
-    pub fn of_mut(&mut self, stage: Stage, direction: Direction, size: Size) -> &mut Histogram {
+    /// Mutable variant of [`Stages::get`].
+    pub fn get_mut(&mut self, stage: Stage, direction: Direction, size: Size) -> &mut Histogram {
         &mut self.0[stage as usize][direction as usize][size as usize]
     }
 }
@@ -107,21 +109,21 @@ mod tests {
     use crate::{Cores, CoresConfig};
 
     #[test]
-    fn stages_are_counted_by_size_on_all_cores_together() {
-        let cores = Cores::start(&CoresConfig::floating(2)).expect("two cores");
+    fn latencies_are_grouped_by_size_and_summed_over_cores() {
+        let cores = Cores::start(&CoresConfig::unpinned(2)).expect("start cores");
         let handle = cores.handle();
         for core in handle.ids() {
-            let noted = handle.run_on(core, || async {
+            let reply = handle.run_on(core, || async {
                 for bytes in [512, 4096, 4097, 65_536, 65_537] {
-                    note(Stage::Device, Direction::Write, bytes, Duration::from_micros(1));
+                    record(Stage::Device, Direction::Write, bytes, Duration::from_micros(1));
                 }
             });
-            noted.wait().expect("it runs");
+            reply.wait().expect("run on core");
         }
         let stages = handle.stages();
-        let count = |size| stages.of(Stage::Device, Direction::Write, size).buckets.iter().sum::<u64>();
+        let count = |size| stages.get(Stage::Device, Direction::Write, size).buckets.iter().sum::<u64>();
         assert_eq!(Size::ALL.map(count), [4, 4, 2]);
-        assert_eq!(*stages.of(Stage::Device, Direction::Read, Size::Block), Histogram::default());
-        cores.stop(Duration::from_secs(1)).expect("nothing is left over");
+        assert_eq!(*stages.get(Stage::Device, Direction::Read, Size::Block), Histogram::default());
+        cores.stop(Duration::from_secs(1)).expect("stop cores without leaks");
     }
 }

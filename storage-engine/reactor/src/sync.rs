@@ -1,4 +1,4 @@
-//! Waiting for tasks of the same core. [`Notify`] and [`Line`] are the engine's own.
+//! Synchronization between tasks on the same core. [`Notify`] and [`FifoMutex`] are re-exported from `ashlar_io`.
 
 use std::cell::Cell;
 use std::fmt;
@@ -7,11 +7,11 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-pub use ashlar_io::sync::{Line, Notified, Notify, Turn};
+pub use ashlar_io::sync::{FifoMutex, FifoMutexGuard, Notified, Notify};
 
-/// A task's result, to be awaited on the same core. Dropping it lets the task go on.
+/// A handle for awaiting a task's result on the same core. Dropping it detaches the task.
 pub struct JoinHandle<T> {
-    shared: Rc<Joint<T>>,
+    shared: Rc<JoinState<T>>,
 }
 
 impl<T> fmt::Debug for JoinHandle<T> {
@@ -20,19 +20,19 @@ impl<T> fmt::Debug for JoinHandle<T> {
     }
 }
 
-struct Joint<T> {
+struct JoinState<T> {
     value: Cell<Option<T>>,
     waker: Cell<Option<Waker>>,
 }
 
-/// The task was dropped before it ended, because its core stopped.
+/// The task was dropped before completion because its core stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the task was dropped before it ended")]
+#[error("task was dropped before completion")]
 pub struct Dropped;
 
-struct Giver<T>(Rc<Joint<T>>);
+struct WakeOnDrop<T>(Rc<JoinState<T>>);
 
-impl<T> Drop for Giver<T> {
+impl<T> Drop for WakeOnDrop<T> {
     fn drop(&mut self) {
         if let Some(waker) = self.0.waker.take() {
             waker.wake();
@@ -40,13 +40,13 @@ impl<T> Drop for Giver<T> {
     }
 }
 
-/// Starts a task on the current core whose result can be awaited.
+/// Spawns a task on the current core and returns a handle to its result.
 pub fn spawn_join<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
-    let shared = Rc::new(Joint { value: Cell::new(None), waker: Cell::new(None) });
-    let giver = Giver(Rc::clone(&shared));
+    let shared = Rc::new(JoinState { value: Cell::new(None), waker: Cell::new(None) });
+    let guard = WakeOnDrop(Rc::clone(&shared));
     crate::spawn(async move {
         let value = future.await;
-        giver.0.value.set(Some(value));
+        guard.0.value.set(Some(value));
     });
     JoinHandle { shared }
 }
@@ -66,7 +66,7 @@ impl<T> Future for JoinHandle<T> {
     }
 }
 
-/// Ends with the first of the two, `Ok` being `a`, which is looked at first; both are dropped then.
+/// Races two futures, returning `Ok` for `a` or `Err` for `b`, and drops the loser. `a` is polled first.
 pub async fn first<A: Future, B: Future>(a: A, b: B) -> Result<A::Output, B::Output> {
     let (mut a, mut b) = (pin!(a), pin!(b));
     poll_fn(|context| {
@@ -78,16 +78,15 @@ pub async fn first<A: Future, B: Future>(a: A, b: B) -> Result<A::Output, B::Out
     .await
 }
 
-/// Lets everything that has arrived for this core run first: goes on behind what the next look at the ring brings. A
-/// task with much to do that calls this now and then takes turns with all others, [`yield_now`] only with those that
-/// are ready already.
-pub async fn next_turn() {
+/// Yields until the next batch of completions has been processed. Long-running tasks call this periodically so that
+/// they do not starve I/O; [`yield_now`] yields only to tasks that are already runnable.
+pub async fn next_iteration() {
     let mut waited = false;
     poll_fn(|context| {
         if std::mem::replace(&mut waited, true) {
             return Poll::Ready(());
         }
-        crate::core::with(|core| core.on_next_turn(context.waker().clone()));
+        crate::core::with(|core| core.on_next_iteration(context.waker().clone()));
         Poll::Pending
     })
     .await;
@@ -117,11 +116,11 @@ mod tests {
     }
 
     #[test]
-    fn the_first_of_two_futures_that_ends_is_the_answer() {
+    fn first_returns_output_of_first_ready_future() {
         assert_eq!(
             poll(first(ready(1), ready('b'))),
             Poll::Ready(Ok(1)),
-            "both: the one that is named first"
+            "the first argument wins when both are ready"
         );
         assert_eq!(poll(first(ready(1), pending::<()>())), Poll::Ready(Ok(1)));
         assert_eq!(poll(first(pending::<()>(), ready('b'))), Poll::Ready(Err('b')));

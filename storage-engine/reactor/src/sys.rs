@@ -1,4 +1,4 @@
-//! System calls outside the ring, each in a small safe function.
+//! Safe wrappers for system calls that do not go through io_uring.
 
 use std::fs;
 use std::io;
@@ -23,9 +23,9 @@ pub(crate) fn event_fd() -> io::Result<OwnedFd> {
     Ok(eventfd(0, EventfdFlags::CLOEXEC)?)
 }
 
-pub(crate) fn ring_bell(bell: &OwnedFd) {
+pub(crate) fn signal_event_fd(event_fd: &OwnedFd) {
     // Fails only if the counter is full, in which case a wake-up is already pending.
-    let _ = rustix::io::write(bell, &1u64.to_ne_bytes());
+    let _ = rustix::io::write(event_fd, &1u64.to_ne_bytes());
 }
 
 pub(crate) fn pin_to_cpu(cpu: usize) -> io::Result<()> {
@@ -37,12 +37,12 @@ pub(crate) fn pin_to_cpu(cpu: usize) -> io::Result<()> {
     Ok(sched_setaffinity(None, &set)?)
 }
 
-/// Asks the scheduler to prefer the calling thread; it may refuse.
-pub(crate) fn prefer_this_thread(nice: i32) {
+/// Sets the calling thread's nice value, ignoring failure.
+pub(crate) fn set_thread_nice(nice: i32) {
     let _ = rustix::process::setpriority_process(None, nice);
 }
 
-/// Maps zeroed memory that belongs to nobody else.
+/// Maps private, zeroed memory.
 pub(crate) fn map_memory(bytes: usize) -> io::Result<NonNull<u8>> {
     // SAFETY: an anonymous mapping at an address of the kernel's choice touches nothing that exists.
     let address = unsafe {
@@ -62,13 +62,13 @@ pub(crate) fn map_memory(bytes: usize) -> io::Result<NonNull<u8>> {
 }
 
 /// # Safety
-/// `address` and `bytes` are those of one mapping of [`map_memory`], and nobody uses it any more.
+/// `address` and `bytes` must describe a mapping returned by [`map_memory`] that is no longer in use.
 pub(crate) unsafe fn unmap_memory(address: NonNull<u8>, bytes: usize) {
     // SAFETY: by contract.
     unsafe { libc::munmap(address.as_ptr().cast(), bytes) };
 }
 
-/// A stream socket for the address family of `address`.
+/// Creates a stream socket for the address family of `address`.
 pub(crate) fn tcp_socket(address: &SocketAddr) -> io::Result<Socket> {
     Socket::new(Domain::for_address(*address), Type::STREAM, None)
 }
@@ -78,15 +78,15 @@ pub(crate) fn ip_address(address: &SockAddr) -> io::Result<SocketAddr> {
     address.as_socket().ok_or_else(|| io::Error::from_raw_os_error(libc::EAFNOSUPPORT))
 }
 
-/// Takes ownership of a descriptor that the kernel gave out in a completion.
+/// Takes ownership of a descriptor returned in a completion.
 pub(crate) fn adopt(fd: i32) -> OwnedFd {
-    // SAFETY: the kernel has just made this descriptor for us and nobody else knows it.
+    // SAFETY: the kernel has just created this descriptor, so it has no other owner.
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
 const BLKGETSIZE64: libc::c_ulong = 0x8008_1272;
 
-/// Size and sector sizes of a block device.
+/// Returns a block device's size, logical sector size and physical sector size, in bytes.
 pub(crate) fn block_device_geometry(fd: BorrowedFd<'_>) -> io::Result<(u64, u32, u32)> {
     let mut bytes = 0u64;
     // SAFETY: BLKGETSIZE64 writes exactly one u64 through the pointer.
@@ -96,14 +96,14 @@ pub(crate) fn block_device_geometry(fd: BorrowedFd<'_>) -> io::Result<(u64, u32,
     Ok((bytes, rustix::fs::ioctl_blksszget(fd)?, rustix::fs::ioctl_blkpbszget(fd)?))
 }
 
-/// Device number of a block device, if `fd` is one.
+/// Returns the major and minor device number if `fd` is a block device.
 pub(crate) fn block_device_number(fd: BorrowedFd<'_>) -> io::Result<Option<(u32, u32)>> {
     let stat = rustix::fs::fstat(fd)?;
     let is_block = stat.st_mode & libc::S_IFMT == libc::S_IFBLK;
     Ok(is_block.then(|| (libc::major(stat.st_rdev), libc::minor(stat.st_rdev))))
 }
 
-/// One line of a block device's `queue` folder in sysfs, also when the device is a partition.
+/// Reads a sysfs `queue` attribute of a block device, or of the parent disk for a partition.
 pub(crate) fn queue_attribute(device: (u32, u32), name: &str) -> Option<String> {
     let base = format!("/sys/dev/block/{}:{}", device.0, device.1);
     let read = |path: String| fs::read_to_string(path).ok();
@@ -112,17 +112,17 @@ pub(crate) fn queue_attribute(device: (u32, u32), name: &str) -> Option<String> 
         .map(|text| text.trim().to_owned())
 }
 
-/// One line of a block device's own folder in sysfs, such as where a partition starts.
+/// Reads a sysfs attribute of a block device, such as a partition's `start`.
 pub(crate) fn device_attribute(device: (u32, u32), name: &str) -> Option<String> {
     let path = format!("/sys/dev/block/{}:{}/{name}", device.0, device.1);
     fs::read_to_string(path).ok().map(|text| text.trim().to_owned())
 }
 
-/// Sixty-four random bits from the kernel.
+/// Returns 64 random bits from the kernel.
 pub(crate) fn random() -> u64 {
     let mut bits = [0; 8];
     let got = getrandom(&mut bits, GetRandomFlags::empty());
-    // So few bytes are never refused once the system is up (getrandom(2)).
-    assert_eq!(got, Ok(bits.len()), "the kernel gives no random bits");
+    // Small reads cannot fail once the entropy pool is initialized (getrandom(2)).
+    assert_eq!(got, Ok(bits.len()), "getrandom failed");
     u64::from_ne_bytes(bits)
 }

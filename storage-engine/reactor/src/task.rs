@@ -1,10 +1,9 @@
-//! Tasks: a future behind a header, reference-counted, woken from any thread, polled on one core.
+//! Reference-counted tasks that can be woken from any thread and are polled on one core.
 //!
-//! A task's memory holds a [`Header`] followed by its future. References are counted in the header: one for
-//! being alive, one for each place in a queue, one for each waker. The future is only touched by the owning
-//! core and is dropped as soon as it is done; the memory follows with the last reference. Memory whose last
-//! reference ends on the owning core is kept there for the next task of that size, so in steady state
-//! spawning allocates nothing.
+//! A task allocation holds a [`Header`] followed by the future. The task table, each queue entry and each waker hold
+//! one reference. Only the owning core accesses the future, and drops it on completion. The allocation is released with
+//! the last reference; if that happens on the owning core it is cached for reuse, so spawning does not allocate in
+//! steady state.
 
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::cell::Cell;
@@ -24,7 +23,7 @@ const QUEUED: u32 = 1;
 /// The future is done or dropped.
 const COMPLETE: u32 = 2;
 
-/// Sizes in which task memory is kept for reuse, header included.
+/// Size classes of cached task allocations, including the header.
 pub(crate) const CLASS_BYTES: [usize; 6] = [256, 512, 1024, 2048, 4096, 8192];
 /// Class of a task that is larger than all classes, or more strictly aligned: allocated and freed each time.
 const CLASS_NONE: u8 = CLASS_BYTES.len() as u8;
@@ -48,7 +47,7 @@ struct VTable {
 }
 
 #[repr(C)]
-struct Cellar<F> {
+struct TaskCell<F> {
     header: Header,
     future: F,
 }
@@ -69,8 +68,7 @@ impl Header {
 pub(crate) struct TaskRef(NonNull<Header>);
 
 impl TaskRef {
-    /// Makes a task on the current core from `future`; `recycled` is memory of the right class, if there is
-    /// any.
+    /// Creates a task on the current core. `recycled` returns a cached allocation of the given class, if there is one.
     pub(crate) fn new<F>(
         future: F,
         remote: &Arc<Remote>,
@@ -79,7 +77,7 @@ impl TaskRef {
     where
         F: Future<Output = ()> + 'static,
     {
-        let needed = Layout::new::<Cellar<F>>();
+        let needed = Layout::new::<TaskCell<F>>();
         let class = class_of(needed);
         let memory = match recycled(class) {
             Some(memory) => ManuallyDrop::new(memory).0,
@@ -87,14 +85,14 @@ impl TaskRef {
         };
         let vtable: &'static VTable =
             const { &VTable { poll: poll_future::<F>, drop_future: drop_future::<F> } };
-        // SAFETY: the memory is of this class, so it is large and aligned enough for `Cellar<F>` (see
-        // `class_of`), its header is initialised and nobody else refers to it, its future is vacant.
+        // SAFETY: the size class guarantees the size and alignment of `TaskCell<F>` (see `class_of`). The header is
+        // initialized, there are no other references, and the future slot is vacant.
         unsafe {
             let header = memory.as_ref();
             header.state.store(0, Ordering::Relaxed);
             header.refs.store(1, Ordering::Relaxed);
             header.vtable.set(vtable);
-            ptr::write(&raw mut (*memory.cast::<Cellar<F>>().as_ptr()).future, future);
+            ptr::write(&raw mut (*memory.cast::<TaskCell<F>>().as_ptr()).future, future);
         }
         TaskRef(memory)
     }
@@ -117,23 +115,23 @@ impl TaskRef {
     }
 
     /// # Safety
-    /// `raw` came from [`TaskRef::into_raw`] and is taken back once.
+    /// `raw` must come from [`TaskRef::into_raw`] and be converted back only once.
     pub(crate) unsafe fn from_raw(raw: NonNull<Header>) -> Self {
         TaskRef(raw)
     }
 
-    pub(crate) fn another(&self) -> TaskRef {
+    pub(crate) fn clone_ref(&self) -> TaskRef {
         self.header().refs.fetch_add(1, Ordering::Relaxed);
         TaskRef(self.0)
     }
 
-    /// Marks a freshly made task as queued, so that it can be put into the run queue.
+    /// Marks a new task as queued before it is added to the run queue.
     pub(crate) fn mark_queued(&self) {
         self.header().state.fetch_or(QUEUED, Ordering::AcqRel);
     }
 
-    /// Polls the future. Must be called on the owning core, and not from within the same task.
-    /// Returns true when the task has just ended.
+    /// Polls the future and returns true if this poll completed it. Must be called on the owning core, and not from
+    /// within the same task.
     pub(crate) fn poll(&self) -> bool {
         let header = self.header();
         let before = header.state.fetch_and(!QUEUED, Ordering::AcqRel);
@@ -152,11 +150,11 @@ impl TaskRef {
         true
     }
 
-    /// Drops the future if it is still there. Owning core only.
+    /// Drops the future unless it was already dropped. Must be called on the owning core.
     pub(crate) fn discard_future(&self) {
         let header = self.header();
         if header.state.fetch_or(COMPLETE, Ordering::AcqRel) & COMPLETE == 0 {
-            // SAFETY: COMPLETE was clear, so the future is there, and now nobody else will touch it.
+            // SAFETY: COMPLETE was clear, so the future is valid; setting the flag prevents further access.
             unsafe { (header.vtable.get().drop_future)(self.0) }
         }
     }
@@ -169,19 +167,19 @@ impl Drop for TaskRef {
     }
 }
 
-/// Memory of an ended task: an initialised header, a vacant future, no references.
+/// The allocation of a finished task: an initialized header, no future and no references.
 pub(crate) struct TaskMemory(NonNull<Header>);
 
 impl TaskMemory {
     pub(crate) fn class(&self) -> u8 {
-        // SAFETY: the header of recycled memory stays initialised.
+        // SAFETY: the header of recycled memory stays initialized.
         unsafe { self.0.as_ref() }.class
     }
 }
 
 impl Drop for TaskMemory {
     fn drop(&mut self) {
-        // SAFETY: nobody refers to this memory any more, and its future is vacant.
+        // SAFETY: no references remain, and the future has been dropped.
         unsafe { free(self.0) }
     }
 }
@@ -202,7 +200,7 @@ fn allocate(class: u8, needed: Layout, remote: &Arc<Remote>) -> NonNull<Header> 
     let memory = unsafe { alloc(layout) }.cast::<Header>();
     let Some(memory) = NonNull::new(memory) else { handle_alloc_error(layout) };
     let vtable: &'static VTable = &VTable { poll: poll_vacant, drop_future: drop_vacant };
-    // SAFETY: the memory is ours and large enough; `Cellar` is repr(C), so the header comes first.
+    // SAFETY: the new allocation is large enough, and `TaskCell` is repr(C), so the header comes first.
     unsafe {
         memory.write(Header {
             state: AtomicU32::new(COMPLETE),
@@ -221,7 +219,7 @@ fn allocate(class: u8, needed: Layout, remote: &Arc<Remote>) -> NonNull<Header> 
 /// # Safety
 /// No reference is left and the future is vacant.
 unsafe fn free(memory: NonNull<Header>) {
-    // SAFETY: by contract the header is initialised and ours alone.
+    // SAFETY: the caller guarantees that the header is initialized and unreferenced.
     unsafe {
         let layout = memory.as_ref().layout;
         ptr::drop_in_place(memory.as_ptr());
@@ -232,13 +230,13 @@ unsafe fn free(memory: NonNull<Header>) {
 /// # Safety
 /// The caller owns a reference and gives it up.
 unsafe fn release(task: NonNull<Header>) {
-    // SAFETY: the reference keeps the header alive until `fetch_sub`; whoever takes the last one has it
-    // alone, and the acquire side of AcqRel makes all earlier uses visible to it.
+    // SAFETY: the reference keeps the header alive until `fetch_sub`. The thread that drops the last reference has
+    // exclusive access, and AcqRel makes all earlier accesses visible to it.
     unsafe {
         if task.as_ref().refs.fetch_sub(1, Ordering::AcqRel) != 1 {
             return;
         }
-        // The future is gone: the alive reference is given up only after COMPLETE.
+        // The future is already dropped: the task table releases its reference only after COMPLETE is set.
         let memory = TaskMemory(task);
         if memory.class() != CLASS_NONE {
             core::recycle(Arc::as_ptr(&task.as_ref().remote), memory);
@@ -248,12 +246,12 @@ unsafe fn release(task: NonNull<Header>) {
 
 unsafe fn poll_future<F: Future<Output = ()>>(task: NonNull<Header>, context: &mut Context<'_>) -> Poll<()> {
     // SAFETY: the vtable was set together with a future of type F in this memory, which never moves.
-    unsafe { Pin::new_unchecked(&mut (*task.cast::<Cellar<F>>().as_ptr()).future).poll(context) }
+    unsafe { Pin::new_unchecked(&mut (*task.cast::<TaskCell<F>>().as_ptr()).future).poll(context) }
 }
 
 unsafe fn drop_future<F>(task: NonNull<Header>) {
-    // SAFETY: as in `poll_future`; called once, by whoever set COMPLETE.
-    unsafe { ptr::drop_in_place(&raw mut (*task.cast::<Cellar<F>>().as_ptr()).future) }
+    // SAFETY: as in `poll_future`; called once, by the caller that set COMPLETE.
+    unsafe { ptr::drop_in_place(&raw mut (*task.cast::<TaskCell<F>>().as_ptr()).future) }
 }
 
 unsafe fn poll_vacant(_: NonNull<Header>, _: &mut Context<'_>) -> Poll<()> {
@@ -312,9 +310,8 @@ unsafe fn waker_drop(data: *const ()) {
 fn enqueue(task: TaskRef) {
     let remote = Arc::as_ptr(&task.header().remote);
     if let Err(task) = core::enqueue_local(remote, task) {
-        // The reference in the list keeps the task, and with it the Remote, alive.
-        // SAFETY: `remote` is kept alive by the header, and the header by the reference that we pass on; once
-        // it is on the list the owning core may release it, so a clone of the Arc is held over the call.
+        // SAFETY: `task` keeps the header alive. Once the task is on the list, the owning core may release it and its
+        // `Remote`, so hold a clone of the `Arc` across the call.
         let remote = unsafe { Arc::clone(&task.0.as_ref().remote) };
         remote.push_woken(task.into_raw());
     }

@@ -1,5 +1,5 @@
-//! Timers of a core: a sorted map from deadline to waker. The kernel is told only of the nearest one, as the
-//! time limit of the core's sleep.
+//! Per-core timers, stored as a sorted map from deadline to waker. Only the earliest deadline is passed to the kernel,
+//! as the timeout of the core's sleep.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -11,7 +11,7 @@ use crate::clock::Instant;
 use crate::core;
 use crate::sync::first;
 
-/// Timers that are armed, by deadline and, among equals, by age.
+/// Armed timers, ordered by deadline and then by creation.
 #[derive(Default)]
 pub(crate) struct Timers {
     armed: BTreeMap<(Instant, u64), Waker>,
@@ -30,14 +30,14 @@ impl Timers {
         self.armed.first_key_value().map(|((deadline, _), _)| *deadline)
     }
 
-    /// The waker of a timer that is due, earliest first.
+    /// Removes the earliest timer and returns its waker, if it is due.
     pub(crate) fn pop_due(&mut self, now: Instant) -> Option<Waker> {
         let entry = self.armed.first_entry()?;
         (entry.key().0 <= now).then(|| entry.remove())
     }
 }
 
-/// Ends at `deadline`, as seen by the clock that each turn of the core reads.
+/// A future that completes when the core's cached time reaches the deadline.
 #[derive(Debug)]
 #[must_use = "a timer does nothing until it is awaited"]
 pub struct Sleep {
@@ -50,7 +50,7 @@ pub fn sleep_until(deadline: Instant) -> Sleep {
     Sleep { deadline, armed: None }
 }
 
-/// Waits for `duration`, counted from this turn's clock value.
+/// Waits for `duration`, measured from [`crate::now`].
 pub fn sleep(duration: Duration) -> Sleep {
     sleep_until(crate::now() + duration)
 }
@@ -89,9 +89,9 @@ impl Drop for Sleep {
     }
 }
 
-/// The time limit ran out first.
+/// The error returned when a [`timeout`] expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the time limit ran out")]
+#[error("timed out")]
 pub struct Elapsed;
 
 /// Waits for `future`, but not longer than `limit`; the future is dropped when time runs out.

@@ -1,4 +1,4 @@
-//! The runtime as its users see it: cores that start, work together and stop without leaving anything behind.
+//! Tests of the runtime's public API: tasks, timers, mailboxes, sockets, buffers and shutdown.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -11,14 +11,14 @@ use std::time::Duration;
 use ashlar_reactor::mailbox::{SendError, mailbox};
 use ashlar_reactor::net::{Gather, Listener, Stream, StreamOptions};
 use ashlar_reactor::{
-    BufferCounts, CoreId, Cores, CoresConfig, Error, IoBuf, Line, Notify, next_turn, sleep, spawn,
+    BufferCounts, CoreId, Cores, CoresConfig, Error, FifoMutex, IoBuf, Notify, next_iteration, sleep, spawn,
     spawn_join, spawn_now, stop_requested, timeout, yield_now,
 };
 
 const DRAIN: Duration = Duration::from_secs(20);
 
 fn cores(count: usize) -> Cores {
-    let mut config = CoresConfig::floating(count);
+    let mut config = CoresConfig::unpinned(count);
     config.buffers = BufferCounts { blocks: 8, capsules: 4, slices: 2 };
     Cores::start(&config).expect("start cores")
 }
@@ -28,45 +28,45 @@ fn on_core<T: Send + 'static, Fut: Future<Output = T> + 'static>(
     core: u16,
     f: impl FnOnce() -> Fut + Send + 'static,
 ) -> T {
-    cores.handle().run_on(CoreId(core), f).wait().expect("the core answers")
+    cores.handle().run_on(CoreId(core), f).wait().expect("run on core")
 }
 
 #[test]
-fn each_turn_that_a_task_lets_pass_is_a_look_at_the_ring() {
+fn next_iteration_advances_event_loop() {
     let cores = cores(1);
     let handle = cores.handle();
-    let before = handle.counters(CoreId(0)).turns;
+    let before = handle.counters(CoreId(0)).iterations;
     on_core(&cores, 0, || async {
         for _ in 0..1000 {
-            next_turn().await;
+            next_iteration().await;
         }
     });
-    assert!(handle.counters(CoreId(0)).turns >= before + 999);
-    cores.stop(DRAIN).expect("nothing is left over");
+    assert!(handle.counters(CoreId(0)).iterations >= before + 999);
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
 #[test]
-fn a_core_runs_what_it_is_given_and_answers() {
+fn run_on_executes_on_requested_core() {
     let cores = cores(2);
     assert_eq!(on_core(&cores, 0, || async { ashlar_reactor::current_core() }), Some(CoreId(0)));
     assert_eq!(on_core(&cores, 1, || async { ashlar_reactor::current_core() }), Some(CoreId(1)));
     assert_eq!(ashlar_reactor::current_core(), None);
-    cores.stop(DRAIN).expect("nothing is left over");
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
 #[test]
-fn the_calling_thread_can_be_a_core_for_a_while() {
-    let here = thread::current().id();
-    let answer = Cores::run_here(&CoresConfig::floating(1), DRAIN, move || async move {
-        spawn(next_turn());
-        (thread::current().id() == here, ashlar_reactor::current_core())
+fn run_here_uses_calling_thread() {
+    let caller = thread::current().id();
+    let result = Cores::run_here(&CoresConfig::unpinned(1), DRAIN, move || async move {
+        spawn(next_iteration());
+        (thread::current().id() == caller, ashlar_reactor::current_core())
     });
-    assert_eq!(answer.expect("nothing is left over"), (true, Some(CoreId(0))));
+    assert_eq!(result.expect("stop cores without leaks"), (true, Some(CoreId(0))));
     assert_eq!(ashlar_reactor::current_core(), None);
 }
 
-/// The order in which sleeps of so many milliseconds end that begin in this order, with `meanwhile` behind them.
-fn order_of_ends(sleeps: [u64; 3], meanwhile: impl FnOnce() + Send + 'static) -> Vec<u64> {
+/// Starts sleeps of the given milliseconds, then runs `meanwhile`, and returns the order in which the sleeps complete.
+fn completion_order(sleeps: [u64; 3], meanwhile: impl FnOnce() + Send + 'static) -> Vec<u64> {
     let cores = cores(1);
     let order = on_core(&cores, 0, move || async move {
         let order = Rc::new(std::cell::RefCell::new(Vec::new()));
@@ -80,41 +80,41 @@ fn order_of_ends(sleeps: [u64; 3], meanwhile: impl FnOnce() + Send + 'static) ->
                 })
             })
             .collect();
-        spawn_join(async { meanwhile() }).await.expect("the task ends");
+        spawn_join(async { meanwhile() }).await.expect("join task");
         for task in tasks {
-            task.await.expect("the task ends");
+            task.await.expect("join task");
         }
         order.take()
     });
-    cores.stop(DRAIN).expect("nothing is left over");
+    cores.stop(DRAIN).expect("stop cores without leaks");
     order
 }
 
 #[test]
-fn timers_end_in_the_order_of_their_deadlines() {
-    assert_eq!(order_of_ends([30, 10, 20], || {}), [10, 20, 30]);
+fn timers_fire_in_deadline_order() {
+    assert_eq!(completion_order([30, 10, 20], || {}), [10, 20, 30]);
 }
 
 #[test]
-fn timers_that_are_due_at_once_end_in_the_order_of_their_deadlines() {
+fn overdue_timers_fire_in_deadline_order() {
     // The core is kept busy until all are due.
     let busy = || std::thread::sleep(Duration::from_millis(20));
-    assert_eq!(order_of_ends([3, 1, 2], busy), [1, 2, 3]);
+    assert_eq!(completion_order([3, 1, 2], busy), [1, 2, 3]);
 }
 
 #[test]
-fn a_time_limit_ends_a_future_that_never_would() {
+fn timeout_cancels_pending_future() {
     let cores = cores(1);
     on_core(&cores, 0, || async {
         let never = Notify::new();
         assert!(timeout(Duration::from_millis(5), never.notified()).await.is_err());
         assert_eq!(timeout(DRAIN, async { 7 }).await, Ok(7));
     });
-    cores.stop(DRAIN).expect("nothing is left over");
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
 #[test]
-fn a_task_that_never_waits_is_done_when_spawn_now_returns() {
+fn spawn_now_completes_ready_task_synchronously() {
     let cores = cores(1);
     on_core(&cores, 0, || async {
         let done = Rc::new(Cell::new(false));
@@ -122,7 +122,7 @@ fn a_task_that_never_waits_is_done_when_spawn_now_returns() {
         spawn_now(async move { set.set(true) });
         assert!(done.get());
     });
-    cores.stop(DRAIN).expect("nothing is left over");
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
 #[test]
@@ -134,8 +134,8 @@ fn messages_between_cores_arrive_in_order_and_wake_a_sleeping_core() {
     let echo = cores.handle().run_on(CoreId(1), move || async move {
         while let Some(message) = at_one.recv().await {
             let mut message = message;
-            while let Err(SendError::Full(back)) = to_zero.try_send(message) {
-                message = back;
+            while let Err(SendError::Full(returned)) = to_zero.try_send(message) {
+                message = returned;
                 yield_now().await;
             }
         }
@@ -144,8 +144,8 @@ fn messages_between_cores_arrive_in_order_and_wake_a_sleeping_core() {
         let sender = spawn_join(async move {
             for number in 0..COUNT {
                 let mut message = number;
-                while let Err(SendError::Full(back)) = to_one.try_send(message) {
-                    message = back;
+                while let Err(SendError::Full(returned)) = to_one.try_send(message) {
+                    message = returned;
                     yield_now().await;
                 }
                 // Let both sides fall asleep now and then.
@@ -157,30 +157,30 @@ fn messages_between_cores_arrive_in_order_and_wake_a_sleeping_core() {
         for expected in 0..COUNT {
             assert_eq!(at_zero.recv().await, Some(expected));
         }
-        sender.await.expect("the sender ends");
+        sender.await.expect("join sender");
         assert_eq!(at_zero.recv().await, None, "all senders are gone");
         COUNT
     });
     assert_eq!(sum, COUNT);
-    echo.wait().expect("the echo ends");
-    cores.stop(DRAIN).expect("nothing is left over");
+    echo.wait().expect("join echo task");
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
 #[test]
 fn another_thread_wakes_a_core_that_sleeps() {
     let cores = cores(1);
     let (sender, mut receiver) = mailbox::<u32>(1);
-    let answer = cores.handle().run_on(CoreId(0), move || async move { receiver.recv().await });
+    let result = cores.handle().run_on(CoreId(0), move || async move { receiver.recv().await });
     let thread = thread::spawn(move || sender.try_send(5));
-    assert_eq!(answer.wait().expect("the core answers"), Some(5));
-    thread.join().expect("the thread ends").expect("the mailbox is empty");
-    cores.stop(DRAIN).expect("nothing is left over");
+    assert_eq!(result.wait().expect("run on core"), Some(5));
+    thread.join().expect("join thread").expect("send message");
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
 #[test]
-fn a_full_mailbox_gives_the_message_back() {
+fn failed_send_returns_message() {
     let (sender, receiver) = mailbox::<u8>(1);
-    sender.try_send(1).expect("there is room");
+    sender.try_send(1).expect("send to empty mailbox");
     assert_eq!(sender.try_send(2), Err(SendError::Full(2)));
     drop(receiver);
     assert_eq!(sender.try_send(3), Err(SendError::Closed(3)));
@@ -189,26 +189,26 @@ fn a_full_mailbox_gives_the_message_back() {
 async fn send_all(stream: &Stream, bytes: &[u8]) {
     let mut gather = Box::new(Gather::new());
     for piece in bytes.chunks(4096) {
-        gather.header(piece.len()).expect("room").copy_from_slice(piece);
+        gather.header(piece.len()).expect("append to gather").copy_from_slice(piece);
         while !gather.is_empty() {
-            let (result, back) = stream.send(gather).await;
+            let (result, returned) = stream.send(gather).await;
             result.expect("send");
-            gather = back;
+            gather = returned;
         }
     }
 }
 
 async fn pair() -> (Stream, Stream) {
-    let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
+    let any: SocketAddr = "127.0.0.1:0".parse().expect("parse address");
     let mut listener = Listener::bind(&any).expect("bind");
     let address = listener.local_address();
     let client = spawn_join(async move { Stream::connect(&address, StreamOptions::default()).await });
     let server = listener.accept().await.expect("accept");
-    (server, client.await.expect("the task ends").expect("connect"))
+    (server, client.await.expect("join task").expect("connect"))
 }
 
 #[test]
-fn what_is_sent_arrives_through_shared_and_through_own_buffers() {
+fn receives_into_provided_and_owned_buffers() {
     let cores = cores(1);
     on_core(&cores, 0, || async {
         let (server, client) = pair().await;
@@ -220,7 +220,7 @@ fn what_is_sent_arrives_through_shared_and_through_own_buffers() {
         });
         let mut received = Vec::new();
         while received.len() < 100_000 {
-            received.extend_from_slice(&server.receive().await.expect("receive").expect("bytes"));
+            received.extend_from_slice(&server.receive().await.expect("receive").expect("stream is open"));
         }
         while received.len() < expected.len() {
             let buffer = IoBuf::heap(3000);
@@ -229,14 +229,14 @@ fn what_is_sent_arrives_through_shared_and_through_own_buffers() {
             received.extend_from_slice(&buffer[100..100 + len]);
         }
         assert!(received == expected);
-        sender.await.expect("the sender ends").shut_down();
-        assert!(server.receive().await.expect("receive").is_none(), "the end of the stream");
+        sender.await.expect("join sender").shut_down();
+        assert!(server.receive().await.expect("receive").is_none(), "expected end of stream");
     });
-    cores.stop(DRAIN).expect("nothing is left over");
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
 #[test]
-fn a_multishot_receive_gets_everything_also_when_it_ran_out_of_buffers() {
+fn multishot_receive_survives_buffer_exhaustion() {
     let cores = cores(1);
     on_core(&cores, 0, || async {
         let (server, client) = pair().await;
@@ -246,52 +246,54 @@ fn a_multishot_receive_gets_everything_also_when_it_ran_out_of_buffers() {
         for _ in 0..ashlar_reactor::limits::PROVIDED_BUFFERS {
             send_all(&client, &[1; 64]).await;
             sent += 64;
-            held.push(many.next().await.expect("receive").expect("bytes"));
+            held.push(many.next().await.expect("receive").expect("stream is open"));
         }
         let mut received: usize = held.iter().map(|bytes| bytes.len()).sum();
         send_all(&client, &[2; 100_000]).await;
         sent += 100_000;
         held.clear();
         while received < sent {
-            received += many.next().await.expect("receive").expect("bytes").len();
+            received += many.next().await.expect("receive").expect("stream is open").len();
         }
         assert_eq!(received, sent);
         client.shut_down();
-        assert!(many.next().await.expect("receive").is_none(), "the end of the stream");
+        assert!(many.next().await.expect("receive").is_none(), "expected end of stream");
     });
-    cores.stop(DRAIN).expect("nothing is left over");
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
 #[test]
-fn whoever_asks_a_core_that_has_stopped_is_told_so() {
+fn run_on_stopped_core_fails() {
     let cores = cores(2);
     let handle = cores.handle();
-    cores.stop(DRAIN).expect("nothing is left over");
+    cores.stop(DRAIN).expect("stop cores without leaks");
     assert!(handle.run_on(CoreId(1), || async {}).wait().is_err());
 }
 
 #[test]
-fn receiving_goes_on_after_all_shared_buffers_were_in_use() {
+fn receive_resumes_after_buffer_exhaustion() {
     let cores = cores(1);
     on_core(&cores, 0, || async {
         let (server, client) = pair().await;
         let mut held = Vec::new();
         for _ in 0..ashlar_reactor::limits::PROVIDED_BUFFERS {
             send_all(&client, b"x").await;
-            held.push(server.receive().await.expect("receive").expect("a byte"));
+            held.push(server.receive().await.expect("receive").expect("stream is open"));
         }
-        // Others go on: who keeps buffers may wait for them.
-        let (other, its_client) = pair().await;
-        send_all(&its_client, b"z").await;
-        assert_eq!(other.receive_promptly().await.expect("receive").expect("a byte")[..], *b"z");
+        // Transient receives must still make progress, because the tasks holding buffers may depend on them.
+        let (other, other_client) = pair().await;
+        send_all(&other_client, b"z").await;
+        assert_eq!(other.receive_transient().await.expect("receive").expect("stream is open")[..], *b"z");
         send_all(&client, b"y").await;
         let waiting =
-            spawn_join(async move { server.receive().await.expect("receive").expect("a byte").to_vec() });
+            spawn_join(
+                async move { server.receive().await.expect("receive").expect("stream is open").to_vec() },
+            );
         yield_now().await;
         held.clear();
-        assert_eq!(waiting.await.expect("the task ends"), b"y");
+        assert_eq!(waiting.await.expect("join task"), b"y");
     });
-    cores.stop(DRAIN).expect("nothing is left over");
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
 #[test]
@@ -301,8 +303,8 @@ fn a_socket_moves_to_another_core_with_its_stream_intact() {
     on_core(&cores, 0, move || async move {
         let (server, client) = pair().await;
         send_all(&client, b"before").await;
-        let fd = server.into_fd().expect("nobody else has it");
-        let there = handle.run_on(CoreId(1), move || async move {
+        let fd = server.into_fd().expect("stream has no other references");
+        let received = handle.run_on(CoreId(1), move || async move {
             let server = Stream::from_fd(fd);
             let mut all = Vec::new();
             while let Some(bytes) = server.receive().await.expect("receive") {
@@ -312,54 +314,54 @@ fn a_socket_moves_to_another_core_with_its_stream_intact() {
         });
         send_all(&client, b" and after").await;
         client.shut_down();
-        assert_eq!(there.await.expect("the core answers"), b"before and after");
+        assert_eq!(received.await.expect("run on core"), b"before and after");
     });
-    cores.stop(DRAIN).expect("nothing is left over");
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
 #[test]
-fn a_dropped_receive_loses_no_descriptor_and_no_buffer() {
+fn canceled_receive_leaks_no_descriptor_or_buffer() {
     let cores = cores(1);
     on_core(&cores, 0, || async {
         for _ in 0..200 {
             let (server, client) = pair().await;
             assert!(timeout(Duration::from_micros(100), server.receive()).await.is_err());
-            let buffer = IoBuf::take(4096).expect("a buffer");
+            let buffer = IoBuf::take(4096).expect("allocate buffer");
             assert!(timeout(Duration::from_micros(100), server.receive_into(buffer, 0)).await.is_err());
             drop((server, client));
         }
     });
-    cores.stop(DRAIN).expect("nothing is left over");
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
 #[test]
-fn spare_buffers_are_handed_out_until_half_are_left() {
+fn take_spare_leaves_half_of_pool_free() {
     let cores = cores(1);
     on_core(&cores, 0, || async {
         let spare: Vec<IoBuf> = std::iter::from_fn(|| IoBuf::take_spare(4096)).collect();
         assert_eq!(spare.len(), 4, "half of eight");
         let rest: Vec<IoBuf> = (0..4).filter_map(|_| IoBuf::take(4096)).collect();
-        assert_eq!(rest.len(), 4, "the others are there for those who need them");
+        assert_eq!(rest.len(), 4, "take can use the remaining half");
         drop((spare, rest));
         assert!(IoBuf::take_spare(4096).is_some());
     });
-    cores.stop(DRAIN).expect("nothing is left over");
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
 #[test]
-fn whoever_waits_for_a_buffer_is_served_in_turn_also_from_another_core() {
+fn buffer_waiters_are_served_in_order_after_remote_release() {
     let cores = cores(2);
     let handle = cores.handle();
     on_core(&cores, 0, move || async move {
         let first = IoBuf::take(128 * 1024).expect("first");
         let second = IoBuf::take(100 * 1024).expect("second");
-        assert!(IoBuf::take(128 * 1024).is_none(), "both are out");
+        assert!(IoBuf::take(128 * 1024).is_none(), "the pool should be exhausted");
         let order = Rc::new(std::cell::RefCell::new(Vec::new()));
         let tasks: Vec<_> = (0..2)
             .map(|number| {
                 let order = Rc::clone(&order);
                 spawn_join(async move {
-                    let buffer = IoBuf::wait(128 * 1024).await.expect("in range");
+                    let buffer = IoBuf::wait(128 * 1024).await.expect("size fits a buffer class");
                     order.borrow_mut().push(number);
                     yield_now().await;
                     drop(buffer);
@@ -367,87 +369,90 @@ fn whoever_waits_for_a_buffer_is_served_in_turn_also_from_another_core() {
             })
             .collect();
         yield_now().await;
-        handle.run_on(CoreId(1), move || async move { drop(first) }).await.expect("dropped there");
+        handle
+            .run_on(CoreId(1), move || async move { drop(first) })
+            .await
+            .expect("drop buffer on other core");
         for task in tasks {
-            task.await.expect("the task ends");
+            task.await.expect("join task");
         }
         assert_eq!(*order.borrow(), [0, 1]);
         drop(second);
         assert!(IoBuf::wait(128 * 1024 + 1).await.is_none(), "larger than any buffer");
     });
-    cores.stop(DRAIN).expect("nothing is left over");
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
 #[test]
-fn a_wait_that_was_given_up_holds_nobody_up() {
+fn canceled_buffer_wait_does_not_block_others() {
     let cores = cores(1);
     on_core(&cores, 0, || async {
         let held = [IoBuf::take(128 * 1024).expect("first"), IoBuf::take(128 * 1024).expect("second")];
-        let mut gone = Box::pin(IoBuf::wait(128 * 1024));
-        assert!(timeout(Duration::from_millis(1), gone.as_mut()).await.is_err());
-        drop(gone);
-        let also_gone = spawn_join(timeout(Duration::from_millis(20), IoBuf::wait(128 * 1024)));
+        let mut canceled = Box::pin(IoBuf::wait(128 * 1024));
+        assert!(timeout(Duration::from_millis(1), canceled.as_mut()).await.is_err());
+        drop(canceled);
+        let next_waiter = spawn_join(timeout(Duration::from_millis(20), IoBuf::wait(128 * 1024)));
         yield_now().await;
         drop(held);
-        assert!(also_gone.await.expect("the task ends").is_ok(), "it was next");
+        assert!(next_waiter.await.expect("join task").is_ok(), "the next waiter should get a buffer");
         assert!(timeout(DRAIN, IoBuf::wait(128 * 1024)).await.expect("buffers are free").is_some());
     });
-    cores.stop(DRAIN).expect("nothing is left over");
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
 #[test]
-fn a_line_serves_in_order_also_past_those_who_left() {
+fn fifo_mutex_keeps_order_and_skips_canceled_waiters() {
     let cores = cores(1);
     on_core(&cores, 0, || async {
-        let line = Rc::new(Line::new());
+        let mutex = Rc::new(FifoMutex::new());
         let order = Rc::new(std::cell::RefCell::new(Vec::new()));
-        let first = line.turn().await;
-        let stand = |number: u32| {
-            let (line, order) = (Rc::clone(&line), Rc::clone(&order));
+        let first = mutex.lock().await;
+        let spawn_waiter = |number: u32| {
+            let (mutex, order) = (Rc::clone(&mutex), Rc::clone(&order));
             spawn_join(async move {
-                let _turn = line.turn().await;
+                let _guard = mutex.lock().await;
                 order.borrow_mut().push(number);
                 yield_now().await;
             })
         };
-        let one = stand(1);
-        assert!(timeout(Duration::from_millis(1), line.turn()).await.is_err(), "somebody has the turn");
-        let two = stand(2);
+        let one = spawn_waiter(1);
+        assert!(timeout(Duration::from_millis(1), mutex.lock()).await.is_err(), "the mutex should be held");
+        let two = spawn_waiter(2);
         yield_now().await;
         drop(first);
-        let three = stand(3);
+        let three = spawn_waiter(3);
         for task in [one, two, three] {
-            task.await.expect("the task ends");
+            task.await.expect("join task");
         }
         assert_eq!(*order.borrow(), [1, 2, 3]);
-        drop(timeout(DRAIN, line.turn()).await.expect("nobody stands in it"));
+        drop(timeout(DRAIN, mutex.lock()).await.expect("lock uncontended mutex"));
     });
-    cores.stop(DRAIN).expect("nothing is left over");
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
 #[test]
-fn stopping_lets_tasks_end_by_themselves() {
+fn stop_waits_for_tasks_to_finish() {
     let cores = cores(2);
-    let ended = Arc::new(AtomicUsize::new(0));
+    let finished = Arc::new(AtomicUsize::new(0));
     for core in cores.handle().ids() {
-        let ended = Arc::clone(&ended);
+        let finished = Arc::clone(&finished);
         let started = cores.handle().run_on(core, move || async move {
             spawn(async move {
                 stop_requested().await;
                 sleep(Duration::from_millis(20)).await;
-                ended.fetch_add(1, Ordering::Relaxed);
+                finished.fetch_add(1, Ordering::Relaxed);
             });
         });
-        started.wait().expect("started");
+        started.wait().expect("spawn task");
     }
-    cores.stop(DRAIN).expect("nothing is left over");
-    assert_eq!(ended.load(Ordering::Relaxed), 2);
+    cores.stop(DRAIN).expect("stop cores without leaks");
+    assert_eq!(finished.load(Ordering::Relaxed), 2);
 }
 
 #[test]
-fn a_task_that_does_not_end_is_dropped_and_reported() {
-    struct Told(mpsc::Sender<()>);
-    impl Drop for Told {
+fn unfinished_task_is_dropped_and_reported() {
+    struct DropSignal(mpsc::Sender<()>);
+    impl Drop for DropSignal {
         fn drop(&mut self) {
             let _ = self.0.send(());
         }
@@ -455,9 +460,9 @@ fn a_task_that_does_not_end_is_dropped_and_reported() {
     let cores = cores(1);
     let (sender, receiver) = mpsc::channel();
     on_core(&cores, 0, move || async move {
-        let told = Told(sender);
+        let signal = DropSignal(sender);
         spawn(async move {
-            let _told = told;
+            let _signal = signal;
             Notify::new().notified().await;
         });
     });
@@ -470,9 +475,9 @@ fn a_task_that_does_not_end_is_dropped_and_reported() {
 }
 
 #[test]
-fn a_buffer_that_is_not_given_back_is_reported_and_stays_valid() {
+fn leaked_buffer_is_reported_and_stays_valid() {
     let cores = cores(1);
-    let mut kept = on_core(&cores, 0, || async { IoBuf::take(4096).expect("a buffer") });
+    let mut kept = on_core(&cores, 0, || async { IoBuf::take(4096).expect("allocate buffer") });
     let result = cores.stop(DRAIN);
     assert!(matches!(result, Err(Error::Leaked { buffers: 1, .. })), "unexpected: {result:?}");
     kept.fill(7);
@@ -480,7 +485,7 @@ fn a_buffer_that_is_not_given_back_is_reported_and_stays_valid() {
 }
 
 #[test]
-fn an_answer_that_will_never_come_is_an_error() {
+fn pending_reply_fails_when_core_stops() {
     let cores = cores(1);
     let reply = cores.handle().run_on(CoreId(0), || async { Notify::new().notified().await });
     assert!(cores.stop(Duration::ZERO).is_err(), "the function was still waiting");
@@ -489,7 +494,7 @@ fn an_answer_that_will_never_come_is_an_error() {
 
 #[test]
 fn no_cores_is_an_error() {
-    assert!(matches!(Cores::start(&CoresConfig::floating(0)), Err(Error::NoCores)));
+    assert!(matches!(Cores::start(&CoresConfig::unpinned(0)), Err(Error::NoCores)));
 }
 
 #[test]
@@ -497,6 +502,6 @@ fn an_idle_core_sleeps() {
     let cores = cores(1);
     on_core(&cores, 0, || async { sleep(Duration::from_millis(300)).await });
     let counters = cores.handle().counters(CoreId(0));
-    assert!(counters.turns < 1000, "an idle core turned {} times", counters.turns);
-    cores.stop(DRAIN).expect("nothing is left over");
+    assert!(counters.iterations < 1000, "idle core ran {} iterations", counters.iterations);
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }

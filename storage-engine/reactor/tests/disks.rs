@@ -1,4 +1,4 @@
-//! Disks of the real world: files, loop devices, memory.
+//! Tests of the `Disk` implementations on files, loop devices and memory.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -8,17 +8,17 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Data, Disk, DiskOperation, Tearing, World};
-use ashlar_reactor::world::{AnyDevice, AnyDisk, FileDevice, HoldError, MemoryDisk, ReactorWorld};
+use ashlar_reactor::world::{AnyDevice, AnyDisk, ClaimError, FileDevice, MemoryDisk, ReactorWorld};
 use ashlar_reactor::{BufferCounts, CoreId, Cores, CoresConfig, spawn_join};
 
 const DRAIN: Duration = Duration::from_secs(20);
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Blocks of the disks under test: more than one part of a memory disk.
+/// Size of the test disks in blocks; spans several chunks of a memory disk.
 const BLOCKS: u64 = 1024;
 
 fn cores(count: usize) -> Cores {
-    let mut config = CoresConfig::floating(count);
+    let mut config = CoresConfig::unpinned(count);
     config.buffers = BufferCounts { blocks: 64, capsules: 8, slices: 4 };
     Cores::start(&config).expect("start cores")
 }
@@ -27,26 +27,26 @@ fn on_core<T: Send + 'static, Fut: Future<Output = T> + 'static>(
     f: impl FnOnce() -> Fut + Send + 'static,
 ) -> T {
     let cores = cores(1);
-    let result = cores.handle().run_on(CoreId(0), f).wait().expect("the core answers");
-    cores.stop(DRAIN).expect("nothing is left over");
+    let result = cores.handle().run_on(CoreId(0), f).wait().expect("run on core");
+    cores.stop(DRAIN).expect("stop cores without leaks");
     result
 }
 
 fn scratch(blocks: u64) -> (tempfile::TempDir, PathBuf) {
-    // Direct I/O needs a real file system, which the build folder is on.
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
-    let path = folder.path().join("disk");
-    fs::File::create(&path).and_then(|file| file.set_len(blocks * BLOCK_BYTES as u64)).expect("a file");
-    (folder, path)
+    // Direct I/O needs a disk-backed file system, so use the build directory.
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
+    let path = directory.path().join("disk");
+    fs::File::create(&path).and_then(|file| file.set_len(blocks * BLOCK_BYTES as u64)).expect("create file");
+    (directory, path)
 }
 
-/// The kernel lets go of what a core had open a moment after the core has ended.
-fn hold(path: &Path) -> AnyDevice {
+/// Claims a device, retrying because the kernel releases a stopped core's files asynchronously.
+fn claim(path: &Path) -> AnyDevice {
     let started = Instant::now();
     loop {
-        match FileDevice::hold(path) {
-            Err(HoldError::InUse { .. }) if started.elapsed() < DRAIN => thread::sleep(LOOK_AGAIN),
-            held => return AnyDevice::File(held.expect("nobody else has it")),
+        match FileDevice::claim(path) {
+            Err(ClaimError::InUse { .. }) if started.elapsed() < DRAIN => thread::sleep(POLL_INTERVAL),
+            claimed => return AnyDevice::File(claimed.expect("claim device")),
         }
     }
 }
@@ -63,10 +63,10 @@ async fn read(disk: &AnyDisk, block: u64, blocks: usize) -> ashlar_reactor::IoBu
     buffer
 }
 
-/// What every disk does.
+/// Checks the behavior that all disks share.
 async fn exercise(disk: AnyDisk) {
     let last = disk.geometry().blocks - 1;
-    // Slices of one buffer, written at once, in two places each.
+    // Write slices of one buffer concurrently, each to two locations.
     let mut buffer = ReactorWorld.buffer(32).await;
     for (number, block) in buffer.chunks_mut(BLOCK_BYTES).enumerate() {
         block.fill(number as u8 + 1);
@@ -76,13 +76,13 @@ async fn exercise(disk: AnyDisk) {
         .flat_map(|number| [(number, 2 * number), (number, 200 + 3 * number)])
         .map(|(number, to)| {
             let at = number as usize * BLOCK_BYTES;
-            let (disk, part) = (disk.clone(), data.slice(at..at + BLOCK_BYTES));
-            spawn_join(async move { disk.write(to, part).await })
+            let (disk, slice) = (disk.clone(), data.slice(at..at + BLOCK_BYTES));
+            spawn_join(async move { disk.write(to, slice).await })
         })
         .collect();
     drop(data);
     for writer in writers {
-        writer.await.expect("the task ends").expect("write");
+        writer.await.expect("join task").expect("write");
     }
     disk.flush().await.expect("flush");
     for number in 0..32u64 {
@@ -91,23 +91,24 @@ async fn exercise(disk: AnyDisk) {
             assert!(buffer.iter().all(|&byte| u64::from(byte) == number + 1), "block {at}");
         }
     }
-    // Over the boundary of two parts, and larger than any registered buffer.
+    // Crosses a chunk boundary and is larger than any registered buffer.
     disk.write(240, Buffer::freeze(filled(64, 0xcd).await)).await.expect("write");
     assert!(read(&disk, 240, 64).await.iter().all(|&byte| byte == 0xcd));
-    // The last block, and not one further.
+    // The last block is accessible; anything past it is not.
     disk.write(last, Buffer::freeze(filled(1, 0xab).await)).await.expect("write");
     assert_eq!(read(&disk, last, 1).await[4095], 0xab);
-    let error = disk.write(last, Buffer::freeze(filled(2, 1).await)).await.expect_err("behind the end");
+    let error =
+        disk.write(last, Buffer::freeze(filled(2, 1).await)).await.expect_err("I/O past the end must fail");
     assert_eq!((error.operation, error.block), (DiskOperation::Write, last));
     let (result, _) = disk.read(last + 1, filled(1, 0).await).await;
-    assert_eq!(result.expect_err("behind the end").operation, DiskOperation::Read);
+    assert_eq!(result.expect_err("I/O past the end must fail").operation, DiskOperation::Read);
     let (result, _) = disk.read(u64::MAX, filled(1, 0).await).await;
     result.expect_err("no such block");
     let range = 512..768;
     disk.discard(range).await.expect("discard");
-    disk.discard(3..3).await.expect("nothing to discard");
-    assert_eq!(read(&disk, last, 1).await[0], 0xab, "what was not discarded stays");
-    // 64 single blocks and two larger pieces were written, and as many read; the last block once more.
+    disk.discard(3..3).await.expect("discard empty range");
+    assert_eq!(read(&disk, last, 1).await[0], 0xab, "discard must not affect other blocks");
+    // Successful I/O: 64 single blocks, one large range and the last block, which was read twice.
     let flushes = u64::from(disk.geometry().volatile_cache);
     let counted: Vec<_> = disk
         .counts()
@@ -123,62 +124,65 @@ async fn exercise(disk: AnyDisk) {
     assert_eq!(counted, expected);
 }
 
-/// Bytes that a file takes on its file system.
-fn space(path: &Path) -> u64 {
-    fs::metadata(path).expect("still there").blocks() * 512
+/// Returns the bytes allocated to a file.
+fn allocated_bytes(path: &Path) -> u64 {
+    fs::metadata(path).expect("stat file").blocks() * 512
 }
 
 #[test]
-fn a_sparse_file_takes_space_when_it_is_asked_and_keeps_it_once_it_has_all() {
-    let (_folder, path) = scratch(BLOCKS);
-    let device = hold(&path);
+fn reserve_allocates_space_and_fully_allocated_file_ignores_discard() {
+    let (_directory, path) = scratch(BLOCKS);
+    let device = claim(&path);
     assert!(device.geometry().sparse && device.geometry().discard);
-    let (before, half) = (space(&path), BLOCKS / 2 * BLOCK_BYTES as u64);
+    let (before, half) = (allocated_bytes(&path), BLOCKS / 2 * BLOCK_BYTES as u64);
     on_core(move || async move {
         let disk = device.open().expect("open");
         disk.write(1, Buffer::freeze(filled(1, 7).await)).await.expect("write");
-        disk.reserve(0..BLOCKS / 2).await.expect("there is space");
-        assert_eq!(read(&disk, 1, 1).await[0], 7, "what is there stays");
+        disk.reserve(0..BLOCKS / 2).await.expect("reserve space");
+        assert_eq!(read(&disk, 1, 1).await[0], 7, "reserve must preserve existing data");
     });
-    assert!(space(&path) >= before + half);
-    let device = hold(&path);
+    assert!(allocated_bytes(&path) >= before + half);
+    let device = claim(&path);
     on_core(move || async move {
-        device.open().expect("open").reserve(0..BLOCKS).await.expect("there is space");
+        device.open().expect("open").reserve(0..BLOCKS).await.expect("reserve space");
     });
-    let device = hold(&path);
-    assert!(!device.geometry().sparse && !device.geometry().discard, "others could take what it gave back");
-    let whole = space(&path);
-    on_core(move || async move { device.open().expect("open").discard(0..BLOCKS).await.expect("a hint") });
-    assert_eq!(space(&path), whole);
+    let device = claim(&path);
+    assert!(
+        !device.geometry().sparse && !device.geometry().discard,
+        "a fully allocated file must not release space"
+    );
+    let allocated = allocated_bytes(&path);
+    on_core(move || async move { device.open().expect("open").discard(0..BLOCKS).await.expect("discard") });
+    assert_eq!(allocated_bytes(&path), allocated);
 }
 
 #[test]
-fn a_file_keeps_what_is_written() {
-    let (_folder, path) = scratch(BLOCKS);
-    let device = hold(&path);
+fn file_disk_round_trips_data() {
+    let (_directory, path) = scratch(BLOCKS);
+    let device = claim(&path);
     let geometry = device.geometry();
     assert_eq!((geometry.blocks, geometry.volatile_cache, geometry.tearing), (BLOCKS, true, Tearing::Atomic));
     on_core(move || async move { exercise(device.open().expect("open")).await });
-    assert_eq!(fs::metadata(&path).expect("still there").len(), BLOCKS * BLOCK_BYTES as u64);
+    assert_eq!(fs::metadata(&path).expect("stat file").len(), BLOCKS * BLOCK_BYTES as u64);
 }
 
 #[test]
-fn memory_keeps_what_is_written_and_gives_back_what_is_discarded() {
+fn memory_disk_round_trips_data_and_frees_discarded_chunks() {
     let memory = MemoryDisk::new(BLOCKS);
     let device = AnyDevice::Memory(memory.clone());
     on_core(move || async move { exercise(device.open().expect("open")).await });
-    // Parts of 1 MiB: the first two and the last were written.
+    // Three 1 MiB chunks were written: the first two and the last.
     assert_eq!(memory.memory_bytes(), 3 << 20);
     on_core(|| async move { memory.discard(0..BLOCKS).await.map(|()| assert_eq!(memory.memory_bytes(), 0)) })
         .expect("discard");
 }
 
-/// A loop device over a file, until it is dropped.
-struct Loop(String);
+/// A loop device that is detached on drop.
+struct LoopDevice(String);
 
-impl Loop {
-    /// `None` only where there cannot be any: without loop devices in the kernel, or without the right to use them.
-    fn over(path: &Path, sector_bytes: u32) -> Option<Self> {
+impl LoopDevice {
+    /// Attaches a loop device to `path`. Returns `None` if loop devices are unavailable or access is denied.
+    fn attach(path: &Path, sector_bytes: u32) -> Option<Self> {
         if !Path::new("/dev/loop-control").exists() || fs::File::open("/dev/loop-control").is_err() {
             eprintln!("skipped: this system has no loop devices, or this user may not use them");
             return None;
@@ -187,94 +191,94 @@ impl Loop {
             .args(["--find", "--show", "--direct-io=on", "--sector-size", &sector_bytes.to_string()])
             .arg(path)
             .output()
-            .expect("losetup runs: ops/scripts/setup installs it");
+            .expect("run losetup (installed by ops/scripts/setup)");
         assert!(output.status.success(), "losetup: {}", String::from_utf8_lossy(&output.stderr));
-        Some(Self(String::from_utf8(output.stdout).expect("a path").trim().to_owned()))
+        Some(Self(String::from_utf8(output.stdout).expect("device path is UTF-8").trim().to_owned()))
     }
 }
 
-impl Drop for Loop {
+impl Drop for LoopDevice {
     fn drop(&mut self) {
-        // One that stays is told by losetup, and does no harm.
+        // Failure is harmless, and losetup prints its own error.
         let _ = Command::new("losetup").args(["--detach", &self.0]).status();
     }
 }
 
 #[test]
-fn a_block_device_keeps_what_is_written() {
-    let (_folder, path) = scratch(BLOCKS);
-    let Some(device) = Loop::over(&path, 4096) else { return };
-    let held = hold(Path::new(&device.0));
-    assert_eq!((held.geometry().blocks, held.geometry().tearing), (BLOCKS, Tearing::Atomic));
-    on_core(move || async move { exercise(held.open().expect("open")).await });
+fn block_device_round_trips_data() {
+    let (_directory, path) = scratch(BLOCKS);
+    let Some(device) = LoopDevice::attach(&path, 4096) else { return };
+    let claimed = claim(Path::new(&device.0));
+    assert_eq!((claimed.geometry().blocks, claimed.geometry().tearing), (BLOCKS, Tearing::Atomic));
+    on_core(move || async move { exercise(claimed.open().expect("open")).await });
 }
 
 #[test]
-fn small_sectors_without_a_promise_count_as_torn() {
-    let (_folder, path) = scratch(BLOCKS);
-    let Some(device) = Loop::over(&path, 512) else { return };
-    let held = FileDevice::hold(Path::new(&device.0)).expect("hold");
-    assert_eq!((held.logical_block_bytes(), held.geometry().tearing), (512, Tearing::Torn));
+fn small_sectors_without_guarantee_are_not_atomic() {
+    let (_directory, path) = scratch(BLOCKS);
+    let Some(device) = LoopDevice::attach(&path, 512) else { return };
+    let claimed = FileDevice::claim(Path::new(&device.0)).expect("claim device");
+    assert_eq!((claimed.logical_block_bytes(), claimed.geometry().tearing), (512, Tearing::Torn));
 }
 
 #[test]
-fn a_block_device_belongs_to_one_holder() {
-    let (_folder, path) = scratch(BLOCKS);
-    let Some(device) = Loop::over(&path, 4096) else { return };
-    let held = hold(Path::new(&device.0));
-    let again = FileDevice::hold(Path::new(&device.0));
-    assert!(matches!(again, Err(HoldError::InUse { .. })), "{again:?}");
-    drop(held);
-    FileDevice::hold(Path::new(&device.0)).expect("it is free again");
+fn block_device_claim_is_exclusive() {
+    let (_directory, path) = scratch(BLOCKS);
+    let Some(device) = LoopDevice::attach(&path, 4096) else { return };
+    let claimed = claim(Path::new(&device.0));
+    let again = FileDevice::claim(Path::new(&device.0));
+    assert!(matches!(again, Err(ClaimError::InUse { .. })), "{again:?}");
+    drop(claimed);
+    FileDevice::claim(Path::new(&device.0)).expect("claim released device");
 }
 
 #[test]
-fn a_file_belongs_to_one_holder_as_long_as_a_core_has_it_open() {
-    let (_folder, path) = scratch(BLOCKS);
-    let device = hold(&path);
+fn file_stays_claimed_while_a_core_has_it_open() {
+    let (_directory, path) = scratch(BLOCKS);
+    let device = claim(&path);
     let again = path.clone();
     on_core(move || async move {
         let disk = device.open().expect("open");
         drop(device);
-        let second = FileDevice::hold(&again);
-        assert!(matches!(second, Err(HoldError::InUse { .. })), "{second:?}");
+        let second = FileDevice::claim(&again);
+        assert!(matches!(second, Err(ClaimError::InUse { .. })), "{second:?}");
         assert_eq!(disk.geometry().blocks, BLOCKS);
     });
-    drop(hold(&path));
+    drop(claim(&path));
 }
 
 #[test]
-fn what_is_no_disk_is_refused() {
-    let (folder, _path) = scratch(1);
-    assert!(matches!(FileDevice::hold(folder.path()), Err(HoldError::Kind { .. })));
-    assert!(matches!(FileDevice::hold(Path::new("/dev/null")), Err(HoldError::Kind { .. })));
-    let missing = FileDevice::hold(&folder.path().join("missing")).expect_err("no such file");
+fn claim_rejects_invalid_paths() {
+    let (directory, _path) = scratch(1);
+    assert!(matches!(FileDevice::claim(directory.path()), Err(ClaimError::UnsupportedFileType { .. })));
+    assert!(matches!(FileDevice::claim(Path::new("/dev/null")), Err(ClaimError::UnsupportedFileType { .. })));
+    let missing = FileDevice::claim(&directory.path().join("missing")).expect_err("no such file");
     assert!(missing.to_string().contains("missing"), "{missing}");
 }
 
 #[test]
 fn one_buffer_is_written_by_the_disks_of_two_cores() {
-    let (_folder, first) = scratch(BLOCKS);
-    let (_other_folder, second) = scratch(BLOCKS);
-    let (here, there) = (hold(&first), hold(&second));
+    let (_directory, first) = scratch(BLOCKS);
+    let (_other_directory, second) = scratch(BLOCKS);
+    let (local_device, remote_device) = (claim(&first), claim(&second));
     let cores = cores(2);
     let handle = cores.handle();
     let written = handle.run_on(CoreId(0), move || async move {
         let peers = ashlar_reactor::peers().expect("on a core");
-        let disk = here.open().expect("open");
-        // More rounds than there are buffers: each must come home from the other core.
+        let disk = local_device.open().expect("open");
+        // Use more rounds than buffers, so that buffers must be returned from the other core.
         for round in 0..300u64 {
             let data = Buffer::freeze(filled(1, round as u8).await);
-            let (copy, device) = (data.clone(), there.clone());
+            let (copy, device) = (data.clone(), remote_device.clone());
             let other = peers.run_on(CoreId(1), move || async move {
                 device.open().expect("open").write(round, copy).await
             });
             disk.write(round, data).await.expect("write");
-            other.await.expect("the core answers").expect("write");
+            other.await.expect("run on core").expect("write");
         }
     });
-    written.wait().expect("the core answers");
-    cores.stop(DRAIN).expect("every buffer came home");
+    written.wait().expect("run on core");
+    cores.stop(DRAIN).expect("stop cores without leaks");
     let (first, second) = (fs::read(first).expect("read"), fs::read(second).expect("read"));
     assert!(first == second, "both hold the same bytes");
     assert!((0..300).all(|round| first[round * BLOCK_BYTES] == round as u8));

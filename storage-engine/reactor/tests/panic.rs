@@ -1,4 +1,4 @@
-//! A core that panics takes the process down with a message.
+//! Tests that a panic on a data core aborts the process.
 
 use std::process::Command;
 
@@ -7,18 +7,18 @@ use ashlar_reactor::{CoreId, Cores, CoresConfig};
 const CHILD: &str = "ASHLAR_TEST_PANIC_CHILD";
 
 #[test]
-fn a_panic_on_a_core_ends_the_whole_process_with_a_message() {
+fn core_panic_aborts_process_with_message() {
     if std::env::var_os(CHILD).is_some() {
-        let cores = Cores::start(&CoresConfig::floating(1)).expect("start cores");
+        let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
         let reply = cores.handle().run_on(CoreId(0), || async { panic!("deliberate") });
         let _: Result<(), _> = reply.wait();
-        // The reply is lost a moment before the process ends; whoever waits must not get in between.
+        // The reply fails just before the abort. Park so that the test cannot exit first.
         loop {
             std::thread::park();
         }
     }
-    let test = "a_panic_on_a_core_ends_the_whole_process_with_a_message";
-    let output = Command::new(std::env::current_exe().expect("own path"))
+    let test = "core_panic_aborts_process_with_message";
+    let output = Command::new(std::env::current_exe().expect("locate test binary"))
         .args(["--exact", test, "--nocapture"])
         .env(CHILD, "1")
         .output()

@@ -1,29 +1,29 @@
-//! The hash by which two peers prove that they have the same bytes (PROTOCOL S13).
+//! Content hashes, used to verify that two replicas hold identical data (PROTOCOL S13).
 
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_store::Blocks;
-use ashlar_store::lane::{Memory, ReadData};
+use ashlar_store::lane::{BufferSource, ReadData};
 
 use crate::peer::{Peer, PeerError};
 
-/// Blocks that are compared by one hash.
+/// Maximum number of blocks covered by one digest.
 pub(crate) const RUN_BLOCKS: u32 = 64;
 
-/// 128 bits of a hash over the bytes of some blocks.
+/// BLAKE3 hash of a block range, truncated to 128 bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Digest(pub(crate) [u8; 16]);
 
-/// Hashes by reading, for peers that have the blocks at hand.
-pub(crate) async fn by_reading<W, P>(peer: &P, extent: u32, blocks: Blocks) -> Result<Digest, PeerError>
+/// Computes the digest of `blocks` by reading them from a local peer.
+pub(crate) async fn compute<W, P>(peer: &P, extent: u32, blocks: Blocks) -> Result<Digest, PeerError>
 where
     W: World,
     P: Peer<W>,
 {
     const ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
     let mut hasher = blake3::Hasher::new();
-    for part in parts(blocks, largest_read::<W>()) {
-        match peer.read(extent, part, Memory::Spare).await? {
-            ReadData::Zeroes => (0..part.count()).for_each(|_| {
+    for chunk in chunks(blocks, max_read_blocks::<W>()) {
+        match peer.read(extent, chunk, BufferSource::Spare).await? {
+            ReadData::Zeroes => (0..chunk.count()).for_each(|_| {
                 hasher.update(&ZEROES);
             }),
             ReadData::Buffer(buffer) => {
@@ -31,35 +31,35 @@ where
             }
         }
     }
-    let mut short = [0; 16];
-    hasher.finalize_xof().fill(&mut short);
-    Ok(Digest(short))
+    let mut truncated = [0; 16];
+    hasher.finalize_xof().fill(&mut truncated);
+    Ok(Digest(truncated))
 }
 
-/// Blocks of the largest read that a world has buffers for, at most a run.
-pub(crate) fn largest_read<W: World>() -> u32 {
+/// Returns the largest read, in blocks, that fits in one buffer, capped at `RUN_BLOCKS`.
+pub(crate) fn max_read_blocks<W: World>() -> u32 {
     u32::try_from(W::MAX_BUFFER_BLOCKS).unwrap_or(RUN_BLOCKS).clamp(1, RUN_BLOCKS)
 }
 
-/// `blocks` in parts of at most `size`.
-pub(crate) fn parts(blocks: Blocks, size: u32) -> impl Iterator<Item = Blocks> {
+/// Splits `blocks` into chunks of at most `size` blocks.
+pub(crate) fn chunks(blocks: Blocks, size: u32) -> impl Iterator<Item = Blocks> {
     let size = size.max(1);
     (blocks.first()..blocks.end())
         .step_by(size as usize)
         .filter_map(move |first| Blocks::new(first, size.min(blocks.end() - first)))
 }
 
-/// The parts of `blocks`, of at most `size`, within which `class` says the same of each block.
-pub(crate) fn alike<T: PartialEq + Copy>(
+/// Splits `blocks` into runs of at most `size` consecutive blocks that have the same `class`.
+pub(crate) fn group_runs<T: PartialEq + Copy>(
     blocks: Blocks,
     size: u32,
     class: impl Fn(u32) -> T,
 ) -> Vec<(Blocks, T)> {
-    let mut found: Vec<(Blocks, T)> = Vec::new();
+    let mut runs: Vec<(Blocks, T)> = Vec::new();
     for block in blocks.first()..blocks.end() {
-        let now = class(block);
-        if let Some((last, before)) = found.last_mut()
-            && *before == now
+        let current = class(block);
+        if let Some((last, previous)) = runs.last_mut()
+            && *previous == current
             && last.end() == block
             && last.count() < size
             && let Some(longer) = Blocks::new(last.first(), last.count() + 1)
@@ -67,9 +67,9 @@ pub(crate) fn alike<T: PartialEq + Copy>(
             *last = longer;
             continue;
         }
-        found.extend(Blocks::new(block, 1).map(|one| (one, now)));
+        runs.extend(Blocks::new(block, 1).map(|run| (run, current)));
     }
-    found
+    runs
 }
 
 #[cfg(test)]
@@ -77,18 +77,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_cover_everything_once() {
-        let blocks = Blocks::new(5, 70).expect("within an extent");
-        let parts: Vec<_> = parts(blocks, 32).map(|part| (part.first(), part.count())).collect();
-        assert_eq!(parts, [(5, 32), (37, 32), (69, 6)]);
+    fn chunks_cover_each_block_once() {
+        let blocks = Blocks::new(5, 70).expect("block range fits in an extent");
+        let chunks: Vec<_> = chunks(blocks, 32).map(|chunk| (chunk.first(), chunk.count())).collect();
+        assert_eq!(chunks, [(5, 32), (37, 32), (69, 6)]);
     }
 
     #[test]
-    fn neighbours_of_one_kind_stay_together() {
-        let blocks = Blocks::new(0, 10).expect("within an extent");
-        let alike = alike(blocks, 4, |block| block >= 6);
-        let alike: Vec<_> =
-            alike.into_iter().map(|(part, late)| (part.first(), part.count(), late)).collect();
-        assert_eq!(alike, [(0, 4, false), (4, 2, false), (6, 4, true)]);
+    fn adjacent_blocks_of_same_class_form_one_run() {
+        let blocks = Blocks::new(0, 10).expect("block range fits in an extent");
+        let group_runs = group_runs(blocks, 4, |block| block >= 6);
+        let group_runs: Vec<_> =
+            group_runs.into_iter().map(|(chunk, late)| (chunk.first(), chunk.count(), late)).collect();
+        assert_eq!(group_runs, [(0, 4, false), (4, 2, false), (6, 4, true)]);
     }
 }

@@ -1,20 +1,20 @@
-//! Where the bytes of a volume are: volume → segment → extent → shard (design §2).
+//! Address mapping: volume → segment → extent → shard (design §2).
 
 use ashlar_io::BLOCK_BYTES;
 use ashlar_store::{Blocks, EXTENT_BLOCKS};
 
-use crate::shard::Part;
+use crate::shard::ByteRange;
 
-/// Bytes of an extent.
+/// Extent size in bytes.
 pub(crate) const EXTENT_BYTES: u64 = EXTENT_BLOCKS as u64 * BLOCK_BYTES as u64;
 
-/// Bytes of a segment, unless a volume was created with another size.
+/// Default segment size in bytes.
 pub const SEGMENT_BYTES: u64 = 32 << 30;
 
-/// Shards of a segment of that size: 1 GiB each, many enough to spread over the devices and cores of a node.
+/// Shard count of a default-sized segment. At 1 GiB each, there are enough to spread over a node's devices and cores.
 pub const SHARDS_PER_SEGMENT: u32 = 32;
 
-/// How a volume is cut up. Fixed at its creation.
+/// The division of a volume into segments and shards. Segment size and shard count are fixed at creation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Layout {
     bytes: u64,
@@ -22,33 +22,35 @@ pub struct Layout {
     shards: u32,
 }
 
-/// The layout of a volume makes no sense.
+/// Invalid volume layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LayoutError {
-    /// Segments are made of whole extents.
-    #[error("a segment of {segment_bytes} bytes is not made of whole extents of {EXTENT_BYTES} bytes")]
+    /// The segment size is not a positive multiple of the extent size.
+    #[error(
+        "segment size {segment_bytes} is not a positive multiple of the extent size ({EXTENT_BYTES} bytes)"
+    )]
     SegmentBytes {
-        /// What was asked for.
+        /// Requested segment size in bytes.
         segment_bytes: u64,
     },
-    /// Every segment has at least one shard, and not more than extents.
-    #[error("{shards} shards do not fit a segment of {segment_bytes} bytes")]
+    /// The shard count is zero or exceeds the number of extents in a segment.
+    #[error("invalid shard count {shards} for a segment of {segment_bytes} bytes")]
     Shards {
-        /// What was asked for.
+        /// Requested shard count.
         shards: u32,
-        /// Bytes of the segment.
+        /// Segment size in bytes.
         segment_bytes: u64,
     },
-    /// Volumes are made of whole blocks, and have at least one.
-    #[error("a volume of {bytes} bytes is not made of whole blocks of {BLOCK_BYTES} bytes")]
+    /// The volume size is not a positive multiple of the block size.
+    #[error("volume size {bytes} is not a positive multiple of the block size ({BLOCK_BYTES} bytes)")]
     Bytes {
-        /// What was asked for.
+        /// Requested volume size in bytes.
         bytes: u64,
     },
 }
 
-/// A part of a request that lies in one extent, and so in one shard.
+/// The piece of a request that falls within one extent, and therefore one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Piece {
     /// Index of the segment in the volume.
@@ -57,21 +59,21 @@ pub struct Piece {
     pub shard: u32,
     /// Index of the extent in the segment.
     pub extent: u32,
-    /// Which bytes of the extent.
-    pub part: Part,
-    /// Where it begins in the request, in bytes.
-    pub at: u64,
+    /// Byte range within the extent.
+    pub range: ByteRange,
+    /// Byte offset of this piece within the request.
+    pub request_offset: u64,
 }
 
 impl Piece {
-    /// It consists of whole blocks.
+    /// Returns whether the piece starts and ends on block boundaries.
     pub fn is_aligned(&self) -> bool {
-        self.part.skip == 0 && self.part.len.is_multiple_of(BLOCK_BYTES)
+        self.range.skip == 0 && self.range.len.is_multiple_of(BLOCK_BYTES)
     }
 }
 
 impl Layout {
-    /// A volume of `bytes`, in segments of `segment_bytes` with `shards` shards each.
+    /// Creates the layout of a volume of `bytes`, with segments of `segment_bytes` and `shards` shards per segment.
     pub fn new(bytes: u64, segment_bytes: u64, shards: u32) -> Result<Self, LayoutError> {
         if bytes == 0 || !bytes.is_multiple_of(BLOCK_BYTES as u64) {
             return Err(LayoutError::Bytes { bytes });
@@ -86,42 +88,42 @@ impl Layout {
         Ok(Self { bytes, segment_bytes, shards })
     }
 
-    /// Size of the volume in bytes.
+    /// Returns the volume size in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Segments of the volume; the last one can be cut short.
+    /// Returns the number of segments. The last segment may be shorter than the others.
     pub fn segments(&self) -> u32 {
         u32::try_from(self.bytes.div_ceil(self.segment_bytes)).unwrap_or(u32::MAX)
     }
 
-    /// Shards of each segment.
+    /// Returns the number of shards per segment.
     pub fn shards(&self) -> u32 {
         self.shards
     }
 
-    /// Extents of a segment, as far as the volume reaches.
+    /// Returns the number of extents of `segment` that lie within the volume.
     pub fn extents(&self, segment: u32) -> u32 {
         let begin = u64::from(segment).saturating_mul(self.segment_bytes);
         let bytes = self.bytes.saturating_sub(begin).min(self.segment_bytes);
         u32::try_from(bytes.div_ceil(EXTENT_BYTES)).unwrap_or(u32::MAX)
     }
 
-    /// Where an extent begins in the volume, in bytes; at most the end of the volume.
+    /// Returns the byte offset of an extent in the volume, capped at the volume size.
     pub fn offset(&self, segment: u32, extent: u32) -> u64 {
         let begin = u64::from(segment).saturating_mul(self.segment_bytes);
         begin.saturating_add(u64::from(extent) * EXTENT_BYTES).min(self.bytes)
     }
 
-    /// The pieces of a request, in order. What lies behind the end of the volume is left out.
+    /// Splits a request at extent boundaries, in address order. Bytes beyond the end of the volume are omitted.
     pub fn pieces(&self, offset: u64, len: u64) -> impl Iterator<Item = Piece> + use<> {
         let layout = *self;
         let end = offset.saturating_add(len).min(layout.bytes);
         let mut next = offset;
         std::iter::from_fn(move || {
             let piece = layout.piece(offset, next, end)?;
-            next += piece.part.len as u64;
+            next += piece.range.len as u64;
             Some(piece)
         })
     }
@@ -144,12 +146,12 @@ impl Layout {
             segment: u32::try_from(segment).ok()?,
             shard: extent % self.shards,
             extent,
-            part: Part {
+            range: ByteRange {
                 blocks,
                 skip: usize::try_from(first_byte % block).ok()?,
                 len: usize::try_from(len).ok()?,
             },
-            at: from - request,
+            request_offset: from - request,
         })
     }
 }
@@ -159,35 +161,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_cut_at_extents_and_segments() {
-        let layout = Layout::new(64 << 20, 16 << 20, 2).expect("a sound layout");
+    fn requests_split_at_extent_and_segment_boundaries() {
+        let layout = Layout::new(64 << 20, 16 << 20, 2).expect("valid layout");
         let pieces: Vec<_> = layout.pieces((16 << 20) - 4096, 8192).collect();
-        let places: Vec<_> =
-            pieces.iter().map(|piece| (piece.segment, piece.shard, piece.extent, piece.at)).collect();
-        assert_eq!(places, [(0, 1, 3, 0), (1, 0, 0, 4096)]);
-        assert!(pieces.iter().all(|piece| piece.part.blocks.count() == 1 && piece.is_aligned()));
+        let locations: Vec<_> = pieces
+            .iter()
+            .map(|piece| (piece.segment, piece.shard, piece.extent, piece.request_offset))
+            .collect();
+        assert_eq!(locations, [(0, 1, 3, 0), (1, 0, 0, 4096)]);
+        assert!(pieces.iter().all(|piece| piece.range.blocks.count() == 1 && piece.is_aligned()));
         assert_eq!(layout.segments(), 4);
     }
 
     #[test]
     fn the_last_segment_has_fewer_extents() {
-        let layout = Layout::new((36 << 20) + 4096, 16 << 20, 2).expect("a sound layout");
+        let layout = Layout::new((36 << 20) + 4096, 16 << 20, 2).expect("valid layout");
         assert_eq!([0, 1, 2, 3].map(|segment| layout.extents(segment)), [4, 4, 2, 0]);
         assert_eq!([layout.offset(1, 2), layout.offset(2, 2)], [24 << 20, (36 << 20) + 4096]);
     }
 
     #[test]
-    fn parts_of_blocks_are_found() {
-        let layout = Layout::new(8 << 20, 8 << 20, 2).expect("a sound layout");
+    fn unaligned_request_maps_to_partial_blocks() {
+        let layout = Layout::new(8 << 20, 8 << 20, 2).expect("valid layout");
         let pieces: Vec<_> = layout.pieces(4096 + 512, 4096).collect();
-        let part = pieces[0].part;
-        assert_eq!((part.blocks.first(), part.blocks.count(), part.skip, part.len), (1, 2, 512, 4096));
+        let range = pieces[0].range;
+        assert_eq!((range.blocks.first(), range.blocks.count(), range.skip, range.len), (1, 2, 512, 4096));
         assert!(!pieces[0].is_aligned());
         assert_eq!(layout.pieces(8 << 20, 1).count(), 0);
     }
 
     #[test]
-    fn senseless_layouts_are_refused() {
+    fn invalid_layouts_are_rejected() {
         assert!(matches!(Layout::new(100, 4 << 20, 1), Err(LayoutError::Bytes { .. })));
         assert!(matches!(Layout::new(4096, 4096, 1), Err(LayoutError::SegmentBytes { .. })));
         assert!(matches!(Layout::new(4096, 4 << 20, 2), Err(LayoutError::Shards { .. })));

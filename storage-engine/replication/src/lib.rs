@@ -1,54 +1,54 @@
-//! Replication: the order of what happens to a volume's blocks, and the replicas that all of it happens to (design §5,
-//! §7, PROTOCOL R1–R8, R11).
+//! Primary-backup replication: orders a volume's I/O and keeps its replicas identical (design §5, §7, PROTOCOL R1–R8,
+//! R11).
 //!
-//! | module | what |
+//! | module | contents |
 //! |---|---|
-//! | [`shard`] | the unit of ordering: changes, reads, repair, marks |
-//! | [`peer`] | one replica of a shard, as the shard sees it |
-//! | [`membership`] | who decides which replicas are in sync |
-//! | `members` | the in-sync set, as the shards of a core share it |
-//! | [`opening`] | what a crash left in doubt is decided and made equal |
-//! | [`catch_up`] | a replica that was away is brought into step |
-//! | [`remote`] | replicas on other nodes: who may use them, and how they are reached |
-//! | [`scrub`] | every copy is read and verified, at leisure |
-//! | [`layout`] | where the bytes of a volume are |
-//! | [`volume`] | the shards of a volume that a core owns |
-//! | [`status`] | what can be seen from outside |
+//! | [`shard`] | the unit of ordering: writes, reads, repair, watermarks |
+//! | [`peer`] | the interface to one replica of a shard |
+//! | [`membership`] | the interface that commits changes to in-sync sets |
+//! | `in_sync_set` | one core's view of a segment's in-sync set |
+//! | [`recovery`] | resolution of in-doubt writes when a shard opens |
+//! | [`resync`] | resync of returning replicas and rebuild of new ones |
+//! | [`remote`] | replicas on other nodes: fencing, leases, wire protocol |
+//! | [`scrub`] | background verification of all replicas |
+//! | [`layout`] | mapping of volume offsets to segments, extents and shards |
+//! | [`volume`] | the shards of a volume that one core owns |
+//! | [`status`] | status and counters |
 //!
-//! Everything lives on one core and touches the world through [`ashlar_io::World`] alone.
+//! All state is local to one core, and all I/O goes through [`ashlar_io::World`].
 
-pub mod catch_up;
 mod digest;
 #[cfg(test)]
-mod double;
-mod follow;
+mod fake;
+mod host_load;
+mod in_sync_set;
 pub mod layout;
-mod load;
 mod local;
 mod member;
-mod members;
 pub mod membership;
-pub mod opening;
 pub mod peer;
-mod ranges;
+mod range_lock;
+pub mod recovery;
 pub mod remote;
+pub mod resync;
 #[cfg(test)]
-mod rules;
+mod rule_tests;
 pub mod scrub;
 mod sequence;
 pub mod shard;
 pub mod status;
+mod trace;
 pub mod volume;
 
-pub use catch_up::CatchUpError;
-pub use catch_up::throttle::Throttle;
 pub use digest::Digest;
-pub use follow::Followed;
+pub use in_sync_set::ReplicaFailure;
 pub use layout::{Layout, LayoutError, Piece};
 pub use local::LocalPeer;
-pub use members::Loss;
-pub use membership::{Fault, InSyncSet, Membership, MembershipEpoch, MembershipError, ReplicaId};
-pub use opening::OpenError;
-pub use peer::{Peer, PeerError, Report, Update};
-pub use shard::{Limits, Part, Shard, ShardError};
+pub use membership::{InSyncSet, Membership, MembershipEpoch, MembershipError, RemovalReason, ReplicaId};
+pub use peer::{Peer, PeerError, ReplicaReport, Update};
+pub use recovery::OpenError;
+pub use resync::ResyncError;
+pub use resync::throttle::Throttle;
+pub use shard::{ByteRange, Limits, Shard, ShardError};
+pub use trace::Traced;
 pub use volume::{OpenSegment, Volume, VolumeError};

@@ -1,4 +1,4 @@
-//! A replica, as one shard sees it.
+//! Per-shard state of one replica.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -7,54 +7,55 @@ use ashlar_io::sync::Notify;
 
 use crate::membership::ReplicaId;
 use crate::peer::PeerError;
-use crate::ranges::MemberBits;
+use crate::range_lock::MemberBits;
 
-/// Most replicas that a shard writes to at the same time: three in sync and one that catches up.
+/// Maximum number of replicas that a shard writes to: three in sync and one resyncing.
 pub(crate) const MEMBERS_MAX: usize = 4;
 
-/// What a member is to its shard.
+/// The role of a replica in a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// In the in-sync set: gets every write and answers reads. Leaves only by decision of the membership.
+    /// In the in-sync set. Receives every write and serves reads. Can be removed only by a committed membership change.
     InSync,
-    /// In step, and its addition may have been decided already: like in sync, but answers no reads (PROTOCOL R2).
+    /// Fully resynced, and its addition may already be committed. Treated as in sync, but not selected for reads
+    /// (PROTOCOL R2).
     Joining,
-    /// Gets every write, so that it falls no further behind. Leaves at its first failure.
+    /// Receives every write so that it falls no further behind. Dropped on its first failure.
     Attached,
-    /// Is asked what it has, to catch up; gets nothing yet. Leaves at its first failure.
+    /// Being queried at the start of a resync. Receives no writes yet. Dropped on its first failure.
     Returning,
-    /// Gets nothing.
+    /// Receives no requests.
     Out,
 }
 
 impl Role {
-    /// Gets writes.
-    pub(crate) fn gets_writes(self) -> bool {
+    /// Returns whether writes are sent to a replica in this role.
+    pub(crate) fn receives_writes(self) -> bool {
         !matches!(self, Role::Returning | Role::Out)
     }
 
-    /// Only the membership can let it go.
-    pub(crate) fn counts(self) -> bool {
+    /// Returns whether the shard must wait for the replica until a membership change removes it.
+    pub(crate) fn is_required(self) -> bool {
         matches!(self, Role::InSync | Role::Joining)
     }
 }
 
-/// See the module.
+/// A replica of a shard, with its role and in-flight request counts.
 #[derive(Debug)]
 pub(crate) struct Member<P> {
     pub(crate) replica: ReplicaId,
     pub(crate) peer: Rc<P>,
-    /// Its bit in the table of waits.
+    /// The bit that identifies this member in a [`MemberBits`] mask.
     pub(crate) bit: MemberBits,
     pub(crate) role: Cell<Role>,
-    /// It failed, but it is the last one: what it refuses fails.
-    pub(crate) must_stay: Cell<bool>,
+    /// Set if the replica failed but is the last one and cannot be removed. Its errors are then returned to the caller.
+    pub(crate) is_unremovable: Cell<bool>,
     /// Reads in flight.
     pub(crate) reads: Cell<u32>,
-    /// Changes in flight, also those that nobody waits for any more.
-    sent: Cell<u32>,
+    /// Updates in flight, including those that the shard no longer waits for.
+    updates_in_flight: Cell<u32>,
     drained: Notify,
-    /// Why it failed this shard last.
+    /// The most recent error from this replica.
     pub(crate) failure: RefCell<Option<PeerError>>,
 }
 
@@ -65,37 +66,37 @@ impl<P> Member<P> {
             peer,
             bit,
             role: Cell::new(role),
-            must_stay: Cell::new(false),
+            is_unremovable: Cell::new(false),
             reads: Cell::new(0),
-            sent: Cell::new(0),
+            updates_in_flight: Cell::new(0),
             drained: Notify::new(),
             failure: RefCell::new(None),
         })
     }
 
-    /// Counts a change as in flight until the guard is dropped.
-    pub(crate) fn sending(self: &Rc<Self>) -> Sent<P> {
-        self.sent.set(self.sent.get() + 1);
-        Sent(Rc::clone(self))
+    /// Counts an update as in flight until the guard is dropped.
+    pub(crate) fn track_update(self: &Rc<Self>) -> UpdateGuard<P> {
+        self.updates_in_flight.set(self.updates_in_flight.get() + 1);
+        UpdateGuard(Rc::clone(self))
     }
 
-    /// Waits until nothing that was sent to it can still happen (PROTOCOL R6).
+    /// Waits until every update sent to the replica has finished (PROTOCOL R6).
     pub(crate) async fn drained(&self) {
-        while self.sent.get() > 0 {
+        while self.updates_in_flight.get() > 0 {
             self.drained.notified().await;
         }
     }
 }
 
-/// See [`Member::sending`].
+/// Guard returned by [`Member::track_update`].
 #[derive(Debug)]
-pub(crate) struct Sent<P>(Rc<Member<P>>);
+pub(crate) struct UpdateGuard<P>(Rc<Member<P>>);
 
-impl<P> Drop for Sent<P> {
+impl<P> Drop for UpdateGuard<P> {
     fn drop(&mut self) {
-        let left = self.0.sent.get() - 1;
-        self.0.sent.set(left);
-        if left == 0 {
+        let remaining = self.0.updates_in_flight.get() - 1;
+        self.0.updates_in_flight.set(remaining);
+        if remaining == 0 {
             self.0.drained.notify_all();
         }
     }

@@ -1,4 +1,5 @@
-//! Who decides which replicas are in sync: one small trait, a durable local file now, Raft later (PROTOCOL R15).
+//! The interface that commits changes to in-sync sets (PROTOCOL R15). Backed by the control plane in a cluster, and by
+//! a local file on a standalone node.
 
 use std::fmt;
 use std::future::Future;
@@ -6,7 +7,7 @@ use std::future::Future;
 use ashlar_store::SegmentId;
 use uuid::Uuid;
 
-/// A replica of a segment.
+/// Unique ID of a segment replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaId(pub Uuid);
 
@@ -16,84 +17,85 @@ impl fmt::Display for ReplicaId {
     }
 }
 
-/// Counts the changes of a segment's in-sync set.
+/// Version number of a segment's in-sync set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MembershipEpoch(pub u64);
 
 /// The in-sync set of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InSyncSet {
-    /// Rises with each change.
+    /// Incremented on every change.
     pub epoch: MembershipEpoch,
     /// The replicas that hold every acknowledged write. Never empty.
     pub members: Vec<ReplicaId>,
 }
 
 impl InSyncSet {
-    /// `replica` is in it.
+    /// Returns whether `replica` is in sync.
     pub fn contains(&self, replica: ReplicaId) -> bool {
         self.members.contains(&replica)
     }
 }
 
-/// Why a replica is to leave its in-sync set.
+/// Reason for removing a replica from the in-sync set.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Fault {
-    /// It lacks something, as it says itself or as others know: nothing is lost with it.
+pub enum RemovalReason {
+    /// The replica is known to be missing data, so removing it loses nothing.
     Incomplete(String),
-    /// It does not do what it is asked, or does not answer.
+    /// The replica returned an error or timed out.
     Failed(String),
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for RemovalReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Incomplete(why) | Self::Failed(why)) = self;
-        f.write_str(why)
+        let (Self::Incomplete(reason) | Self::Failed(reason)) = self;
+        f.write_str(reason)
     }
 }
 
-/// The in-sync set was not changed.
+/// Failure to change an in-sync set.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MembershipError {
-    /// It changed meanwhile: this is how it is now.
-    #[error("the in-sync set changed meanwhile, to epoch {}", .0.epoch.0)]
+    /// The expected epoch is out of date. Contains the current set.
+    #[error("in-sync set was changed concurrently and is now at epoch {}", .0.epoch.0)]
     Stale(InSyncSet),
-    /// The last member never leaves, nor one that may be the last to have something (PROTOCOL R3).
-    #[error("{0} may be the last replica that has everything")]
+    /// The replica is the last member, or may be the only one that has some data (PROTOCOL R3).
+    #[error("cannot remove {0}: it may be the last complete replica")]
     LastMember(ReplicaId),
-    /// Another core's shards could not be brought into step.
-    #[error("{0} is not in step with all shards of the segment")]
-    NotInStep(ReplicaId),
-    /// Somebody else serves the volume: whoever asks has nothing to say any more (PROTOCOL R15).
-    #[error("the volume is served under target epoch {epoch} by now")]
-    NotTheTarget {
-        /// The present target epoch.
+    /// The resync failed for shards on another core.
+    #[error("replica {0} is not resynced for all shards of the segment")]
+    NotResynced(ReplicaId),
+    /// The caller is no longer the volume's primary (PROTOCOL R15).
+    #[error("no longer the primary: the volume is now at primary epoch {epoch}")]
+    NotPrimary {
+        /// The current primary epoch.
         epoch: u32,
     },
-    /// Whoever decides cannot be asked now: try again.
-    #[error("the in-sync set cannot be changed now: {0}")]
+    /// The membership service is temporarily unavailable. The caller should retry.
+    #[error("in-sync set cannot be updated at the moment: {0}")]
     Unavailable(String),
 }
 
-/// Decides. Each change compares and sets the membership epoch, is durable at return, and concerns one segment.
+/// Commits changes to in-sync sets. Each change is a compare-and-set on one segment's membership epoch and is durable
+/// on return.
 pub trait Membership: 'static {
-    /// Takes a replica out, or withdraws one whose addition is undecided. The epoch rises in either case, also if
-    /// the replica is no member, so that a late addition fails (PROTOCOL R2).
+    /// Removes a replica, or cancels its pending addition. Increments the epoch even if the replica is not a member, so
+    /// that a delayed addition fails (PROTOCOL R2).
     fn remove(
         &self,
         segment: SegmentId,
-        at: MembershipEpoch,
+        expected_epoch: MembershipEpoch,
         replica: ReplicaId,
-        fault: &Fault,
+        fault: &RemovalReason,
     ) -> impl Future<Output = Result<InSyncSet, MembershipError>>;
 
-    /// The shards of the segment that this core owns are in step with `replica`. Ends when those of all cores are
-    /// and the replica has been added, the same for all cores, or when one of them could not.
+    /// Reports that `replica` is resynced for this core's shards of the segment. Returns the same result on all cores,
+    /// once all of them have reported and the replica has been added, or once any of them has failed.
     fn add(
         &self,
         segment: SegmentId,
-        at: MembershipEpoch,
+        expected_epoch: MembershipEpoch,
         replica: ReplicaId,
     ) -> impl Future<Output = Result<InSyncSet, MembershipError>>;
 }

@@ -1,93 +1,94 @@
-//! One replica of one shard, wherever it is: what a shard asks of it.
+//! The interface between a shard and one of its replicas.
 //!
-//! In one machine a peer is a lane of the same core ([`crate::LocalPeer`]); over the network it will be a session
-//! with another node. The shard does not know the difference.
+//! A peer is either a lane on the same core ([`crate::LocalPeer`]) or a replica on another node
+//! ([`crate::remote::RemotePeer`]). The shard treats both alike.
 
 use std::future::Future;
 
 use ashlar_io::{Buffer, Instant, World};
-use ashlar_store::lane::{ExtentReport, Memory, Order, Origin, ReadData, TailRecord};
-use ashlar_store::{Blocks, EXTENT_BLOCKS, Stored, Version};
+use ashlar_store::lane::{BufferSource, ExtentReport, Order, Origin, ReadData, TailRecord};
+use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 
 use smallvec::SmallVec;
 
 use crate::digest::Digest;
 
-/// Content that the disks of a world write.
+/// The immutable write payload type of a [`World`].
 pub type DataOf<W> = <<W as World>::Buffer as Buffer>::Data;
 
-/// Checksums of some blocks. Those of small requests, the usual case, need no memory of their own.
-pub type Checksums = SmallVec<[Stored; 8]>;
+/// Per-block checksums. Stored inline for small requests, which are the most frequent.
+pub type Checksums = SmallVec<[Checksum; 8]>;
 
-/// What becomes of some blocks.
+/// The operation that an [`Update`] performs.
 #[derive(Debug)]
-pub enum Kind<D> {
-    /// They get these bytes.
+pub enum UpdateKind<D> {
+    /// Writes data to a block range.
     Write {
-        /// Which blocks.
+        /// Block range within the extent.
         blocks: Blocks,
-        /// Their checksums, one each.
+        /// One checksum per block.
         checksums: Checksums,
-        /// Their bytes.
+        /// The data to write.
         data: D,
     },
-    /// They read as zeroes.
+    /// Zeroes a block range.
     Zero(Blocks),
-    /// The whole extent reads as zeroes, and its space is free.
+    /// Deallocates the whole extent, which then reads as zeroes.
     Free,
-    /// Nothing: a sequence that was given and not used (PROTOCOL S3).
+    /// A no-op that fills an assigned but unused sequence number (PROTOCOL S3).
     Empty,
 }
 
-/// A change of a shard's bytes, as its members get it.
+/// A modification of a shard's data, as sent to its replicas.
 #[derive(Debug)]
 pub struct Update<D> {
-    /// The extent, as an index of the segment.
+    /// Index of the extent in the segment.
     pub extent: u32,
-    /// The version given.
+    /// The version assigned by the primary.
     pub version: Version,
-    /// Of all members, or of this one alone.
+    /// Whether the update goes to all replicas, or to only one for repair or resync.
     pub origin: Origin,
-    /// Record first, or data and record at once.
+    /// Whether the journal record is written before the data or in parallel with it.
     pub order: Order,
-    /// What happens.
-    pub kind: Kind<D>,
+    /// The operation to perform.
+    pub kind: UpdateKind<D>,
 }
 
-/// Whether what a peer says about a shard can be relied on.
+/// Integrity of a replica, which determines whether its report can be trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
-    /// Everything that it ever acknowledged is there.
-    Whole,
-    /// A device with a part of the shard is absent (PROTOCOL R4).
+    /// The replica has every update that it acknowledged.
+    Intact,
+    /// A device that stores part of the replica is missing (PROTOCOL R4).
     Incomplete,
-    /// Its journal lost something that was acknowledged (PROTOCOL S5).
+    /// The journal has lost acknowledged records (PROTOCOL S5).
     Damaged,
 }
 
-/// What a peer has of the shard.
+/// A replica's state for one shard, used for recovery and resync.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Report {
-    /// What it is worth.
+pub struct ReplicaReport {
+    /// Integrity of the replica.
     pub condition: Condition,
-    /// Everything up to here was durable on all members of its time.
+    /// Commit watermark: all updates up to this version were durable on every replica that was in sync at the time.
     pub committed: Version,
-    /// A catch-up has begun and not finished: only what is at or below this is certain (PROTOCOL R5). See
+    /// Set during an unfinished resync. Only updates up to this version are known to be present (PROTOCOL R5). See
     /// [`Peer::set_base`].
     pub base: Option<Version>,
-    /// Its mark of the single-replica mode (PROTOCOL S2).
+    /// Whether the single-replica mode marker is set (PROTOCOL S2).
     pub single: bool,
-    /// What it applied above `committed`, in no particular order: old records are carried forward (PROTOCOL S1).
+    /// Records applied above `committed`. Unordered, because old records are carried forward in the journal (PROTOCOL
+    /// S1).
     pub tail: Vec<TailRecord>,
-    /// The extents that it has, each once.
+    /// The allocated extents, without duplicates.
     pub extents: Vec<ExtentReport>,
 }
 
-impl Report {
-    /// Of a peer that has nothing of the shard.
+impl ReplicaReport {
+    /// Returns the report of an empty replica.
     pub fn blank() -> Self {
         Self {
-            condition: Condition::Whole,
+            condition: Condition::Intact,
             committed: Version::ZERO,
             base: None,
             single: false,
@@ -97,145 +98,146 @@ impl Report {
     }
 }
 
-/// A peer did not do what it was asked.
+/// Failure of a request to a replica.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PeerError {
-    /// It has no room for the extent.
+    /// The replica has no space to allocate the extent.
     #[error("no space for extent {extent}")]
     NoSpace {
-        /// The extent that needed it.
+        /// Index of the extent in the segment.
         extent: u32,
     },
-    /// Its device takes space from a file system that has none left. Nothing has happened.
+    /// The backing file system or the lane is full. The request had no effect.
     #[error("{cause}")]
     Full {
-        /// Which one.
+        /// Description of the exhausted resource.
         cause: String,
     },
-    /// Its device failed; the next attempt may succeed.
-    #[error("the device failed: {cause}")]
+    /// A device I/O error. A retry may succeed.
+    #[error("device error: {cause}")]
     Device {
-        /// What the device said.
+        /// The error reported by the device.
         cause: String,
     },
-    /// Bytes do not have their checksums.
-    #[error("blocks {blocks:?} of extent {extent} do not have their checksums")]
+    /// Data failed checksum verification.
+    #[error("checksum mismatch in blocks {blocks:?} of extent {extent}")]
     Mismatch {
-        /// The extent.
+        /// Index of the extent in the segment.
         extent: u32,
-        /// Which of its blocks.
+        /// Indices of the affected blocks in the extent.
         blocks: Vec<u32>,
-        /// A crash may explain it (PROTOCOL S2).
+        /// Whether the extent is suspect, so that a crash may explain the mismatch (PROTOCOL S2).
         suspect: bool,
     },
     /// The checksums of an extent are lost (PROTOCOL S4).
     #[error("the checksums of extent {extent} are lost")]
     BadPage {
-        /// The extent.
+        /// Index of the extent in the segment.
         extent: u32,
     },
-    /// It stopped for good.
-    #[error("it stopped: {cause}")]
+    /// The replica has failed permanently and must be reopened.
+    #[error("replica stopped: {cause}")]
     Stopped {
-        /// Why.
+        /// The reason for the failure.
         cause: String,
     },
-    /// It did not answer in time.
-    #[error("no answer for too long")]
-    Hung,
-    /// It is no member any more.
-    #[error("it is no member any more")]
-    Gone,
-    /// Another target has taken the volume over (PROTOCOL R1, R6).
-    #[error("the volume is served under target epoch {epoch} by now")]
+    /// The replica did not respond in time.
+    #[error("replica timed out")]
+    TimedOut,
+    /// The replica was detached from the shard, or its session was closed.
+    #[error("replica was detached")]
+    Detached,
+    /// Another primary has taken over the volume (PROTOCOL R1, R6).
+    #[error("fenced: the volume is now at primary epoch {epoch}")]
     Fenced {
-        /// The present target epoch.
+        /// The current primary epoch.
         epoch: u32,
     },
 }
 
 impl PeerError {
-    /// Another attempt may succeed.
-    pub(crate) fn passes(&self) -> bool {
+    /// Returns whether a retry may succeed.
+    pub(crate) fn is_transient(&self) -> bool {
         matches!(self, PeerError::Device { .. })
     }
 
-    /// The blocks of `asked` that it is about, where a good copy would help. `None` if the peer itself is the matter.
-    pub(crate) fn bad_blocks(&self, asked: Blocks) -> Option<Vec<u32>> {
+    /// Returns the blocks of `requested` to repair from another replica, or `None` if the replica as a whole has
+    /// failed.
+    pub(crate) fn bad_blocks(&self, requested: Blocks) -> Option<Vec<u32>> {
         match self {
             PeerError::Mismatch { blocks, .. } => Some(blocks.clone()),
-            // A sector that cannot be read is made readable by writing it.
+            // Rewriting a bad sector makes it readable again.
             PeerError::BadPage { .. } | PeerError::Device { .. } => {
-                Some((asked.first()..asked.end()).collect())
+                Some((requested.first()..requested.end()).collect())
             }
             _ => None,
         }
     }
 }
 
-/// A replica of one shard. All its operations may overlap; of changes of the same blocks the shard has only one in
-/// flight at a time. What was called and then dropped may still happen.
+/// A replica of one shard. Operations may run concurrently, but the shard never has two overlapping updates in flight.
+/// An operation may still take effect after its future is dropped.
 pub trait Peer<W: World>: 'static {
-    /// What it has now, including what was applied since it opened.
-    fn report(&self) -> impl Future<Output = Result<Report, PeerError>>;
+    /// Returns the replica's current state, including updates applied since it was opened.
+    fn report(&self) -> impl Future<Output = Result<ReplicaReport, PeerError>>;
 
-    /// Applies a change: at its return it is *accepted* (PROTOCOL S1), as durable as the device promises, together
-    /// with every change that it had accepted before. A change that it has already is acknowledged again. Zeroing
-    /// or freeing what it does not have needs no space.
+    /// Applies an update. On return, this and all previously accepted updates are *accepted* (PROTOCOL S1): durable,
+    /// except for a volatile write cache. A duplicate update is acknowledged again. Zeroing or freeing an unallocated
+    /// extent needs no space.
     fn apply(&self, update: &Update<DataOf<W>>) -> impl Future<Output = Result<(), PeerError>>;
 
-    /// Reads and verifies.
+    /// Reads blocks and verifies their checksums.
     fn read(
         &self,
         extent: u32,
         blocks: Blocks,
-        memory: Memory<W::Buffer>,
+        memory: BufferSource<W::Buffer>,
     ) -> impl Future<Output = Result<ReadData<W::Buffer>, PeerError>>;
 
-    /// Reads what is there, with the checksums that should be (PROTOCOL S2).
+    /// Reads blocks without verifying them, and returns the data with its stored checksums (PROTOCOL S2).
     fn read_unverified(
         &self,
         extent: u32,
         blocks: Blocks,
-    ) -> impl Future<Output = Result<(W::Buffer, Vec<Stored>), PeerError>>;
+    ) -> impl Future<Output = Result<(W::Buffer, Vec<Checksum>), PeerError>>;
 
-    /// The checksums of an extent; all [`Stored::NEVER`] if it has none.
+    /// Returns the checksums of an extent, all [`Checksum::UNWRITTEN`] if the extent is unallocated.
     fn checksums(
         &self,
         extent: u32,
-    ) -> impl Future<Output = Result<Box<[Stored; EXTENT_BLOCKS as usize]>, PeerError>>;
+    ) -> impl Future<Output = Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError>>;
 
-    /// The hash of some blocks, verified as by a read (PROTOCOL S13).
+    /// Reads and verifies blocks, and returns their digest (PROTOCOL S13).
     fn digest(&self, extent: u32, blocks: Blocks) -> impl Future<Output = Result<Digest, PeerError>>;
 
-    /// Everything up to `version` is durable on all members (PROTOCOL S1). It becomes durable by and by.
-    fn committed(&self, version: Version);
+    /// Advances the commit watermark to `version` (PROTOCOL S1). The watermark is persisted asynchronously.
+    fn set_committed(&self, version: Version);
 
-    /// A catch-up begins at this base, or (`None`) has finished: from then on the base is the commit watermark.
-    /// Durable at return, together with the watermark.
+    /// Freezes the resync base, or with `None` makes it track the commit watermark again. Both base and watermark are
+    /// durable on return.
     fn set_base(&self, base: Option<Version>) -> impl Future<Output = Result<(), PeerError>>;
 
-    /// Marks or ends the single-replica mode (PROTOCOL S2). Durable at return.
+    /// Sets or clears the single-replica mode marker (PROTOCOL S2). Durable on return.
     fn set_single(&self, single: bool) -> impl Future<Output = Result<(), PeerError>>;
 
-    /// Makes all that it accepted durable on a device with a volatile cache.
+    /// Flushes the device's volatile write cache, making all accepted updates durable.
     fn flush(&self) -> impl Future<Output = Result<(), PeerError>>;
 
-    /// Frees everything that it has of the shard, with all memory of it. Durable at return.
-    fn forget(&self) -> impl Future<Output = Result<(), PeerError>>;
+    /// Deletes the shard's data and metadata from this replica. Durable on return.
+    fn delete(&self) -> impl Future<Output = Result<(), PeerError>>;
 
-    /// A power loss can take what it accepted and did not flush.
+    /// Returns whether a power loss can discard accepted but unflushed updates.
     fn volatile(&self) -> bool;
 
-    /// At `now` nobody else can serve the volume from it (PROTOCOL R12): without that from every member, no read is
-    /// answered.
-    fn covers(&self, _now: Instant) -> bool {
+    /// Returns whether the lease granted by this replica is valid at `now` (PROTOCOL R12). A read completes only with a
+    /// valid lease from every in-sync replica.
+    fn has_lease(&self, _now: Instant) -> bool {
         true
     }
 
-    /// Asks it for that promise again.
-    fn renew(&self) -> impl Future<Output = Result<(), PeerError>> {
+    /// Renews the lease granted by this replica.
+    fn renew_lease(&self) -> impl Future<Output = Result<(), PeerError>> {
         async { Ok(()) }
     }
 }

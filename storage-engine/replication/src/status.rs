@@ -1,14 +1,14 @@
-//! What can be seen of a volume from outside.
+//! Volume status and counters.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::members::Loss;
+use crate::in_sync_set::ReplicaFailure;
 use crate::membership::{MembershipEpoch, ReplicaId};
 use crate::scrub::ScrubStatus;
 
-/// Counts up.
+/// A monotonic counter.
 #[derive(Debug, Default)]
 pub struct Counter(Cell<u64>);
 
@@ -17,43 +17,44 @@ impl Counter {
         self.0.set(self.0.get() + count);
     }
 
-    /// How many so far.
+    /// Returns the current value.
     pub fn get(&self) -> u64 {
         self.0.get()
     }
 }
 
-/// What a shard found, in blocks.
+/// Data integrity counters of a shard, in blocks.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Copies that failed their checksum or could not be read.
+    /// Blocks that failed their checksum or were unreadable, counted per replica.
     pub corrupted: Counter,
-    /// Bad copies that were rewritten from good ones.
+    /// Corrupt blocks rewritten from another replica.
     pub repaired: Counter,
-    /// Reads of blocks of which no good copy is left.
+    /// Reads of blocks that are corrupt on every replica.
     pub lost: Counter,
-    /// Blocks without a matching copy after a crash, of which one copy was chosen (PROTOCOL S2).
-    pub chosen: Counter,
-    /// Blocks that were made equal when the shard opened (PROTOCOL R8).
-    pub equalised: Counter,
-    /// Blocks that were copied to replicas that came back or are new. What is the same there is not.
+    /// Suspect blocks that failed their checksum on every replica after a crash, for which one replica's data was
+    /// selected (PROTOCOL S2).
+    pub arbitrated: Counter,
+    /// In-doubt blocks rewritten to all replicas when the shard opened (PROTOCOL R8).
+    pub equalized: Counter,
+    /// Blocks copied by resync or rebuild. Excludes blocks that were skipped as identical.
     pub copied: Counter,
-    /// One of the lost blocks.
-    pub(crate) lost_at: Cell<Option<BlockPlace>>,
+    /// Address of one of the lost blocks.
+    pub(crate) lost_at: Cell<Option<BlockAddress>>,
 }
 
-/// A block of a volume.
+/// Address of a block in a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BlockPlace {
-    /// Index of its segment.
+pub struct BlockAddress {
+    /// Index of the segment in the volume.
     pub segment: u32,
-    /// Index of its extent in the segment.
+    /// Index of the extent in the segment.
     pub extent: u32,
-    /// Its index in the extent.
+    /// Index of the block in the extent.
     pub block: u32,
 }
 
-/// The same, added up.
+/// A snapshot of [`Counters`] that can be summed across shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counts {
     /// See [`Counters::corrupted`].
@@ -62,14 +63,14 @@ pub struct Counts {
     pub repaired: u64,
     /// See [`Counters::lost`].
     pub lost: u64,
-    /// See [`Counters::chosen`].
-    pub chosen: u64,
-    /// See [`Counters::equalised`].
-    pub equalised: u64,
+    /// See [`Counters::arbitrated`].
+    pub arbitrated: u64,
+    /// See [`Counters::equalized`].
+    pub equalized: u64,
     /// See [`Counters::copied`].
     pub copied: u64,
-    /// One of the lost blocks.
-    pub lost_at: Option<BlockPlace>,
+    /// Address of one of the lost blocks.
+    pub lost_at: Option<BlockAddress>,
 }
 
 impl std::ops::Add for Counts {
@@ -80,8 +81,8 @@ impl std::ops::Add for Counts {
             corrupted: self.corrupted + other.corrupted,
             repaired: self.repaired + other.repaired,
             lost: self.lost + other.lost,
-            chosen: self.chosen + other.chosen,
-            equalised: self.equalised + other.equalised,
+            arbitrated: self.arbitrated + other.arbitrated,
+            equalized: self.equalized + other.equalized,
             copied: self.copied + other.copied,
             lost_at: self.lost_at.or(other.lost_at),
         }
@@ -94,31 +95,31 @@ impl Counters {
             corrupted: self.corrupted.get(),
             repaired: self.repaired.get(),
             lost: self.lost.get(),
-            chosen: self.chosen.get(),
-            equalised: self.equalised.get(),
+            arbitrated: self.arbitrated.get(),
+            equalized: self.equalized.get(),
             copied: self.copied.get(),
             lost_at: self.lost_at.get(),
         }
     }
 }
 
-/// How a catch-up gets on.
+/// Progress of a resync.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct CatchUpStatus {
-    /// Bytes of extents that must be compared, as far as that is known.
+pub struct ResyncStatus {
+    /// Estimated total size of the extents to compare.
     pub total_bytes: u64,
-    /// Of these, compared and made equal.
+    /// Bytes compared and synchronized so far.
     pub done_bytes: u64,
     /// Bytes that differed and were copied.
     pub copied_bytes: u64,
-    /// Bytes compared per second, since it began.
+    /// Average comparison rate since the resync started, in bytes per second.
     pub bytes_per_s: f64,
-    /// Time that is left at this rate, once there is one.
+    /// Estimated time remaining, or `None` before any progress.
     pub eta: Option<Duration>,
 }
 
-impl CatchUpStatus {
-    /// From 0 to 100.
+impl ResyncStatus {
+    /// Returns the progress as a percentage from 0 to 100.
     pub fn percent(&self) -> f64 {
         if self.total_bytes == 0 {
             return 0.0;
@@ -127,53 +128,53 @@ impl CatchUpStatus {
     }
 }
 
-/// What a replica is to its segment.
+/// Replication state of a segment replica.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ReplicaState {
     /// In sync.
     InSync,
-    /// In sync, but it failed, and its removal is not decided yet (PROTOCOL R2): writes wait.
-    Leaving(Loss),
-    /// Being brought into step.
-    CatchingUp {
-        /// How that gets on.
-        progress: CatchUpStatus,
-        /// Why it left, or why the last attempt failed, if this core saw it.
-        loss: Option<Loss>,
+    /// Failed, but its removal from the in-sync set is not committed yet. Writes are blocked (PROTOCOL R2).
+    RemovalPending(ReplicaFailure),
+    /// Being resynced or rebuilt.
+    Resyncing {
+        /// Progress of the resync.
+        progress: ResyncStatus,
+        /// The original failure or that of the last resync attempt, if this core observed it.
+        failure: Option<ReplicaFailure>,
     },
-    /// Out, and why it left, if this core saw it.
-    Out(Option<Loss>),
+    /// Out of sync, with the cause if this core observed it.
+    OutOfSync(Option<ReplicaFailure>),
 }
 
 impl ReplicaState {
-    /// Why it is not in sync, if this core saw it.
-    pub fn loss(&self) -> Option<&Loss> {
+    /// Returns the replica's failure, if this core observed one.
+    pub fn failure(&self) -> Option<&ReplicaFailure> {
         match self {
             ReplicaState::InSync => None,
-            ReplicaState::Leaving(loss) => Some(loss),
-            ReplicaState::CatchingUp { loss, .. } | ReplicaState::Out(loss) => loss.as_ref(),
+            ReplicaState::RemovalPending(failure) => Some(failure),
+            ReplicaState::Resyncing { failure, .. } | ReplicaState::OutOfSync(failure) => failure.as_ref(),
         }
     }
 }
 
-/// A segment's state, as one core sees it.
+/// One core's view of a segment.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SegmentStatus {
     /// Index in the volume.
     pub index: u32,
     /// Epoch of the in-sync set.
     pub epoch: MembershipEpoch,
-    /// Every replica that is or was a member, and those that catch up.
+    /// Current members, former members and resyncing replicas.
     pub replicas: BTreeMap<ReplicaId, ReplicaState>,
 }
 
-/// A volume's state, as one core sees it.
+/// One core's view of a volume.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct VolumeStatus {
-    /// Its segments that have shards on this core.
+    /// The segments that have shards on this core.
     pub segments: Vec<SegmentStatus>,
-    /// What its shards on this core found.
+    /// Counters summed over this core's shards.
     pub counts: Counts,
-    /// How the scrub of its shards on this core gets on.
+    /// Scrub progress of this core's shards.
     pub scrub: ScrubStatus,
 }

@@ -1,7 +1,7 @@
-//! A volume as one core has it: those of its shards that the core owns.
+//! The shards of a volume that one core owns.
 //!
-//! The node routes each [`Piece`] of a request to the core that owns its shard. Decisions that concern whole
-//! segments are made by the membership and passed on to every core ([`Volume::adopt`]).
+//! The node routes each [`Piece`] of a request to the core that owns its shard. In-sync set changes apply to whole
+//! segments, so the node broadcasts them to every core ([`Volume::apply_set`]).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,60 +16,60 @@ use futures_util::future::{select, try_join_all};
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use uuid::Uuid;
 
-use crate::catch_up::progress::Progress;
-use crate::catch_up::throttle::Throttle;
-use crate::catch_up::{self, CatchUpError};
-use crate::follow::Followed;
+use crate::host_load::HostLoad;
+use crate::in_sync_set::{FailureSink, InSyncTracker, RETRY_DELAY};
 use crate::layout::{Layout, Piece};
-use crate::load::Load;
 use crate::member::Role;
-use crate::members::{ASK_AGAIN, Failures, Members};
-use crate::membership::{Fault, InSyncSet, Membership, MembershipError, ReplicaId};
-use crate::opening::{self, OpenError};
+use crate::membership::{InSyncSet, Membership, MembershipError, RemovalReason, ReplicaId};
 use crate::peer::{DataOf, Peer, PeerError};
+use crate::recovery::{self, OpenError};
+use crate::resync::progress::Progress;
+use crate::resync::throttle::Throttle;
+use crate::resync::{self, ResyncError};
 use crate::scrub::{Position, Scrub};
-use crate::shard::{Limits, Part, Shard, ShardError};
+use crate::shard::{ByteRange, Limits, Shard, ShardError};
 use crate::status::{Counts, ReplicaState, SegmentStatus, VolumeStatus};
+use crate::trace::Traced;
 
-/// Shards of a core that open or catch up at the same time: enough to keep devices busy, few enough for the buffers.
-const SHARDS_AT_ONCE: usize = 8;
-/// Pauses between attempts to bring a replica back: at first, and at most.
-const ATTEMPT_PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+/// Number of shards that open or resync concurrently: enough to keep devices busy without exhausting buffers.
+const CONCURRENT_SHARDS: usize = 8;
+/// Initial and maximum backoff between resync attempts.
+const RESYNC_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 
 /// The replicas of one shard that this core can reach.
 pub type Peers<P> = Vec<(ReplicaId, Rc<P>)>;
 
-/// A segment that is to be opened.
+/// Parameters for opening one segment.
 #[derive(Debug)]
 pub struct OpenSegment<P> {
     /// Index in the volume.
     pub index: u32,
-    /// The in-sync set, as the membership has it.
+    /// The committed in-sync set.
     pub set: InSyncSet,
-    /// The shards that this core owns, by index, with the replicas that are there. A replica of the in-sync set
-    /// that is missing for one of them leaves the set: declaring it lost is the caller's decision (PROTOCOL R3).
+    /// The shards that this core owns, by index, with their available replicas. An in-sync replica that is missing for
+    /// any shard is removed from the set, so the caller must omit only replicas that are safe to remove (PROTOCOL R3).
     pub shards: Vec<(u32, Peers<P>)>,
 }
 
 struct Segment<W: World, P, M> {
-    members: Rc<Members<W, M>>,
+    members: Rc<InSyncTracker<W, M>>,
     shards: BTreeMap<u32, Shard<W, P>>,
-    catching_up: RefCell<BTreeMap<ReplicaId, Rc<Progress>>>,
+    resyncing: RefCell<BTreeMap<ReplicaId, Rc<Progress>>>,
 }
 
-/// See the module.
+/// The primary's state for one volume on one core.
 pub struct Volume<W: World, P, M> {
     world: W,
     layout: Layout,
     segments: BTreeMap<u32, Segment<W, P, M>>,
-    load: Rc<Load>,
+    load: Rc<HostLoad>,
     throttle: Throttle<W>,
     scrub: Scrub<W>,
 }
 
 impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
-    /// Opens this core's part of a volume under a target epoch that was never used before (PROTOCOL R1): every
-    /// doubtful block is equal on all members at return (R8).
+    /// Opens this core's shards under a previously unused primary epoch (PROTOCOL R1). On return, every in-doubt block
+    /// is identical on all in-sync replicas (R8).
     pub async fn open(
         world: W,
         (id, layout): (Uuid, Layout),
@@ -77,82 +77,82 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         membership: &Rc<M>,
         open: Vec<OpenSegment<P>>,
     ) -> Result<Self, OpenError> {
-        let load = Rc::new(Load::default());
+        let load = Rc::new(HostLoad::default());
         let throttle = Throttle::new(world.clone(), Rc::clone(&load));
         let scrub = Scrub::new(world.clone(), Rc::clone(&load));
         let mut segments = BTreeMap::new();
         for OpenSegment { index, set, shards } in open {
             let segment = SegmentId { volume: id, index };
-            let members = Members::new(world.clone(), segment, Rc::clone(membership), set);
+            let members = InSyncTracker::new(world.clone(), segment, Rc::clone(membership), set);
             remove_absent(&members, segment, &shards).await?;
             let opening = shards.into_iter().map(|(index, peers)| {
                 let shard = ShardId { segment, index };
                 let (world, members, load) = (&world, &members, &load);
                 async move {
                     let shape = (shard, layout.shards());
-                    opening::open(world, members, shape, (epoch, limits, load), peers).await
+                    recovery::open(world, members, shape, (epoch, limits, load), peers).await
                 }
             });
             let mut opened = BTreeMap::new();
-            let mut opening = stream::iter(opening).buffer_unordered(SHARDS_AT_ONCE);
+            let mut opening = stream::iter(opening).buffer_unordered(CONCURRENT_SHARDS);
             while let Some(shard) = opening.next().await {
                 let shard = shard?;
                 opened.insert(shard.id().index, shard);
             }
             drop(opening);
-            let segment = Segment { members, shards: opened, catching_up: RefCell::default() };
+            let segment = Segment { members, shards: opened, resyncing: RefCell::default() };
             segments.insert(index, segment);
         }
         Ok(Self { world, layout, segments, load, throttle, scrub })
     }
 
-    /// How the volume is cut up.
+    /// Returns the volume's layout.
     pub fn layout(&self) -> Layout {
         self.layout
     }
 
-    /// A shard that this core owns.
+    /// Returns a shard, or `None` if this core does not own it.
     pub fn shard(&self, segment: u32, shard: u32) -> Option<&Shard<W, P>> {
         self.segments.get(&segment)?.shards.get(&shard)
     }
 
     fn shard_of(&self, piece: &Piece) -> Result<&Shard<W, P>, VolumeError> {
         self.shard(piece.segment, piece.shard)
-            .ok_or(VolumeError::NotHere { segment: piece.segment, shard: piece.shard })
+            .ok_or(VolumeError::ShardNotOpen { segment: piece.segment, shard: piece.shard })
     }
 
-    /// Reads the blocks of a piece, all of them: the piece begins at its `skip`.
+    /// Reads all blocks that a piece touches. The requested bytes start at offset `piece.range.skip` of the result.
     pub async fn read(&self, piece: &Piece) -> Result<ReadData<W::Buffer>, VolumeError> {
-        Ok(self.shard_of(piece)?.read(piece.extent, piece.part.blocks).await?)
+        Ok(self.shard_of(piece)?.read(piece.extent, piece.range.blocks).await?)
     }
 
-    /// Writes a piece that consists of whole blocks, with data of its length.
-    pub async fn write(&self, piece: &Piece, data: DataOf<W>) -> Result<Option<Followed>, VolumeError> {
-        let expected = piece.part.len;
+    /// Writes a block-aligned piece. `data` must have the length of the piece.
+    pub async fn write(&self, piece: &Piece, data: DataOf<W>) -> Result<Option<Traced>, VolumeError> {
+        let expected = piece.range.len;
         if !piece.is_aligned() || data.len() != expected {
-            return Err(VolumeError::Shape { expected, found: data.len() });
+            return Err(VolumeError::InvalidWrite { expected, found: data.len() });
         }
-        Ok(self.shard_of(piece)?.write(piece.extent, piece.part.blocks, data).await?)
+        Ok(self.shard_of(piece)?.write(piece.extent, piece.range.blocks, data).await?)
     }
 
-    /// Writes a piece at any alignment; each of its blocks changes as a whole or not at all.
-    pub async fn write_part(&self, piece: &Piece, bytes: &[u8]) -> Result<Option<Followed>, VolumeError> {
-        let expected = piece.part.len;
+    /// Writes a piece of any alignment. Each block is updated atomically.
+    pub async fn write_unaligned(&self, piece: &Piece, bytes: &[u8]) -> Result<Option<Traced>, VolumeError> {
+        let expected = piece.range.len;
         if bytes.len() != expected {
-            return Err(VolumeError::Shape { expected, found: bytes.len() });
+            return Err(VolumeError::InvalidWrite { expected, found: bytes.len() });
         }
-        Ok(self.shard_of(piece)?.write_part(piece.extent, piece.part, bytes).await?)
+        Ok(self.shard_of(piece)?.write_unaligned(piece.extent, piece.range, bytes).await?)
     }
 
     /// Makes a piece read as zeroes. Whole extents are freed.
     pub async fn clear(&self, piece: &Piece) -> Result<(), VolumeError> {
         const ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
         let shard = self.shard_of(piece)?;
-        let Part { blocks, skip, len } = piece.part;
+        let ByteRange { blocks, skip, len } = piece.range;
         let end = skip + len;
         let first_whole = skip.div_ceil(BLOCK_BYTES);
         let end_whole = end / BLOCK_BYTES;
-        // Byte ranges of the parts of blocks at both ends, relative to the first block.
+        // Byte ranges of the partial blocks at both ends, relative to the first block.
         let head = (skip, (first_whole * BLOCK_BYTES).min(end));
         let tail = ((end_whole * BLOCK_BYTES).max(head.1), end);
         let whole = end_whole
@@ -166,67 +166,73 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             shard.clear(piece.extent, whole).await?;
         }
         for (from, to) in [head, tail] {
-            let block =
-                u32::try_from(from / BLOCK_BYTES).ok().and_then(|at| Blocks::new(blocks.first() + at, 1));
+            let block = u32::try_from(from / BLOCK_BYTES)
+                .ok()
+                .and_then(|index| Blocks::new(blocks.first() + index, 1));
             if let (true, Some(block)) = (from < to, block) {
-                let part = Part { blocks: block, skip: from % BLOCK_BYTES, len: to - from };
-                shard.write_part(piece.extent, part, &ZEROES[..to - from]).await?;
+                let range = ByteRange { blocks: block, skip: from % BLOCK_BYTES, len: to - from };
+                shard.write_unaligned(piece.extent, range, &ZEROES[..to - from]).await?;
             }
         }
         Ok(())
     }
 
-    /// Another target serves the volume by now, as far as its replicas have said.
-    pub fn is_deposed(&self) -> bool {
+    /// Returns whether any shard has learned that another primary took over.
+    pub fn is_demoted(&self) -> bool {
         let mut shards = self.segments.values().flat_map(|segment| segment.shards.values());
-        shards.any(|shard| shard.deposed().is_some())
+        shards.any(|shard| shard.demoted_by().is_some())
     }
 
-    /// Makes everything durable that completed on this core's shards (PROTOCOL R18: the node asks every core).
+    /// Makes all completed writes on this core's shards durable. For a host flush, the node calls this on every core
+    /// (PROTOCOL R18).
     pub async fn flush(&self) -> Result<(), VolumeError> {
         let shards = self.segments.values().flat_map(|segment| segment.shards.values());
         try_join_all(shards.map(Shard::flush)).await?;
         Ok(())
     }
 
-    /// Takes over an in-sync set that was decided elsewhere. Older ones are ignored.
-    pub fn adopt(&self, segment: u32, set: InSyncSet) {
+    /// Applies an in-sync set committed at the request of another core or node. Stale sets are ignored.
+    pub fn apply_set(&self, segment: u32, set: InSyncSet) {
         if let Some(segment) = self.segments.get(&segment) {
-            segment.members.adopt(set);
+            segment.members.apply_set(set);
         }
     }
 
-    /// Lets go of a replica's part of some shards, for the node knows that their device has gone: the replica leaves
-    /// the segment's in-sync set first, and its other shards go on receiving writes (PROTOCOL R4). An error if it is
-    /// the last: then nothing changes.
-    pub async fn dismiss(
+    /// Detaches a replica from `shards` after their device has failed. The replica is first removed from the segment's
+    /// in-sync set; its other shards keep receiving writes (PROTOCOL R4).
+    ///
+    /// # Errors
+    /// Fails without detaching if the replica is the last member or this node is no longer the primary.
+    pub async fn detach(
         &self,
         segment: u32,
         replica: ReplicaId,
         shards: &[u32],
-        why: &str,
+        reason: &str,
     ) -> Result<(), MembershipError> {
         let Some(segment) = self.segments.get(&segment) else { return Ok(()) };
-        let of_segment = || shards.iter().filter_map(|shard| segment.shards.get(shard));
-        let counts = |shard: &Shard<W, P>| shard.0.member(replica).is_some_and(|one| one.role.get().counts());
-        // It may have returned while its removal was on its way: that is asked for anew, or its addition could follow.
-        while segment.members.set().contains(replica) || of_segment().any(counts) {
-            segment.members.remove(replica, Fault::Failed(why.to_owned())).await?;
+        let affected_shards = || shards.iter().filter_map(|shard| segment.shards.get(shard));
+        let is_required = |shard: &Shard<W, P>| {
+            shard.0.member(replica).is_some_and(|member| member.role.get().is_required())
+        };
+        // The replica may have resynced while the removal was pending. Remove it again to cancel its pending addition.
+        while segment.members.set().contains(replica) || affected_shards().any(is_required) {
+            segment.members.remove(replica, RemovalReason::Failed(reason.to_owned())).await?;
         }
-        of_segment().for_each(|shard| shard.0.dismiss(replica));
+        affected_shards().for_each(|shard| shard.0.detach(replica));
         Ok(())
     }
 
-    /// Waits until nothing is in flight to replicas that answer: who calls this asks for nothing any more. `failure`
-    /// returns once a replica is known to be dead, which may be only now. The volume may then be opened again, under
-    /// a new epoch (PROTOCOL R1, R6).
+    /// Waits until no updates are in flight to working replicas. The caller must have stopped submitting I/O. `failure`
+    /// must resolve when the given replica fails, which may happen during the wait. Afterwards the volume can be
+    /// reopened under a new epoch (PROTOCOL R1, R6).
     pub async fn drained(&self, failure: impl AsyncFn(&P)) {
         for shard in self.segments.values().flat_map(|segment| segment.shards.values()) {
-            // What a dead last member was to do is never complete.
+            // Updates sent to a dead last replica never complete.
             let in_sync = shard.0.in_sync();
             let mut failures: FuturesUnordered<_> =
                 in_sync.iter().map(|member| failure(&member.peer)).collect();
-            select(pin!(shard.0.settled()), failures.next()).await;
+            select(pin!(shard.0.wait_complete()), failures.next()).await;
             let members = shard.0.members.borrow().clone();
             for member in members.iter() {
                 select(pin!(member.drained()), pin!(failure(&member.peer))).await;
@@ -234,22 +240,22 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         }
     }
 
-    /// How fast replicas are brought into step.
+    /// Returns the resync rate limiter.
     pub fn throttle(&self) -> &Throttle<W> {
         &self.throttle
     }
 
-    /// Verifies every in-sync copy of what this core owns from `from` on, and repairs what is bad. Never reads more
-    /// than `bytes_per_s`, and less while it slows hosts down. When this is dropped, [`ScrubStatus::at`] says where the
-    /// next call goes on; one call at a time.
+    /// Verifies and repairs all in-sync replicas of this core's shards, starting at `from`. Reads at most
+    /// `bytes_per_s`, and less if host latency suffers. If the future is dropped, [`ScrubStatus::position`] is the
+    /// resume point. Must not be called concurrently.
     ///
-    /// [`ScrubStatus::at`]: crate::scrub::ScrubStatus::at
+    /// [`ScrubStatus::position`]: crate::scrub::ScrubStatus::position
     pub async fn scrub(&self, from: Position, bytes_per_s: u64) {
         let pass = self.scrub.begin(from, bytes_per_s);
         for (&index, segment) in self.segments.range(from.segment..) {
             let first = if index == from.segment { from.extent } else { 0 };
             for extent in first..self.layout.extents(index) {
-                pass.reach(Position { segment: index, extent }).await;
+                pass.advance(Position { segment: index, extent }).await;
                 if let Some(shard) = segment.shards.get(&(extent % self.layout.shards())) {
                     self.scrub.extent(shard, extent).await;
                 }
@@ -258,27 +264,27 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         pass.end();
     }
 
-    /// State and counters of this core's part.
+    /// Returns the status and counters of this core's shards.
     pub fn status(&self) -> VolumeStatus {
         let mut status = VolumeStatus { scrub: self.scrub.status(), ..VolumeStatus::default() };
         for (&index, segment) in &self.segments {
             let set = segment.members.set();
-            let losses = segment.members.losses();
+            let failures = segment.members.failures();
             let mut replicas: BTreeMap<ReplicaId, ReplicaState> = BTreeMap::new();
-            for (replica, loss) in losses {
+            for (replica, failure) in failures {
                 let state = match set.contains(replica) {
-                    true => ReplicaState::Leaving(loss),
-                    false => ReplicaState::Out(Some(loss)),
+                    true => ReplicaState::RemovalPending(failure),
+                    false => ReplicaState::OutOfSync(Some(failure)),
                 };
                 replicas.insert(replica, state);
             }
-            for (replica, progress) in segment.catching_up.borrow().iter() {
-                let loss = match replicas.remove(replica) {
-                    Some(ReplicaState::Out(loss)) => loss,
+            for (replica, progress) in segment.resyncing.borrow().iter() {
+                let failure = match replicas.remove(replica) {
+                    Some(ReplicaState::OutOfSync(failure)) => failure,
                     _ => None,
                 };
                 let progress = progress.status(self.world.now());
-                replicas.insert(*replica, ReplicaState::CatchingUp { progress, loss });
+                replicas.insert(*replica, ReplicaState::Resyncing { progress, failure });
             }
             for replica in &set.members {
                 replicas.entry(*replica).or_insert(ReplicaState::InSync);
@@ -289,103 +295,110 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         status
     }
 
-    /// What its shards on this core found since they opened.
+    /// Returns the counters accumulated by this core's shards since they opened.
     pub fn counts(&self) -> Counts {
         let shards = self.segments.values().flat_map(|segment| segment.shards.values());
         shards.fold(Counts::default(), |sum, shard| sum + shard.counters().counts())
     }
 
-    /// Brings a replica that returned, or is new, into the in-sync set of a segment: `peers` are its parts of all
-    /// shards that this core owns. Tries again until it succeeds; an error is one that only another device cures.
-    /// When this is dropped, the replica stays as far as it is, out of the set.
-    pub async fn catch_up(
+    /// Resyncs or rebuilds a replica and adds it to the segment's in-sync set. `peers` must cover all shards that this
+    /// core owns. Transient errors are retried indefinitely, so only permanent ones are returned. If the future is
+    /// dropped, the replica keeps the data copied so far and stays out of sync.
+    pub async fn resync(
         &self,
         segment: u32,
         replica: ReplicaId,
         peers: Vec<(u32, Rc<P>)>,
-    ) -> Result<(), CatchUpError> {
+    ) -> Result<(), ResyncError> {
         let Some(segment) = self.segments.get(&segment) else { return Ok(()) };
         let _background = self.load.background();
-        let _shown = Shown(&segment.catching_up, replica);
-        let mut pause = ATTEMPT_PAUSES.0;
+        let _progress_guard = ProgressGuard(&segment.resyncing, replica);
+        let mut backoff = RESYNC_BACKOFF.0;
         loop {
             if segment.members.set().contains(replica) {
                 return Ok(());
             }
-            let error = match self.attempt(segment, replica, &peers).await {
+            let error = match self.try_resync(segment, replica, &peers).await {
                 Ok(()) => return Ok(()),
                 Err(error) => error,
             };
-            // It is away until the next attempt, which may be long in vain.
-            segment.catching_up.borrow_mut().remove(&replica);
-            segment.members.fell_behind(replica, error.to_string());
-            if !error.passes() {
+            // Report the replica as out of sync during the backoff, because attempts may keep failing for a long time.
+            segment.resyncing.borrow_mut().remove(&replica);
+            segment.members.record_resync_failure(replica, error.to_string());
+            if !error.is_transient() {
                 return Err(error);
             }
-            tracing::debug!(%replica, %error, "catch-up must begin again");
-            self.world.sleep(pause).await;
-            pause = (pause * 2).min(ATTEMPT_PAUSES.1);
+            tracing::debug!(%replica, %error, "resync failed; retrying");
+            self.world.sleep(backoff).await;
+            backoff = (backoff * 2).min(RESYNC_BACKOFF.1);
         }
     }
 
-    async fn attempt(
+    async fn try_resync(
         &self,
         segment: &Segment<W, P, M>,
         replica: ReplicaId,
         peers: &[(u32, Rc<P>)],
-    ) -> Result<(), CatchUpError> {
+    ) -> Result<(), ResyncError> {
         let progress = Rc::new(Progress::new(self.world.now(), peers.len() as u64));
-        segment.catching_up.borrow_mut().insert(replica, Rc::clone(&progress));
-        let (mut joining, mut is_reached_anew) = (Vec::new(), false);
+        segment.resyncing.borrow_mut().insert(replica, Rc::clone(&progress));
+        let (mut joining, mut has_stale_peer) = (Vec::new(), false);
         for (index, peer) in peers {
             let Some(shard) = segment.shards.get(index) else { continue };
             let member = match shard.0.member(replica) {
                 Some(member) if Rc::ptr_eq(&member.peer, peer) => member,
-                // It has been opened anew: nothing that was sent to it before may still happen (PROTOCOL R6).
-                Some(former) if former.role.get() == Role::Out => {
-                    former.drained().await;
-                    shard.0.enlist(replica, Rc::clone(peer), Role::Out).ok_or(CatchUpError::TooMany)?
+                // The replica was reopened. Drain updates sent through the old peer first (PROTOCOL R6).
+                Some(previous) if previous.role.get() == Role::Out => {
+                    previous.drained().await;
+                    shard
+                        .0
+                        .add_member(replica, Rc::clone(peer), Role::Out)
+                        .ok_or(ResyncError::TooManyReplicas)?
                 }
-                // Its other shards were lost, and this one went on: all of them end before the next attempt.
-                Some(former) => {
-                    shard.0.member_failed(&former, PeerError::Gone);
-                    is_reached_anew = true;
+                // This shard kept writing through the old peer after other shards lost the replica. Detach all old
+                // peers, then retry.
+                Some(previous) => {
+                    shard.0.member_failed(&previous, PeerError::Detached);
+                    has_stale_peer = true;
                     continue;
                 }
-                None => shard.0.enlist(replica, Rc::clone(peer), Role::Out).ok_or(CatchUpError::TooMany)?,
+                None => shard
+                    .0
+                    .add_member(replica, Rc::clone(peer), Role::Out)
+                    .ok_or(ResyncError::TooManyReplicas)?,
             };
             joining.push((Rc::clone(&shard.0), member));
         }
-        if is_reached_anew {
-            return Err(CatchUpError::Replica(PeerError::Gone));
+        if has_stale_peer {
+            return Err(ResyncError::Replica(PeerError::Detached));
         }
-        if self.world.bug(Bug::AddWhileCatchingUp) {
+        if self.world.bug(Bug::AddWhileResyncing) {
             let _early = segment.members.add(replica).await;
         }
         let steps = joining.iter().map(|(shard, member)| {
             let (throttle, progress) = (&self.throttle, &progress);
             async move {
                 if member.role.get() == Role::Joining {
-                    // An earlier attempt failed elsewhere.
-                    progress.lists(0);
+                    // This shard finished in an earlier attempt, which failed on another shard.
+                    progress.add_shard(0);
                     return Ok(());
                 }
-                let outcome = catch_up::catch_up(shard, member, throttle, progress).await;
+                let outcome = resync::resync(shard, member, throttle, progress).await;
                 if member.role.get() == Role::Returning {
                     member.role.set(Role::Out);
                 }
                 outcome
             }
         });
-        let mut steps = stream::iter(steps).buffer_unordered(SHARDS_AT_ONCE);
+        let mut steps = stream::iter(steps).buffer_unordered(CONCURRENT_SHARDS);
         while let Some(outcome) = steps.next().await {
             outcome?;
         }
         drop(steps);
-        let in_step = || joining.iter().all(|(_, member)| member.role.get().counts());
-        self.add(segment, replica, in_step).await?;
+        let is_resynced = || joining.iter().all(|(_, member)| member.role.get().is_required());
+        self.add(segment, replica, is_resynced).await?;
         for (shard, member) in &joining {
-            catch_up::release(shard, member).await?;
+            resync::unfreeze_base(shard, member).await?;
         }
         Ok(())
     }
@@ -394,53 +407,53 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         &self,
         segment: &Segment<W, P, M>,
         replica: ReplicaId,
-        in_step: impl Fn() -> bool,
-    ) -> Result<(), CatchUpError> {
+        is_resynced: impl Fn() -> bool,
+    ) -> Result<(), ResyncError> {
         loop {
-            // Asked under the epoch of this moment. If the replica fails later, its removal is asked for under the same
-            // epoch, and one of the two comes too late (PROTOCOL R2).
-            if !in_step() {
-                return Err(CatchUpError::Replica(PeerError::Gone));
+            // The addition uses the current epoch. If the replica fails after this check, its removal uses the same
+            // epoch, so only one of the two can commit (PROTOCOL R2).
+            if !is_resynced() {
+                return Err(ResyncError::Replica(PeerError::Detached));
             }
             match segment.members.add(replica).await {
                 Ok(()) => return Ok(()),
-                // Someone else changed the set: the addition did not happen.
+                // The set has changed. It may already contain the replica if an earlier response was lost.
                 Err(MembershipError::Stale(set)) if set.epoch > segment.members.set().epoch => {
-                    segment.members.adopt(set);
+                    segment.members.apply_set(set);
                     if segment.members.set().contains(replica) {
                         return Ok(());
                     }
                 }
-                // It may have been decided or not: asked again, it happens once at most. Until that is known it counts,
-                // and nothing is lost if it is needed already.
+                // The outcome is unknown, but the compare-and-set makes a retry safe. Meanwhile writes keep waiting for
+                // the replica, in case it is already a member.
                 Err(MembershipError::Unavailable(cause)) => {
-                    tracing::debug!(%replica, cause, "an addition must wait");
-                    self.world.sleep(ASK_AGAIN).await;
+                    tracing::debug!(%replica, cause, "failed to add replica to in-sync set; retrying");
+                    self.world.sleep(RETRY_DELAY).await;
                 }
                 Err(error) => {
-                    // It may still be decided, unless it is withdrawn (PROTOCOL R2). Until then it counts.
+                    // The addition could still commit, so cancel it explicitly (PROTOCOL R2).
                     let _never_last =
-                        segment.members.remove(replica, Fault::Incomplete(error.to_string())).await;
-                    return Err(CatchUpError::Membership(error));
+                        segment.members.remove(replica, RemovalReason::Incomplete(error.to_string())).await;
+                    return Err(ResyncError::Membership(error));
                 }
             }
         }
     }
 }
 
-/// A replica that is shown as catching up, until this is dropped.
-struct Shown<'a>(&'a RefCell<BTreeMap<ReplicaId, Rc<Progress>>>, ReplicaId);
+/// Removes a replica's resync progress entry on drop.
+struct ProgressGuard<'a>(&'a RefCell<BTreeMap<ReplicaId, Rc<Progress>>>, ReplicaId);
 
-impl Drop for Shown<'_> {
+impl Drop for ProgressGuard<'_> {
     fn drop(&mut self) {
         self.0.borrow_mut().remove(&self.1);
     }
 }
 
-/// Removes the members of a set that are not there for every shard (PROTOCOL R4). If that is all of them, nobody
-/// leaves: the next opening may find any of them.
+/// Removes in-sync replicas that are missing for any shard (PROTOCOL R4). If all are missing, none is removed, so that
+/// a later attempt can use whichever returns first.
 async fn remove_absent<W: World, P, M: Membership>(
-    members: &Rc<Members<W, M>>,
+    members: &Rc<InSyncTracker<W, M>>,
     segment: SegmentId,
     shards: &[(u32, Peers<P>)],
 ) -> Result<(), OpenError> {
@@ -450,40 +463,40 @@ async fn remove_absent<W: World, P, M: Membership>(
         shard.map(|&(index, _)| (*replica, ShardId { segment, index }))
     });
     let absent: Vec<_> = absent.collect();
-    let nobody_stays = absent.len() == set.len();
+    let all_absent = absent.len() == set.len();
     for (replica, shard) in absent {
         if !members.set().contains(replica) {
             continue;
         }
-        let why = format!("a device that it needs is missing (shard {shard})");
-        if nobody_stays || members.remove(replica, Fault::Incomplete(why.clone())).await.is_err() {
-            return Err(OpenError::NoCompleteReplica { shard, replica, why });
+        let reason = format!("the device that stores shard {shard} is missing");
+        if all_absent || members.remove(replica, RemovalReason::Incomplete(reason.clone())).await.is_err() {
+            return Err(OpenError::NoCompleteReplica { shard, replica, reason });
         }
     }
     Ok(())
 }
 
-/// A volume could not do it.
+/// Failure of a volume I/O request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum VolumeError {
-    /// The shard could not.
+    /// The shard failed the request.
     #[error(transparent)]
     Shard(#[from] ShardError),
-    /// Another core owns the shard, or nobody.
+    /// The shard does not exist or belongs to another core.
     #[error("shard {shard} of segment {segment} is not open on this core")]
-    NotHere {
+    ShardNotOpen {
         /// Index of the segment.
         segment: u32,
         /// Index of the shard.
         shard: u32,
     },
-    /// Data and range do not fit each other.
-    #[error("a request for {expected} bytes came with {found}, or does not begin and end with a block")]
-    Shape {
-        /// Bytes of the range.
+    /// The data length does not match the range, or the range is not block-aligned.
+    #[error("write of {expected} bytes is unaligned or does not match its data length of {found} bytes")]
+    InvalidWrite {
+        /// Length of the range in bytes.
         expected: usize,
-        /// Bytes of the data.
+        /// Length of the data in bytes.
         found: usize,
     },
 }

@@ -1,4 +1,4 @@
-//! Memory as the model hands it out: bounded per process, full of junk, shared once it is frozen.
+//! Simulated I/O buffers: limited per process, prefilled with garbage, and shareable once frozen.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -10,22 +10,22 @@ use std::task::{Poll, Waker};
 use ashlar_io::{BLOCK_BYTES, Buffer, Data};
 use parking_lot::Mutex;
 
-/// The memory of a process.
+/// The buffer pool of a process.
 #[derive(Debug, Clone)]
-pub(crate) struct Pool(Arc<Mutex<Blocks>>);
+pub(crate) struct Pool(Arc<Mutex<PoolState>>);
 
 #[derive(Debug)]
-struct Blocks {
+struct PoolState {
     free: usize,
     waiting: VecDeque<Waker>,
 }
 
 impl Pool {
     pub(crate) fn new(blocks: usize) -> Self {
-        Self(Arc::new(Mutex::new(Blocks { free: blocks, waiting: VecDeque::new() })))
+        Self(Arc::new(Mutex::new(PoolState { free: blocks, waiting: VecDeque::new() })))
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Blocks) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut PoolState) -> T) -> T {
         change(&mut self.0.lock())
     }
 
@@ -47,7 +47,7 @@ impl Pool {
         SimBuffer { bytes: vec![junk; blocks * BLOCK_BYTES], permit }
     }
 
-    /// The same beyond what is free, if need be.
+    /// Allocates immediately, exceeding the pool's limit if necessary.
     pub(crate) fn take_spare(&self, blocks: usize, junk: u8) -> SimBuffer {
         let taken = self.change(|state| {
             let taken = blocks.min(state.free);
@@ -59,7 +59,7 @@ impl Pool {
     }
 }
 
-/// Blocks of a pool, given back when dropped.
+/// Reserved pool capacity, returned on drop.
 struct Permit {
     pool: Pool,
     blocks: usize,
@@ -75,7 +75,7 @@ impl Drop for Permit {
     }
 }
 
-/// Memory with one owner.
+/// A mutable, uniquely owned buffer.
 pub struct SimBuffer {
     bytes: Vec<u8>,
     permit: Permit,
@@ -110,7 +110,8 @@ impl Buffer for SimBuffer {
     }
 }
 
-/// Final bytes. The permit goes back with the last of them; a disk keeps the bytes alone.
+/// An immutable, shared buffer. Pool capacity is returned when the last clone is dropped, even if a simulated disk
+/// still references the bytes.
 #[derive(Clone)]
 pub struct SimData {
     bytes: Arc<Vec<u8>>,
@@ -119,7 +120,7 @@ pub struct SimData {
 }
 
 impl SimData {
-    /// The whole allocation, and where in it these bytes start.
+    /// Returns the underlying allocation and this slice's offset in it.
     pub(crate) fn shared(&self) -> (Arc<Vec<u8>>, usize) {
         (Arc::clone(&self.bytes), self.range.start)
     }
@@ -141,10 +142,10 @@ impl Deref for SimData {
 
 impl Data for SimData {
     fn slice(&self, part: Range<usize>) -> Self {
-        assert!(part.end <= self.range.len(), "a part lies within the length");
+        assert!(part.end <= self.range.len(), "slice is out of bounds");
         assert!(
             part.start.is_multiple_of(BLOCK_BYTES) && part.end.is_multiple_of(BLOCK_BYTES),
-            "whole blocks"
+            "slice is not block-aligned"
         );
         let range = self.range.start + part.start..self.range.start + part.end;
         Self { bytes: Arc::clone(&self.bytes), range, _permit: Arc::clone(&self._permit) }

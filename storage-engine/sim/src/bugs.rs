@@ -1,29 +1,29 @@
-//! Which rules a run leaves out on purpose.
+//! The set of bugs injected into a run.
 
 use ashlar_io::Bug;
 
-/// A set of deliberate bugs.
+/// A bit set of injected bugs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Bugs(u128);
 
-const _: () = assert!(Bug::ALL.len() <= u128::BITS as usize, "a bug is a bit");
+const _: () = assert!(Bug::ALL.len() <= u128::BITS as usize, "too many bugs for the bit set");
 
 impl Bugs {
-    /// Every rule is kept.
+    /// The empty set.
     pub const NONE: Self = Self(0);
 
-    /// With `bug`.
+    /// Returns the set with `bug` added.
     #[must_use]
     pub const fn with(self, bug: Bug) -> Self {
         Self(self.0 | 1 << bug as u64)
     }
 
-    /// Whether `bug` is in it.
+    /// Returns whether `bug` is in the set.
     pub const fn contains(self, bug: Bug) -> bool {
         self.0 >> bug as u64 & 1 == 1
     }
 
-    /// The bugs, in the order of [`Bug::ALL`].
+    /// Iterates over the bugs in the order of [`Bug::ALL`].
     pub fn iter(self) -> impl Iterator<Item = Bug> {
         Bug::ALL.iter().copied().filter(move |bug| self.contains(*bug))
     }

@@ -1,8 +1,8 @@
-//! The scheduler of a run: one thread, virtual time, every choice from the seed.
+//! A deterministic single-threaded executor with virtual time.
 //!
-//! A ready task is chosen at random and polled; each poll takes a little virtual time. When no task is ready, time
-//! jumps to the next event. Tasks belong to processes: killing one drops its tasks wherever they wait, with their
-//! input still queued, and leaves to the devices what they were asked (see [`crate::disk`]).
+//! Each step polls a randomly chosen ready task and advances time slightly. When no task is ready, time jumps to the
+//! next event. Killing a process drops its tasks at their current await points and leaves its submitted I/O with the
+//! devices (see [`crate::disk`]).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -26,27 +26,27 @@ use crate::random::Random;
 use crate::trace::{Event, Trace};
 use crate::world::SimWorld;
 
-/// Virtual time that one poll takes, at most. It lets timers come due while tasks are still ready.
+/// Maximum virtual duration of one poll. Nonzero so that timers can fire while tasks are still ready.
 const POLL_NS_MAX: u64 = 1_000;
 
-/// Why a run ended without a result.
+/// Failure of a simulation run.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Stop {
-    /// A check did not hold.
+pub enum RunError {
+    /// A check failed.
     #[error("{0}")]
     Failed(String),
-    /// Nothing will ever happen again, and the run is not finished.
-    #[error("deadlock: these tasks wait for ever:\n{}", .waiting.join("\n"))]
+    /// The run is unfinished, but no task is ready and no event is scheduled.
+    #[error("deadlock; blocked tasks:\n{}", .waiting.join("\n"))]
     Deadlock {
-        /// Process and place of birth of each task that waits.
+        /// Process and spawn location of each blocked task.
         waiting: Vec<String>,
     },
-    /// The run took too many steps: somebody is busy without getting on.
-    #[error("no end after {steps} steps; these tasks exist:\n{}", .tasks.join("\n"))]
-    TooLong {
+    /// The run exceeded its step limit, which suggests a livelock.
+    #[error("exceeded the limit of {steps} steps; remaining tasks:\n{}", .tasks.join("\n"))]
+    StepLimit {
         /// The limit.
         steps: u64,
-        /// Process and place of birth of each task.
+        /// Process and spawn location of each task.
         tasks: Vec<String>,
     },
 }
@@ -54,15 +54,15 @@ pub enum Stop {
 type TaskId = u64;
 type Ready = Arc<Mutex<Vec<TaskId>>>;
 
-/// Puts its task among the ready ones, once.
+/// Waker that adds its task to the ready queue unless it is already queued.
 #[derive(Debug)]
-struct Signal {
+struct TaskWaker {
     task: TaskId,
     queued: AtomicBool,
     ready: Ready,
 }
 
-impl Wake for Signal {
+impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -76,23 +76,23 @@ impl Wake for Signal {
 
 struct Task {
     process: ProcessId,
-    born: &'static Location<'static>,
-    signal: Arc<Signal>,
+    spawned_at: &'static Location<'static>,
+    signal: Arc<TaskWaker>,
     polls: u64,
-    /// Taken out while it is polled.
+    /// `None` while the task is being polled.
     future: Option<Pin<Box<dyn Future<Output = ()>>>>,
 }
 
-/// What is due at some moment.
-pub(crate) enum Due {
+/// A scheduled action.
+pub(crate) enum TimerAction {
     Wake(Waker),
     Call(Box<dyn FnOnce()>),
 }
 
-/// Names an event, to cancel it.
-pub(crate) type DueId = (u64, u64);
+/// Identifies a scheduled action for cancellation: due time and a unique number.
+pub(crate) type TimerId = (u64, u64);
 
-/// A run. Clones are the same run.
+/// A shared handle to one simulation run.
 #[derive(Clone)]
 pub struct Simulation {
     inner: Rc<Inner>,
@@ -108,11 +108,11 @@ struct Inner {
     random: RefCell<Random>,
     tasks: RefCell<BTreeMap<TaskId, Task>>,
     ready: Ready,
-    events: RefCell<BTreeMap<DueId, Due>>,
+    events: RefCell<BTreeMap<TimerId, TimerAction>>,
     /// Tasks that wait for a number of steps.
-    by_step: RefCell<BTreeMap<DueId, Waker>>,
-    /// The same, but no longer than until no task is ready.
-    by_turn: RefCell<BTreeMap<DueId, Waker>>,
+    by_step: RefCell<BTreeMap<TimerId, Waker>>,
+    /// Tasks that wait for a number of steps, or until no other task is ready.
+    yielded: RefCell<BTreeMap<TimerId, Waker>>,
     processes: RefCell<Vec<Rc<Process>>>,
     devices: RefCell<Vec<Device>>,
     trace: RefCell<Trace>,
@@ -126,21 +126,21 @@ impl fmt::Debug for Simulation {
 }
 
 impl Simulation {
-    /// Polls that a run may take unless it says otherwise.
+    /// Default step limit of a run.
     pub const STEPS_MAX: u64 = 2_000_000;
 
-    /// A run of a seed, with deliberate bugs.
+    /// Creates a run for `seed` with `bugs` injected.
     pub fn new(seed: u64, bugs: Bugs) -> Self {
         Self::with_limit(seed, bugs, Self::STEPS_MAX)
     }
 
-    /// A run that ends after `steps_max` polls.
+    /// Creates a run that fails after `steps_max` polls.
     pub fn with_limit(seed: u64, bugs: Bugs, steps_max: u64) -> Self {
         let inner = Inner {
             seed,
             bugs,
             steps_max,
-            // Not zero: the machine has been running for a while when anything of ours starts.
+            // Start above zero, as a real monotonic clock would.
             now_ns: Cell::new(1_000_000_000),
             steps: Cell::new(0),
             next_id: Cell::new(0),
@@ -149,79 +149,79 @@ impl Simulation {
             ready: Ready::default(),
             events: RefCell::default(),
             by_step: RefCell::default(),
-            by_turn: RefCell::default(),
+            yielded: RefCell::default(),
             processes: RefCell::default(),
             devices: RefCell::default(),
             trace: RefCell::default(),
             failed: RefCell::default(),
         };
         let this = Self { inner: Rc::new(inner) };
-        // The scenario itself is a process that nobody kills.
+        // The scenario runs in its own process, which is never killed.
         let _ = this.start(ProcessSettings::named("scenario"));
         this
     }
 
-    /// The seed.
+    /// Returns the seed.
     pub fn seed(&self) -> u64 {
         self.inner.seed
     }
 
-    /// The rules that are left out.
+    /// Returns the injected bugs.
     pub fn bugs(&self) -> Bugs {
         self.inner.bugs
     }
 
-    /// Nanoseconds of true virtual time.
+    /// Returns the virtual time in nanoseconds, without clock drift.
     pub fn now_ns(&self) -> u64 {
         self.inner.now_ns.get()
     }
 
-    /// Polls so far.
+    /// Returns the number of polls so far.
     pub fn steps(&self) -> u64 {
         self.inner.steps.get()
     }
 
-    /// A stream of random numbers of its own.
+    /// Returns a new independent random number generator.
     pub fn random(&self) -> Random {
         self.inner.random.borrow_mut().fork()
     }
 
-    /// Takes an event into the trace.
+    /// Appends an event to the trace.
     pub fn trace(&self, event: Event) {
         self.inner.trace.borrow_mut().push(self.now_ns(), event);
     }
 
-    /// Takes a note into the trace.
+    /// Appends a message to the trace.
     pub fn note(&self, note: impl Into<String>) {
         self.trace(Event::Note(note.into()));
     }
 
-    /// The hash of everything that happened so far.
+    /// Returns the hash of all events so far.
     pub fn trace_hash(&self) -> u64 {
         self.inner.trace.borrow().hash()
     }
 
     /// Keeps the last `count` events from now on.
     pub fn keep_events(&self, count: usize) {
-        self.inner.trace.borrow_mut().keep(count);
+        self.inner.trace.borrow_mut().set_capacity(count);
     }
 
-    /// The last `count` events in words, as far as they were kept.
+    /// Formats up to `count` of the most recent retained events.
     pub fn trace_tail(&self, count: usize) -> String {
         self.inner.trace.borrow().tail(count)
     }
 
-    /// Says that a check did not hold: the run ends before the next poll. The first failure counts.
-    pub fn fail(&self, what: impl Into<String>) {
-        self.inner.failed.borrow_mut().get_or_insert(what.into());
+    /// Fails the run before the next poll. Only the first failure is reported.
+    pub fn fail(&self, message: impl Into<String>) {
+        self.inner.failed.borrow_mut().get_or_insert(message.into());
     }
 
-    /// The world of the scenario itself.
+    /// Returns the world of the scenario's own process.
     pub fn world(&self) -> SimWorld {
         SimWorld::new(self.clone(), self.process(ProcessId::SCENARIO))
     }
 
-    /// Starts a process: its world, in which tasks can be spawned.
+    /// Starts a process and returns its world.
     pub fn start(&self, settings: ProcessSettings) -> SimWorld {
         let process = {
             let mut processes = self.inner.processes.borrow_mut();
@@ -241,8 +241,8 @@ impl Simulation {
         self.inner.devices.borrow_mut().push(device);
     }
 
-    /// Kills a process: drops its tasks wherever they wait. What it had asked of devices is theirs: each operation
-    /// lands now, in part, later, or never (PROTOCOL S18). What they completed stays.
+    /// Kills a process and drops its tasks. Each of its in-flight device operations completes normally, partially, late
+    /// or not at all (PROTOCOL S18). Completed writes are unaffected.
     pub fn kill(&self, process: ProcessId) {
         let dropped = self.end_process(process);
         self.trace(Event::Killed { process: self.process(process).name(), tasks: dropped });
@@ -251,7 +251,7 @@ impl Simulation {
         }
     }
 
-    /// Takes the power from some processes and devices at the same moment.
+    /// Cuts power to `processes` and `devices` simultaneously.
     pub fn power_loss(&self, processes: &[ProcessId], devices: &[Device]) {
         for &process in processes {
             let dropped = self.end_process(process);
@@ -260,7 +260,7 @@ impl Simulation {
         for device in devices {
             device.lose_power();
         }
-        // Devices that kept their power.
+        // Notify the devices that still have power.
         for &process in processes {
             for device in self.inner.devices.borrow().iter() {
                 device.process_ended(process);
@@ -270,16 +270,16 @@ impl Simulation {
 
     fn end_process(&self, process: ProcessId) -> usize {
         self.process(process).end();
-        let gone: Vec<Task> = {
+        let removed: Vec<Task> = {
             let mut tasks = self.inner.tasks.borrow_mut();
             let ids: Vec<_> =
                 tasks.iter().filter(|(_, task)| task.process == process).map(|(id, _)| *id).collect();
             ids.iter().filter_map(|id| tasks.remove(id)).collect()
         };
-        gone.len()
+        removed.len()
     }
 
-    /// Lets none of a process's tasks run for `duration`; its clock goes on.
+    /// Suspends a process for `duration`. Its clock keeps running.
     pub fn suspend(&self, process: ProcessId, duration: Duration) {
         let until = self.now_ns() + nanos(duration);
         self.note(format!("{} is suspended for {duration:?}", self.process(process).name()));
@@ -289,17 +289,25 @@ impl Simulation {
     pub(crate) fn spawn(
         &self,
         process: ProcessId,
-        born: &'static Location<'static>,
+        spawned_at: &'static Location<'static>,
         future: impl Future<Output = ()> + 'static,
     ) {
         if !self.process(process).is_alive() {
             return;
         }
         let task = self.fresh_id();
-        let signal =
-            Arc::new(Signal { task, queued: AtomicBool::new(false), ready: Arc::clone(&self.inner.ready) });
-        let entry =
-            Task { process, born, signal: Arc::clone(&signal), polls: 0, future: Some(Box::pin(future)) };
+        let signal = Arc::new(TaskWaker {
+            task,
+            queued: AtomicBool::new(false),
+            ready: Arc::clone(&self.inner.ready),
+        });
+        let entry = Task {
+            process,
+            spawned_at,
+            signal: Arc::clone(&signal),
+            polls: 0,
+            future: Some(Box::pin(future)),
+        };
         self.inner.tasks.borrow_mut().insert(task, entry);
         signal.wake();
     }
@@ -310,30 +318,30 @@ impl Simulation {
         id
     }
 
-    /// Has something happen at a moment of true time.
-    pub(crate) fn at(&self, at_ns: u64, due: Due) -> DueId {
+    /// Schedules an action at the given virtual time.
+    pub(crate) fn schedule(&self, at_ns: u64, action: TimerAction) -> TimerId {
         let id = (at_ns, self.fresh_id());
-        self.inner.events.borrow_mut().insert(id, due);
+        self.inner.events.borrow_mut().insert(id, action);
         id
     }
 
-    pub(crate) fn cancel(&self, id: DueId) {
-        let cancelled = self.inner.events.borrow_mut().remove(&id);
-        drop(cancelled);
+    pub(crate) fn cancel(&self, id: TimerId) {
+        let canceled = self.inner.events.borrow_mut().remove(&id);
+        drop(canceled);
     }
 
-    /// Ends `count` polls from now, so that a kill can hit between any two of them.
+    /// Waits for `count` polls, so that a fault can be injected between any two.
     pub async fn after_steps(&self, count: u64) {
         self.wait_in(&self.inner.by_step, count).await;
     }
 
-    /// Ends after as many polls as tasks are ready now, or when none is.
+    /// Yields for as many polls as there are ready tasks, or until no task is ready.
     pub(crate) async fn after_ready(&self) {
         let ready = self.inner.ready.lock().len();
-        self.wait_in(&self.inner.by_turn, ready as u64 + 1).await;
+        self.wait_in(&self.inner.yielded, ready as u64 + 1).await;
     }
 
-    async fn wait_in(&self, queue: &RefCell<BTreeMap<DueId, Waker>>, count: u64) {
+    async fn wait_in(&self, queue: &RefCell<BTreeMap<TimerId, Waker>>, count: u64) {
         let mut waiting = None;
         poll_fn(|context| {
             let Some(id) = waiting else {
@@ -353,9 +361,9 @@ impl Simulation {
         .await;
     }
 
-    /// Runs everything until `main` ends. The scenario's own tasks belong to a process that nobody kills.
+    /// Runs the simulation until `main` returns. `main` runs in the scenario's process.
     #[track_caller]
-    pub fn run<T: 'static>(&self, main: impl Future<Output = T> + 'static) -> Result<T, Stop> {
+    pub fn run<T: 'static>(&self, main: impl Future<Output = T> + 'static) -> Result<T, RunError> {
         let result = Rc::new(RefCell::new(None));
         let store = Rc::clone(&result);
         self.spawn(ProcessId::SCENARIO, Location::caller(), async move {
@@ -365,19 +373,19 @@ impl Simulation {
         log::traced(self, || self.run_until(&result))
     }
 
-    fn run_until<T>(&self, result: &RefCell<Option<T>>) -> Result<T, Stop> {
+    fn run_until<T>(&self, result: &RefCell<Option<T>>) -> Result<T, RunError> {
         loop {
-            if let Some(what) = self.inner.failed.borrow_mut().take() {
-                return Err(Stop::Failed(what));
+            if let Some(message) = self.inner.failed.borrow_mut().take() {
+                return Err(RunError::Failed(message));
             }
             if let Some(value) = result.borrow_mut().take() {
                 return Ok(value);
             }
             if self.steps() >= self.inner.steps_max {
-                return Err(Stop::TooLong { steps: self.steps(), tasks: self.task_names() });
+                return Err(RunError::StepLimit { steps: self.steps(), tasks: self.task_names() });
             }
-            if !self.turn() {
-                return Err(Stop::Deadlock { waiting: self.task_names() });
+            if !self.step() {
+                return Err(RunError::Deadlock { waiting: self.task_names() });
             }
         }
     }
@@ -385,16 +393,16 @@ impl Simulation {
     fn task_names(&self) -> Vec<String> {
         let name = |task: &Task| {
             let name = self.process(task.process).name();
-            format!("  {name}: {}, polled {} times", task.born, task.polls)
+            format!("  {name}: {}, polled {} times", task.spawned_at, task.polls)
         };
         self.inner.tasks.borrow().values().map(name).collect()
     }
 
-    /// Lets one thing happen; false if there is none.
-    fn turn(&self) -> bool {
+    /// Advances the simulation by one step. Returns `false` if nothing can run.
+    fn step(&self) -> bool {
         self.fire_due();
         let steps = self.steps();
-        for queue in [&self.inner.by_step, &self.inner.by_turn] {
+        for queue in [&self.inner.by_step, &self.inner.yielded] {
             while let Some(waker) = pop_until(queue, steps) {
                 waker.wake();
             }
@@ -403,7 +411,7 @@ impl Simulation {
             self.poll(task);
             return true;
         }
-        if let Some(waker) = pop_until(&self.inner.by_turn, u64::MAX) {
+        if let Some(waker) = pop_until(&self.inner.yielded, u64::MAX) {
             waker.wake();
             return true;
         }
@@ -412,10 +420,10 @@ impl Simulation {
     }
 
     fn fire_due(&self) {
-        while let Some(due) = pop_until(&self.inner.events, self.now_ns()) {
-            match due {
-                Due::Wake(waker) => waker.wake(),
-                Due::Call(call) => call(),
+        while let Some(action) = pop_until(&self.inner.events, self.now_ns()) {
+            match action {
+                TimerAction::Wake(waker) => waker.wake(),
+                TimerAction::Call(call) => call(),
             }
         }
     }
@@ -436,21 +444,21 @@ impl Simulation {
             task.polls += 1;
             Some((task.process, Arc::clone(&task.signal), future))
         });
-        // Woken, then gone: nothing to do.
+        // The task was dropped after it was woken.
         let Some((process, signal, mut future)) = taken else { return };
         let process = self.process(process);
         let waker = Waker::from(signal);
         if let Some(until) = process.suspended(self.now_ns()) {
-            self.at(until, Due::Wake(waker));
+            self.schedule(until, TimerAction::Wake(waker));
             self.put_back(id, future);
             return;
         }
         self.inner.steps.set(self.steps() + 1);
-        self.inner.trace.borrow_mut().count(id);
+        self.inner.trace.borrow_mut().hash_value(id);
         process.read_clock(self.now_ns());
         let ended = future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
-        let took = self.inner.random.borrow_mut().below(POLL_NS_MAX);
-        self.inner.now_ns.set(self.now_ns() + took);
+        let elapsed = self.inner.random.borrow_mut().below(POLL_NS_MAX);
+        self.inner.now_ns.set(self.now_ns() + elapsed);
         if ended {
             let task = self.inner.tasks.borrow_mut().remove(&id);
             drop(task);
@@ -460,7 +468,7 @@ impl Simulation {
     }
 
     fn put_back(&self, id: TaskId, future: Pin<Box<dyn Future<Output = ()>>>) {
-        // A task that killed its own process is gone; its future is dropped here.
+        // A task that killed its own process has been removed, so its future is dropped here.
         let mut left_over = Some(future);
         if let Some(task) = self.inner.tasks.borrow_mut().get_mut(&id) {
             task.future = left_over.take();
@@ -468,23 +476,23 @@ impl Simulation {
         drop(left_over);
     }
 
-    /// Drops every task, so that nothing keeps the run alive.
+    /// Drops all tasks and events to break reference cycles.
     pub fn finish(&self) {
         let processes = self.inner.processes.borrow().clone();
         processes.iter().for_each(|process| process.end());
         let tasks = self.inner.tasks.take();
         drop(tasks);
         let devices = self.inner.devices.take();
-        devices.iter().for_each(Device::forget_operations);
+        devices.iter().for_each(Device::drop_operations);
         let events = self.inner.events.take();
         drop(events);
         self.inner.by_step.take();
-        self.inner.by_turn.take();
+        self.inner.yielded.take();
     }
 }
 
-/// Takes out the first entry if it is due at `now`.
-fn pop_until<T>(queue: &RefCell<BTreeMap<DueId, T>>, now: u64) -> Option<T> {
+/// Removes and returns the first entry if it is due at `now`.
+fn pop_until<T>(queue: &RefCell<BTreeMap<TimerId, T>>, now: u64) -> Option<T> {
     let mut queue = queue.borrow_mut();
     let first = queue.first_entry()?;
     (first.key().0 <= now).then(|| first.remove())

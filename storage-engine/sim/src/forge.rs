@@ -1,43 +1,45 @@
-//! Different blocks with the same checksum: a CRC is linear, so four bytes of a block can make it any value.
+//! Constructs CRC collisions. A CRC is linear, so four chosen bytes can give a block any checksum.
 //!
-//! Whoever writes a volume chooses its bytes. So equal checksums prove nothing (PROTOCOL S13), and no checksum may be
-//! mistaken for a code (S4).
+//! Hosts control block contents, so equal checksums do not prove equal data (PROTOCOL S13), and a real checksum must
+//! never be mistaken for a reserved value (S4).
 
 use std::sync::OnceLock;
 
 use ashlar_io::BLOCK_BYTES;
-use ashlar_store::{ExtentId, Stored, Summer};
+use ashlar_store::{Checksum, Checksummer, ExtentId};
 
-/// Bits of a checksum.
+/// Checksum width in bits.
 const BITS: usize = 32;
-/// Where the four bytes are: at the end.
+/// Offset of the four patched bytes, at the end of the block.
 const PATCH: usize = BLOCK_BYTES - size_of::<u32>();
 
-/// For each bit of a checksum, the change of the last four bytes that flips it alone.
+/// For each checksum bit, the patch that flips only that bit.
 static FLIPS: OnceLock<[u32; BITS]> = OnceLock::new();
 
-/// Gives a block the checksum `wanted` by its last four bytes.
-pub fn forge(id: ExtentId, block: u32, bytes: &mut [u8], wanted: u32) {
-    let summer = Summer::new(id);
-    let flips = FLIPS.get_or_init(|| flips(summer));
+/// Overwrites the last four bytes of a block so that its checksum is `checksum`.
+pub fn forge(id: ExtentId, block: u32, bytes: &mut [u8], checksum: u32) {
+    let checksummer = Checksummer::new(id);
+    let flips = FLIPS.get_or_init(|| flips(checksummer));
     bytes[PATCH..].fill(0);
-    let missing = summer.sum(block, bytes).0 ^ wanted;
+    let missing = checksummer.checksum(block, bytes).0 ^ checksum;
     let patch = (0..BITS).filter(|bit| missing >> bit & 1 == 1).fold(0, |patch, bit| patch ^ flips[bit]);
     bytes[PATCH..].copy_from_slice(&patch.to_le_bytes());
 }
 
-/// Solves for them: whatever the rest of the block, each bit of the four bytes changes the checksum in its own way.
-fn flips(summer: Summer) -> [u32; BITS] {
-    let of = |patch: u32| {
+/// Computes `FLIPS` by Gaussian elimination. The effect of a patch is independent of the rest of the block.
+fn flips(checksummer: Checksummer) -> [u32; BITS] {
+    let checksum_with = |patch: u32| {
         let mut block = [0; BLOCK_BYTES];
         block[PATCH..].copy_from_slice(&patch.to_le_bytes());
-        summer.sum(0, &block).0
+        checksummer.checksum(0, &block).0
     };
-    let nothing = of(0);
-    // What a patch changes, and the patch.
-    let mut changes: Vec<(u32, u32)> = (0..BITS).map(|bit| (of(1 << bit) ^ nothing, 1 << bit)).collect();
+    let unpatched = checksum_with(0);
+    // Pairs of checksum difference and the patch that causes it.
+    let mut changes: Vec<(u32, u32)> =
+        (0..BITS).map(|bit| (checksum_with(1 << bit) ^ unpatched, 1 << bit)).collect();
     for bit in 0..BITS {
-        let pivot = (bit..BITS).find(|&at| changes[at].0 >> bit & 1 == 1).expect("a CRC loses nothing");
+        let pivot =
+            (bit..BITS).find(|&row| changes[row].0 >> bit & 1 == 1).expect("CRC matrix is invertible");
         changes.swap(bit, pivot);
         let (change, patch) = changes[bit];
         for other in (0..BITS).filter(|&other| other != bit) {
@@ -51,9 +53,9 @@ fn flips(summer: Summer) -> [u32; BITS] {
     flips
 }
 
-/// What a block's checksum would be if it were this value: those of codes are stored as others (PROTOCOL S4).
-pub fn stored(checksum: u32) -> Stored {
-    if checksum <= Stored::LOST.0 { Stored(checksum + 3) } else { Stored(checksum) }
+/// Returns the stored form of a checksum, with reserved values remapped (PROTOCOL S4).
+pub fn stored(checksum: u32) -> Checksum {
+    if checksum <= Checksum::LOST.0 { Checksum(checksum + 3) } else { Checksum(checksum) }
 }
 
 #[cfg(test)]
@@ -66,12 +68,12 @@ mod tests {
     #[test]
     fn any_block_can_have_any_checksum() {
         let mut random = Random::new(1);
-        for wanted in [0, 1, 2, 3, 77, u32::MAX] {
+        for checksum in [0, 1, 2, 3, 77, u32::MAX] {
             let segment = SegmentId { volume: uuid::Uuid::from_u128(random.bits().into()), index: 3 };
             let (id, block) = (ExtentId { segment, index: 4 }, random.below(1024) as u32);
             let mut bytes: Vec<u8> = (0..BLOCK_BYTES).map(|_| random.bits() as u8).collect();
-            forge(id, block, &mut bytes, wanted);
-            assert_eq!(Summer::new(id).sum(block, &bytes), stored(wanted));
+            forge(id, block, &mut bytes, checksum);
+            assert_eq!(Checksummer::new(id).checksum(block, &bytes), stored(checksum));
         }
     }
 }

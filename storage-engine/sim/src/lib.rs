@@ -1,33 +1,33 @@
-//! The simulator (design §10): one seed, one run, to the byte.
+//! Deterministic simulator for the storage engine (design §10). A seed reproduces a run exactly.
 //!
-//! The engine sees [`ashlar_io::World`]; here it is a model. Everything runs on one thread in virtual time; tasks,
-//! latencies, faults and crashes come from the seed; what the engine promised is checked by a model.
+//! The engine runs against a simulated [`ashlar_io::World`], on one thread and in virtual time. The seed determines
+//! task order, latencies, faults and crashes, and a reference model checks every read.
 //!
-//! | module | what |
+//! | module | contents |
 //! |---|---|
 //! | [`executor`] | tasks, processes, virtual time |
-//! | [`world`] | what a process sees |
-//! | [`disk`] | devices: sparse, slow, volatile, torn, faulty |
-//! | [`atlas`] | which fault may strike what, and what is then owed |
-//! | [`network`] | connections between machines, and how they fail |
-//! | [`model`] | what must hold (D1–D4) |
-//! | [`value`], [`forge`] | what blocks hold, and how it gets any checksum |
-//! | [`trace`] | what happened |
-//! | [`scenario`], [`scenarios`] | what is run |
-//! | [`run`] | many seeds |
+//! | [`world`] | the `World` implementation of a simulated process |
+//! | [`disk`] | devices with latency, volatile caches, torn writes and faults |
+//! | [`fault_matrix`] | the required outcome of each fault in each device zone |
+//! | [`network`] | connections, partitions and resets |
+//! | [`model`] | the consistency checker (D1–D4) |
+//! | [`value`], [`forge`] | self-identifying block contents and checksum collisions |
+//! | [`trace`] | the event trace |
+//! | [`scenario`], [`scenarios`] | workloads and fault schedules |
+//! | [`runner`] | parallel execution of many seeds |
 
-pub mod atlas;
 pub mod buffer;
 pub mod bugs;
 pub mod disk;
 pub mod executor;
+pub mod fault_matrix;
 pub mod forge;
 mod log;
 pub mod model;
 pub mod network;
 pub mod process;
 pub mod random;
-pub mod run;
+pub mod runner;
 pub mod scenario;
 pub mod scenarios;
 pub mod trace;
@@ -35,7 +35,7 @@ pub mod value;
 pub mod world;
 
 pub use bugs::Bugs;
-pub use executor::{Simulation, Stop};
+pub use executor::{RunError, Simulation};
 pub use process::{ProcessId, ProcessSettings};
 pub use random::Random;
 pub use world::SimWorld;

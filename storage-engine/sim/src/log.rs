@@ -1,4 +1,4 @@
-//! What the engine logs in a run becomes part of its trace.
+//! Captures the engine's log messages in the simulation trace.
 
 use std::cell::RefCell;
 use std::fmt::{Debug, Write};
@@ -10,35 +10,35 @@ use tracing::{Dispatch, Event, Level, Metadata, Subscriber, dispatcher};
 use crate::executor::Simulation;
 
 thread_local! {
-    /// The run of this thread.
+    /// The simulation running on this thread.
     static RUN: RefCell<Option<Simulation>> = const { RefCell::new(None) };
 }
 
-/// Does `work`, and takes what is logged meanwhile into the trace of `simulation`.
+/// Runs `work` with log messages redirected to the trace of `simulation`.
 pub(crate) fn traced<T>(simulation: &Simulation, work: impl FnOnce() -> T) -> T {
-    let _until_the_end = Current::set(simulation);
-    dispatcher::with_default(&Dispatch::new(ToTrace), work)
+    let _guard = RunGuard::set(simulation);
+    dispatcher::with_default(&Dispatch::new(TraceSubscriber), work)
 }
 
-/// Ends with the run, also when that panics.
-struct Current(Option<Simulation>);
+/// Restores the thread's previous simulation on drop, including after a panic.
+struct RunGuard(Option<Simulation>);
 
-impl Current {
+impl RunGuard {
     fn set(simulation: &Simulation) -> Self {
         Self(RUN.with(|run| run.replace(Some(simulation.clone()))))
     }
 }
 
-impl Drop for Current {
+impl Drop for RunGuard {
     fn drop(&mut self) {
-        let former = RUN.with(|run| run.replace(self.0.take()));
-        drop(former);
+        let previous = RUN.with(|run| run.replace(self.0.take()));
+        drop(previous);
     }
 }
 
-struct ToTrace;
+struct TraceSubscriber;
 
-impl Subscriber for ToTrace {
+impl Subscriber for TraceSubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() <= Level::DEBUG
     }
@@ -52,11 +52,11 @@ impl Subscriber for ToTrace {
     fn record_follows_from(&self, _: &Id, _: &Id) {}
 
     fn event(&self, event: &Event<'_>) {
-        let mut words = Words(format!("{}:", event.metadata().level()));
-        event.record(&mut words);
+        let mut line = LogLine(format!("{}:", event.metadata().level()));
+        event.record(&mut line);
         RUN.with(|run| {
             if let Some(run) = &*run.borrow() {
-                run.note(words.0);
+                run.note(line.0);
             }
         });
     }
@@ -66,10 +66,10 @@ impl Subscriber for ToTrace {
     fn exit(&self, _: &Id) {}
 }
 
-/// The message, then the fields with their names.
-struct Words(String);
+/// Formats an event as its message followed by `name=value` fields.
+struct LogLine(String);
 
-impl Visit for Words {
+impl Visit for LogLine {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         // Writing to a string does not fail.
         let _ = match field.name() {

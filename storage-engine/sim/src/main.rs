@@ -1,40 +1,40 @@
-//! `ashlar-sim`: runs scenarios under many seeds, and says how to see a failure again.
+//! `ashlar-sim`: runs scenarios over many seeds and prints a command to reproduce each failure.
 
 use std::num::NonZeroUsize;
 use std::process::ExitCode;
 
 use ashlar_io::Bug;
-use ashlar_sim::run::{Plan, Summary, play};
-use ashlar_sim::scenario::{EVENTS_SHOWN, Scenario, keep_panics};
+use ashlar_sim::runner::{Plan, Summary, run_seeds};
+use ashlar_sim::scenario::{EVENTS_SHOWN, Scenario, capture_panics};
 use ashlar_sim::scenarios;
 use clap::Parser;
 
-/// Runs the storage engine in a simulated world.
+/// Run deterministic simulations of the storage engine.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Arguments {
-    /// How many seeds.
+    /// Number of seeds to run per scenario.
     #[arg(long, default_value_t = 100)]
     seeds: u64,
-    /// The first seed.
+    /// First seed.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Only this scenario.
+    /// Run only this scenario.
     #[arg(long)]
     scenario: Option<String>,
-    /// Leave out a rule of the protocol, to see that it is noticed.
+    /// Inject a protocol bug to check that the simulator detects it.
     #[arg(long)]
     bug: Vec<Bug>,
-    /// Threads; all cores by default.
+    /// Number of threads (default: one per CPU).
     #[arg(long)]
     threads: Option<NonZeroUsize>,
-    /// How many of its last events a failing run shows.
+    /// Number of trace events to print for a failed run.
     #[arg(long, default_value_t = EVENTS_SHOWN)]
     events: usize,
-    /// Stop after so many failures of a scenario.
+    /// Stop a scenario after this many failures.
     #[arg(long, default_value_t = 1)]
     failures: usize,
-    /// Name scenarios and deliberate bugs, run nothing.
+    /// List scenarios and injectable bugs, then exit.
     #[arg(long)]
     list: bool,
 }
@@ -45,22 +45,22 @@ fn main() -> ExitCode {
         list();
         return ExitCode::SUCCESS;
     }
-    let wanted =
+    let is_selected =
         |scenario: &&&dyn Scenario| arguments.scenario.as_deref().is_none_or(|name| name == scenario.name());
-    let chosen: Vec<_> = scenarios::ALL.iter().filter(wanted).collect();
-    if chosen.is_empty() {
-        eprintln!("no such scenario; --list names them");
+    let selected: Vec<_> = scenarios::ALL.iter().filter(is_selected).collect();
+    if selected.is_empty() {
+        eprintln!("unknown scenario; use --list to see the available scenarios");
         return ExitCode::FAILURE;
     }
-    keep_panics();
+    capture_panics();
     let mut plan = Plan::new(arguments.seed, arguments.seeds);
     plan.bugs = arguments.bug.iter().copied().collect();
     plan.threads = arguments.threads.unwrap_or(plan.threads);
     plan.events = arguments.events;
     plan.failures_max = arguments.failures;
     let mut all_passed = true;
-    for scenario in chosen {
-        let summary = play(*scenario, &plan);
+    for scenario in selected {
+        let summary = run_seeds(*scenario, &plan);
         report(*scenario, &arguments, &summary);
         all_passed &= summary.failures.is_empty();
     }
@@ -70,9 +70,9 @@ fn main() -> ExitCode {
 fn list() {
     println!("scenarios:");
     for scenario in scenarios::ALL {
-        println!("  {:<12} {}", scenario.name(), scenario.about());
+        println!("  {:<16} {}", scenario.name(), scenario.description());
     }
-    println!("deliberate bugs:");
+    println!("injectable bugs:");
     for bug in Bug::ALL {
         println!("  {:<4} {bug}", bug.rule());
     }
@@ -89,7 +89,7 @@ fn report(scenario: &dyn Scenario, arguments: &Arguments, summary: &Summary) {
         );
         let bugs: String = arguments.bug.iter().map(|bug| format!(" --bug {bug}")).collect();
         println!(
-            "again: cargo run --profile sim -p ashlar-sim -- --scenario {} --seed {} --seeds 1{bugs}",
+            "to reproduce: cargo run --profile sim -p ashlar-sim -- --scenario {} --seed {} --seeds 1{bugs}",
             scenario.name(),
             failure.seed
         );

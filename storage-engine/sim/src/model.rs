@@ -1,60 +1,60 @@
-//! What must hold: each block is a linearizable register (design D2), also over crashes (D1), and what is read is
-//! what was written (D4).
+//! Consistency checker: each block is a linearizable register (design D2) that survives crashes (D1) and never returns
+//! corrupt data (D4).
 //!
-//! For each block the model knows which values it may hold now. A write adds its value while it is in flight, and
-//! when it is acknowledged removes what it certainly followed. A read must bring one of them, and removes those that
-//! it has shown to be over. A crash leaves every write that was in flight in doubt, until a read decides; the loss of
-//! a volatile cache also brings back what no flush followed (PROTOCOL R19).
+//! The model tracks the values that each block may hold. Starting a write adds its value, and acknowledging it removes
+//! the values that preceded it. A read must return one of the candidates, and eliminates those that it proves obsolete.
+//! A crash leaves in-flight writes in doubt until a read resolves them. Losing a volatile cache may also undo unflushed
+//! writes (PROTOCOL R19).
 //!
-//! Where a medium may fail too, one promise is smaller (see [`Model::with_failing_copies`]).
+//! Media faults weaken one guarantee; see [`Model::with_media_faults`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::value::Value;
 
-/// Names a write, zeroing or deallocation that is in flight.
+/// Identifies an in-flight write, zeroing or deallocation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteId(u64);
 
-/// Bytes that are as good as a block of zeroes.
-const ZEROES: usize = 16;
+/// Number of zero bytes that `Value::decode` needs to recognize a zeroed block.
+const ZERO_VALUE_BYTES: usize = 16;
 
-/// Names a read that is in flight.
+/// Identifies an in-flight read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadId(u64);
 
-/// Names a flush that is in flight.
+/// Identifies an in-flight flush.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlushId(u64);
 
-/// A promise was broken.
+/// A violated consistency guarantee.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    /// A read brought what the block cannot hold.
-    #[error("block {block} read as {read:?}; it can only hold one of {possible:?} (D1, D2)")]
+    /// A read returned a value that the block can no longer hold.
+    #[error("block {block} read as {read:?}, expected one of {possible:?} (D1, D2)")]
     Stale {
         /// The block.
         block: u64,
-        /// What it read as.
+        /// The value returned.
         read: Value,
-        /// What it may hold.
+        /// The permitted values.
         possible: Vec<Value>,
     },
-    /// A read brought bytes that nobody wrote there.
-    #[error("block {block} read as garbage; it can only hold one of {possible:?} (D4)")]
+    /// A read returned data that was never written to the block.
+    #[error("block {block} read as garbage, expected one of {possible:?} (D4)")]
     Garbage {
         /// The block.
         block: u64,
-        /// What it may hold.
+        /// The permitted values.
         possible: Vec<Value>,
     },
-    /// Replicas differ at rest.
-    #[error("block {block} is {values:?} on the in-sync replicas (D3)")]
-    Unequal {
+    /// In-sync replicas differ while no I/O is in flight.
+    #[error("block {block} differs between in-sync replicas: {values:?} (D3)")]
+    Diverged {
         /// The block.
         block: u64,
-        /// What each replica holds.
+        /// The value on each replica.
         values: Vec<Option<Value>>,
     },
 }
@@ -63,24 +63,24 @@ pub enum Violation {
 #[derive(Debug, Clone, Copy)]
 struct Candidate {
     value: Value,
-    /// When its write started.
+    /// Logical time at which the write started.
     invoked: u64,
-    /// When it was acknowledged or seen, or came in doubt.
+    /// Logical time at which the write was acknowledged, was first read, or became in doubt.
     since: u64,
-    /// Acknowledged or seen.
+    /// Whether the write was acknowledged or read.
     certain: bool,
 }
 
-/// A write of one block that is not acknowledged.
+/// An unacknowledged write of one block.
 #[derive(Debug, Clone, Copy)]
-struct Flying {
+struct PendingWrite {
     value: Value,
     invoked: u64,
-    /// A read has seen it: from then on it is a candidate.
+    /// Whether a read has returned the value, which makes it a candidate.
     seen: bool,
 }
 
-impl Flying {
+impl PendingWrite {
     fn candidate(self, since: u64, certain: bool) -> Candidate {
         Candidate { value: self.value, invoked: self.invoked, since, certain }
     }
@@ -88,73 +88,73 @@ impl Flying {
 
 #[derive(Debug, Clone)]
 struct Register {
-    /// What it may hold now, but for what is in flight.
-    now: Vec<Candidate>,
-    /// What a power loss may leave, but for what is in flight: the newest that is durable, and everything after.
+    /// Possible current values, excluding in-flight writes.
+    current: Vec<Candidate>,
+    /// Possible values after a power loss, excluding in-flight writes: the newest durable value and all later ones.
     after_power_loss: Vec<Candidate>,
-    flying: BTreeMap<WriteId, Flying>,
-    /// A crash cut a write of the block short, and nobody has read or written it since.
-    cut: bool,
-    /// It was read as what it cannot hold, and that was forgiven: until it is written it may hold anything.
-    forfeited: bool,
+    pending: BTreeMap<WriteId, PendingWrite>,
+    /// Whether a crash interrupted a write and the block has not been read or written since.
+    interrupted: bool,
+    /// Whether an invalid read was tolerated as arbitration. The block may then hold anything until it is rewritten.
+    undefined: bool,
 }
 
 impl Default for Register {
     fn default() -> Self {
         let zero = vec![Candidate { value: Value::Zero, invoked: 0, since: 0, certain: true }];
         Self {
-            now: zero.clone(),
+            current: zero.clone(),
             after_power_loss: zero,
-            flying: BTreeMap::new(),
-            cut: false,
-            forfeited: false,
+            pending: BTreeMap::new(),
+            interrupted: false,
+            undefined: false,
         }
     }
 }
 
 impl Register {
     fn possible(&self) -> impl Iterator<Item = Value> + '_ {
-        let flying = self.flying.values().filter(|flying| !flying.seen).map(|flying| flying.value);
-        self.now.iter().map(|candidate| candidate.value).chain(flying)
+        let pending = self.pending.values().filter(|pending| !pending.seen).map(|pending| pending.value);
+        self.current.iter().map(|candidate| candidate.value).chain(pending)
     }
 }
 
 #[derive(Debug, Clone)]
-struct Reading {
+struct PendingRead {
     invoked: u64,
-    /// For each block, what it may bring.
+    /// Permitted results for each block.
     allowed: BTreeMap<u64, Vec<Value>>,
-    /// Blocks that may bring anything.
-    forgiven: BTreeSet<u64>,
+    /// Blocks for which any result is tolerated.
+    exempt: BTreeSet<u64>,
 }
 
-/// Whether what was acknowledged can still be lost with the power.
+/// The point at which a write survives power loss.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// Acknowledged is durable.
+    /// Writes are durable once acknowledged.
     Acknowledged,
-    /// Only a flush makes durable.
+    /// Writes are durable only after a flush.
     Flushed,
 }
 
-/// The blocks of a scenario, by addresses of its own.
+/// Reference model of a volume. Addresses are defined by the scenario.
 #[derive(Debug, Clone)]
 pub struct Model {
     durability: Durability,
-    /// Registers per block, if copies may fail.
-    failing: Option<u64>,
+    /// Number of registers per block. Set only if media faults are enabled.
+    registers_per_block: Option<u64>,
     clock: u64,
     blocks: BTreeMap<u64, Register>,
     writes: BTreeMap<WriteId, Vec<u64>>,
-    reads: BTreeMap<ReadId, Reading>,
+    reads: BTreeMap<ReadId, PendingRead>,
 }
 
 impl Model {
-    /// Every block is zero.
+    /// Creates a model in which every block is zero.
     pub fn new(durability: Durability) -> Self {
         Self {
             durability,
-            failing: None,
+            registers_per_block: None,
             clock: 0,
             blocks: BTreeMap::new(),
             writes: BTreeMap::new(),
@@ -162,14 +162,14 @@ impl Model {
         }
     }
 
-    /// One copy of any block may be bad, each block being so many registers.
+    /// Allows for one corrupt replica of any block. Each block consists of `registers` registers.
     ///
-    /// After a crash in the middle of a write the other copy may hold bytes without a record: then nothing tells which
-    /// of the two is the bad one, and either may be chosen (PROTOCOL S2). That is forgiven where a crash cut a write
-    /// short, until the block is read or written.
+    /// After a crash during a write, the healthy replica may hold unjournaled data. The engine then cannot tell which
+    /// replica is corrupt and may select either (PROTOCOL S2). The model tolerates this for interrupted writes, until
+    /// the block is next read or written.
     #[must_use]
-    pub fn with_failing_copies(self, registers: u64) -> Self {
-        Self { failing: Some(registers), ..self }
+    pub fn with_media_faults(self, registers: u64) -> Self {
+        Self { registers_per_block: Some(registers), ..self }
     }
 
     fn tick(&mut self) -> u64 {
@@ -177,16 +177,20 @@ impl Model {
         self.clock
     }
 
-    /// A write starts: each of these blocks gets its value.
+    /// Records the start of a write of the given values.
     pub fn write(&mut self, values: impl IntoIterator<Item = (u64, Value)>) -> WriteId {
         let invoked = self.tick();
         let id = WriteId(invoked);
         let mut addresses = Vec::new();
         for (block, value) in values {
             addresses.push(block);
-            self.blocks.entry(block).or_default().flying.insert(id, Flying { value, invoked, seen: false });
-            for reading in self.reads.values_mut() {
-                if let Some(allowed) = reading.allowed.get_mut(&block) {
+            self.blocks
+                .entry(block)
+                .or_default()
+                .pending
+                .insert(id, PendingWrite { value, invoked, seen: false });
+            for pending_read in self.reads.values_mut() {
+                if let Some(allowed) = pending_read.allowed.get_mut(&block) {
                     allowed.push(value);
                 }
             }
@@ -195,123 +199,125 @@ impl Model {
         id
     }
 
-    /// A write was acknowledged.
+    /// Records that a write was acknowledged.
     pub fn acknowledge(&mut self, id: WriteId) {
         let now = self.tick();
         for block in self.writes.remove(&id).unwrap_or_default() {
             let Some(register) = self.blocks.get_mut(&block) else { continue };
-            let Some(flying) = register.flying.remove(&id) else { continue };
-            let candidate = flying.candidate(now, true);
-            (register.cut, register.forfeited) = (false, false);
-            register.now.retain(|other| other.since > flying.invoked);
-            register.now.push(candidate);
+            let Some(pending) = register.pending.remove(&id) else { continue };
+            let candidate = pending.candidate(now, true);
+            (register.interrupted, register.undefined) = (false, false);
+            register.current.retain(|other| other.since > pending.invoked);
+            register.current.push(candidate);
             if self.durability == Durability::Acknowledged {
-                register.after_power_loss.clone_from(&register.now);
+                register.after_power_loss.clone_from(&register.current);
             } else {
                 register.after_power_loss.push(candidate);
             }
         }
     }
 
-    /// A write failed: it may have happened.
-    pub fn doubt(&mut self, id: WriteId) {
+    /// Records that a write failed with an unknown outcome.
+    pub fn mark_in_doubt(&mut self, id: WriteId) {
         let now = self.tick();
         for block in self.writes.remove(&id).unwrap_or_default() {
             let Some(register) = self.blocks.get_mut(&block) else { continue };
-            if let Some(flying) = register.flying.remove(&id) {
-                let candidate = flying.candidate(now, false);
-                register.now.push(candidate);
+            if let Some(pending) = register.pending.remove(&id) {
+                let candidate = pending.candidate(now, false);
+                register.current.push(candidate);
                 register.after_power_loss.push(candidate);
             }
         }
     }
 
-    /// A write was refused, and its blocks are as before. Where it began to happen, that was taken back: as long as no
-    /// flush follows, the loss of a volatile cache can leave the one without the other.
-    pub fn refuse(&mut self, id: WriteId) {
-        let (refused, now) = (self.tick(), self.tick());
+    /// Records that a write was rejected and rolled back. Until the next flush, a power loss may keep the write and
+    /// lose the rollback.
+    pub fn reject(&mut self, id: WriteId) {
+        let (rejected, now) = (self.tick(), self.tick());
         for block in self.writes.remove(&id).unwrap_or_default() {
             let Some(register) = self.blocks.get_mut(&block) else { continue };
-            let Some(flying) = register.flying.remove(&id) else { continue };
+            let Some(pending) = register.pending.remove(&id) else { continue };
             if self.durability == Durability::Flushed {
-                let taken_back =
-                    register.now.iter().map(|old| Candidate { invoked: now, since: now, ..*old });
-                register.after_power_loss.push(flying.candidate(refused, false));
-                register.after_power_loss.extend(taken_back);
+                let restored =
+                    register.current.iter().map(|old| Candidate { invoked: now, since: now, ..*old });
+                register.after_power_loss.push(pending.candidate(rejected, false));
+                register.after_power_loss.extend(restored);
             }
         }
     }
 
-    /// A flush starts.
+    /// Records the start of a flush.
     pub fn flush(&mut self) -> FlushId {
         FlushId(self.tick())
     }
 
-    /// A flush was acknowledged: what was acknowledged when it started is durable.
+    /// Records the completion of a flush. Writes acknowledged before it started are now durable.
     pub fn flushed(&mut self, id: FlushId) {
         for register in self.blocks.values_mut() {
-            let left = &mut register.after_power_loss;
-            let durable = left.iter().filter(|candidate| candidate.certain && candidate.since < id.0);
-            // What ended before another began that is durable now, is over.
-            let over = durable.map(|candidate| candidate.invoked).max().unwrap_or(0);
-            left.retain(|candidate| candidate.since >= over);
+            let candidates = &mut register.after_power_loss;
+            let durable = candidates.iter().filter(|candidate| candidate.certain && candidate.since < id.0);
+            // Discard values whose write finished before a now-durable write started.
+            let cutoff = durable.map(|candidate| candidate.invoked).max().unwrap_or(0);
+            candidates.retain(|candidate| candidate.since >= cutoff);
         }
     }
 
-    /// A read starts.
+    /// Records the start of a read.
     pub fn read(&mut self, blocks: impl IntoIterator<Item = u64>) -> ReadId {
         let invoked = self.tick();
         let id = ReadId(invoked);
         let allowed: BTreeMap<_, _> = blocks.into_iter().map(|block| (block, self.possible(block))).collect();
-        let is_forgiven = |block: &u64| {
-            self.failing.is_some()
-                && self.blocks.get(block).is_some_and(|register| register.cut || register.forfeited)
+        let is_exempt = |block: &u64| {
+            self.registers_per_block.is_some()
+                && self.blocks.get(block).is_some_and(|register| register.interrupted || register.undefined)
         };
-        let forgiven = allowed.keys().copied().filter(is_forgiven).collect();
-        self.reads.insert(id, Reading { invoked, allowed, forgiven });
+        let exempt = allowed.keys().copied().filter(is_exempt).collect();
+        self.reads.insert(id, PendingRead { invoked, allowed, exempt });
         id
     }
 
-    /// What a block may read as now.
+    /// Returns the values that a read of `block` may currently return.
     pub fn possible(&self, block: u64) -> Vec<Value> {
         self.blocks.get(&block).map_or_else(|| vec![Value::Zero], |register| register.possible().collect())
     }
 
-    /// A read brought these bytes, in the order of its blocks.
-    pub fn returned(&mut self, id: ReadId, bytes: &[u8]) -> Result<(), Violation> {
-        let Some(reading) = self.reads.remove(&id) else { return Ok(()) };
-        // As large as the scenario's registers are: blocks, or parts of blocks.
-        let each = bytes.len() / reading.allowed.len().max(1);
-        for ((block, allowed), bytes) in reading.allowed.iter().zip(bytes.chunks_exact(each.max(1))) {
-            let value = Value::of(*block, bytes);
-            if !value.is_some_and(|value| allowed.contains(&value)) && reading.forgiven.contains(block) {
-                self.forfeit(*block);
+    /// Checks the result of a read. `bytes` holds the blocks in address order.
+    pub fn check_read(&mut self, id: ReadId, bytes: &[u8]) -> Result<(), Violation> {
+        let Some(pending_read) = self.reads.remove(&id) else { return Ok(()) };
+        // A register is a whole or partial block, depending on the scenario.
+        let register_bytes = bytes.len() / pending_read.allowed.len().max(1);
+        for ((block, allowed), bytes) in
+            pending_read.allowed.iter().zip(bytes.chunks_exact(register_bytes.max(1)))
+        {
+            let value = Value::decode(*block, bytes);
+            if !value.is_some_and(|value| allowed.contains(&value)) && pending_read.exempt.contains(block) {
+                self.mark_undefined(*block);
                 continue;
             }
             let Some(value) = value else {
                 return Err(Violation::Garbage { block: *block, possible: allowed.clone() });
             };
-            self.observe(*block, value, allowed, reading.invoked)?;
+            self.observe(*block, value, allowed, pending_read.invoked)?;
         }
         Ok(())
     }
 
-    /// A read brought zeroes.
-    pub fn returned_zeroes(&mut self, id: ReadId) -> Result<(), Violation> {
-        let Some(reading) = self.reads.get(&id) else { return Ok(()) };
-        let zeroes = vec![0; reading.allowed.len() * ZEROES];
-        self.returned(id, &zeroes)
+    /// Checks a read that returned zeroes.
+    pub fn check_zero_read(&mut self, id: ReadId) -> Result<(), Violation> {
+        let Some(pending_read) = self.reads.get(&id) else { return Ok(()) };
+        let zeroes = vec![0; pending_read.allowed.len() * ZERO_VALUE_BYTES];
+        self.check_read(id, &zeroes)
     }
 
-    /// A block that no write was acknowledged of since a crash has no good copy: what was chosen is what it holds.
-    fn forfeit(&mut self, block: u64) {
+    /// Marks a block's content as undefined after arbitration selected invalid data.
+    fn mark_undefined(&mut self, block: u64) {
         if let Some(register) = self.blocks.get_mut(&block) {
-            // Unless it was written meanwhile, and the read was before that.
-            register.forfeited |= register.cut;
+            // Has no effect if a write was acknowledged after the read started.
+            register.undefined |= register.interrupted;
         }
     }
 
-    /// A read failed: it says nothing.
+    /// Discards a failed read.
     pub fn read_failed(&mut self, id: ReadId) {
         self.reads.remove(&id);
     }
@@ -322,90 +328,91 @@ impl Model {
         }
         let now = self.tick();
         let register = self.blocks.entry(block).or_default();
-        register.cut = register.forfeited;
-        if !register.now.iter().any(|candidate| candidate.value == read) {
-            let flying = register.flying.values_mut().find(|flying| !flying.seen && flying.value == read);
-            // Otherwise something newer was acknowledged or seen meanwhile: the read was before that.
-            let Some(flying) = flying else { return Ok(()) };
-            flying.seen = true;
-            let candidate = flying.candidate(now, true);
-            register.now.push(candidate);
+        register.interrupted = register.undefined;
+        if !register.current.iter().any(|candidate| candidate.value == read) {
+            let pending =
+                register.pending.values_mut().find(|pending| !pending.seen && pending.value == read);
+            // If there is no such write, the value was superseded during the read, which is ordered before that.
+            let Some(pending) = pending else { return Ok(()) };
+            pending.seen = true;
+            let candidate = pending.candidate(now, true);
+            register.current.push(candidate);
             register.after_power_loss.push(candidate);
         }
         let stays = |candidate: &Candidate| candidate.value == read || candidate.since > invoked;
-        // Those in doubt of which the read shows that they did not happen, or were not left. What began later shows
-        // nothing.
-        let seen = register.now.iter().filter(|candidate| candidate.value == read);
-        let began = seen.map(|candidate| candidate.invoked).min().unwrap_or(now);
+        // Find in-doubt values that this read rules out. A value written after they became in doubt proves nothing
+        // about them.
+        let seen = register.current.iter().filter(|candidate| candidate.value == read);
+        let started = seen.map(|candidate| candidate.invoked).min().unwrap_or(now);
         let refuted = register
-            .now
+            .current
             .iter()
-            .filter(|candidate| !stays(candidate) && !candidate.certain && began <= candidate.since);
-        // What a refused write took back began at one moment, whatever it was.
+            .filter(|candidate| !stays(candidate) && !candidate.certain && started <= candidate.since);
+        // All values restored by one rollback share a start time, so match on the value as well.
         let refuted: Vec<_> = refuted.map(|candidate| (candidate.invoked, candidate.value)).collect();
-        register.now.retain(stays);
+        register.current.retain(stays);
         register
             .after_power_loss
             .retain(|candidate| !refuted.contains(&(candidate.invoked, candidate.value)));
-        for candidate in register.now.iter_mut().chain(&mut register.after_power_loss) {
+        for candidate in register.current.iter_mut().chain(&mut register.after_power_loss) {
             if candidate.value == read && !candidate.certain {
                 (candidate.certain, candidate.since) = (true, now);
             }
         }
         if self.durability == Durability::Acknowledged {
-            register.after_power_loss.clone_from(&register.now);
+            register.after_power_loss.clone_from(&register.current);
         }
         Ok(())
     }
 
-    /// The process died that did all this: what was in flight may have happened.
+    /// Records a process crash, which leaves all in-flight writes in doubt.
     pub fn crash(&mut self) {
         self.reads.clear();
         let ids: Vec<_> = self.writes.keys().copied().collect();
-        let cut: Vec<u64> = self.writes.values().flatten().copied().collect();
-        self.cut(cut);
-        ids.into_iter().for_each(|id| self.doubt(id));
+        let interrupted: Vec<u64> = self.writes.values().flatten().copied().collect();
+        self.mark_interrupted(interrupted);
+        ids.into_iter().for_each(|id| self.mark_in_doubt(id));
     }
 
-    /// The power went: the same, and what only a volatile cache held may be gone.
+    /// Records a power loss: a crash that may also discard unflushed writes.
     pub fn power_loss(&mut self) {
         self.crash();
-        let powered = self.tick();
-        let unsure = self.blocks.iter().filter(|(_, register)| register.after_power_loss.len() > 1);
-        let unsure: Vec<u64> = unsure.map(|(block, _)| *block).collect();
-        self.cut(unsure);
+        let now = self.tick();
+        let unflushed = self.blocks.iter().filter(|(_, register)| register.after_power_loss.len() > 1);
+        let unflushed: Vec<u64> = unflushed.map(|(block, _)| *block).collect();
+        self.mark_interrupted(unflushed);
         for register in self.blocks.values_mut() {
-            // Which of several is left, is in doubt.
+            // With several candidates, it is unknown which one survived.
             let certain = register.after_power_loss.len() == 1;
             for candidate in &mut register.after_power_loss {
-                (candidate.certain, candidate.since) = (certain, powered);
+                (candidate.certain, candidate.since) = (certain, now);
             }
-            register.now.clone_from(&register.after_power_loss);
+            register.current.clone_from(&register.after_power_loss);
         }
     }
 
-    /// A crash left these registers in doubt, and with them the blocks that they are part of.
-    fn cut(&mut self, registers: Vec<u64>) {
-        let Some(count) = self.failing else { return };
+    /// Marks all registers of the blocks that contain `registers` as interrupted by a crash.
+    fn mark_interrupted(&mut self, registers: Vec<u64>) {
+        let Some(count) = self.registers_per_block else { return };
         for register in registers {
             let first = register / count * count;
             for part in first..first + count {
-                self.blocks.entry(part).or_default().cut = true;
+                self.blocks.entry(part).or_default().interrupted = true;
             }
         }
     }
 
-    /// Every block that was ever written.
+    /// Returns the address of every block that the model tracks.
     pub fn addresses(&self) -> Vec<u64> {
         self.blocks.keys().copied().collect()
     }
 
-    /// Nothing is in flight, and these are a block's values on its in-sync replicas.
-    pub fn at_rest(&self, block: u64, values: &[Option<Value>]) -> Result<(), Violation> {
+    /// Checks that a block has the same valid value on all in-sync replicas. No I/O may be in flight.
+    pub fn check_replicas(&self, block: u64, values: &[Option<Value>]) -> Result<(), Violation> {
         let first = values.first().copied().flatten();
-        let is_known = first.is_some() || self.blocks.get(&block).is_some_and(|register| register.forfeited);
+        let is_known = first.is_some() || self.blocks.get(&block).is_some_and(|register| register.undefined);
         let equal = is_known && values.iter().all(|value| *value == first);
-        if equal { Ok(()) } else { Err(Violation::Unequal { block, values: values.to_vec() }) }
+        if equal { Ok(()) } else { Err(Violation::Diverged { block, values: values.to_vec() }) }
     }
 }
 
@@ -440,7 +447,7 @@ mod tests {
 
     fn read(model: &mut Model, value: Value) -> Result<(), Violation> {
         let read = model.read([BLOCK]);
-        model.returned(read, &bytes(value))
+        model.check_read(read, &bytes(value))
     }
 
     #[test]
@@ -452,10 +459,10 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_nobody_are_garbage() {
+    fn unwritten_data_is_garbage() {
         let mut model = Model::new(Durability::Acknowledged);
         let id = model.read([BLOCK]);
-        assert!(matches!(model.returned(id, &[7; BLOCK_BYTES]), Err(Violation::Garbage { .. })));
+        assert!(matches!(model.check_read(id, &[7; BLOCK_BYTES]), Err(Violation::Garbage { .. })));
     }
 
     #[test]
@@ -466,42 +473,45 @@ mod tests {
             let _ = write(&mut model, 2);
             model.crash();
             assert_eq!(read(&mut model, Value::Write(seen)), Ok(()));
-            assert!(read(&mut model, Value::Write(3 - seen)).is_err(), "decided");
+            assert!(
+                read(&mut model, Value::Write(3 - seen)).is_err(),
+                "first read resolved the in-doubt write"
+            );
         }
     }
 
     #[test]
-    fn refused_write_comes_back_only_out_of_a_cache_that_was_not_flushed() {
-        for (flushed, comes_back) in [(false, true), (true, false)] {
+    fn rejected_write_can_reappear_only_if_unflushed() {
+        for (flushed, may_reappear) in [(false, true), (true, false)] {
             let mut model = Model::new(Durability::Flushed);
             acknowledged(&mut model, 1);
-            let refused = write(&mut model, 2);
-            model.refuse(refused);
-            assert!(read(&mut model.clone(), Value::Write(2)).is_err(), "it did not happen");
+            let rejected = write(&mut model, 2);
+            model.reject(rejected);
+            assert!(read(&mut model.clone(), Value::Write(2)).is_err(), "rejected write is not visible");
             if flushed {
                 let flush = model.flush();
                 model.flushed(flush);
             }
             model.power_loss();
-            assert_eq!(read(&mut model, Value::Write(2)).is_ok(), comes_back);
+            assert_eq!(read(&mut model, Value::Write(2)).is_ok(), may_reappear);
         }
     }
 
     #[test]
-    fn what_is_read_after_a_refusal_and_two_power_losses_is_still_there() {
+    fn observed_value_survives_rejection_and_second_power_loss() {
         let mut model = Model::new(Durability::Flushed);
         acknowledged(&mut model, 1);
         acknowledged(&mut model, 2);
         model.power_loss();
-        let refused = write(&mut model, 3);
-        model.refuse(refused);
+        let rejected = write(&mut model, 3);
+        model.reject(rejected);
         assert_eq!(read(&mut model, Value::Write(1)), Ok(()));
         model.power_loss();
         assert_eq!(read(&mut model, Value::Write(1)), Ok(()));
     }
 
     #[test]
-    fn value_in_flight_that_was_read_does_not_go_back() {
+    fn observed_in_flight_write_cannot_revert() {
         let mut model = Model::new(Durability::Acknowledged);
         acknowledged(&mut model, 1);
         let second = write(&mut model, 2);
@@ -514,13 +524,13 @@ mod tests {
     }
 
     #[test]
-    fn read_that_overlaps_a_write_may_bring_either() {
+    fn concurrent_read_may_return_old_or_new_value() {
         let mut model = Model::new(Durability::Acknowledged);
         acknowledged(&mut model, 1);
         let slow = model.read([BLOCK]);
         acknowledged(&mut model, 2);
         assert_eq!(read(&mut model, Value::Write(2)), Ok(()));
-        assert_eq!(model.returned(slow, &bytes(Value::Write(1))), Ok(()));
+        assert_eq!(model.check_read(slow, &bytes(Value::Write(1))), Ok(()));
         assert!(read(&mut model, Value::Write(1)).is_err());
     }
 
@@ -537,8 +547,8 @@ mod tests {
     }
 
     #[test]
-    fn power_loss_takes_what_no_flush_followed() {
-        for left in [1, 2, 3] {
+    fn power_loss_may_discard_only_unflushed_writes() {
+        for survivor in [1, 2, 3] {
             let mut model = Model::new(Durability::Flushed);
             acknowledged(&mut model, 0);
             acknowledged(&mut model, 1);
@@ -548,12 +558,12 @@ mod tests {
             model.flushed(flush);
             model.power_loss();
             assert!(read(&mut model, Value::Write(0)).is_err());
-            assert_eq!(read(&mut model, Value::Write(left)), Ok(()));
+            assert_eq!(read(&mut model, Value::Write(survivor)), Ok(()));
         }
     }
 
     #[test]
-    fn flush_after_a_power_loss_does_not_decide_what_it_left() {
+    fn flush_after_power_loss_does_not_resolve_in_doubt_values() {
         let mut model = Model::new(Durability::Flushed);
         acknowledged(&mut model, 1);
         acknowledged(&mut model, 2);
@@ -567,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn process_crash_takes_nothing_that_was_acknowledged() {
+    fn process_crash_preserves_acknowledged_writes() {
         let mut model = Model::new(Durability::Flushed);
         acknowledged(&mut model, 1);
         acknowledged(&mut model, 2);
@@ -576,33 +586,33 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_crash_cut_short_is_forgiven_and_only_until_it_is_known() {
-        let crashed = |with_failing_copies: bool| {
+    fn arbitration_is_tolerated_only_for_unresolved_interrupted_writes() {
+        let crashed = |with_media_faults: bool| {
             let model = Model::new(Durability::Acknowledged);
-            let mut model = if with_failing_copies { model.with_failing_copies(2) } else { model };
+            let mut model = if with_media_faults { model.with_media_faults(2) } else { model };
             acknowledged(&mut model, 1);
             acknowledged(&mut model, 2);
             assert!(read(&mut model, Value::Write(1)).is_err(), "no crash");
-            let _cut_short = write(&mut model, 3);
+            let _interrupted = write(&mut model, 3);
             model.crash();
             model
         };
-        assert!(read(&mut crashed(false), Value::Write(1)).is_err(), "both copies are good");
+        assert!(read(&mut crashed(false), Value::Write(1)).is_err(), "no media faults");
         let mut model = crashed(true);
         assert_eq!(read(&mut model, Value::Write(1)), Ok(()));
         acknowledged(&mut model, 4);
-        assert!(read(&mut model, Value::Write(1)).is_err(), "it was written since");
+        assert!(read(&mut model, Value::Write(1)).is_err(), "block was rewritten after the crash");
         let mut model = crashed(true);
         assert_eq!(read(&mut model, Value::Write(3)), Ok(()));
-        assert!(read(&mut model, Value::Write(1)).is_err(), "it was read since");
+        assert!(read(&mut model, Value::Write(1)).is_err(), "block was read after the crash");
     }
 
     #[test]
     fn replicas_must_be_equal_at_rest() {
         let model = Model::new(Durability::Acknowledged);
         let one = Some(Value::Write(1));
-        assert_eq!(model.at_rest(BLOCK, &[one, one]), Ok(()));
-        assert!(model.at_rest(BLOCK, &[one, Some(Value::Zero)]).is_err());
-        assert!(model.at_rest(BLOCK, &[None, None]).is_err());
+        assert_eq!(model.check_replicas(BLOCK, &[one, one]), Ok(()));
+        assert!(model.check_replicas(BLOCK, &[one, Some(Value::Zero)]).is_err());
+        assert!(model.check_replicas(BLOCK, &[None, None]).is_err());
     }
 }

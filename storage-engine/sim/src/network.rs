@@ -1,5 +1,5 @@
-//! Connections between processes on different machines: what is sent takes time, waits while the way is cut, one
-//! direction at a time, and is lost when the connection breaks.
+//! A simulated network with latency, one-way partitions and connection resets. A partition delays messages until it
+//! heals, and a reset drops them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -9,33 +9,32 @@ use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{BLOCK_BYTES, Broken, Dial, Link, Message, World};
+use ashlar_io::{BLOCK_BYTES, Dial, Link, LinkError, Message, World};
 
 use crate::buffer::{SimBuffer, SimData};
-use crate::executor::{Due, Simulation};
+use crate::executor::{Simulation, TimerAction};
 use crate::random::Random;
 use crate::world::SimWorld;
 
-/// Longest that a message takes on an open way, in nanoseconds. One in [`SLOW_ONE_IN`] takes up to a thousand times
-/// that.
+/// Maximum normal message latency in nanoseconds. One message in [`SLOW_ONE_IN`] takes up to 1000 times as long.
 const LATENCY_NS: u64 = 50_000;
 const SLOW_ONE_IN: u64 = 200;
 
-/// Names a machine of the network.
+/// Index of a machine on the network.
 pub type Machine = usize;
 
-/// A network. Clones are the same one.
+/// A shared handle to the simulated network.
 #[derive(Clone)]
 pub struct Network(Rc<Inner>);
 
 struct Inner {
     simulation: Simulation,
     random: RefCell<Random>,
-    /// Ways on which nothing arrives: from, to.
-    cut: RefCell<BTreeSet<(Machine, Machine)>>,
+    /// Blocked routes as (source, destination).
+    blocked: RefCell<BTreeSet<(Machine, Machine)>>,
     listening: RefCell<BTreeMap<Machine, Rc<Incoming>>>,
     connections: RefCell<Vec<Weak<Connection>>>,
-    /// A way was opened, or somebody listens.
+    /// Notified when a partition heals or a listener starts.
     changed: Notify,
 }
 
@@ -45,99 +44,99 @@ struct Incoming {
     arrived: Notify,
 }
 
-struct Parcel {
+struct QueuedMessage {
     at_ns: u64,
     head: Vec<u8>,
     data: Option<Vec<u8>>,
 }
 
-/// One end: where it is, and what is on its way to it.
-struct End {
+/// One endpoint of a connection, with its queue of incoming messages.
+struct Endpoint {
     machine: Machine,
     world: SimWorld,
     closed: Cell<bool>,
-    parcels: RefCell<VecDeque<Parcel>>,
+    inbox: RefCell<VecDeque<QueuedMessage>>,
     waker: RefCell<Option<Waker>>,
 }
 
 struct Connection {
     network: Weak<Inner>,
-    ends: [End; 2],
+    ends: [Endpoint; 2],
 }
 
 impl fmt::Debug for Network {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Network({} ways cut)", self.0.cut.borrow().len())
+        write!(f, "Network({} routes blocked)", self.0.blocked.borrow().len())
     }
 }
 
 impl Network {
-    /// Of a run; every way is open.
+    /// Creates a fully connected network.
     pub fn new(simulation: &Simulation) -> Self {
         Self(Rc::new(Inner {
             simulation: simulation.clone(),
             random: RefCell::new(simulation.random()),
-            cut: RefCell::default(),
+            blocked: RefCell::default(),
             listening: RefCell::default(),
             connections: RefCell::default(),
             changed: Notify::new(),
         }))
     }
 
-    /// Nothing arrives on the way from one machine to another any more.
-    pub fn cut(&self, from: Machine, to: Machine) {
-        self.0.simulation.note(format!("nothing arrives from {from} at {to}"));
-        self.0.cut.borrow_mut().insert((from, to));
+    /// Blocks traffic from `from` to `to`.
+    pub fn partition(&self, from: Machine, to: Machine) {
+        self.0.simulation.note(format!("blocked traffic from machine {from} to {to}"));
+        self.0.blocked.borrow_mut().insert((from, to));
     }
 
-    /// What is sent from one machine arrives at another.
+    /// Returns whether traffic from `from` reaches `to`.
     pub fn is_open(&self, from: Machine, to: Machine) -> bool {
         self.0.is_open(from, to)
     }
 
-    /// Both machines hear each other.
-    pub fn is_whole(&self, one: Machine, other: Machine) -> bool {
-        self.is_open(one, other) && self.is_open(other, one)
+    /// Returns whether two machines can reach each other in both directions.
+    pub fn is_connected(&self, first: Machine, second: Machine) -> bool {
+        self.is_open(first, second) && self.is_open(second, first)
     }
 
-    /// All ways are open: what was on its way arrives.
+    /// Removes all partitions and delivers the delayed messages.
     pub fn heal(&self) {
-        self.0.simulation.note("the network is whole");
-        self.0.cut.borrow_mut().clear();
+        self.0.simulation.note("network healed");
+        self.0.blocked.borrow_mut().clear();
         self.0.changed.notify_all();
-        self.each(|_| {});
+        self.for_each_connection(|_| {});
     }
 
-    /// Breaks some connections; what was on its way is lost.
-    pub fn break_some(&self) {
-        self.0.simulation.note("connections break");
-        self.each(|connection| {
+    /// Resets a random subset of connections, dropping their undelivered messages.
+    pub fn reset_random_connections(&self) {
+        self.0.simulation.note("resetting random connections");
+        self.for_each_connection(|connection| {
             if self.0.random.borrow_mut().coin() {
                 connection.ends.iter().for_each(|end| end.closed.set(true));
             }
         });
     }
 
-    /// A process has ended: its connections break.
+    /// Closes the listeners and connections of processes that have exited.
     pub fn process_ended(&self) {
         self.0.listening.borrow_mut().retain(|_, incoming| incoming.world.is_alive());
-        self.each(|connection| {
+        self.for_each_connection(|connection| {
             let ends = connection.ends.iter().filter(|end| !end.world.is_alive());
             ends.for_each(|end| end.closed.set(true));
         });
     }
 
-    /// Does something with each connection that is there, and lets its ends look again.
-    fn each(&self, visit: impl Fn(&Connection)) {
+    /// Calls `visit` on each live connection and wakes both endpoints.
+    fn for_each_connection(&self, visit: impl Fn(&Connection)) {
         let connections = self.0.connections.borrow().clone();
         for connection in connections.iter().filter_map(Weak::upgrade) {
             visit(&connection);
-            connection.ends.iter().for_each(End::wake);
+            connection.ends.iter().for_each(Endpoint::wake);
         }
         self.0.connections.borrow_mut().retain(|connection| connection.strong_count() > 0);
     }
 
-    /// Connections to `machine` arrive in this process from now on.
+    /// Starts accepting connections to `machine` in the process of `world`.
     pub fn listen(&self, machine: Machine, world: &SimWorld) -> Listener {
         let incoming = Incoming { world: world.clone(), links: RefCell::default(), arrived: Notify::new() };
         let incoming = Rc::new(incoming);
@@ -146,7 +145,7 @@ impl Network {
         Listener(incoming)
     }
 
-    /// Makes connections from a process on one machine to another machine.
+    /// Returns a dialer that connects a process on machine `from` to machine `to`.
     pub fn dialer(&self, from: Machine, world: &SimWorld, to: Machine) -> SimDial {
         SimDial { network: self.clone(), from, world: world.clone(), to }
     }
@@ -154,17 +153,17 @@ impl Network {
 
 impl Inner {
     fn is_open(&self, from: Machine, to: Machine) -> bool {
-        !self.cut.borrow().contains(&(from, to))
+        !self.blocked.borrow().contains(&(from, to))
     }
 
     fn latency_ns(&self) -> u64 {
         let mut random = self.random.borrow_mut();
-        let most = if random.one_in(SLOW_ONE_IN) { LATENCY_NS * 1000 } else { LATENCY_NS };
-        random.between(1_000, most)
+        let max_ns = if random.one_in(SLOW_ONE_IN) { LATENCY_NS * 1000 } else { LATENCY_NS };
+        random.between(1_000, max_ns)
     }
 }
 
-impl End {
+impl Endpoint {
     fn wake(&self) {
         if let Some(waker) = self.waker.take() {
             waker.wake();
@@ -172,11 +171,11 @@ impl End {
     }
 }
 
-/// Where connections arrive.
+/// A listening socket.
 pub struct Listener(Rc<Incoming>);
 
 impl Listener {
-    /// The next one.
+    /// Waits for the next connection.
     pub async fn accept(&self) -> SimLink {
         loop {
             let link = self.0.links.borrow_mut().pop_front();
@@ -200,19 +199,20 @@ impl Dial for SimDial {
     type Buffer = SimBuffer;
     type Link = SimLink;
 
-    async fn dial(&self) -> Result<SimLink, Broken> {
-        let (network, ways) = (&self.network.0, [(self.from, self.to), (self.to, self.from)]);
-        while !ways.iter().all(|(from, to)| network.is_open(*from, *to)) {
+    async fn dial(&self) -> Result<SimLink, LinkError> {
+        let (network, routes) = (&self.network.0, [(self.from, self.to), (self.to, self.from)]);
+        while !routes.iter().all(|(from, to)| network.is_open(*from, *to)) {
             network.changed.notified().await;
         }
         self.world.sleep(std::time::Duration::from_nanos(network.latency_ns())).await;
         let incoming = network.listening.borrow().get(&self.to).cloned();
-        let incoming = incoming.ok_or_else(|| Broken(format!("nobody listens on machine {}", self.to)))?;
-        let end = |machine, world: &SimWorld| End {
+        let incoming =
+            incoming.ok_or_else(|| LinkError(format!("connection refused by machine {}", self.to)))?;
+        let end = |machine, world: &SimWorld| Endpoint {
             machine,
             world: world.clone(),
             closed: Cell::new(false),
-            parcels: RefCell::default(),
+            inbox: RefCell::default(),
             waker: RefCell::default(),
         };
         let ends = [end(self.from, &self.world), end(self.to, &incoming.world)];
@@ -232,33 +232,33 @@ pub struct SimLink {
 
 impl fmt::Debug for SimLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SimLink({} to {})", self.own().machine, self.other().machine)
+        write!(f, "SimLink({} to {})", self.local().machine, self.remote().machine)
     }
 }
 
 impl SimLink {
-    fn own(&self) -> &End {
+    fn local(&self) -> &Endpoint {
         &self.connection.ends[self.side]
     }
 
-    fn other(&self) -> &End {
+    fn remote(&self) -> &Endpoint {
         &self.connection.ends[1 - self.side]
     }
 
-    fn poll_receive(&self, context: &Context<'_>) -> Poll<Result<Message<SimBuffer>, Broken>> {
-        let (own, other) = (self.own(), self.other());
+    fn poll_receive(&self, context: &Context<'_>) -> Poll<Result<Message<SimBuffer>, LinkError>> {
+        let (local, remote) = (self.local(), self.remote());
         let Some(network) = self.connection.network.upgrade() else { return Poll::Pending };
-        if own.closed.get() {
-            return Poll::Ready(Err(Broken("the connection is closed".to_owned())));
+        if local.closed.get() {
+            return Poll::Ready(Err(LinkError("the connection is closed".to_owned())));
         }
-        if network.is_open(other.machine, own.machine) {
-            let due = own.parcels.borrow().front().map(|parcel| parcel.at_ns);
+        if network.is_open(remote.machine, local.machine) {
+            let due = local.inbox.borrow().front().map(|message| message.at_ns);
             match due {
                 Some(at) if at <= network.simulation.now_ns() => {
-                    let parcel = own.parcels.borrow_mut().pop_front();
-                    if let Some(Parcel { head, data, .. }) = parcel {
+                    let message = local.inbox.borrow_mut().pop_front();
+                    if let Some(QueuedMessage { head, data, .. }) = message {
                         let data = data.map(|bytes| {
-                            let mut buffer = own.world.spare_buffer(bytes.len() / BLOCK_BYTES);
+                            let mut buffer = local.world.spare_buffer(bytes.len() / BLOCK_BYTES);
                             buffer.copy_from_slice(&bytes);
                             buffer
                         });
@@ -266,15 +266,15 @@ impl SimLink {
                     }
                 }
                 Some(at) => {
-                    network.simulation.at(at, Due::Wake(context.waker().clone()));
+                    network.simulation.schedule(at, TimerAction::Wake(context.waker().clone()));
                 }
-                None if other.closed.get() => {
-                    return Poll::Ready(Err(Broken("the other side has closed it".to_owned())));
+                None if remote.closed.get() => {
+                    return Poll::Ready(Err(LinkError("connection closed by peer".to_owned())));
                 }
                 None => {}
             }
         }
-        *own.waker.borrow_mut() = Some(context.waker().clone());
+        *local.waker.borrow_mut() = Some(context.waker().clone());
         Poll::Pending
     }
 }
@@ -282,29 +282,29 @@ impl SimLink {
 impl Link for SimLink {
     type Buffer = SimBuffer;
 
-    async fn send(&self, head: &[u8], data: Option<SimData>) -> Result<(), Broken> {
-        let (own, other) = (self.own(), self.other());
+    async fn send(&self, head: &[u8], data: Option<SimData>) -> Result<(), LinkError> {
+        let (local, remote) = (self.local(), self.remote());
         let Some(network) = self.connection.network.upgrade() else { return Ok(()) };
-        if own.closed.get() || other.closed.get() && network.is_open(other.machine, own.machine) {
-            return Err(Broken("the connection is closed".to_owned()));
+        if local.closed.get() || remote.closed.get() && network.is_open(remote.machine, local.machine) {
+            return Err(LinkError("the connection is closed".to_owned()));
         }
-        let mut parcels = other.parcels.borrow_mut();
-        let earliest = parcels.back().map_or(0, |parcel| parcel.at_ns);
+        let mut inbox = remote.inbox.borrow_mut();
+        let earliest = inbox.back().map_or(0, |message| message.at_ns);
         let at_ns = earliest.max(network.simulation.now_ns() + network.latency_ns());
-        parcels.push_back(Parcel { at_ns, head: head.to_vec(), data: data.map(|data| data.to_vec()) });
-        drop(parcels);
-        other.wake();
+        inbox.push_back(QueuedMessage { at_ns, head: head.to_vec(), data: data.map(|data| data.to_vec()) });
+        drop(inbox);
+        remote.wake();
         Ok(())
     }
 
-    async fn receive(&self) -> Result<Message<SimBuffer>, Broken> {
+    async fn receive(&self) -> Result<Message<SimBuffer>, LinkError> {
         poll_fn(|context| self.poll_receive(context)).await
     }
 
     fn close(&self) {
-        self.own().closed.set(true);
-        self.own().wake();
-        self.other().wake();
+        self.local().closed.set(true);
+        self.local().wake();
+        self.remote().wake();
     }
 }
 

@@ -1,4 +1,4 @@
-//! A process of a run: what dies together, and how its clock goes.
+//! A simulated process: a group of tasks that are killed together and share a clock and a buffer pool.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -9,35 +9,34 @@ use ashlar_io::Instant;
 use crate::buffer::Pool;
 use crate::random::Random;
 
-/// Names a process of a run. A restarted process is a new one.
+/// Identifies a simulated process. A restart creates a new ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProcessId(pub(crate) usize);
 
 impl ProcessId {
-    /// The scenario's own.
+    /// The process that runs the scenario itself.
     pub const SCENARIO: Self = Self(0);
 }
 
-/// How a process differs from others.
+/// Configuration of a simulated process.
 #[derive(Debug, Clone)]
 pub struct ProcessSettings {
-    /// Its name in the trace.
+    /// Name shown in the trace.
     pub name: String,
-    /// How much faster its clock goes than true time, in parts per million. PROTOCOL R12 allows 1% between two
-    /// clocks: ±5000 each.
+    /// Clock drift in parts per million. PROTOCOL R12 allows 1% between two clocks, or ±5000 each.
     pub drift_ppm: i32,
-    /// Blocks of buffers that it may hold at a time.
+    /// Buffer pool size in blocks.
     pub buffer_blocks: usize,
 }
 
 impl ProcessSettings {
-    /// With a true clock and enough memory.
+    /// Returns settings with no clock drift and a large buffer pool.
     pub fn named(name: &str) -> Self {
         Self { name: name.to_owned(), drift_ppm: 0, buffer_blocks: 4096 }
     }
 }
 
-/// Parts in a million.
+/// Denominator for parts per million.
 const MILLION: i128 = 1_000_000;
 
 #[derive(Debug)]
@@ -46,7 +45,7 @@ pub(crate) struct Process {
     name: Rc<str>,
     drift_ppm: i32,
     alive: Cell<bool>,
-    /// What its clock said when its present poll began.
+    /// The process's clock at the start of the current poll.
     clock: Cell<Instant>,
     suspended_until: Cell<u64>,
     pool: Pool,
@@ -91,7 +90,7 @@ impl Process {
         self.random.borrow_mut().bits()
     }
 
-    /// Reads the clock for the turn that begins (once per turn, like the reactor).
+    /// Updates the cached clock. Called once per poll, as the reactor does once per iteration.
     pub(crate) fn read_clock(&self, true_ns: u64) {
         let ns = i128::from(true_ns) * (MILLION + i128::from(self.drift_ppm)) / MILLION;
         self.clock.set(Instant::from_ns(u64::try_from(ns).unwrap_or(u64::MAX)));
@@ -101,7 +100,7 @@ impl Process {
         self.clock.get()
     }
 
-    /// How long `duration` of its clock takes in true time.
+    /// Converts a duration on this process's clock to nanoseconds of simulation time.
     pub(crate) fn true_ns(&self, duration: Duration) -> u64 {
         let ns = duration.as_nanos().min(u128::from(u64::MAX)) as i128;
         u64::try_from(ns * MILLION / (MILLION + i128::from(self.drift_ppm)) + 1).unwrap_or(u64::MAX)

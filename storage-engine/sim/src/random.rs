@@ -1,13 +1,13 @@
-//! Random numbers of a seed: xoshiro256**, seeded by SplitMix64. Our own, so that no release of a crate changes what
-//! a seed means.
+//! Seeded random numbers: xoshiro256** initialized with SplitMix64. Implemented here so that a dependency upgrade
+//! cannot change the run that a seed produces.
 
-/// A stream of random numbers.
+/// A deterministic random number generator.
 #[derive(Debug, Clone)]
 pub struct Random {
     state: [u64; 4],
 }
 
-/// A well-mixed function of its input (the finaliser of SplitMix64).
+/// Hashes `value` with the SplitMix64 finalizer.
 pub const fn mix(value: u64) -> u64 {
     let z = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -16,7 +16,7 @@ pub const fn mix(value: u64) -> u64 {
 }
 
 impl Random {
-    /// The stream of a seed.
+    /// Creates a generator from `seed`.
     pub fn new(seed: u64) -> Self {
         let mut last = seed;
         let state = [(); 4].map(|()| {
@@ -26,12 +26,12 @@ impl Random {
         Self { state }
     }
 
-    /// Another stream, which does not depend on how much of this one is used afterwards.
+    /// Derives a new generator that is unaffected by further use of this one.
     pub fn fork(&mut self) -> Self {
         Self::new(self.bits())
     }
 
-    /// Sixty-four random bits.
+    /// Returns 64 random bits.
     pub fn bits(&mut self) -> u64 {
         let state = &mut self.state;
         let result = state[1].wrapping_mul(5).rotate_left(7).wrapping_mul(9);
@@ -45,41 +45,41 @@ impl Random {
         result
     }
 
-    /// A number below `bound`; 0 if `bound` is 0. The bias is below 2^-32 for every bound that occurs here.
+    /// Returns a number in `0..bound`, or 0 if `bound` is 0. The bias is negligible for the bounds used here.
     pub fn below(&mut self, bound: u64) -> u64 {
         let wide = u128::from(self.bits()) * u128::from(bound);
         (wide >> 64) as u64
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low).saturating_add(1))
     }
 
-    /// An index of something that has `length` entries.
+    /// Returns an index in `0..length`.
     pub fn index(&mut self, length: usize) -> usize {
         self.below(length as u64) as usize
     }
 
-    /// True in one of `n` cases.
+    /// Returns `true` with probability 1/`n`.
     pub fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
 
-    /// True in `per_million` of a million cases.
+    /// Returns `true` with probability `per_million`/1,000,000.
     pub fn per_million(&mut self, per_million: u32) -> bool {
         per_million > 0 && self.below(1_000_000) < u64::from(per_million)
     }
 
-    /// A fair coin.
+    /// Returns `true` with probability 1/2.
     pub fn coin(&mut self) -> bool {
         self.bits() >> 63 == 1
     }
 
-    /// One of `choices`.
+    /// Returns a random element of `choices`.
     ///
     /// # Panics
-    /// If there is none.
+    /// Panics if `choices` is empty.
     pub fn pick<'a, T>(&mut self, choices: &'a [T]) -> &'a T {
         &choices[self.index(choices.len())]
     }
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seed_decides_the_stream() {
+    fn same_seed_gives_same_sequence() {
         let stream = |seed| {
             let mut random = Random::new(seed);
             [(); 8].map(|()| random.bits())
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_stay_in_their_bounds_and_reach_them() {
+    fn values_cover_their_range() {
         let mut random = Random::new(1);
         let mut seen = [0_u32; 5];
         for _ in 0..1000 {

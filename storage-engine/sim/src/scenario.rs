@@ -1,72 +1,72 @@
-//! A scenario: what runs in a simulation, and what must hold there.
+//! The [`Scenario`] trait and the execution of a single seed.
 
 use std::any::Any;
 use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
 
 use crate::bugs::Bugs;
-use crate::executor::{Simulation, Stop};
+use crate::executor::{RunError, Simulation};
 use crate::trace::Trace;
 
-/// Something to run under many seeds.
+/// A workload with its fault schedule and checks.
 pub trait Scenario: Sync {
-    /// Its name on the command line.
+    /// Returns the name used on the command line.
     fn name(&self) -> &'static str;
 
-    /// In one line: what runs, and which rules it checks.
-    fn about(&self) -> &'static str;
+    /// Returns a one-line description, including the rules that the scenario checks.
+    fn description(&self) -> &'static str;
 
-    /// Runs it. Everything that it chooses comes from [`Simulation::random`].
-    fn play(&self, simulation: &Simulation) -> Result<(), Stop>;
+    /// Runs the scenario. All randomness must come from [`Simulation::random`].
+    fn run(&self, simulation: &Simulation) -> Result<(), RunError>;
 }
 
-/// How a run went.
+/// Result of one run.
 #[derive(Debug, Clone)]
 pub struct Outcome {
-    /// Its seed.
+    /// The run's seed.
     pub seed: u64,
-    /// What did not hold.
+    /// The failure message, if the run failed.
     pub failure: Option<String>,
-    /// Polls that it took.
+    /// Number of polls.
     pub steps: u64,
-    /// Hash of everything that happened: equal for equal runs.
+    /// Hash of all events, used to check determinism.
     pub trace_hash: u64,
-    /// The last events, if it failed.
+    /// The last trace events of a failed run.
     pub trace: String,
 }
 
-/// Events that a failure shows.
-pub const EVENTS_SHOWN: usize = Trace::KEPT;
+/// Default number of trace events shown for a failure.
+pub const EVENTS_SHOWN: usize = Trace::DEFAULT_CAPACITY;
 
 thread_local! {
-    /// Where and why this thread panicked last.
+    /// Location and message of this thread's last panic.
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Has panics kept for the outcome instead of printed. A panic within a run is a finding like any other.
-pub fn keep_panics() {
+/// Installs a panic hook that records panics as run failures instead of printing them.
+pub fn capture_panics() {
     panic::set_hook(Box::new(|info| {
-        let place = info.location().map_or_else(String::new, |location| format!(" at {location}"));
-        let text = format!("panic{place}: {}", payload(info.payload()));
+        let location = info.location().map_or_else(String::new, |location| format!(" at {location}"));
+        let text = format!("panic{location}: {}", payload(info.payload()));
         PANIC.with(|last| last.replace(Some(text)));
     }));
 }
 
 fn payload(payload: &dyn Any) -> &str {
     let text = payload.downcast_ref::<&str>().copied();
-    text.or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("of an unknown kind")
+    text.or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("non-string payload")
 }
 
 /// Runs a scenario under a seed.
 pub fn run(scenario: &dyn Scenario, seed: u64, bugs: Bugs, events_shown: usize) -> Outcome {
     let simulation = Simulation::new(seed, bugs);
     simulation.keep_events(events_shown);
-    let played = panic::catch_unwind(AssertUnwindSafe(|| scenario.play(&simulation)));
-    let failure = match played {
+    let result = panic::catch_unwind(AssertUnwindSafe(|| scenario.run(&simulation)));
+    let failure = match result {
         Ok(result) => result.err().map(|stop| stop.to_string()),
         Err(panicked) => {
-            let kept = PANIC.with(|last| last.take());
-            Some(kept.unwrap_or_else(|| format!("panic: {}", payload(&*panicked))))
+            let captured = PANIC.with(|last| last.take());
+            Some(captured.unwrap_or_else(|| format!("panic: {}", payload(&*panicked))))
         }
     };
     let trace = if failure.is_some() { simulation.trace_tail(events_shown) } else { String::new() };

@@ -1,4 +1,4 @@
-//! What happened in a run: a hash of everything, and the last events in words.
+//! The event trace of a run: a hash of all events, and a ring buffer of the most recent ones.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -9,51 +9,51 @@ use ashlar_io::DiskOperation;
 
 use crate::random::mix;
 
-/// Something that happened.
+/// A trace event.
 #[derive(Debug, Clone)]
 pub enum Event {
     /// A process started.
     Started {
-        /// Its name.
+        /// Process name.
         process: Rc<str>,
     },
-    /// A process was killed, with so many tasks.
+    /// A process was killed.
     Killed {
-        /// Its name.
+        /// Process name.
         process: Rc<str>,
-        /// Tasks that it had.
+        /// Number of tasks dropped.
         tasks: usize,
     },
-    /// A disk was asked for something.
-    Asked {
+    /// An operation was submitted to a disk.
+    Submitted {
         /// The device.
         device: Rc<str>,
         /// Number of the operation on this device.
         id: u64,
-        /// What.
+        /// Operation type.
         operation: DiskOperation,
         /// First block.
         block: u64,
-        /// How many blocks.
+        /// Number of blocks.
         blocks: u64,
     },
-    /// A disk answered.
-    Answered {
+    /// A disk operation completed.
+    Completed {
         /// The device.
         device: Rc<str>,
         /// Number of the operation on this device.
         id: u64,
-        /// Whether it succeeded.
+        /// Whether the operation succeeded.
         success: bool,
     },
-    /// A device did something that it should not, or had something done to it.
+    /// A device fault was injected or cleared.
     Fault {
         /// The device.
         device: Rc<str>,
-        /// In words.
-        what: String,
+        /// Description of the fault.
+        message: String,
     },
-    /// What a scenario wanted to say.
+    /// A message from the scenario or the engine's log.
     Note(String),
 }
 
@@ -62,12 +62,12 @@ impl fmt::Display for Event {
         match self {
             Event::Started { process } => write!(f, "{process} starts"),
             Event::Killed { process, tasks } => write!(f, "{process} is killed with {tasks} tasks"),
-            Event::Asked { device, id, operation, block, blocks } => {
+            Event::Submitted { device, id, operation, block, blocks } => {
                 write!(f, "{device} #{id} {operation} {block}+{blocks}")
             }
-            Event::Answered { device, id, success: true } => write!(f, "{device} #{id} done"),
-            Event::Answered { device, id, success: false } => write!(f, "{device} #{id} failed"),
-            Event::Fault { device, what } => write!(f, "{device} FAULT {what}"),
+            Event::Completed { device, id, success: true } => write!(f, "{device} #{id} done"),
+            Event::Completed { device, id, success: false } => write!(f, "{device} #{id} failed"),
+            Event::Fault { device, message } => write!(f, "{device} FAULT {message}"),
             Event::Note(note) => f.write_str(note),
         }
     }
@@ -78,14 +78,14 @@ impl Event {
         match self {
             Event::Started { process } => fold_text(hash ^ 1, process),
             Event::Killed { process, tasks } => fold_text(hash ^ 2, process) ^ mix(*tasks as u64),
-            Event::Asked { device, id, operation, block, blocks } => {
+            Event::Submitted { device, id, operation, block, blocks } => {
                 let hash = fold_text(hash ^ 3, device);
                 [*id, *operation as u64, *block, *blocks].into_iter().fold(hash, fold)
             }
-            Event::Answered { device, id, success } => {
+            Event::Completed { device, id, success } => {
                 fold(fold(fold_text(hash ^ 4, device), *id), u64::from(*success))
             }
-            Event::Fault { device, what } => fold_text(fold_text(hash ^ 5, device), what),
+            Event::Fault { device, message } => fold_text(fold_text(hash ^ 5, device), message),
             Event::Note(note) => fold_text(hash ^ 6, note),
         }
     }
@@ -104,44 +104,44 @@ fn fold_text(hash: u64, text: &str) -> u64 {
 pub struct Trace {
     hash: u64,
     recent: VecDeque<(u64, Event)>,
-    kept: usize,
+    capacity: usize,
 }
 
 impl Default for Trace {
     fn default() -> Self {
-        Self { hash: 0, recent: VecDeque::new(), kept: Self::KEPT }
+        Self { hash: 0, recent: VecDeque::new(), capacity: Self::DEFAULT_CAPACITY }
     }
 }
 
 impl Trace {
-    /// Events that are kept to be shown unless more are asked for: those around a failure.
-    pub const KEPT: usize = 200;
+    /// Default number of retained events.
+    pub const DEFAULT_CAPACITY: usize = 200;
 
-    /// Keeps so many events from now on.
-    pub(crate) fn keep(&mut self, count: usize) {
-        self.kept = count;
+    /// Sets the number of retained events.
+    pub(crate) fn set_capacity(&mut self, count: usize) {
+        self.capacity = count;
     }
 
-    /// Takes in an event at a moment of virtual time.
+    /// Records an event at the given virtual time.
     pub(crate) fn push(&mut self, at_ns: u64, event: Event) {
         self.hash = fold(event.fold(self.hash), at_ns);
         self.recent.push_back((at_ns, event));
-        if self.recent.len() > self.kept {
+        if self.recent.len() > self.capacity {
             self.recent.pop_front();
         }
     }
 
-    /// Takes in what is too frequent to be kept, such as which task was polled.
-    pub(crate) fn count(&mut self, value: u64) {
+    /// Adds a value to the hash without retaining it. Used for frequent events such as task polls.
+    pub(crate) fn hash_value(&mut self, value: u64) {
         self.hash = fold(self.hash, value);
     }
 
-    /// Differs, as good as surely, if anything differed.
+    /// Returns the hash of all events so far.
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// The last `count` events, a line each.
+    /// Formats the last `count` events, one per line.
     pub fn tail(&self, count: usize) -> String {
         let skipped = self.recent.len().saturating_sub(count);
         let line = |(at, event): &(u64, Event)| {

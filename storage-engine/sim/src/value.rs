@@ -1,37 +1,37 @@
-//! The content of a block, or a part of one, that names the write it comes from.
+//! Block contents that identify the write that produced them.
 
 use crate::random::{Random, mix};
 
-/// What a block holds.
+/// The logical content of a block or partial block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Value {
     /// Zeroes: never written, zeroed or deallocated.
     Zero,
-    /// What the write with this number put there.
+    /// The data of the write with this ID.
     Write(u64),
 }
 
 /// First word of a written block.
-const MARK: u64 = 0x414c_5352_5345_4544;
+const MAGIC: u64 = 0x414c_5352_5345_4544;
 
-/// Bit of a write's number: the last four bytes of its blocks are not its own, because they decide the checksum (see
-/// [`crate::forge`]).
+/// Write ID flag: the last four bytes of each block are patched to force a checksum (see [`crate::forge`]) and are not
+/// verified.
 const FORGED: u64 = 2;
-/// Bit that every number has: none is 0.
-const ANY: u64 = 1;
+/// Set in every write ID so that none is 0.
+const NONZERO: u64 = 1;
 
 impl Value {
-    /// Of a new write, which nobody else has the number of.
+    /// Returns a value with a new random write ID.
     pub fn new(random: &mut Random) -> Self {
-        Value::Write(random.bits() & !FORGED | ANY)
+        Value::Write(random.bits() & !FORGED | NONZERO)
     }
 
-    /// The same for blocks that will be forged.
+    /// Returns a new value for blocks whose checksums will be forged.
     pub fn forged(random: &mut Random) -> Self {
-        Value::Write(random.bits() | FORGED | ANY)
+        Value::Write(random.bits() | FORGED | NONZERO)
     }
 
-    /// Fills a block, which is the one at `address` in the scenario's own numbering.
+    /// Fills `block` with this value's pattern for the model address `address`.
     pub fn fill(self, address: u64, block: &mut [u8]) {
         match self {
             Value::Zero => block.fill(0),
@@ -43,26 +43,26 @@ impl Value {
         }
     }
 
-    /// The value of a block at `address`; none if the bytes are not whole, or belong elsewhere.
-    pub fn of(address: u64, block: &[u8]) -> Option<Self> {
-        debug_assert!(block.len() >= 16, "room for the mark and the write");
+    /// Decodes the block at `address`. Returns `None` if the data is corrupt or belongs to another address.
+    pub fn decode(address: u64, block: &[u8]) -> Option<Self> {
+        debug_assert!(block.len() >= 16, "block is too short for the magic number and write ID");
         let id = u64::from_le_bytes(block[8..16].try_into().ok()?);
         if block[..16].iter().all(|byte| *byte == 0) {
             return block.iter().all(|byte| *byte == 0).then_some(Self::Zero);
         }
-        let own = block.len() - if id & FORGED == 0 { 0 } else { size_of::<u32>() };
-        let whole = block[..own]
+        let verified_len = block.len() - if id & FORGED == 0 { 0 } else { size_of::<u32>() };
+        let is_intact = block[..verified_len]
             .chunks(8)
             .zip(words(id, address))
             .all(|(word, expected)| *word == expected.to_le_bytes()[..word.len()]);
-        whole.then_some(Self::Write(id))
+        is_intact.then_some(Self::Write(id))
     }
 }
 
-/// What stands in a block: the mark, the write, then what differs in every sector of every block of every write.
+/// Generates a block's content: magic number, write ID, then a pattern unique to the write, address and offset.
 fn words(id: u64, address: u64) -> impl Iterator<Item = u64> {
     let salt = mix(id ^ mix(address));
-    [MARK, id].into_iter().chain((1..).map(move |index: u64| salt.wrapping_mul(index * 2 + 1)))
+    [MAGIC, id].into_iter().chain((1..).map(move |index: u64| salt.wrapping_mul(index * 2 + 1)))
 }
 
 #[cfg(test)]
@@ -75,16 +75,20 @@ mod tests {
     fn value_is_read_back_at_its_own_address_only() {
         let mut block = vec![0; BLOCK_BYTES];
         let mut random = Random::new(1);
-        for (value, own) in [(Value::new(&mut random), true), (Value::forged(&mut random), false)] {
+        for (value, verifies_tail) in [(Value::new(&mut random), true), (Value::forged(&mut random), false)] {
             value.fill(3, &mut block);
-            assert_eq!(Value::of(3, &block), Some(value));
-            assert_eq!(Value::of(4, &block), None);
+            assert_eq!(Value::decode(3, &block), Some(value));
+            assert_eq!(Value::decode(4, &block), None);
             block[BLOCK_BYTES - 1] ^= 1;
-            assert_eq!(Value::of(3, &block).is_none(), own, "the last bytes");
+            assert_eq!(
+                Value::decode(3, &block).is_none(),
+                verifies_tail,
+                "last four bytes are verified unless forged"
+            );
             block[BLOCK_BYTES - 5] ^= 1;
-            assert_eq!(Value::of(3, &block), None);
+            assert_eq!(Value::decode(3, &block), None);
         }
         Value::Zero.fill(3, &mut block);
-        assert_eq!(Value::of(3, &block), Some(Value::Zero));
+        assert_eq!(Value::decode(3, &block), Some(Value::Zero));
     }
 }

@@ -1,4 +1,4 @@
-//! The engine's world as a process of a run sees it.
+//! The [`World`] implementation for simulated processes.
 
 use std::fmt;
 use std::future::Future;
@@ -12,7 +12,7 @@ use ashlar_io::{Bug, Instant, World};
 
 use crate::buffer::SimBuffer;
 use crate::disk::SimDisk;
-use crate::executor::{Due, DueId, Simulation};
+use crate::executor::{Simulation, TimerAction, TimerId};
 use crate::process::{Process, ProcessId};
 
 /// The world of one process.
@@ -33,17 +33,17 @@ impl SimWorld {
         Self { simulation, process }
     }
 
-    /// The run.
+    /// Returns the simulation.
     pub fn simulation(&self) -> &Simulation {
         &self.simulation
     }
 
-    /// The process whose world it is.
+    /// Returns the ID of this world's process.
     pub fn process(&self) -> ProcessId {
         self.process.id()
     }
 
-    /// Whether the process runs still.
+    /// Returns whether the process is still running.
     pub fn is_alive(&self) -> bool {
         self.process.is_alive()
     }
@@ -53,7 +53,7 @@ impl World for SimWorld {
     type Disk = SimDisk;
     type Buffer = SimBuffer;
 
-    /// The least that the trait allows, so that nobody relies on more.
+    /// The minimum that the trait allows, to catch code that assumes more.
     const MAX_BUFFER_BLOCKS: usize = 32;
 
     fn now(&self) -> Instant {
@@ -62,7 +62,7 @@ impl World for SimWorld {
 
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> {
         let until = self.simulation.now_ns().saturating_add(self.process.true_ns(duration));
-        Sleep { simulation: self.simulation.clone(), until, due: None }
+        Sleep { simulation: self.simulation.clone(), until, timer: None }
     }
 
     #[track_caller]
@@ -70,7 +70,7 @@ impl World for SimWorld {
         self.simulation.spawn(self.process.id(), Location::caller(), task);
     }
 
-    fn next_turn(&self) -> impl Future<Output = ()> {
+    fn yield_now(&self) -> impl Future<Output = ()> {
         self.simulation.after_ready()
     }
 
@@ -79,13 +79,13 @@ impl World for SimWorld {
     }
 
     async fn buffer(&self, blocks: usize) -> SimBuffer {
-        assert!(blocks <= Self::MAX_BUFFER_BLOCKS, "a buffer of {blocks} blocks is larger than the largest");
+        assert!(blocks <= Self::MAX_BUFFER_BLOCKS, "buffer of {blocks} blocks exceeds the maximum size");
         let junk = self.process.bits() as u8;
         self.process.pool().take(blocks, junk).await
     }
 
     fn spare_buffer(&self, blocks: usize) -> SimBuffer {
-        assert!(blocks <= Self::MAX_BUFFER_BLOCKS, "a buffer of {blocks} blocks is larger than the largest");
+        assert!(blocks <= Self::MAX_BUFFER_BLOCKS, "buffer of {blocks} blocks exceeds the maximum size");
         let junk = self.process.bits() as u8;
         self.process.pool().take_spare(blocks, junk)
     }
@@ -98,28 +98,28 @@ impl World for SimWorld {
 struct Sleep {
     simulation: Simulation,
     until: u64,
-    due: Option<DueId>,
+    timer: Option<TimerId>,
 }
 
 impl Future for Sleep {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if let Some(due) = self.due.take() {
-            self.simulation.cancel(due);
+        if let Some(timer) = self.timer.take() {
+            self.simulation.cancel(timer);
         }
         if self.simulation.now_ns() >= self.until {
             return Poll::Ready(());
         }
-        self.due = Some(self.simulation.at(self.until, Due::Wake(context.waker().clone())));
+        self.timer = Some(self.simulation.schedule(self.until, TimerAction::Wake(context.waker().clone())));
         Poll::Pending
     }
 }
 
 impl Drop for Sleep {
     fn drop(&mut self) {
-        if let Some(due) = self.due.take() {
-            self.simulation.cancel(due);
+        if let Some(timer) = self.timer.take() {
+            self.simulation.cancel(timer);
         }
     }
 }

@@ -1,49 +1,49 @@
-//! Each rule of docs/protocol.md that is left out on purpose is missed.
+//! Checks that every injectable violation of docs/design/protocol.md is detected by some test.
 
 use std::fs;
 use std::path::Path;
 
 use ashlar_io::Bug;
-use ashlar_sim::run::{Plan, play};
+use ashlar_sim::runner::{Plan, run_seeds};
 use ashlar_sim::scenario::Scenario;
 use ashlar_sim::{Bugs, scenarios};
 
-/// Where it is missed.
-enum Missed {
-    /// By a scenario, within the first seeds.
-    By(&'static str),
-    /// By a scenario if this other one is left out too: each stands behind the other.
-    Beside(Bug, &'static str),
-    /// With another, which says where.
-    With(Bug),
-    /// By a test of its own, below storage-engine.
-    In(&'static str),
+/// How a bug is detected.
+enum Detection {
+    /// By this scenario, within the seed budget.
+    ByScenario(&'static str),
+    /// By this scenario, but only with a second bug injected, because the two rules back each other up.
+    ByScenarioWith(Bug, &'static str),
+    /// Together with this bug, whose entry names the scenario.
+    PairedWith(Bug),
+    /// By a dedicated test in this file, relative to `storage-engine/`.
+    ByTestFile(&'static str),
 }
 
-use Missed::{Beside, By, In, With};
+use Detection::{ByScenario, ByScenarioWith, ByTestFile, PairedWith};
 
-const CATCH_UP: Missed = In("replication/src/catch_up/tests.rs");
-const RULES: Missed = In("replication/src/rules.rs");
-const CHEAP: Missed = In("store/tests/lane/cheap.rs");
-const LANE_TESTS: Missed = In("store/tests/lane/main.rs");
-const LANE: Missed = By("lane");
-const MIRROR: Missed = By("mirror");
-const NODES: Missed = By("nodes");
-const REMOTE: Missed = In("replication/src/remote/tests.rs");
+const RESYNC: Detection = ByTestFile("replication/src/resync/tests.rs");
+const RULES: Detection = ByTestFile("replication/src/rule_tests.rs");
+const IO_COST: Detection = ByTestFile("store/tests/lane/metadata_cost.rs");
+const LANE_TESTS: Detection = ByTestFile("store/tests/lane/main.rs");
+const LANE: Detection = ByScenario("lane");
+const MIRROR: Detection = ByScenario("mirror");
+const NODES: Detection = ByScenario("nodes");
+const REMOTE: Detection = ByTestFile("replication/src/remote/tests.rs");
 
-/// Several times as many as were ever needed.
+/// Seed budget per bug, several times the most that has been needed.
 const SEEDS: u64 = 3000;
 
-/// The same of scenarios with several machines, whose seeds take longer.
-const SEEDS_OF_MACHINES: u64 = 300;
+/// Seed budget for the slower multi-node scenarios.
+const MULTI_NODE_SEEDS: u64 = 300;
 
-fn missed(bug: Bug) -> Missed {
+fn detection(bug: Bug) -> Detection {
     match bug {
         Bug::AcknowledgeBeforeAll
         | Bug::ForgetDeallocations
         | Bug::TrustReturnedInstance
         | Bug::HoleInBase
-        | Bug::BaseDuringCatchUp
+        | Bug::BaseDuringResync
         | Bug::CompareOneSide
         | Bug::KeepFreedExtents
         | Bug::CopyOvertakesWrite
@@ -51,43 +51,43 @@ fn missed(bug: Bug) -> Missed {
         | Bug::ReadInFlight
         | Bug::ReadStaleReplica => MIRROR,
         Bug::AcceptOldEpoch
-        | Bug::LeaveUndecided
-        | Bug::AddWhileCatchingUp
+        | Bug::DropReplicaBeforeCommit
+        | Bug::AddWhileResyncing
         | Bug::StartLateCommand
         | Bug::LowerEpochAtRestore
         | Bug::ObjectToTakeover => NODES,
-        Bug::ReadWithoutLease | Bug::CoverByLocalReplica => By("late-writes"),
-        Bug::RestartSequence => By("second-failure"),
-        Bug::RejoinSilently => By("unflushed"),
-        Bug::DecideUnderOldEpoch => By("late-decisions"),
-        Bug::ForgetTombstone => By("deleted"),
-        Bug::CountLeaseFromAnswer
+        Bug::ReadWithoutLease | Bug::CoverByLocalReplica => ByScenario("late-writes"),
+        Bug::RestartSequence => ByScenario("second-failure"),
+        Bug::RejoinSilently => ByScenario("unflushed"),
+        Bug::DecideUnderOldEpoch => ByScenario("late-addition"),
+        Bug::ForgetTombstone => ByScenario("deleted"),
+        Bug::CountLeaseFromResponse
         | Bug::FenceBeforeLeaseEnds
-        | Bug::FenceWithOrdersUnderWay
-        | Bug::ReleaseUndecided => REMOTE,
-        Bug::KeepOldIncarnation => Beside(Bug::IgnoreBrokenChain, "lane"),
-        Bug::IgnoreBrokenChain => With(Bug::KeepOldIncarnation),
-        Bug::SkipHashProof | Bug::FreeRacingWrite => CATCH_UP,
-        Bug::CommitBeforeEqual | Bug::EqualiseWritesOnly => In("replication/src/opening/tests.rs"),
+        | Bug::FenceWithRequestsInFlight
+        | Bug::ReleaseBeforePromotion => REMOTE,
+        Bug::KeepOldIncarnation => ByScenarioWith(Bug::IgnoreBrokenChain, "lane"),
+        Bug::IgnoreBrokenChain => PairedWith(Bug::KeepOldIncarnation),
+        Bug::SkipHashProof | Bug::FreeRacingWrite => RESYNC,
+        Bug::CommitBeforeEqual | Bug::ReconcileWritesOnly => ByTestFile("replication/src/recovery/tests.rs"),
         Bug::AdoptWithoutVersion
         | Bug::LeaveSequenceUnfilled
         | Bug::RepairWithoutReread
-        | Bug::AnswerFromOneCopy
+        | Bug::ReadSuspectFromOneReplica
         | Bug::ServeIncomplete => RULES,
-        Bug::ReadPageOnOverwrite | Bug::ColdReadInTurn => CHEAP,
+        Bug::ReadPageOnOverwrite | Bug::SerializeColdRead => IO_COST,
         Bug::ShowChecksumEarly | Bug::CapacityBeforeHandover => LANE_TESTS,
-        Bug::GrowFrontFirst => In("store/tests/device/growing.rs"),
+        Bug::GrowFrontFirst => ByTestFile("store/tests/device/grow.rs"),
         _ => LANE,
     }
 }
 
 fn scenario(name: &str) -> &'static dyn Scenario {
     let found = scenarios::ALL.iter().find(|scenario| scenario.name() == name);
-    *found.expect("it is one of them")
+    *found.expect("scenario exists")
 }
 
-/// The seed that is tried first: one that has shown it. Should it not do so any more, the next ones are looked at.
-fn first(bug: Bug) -> u64 {
+/// Returns a seed known to expose `bug`. If it no longer does, the following seeds are tried.
+fn first_seed(bug: Bug) -> u64 {
     match bug {
         Bug::KeepOldIncarnation => 914,
         Bug::SuspectInMemoryOnly => 236,
@@ -96,7 +96,7 @@ fn first(bug: Bug) -> u64 {
         Bug::AcknowledgeOutOfOrder => 61,
         Bug::LowerEpochAtRestore => 60,
         Bug::MarkLandedEarly => 53,
-        Bug::LeaveUndecided => 43,
+        Bug::DropReplicaBeforeCommit => 43,
         Bug::IgnoreGapBelowAcked => 41,
         Bug::FillJournalReserve => 3,
         Bug::FuaWithoutFlush => 28,
@@ -107,22 +107,22 @@ fn first(bug: Bug) -> u64 {
 }
 
 fn fails(name: &str, bug: Bug, bugs: Bugs) -> bool {
-    let seeds = if ["lane", "mirror"].contains(&name) { SEEDS } else { SEEDS_OF_MACHINES };
-    let plan = Plan { bugs, events: 0, ..Plan::new(first(bug), seeds) };
-    !play(scenario(name), &plan).failures.is_empty()
+    let seeds = if ["lane", "mirror"].contains(&name) { SEEDS } else { MULTI_NODE_SEEDS };
+    let plan = Plan { bugs, events: 0, ..Plan::new(first_seed(bug), seeds) };
+    !run_seeds(scenario(name), &plan).failures.is_empty()
 }
 
 #[test]
-fn every_rule_that_is_left_out_is_missed() {
-    let shows = |bug: &Bug| match missed(*bug) {
-        By(name) => fails(name, *bug, Bugs::NONE.with(*bug)),
-        Beside(other, name) => fails(name, *bug, Bugs::NONE.with(*bug).with(other)),
-        With(other) => matches!(missed(other), Beside(this, _) if this == *bug),
-        In(file) => {
+fn every_injected_bug_is_detected() {
+    let is_detected = |bug: &Bug| match detection(*bug) {
+        ByScenario(name) => fails(name, *bug, Bugs::NONE.with(*bug)),
+        ByScenarioWith(other, name) => fails(name, *bug, Bugs::NONE.with(*bug).with(other)),
+        PairedWith(other) => matches!(detection(other), ByScenarioWith(this, _) if this == *bug),
+        ByTestFile(file) => {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file);
-            fs::read_to_string(path).expect("it is a file").contains(&format!("Bug::{bug:?}"))
+            fs::read_to_string(path).expect("read test file").contains(&format!("Bug::{bug:?}"))
         }
     };
-    let unnoticed: Vec<_> = Bug::ALL.iter().filter(|bug| !shows(bug)).collect();
-    assert!(unnoticed.is_empty(), "nobody misses {unnoticed:?}");
+    let undetected: Vec<_> = Bug::ALL.iter().filter(|bug| !is_detected(bug)).collect();
+    assert!(undetected.is_empty(), "undetected bugs: {undetected:?}");
 }

@@ -1,20 +1,20 @@
-//! Who may serve a volume and answer its reads: every order in which three nodes can take the steps of openings,
-//! fences, leases, changes of the in-sync set and hand-overs, for one block (PROTOCOL R1, R2, R12-R17).
+//! Exhaustive model check of takeovers, fencing, leases, in-sync set changes and switchovers, for three nodes and one
+//! block (PROTOCOL R1, R2, R12-R17).
 //!
-//! This is a model, not the code: `remote/guard`, `remote/session`, `shard/tenure`, `shard/fanout` and `members` do
-//! what it says. Who changes a rule there changes it here.
+//! This checks an abstract model, not the implementation. Keep it consistent with `remote/fencing`, `remote/session`,
+//! `shard/lease`, `shard/fanout` and `in_sync_set` in the replication crate.
 
 use stateright::{Checker, Model, Property};
 
 const NODES: usize = 3;
-/// Appointments, and writes, that are tried.
+/// Bounds on the number of primary epochs and writes explored.
 const EPOCHS: u8 = 2;
 const WRITES: u8 = 1;
 
-/// What must always hold.
-const RIGHT: &str = "reads bring what was acknowledged";
-/// What must be possible, or the model proves nothing.
-const PASSED_ON: &str = "another node reads what the first one wrote";
+/// The safety property.
+const LINEARIZABLE: &str = "reads are linearizable";
+/// A reachability property, which shows that the model is not vacuous.
+const FAILOVER_REACHABLE: &str = "another node reads what the first one wrote";
 
 /// A set of nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -48,88 +48,87 @@ impl Nodes {
     }
 }
 
-/// What the block holds: which write it was, under which epoch. The greater is the newer (PROTOCOL R8).
+/// The block's content: a write and its epoch, ordered from oldest to newest (PROTOCOL R8).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 struct Value {
     epoch: u8,
     write: u8,
 }
 
-/// A node that serves.
+/// State of a node that acts as primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Serving {
+struct PrimaryState {
     epoch: u8,
-    /// Whose acceptance and lease it needs.
+    /// Replicas whose acknowledgments and leases are required.
     waits_for: Nodes,
     leases: Nodes,
-    /// Replicas in step whose addition may not be decided yet (R2).
+    /// Resynced replicas whose addition may not be committed yet (R2).
     joining: Nodes,
-    /// Additions that were withdrawn, and are decided all the same: never, while every change of the set needs the
-    /// epoch of the one before (R15).
+    /// Canceled additions that can still commit. Always empty if membership epochs are checked (R15).
     late: Nodes,
-    /// What was decided for it, and has not arrived yet.
-    news: Option<Nodes>,
-    /// A write under way, and who has accepted it.
+    /// A committed in-sync set that this primary has not received yet.
+    undelivered_set: Option<Nodes>,
+    /// The in-flight write and the replicas that have accepted it.
     write: Option<(u8, Nodes)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 struct Node {
-    /// The newest target epoch that it has heard of.
+    /// The newest primary epoch that this node has seen.
     fenced: u8,
     value: Value,
-    /// To whom it promised to take nobody else's orders.
-    promised: Nodes,
-    /// It is opening under this epoch, and these have answered its fence.
+    /// Nodes to which this node has granted a lease.
+    granted: Nodes,
+    /// The epoch of a takeover in progress, and the nodes that have acknowledged its fence.
     opening: Option<(u8, Nodes)>,
-    serving: Option<Serving>,
+    serving: Option<PrimaryState>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct State {
-    /// Decided by the control plane.
+    /// The primary epoch committed by the control plane.
     epoch: u8,
-    target: usize,
+    primary: usize,
     members: Nodes,
     nodes: [Node; NODES],
     writes: u8,
-    /// For each write, what was over when it began: what a read could bring then, one bit each.
-    over: [u8; WRITES as usize + 1],
-    /// What a read may bring, one bit for each write; besides, any whose outcome nobody knows.
-    known: u8,
-    /// Writes begun, and neither acknowledged nor read.
-    open: u8,
-    is_wrong: bool,
+    /// For each write, the bit set of values that were readable when it started, and that it supersedes.
+    supersedes: [u8; WRITES as usize + 1],
+    /// Bit set of the writes that a read may return, in addition to pending ones.
+    readable: u8,
+    /// Bit set of the writes that have started but were neither acknowledged nor read.
+    pending: u8,
+    has_stale_read: bool,
 }
 
-/// A rule that is left out, to see that it is needed.
+/// A rule to omit, to show that it is necessary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Without {
     Nothing,
-    /// Replicas take orders of older epochs.
+    /// Replicas accept requests from older epochs.
     Fence,
-    /// Reads are answered without a lease.
+    /// Reads complete without a lease.
     Lease,
-    /// A fence is answered although somebody else was promised something.
-    Promise,
-    /// A target stops waiting for a replica before its removal was decided.
-    Decision,
-    /// A replica is added that the target does not wait for.
-    Waiting,
-    /// The in-sync set is changed by whoever asked before it changed last.
+    /// A fence is acknowledged while another node still holds a lease.
+    LeaseWait,
+    /// The primary stops waiting for a replica before its removal is committed.
+    CommittedRemoval,
+    /// A replica is added although the primary does not wait for it.
+    WaitBeforeAdd,
+    /// In-sync set changes are accepted under a stale membership epoch.
     MembershipEpoch,
-    /// A target releases the others before another one was appointed, and goes on.
-    Appointment,
-    /// With a replica of its own, a target needs no promise of others.
-    Others,
+    /// The primary releases its leases before a successor is promoted, and keeps serving.
+    CommittedSwitchover,
+    /// A primary with a local replica reads without leases from the others.
+    RemoteLeases,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Step {
-    Appoint(usize),
+    Promote(usize),
     Begin(usize),
     Fence(usize, usize),
-    Answer(usize, usize),
+    AcknowledgeFence(usize, usize),
     Open(usize),
     Write(usize),
     Accept(usize, usize),
@@ -146,124 +145,128 @@ enum Step {
 }
 
 impl State {
-    /// It serves, and whoever decides agrees.
-    fn is_target(&self, node: usize, epoch: u8) -> bool {
-        self.target == node && self.epoch == epoch
+    /// Returns whether the control plane has `node` as the primary under `epoch`.
+    fn is_primary(&self, node: usize, epoch: u8) -> bool {
+        self.primary == node && self.epoch == epoch
     }
 
     fn begin_write(&mut self) -> u8 {
         self.writes += 1;
-        self.open |= 1 << self.writes;
-        self.over[usize::from(self.writes)] = self.known;
+        self.pending |= 1 << self.writes;
+        self.supersedes[usize::from(self.writes)] = self.readable;
         self.writes
     }
 
     fn acknowledge(&mut self, write: u8) {
-        // One that was read before is known already, and may be over.
-        if self.open >> write & 1 == 1 {
-            self.open &= !(1 << write);
-            self.known = self.known & !self.over[usize::from(write)] | 1 << write;
+        // A write that was already read has taken effect and may have been superseded.
+        if self.pending >> write & 1 == 1 {
+            self.pending &= !(1 << write);
+            self.readable = self.readable & !self.supersedes[usize::from(write)] | 1 << write;
         }
     }
 
-    /// A node needs no promise of itself: it knows whose orders it takes.
-    fn promise(&mut self, at: usize, to: usize) {
-        if at != to {
-            self.nodes[at].promised = self.nodes[at].promised.with(to);
+    /// Grants a lease. A node needs none from itself, because it can check its own fence.
+    fn grant_lease(&mut self, replica: usize, to: usize) {
+        if replica != to {
+            self.nodes[replica].granted = self.nodes[replica].granted.with(to);
         }
     }
 
     fn read(&mut self, value: Value) {
         let bit = 1 << value.write;
-        self.is_wrong |= (self.known | self.open) & bit == 0;
-        (self.known, self.open) = (bit, self.open & !bit);
+        self.has_stale_read |= (self.readable | self.pending) & bit == 0;
+        (self.readable, self.pending) = (bit, self.pending & !bit);
     }
 
-    /// Takes a step; `false` if it cannot be taken now.
-    fn take(&mut self, step: Step, without: Without) -> bool {
+    /// Applies a step. Returns `false` if the step is not enabled.
+    fn apply(&mut self, step: Step, without: Without) -> bool {
         match step {
-            Step::Appoint(node) => {
-                let can = self.epoch < EPOCHS && self.members.has(node);
-                (self.epoch, self.target) =
-                    (self.epoch + u8::from(can), if can { node } else { self.target });
-                can
+            Step::Promote(node) => {
+                let is_enabled = self.epoch < EPOCHS && self.members.has(node);
+                (self.epoch, self.primary) =
+                    (self.epoch + u8::from(is_enabled), if is_enabled { node } else { self.primary });
+                is_enabled
             }
             Step::Begin(node) => {
-                let (epoch, own) = (self.epoch, &mut self.nodes[node]);
-                let can = self.target == node && own.fenced < epoch;
-                if can {
-                    // First of all it fences itself: what it served before is over.
-                    (own.fenced, own.opening, own.serving) = (epoch, Some((epoch, Nodes::default())), None);
+                let (epoch, local) = (self.epoch, &mut self.nodes[node]);
+                let is_enabled = self.primary == node && local.fenced < epoch;
+                if is_enabled {
+                    // The node fences itself first, which ends its previous epoch.
+                    (local.fenced, local.opening, local.serving) =
+                        (epoch, Some((epoch, Nodes::default())), None);
                 }
-                can
+                is_enabled
             }
-            Step::Fence(node, at) => {
+            Step::Fence(node, replica) => {
                 let Some((epoch, _)) = self.nodes[node].opening else { return false };
-                let can = self.nodes[at].fenced < epoch;
-                if can {
-                    self.nodes[at].fenced = epoch;
-                    self.nodes[at].opening = None;
+                let is_enabled = self.nodes[replica].fenced < epoch;
+                if is_enabled {
+                    self.nodes[replica].fenced = epoch;
+                    self.nodes[replica].opening = None;
                 }
-                can
+                is_enabled
             }
-            Step::Answer(node, at) => {
-                let Some((epoch, answered)) = self.nodes[node].opening else { return false };
-                let is_free = self.nodes[at].promised.without(node) == Nodes::default();
-                let can = self.nodes[at].fenced == epoch
-                    && !answered.has(at)
-                    && (is_free || without == Without::Promise);
-                if can {
-                    self.nodes[node].opening = Some((epoch, answered.with(at)));
+            Step::AcknowledgeFence(node, replica) => {
+                let Some((epoch, acknowledged)) = self.nodes[node].opening else { return false };
+                let is_free = self.nodes[replica].granted.without(node) == Nodes::default();
+                let is_enabled = self.nodes[replica].fenced == epoch
+                    && !acknowledged.has(replica)
+                    && (is_free || without == Without::LeaseWait);
+                if is_enabled {
+                    self.nodes[node].opening = Some((epoch, acknowledged.with(replica)));
                 }
-                can
+                is_enabled
             }
             Step::Open(node) => {
-                let Some((epoch, answered)) = self.nodes[node].opening else { return false };
-                let members = Nodes(self.members.0 & answered.0);
-                if !self.is_target(node, epoch) || members == Nodes::default() {
+                let Some((epoch, acknowledged)) = self.nodes[node].opening else { return false };
+                let members = Nodes(self.members.0 & acknowledged.0);
+                if !self.is_primary(node, epoch) || members == Nodes::default() {
                     return false;
                 }
                 self.members = members;
                 let newest = members.iter().map(|member| self.nodes[member].value).max().unwrap_or_default();
                 for member in members.iter() {
                     self.nodes[member].value = Value { epoch, ..newest };
-                    self.promise(member, node);
+                    self.grant_lease(member, node);
                 }
-                let serving = Serving {
+                let serving = PrimaryState {
                     epoch,
                     waits_for: members,
                     leases: members.without(node),
                     joining: Nodes::default(),
                     late: Nodes::default(),
-                    news: None,
+                    undelivered_set: None,
                     write: None,
                 };
                 (self.nodes[node].opening, self.nodes[node].serving) = (None, Some(serving));
                 true
             }
             Step::Release(node) => {
-                let is_early = without == Without::Appointment;
-                let can =
+                let is_early = without == Without::CommittedSwitchover;
+                let is_enabled =
                     self.nodes[node].serving.is_some_and(|serving| serving.epoch < self.epoch || is_early);
-                if can {
+                if is_enabled {
                     self.nodes[node].serving = self.nodes[node].serving.filter(|_| is_early);
-                    self.nodes.iter_mut().for_each(|other| other.promised = other.promised.without(node));
+                    self.nodes.iter_mut().for_each(|other| other.granted = other.granted.without(node));
                 }
-                can
+                is_enabled
             }
-            Step::Expire(at, node) => {
-                // The clocks see to it that whoever was promised something stops first (R12).
-                let relies = self.nodes[node].serving.is_some_and(|serving| serving.leases.has(at));
-                let can = self.nodes[at].promised.has(node) && !relies;
-                self.nodes[at].promised =
-                    if can { self.nodes[at].promised.without(node) } else { self.nodes[at].promised };
-                can
+            Step::Expire(replica, node) => {
+                // The drift margins ensure that a lease expires on the primary first (R12).
+                let relies = self.nodes[node].serving.is_some_and(|serving| serving.leases.has(replica));
+                let is_enabled = self.nodes[replica].granted.has(node) && !relies;
+                self.nodes[replica].granted = if is_enabled {
+                    self.nodes[replica].granted.without(node)
+                } else {
+                    self.nodes[replica].granted
+                };
+                is_enabled
             }
             _ => self.serve(step, without),
         }
     }
 
-    /// The steps of a node that believes that it serves.
+    /// Applies a step of a node that considers itself the primary.
     fn serve(&mut self, step: Step, without: Without) -> bool {
         let (Step::Write(node)
         | Step::Accept(node, _)
@@ -278,123 +281,136 @@ impl State {
         else {
             return false;
         };
-        let Some(mut own) = self.nodes[node].serving else { return false };
-        let follows = |at: usize| self.nodes[at].fenced == own.epoch;
-        let can = match step {
-            Step::Write(_) if own.write.is_none() && self.writes < WRITES => {
-                own.write = Some((self.begin_write(), Nodes::default()));
+        let Some(mut local) = self.nodes[node].serving else { return false };
+        let accepts_epoch = |replica: usize| self.nodes[replica].fenced == local.epoch;
+        let is_enabled = match step {
+            Step::Write(_) if local.write.is_none() && self.writes < WRITES => {
+                local.write = Some((self.begin_write(), Nodes::default()));
                 true
             }
-            Step::Accept(_, at) => match own.write {
+            Step::Accept(_, replica) => match local.write {
                 Some((write, accepted))
-                    if own.waits_for.has(at)
-                        && !accepted.has(at)
-                        && (follows(at) || without == Without::Fence) =>
+                    if local.waits_for.has(replica)
+                        && !accepted.has(replica)
+                        && (accepts_epoch(replica) || without == Without::Fence) =>
                 {
-                    self.nodes[at].value = Value { epoch: own.epoch, write };
-                    own.write = Some((write, accepted.with(at)));
+                    self.nodes[replica].value = Value { epoch: local.epoch, write };
+                    local.write = Some((write, accepted.with(replica)));
                     true
                 }
                 _ => false,
             },
-            Step::Acknowledge(_) => match own.write {
-                Some((write, accepted)) if accepted.contains(own.waits_for) => {
+            Step::Acknowledge(_) => match local.write {
+                Some((write, accepted)) if accepted.contains(local.waits_for) => {
                     self.acknowledge(write);
-                    own.write = None;
+                    local.write = None;
                     true
                 }
                 _ => false,
             },
             Step::Read(_) => {
-                let has_leases = own.leases.contains(own.waits_for.without(node))
+                let has_leases = local.leases.contains(local.waits_for.without(node))
                     || without == Without::Lease
-                    || without == Without::Others && own.waits_for.has(node);
-                let source = own.waits_for.iter().find(|at| follows(*at));
+                    || without == Without::RemoteLeases && local.waits_for.has(node);
+                let source = local.waits_for.iter().find(|replica| accepts_epoch(*replica));
                 match source {
-                    Some(at) if own.write.is_none() && has_leases && follows(node) => {
-                        self.read(self.nodes[at].value);
+                    Some(replica) if local.write.is_none() && has_leases && accepts_epoch(node) => {
+                        self.read(self.nodes[replica].value);
                         true
                     }
                     _ => false,
                 }
             }
-            Step::Lapse(_, at) if own.leases.has(at) => {
-                own.leases = own.leases.without(at);
+            Step::Lapse(_, replica) if local.leases.has(replica) => {
+                local.leases = local.leases.without(replica);
                 true
             }
-            Step::Renew(_, at)
-                if at != node && own.waits_for.has(at) && !own.leases.has(at) && follows(at) =>
+            Step::Renew(_, replica)
+                if replica != node
+                    && local.waits_for.has(replica)
+                    && !local.leases.has(replica)
+                    && accepts_epoch(replica) =>
             {
-                own.leases = own.leases.with(at);
-                self.promise(at, node);
+                local.leases = local.leases.with(replica);
+                self.grant_lease(replica, node);
                 true
             }
-            _ => self.regroup(step, (node, &mut own), without),
+            _ => self.change_membership(step, (node, &mut local), without),
         };
-        if can {
-            self.nodes[node].serving = Some(own);
+        if is_enabled {
+            self.nodes[node].serving = Some(local);
         }
-        can
+        is_enabled
     }
 
-    /// The steps by which it gets other replicas, or fewer.
-    fn regroup(&mut self, step: Step, (node, own): (usize, &mut Serving), without: Without) -> bool {
-        let is_target = self.is_target(node, own.epoch);
+    /// Applies a step that changes the in-sync set.
+    fn change_membership(
+        &mut self,
+        step: Step,
+        (node, local): (usize, &mut PrimaryState),
+        without: Without,
+    ) -> bool {
+        let is_primary = self.is_primary(node, local.epoch);
         match step {
-            Step::Remove(_, at) if without == Without::Decision => {
-                own.waits_for = own.waits_for.without(at);
-                own.waits_for != Nodes::default()
+            Step::Remove(_, replica) if without == Without::CommittedRemoval => {
+                local.waits_for = local.waits_for.without(replica);
+                local.waits_for != Nodes::default()
             }
-            Step::Remove(_, at) => {
-                let can =
-                    is_target && self.members.has(at) && self.members != Nodes::one(at) && own.news.is_none();
-                if can {
-                    self.members = self.members.without(at);
+            Step::Remove(_, replica) => {
+                let is_enabled = is_primary
+                    && self.members.has(replica)
+                    && self.members != Nodes::one(replica)
+                    && local.undelivered_set.is_none();
+                if is_enabled {
+                    self.members = self.members.without(replica);
                     if without == Without::MembershipEpoch {
-                        own.late = own.late.with(at);
+                        local.late = local.late.with(replica);
                     }
-                    own.joining = own.joining.without(at);
-                    own.news = Some(self.members);
+                    local.joining = local.joining.without(replica);
+                    local.undelivered_set = Some(self.members);
                 }
-                can
+                is_enabled
             }
-            Step::Learn(_) => match own.news.take() {
+            Step::Learn(_) => match local.undelivered_set.take() {
                 Some(members) => {
-                    own.waits_for = Nodes(members.0 | own.joining.0);
+                    local.waits_for = Nodes(members.0 | local.joining.0);
                     true
                 }
                 None => false,
             },
-            // It has caught up: from now on it is waited for, whether its addition is decided or not (R2).
-            Step::Attach(_, at) => {
-                let is_free = self.nodes[at].promised.without(node) == Nodes::default();
-                let can = !own.waits_for.has(at)
-                    && own.write.is_none()
-                    && own.news.is_none()
-                    && self.nodes[at].fenced <= own.epoch
+            // The replica is resynced. The primary waits for it from now on, even before its addition commits (R2).
+            Step::Attach(_, replica) => {
+                let is_free = self.nodes[replica].granted.without(node) == Nodes::default();
+                let is_enabled = !local.waits_for.has(replica)
+                    && local.write.is_none()
+                    && local.undelivered_set.is_none()
+                    && self.nodes[replica].fenced <= local.epoch
                     && is_free;
-                let source = own.waits_for.iter().find(|at| self.nodes[*at].fenced == own.epoch);
+                let source =
+                    local.waits_for.iter().find(|replica| self.nodes[*replica].fenced == local.epoch);
                 match source {
-                    Some(source) if can => {
-                        self.nodes[at].value = self.nodes[source].value;
-                        self.nodes[at].fenced = own.epoch;
-                        self.promise(at, node);
-                        own.waits_for = own.waits_for.with(at);
-                        own.leases = own.leases.with(at).without(node);
-                        own.joining = own.joining.with(at);
+                    Some(source) if is_enabled => {
+                        self.nodes[replica].value = self.nodes[source].value;
+                        self.nodes[replica].fenced = local.epoch;
+                        self.grant_lease(replica, node);
+                        local.waits_for = local.waits_for.with(replica);
+                        local.leases = local.leases.with(replica).without(node);
+                        local.joining = local.joining.with(replica);
                         true
                     }
                     _ => false,
                 }
             }
-            Step::Add(_, at) => {
-                let is_asked = own.joining.has(at) || own.late.has(at) || without == Without::Waiting;
-                let can = is_target && is_asked && !self.members.has(at);
-                if can {
-                    self.members = self.members.with(at);
-                    own.late = own.late.without(at);
+            Step::Add(_, replica) => {
+                let is_requested = local.joining.has(replica)
+                    || local.late.has(replica)
+                    || without == Without::WaitBeforeAdd;
+                let is_enabled = is_primary && is_requested && !self.members.has(replica);
+                if is_enabled {
+                    self.members = self.members.with(replica);
+                    local.late = local.late.without(replica);
                 }
-                can
+                is_enabled
             }
             _ => false,
         }
@@ -408,33 +424,33 @@ impl Model for Takeovers {
     type Action = Step;
 
     fn init_states(&self) -> Vec<State> {
-        // The first node serves, and all are in sync.
+        // Node 0 is the primary, and all nodes are in sync.
         let others = Nodes::ALL.without(0);
-        let serving = Serving {
+        let serving = PrimaryState {
             epoch: 1,
             waits_for: Nodes::ALL,
             leases: others,
             joining: Nodes::default(),
             late: Nodes::default(),
-            news: None,
+            undelivered_set: None,
             write: None,
         };
         let node = |number| Node {
             fenced: 1,
-            promised: if others.has(number) { Nodes::one(0) } else { Nodes::default() },
+            granted: if others.has(number) { Nodes::one(0) } else { Nodes::default() },
             serving: (number == 0).then_some(serving),
             ..Node::default()
         };
         vec![State {
             epoch: 1,
-            target: 0,
+            primary: 0,
             members: Nodes::ALL,
             nodes: [0, 1, 2].map(node),
             writes: 0,
-            over: [0; WRITES as usize + 1],
-            known: 1,
-            open: 0,
-            is_wrong: false,
+            supersedes: [0; WRITES as usize + 1],
+            readable: 1,
+            pending: 0,
+            has_stale_read: false,
         }]
     }
 
@@ -442,7 +458,7 @@ impl Model for Takeovers {
         let mut all = Vec::new();
         for node in 0..NODES {
             all.extend([
-                Step::Appoint(node),
+                Step::Promote(node),
                 Step::Begin(node),
                 Step::Open(node),
                 Step::Write(node),
@@ -454,7 +470,7 @@ impl Model for Takeovers {
             for other in 0..NODES {
                 all.extend([
                     Step::Fence(node, other),
-                    Step::Answer(node, other),
+                    Step::AcknowledgeFence(node, other),
                     Step::Accept(node, other),
                     Step::Lapse(node, other),
                     Step::Expire(node, other),
@@ -465,35 +481,35 @@ impl Model for Takeovers {
                 ]);
             }
         }
-        steps.extend(all.into_iter().filter(|step| state.clone().take(*step, self.0)));
+        steps.extend(all.into_iter().filter(|step| state.clone().apply(*step, self.0)));
     }
 
     fn next_state(&self, before: &State, step: Step) -> Option<State> {
         let mut state = before.clone();
-        (state.take(step, self.0) && state != *before).then_some(state)
+        (state.apply(step, self.0) && state != *before).then_some(state)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(RIGHT, |_, state: &State| !state.is_wrong),
-            Property::sometimes(PASSED_ON, |_, state: &State| {
-                state.known == 2 && state.nodes[1].serving.is_some_and(|serving| serving.epoch == 2)
+            Property::always(LINEARIZABLE, |_, state: &State| !state.has_stale_read),
+            Property::sometimes(FAILOVER_REACHABLE, |_, state: &State| {
+                state.readable == 2 && state.nodes[1].serving.is_some_and(|serving| serving.epoch == 2)
             }),
         ]
     }
 }
 
-/// Walks all orders of steps; whether some read was wrong.
-fn finds_a_wrong_read(without: Without) -> bool {
+/// Explores all interleavings and returns whether any produces a stale read.
+fn finds_stale_read(without: Without) -> bool {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let checker = Takeovers(without).checker().threads(threads).spawn_bfs().join();
-    checker.assert_any_discovery(PASSED_ON);
-    checker.discovery(RIGHT).is_some()
+    checker.assert_any_discovery(FAILOVER_REACHABLE);
+    checker.discovery(LINEARIZABLE).is_some()
 }
 
 #[test]
-fn whatever_happens_in_whatever_order_reads_bring_what_was_acknowledged() {
-    assert!(!finds_a_wrong_read(Without::Nothing));
+fn reads_are_linearizable_in_all_interleavings() {
+    assert!(!finds_stale_read(Without::Nothing));
 }
 
 #[test]
@@ -501,13 +517,13 @@ fn each_rule_is_needed() {
     for without in [
         Without::Fence,
         Without::Lease,
-        Without::Promise,
-        Without::Decision,
-        Without::Waiting,
+        Without::LeaseWait,
+        Without::CommittedRemoval,
+        Without::WaitBeforeAdd,
         Without::MembershipEpoch,
-        Without::Appointment,
-        Without::Others,
+        Without::CommittedSwitchover,
+        Without::RemoteLeases,
     ] {
-        assert!(finds_a_wrong_read(without), "{without:?} makes no difference");
+        assert!(finds_stale_read(without), "omitting {without:?} causes no stale read");
     }
 }

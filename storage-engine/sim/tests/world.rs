@@ -1,4 +1,4 @@
-//! The world's own promises: order, time, death, memory, disks.
+//! Tests of the simulator itself: scheduling, time, process kills, buffers and disks.
 
 use std::cell::{Cell, RefCell};
 use std::future::pending;
@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{BLOCK_BYTES, Buffer, Data, Disk, Tearing, World};
-use ashlar_sim::atlas::{Fault, Zone};
 use ashlar_sim::disk::{Content, Device, DeviceSettings, Faults, SimDisk};
-use ashlar_sim::{Bugs, ProcessSettings, SimWorld, Simulation, Stop};
+use ashlar_sim::fault_matrix::{Fault, Zone};
+use ashlar_sim::{Bugs, ProcessSettings, RunError, SimWorld, Simulation};
 
 fn device(simulation: &Simulation, settings: DeviceSettings) -> Device {
     let zones = Rc::new(|block| if block < 8 { Zone::Journal } else { Zone::Data });
@@ -34,29 +34,29 @@ fn byte_of(content: &Content) -> u8 {
 }
 
 #[test]
-fn deadlock_names_who_waits() {
+fn deadlock_lists_blocked_tasks() {
     let simulation = Simulation::new(1, Bugs::NONE);
     let world = simulation.start(ProcessSettings::named("stuck"));
     world.spawn(pending());
-    let stop = simulation.run(pending::<()>()).expect_err("nobody wakes it");
-    let Stop::Deadlock { waiting } = stop else { panic!("{stop}") };
+    let stop = simulation.run(pending::<()>()).expect_err("run deadlocks");
+    let RunError::Deadlock { waiting } = stop else { panic!("{stop}") };
     assert!(waiting.iter().any(|task| task.contains("stuck") && task.contains("world.rs")), "{waiting:?}");
 }
 
 #[test]
-fn busy_task_ends_the_run() {
+fn busy_loop_hits_step_limit() {
     let simulation = Simulation::with_limit(1, Bugs::NONE, 1000);
     let world = simulation.world();
     let stop = simulation.run(async move {
         loop {
-            world.next_turn().await;
+            world.yield_now().await;
         }
     });
-    assert!(matches!(stop, Err::<(), _>(Stop::TooLong { steps: 1000, .. })), "{stop:?}");
+    assert!(matches!(stop, Err::<(), _>(RunError::StepLimit { steps: 1000, .. })), "{stop:?}");
 }
 
 #[test]
-fn ready_tasks_run_in_an_order_of_the_seed() {
+fn seed_determines_task_order() {
     let order = |seed| {
         let simulation = Simulation::new(seed, Bugs::NONE);
         let world = simulation.world();
@@ -85,7 +85,7 @@ fn time_jumps_to_the_next_timer() {
         world.sleep(Duration::from_secs(3600)).await;
         world.now().since(before)
     });
-    let slept = slept.expect("it ends");
+    let slept = slept.expect("simulation completes");
     assert!(slept >= Duration::from_secs(3600) && slept < Duration::from_secs(3601), "{slept:?}");
     assert!(simulation.steps() < 10);
 }
@@ -102,7 +102,10 @@ fn clocks_drift_apart() {
         world.spawn(async move {
             let (before, true_before) = (task.now(), task.simulation().now_ns());
             task.sleep(Duration::from_secs(100)).await;
-            assert!(task.now().since(before) >= Duration::from_secs(100), "by its own clock");
+            assert!(
+                task.now().since(before) >= Duration::from_secs(100),
+                "sleep is measured on the process's clock"
+            );
             slept.borrow_mut().push(task.simulation().now_ns() - true_before);
         });
     }
@@ -113,23 +116,23 @@ fn clocks_drift_apart() {
 }
 
 #[test]
-fn suspended_process_does_nothing_and_its_clock_goes_on() {
+fn clock_advances_while_process_is_suspended() {
     let simulation = Simulation::new(1, Bugs::NONE);
     let world = simulation.start(ProcessSettings::named("sleeper"));
     let notify = Rc::new(Notify::new());
     let woke = Rc::new(Cell::new(Duration::ZERO));
-    let (told, seen, task) = (Rc::clone(&notify), Rc::clone(&woke), world.clone());
+    let (signal, seen, task) = (Rc::clone(&notify), Rc::clone(&woke), world.clone());
     world.spawn(async move {
         let before = task.now();
-        told.notified().await;
+        signal.notified().await;
         seen.set(task.now().since(before));
     });
-    let (runner, own) = (simulation.clone(), simulation.world());
+    let (runner, scenario) = (simulation.clone(), simulation.world());
     let run = simulation.run(async move {
-        own.sleep(Duration::from_millis(1)).await;
+        scenario.sleep(Duration::from_millis(1)).await;
         runner.suspend(world.process(), Duration::from_secs(2));
         notify.notify_one();
-        own.sleep(Duration::from_secs(3)).await;
+        scenario.sleep(Duration::from_secs(3)).await;
     });
     assert_eq!(run, Ok(()));
     assert!(woke.get() >= Duration::from_secs(2) && woke.get() < Duration::from_secs(3), "{:?}", woke.get());
@@ -144,14 +147,14 @@ fn killed_process_never_runs_again_and_its_memory_is_dropped() {
     world.spawn(async move {
         task.sleep(Duration::from_secs(2)).await;
         drop(kept);
-        panic!("it was killed");
+        panic!("killed task was polled");
     });
-    let (runner, own) = (simulation.clone(), simulation.world());
+    let (runner, scenario) = (simulation.clone(), simulation.world());
     let run = simulation.run(async move {
-        own.sleep(Duration::from_secs(1)).await;
+        scenario.sleep(Duration::from_secs(1)).await;
         runner.kill(world.process());
-        world.spawn(async { panic!("it is dead") });
-        own.sleep(Duration::from_secs(9)).await;
+        world.spawn(async { panic!("task of a dead process was polled") });
+        scenario.sleep(Duration::from_secs(9)).await;
     });
     assert_eq!(run, Ok(()));
     assert_eq!(Rc::strong_count(&held), 1);
@@ -183,7 +186,7 @@ fn process_can_be_killed_between_any_two_polls() {
 }
 
 #[test]
-fn buffers_are_bounded_and_come_back() {
+fn buffer_pool_is_bounded_and_reused() {
     let simulation = Simulation::new(1, Bugs::NONE);
     let world = simulation.start(ProcessSettings { buffer_blocks: 40, ..ProcessSettings::named("small") });
     let (finished, done) = (Rc::new(Cell::new(0)), Rc::new(Notify::new()));
@@ -206,10 +209,10 @@ fn buffers_are_bounded_and_come_back() {
         }
     });
     assert_eq!(run, Ok(()));
-    assert!(simulation.now_ns() >= 1_010_000_000, "one at a time");
+    assert!(simulation.now_ns() >= 1_010_000_000, "pool fits only one buffer at a time");
 }
 
-/// Runs `work` with an open disk, then gives back the device.
+/// Runs `work` with an open disk, then returns the simulation and the device.
 fn with_disk<F: Future<Output = ()> + 'static>(
     seed: u64,
     settings: DeviceSettings,
@@ -218,15 +221,15 @@ fn with_disk<F: Future<Output = ()> + 'static>(
     let simulation = Simulation::new(seed, Bugs::NONE);
     let device = device(&simulation, settings);
     let world = simulation.world();
-    let disk = device.open(&world).expect("nobody has it");
+    let disk = device.open(&world).expect("open device");
     let run = simulation.run(work(world, disk));
     assert_eq!(run, Ok(()));
     (simulation, device)
 }
 
 #[test]
-fn what_is_written_is_read() {
-    let (simulation, device) = with_disk(1, DeviceSettings::solid(1 << 31), |world, disk| async move {
+fn written_data_reads_back() {
+    let (simulation, device) = with_disk(1, DeviceSettings::durable(1 << 31), |world, disk| async move {
         assert_eq!(read(&world, &disk, 77).await, Ok(0), "never written");
         assert_eq!(write(&world, &disk, (1 << 31) - 2, &[5, 6]).await, Ok(()));
         assert_eq!(read(&world, &disk, (1 << 31) - 1).await, Ok(6));
@@ -238,7 +241,7 @@ fn what_is_written_is_read() {
 }
 
 #[test]
-fn power_loss_takes_any_subset_of_what_was_not_flushed() {
+fn power_loss_keeps_any_version_since_last_flush() {
     let mut kept = [0; 3];
     for seed in 0..60 {
         let (simulation, device) = with_disk(seed, DeviceSettings::volatile(64), |world, disk| async move {
@@ -255,11 +258,11 @@ fn power_loss_takes_any_subset_of_what_was_not_flushed() {
 }
 
 #[test]
-fn interrupted_write_lands_in_any_subset_and_is_torn_only_where_that_is_said() {
+fn interrupted_write_is_partial_and_tears_only_non_atomic_devices() {
     for tearing in [Tearing::Atomic, Tearing::Torn] {
         let (mut partly, mut torn) = (0, 0);
         for seed in 0..60 {
-            let mut settings = DeviceSettings::solid(64);
+            let mut settings = DeviceSettings::durable(64);
             settings.geometry.tearing = tearing;
             let (simulation, device) = with_disk(seed, settings, |world, disk| async move {
                 let mut buffer = world.buffer(4).await;
@@ -283,13 +286,13 @@ fn interrupted_write_lands_in_any_subset_and_is_torn_only_where_that_is_said() {
 
 #[test]
 fn device_is_busy_while_operations_of_a_dead_process_are_in_flight() {
-    let (mut late, mut at_once) = (0, 0);
+    let (mut late, mut immediate) = (0, 0);
     for seed in 0..60 {
         let simulation = Simulation::new(seed, Bugs::NONE);
-        let device = device(&simulation, DeviceSettings::solid(64));
+        let device = device(&simulation, DeviceSettings::durable(64));
         let world = simulation.start(ProcessSettings::named("victim"));
-        let disk = device.open(&world).expect("nobody has it");
-        assert!(device.open(&simulation.world()).is_err(), "the owner lives");
+        let disk = device.open(&world).expect("open device");
+        assert!(device.open(&simulation.world()).is_err(), "device is open in another process");
         let task = world.clone();
         world.spawn(async move {
             let _ = write(&task, &disk, 9, &[1]).await;
@@ -297,26 +300,26 @@ fn device_is_busy_while_operations_of_a_dead_process_are_in_flight() {
         });
         let (runner, disk) = (simulation.clone(), device.clone());
         let waited = simulation.run(async move {
-            let own = runner.world();
-            own.sleep(Duration::from_micros(5)).await;
+            let scenario = runner.world();
+            scenario.sleep(Duration::from_micros(5)).await;
             runner.kill(world.process());
             let before = runner.now_ns();
-            while disk.open(&own).is_err() {
-                own.sleep(Duration::from_millis(1)).await;
+            while disk.open(&scenario).is_err() {
+                scenario.sleep(Duration::from_millis(1)).await;
             }
             runner.now_ns() - before
         });
-        let waited = waited.expect("it ends");
-        assert!(waited < 10_000_000_000, "within the bound");
+        let waited = waited.expect("simulation completes");
+        assert!(waited < 10_000_000_000, "device is released within 10 s");
         late += u32::from(waited > 10_000_000);
-        at_once += u32::from(waited == 0);
+        immediate += u32::from(waited == 0);
     }
-    assert!(late > 5 && at_once > 5, "{late} {at_once}");
+    assert!(late > 5 && immediate > 5, "{late} {immediate}");
 }
 
 #[test]
-fn planned_faults_happen() {
-    let (_, device) = with_disk(3, DeviceSettings::solid(64), |world, disk| async move {
+fn scripted_faults_are_injected() {
+    let (_, device) = with_disk(3, DeviceSettings::durable(64), |world, disk| async move {
         let device = disk.device().clone();
         let plan = |fault| device.set_faults(Faults::NONE.then(Zone::Data, fault));
         assert_eq!(write(&world, &disk, 9, &[1]).await, Ok(()));
@@ -335,33 +338,33 @@ fn planned_faults_happen() {
         assert_eq!(write(&world, &disk, 30, &[3]).await, Ok(()));
         assert_eq!(read(&world, &disk, 30).await, Ok(0));
         assert_eq!(write(&world, &disk, 9, &[4]).await, Ok(()));
-        assert_eq!(read(&world, &disk, 9).await, Ok(4), "written again");
-        device.rot(9);
+        assert_eq!(read(&world, &disk, 9).await, Ok(4), "rewriting clears the read error");
+        device.corrupt(9);
     });
     assert!(device.peek(9).bytes().is_some_and(|bytes| bytes.iter().any(|byte| *byte != 4)));
     let elsewhere = (8..64).filter(|block| *block != 30 && byte_of(&device.peek(*block)) == 3).count();
-    assert_eq!(elsewhere, 1, "it landed in its zone");
+    assert_eq!(elsewhere, 1, "misdirected write stays in its zone");
 }
 
 #[test]
-fn hung_device_answers_when_it_is_back_and_a_dead_one_refuses() {
-    with_disk(1, DeviceSettings::solid(64), |world, disk| async move {
+fn hung_device_resumes_and_failed_device_returns_errors() {
+    with_disk(1, DeviceSettings::durable(64), |world, disk| async move {
         let device = disk.device().clone();
         device.hang();
         let done = Rc::new(Cell::new(false));
-        let (task, seen, own) = (world.clone(), Rc::clone(&done), disk.clone());
+        let (task, seen, task_disk) = (world.clone(), Rc::clone(&done), disk.clone());
         world.spawn(async move {
-            assert_eq!(write(&task, &own, 9, &[1]).await, Ok(()));
+            assert_eq!(write(&task, &task_disk, 9, &[1]).await, Ok(()));
             seen.set(true);
         });
         world.sleep(Duration::from_secs(30)).await;
         assert!(!done.get());
-        device.return_to_work();
+        device.recover();
         world.sleep(Duration::from_secs(1)).await;
         assert!(done.get());
-        device.die();
+        device.fail();
         assert!(read(&world, &disk, 9).await.is_err());
-        device.return_to_work();
+        device.recover();
         assert_eq!(read(&world, &disk, 9).await, Ok(1));
         device.shrink(9);
         assert!(read(&world, &disk, 9).await.is_err());

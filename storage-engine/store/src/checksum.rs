@@ -1,23 +1,23 @@
-//! Stored checksums: CRC-32C mixed with the identity that a block was written for (PROTOCOL S4, S7).
+//! Per-block checksums: CRC-32C seeded with the block's logical address (PROTOCOL S4, S7).
 
 use ashlar_io::BLOCK_BYTES;
 
 use crate::ids::ExtentId;
 
-/// What is stored about a block: that it was never written, that it is zero, or the checksum of its bytes.
+/// The stored checksum of a block, or a reserved value for unwritten, zeroed and lost blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[repr(transparent)]
-pub struct Stored(pub u32);
+pub struct Checksum(pub u32);
 
-impl Stored {
-    /// Never written: reads as zeroes (or, with a parent, as the parent's block, S14).
-    pub const NEVER: Self = Self(0);
+impl Checksum {
+    /// Never written: reads as zeroes.
+    pub const UNWRITTEN: Self = Self(0);
     /// Deallocated or zeroed: reads as zeroes.
     pub const ZERO: Self = Self(1);
-    /// The checksum page was lost (S4): no bytes verify, so the block is repaired from another replica.
+    /// The checksum page was lost (S4). No data matches this value, so the block is repaired from another replica.
     pub const LOST: Self = Self(2);
 
-    /// The block has bytes on the device.
+    /// Returns whether the block must be read from the device, as opposed to reading as zeroes.
     pub const fn has_data(self) -> bool {
         self.0 > Self::ZERO.0
     }
@@ -25,40 +25,40 @@ impl Stored {
 
 /// Computes the checksums of one extent's blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Summer {
-    /// CRC of what identifies the segment.
+pub struct Checksummer {
+    /// CRC of the segment ID.
     segment: u32,
     extent: u32,
 }
 
-impl Summer {
-    /// For blocks of `extent`.
+impl Checksummer {
+    /// Creates a checksummer for the blocks of `extent`.
     pub fn new(extent: ExtentId) -> Self {
         let crc = crc32c::crc32c(extent.segment.volume.as_bytes());
         let segment = crc32c::crc32c_append(crc, &extent.segment.index.to_le_bytes());
         Self { segment, extent: extent.index }
     }
 
-    /// For blocks of another extent of the same segment.
-    pub const fn of(self, extent: u32) -> Self {
+    /// Returns a checksummer for another extent of the same segment.
+    pub const fn for_extent(self, extent: u32) -> Self {
         Self { extent, ..self }
     }
 
-    /// Of the extent's block number `block`, with these bytes.
-    pub fn sum(self, block: u32, bytes: &[u8]) -> Stored {
+    /// Computes the checksum of `bytes` as block number `block` of the extent.
+    pub fn checksum(self, block: u32, bytes: &[u8]) -> Checksum {
         debug_assert_eq!(bytes.len(), BLOCK_BYTES);
         // Extent and block number, four bytes each, little-endian.
-        let place = u64::from(block) << 32 | u64::from(self.extent);
-        let crc = crc32c::crc32c_append(self.segment, &place.to_le_bytes());
+        let position = u64::from(block) << 32 | u64::from(self.extent);
+        let crc = crc32c::crc32c_append(self.segment, &position.to_le_bytes());
         match crc32c::crc32c_append(crc, bytes) {
-            // The three smallest values are codes (S4).
-            crc @ 0..=2 => Stored(crc + 3),
-            crc => Stored(crc),
+            // Values 0 to 2 are reserved (S4).
+            crc @ 0..=2 => Checksum(crc + 3),
+            crc => Checksum(crc),
         }
     }
 
-    /// Of all blocks of `bytes`, the first being the extent's number `first`.
-    pub fn sums(self, first: u32, bytes: &[u8]) -> impl Iterator<Item = Stored> + '_ {
-        (first..).zip(bytes.chunks_exact(BLOCK_BYTES)).map(move |(block, bytes)| self.sum(block, bytes))
+    /// Computes one checksum per block of `bytes`, starting at block number `first`.
+    pub fn checksums(self, first: u32, bytes: &[u8]) -> impl Iterator<Item = Checksum> + '_ {
+        (first..).zip(bytes.chunks_exact(BLOCK_BYTES)).map(move |(block, bytes)| self.checksum(block, bytes))
     }
 }

@@ -1,11 +1,11 @@
-//! What the store's addresses are made of (design §2).
+//! Identifiers and block ranges used to address stored data (design §2).
 
 use std::fmt;
 use std::ops::Range;
 
 use uuid::Uuid;
 
-/// Blocks of an extent.
+/// Number of blocks per extent.
 pub const EXTENT_BLOCKS: u32 = 1024;
 
 /// A segment of a volume. Volume ids are never reused (PROTOCOL R10).
@@ -23,7 +23,8 @@ impl fmt::Display for SegmentId {
     }
 }
 
-/// A shard of a segment: the unit of ordering. Its extents are those whose index has the shard's remainder.
+/// A shard of a segment: the unit of write ordering. An extent belongs to the shard given by its index modulo the shard
+/// count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId {
     /// The segment.
@@ -38,7 +39,7 @@ impl fmt::Display for ShardId {
     }
 }
 
-/// An extent of a segment, wherever it is stored.
+/// Logical identifier of an extent, independent of its physical location.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ExtentId {
     /// The segment.
@@ -53,17 +54,17 @@ impl fmt::Display for ExtentId {
     }
 }
 
-/// What a shard gives to each of its writes: the target epoch, then a sequence that never restarts (PROTOCOL R15).
+/// Version of a write within its shard: the primary epoch and a sequence number that never restarts (PROTOCOL R15).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Version {
-    /// Target epoch of the volume.
+    /// Primary epoch of the volume.
     pub epoch: u32,
     /// Sequence number within the shard, from 1.
     pub sequence: u64,
 }
 
 impl Version {
-    /// Before every write.
+    /// Orders before the version of any write.
     pub const ZERO: Self = Self { epoch: 0, sequence: 0 };
 }
 
@@ -73,7 +74,7 @@ impl fmt::Display for Version {
     }
 }
 
-/// Some blocks of one extent: not empty, within the extent.
+/// A non-empty range of blocks within one extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Blocks {
     first: u16,
@@ -81,10 +82,10 @@ pub struct Blocks {
 }
 
 impl Blocks {
-    /// All of an extent.
+    /// The entire extent.
     pub const ALL: Self = Self { first: 0, count: EXTENT_BLOCKS as u16 };
 
-    /// `count` blocks from `first` on; `None` if that is empty or goes beyond the extent.
+    /// Creates a range of `count` blocks starting at `first`. Returns `None` if it is empty or exceeds the extent.
     pub const fn new(first: u32, count: u32) -> Option<Self> {
         if count == 0 || first >= EXTENT_BLOCKS || count > EXTENT_BLOCKS - first {
             return None;
@@ -92,32 +93,32 @@ impl Blocks {
         Some(Self { first: first as u16, count: count as u16 })
     }
 
-    /// The first block.
+    /// Returns the first block.
     pub const fn first(self) -> u32 {
         self.first as u32
     }
 
-    /// How many.
+    /// Returns the number of blocks.
     pub const fn count(self) -> u32 {
         self.count as u32
     }
 
-    /// First block behind them.
+    /// Returns the exclusive end of the range.
     pub const fn end(self) -> u32 {
         self.first as u32 + self.count as u32
     }
 
-    /// As indices into per-extent tables.
+    /// Returns the range as indices into a per-extent array.
     pub const fn indices(self) -> Range<usize> {
         self.first as usize..self.end() as usize
     }
 
-    /// Some block is in both.
+    /// Returns whether the ranges have a block in common.
     pub const fn overlaps(self, other: Self) -> bool {
         self.first() < other.end() && other.first() < self.end()
     }
 
-    /// Every block of `other` is in it.
+    /// Returns whether `other` lies entirely within this range.
     pub const fn contains(self, other: Self) -> bool {
         self.first() <= other.first() && other.end() <= self.end()
     }

@@ -1,12 +1,12 @@
-//! The store: lanes of a device, with journal, extents, checksums and recovery (design §6, PROTOCOL S1–S18).
+//! The local store: device format, journal, extents, checksums and crash recovery (design §6, PROTOCOL S1–S18).
 //!
-//! | module | what |
+//! | module | contents |
 //! |---|---|
-//! | [`ids`] | segments, shards, extents, blocks, versions |
-//! | [`checksum`] | stored checksums |
-//! | [`device`] | making, opening, growing and checking a device |
-//! | [`format`] | what stands on the device, byte by byte (`docs/on-disk-format.md`) |
-//! | [`lane`] | the part of a device that one core owns |
+//! | [`ids`] | identifiers for segments, shards, extents, blocks and versions |
+//! | [`checksum`] | per-block data checksums |
+//! | [`device`] | formatting, opening, growing and checking a device |
+//! | [`format`] | on-disk structures (`docs/reference/on-disk-format.md`) |
+//! | [`lane`] | the I/O path for the part of a device that one core owns |
 
 pub mod checksum;
 pub mod device;
@@ -14,5 +14,5 @@ pub mod format;
 pub mod ids;
 pub mod lane;
 
-pub use checksum::{Stored, Summer};
+pub use checksum::{Checksum, Checksummer};
 pub use ids::{Blocks, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};

@@ -1,28 +1,28 @@
-//! Three nodes of a cluster on one machine, as their users meet them. Prints tables of `docs/performance.md`.
+//! Benchmarks a three-node cluster on one machine and prints tables for `docs/performance.md`.
 //!
-//! `cluster [many|copies]… [--rounds N] [--seconds N] [--volumes N]` picks and bounds. Nodes, hosts and whatever else
-//! runs share the machine's cores, so only ratios mean much elsewhere.
+//! Usage: `cluster [scale|replicas]… [--rounds N] [--seconds N] [--volumes N]`. Nodes and hosts share the machine's
+//! cores, so only the ratios carry over to other hardware.
 
-mod copies;
-mod many;
-mod rig;
+mod fixture;
+mod replicas;
+mod scale;
 
 use std::process::ExitCode;
 
-/// What to run and for how long.
+/// Command-line options.
 #[derive(Debug, Clone, Copy)]
 struct Settings {
-    /// Times that each point is measured.
+    /// Measurements per data point.
     rounds: usize,
-    /// Seconds of each.
+    /// Duration of each measurement.
     seconds: u64,
-    /// Volumes of the cluster that has many.
+    /// Number of volumes in the scale benchmark.
     volumes: usize,
 }
 
 fn main() -> ExitCode {
     let mut settings = Settings { rounds: 5, seconds: 3, volumes: 1_000 };
-    let mut parts = Vec::new();
+    let mut benchmarks = Vec::new();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let mut rest = arguments.iter().map(String::as_str);
     while let Some(argument) = rest.next() {
@@ -33,26 +33,27 @@ fn main() -> ExitCode {
             "--volumes" => number().map(|number| settings.volumes = number as usize),
             // Cargo passes this to every bench.
             "--bench" => Some(()),
-            "many" | "copies" => {
-                parts.push(argument);
+            "scale" | "replicas" => {
+                benchmarks.push(argument);
                 Some(())
             }
             _ => None,
         };
         if known.is_none() {
             eprintln!(
-                "bench: {argument}? It can be many, copies, or --rounds, --seconds, --volumes with a number"
+                "bench: invalid argument {argument}; usage: cluster [scale|replicas]... [--rounds N] \
+                 [--seconds N] [--volumes N]"
             );
             return ExitCode::FAILURE;
         }
     }
-    if parts.is_empty() {
-        parts = vec!["copies", "many"];
+    if benchmarks.is_empty() {
+        benchmarks = vec!["replicas", "scale"];
     }
-    for part in parts {
-        match part {
-            "many" => many::run(settings),
-            _ => copies::run(settings),
+    for benchmark in benchmarks {
+        match benchmark {
+            "scale" => scale::run(settings),
+            _ => replicas::run(settings),
         }
     }
     ExitCode::SUCCESS

@@ -1,15 +1,15 @@
-//! fio on the bare devices, for comparison: random 4 KiB in a part of each device that the engine does not use.
+//! Baseline: runs fio directly on a region of each device that the engine does not use.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use ashlar_reactor::next_turn;
+use ashlar_reactor::next_iteration;
 use ashlar_tests::loop_device::LoopDevice;
 use serde_json::Value;
 
-use crate::rig::text;
+use crate::fixture::error_context;
 
-/// What fio asks of each device.
+/// The fio workload for each device.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Job {
     /// `randread`, `randwrite` or `write`.
@@ -20,16 +20,16 @@ pub(crate) struct Job {
     pub(crate) seconds: u64,
 }
 
-/// What it came to.
+/// Result of a fio run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Outcome {
     /// I/Os per second of the slowest device.
     pub(crate) iops: f64,
-    /// Processor time of an I/O.
+    /// CPU time per I/O, in microseconds.
     pub(crate) cpu_us: f64,
 }
 
-/// Runs it on all devices at once. The data core stands still meanwhile: nothing else may be going on.
+/// Runs the job on all devices in parallel. Blocks the data core, so the engine must be idle.
 pub(crate) async fn run(devices: &[LoopDevice], job: Job) -> Result<Outcome, String> {
     let Job { rw, kib, queues, depth, seconds } = job;
     let mut fio = Command::new("fio");
@@ -40,24 +40,24 @@ pub(crate) async fn run(devices: &[LoopDevice], job: Job) -> Result<Outcome, Str
         let path = device.path().display();
         fio.args([format!("--name={path}"), format!("--filename={path}")]);
     }
-    let output = fio.stdin(Stdio::null()).output().map_err(text("run fio"))?;
-    // The core's clock follows in the next turn.
-    next_turn().await;
+    let output = fio.stdin(Stdio::null()).output().map_err(error_context("run fio"))?;
+    // The core's cached clock is refreshed in the next iteration.
+    next_iteration().await;
     if !output.status.success() {
         return Err(format!("fio failed: {}", String::from_utf8_lossy(&output.stderr).trim()));
     }
-    let report: Value = serde_json::from_slice(&output.stdout).map_err(text("read what fio says"))?;
-    let jobs = report["jobs"].as_array().ok_or("fio says nothing of its jobs")?;
+    let report: Value = serde_json::from_slice(&output.stdout).map_err(error_context("parse fio output"))?;
+    let jobs = report["jobs"].as_array().ok_or("fio output has no jobs array")?;
     let side = if rw == "randread" { "read" } else { "write" };
     let number = |job: &Value, name: &str| job.pointer(name).and_then(Value::as_f64).unwrap_or(f64::NAN);
     let iops = |job: &Value| number(job, &format!("/{side}/iops"));
-    let of = |path: &Path| {
+    let device_iops = |path: &Path| {
         let own = jobs.iter().filter(|job| job["jobname"].as_str() == path.to_str());
         own.map(iops).sum::<f64>()
     };
     let busy = |job: &Value| (number(job, "/usr_cpu") + number(job, "/sys_cpu")) * 1e4;
     Ok(Outcome {
-        iops: devices.iter().map(|device| of(device.path())).fold(f64::INFINITY, f64::min),
+        iops: devices.iter().map(|device| device_iops(device.path())).fold(f64::INFINITY, f64::min),
         cpu_us: jobs.iter().map(busy).sum::<f64>() / jobs.iter().map(iops).sum::<f64>(),
     })
 }

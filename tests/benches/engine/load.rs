@@ -1,46 +1,46 @@
-//! A load of many workers, and what it comes to.
+//! Concurrent load generator and its measurements.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_reactor::{next_turn, now, spawn_join};
+use ashlar_reactor::{next_iteration, now, spawn_join};
 use procfs_core::FromRead;
 use procfs_core::process::{Schedstat, Stat};
 use rand::{RngCore, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
-use crate::rig::{Opens, Rig, Work};
+use crate::fixture::{Fixture, OpenDevice, Workload};
 
-/// Operations between looks at the clock.
-const TURN: u64 = 32;
+/// Operations between yields to the reactor.
+const YIELD_EVERY: u64 = 32;
 
-/// When a load ends.
+/// Stop condition for a load.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Until {
-    /// After so many seconds.
+    /// Stop after this many seconds.
     Seconds(u64),
-    /// After so many operations.
+    /// Stop after this many operations.
     Count(u64),
 }
 
-/// What one load came to.
+/// Measurements from one run.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Point {
     pub(crate) operations: f64,
     pub(crate) seconds: f64,
     pub(crate) user_seconds: f64,
     pub(crate) cpu_seconds: f64,
-    /// Journal blocks of each replica.
+    /// Journal blocks written per replica.
     pub(crate) journal_writes: f64,
-    /// Other metadata of each replica.
+    /// Other metadata writes per replica.
     pub(crate) metadata: f64,
 }
 
-/// A generator that is good enough to spread work, and cheap.
-struct Spread(Cell<u64>);
+/// Chooses random blocks cheaply, to keep the generator out of the measurement.
+struct BlockPicker(Cell<u64>);
 
-impl Spread {
+impl BlockPicker {
     fn below(&self, bound: u64) -> u64 {
         let next = SplitMix64::seed_from_u64(self.0.get()).next_u64();
         self.0.set(next);
@@ -48,14 +48,14 @@ impl Spread {
     }
 }
 
-/// User and all processor time of this thread, in seconds. The kernel counts user time in ticks of 10 ms.
+/// Returns this thread's user and total CPU time, in seconds. User time has a resolution of 10 ms.
 fn times() -> (f64, f64) {
     let ticks = Stat::from_file("/proc/thread-self/stat").map_or(0, |stat| stat.utime);
     let ns = Schedstat::from_file("/proc/thread-self/schedstat").map_or(0, |stat| stat.sum_exec_runtime);
     (ticks as f64 / 100.0, ns as f64 / 1e9)
 }
 
-/// What callgrind counts lies between these two: it is told their names (`ops/scripts/bench instructions`).
+/// Marks the start of the region counted by callgrind. `ops/scripts/bench instructions` refers to both markers by name.
 #[inline(never)]
 fn measuring_begins() {
     std::hint::black_box(());
@@ -66,34 +66,35 @@ fn measuring_ends() {
     std::hint::black_box(());
 }
 
-/// Does `work` all over the rig's span, `depth` operations at a time.
-pub(crate) async fn run<W: Opens>(
-    rig: &Rc<Rig<W>>,
-    work: Work,
+/// Runs `work` on random blocks of the fixture's span, with `depth` operations in flight.
+pub(crate) async fn run<W: OpenDevice>(
+    fixture: &Rc<Fixture<W>>,
+    work: Workload,
     depth: usize,
     until: Until,
 ) -> Result<Point, String> {
-    let began = now();
+    let start_time = now();
     let (user, cpu) = times();
-    let (journal, tables) = rig.metadata_writes();
+    let (journal, tables) = fixture.metadata_writes();
     measuring_begins();
     let done = Rc::new(Cell::new(0u64));
-    let goes_on = move |done: u64| match until {
-        Until::Seconds(seconds) => now() < began + Duration::from_secs(seconds),
+    let should_continue = move |done: u64| match until {
+        Until::Seconds(seconds) => now() < start_time + Duration::from_secs(seconds),
         Until::Count(count) => done < count,
     };
     let workers: Vec<_> = (0..depth)
         .map(|worker| {
-            let (rig, done) = (Rc::clone(rig), Rc::clone(&done));
+            let (fixture, done) = (Rc::clone(fixture), Rc::clone(&done));
             spawn_join(async move {
-                let spread = Spread(Cell::new(worker as u64 * 7919 + 1));
-                while goes_on(done.get()) {
+                let rng = BlockPicker(Cell::new(worker as u64 * 7919 + 1));
+                while should_continue(done.get()) {
                     done.set(done.get() + 1);
-                    // Memory is never waited for: without this one worker would go on alone, and the clock stand still.
-                    if done.get().is_multiple_of(TURN) {
-                        next_turn().await;
+                    // Memory devices never block. Without a yield, one worker would starve the others and the clock
+                    // would not advance.
+                    if done.get().is_multiple_of(YIELD_EVERY) {
+                        next_iteration().await;
                     }
-                    rig.operation(work, spread.below(rig.span.blocks)).await?;
+                    fixture.operation(work, rng.below(fixture.span.blocks)).await?;
                 }
                 Ok::<_, String>(())
             })
@@ -104,10 +105,10 @@ pub(crate) async fn run<W: Opens>(
     }
     measuring_ends();
     let (user_end, cpu_end) = times();
-    let (journal_end, tables_end) = rig.metadata_writes();
+    let (journal_end, tables_end) = fixture.metadata_writes();
     Ok(Point {
         operations: done.get() as f64,
-        seconds: (now() - began).as_secs_f64(),
+        seconds: (now() - start_time).as_secs_f64(),
         user_seconds: user_end - user,
         cpu_seconds: cpu_end - cpu,
         journal_writes: journal_end - journal,
@@ -116,18 +117,18 @@ pub(crate) async fn run<W: Opens>(
 }
 
 impl Point {
-    /// Operations per second.
+    /// Returns operations per second.
     pub(crate) fn iops(&self) -> f64 {
         self.operations / self.seconds
     }
 
-    /// Processor time of an operation.
+    /// Returns CPU time per operation, in microseconds.
     pub(crate) fn cpu_us(&self) -> f64 {
         self.cpu_seconds * 1e6 / self.operations
     }
 }
 
-/// The value in the middle of what `value` says of each.
+/// Returns the lower median of `value` over `points`.
 pub(crate) fn median<T>(points: &[T], value: impl Fn(&T) -> f64) -> f64 {
     let mut values: Vec<f64> = points.iter().map(value).collect();
     values.sort_by(f64::total_cmp);

@@ -1,30 +1,31 @@
-//! The storage engine on one data core, without network or protocol.
+//! Benchmarks the storage engine on one data core, without networking or NVMe.
 //!
-//! | part | what |
+//! | benchmark | measures |
 //! |---|---|
-//! | `alone` | the engine's own cost, beside the same raw work; devices are memory, or what `--device` names |
-//! | `writes` | mirrored writes to devices that are busy, beside fio on them |
-//! | `even` | the same on devices that are busy at an even pace |
-//! | `reads` | verified reads from one to eight such devices |
-//! | `processor`, `latency` | what a mirrored write costs, beside raw ones |
-//! | `starts` | how soon a volume is open again, after a stop and a kill, and what memory it takes |
-//! | `returns` | how fast a replica catches up |
+//! | `overhead` | engine overhead relative to raw I/O, on memory or on `--device` |
+//! | `writes` | mirrored writes to saturated devices, relative to fio |
+//! | `paced` | the same on emulated devices with a constant service time |
+//! | `reads` | verified reads from one to eight saturated devices |
+//! | `cpu`, `latency` | cost of a mirrored write, relative to raw writes |
+//! | `startup` | time and memory to reopen a volume after a clean stop or a crash |
+//! | `resync` | resync throughput |
 //!
-//! `engine [PART]… [--rounds N] [--seconds N] [--cap IOS_PER_S] [--mib-per-s N] [--extents N]`, and for `alone`, which
-//! runs if no part is named, `[--device PATH]… [--depth N] [--lanes N] [--span MIB] [--count N] [--only 1..4]`. A
-//! device is formatted whatever it carries. With `--count` each point ends after so many operations instead, for
+//! Usage: `engine [BENCHMARK]… [--rounds N] [--seconds N] [--cap IOPS] [--mib-per-s N] [--extents N]`.
+//!
+//! The default, `overhead`, also takes `[--device PATH]… [--depth N] [--lanes N] [--span MIB] [--count N] [--only
+//! 1..4]`. Devices are overwritten without confirmation. `--count` runs a fixed number of operations, for
 //! `ops/scripts/bench instructions`.
 
-mod alone;
 mod costs;
 mod fio;
+mod fixture;
 mod load;
 mod membership;
+mod overhead;
 mod reads;
-mod returns;
-mod rig;
-mod slow;
-mod starts;
+mod resync;
+mod slow_disk;
+mod startup;
 mod writes;
 
 use std::path::PathBuf;
@@ -34,39 +35,39 @@ use std::time::Duration;
 
 use ashlar_reactor::{BufferCounts, Cores, CoresConfig, Error};
 
-const PARTS: [&str; 8] = ["alone", "writes", "even", "reads", "processor", "latency", "starts", "returns"];
+const BENCHMARKS: [&str; 8] = ["overhead", "writes", "paced", "reads", "cpu", "latency", "startup", "resync"];
 
-/// What to run.
+/// Command-line options.
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
-    parts: Vec<String>,
-    /// Times that each point is measured.
+    benchmarks: Vec<String>,
+    /// Measurements per data point.
     rounds: usize,
-    /// Time of a point.
+    /// Duration of each measurement.
     seconds: u64,
-    /// I/Os per second of a capped device.
+    /// IOPS limit of a throttled device.
     cap: u64,
-    /// The same in MiB, where large I/Os count.
+    /// Bandwidth limit of a throttled device, for benchmarks with large I/Os.
     mib_per_s: u64,
-    /// Extents of a large device.
+    /// `startup` only: device size in extents.
     extents: u64,
-    /// Of `alone`: the devices; memory for those that are missing.
+    /// `overhead` only: device paths. Memory is used if fewer than two are given.
     devices: Vec<PathBuf>,
-    /// Of `alone`: requests in flight.
+    /// `overhead` only: queue depth.
     depth: usize,
-    /// Of `alone`: lanes of each device.
+    /// `overhead` only: lanes per device.
     lanes: u32,
-    /// Of `alone`: MiB of the volume that are used.
+    /// `overhead` only: working set in MiB.
     span: u64,
-    /// Of `alone`: end after so many operations instead of a time.
+    /// `overhead` only: stop after this many operations instead of after a fixed time.
     count: Option<u64>,
-    /// Of `alone`: only this work.
+    /// `overhead` only: index of the single workload to run.
     only: Option<usize>,
 }
 
 fn settings() -> Result<Settings, String> {
     let mut settings = Settings {
-        parts: Vec::new(),
+        benchmarks: Vec::new(),
         rounds: 3,
         seconds: 3,
         cap: 8000,
@@ -86,8 +87,8 @@ fn settings() -> Result<Settings, String> {
             parsed.ok_or_else(|| format!("{argument} takes a number above 0"))
         };
         match argument.as_str() {
-            part if PARTS.contains(&part) || starts::STAGES.contains(&part) => {
-                settings.parts.push(part.to_owned())
+            benchmark if BENCHMARKS.contains(&benchmark) || startup::STAGES.contains(&benchmark) => {
+                settings.benchmarks.push(benchmark.to_owned())
             }
             "--rounds" => settings.rounds = number()? as usize,
             "--seconds" => settings.seconds = number()?,
@@ -102,16 +103,20 @@ fn settings() -> Result<Settings, String> {
             "--device" => settings.devices.push(rest.next().ok_or("--device takes a path")?.into()),
             // Cargo passes this to every bench.
             "--bench" => {}
-            other => return Err(format!("{other}? See the first lines of tests/benches/engine/main.rs")),
+            other => {
+                return Err(format!(
+                    "unknown argument {other}; see the usage in tests/benches/engine/main.rs"
+                ));
+            }
         }
     }
-    if settings.parts.is_empty() {
-        settings.parts.push(PARTS[0].to_owned());
+    if settings.benchmarks.is_empty() {
+        settings.benchmarks.push(BENCHMARKS[0].to_owned());
     }
     Ok(settings)
 }
 
-/// Runs it on a data core. What it leaves behind ends as if the process had been killed.
+/// Runs `function` on a data core. Remaining tasks are dropped as if the process had been killed.
 pub(crate) fn on_core<T, F, Fut>(function: F) -> Result<T, String>
 where
     T: Send + 'static,
@@ -123,35 +128,37 @@ where
         buffers: BufferCounts { blocks: 16384, capsules: 64, slices: 256 },
         spin: Duration::from_micros(50),
     };
-    let (answer, answered) = mpsc::channel();
-    let ended = Cores::run_here(&config, Duration::ZERO, || async move {
-        // Somebody waits for it below.
-        let _ = answer.send(function().await);
+    let (sender, receiver) = mpsc::channel();
+    let outcome = Cores::run_here(&config, Duration::ZERO, || async move {
+        // The receiver outlives the core, so this cannot fail.
+        let _ = sender.send(function().await);
     });
-    match ended {
-        Ok(()) | Err(Error::Leaked { .. }) => answered.recv().map_err(|_| "the core gave no answer")?,
+    match outcome {
+        Ok(()) | Err(Error::Leaked { .. }) => {
+            receiver.recv().map_err(|_| "the core exited without a result")?
+        }
         Err(error) => Err(format!("run a core: {error}")),
     }
 }
 
 fn run() -> Result<(), String> {
     let settings = settings()?;
-    for part in settings.parts.clone() {
+    for benchmark in settings.benchmarks.clone() {
         let settings = settings.clone();
-        if let Some(stage) = starts::STAGES.iter().position(|stage| *stage == part) {
-            on_core(move || starts::stage(settings, stage))?;
+        if let Some(stage) = startup::STAGES.iter().position(|stage| *stage == benchmark) {
+            on_core(move || startup::stage(settings, stage))?;
             continue;
         }
-        println!("## {part}: medians of {} rounds of {} s\n", settings.rounds, settings.seconds);
-        match part.as_str() {
-            "writes" => on_core(|| writes::capped(settings))?,
-            "even" => on_core(|| writes::even(settings))?,
+        println!("## {benchmark}: medians of {} rounds of {} s\n", settings.rounds, settings.seconds);
+        match benchmark.as_str() {
+            "writes" => on_core(|| writes::throttled(settings))?,
+            "paced" => on_core(|| writes::paced(settings))?,
             "reads" => on_core(|| reads::run(settings))?,
-            "processor" => on_core(|| costs::processor(settings))?,
+            "cpu" => on_core(|| costs::cpu(settings))?,
             "latency" => on_core(|| costs::latency(settings))?,
-            "starts" => starts::run(&settings)?,
-            "returns" => on_core(|| returns::run(settings))?,
-            _ => on_core(|| alone::run(settings))?,
+            "startup" => startup::run(&settings)?,
+            "resync" => on_core(|| resync::run(settings))?,
+            _ => on_core(|| overhead::run(settings))?,
         }
     }
     Ok(())

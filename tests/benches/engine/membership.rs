@@ -1,18 +1,18 @@
-//! Who is in sync: whatever is asked for, at once.
+//! A fake membership service for the engine benchmarks.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use ashlar_replication::{Fault, InSyncSet, Membership, MembershipEpoch, MembershipError, ReplicaId};
+use ashlar_replication::{InSyncSet, Membership, MembershipEpoch, MembershipError, RemovalReason, ReplicaId};
 use ashlar_store::SegmentId;
 
-/// See the module.
+/// Accepts every in-sync set change immediately.
 #[derive(Default)]
-pub(crate) struct Agreeing(RefCell<BTreeMap<SegmentId, InSyncSet>>);
+pub(crate) struct FakeMembership(RefCell<BTreeMap<SegmentId, InSyncSet>>);
 
-impl Agreeing {
-    /// A segment begins with these.
-    pub(crate) fn begin(&self, segment: SegmentId, members: &[ReplicaId]) -> InSyncSet {
+impl FakeMembership {
+    /// Registers a segment with its initial in-sync set.
+    pub(crate) fn register(&self, segment: SegmentId, members: &[ReplicaId]) -> InSyncSet {
         let set = InSyncSet { epoch: MembershipEpoch(1), members: members.to_vec() };
         self.0.borrow_mut().insert(segment, set.clone());
         set
@@ -25,20 +25,20 @@ impl Agreeing {
     ) -> Result<InSyncSet, MembershipError> {
         let mut sets = self.0.borrow_mut();
         let set = sets.get_mut(&segment);
-        let set = set.ok_or_else(|| MembershipError::Unavailable("nobody knows the segment".to_owned()))?;
+        let set = set.ok_or_else(|| MembershipError::Unavailable("unknown segment".to_owned()))?;
         change(&mut set.members);
         set.epoch.0 += 1;
         Ok(set.clone())
     }
 }
 
-impl Membership for Agreeing {
+impl Membership for FakeMembership {
     async fn remove(
         &self,
         segment: SegmentId,
         _: MembershipEpoch,
         replica: ReplicaId,
-        _: &Fault,
+        _: &RemovalReason,
     ) -> Result<InSyncSet, MembershipError> {
         self.change(segment, |members| members.retain(|member| *member != replica))
     }

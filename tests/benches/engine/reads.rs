@@ -1,44 +1,44 @@
-//! Verified reads of volumes on more and more devices that are busy, beside fio on one of them.
+//! Scaling of verified reads with the number of saturated devices, relative to fio on one device.
 
 use std::rc::Rc;
 
 use ashlar_store::lane::LaneConfig;
-use ashlar_tests::loop_device::Cap;
+use ashlar_tests::loop_device::RateLimit;
 
 use crate::Settings;
 use crate::fio::{self, Job};
+use crate::fixture::{self, Fixture, FixtureConfig, Span, Workload};
 use crate::load::{self, Until, median};
-use crate::rig::{self, Rig, Shape, Span, Work};
 
-/// Devices, and whether checksums stay in memory.
+/// Device count, and whether checksum pages fit in the cache.
 const POINTS: [(usize, bool); 5] = [(1, true), (2, true), (4, true), (8, true), (2, false)];
 
-/// Measures and prints.
+/// Runs the benchmark and prints its table.
 pub(crate) async fn run(settings: Settings) -> Result<(), String> {
-    // One core is to be enough for eight devices.
+    // Halve the limit so that one core can saturate eight devices.
     let cap = settings.cap / 2;
     println!("Random 4 KiB reads, depth 128 per device, each capped to {cap} I/Os per second:\n");
     println!("| devices | replicas | checksums | fio, one device | verified reads | times one device |");
     println!("|---|---|---|---|---|---|");
     for (count, cached) in POINTS {
-        let devices = rig::loops(count, 8192)?;
-        let held = devices.iter().map(|device| rig::file(device.path())).collect::<Result<_, _>>()?;
-        let mut shape = Shape::mirror(held, 4, 0);
+        let devices = fixture::loop_devices(count, 8192)?;
+        let disks = devices.iter().map(|device| fixture::file(device.path())).collect::<Result<_, _>>()?;
+        let mut shape = FixtureConfig::mirror(disks, 4, 0);
         shape.replicas = count.min(2);
-        // Some blocks of each of many extents: without a cache nearly every read needs its page.
+        // Touch a few blocks in many extents, so that nearly every uncached read must load a checksum page.
         shape.span = Span { blocks: 16384, stride: 64 };
         if !cached {
             shape.config = LaneConfig { cache_pages: 4, ..LaneConfig::default() };
         }
-        let rig: Rc<Rig> = Rc::new(Rig::open(&shape, 1).await?);
-        rig.fill().await?;
-        let caps = rig::capped(&devices, Cap::Ios(cap))?;
+        let fixture: Rc<Fixture> = Rc::new(Fixture::open(&shape, 1).await?);
+        fixture.fill().await?;
+        let throttle = fixture::throttled(&devices, RateLimit::Iops(cap))?;
         let mut points = Vec::new();
         for _ in 0..settings.rounds {
             let job = Job { rw: "randread", kib: 4, queues: 1, depth: 128, seconds: settings.seconds };
             let fio = fio::run(&devices[..1], job).await?;
             let until = Until::Seconds(settings.seconds);
-            points.push((fio, load::run(&rig, Work::VerifiedReads, count * 128, until).await?));
+            points.push((fio, load::run(&fixture, Workload::VerifiedReads, count * 128, until).await?));
         }
         println!(
             "| {count} | {} | {} | {:.0} | {:.0} | {:.2} |",
@@ -48,8 +48,8 @@ pub(crate) async fn run(settings: Settings) -> Result<(), String> {
             median(&points, |(_, point)| point.iops()),
             median(&points, |(fio, point)| point.iops() / fio.iops),
         );
-        drop(caps);
-        rig.close().await?;
+        drop(throttle);
+        fixture.close().await?;
     }
     println!();
     Ok(())

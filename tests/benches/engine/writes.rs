@@ -1,30 +1,30 @@
-//! Mirrored writes to devices that are busy, beside raw ones.
+//! Mirrored write throughput on saturated devices, relative to raw writes.
 
 use std::rc::Rc;
 
-use ashlar_tests::loop_device::Cap;
+use ashlar_tests::loop_device::RateLimit;
 
 use crate::Settings;
 use crate::fio::{self, Job};
+use crate::fixture::{self, Fixture, FixtureConfig, Workload};
 use crate::load::{self, Point, Until, median};
-use crate::rig::{self, Rig, Shape, Work};
-use crate::slow::{AT_ONCE, LATENCY, SlowWorld};
+use crate::slow_disk::{LATENCY, PARALLELISM, SlowWorld};
 
-/// Lanes of each device that are tried.
+/// Lane counts per device to compare.
 const LANES: [u32; 3] = [2, 4, 16];
-/// What is used of the volume.
+/// Working set size.
 const MIB: u64 = 64;
-/// Writes of a queue.
+/// Depth of each queue.
 const DEPTH: usize = 128;
 
-fn head() {
+fn print_header() {
     println!(
         "| lanes per device | in flight | raw | mirrored | ratio | journal per write | tables and pages |"
     );
     println!("|---|---|---|---|---|---|---|");
 }
 
-/// Raw writes per second, and mirrored ones.
+/// Prints one row from pairs of raw IOPS and mirrored measurements.
 fn row(lanes: u32, queues: usize, points: &[(f64, Point)]) {
     println!(
         "| {lanes} | {queues} × {DEPTH} | {:.0} | {:.0} | {:.3} | {:.4} | {:.4} |",
@@ -36,55 +36,57 @@ fn row(lanes: u32, queues: usize, points: &[(f64, Point)]) {
     );
 }
 
-/// On capped loop devices, beside fio on the slower of them.
-pub(crate) async fn capped(settings: Settings) -> Result<(), String> {
+/// Measures throttled loop devices against fio on the slower device.
+pub(crate) async fn throttled(settings: Settings) -> Result<(), String> {
     println!(
         "Random 4 KiB writes, two loop devices capped to {} I/Os per second, raw by fio:\n",
         settings.cap
     );
-    head();
+    print_header();
     for lanes in LANES {
-        let devices = rig::loops(2, 2048)?;
-        let held = devices.iter().map(|device| rig::file(device.path())).collect::<Result<_, _>>()?;
-        let rig: Rc<Rig> = Rc::new(Rig::open(&Shape::mirror(held, lanes, MIB), 1).await?);
-        rig.fill().await?;
-        let caps = rig::capped(&devices, Cap::Ios(settings.cap))?;
+        let devices = fixture::loop_devices(2, 2048)?;
+        let disks = devices.iter().map(|device| fixture::file(device.path())).collect::<Result<_, _>>()?;
+        let fixture: Rc<Fixture> =
+            Rc::new(Fixture::open(&FixtureConfig::mirror(disks, lanes, MIB), 1).await?);
+        fixture.fill().await?;
+        let throttle = fixture::throttled(&devices, RateLimit::Iops(settings.cap))?;
         for queues in [1, 32] {
             let mut points = Vec::new();
-            // Thousands of writes in flight take a while to begin and to end.
+            // Run longer to amortize the ramp-up and drain of thousands of in-flight writes.
             let seconds = if queues == 1 { settings.seconds } else { settings.seconds * 4 };
             for _ in 0..settings.rounds {
                 let job = Job { rw: "randwrite", kib: 4, queues, depth: DEPTH, seconds };
                 let raw = fio::run(&devices, job).await?.iops;
                 let until = Until::Seconds(seconds);
-                points.push((raw, load::run(&rig, Work::MirroredWrites, queues * DEPTH, until).await?));
+                points
+                    .push((raw, load::run(&fixture, Workload::MirroredWrites, queues * DEPTH, until).await?));
             }
             row(lanes, queues, &points);
         }
-        drop(caps);
-        rig.close().await?;
+        drop(throttle);
+        fixture.close().await?;
     }
     println!();
     Ok(())
 }
 
-/// On devices that serve one I/O after the other at an even pace, which capped loop devices do not.
-pub(crate) async fn even(settings: Settings) -> Result<(), String> {
-    let pace = LATENCY.as_micros() as usize / AT_ONCE;
-    println!("Random 4 KiB writes, two devices in memory that end an I/O every {pace} µs:\n");
-    head();
+/// Measures devices with a constant service time. Throttled loop devices complete I/O in bursts instead.
+pub(crate) async fn paced(settings: Settings) -> Result<(), String> {
+    let pace = LATENCY.as_micros() as usize / PARALLELISM;
+    println!("Random 4 KiB writes, two memory devices that complete an I/O every {pace} µs:\n");
+    print_header();
     for lanes in LANES {
-        let shape = Shape::mirror(vec![rig::memory(4), rig::memory(4)], lanes, MIB);
-        let rig = Rc::new(Rig::<SlowWorld>::open(&shape, 1).await?);
-        rig.fill().await?;
+        let shape = FixtureConfig::mirror(vec![fixture::memory(4), fixture::memory(4)], lanes, MIB);
+        let fixture = Rc::new(Fixture::<SlowWorld>::open(&shape, 1).await?);
+        fixture.fill().await?;
         let mut points = Vec::new();
         for _ in 0..settings.rounds {
             let until = Until::Seconds(settings.seconds);
-            let raw = load::run(&rig, Work::RawWrites, DEPTH, until).await?.iops();
-            points.push((raw, load::run(&rig, Work::MirroredWrites, DEPTH, until).await?));
+            let raw = load::run(&fixture, Workload::RawWrites, DEPTH, until).await?.iops();
+            points.push((raw, load::run(&fixture, Workload::MirroredWrites, DEPTH, until).await?));
         }
         row(lanes, 1, &points);
-        rig.close().await?;
+        fixture.close().await?;
     }
     println!();
     Ok(())

@@ -1,4 +1,4 @@
-//! The daemon under measurement, and what its data core did meanwhile.
+//! Starts the daemon under test and reads its data core's counters.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,12 +10,12 @@ use ashlar_tests::{built, metrics};
 
 use crate::Settings;
 use crate::error::{BenchError, io};
-use crate::load::{self, words};
+use crate::load::{self, split_args};
 
-/// Name of the one subsystem.
+/// NQN of the benchmark subsystem.
 pub(crate) const SUBSYSTEM: &str = "nqn.2026-01.io.ashlar:bench";
 
-/// NQN of the one volume.
+/// NQN of the benchmark volume.
 pub(crate) const VOLUME: &str = "nqn.2026-01.io.ashlar:volume:bench";
 
 /// A daemon with one data core.
@@ -26,92 +26,96 @@ pub(crate) struct Daemon {
     ashlar: PathBuf,
 }
 
-/// Counters of the data core at one moment.
+/// A sample of the data core's counters.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CoreTime {
-    /// Seconds in which it worked: neither asleep nor looking for work.
+    /// Busy time in seconds, excluding sleeping and polling.
     pub(crate) busy_s: f64,
-    /// System calls into the ring.
+    /// Number of io_uring system calls.
     pub(crate) system_calls: f64,
 }
 
 /// A load that keeps connections open until it is dropped.
-pub(crate) struct Held(Child);
+pub(crate) struct IdleHost(Child);
 
-impl Drop for Held {
+impl Drop for IdleHost {
     fn drop(&mut self) {
-        // It may have ended by itself; either way it must be waited for.
+        // The process may already have exited, but must still be reaped.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
 impl Daemon {
-    /// Starts one that serves `namespaces`: lines of TOML, one `[[subsystem.namespace]]` each.
+    /// Starts a daemon that exports `namespaces`, given as `[[subsystem.namespace]]` TOML tables.
     pub(crate) fn start(settings: &Settings, namespaces: &str) -> Result<Self, BenchError> {
         let subsystem = format!("[[subsystem]]\nnqn = \"{SUBSYSTEM}\"\nallow_any_host = true\n{namespaces}");
         Self::start_serving(settings, &subsystem)
     }
 
-    /// Starts one that serves a volume: lines of TOML for pools, devices and the volume itself.
+    /// Starts a daemon that exports a volume, given as TOML tables for pools, devices and the volume.
     pub(crate) fn start_with_volume(settings: &Settings, volume: &str) -> Result<Self, BenchError> {
         Self::start_serving(settings, volume)
     }
 
-    fn start_serving(settings: &Settings, what: &str) -> Result<Self, BenchError> {
+    fn start_serving(settings: &Settings, exports: &str) -> Result<Self, BenchError> {
         let ports = free_ports(2).map_err(io("looking for free ports"))?;
         let (address, metrics) = (ports[0], ports[1]);
-        let node = Node::start(&[address, metrics], |folder| {
+        let node = Node::start(&[address, metrics], |directory| {
             format!(
                 "[cores]\ncpus = [{}]\n[log]\nlevel = \"warn\"\n[metrics]\nlisten = \"{metrics}\"\n\
-                 [[portal]]\nlisten = \"{address}\"\n[state]\ndirectory = \"{}\"\n{what}",
+                 [[portal]]\nlisten = \"{address}\"\n[state]\ndirectory = \"{}\"\n{exports}",
                 settings.target_cpu,
-                folder.display()
+                directory.display()
             )
         })?;
-        Ok(Self { node, address, metrics, ashlar: built::program("ashlar")? })
+        Ok(Self { node, address, metrics, ashlar: built::binary("ashlar")? })
     }
 
-    /// CPU time that it has taken, in seconds.
+    /// Returns the daemon's CPU time in seconds.
     pub(crate) fn cpu_seconds(&self) -> Result<f64, BenchError> {
         Ok(self.node.cpu_seconds()?)
     }
 
-    /// Loads it with `ashlar perf`.
+    /// Runs `ashlar perf` against the benchmark subsystem.
     pub(crate) fn perf(&self, settings: &Settings, arguments: &str) -> Result<serde_json::Value, BenchError> {
         self.perf_on(SUBSYSTEM, settings, &format!("--time {}s {arguments}", settings.seconds))
     }
 
-    /// The same on a subsystem of one's choice, for the time that `arguments` say.
+    /// Runs `ashlar perf` against `subsystem`. `arguments` must set the duration.
     pub(crate) fn perf_on(
         &self,
         subsystem: &str,
         settings: &Settings,
         arguments: &str,
     ) -> Result<serde_json::Value, BenchError> {
-        let mut all = words("perf -o json --warmup 500ms");
-        all.extend(words(&format!(
+        let mut all = split_args("perf -o json --warmup 500ms");
+        all.extend(split_args(&format!(
             "--address {} --subsystem {subsystem} --cpus {}",
             self.address, settings.load_cpu
         )));
-        all.extend(words(arguments));
+        all.extend(split_args(arguments));
         load::json("ashlar perf", &self.ashlar, &all)
     }
 
     /// Starts a load that only keeps `queues` I/O queues connected, one read per second over all of them.
-    pub(crate) fn hold_connections(&self, settings: &Settings, queues: usize) -> Result<Held, BenchError> {
+    pub(crate) fn hold_connections(
+        &self,
+        settings: &Settings,
+        queues: usize,
+    ) -> Result<IdleHost, BenchError> {
         let arguments = format!(
             "perf --address {} --subsystem {SUBSYSTEM} --nsid 1 --rw read --depth 1 --rate 1 --time 300s \
              --queues {queues} --cpus {}",
             self.address, settings.load_cpu
         );
         let child = Command::new(&self.ashlar)
-            .args(words(&arguments))
+            .args(split_args(&arguments))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .spawn()
             .map_err(io("starting ashlar perf"))?;
-        Ok(Held(child))
+        Ok(IdleHost(child))
     }
 
     /// Reads the core's counters from the metrics.
@@ -122,9 +126,9 @@ impl Daemon {
         })
     }
 
-    /// A metric, summed over all series whose labels contain `label`.
+    /// Returns the sum of a metric over all series whose labels contain `label`.
     pub(crate) fn metric(&self, name: &str, label: &str) -> Result<f64, BenchError> {
-        let text = metrics::page(self.metrics).map_err(io("reading the daemon's metrics"))?;
+        let text = metrics::scrape(self.metrics).map_err(io("reading the daemon's metrics"))?;
         let values: Vec<f64> = text
             .lines()
             .filter(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' '])))
@@ -132,7 +136,7 @@ impl Daemon {
             .filter_map(|line| line.rsplit(' ').next()?.parse().ok())
             .collect();
         if values.is_empty() {
-            return Err(BenchError::Output { program: "ashlard's /metrics", what: name.to_owned() });
+            return Err(BenchError::Output { program: "ashlard's /metrics", expected: name.to_owned() });
         }
         Ok(values.iter().sum())
     }

@@ -1,11 +1,11 @@
-//! What can go wrong while measuring.
+//! Benchmark errors.
 
 use std::io;
 
 use ashlar_tests::built::BuildError;
 use ashlar_tests::node::NodeError;
 
-/// Why nothing could be measured.
+/// The reason a benchmark could not run.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BenchError {
     /// The command line was wrong.
@@ -17,34 +17,34 @@ pub(crate) enum BenchError {
     /// The daemon did not start or stop.
     #[error(transparent)]
     Node(#[from] NodeError),
-    /// A program or file could not be reached.
-    #[error("{doing}: {source}")]
+    /// A file or process operation failed.
+    #[error("{context}: {source}")]
     Io {
-        /// What was being done.
-        doing: &'static str,
-        /// Why it failed.
+        /// The operation that failed.
+        context: &'static str,
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
     /// A program failed.
-    #[error("{program} failed: {said}")]
+    #[error("{program} failed: {stderr}")]
     Failed {
-        /// Which.
+        /// The program's name.
         program: &'static str,
-        /// What it said.
-        said: String,
+        /// The program's error output.
+        stderr: String,
     },
     /// A program's output was not as expected.
-    #[error("{program} printed no {what}")]
+    #[error("{program} printed no {expected}")]
     Output {
-        /// Which.
+        /// The program's name.
         program: &'static str,
-        /// What was looked for.
-        what: String,
+        /// The missing value.
+        expected: String,
     },
 }
 
-/// Names what was being done when an I/O error came.
-pub(crate) fn io(doing: &'static str) -> impl FnOnce(io::Error) -> BenchError {
-    move |source| BenchError::Io { doing, source }
+/// Returns a function that adds context to an I/O error.
+pub(crate) fn io(context: &'static str) -> impl FnOnce(io::Error) -> BenchError {
+    move |source| BenchError::Io { context, source }
 }

@@ -1,4 +1,4 @@
-//! One busy queue must not starve the others: six readers of depth 4 beside one of depth 1023.
+//! Fairness between queues: six readers at depth 4 compete with one at depth 1023.
 
 use crate::Settings;
 use crate::daemon::{Daemon, SUBSYSTEM, VOLUME};
@@ -12,7 +12,7 @@ const NAMESPACES: &str =
 /// Measures and prints how evenly the readers are served.
 pub(crate) fn run(settings: &Settings) -> Result<(), BenchError> {
     println!("Six readers of depth 4 beside one of depth 1023 (4 KiB, one target core):\n");
-    println!("| of | slowest / fastest reader | mean reader | the deep queue |");
+    println!("| backend | slowest / fastest reader | mean reader | deep queue |");
     println!("|---|---|---|---|");
     let null = Daemon::start(settings, NAMESPACES)?;
     row(settings, "the null backend", &null, SUBSYSTEM)?;

@@ -1,4 +1,4 @@
-//! Running programs and reading the figures that they print.
+//! Runs load generators and parses their results.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::error::{BenchError, io};
 
-/// Runs a program to its end and parses what it prints as JSON.
+/// Runs a program and parses its stdout as JSON.
 pub(crate) fn json(program: &'static str, path: &Path, arguments: &[String]) -> Result<Value, BenchError> {
     let output = Command::new(path)
         .args(arguments)
@@ -15,33 +15,33 @@ pub(crate) fn json(program: &'static str, path: &Path, arguments: &[String]) -> 
         .output()
         .map_err(io("running a load generator"))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(BenchError::Failed { program, said });
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(BenchError::Failed { program, stderr });
     }
     serde_json::from_slice(&output.stdout)
-        .map_err(|error| BenchError::Output { program, what: format!("JSON ({error})") })
+        .map_err(|error| BenchError::Output { program, expected: format!("JSON ({error})") })
 }
 
-/// A number somewhere in a document.
+/// Returns the number at a JSON pointer.
 pub(crate) fn number(program: &'static str, document: &Value, pointer: &str) -> Result<f64, BenchError> {
     document
         .pointer(pointer)
         .and_then(Value::as_f64)
-        .ok_or_else(|| BenchError::Output { program, what: pointer.to_owned() })
+        .ok_or_else(|| BenchError::Output { program, expected: pointer.to_owned() })
 }
 
-/// Arguments from literals and values.
-pub(crate) fn words(text: &str) -> Vec<String> {
+/// Splits a command line on whitespace.
+pub(crate) fn split_args(text: &str) -> Vec<String> {
     text.split_whitespace().map(str::to_owned).collect()
 }
 
-/// The value in the middle; of an even number of values the lower one of the two.
+/// Returns the lower median.
 pub(crate) fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len().saturating_sub(1) / 2).copied().unwrap_or(f64::NAN)
 }
 
-/// Thousands with one digit, like `812.4k`.
+/// Formats a value in thousands, such as `812.4k`.
 pub(crate) fn thousands(value: f64) -> String {
     format!("{:.1}k", value / 1000.0)
 }

@@ -1,8 +1,9 @@
-//! The speed of the whole product, measured as its users meet it: `ashlard` on one core, `ashlar perf` on another,
-//! NVMe/TCP over the loopback. Prints the tables of `docs/performance.md`.
+//! End-to-end benchmarks: `ashlard` on one core and `ashlar perf` on another, over loopback NVMe/TCP. Prints tables for
+//! `docs/performance.md`.
 //!
-//! Runs are interleaved (A B C A B C …), so that a machine that changes its mind hits all of them; figures are
-//! medians. `product [table|fairness|idle|raw|ceiling|mirror]… [--rounds N] [--seconds N]` picks and bounds.
+//! Runs are interleaved (A B C A B C …) so that drift in machine speed affects all points equally. Results are medians.
+//!
+//! Usage: `product [table|fairness|idle|raw|ceiling|mirror]… [--rounds N] [--seconds N]`.
 
 mod ceiling;
 mod daemon;
@@ -19,24 +20,24 @@ use std::process::ExitCode;
 
 use error::BenchError;
 
-/// What to run and for how long.
+/// Command-line options.
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
-    /// Times that each point is measured.
+    /// Measurements per data point.
     pub(crate) rounds: usize,
-    /// Seconds of each.
+    /// Duration of each measurement.
     pub(crate) seconds: u64,
     /// CPU of the daemon's data core.
     pub(crate) target_cpu: usize,
-    /// CPU of the load.
+    /// CPU of the load generator.
     pub(crate) load_cpu: usize,
 }
 
-const PARTS: [&str; 6] = ["ceiling", "table", "fairness", "idle", "raw", "mirror"];
+const BENCHMARKS: [&str; 6] = ["ceiling", "table", "fairness", "idle", "raw", "mirror"];
 
 fn settings(arguments: &[String]) -> Result<(Settings, Vec<&str>), BenchError> {
     let mut settings = Settings { rounds: 3, seconds: 3, target_cpu: 0, load_cpu: 1 };
-    let mut parts = Vec::new();
+    let mut benchmarks = Vec::new();
     let mut rest = arguments.iter().map(String::as_str);
     while let Some(argument) = rest.next() {
         let mut number = || {
@@ -50,27 +51,30 @@ fn settings(arguments: &[String]) -> Result<(Settings, Vec<&str>), BenchError> {
             "--seconds" => settings.seconds = number()?,
             // Cargo passes this to every bench.
             "--bench" => {}
-            part if PARTS.contains(&part) => parts.push(part),
+            benchmark if BENCHMARKS.contains(&benchmark) => benchmarks.push(benchmark),
             other => {
-                return Err(BenchError::Usage(format!("{other}? It can be one of {}", PARTS.join(", "))));
+                return Err(BenchError::Usage(format!(
+                    "unknown benchmark {other}; expected one of {}",
+                    BENCHMARKS.join(", ")
+                )));
             }
         }
     }
-    if parts.is_empty() {
-        parts = PARTS.to_vec();
+    if benchmarks.is_empty() {
+        benchmarks = BENCHMARKS.to_vec();
     }
-    Ok((settings, parts))
+    Ok((settings, benchmarks))
 }
 
 fn run() -> Result<(), BenchError> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let (settings, parts) = settings(&arguments)?;
+    let (settings, benchmarks) = settings(&arguments)?;
     println!(
         "{} rounds of {} s per point, interleaved; medians. Target on CPU {}, load on CPU {}.\n",
         settings.rounds, settings.seconds, settings.target_cpu, settings.load_cpu
     );
-    for part in parts {
-        match part {
+    for benchmark in benchmarks {
+        match benchmark {
             "ceiling" => ceiling::run(&settings)?,
             "table" => table::run(&settings)?,
             "fairness" => fairness::run(&settings)?,

@@ -1,5 +1,4 @@
-//! A mirror of two memory devices, checksums and journal included, through NVMe/TCP: next to the `null` backend in the
-//! same run, and to SPDK's raid1 of two memory devices (see `reference`).
+//! A volume mirrored on two memory devices, with checksums and journal, compared with SPDK's raid1 (see `reference`).
 
 use crate::Settings;
 use crate::daemon::{Daemon, VOLUME};
@@ -14,16 +13,16 @@ const VOLUME_LINES: &str = "[[pool]]\nname = \"a\"\n[[pool]]\nname = \"b\"\n\
 const SPDK_RAID1: [(&str, u32, f64); 4] =
     [("read", 32, 459_000.0), ("read", 128, 525_000.0), ("write", 32, 235_000.0), ("write", 128, 282_000.0)];
 
-/// Serves the mirror.
+/// Starts a daemon with a prefilled mirrored volume.
 pub(crate) fn start(settings: &Settings) -> Result<Daemon, BenchError> {
     let daemon = Daemon::start_with_volume(settings, VOLUME_LINES)?;
-    // Every block once, in order, so that reads find data.
+    // Prefill the volume so that reads hit allocated blocks.
     let fill = "--nsid 1 --rw write --pattern sequential --size 128k --depth 8 --time 20s";
     daemon.perf_on(VOLUME, settings, fill)?;
     Ok(daemon)
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints its table.
 pub(crate) fn run(settings: &Settings) -> Result<(), BenchError> {
     let daemon = start(settings)?;
     println!(

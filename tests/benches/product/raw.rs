@@ -1,4 +1,4 @@
-//! The raw backend next to fio on the same device: a loop device over memory, 4 KiB, random.
+//! Compares the raw backend with fio: random 4 KiB I/O on the same memory-backed loop device.
 
 use std::path::Path;
 
@@ -7,13 +7,13 @@ use ashlar_tests::loop_device::LoopDevice;
 use crate::Settings;
 use crate::daemon::Daemon;
 use crate::error::{BenchError, io};
-use crate::load::{self, median, number, thousands, words};
+use crate::load::{self, median, number, split_args, thousands};
 
 /// Size of the device.
 const MIB: u64 = 1 << 10;
 
 fn fio(settings: &Settings, device: &Path, rw: &str, depth: u32) -> Result<f64, BenchError> {
-    let arguments = words(&format!(
+    let arguments = split_args(&format!(
         "--name=raw --filename={} --direct=1 --ioengine=io_uring --bs=4k --rw={rw} --iodepth={depth} --time_based \
          --runtime={} --ramp_time=1 --cpus_allowed={} --output-format=json",
         device.display(),
@@ -25,7 +25,7 @@ fn fio(settings: &Settings, device: &Path, rw: &str, depth: u32) -> Result<f64, 
     number("fio", &report, &format!("/jobs/0/{side}/iops"))
 }
 
-/// Measures and prints fio beside the target.
+/// Runs the benchmark and prints its table.
 pub(crate) fn run(settings: &Settings) -> Result<(), BenchError> {
     let device = LoopDevice::filled(MIB).map_err(io("setting a loop device up"))?;
     println!(
@@ -33,30 +33,30 @@ pub(crate) fn run(settings: &Settings) -> Result<(), BenchError> {
     );
     println!("| load | depth | fio | raw backend | ratio | target core busy |");
     println!("|---|---|---|---|---|---|");
-    for (rw, ours) in [("randread", "read"), ("randwrite", "write")] {
+    for (rw, direction) in [("randread", "read"), ("randwrite", "write")] {
         for depth in [1, 32, 128] {
-            let (mut theirs, mut mine, mut busy) = (Vec::new(), Vec::new(), Vec::new());
+            let (mut fio_iops, mut ashlar_iops, mut busy) = (Vec::new(), Vec::new(), Vec::new());
             for _ in 0..settings.rounds {
-                theirs.push(fio(settings, device.path(), rw, depth)?);
+                fio_iops.push(fio(settings, device.path(), rw, depth)?);
                 let namespace = format!(
                     "[[subsystem.namespace]]\nnsid = 1\nbackend = {{ kind = \"raw\", path = \"{}\" }}\n",
                     device.path().display()
                 );
                 let daemon = Daemon::start(settings, &namespace)?;
                 let before = daemon.core_time()?;
-                let load = format!("--nsid 1 --rw {ours} --depth {depth} --sq-flow-control off");
+                let load = format!("--nsid 1 --rw {direction} --depth {depth} --sq-flow-control off");
                 let report = daemon.perf(settings, &load)?;
                 let get = |pointer: &str| number("ashlar perf", &report, pointer);
-                mine.push(get("/total/all/iops")?);
+                ashlar_iops.push(get("/total/all/iops")?);
                 let time = get("/seconds")? + get("/warmup_seconds")?;
                 busy.push((daemon.core_time()?.busy_s - before.busy_s) / time);
             }
-            let (theirs, mine) = (median(theirs), median(mine));
+            let (fio_iops, ashlar_iops) = (median(fio_iops), median(ashlar_iops));
             println!(
                 "| {rw} | {depth} | {} | {} | {:.2} | {:.0}% |",
-                thousands(theirs),
-                thousands(mine),
-                mine / theirs,
+                thousands(fio_iops),
+                thousands(ashlar_iops),
+                ashlar_iops / fio_iops,
                 median(busy) * 100.0
             );
         }

@@ -1,13 +1,13 @@
-//! What SPDK's user-space target reached on a machine of the same kind (2 cores, loopback, its own load generator,
-//! best of three runs): IOPS by backend, direction, bytes, depth and digests. Not measured in the same run, because
-//! it cannot be had everywhere: `docs/performance.md` says what that means for the ratios.
+//! Recorded IOPS of SPDK's target on the same machine type (2 cores, loopback, SPDK's load generator, best of three
+//! runs). SPDK is not available everywhere, so it is not measured in the same run; see the caveats in
+//! `docs/performance.md`.
 
 use crate::table::{Digests, Direction, Point};
 
-/// One figure: backend, direction, bytes, depth, digests, IOPS.
-type Figure = (&'static str, Direction, u32, u32, Digests, f64);
+/// Backend, direction, I/O size, queue depth, digests and IOPS.
+type Measurement = (&'static str, Direction, u32, u32, Digests, f64);
 
-const SPDK: [Figure; 16] = [
+const SPDK: [Measurement; 16] = [
     ("null", Direction::Read, 4096, 1, Digests::Off, 94_800.0),
     ("null", Direction::Read, 4096, 32, Digests::Off, 628_000.0),
     ("null", Direction::Read, 4096, 128, Digests::Off, 814_000.0),
@@ -26,7 +26,7 @@ const SPDK: [Figure; 16] = [
     ("null", Direction::Write, 131_072, 32, Digests::Off, 35_000.0),
 ];
 
-/// SPDK's IOPS for a point, if they are known.
+/// Returns SPDK's recorded IOPS for a point, if any.
 pub(crate) fn spdk(point: &Point) -> Option<f64> {
     SPDK.iter()
         .find(|(backend, direction, bytes, depth, digests, _)| {
@@ -36,5 +36,5 @@ pub(crate) fn spdk(point: &Point) -> Option<f64> {
                 && *depth == point.depth
                 && *digests == point.digests
         })
-        .map(|figure| figure.5)
+        .map(|measurement| measurement.5)
 }

@@ -1,4 +1,4 @@
-//! The table: IOPS by backend, direction and depth, next to SPDK's figures, and what each I/O cost the target.
+//! IOPS and CPU cost by backend, direction and queue depth, compared with SPDK.
 
 use crate::daemon::Daemon;
 use crate::error::BenchError;
@@ -32,7 +32,7 @@ pub(crate) enum FlowControl {
     Off,
 }
 
-/// What one measurement is about.
+/// Parameters of one measurement.
 #[derive(Debug, Clone)]
 pub(crate) struct Point {
     pub(crate) backend: &'static str,
@@ -73,7 +73,8 @@ impl Point {
         let digests = if self.digests == Digests::On { "--header-digest --data-digest" } else { "" };
         let flow = if self.flow_control == FlowControl::On { "on" } else { "off" };
         format!(
-            "--nsid {nsid} --rw {rw} --pattern random --size {} --depth {} --queues 1 {digests} --sq-flow-control {flow}",
+            "--nsid {nsid} --rw {rw} --pattern random --size {} --depth {} --queues 1 {digests} \
+             --sq-flow-control {flow}",
             self.bytes, self.depth
         )
     }
@@ -94,7 +95,7 @@ impl Point {
     }
 }
 
-/// What one run of a point gave.
+/// Result of one run.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     iops: f64,
@@ -138,8 +139,8 @@ pub(crate) fn run(settings: &Settings) -> Result<(), BenchError> {
     );
     println!("|---|---|---|---|---|---|---|---|---|");
     for (point, samples) in points.iter().zip(&samples) {
-        let of = |pick: fn(&Sample) -> f64| median(samples.iter().map(pick).collect());
-        let iops = of(|sample| sample.iops);
+        let median_of = |pick: fn(&Sample) -> f64| median(samples.iter().map(pick).collect());
+        let iops = median_of(|sample| sample.iops);
         let (spdk, ratio) = match reference::spdk(point) {
             Some(spdk) => (thousands(spdk), format!("{:.2}", iops / spdk)),
             None => ("–".to_owned(), "–".to_owned()),
@@ -149,10 +150,10 @@ pub(crate) fn run(settings: &Settings) -> Result<(), BenchError> {
             point.label(),
             point.depth,
             thousands(iops),
-            of(|sample| sample.p50_us),
-            of(|sample| sample.target_ns) / 1000.0,
-            of(|sample| sample.target_calls),
-            of(|sample| sample.load_busy) * 100.0,
+            median_of(|sample| sample.p50_us),
+            median_of(|sample| sample.target_ns) / 1000.0,
+            median_of(|sample| sample.target_calls),
+            median_of(|sample| sample.load_busy) * 100.0,
         );
     }
     println!();

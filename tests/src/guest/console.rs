@@ -1,57 +1,57 @@
-//! The conversation with a guest over its serial port: one line, one message.
+//! The line-based protocol on a guest's serial port.
 //!
-//! Lines that begin with `@` are meant for the test (`init.sh`, `prelude.sh`); all others are the output of
-//! the script's commands and go to the log only.
+//! Lines that start with `@` are messages to the test (see `init.sh` and `prelude.sh`). All other lines are command
+//! output.
 
 /// A line from the guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Line {
     /// The root file system is up and the script begins.
     Booted { release: String },
-    /// A check of the script held.
+    /// A check passed.
     Ok { check: String },
-    /// A check of the script did not hold.
-    NotOk { what: String },
+    /// A check failed.
+    NotOk { problem: String },
     /// The script waits for the test to do something.
-    Ask(Ask),
-    /// The script ended well. Only this proves success: QEMU's own exit status does not.
+    Request(GuestRequest),
+    /// The script succeeded. QEMU's exit status alone does not prove that.
     Done,
-    /// The script ended with this status.
+    /// The script failed with this exit status.
     Failed { status: String },
     /// Output of a command.
     Output(String),
 }
 
-/// Something that the guest's script wants the test to do (`ask` in the script).
+/// A request from the guest's script to the test, made with the `request` shell function.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ask {
+pub struct GuestRequest {
     words: Vec<String>,
 }
 
-impl Ask {
-    /// What is to be done, and with what: the words of the script's `ask`.
+impl GuestRequest {
+    /// Returns the action and its arguments.
     #[must_use]
     pub fn words(&self) -> Vec<&str> {
         self.words.iter().map(String::as_str).collect()
     }
 }
 
-/// What a guest did that ended well.
+/// Results of a successful guest run.
 #[derive(Debug)]
 pub struct Report {
-    /// The kernel that ran, as `uname -r` has it.
+    /// Kernel release, from `uname -r`.
     pub release: String,
-    /// The names of the checks that held, in order.
+    /// Names of the checks that passed, in order.
     pub checks: Vec<String>,
     /// The commands' output.
     pub lines: Vec<String>,
 }
 
 impl Report {
-    /// Whether the named check ran and held. A script that skips a check by mistake must not pass.
+    /// Returns whether the named check ran and passed. Detects checks that were skipped by mistake.
     #[must_use]
-    pub fn held(&self, check: &str) -> bool {
-        self.checks.iter().any(|held| held == check)
+    pub fn passed(&self, check: &str) -> bool {
+        self.checks.iter().any(|name| name == check)
     }
 }
 
@@ -64,8 +64,10 @@ impl Line {
         match word {
             "booted" => Self::Booted { release: rest },
             "ok" => Self::Ok { check: rest },
-            "not-ok" => Self::NotOk { what: rest },
-            "ask" => Self::Ask(Ask { words: rest.split_whitespace().map(str::to_owned).collect() }),
+            "not-ok" => Self::NotOk { problem: rest },
+            "request" => {
+                Self::Request(GuestRequest { words: rest.split_whitespace().map(str::to_owned).collect() })
+            }
             "done" => Self::Done,
             "failed" => Self::Failed { status: rest },
             _ => Self::Output(line.to_owned()),
@@ -78,12 +80,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_lines_with_the_mark_are_messages() {
+    fn only_lines_prefixed_with_at_sign_are_messages() {
         assert_eq!(Line::parse("@done\r\n"), Line::Done);
         assert_eq!(Line::parse("done\r\n"), Line::Output("done".to_owned()));
         assert_eq!(Line::parse("@unheard of"), Line::Output("@unheard of".to_owned()));
         assert_eq!(Line::parse("@ok reads back"), Line::Ok { check: "reads back".to_owned() });
-        let Line::Ask(ask) = Line::parse("@ask resize 64\r\n") else { panic!("an ask is one") };
-        assert_eq!(ask.words(), ["resize", "64"]);
+        let Line::Request(request) = Line::parse("@request resize 64\r\n") else {
+            panic!("expected a request")
+        };
+        assert_eq!(request.words(), ["resize", "64"]);
     }
 }

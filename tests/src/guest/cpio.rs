@@ -1,8 +1,7 @@
-//! Writes the archive format that the kernel unpacks as its first root file system ("newc" cpio).
+//! Writer for the initramfs archive format ("newc" cpio).
 //!
-//! Several archives may follow each other in one file, which lets a small one with a test's own files be
-//! put behind a large one that is kept. The format is in the kernel's
-//! `Documentation/driver-api/early-userspace/buffer-format.rst`.
+//! Archives can be concatenated, so a small per-test archive can be appended to a large cached one. See
+//! `Documentation/driver-api/early-userspace/buffer-format.rst` in the kernel source.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -19,26 +18,26 @@ pub(super) struct Archive<W> {
     out: W,
     written: usize,
     next_inode: u32,
-    folders: BTreeSet<String>,
+    directories: BTreeSet<String>,
 }
 
 impl<W: Write> Archive<W> {
     pub(super) fn new(out: W) -> Self {
-        Self { out, written: 0, next_inode: 1, folders: BTreeSet::new() }
+        Self { out, written: 0, next_inode: 1, directories: BTreeSet::new() }
     }
 
-    /// A folder and those above it, each once.
-    pub(super) fn folder(&mut self, path: &str) -> io::Result<()> {
+    /// Adds a directory and its ancestors, unless already present.
+    pub(super) fn directory(&mut self, path: &str) -> io::Result<()> {
         let path = path.trim_matches('/');
-        if path.is_empty() || self.folders.contains(path) {
+        if path.is_empty() || self.directories.contains(path) {
             return Ok(());
         }
         self.parents(path)?;
-        self.folders.insert(path.to_owned());
+        self.directories.insert(path.to_owned());
         self.entry(path, DIRECTORY | 0o755, (0, 0), &[])
     }
 
-    /// A file that its owner may also execute.
+    /// Adds an executable file.
     pub(super) fn file(&mut self, path: &str, content: &[u8]) -> io::Result<()> {
         let path = path.trim_matches('/');
         self.parents(path)?;
@@ -57,7 +56,7 @@ impl<W: Write> Archive<W> {
         self.entry(path, CHARACTER_DEVICE | 0o600, number, &[])
     }
 
-    /// Ends the archive and hands back what it was written to.
+    /// Writes the trailer and returns the underlying writer.
     pub(super) fn finish(mut self) -> io::Result<W> {
         self.entry("TRAILER!!!", 0, (0, 0), &[])?;
         self.pad(ARCHIVE_ALIGNMENT)?;
@@ -67,7 +66,7 @@ impl<W: Write> Archive<W> {
 
     fn parents(&mut self, path: &str) -> io::Result<()> {
         match path.rsplit_once('/') {
-            Some((parent, _)) => self.folder(parent),
+            Some((parent, _)) => self.directory(parent),
             None => Ok(()),
         }
     }
@@ -80,7 +79,7 @@ impl<W: Write> Archive<W> {
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "a name is larger than 4 GiB"))?;
         let inode = self.next_inode;
         self.next_inode += 1;
-        // Inode, mode, uid, gid, links, mtime, size, the file system's device, own device, name's size, sum.
+        // Inode, mode, uid, gid, nlink, mtime, size, dev major/minor, rdev major/minor, name size, checksum.
         let fields = [inode, mode, 0, 0, 1, 0, size, 0, 0, device.0, device.1, name_size, 0]
             .map(|f| format!("{f:08x}"));
         self.put(b"070701")?;

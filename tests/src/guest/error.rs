@@ -1,71 +1,71 @@
-//! What can go wrong around a guest, told so that the reader knows where to look next.
+//! Errors from preparing or running a guest.
 
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// A guest could not be prepared or started, or did not do what its script promised.
+/// A guest could not be prepared or started, or its script failed.
 #[derive(thiserror::Error)]
 pub enum GuestError {
-    /// A program that the guest needs is not on this machine.
-    #[error("{program} is not installed; `ops/scripts/setup test` installs what the guests need")]
+    /// A required binary is not installed.
+    #[error("{program} is not installed; run `ops/scripts/setup test` to install the guest dependencies")]
     MissingProgram {
-        /// The program's name, as looked for in PATH and the sbin folders.
+        /// The name that was looked up in PATH and the sbin directories.
         program: String,
     },
     /// A file or process operation of the harness failed.
-    #[error("{doing}: {source}")]
+    #[error("{context}: {source}")]
     Io {
-        /// What was being done, to what.
-        doing: String,
-        /// Why it failed.
+        /// The operation that failed, and its object.
+        context: String,
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// A program that the harness runs reported a failure.
+    /// An external command failed.
     #[error("{program} failed: {message}")]
     Program {
-        /// What was run.
+        /// The command.
         program: String,
-        /// What it said.
+        /// The command's error output.
         message: String,
     },
-    /// The kernel package does not hold a module that the guests load.
+    /// The kernel package lacks a required module.
     #[error("the kernel in {kernel} has no module {module}")]
     MissingModule {
-        /// The folder of the unpacked kernel.
+        /// Directory of the unpacked kernel.
         kernel: PathBuf,
         /// The module's name.
         module: String,
     },
-    /// The guest said nothing that was waited for within the limit.
-    #[error("guest {name} was not done after {limit:?}; its output ends with\n{tail}\n({log:?})")]
+    /// The guest did not send the expected message in time.
+    #[error("guest {name} timed out after {timeout:?}; last output:\n{tail}\n({log:?})")]
     TimedOut {
         /// The guest's name.
         name: String,
-        /// The limit, counted from its start.
-        limit: Duration,
-        /// The last lines that it printed.
+        /// The timeout, measured from the guest's start.
+        timeout: Duration,
+        /// The last lines of output.
         tail: String,
-        /// Where everything is that it printed; the kernel's own log lies beside it.
+        /// Path of the full output. The kernel log is in the same directory.
         log: PathBuf,
     },
-    /// The guest's script failed, or the guest ended without a word.
-    #[error("guest {name}: {what}; its output ends with\n{tail}\n({log:?})")]
+    /// The guest's script failed, or the guest exited unexpectedly.
+    #[error("guest {name}: {problem}; last output:\n{tail}\n({log:?})")]
     Failed {
         /// The guest's name.
         name: String,
-        /// What happened.
-        what: String,
-        /// The last lines that it printed.
+        /// Description of the failure.
+        problem: String,
+        /// The last lines of output.
         tail: String,
-        /// Where everything is that it printed; the kernel's own log lies beside it.
+        /// Path of the full output. The kernel log is in the same directory.
         log: PathBuf,
     },
 }
 
-/// A test that returns an error shows it by `Debug`: people are to read the same text there.
+/// Delegates to `Display`, because the test harness prints returned errors with `Debug`.
 impl fmt::Debug for GuestError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, formatter)
@@ -73,8 +73,8 @@ impl fmt::Debug for GuestError {
 }
 
 impl GuestError {
-    pub(super) fn io(doing: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
-        let doing = doing.into();
-        move |source| Self::Io { doing, source }
+    pub(super) fn io(context: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+        let context = context.into();
+        move |source| Self::Io { context, source }
     }
 }

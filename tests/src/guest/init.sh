@@ -1,6 +1,6 @@
 #!/bin/sh
-# First process of a test guest: brings up devices and network, runs /test.sh, reports, powers off.
-# The kernel logs to the first serial port; everything here speaks to the test over the second.
+# Init process of a test guest: sets up devices and networking, runs /test.sh, reports the result and powers off. The
+# kernel logs to the first serial port; scripts communicate with the test over the second.
 export PATH=/usr/bin:/bin:/sbin
 export HOME=/root
 mount -t devtmpfs dev /dev
@@ -24,7 +24,7 @@ status=$?
 if [ $status = 0 ]; then
     echo "@done"
 else
-    echo "exit status $status; the kernel's last words:"
+    echo "exit status $status; last kernel messages:"
     dmesg | tail -n 15
     echo "@failed $status"
 fi

@@ -1,4 +1,4 @@
-//! The kernels that guests boot: fetched once by `ops/scripts/guest-kernel`, kept in the cache folder.
+//! Guest kernels, downloaded and cached by `ops/scripts/guest-kernel`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,19 +6,19 @@ use std::process::Command;
 
 use super::GuestError;
 
-/// A line of Debian kernels.
+/// A Debian kernel series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kernel {
-    /// Debian 12's own, the oldest that Ashlar supports, as host and as server.
+    /// Debian 12's default kernel: the oldest that Ashlar supports on hosts and nodes.
     V6_1,
     /// Debian 12's backport.
     V6_12,
 }
 
 impl Kernel {
-    /// The line as it stands in package names.
+    /// Returns the series as written in package names.
     #[must_use]
-    pub fn line(self) -> &'static str {
+    pub fn series(self) -> &'static str {
         match self {
             Self::V6_1 => "6.1",
             Self::V6_12 => "6.12",
@@ -29,56 +29,56 @@ impl Kernel {
     pub(super) fn fetch(self) -> Result<KernelFiles, GuestError> {
         let script = repository_root().join("ops/scripts/guest-kernel");
         let output = Command::new(&script)
-            .arg(self.line())
+            .arg(self.series())
             .output()
             .map_err(GuestError::io(format!("running {}", script.display())))?;
         if !output.status.success() {
             return Err(GuestError::Program {
-                program: format!("ops/scripts/guest-kernel {}", self.line()),
+                program: format!("ops/scripts/guest-kernel {}", self.series()),
                 message: String::from_utf8_lossy(&output.stderr).into_owned(),
             });
         }
-        let folder = PathBuf::from(String::from_utf8_lossy(&output.stdout).trim());
-        let release_file = folder.join("release");
+        let directory = PathBuf::from(String::from_utf8_lossy(&output.stdout).trim());
+        let release_file = directory.join("release");
         let release = fs::read_to_string(&release_file)
             .map_err(GuestError::io(format!("reading {}", release_file.display())))?;
-        Ok(KernelFiles { folder, release: release.trim().to_owned() })
+        Ok(KernelFiles { directory, release: release.trim().to_owned() })
     }
 }
 
 /// An unpacked kernel package.
 #[derive(Debug)]
 pub(super) struct KernelFiles {
-    folder: PathBuf,
+    directory: PathBuf,
     release: String,
 }
 
 impl KernelFiles {
     pub(super) fn image(&self) -> PathBuf {
-        self.folder.join("vmlinuz")
+        self.directory.join("vmlinuz")
     }
 
     pub(super) fn release(&self) -> &str {
         &self.release
     }
 
-    /// The cache that holds this kernel and what is made from it.
+    /// Returns the cache directory for this kernel and its initramfs archives.
     pub(super) fn cache(&self) -> &Path {
-        self.folder.parent().unwrap_or(&self.folder)
+        self.directory.parent().unwrap_or(&self.directory)
     }
 
-    /// Where the modules lie, here and in the guest: the path below the returned root is the same.
+    /// Returns the local directory that corresponds to the guest's root in module paths.
     pub(super) fn modules_root(&self) -> &Path {
-        &self.folder
+        &self.directory
     }
 
-    /// The module folder, relative to the root.
-    pub(super) fn modules_folder(&self) -> PathBuf {
+    /// Returns the module directory, relative to the root.
+    pub(super) fn modules_directory(&self) -> PathBuf {
         Path::new("lib/modules").join(&self.release)
     }
 
-    /// The files of a module and of all that it depends on, relative to the module folder; none if it is
-    /// built into the kernel.
+    /// Returns the files of a module and its dependencies, relative to the module directory. Empty for built-in
+    /// modules.
     pub(super) fn module_files(&self, module: &str) -> Result<Vec<String>, GuestError> {
         let index = self.read_index("modules.dep")?;
         for line in index.lines() {
@@ -93,22 +93,22 @@ impl KernelFiles {
         if built_in.lines().any(|file| module_name(file) == module.replace('-', "_")) {
             return Ok(Vec::new());
         }
-        Err(GuestError::MissingModule { kernel: self.folder.clone(), module: module.to_owned() })
+        Err(GuestError::MissingModule { kernel: self.directory.clone(), module: module.to_owned() })
     }
 
     fn read_index(&self, name: &str) -> Result<String, GuestError> {
-        let path = self.folder.join(self.modules_folder()).join(name);
+        let path = self.directory.join(self.modules_directory()).join(name);
         fs::read_to_string(&path).map_err(GuestError::io(format!("reading {}", path.display())))
     }
 }
 
-/// A module's name: its file's, without folders and ending, with `_` for `-` as the kernel has it.
+/// Derives a module name from its path, normalizing `-` to `_` as the kernel does.
 fn module_name(file: &str) -> String {
     let name = file.rsplit('/').next().unwrap_or(file);
     name.split('.').next().unwrap_or(name).replace('-', "_")
 }
 
-/// The folder of the repository that this crate was built from.
+/// Returns the root of the checkout that this crate was built from.
 fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn module_name_ignores_folder_ending_and_dashes() {
+    fn module_name_ignores_directory_extension_and_dashes() {
         assert_eq!(module_name("kernel/drivers/nvme/host/nvme-tcp.ko.xz"), "nvme_tcp");
         assert_eq!(module_name("loop.ko"), "loop");
     }

@@ -1,9 +1,9 @@
-# What every guest script may use. It is put before the test's own text.
+# Assertion functions, prepended to every guest script.
 failures=0
-# Past this many, what follows is the consequence of what was before.
+# Abort after this many failures; later ones are usually consequences of the first.
 failures_max=8
 
-# not_ok MESSAGE: notes what did not hold and goes on; the script fails at its end.
+# not_ok MESSAGE: records a failed check and continues. The script fails when it ends.
 not_ok() {
     cat /tmp/check.out
     echo "@not-ok $1"
@@ -20,7 +20,7 @@ check() {
     if [ $check_status = 0 ]; then
         echo "@ok $check_name"
     else
-        not_ok "$check_name: '$*' ended with $check_status"
+        not_ok "$check_name: '$*' exited with $check_status"
     fi
 }
 
@@ -45,8 +45,8 @@ equal() {
     fi
 }
 
-# eventually NAME COMMAND...: repeats the command until it succeeds, for a minute at most. What follows
-# builds on it: if it does not come true, the script ends.
+# eventually NAME COMMAND...: retries the command for about a minute. Aborts the script on timeout, because later steps
+# depend on it.
 eventually() {
     check_name=$1
     shift
@@ -54,7 +54,7 @@ eventually() {
     until "$@" > /tmp/check.out 2>&1; do
         tries=$((tries + 1))
         if [ $tries -ge 300 ]; then
-            not_ok "$check_name: '$*' did not come true within a minute"
+            not_ok "$check_name: '$*' did not succeed within a minute"
             exit 1
         fi
         sleep 0.2
@@ -62,9 +62,9 @@ eventually() {
     echo "@ok $check_name"
 }
 
-# ask WORDS...: has the test do something and waits; what the test replies is printed.
-ask() {
-    echo "@ask $*" > /dev/ttyS1
+# request WORDS...: sends a request to the test, waits, and prints the response.
+request() {
+    echo "@request $*" > /dev/ttyS1
     read -r answer < /dev/ttyS1
     echo "$answer"
 }

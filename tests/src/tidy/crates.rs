@@ -1,18 +1,18 @@
-//! Who may know whom: the crates of the workspace, as design.md section 4 layers them.
+//! Enforces the crate dependency rules of design §4.
 
 use super::source::Source;
 use super::{Finding, Rule};
 
-/// For each crate, the crates of ours that its code may use. A crate that is not here yet is a finding: its
-/// place in the design is decided before it is built on.
-const MAY_KNOW: &[(&str, &[&str])] = &[
+/// The workspace crates that each crate may depend on. Unlisted crates are reported, so that a new crate's layer is
+/// chosen explicitly.
+const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-nvme", &[]),
     ("ashlar-proto", &[]),
     ("ashlar-io", &[]),
     ("ashlar-reactor", &["ashlar-io"]),
     ("ashlar-store", &["ashlar-io"]),
     ("ashlar-replication", &["ashlar-io", "ashlar-store"]),
-    // Its scenarios run the engine.
+    // The simulator's scenarios run the engine.
     ("ashlar-sim", &["ashlar-io", "ashlar-store", "ashlar-replication"]),
     ("ashlar-target", &["ashlar-nvme", "ashlar-reactor"]),
     ("ashlar-initiator", &["ashlar-nvme", "ashlar-reactor"]),
@@ -37,7 +37,7 @@ const MAY_KNOW: &[(&str, &[&str])] = &[
         ],
     ),
     ("ashlar-csi", &["ashlar-proto", "ashlar-telemetry"]),
-    // It looks at devices of a node that is not running.
+    // The CLI inspects offline devices through the store.
     (
         "ashlar-cli",
         &[
@@ -52,9 +52,8 @@ const MAY_KNOW: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// What only a crate's tests may use beside that: the other end of its protocol, the simulator, what helps to run
-/// programs.
-const TESTS_MAY_KNOW: &[(&str, &[&str])] = &[
+/// Additional dev-dependencies: protocol peers, the simulator and the test support library.
+const ALLOWED_DEV_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-target", &["ashlar-initiator"]),
     ("ashlar-initiator", &["ashlar-target"]),
     ("ashlar-node", &["ashlar-initiator", "ashlar-tests"]),
@@ -63,7 +62,7 @@ const TESTS_MAY_KNOW: &[(&str, &[&str])] = &[
     ("ashlar-replication", &["ashlar-sim"]),
 ];
 
-/// The crate of whole-system tests: it may know all others, and nobody's own code knows it.
+/// The end-to-end test crate, which may depend on any other.
 const TESTS: &str = "ashlar-tests";
 
 pub(super) fn findings(sources: &[Source]) -> Vec<Finding> {
@@ -76,36 +75,40 @@ pub(super) fn findings(sources: &[Source]) -> Vec<Finding> {
 
 fn manifest(path: &str, text: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let mut found = |rule, line, message: String| {
+    let mut report = |rule, line, message: String| {
         findings.push(Finding { rule, path: path.to_owned(), line, message });
     };
     let Some(name) = package_name(text) else { return findings };
-    // Fuzz targets are crates outside the workspace, with lints and a layer of their own.
+    // Fuzz crates are outside the workspace and exempt.
     if path.contains("/fuzz/") {
         return findings;
     }
-    let keeps_lints =
+    let inherits_lints =
         section_lines(text).any(|(section, _, line)| section == "lints" && line == "workspace = true");
-    if !keeps_lints {
-        found(Rule::Lints, 0, "lacks `[lints] workspace = true`".to_owned());
+    if !inherits_lints {
+        report(Rule::Lints, 0, "lacks `[lints] workspace = true`".to_owned());
     }
     if name == TESTS {
         return findings;
     }
-    let Some(may_know) = listed(MAY_KNOW, &name) else {
-        found(Rule::Layering, 0, format!("say in the tidy test's table whom {name} may know"));
+    let Some(allowed) = listed(ALLOWED_DEPENDENCIES, &name) else {
+        report(Rule::Layering, 0, format!("add {name} to ALLOWED_DEPENDENCIES in tests/src/tidy/crates.rs"));
         return findings;
     };
-    let tests_may_know = listed(TESTS_MAY_KNOW, &name).unwrap_or_default();
+    let allowed_dev = listed(ALLOWED_DEV_DEPENDENCIES, &name).unwrap_or_default();
     for (section, number, line) in section_lines(text) {
         let Some(dependency) = dependency_of(&section, line) else { continue };
-        if !dependency.starts_with("ashlar-") || may_know.contains(&dependency.as_str()) {
+        if !dependency.starts_with("ashlar-") || allowed.contains(&dependency.as_str()) {
             continue;
         }
-        if section.contains("dev-dependencies") && tests_may_know.contains(&dependency.as_str()) {
+        if section.contains("dev-dependencies") && allowed_dev.contains(&dependency.as_str()) {
             continue;
         }
-        found(Rule::Layering, number, format!("{name} may not know {dependency} (design, section 4)"));
+        report(
+            Rule::Layering,
+            number,
+            format!("{name} must not depend on {dependency} (docs/design/architecture.md, section 4)"),
+        );
     }
     findings
 }
@@ -120,8 +123,8 @@ fn package_name(text: &str) -> Option<String> {
         .find_map(|(_, _, line)| line.strip_prefix("name = ").map(|name| name.trim_matches('"').to_owned()))
 }
 
-/// The dependency that a manifest's line names: `name = …` or `name.workspace = …` in a section of
-/// dependencies, or the header of a section of its own.
+/// Returns the dependency declared by a manifest line: `name = …`, `name.workspace = …` or a `[dependencies.name]`
+/// header.
 fn dependency_of(section: &str, line: &str) -> Option<String> {
     if let Some((before, own)) = section.rsplit_once("dependencies.") {
         let is_first = line.starts_with('[');
@@ -134,7 +137,7 @@ fn dependency_of(section: &str, line: &str) -> Option<String> {
     (!key.is_empty() && !line.starts_with('[') && !line.starts_with('#')).then(|| key.to_owned())
 }
 
-/// Each line with its number and the section it stands in; a section's header stands in that section.
+/// Yields `(section, line number, line)`. A header belongs to the section that it opens.
 fn section_lines(text: &str) -> impl Iterator<Item = (String, usize, &str)> {
     let mut section = String::new();
     text.lines().enumerate().map(move |(number, line)| {
@@ -152,48 +155,48 @@ mod tests {
 
     const LINTS: &str = "[lints]\nworkspace = true\n";
 
-    fn broken(text: &str) -> Vec<(Rule, usize)> {
+    fn violations(text: &str) -> Vec<(Rule, usize)> {
         manifest("x/y/Cargo.toml", text).into_iter().map(|finding| (finding.rule, finding.line)).collect()
     }
 
     #[test]
-    fn crate_that_knows_too_much_is_found() {
+    fn forbidden_dependency_is_reported() {
         for line in ["ashlar-target.workspace = true", "ashlar-target = { path = \"../target\" }"] {
             let text = format!("[package]\nname = \"ashlar-nvme\"\n[dependencies]\n{line}\n{LINTS}");
-            assert_eq!(broken(&text), [(Rule::Layering, 4)]);
+            assert_eq!(violations(&text), [(Rule::Layering, 4)]);
         }
         let text = format!(
             "[package]\nname = \"ashlar-nvme\"\n[dependencies.ashlar-target]\nworkspace = true\n{LINTS}"
         );
-        assert_eq!(broken(&text), [(Rule::Layering, 3)]);
+        assert_eq!(violations(&text), [(Rule::Layering, 3)]);
     }
 
     #[test]
-    fn what_the_design_allows_is_not_found() {
+    fn allowed_dependency_is_accepted() {
         let text = format!(
             "[package]\nname = \"ashlar-target\"\n[dependencies]\nashlar-nvme.workspace = true\n{LINTS}"
         );
-        assert_eq!(broken(&text), []);
+        assert_eq!(violations(&text), []);
     }
 
     #[test]
-    fn tests_may_know_the_other_end_and_code_may_not() {
+    fn protocol_peer_is_allowed_only_as_dev_dependency() {
         let text = |section: &str| {
             format!(
                 "[package]\nname = \"ashlar-target\"\n[{section}]\nashlar-initiator.workspace = true\n{LINTS}"
             )
         };
-        assert_eq!(broken(&text("dev-dependencies")), []);
-        assert_eq!(broken(&text("dependencies")), [(Rule::Layering, 4)]);
+        assert_eq!(violations(&text("dev-dependencies")), []);
+        assert_eq!(violations(&text("dependencies")), [(Rule::Layering, 4)]);
     }
 
     #[test]
-    fn crate_without_a_place_in_the_design_is_found() {
-        assert_eq!(broken(&format!("[package]\nname = \"ashlar-new\"\n{LINTS}")), [(Rule::Layering, 0)]);
+    fn unlisted_crate_is_reported() {
+        assert_eq!(violations(&format!("[package]\nname = \"ashlar-new\"\n{LINTS}")), [(Rule::Layering, 0)]);
     }
 
     #[test]
-    fn crate_without_the_lints_is_found() {
-        assert_eq!(broken("[package]\nname = \"ashlar-nvme\"\n"), [(Rule::Lints, 0)]);
+    fn missing_workspace_lints_are_reported() {
+        assert_eq!(violations("[package]\nname = \"ashlar-nvme\"\n"), [(Rule::Lints, 0)]);
     }
 }

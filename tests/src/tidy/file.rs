@@ -1,31 +1,31 @@
-//! Rules that look at one file at a time.
+//! Per-file lint rules.
 
 use super::source::{QUOTED, Source, block_end, line_of, words};
 use super::{Finding, Rule};
 
-/// Two files side by side on a wide screen. rustfmt keeps code within 110; comments and strings it cannot wrap.
+/// Fits two files side by side. rustfmt wraps code at 110 columns but cannot wrap comments or strings.
 const LINE_COLUMNS_MAX: usize = 120;
-/// Past this, a file holds a second idea.
+/// Longer files should be split.
 const FILE_LINES_MAX: usize = 800;
-/// Two screens.
+/// About two screens.
 const FUNCTION_LINES_MAX: usize = 100;
-/// Words that name nothing.
-const EMPTY_NAMES: &[&str] =
+/// Words too generic for a file or module name.
+const VAGUE_NAMES: &[&str] =
     &["manager", "managers", "helper", "helpers", "util", "utils", "common", "misc", "handler2"];
 /// The only crate with unsafe code.
-const UNSAFE_HOME: &str = "storage-engine/reactor/";
-/// Marks of unfinished work. Written apart, so that this file does not find itself.
+const UNSAFE_CRATE: &str = "storage-engine/reactor/";
+/// Markers of unfinished work, split so that this file does not match itself.
 const MARKERS: &[&str] =
     &[concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("HA", "CK")];
-/// Macros of unfinished work.
+/// Placeholder and debugging macros.
 const MACROS: &[&str] = &["todo!", "unimplemented!", "dbg!"];
-/// Where people's and build machines' files lie.
+/// Path prefixes specific to a developer's or build machine.
 const MACHINE_PATHS: &[&str] =
     &[concat!("/ho", "me/"), concat!("/ro", "ot/"), concat!("/wo", "rk/"), concat!("/Us", "ers/")];
 
-/// What a crate may not name in its code, because it would see or do something behind the simulator's back,
-/// or because the design keeps it free of I/O.
-const HIDDEN_INPUTS: &[(&[&str], &[&str])] = &[
+/// APIs that are forbidden under the given directories, because they would bypass the simulator or add I/O to a
+/// sans-I/O crate.
+const FORBIDDEN_APIS: &[(&[&str], &[&str])] = &[
     (
         &["storage-engine/store/src/", "storage-engine/replication/"],
         &[
@@ -47,33 +47,37 @@ const HIDDEN_INPUTS: &[(&[&str], &[&str])] = &[
 
 pub(super) fn findings(source: &Source) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let mut found = |rule, line, message: String| {
+    let mut report = |rule, line, message: String| {
         findings.push(Finding { rule, path: source.path().to_owned(), line, message });
     };
-    name(source, &mut found);
+    name(source, &mut report);
     for (number, line) in source.text().lines().enumerate() {
-        machine_path(line, number + 1, &mut found);
+        machine_path(line, number + 1, &mut report);
     }
     if source.is_code() {
-        length(source, &mut found);
-        markers(source, &mut found);
+        length(source, &mut report);
+        markers(source, &mut report);
     }
     if source.is_rust() {
-        headline(source, &mut found);
-        functions(source, &mut found);
-        ignored_tests(source, &mut found);
-        unsafe_code(source, &mut found);
-        unwraps(source, &mut found);
-        hidden_inputs(source, &mut found);
+        module_doc(source, &mut report);
+        functions(source, &mut report);
+        ignored_tests(source, &mut report);
+        unsafe_code(source, &mut report);
+        unwraps(source, &mut report);
+        forbidden_apis(source, &mut report);
     }
     findings
 }
 
-fn name(source: &Source, found: &mut impl FnMut(Rule, usize, String)) {
+fn name(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
     let stem = source.path().trim_end_matches(".rs");
     for word in stem.split(['/', '_', '-', '.']) {
-        if EMPTY_NAMES.contains(&word) {
-            found(Rule::EmptyName, 0, format!("'{word}' in a file's name says nothing: name the idea"));
+        if VAGUE_NAMES.contains(&word) {
+            report(
+                Rule::VagueName,
+                0,
+                format!("'{word}' is too generic for a file name; name the file after its contents"),
+            );
         }
     }
     if !source.is_rust() {
@@ -85,71 +89,79 @@ fn name(source: &Source, found: &mut impl FnMut(Rule, usize, String)) {
             .chars()
             .take_while(|c| c.is_ascii_alphanumeric() || *c == '_')
             .collect();
-        if module.split('_').any(|word| EMPTY_NAMES.contains(&word)) {
+        if module.split('_').any(|word| VAGUE_NAMES.contains(&word)) {
             let line = line_of(source.code(), at);
-            found(Rule::EmptyName, line, format!("module '{module}': name the idea that it holds"));
+            report(
+                Rule::VagueName,
+                line,
+                format!("module name '{module}' is too generic; name the module after its contents"),
+            );
         }
     }
 }
 
-fn machine_path(line: &str, number: usize, found: &mut impl FnMut(Rule, usize, String)) {
+fn machine_path(line: &str, number: usize, report: &mut impl FnMut(Rule, usize, String)) {
     for path in MACHINE_PATHS {
-        // Below another folder it is part of a longer, harmless path.
+        // Ignore matches in the middle of a longer path.
         let whole = line.match_indices(path).any(|(at, _)| {
             !line[..at]
                 .ends_with(|c: char| c.is_ascii_alphanumeric() || ['_', '-', '.', '}', '~'].contains(&c))
         });
         if whole {
-            found(Rule::MachinePath, number, format!("'{path}' exists on some machine only"));
+            report(Rule::MachinePath, number, format!("'{path}' is a machine-specific path"));
         }
     }
 }
 
-fn length(source: &Source, found: &mut impl FnMut(Rule, usize, String)) {
+fn length(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
     for (number, (line, code)) in source.text().lines().zip(source.code().lines()).enumerate() {
         let columns = if source.is_rust() { unquoted_columns(line, code) } else { line.chars().count() };
         if columns > LINE_COLUMNS_MAX {
-            let message = format!("{columns} columns; {LINE_COLUMNS_MAX} at most");
-            found(Rule::LongLine, number + 1, message);
+            let message = format!("line has {columns} columns; the limit is {LINE_COLUMNS_MAX}");
+            report(Rule::LongLine, number + 1, message);
         }
     }
     let lines = source.text().lines().count();
     if lines > FILE_LINES_MAX {
-        let message = format!("{lines} lines; past {FILE_LINES_MAX} look for the second idea in it");
-        found(Rule::LongFile, 0, message);
+        let message = format!("file has {lines} lines; the limit is {FILE_LINES_MAX}");
+        report(Rule::LongFile, 0, message);
     }
 }
 
-/// The columns of a line outside its strings: a message is kept whole, so that it can be searched for.
+/// Counts the columns outside string literals. Messages stay on one line so that they can be searched for.
 fn unquoted_columns(line: &str, code: &str) -> usize {
     line.char_indices().filter(|(at, _)| code.as_bytes().get(*at) != Some(&QUOTED)).count()
 }
 
-fn markers(source: &Source, found: &mut impl FnMut(Rule, usize, String)) {
+fn markers(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
     for marker in MARKERS {
         for at in words(source.text(), marker) {
             let message = format!("'{marker}': finish it or file an issue");
-            found(Rule::Marker, line_of(source.text(), at), message);
+            report(Rule::Marker, line_of(source.text(), at), message);
         }
     }
     if source.is_rust() {
         for name in MACROS {
             for at in words(source.code(), name) {
-                found(Rule::Marker, line_of(source.code(), at), format!("'{name}' is unfinished work"));
+                report(Rule::Marker, line_of(source.code(), at), format!("'{name}' is unfinished work"));
             }
         }
     }
 }
 
-fn headline(source: &Source, found: &mut impl FnMut(Rule, usize, String)) {
-    // A build script's or fuzz target's file begins with its attributes or with a headline, too.
+fn module_doc(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
+    // This also applies to build scripts and fuzz targets.
     let first = source.text().lines().next().unwrap_or_default();
-    if first.strip_prefix("//!").is_none_or(|headline| headline.trim().is_empty()) {
-        found(Rule::NoHeadline, 1, "the first line is to say (//!) which idea the file holds".to_owned());
+    if first.strip_prefix("//!").is_none_or(|module_doc| module_doc.trim().is_empty()) {
+        report(
+            Rule::MissingModuleDoc,
+            1,
+            "the first line must be a //! comment that describes the file".to_owned(),
+        );
     }
 }
 
-fn functions(source: &Source, found: &mut impl FnMut(Rule, usize, String)) {
+fn functions(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
     let code = source.code();
     for at in words(code, "fn") {
         // A function pointer's type has no name.
@@ -160,30 +172,30 @@ fn functions(source: &Source, found: &mut impl FnMut(Rule, usize, String)) {
         let (first, last) = (line_of(code, at), line_of(code, end));
         let lines = last - first + 1;
         if lines > FUNCTION_LINES_MAX {
-            let message = format!("a function of {lines} lines; {FUNCTION_LINES_MAX} at most");
-            found(Rule::LongFunction, first, message);
+            let message = format!("function has {lines} lines; the limit is {FUNCTION_LINES_MAX}");
+            report(Rule::LongFunction, first, message);
         }
     }
 }
 
-fn ignored_tests(source: &Source, found: &mut impl FnMut(Rule, usize, String)) {
+fn ignored_tests(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
     for (at, _) in source.code().match_indices("#[ignore]") {
-        let message = "an ignored test says why: #[ignore = \"…\"]".to_owned();
-        found(Rule::SilentIgnore, line_of(source.code(), at), message);
+        let message = "an ignored test needs a reason: #[ignore = \"…\"]".to_owned();
+        report(Rule::SilentIgnore, line_of(source.code(), at), message);
     }
 }
 
-fn unsafe_code(source: &Source, found: &mut impl FnMut(Rule, usize, String)) {
-    if source.path().starts_with(UNSAFE_HOME) {
+fn unsafe_code(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
+    if source.path().starts_with(UNSAFE_CRATE) {
         return;
     }
     for at in words(source.code(), "unsafe") {
-        let message = format!("unsafe code belongs into {UNSAFE_HOME}");
-        found(Rule::Unsafe, line_of(source.code(), at), message);
+        let message = format!("unsafe code is only allowed in {UNSAFE_CRATE}");
+        report(Rule::Unsafe, line_of(source.code(), at), message);
     }
 }
 
-fn unwraps(source: &Source, found: &mut impl FnMut(Rule, usize, String)) {
+fn unwraps(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
     if source.is_test_file() {
         return;
     }
@@ -191,20 +203,21 @@ fn unwraps(source: &Source, found: &mut impl FnMut(Rule, usize, String)) {
     for (at, _) in source.code().match_indices(".unwrap()") {
         let line = line_of(source.code(), at);
         if !tests.iter().any(|(first, last)| (*first..=*last).contains(&line)) {
-            found(Rule::Unwrap, line, "return an error, or say by expect why it cannot fail".to_owned());
+            report(Rule::Unwrap, line, "return an error, or use expect to state the invariant".to_owned());
         }
     }
 }
 
-fn hidden_inputs(source: &Source, found: &mut impl FnMut(Rule, usize, String)) {
-    for (folders, names) in HIDDEN_INPUTS {
-        if !folders.iter().any(|folder| source.path().starts_with(folder)) {
+fn forbidden_apis(source: &Source, report: &mut impl FnMut(Rule, usize, String)) {
+    for (directories, names) in FORBIDDEN_APIS {
+        if !directories.iter().any(|directory| source.path().starts_with(directory)) {
             continue;
         }
         for name in *names {
             for at in words(source.code(), name) {
-                let message = format!("'{name}' is not for this crate (design, section 4)");
-                found(Rule::HiddenInput, line_of(source.code(), at), message);
+                let message =
+                    format!("'{name}' is not allowed in this crate (docs/design/architecture.md, section 4)");
+                report(Rule::ForbiddenApi, line_of(source.code(), at), message);
             }
         }
     }
@@ -216,110 +229,110 @@ mod tests {
 
     const HEAD: &str = "//! An idea.\n";
 
-    /// The rules that a file with this text breaks, with the lines.
-    fn broken(path: &str, text: &str) -> Vec<(Rule, usize)> {
+    /// Returns the rule and line of each violation in `text`.
+    fn violations(path: &str, text: &str) -> Vec<(Rule, usize)> {
         findings(&Source::new(path, text.to_owned())).into_iter().map(|f| (f.rule, f.line)).collect()
     }
 
-    /// The same for Rust with a proper headline, somewhere in the target.
-    fn broken_rust(text: &str) -> Vec<(Rule, usize)> {
-        broken("frontend/target/src/queue.rs", &format!("{HEAD}{text}"))
+    /// Like `violations`, for a Rust file in the target crate with a valid module comment.
+    fn rust_violations(text: &str) -> Vec<(Rule, usize)> {
+        violations("frontend/target/src/queue.rs", &format!("{HEAD}{text}"))
     }
 
     #[test]
-    fn good_file_breaks_nothing() {
-        assert_eq!(broken_rust("fn f(x: &str) -> usize {\n    x.len()\n}\n"), []);
+    fn clean_file_has_no_violations() {
+        assert_eq!(rust_violations("fn f(x: &str) -> usize {\n    x.len()\n}\n"), []);
     }
 
     #[test]
-    fn long_line_is_found_in_code_and_not_in_pages() {
+    fn long_line_is_found_in_code_but_not_in_markdown() {
         let line = format!("// {}\n", "x".repeat(LINE_COLUMNS_MAX));
-        assert_eq!(broken_rust(&line), [(Rule::LongLine, 2)]);
-        assert_eq!(broken("docs/page.md", &line), []);
+        assert_eq!(rust_violations(&line), [(Rule::LongLine, 2)]);
+        assert_eq!(violations("docs/page.md", &line), []);
         let widest = format!("// {}\n", "ü".repeat(LINE_COLUMNS_MAX - 3));
-        assert_eq!(broken_rust(&widest), []);
-        assert_eq!(broken_rust(&format!("fn f() {{ g({line:?}) }}\n")), []);
+        assert_eq!(rust_violations(&widest), []);
+        assert_eq!(rust_violations(&format!("fn f() {{ g({line:?}) }}\n")), []);
     }
 
     #[test]
     fn long_file_is_found() {
-        assert_eq!(broken_rust(&"\n".repeat(FILE_LINES_MAX - 1)), []);
-        assert_eq!(broken_rust(&"\n".repeat(FILE_LINES_MAX)), [(Rule::LongFile, 0)]);
+        assert_eq!(rust_violations(&"\n".repeat(FILE_LINES_MAX - 1)), []);
+        assert_eq!(rust_violations(&"\n".repeat(FILE_LINES_MAX)), [(Rule::LongFile, 0)]);
     }
 
     #[test]
-    fn long_function_is_found_and_braces_in_text_do_not_confuse() {
+    fn function_length_ignores_braces_in_strings_and_comments() {
         let body = "    let x = \"{\"; // {\n".repeat(FUNCTION_LINES_MAX - 2);
-        assert_eq!(broken_rust(&format!("fn f(a: [u8; 2]) {{\n{body}}}\n")), []);
-        assert_eq!(broken_rust(&format!("fn f(a: [u8; 2]) {{\n{body}\n}}\n")), [(Rule::LongFunction, 2)]);
+        assert_eq!(rust_violations(&format!("fn f(a: [u8; 2]) {{\n{body}}}\n")), []);
+        assert_eq!(rust_violations(&format!("fn f(a: [u8; 2]) {{\n{body}\n}}\n")), [(Rule::LongFunction, 2)]);
     }
 
     #[test]
-    fn missing_headline_is_found() {
-        assert_eq!(broken("frontend/target/src/queue.rs", "use x;\n"), [(Rule::NoHeadline, 1)]);
-        assert_eq!(broken("frontend/target/src/queue.rs", "//!\n"), [(Rule::NoHeadline, 1)]);
+    fn missing_module_doc_is_found() {
+        assert_eq!(violations("frontend/target/src/queue.rs", "use x;\n"), [(Rule::MissingModuleDoc, 1)]);
+        assert_eq!(violations("frontend/target/src/queue.rs", "//!\n"), [(Rule::MissingModuleDoc, 1)]);
     }
 
     #[test]
     fn markers_are_found_in_comments_and_code() {
         for marker in MARKERS {
-            assert_eq!(broken_rust(&format!("// {marker}: later\n")), [(Rule::Marker, 2)]);
-            assert_eq!(broken("ops/x.sh", &format!("# {marker}\n")), [(Rule::Marker, 1)]);
+            assert_eq!(rust_violations(&format!("// {marker}: later\n")), [(Rule::Marker, 2)]);
+            assert_eq!(violations("ops/x.sh", &format!("# {marker}\n")), [(Rule::Marker, 1)]);
         }
         for name in MACROS {
-            assert_eq!(broken_rust(&format!("fn f() {{ {name}() }}\n")), [(Rule::Marker, 2)]);
+            assert_eq!(rust_violations(&format!("fn f() {{ {name}() }}\n")), [(Rule::Marker, 2)]);
         }
     }
 
     #[test]
     fn ignored_test_without_a_reason_is_found() {
-        assert_eq!(broken_rust("#[ignore]\nfn t() {}\n"), [(Rule::SilentIgnore, 2)]);
-        assert_eq!(broken_rust("#[ignore = \"takes an hour\"]\nfn t() {}\n"), []);
+        assert_eq!(rust_violations("#[ignore]\nfn t() {}\n"), [(Rule::SilentIgnore, 2)]);
+        assert_eq!(rust_violations("#[ignore = \"takes an hour\"]\nfn t() {}\n"), []);
     }
 
     #[test]
     fn unsafe_is_found_outside_the_reactor() {
         let text = format!("{HEAD}fn f() {{ unsafe {{ g() }} }}\n");
-        assert_eq!(broken("frontend/target/src/queue.rs", &text), [(Rule::Unsafe, 2)]);
-        assert_eq!(broken("storage-engine/reactor/src/ring.rs", &text), []);
-        assert_eq!(broken_rust("#![forbid(unsafe_code)]\n"), []);
+        assert_eq!(violations("frontend/target/src/queue.rs", &text), [(Rule::Unsafe, 2)]);
+        assert_eq!(violations("storage-engine/reactor/src/ring.rs", &text), []);
+        assert_eq!(rust_violations("#![forbid(unsafe_code)]\n"), []);
     }
 
     #[test]
     fn unwrap_is_found_outside_tests() {
-        assert_eq!(broken_rust("fn f() { x.unwrap() }\n"), [(Rule::Unwrap, 2)]);
-        assert_eq!(broken_rust("#[cfg(test)]\nmod tests {\n    fn f() { x.unwrap() }\n}\n"), []);
+        assert_eq!(rust_violations("fn f() { x.unwrap() }\n"), [(Rule::Unwrap, 2)]);
+        assert_eq!(rust_violations("#[cfg(test)]\nmod tests {\n    fn f() { x.unwrap() }\n}\n"), []);
         let text = format!("{HEAD}fn f() {{ x.unwrap() }}\n");
-        assert_eq!(broken("frontend/target/tests/queue.rs", &text), []);
+        assert_eq!(violations("frontend/target/tests/queue.rs", &text), []);
     }
 
     #[test]
-    fn empty_names_are_found_in_files_and_modules() {
-        assert_eq!(broken("frontend/target/src/utils.rs", HEAD), [(Rule::EmptyName, 0)]);
-        assert_eq!(broken("frontend/common/src/queue.rs", HEAD), [(Rule::EmptyName, 0)]);
-        assert_eq!(broken_rust("pub mod queue_manager;\n"), [(Rule::EmptyName, 2)]);
-        assert_eq!(broken_rust("pub mod commonly_used;\n"), []);
+    fn vague_file_and_module_names_are_found() {
+        assert_eq!(violations("frontend/target/src/utils.rs", HEAD), [(Rule::VagueName, 0)]);
+        assert_eq!(violations("frontend/common/src/queue.rs", HEAD), [(Rule::VagueName, 0)]);
+        assert_eq!(rust_violations("pub mod queue_manager;\n"), [(Rule::VagueName, 2)]);
+        assert_eq!(rust_violations("pub mod commonly_used;\n"), []);
     }
 
     #[test]
     fn machine_paths_are_found() {
         for path in MACHINE_PATHS {
-            assert_eq!(broken_rust(&format!("// see {path}x\n")), [(Rule::MachinePath, 2)]);
-            assert_eq!(broken("docs/page.md", &format!("see {path}x\n")), [(Rule::MachinePath, 1)]);
-            assert_eq!(broken_rust(&format!("// a relative one: frame{path}x\n")), []);
+            assert_eq!(rust_violations(&format!("// see {path}x\n")), [(Rule::MachinePath, 2)]);
+            assert_eq!(violations("docs/page.md", &format!("see {path}x\n")), [(Rule::MachinePath, 1)]);
+            assert_eq!(rust_violations(&format!("// a relative one: frame{path}x\n")), []);
         }
     }
 
     #[test]
-    fn hidden_inputs_of_the_engine_are_found() {
+    fn forbidden_apis_are_found_in_deterministic_crates() {
         for (path, text) in [
             ("storage-engine/store/src/lane.rs", "use tokio::sync;\n"),
             ("storage-engine/replication/src/shard.rs", "let t = Instant::now();\n"),
             ("frontend/nvme/src/pdu.rs", "use ashlar_reactor::File;\n"),
         ] {
             let text = format!("{HEAD}{text}");
-            assert_eq!(broken(path, &text), [(Rule::HiddenInput, 2)], "{path}");
-            assert_eq!(broken("services/node/src/x.rs", &text), []);
+            assert_eq!(violations(path, &text), [(Rule::ForbiddenApi, 2)], "{path}");
+            assert_eq!(violations("services/node/src/x.rs", &text), []);
         }
     }
 }

@@ -1,11 +1,11 @@
-//! The rules of the code base that neither rustc, clippy nor rustfmt keeps (`docs/style.md`).
+//! Repository lints that rustc, clippy and rustfmt do not cover (see `CONTRIBUTING.md`).
 //!
-//! What is mechanical is checked here on every test run, so that reviews can be about meaning. Each rule has
-//! a test that shows a bad piece of code being caught.
+//! Each rule has a test that demonstrates a violation being caught.
 
 mod crates;
 mod file;
-mod reach;
+mod links;
+mod reachability;
 mod source;
 
 use std::fmt;
@@ -16,16 +16,16 @@ use std::process::Command;
 
 pub use source::Source;
 
-/// A place that breaks a rule.
+/// A rule violation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     /// The rule.
     pub rule: Rule,
     /// The file, relative to the repository.
     pub path: String,
-    /// The line, from 1; 0 if the file as a whole is meant.
+    /// The 1-based line number, or 0 for the whole file.
     pub line: usize,
-    /// What is wrong and what to do instead.
+    /// The problem and its remedy.
     pub message: String,
 }
 
@@ -35,50 +35,52 @@ impl fmt::Display for Finding {
     }
 }
 
-/// What can be broken.
+/// A lint rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
-    /// Lines fit side by side on a screen.
+    /// A line exceeds the column limit.
     LongLine,
-    /// A file holds one idea.
+    /// A file exceeds the line limit.
     LongFile,
-    /// A function fits on a screen or two.
+    /// A function exceeds the line limit.
     LongFunction,
-    /// A file says in its first line which idea it holds.
-    NoHeadline,
-    /// Unfinished work is an issue, not a mark in the code.
+    /// A Rust file does not start with a `//!` comment.
+    MissingModuleDoc,
+    /// Code contains a marker for unfinished work.
     Marker,
-    /// A test is run, or says why not.
+    /// A test is ignored without a reason.
     SilentIgnore,
-    /// Unsafe code lives in one crate.
+    /// Unsafe code appears outside the reactor.
     Unsafe,
-    /// Nothing outside tests panics on what it did not expect.
+    /// `unwrap` is called outside tests.
     Unwrap,
-    /// Names say what a thing is.
-    EmptyName,
-    /// The code runs on any machine.
+    /// A file or module has a generic name.
+    VagueName,
+    /// A file contains a machine-specific path.
     MachinePath,
-    /// The engine touches the world only through `io`.
-    HiddenInput,
-    /// Every file is part of a crate.
+    /// A deterministic crate uses I/O, time or randomness directly instead of through `ashlar-io`.
+    ForbiddenApi,
+    /// A Rust file is not part of any crate.
     DeadFile,
-    /// Crates know only whom the design lets them know.
+    /// A crate has a dependency that the architecture does not allow.
     Layering,
-    /// Every crate keeps the workspace's lints.
+    /// A crate does not inherit the workspace lints.
     Lints,
-    /// The entry page names the commands that everybody needs.
+    /// The README does not mention a required command.
     Readme,
+    /// A Markdown link points to a missing file or heading.
+    BrokenLink,
 }
 
 /// The repository could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum TidyError {
-    /// Git could not be asked for the list of files.
+    /// `git ls-files` failed.
     #[error("listing the files of {root} with git: {message}", root = root.display())]
     Git {
         /// The repository.
         root: PathBuf,
-        /// Git's answer.
+        /// Git's error output.
         message: String,
     },
     /// A listed file could not be read.
@@ -86,16 +88,16 @@ pub enum TidyError {
     Read {
         /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
 }
 
-/// All text files of the repository: those that git tracks or would add.
+/// Returns all files in the repository that git does not ignore.
 ///
 /// # Errors
-/// If git or a file cannot be read.
+/// If git fails or a file cannot be read.
 pub fn sources(root: &Path) -> Result<Vec<Source>, TidyError> {
     let git_error = |message: String| TidyError::Git { root: root.to_owned(), message };
     let output = Command::new("git")
@@ -111,9 +113,9 @@ pub fn sources(root: &Path) -> Result<Vec<Source>, TidyError> {
     for path in String::from_utf8_lossy(&output.stdout).split_terminator('\0') {
         let full = root.join(path);
         match fs::read(&full) {
-            // What is not text (a picture, a fuzzer's input) has no lines to judge.
-            Ok(bytes) => sources.extend(String::from_utf8(bytes).ok().map(|text| Source::new(path, text))),
-            // Deleted in the working tree and still in git's index, or a link to a folder whose files are listed, too.
+            // Binary files such as images are listed without contents, so that links to them resolve.
+            Ok(bytes) => sources.push(Source::new(path, String::from_utf8(bytes).unwrap_or_default())),
+            // Either deleted but still in the index, or a symlink to a directory whose files are listed separately.
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::IsADirectory) => {}
             Err(source) => return Err(TidyError::Read { path: full, source }),
         }
@@ -121,11 +123,12 @@ pub fn sources(root: &Path) -> Result<Vec<Source>, TidyError> {
     Ok(sources)
 }
 
-/// Everything in these files that breaks a rule.
+/// Returns all rule violations in `sources`.
 #[must_use]
 pub fn findings(sources: &[Source]) -> Vec<Finding> {
     let mut findings: Vec<_> = sources.iter().flat_map(file::findings).collect();
-    findings.extend(reach::findings(sources));
+    findings.extend(reachability::findings(sources));
     findings.extend(crates::findings(sources));
+    findings.extend(links::findings(sources));
     findings
 }

@@ -1,17 +1,17 @@
-//! A file as the rules see it: its text, and its text with comments and literals blanked out.
+//! A source file, with a second view in which comments and literals are blanked out.
 
 /// A text file of the repository.
 #[derive(Debug, Clone)]
 pub struct Source {
     path: String,
     text: String,
-    /// For Rust, the text in which comments are spaces and literals are quotes; line by line the same length.
-    /// For anything else, the text.
+    /// For Rust, the text with comments replaced by spaces and literals by quotes, preserving offsets. Otherwise the
+    /// unchanged text.
     code: String,
 }
 
 impl Source {
-    /// A file at a path relative to the repository.
+    /// Creates a source file. `path` is relative to the repository root.
     #[must_use]
     pub fn new(path: &str, text: String) -> Self {
         let code = if path.ends_with(".rs") { blank(&text) } else { text.clone() };
@@ -34,7 +34,7 @@ impl Source {
         self.path.ends_with(".rs")
     }
 
-    /// Rust, shell, make and manifests: what a machine runs, as opposed to pages for people.
+    /// Returns whether the file is Rust, a script, a Makefile or TOML.
     pub(super) fn is_code(&self) -> bool {
         let script = !self.path.ends_with(".md") && self.text.starts_with("#!");
         let name = self.path.rsplit('/').next().unwrap_or(&self.path);
@@ -43,14 +43,14 @@ impl Source {
 
     /// Whether the whole file is a test or a bench.
     pub(super) fn is_test_file(&self) -> bool {
-        let mut folders: Vec<_> = self.path.split('/').collect();
-        let name = folders.pop().unwrap_or_default();
+        let mut directories: Vec<_> = self.path.split('/').collect();
+        let name = directories.pop().unwrap_or_default();
         name == "tests.rs"
-            || folders.iter().skip(1).any(|folder| ["tests", "benches", "fuzz"].contains(folder))
-            || folders.first() == Some(&"tests")
+            || directories.iter().skip(1).any(|directory| ["tests", "benches", "fuzz"].contains(directory))
+            || directories.first() == Some(&"tests")
     }
 
-    /// The lines (from 1) of `#[cfg(test)]` modules.
+    /// Returns the 1-based line ranges of `#[cfg(test)]` modules.
     pub(super) fn test_lines(&self) -> Vec<(usize, usize)> {
         let mut regions = Vec::new();
         let mut from = 0;
@@ -64,12 +64,12 @@ impl Source {
     }
 }
 
-/// The line (from 1) of a byte.
+/// Returns the 1-based line number of a byte offset.
 pub(super) fn line_of(text: &str, at: usize) -> usize {
     text.as_bytes()[..at].iter().filter(|byte| **byte == b'\n').count() + 1
 }
 
-/// The byte of the closing brace of the first block after `from`; none if a `;` comes before the block.
+/// Returns the offset of the brace that closes the first block after `from`, or `None` if a `;` precedes the block.
 pub(super) fn block_end(code: &str, from: usize) -> Option<usize> {
     let mut depth = 0_usize;
     // A `;` within brackets belongs to an array type, not to the end of the item.
@@ -92,7 +92,7 @@ pub(super) fn block_end(code: &str, from: usize) -> Option<usize> {
     None
 }
 
-/// Where `word` stands on its own, not as a part of a longer name.
+/// Returns the offsets of whole-word matches of `word`.
 pub(super) fn words(code: &str, word: &str) -> Vec<usize> {
     let part_of_name = |byte: Option<&u8>| byte.is_some_and(|b| b.is_ascii_alphanumeric() || *b == b'_');
     code.match_indices(word)
@@ -105,7 +105,7 @@ pub(super) fn words(code: &str, word: &str) -> Vec<usize> {
         .collect()
 }
 
-/// What stands for each byte of a string or character.
+/// Replacement for each byte of a string or character literal.
 pub(super) const QUOTED: u8 = b'"';
 
 /// Replaces comments by spaces, and strings and characters by quotes.
@@ -126,7 +126,7 @@ fn blank(text: &str) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// The end of the comment or literal that begins here; `at` itself if none does.
+/// Returns the end of the comment or literal that starts at `at`, or `at` if there is none.
 fn literal_or_comment_end(bytes: &[u8], at: usize) -> usize {
     let rest = &bytes[at..];
     let after_name = at > 0 && (bytes[at - 1].is_ascii_alphanumeric() || bytes[at - 1] == b'_');
@@ -177,7 +177,7 @@ fn string_length(rest: &[u8]) -> usize {
     rest.len()
 }
 
-/// The length of `#"…"#` after the `r`; none if it is a raw identifier.
+/// Returns the length of `#"…"#` after the `r`, or `None` for a raw identifier.
 fn raw_string_length(rest: &[u8]) -> Option<usize> {
     let hashes = rest.iter().take_while(|b| **b == b'#').count();
     if rest.get(hashes) != Some(&b'"') {
@@ -189,7 +189,7 @@ fn raw_string_length(rest: &[u8]) -> Option<usize> {
     Some(end.map_or(rest.len(), |n| body + n + closing.len()))
 }
 
-/// The length of a character; 0 if the quote begins a lifetime.
+/// Returns the length of a character literal, or 0 if the quote starts a lifetime.
 fn character_length(rest: &[u8]) -> usize {
     if rest.get(1) == Some(&b'\\') {
         let end = rest.iter().skip(3).position(|b| *b == b'\'');

@@ -1,13 +1,14 @@
-//! Volumes with copies on several real nodes, and what becomes of those nodes.
+//! End-to-end tests of replicated volumes on multi-node clusters.
 
-mod linux;
-mod managing;
-mod operating;
-mod outage;
-mod paths;
-mod places;
+mod addresses;
+mod administration;
+mod cli_checks;
+mod encryption;
+mod fixture;
+mod linux_failover;
+mod metrics;
+mod multipath;
+mod quorum_loss;
+mod readiness;
 mod recovery;
-mod returning;
-mod rig;
-mod sealing;
-mod series;
+mod resync;

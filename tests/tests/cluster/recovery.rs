@@ -1,4 +1,4 @@
-//! The control plane is lost, in part or altogether, and goes on; its volumes do so anyway (CONTROL C13).
+//! Disaster recovery of the control plane, from a surviving member or a backup (CONTROL C13).
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -10,228 +10,252 @@ use ashlar_tests::command::wait_until;
 use ashlar_tests::ports::free_ports;
 use serde_json::Value;
 
-use crate::managing::devices;
-use crate::operating::has_parts;
-use crate::rig::{NAMES, Trio, wait_for_writes};
+use crate::administration::devices;
+use crate::cli_checks::assert_bundle_contains;
+use crate::fixture::{Fixture, NAMES, wait_for_writes};
 
-/// `ashlard control recover` on a node, and whether it did anything.
-fn recover(trio: &mut Trio, index: usize, words: &[&str]) -> (bool, String) {
-    let mut command = Command::new(built::program("ashlard").expect("it builds"));
-    command.args(["control", "recover", "--config"]).arg(trio.node(index).folder().join("ashlar.toml"));
-    let output = command.args(words).output().expect("it runs");
+/// Runs `ashlard control recover` on a node. Returns whether it succeeded, and its output.
+fn recover(fixture: &mut Fixture, index: usize, args: &[&str]) -> (bool, String) {
+    let mut command = Command::new(built::binary("ashlard").expect("build binary"));
+    command.args(["control", "recover", "--config"]).arg(fixture.node(index).directory().join("ashlar.toml"));
+    let output = command.args(args).output().expect("run command");
     let text = [output.stdout, output.stderr].concat();
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
-fn status(trio: &Trio) -> Value {
-    serde_json::from_str(&trio.done(&["cluster", "status", "-o", "json"])).expect("one JSON document")
+fn status(fixture: &Fixture) -> Value {
+    serde_json::from_str(&fixture.run(&["cluster", "status", "-o", "json"])).expect("parse JSON")
 }
 
-/// A device has a copy of its node's state in which this text stands.
-fn remembers(device: &Path, text: &str) -> bool {
-    let file = std::fs::File::open(device).expect("it is there");
+/// Searches a device, including its copy of the node state, for `text`.
+fn device_contains(device: &Path, text: &str) -> bool {
+    let file = std::fs::File::open(device).expect("open device");
     let (mut reader, mut before) = (std::io::BufReader::new(file), Vec::new());
     loop {
-        let mut part = vec![0; 1 << 20];
-        let read = std::io::Read::read(&mut reader, &mut part).expect("it can be read");
+        let mut chunk = vec![0; 1 << 20];
+        let read = std::io::Read::read(&mut reader, &mut chunk).expect("read device");
         if read == 0 {
             return false;
         }
-        before.extend_from_slice(&part[..read]);
+        before.extend_from_slice(&chunk[..read]);
         if before.windows(text.len()).any(|window| window == text.as_bytes()) {
             return true;
         }
-        // The text may begin in one part and end in the next.
+        // Keep an overlap, because the text may span two chunks.
         before.drain(..before.len() - text.len().min(before.len()));
     }
 }
 
-/// What it forgot others may have acknowledged by its vote: with it they could decide otherwise.
+/// Entries may have been committed with acknowledgments that the node has forgotten; its vote could overwrite them.
 #[test]
-fn a_node_with_an_older_copy_of_its_state_decides_nothing() {
-    let mut trio = Trio::start("3", &["--allow-any-host"]);
-    trio.node(0).stop().expect("it ends well");
-    let folder = trio.node(0).folder().to_owned();
+fn node_with_rolled_back_state_stops_participating() {
+    let mut fixture = Fixture::start("3", &["--allow-any-host"]);
+    fixture.node(0).stop().expect("stop node");
+    let directory = fixture.node(0).directory().to_owned();
     let copy = |from: &str, to: &str| {
         let mut copy = Command::new("cp");
-        let output = copy.arg("-a").arg(folder.join(from)).arg(folder.join(to)).output().expect("it runs");
+        let output =
+            copy.arg("-a").arg(directory.join(from)).arg(directory.join(to)).output().expect("run command");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     };
     copy("state", "older");
-    trio.node(0).start_again().expect("it starts");
-    trio.wait_until_healthy();
-    trio.done(&["volume", "create", "later", "--size", "64m", "--copies", "3", "--allow-any-host"]);
-    let later = trio.done(&["volume", "show", "later", "-o", "json"]);
-    let later: Value = serde_json::from_str(&later).expect("it is JSON");
-    let id = later["volumes"][0]["uid"].as_str().expect("it has one").to_owned();
-    wait_until("the device knows of it", || remembers(&folder.join("device"), &id));
-    trio.node(0).crash().expect("it ends");
-    std::fs::remove_dir_all(folder.join("state")).expect("it is there");
+    fixture.node(0).restart().expect("start process");
+    fixture.wait_until_healthy();
+    fixture.run(&["volume", "create", "later", "--size", "64m", "--replicas", "3", "--allow-any-host"]);
+    let later = fixture.run(&["volume", "show", "later", "-o", "json"]);
+    let later: Value = serde_json::from_str(&later).expect("parse JSON");
+    let id = later["volumes"][0]["uid"].as_str().expect("field is set").to_owned();
+    wait_until("the volume is recorded on the device", || device_contains(&directory.join("device"), &id));
+    fixture.node(0).crash().expect("kill node");
+    std::fs::remove_dir_all(directory.join("state")).expect("remove state directory");
     copy("older", "state");
-    // It is noticed once, and stays so.
+    // The detection must persist across restarts.
     for _ in 0..2 {
-        trio.node(0).start_again().expect("it starts");
-        // The others tell it.
-        wait_until("it says why it is no member", || {
-            let asked = trio.command(&["cluster", "status"]).output().expect("it runs");
-            asked.status.code() == Some(5)
-                && String::from_utf8_lossy(&asked.stderr).contains("older than it was")
+        fixture.node(0).restart().expect("start process");
+        // The node learns of the rollback from its peers.
+        wait_until("the node reports its stale state", || {
+            let output = fixture.command(&["cluster", "status"]).output().expect("run command");
+            output.status.code() == Some(5)
+                && String::from_utf8_lossy(&output.stderr).contains("rolled back to an older copy")
         });
-        trio.node(0).stop().expect("it ends well");
+        fixture.node(0).stop().expect("stop node");
     }
-    assert!(trio.done_at(1, &["volume", "list"]).contains("later"));
+    assert!(fixture.run_on(1, &["volume", "list"]).contains("later"));
 }
 
 #[test]
-fn a_cluster_goes_on_from_one_of_three_members() {
-    let mut trio = Trio::start("3", &["--allow-any-host"]);
-    let state = trio.node(0).folder().join("written");
-    let verify = ["io", "verify", "--volume", "db", "--state", state.to_str().expect("text"), "--phase"];
-    trio.done(&[&verify[..], &["write", "--order", "random", "--length", "16m"]].concat());
-    [1, 2].iter().for_each(|lost| trio.node(*lost).crash().expect("it ends"));
-    let [bundle, config] = ["bundle", "ashlar.toml"].map(|file| trio.node(0).folder().join(file));
-    let [bundle, config] = [&bundle, &config].map(|path| path.to_str().expect("text"));
-    let words = ["support-bundle", bundle, "--config", config, "--timeout", "3s", "-o", "json"];
-    has_parts(&trio.done(&words), &["cluster.json", "volumes.json", "devices.json", "ashlard.toml"]);
-    let (done, text) = recover(&mut trio, 0, &["--yes"]);
-    assert!(!done && text.contains("in use"), "its node runs: {text}");
-    trio.node(0).stop().expect("it ends well");
-    let (done, text) = recover(&mut trio, 0, &[]);
-    assert!(done && text.contains("on node a") && text.contains("Nothing was changed"), "{text}");
-    let (done, text) = recover(&mut trio, 0, &["--yes"]);
-    assert!(done, "{text}");
-    trio.node(0).start_again().expect("it starts");
-    wait_until("it waits for the others only, and knows its own node", || {
-        let told = status(&trio);
-        told["awaited_nodes"] == serde_json::json!(["b", "c"]) && told["members"][0]["node"] == "a"
+fn cluster_recovers_from_one_of_three_members() {
+    let mut fixture = Fixture::start("3", &["--allow-any-host"]);
+    let state = fixture.node(0).directory().join("written");
+    let verify =
+        ["io", "verify", "--volume", "db", "--state", state.to_str().expect("valid UTF-8"), "--phase"];
+    fixture.run(&[&verify[..], &["write", "--order", "random", "--length", "16m"]].concat());
+    [1, 2].iter().for_each(|lost| fixture.node(*lost).crash().expect("kill node"));
+    let [bundle, config] = ["bundle", "ashlar.toml"].map(|file| fixture.node(0).directory().join(file));
+    let [bundle, config] = [&bundle, &config].map(|path| path.to_str().expect("valid UTF-8"));
+    let args = ["support-bundle", bundle, "--config", config, "--timeout", "3s", "-o", "json"];
+    assert_bundle_contains(
+        &fixture.run(&args),
+        &["cluster.json", "volumes.json", "devices.json", "ashlard.toml"],
+    );
+    let (succeeded, text) = recover(&mut fixture, 0, &["--yes"]);
+    assert!(!succeeded && text.contains("in use"), "recovery must fail while the node runs: {text}");
+    fixture.node(0).stop().expect("stop node");
+    let (succeeded, text) = recover(&mut fixture, 0, &[]);
+    assert!(succeeded && text.contains("on node a") && text.contains("Nothing was changed"), "{text}");
+    let (succeeded, text) = recover(&mut fixture, 0, &["--yes"]);
+    assert!(succeeded, "{text}");
+    fixture.node(0).restart().expect("start process");
+    wait_until("only the other two nodes are pending", || {
+        let response = status(&fixture);
+        response["pending_nodes"] == serde_json::json!(["b", "c"]) && response["members"][0]["node"] == "a"
     });
-    assert_eq!(status(&trio)["members"].as_array().map(Vec::len), Some(1));
-    assert!(trio.refused(&["cluster", "check"], 1).contains("things are not as they should be"));
-    // Whoever hears that there is no such volume, or host, would take it that nothing can come from there any more.
+    assert_eq!(status(&fixture)["members"].as_array().map(Vec::len), Some(1));
+    assert!(fixture.expect_failure(&["cluster", "check"], 1).contains("problems found"));
+    // "Not found" would wrongly tell the caller that the volume or host can no longer do I/O.
     let host = "nqn.2026-01.io.x:host";
-    assert!(trio.refused(&["volume", "revoke", "db", host], 6).contains("cannot be changed yet"));
-    assert!(trio.refused(&["volume", "show", "other"], 6).contains("is not known yet"));
+    assert!(fixture.expect_failure(&["volume", "revoke", "db", host], 6).contains("cannot be changed yet"));
+    assert!(
+        fixture.expect_failure(&["volume", "show", "other"], 6).contains("cannot look up volume other yet")
+    );
     for lost in ["b", "c"] {
-        trio.done(&["node", "lost", lost]);
+        fixture.run(&["node", "mark-lost", lost]);
     }
-    assert!(trio.refused(&["volume", "show", "other"], 3).contains("there is no volume"));
-    // They can be forgotten, and whoever asks hears how.
-    let forget = "`ashlar node remove b`";
-    let check = trio.command(&["cluster", "check"]).output().expect("it runs").stdout;
-    assert!(String::from_utf8_lossy(&check).contains(forget));
-    assert!(trio.refused(&["device", "remove", &devices(&trio, "b")[0]], 5).contains(forget));
-    let said = trio.refused(&["cluster", "remove", "2"], 3);
-    assert!(said.contains("no members any more: b, c"), "{said}");
-    assert!(trio.done(&["pool", "list"]).contains("node silent"));
-    assert_eq!(trio.target(), 0);
-    trio.done(&[&verify[..], &["check", "--length", "16m"]].concat());
-    assert!(trio.done(&["events", "-n", "1000"]).contains("recovered from one member"));
-    // They were not lost after all. What they had is of no use any more, and they join as new members.
+    assert!(fixture.expect_failure(&["volume", "show", "other"], 3).contains("volume other not found"));
+    // The output explains how to remove the lost nodes.
+    let removal_hint = "`ashlar node remove b`";
+    let check = fixture.command(&["cluster", "check"]).output().expect("run command").stdout;
+    assert!(String::from_utf8_lossy(&check).contains(removal_hint));
+    assert!(
+        fixture.expect_failure(&["device", "remove", &devices(&fixture, "b")[0]], 5).contains(removal_hint)
+    );
+    let stderr = fixture.expect_failure(&["cluster", "remove", "2"], 3);
+    assert!(stderr.contains("no longer members: b, c"), "{stderr}");
+    assert!(fixture.run(&["pool", "list"]).contains("node unreachable"));
+    assert_eq!(fixture.primary(), 0);
+    fixture.run(&[&verify[..], &["check", "--length", "16m"]].concat());
+    assert!(fixture.run(&["events", "-n", "1000"]).contains("recovered from one member"));
+    // The lost nodes return. Their old membership is void, so they must join as new members.
     for index in [1, 2] {
-        trio.node(index).start_again().expect("it starts");
+        fixture.node(index).restart().expect("start process");
     }
-    assert_eq!(status(&trio)["members"].as_array().map(Vec::len), Some(1), "they are strangers");
-    [1, 2].iter().for_each(|index| trio.take_back(*index));
-    trio.wait_until_healthy();
-    trio.done(&[&verify[..], &["check", "--length", "16m"]].concat());
+    assert_eq!(
+        status(&fixture)["members"].as_array().map(Vec::len),
+        Some(1),
+        "old members must not rejoin automatically"
+    );
+    [1, 2].iter().for_each(|index| fixture.rejoin(*index));
+    fixture.wait_until_healthy();
+    fixture.run(&[&verify[..], &["check", "--length", "16m"]].concat());
 }
 
 #[test]
 fn a_backup_is_restored_under_live_io() {
-    let trio = Trio::start("2", &["--allow-any-host"]);
-    let folder = tempfile::tempdir().expect("a folder");
-    let [backup, state] = ["backup", "state"].map(|name| folder.path().join(name).display().to_string());
-    let beside = folder.path().join("backup.new");
-    std::fs::write(&beside, "somebody's").expect("it can be written");
-    trio.done(&["cluster", "backup", &backup]);
-    assert_eq!(std::fs::read_to_string(&beside).expect("it is left alone"), "somebody's");
-    let mode = std::fs::metadata(&backup).expect("it is there").permissions().mode();
-    assert_eq!(mode & 0o777, 0o600, "the cluster's keys are in it");
-    // What follows the backup does not know.
-    let copies = trio.holders();
-    let other = copies.iter().copied().find(|index| *index != trio.target()).expect("there are two");
-    trio.done(&["volume", "move", "db", NAMES[other]]);
-    trio.done(&["volume", "create", "later", "--size", "64m", "--copies", "2", "--allow-any-host"]);
-    wait_until("both are served", || trio.target() == other && trio.is_healthy("later"));
-    let epoch = trio.volume()["target_epoch"].as_u64().expect("a number");
+    let fixture = Fixture::start("2", &["--allow-any-host"]);
+    let directory = tempfile::tempdir().expect("create temp directory");
+    let [backup, state] = ["backup", "state"].map(|name| directory.path().join(name).display().to_string());
+    let unrelated = directory.path().join("backup.new");
+    std::fs::write(&unrelated, "unrelated").expect("write file");
+    fixture.run(&["cluster", "backup", &backup]);
+    assert_eq!(std::fs::read_to_string(&unrelated).expect("read the unrelated file"), "unrelated");
+    let mode = std::fs::metadata(&backup).expect("stat backup").permissions().mode();
+    assert_eq!(mode & 0o777, 0o600, "the backup contains the cluster's keys");
+    // Make changes that are missing from the backup.
+    let replicas = fixture.replica_nodes();
+    let other = replicas
+        .iter()
+        .copied()
+        .find(|index| *index != fixture.primary())
+        .expect("find the other replica node");
+    fixture.run(&["volume", "move", "db", NAMES[other]]);
+    fixture.run(&["volume", "create", "later", "--size", "64m", "--replicas", "2", "--allow-any-host"]);
+    wait_until("both volumes are available", || fixture.primary() == other && fixture.is_healthy("later"));
+    let epoch = fixture.volume()["primary_epoch"].as_u64().expect("value is a number");
     let write = ["io", "verify", "--volume", "db", "--order", "random", "--size", "16k", "--time", "20s"];
-    let mut writing = trio.command(&[&write[..], &["--state", &state, "-o", "json"]].concat());
-    let writing = writing.stdout(Stdio::piped()).spawn().expect("it starts");
+    let mut writer = fixture.command(&[&write[..], &["--state", &state, "-o", "json"]].concat());
+    let writer = writer.stdout(Stdio::piped()).spawn().expect("start process");
     wait_for_writes(Path::new(&state));
-    let restore = ["cluster", "restore", &backup, "--leave-former"];
-    assert!(trio.refused(&restore, 5).contains("the control plane lives"));
-    let restored = trio.done(&[&restore[..], &["--despite-living"]].concat());
-    assert!(restored.contains("credentials are as the backup has them"), "{restored}");
-    // They run, and may serve what the backup does not know.
-    assert!(trio.refused(&["node", "lost", "b"], 5).contains("something answers"));
-    [1, 2].iter().for_each(|index| trio.take_back(*index));
-    wait_until("all have said what they know", || status(&trio)["undecided_volumes"] == 0);
-    let output = writing.wait_with_output().expect("it ends");
-    let report: Value = serde_json::from_slice(&output.stdout).expect("one JSON document");
+    let restore = ["cluster", "restore", &backup, "--leave-current"];
+    assert!(fixture.expect_failure(&restore, 5).contains("the control plane is still running"));
+    let restored = fixture.run(&[&restore[..], &["--force-new-cluster"]].concat());
+    assert!(restored.contains("credentials deleted after the backup are valid again"), "{restored}");
+    // A running node cannot be marked lost: it may serve volumes that are missing from the backup.
+    assert!(fixture.expect_failure(&["node", "mark-lost", "b"], 5).contains("still accepts connections"));
+    [1, 2].iter().for_each(|index| fixture.rejoin(*index));
+    wait_until("all nodes have reported their state", || status(&fixture)["pending_volumes"] == 0);
+    let output = writer.wait_with_output().expect("wait for process");
+    let report: Value = serde_json::from_slice(&output.stdout).expect("parse JSON");
     assert!(output.status.success(), "{report}");
     println!("longest pause while a backup was restored: {} s", report["longest_pause_seconds"]);
-    trio.wait_until_healthy();
-    assert!(trio.volume()["target_epoch"].as_u64() >= Some(epoch), "an epoch fell: {}", trio.volume());
-    wait_until("the volume that the backup does not know is there", || trio.is_healthy("later"));
-    assert!(trio.done(&["events", "-n", "1000"]).contains("restored from a backup"));
-    trio.done(&["volume", "create", "new", "--size", "64m", "--allow-any-host"]);
-    // A damaged copy changes nothing.
-    let damaged = std::fs::read_to_string(&backup).expect("text").replace("\"db\"", "\"dc\"");
-    std::fs::write(&backup, damaged).expect("it can be written");
-    assert!(trio.refused(&["cluster", "restore", &backup], 2).contains("damaged"));
+    fixture.wait_until_healthy();
+    assert!(
+        fixture.volume()["primary_epoch"].as_u64() >= Some(epoch),
+        "the primary epoch decreased: {}",
+        fixture.volume()
+    );
+    wait_until("the volume created after the backup is healthy", || fixture.is_healthy("later"));
+    assert!(fixture.run(&["events", "-n", "1000"]).contains("restored from a backup"));
+    fixture.run(&["volume", "create", "new", "--size", "64m", "--allow-any-host"]);
+    // A corrupt backup is rejected.
+    let damaged = std::fs::read_to_string(&backup).expect("valid UTF-8").replace("\"db\"", "\"dc\"");
+    std::fs::write(&backup, damaged).expect("write file");
+    assert!(fixture.expect_failure(&["cluster", "restore", &backup], 2).contains("backup is corrupt"));
 }
 
 #[test]
-fn nodes_hold_copies_for_each_other_also_in_their_next_cluster() {
-    let ports = free_ports(2).expect("ports");
+fn nodes_replicate_to_each_other_after_changing_clusters() {
+    let ports = free_ports(2).expect("reserve ports");
     let mut former = Cluster::start(2);
-    let create = ["volume", "create", "db", "--size", "64m", "--copies", "2", "--allow-any-host"];
-    former.done(&create);
+    let create = ["volume", "create", "db", "--size", "64m", "--replicas", "2", "--allow-any-host"];
+    former.run(&create);
     former.wait_until_healthy("db");
-    former.done(&["volume", "delete", "db", "--yes"]);
-    former.done(&["cluster", "remove", "2"]);
+    former.run(&["volume", "delete", "db", "--yes"]);
+    former.run(&["cluster", "remove", "2"]);
     let mut next = Cluster::form(vec![node(2, ports[0], ports[1])]);
     for node in former.nodes.drain(..).rev() {
         next.nodes.push(node);
-        next.take_in(next.nodes.len() - 1, &["--leave-former"]);
+        next.join(next.nodes.len() - 1, &["--leave-current"]);
     }
-    next.done(&["node", "cordon", NAMES[2]]);
-    wait_until("both have room", || next.command(&create).output().expect("it runs").status.success());
+    next.run(&["node", "cordon", NAMES[2]]);
+    wait_until("both nodes offer capacity", || {
+        next.command(&create).output().expect("run command").status.success()
+    });
     next.wait_until_healthy("db");
 }
 
 #[test]
-fn what_a_node_has_of_one_cluster_no_other_one_takes() {
-    let create =
-        |name, copies| ["volume", "create", name, "--size", "64m", "--copies", copies, "--allow-any-host"];
+fn another_cluster_neither_adopts_nor_deletes_foreign_replicas() {
+    let create = |name, replicas| {
+        ["volume", "create", name, "--size", "64m", "--replicas", replicas, "--allow-any-host"]
+    };
     let mut former = Cluster::start(2);
-    former.done(&["node", "cordon", NAMES[0]]);
-    former.done(&create("precious", "1"));
+    former.run(&["node", "cordon", NAMES[0]]);
+    former.run(&create("precious", "1"));
     former.wait_until_healthy("precious");
-    let folder = tempfile::tempdir().expect("a folder");
-    let seen = folder.path().join("seen").display().to_string();
+    let directory = tempfile::tempdir().expect("create temp directory");
+    let seen = directory.path().join("seen").display().to_string();
     let verify = |phase| ["io", "verify", "--volume", "precious", "--state", &seen, "--phase", phase];
-    former.done(&verify("write"));
-    former.nodes[1].crash().expect("it is killed");
-    wait_until("the node counts as lost", || {
-        former.command(&["cluster", "remove", "2"]).output().expect("it runs").status.success()
+    former.run(&verify("write"));
+    former.nodes[1].crash().expect("kill node");
+    wait_until("the dead node can be removed", || {
+        former.command(&["cluster", "remove", "2"]).output().expect("run command").status.success()
     });
-    // The next cluster asks its nodes for volumes that it may have lost.
-    let ports = free_ports(2).expect("ports");
+    // Restore the second cluster from a backup, so that it adopts unknown volumes from its nodes.
+    let ports = free_ports(2).expect("reserve ports");
     let mut next = Cluster::form(vec![node(2, ports[0], ports[1])]);
-    let backup = folder.path().join("backup").display().to_string();
-    next.done(&["cluster", "backup", &backup]);
-    next.done(&["cluster", "restore", &backup, "--leave-former", "--despite-living"]);
+    let backup = directory.path().join("backup").display().to_string();
+    next.run(&["cluster", "backup", &backup]);
+    next.run(&["cluster", "restore", &backup, "--leave-current", "--force-new-cluster"]);
     next.nodes.push(former.nodes.remove(1));
-    next.nodes[1].start_again().expect("it starts");
-    next.take_in(1, &["--leave-former"]);
-    wait_until("both have room", || {
-        next.command(&create("other", "2")).output().expect("it runs").status.success()
+    next.nodes[1].restart().expect("start process");
+    next.join(1, &["--leave-current"]);
+    wait_until("both nodes offer capacity", || {
+        next.command(&create("other", "2")).output().expect("run command").status.success()
     });
     next.wait_until_healthy("other");
-    assert!(!next.done(&["volume", "list"]).contains("precious"));
+    assert!(!next.run(&["volume", "list"]).contains("precious"));
     former.nodes.push(next.nodes.remove(1));
-    former.take_in(1, &["--leave-former"]);
+    former.join(1, &["--leave-current"]);
     former.wait_until_healthy("precious");
-    former.done(&verify("check"));
+    former.run(&verify("check"));
 }

@@ -1,84 +1,84 @@
-//! The simulator's machines, hosts and disks, with three real members of the control plane (CONTROL C5): Raft and the
-//! state machine decide who serves and who is in sync, while members crash, too.
+//! Runs the simulator's node scenarios against three real control plane members (CONTROL C5). Raft and the state
+//! machine decide primaries and in-sync sets while members crash.
 //!
-//! `ASHLAR_SEEDS=1000 cargo test --test control` looks for what is rare.
+//! Use `ASHLAR_SEEDS=1000 cargo test --test control` to search for rare failures.
 
-#[path = "../../../services/control/tests/member/chance.rs"]
-#[allow(dead_code, reason = "other tests use the rest")]
-mod chance;
-mod council;
+mod control_plane;
 #[path = "../../../services/control/tests/member/disk.rs"]
 #[allow(dead_code, reason = "other tests use the rest")]
 mod disk;
-mod plane;
+mod raft_group;
+#[path = "../../../services/control/tests/member/rng.rs"]
+#[allow(dead_code, reason = "other tests use the rest")]
+mod rng;
 
-use ashlar_sim::run::{Plan, play};
+use ashlar_sim::runner::{Plan, run_seeds};
 use ashlar_sim::scenario::Scenario;
 use ashlar_sim::scenarios::nodes::{Case, Nodes};
-use ashlar_sim::{Simulation, Stop};
-use council::Place;
-use plane::Plane;
+use ashlar_sim::{RunError, Simulation};
+use control_plane::RaftControlPlane;
+use raft_group::Deployment;
 
-/// Histories of each kind.
+/// Default number of seeds per scenario.
 const SEEDS: u64 = 3;
 
 fn seeds() -> u64 {
     std::env::var("ASHLAR_SEEDS").map_or(SEEDS, |seeds| seeds.parse().expect("ASHLAR_SEEDS is a number"))
 }
 
-/// Machines that have the control plane on them, and lose its quorum with the second of them.
-struct Together;
+/// Members run on the storage nodes, so losing two nodes also loses quorum.
+struct Colocated;
 
-impl Scenario for Together {
+impl Scenario for Colocated {
     fn name(&self) -> &'static str {
-        "together"
+        "colocated"
     }
 
-    fn about(&self) -> &'static str {
+    fn description(&self) -> &'static str {
         "three machines, each with a replica and a member of the control plane"
     }
 
-    fn play(&self, simulation: &Simulation) -> Result<(), Stop> {
-        Nodes.play_with(simulation, &|cast| Plane::found(cast, Place::OnTheMachines))
+    fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
+        Nodes.run_with(simulation, &|cast| RaftControlPlane::bootstrap(cast, Deployment::Colocated))
     }
 }
 
-/// Members on machines of their own.
-struct Apart;
+/// Members run on dedicated machines.
+struct Dedicated;
 
-impl Scenario for Apart {
+impl Scenario for Dedicated {
     fn name(&self) -> &'static str {
-        "apart"
+        "dedicated"
     }
 
-    fn about(&self) -> &'static str {
+    fn description(&self) -> &'static str {
         "three machines with a replica, and three with a member of the control plane"
     }
 
-    fn play(&self, simulation: &Simulation) -> Result<(), Stop> {
-        Nodes.play_with(simulation, &|cast| Plane::found(cast, Place::Elsewhere))
+    fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
+        Nodes.run_with(simulation, &|cast| RaftControlPlane::bootstrap(cast, Deployment::Dedicated))
     }
 }
 
-/// One of the cases that others got wrong.
-struct Known(Case);
+/// A failure case known from other storage systems.
+struct KnownCase(Case);
 
-impl Scenario for Known {
+impl Scenario for KnownCase {
     fn name(&self) -> &'static str {
         self.0.name()
     }
 
-    fn about(&self) -> &'static str {
-        self.0.about()
+    fn description(&self) -> &'static str {
+        self.0.description()
     }
 
-    fn play(&self, simulation: &Simulation) -> Result<(), Stop> {
-        self.0.play_with(simulation, &|cast| Plane::found(cast, Place::Elsewhere))
+    fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
+        self.0.run_with(simulation, &|cast| RaftControlPlane::bootstrap(cast, Deployment::Dedicated))
     }
 }
 
-fn holds(scenario: &dyn Scenario, seeds: u64) {
-    let summary = play(scenario, &Plan::new(1, seeds));
+fn assert_passes(scenario: &dyn Scenario, seeds: u64) {
+    let summary = run_seeds(scenario, &Plan::new(1, seeds));
     println!("{}: {} seeds, {} steps", scenario.name(), summary.passed, summary.steps);
     if let Some(failure) = summary.failures.first() {
         panic!("{}{}, seed {}: {:?}", failure.trace, scenario.name(), failure.seed, failure.failure);
@@ -86,16 +86,16 @@ fn holds(scenario: &dyn Scenario, seeds: u64) {
 }
 
 #[test]
-fn machines_with_both_roles_lose_nothing() {
-    holds(&Together, 4 * seeds());
+fn colocated_control_plane_loses_no_data() {
+    assert_passes(&Colocated, 4 * seeds());
 }
 
 #[test]
-fn members_that_crash_lose_no_decision() {
-    holds(&Apart, 4 * seeds());
+fn member_crashes_lose_no_committed_decision() {
+    assert_passes(&Dedicated, 4 * seeds());
 }
 
 #[test]
-fn cases_that_others_got_wrong_are_right_under_a_real_control_plane() {
-    Case::ALL.iter().for_each(|case| holds(&Known(*case), seeds()));
+fn known_failure_cases_pass_with_the_real_control_plane() {
+    Case::ALL.iter().for_each(|case| assert_passes(&KnownCase(*case), seeds()));
 }

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Takes the place of a program that the plugin runs, and kills the plugin: once before the program has done anything,
-# and once when it has done all, and the plugin does not know yet.
+# Wraps a command that the plugin runs, and kills the plugin twice: once before the command starts, and once after it
+# completes but before the plugin sees the result.
 program=${0##*/}
 
 # once WHEN

@@ -1,12 +1,12 @@
-//! `ashlar-csi` as an orchestrator sees it: `docs/csi.md`.
+//! End-to-end tests of `ashlar-csi` against the behavior in `docs/reference/csi.md`.
 
-mod codes;
-mod kills;
-mod machine;
-mod members;
-mod places;
+mod api_connection;
+mod crashes;
+mod fixture;
 mod pods;
-mod rig;
+mod status_codes;
+mod topology;
+mod worker;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -16,92 +16,96 @@ use ashlar_tests::cluster::Cluster;
 use ashlar_tests::command::{ashlar, succeed, wait_until};
 use tonic::Code;
 
-use self::rig::{Plugin, creation, mounted, publication, shared};
+use self::fixture::{Plugin, create_request, mounted, publish_request, shared};
 
-/// Where a node serves its API.
+/// Returns the first node's API socket.
 fn api(cluster: &Cluster) -> PathBuf {
-    cluster.nodes[0].folder().join("state/api.sock")
+    cluster.nodes[0].directory().join("state/api.sock")
 }
 
-/// What another copy of the plugin began is finished by the next: none of them keeps anything.
+/// Also checks that the plugin is stateless: a restarted plugin returns the same publish context.
 #[test]
-fn a_machine_that_lost_its_volume_never_gets_it_back_under_its_old_name() {
+fn republishing_assigns_a_new_host_nqn() {
     let cluster = Cluster::start(1);
     let plugin = Plugin::start(&api(&cluster));
     assert!(plugin.is_ready());
     let volume = plugin.create("pvc-1");
     let publish = |plugin: &Plugin, node: &str| {
-        let request = publication(&volume, node, mounted());
-        plugin.ask(async |mut client| client.controller_publish_volume(request).await)
+        let request = publish_request(&volume, node, mounted());
+        plugin.call(async |mut client| client.controller_publish_volume(request).await)
     };
-    let first = publish(&plugin, "one").expect("nobody has it").publish_context;
+    let first = publish(&plugin, "one").expect("publish volume").publish_context;
     assert_eq!(cluster.volume("pvc-1")["host_nqns"][0], first["hostNqn"]);
     plugin.crash();
     let plugin = Plugin::start(&api(&cluster));
-    assert_eq!(publish(&plugin, "one").expect("it has it").publish_context, first);
-    plugin.withdraw(&volume, "one");
+    assert_eq!(publish(&plugin, "one").expect("repeat publish").publish_context, first);
+    plugin.unpublish(&volume, "one");
     assert_eq!(cluster.volume("pvc-1")["host_nqns"].as_array().map_or(0, Vec::len), 0);
-    let again = publish(&plugin, "one").expect("nobody has it").publish_context;
+    let again = publish(&plugin, "one").expect("publish volume").publish_context;
     assert_ne!(again["hostNqn"], first["hostNqn"]);
 }
 
 #[test]
-fn a_volume_has_the_blocks_that_its_class_asks_for() {
+fn volume_uses_the_storage_class_block_size() {
     let cluster = Cluster::start(1);
     let plugin = Plugin::start(&api(&cluster));
-    let mut request = creation("pvc-1");
+    let mut request = create_request("pvc-1");
     request.parameters.insert("blockSize".to_owned(), "512".to_owned());
     let id = plugin.volume(&request).volume_id;
-    let request = publication(&id, "one", mounted());
-    let host = plugin.ask(async |mut client| client.controller_publish_volume(request).await);
-    let host = host.expect("nobody has it").publish_context["hostNqn"].clone();
+    let request = publish_request(&id, "one", mounted());
+    let host = plugin.call(async |mut client| client.controller_publish_volume(request).await);
+    let host = host.expect("publish volume").publish_context["hostNqn"].clone();
     let volume = cluster.volume(&id);
     let [address, subsystem] = [&volume["addresses"][0], &volume["subsystem_nqn"]];
-    let [address, subsystem] = [address, subsystem].map(|text| text.as_str().expect("it has one"));
+    let [address, subsystem] = [address, subsystem].map(|text| text.as_str().expect("field is set"));
     let list =
         ["nvme", "list", "-o", "json", "--address", address, "--subsystem", subsystem, "--host-nqn", &host];
-    wait_until("it may connect", || ashlar().args(list).output().is_ok_and(|told| told.status.success()));
-    let seen: serde_json::Value = serde_json::from_str(&succeed(ashlar().args(list))).expect("it is JSON");
+    wait_until("the host can connect", || {
+        ashlar().args(list).output().is_ok_and(|response| response.status.success())
+    });
+    let seen: serde_json::Value = serde_json::from_str(&succeed(ashlar().args(list))).expect("parse JSON");
     assert_eq!((&seen[0]["block_bytes"], &seen[0]["bytes"]), (&512.into(), &(16 << 20).into()));
 }
 
-/// Calls can come late: the orchestrator has given up waiting, and gone on.
+/// A call can arrive after the orchestrator has timed out and moved on.
 #[test]
-fn an_old_call_takes_no_volume_from_its_machine() {
+fn delayed_calls_do_not_detach_the_current_node() {
     let cluster = Cluster::start(1);
     let plugin = Plugin::start(&api(&cluster));
     let volume = plugin.create("pvc-1");
     let publish = |node: &str| {
-        let request = publication(&volume, node, mounted());
-        plugin.ask(async |mut client| client.controller_publish_volume(request).await)
+        let request = publish_request(&volume, node, mounted());
+        plugin.call(async |mut client| client.controller_publish_volume(request).await)
     };
-    publish("one").expect("nobody has it");
-    plugin.withdraw(&volume, "one");
-    let host = publish("two").expect("nobody has it").publish_context;
+    publish("one").expect("publish volume");
+    plugin.unpublish(&volume, "one");
+    let host = publish("two").expect("publish volume").publish_context;
     assert_eq!(publish("one").map_err(|status| status.code()), Err(Code::FailedPrecondition));
-    plugin.withdraw(&volume, "one");
-    assert_eq!(publish("two").expect("it has it").publish_context, host);
+    plugin.unpublish(&volume, "one");
+    assert_eq!(publish("two").expect("repeat publish").publish_context, host);
     assert_eq!(cluster.volume("pvc-1")["host_nqns"], serde_json::json!([host["hostNqn"]]));
 }
 
 #[test]
-fn volumes_are_listed_with_where_they_are_and_room_is_told() {
+fn list_volumes_and_get_capacity_are_accurate() {
     let cluster = Cluster::start(2);
     let plugin = Plugin::start(&api(&cluster));
     let ids: BTreeSet<String> = (0..3).map(|number| plugin.create(&format!("pvc-{number}"))).collect();
-    let raw = ids.first().expect("there are three");
+    let raw = ids.first().expect("volumes exist");
     for node in ["one", "two"] {
-        let request = publication(raw, node, shared());
-        plugin.ask(async |mut client| client.controller_publish_volume(request).await).expect("it is raw");
+        let request = publish_request(raw, node, shared());
+        plugin
+            .call(async |mut client| client.controller_publish_volume(request).await)
+            .expect("publish shared block volume");
     }
     let (mut listed, mut token) = (BTreeSet::new(), String::new());
     loop {
         let request = ListVolumesRequest { max_entries: 2, starting_token: token };
-        let page = plugin.ask(async |mut client| client.list_volumes(request).await).expect("a page");
+        let page = plugin.call(async |mut client| client.list_volumes(request).await).expect("list volumes");
         assert!(page.entries.len() <= 2);
         for entry in page.entries {
-            let id = entry.volume.expect("it has one").volume_id;
-            let nodes = entry.status.expect("it has one").published_node_ids;
+            let id = entry.volume.expect("field is set").volume_id;
+            let nodes = entry.status.expect("field is set").published_node_ids;
             assert_eq!(nodes.len(), if id == *raw { 2 } else { 0 });
             listed.insert(id);
         }
@@ -114,25 +118,25 @@ fn volumes_are_listed_with_where_they_are_and_room_is_told() {
     let bad = ListVolumesRequest { max_entries: 0, starting_token: "nonsense".to_owned() };
     assert_eq!(plugin.code(async |mut client| client.list_volumes(bad).await), Code::Aborted);
 
-    let room_in = |copies: &str, class: &[&str]| {
+    let capacity_in = |replicas: &str, class: &[&str]| {
         let class = class.iter().map(|class| ("class".to_owned(), (*class).to_owned()));
-        let parameters = [("copies".to_owned(), copies.to_owned())].into_iter().chain(class).collect();
-        // As the provisioner asks, who knows no mode yet.
+        let parameters = [("replicas".to_owned(), replicas.to_owned())].into_iter().chain(class).collect();
+        // external-provisioner sends no access mode.
         let volume_capabilities = vec![VolumeCapability { access_mode: None, ..mounted() }];
         let request = GetCapacityRequest { parameters, volume_capabilities, ..GetCapacityRequest::default() };
-        let told = plugin.ask(async |mut client| client.get_capacity(request).await);
-        told.expect("it is told").available_capacity
+        let response = plugin.call(async |mut client| client.get_capacity(request).await);
+        response.expect("get capacity").available_capacity
     };
-    let room = |copies| room_in(copies, &[]);
-    assert_eq!(room_in("1", &["other"]), 0, "no pool is of that class");
-    cluster.refused(&["pool", "query-size", "--copies", "1", "--class", "other"], 5);
-    let (one, two) = (room("1"), room("2"));
-    assert!(one > two && two > 0 && room("3") == 0, "{one} {two}");
-    // What is told can be had, and more cannot.
+    let capacity = |replicas| capacity_in(replicas, &[]);
+    assert_eq!(capacity_in("1", &["other"]), 0, "no pool is of that class");
+    cluster.expect_failure(&["pool", "query-size", "--replicas", "1", "--class", "other"], 5);
+    let (one, two) = (capacity("1"), capacity("2"));
+    assert!(one > two && two > 0 && capacity("3") == 0, "{one} {two}");
+    // The reported capacity can be provisioned, and no more.
     let sized = |bytes: i64| {
-        let mut request = creation(&format!("pvc-of-{bytes}"));
+        let mut request = create_request(&format!("pvc-of-{bytes}"));
         request.capacity_range = Some(CapacityRange { required_bytes: bytes, limit_bytes: 0 });
-        request.parameters = [("copies".to_owned(), "2".to_owned())].into();
+        request.parameters = [("replicas".to_owned(), "2".to_owned())].into();
         plugin.code(async |mut client| client.create_volume(request).await)
     };
     assert_eq!(sized(two + (64 << 20)), Code::ResourceExhausted);

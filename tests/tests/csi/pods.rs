@@ -1,5 +1,4 @@
-//! Pods on a real Linux machine have their files, whatever happens to nodes, to the plugin, and to the machine's
-//! network.
+//! Pod data on a Linux worker survives node failures, plugin crashes and network partitions.
 
 use ashlar_csi::v1::volume_capability::access_mode::Mode;
 use ashlar_csi::v1::volume_capability::{AccessType, BlockVolume, MountVolume};
@@ -13,14 +12,12 @@ use ashlar_tests::guest::{HOST_ADDRESS, Kernel};
 use tonic::Code;
 
 use crate::api;
-use crate::machine::{
-    Claim, GROWN_BYTES, IPV4, Machine, NAME, Step, attach, cluster, detach, insist, wait_for,
-};
-use crate::rig::{Plugin, capability, publication};
+use crate::fixture::{Plugin, capability, publish_request};
+use crate::worker::{Claim, GROWN_BYTES, IPV4, NAME, Step, Worker, attach, cluster, detach, retry, wait_for};
 
 const MIB: i64 = 1 << 20;
 
-pub(crate) fn with(filesystem: &str) -> VolumeCapability {
+pub(crate) fn mount_capability(filesystem: &str) -> VolumeCapability {
     let mount_flags = vec!["noatime".to_owned()];
     let mount = MountVolume { fs_type: filesystem.to_owned(), mount_flags, ..MountVolume::default() };
     capability(AccessType::Mount(mount), Mode::SingleNodeMultiWriter)
@@ -36,228 +33,240 @@ pub(crate) fn claim(plugin: &Plugin, name: &str, bytes: i64, capability: VolumeC
             .into(),
         ..CreateVolumeRequest::default()
     };
-    let made = plugin.volume(&request);
-    Claim { volume: made.volume_id, context: made.volume_context, capability }
+    let created = plugin.volume(&request);
+    Claim { volume: created.volume_id, context: created.volume_context, capability }
 }
 
-/// What the StorageClass says of mounts, reading ahead and queues has reached the kernel.
-fn see_settings(machine: &mut Machine, claim: &Claim) {
-    let mounts = format!("grep ' {} ' /proc/mounts", claim.staged());
+/// Asserts that the StorageClass's mount options, read-ahead and queue count were applied.
+fn assert_settings_applied(worker: &mut Worker, claim: &Claim) {
+    let mounts = format!("grep ' {} ' /proc/mounts", claim.staging_path());
     let read_ahead = "cat /sys/block/$(basename $disk)/queue/read_ahead_kb";
-    // One is for the controller itself.
+    // The count includes the admin queue.
     let queues = "cat /sys/class/nvme/nvme*/queue_count | sort -u";
-    // However long a path is away.
-    let patience = "cat /sys/class/nvme/nvme*/ctrl_loss_tmo | sort -u";
-    let told = machine.run(&format!(
-        "disk=$({mounts} | cut -d' ' -f1); {mounts} | grep -o noatime; {read_ahead}; {queues}; {patience}"
+    // Paths must reconnect indefinitely.
+    let loss_timeout = "cat /sys/class/nvme/nvme*/ctrl_loss_tmo | sort -u";
+    let response = worker.run(&format!(
+        "disk=$({mounts} | cut -d' ' -f1); {mounts} | grep -o noatime; {read_ahead}; {queues}; {loss_timeout}"
     ));
-    assert_eq!(told, "noatime 256 2 off");
+    assert_eq!(response, "noatime 256 2 off");
 }
 
-/// Nothing of any volume is left on the machine, but for the folders for staging: those are the kubelet's.
-fn see_empty(machine: &mut Machine) {
-    assert_eq!(machine.run("ls -d /kubelet/pod-* 2> /dev/null; grep -c kubelet /proc/mounts || true"), "0");
-    machine.run(&wait_for("[ -z \"$(ls /sys/class/nvme /sys/class/nvme-subsystem | grep ^nvme)\" ]"));
+/// Asserts that no mounts, target paths or controllers remain. Staging directories belong to the kubelet.
+fn assert_cleaned_up(worker: &mut Worker) {
+    assert_eq!(worker.run("ls -d /kubelet/pod-* 2> /dev/null; grep -c kubelet /proc/mounts || true"), "0");
+    worker.run(&wait_for("[ -z \"$(ls /sys/class/nvme /sys/class/nvme-subsystem | grep ^nvme)\" ]"));
 }
 
-/// What one pod has written the next one reads: nothing is formatted twice.
-fn pass_on(plugin: &Plugin, machine: &mut Machine) {
+/// Checks that a second pod reads the first pod's data, so the volume is not reformatted.
+fn check_data_persists(plugin: &Plugin, worker: &mut Worker) {
     let raw = capability(AccessType::Block(BlockVolume {}), Mode::SingleNodeMultiWriter);
     for (name, bytes, capability, file) in
-        [("files", 320 * MIB, with("xfs"), "/words"), ("raw", 16 * MIB, raw, "")]
+        [("files", 320 * MIB, mount_capability("xfs"), "/words"), ("raw", 16 * MIB, raw, "")]
     {
         let claim = claim(plugin, name, bytes, capability);
-        let file = format!("{}{file}", claim.place());
-        machine.bring(plugin, &claim);
-        machine.run(&format!("echo the words of {name} | dd of={file} conv=notrunc,fsync"));
-        machine.take(plugin, &claim);
-        see_empty(machine);
-        machine.bring(plugin, &claim);
-        let read = machine.run(&format!("dd if={file} bs=512 count=1 2> /dev/null | head -n 1"));
+        let file = format!("{}{file}", claim.target_path());
+        worker.mount(plugin, &claim);
+        worker.run(&format!("echo the words of {name} | dd of={file} conv=notrunc,fsync"));
+        worker.unmount_and_detach(plugin, &claim);
+        assert_cleaned_up(worker);
+        worker.mount(plugin, &claim);
+        let read = worker.run(&format!("dd if={file} bs=512 count=1 2> /dev/null | head -n 1"));
         assert_eq!(read, format!("the words of {name}"));
-        machine.take(plugin, &claim);
+        worker.unmount_and_detach(plugin, &claim);
     }
 }
 
-/// The kubelet's time runs out before the plugin's work is done, and what it had asked for comes when all has changed.
-fn hurry(plugin: &Plugin, machine: &mut Machine, claim: &Claim) {
+/// Checks calls that the kubelet abandons, and calls that arrive after the volume was detached.
+fn check_abandoned_calls(plugin: &Plugin, worker: &mut Worker, claim: &Claim) {
     let host = attach(plugin, claim);
     let stage = Step::Stage(&host);
-    // The pod is deleted while its file system is being made.
-    machine.give_up([stage, stage], claim);
-    machine.see_to(Step::Unstage, claim);
-    see_empty(machine);
-    machine.give_up([stage, stage], claim);
-    machine.bring(plugin, claim);
-    machine.see_to(Step::Unpublish, claim);
-    machine.give_up([Step::Unstage, stage], claim);
-    machine.see_to(Step::Unstage, claim);
-    see_empty(machine);
+    // The pod is deleted while mkfs is running.
+    worker.race_and_abandon([stage, stage], claim);
+    worker.complete(Step::Unstage, claim);
+    assert_cleaned_up(worker);
+    worker.race_and_abandon([stage, stage], claim);
+    worker.mount(plugin, claim);
+    worker.complete(Step::Unpublish, claim);
+    worker.race_and_abandon([Step::Unstage, stage], claim);
+    worker.complete(Step::Unstage, claim);
+    assert_cleaned_up(worker);
     detach(plugin, claim);
-    let late = |machine: &Machine| machine.step(stage, claim).map_err(|status| status.code());
-    assert_eq!(late(machine), Err(Code::NotFound));
-    // It is there again, under another name.
+    let late = |worker: &Worker| worker.step(stage, claim).map_err(|status| status.code());
+    assert_eq!(late(worker), Err(Code::NotFound));
+    // Reattaching assigns a new host NQN, so the old publish context stays invalid.
     attach(plugin, claim);
-    assert_eq!(late(machine), Err(Code::NotFound));
+    assert_eq!(late(worker), Err(Code::NotFound));
     detach(plugin, claim);
-    see_empty(machine);
+    assert_cleaned_up(worker);
 }
 
-/// The copies of a volume leave all nodes where they are, one by one, and the paths follow.
-fn leave_all(cluster: &Cluster, machine: &mut Machine) {
-    let (begin, target) = (cluster.holders("db"), cluster.target("db"));
-    let others = begin.iter().copied().filter(|node| *node != target);
-    for node in [target].into_iter().chain(others) {
-        cluster.done(&["node", "drain", NAMES[node]]);
-        wait_until("the volume has left", || !cluster.holders("db").contains(&node));
+/// Drains each of the volume's original nodes and checks that the worker's paths follow the replicas.
+fn move_all_replicas(cluster: &Cluster, worker: &mut Worker) {
+    let (original, primary) = (cluster.replica_nodes("db"), cluster.primary("db"));
+    let others = original.iter().copied().filter(|node| *node != primary);
+    for node in [primary].into_iter().chain(others) {
+        cluster.run(&["node", "drain", NAMES[node]]);
+        wait_until("the replica has moved off the node", || !cluster.replica_nodes("db").contains(&node));
         cluster.wait_until_healthy("db");
-        let told = cluster.volume("db");
-        let follows = told["addresses"].as_array().into_iter().flatten().filter_map(|address| {
+        let response = cluster.volume("db");
+        let follows = response["addresses"].as_array().into_iter().flatten().filter_map(|address| {
             let (_, port) = address.as_str()?.rsplit_once(':')?;
             Some(format!("grep -q trsvcid={port} /sys/class/nvme/*/address"))
         });
         let follows = follows.collect::<Vec<_>>().join(" && ");
-        machine.run(&wait_for(&format!("{follows} && [ $(ls -d /sys/class/nvme/nvme* | wc -l) = 2 ]")));
+        worker.run(&wait_for(&format!("{follows} && [ $(ls -d /sys/class/nvme/nvme* | wc -l) = 2 ]")));
     }
-    assert!(cluster.holders("db").is_disjoint(&begin));
-    for node in begin {
-        cluster.done(&["node", "uncordon", NAMES[node]]);
+    assert!(cluster.replica_nodes("db").is_disjoint(&original));
+    for node in original {
+        cluster.run(&["node", "uncordon", NAMES[node]]);
     }
 }
 
-/// nvme-cli was faster than the plugin, and has told the kernel to give up the path after ten minutes.
-fn see_patience(machine: &mut Machine) {
-    machine.run("kill -STOP $(cat /csi.pid) && connect_by_default && kill -CONT $(cat /csi.pid)");
-    machine.run(&wait_for("[ \"$(cat /sys/class/nvme/nvme*/ctrl_loss_tmo | sort -u)\" = off ]"));
+/// Checks that the plugin corrects a path that nvme-cli connected with the default 10-minute `ctrl_loss_tmo`.
+fn check_loss_timeout_is_corrected(worker: &mut Worker) {
+    worker.run("kill -STOP $(cat /csi.pid) && connect_by_default && kill -CONT $(cat /csi.pid)");
+    worker.run(&wait_for("[ \"$(cat /sys/class/nvme/nvme*/ctrl_loss_tmo | sort -u)\" = off ]"));
 }
 
-/// Files are written and verified while all changes below them.
-fn go_on(cluster: &mut Cluster, plugin: &Plugin, machine: &mut Machine, claim: &Claim) {
-    let place = claim.place();
-    machine.bring(plugin, claim);
-    see_settings(machine, claim);
-    machine.run(&format!(
-        "(verify_until /enough {place}/verified 16M > /fio.out 2>&1; echo $? > /fio.status) > /dev/null 2>&1 &"
+/// Verifies file I/O across a failover, a plugin restart, replica moves and an expansion.
+fn check_io_during_disruptions(cluster: &mut Cluster, plugin: &Plugin, worker: &mut Worker, claim: &Claim) {
+    let path = claim.target_path();
+    worker.mount(plugin, claim);
+    assert_settings_applied(worker, claim);
+    worker.run(&format!(
+        "(verify_until /enough {path}/verified 16M > /fio.out 2>&1; echo $? > /fio.status) > /dev/null 2>&1 &"
     ));
-    let target = cluster.target("db");
-    cluster.nodes[target].crash_and_start_again().expect("it starts again");
+    let primary = cluster.primary("db");
+    cluster.nodes[primary].crash_and_restart().expect("restart node");
     cluster.wait_until_healthy("db");
-    machine.run("kill -9 $(cat /csi.pid); rm /csi.sock");
-    machine.start_plugin();
-    // The kubelet was started again, too.
-    machine.bring(plugin, claim);
-    see_patience(machine);
-    leave_all(cluster, machine);
-    grow(plugin, machine, claim);
-    machine.run(&format!("touch /enough; {}", wait_for("[ -s /fio.status ]")));
-    assert_eq!(machine.run("cat /fio.status"), "0", "{}", machine.run("tail -n 30 /fio.out"));
-    machine.take(plugin, claim);
-    see_empty(machine);
+    worker.run("kill -9 $(cat /csi.pid); rm /csi.sock");
+    worker.start_plugin();
+    // Repeat the calls, as a restarted kubelet would.
+    worker.mount(plugin, claim);
+    check_loss_timeout_is_corrected(worker);
+    move_all_replicas(cluster, worker);
+    expand_online(plugin, worker, claim);
+    worker.run(&format!("touch /enough; {}", wait_for("[ -s /fio.status ]")));
+    assert_eq!(worker.run("cat /fio.status"), "0", "{}", worker.run("tail -n 30 /fio.out"));
+    worker.unmount_and_detach(plugin, claim);
+    assert_cleaned_up(worker);
 }
 
-/// A volume grows.
-pub(crate) fn enlarge(plugin: &Plugin, claim: &Claim) {
-    let grow = ControllerExpandVolumeRequest {
+/// Calls `ControllerExpandVolume`.
+pub(crate) fn expand_volume(plugin: &Plugin, claim: &Claim) {
+    let request = ControllerExpandVolumeRequest {
         volume_id: claim.volume.clone(),
         capacity_range: Some(CapacityRange { required_bytes: GROWN_BYTES, limit_bytes: 0 }),
         ..ControllerExpandVolumeRequest::default()
     };
-    insist("it grows", || plugin.ask(async |mut client| client.controller_expand_volume(grow.clone()).await));
+    retry("the volume is expanded", || {
+        plugin.call(async |mut client| client.controller_expand_volume(request.clone()).await)
+    });
 }
 
-/// A volume grows while it is used, and its file system with it.
-fn grow(plugin: &Plugin, machine: &Machine, claim: &Claim) {
-    enlarge(plugin, claim);
-    machine.see_to(Step::Expand, claim);
-    let ask = NodeGetVolumeStatsRequest {
+/// Expands a mounted volume and its file system.
+fn expand_online(plugin: &Plugin, worker: &Worker, claim: &Claim) {
+    expand_volume(plugin, claim);
+    worker.complete(Step::Expand, claim);
+    let request = NodeGetVolumeStatsRequest {
         volume_id: claim.volume.clone(),
-        volume_path: claim.place(),
+        volume_path: claim.target_path(),
         ..NodeGetVolumeStatsRequest::default()
     };
-    let told = machine.ask(async |mut client| client.node_get_volume_stats(ask).await).expect("it is there");
-    let (bytes, condition) = (&told.usage[0], told.volume_condition.expect("it has one"));
+    let response = worker
+        .call_node(async |mut client| client.node_get_volume_stats(request).await)
+        .expect("get volume stats");
+    let (bytes, condition) = (&response.usage[0], response.volume_condition.expect("field is set"));
     assert!(bytes.total > 100 * MIB && bytes.used >= 16 * MIB && bytes.available < bytes.total, "{bytes:?}");
     assert!(!condition.abnormal, "{condition:?}");
 }
 
-/// The machine cannot be asked, and its volume is needed elsewhere: nothing that it still has in memory lands there.
-fn leave_behind(plugin: &Plugin, machine: &mut Machine, claim: &Claim) {
-    let place = claim.place();
-    machine.bring(plugin, claim);
-    machine.run(&format!("echo first > {place}/note; sync; sysctl -w vm.dirty_writeback_centisecs=0"));
-    machine.run(&format!("echo second > {place}/note"));
+/// Checks that a force-detached worker cannot write back its dirty pages.
+fn check_force_detach(plugin: &Plugin, worker: &mut Worker, claim: &Claim) {
+    let path = claim.target_path();
+    worker.mount(plugin, claim);
+    worker.run(&format!("echo first > {path}/note; sync; sysctl -w vm.dirty_writeback_centisecs=0"));
+    worker.run(&format!("echo second > {path}/note"));
     detach(plugin, claim);
-    let elsewhere = publication(&claim.volume, "worker-2", claim.capability.clone());
-    plugin.ask(async |mut client| client.controller_publish_volume(elsewhere).await).expect("nobody has it");
-    machine.run("timeout 5 sync || true");
-    plugin.withdraw(&claim.volume, "worker-2");
-    // It comes back before the kubelet has cleared away what was there.
-    machine.bring(plugin, claim);
-    assert_eq!(machine.run(&format!("cat {place}/note")), "first");
-    machine.clear(claim);
+    let elsewhere = publish_request(&claim.volume, "worker-2", claim.capability.clone());
+    plugin
+        .call(async |mut client| client.controller_publish_volume(elsewhere).await)
+        .expect("publish volume");
+    worker.run("timeout 5 sync || true");
+    plugin.unpublish(&claim.volume, "worker-2");
+    // The volume is reattached before the kubelet has cleaned up the old mount.
+    worker.mount(plugin, claim);
+    assert_eq!(worker.run(&format!("cat {path}/note")), "first");
+    worker.unmount(claim);
     detach(plugin, claim);
-    see_empty(machine);
+    assert_cleaned_up(worker);
 }
 
-/// What a volume has from its begin on.
-const WORDS_BYTES: usize = 4 << 20;
+/// Size of the test pattern at the start of the volume.
+const PATTERN_BYTES: usize = 4 << 20;
 
-/// The machine is cut off while it writes, and another one gets its volume. Nothing of what the first had begun lands
-/// there, also not once it is back, and has the volume again: its kernel still has those writes, and a path for them.
-fn cut_off(cluster: &Cluster, plugin: &Plugin, machine: &mut Machine) {
+/// Partitions the worker during writes and moves the volume to another worker. The writes queued in the first worker's
+/// kernel must never be applied, even after it reconnects and is given the volume again.
+fn check_partitioned_worker_is_fenced(cluster: &Cluster, plugin: &Plugin, worker: &mut Worker) {
     let raw = capability(AccessType::Block(BlockVolume {}), Mode::SingleNodeMultiWriter);
     let claim = claim(plugin, "fenced", 16 * MIB, raw);
-    machine.bring(plugin, &claim);
-    let place = claim.place();
-    machine.run(&format!("for word in old new; do yes $word | head -c {WORDS_BYTES} > /tmp/$word; done"));
-    let write = format!("dd if=/tmp/old of={place} bs=64k oflag=direct conv=notrunc");
-    machine.run(&format!("{write}; (while {write}; do :; done; touch /failed) > /dev/null 2>&1 &"));
-    machine.run("ip link set eth0 down");
+    worker.mount(plugin, &claim);
+    let path = claim.target_path();
+    worker.run(&format!("for word in old new; do yes $word | head -c {PATTERN_BYTES} > /tmp/$word; done"));
+    let write = format!("dd if=/tmp/old of={path} bs=64k oflag=direct conv=notrunc");
+    worker.run(&format!("{write}; (while {write}; do :; done; touch /failed) > /dev/null 2>&1 &"));
+    worker.run("ip link set eth0 down");
     detach(plugin, &claim);
 
-    let elsewhere = publication(&claim.volume, "worker-2", claim.capability.clone());
-    let published = plugin.ask(async |mut client| client.controller_publish_volume(elsewhere).await);
-    let host = published.expect("nobody has it").publish_context["hostNqn"].clone();
-    let told = cluster.volume("fenced");
-    let addresses = told["addresses"].as_array().into_iter().flatten().filter_map(|address| address.as_str());
+    let elsewhere = publish_request(&claim.volume, "worker-2", claim.capability.clone());
+    let published = plugin.call(async |mut client| client.controller_publish_volume(elsewhere).await);
+    let host = published.expect("publish volume").publish_context["hostNqn"].clone();
+    let response = cluster.volume("fenced");
+    let addresses =
+        response["addresses"].as_array().into_iter().flatten().filter_map(|address| address.as_str());
     let addresses = addresses.collect::<Vec<_>>().join(",").replace(HOST_ADDRESS, "127.0.0.1");
-    let words = tempfile::NamedTempFile::new().expect("a file");
-    std::fs::write(words.path(), "new\n".repeat(WORDS_BYTES / 4)).expect("it is written");
+    let pattern = tempfile::NamedTempFile::new().expect("create file");
+    std::fs::write(pattern.path(), "new\n".repeat(PATTERN_BYTES / 4)).expect("write file");
     let mut write = ashlar();
     write.args(["io", "write", "-a", &addresses, "--host-nqn", &host, "-n"]);
-    succeed(write.arg(told["subsystem_nqn"].as_str().expect("it has one")).arg("--from").arg(words.path()));
-    plugin.withdraw(&claim.volume, "worker-2");
+    succeed(
+        write
+            .arg(response["subsystem_nqn"].as_str().expect("field is set"))
+            .arg("--from")
+            .arg(pattern.path()),
+    );
+    plugin.unpublish(&claim.volume, "worker-2");
 
-    let again = publication(&claim.volume, NAME, claim.capability.clone());
-    plugin.ask(async |mut client| client.controller_publish_volume(again).await).expect("nobody has it");
-    machine.run("ip link set eth0 up");
-    machine.bring(plugin, &claim);
-    // Writes that find their way to the volume never fail.
-    machine.run(&format!("timeout 60 sh -c '{}'", wait_for("[ -e /failed ]")));
-    machine.run(&format!("cmp -n {WORDS_BYTES} /tmp/new {place}"));
-    machine.take(plugin, &claim);
-    see_empty(machine);
+    let again = publish_request(&claim.volume, NAME, claim.capability.clone());
+    plugin.call(async |mut client| client.controller_publish_volume(again).await).expect("publish volume");
+    worker.run("ip link set eth0 up");
+    worker.mount(plugin, &claim);
+    // The writer must fail; it would keep running if its writes still reached the volume.
+    worker.run(&format!("timeout 60 sh -c '{}'", wait_for("[ -e /failed ]")));
+    worker.run(&format!("cmp -n {PATTERN_BYTES} /tmp/new {path}"));
+    worker.unmount_and_detach(plugin, &claim);
+    assert_cleaned_up(worker);
 }
 
 #[test]
-fn pods_have_their_files_whatever_fails() {
+fn pod_data_survives_node_plugin_and_network_failures() {
     let mut cluster = cluster(4, IPV4);
     let plugin = Plugin::start(&api(&cluster));
-    let mut machine = Machine::start(&cluster, Kernel::V6_12, "csi");
-    pass_on(&plugin, &mut machine);
-    let claim = claim(&plugin, "db", 64 * MIB, with("ext4"));
-    hurry(&plugin, &mut machine, &claim);
-    go_on(&mut cluster, &plugin, &mut machine, &claim);
-    leave_behind(&plugin, &mut machine, &claim);
-    cut_off(&cluster, &plugin, &mut machine);
+    let mut worker = Worker::start(&cluster, Kernel::V6_12, "csi");
+    check_data_persists(&plugin, &mut worker);
+    let claim = claim(&plugin, "db", 64 * MIB, mount_capability("ext4"));
+    check_abandoned_calls(&plugin, &mut worker, &claim);
+    check_io_during_disruptions(&mut cluster, &plugin, &mut worker, &claim);
+    check_force_detach(&plugin, &mut worker, &claim);
+    check_partitioned_worker_is_fenced(&cluster, &plugin, &mut worker);
 
-    // All nodes are away for good, and the pod is to go.
-    machine.bring(&plugin, &claim);
-    machine.run(&format!("echo third > {}/note", claim.place()));
+    // Pod deletion must succeed even if all storage nodes are down.
+    worker.mount(&plugin, &claim);
+    worker.run(&format!("echo third > {}/note", claim.target_path()));
     for node in &mut cluster.nodes {
-        node.crash().expect("it runs");
+        node.crash().expect("kill node");
     }
-    machine.clear(&claim);
-    see_empty(&mut machine);
-    machine.finish();
+    worker.unmount(&claim);
+    assert_cleaned_up(&mut worker);
+    worker.finish();
 }

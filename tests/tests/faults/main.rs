@@ -1,9 +1,9 @@
-//! Real nodes, each on a machine of its own, are killed, stopped and cut off, while hosts write and read volumes with
-//! copies on several of them. What the hosts saw must be what registers do (docs/testing.md).
+//! Jepsen-style test: nodes in separate network namespaces are killed, suspended and partitioned under concurrent I/O,
+//! and the history is checked for linearizability (docs/how-to/testing.md).
 
+mod fixture;
 mod hosts;
+mod linearizability;
 mod network;
-mod registers;
-mod rig;
 mod run;
 mod schedule;

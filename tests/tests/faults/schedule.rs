@@ -1,70 +1,77 @@
-//! What happens to the nodes, drawn from a seed: the same seed is the same schedule.
+//! Generates a deterministic fault schedule from a seed.
 
 use std::fmt;
 use std::time::Duration;
 
 use ashlar_sim::Random;
 
-/// What strikes a node for a while.
+/// A temporary fault on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
-    /// Its process is killed, and started again in the end.
+    /// The process is killed and later restarted.
     Kill,
-    /// Its process stands still.
-    Stop,
-    /// It hears nobody, and nobody hears it.
-    Cut,
-    /// Nobody hears it.
-    Mute,
-    /// It hears nobody.
-    Deaf,
-    /// It and the other nodes do not hear each other; hosts reach all.
-    Apart,
-    /// It and the hosts do not hear each other.
-    Hidden,
+    /// The process is suspended.
+    Suspend,
+    /// All traffic is dropped.
+    Isolate,
+    /// Outbound traffic is dropped.
+    DropOutbound,
+    /// Inbound traffic is dropped.
+    DropInbound,
+    /// Traffic to and from other nodes is dropped; hosts are unaffected.
+    PartitionFromNodes,
+    /// Traffic to and from hosts is dropped.
+    PartitionFromHosts,
 }
 
-const FAULTS: [Fault; 7] =
-    [Fault::Kill, Fault::Stop, Fault::Cut, Fault::Mute, Fault::Deaf, Fault::Apart, Fault::Hidden];
+const FAULTS: [Fault; 7] = [
+    Fault::Kill,
+    Fault::Suspend,
+    Fault::Isolate,
+    Fault::DropOutbound,
+    Fault::DropInbound,
+    Fault::PartitionFromNodes,
+    Fault::PartitionFromHosts,
+];
 
-/// Which node it strikes. Those with a role are looked up when the round begins.
+/// The node to affect. Roles are resolved at the start of the round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Victim {
-    /// The one that leads the control plane.
+    /// The Raft leader.
     Leader,
-    /// The one that serves this volume.
-    Target(usize),
-    /// This one.
+    /// The primary of the volume with this index.
+    Primary(usize),
+    /// The node with this index.
     Node(usize),
 }
 
-/// One fault of one node.
+/// One scheduled fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Strike {
+pub(crate) struct Injection {
     pub(crate) victim: Victim,
     pub(crate) fault: Fault,
-    /// From the beginning of the round.
+    /// Delay from the start of the round.
     pub(crate) after: Duration,
-    pub(crate) lasts: Duration,
+    pub(crate) duration: Duration,
 }
 
-/// What comes between two rounds.
+/// The recovery period between rounds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rest {
-    /// Only so much time: the next round may meet a cluster that is not whole yet.
+    /// A fixed delay, so the next round may hit a degraded cluster.
     Brief(Duration),
-    /// All copies come into sync.
+    /// Wait until all replicas are in sync.
     Healthy,
 }
 
-/// Faults that overlap, each of another node. In the end all is healed.
+/// Overlapping faults on distinct nodes, all healed by the end of the round.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Round {
-    pub(crate) strikes: Vec<Strike>,
+    pub(crate) injections: Vec<Injection>,
     pub(crate) rest: Rest,
 }
 
-/// Draws rounds without end.
+/// An endless iterator of rounds.
 #[derive(Debug)]
 pub(crate) struct Schedule {
     random: Random,
@@ -77,24 +84,24 @@ impl Schedule {
         Self { random: Random::new(seed), nodes, volumes }
     }
 
-    fn strike(&mut self) -> Strike {
+    fn next_injection(&mut self) -> Injection {
         let random = &mut self.random;
         let victim = match random.below(4) {
             0 => Victim::Leader,
-            1 | 2 => Victim::Target(random.index(self.volumes)),
+            1 | 2 => Victim::Primary(random.index(self.volumes)),
             _ => Victim::Node(random.index(self.nodes)),
         };
-        // Shorter than a lease, about what takes a failover, or long enough for all that follows.
-        let lasts_ms = match random.below(4) {
+        // Shorter than a lease, about as long as a failover, or well beyond one.
+        let duration_ms = match random.below(4) {
             0 => random.between(50, 1_000),
             1 | 2 => random.between(1_000, 4_000),
             _ => random.between(4_000, 10_000),
         };
-        Strike {
+        Injection {
             victim,
             fault: *random.pick(&FAULTS),
             after: Duration::from_millis(random.below(3_000)),
-            lasts: Duration::from_millis(lasts_ms),
+            duration: Duration::from_millis(duration_ms),
         }
     }
 }
@@ -108,16 +115,16 @@ impl Iterator for Schedule {
             5..7 => 2,
             _ => self.nodes,
         };
-        let mut strikes: Vec<Strike> = (0..count).map(|_| self.strike()).collect();
-        // One alone comes at once.
-        if let [strike] = strikes.as_mut_slice() {
-            strike.after = Duration::ZERO;
+        let mut injections: Vec<Injection> = (0..count).map(|_| self.next_injection()).collect();
+        // A single fault needs no offset.
+        if let [injection] = injections.as_mut_slice() {
+            injection.after = Duration::ZERO;
         }
         let rest = match self.random.coin() {
             true => Rest::Healthy,
             false => Rest::Brief(Duration::from_millis(self.random.below(3_000))),
         };
-        Some(Round { strikes, rest })
+        Some(Round { injections, rest })
     }
 }
 
@@ -125,16 +132,16 @@ impl fmt::Display for Victim {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Leader => f.write_str("the leader"),
-            Self::Target(volume) => write!(f, "the target of volume {volume}"),
+            Self::Primary(volume) => write!(f, "the primary of volume {volume}"),
             Self::Node(node) => write!(f, "node {node}"),
         }
     }
 }
 
-impl fmt::Display for Strike {
+impl fmt::Display for Injection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { victim, fault, after, lasts } = self;
-        write!(f, "{fault:?} {victim}, after {after:?}, for {lasts:?}")
+        let Self { victim, fault, after, duration } = self;
+        write!(f, "{fault:?} {victim}, after {after:?}, for {duration:?}")
     }
 }
 
@@ -143,13 +150,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_a_schedule_and_every_fault_comes() {
+    fn schedule_is_deterministic_and_covers_every_fault() {
         let rounds = |seed| Schedule::new(seed, 3, 2).take(100).collect::<Vec<_>>();
         assert_eq!(rounds(1), rounds(1));
         assert_ne!(rounds(1), rounds(2));
-        let strikes: Vec<_> = rounds(1).into_iter().flat_map(|round| round.strikes).collect();
+        let injections: Vec<_> = rounds(1).into_iter().flat_map(|round| round.injections).collect();
         for fault in FAULTS {
-            assert!(strikes.iter().any(|strike| strike.fault == fault), "{fault:?}");
+            assert!(injections.iter().any(|injection| injection.fault == fault), "{fault:?}");
         }
     }
 }

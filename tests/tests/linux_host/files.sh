@@ -1,11 +1,11 @@
-# File systems: made, filled and verified, trimmed, checked, and found again after a new connection.
+# Creates, verifies and trims file systems, then checks them after a reconnect.
 check "connects for file systems" attach "$PORT_A"
-eventually "namespaces are there for file systems" disk 2
+eventually "namespaces appear for file systems" disk 2
 file_system() {
     fs_type=$1
     fs_disk=$2
     shift 2
-    check "$fs_type: made" mkfs."$fs_type" "$@" "$fs_disk"
+    check "$fs_type: mkfs" mkfs."$fs_type" "$@" "$fs_disk"
     check "$fs_type: mounts" mount -t "$fs_type" "$fs_disk" /mnt
     check "$fs_type: fio verifies" fio_verify /mnt/fio 8M
     check "$fs_type: large file" dd if=/dev/urandom of=/mnt/keep bs=1M count=8
@@ -24,9 +24,9 @@ file_system ext4 "$(disk 2)" -q -F
 check "disconnects after file systems" detach
 
 check "reconnects with digests" attach "$PORT_B" --hdr-digest --data-digest
-eventually "namespaces are there again" disk 2
+eventually "namespaces appear again" disk 2
 file_system_again xfs "$(disk 1)"
 file_system_again ext4 "$(disk 2)"
 check "xfs: repair finds nothing" xfs_repair -n "$(disk 1)"
 check "ext4: check finds nothing" e2fsck -f -n "$(disk 2)"
-check "disconnects at last" detach
+check "disconnects after fsck" detach

@@ -1,5 +1,5 @@
-//! The Helm chart makes what Kubernetes takes, and its document's commands fit it: `ops/scripts/check-helm` tries each of them.
-//! The Debian package comes and goes without a trace but for devices: `ops/deb/check`.
+//! Tests the Helm chart and its guide (`ops/scripts/check-helm`), and the Debian package's lifecycle and systemd unit
+//! (`ops/deb/check`).
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -11,35 +11,35 @@ use ashlar_tests::command::succeed;
 use ashlar_tests::guest::{Guest, Kernel};
 
 #[test]
-fn chart_and_its_document_fit_kubernetes() {
+fn helm_chart_and_guide_are_valid() {
     succeed(&mut Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/scripts/check-helm")));
 }
 
-/// A script of the package, with the programs that it is about.
+/// Builds a command that runs a script in `ops/deb` on the built binaries.
 fn package(script: &str) -> Command {
-    let daemon = built::program("ashlard").expect("it builds");
+    let daemon = built::binary("ashlard").expect("build binary");
     let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/deb").join(script));
-    // Cargo puts all programs into one folder.
-    command.arg(daemon.parent().expect("it is in a folder"));
+    // Cargo puts all binaries in one directory.
+    command.arg(daemon.parent().expect("path has a parent"));
     command
 }
 
 #[test]
-#[ignore = "make test-long: it makes a whole Debian"]
+#[ignore = "make test-long: bootstraps a Debian system"]
 fn package_is_installed_upgraded_removed_and_purged() {
     println!("{}", succeed(&mut package("check")));
 }
 
-/// Whatever the daemon needs must be allowed by its unit: a real systemd restricts it, on a kernel of its own.
+/// Runs the daemon under systemd in a guest, to check that the unit's sandboxing allows everything it needs.
 #[test]
-#[ignore = "make test-long: it makes a whole Debian"]
+#[ignore = "make test-long: bootstraps a Debian system"]
 fn service_runs_with_all_restrictions_of_its_unit() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
-    let [system, device]: [PathBuf; 2] = ["system", "device"].map(|name| folder.path().join(name));
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
+    let [system, device]: [PathBuf; 2] = ["system", "device"].map(|name| directory.path().join(name));
     succeed(package("disk").arg(&system));
-    File::create(&device).and_then(|file| file.set_len(1 << 30)).expect("a file");
+    File::create(&device).and_then(|file| file.set_len(1 << 30)).expect("create file");
     let guest = Guest::builder(Kernel::V6_1, "systemd").disk(&system).disk(&device);
     let guest = guest.script(include_str!("systemd.sh")).memory_mib(2048).start();
     let limit = Duration::from_mins(15);
-    guest.expect("it boots").finish(limit, |_| String::new()).expect("the service runs");
+    guest.expect("boot guest").finish(limit, |_| String::new()).expect("the service runs");
 }

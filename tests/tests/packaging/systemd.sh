@@ -1,4 +1,4 @@
-# Boots the Debian on the first disk, in namespaces of its own, and uses its service with the second.
+# Boots the Debian image on the first disk in new namespaces, and runs the ashlard service on the second disk.
 modprobe -a nvme ext4
 mkdir /debian
 mount /dev/nvme0n1 /debian
@@ -6,7 +6,7 @@ mount --rbind /dev /debian/dev
 mount -t sysfs sys /debian/sys
 mount -t cgroup2 cgroup /debian/sys/fs/cgroup
 mount -t tmpfs run /debian/run
-# What udev does.
+# Set the permissions that udev would set.
 chgrp 6 /dev/nvme1n1
 chmod 660 /dev/nvme1n1
 cat > /debian/boot.sh << 'END'
@@ -15,7 +15,7 @@ exec env -i container=test PATH=/usr/sbin:/usr/bin:/sbin:/bin /lib/systemd/syste
 END
 unshare --mount --pid --fork chroot /debian sh /boot.sh > /systemd.log 2>&1 &
 
-# inside COMMAND...: as somebody who is logged in there.
+# inside COMMAND...: runs a command in the booted system.
 inside() {
     systemd=$(pidof systemd | tr ' ' '\n' | tail -n 1)
     TERM=dumb PATH=/usr/sbin:/usr/bin:/sbin:/bin nsenter -t "$systemd" -m -p -r "$@"
@@ -42,16 +42,16 @@ replicas = 1
 allow_any_host = true
 END
 verify="ashlar io verify --subsystem nqn.2026-01.io.ashlar:volume:db --length 16m --state /tmp/state"
-check "it starts" inside systemctl start ashlard
-check "it serves" inside $verify --phase both
+check "service starts" inside systemctl start ashlard
+check "service serves I/O" inside $verify --phase both
 pid=$(inside systemctl show --property MainPID --value ashlard)
-# Column 19 is how nice it is (proc(5)).
+# Field 19 is the nice value (proc(5)).
 nice='^[0-9]* (core-0) \([^ ]* \)\{16\}-10 '
-check "data cores go before others" inside sh -c "grep -q '$nice' /proc/$pid/task/*/stat"
-check "it reads its configuration again" inside systemctl reload ashlard
-check "an upgrade starts it again" inside /usr/bin/dpkg --install /package.deb
-check "it is another process" [ "$(inside systemctl show --property MainPID --value ashlard)" != "$pid" ]
-check "its volume is as it was" inside $verify --phase check
-check "it stops well" inside systemctl stop ashlard
-check "that is no failure" [ "$(inside systemctl is-failed ashlard)" = inactive ]
+check "data cores run at nice -10" inside sh -c "grep -q '$nice' /proc/$pid/task/*/stat"
+check "service reloads" inside systemctl reload ashlard
+check "package upgrade succeeds" inside /usr/bin/dpkg --install /package.deb
+check "upgrade restarts the service" [ "$(inside systemctl show --property MainPID --value ashlard)" != "$pid" ]
+check "data survives the upgrade" inside $verify --phase check
+check "service stops" inside systemctl stop ashlard
+check "service is not marked failed" [ "$(inside systemctl is-failed ashlard)" = inactive ]
 inside journalctl --no-pager -u ashlard

@@ -1,6 +1,6 @@
-//! Mirrored volumes of a real node, and what goes wrong around them.
+//! Fault tests for mirrored volumes on a standalone node.
 
-mod hostile;
-mod kills;
+mod crashes;
+mod disruptions;
+mod fixture;
 mod linux;
-mod rig;

@@ -1,9 +1,9 @@
-# A disk is pulled out while fio writes to the mirrored volume, and put back. The node and its host are one machine
-# here: so the disks are real ones to the node, which can go.
+# Removes and reinserts a disk while fio writes to a mirrored volume. The node runs inside the guest, so that it sees
+# real PCI hotplug events.
 ADDRESS=127.0.0.1
 export ASHLAR_API=/run/ashlar-disks/api.sock
 
-# volume_disk: the volume as the host sees it, beside the local disks.
+# volume_disk: prints the volume's block device, as opposed to the local NVMe disks.
 volume_disk() {
     for subsystem in /sys/class/nvme-subsystem/*; do
         [ "$(cat "$subsystem"/subsysnqn)" = "$NQN" ] || continue
@@ -19,7 +19,7 @@ volume_disk() {
 
 # health_is HEALTH
 health_is() {
-    output_says "\"health\": \"VOLUME_HEALTH_$1\"" ashlar volume show db -o json
+    output_matches "\"health\": \"VOLUME_HEALTH_$1\"" ashlar volume show db -o json
 }
 
 volume_id() {
@@ -31,12 +31,12 @@ for disk in nvme0n1 nvme1n1; do
 done
 ashlard --config /etc/disks.toml > /tmp/ashlard.log 2>&1 &
 node=$!
-# What it says goes to this script's log as well.
+# Copy the daemon's log into the guest's log.
 tail -f /tmp/ashlard.log &
 eventually "the node is ready" grep -q 'ready portals=' /tmp/ashlard.log
 check "the volume is healthy" health_is HEALTHY
 check "connects" attach 4420 --reconnect-delay=1 --ctrl-loss-tmo=600
-eventually "the volume is there" volume_disk
+eventually "the volume appears" volume_disk
 verify_until /tmp/enough "$(volume_disk)" 8M > /tmp/fio.out 2>&1 &
 writer=$!
 
@@ -44,12 +44,12 @@ slot=$(readlink -f /sys/block/nvme1n1/device/device)
 echo 1 > "$slot"/remove
 refused "the disk is gone" test -e /dev/nvme1n1
 eventually "the volume is degraded" health_is DEGRADED
-# It may get another name.
+# The disk may return under a different name.
 echo 1 > /sys/bus/pci/rescan
 eventually "the volume is healthy again" health_is HEALTHY
-equal "the test remembers the volume" "$(ask volume "$(volume_id)")" done
+equal "the test records the volume ID" "$(request volume "$(volume_id)")" done
 touch /tmp/enough
-check "fio sees no error, and its data is right" well_ended $writer /tmp/fio.out
+check "fio verifies without errors" wait_ok $writer /tmp/fio.out
 check "disconnects after the removal" detach
 kill $node
-check "the node ends well" wait $node
+check "the node exits cleanly" wait $node

@@ -1,31 +1,31 @@
-//! The handshake and Connect: what the host refuses, gives up, and reports.
+//! Tests of failures during the handshake and Connect.
 
 use super::*;
 
 fn handshake_fails(
     config: HostConfig,
-    answer: impl FnOnce(&mut Wire) -> Vec<u8> + Send + 'static,
+    respond: impl FnOnce(&mut PeerConnection) -> Vec<u8> + Send + 'static,
 ) -> HostError {
-    let script = move |wire: &mut Wire| {
+    let script = move |wire: &mut PeerConnection| {
         wire.read_exact(128);
-        let bytes = answer(wire);
+        let bytes = respond(wire);
         wire.send(&bytes);
-        wire.rest();
+        wire.read_to_end();
     };
-    let (address, peer) = listen_raw(Manners::default(), script);
+    let (address, peer) = listen_raw(PeerConfig::default(), script);
     let error = connect_fails(address, config);
-    peer.join().expect("the peer saw what it expected");
+    peer.join().expect("peer script passes");
     error
 }
 
 fn connect_fails(address: SocketAddr, config: HostConfig) -> HostError {
     on_core(move || async move {
-        Controller::connect(address, &subsystem(), &config).await.expect_err("it does not connect")
+        Controller::connect(address, &subsystem(), &config).await.expect_err("connect should fail")
     })
 }
 
 #[test]
-fn icresp_that_grants_something_else_is_refused() {
+fn invalid_icresp_is_rejected() {
     let cases: [(usize, u8, &str); 7] = [
         (0, 5, "PDU-Type"),
         (4, 127, "PLEN"),
@@ -35,88 +35,91 @@ fn icresp_that_grants_something_else_is_refused() {
         (12, 2, "MAXH2CDATA"),
         (13, 0x0f, "MAXH2CDATA"),
     ];
-    for (at, value, name) in cases {
+    for (offset, value, name) in cases {
         let error = handshake_fails(config(), move |wire| {
             let mut response = wire.ic_resp(0);
-            response[at] = value;
+            response[offset] = value;
             response
         });
-        let HostError::ConnectionLost { cause: Loss::Protocol(ProtocolError::IcResp { what, .. }), .. } =
-            error
+        let HostError::ConnectionLost {
+            cause: DisconnectReason::Protocol(ProtocolError::IcResp { field, .. }),
+            ..
+        } = error
         else {
-            panic!("byte {at} = {value}: {error}");
+            panic!("byte {offset} = {value}: {error}");
         };
-        assert_eq!(what, name);
+        assert_eq!(field, name);
     }
 }
 
 #[test]
-fn digest_that_is_not_granted_is_refused() {
-    let asking = HostConfig { data_digest: DigestUse::On, ..config() };
-    let error = handshake_fails(asking, |wire| wire.ic_resp(0));
+fn icresp_without_requested_digest_is_rejected() {
+    let with_digest = HostConfig { data_digest: DigestUse::On, ..config() };
+    let error = handshake_fails(with_digest, |wire| wire.ic_resp(0));
     assert!(error.to_string().contains("DGST"), "{error}");
 }
 
 #[test]
-fn terminated_handshake_says_why() {
+fn terminated_handshake_reports_reason() {
     let error = handshake_fails(config(), |wire| wire.termination(6, 8));
-    let HostError::ConnectionLost { cause: Loss::Terminated { reason, .. }, .. } = error else {
+    let HostError::ConnectionLost { cause: DisconnectReason::Terminated { reason, .. }, .. } = error else {
         panic!("{error}");
     };
     assert_eq!(reason, Some(FatalErrorStatus::UnsupportedParameter));
 }
 
 #[test]
-fn silent_peer_is_given_up_after_the_limit() {
+fn handshake_with_unresponsive_peer_times_out() {
     let config = HostConfig { admin_timeout: Duration::from_millis(200), ..config() };
     let error = handshake_fails(config, |_| Vec::new());
     assert!(matches!(error, HostError::TimedOut { .. }), "{error}");
 }
 
 #[test]
-fn nobody_there_is_an_error_that_says_whom() {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = listener.local_addr().expect("an address");
+fn connection_error_includes_address() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind listener");
+    let address = listener.local_addr().expect("get local address");
     drop(listener);
     let error = connect_fails(address, config());
     assert!(error.to_string().contains(&address.to_string()), "{error}");
 }
 
 #[test]
-fn refused_connect_reports_status_and_parameter() {
-    let script = |wire: &mut Wire| {
+fn rejected_connect_reports_status_and_parameter() {
+    let script = |wire: &mut PeerConnection| {
         wire.read_exact(128);
         let response = wire.ic_resp(0);
         wire.send(&response);
         let command = wire.command();
         let response = wire.response(command.cid(), 256 | 1 << 16, 0, 0x182 | 1 << 14);
         wire.send(&response);
-        wire.rest();
+        wire.read_to_end();
     };
-    let (address, peer) = listen_raw(Manners::default(), script);
+    let (address, peer) = listen_raw(PeerConfig::default(), script);
     let error = connect_fails(address, config());
-    peer.join().expect("the peer saw what it expected");
+    peer.join().expect("peer script passes");
     let HostError::Command(error) = error else { panic!("{error}") };
     assert_eq!(error.status(), Status::CONNECT_INVALID_PARAMETERS);
-    assert_eq!(error.result, 256 | 1 << 16, "which parameter");
+    assert_eq!(error.result, 256 | 1 << 16, "invalid parameter location");
 }
 
 #[test]
-fn host_that_is_killed_at_work_leaves_nothing_over() {
-    let (address, peer) = listen(Manners::default(), |wire| {
+fn dropping_host_with_outstanding_command_leaks_nothing() {
+    let (address, peer) = listen(PeerConfig::default(), |wire| {
         wire.command();
-        wire.rest();
+        wire.read_to_end();
     });
     on_core(move || async move {
-        let controller = Controller::connect(address, &subsystem(), &config()).await.expect("it connects");
-        let queue = IoQueue::connect(&controller.ticket(), Qid(1)).await.expect("the queue connects");
+        let controller =
+            Controller::connect(address, &subsystem(), &config()).await.expect("connect controller");
+        let queue = IoQueue::connect(&controller.connector(), Qid(1)).await.expect("connect I/O queue");
         let pending = queue
             .submit(ashlar_nvme::nvm::flush(ashlar_nvme::CommandId(0), NSID), Data::None)
             .await
-            .expect("there is room");
+            .expect("submit command");
         ashlar_reactor::yield_now().await;
         drop((queue, controller));
-        assert!(pending.await.expect_err("it is lost").is_lost());
+        assert!(pending.await.expect_err("connection should be lost").is_lost());
     });
-    peer.join().expect("the peer saw what it expected");
+    peer.join().expect("peer script passes");
 }

@@ -195,18 +195,18 @@ pub struct IdentifyController {
 }
 
 impl IdentifyController {
-    /// The controller.
+    /// Returns the controller ID.
     #[must_use]
     pub fn controller(&self) -> Cntlid {
         Cntlid(self.cntlid.get())
     }
 
-    /// Subsystem NQN; an error for bytes that are none.
+    /// Parses the subsystem NQN.
     pub fn subsystem(&self) -> Result<crate::ids::Nqn, crate::ids::NqnError> {
         crate::ids::Nqn::from_field(&self.subnqn)
     }
 
-    /// In-capsule data that an I/O queue takes, in bytes.
+    /// Returns the maximum in-capsule data size of an I/O queue in bytes.
     #[must_use]
     pub fn in_capsule_bytes(&self) -> u64 {
         (u64::from(self.ioccsz.get()) * 16).saturating_sub(64)

@@ -4,7 +4,7 @@ use crate::wire::wire;
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// What every command set knows of a namespace, 4096 bytes.
+/// Namespace attributes that apply to all command sets, 4096 bytes.
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct IdentifyIndependentNamespace {
@@ -30,7 +30,7 @@ pub struct IdentifyIndependentNamespace {
     _rsvd15: [u8; 4081],
 }
 
-/// NSTAT bit NRDY: the namespace is ready; without it Linux hides it (NVME N3).
+/// NSTAT bit NRDY: the namespace is ready. Linux hides namespaces without it (NVME N3).
 pub const NSTAT_NRDY: u8 = 1 << 0;
 
 wire! { IdentifyIndependentNamespace = 4096, "independent Identify Namespace"; }

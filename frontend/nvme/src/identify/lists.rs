@@ -14,10 +14,10 @@ pub struct NamespaceList {
 }
 
 impl NamespaceList {
-    /// Entries of a list.
+    /// Maximum number of entries.
     pub const MAX: usize = 1024;
 
-    /// The first entries of `nsids`, which must ascend.
+    /// Builds a list from ascending `nsids`, dropping any that do not fit.
     #[must_use]
     pub fn from_ids(nsids: impl IntoIterator<Item = Nsid>) -> NamespaceList {
         let mut list = NamespaceList::zeroed();
@@ -27,19 +27,19 @@ impl NamespaceList {
         list
     }
 
-    /// The list that says "more than fit": FFFFFFFFh and zeroes (NVME N11).
+    /// Returns the overflow marker: FFFFFFFFh followed by zeroes (NVME N11).
     #[must_use]
     pub fn overflow() -> NamespaceList {
         NamespaceList::from_ids([Nsid::BROADCAST])
     }
 
-    /// Whether it says "more than fit".
+    /// Returns whether the list is the overflow marker.
     #[must_use]
     pub fn is_overflow(&self) -> bool {
         self.nsid.first().is_some_and(|n| n.get() == Nsid::BROADCAST.0)
     }
 
-    /// The identifiers.
+    /// Iterates over the namespace IDs.
     pub fn iter(&self) -> impl Iterator<Item = Nsid> + '_ {
         self.nsid.iter().map(|n| Nsid(n.get())).take_while(|n| n.0 != 0)
     }
@@ -49,17 +49,17 @@ impl NamespaceList {
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct ControllerList {
-    /// Identifiers in the list.
+    /// Number of identifiers in the list.
     pub num: U16,
     /// Identifiers.
     pub cntlid: [U16; ControllerList::MAX],
 }
 
 impl ControllerList {
-    /// Entries of a list.
+    /// Maximum number of entries.
     pub const MAX: usize = 2047;
 
-    /// The first entries of `ids`, which must ascend.
+    /// Builds a list from ascending `ids`, dropping any that do not fit.
     #[must_use]
     pub fn from_ids(ids: impl IntoIterator<Item = Cntlid>) -> ControllerList {
         let mut list = ControllerList::zeroed();
@@ -72,7 +72,7 @@ impl ControllerList {
         list
     }
 
-    /// The identifiers.
+    /// Iterates over the controller IDs.
     pub fn iter(&self) -> impl Iterator<Item = Cntlid> + '_ {
         self.cntlid.iter().take(usize::from(self.num.get())).map(|c| Cntlid(c.get()))
     }
@@ -87,7 +87,7 @@ pub struct CommandSetList {
 }
 
 impl CommandSetList {
-    /// The one combination that holds only the NVM command set.
+    /// Returns a list whose only combination is the NVM command set.
     #[must_use]
     pub fn nvm_only() -> CommandSetList {
         let mut list = CommandSetList::zeroed();
@@ -117,7 +117,7 @@ pub struct UuidList {
     pub entry: [UuidListEntry; 128],
 }
 
-/// Secondary controller list, CNS 15h. We have none: only the count matters.
+/// Secondary controller list, CNS 15h. Ashlar has no secondary controllers, so entries are not decoded.
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct SecondaryControllerList {

@@ -16,7 +16,7 @@ pub use nvm_ctrl::{IdentifyNvmController, PrimaryControllerCapabilities};
 
 use crate::wire::coded;
 
-/// Every Identify answer has this many bytes.
+/// Size of every Identify data structure in bytes.
 pub const IDENTIFY_SIZE: usize = 4096;
 
 coded! {
@@ -73,7 +73,7 @@ coded! {
     }
 }
 
-/// Fills a fixed field with `text`, padded with spaces; longer text is cut.
+/// Fills a fixed-size field with `text`, padded with spaces or truncated.
 #[must_use]
 pub fn ascii_field<const N: usize>(text: &str) -> [u8; N] {
     let mut field = [b' '; N];

@@ -32,7 +32,7 @@ pub struct IdentifyNamespace {
     pub rescap: u8,
     /// Format progress.
     pub fpi: u8,
-    /// What deallocated blocks read as: see [`dlfeat`].
+    /// Read behavior of deallocated blocks: see [`dlfeat`].
     pub dlfeat: u8,
     /// Atomic write unit normal, 0-based blocks.
     pub nawun: U16,
@@ -101,7 +101,7 @@ bits! {
     }
 }
 
-/// LBAF as it lies in the structure.
+/// Wire representation of an LBA format.
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(transparent)]
 pub struct LbaFormat(pub U32);
@@ -113,7 +113,7 @@ impl LbaFormat {
         LbaFormat(U32::new(LbaFormatBits(0).with_lbads(lbads).0))
     }
 
-    /// Its fields.
+    /// Returns the decoded bit fields.
     #[must_use]
     pub fn bits(self) -> LbaFormatBits {
         LbaFormatBits(self.0.get())
@@ -133,7 +133,7 @@ impl IdentifyNamespace {
         self.lbaf.get(usize::from(self.format_index())).map(|f| f.bits()).unwrap_or_default()
     }
 
-    /// Block size in bytes as 2^n, if the format in use is one.
+    /// Returns the block size in bytes, or `None` if the current format is invalid.
     #[must_use]
     pub fn block_size(&self) -> Option<u64> {
         match self.format().lbads() {

@@ -4,7 +4,7 @@ use crate::identify::IDENTIFY_SIZE;
 use crate::ids::{Eui64, Nguid};
 use crate::opcode::Csi;
 
-/// One descriptor.
+/// A namespace identification descriptor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NsIdDescriptor {
     /// NIDT 1, 8 bytes.
@@ -34,7 +34,7 @@ impl NsIdDescriptor {
     }
 }
 
-/// Writes descriptors one after the other; a zero header ends the list.
+/// Builds a descriptor list, terminated by a zero header.
 #[derive(Debug)]
 pub struct NsIdWriter {
     bytes: Box<[u8; IDENTIFY_SIZE]>,
@@ -62,7 +62,7 @@ impl NsIdWriter {
         self
     }
 
-    /// The 4096 bytes.
+    /// Returns the encoded 4096-byte list.
     #[must_use]
     pub fn finish(self) -> Box<[u8; IDENTIFY_SIZE]> {
         self.bytes
@@ -72,12 +72,12 @@ impl NsIdWriter {
 /// Bytes before each identifier: NIDT, NIDL, two reserved.
 const HEADER: usize = 4;
 
-/// Reads descriptors; unknown types and wrong lengths are skipped, a broken tail ends the list.
+/// Iterates over descriptors, skipping unknown types and invalid lengths, and stopping at a truncated one.
 #[derive(Debug, Clone)]
 pub struct NsIdDescriptors<'a>(&'a [u8]);
 
 impl<'a> NsIdDescriptors<'a> {
-    /// Over the bytes of an Identify answer.
+    /// Creates an iterator over Identify data.
     #[must_use]
     pub fn new(bytes: &'a [u8]) -> NsIdDescriptors<'a> {
         NsIdDescriptors(bytes)

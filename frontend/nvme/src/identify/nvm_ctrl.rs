@@ -27,7 +27,7 @@ pub struct IdentifyNvmController {
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct PrimaryControllerCapabilities {
-    /// The controller.
+    /// Controller identifier.
     pub cntlid: U16,
     /// Port identifier.
     pub portid: U16,

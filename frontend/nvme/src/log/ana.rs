@@ -27,13 +27,13 @@ coded! {
 pub struct AnaLogHeader {
     /// Change count of the log.
     pub chgcnt: U64,
-    /// Group descriptors that follow.
+    /// Number of group descriptors that follow.
     pub ngrps: U16,
     _rsvd10: [u8; 6],
 }
 
 impl AnaLogHeader {
-    /// A header.
+    /// Creates a header.
     #[must_use]
     pub fn new(chgcnt: u64, ngrps: u16) -> AnaLogHeader {
         AnaLogHeader { chgcnt: U64::new(chgcnt), ngrps: U16::new(ngrps), _rsvd10: [0; 6] }
@@ -47,7 +47,7 @@ impl AnaLogHeader {
 pub struct AnaGroupDescriptor {
     /// Group identifier, ascending in the log.
     pub anagrpid: U32,
-    /// Identifiers that follow.
+    /// Number of NSIDs that follow.
     pub nnsids: U32,
     /// Change count of the group.
     pub chgcnt: U64,
@@ -57,7 +57,7 @@ pub struct AnaGroupDescriptor {
 }
 
 impl AnaGroupDescriptor {
-    /// A descriptor.
+    /// Creates a descriptor.
     #[must_use]
     pub fn new(anagrpid: u32, nnsids: u32, chgcnt: u64, state: AnaState) -> AnaGroupDescriptor {
         let mut d = AnaGroupDescriptor::zeroed();
@@ -68,7 +68,7 @@ impl AnaGroupDescriptor {
         d
     }
 
-    /// The state.
+    /// Decodes the ANA state.
     pub fn state(&self) -> Result<AnaState, DecodeError> {
         AnaState::try_from(self.state & 0xF)
     }
@@ -77,18 +77,18 @@ impl AnaGroupDescriptor {
 /// LSP bit RGO: return groups only, no namespace identifiers.
 pub const LSP_GROUPS_ONLY: u8 = 1 << 0;
 
-/// Reads the groups of a log; ends at the header's count or where the bytes end.
+/// Iterates over the groups of a log, up to the header's count or the end of the data.
 #[derive(Debug, Clone)]
 pub struct AnaGroups<'a> {
     rest: &'a [u8],
-    left: u16,
+    remaining: u16,
 }
 
 impl<'a> AnaGroups<'a> {
-    /// Over the bytes of a log, header included.
+    /// Creates an iterator over a log page, including its header.
     pub fn new(log: &'a [u8]) -> Result<AnaGroups<'a>, DecodeError> {
         let (header, rest) = AnaLogHeader::split_from(log)?;
-        Ok(AnaGroups { rest, left: header.ngrps.get() })
+        Ok(AnaGroups { rest, remaining: header.ngrps.get() })
     }
 }
 
@@ -96,7 +96,7 @@ impl<'a> Iterator for AnaGroups<'a> {
     type Item = (&'a AnaGroupDescriptor, &'a [U32]);
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.left = self.left.checked_sub(1)?;
+        self.remaining = self.remaining.checked_sub(1)?;
         let (group, rest) = AnaGroupDescriptor::split_from(self.rest).ok()?;
         let count = usize::try_from(group.nnsids.get()).ok()?;
         let (nsids, rest) = <[U32]>::ref_from_prefix_with_elems(rest, count).ok()?;
@@ -105,7 +105,7 @@ impl<'a> Iterator for AnaGroups<'a> {
     }
 }
 
-/// Bytes of a log with `groups` groups that hold `namespaces` namespaces together.
+/// Returns the size in bytes of a log with `groups` groups and `namespaces` namespaces in total.
 #[must_use]
 pub const fn ana_log_bytes(groups: u64, namespaces: u64) -> u64 {
     (AnaLogHeader::SIZE as u64)

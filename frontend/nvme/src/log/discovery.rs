@@ -11,7 +11,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 pub struct DiscoveryHeader {
     /// Generation counter: changes with the entries that this host sees (NVME N13).
     pub genctr: U64,
-    /// Entries that follow.
+    /// Number of entries that follow.
     pub numrec: U64,
     /// Record format, 0.
     pub recfmt: U16,
@@ -27,7 +27,7 @@ coded! {
         FibreChannel = 2,
         /// TCP.
         Tcp = 3,
-        /// Within a host.
+        /// Intra-host (loopback).
         Loop = 254,
     }
 }
@@ -43,7 +43,7 @@ coded! {
         InfiniBand = 3,
         /// Fibre Channel.
         FibreChannel = 4,
-        /// Within a host.
+        /// Intra-host (loopback).
         Loop = 254,
     }
 }
@@ -55,7 +55,7 @@ coded! {
         DiscoveryReferral = 1,
         /// NVM subsystem.
         Nvm = 2,
-        /// The discovery subsystem that answers.
+        /// The current discovery subsystem.
         CurrentDiscovery = 3,
     }
 }
@@ -135,12 +135,12 @@ impl DiscoveryEntry {
         Nqn::from_field(&self.subnqn)
     }
 
-    /// Address without padding, if it is text.
+    /// Returns the transport address without padding, or an error if it is not UTF-8.
     pub fn address(&self) -> Result<&str, DecodeError> {
         trimmed(&self.traddr, "TRADDR")
     }
 
-    /// Service without padding, if it is text.
+    /// Returns the transport service ID without padding, or an error if it is not UTF-8.
     pub fn service(&self) -> Result<&str, DecodeError> {
         trimmed(&self.trsvcid, "TRSVCID")
     }

@@ -5,7 +5,7 @@ use zerocopy::little_endian::U32;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 bits! {
-    /// What a command does.
+    /// Support for a command, and its effects.
     CommandEffects: u32 {
         /// CSUPP: supported.
         csupp, with_csupp: 0..1 as bool;
@@ -54,7 +54,7 @@ impl CommandsEffectsLog {
 }
 
 bits! {
-    /// What a feature does.
+    /// Support for a feature, and its effects.
     FeatureEffects: u32 {
         /// FSUPP: supported.
         fsupp, with_fsupp: 0..1 as bool;

@@ -4,25 +4,25 @@ use crate::wire::{bits, wire};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// One error, 64 bytes; newest first, an error count of 0 is no entry.
+/// One log entry, 64 bytes. Entries are ordered newest first; an error count of 0 marks an unused one.
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct ErrorEntry {
-    /// Number of the error over the controller's life, from 1.
+    /// Sequence number of the error, starting at 1.
     pub error_count: U64,
-    /// Queue.
+    /// Submission queue identifier.
     pub sqid: U16,
-    /// Command.
+    /// Command identifier.
     pub cid: U16,
     /// Status field as in the completion.
     pub status: U16,
-    /// Where in the command; see [`ParameterLocation`].
+    /// Location of the invalid parameter; see [`ParameterLocation`].
     pub location: U16,
     /// First block with the error.
     pub lba: U64,
     /// Namespace.
     pub nsid: U32,
-    /// Vendor specific log page with more.
+    /// Vendor specific log page with additional information.
     pub vs: u8,
     /// Transport; 3 is TCP.
     pub trtype: u8,
@@ -35,7 +35,7 @@ pub struct ErrorEntry {
 }
 
 bits! {
-    /// Parameter error location. FFFFh: not about a parameter.
+    /// Parameter error location; FFFFh if not applicable.
     ParameterLocation: u16 {
         /// Byte of the submission entry.
         byte, with_byte: 0..8 as u8;

@@ -17,7 +17,7 @@ bits! {
     }
 }
 
-/// Which log pages there are, 1024 bytes, by LID.
+/// Supported log pages, indexed by LID; 1024 bytes.
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct SupportedLogPages {

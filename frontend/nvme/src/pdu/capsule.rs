@@ -34,7 +34,7 @@ pub struct CapsuleResp {
 }
 
 impl CapsuleResp {
-    /// Builds it.
+    /// Builds a response capsule for `cqe`.
     #[must_use]
     pub fn new(framing: Framing, cqe: Cqe) -> CapsuleResp {
         CapsuleResp { ch: framing.header(PduKind::CapsuleResp, 0, 0), cqe }

@@ -1,15 +1,14 @@
-//! Strict checking of a received PDU's common header: where its parts lie, or exactly which field is wrong.
+//! Strict validation of a received PDU's common header.
 //!
-//! A receiver has the 8 bytes of the common header and what was negotiated. [`HeaderRules::check`] then says
-//! how long header, padding, data and digests are, or gives the fatal error status and information for the
-//! termination request. It is total: every 8 bytes are either a layout or an error, and a layout's parts
-//! always add up to PLEN. Fields are judged in the order in which they lie, so that the information names the
-//! first wrong one.
+//! Given the 8-byte common header and the negotiated parameters, [`HeaderRules::check`] returns either the lengths of
+//! header, padding, data and digests, or the fatal error status and information for a termination request. It handles
+//! every possible input, and the parts of a layout always add up to PLEN. Fields are checked in wire order, so the
+//! error identifies the first invalid one.
 
 use crate::pdu::header::{CommonHeader, DigestUse, Pda, PduKind, flags};
 use crate::pdu::term::{FatalErrorStatus, TermReq};
 
-/// Which way a PDU travels.
+/// Direction of a PDU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Direction {
     /// The target receives.
@@ -18,16 +17,16 @@ pub enum Direction {
     ControllerToHost,
 }
 
-/// How far the connection is.
+/// Phase of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Phase {
-    /// Nothing but ICReq or ICResp, or a termination request, may come.
+    /// Only ICReq, ICResp or a termination request is allowed.
     Initialize,
-    /// ICReq and ICResp are over.
+    /// ICReq and ICResp have been exchanged.
     Running,
 }
 
-/// Why a connection must end: what the termination request says.
+/// A fatal transport error, as reported in a termination request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("malformed PDU: {fes:?}, information {fei:#x}")]
 pub struct HeaderError {
@@ -50,13 +49,13 @@ impl HeaderError {
         HeaderError { fes: FatalErrorStatus::UnsupportedParameter, fei: offset }
     }
 
-    /// A PDU that may not come now.
+    /// A PDU that is not allowed in the current state.
     #[must_use]
     pub const fn sequence() -> HeaderError {
         HeaderError { fes: FatalErrorStatus::SequenceError, fei: 0 }
     }
 
-    /// Data outside what was asked for.
+    /// Data outside the requested range.
     #[must_use]
     pub const fn out_of_range() -> HeaderError {
         HeaderError { fes: FatalErrorStatus::DataOutOfRange, fei: 0 }
@@ -68,7 +67,7 @@ impl HeaderError {
         HeaderError { fes: FatalErrorStatus::LimitExceeded, fei: 0 }
     }
 
-    /// A header that does not match its digest; `received` is the digest that came.
+    /// Header digest mismatch; `received` is the digest from the PDU.
     #[must_use]
     pub const fn header_digest(received: u32) -> HeaderError {
         HeaderError { fes: FatalErrorStatus::HeaderDigestError, fei: received }
@@ -84,12 +83,12 @@ mod offset {
     pub(super) const PLEN: u32 = 4;
 }
 
-/// What the receiver negotiated.
+/// Negotiated parameters for validating received PDUs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeaderRules {
-    /// Which way PDUs come.
+    /// Direction of the received PDUs.
     pub direction: Direction,
-    /// How far the connection is.
+    /// Phase of the connection.
     pub phase: Phase,
     /// Header digest.
     pub header_digest: DigestUse,
@@ -97,24 +96,24 @@ pub struct HeaderRules {
     pub data_digest: DigestUse,
     /// Alignment of received data: CPDA at the target, HPDA at the host.
     pub alignment: Pda,
-    /// Most in-capsule data, bytes: 8192 on admin queues whatever IOCCSZ says (NVME N4).
+    /// Maximum in-capsule data in bytes: 8192 on admin queues, regardless of IOCCSZ (NVME N4).
     pub in_capsule_max: u32,
-    /// Most data of one data PDU, bytes: MAXH2CDATA at the target; at the host its largest transfer.
+    /// Maximum bytes per data PDU: MAXH2CDATA at the target, the largest transfer size at the host.
     pub data_max: u32,
 }
 
-/// Where the parts of a PDU lie. `data_offset + data_len` and the data digest end the PDU.
+/// Offsets and lengths of the parts of a PDU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PduLayout {
-    /// Kind.
+    /// PDU type.
     pub kind: PduKind,
     /// Bytes of the header without digest, the common header included.
     pub hlen: u32,
     /// Header digest after the header: `hlen..hlen + 4`.
     pub header_digest: DigestUse,
-    /// Where data starts; with no data, where the PDU ends.
+    /// Offset of the data, or the PDU length if there is no data.
     pub data_offset: u32,
-    /// Bytes of data (of a termination request: of the echoed header).
+    /// Data length in bytes; for a termination request, the length of the echoed header.
     pub data_len: u32,
     /// Data digest after the data. Off without data.
     pub data_digest: DigestUse,
@@ -141,7 +140,7 @@ impl PduLayout {
 }
 
 impl HeaderRules {
-    /// Rules before ICReq and ICResp.
+    /// Returns the rules that apply before ICReq and ICResp are exchanged.
     #[must_use]
     pub const fn initialize(direction: Direction) -> HeaderRules {
         HeaderRules {
@@ -155,7 +154,7 @@ impl HeaderRules {
         }
     }
 
-    /// Judges the common header of a received PDU.
+    /// Validates the common header of a received PDU.
     pub fn check(&self, ch: &CommonHeader) -> Result<PduLayout, HeaderError> {
         let kind = self.kind(ch)?;
         self.check_flags(kind, ch)?;
@@ -166,7 +165,7 @@ impl HeaderRules {
         let hlen = u32::from(ch.hlen);
         let head = hlen + header_digest.bytes();
         let plen = ch.plen.get();
-        let none = PduLayout {
+        let without_data = PduLayout {
             kind,
             hlen,
             header_digest,
@@ -177,7 +176,7 @@ impl HeaderRules {
         match kind {
             PduKind::IcReq | PduKind::IcResp | PduKind::CapsuleResp | PduKind::R2t => {
                 if plen == head {
-                    Ok(none)
+                    Ok(without_data)
                 } else {
                     Err(HeaderError::invalid(offset::PLEN))
                 }
@@ -186,11 +185,11 @@ impl HeaderRules {
                 if plen < head || plen > TermReq::PLEN_MAX as u32 {
                     return Err(HeaderError::invalid(offset::PLEN));
                 }
-                Ok(PduLayout { data_len: plen - head, ..none })
+                Ok(PduLayout { data_len: plen - head, ..without_data })
             }
-            PduKind::CapsuleCmd if plen == head => Ok(none),
-            PduKind::CapsuleCmd => self.with_data(none, ch, self.in_capsule_max),
-            PduKind::H2cData | PduKind::C2hData => self.with_data(none, ch, self.data_max),
+            PduKind::CapsuleCmd if plen == head => Ok(without_data),
+            PduKind::CapsuleCmd => self.with_data(without_data, ch, self.in_capsule_max),
+            PduKind::H2cData | PduKind::C2hData => self.with_data(without_data, ch, self.data_max),
         }
     }
 
@@ -217,11 +216,11 @@ impl HeaderRules {
         }
     }
 
-    /// Digest flags must say what was negotiated; reserved flags are not judged.
+    /// Checks that the digest flags match the negotiated settings. Reserved flags are ignored.
     fn check_flags(&self, kind: PduKind, ch: &CommonHeader) -> Result<(), HeaderError> {
         let has = |flag: u8| ch.flags & flag != 0;
         let header_digest = self.header_digest.is_on();
-        // FLAGS is reserved in the others.
+        // FLAGS is reserved in PDU types that never have a header digest.
         let bad = kind.has_header_digest()
             && (has(flags::HDGSTF) != header_digest
                 || (has(flags::DDGSTF) && (!self.data_digest.is_on() || !kind.carries_data()))
@@ -230,16 +229,21 @@ impl HeaderRules {
         if bad { Err(HeaderError::invalid(offset::FLAGS)) } else { Ok(()) }
     }
 
-    fn with_data(&self, none: PduLayout, ch: &CommonHeader, max: u32) -> Result<PduLayout, HeaderError> {
-        // Data without its negotiated digest.
+    fn with_data(
+        &self,
+        without_data: PduLayout,
+        ch: &CommonHeader,
+        max: u32,
+    ) -> Result<PduLayout, HeaderError> {
+        // A PDU with data must carry the data digest if it was negotiated.
         if (ch.flags & flags::DDGSTF != 0) != self.data_digest.is_on() {
             return Err(HeaderError::invalid(offset::FLAGS));
         }
         let (pdo, plen) = (u32::from(ch.pdo), ch.plen.get());
-        if plen <= none.head_len() {
+        if plen <= without_data.head_len() {
             return Err(HeaderError::invalid(offset::PLEN));
         }
-        if pdo < none.head_len() || !pdo.is_multiple_of(self.alignment.bytes()) {
+        if pdo < without_data.head_len() || !pdo.is_multiple_of(self.alignment.bytes()) {
             return Err(HeaderError::invalid(offset::PDO));
         }
         let data_len = match plen.checked_sub(pdo + self.data_digest.bytes()) {
@@ -249,6 +253,6 @@ impl HeaderRules {
         if data_len > max {
             return Err(HeaderError::limit_exceeded());
         }
-        Ok(PduLayout { data_offset: pdo, data_len, data_digest: self.data_digest, ..none })
+        Ok(PduLayout { data_offset: pdo, data_len, data_digest: self.data_digest, ..without_data })
     }
 }

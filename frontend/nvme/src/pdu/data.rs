@@ -34,9 +34,9 @@ impl Last {
 pub struct H2cData {
     /// Common header.
     pub ch: CommonHeader,
-    /// Command capsule CID: the command it belongs to.
+    /// ID of the associated command.
     pub cccid: U16,
-    /// Transfer tag of the R2T that it answers.
+    /// Transfer tag of the corresponding R2T.
     pub ttag: U16,
     /// Offset from the start of the command's data, bytes.
     pub datao: U32,
@@ -63,7 +63,7 @@ impl H2cData {
         check_span(self.datao.get(), self.datal.get(), layout)
     }
 
-    /// Whether it is the last of its R2T.
+    /// Returns whether this is the last PDU for its R2T.
     #[must_use]
     pub fn is_last(&self) -> bool {
         self.ch.flags & flags::LAST_PDU != 0
@@ -76,7 +76,7 @@ impl H2cData {
 pub struct C2hData {
     /// Common header.
     pub ch: CommonHeader,
-    /// Command capsule CID: the command it belongs to.
+    /// ID of the associated command.
     pub cccid: U16,
     _rsvd10: [u8; 2],
     /// Offset from the start of the command's data, bytes.
@@ -103,8 +103,7 @@ impl C2hData {
         check_span(self.datao.get(), self.datal.get(), layout)
     }
 
-    /// Whether it ends the transfer, and the command with it. SUCCESS without LAST is refused by the header
-    /// check.
+    /// Decodes the LAST_PDU and SUCCESS flags. Header validation rejects SUCCESS without LAST_PDU.
     #[must_use]
     pub fn last(&self) -> Last {
         match (self.ch.flags & flags::LAST_PDU != 0, self.ch.flags & flags::SUCCESS != 0) {

@@ -29,7 +29,7 @@ coded! {
 }
 
 impl PduKind {
-    /// HLEN, the one value that this kind may have.
+    /// Returns the only valid HLEN for this PDU type.
     #[must_use]
     pub const fn hlen(self) -> u8 {
         match self {
@@ -44,13 +44,13 @@ impl PduKind {
         }
     }
 
-    /// Whether digests, once negotiated, protect it: all but connection set-up and termination.
+    /// Returns whether a negotiated header digest applies: to all types except initialization and termination.
     #[must_use]
     pub const fn has_header_digest(self) -> bool {
         !matches!(self, PduKind::IcReq | PduKind::IcResp | PduKind::H2cTermReq | PduKind::C2hTermReq)
     }
 
-    /// Whether it can carry data with padding and data digest.
+    /// Returns whether this PDU type can carry data, with padding and a data digest.
     #[must_use]
     pub const fn carries_data(self) -> bool {
         matches!(self, PduKind::CapsuleCmd | PduKind::H2cData | PduKind::C2hData)
@@ -88,10 +88,10 @@ pub struct CommonHeader {
 /// Whether a digest was negotiated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum DigestUse {
-    /// Not.
+    /// The digest is disabled.
     #[default]
     Off,
-    /// In every PDU that can have it.
+    /// The digest is present in every PDU that supports it.
     On,
 }
 
@@ -105,7 +105,7 @@ impl DigestUse {
         }
     }
 
-    /// Whether it is on.
+    /// Returns whether the digest is enabled.
     #[must_use]
     pub const fn is_on(self) -> bool {
         matches!(self, DigestUse::On)
@@ -128,32 +128,32 @@ impl Pda {
     /// The largest code; 128 bytes.
     pub const MAX: u8 = 31;
 
-    /// From the wire's 0-based dwords, 0–31.
+    /// Decodes the wire value: a 0-based dword count, 0–31.
     #[must_use]
     pub const fn new(code: u8) -> Option<Pda> {
         if code <= Pda::MAX { Some(Pda(code)) } else { None }
     }
 
-    /// The wire's value.
+    /// Returns the wire value.
     #[must_use]
     pub const fn code(self) -> u8 {
         self.0
     }
 
-    /// Bytes, 4–128.
+    /// Returns the alignment in bytes, 4–128.
     #[must_use]
     pub const fn bytes(self) -> u32 {
         (self.0 as u32 + 1) * 4
     }
 
-    /// `offset` rounded up to the alignment. At most 72 + 4 + 127 for every header: fits PDO.
+    /// Rounds `offset` up to the alignment. For any header the result is at most 72 + 4 + 127, which fits in PDO.
     #[must_use]
     pub const fn align(self, offset: u32) -> u32 {
         offset.div_ceil(self.bytes()).saturating_mul(self.bytes())
     }
 }
 
-/// Lengths of a PDU to be sent.
+/// Negotiated digests and alignment for outgoing PDUs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Framing {
     /// Header digest.
@@ -185,8 +185,8 @@ impl Framing {
         self.pdo(kind, data_len).saturating_sub(head)
     }
 
-    /// The common header of a PDU of `kind` with `data_len` bytes of data (at most 2^32 − 256); `extra` are
-    /// the flags besides the digests'.
+    /// Builds the common header of a `kind` PDU with `data_len` bytes of data (at most 2^32 − 256). `extra` contains
+    /// any flags other than the digest flags.
     #[must_use]
     pub fn header(self, kind: PduKind, extra: u8, data_len: u32) -> CommonHeader {
         let mut ch = CommonHeader::zeroed();

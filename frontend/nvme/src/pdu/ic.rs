@@ -6,10 +6,10 @@ use crate::wire::{Wire, wire};
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// The one PDU format version.
+/// The only supported PDU format version.
 pub const PFV: u16 = 0;
 
-/// Smallest MAXH2CDATA that a controller may name, bytes.
+/// Smallest valid MAXH2CDATA in bytes.
 pub const MAXH2CDATA_MIN: u32 = 4096;
 
 const HDGST_ENABLE: u8 = 1 << 0;
@@ -23,9 +23,9 @@ pub struct IcReq {
     pub ch: CommonHeader,
     /// PDU format version.
     pub pfv: U16,
-    /// Host PDU data alignment: how the host wants C2HData aligned; 0-based dwords, 0–31.
+    /// Host PDU data alignment: the required alignment of C2HData, as a 0-based dword count, 0–31.
     pub hpda: u8,
-    /// Digests that the host asks for: bit 0 header, bit 1 data.
+    /// Digests requested: bit 0 header, bit 1 data.
     pub dgst: u8,
     /// Largest number of outstanding R2Ts per command, 0-based.
     pub maxr2t: U32,
@@ -40,16 +40,16 @@ pub struct IcResp {
     pub ch: CommonHeader,
     /// PDU format version.
     pub pfv: U16,
-    /// Controller PDU data alignment: how the controller wants data from the host aligned.
+    /// Controller PDU data alignment: the required alignment of data from the host.
     pub cpda: u8,
     /// Digests granted: bit 0 header, bit 1 data.
     pub dgst: u8,
-    /// Most data of one H2CData PDU, bytes.
+    /// Maximum data per H2CData PDU in bytes.
     pub maxh2cdata: U32,
     _rsvd16: [u8; 112],
 }
 
-/// Digests asked for or granted.
+/// Digests requested or granted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DigestGrant {
     /// Header digest.
@@ -83,7 +83,7 @@ impl DigestGrant {
     }
 }
 
-/// What a valid ICReq asks for.
+/// Validated parameters of an ICReq.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IcReqParams {
     /// Alignment of C2HData.
@@ -94,19 +94,19 @@ pub struct IcReqParams {
     pub r2t_max: u64,
 }
 
-/// What a valid ICResp grants.
+/// Validated parameters of an ICResp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IcRespParams {
     /// Alignment of H2CData and capsule data.
     pub cpda: Pda,
     /// Digests.
     pub digests: DigestGrant,
-    /// Most data of one H2CData PDU, bytes.
+    /// Maximum data per H2CData PDU in bytes.
     pub maxh2cdata: u32,
 }
 
 impl IcReq {
-    /// Builds one. `r2t_max` is 1-based; 0 is taken as 1.
+    /// Builds an ICReq. `r2t_max` is 1-based; 0 is treated as 1.
     #[must_use]
     pub fn new(hpda: Pda, digests: DigestGrant, r2t_max: u32) -> IcReq {
         let mut p = IcReq::zeroed();
@@ -130,7 +130,7 @@ impl IcReq {
 }
 
 impl IcResp {
-    /// Builds one. MAXH2CDATA is raised to 4096 and cut to a multiple of 4 (NVME N4).
+    /// Builds an ICResp. MAXH2CDATA is raised to at least 4096 and rounded down to a multiple of 4 (NVME N4).
     #[must_use]
     pub fn new(cpda: Pda, digests: DigestGrant, maxh2cdata: u32) -> IcResp {
         let mut p = IcResp::zeroed();

@@ -7,25 +7,25 @@ use crate::wire::{Wire, wire};
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// R2T, 24 bytes: the controller can take a part of a command's data.
+/// R2T, 24 bytes: the controller requests a range of a command's data.
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct R2t {
     /// Common header.
     pub ch: CommonHeader,
-    /// Command capsule CID: the command it belongs to.
+    /// ID of the associated command.
     pub cccid: U16,
     /// Transfer tag, which the H2CData PDUs repeat.
     pub ttag: U16,
     /// Offset from the start of the command's data, bytes.
     pub r2to: U32,
-    /// Bytes asked for, never 0.
+    /// Requested length in bytes, never 0.
     pub r2tl: U32,
     _rsvd20: [u8; 4],
 }
 
 impl R2t {
-    /// Builds it.
+    /// Builds an R2T.
     #[must_use]
     pub fn new(framing: Framing, cid: CommandId, ttag: u16, r2to: u32, r2tl: u32) -> R2t {
         let mut p = R2t::zeroed();
@@ -37,7 +37,7 @@ impl R2t {
         p
     }
 
-    /// Checks offset and length by themselves; the range is the host's to check against its command.
+    /// Validates the offset and length. The host must separately check the range against its command.
     pub fn check(&self) -> Result<(), HeaderError> {
         if !self.r2to.get().is_multiple_of(4) {
             return Err(HeaderError::invalid(12));

@@ -38,13 +38,12 @@ pub struct TermReq {
 }
 
 impl TermReq {
-    /// Most bytes of the offending header.
+    /// Maximum bytes of the offending header that are echoed.
     pub const DATA_MAX: usize = 128;
     /// Longest PDU.
     pub const PLEN_MAX: usize = TermReq::SIZE + TermReq::DATA_MAX;
 
-    /// Writes the PDU that travels in `direction` into `out` with the start of the offending PDU's header;
-    /// returns its length.
+    /// Writes a termination request that echoes the start of `offending` into `out`, and returns its length.
     pub fn put_with(
         direction: Direction,
         error: HeaderError,
@@ -63,15 +62,15 @@ impl TermReq {
         term.fes = U16::new(error.fes.code());
         term.fei = U32::new(error.fei);
         let have = out.len();
-        let room = out.get_mut(..len).ok_or(DecodeError::Truncated { what: Self::NAME, need: len, have })?;
-        term.put(room)?;
-        if let Some(to) = room.get_mut(TermReq::SIZE..) {
+        let pdu = out.get_mut(..len).ok_or(DecodeError::Truncated { what: Self::NAME, need: len, have })?;
+        term.put(pdu)?;
+        if let Some(to) = pdu.get_mut(TermReq::SIZE..) {
             to.copy_from_slice(data);
         }
         Ok(len)
     }
 
-    /// The reason, if it is a defined one.
+    /// Decodes the fatal error status.
     pub fn reason(&self) -> Result<FatalErrorStatus, DecodeError> {
         FatalErrorStatus::try_from(self.fes.get())
     }

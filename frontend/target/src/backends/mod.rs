@@ -1,9 +1,9 @@
-//! What can stand behind a namespace, and which of it does, chosen by configuration.
+//! Built-in namespace backends, selected by configuration.
 //!
-//! | file | what |
+//! | module | storage |
 //! |---|---|
-//! | [`null`] | nothing: writes vanish, reads are zeroes |
-//! | [`memory`] | memory of this process, divided among the cores |
+//! | [`null`] | none: discards writes and reads zeroes |
+//! | [`memory`] | process memory, striped across the cores |
 //! | [`raw`] | a file or block device through io_uring |
 
 use std::io;
@@ -22,38 +22,37 @@ pub mod raw;
 
 use memory::{Memory, MemoryOpener};
 use null::{Null, NullOpener};
-use raw::{HeldFile, Raw, RawOpener};
+use raw::{ClaimedFile, Raw, RawOpener};
 
-/// What shall stand behind a namespace.
+/// Configuration of a namespace's backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BackendSource {
-    /// Nothing; for measurements.
+    /// No storage; for benchmarks.
     Null {
         /// Size in bytes.
         bytes: u64,
     },
-    /// Memory of this process, gone with it.
+    /// Process memory, lost when the process exits.
     Memory {
-        /// Size in bytes. Blocks take memory when they are first written.
+        /// Size in bytes. Memory is allocated on first write.
         bytes: u64,
-        /// Most memory in bytes that it may take, if less than everything: writes beyond fail with Capacity
-        /// Exceeded.
+        /// Optional memory limit in bytes. Writes beyond it fail with Capacity Exceeded.
         memory_max: Option<u64>,
     },
     /// A file or a block device.
     Raw {
-        /// Where it is.
+        /// Path of the file or device.
         path: PathBuf,
         /// For a regular file: create it if it is missing, and give it this size if it is smaller.
         create_bytes: Option<u64>,
-        /// Whether its data goes through the kernel's page cache.
+        /// Whether I/O uses the kernel's page cache.
         page_cache: PageCache,
     },
 }
 
-/// Storage that nobody else uses, before a data core has looked at it.
+/// Storage that has been claimed for exclusive use but not yet probed on a data core.
 #[derive(Debug)]
-pub enum Held {
+pub enum ClaimedStorage {
     /// See [`BackendSource::Null`].
     Null {
         /// Size in bytes.
@@ -63,35 +62,41 @@ pub enum Held {
     Memory {
         /// Size in bytes.
         bytes: u64,
-        /// Most memory in bytes that it may take.
+        /// Optional memory limit in bytes.
         memory_max: Option<u64>,
     },
     /// See [`BackendSource::Raw`].
     Raw {
         /// The file or device.
-        file: HeldFile,
-        /// Whether its data goes through the kernel's page cache.
+        file: ClaimedFile,
+        /// Whether I/O uses the kernel's page cache.
         page_cache: PageCache,
     },
 }
 
 impl BackendSource {
-    /// Takes hold of it: opens, locks and grows what has a path. Blocks, for as long as a device likes: for control
-    /// threads (PROTOCOL R9: a core that is late closes its hosts' connections).
-    pub fn hold(&self) -> Result<Held, PrepareError> {
-        let sized = |what: &str, bytes: u64| {
-            let room = bytes >= u64::from(LbaSize::B4096.bytes());
-            if room { Ok(bytes) } else { Err(PrepareError::Empty { what: what.to_owned() }) }
+    /// Claims the storage: opens, locks and, if necessary, grows the file or device. May block indefinitely, so call it
+    /// only on a control thread (PROTOCOL R9: a stalled core closes its host connections).
+    pub fn claim(&self) -> Result<ClaimedStorage, PrepareError> {
+        let check_size = |description: &str, bytes: u64| {
+            let is_large_enough = bytes >= u64::from(LbaSize::B4096.bytes());
+            if is_large_enough {
+                Ok(bytes)
+            } else {
+                Err(PrepareError::Empty { description: description.to_owned() })
+            }
         };
         match self {
-            BackendSource::Null { bytes } => Ok(Held::Null { bytes: sized("a null namespace", *bytes)? }),
+            BackendSource::Null { bytes } => {
+                Ok(ClaimedStorage::Null { bytes: check_size("a null namespace", *bytes)? })
+            }
             BackendSource::Memory { bytes, memory_max } => {
-                let bytes = sized("a memory namespace", *bytes)?;
-                Ok(Held::Memory { bytes, memory_max: *memory_max })
+                let bytes = check_size("a memory namespace", *bytes)?;
+                Ok(ClaimedStorage::Memory { bytes, memory_max: *memory_max })
             }
             BackendSource::Raw { path, create_bytes, page_cache } => {
-                let file = HeldFile::hold(path, *create_bytes)?;
-                Ok(Held::Raw { file, page_cache: *page_cache })
+                let file = ClaimedFile::claim(path, *create_bytes)?;
+                Ok(ClaimedStorage::Raw { file, page_cache: *page_cache })
             }
         }
     }
@@ -103,60 +108,60 @@ pub enum PageCache {
     /// Direct I/O.
     #[default]
     Bypassed,
-    /// Buffered I/O, for file systems that know no direct I/O.
+    /// Buffered I/O, for file systems without direct I/O support.
     Used,
 }
 
-/// Why a namespace's storage could not be made ready.
+/// Error preparing a namespace's storage.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PrepareError {
-    /// The file or device could not be opened, locked, sized or looked at.
-    #[error("could not {what} {path}: {source}")]
+    /// The file or device could not be opened, locked, resized or inspected.
+    #[error("failed to {operation} {path}: {source}")]
     Path {
-        /// What was being done.
-        what: &'static str,
-        /// To what.
+        /// The operation that failed.
+        operation: &'static str,
+        /// The file or device.
         path: PathBuf,
-        /// The kernel's reason.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// A size of zero.
-    #[error("{what} has no room for a single block: give it a size")]
+    /// The storage is smaller than one block.
+    #[error("{description} is smaller than one block: specify a larger size")]
     Empty {
-        /// What it is.
-        what: String,
+        /// Description of the storage.
+        description: String,
     },
     /// Neither a regular file nor a block device.
     #[error("{path} is neither a regular file nor a block device")]
-    Kind {
-        /// What was named.
+    UnsupportedFileType {
+        /// The configured path.
         path: PathBuf,
     },
-    /// Somebody has it locked.
-    #[error("{path} is in use: another process, or another namespace, has it locked")]
+    /// The file is already locked.
+    #[error("{path} is in use: locked by another process or namespace")]
     InUse {
         /// The file.
         path: PathBuf,
     },
-    /// Sectors that are larger than a store block.
-    #[error("{path} has sectors of {bytes} bytes, more than the 4096 that can be used")]
-    Sectors {
+    /// The sector size exceeds the store block size.
+    #[error("{path} has {bytes}-byte sectors; the maximum supported size is 4096")]
+    UnsupportedSectorSize {
         /// The device.
         path: PathBuf,
-        /// Size of its sectors.
+        /// Sector size in bytes.
         bytes: u32,
     },
-    /// A device that is smaller than the namespace shall be.
-    #[error("{path} has {present} bytes, {wanted} are wanted")]
+    /// The device is smaller than the requested namespace.
+    #[error("{path} is too small: {available} bytes available, {requested} requested")]
     TooSmall {
         /// The device.
         path: PathBuf,
-        /// Its size.
-        present: u64,
-        /// The size that was asked for.
-        wanted: u64,
+        /// Device size in bytes.
+        available: u64,
+        /// Requested size in bytes.
+        requested: u64,
     },
 }
 
@@ -172,21 +177,23 @@ pub enum AnyOpener {
 }
 
 impl AnyOpener {
-    /// Makes what is held ready for `cores` cores. Runs on a data core.
-    pub async fn prepare(held: Held, cores: usize) -> Result<Self, PrepareError> {
-        match held {
-            Held::Null { bytes } => Ok(AnyOpener::Null(NullOpener::new(bytes))),
-            Held::Memory { bytes, memory_max } => {
+    /// Prepares claimed storage for use on `cores` cores. Runs on a data core.
+    pub async fn prepare(storage: ClaimedStorage, cores: usize) -> Result<Self, PrepareError> {
+        match storage {
+            ClaimedStorage::Null { bytes } => Ok(AnyOpener::Null(NullOpener::new(bytes))),
+            ClaimedStorage::Memory { bytes, memory_max } => {
                 Ok(AnyOpener::Memory(MemoryOpener::new(bytes, memory_max, cores)))
             }
-            Held::Raw { file, page_cache } => RawOpener::prepare(file, page_cache).await.map(AnyOpener::Raw),
+            ClaimedStorage::Raw { file, page_cache } => {
+                RawOpener::prepare(file, page_cache).await.map(AnyOpener::Raw)
+            }
         }
     }
 
-    /// Makes room for a namespace that grows to `bytes` bytes. Handles that are open see it at once.
+    /// Grows the storage to `bytes` bytes. Open handles see the new size immediately.
     pub fn resize(&self, bytes: u64) -> Result<(), PrepareError> {
         match self {
-            // Neither keeps anything that depends on its size.
+            // These backends have no size-dependent state.
             AnyOpener::Null(_) | AnyOpener::Memory(_) => Ok(()),
             AnyOpener::Raw(opener) => opener.resize(bytes),
         }
@@ -254,11 +261,11 @@ impl Backend for AnyBackend {
         }
     }
 
-    async fn clear(&self, range: ByteRange, how: Clear, durability: Durability) -> Result<(), BackendError> {
+    async fn clear(&self, range: ByteRange, mode: Clear, durability: Durability) -> Result<(), BackendError> {
         match self {
-            AnyBackend::Null(backend) => backend.clear(range, how, durability).await,
-            AnyBackend::Memory(backend) => backend.clear(range, how, durability).await,
-            AnyBackend::Raw(backend) => backend.clear(range, how, durability).await,
+            AnyBackend::Null(backend) => backend.clear(range, mode, durability).await,
+            AnyBackend::Memory(backend) => backend.clear(range, mode, durability).await,
+            AnyBackend::Raw(backend) => backend.clear(range, mode, durability).await,
         }
     }
 }

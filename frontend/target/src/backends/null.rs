@@ -1,4 +1,4 @@
-//! Nothing: writes vanish, reads are zeroes. For measuring everything but storage.
+//! Null backend, for benchmarking the target without storage.
 
 use ashlar_reactor::CoreId;
 
@@ -14,7 +14,7 @@ pub struct NullOpener {
 }
 
 impl NullOpener {
-    /// A namespace of `bytes` bytes.
+    /// Creates an opener for a namespace of `bytes` bytes.
     pub const fn new(bytes: u64) -> Self {
         Self { bytes }
     }
@@ -37,7 +37,7 @@ impl OpenBackend for NullOpener {
     }
 }
 
-/// Takes everything, keeps nothing.
+/// A backend that discards writes and reads zeroes.
 #[derive(Debug, Clone, Copy)]
 pub struct Null;
 

@@ -1,16 +1,14 @@
-//! A file or a block device through io_uring: direct I/O, registered buffers and files.
+//! Raw backend: a file or block device accessed through io_uring, with direct I/O and registered buffers and files.
 //!
-//! Durability (NVME N16). A regular file, and a device with a volatile cache, is reported as having one:
-//! writes are durable after a flush, which is a data sync, or at once as data-sync writes. After a sync
-//! failed, nobody knows which of the writes before it are durable, and the kernel reports that only once:
-//! from then on every write, clear and flush of the namespace fails on all cores, until the process is
-//! started again and the host has seen that something happened. The same holds for a data-sync write that
-//! fails for another reason than lack of space, as it contains such a sync. Reads go on.
+//! Durability (NVME N16). Regular files and devices with a volatile cache report VWC. Flush is a data sync, and a
+//! durable write is a data-sync write. After a failed sync it is unknown which earlier writes are durable, and the
+//! kernel reports the failure only once. Therefore every later write, clear and flush of the namespace fails on all
+//! cores until the process restarts. A data-sync write that fails for any reason except lack of space counts as a
+//! failed sync. Reads keep working.
 //!
-//! Zeroes. The kernel makes ranges of files and devices read as zeroes (fallocate). Blocks of 4 KiB that a
-//! range covers in part are zeroed by plain writes, so that neighbours stay (NVME N10), and so is everything
-//! where the kernel or the device cannot do better. Discard leaves partial blocks and devices that cannot do
-//! it alone: it is a hint.
+//! Zeroing uses `fallocate`. Partially covered 4 KiB blocks are zeroed with plain writes to preserve adjacent data
+//! (NVME N10), as is the whole range if `fallocate` is unsupported. Discard is only a hint, so it skips partial blocks
+//! and does nothing where it is unsupported.
 
 use std::fmt;
 use std::fs;
@@ -30,22 +28,22 @@ use crate::backend::{
 };
 use crate::limits::SLICE_BYTES;
 
-/// What fallocate takes in whole: a page, and the block of the usual file systems.
+/// Granularity of `fallocate` calls: the page size and the block size of common file systems.
 const BLOCK_BYTES: u64 = 4096;
 
-/// Most that the kernel is asked to clear at once: it does so in a thread of its own, but devices can take
-/// long, and other work at them waits meanwhile.
+/// Maximum bytes per `fallocate` call. The call runs on a kernel thread, but a large one can delay other I/O to the
+/// device.
 const CLEAR_BYTES: u64 = 1024 * 1024 * 1024;
 
-/// Opens [`Raw`] on each core. Holds the file or device for this process alone.
+/// Opens [`Raw`] on each core and holds the exclusive claim on the file or device.
 pub struct RawOpener {
     path: PathBuf,
     page_cache: PageCache,
     info: BackendInfo,
     kind: FileKind,
     sync_failed: Arc<AtomicBool>,
-    /// Locked (a file) or opened exclusively (a device) as long as it is open.
-    held: fs::File,
+    /// Keeps the file locked, or the device exclusively open.
+    claimed: fs::File,
 }
 
 impl fmt::Debug for RawOpener {
@@ -58,28 +56,28 @@ impl fmt::Debug for RawOpener {
 }
 
 impl RawOpener {
-    /// Looks at what is held. Runs on a data core.
-    pub async fn prepare(held: HeldFile, page_cache: PageCache) -> Result<Self, PrepareError> {
-        let HeldFile { path, file: held, writes_zeroes } = held;
-        let failed = |what| {
+    /// Probes the geometry and capabilities of a claimed file or device. Runs on a data core.
+    pub async fn prepare(claimed: ClaimedFile, page_cache: PageCache) -> Result<Self, PrepareError> {
+        let ClaimedFile { path, file: claimed, writes_zeroes } = claimed;
+        let failed = |operation| {
             let path = path.clone();
-            move |source| PrepareError::Path { what, path, source }
+            move |source| PrepareError::Path { operation, path, source }
         };
         let file = File::open(&path, open_options(page_cache)).await.map_err(failed(match page_cache {
             PageCache::Bypassed => "open for direct I/O",
             PageCache::Used => "open",
         }))?;
-        let geometry = file.geometry().map_err(failed("find out the geometry of"))?;
+        let geometry = file.geometry().map_err(failed("query the geometry of"))?;
         let access_bytes = match page_cache {
             PageCache::Used => 512,
             PageCache::Bypassed => access_unit(&file, geometry).await.map_err(failed("read from"))?,
         };
         if u64::from(access_bytes) > BLOCK_BYTES {
-            return Err(PrepareError::Sectors { path, bytes: access_bytes });
+            return Err(PrepareError::UnsupportedSectorSize { path, bytes: access_bytes });
         }
         let bytes = geometry.bytes / u64::from(access_bytes) * u64::from(access_bytes);
         if bytes == 0 {
-            return Err(PrepareError::Empty { what: path.display().to_string() });
+            return Err(PrepareError::Empty { description: path.display().to_string() });
         }
         let info = BackendInfo {
             bytes,
@@ -88,27 +86,28 @@ impl RawOpener {
             deallocated: deallocated(&file, geometry, writes_zeroes).await,
         };
         let sync_failed = Arc::new(AtomicBool::new(false));
-        Ok(Self { path, page_cache, info, kind: geometry.kind, sync_failed, held })
+        Ok(Self { path, page_cache, info, kind: geometry.kind, sync_failed, claimed })
     }
 
-    /// Makes room for `bytes` bytes: a file grows; a device must have grown. Nothing shrinks.
+    /// Ensures a size of at least `bytes` bytes. A file is extended; a device must already be large enough. Never
+    /// shrinks.
     pub fn resize(&self, bytes: u64) -> Result<(), PrepareError> {
-        let failed = |what| move |source| PrepareError::Path { what, path: self.path.clone(), source };
-        let present = match self.kind {
+        let failed =
+            |operation| move |source| PrepareError::Path { operation, path: self.path.clone(), source };
+        let available = match self.kind {
             FileKind::Regular => {
-                let present = self.held.metadata().map_err(failed("look at"))?.len();
-                if present < bytes {
-                    self.held.set_len(bytes).map_err(failed("set the size of"))?;
+                let available = self.claimed.metadata().map_err(failed("stat"))?.len();
+                if available < bytes {
+                    self.claimed.set_len(bytes).map_err(failed("set the size of"))?;
                 }
-                present.max(bytes)
+                available.max(bytes)
             }
-            // A device's size is where its end is.
-            FileKind::BlockDevice => {
-                io::Seek::seek(&mut &self.held, io::SeekFrom::End(0)).map_err(failed("find the end of"))?
-            }
+            // Seeking to the end yields the device size.
+            FileKind::BlockDevice => io::Seek::seek(&mut &self.claimed, io::SeekFrom::End(0))
+                .map_err(failed("query the size of"))?,
         };
-        if present < bytes {
-            return Err(PrepareError::TooSmall { path: self.path.clone(), present, wanted: bytes });
+        if available < bytes {
+            return Err(PrepareError::TooSmall { path: self.path.clone(), available, requested: bytes });
         }
         Ok(())
     }
@@ -119,22 +118,23 @@ const fn open_options(page_cache: PageCache) -> OpenOptions {
     OpenOptions { write: true, create: false, direct, exclusive: false }
 }
 
-/// A file or device that this process holds for itself alone, and that is as large as it shall be.
+/// A file or device claimed exclusively by this process and grown to the configured size.
 #[derive(Debug)]
-pub struct HeldFile {
+pub struct ClaimedFile {
     path: PathBuf,
     file: fs::File,
-    /// For a device: Write Zeroes works.
+    /// Whether this is a device that supports Write Zeroes.
     writes_zeroes: bool,
 }
 
-impl HeldFile {
-    /// Takes hold of the file or device, and makes it if asked to. Blocks, for as long as the device likes: not for
-    /// data cores.
-    pub fn hold(path: &Path, create_bytes: Option<u64>) -> Result<Self, PrepareError> {
-        let failed = |what| move |source| PrepareError::Path { what, path: path.to_owned(), source };
-        let file = open_alone(path, create_bytes)?;
-        let metadata = file.metadata().map_err(failed("look at"))?;
+impl ClaimedFile {
+    /// Claims the file or device, creating the file if `create_bytes` is set. May block indefinitely, so do not call it
+    /// on a data core.
+    pub fn claim(path: &Path, create_bytes: Option<u64>) -> Result<Self, PrepareError> {
+        let failed =
+            |operation| move |source| PrepareError::Path { operation, path: path.to_owned(), source };
+        let file = open_exclusive(path, create_bytes)?;
+        let metadata = file.metadata().map_err(failed("stat"))?;
         if let Some(bytes) = create_bytes
             && metadata.is_file()
             && metadata.len() < bytes
@@ -146,38 +146,38 @@ impl HeldFile {
     }
 }
 
-/// Opens the path once for the whole process, so that nobody else uses it at the same time.
-fn open_alone(path: &Path, create_bytes: Option<u64>) -> Result<fs::File, PrepareError> {
-    let failed = |what| move |source| PrepareError::Path { what, path: path.to_owned(), source };
-    let present = match fs::metadata(path) {
+/// Opens `path` exclusively: with `O_EXCL` for a device, with a lock for a file.
+fn open_exclusive(path: &Path, create_bytes: Option<u64>) -> Result<fs::File, PrepareError> {
+    let failed = |operation| move |source| PrepareError::Path { operation, path: path.to_owned(), source };
+    let file_type = match fs::metadata(path) {
         Ok(metadata) => Some(metadata.file_type()),
         Err(error) if error.kind() == io::ErrorKind::NotFound && create_bytes.is_some() => None,
         Err(error) => return Err(failed("find")(error)),
     };
-    let device = present.is_some_and(|kind| kind.is_block_device());
-    if !device && present.is_some_and(|kind| !kind.is_file()) {
-        return Err(PrepareError::Kind { path: path.to_owned() });
+    let device = file_type.is_some_and(|kind| kind.is_block_device());
+    if !device && file_type.is_some_and(|kind| !kind.is_file()) {
+        return Err(PrepareError::UnsupportedFileType { path: path.to_owned() });
     }
     let mut options = fs::OpenOptions::new();
     options.read(true).write(true);
     if device {
-        // Refused if it is mounted, or somebody else has it exclusively.
+        // Fails if the device is mounted or already open exclusively.
         options.custom_flags(libc::O_EXCL);
-    } else if present.is_none() {
+    } else if file_type.is_none() {
         options.create(true).truncate(false).mode(0o600);
     }
-    let held = options.open(path).map_err(failed("open"))?;
+    let claimed = options.open(path).map_err(failed("open"))?;
     if !device {
-        held.try_lock().map_err(|error| match error {
+        claimed.try_lock().map_err(|error| match error {
             fs::TryLockError::Error(source) => failed("lock")(source),
             fs::TryLockError::WouldBlock => PrepareError::InUse { path: path.to_owned() },
         })?;
     }
-    Ok(held)
+    Ok(claimed)
 }
 
-/// Smallest unit of direct I/O. A device says it; with a file it depends on what is below its file system:
-/// tried out.
+/// Returns the smallest direct I/O size. Devices report it; for files it depends on the underlying device and is probed
+/// with a read.
 async fn access_unit(file: &File, geometry: Geometry) -> io::Result<u32> {
     if geometry.kind == FileKind::BlockDevice {
         return Ok(geometry.logical_block_bytes.max(512));
@@ -192,27 +192,27 @@ async fn access_unit(file: &File, geometry: Geometry) -> io::Result<u32> {
     }
 }
 
-/// Whether cleared blocks certainly read as zeroes and discarding clears (NVME N9).
+/// Determines whether discarded blocks are guaranteed to read as zeroes (NVME N9).
 async fn deallocated(file: &File, geometry: Geometry, writes_zeroes: bool) -> Deallocated {
-    let certain = match geometry.kind {
-        // A hole behind the end changes nothing, and tells whether the file system makes holes.
+    let reads_zeroes = match geometry.kind {
+        // Punching a hole past the end of the file is a harmless test for file system support.
         FileKind::Regular => {
-            let behind = geometry.bytes.next_multiple_of(BLOCK_BYTES);
-            file.clear(behind, BLOCK_BYTES, file::Clear::Deallocate).await.is_ok()
+            let past_end = geometry.bytes.next_multiple_of(BLOCK_BYTES);
+            file.clear(past_end, BLOCK_BYTES, file::ClearMode::Deallocate).await.is_ok()
         }
-        // The kernel punches holes into devices by Write Zeroes with deallocation only.
+        // On block devices, the kernel implements hole punching only as Write Zeroes with deallocation.
         FileKind::BlockDevice => geometry.discard && writes_zeroes,
     };
-    if certain { Deallocated::Zeroes } else { Deallocated::Unspecified }
+    if reads_zeroes { Deallocated::Zeroes } else { Deallocated::Unspecified }
 }
 
 fn device_writes_zeroes(device: u64) -> bool {
     let base = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
     let read = |path: String| fs::read_to_string(path).ok();
     read(format!("{base}/queue/write_zeroes_max_bytes"))
-        // A partition's queue is its disk's.
+        // A partition uses the queue of its parent disk.
         .or_else(|| read(format!("{base}/../queue/write_zeroes_max_bytes")))
-        .is_some_and(|most| most.trim() != "0")
+        .is_some_and(|max_bytes| max_bytes.trim() != "0")
 }
 
 impl OpenBackend for RawOpener {
@@ -232,12 +232,12 @@ impl OpenBackend for RawOpener {
     }
 }
 
-/// One core's handle.
+/// Per-core handle to a file or block device.
 #[derive(Debug)]
 pub struct Raw {
     file: File,
     volatile_cache: bool,
-    /// Written once at most, so reading it costs no more than any other constant.
+    /// Written at most once, so reads cause no cache-line contention.
     sync_failed: Arc<AtomicBool>,
 }
 
@@ -249,23 +249,23 @@ fn write_failed(error: io::Error) -> BackendError {
 }
 
 fn unsupported(error: &io::Error) -> bool {
-    // A device without the operation says EOPNOTSUPP, a file system without it ENOSYS or EINVAL; a device of whose
-    // range something is yet to be written from the page cache says EBUSY.
+    // Devices without the operation return EOPNOTSUPP, file systems ENOSYS or EINVAL. A device returns EBUSY if the
+    // range has dirty pages in the page cache.
     matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS | libc::EINVAL | libc::EBUSY))
 }
 
 impl Raw {
     fn check_synced(&self) -> Result<(), BackendError> {
         if self.sync_failed.load(Ordering::Relaxed) {
-            let lost = io::Error::other("an earlier sync failed, so that earlier writes may be lost");
+            let lost = io::Error::other("an earlier sync failed; previous writes may have been lost");
             return Err(BackendError::WriteFault(lost));
         }
         Ok(())
     }
 
-    fn sync_has_failed(&self, error: &io::Error) {
+    fn record_sync_failure(&self, error: &io::Error) {
         if !self.sync_failed.swap(true, Ordering::Relaxed) {
-            tracing::error!(%error, "a sync failed: writes and flushes of this namespace fail from now on");
+            tracing::error!(%error, "sync failed; rejecting all further writes and flushes to this namespace");
         }
     }
 
@@ -275,10 +275,10 @@ impl Raw {
             return Ok(());
         }
         if let Err(error) = self.file.sync_data().await {
-            self.sync_has_failed(&error);
+            self.record_sync_failure(&error);
             return Err(BackendError::WriteFault(error));
         }
-        // Another core's sync may have failed and taken the kernel's report of it meanwhile.
+        // A concurrent sync on another core may have consumed the kernel's error report.
         self.check_synced()
     }
 
@@ -289,16 +289,16 @@ impl Raw {
         durability: Durability,
     ) -> (Result<(), BackendError>, IoBuf) {
         let through = durability == Durability::Durable && self.volatile_cache;
-        let how = if through { file::Durability::Through } else { file::Durability::Cached };
+        let mode = if through { file::Durability::Through } else { file::Durability::Cached };
         let len = buffer.len();
-        let (result, buffer) = self.file.write_at(buffer, offset, how).await;
+        let (result, buffer) = self.file.write_at(buffer, offset, mode).await;
         let outcome = match result {
             Ok(written) if written == len => Ok(()),
             Ok(_) => Err(BackendError::WriteFault(io::ErrorKind::WriteZero.into())),
             Err(error) => {
                 let failure = write_failed(error);
                 if let (BackendError::WriteFault(error), true) = (&failure, through) {
-                    self.sync_has_failed(error);
+                    self.record_sync_failure(error);
                 }
                 Err(failure)
             }
@@ -311,31 +311,31 @@ impl Raw {
         if from >= to {
             return Ok(());
         }
-        let part = (to - from).min(u64::from(SLICE_BYTES));
+        let chunk_len = (to - from).min(u64::from(SLICE_BYTES));
         // A slice fits the largest buffer.
-        let buffer = IoBuf::wait(part as usize).await;
+        let buffer = IoBuf::wait(chunk_len as usize).await;
         let mut buffer = buffer.ok_or(BackendError::NotReady)?;
         buffer.fill(0);
         let mut position = from;
         while position < to {
-            buffer.set_len((to - position).min(part) as usize);
+            buffer.set_len((to - position).min(chunk_len) as usize);
             let len = buffer.len() as u64;
-            let (result, back) = self.write_buffer(buffer, position, Durability::Cached).await;
+            let (result, returned) = self.write_buffer(buffer, position, Durability::Cached).await;
             result?;
-            buffer = back;
+            buffer = returned;
             position += len;
         }
         Ok(())
     }
 
-    /// Zeroes whole blocks in the best way that works.
-    async fn zero_blocks(&self, from: u64, to: u64, how: Clear) -> Result<(), BackendError> {
-        let ways: &[file::Clear] = match how {
-            Clear::Deallocate | Clear::Discard => &[file::Clear::Deallocate, file::Clear::Zero],
-            Clear::Zero => &[file::Clear::Zero],
+    /// Zeroes whole blocks with the most efficient supported method.
+    async fn zero_blocks(&self, from: u64, to: u64, mode: Clear) -> Result<(), BackendError> {
+        let methods: &[file::ClearMode] = match mode {
+            Clear::Deallocate | Clear::Discard => &[file::ClearMode::Deallocate, file::ClearMode::Zero],
+            Clear::Zero => &[file::ClearMode::Zero],
         };
-        for way in ways {
-            match self.file.clear(from, to - from, *way).await {
+        for method in methods {
+            match self.file.clear(from, to - from, *method).await {
                 Ok(()) => return Ok(()),
                 Err(error) if unsupported(&error) => {}
                 Err(error) => return Err(write_failed(error)),
@@ -345,7 +345,7 @@ impl Raw {
     }
 
     async fn discard_blocks(&self, from: u64, to: u64) -> Result<(), BackendError> {
-        match self.file.clear(from, to - from, file::Clear::Deallocate).await {
+        match self.file.clear(from, to - from, file::ClearMode::Deallocate).await {
             Ok(()) => Ok(()),
             Err(error) if unsupported(&error) => Ok(()),
             Err(error) => Err(write_failed(error)),
@@ -380,21 +380,21 @@ impl Backend for Raw {
         self.sync().await
     }
 
-    async fn clear(&self, range: ByteRange, how: Clear, durability: Durability) -> Result<(), BackendError> {
+    async fn clear(&self, range: ByteRange, mode: Clear, durability: Durability) -> Result<(), BackendError> {
         self.check_synced()?;
         let (from, to) =
             (range.offset.next_multiple_of(BLOCK_BYTES), range.end() / BLOCK_BYTES * BLOCK_BYTES);
-        if how != Clear::Discard {
-            // Within one block there is no whole one, and the first write covers everything.
+        if mode != Clear::Discard {
+            // If the range lies within a single block, the first write covers all of it.
             self.write_zeroes(range.offset, from.min(range.end())).await?;
             self.write_zeroes(to.max(from).min(range.end()), range.end()).await?;
         }
         let mut position = from;
         while position < to {
             let next = to.min(position + CLEAR_BYTES);
-            match how {
+            match mode {
                 Clear::Discard => self.discard_blocks(position, next).await?,
-                Clear::Deallocate | Clear::Zero => self.zero_blocks(position, next, how).await?,
+                Clear::Deallocate | Clear::Zero => self.zero_blocks(position, next, mode).await?,
             }
             position = next;
         }
@@ -412,23 +412,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_a_failed_sync_nothing_is_called_durable_again() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("file");
-        let cores = Cores::start(&CoresConfig::floating(1)).expect("start cores");
-        let answer = cores.handle().run_on(CoreId(0), move || async move {
-            let held = HeldFile::hold(&path, Some(1 << 20)).expect("it is there");
-            let opener = RawOpener::prepare(held, PageCache::Used).await.expect("it is there");
+    fn failed_sync_fails_all_later_writes_and_flushes() {
+        let directory = tempfile::tempdir().expect("create temp directory");
+        let path = directory.path().join("file");
+        let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
+        let result = cores.handle().run_on(CoreId(0), move || async move {
+            let claimed = ClaimedFile::claim(&path, Some(1 << 20)).expect("claim file");
+            let opener = RawOpener::prepare(claimed, PageCache::Used).await.expect("prepare backend");
             let (raw, other) = (
-                opener.open(CoreId(0)).await.expect("it opens"),
-                opener.open(CoreId(0)).await.expect("it opens again"),
+                opener.open(CoreId(0)).await.expect("open first handle"),
+                opener.open(CoreId(0)).await.expect("open second handle"),
             );
             let block = ByteRange { offset: 0, len: 4096 };
             let data = || WriteData::Buffer(IoBuf::heap(4096));
-            raw.write(block, data(), Durability::Cached).await.expect("it is well so far");
-            raw.flush().await.expect("it is well so far");
-            raw.sync_has_failed(&io::ErrorKind::Other.into());
-            // Also on handles of other cores.
+            raw.write(block, data(), Durability::Cached).await.expect("write before sync failure");
+            raw.flush().await.expect("flush before sync failure");
+            raw.record_sync_failure(&io::ErrorKind::Other.into());
+            // The failure must affect all handles.
             for handle in [&raw, &other] {
                 for _ in 0..2 {
                     let flushed = handle.flush().await;
@@ -443,7 +443,7 @@ mod tests {
                 assert!(matches!(handle.read(block).await, Ok(ReadData::Buffer(_))));
             }
         });
-        answer.wait().expect("the core answers");
-        cores.stop(std::time::Duration::from_secs(20)).expect("nothing is left over");
+        result.wait().expect("run test on core");
+        cores.stop(std::time::Duration::from_secs(20)).expect("stop cores");
     }
 }

@@ -1,4 +1,4 @@
-//! What a new inventory means for one host: which namespaces changed, which ANA groups, the discovery log.
+//! Change notifications: detects namespace, ANA and discovery log changes between inventories.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use ashlar_nvme::ids::Nsid;
 use super::{Controller, ControllerKind, discovery};
 use crate::inventory::{Inventory, Namespace, Subsystem};
 
-/// Whether this host may still use what it is connected to.
+/// Whether a connected host still has access to its subsystem.
 #[must_use = "a controller whose host lost access has to be ended"]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
-    /// It may.
-    Kept,
-    /// The subsystem is gone, or the host is no longer allowed: end the association.
-    Lost,
+    /// The host has access.
+    Granted,
+    /// The subsystem was removed or the host is no longer allowed. The association must be ended.
+    Revoked,
 }
 
 /// Namespaces that changed since the host read the list (log 04h).
@@ -51,7 +51,7 @@ pub(super) struct AnaCounts {
 }
 
 impl AnaCounts {
-    fn changed(&mut self, groups: &BTreeSet<u32>) {
+    fn record_changes(&mut self, groups: &BTreeSet<u32>) {
         if groups.is_empty() {
             return;
         }
@@ -65,11 +65,11 @@ impl AnaCounts {
         self.log
     }
 
-    pub(super) fn has_been_read(&mut self) {
+    pub(super) fn mark_read(&mut self) {
         self.read = Some(self.log);
     }
 
-    /// What the host has read is no longer so.
+    /// Returns whether the log has changed since the host last read it.
     pub(super) fn is_stale(&self) -> bool {
         self.read.is_some_and(|read| read != self.log)
     }
@@ -79,18 +79,18 @@ impl AnaCounts {
     }
 }
 
-/// How two states of a subsystem differ.
+/// Differences between two versions of a subsystem.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Difference {
-    /// Added, removed, or with other attributes.
+struct SubsystemDiff {
+    /// Namespaces that were added or removed, or whose attributes changed.
     namespaces: BTreeSet<Nsid>,
-    /// Groups whose state differs; only of namespaces that were there and are.
+    /// ANA groups whose state changed, for namespaces present in both versions.
     states: BTreeSet<u32>,
     /// Groups whose description in the log differs in any way.
     groups: BTreeSet<u32>,
 }
 
-impl Difference {
+impl SubsystemDiff {
     fn between(old: Option<&Subsystem>, new: Option<&Subsystem>) -> Self {
         let empty = BTreeMap::new();
         let old = old.map_or(&empty, |subsystem| &subsystem.namespaces);
@@ -99,16 +99,16 @@ impl Difference {
         for (nsid, before) in old {
             match new.get(nsid) {
                 Some(after) => difference.compare(before, after),
-                None => difference.differs(before),
+                None => difference.mark_changed(before),
             }
         }
         for added in new.iter().filter(|(nsid, _)| !old.contains_key(nsid)).map(|(_, added)| added) {
-            difference.differs(added);
+            difference.mark_changed(added);
         }
         difference
     }
 
-    fn differs(&mut self, namespace: &Namespace) {
+    fn mark_changed(&mut self, namespace: &Namespace) {
         self.namespaces.insert(namespace.nsid);
         self.groups.insert(namespace.ana_group);
     }
@@ -117,7 +117,7 @@ impl Difference {
         if Arc::ptr_eq(before, after) {
             return;
         }
-        // An ANA change alone is no change of the namespace's attributes (NVMe Base 2.0 §5.16.1.5).
+        // An ANA state change alone is not a namespace attribute change (NVMe Base 2.0 §5.16.1.5).
         let same_but_state = Namespace { ana_state: after.ana_state, ..Namespace::clone(before) };
         if same_but_state != **after {
             self.namespaces.insert(after.nsid);
@@ -133,7 +133,7 @@ impl Difference {
 }
 
 impl Controller {
-    /// Takes in that something else is served now, and raises the events that this host is to see.
+    /// Switches to a new inventory and raises events for the changes visible to this host.
     pub fn inventory_changed(&self, inventory: &Arc<Inventory>) -> Access {
         let old = self.inventory.replace(Arc::clone(inventory));
         match self.shared.kind {
@@ -146,9 +146,9 @@ impl Controller {
     fn subsystem_changed(&self, old: &Inventory, new: &Inventory) {
         let name = &self.shared.subsystem;
         let (old, new) = (old.subsystems.get(name), new.subsystems.get(name));
-        let difference = Difference::between(old.map(AsRef::as_ref), new.map(AsRef::as_ref));
+        let difference = SubsystemDiff::between(old.map(AsRef::as_ref), new.map(AsRef::as_ref));
         let configuration = self.features.borrow().async_events();
-        self.ana.borrow_mut().changed(&difference.groups);
+        self.ana.borrow_mut().record_changes(&difference.groups);
         if !difference.namespaces.is_empty() {
             self.changed.borrow_mut().add(difference.namespaces);
             if configuration.namespace_attribute() {
@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_of_more_than_1024_changes_says_only_that() {
+    fn changed_namespace_list_overflows_above_1024_entries() {
         let mut changed = ChangedNamespaces::default();
         changed.add((1..=1024).map(Nsid));
         assert_eq!(changed.list().iter().count(), 1024);

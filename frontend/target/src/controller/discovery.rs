@@ -1,4 +1,4 @@
-//! The discovery log: what one host may connect to, and where (NVMe Base 2.0 §5.16.1.23, NVME N13).
+//! The discovery log: the subsystems and portals available to one host (NVMe Base 2.0 §5.16.1.23, NVME N13).
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,16 +14,16 @@ use ashlar_nvme::wire::{U16, U64};
 use crate::inventory::{Inventory, Portal};
 use crate::limits;
 
-/// What a discovery controller's host sees, and how often that changed.
+/// The discovery entries visible to one host, with their generation counter.
 #[derive(Debug)]
 pub(super) struct DiscoveryView {
     pub(super) entries: Vec<DiscoveryEntry>,
-    /// GENCTR: the inventory's revision when the entries last changed. It rises over reconnects too.
+    /// GENCTR: the inventory revision at which the entries last changed, so it also increases across reconnects.
     pub(super) generation: u64,
 }
 
 impl DiscoveryView {
-    /// Takes in the entries of an inventory; whether they are others.
+    /// Replaces the entries and returns whether they changed.
     pub(super) fn replace(&mut self, entries: Vec<DiscoveryEntry>, revision: u64) -> bool {
         let changed = entries != self.entries;
         if changed {
@@ -33,7 +33,7 @@ impl DiscoveryView {
         changed
     }
 
-    /// The whole log page.
+    /// Encodes the complete log page.
     pub(super) fn log(&self) -> Vec<u8> {
         let mut header = DiscoveryHeader::zeroed();
         header.genctr = U64::new(self.generation);
@@ -47,21 +47,20 @@ impl DiscoveryView {
     }
 }
 
-/// The address that a host can reach a portal at: what is configured, else the address it listens on, else,
-/// for a wildcard, the address that this host's connection has here. Never a wildcard; `None` if there is
-/// none.
-fn reachable(portal: &Portal, local: SocketAddr) -> Option<SocketAddr> {
+/// Returns the address to advertise for a portal: the configured address, else the listen address, else (for a
+/// wildcard) the local address of this host's connection. Returns `None` if there is no usable non-wildcard address.
+fn advertised_address(portal: &Portal, local: SocketAddr) -> Option<SocketAddr> {
     let usable = |address: &SocketAddr| !address.ip().is_unspecified() && address.port() != 0;
     portal.advertise.filter(usable).or_else(|| {
-        let listens_at = portal.listen.ip();
-        let ip = if listens_at.is_unspecified() { local.ip() } else { listens_at }.to_canonical();
-        // A wildcard takes connections of its own address family only.
-        let reaches = portal.listen.is_ipv4() == ip.is_ipv4();
-        Some(SocketAddr::new(ip, portal.listen.port())).filter(usable).filter(|_| reaches)
+        let listen_ip = portal.listen.ip();
+        let ip = if listen_ip.is_unspecified() { local.ip() } else { listen_ip }.to_canonical();
+        // A wildcard listener accepts only its own address family.
+        let same_family = portal.listen.is_ipv4() == ip.is_ipv4();
+        Some(SocketAddr::new(ip, portal.listen.port())).filter(usable).filter(|_| same_family)
     })
 }
 
-/// Whether a connection with this local address came in over `portal`.
+/// Returns whether `portal` accepted the connection with this local address.
 fn accepts(portal: &Portal, local: SocketAddr) -> bool {
     let ip = portal.listen.ip();
     portal.listen.port() == local.port()
@@ -76,13 +75,13 @@ fn entry(subtype: SubsystemType, nqn: &Nqn, address: SocketAddr, port_id: u16) -
         IpAddr::V6(_) => AddressFamily::Ipv6.code(),
     };
     entry.subtype = subtype.code();
-    // Said to be not required, nvme-cli asks its kernel for one (NVME N13).
+    // If this is set to "not required", nvme-cli requests TLS from the kernel (NVME N13).
     entry.treq = SecureChannel::NotSpecified.code() | TREQ_DISABLE_SQ_FLOW;
     entry.portid = U16::new(port_id);
     entry.cntlid = U16::new(Cntlid::DYNAMIC.0);
     entry.asqsz = U16::new(limits::ADMIN_QUEUE_ENTRIES_MAX);
     if subtype == SubsystemType::CurrentDiscovery {
-        // Connections with keep-alive are welcome; every portal tells the same.
+        // Persistent connections are supported, and all portals return the same information.
         entry.eflags = U16::new(eflags::EPCSD | eflags::DUPRETINFO);
     }
     entry.trsvcid = ascii_field(&address.port().to_string());
@@ -94,15 +93,15 @@ fn entry(subtype: SubsystemType, nqn: &Nqn, address: SocketAddr, port_id: u16) -
     entry
 }
 
-/// What `host` sees that is connected to `local`: each subsystem that it may use at each portal, also of other targets,
-/// and the discovery subsystem itself at the portal that the host came in over.
+/// Returns the discovery entries for `host` connected at `local`: the discovery subsystem on that portal, and each
+/// accessible subsystem on each local or remote portal.
 pub fn entries(inventory: &Inventory, host: &Nqn, local: SocketAddr) -> Vec<DiscoveryEntry> {
     let port = |portal: &Portal| {
-        let port_id = portal.port_id.saturating_add(inventory.port_ids_from);
-        reachable(portal, local).map(|address| (address, port_id))
+        let port_id = portal.port_id.saturating_add(inventory.port_id_base);
+        advertised_address(portal, local).map(|address| (address, port_id))
     };
-    let here = inventory.portals.iter().find(|portal| accepts(portal, local));
-    let itself = here.and_then(port).map(|(address, port_id)| {
+    let current_portal = inventory.portals.iter().find(|portal| accepts(portal, local));
+    let discovery_entry = current_portal.and_then(port).map(|(address, port_id)| {
         entry(SubsystemType::CurrentDiscovery, &Nqn::discovery(), address, port_id)
     });
     let portals: Vec<_> =
@@ -111,9 +110,9 @@ pub fn entries(inventory: &Inventory, host: &Nqn, local: SocketAddr) -> Vec<Disc
     let subsystems = allowed.flat_map(|subsystem| {
         portals.iter().map(|(address, port_id)| entry(SubsystemType::Nvm, &subsystem.nqn, *address, *port_id))
     });
-    let elsewhere = inventory.elsewhere.iter().filter(|(_, one)| one.hosts.allows(host));
-    let elsewhere = elsewhere.flat_map(|(nqn, one)| {
-        one.portals.iter().map(|(address, port_id)| entry(SubsystemType::Nvm, nqn, *address, *port_id))
+    let remote = inventory.remote_subsystems.iter().filter(|(_, subsystem)| subsystem.hosts.allows(host));
+    let remote = remote.flat_map(|(nqn, subsystem)| {
+        subsystem.portals.iter().map(|(address, port_id)| entry(SubsystemType::Nvm, nqn, *address, *port_id))
     });
-    itself.into_iter().chain(subsystems).chain(elsewhere).collect()
+    discovery_entry.into_iter().chain(subsystems).chain(remote).collect()
 }

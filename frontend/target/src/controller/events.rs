@@ -1,7 +1,7 @@
-//! Asynchronous events: requests that wait, events that wait, and masks (NVMe Base 2.0 §5.2, NVME N11).
+//! Asynchronous events: outstanding requests, pending events and masking (NVMe Base 2.0 §5.2, NVME N11).
 //!
-//! An event that was reported is masked until its log is read with RAE 0. Masks are per log, not per event
-//! type: an ANA change must reach a host that has not read the changed namespaces yet, or its failover waits.
+//! A reported event is masked until its log is read with RAE 0. Masks are per log, not per event type: otherwise an
+//! unread changed-namespace list would hold back ANA changes and delay the host's failover.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -15,90 +15,90 @@ use ashlar_nvme::ids::CommandId;
 use ashlar_nvme::log::LogId;
 use ashlar_reactor::Notify;
 
-use super::execute::Answer;
+use super::execute::CommandOutput;
 use crate::limits;
 
-/// Where an event stands.
+/// Reporting state of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum EventState {
     /// To be reported.
     Pending,
     /// Reported; its log has not been read since.
     Masked,
     /// Reported; its log is being read in pieces (RAE 1).
     BeingRead,
-    /// As `BeingRead`, and it happened again meanwhile: what was read may be old.
-    Again,
+    /// The event recurred while its log was being read, so the host's copy may be stale.
+    RaisedDuringRead,
 }
 
-/// How a waiting request ends.
+/// State of an outstanding Asynchronous Event Request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ending {
-    Waits,
+enum RequestState {
+    Waiting,
     Aborted,
 }
 
 #[derive(Default)]
 pub(super) struct Events {
-    standing: RefCell<BTreeMap<LogId, (AsyncEvent, Standing)>>,
-    requests: RefCell<Vec<(CommandId, Rc<Cell<Ending>>)>>,
+    states: RefCell<BTreeMap<LogId, (AsyncEvent, EventState)>>,
+    requests: RefCell<Vec<(CommandId, Rc<Cell<RequestState>>)>>,
     wake: Notify,
 }
 
 impl Events {
-    /// Something happened.
+    /// Raises an event, which is reported unless it is masked.
     pub(super) fn raise(&self, event: AsyncEvent) {
-        let mut standing = self.standing.borrow_mut();
-        let next = match standing.get(&event.log()) {
-            None | Some((_, Standing::Pending)) => Standing::Pending,
-            // The log will say it when it is read.
-            Some((_, Standing::Masked)) => Standing::Masked,
-            Some((_, Standing::BeingRead | Standing::Again)) => Standing::Again,
+        let mut states = self.states.borrow_mut();
+        let next = match states.get(&event.log()) {
+            None | Some((_, EventState::Pending)) => EventState::Pending,
+            // The host will see the change when it reads the log.
+            Some((_, EventState::Masked)) => EventState::Masked,
+            Some((_, EventState::BeingRead | EventState::RaisedDuringRead)) => EventState::RaisedDuringRead,
         };
-        standing.insert(event.log(), (event, next));
-        drop(standing);
+        states.insert(event.log(), (event, next));
+        drop(states);
         self.wake.notify_all();
     }
 
-    /// A log was read.
+    /// Updates the event mask after the host has read `log`.
     pub(super) fn log_read(&self, log: LogId, rae: RetainEvent) {
-        let mut standing = self.standing.borrow_mut();
-        let Some(&(event, state)) = standing.get(&log) else { return };
+        let mut states = self.states.borrow_mut();
+        let Some(&(event, state)) = states.get(&log) else { return };
         let next = match (rae, state) {
-            (RetainEvent::Retain, Standing::Masked) => Some(Standing::BeingRead),
+            (RetainEvent::Retain, EventState::Masked) => Some(EventState::BeingRead),
             (RetainEvent::Retain, _) => Some(state),
-            (RetainEvent::Clear, Standing::Again) => Some(Standing::Pending),
+            (RetainEvent::Clear, EventState::RaisedDuringRead) => Some(EventState::Pending),
             (RetainEvent::Clear, _) => None,
         };
         match next {
-            Some(next) => standing.insert(log, (event, next)),
-            None => standing.remove(&log),
+            Some(next) => states.insert(log, (event, next)),
+            None => states.remove(&log),
         };
-        drop(standing);
+        drop(states);
         self.wake.notify_all();
     }
 
     fn take(&self) -> Option<AsyncEvent> {
-        let mut standing = self.standing.borrow_mut();
-        let (event, state) = standing.values_mut().find(|(_, state)| *state == Standing::Pending)?;
-        *state = Standing::Masked;
+        let mut states = self.states.borrow_mut();
+        let (event, state) = states.values_mut().find(|(_, state)| *state == EventState::Pending)?;
+        *state = EventState::Masked;
         Some(*event)
     }
 
-    /// An Asynchronous Event Request: waits for an event.
-    pub(super) async fn request(&self, command: CommandId) -> Result<Answer, Status> {
+    /// Executes an Asynchronous Event Request, waiting for the next event.
+    pub(super) async fn request(&self, command: CommandId) -> Result<CommandOutput, Status> {
         if self.requests.borrow().len() >= limits::ASYNC_EVENTS_MAX {
             return Err(Status::ASYNC_EVENT_LIMIT_EXCEEDED);
         }
-        let ending = Rc::new(Cell::new(Ending::Waits));
-        self.requests.borrow_mut().push((command, Rc::clone(&ending)));
-        let _leave = Leave { events: self, ending: Rc::clone(&ending) };
+        let state = Rc::new(Cell::new(RequestState::Waiting));
+        self.requests.borrow_mut().push((command, Rc::clone(&state)));
+        let _guard = RequestGuard { events: self, state: Rc::clone(&state) };
         loop {
-            if ending.get() == Ending::Aborted {
+            if state.get() == RequestState::Aborted {
                 return Err(Status::ABORT_REQUESTED);
             }
             if let Some(event) = self.take() {
-                return Ok(Answer::dw0(event.dw0()));
+                return Ok(CommandOutput::dw0(event.dw0()));
             }
             self.wake.notified().await;
         }
@@ -107,46 +107,46 @@ impl Events {
     /// Aborts a waiting request; `None` if there is none with this identifier.
     pub(super) fn abort(&self, command: CommandId) -> Option<()> {
         let requests = self.requests.borrow();
-        let (_, ending) = requests.iter().find(|(id, _)| *id == command)?;
-        ending.set(Ending::Aborted);
+        let (_, state) = requests.iter().find(|(id, _)| *id == command)?;
+        state.set(RequestState::Aborted);
         drop(requests);
         self.wake.notify_all();
         Some(())
     }
 
-    /// Ends all waiting requests.
-    pub(super) fn end_requests(&self) {
-        for (_, ending) in self.requests.borrow().iter() {
-            ending.set(Ending::Aborted);
+    /// Aborts all outstanding requests.
+    pub(super) fn abort_requests(&self) {
+        for (_, state) in self.requests.borrow().iter() {
+            state.set(RequestState::Aborted);
         }
         self.wake.notify_all();
     }
 
-    /// Forgets events that the host no longer wants.
-    pub(super) fn keep_only(&self, wanted: AsyncEventConfig) {
-        self.standing.borrow_mut().retain(|_, (event, _)| match event {
-            AsyncEvent::NamespaceAttributeChanged => wanted.namespace_attribute(),
-            AsyncEvent::AnaChange => wanted.ana_change(),
-            AsyncEvent::DiscoveryLogChange => wanted.discovery_change(),
+    /// Discards events that the host has disabled.
+    pub(super) fn retain_enabled(&self, config: AsyncEventConfig) {
+        self.states.borrow_mut().retain(|_, (event, _)| match event {
+            AsyncEvent::NamespaceAttributeChanged => config.namespace_attribute(),
+            AsyncEvent::AnaChange => config.ana_change(),
+            AsyncEvent::DiscoveryLogChange => config.discovery_change(),
             _ => true,
         });
     }
 
-    /// Forgets all events, and ends all waiting requests.
+    /// Discards all events and aborts all outstanding requests.
     pub(super) fn reset(&self) {
-        self.standing.borrow_mut().clear();
-        self.end_requests();
+        self.states.borrow_mut().clear();
+        self.abort_requests();
     }
 }
 
-/// A request no longer counts, however its future ended.
-struct Leave<'a> {
+/// Unregisters a request when its future completes or is dropped.
+struct RequestGuard<'a> {
     events: &'a Events,
-    ending: Rc<Cell<Ending>>,
+    state: Rc<Cell<RequestState>>,
 }
 
-impl Drop for Leave<'_> {
+impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
-        self.events.requests.borrow_mut().retain(|(_, ending)| !Rc::ptr_eq(ending, &self.ending));
+        self.events.requests.borrow_mut().retain(|(_, state)| !Rc::ptr_eq(state, &self.state));
     }
 }

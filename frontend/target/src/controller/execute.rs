@@ -1,4 +1,4 @@
-//! Admin commands: which code answers which opcode.
+//! Dispatch of admin commands by opcode.
 
 use std::rc::Rc;
 
@@ -8,14 +8,14 @@ use ashlar_nvme::{Sqe, Status};
 
 use super::{CommandError, Controller, ControllerState};
 
-/// The answer to an admin command.
+/// The response to an admin command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AdminReply {
-    /// Status; DNR follows its rule (NVME N12).
+    /// Completion status, which also determines the DNR bit (NVME N12).
     pub status: Status,
     /// DW0 of the completion.
     pub dw0: u32,
-    /// Data for the host, exactly as long as the command's data pointer says and not empty; at most
+    /// Data for the host. Never empty, exactly the length in the command's data pointer, and at most
     /// [`crate::limits::MAX_TRANSFER_BYTES`].
     pub data: Option<Vec<u8>>,
 }
@@ -27,14 +27,14 @@ impl AdminReply {
     }
 }
 
-/// A command that succeeded.
+/// Output of a successful admin command.
 #[derive(Debug, Default)]
-pub(super) struct Answer {
+pub(super) struct CommandOutput {
     dw0: u32,
     data: Option<Vec<u8>>,
 }
 
-impl Answer {
+impl CommandOutput {
     /// Success with DW0.
     pub(super) fn dw0(dw0: u32) -> Self {
         Self { dw0, data: None }
@@ -46,34 +46,34 @@ impl Answer {
     }
 }
 
-/// The data pointer must ask for exactly what the command moves (SGLS offers nothing else; NVME N5).
+/// Checks that the SGL length equals the transfer size. SGLS does not advertise support for longer SGLs (NVME N5).
 pub(super) fn expect_length(sqe: &Sqe, bytes: u64) -> Result<(), Status> {
     if u64::from(sqe.dptr.length.get()) == bytes { Ok(()) } else { Err(Status::DATA_SGL_LENGTH_INVALID) }
 }
 
 impl Controller {
-    /// Executes one admin command, all but those of Fabrics. `data` is what the host sent with it. The form
-    /// of the data pointer has been checked; its length is compared here with what the command moves.
-    /// Asynchronous Event Requests wait in here. Dropping the future takes the command back.
+    /// Executes a non-Fabrics admin command with its host `data`. The caller has validated the SGL type; the length is
+    /// validated here. An Asynchronous Event Request stays pending until an event occurs. Dropping the future cancels
+    /// the command.
     pub async fn execute(self: &Rc<Self>, sqe: &Sqe, data: &[u8]) -> AdminReply {
         match self.dispatch(sqe, data).await {
-            Ok(Answer { dw0, data }) => {
+            Ok(CommandOutput { dw0, data }) => {
                 AdminReply { status: Status::SUCCESS, dw0, data: data.filter(|data| !data.is_empty()) }
             }
             Err(status) => {
-                // What was aborted is no error of the command.
+                // Aborted commands are not recorded in the error log.
                 if status != Status::ABORT_REQUESTED && status != Status::ABORTED_SQ_DELETION {
-                    self.record_error(CommandError::of_admin(sqe, status));
+                    self.record_error(CommandError::from_admin_command(sqe, status));
                 }
                 AdminReply::status(status)
             }
         }
     }
 
-    async fn dispatch(&self, sqe: &Sqe, data: &[u8]) -> Result<Answer, Status> {
+    async fn dispatch(&self, sqe: &Sqe, data: &[u8]) -> Result<CommandOutput, Status> {
         match self.shared.state() {
             ControllerState::Ready => {}
-            // Before it is ready only Fabrics commands (NVME N6).
+            // Only Fabrics commands are allowed until the controller is ready (NVME N6).
             ControllerState::Disabled => return Err(Status::COMMAND_SEQUENCE_ERROR),
             ControllerState::Ended => return Err(Status::ABORTED_SQ_DELETION),
         }
@@ -96,9 +96,9 @@ impl Controller {
                 not_fused().and_then(|()| expect_length(sqe, 0))?;
                 self.events.request(sqe.command_id()).await
             }
-            // That it arrived has been noted with the traffic of its queue.
+            // The queue has already recorded this command as traffic, which resets the timer.
             AdminOpcode::KeepAlive => {
-                not_fused().and_then(|()| expect_length(sqe, 0)).map(|()| Answer::default())
+                not_fused().and_then(|()| expect_length(sqe, 0)).map(|()| CommandOutput::default())
             }
             _ => Err(Status::INVALID_OPCODE),
         }

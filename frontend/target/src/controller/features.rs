@@ -1,4 +1,4 @@
-//! Get and Set Features, by FID (NVMe Base 2.0 §5.15, §5.27). Nothing is saved over restarts.
+//! Get and Set Features, by FID (NVMe Base 2.0 §5.15, §5.27). No feature is saveable.
 
 use std::collections::BTreeMap;
 
@@ -14,70 +14,69 @@ use ashlar_nvme::log::FeatureEffectsLog;
 use ashlar_nvme::log::effects::FeatureEffects;
 use ashlar_nvme::{HostId, Sqe, Status, Wire};
 
-use super::execute::{Answer, expect_length};
+use super::execute::{CommandOutput, expect_length};
 use super::keep_alive::granted_ms;
 use super::{Controller, ControllerKind, ReportedCache};
 use crate::WriteCache;
 use crate::limits;
 
-/// What a feature is about.
+/// Scope of a feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scope {
     Controller,
     Namespace,
 }
 
-/// Whether hosts may change it.
+/// Whether hosts may change a feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Changes {
+enum Changeability {
     Allowed,
     Never,
 }
 
-struct Supported {
+struct SupportedFeature {
     fid: FeatureId,
     scope: Scope,
-    changes: Changes,
+    changeability: Changeability,
 }
 
-const fn feature(fid: FeatureId, scope: Scope, changes: Changes) -> Supported {
-    Supported { fid, scope, changes }
+const fn feature(fid: FeatureId, scope: Scope, changeability: Changeability) -> SupportedFeature {
+    SupportedFeature { fid, scope, changeability }
 }
 
-/// Features of I/O controllers. Over Fabrics there are no interrupts; reservations have their place here once
-/// they exist.
-const IO_FEATURES: &[Supported] = &[
-    feature(FeatureId::Arbitration, Scope::Controller, Changes::Allowed),
-    feature(FeatureId::PowerManagement, Scope::Controller, Changes::Allowed),
-    feature(FeatureId::TemperatureThreshold, Scope::Controller, Changes::Allowed),
-    feature(FeatureId::ErrorRecovery, Scope::Namespace, Changes::Allowed),
-    feature(FeatureId::VolatileWriteCache, Scope::Controller, Changes::Allowed),
-    feature(FeatureId::NumberOfQueues, Scope::Controller, Changes::Allowed),
-    feature(FeatureId::WriteAtomicity, Scope::Controller, Changes::Allowed),
-    feature(FeatureId::AsyncEventConfiguration, Scope::Controller, Changes::Allowed),
-    feature(FeatureId::KeepAliveTimer, Scope::Controller, Changes::Allowed),
-    feature(FeatureId::HostBehaviorSupport, Scope::Controller, Changes::Allowed),
-    feature(FeatureId::HostIdentifier, Scope::Controller, Changes::Never),
+/// Features of I/O controllers. Interrupt features do not apply to Fabrics, and reservations are not supported.
+const IO_FEATURES: &[SupportedFeature] = &[
+    feature(FeatureId::Arbitration, Scope::Controller, Changeability::Allowed),
+    feature(FeatureId::PowerManagement, Scope::Controller, Changeability::Allowed),
+    feature(FeatureId::TemperatureThreshold, Scope::Controller, Changeability::Allowed),
+    feature(FeatureId::ErrorRecovery, Scope::Namespace, Changeability::Allowed),
+    feature(FeatureId::VolatileWriteCache, Scope::Controller, Changeability::Allowed),
+    feature(FeatureId::NumberOfQueues, Scope::Controller, Changeability::Allowed),
+    feature(FeatureId::WriteAtomicity, Scope::Controller, Changeability::Allowed),
+    feature(FeatureId::AsyncEventConfiguration, Scope::Controller, Changeability::Allowed),
+    feature(FeatureId::KeepAliveTimer, Scope::Controller, Changeability::Allowed),
+    feature(FeatureId::HostBehaviorSupport, Scope::Controller, Changeability::Allowed),
+    feature(FeatureId::HostIdentifier, Scope::Controller, Changeability::Never),
 ];
 
 /// Features of discovery controllers.
-const DISCOVERY_FEATURES: &[Supported] = &[
-    feature(FeatureId::AsyncEventConfiguration, Scope::Controller, Changes::Allowed),
-    feature(FeatureId::KeepAliveTimer, Scope::Controller, Changes::Allowed),
-    feature(FeatureId::HostIdentifier, Scope::Controller, Changes::Never),
+const DISCOVERY_FEATURES: &[SupportedFeature] = &[
+    feature(FeatureId::AsyncEventConfiguration, Scope::Controller, Changeability::Allowed),
+    feature(FeatureId::KeepAliveTimer, Scope::Controller, Changeability::Allowed),
+    feature(FeatureId::HostIdentifier, Scope::Controller, Changeability::Never),
 ];
 
 /// Bits of the scope field of the feature effects log (NVMe Base 2.0 figure 262).
 const FSP_NAMESPACE: u16 = 1 << 0;
 const FSP_CONTROLLER: u16 = 1 << 1;
 
-/// TMPSEL: all sensors; only to set.
+/// TMPSEL value for all sensors; valid only in Set Features.
 const TMPSEL_ALL: u8 = 0xF;
 
-/// A number of queues that is an error when asked for.
+/// Reserved queue count; requesting it is an error.
 const QUEUES_RESERVED: u16 = 0xFFFF;
 
-/// Values that a host can change, as they are after a reset.
+/// Host-changeable feature values. A reset restores the defaults.
 #[derive(Debug, Clone)]
 pub(super) struct Features {
     arbitration: Arbitration,
@@ -95,7 +94,7 @@ impl Default for Features {
     fn default() -> Self {
         let queues = limits::IO_QUEUES_MAX - 1;
         Self {
-            // No limit to a burst: queues are served in turn anyway.
+            // No burst limit, because queues are served round-robin anyway.
             arbitration: Arbitration(0).with_ab(7),
             power: PowerManagement(0),
             over_temperature: 0xFFFF,
@@ -114,13 +113,13 @@ impl Features {
         self.async_events
     }
 
-    /// The largest QID that may connect.
+    /// Returns the largest QID that may connect.
     pub(super) fn io_queues_granted(&self) -> u16 {
         self.queues.nsq().min(self.queues.ncq()) + 1
     }
 }
 
-/// Asynchronous events that a controller can raise: OAES (NVME N2).
+/// Returns the optional asynchronous events that a controller supports (OAES, NVME N2).
 pub(super) fn optional_events(kind: ControllerKind) -> AsyncEventConfig {
     match kind {
         ControllerKind::Io => AsyncEventConfig(0).with_namespace_attribute(true).with_ana_change(true),
@@ -129,8 +128,8 @@ pub(super) fn optional_events(kind: ControllerKind) -> AsyncEventConfig {
 }
 
 impl Controller {
-    /// A feature that this controller has. The write cache's switch exists only with a cache.
-    fn feature(&self, fid: u8) -> Result<&'static Supported, Status> {
+    /// Looks up a supported feature. Volatile Write Cache is supported only if VWC was reported.
+    fn feature(&self, fid: u8) -> Result<&'static SupportedFeature, Status> {
         let fid = FeatureId::try_from(fid).map_err(|_| Status::INVALID_FIELD)?;
         if fid == FeatureId::VolatileWriteCache && self.reported_cache == ReportedCache::Absent {
             return Err(Status::INVALID_FIELD);
@@ -142,7 +141,7 @@ impl Controller {
         table.iter().find(|feature| feature.fid == fid).ok_or(Status::INVALID_FIELD)
     }
 
-    pub(super) fn get_features(&self, sqe: &Sqe) -> Result<Answer, Status> {
+    pub(super) fn get_features(&self, sqe: &Sqe) -> Result<CommandOutput, Status> {
         let command = GetFeaturesCommand::from_sqe(sqe);
         let feature = self.feature(command.fid)?;
         let select = Select::try_from(command.sel).map_err(|_| Status::INVALID_FIELD)?;
@@ -153,7 +152,7 @@ impl Controller {
                 current = self.features.borrow();
                 &*current
             }
-            // What cannot be saved has its default as saved value (NVMe Base 2.0 §5.15).
+            // The saved value of a non-saveable feature is its default (NVMe Base 2.0 §5.15).
             Select::Default | Select::Saved => {
                 defaults = Features::default();
                 &defaults
@@ -162,14 +161,14 @@ impl Controller {
                 expect_length(sqe, 0)?;
                 let capabilities = SupportedCapabilities(0)
                     .with_namespace_specific(feature.scope == Scope::Namespace)
-                    .with_changeable(feature.changes == Changes::Allowed);
-                return Ok(Answer::dw0(capabilities.0));
+                    .with_changeable(feature.changeability == Changeability::Allowed);
+                return Ok(CommandOutput::dw0(capabilities.0));
             }
         };
         match feature.fid {
             FeatureId::HostBehaviorSupport => {
                 expect_length(sqe, HostBehaviorSupport::SIZE as u64)?;
-                Ok(Answer::data(values.host_behavior.bytes().to_vec()))
+                Ok(CommandOutput::data(values.host_behavior.bytes().to_vec()))
             }
             FeatureId::HostIdentifier => {
                 // Over Fabrics only the 128-bit form exists.
@@ -177,12 +176,12 @@ impl Controller {
                     return Err(Status::INVALID_FIELD);
                 }
                 expect_length(sqe, size_of::<HostId>() as u64)?;
-                Ok(Answer::data(self.shared.host_id.0.to_vec()))
+                Ok(CommandOutput::data(self.shared.host_id.0.to_vec()))
             }
             fid => {
                 let value = self.feature_value(fid, select, values, sqe.namespace(), command.cdw11)?;
                 expect_length(sqe, 0)?;
-                Ok(Answer::dw0(value))
+                Ok(CommandOutput::dw0(value))
             }
         }
     }
@@ -199,9 +198,9 @@ impl Controller {
             FeatureId::Arbitration => Ok(values.arbitration.0),
             FeatureId::PowerManagement => Ok(values.power.0),
             FeatureId::TemperatureThreshold => {
-                let asked = TemperatureThreshold(cdw11);
-                // There is no sensor but the composite temperature.
-                match (asked.tmpsel(), asked.thsel()) {
+                let requested = TemperatureThreshold(cdw11);
+                // Only the composite temperature exists.
+                match (requested.tmpsel(), requested.thsel()) {
                     (0, 0) => Ok(u32::from(values.over_temperature)),
                     (0, 1) => Ok(u32::from(values.under_temperature)),
                     _ => Err(Status::INVALID_FIELD),
@@ -225,11 +224,11 @@ impl Controller {
         }
     }
 
-    pub(super) fn set_features(&self, sqe: &Sqe, data: &[u8]) -> Result<Answer, Status> {
+    pub(super) fn set_features(&self, sqe: &Sqe, data: &[u8]) -> Result<CommandOutput, Status> {
         let command = SetFeaturesCommand::from_sqe(sqe);
         let feature = self.feature(command.fid)?;
         if feature.fid == FeatureId::HostIdentifier {
-            // It came with Connect (NVMe Base 2.0 §5.27.1.25, NVME N11).
+            // The host identifier is set by Connect (NVMe Base 2.0 §5.27.1.25, NVME N11).
             return Err(Status::COMMAND_SEQUENCE_ERROR);
         }
         if command.sv {
@@ -252,17 +251,17 @@ impl Controller {
             }
             FeatureId::PowerManagement => {
                 // NPSS is 0: there is only state 0.
-                let asked = PowerManagement(cdw11);
-                if asked.ps() != 0 {
+                let requested = PowerManagement(cdw11);
+                if requested.ps() != 0 {
                     return Err(Status::INVALID_FIELD);
                 }
-                features.power = PowerManagement(0).with_wh(asked.wh());
+                features.power = PowerManagement(0).with_wh(requested.wh());
             }
             FeatureId::TemperatureThreshold => {
-                let asked = TemperatureThreshold(cdw11);
-                match (asked.tmpsel(), asked.thsel()) {
-                    (0 | TMPSEL_ALL, 0) => features.over_temperature = asked.tmpth(),
-                    (0 | TMPSEL_ALL, 1) => features.under_temperature = asked.tmpth(),
+                let requested = TemperatureThreshold(cdw11);
+                match (requested.tmpsel(), requested.thsel()) {
+                    (0 | TMPSEL_ALL, 0) => features.over_temperature = requested.tmpth(),
+                    (0 | TMPSEL_ALL, 1) => features.under_temperature = requested.tmpth(),
                     _ => return Err(Status::INVALID_FIELD),
                 }
             }
@@ -286,74 +285,80 @@ impl Controller {
             FeatureId::KeepAliveTimer => self.kato_ms.set(granted_ms(cdw11)),
             _ => return Err(Status::FEATURE_NOT_CHANGEABLE),
         }
-        Ok(Answer::default())
+        Ok(CommandOutput::default())
     }
 
     fn set_error_recovery(
         &self,
         features: &mut Features,
         nsid: Nsid,
-        asked: ErrorRecovery,
+        requested: ErrorRecovery,
     ) -> Result<(), Status> {
         // NSFEAT DAE is 0: there is no error for deallocated blocks.
-        if asked.dulbe() {
+        if requested.dulbe() {
             return Err(Status::INVALID_FIELD);
         }
         if nsid == Nsid::BROADCAST {
             let all =
                 self.subsystem().into_iter().flat_map(|s| s.namespaces.keys().copied().collect::<Vec<_>>());
-            features.error_recovery.extend(all.map(|nsid| (nsid, asked.tler())));
+            features.error_recovery.extend(all.map(|nsid| (nsid, requested.tler())));
             return Ok(());
         }
         self.active_namespace(nsid)?;
-        features.error_recovery.insert(nsid, asked.tler());
+        features.error_recovery.insert(nsid, requested.tler());
         Ok(())
     }
 
-    fn set_number_of_queues(&self, features: &mut Features, asked: NumberOfQueues) -> Result<Answer, Status> {
-        if asked.nsq() == QUEUES_RESERVED || asked.ncq() == QUEUES_RESERVED {
+    fn set_number_of_queues(
+        &self,
+        features: &mut Features,
+        requested: NumberOfQueues,
+    ) -> Result<CommandOutput, Status> {
+        if requested.nsq() == QUEUES_RESERVED || requested.ncq() == QUEUES_RESERVED {
             return Err(Status::INVALID_FIELD);
         }
-        // Only before the first I/O queue (NVMe Base 2.0 §5.27.1.7).
+        // Allowed only before the first I/O queue connects (NVMe Base 2.0 §5.27.1.7).
         if !self.io_queues.borrow().is_empty() {
             return Err(Status::COMMAND_SEQUENCE_ERROR);
         }
-        let most = limits::IO_QUEUES_MAX - 1;
-        let granted = NumberOfQueues(0).with_nsq(asked.nsq().min(most)).with_ncq(asked.ncq().min(most));
+        let max_queues = limits::IO_QUEUES_MAX - 1;
+        let granted = NumberOfQueues(0)
+            .with_nsq(requested.nsq().min(max_queues))
+            .with_ncq(requested.ncq().min(max_queues));
         features.queues = granted;
-        Ok(Answer::dw0(granted.0))
+        Ok(CommandOutput::dw0(granted.0))
     }
 
-    fn set_async_events(&self, features: &mut Features, asked: AsyncEventConfig) -> Result<(), Status> {
-        // Notices that OAES does not offer are refused; health warnings may be asked for and never come.
+    fn set_async_events(&self, features: &mut Features, requested: AsyncEventConfig) -> Result<(), Status> {
+        // Reject notices that OAES does not advertise. Health warnings can be enabled but are never raised.
         let offered = match self.shared.kind {
             ControllerKind::Io => optional_events(ControllerKind::Io).with_smart(0xFF),
             ControllerKind::Discovery => optional_events(ControllerKind::Discovery),
         };
-        if asked.0 & !offered.0 != 0 {
+        if requested.0 & !offered.0 != 0 {
             return Err(Status::INVALID_FIELD);
         }
-        let before = std::mem::replace(&mut features.async_events, asked);
-        self.events.keep_only(asked);
-        // Linux reads the log first, then connects its queues, and then asks to be told.
-        if asked.ana_change() && !before.ana_change() && self.ana.borrow().is_stale() {
+        let before = std::mem::replace(&mut features.async_events, requested);
+        self.events.retain_enabled(requested);
+        // Linux reads the ANA log, connects its queues and only then enables events, so report changes made in between.
+        if requested.ana_change() && !before.ana_change() && self.ana.borrow().is_stale() {
             self.events.raise(AsyncEvent::AnaChange);
         }
         Ok(())
     }
 
-    fn set_host_behavior(&self, data: &[u8]) -> Result<Answer, Status> {
-        let asked = HostBehaviorSupport::read_from(data).map_err(|_| Status::DATA_SGL_LENGTH_INVALID)?;
-        if asked.acre > 1 || asked.etdas > 1 || asked.lbafee > 1 {
+    fn set_host_behavior(&self, data: &[u8]) -> Result<CommandOutput, Status> {
+        let requested = HostBehaviorSupport::read_from(data).map_err(|_| Status::DATA_SGL_LENGTH_INVALID)?;
+        if requested.acre > 1 || requested.etdas > 1 || requested.lbafee > 1 {
             return Err(Status::INVALID_FIELD);
         }
-        let mut kept = HostBehaviorSupport::zeroed();
-        (kept.acre, kept.etdas, kept.lbafee) = (asked.acre, asked.etdas, asked.lbafee);
-        self.features.borrow_mut().host_behavior = kept;
-        Ok(Answer::default())
+        let mut stored = HostBehaviorSupport::zeroed();
+        (stored.acre, stored.etdas, stored.lbafee) = (requested.acre, requested.etdas, requested.lbafee);
+        self.features.borrow_mut().host_behavior = stored;
+        Ok(CommandOutput::default())
     }
 
-    /// Log 12h.
+    /// Builds the Feature Identifiers Supported and Effects log (12h).
     pub(super) fn feature_effects(&self) -> FeatureEffectsLog {
         let mut log = FeatureEffectsLog::zeroed();
         for fid in FeatureId::ALL {

@@ -1,4 +1,4 @@
-//! Where the SMART log's counters come from.
+//! Counters for the SMART / Health Information log.
 
 /// Counters of the subsystem since the target started (NVMe Base 2.0 figure 208).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -17,8 +17,8 @@ pub struct HealthCounters {
     pub busy_minutes: u64,
 }
 
-/// Gives the counters when the SMART log is read.
+/// Provides the counters when the SMART log is read.
 pub trait HealthSource {
-    /// Now.
+    /// Returns the current counter values.
     fn health(&self) -> HealthCounters;
 }

@@ -1,43 +1,41 @@
-//! A controller: its state machine and every admin command. No sockets, no tasks: its owner core calls it.
+//! The controller state machine and all admin commands. Has no sockets or tasks; the owner core drives it.
 //!
-//! # The life of a controller
+//! # Lifecycle
 //!
-//! A host connects an admin queue. [`connect::check_admin`] says whether it may, and the transport makes a
-//! fresh controller with a new id of what it returns ([`Controller::new`]); nothing of an older association
-//! of the same host is touched (NVME N6). The controller lives on one core, the owner of the admin queue.
-//! What other cores have to know of it at each command, they read from [`ControllerShared`].
+//! When a host connects an admin queue, [`connect::check_admin`] validates the request and the transport creates a
+//! controller with a new ID ([`Controller::new`]). Existing associations of the same host are unaffected (NVME N6). The
+//! controller lives on the core that owns the admin queue; other cores read its state from [`ControllerShared`].
 //!
-//! Until the host sets CC.EN only properties can be read and set; every other command is a Command Sequence
-//! Error. With CC.EN it is ready at once, and I/O queues may connect ([`Controller::admit_io_queue`]). Admin
-//! commands go through [`Controller::execute`]. It answers all but two at once: an Asynchronous Event Request
-//! waits for an event, and an Abort waits for the core that has the command. Both end when the controller
-//! does.
+//! Until the host sets CC.EN, only Property Get and Set are allowed and other commands fail with Command Sequence
+//! Error. Setting CC.EN makes the controller ready immediately, and I/O queues may connect
+//! ([`Controller::admit_io_queue`]). [`Controller::execute`] completes admin commands immediately, with two exceptions:
+//! an Asynchronous Event Request waits for an event, and an Abort waits for the core that owns the command. Neither
+//! outlives the controller.
 //!
-//! CC.EN 1→0 and CC.SHN stop it: the shared state changes first, so that no command starts on any core any
-//! more, then the transport aborts and closes the I/O queues and releases each
-//! ([`Controller::release_io_queue`]). Only when the last one is released do CSTS.RDY and CSTS.SHST say that
-//! it is over. The admin queue stays, and the host can enable the controller again within two minutes.
+//! Clearing CC.EN or setting CC.SHN stops the controller. The shared state changes first, so no core starts another
+//! command. The transport then aborts, closes and releases each I/O queue ([`Controller::release_io_queue`]). CSTS.RDY
+//! and CSTS.SHST report completion only after the last release. The admin queue stays connected, and the host may
+//! re-enable the controller within two minutes.
 //!
-//! The association ends ([`Controller::end`]) when the admin queue is lost, when [`Controller::expires_at`]
-//! is over, or when what is served changes so that this host may no longer see it ([`Access::Lost`]). Ended
-//! is final.
+//! The association ends permanently ([`Controller::end`]) when the admin queue disconnects, [`Controller::expires_at`]
+//! passes, or the host loses access to the subsystem ([`Access::Revoked`]).
 //!
-//! What is served changes by whole, immutable inventories. [`Controller::inventory_changed`] compares the new
-//! one with what this host could see before, and raises events for the difference only (NVME N11, N13).
+//! Configuration changes arrive as new immutable inventories. [`Controller::inventory_changed`] raises events only for
+//! differences visible to this host (NVME N11, N13).
 //!
-//! | module | what |
+//! | module | contents |
 //! |---|---|
-//! | [`connect`] | who may have a queue, and every refusal |
+//! | [`connect`] | Connect validation |
 //! | `property` | CAP, VS, CC, CSTS, CRTO |
-//! | `execute` | which code answers which opcode |
+//! | `execute` | dispatch by opcode |
 //! | `identify` | Identify, by CNS |
 //! | `logs` | Get Log Page, by LID |
-//! | [`discovery`] | the discovery log's entries |
+//! | [`discovery`] | discovery log entries |
 //! | `features` | Get and Set Features, by FID |
-//! | `events` | Asynchronous Event Requests, masks |
+//! | `events` | Asynchronous Event Requests and event masking |
 //! | `abort` | Abort |
-//! | `changes` | what a new inventory means for this host |
-//! | `keep_alive` | when an association ends by itself |
+//! | `changes` | change notifications for inventory updates |
+//! | `keep_alive` | association timeouts |
 
 mod abort;
 mod changes;
@@ -83,24 +81,24 @@ pub use property::PropertyEffect;
 pub use queues::{AbortFuture, Aborted, Queues};
 pub use shared::{ControllerKind, ControllerShared, ControllerState, Traffic};
 
-/// What a new controller is given.
+/// Parameters for creating a controller.
 pub struct ControllerSettings {
-    /// What is served now.
+    /// The current inventory.
     pub inventory: Arc<Inventory>,
-    /// KATO as the host asked for it at Connect, in milliseconds ([`connect::AdminAdmission::kato_ms`]).
+    /// KATO requested at Connect, in milliseconds ([`connect::AdminAdmission::kato_ms`]).
     pub kato_ms: u32,
-    /// The admin connection's own address: what discovery tells for a wildcard portal (NVME N13).
+    /// Local address of the admin connection, which discovery reports for wildcard portals (NVME N13).
     pub local_address: SocketAddr,
-    /// Reaches the I/O queues, for Abort.
+    /// Access to the controller's queues, for Abort.
     pub queues: Rc<dyn Queues>,
-    /// What the SMART log counts.
+    /// Source of the SMART log counters.
     pub health: Rc<dyn HealthSource>,
     /// The clock: [`ashlar_reactor::now`].
     pub now: fn() -> Instant,
 }
 
-/// Whether the controller told its host of a volatile write cache (Identify Controller VWC). Fixed for its
-/// life: a host asks once.
+/// Whether Identify Controller reports a volatile write cache (VWC). Fixed for the controller's lifetime, because hosts
+/// read it only once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReportedCache {
     Present,
@@ -130,13 +128,15 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// A controller that its host has just connected to; not enabled yet.
+    /// Creates a disabled controller for a newly connected host.
     pub fn new(shared: Arc<ControllerShared>, settings: ControllerSettings) -> Rc<Controller> {
         let now = (settings.now)();
         let namespaces = settings.inventory.subsystems.get(&shared.subsystem).map(|s| &s.namespaces);
-        // Of one that comes later it is not known: its host flushes, or each of its writes would have to be durable.
-        let cached = namespaces
-            .is_some_and(|all| all.is_empty() || all.values().any(|one| one.backend.volatile_cache));
+        // Report a cache for an empty subsystem too. A namespace added later may have one, and if the host never
+        // flushed, every write would have to be durable.
+        let cached = namespaces.is_some_and(|all| {
+            all.is_empty() || all.values().any(|namespace| namespace.backend.volatile_cache)
+        });
         let reported_cache = if cached { ReportedCache::Present } else { ReportedCache::Absent };
         let entries = match shared.kind {
             ControllerKind::Discovery => {
@@ -169,25 +169,24 @@ impl Controller {
         Rc::new(controller)
     }
 
-    /// What every core knows of it.
+    /// Returns the state shared with other cores.
     pub fn shared(&self) -> &Arc<ControllerShared> {
         &self.shared
     }
 
-    /// Ends the association: nothing starts any more, and commands that wait (Asynchronous Event Requests)
-    /// end. Idempotent.
+    /// Ends the association: no new commands start, and pending Asynchronous Event Requests are aborted. Idempotent.
     pub fn end(&self) {
         self.shared.set_state(ControllerState::Ended);
-        self.events.end_requests();
+        self.events.abort_requests();
     }
 
-    /// Notes a command of any queue that failed, for the error log.
+    /// Records a failed command from any queue in the error log.
     pub fn record_error(&self, error: CommandError) {
         self.errors.borrow_mut().record(error);
     }
 
-    /// What a controller level reset sets back (NVMe Base 2.0 §3.7.2). The keep-alive timeout belongs to the
-    /// association and stays.
+    /// Performs a Controller Level Reset (NVMe Base 2.0 §3.7.2). The keep-alive timeout belongs to the association and
+    /// is preserved.
     fn reset(&self) {
         self.features.replace(Features::default());
         self.events.reset();
@@ -195,8 +194,8 @@ impl Controller {
         self.reset_write_cache();
     }
 
-    /// A host that was told of no cache never flushes. Should a namespace with a cache appear later, its
-    /// writes must be durable at once.
+    /// Disables the write cache unless VWC was reported. Without VWC the host never flushes, so writes to a cached
+    /// namespace added later must be durable immediately.
     fn reset_write_cache(&self) {
         self.shared.set_write_cache(match self.reported_cache {
             ReportedCache::Present => WriteCache::Enabled,
@@ -204,22 +203,26 @@ impl Controller {
         });
     }
 
-    /// The subsystem as it is now.
+    /// Returns this controller's subsystem from the current inventory.
     fn subsystem(&self) -> Option<Arc<Subsystem>> {
         self.inventory.borrow().subsystems.get(&self.shared.subsystem).cloned()
     }
 
-    /// Whether its host may use what it is connected to, as things are now.
+    /// Returns whether the host currently has access to the subsystem.
     pub fn access(&self) -> Access {
         let allowed = |subsystem: Arc<Subsystem>| subsystem.hosts.allows(&self.shared.host_nqn);
-        if self.is_discovery() || self.subsystem().is_some_and(allowed) { Access::Kept } else { Access::Lost }
+        if self.is_discovery() || self.subsystem().is_some_and(allowed) {
+            Access::Granted
+        } else {
+            Access::Revoked
+        }
     }
 
     fn namespace(&self, nsid: Nsid) -> Option<Arc<Namespace>> {
         self.inventory.borrow().subsystems.get(&self.shared.subsystem)?.namespaces.get(&nsid).cloned()
     }
 
-    /// An active namespace, or the status for an NSID that is none.
+    /// Returns the namespace, or Invalid Namespace or Format if `nsid` is not active.
     fn active_namespace(&self, nsid: Nsid) -> Result<Arc<Namespace>, Status> {
         self.namespace(nsid).ok_or(Status::INVALID_NAMESPACE_OR_FORMAT)
     }

@@ -1,4 +1,4 @@
-//! Properties: CAP, VS, CC, CSTS, CRTO, and what setting CC does (NVMe Base 2.0 §3.1.3, §3.5, §3.6).
+//! Controller properties (CAP, VS, CC, CSTS, CRTO) and CC state transitions (NVMe Base 2.0 §3.1.3, §3.5, §3.6).
 
 use ashlar_nvme::Status;
 use ashlar_nvme::fabrics::PropertySize;
@@ -8,8 +8,8 @@ use ashlar_reactor::Instant;
 use super::{Access, Controller, ControllerState};
 use crate::limits;
 
-/// Worst time until CSTS.RDY follows CC.EN, in units of 500 ms: as long as the I/O queues may take to close.
-/// CAP.TO and CRTO.CRWMT say the same (NVME N3).
+/// Worst-case time until CSTS.RDY follows CC.EN, in units of 500 ms; covers closing the I/O queues. Reported in both
+/// CAP.TO and CRTO.CRWMT (NVME N3).
 const READY_TIMEOUT_HALF_SECONDS: u8 = 20;
 
 /// IOSQES for 64-byte entries.
@@ -17,10 +17,10 @@ const SUBMISSION_ENTRY_SHIFT: u8 = 6;
 /// IOCQES for 16-byte entries.
 const COMPLETION_ENTRY_SHIFT: u8 = 4;
 
-/// What setting a property did.
+/// Side effect of a Property Set that the transport must act on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PropertyEffect {
-    /// Nothing that concerns others.
+    /// No action is needed.
     None,
     /// CC.EN 0→1: I/O queues may connect, commands may start.
     Enabled,
@@ -32,45 +32,45 @@ pub enum PropertyEffect {
     ShutDown,
 }
 
-/// Whether the host asked for shutdown since the last reset.
+/// Whether the host has requested shutdown since the last reset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Shutdown {
-    No,
-    Asked,
+    NotRequested,
+    Requested,
 }
 
-/// The properties that change.
+/// Mutable property state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Registers {
     cc: Cc,
     shutdown: Shutdown,
-    /// Since when commands may not start.
+    /// When the controller was last disabled or shut down.
     disabled_since: Instant,
 }
 
 impl Registers {
     pub(super) fn new(now: Instant) -> Self {
-        Self { cc: Cc(0), shutdown: Shutdown::No, disabled_since: now }
+        Self { cc: Cc(0), shutdown: Shutdown::NotRequested, disabled_since: now }
     }
 
-    /// Since when commands may not start; `None` while they may.
+    /// Returns when the controller stopped accepting commands, or `None` if it is running.
     pub(super) fn disabled_since(&self) -> Option<Instant> {
         (!self.is_running()).then_some(self.disabled_since)
     }
 
-    /// Enabled and not shut down.
+    /// Returns whether the controller is enabled and not shut down.
     pub(super) fn is_running(&self) -> bool {
-        self.cc.en() && self.shutdown == Shutdown::No
+        self.cc.en() && self.shutdown == Shutdown::NotRequested
     }
 
-    /// The sizes that the host set are those of the entries it will send (NVME N6).
-    pub(super) fn entry_sizes_are_right(&self) -> bool {
+    /// Returns whether CC.IOSQES and CC.IOCQES match the supported entry sizes (NVME N6).
+    pub(super) fn has_valid_entry_sizes(&self) -> bool {
         self.cc.iosqes() == SUBMISSION_ENTRY_SHIFT && self.cc.iocqes() == COMPLETION_ENTRY_SHIFT
     }
 }
 
-/// CAP: the same on all controllers. Only the NVM command set is offered, so that hosts need no CC.CSS choice
-/// (NVME N3).
+/// Returns CAP, which is the same for all controllers. Only the NVM command set is offered, so hosts need not select
+/// one in CC.CSS (NVME N3).
 pub(super) fn capabilities() -> Cap {
     Cap(0)
         .with_mqes(limits::QUEUE_ENTRIES_MAX - 1)
@@ -84,7 +84,7 @@ pub(super) fn capabilities() -> Cap {
 pub(super) const VERSION: Vs = Vs::V2_0;
 
 impl Controller {
-    /// Property Get.
+    /// Executes Property Get.
     pub fn property_get(&self, offset: u32, size: PropertySize) -> Result<u64, Status> {
         let property = Property::try_from(offset).map_err(|_| Status::INVALID_FIELD)?;
         if property.size() != size {
@@ -101,19 +101,19 @@ impl Controller {
         }
     }
 
-    /// CSTS. Stopping is over only when no I/O queue is left (NVME N6).
+    /// Returns CSTS. A reset or shutdown is complete only when all I/O queues are released (NVME N6).
     fn status_register(&self) -> Csts {
         let registers = self.registers.get();
         let drained = self.io_queues.borrow().is_empty();
         let shst = match (registers.shutdown, drained) {
-            (Shutdown::No, _) => Shst::Normal,
-            (Shutdown::Asked, false) => Shst::Occurring,
-            (Shutdown::Asked, true) => Shst::Complete,
+            (Shutdown::NotRequested, _) => Shst::Normal,
+            (Shutdown::Requested, false) => Shst::Occurring,
+            (Shutdown::Requested, true) => Shst::Complete,
         };
         Csts(0).with_rdy(registers.cc.en() || !drained).with_shst(shst.code())
     }
 
-    /// Property Set.
+    /// Executes Property Set.
     pub fn property_set(
         &self,
         offset: u32,
@@ -129,7 +129,7 @@ impl Controller {
 
     fn set_configuration(&self, cc: Cc) -> Result<PropertyEffect, Status> {
         let shn = Shn::try_from(cc.shn()).map_err(|_| Status::INVALID_FIELD)?;
-        // Nothing but what CAP offers: NVM command set, 4 KiB pages, round robin, readiness with media.
+        // Accept only settings that CAP advertises: NVM command set, 4 KiB pages, round robin, ready with media.
         if cc.css() != 0 || cc.mps() != 0 || cc.ams() != 0 || cc.crime() {
             return Err(Status::INVALID_FIELD);
         }
@@ -140,18 +140,18 @@ impl Controller {
         match (old.cc.en(), cc.en()) {
             (false, true) => self.enable(cc, shn),
             (true, false) => {
-                // A shutdown that was asked for before or with it stays reported.
-                let shutdown = if shn == Shn::None { Shutdown::No } else { Shutdown::Asked };
+                // Keep reporting shutdown as long as CC.SHN is set.
+                let shutdown = if shn == Shn::None { Shutdown::NotRequested } else { Shutdown::Requested };
                 self.stop(Registers { cc, shutdown, disabled_since: self.disabled_from(old) });
                 self.reset();
                 Ok(PropertyEffect::Disabled)
             }
-            (true, true) if shn != Shn::None && old.shutdown == Shutdown::No => {
-                self.stop(Registers { cc, shutdown: Shutdown::Asked, disabled_since: (self.now)() });
+            (true, true) if shn != Shn::None && old.shutdown == Shutdown::NotRequested => {
+                self.stop(Registers { cc, shutdown: Shutdown::Requested, disabled_since: (self.now)() });
                 Ok(PropertyEffect::ShutDown)
             }
             (false, false) if shn != Shn::None => {
-                self.registers.set(Registers { cc, shutdown: Shutdown::Asked, ..old });
+                self.registers.set(Registers { cc, shutdown: Shutdown::Requested, ..old });
                 Ok(PropertyEffect::None)
             }
             (true, true) | (false, false) => {
@@ -162,15 +162,15 @@ impl Controller {
     }
 
     fn enable(&self, cc: Cc, shn: Shn) -> Result<PropertyEffect, Status> {
-        // The host must have seen CSTS.RDY 0 first (NVMe Base 2.0 §3.1.3.5), and shutdown needs no start.
+        // The host must wait for CSTS.RDY 0 first (NVMe Base 2.0 §3.1.3.5), and cannot enable and shut down at once.
         if shn != Shn::None || !self.io_queues.borrow().is_empty() {
             return Err(Status::COMMAND_SEQUENCE_ERROR);
         }
-        // Connect was judged by another core, which may have known an older inventory.
-        if self.access() == Access::Lost {
+        // Connect may have been validated on another core against an older inventory.
+        if self.access() == Access::Revoked {
             return Err(Status::OPERATION_DENIED);
         }
-        self.registers.set(Registers { cc, shutdown: Shutdown::No, disabled_since: (self.now)() });
+        self.registers.set(Registers { cc, shutdown: Shutdown::NotRequested, disabled_since: (self.now)() });
         self.shared.set_state(ControllerState::Ready);
         Ok(PropertyEffect::Enabled)
     }

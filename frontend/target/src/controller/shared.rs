@@ -1,5 +1,4 @@
-//! What all cores know of a controller: its identity, whether it may start commands, and who heard of its
-//! host.
+//! Controller state shared by all cores: identity, readiness and host activity timestamps.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
@@ -21,36 +20,36 @@ pub enum ControllerKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ControllerState {
-    /// CC.EN is 0, or it is starting or shutting down: only Fabrics commands.
+    /// CC.EN is 0 or the controller is shut down. Only Fabrics commands are allowed.
     Disabled = 0,
     /// CSTS.RDY is 1.
     Ready = 1,
-    /// The association has ended: nothing starts any more (PROTOCOL R9).
+    /// The association has ended and no new commands start (PROTOCOL R9).
     Ended = 2,
 }
 
-/// When a core last heard of the controller's host, in nanoseconds of the reactor's clock. One per core, each
-/// in a cache line of its own, written by that core alone (NVME N7).
+/// Time of the last host activity seen by one core, in nanoseconds of the reactor clock. Each occupies its own cache
+/// line and is written only by its core (NVME N7).
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub struct Traffic(AtomicU64);
 
 impl Traffic {
-    /// Notes that a command arrived.
-    pub fn heard(&self, now: Instant) {
+    /// Records that a command arrived.
+    pub fn record(&self, now: Instant) {
         self.0.store(now.as_ns(), Ordering::Relaxed);
     }
 
-    /// When it was last heard of.
+    /// Returns the time of the last recorded activity.
     pub fn last(&self) -> Instant {
         Instant::from_ns(self.0.load(Ordering::Relaxed))
     }
 }
 
-/// A controller as every core sees it. Its owner core keeps the rest.
+/// The part of a controller that all cores can read. All other state stays on the owner core.
 #[derive(Debug)]
 pub struct ControllerShared {
-    /// Controller id, unique in the target, not soon reused (NVME N6).
+    /// Controller ID: unique within the target and allocated cyclically to delay reuse (NVME N6).
     pub cntlid: Cntlid,
     /// Discovery or I/O.
     pub kind: ControllerKind,
@@ -60,7 +59,7 @@ pub struct ControllerShared {
     pub host_id: HostId,
     /// Subsystem NQN given at Connect.
     pub subsystem: Nqn,
-    /// The core that keeps the admin queue and decides.
+    /// The core that runs the admin queue and the controller state machine.
     pub owner: CoreId,
     state: AtomicU8,
     write_cache: AtomicBool,
@@ -68,7 +67,7 @@ pub struct ControllerShared {
 }
 
 impl ControllerShared {
-    /// A controller that is not ready yet.
+    /// Creates the state of a disabled controller.
     pub fn new(
         cntlid: Cntlid,
         kind: ControllerKind,
@@ -84,7 +83,7 @@ impl ControllerShared {
         Self { cntlid, kind, host_nqn, host_id, subsystem, owner, state, write_cache, traffic }
     }
 
-    /// Whether commands may start. Looked at when each command starts.
+    /// Returns the current state. Checked before each command starts.
     pub fn state(&self) -> ControllerState {
         match self.state.load(Ordering::Acquire) {
             0 => ControllerState::Disabled,
@@ -93,32 +92,31 @@ impl ControllerShared {
         }
     }
 
-    /// Set by the owner core only; once ended it stays so.
+    /// Sets the state, unless the association has ended. Called only by the owner core.
     pub fn set_state(&self, state: ControllerState) {
         if self.state() != ControllerState::Ended {
             self.state.store(state as u8, Ordering::Release);
         }
     }
 
-    /// Looked at when each write starts. It matters only for backends with a volatile cache. Off from the
-    /// start if the host was told that there is none: it never flushes then, whatever namespaces are added
-    /// later.
+    /// Returns the write cache setting, which is checked before each write and matters only for backends with a
+    /// volatile cache. Always disabled if VWC was not reported, because the host then never flushes.
     pub fn write_cache(&self) -> WriteCache {
         if self.write_cache.load(Ordering::Acquire) { WriteCache::Enabled } else { WriteCache::Disabled }
     }
 
-    /// Set by the owner core only.
+    /// Enables or disables the write cache. Called only by the owner core.
     pub fn set_write_cache(&self, write_cache: WriteCache) {
         self.write_cache.store(write_cache == WriteCache::Enabled, Ordering::Release);
     }
 
-    /// A core's note of when it heard of the host.
+    /// Returns the activity timestamp of `core`.
     pub fn traffic(&self, core: CoreId) -> Option<&Traffic> {
         self.traffic.get(core.index())
     }
 
-    /// When any core last heard of the host.
-    pub fn last_heard(&self) -> Instant {
+    /// Returns the time of the last host activity on any core.
+    pub fn last_activity(&self) -> Instant {
         self.traffic.iter().map(Traffic::last).max().unwrap_or_default()
     }
 }

@@ -1,4 +1,4 @@
-//! What can be said about an I/O command before its data moves.
+//! Validation of I/O commands before any data is transferred.
 
 use ashlar_nvme::command::{Psdt, Sqe};
 use ashlar_nvme::nvm::{DsmCommand, DsmRange, RwCommand};
@@ -9,32 +9,32 @@ use crate::backend::ByteRange;
 use crate::inventory::{AnaState, Namespace};
 use crate::limits::{MAX_TRANSFER_BYTES, NAMESPACES_MAX, SLICE_BYTES, WRITE_ZEROES_BYTES_MAX};
 
-/// Bytes of a full Dataset Management list. Linux always sends that much, whatever NR says.
+/// Size of a full Dataset Management list in bytes. Linux always sends this much, regardless of NR.
 const DSM_LIST_BYTES: u32 = (ashlar_nvme::nvm::DSM_RANGES_MAX * DsmRange::SIZE) as u32;
 
-/// Which namespace a command is for.
+/// The namespaces that a command applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Addressee {
-    /// This one, if it exists.
+pub enum NamespaceScope {
+    /// A single namespace, which may not exist.
     One(Nsid),
-    /// All that the controller has: Flush with FFFFFFFFh, which VWC's broadcast bits announce (NVME N2).
+    /// All namespaces: Flush with NSID FFFFFFFFh, as advertised by the VWC broadcast bits (NVME N2).
     All,
 }
 
-/// The namespace that an I/O command names.
-pub fn addressee(sqe: &Sqe) -> Result<Addressee, Status> {
+/// Returns the namespaces that an I/O command addresses.
+pub fn namespace_scope(sqe: &Sqe) -> Result<NamespaceScope, Status> {
     let nsid = sqe.namespace();
     if nsid == Nsid::BROADCAST && sqe.opcode == NvmOpcode::Flush.code() {
-        return Ok(Addressee::All);
+        return Ok(NamespaceScope::All);
     }
     if !nsid.is_valid() {
         return Err(Status::INVALID_NAMESPACE_OR_FORMAT);
     }
-    Ok(Addressee::One(nsid))
+    Ok(NamespaceScope::One(nsid))
 }
 
-/// The status for a namespace that the controller does not have: an inactive id is an invalid field, an id
-/// above NN is an invalid namespace (NVMe Base 2.0 §3.2.1.3).
+/// Returns the status for a nonexistent namespace: Invalid Field for an inactive NSID, Invalid Namespace for one above
+/// NN (NVMe Base 2.0 §3.2.1.3).
 pub fn absent_namespace(nsid: Nsid) -> Status {
     if nsid.is_valid() && nsid.0 <= NAMESPACES_MAX {
         Status::INVALID_FIELD
@@ -43,10 +43,10 @@ pub fn absent_namespace(nsid: Nsid) -> Status {
     }
 }
 
-/// How much data a command moves, and which way.
+/// Size and direction of a command's data transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transfer {
-    /// None.
+    /// No data.
     None,
     /// This many bytes to the host.
     ToHost(u32),
@@ -58,13 +58,13 @@ pub enum Transfer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Request {
     pub(super) action: Action,
-    /// Bytes of the namespace; empty for Flush and Dataset Management.
+    /// Affected byte range; empty for Flush and Dataset Management.
     pub(super) range: ByteRange,
     /// FUA.
     pub(super) force_unit_access: bool,
 }
 
-/// What is to be done.
+/// The operation that a request performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     Read,
@@ -77,9 +77,9 @@ pub(super) enum Action {
 }
 
 impl Request {
-    /// The data that moves.
+    /// Returns the size and direction of the data transfer.
     pub fn transfer(&self) -> Transfer {
-        // Checked against the largest transfer, which fits.
+        // Transfers were validated against MDTS, so the length fits.
         let bytes = self.range.len as u32;
         match self.action {
             Action::Read => Transfer::ToHost(bytes),
@@ -89,10 +89,10 @@ impl Request {
         }
     }
 
-    /// Bytes that are read at a time, for whomever: so many buffers it holds.
-    pub fn read_at_a_time(&self) -> u32 {
+    /// Returns how many bytes of read buffers the command holds at a time.
+    pub fn read_buffer_bytes(&self) -> u32 {
         match self.action {
-            // A slice fits.
+            // The slice size fits in `u32`.
             Action::Read | Action::Compare | Action::Verify => {
                 self.range.len.min(u64::from(SLICE_BYTES)) as u32
             }
@@ -101,7 +101,7 @@ impl Request {
     }
 }
 
-/// Checks an I/O command that names `namespace`, with `data_bytes` the length that its data pointer gives.
+/// Validates an I/O command for `namespace`. `data_bytes` is the length in its data pointer.
 pub fn check(sqe: &Sqe, namespace: &Namespace, data_bytes: u32) -> Result<Request, Status> {
     match namespace.ana_state {
         AnaState::Optimized => {}
@@ -111,13 +111,13 @@ pub fn check(sqe: &Sqe, namespace: &Namespace, data_bytes: u32) -> Result<Reques
     let opcode = NvmOpcode::try_from(sqe.opcode).map_err(|_| Status::INVALID_OPCODE)?;
     check_metadata(sqe)?;
     match opcode {
-        NvmOpcode::Read => ranged(sqe, namespace, data_bytes, Action::Read),
-        NvmOpcode::Write => ranged(sqe, namespace, data_bytes, Action::Write),
-        NvmOpcode::Compare => ranged(sqe, namespace, data_bytes, Action::Compare),
-        NvmOpcode::Verify => ranged(sqe, namespace, data_bytes, Action::Verify),
+        NvmOpcode::Read => check_ranged(sqe, namespace, data_bytes, Action::Read),
+        NvmOpcode::Write => check_ranged(sqe, namespace, data_bytes, Action::Write),
+        NvmOpcode::Compare => check_ranged(sqe, namespace, data_bytes, Action::Compare),
+        NvmOpcode::Verify => check_ranged(sqe, namespace, data_bytes, Action::Verify),
         NvmOpcode::WriteZeroes => {
             let deallocate = RwCommand::from_sqe(sqe).deac();
-            ranged(sqe, namespace, data_bytes, Action::WriteZeroes { deallocate })
+            check_ranged(sqe, namespace, data_bytes, Action::WriteZeroes { deallocate })
         }
         NvmOpcode::DatasetManagement => dataset_management(sqe, data_bytes),
         NvmOpcode::Flush if data_bytes == 0 => Ok(without_range(Action::Flush)),
@@ -126,9 +126,8 @@ pub fn check(sqe: &Sqe, namespace: &Namespace, data_bytes: u32) -> Result<Reques
     }
 }
 
-/// No namespace has metadata. MPTR and PRINFO are used only with metadata and protection information (NVM
-/// Command Set 1.0 §5.2) and ignored otherwise; but a metadata SGL segment (PSDT 10b) is memory that we
-/// cannot reach over a fabric.
+/// Rejects a metadata SGL segment (PSDT 10b), which refers to host memory that is unreachable over a fabric. No
+/// namespace has metadata, so MPTR and PRINFO are otherwise ignored (NVM Command Set 1.0 §5.2).
 fn check_metadata(sqe: &Sqe) -> Result<(), Status> {
     if sqe.psdt()? == Psdt::SglMptrSegment && sqe.mptr.get() != 0 {
         return Err(Status::INVALID_FIELD);
@@ -140,25 +139,30 @@ const fn without_range(action: Action) -> Request {
     Request { action, range: ByteRange { offset: 0, len: 0 }, force_unit_access: false }
 }
 
-fn ranged(sqe: &Sqe, namespace: &Namespace, data_bytes: u32, action: Action) -> Result<Request, Status> {
+fn check_ranged(
+    sqe: &Sqe,
+    namespace: &Namespace,
+    data_bytes: u32,
+    action: Action,
+) -> Result<Request, Status> {
     let command = RwCommand::from_sqe(sqe);
     if !command.fits(namespace.blocks) {
         return Err(Status::LBA_OUT_OF_RANGE);
     }
     let shift = namespace.lba.shift();
     let range = ByteRange { offset: command.slba.0 << shift, len: u64::from(command.nlb) << shift };
-    let (most, moves) = match action {
+    let (max_bytes, transfer_bytes) = match action {
         Action::WriteZeroes { .. } => (WRITE_ZEROES_BYTES_MAX, 0),
-        // VSL is 0: no limit but NLB's.
+        // VSL is 0, so only NLB limits the length.
         Action::Verify => (u64::MAX, 0),
         _ => (u64::from(MAX_TRANSFER_BYTES), range.len),
     };
     // MDTS and WZSL: NVMe Base 2.0 figure 275, NVM Command Set 1.0 figure 118.
-    if range.len > most {
+    if range.len > max_bytes {
         return Err(Status::INVALID_FIELD);
     }
     // NVME N5
-    if u64::from(data_bytes) != moves {
+    if u64::from(data_bytes) != transfer_bytes {
         return Err(Status::DATA_SGL_LENGTH_INVALID);
     }
     Ok(Request { action, range, force_unit_access: command.fua() })
@@ -214,7 +218,7 @@ mod tests {
     const RANGED: [NvmOpcode; 5] =
         [NvmOpcode::Read, NvmOpcode::Write, NvmOpcode::Compare, NvmOpcode::Verify, NvmOpcode::WriteZeroes];
 
-    fn moved(opcode: NvmOpcode, bytes: u32) -> u32 {
+    fn transfer_len(opcode: NvmOpcode, bytes: u32) -> u32 {
         if matches!(opcode, NvmOpcode::Verify | NvmOpcode::WriteZeroes) { 0 } else { bytes }
     }
 
@@ -228,7 +232,7 @@ mod tests {
                 (u64::MAX, 1, Status::LBA_OUT_OF_RANGE),
                 (u64::MAX - 1, 2, Status::LBA_OUT_OF_RANGE),
             ] {
-                let data = moved(opcode, nlb * 4096);
+                let data = transfer_len(opcode, nlb * 4096);
                 assert_eq!(
                     status(&sqe(opcode, slba, nlb), LbaSize::B4096, data),
                     expected,
@@ -239,9 +243,9 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_disagrees_with_the_blocks_is_refused() {
+    fn data_length_mismatch_is_rejected() {
         for opcode in RANGED {
-            let right = moved(opcode, 8 * 512);
+            let right = transfer_len(opcode, 8 * 512);
             for data in [0, 1, right.wrapping_sub(1), right + 1, right + 512, u32::MAX] {
                 if data != right {
                     let got = status(&sqe(opcode, 0, 8), LbaSize::B512, data);
@@ -259,12 +263,12 @@ mod tests {
             assert_eq!(status(&sqe(opcode, 0, 257), LbaSize::B4096, 257 << 12), Status::INVALID_FIELD);
             assert_eq!(status(&sqe(opcode, 0, 2049), LbaSize::B512, 2049 << 9), Status::INVALID_FIELD);
         }
-        // Nothing moves, so MDTS is no limit.
+        // Verify transfers no data, so MDTS does not apply.
         assert_eq!(status(&sqe(NvmOpcode::Verify, 0, 65536), LbaSize::B4096, 0), Status::SUCCESS);
     }
 
     #[test]
-    fn write_zeroes_goes_as_far_as_wzsl() {
+    fn write_zeroes_is_limited_by_wzsl() {
         assert_eq!(WRITE_ZEROES_BYTES_MAX, 4096 << crate::limits::WZSL);
         assert_eq!(status(&sqe(NvmOpcode::WriteZeroes, 0, 65536), LbaSize::B512, 0), Status::SUCCESS);
         assert_eq!(status(&sqe(NvmOpcode::WriteZeroes, 0, 8192), LbaSize::B4096, 0), Status::SUCCESS);
@@ -272,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn opcodes_that_are_not_served_are_invalid() {
+    fn unsupported_opcodes_are_invalid() {
         let served = RANGED.map(NvmOpcode::code);
         for opcode in 0..=u8::MAX {
             let mut command = sqe(NvmOpcode::Read, 0, 1);
@@ -285,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_that_cannot_be_reached_is_an_invalid_field_and_unused_fields_are_ignored() {
+    fn metadata_sgl_is_rejected_and_unused_fields_are_ignored() {
         let mut command = sqe(NvmOpcode::Read, 0, 1);
         command.cdw12 = RwControl(0).with_prinfo(0xF).with_stc(true).with_lr(true).0.into();
         command.mptr = 0x1000.into();
@@ -299,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_ranges_may_be_longer_than_its_ranges_but_not_shorter() {
+    fn dsm_list_may_be_padded_but_not_truncated() {
         let command = DsmCommand { nr: 3, attributes: DsmAttributes(0).with_ad(true) };
         let command = command.to_sqe(CommandId(1), Nsid(1), DataPointer::None);
         for (bytes, expected) in [
@@ -310,38 +314,38 @@ mod tests {
         ] {
             assert_eq!(status(&command, LbaSize::B512, bytes), expected, "{bytes} bytes");
         }
-        let request = check(&command, &namespace(LbaSize::B512), 4096).expect("it is right");
+        let request = check(&command, &namespace(LbaSize::B512), 4096).expect("validate command");
         assert_eq!(request.transfer(), Transfer::FromHost(4096));
     }
 
     #[test]
-    fn a_path_that_does_not_serve_says_so_first() {
+    fn ana_status_takes_precedence_over_other_errors() {
         for (state, expected) in [
             (AnaState::Inaccessible, Status::ANA_INACCESSIBLE),
             (AnaState::Transition, Status::ANA_TRANSITION),
         ] {
-            let mut described = namespace(LbaSize::B512);
-            described.ana_state = state;
-            assert_eq!(check(&sqe(NvmOpcode::Read, u64::MAX, 1), &described, 0), Err(expected));
+            let mut description = namespace(LbaSize::B512);
+            description.ana_state = state;
+            assert_eq!(check(&sqe(NvmOpcode::Read, u64::MAX, 1), &description, 0), Err(expected));
         }
     }
 
     #[test]
-    fn only_flush_may_name_all_namespaces() {
+    fn only_flush_accepts_broadcast_nsid() {
         for opcode in [NvmOpcode::Read, NvmOpcode::Flush] {
             for (nsid, flush, other) in [
                 (0, Err(Status::INVALID_NAMESPACE_OR_FORMAT), Err(Status::INVALID_NAMESPACE_OR_FORMAT)),
-                (5, Ok(Addressee::One(Nsid(5))), Ok(Addressee::One(Nsid(5)))),
+                (5, Ok(NamespaceScope::One(Nsid(5))), Ok(NamespaceScope::One(Nsid(5)))),
                 (
                     0xFFFF_FFFE,
                     Err(Status::INVALID_NAMESPACE_OR_FORMAT),
                     Err(Status::INVALID_NAMESPACE_OR_FORMAT),
                 ),
-                (0xFFFF_FFFF, Ok(Addressee::All), Err(Status::INVALID_NAMESPACE_OR_FORMAT)),
+                (0xFFFF_FFFF, Ok(NamespaceScope::All), Err(Status::INVALID_NAMESPACE_OR_FORMAT)),
             ] {
                 let command = Sqe::new(opcode.code(), CommandId(1), Nsid(nsid));
                 let expected = if opcode == NvmOpcode::Flush { flush } else { other };
-                assert_eq!(addressee(&command), expected, "{opcode:?} {nsid:#x}");
+                assert_eq!(namespace_scope(&command), expected, "{opcode:?} {nsid:#x}");
             }
         }
         assert_eq!(absent_namespace(Nsid(NAMESPACES_MAX)), Status::INVALID_FIELD);

@@ -4,12 +4,11 @@ use ashlar_nvme::Status;
 use ashlar_nvme::nvm::DsmRange;
 use ashlar_reactor::yield_now;
 
-use super::execute::{failed, slices};
+use super::execute::{error_status, slices};
 use super::{DataPort, NamespaceCore};
 use crate::backend::{Backend, ByteRange, Clear, Durability};
 
-/// Most bytes that are cleared before a waiting fused pair gets in; backends themselves yield more often
-/// (NVME N10).
+/// Maximum bytes cleared before a waiting fused pair may run. Backends also yield internally (NVME N10).
 const CLEAR_SLICE_BYTES: u64 = 1024 * 1024 * 1024;
 
 /// Makes a range read as zeroes. WZSL keeps it below one slice (NVME N9).
@@ -20,13 +19,13 @@ pub(super) async fn write_zeroes<B: Backend, P: DataPort>(
     durability: Durability,
     port: &P,
 ) -> Result<(), Status> {
-    let how = if deallocate { Clear::Deallocate } else { Clear::Zero };
+    let mode = if deallocate { Clear::Deallocate } else { Clear::Zero };
     let _running = port.wait(namespace.gate().enter(range)).await?;
-    namespace.backend().clear(range, how, durability).await.map_err(failed)
+    namespace.backend().clear(range, mode, durability).await.map_err(error_status)
 }
 
-/// The ranges of a Dataset Management command, in bytes, empty ones left out. All are checked before any is
-/// executed (NVME N10).
+/// Fetches the non-empty byte ranges of a Dataset Management command. All are validated before any is executed (NVME
+/// N10).
 pub(super) async fn fetch_ranges<B: Backend, P: DataPort>(
     namespace: &NamespaceCore<B>,
     ranges: u16,
@@ -61,13 +60,13 @@ pub(super) async fn discard<B: Backend, P: DataPort>(
             let running = port.wait(namespace.gate().enter(slice)).await?;
             let cleared = namespace.backend().clear(slice, Clear::Discard, Durability::Cached).await;
             drop(running);
-            cleared.map_err(failed)?;
+            cleared.map_err(error_status)?;
             yield_now().await;
         }
     }
-    // Once for all of them.
+    // One flush covers all ranges.
     if durability == Durability::Durable && namespace.volatile_cache() {
-        namespace.backend().flush().await.map_err(failed)?;
+        namespace.backend().flush().await.map_err(error_status)?;
     }
     Ok(())
 }

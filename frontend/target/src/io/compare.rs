@@ -1,9 +1,9 @@
-//! Compare and Verify: reads whose data goes nowhere.
+//! Compare and Verify: reads that return no data to the host.
 
 use ashlar_nvme::Status;
 use ashlar_reactor::yield_now;
 
-use super::execute::{failed, slices};
+use super::execute::{error_status, slices};
 use super::{DataPort, NamespaceCore};
 use crate::backend::{Backend, ByteRange, ReadData};
 use crate::limits::SLICE_BYTES;
@@ -14,9 +14,9 @@ pub(super) async fn compare<B: Backend, P: DataPort>(
     range: ByteRange,
     port: &P,
 ) -> Result<(), Status> {
-    for (at, slice) in slices(range, u64::from(SLICE_BYTES)) {
-        let expected = port.fetch(at as u32, slice.len as u32).await?.into_heap();
-        let stored = namespace.backend().read(slice).await.map_err(failed)?;
+    for (offset, slice) in slices(range, u64::from(SLICE_BYTES)) {
+        let expected = port.fetch(offset as u32, slice.len as u32).await?.into_heap();
+        let stored = namespace.backend().read(slice).await.map_err(error_status)?;
         if !equal(&stored, &expected) {
             return Err(Status::COMPARE_FAILURE);
         }
@@ -24,7 +24,7 @@ pub(super) async fn compare<B: Backend, P: DataPort>(
     Ok(())
 }
 
-/// What is stored is what is expected.
+/// Returns whether the stored data equals `expected`.
 pub(super) fn equal(stored: &ReadData, expected: &[u8]) -> bool {
     match stored {
         ReadData::Buffer(bytes) => **bytes == *expected,
@@ -32,11 +32,11 @@ pub(super) fn equal(stored: &ReadData, expected: &[u8]) -> bool {
     }
 }
 
-/// Reads the range, so that its checksums are checked where there are any.
+/// Reads and discards the range so that the backend verifies its checksums, if it has any.
 pub(super) async fn verify<B: Backend>(namespace: &NamespaceCore<B>, range: ByteRange) -> Result<(), Status> {
     for (_, slice) in slices(range, u64::from(SLICE_BYTES)) {
-        drop(namespace.backend().read(slice).await.map_err(failed)?);
-        // A Verify can cover 256 MiB, and a backend in memory never waits.
+        drop(namespace.backend().read(slice).await.map_err(error_status)?);
+        // A Verify can cover 256 MiB, and an in-memory backend may never yield.
         yield_now().await;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Carrying out a checked command: Read, Write and Flush here, the rarer ones from here.
+//! Execution of validated I/O commands: Read, Write and Flush, and dispatch of the others.
 
 use ashlar_nvme::Status;
 
@@ -8,11 +8,10 @@ use crate::WriteCache;
 use crate::backend::{Backend, BackendError, ByteRange, Durability};
 use crate::limits::SLICE_BYTES;
 
-/// Carries out `request`, which [`super::check`] made for this namespace.
+/// Executes `request`, which [`super::check`] validated for this namespace.
 ///
-/// The future may be dropped at any await: the command then has or has not been carried out, and nothing
-/// keeps a fused pair from overlapping with what the device still does of it. Therefore started commands run
-/// to their end, also when their connection is lost (NVME N6).
+/// If the future is dropped, the command may or may not have taken effect, and its remaining device I/O could overlap a
+/// fused pair. The transport therefore runs started commands to completion even if their connection is lost (NVME N6).
 pub async fn execute<B: Backend, P: DataPort>(
     namespace: &NamespaceCore<B>,
     request: &Request,
@@ -20,7 +19,7 @@ pub async fn execute<B: Backend, P: DataPort>(
     cache: WriteCache,
 ) -> Status {
     let outcome = if request.range.end() > namespace.bytes() {
-        // It shrank since the command was checked.
+        // The namespace shrank after the command was validated.
         Err(Status::LBA_OUT_OF_RANGE)
     } else if let (Action::Read, false) = (request.action, request.force_unit_access) {
         read(namespace, request.range, port).await
@@ -28,12 +27,12 @@ pub async fn execute<B: Backend, P: DataPort>(
         write(namespace, request.range, port, durability(request, cache)).await
     } else {
         // Boxed, so that the common commands' future stays small.
-        Box::pin(rarer(namespace, request, port, cache)).await
+        Box::pin(execute_slow_path(namespace, request, port, cache)).await
     };
     outcome.err().unwrap_or(Status::SUCCESS)
 }
 
-async fn rarer<B: Backend, P: DataPort>(
+async fn execute_slow_path<B: Backend, P: DataPort>(
     namespace: &NamespaceCore<B>,
     request: &Request,
     port: &P,
@@ -42,14 +41,14 @@ async fn rarer<B: Backend, P: DataPort>(
     let range = request.range;
     let reads = matches!(request.action, Action::Read | Action::Compare | Action::Verify);
     if reads && request.force_unit_access && namespace.volatile_cache() {
-        // What a forced read returns is durable first (NVM Command Set 1.0 §3.2.4, FUA).
-        namespace.backend().flush().await.map_err(failed)?;
+        // Data returned by a FUA read must be made durable first (NVM Command Set 1.0 §3.2.4).
+        namespace.backend().flush().await.map_err(error_status)?;
     }
     let durability = durability(request, cache);
     match request.action {
         Action::Read => read(namespace, range, port).await,
         Action::Write => write(namespace, range, port, durability).await,
-        Action::Flush => namespace.backend().flush().await.map_err(failed),
+        Action::Flush => namespace.backend().flush().await.map_err(error_status),
         Action::Compare => compare::compare(namespace, range, port).await,
         Action::Verify => compare::verify(namespace, range).await,
         Action::WriteZeroes { deallocate } => {
@@ -57,24 +56,24 @@ async fn rarer<B: Backend, P: DataPort>(
         }
         Action::DatasetManagement { ranges, list_bytes, deallocate } => {
             let list = clear::fetch_ranges(namespace, ranges, list_bytes, port).await?;
-            // Without AD the ranges are hints for which there is no use.
+            // Without AD the ranges are only access hints, which are ignored.
             if deallocate { clear::discard(namespace, &list, durability, port).await } else { Ok(()) }
         }
     }
 }
 
-/// The status that a host gets for a backend's error.
-#[expect(clippy::needless_pass_by_value, reason = "it is what map_err hands over")]
-pub(super) fn failed(error: BackendError) -> Status {
+/// Converts a backend error to an NVMe status.
+#[expect(clippy::needless_pass_by_value, reason = "map_err passes the error by value")]
+pub(super) fn error_status(error: BackendError) -> Status {
     error.status()
 }
 
-/// The parts of `range` that are worked on one at a time, each with its offset in the transfer.
-pub(super) fn slices(range: ByteRange, most: u64) -> impl Iterator<Item = (u64, ByteRange)> {
-    let parts = range.len.div_ceil(most);
-    (0..parts).map(move |index| {
-        let at = index * most;
-        (at, ByteRange { offset: range.offset + at, len: most.min(range.len - at) })
+/// Splits `range` into slices of at most `max_bytes`, each paired with its offset in the transfer.
+pub(super) fn slices(range: ByteRange, max_bytes: u64) -> impl Iterator<Item = (u64, ByteRange)> {
+    let count = range.len.div_ceil(max_bytes);
+    (0..count).map(move |index| {
+        let offset = index * max_bytes;
+        (offset, ByteRange { offset: range.offset + offset, len: max_bytes.min(range.len - offset) })
     })
 }
 
@@ -83,11 +82,11 @@ async fn read<B: Backend, P: DataPort>(
     range: ByteRange,
     port: &P,
 ) -> Result<(), Status> {
-    for (at, slice) in slices(range, u64::from(SLICE_BYTES)) {
-        port.backend_begins();
+    for (offset, slice) in slices(range, u64::from(SLICE_BYTES)) {
+        port.backend_started();
         let data = namespace.backend().read(slice).await;
-        port.backend_ended();
-        port.deliver(at as u32, slice.len as u32, data.map_err(failed)?).await?;
+        port.backend_finished();
+        port.deliver(offset as u32, slice.len as u32, data.map_err(error_status)?).await?;
     }
     Ok(())
 }
@@ -98,14 +97,14 @@ async fn write<B: Backend, P: DataPort>(
     port: &P,
     durability: Durability,
 ) -> Result<(), Status> {
-    for (at, slice) in slices(range, u64::from(SLICE_BYTES)) {
-        let data = port.fetch(at as u32, slice.len as u32).await?;
+    for (offset, slice) in slices(range, u64::from(SLICE_BYTES)) {
+        let data = port.fetch(offset as u32, slice.len as u32).await?;
         let running = port.wait(namespace.gate().enter(slice)).await?;
-        port.backend_begins();
+        port.backend_started();
         let written = namespace.backend().write(slice, data, durability).await;
-        port.backend_ended();
+        port.backend_finished();
         drop(running);
-        written.map_err(failed)?;
+        written.map_err(error_status)?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Fused Compare-and-Write: finding the two halves, and carrying them out as one.
+//! Fused Compare-and-Write: pairing the two commands and executing them atomically.
 
 use ashlar_nvme::Status;
 use ashlar_nvme::command::{FusedOperation, Sqe};
@@ -24,19 +24,19 @@ pub struct FusedRequest {
 }
 
 impl FusedRequest {
-    /// The first half; its transfer is the data to compare with.
+    /// Returns the Compare command of the pair.
     pub fn compare(&self) -> &Request {
         &self.compare
     }
 
-    /// The second half; its transfer is the data to write.
+    /// Returns the Write command of the pair.
     pub fn write(&self) -> &Request {
         &self.write
     }
 }
 
-/// Checks both halves of a pair, each with the length that its data pointer gives. The statuses are for the
-/// first and the second half, in this order.
+/// Validates both commands of a pair, each given with its SGL length. On failure, returns the statuses of the first and
+/// the second command.
 pub fn check_fused(
     first: (&Sqe, u32),
     second: (&Sqe, u32),
@@ -61,9 +61,9 @@ pub fn check_fused(
     Ok(FusedRequest { compare, write })
 }
 
-/// Carries out a fused pair: fetches both halves' data, then compares and writes with no other write of any
-/// core in between (`gate`). The statuses are for the first and the second half; they are answered in that
-/// order (NVME N11). Once the data is there the pair runs to its end, also if the future is dropped.
+/// Executes a fused pair: fetches the data of both commands, then compares and writes while overlapping writes on all
+/// cores are excluded (`gate`). Returns the statuses of the first and the second command, which must be completed in
+/// that order (NVME N11). Once the data has arrived, the pair runs to completion even if the future is dropped.
 pub async fn execute_fused<B: Backend, P: DataPort>(
     namespace: &NamespaceCore<B>,
     request: &FusedRequest,
@@ -87,21 +87,21 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
     }
     let len = range.len as u32;
     let halves = (compare_port, write_port);
-    let expected = match waiting(halves, compare_port.fetch(0, len)).await {
+    let expected = match wait_unless_aborted(halves, compare_port.fetch(0, len)).await {
         Ok(Ok(data)) => data.into_heap(),
         Ok(Err(status)) => return (status, Status::ABORTED_FAILED_FUSED),
         Err(statuses) => return statuses,
     };
-    let new = match waiting(halves, write_port.fetch(0, len)).await {
+    let new = match wait_unless_aborted(halves, write_port.fetch(0, len)).await {
         Ok(Ok(data)) => data.into_heap(),
         Ok(Err(status)) => return (Status::ABORTED_FAILED_FUSED, status),
         Err(statuses) => return statuses,
     };
     let flush_first = request.compare.force_unit_access && namespace.volatile_cache();
     let durability = durability(&request.write, cache);
-    let (id, home, held) = (namespace.gate_id(), namespace.home(), namespace.clone());
+    let (id, home, owned_namespace) = (namespace.gate_id(), namespace.home(), namespace.clone());
     let pair = async move {
-        let backend = held.backend();
+        let backend = owned_namespace.backend();
         if flush_first && let Err(error) = backend.flush().await {
             return (error.status(), Status::ABORTED_FAILED_FUSED);
         }
@@ -115,48 +115,47 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
             Err(error) => (Status::ABORTED_FAILED_FUSED, error.status()),
         }
     };
-    let outcome = spawn_join(gate::alone(id, home, range, pair)).await;
-    // Not started because a core was too busy to be asked; or the core is stopping.
+    let outcome = spawn_join(gate::run_exclusive(id, home, range, pair)).await;
+    // There is no outcome if a core's inbox was full or this core is stopping.
     outcome.ok().flatten().unwrap_or((Status::COMMAND_INTERRUPTED, Status::ABORTED_FAILED_FUSED))
 }
 
-/// Waits on behalf of both halves: who aborts one of them ends both.
-async fn waiting<P: DataPort, T>(
+/// Awaits `future` on behalf of both commands. Aborting either one fails both.
+async fn wait_unless_aborted<P: DataPort, T>(
     (compare, write): (&P, &P),
-    wait: impl Future<Output = T>,
+    future: impl Future<Output = T>,
 ) -> Result<T, (Status, Status)> {
-    match compare.wait(write.wait(wait)).await {
+    match compare.wait(write.wait(future)).await {
         Ok(Ok(output)) => Ok(output),
         Ok(Err(status)) => Err((Status::ABORTED_FAILED_FUSED, status)),
         Err(status) => Err((status, Status::ABORTED_FAILED_FUSED)),
     }
 }
 
-/// Finds the pairs among a queue's commands, which are adjacent (NVMe Base 2.0 §3.4.2).
+/// Matches adjacent fused commands of a queue into pairs (NVMe Base 2.0 §3.4.2).
 #[derive(Debug)]
 pub struct Pairing<T> {
     first: Option<T>,
 }
 
-/// What becomes of a command that arrived, and of a first half that was held.
+/// The action to take when a command arrives.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Arrival<T> {
     /// Not fused: start it.
-    Alone(T),
-    /// A first half: it waits for the next command.
-    Held,
-    /// Both halves: start them as one.
+    Single(T),
+    /// The first command of a pair; it is held until the next command arrives.
+    Pending,
+    /// A complete pair: start both commands together.
     Pair(T, T),
-    /// The held first half misses its second: answer it with [`Pairing::MISSING`], then start `then`, or if
-    /// that is `None`, the arrived command is a first half itself and is held now.
-    Widowed {
-        /// The one to be answered.
+    /// The held command was not followed by its second half and must be failed with [`Pairing::MISSING`].
+    MissingSecond {
+        /// The command to fail.
         first: T,
-        /// The one to be started.
+        /// The new command to start, or `None` if it begins another pair and is now held.
         then: Option<T>,
     },
-    /// A second half without a first: answer it with [`Pairing::MISSING`].
-    Orphan(T),
+    /// A second half without a first: fail it with [`Pairing::MISSING`].
+    MissingFirst(T),
 }
 
 impl<T> Default for Pairing<T> {
@@ -169,27 +168,27 @@ impl<T> Pairing<T> {
     /// Status of a half whose other half is missing: 0Ah.
     pub const MISSING: Status = Status::ABORTED_MISSING_FUSED;
 
-    /// A command arrived, with its FUSE field.
+    /// Processes the next command according to its FUSE field.
     pub fn arrive(&mut self, fused: FusedOperation, command: T) -> Arrival<T> {
         match (fused, self.first.take()) {
-            (FusedOperation::Normal, None) => Arrival::Alone(command),
-            (FusedOperation::Normal, Some(first)) => Arrival::Widowed { first, then: Some(command) },
-            (FusedOperation::First, held) => {
+            (FusedOperation::Normal, None) => Arrival::Single(command),
+            (FusedOperation::Normal, Some(first)) => Arrival::MissingSecond { first, then: Some(command) },
+            (FusedOperation::First, pending) => {
                 self.first = Some(command);
-                held.map_or(Arrival::Held, |first| Arrival::Widowed { first, then: None })
+                pending.map_or(Arrival::Pending, |first| Arrival::MissingSecond { first, then: None })
             }
             (FusedOperation::Second, Some(first)) => Arrival::Pair(first, command),
-            (FusedOperation::Second, None) => Arrival::Orphan(command),
+            (FusedOperation::Second, None) => Arrival::MissingFirst(command),
         }
     }
 
-    /// The first half that is held.
-    pub fn held(&self) -> Option<&T> {
+    /// Returns the command that is waiting for its second half, if any.
+    pub fn pending(&self) -> Option<&T> {
         self.first.as_ref()
     }
 
-    /// The first half that is held, to be given up when its queue ends.
-    pub fn take_held(&mut self) -> Option<T> {
+    /// Removes the command that is waiting for its second half, for example when the queue closes.
+    pub fn take_pending(&mut self) -> Option<T> {
         self.first.take()
     }
 }
@@ -243,30 +242,30 @@ mod tests {
     }
 
     #[test]
-    fn halves_that_do_not_belong_together_are_an_invalid_field() {
-        let described = namespace(LbaSize::B4096);
+    fn mismatched_pair_is_invalid_field() {
+        let description = namespace(LbaSize::B4096);
         let compare = half(NvmOpcode::Compare, 1, 1);
-        let mut elsewhere = half(NvmOpcode::Write, 1, 1);
-        elsewhere.nsid = 2.into();
+        let mut other_namespace = half(NvmOpcode::Write, 1, 1);
+        other_namespace.nsid = 2.into();
         let invalid = Err((Status::INVALID_FIELD, Status::INVALID_FIELD));
-        for second in [half(NvmOpcode::Write, 2, 1), half(NvmOpcode::Read, 1, 1), elsewhere] {
-            assert_eq!(check_fused((&compare, BLOCK), (&second, BLOCK), &described), invalid);
+        for second in [half(NvmOpcode::Write, 2, 1), half(NvmOpcode::Read, 1, 1), other_namespace] {
+            assert_eq!(check_fused((&compare, BLOCK), (&second, BLOCK), &description), invalid);
         }
         let write = half(NvmOpcode::Write, 1, 1);
-        assert_eq!(check_fused((&write, BLOCK), (&write, BLOCK), &described), invalid);
+        assert_eq!(check_fused((&write, BLOCK), (&write, BLOCK), &description), invalid);
     }
 
     #[test]
-    fn a_half_that_fails_by_itself_takes_the_other_along() {
-        let described = namespace(LbaSize::B4096);
+    fn invalid_half_fails_the_other_half() {
+        let description = namespace(LbaSize::B4096);
         let (compare, write) = (half(NvmOpcode::Compare, 1, 1), half(NvmOpcode::Write, 1, 1));
         let beyond = half(NvmOpcode::Compare, 256, 1);
         assert_eq!(
-            check_fused((&beyond, BLOCK), (&write, BLOCK), &described),
+            check_fused((&beyond, BLOCK), (&write, BLOCK), &description),
             Err((Status::LBA_OUT_OF_RANGE, Status::ABORTED_FAILED_FUSED))
         );
         assert_eq!(
-            check_fused((&compare, BLOCK), (&write, 512), &described),
+            check_fused((&compare, BLOCK), (&write, 512), &description),
             Err((Status::ABORTED_FAILED_FUSED, Status::DATA_SGL_LENGTH_INVALID))
         );
     }
@@ -274,22 +273,25 @@ mod tests {
     #[test]
     fn adjacent_halves_make_a_pair() {
         let mut pairing = Pairing::default();
-        assert_eq!(pairing.arrive(FusedOperation::Normal, 1), Arrival::Alone(1));
-        assert_eq!(pairing.arrive(FusedOperation::First, 2), Arrival::Held);
+        assert_eq!(pairing.arrive(FusedOperation::Normal, 1), Arrival::Single(1));
+        assert_eq!(pairing.arrive(FusedOperation::First, 2), Arrival::Pending);
         assert_eq!(pairing.arrive(FusedOperation::Second, 3), Arrival::Pair(2, 3));
-        assert_eq!(pairing.take_held(), None);
+        assert_eq!(pairing.take_pending(), None);
     }
 
     #[test]
-    fn a_missing_half_is_found_in_every_order() {
+    fn missing_half_is_detected_in_any_order() {
         let mut pairing = Pairing::default();
-        assert_eq!(pairing.arrive(FusedOperation::Second, 1), Arrival::Orphan(1));
-        assert_eq!(pairing.arrive(FusedOperation::First, 2), Arrival::Held);
-        assert_eq!(pairing.arrive(FusedOperation::First, 3), Arrival::Widowed { first: 2, then: None });
-        assert_eq!(pairing.arrive(FusedOperation::Normal, 4), Arrival::Widowed { first: 3, then: Some(4) });
-        assert_eq!(pairing.arrive(FusedOperation::Second, 5), Arrival::Orphan(5));
-        assert_eq!(pairing.arrive(FusedOperation::First, 6), Arrival::Held);
-        assert_eq!(pairing.take_held(), Some(6));
+        assert_eq!(pairing.arrive(FusedOperation::Second, 1), Arrival::MissingFirst(1));
+        assert_eq!(pairing.arrive(FusedOperation::First, 2), Arrival::Pending);
+        assert_eq!(pairing.arrive(FusedOperation::First, 3), Arrival::MissingSecond { first: 2, then: None });
+        assert_eq!(
+            pairing.arrive(FusedOperation::Normal, 4),
+            Arrival::MissingSecond { first: 3, then: Some(4) }
+        );
+        assert_eq!(pairing.arrive(FusedOperation::Second, 5), Arrival::MissingFirst(5));
+        assert_eq!(pairing.arrive(FusedOperation::First, 6), Arrival::Pending);
+        assert_eq!(pairing.take_pending(), Some(6));
         assert_eq!(Pairing::<u8>::MISSING.code(), 0x0A);
     }
 }

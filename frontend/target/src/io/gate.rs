@@ -1,30 +1,24 @@
-//! How a fused pair keeps other writes out of its block, on all cores, without cost to ordinary writes.
+//! Cross-core exclusion of writes during a fused Compare-and-Write.
 //!
-//! The problem: Compare-and-Write reads, compares and writes. No other write to the block may fall in
-//! between, on whichever core it runs. Ordinary writes must pay neither an atomic operation nor a message for
-//! that.
+//! No other write to the block, on any core, may run between the compare and the write. Ordinary writes must not pay
+//! for this with an atomic operation or a message. The protocol resembles read-copy-update:
 //!
-//! The protocol, in the manner of read-copy-update:
+//! 1. Each core counts its in-flight writes to a namespace in plain cells, by the parity of its gate's epoch
+//!    ([`Gate::enter`]). A write enters only once its data has arrived and leaves when the backend completes, so a host
+//!    that stalls mid-transfer blocks no other command.
+//! 2. A fused pair takes the namespace's lock on its home core (NSID modulo cores), which serializes pairs in FIFO
+//!    order.
+//! 3. The pair closes every core's gate for its range ([`Gate::close`]), which blocks new overlapping writes. Each core
+//!    flips its epoch and responds when the writes of the old parity have drained. Later writes count under the new
+//!    parity and cannot overlap.
+//! 4. Once all cores have responded, the pair reads, compares and writes.
+//! 5. The pair reopens every gate and releases the lock.
 //!
-//! 1. Each core counts its running writes of a namespace in plain cells, by the parity of the gate's epoch on
-//!    that core ([`Gate::enter`]). A write enters when its data is there, just before it goes to the backend,
-//!    and leaves when the backend is done; so a host that stalls in mid-transfer holds nobody up.
-//! 2. A fused pair first takes the namespace's turn at its home core (nsid modulo cores): one pair per
-//!    namespace at a time, in the order in which they ask.
-//! 3. It then asks every core to close its gate for the pair's range ([`Gate::close`]). From then on writes
-//!    that overlap the range wait there. The epoch flips, and the core answers when the writes of the old
-//!    parity have ended: those ran when the gate closed. Writes that start later count for the new parity and
-//!    overlap nothing.
-//! 4. When all have answered no write that overlaps is running anywhere: the pair reads, compares and writes.
-//! 5. Every core is told to open its gate, and the turn is given back.
+//! If a core's inbox is full in step 2 or 3, the pair reopens any gates it closed and fails with Command Interrupted,
+//! which hosts retry. The messages of step 5 are retried until delivered. The protocol runs in a separate task, so a
+//! disconnect cannot leave a gate closed. A core that has not opened the namespace yet still closes its gate.
 //!
-//! What can go wrong: a core's inbox is full. Before the pair has written anything it gives up, opens what it
-//! closed and answers Command Interrupted, which hosts repeat. Opening and giving back are repeated until
-//! they are through. The whole runs as a task of its own, so a connection that ends in between leaves no gate
-//! closed. A core that has not opened the namespace yet closes a gate all the same, and finds it closed when
-//! it opens.
-//!
-//! With one core there are no messages. Nothing else than fused pairs may use the gate.
+//! A single core needs no messages. Only fused pairs may close the gate.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -36,10 +30,10 @@ use ashlar_reactor::{CoreId, CoresHandle, Error, Notify, current_core, peers, sl
 
 use crate::backend::ByteRange;
 
-/// Pause before a message is sent again to a core whose inbox was full: it empties it every turn.
+/// Backoff before resending to a core whose inbox was full. Cores drain their inbox on every iteration.
 const INBOX_RETRY: Duration = Duration::from_millis(1);
 
-/// Names a namespace's gate on all cores.
+/// Identifies a namespace's gate on all cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct GateId(u64);
 
@@ -54,21 +48,21 @@ thread_local! {
     static GATES: RefCell<HashMap<GateId, Rc<Gate>>> = RefCell::default();
 }
 
-/// This core's gate of a namespace.
+/// Returns this core's gate for a namespace, creating it if necessary.
 pub(super) fn local(id: GateId) -> Rc<Gate> {
     GATES.with_borrow_mut(|gates| Rc::clone(gates.entry(id).or_default()))
 }
 
-/// Forgets this core's gate if nobody needs it: the caller's own reference and the table's are the last.
+/// Removes this core's gate from the table if it is idle and only the caller and the table refer to it.
 pub(super) fn release(id: GateId, gate: &Rc<Gate>) {
-    let idle = gate.closed.get().is_none() && !gate.taken.get();
+    let idle = gate.closed.get().is_none() && !gate.locked.get();
     if idle && Rc::strong_count(gate) <= 2 {
-        // At the end of the thread the table may be gone already, and the gate with it.
+        // During thread exit the table may already be destroyed.
         let _ = GATES.try_with(|gates| gates.borrow_mut().remove(&id));
     }
 }
 
-/// One core's part of the protocol.
+/// Per-core state of the exclusion protocol.
 #[derive(Debug, Default)]
 pub(super) struct Gate {
     /// Running writes by parity.
@@ -77,19 +71,19 @@ pub(super) struct Gate {
     closed: Cell<Option<ByteRange>>,
     opened: Notify,
     drained: Notify,
-    /// On the home core: a pair has the turn.
-    taken: Cell<bool>,
-    turn: Notify,
+    /// Whether a fused pair holds the namespace's lock. Used only on the home core.
+    locked: Cell<bool>,
+    unlocked: Notify,
 }
 
-/// A write is running. Leaves when dropped.
+/// Counts a write as in flight until dropped.
 #[derive(Debug)]
-pub(super) struct Running<'a> {
+pub(super) struct WriteGuard<'a> {
     gate: &'a Gate,
     parity: usize,
 }
 
-impl Drop for Running<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
         let count = &self.gate.running[self.parity];
         count.set(count.get() - 1);
@@ -100,22 +94,22 @@ impl Drop for Running<'_> {
 }
 
 impl Gate {
-    /// Counts a write to `range`, once the gate is open for it.
-    pub(super) async fn enter(&self, range: ByteRange) -> Running<'_> {
+    /// Waits until the gate is open for `range`, then registers an in-flight write.
+    pub(super) async fn enter(&self, range: ByteRange) -> WriteGuard<'_> {
         while self.closed.get().is_some_and(|closed| closed.overlaps(range)) {
             self.opened.notified().await;
         }
         let parity = self.parity.get();
         let count = &self.running[parity];
         count.set(count.get() + 1);
-        Running { gate: self, parity }
+        WriteGuard { gate: self, parity }
     }
 
-    /// Closes the gate for `range`; done when the writes that were running have ended.
+    /// Closes the gate for `range` and waits for the writes already in flight.
     async fn close(&self, range: ByteRange) {
         self.closed.set(Some(range));
         let old = self.parity.get();
-        // Empty unless an earlier closing was given up; without this its writes would be taken for new ones.
+        // Non-empty only if an earlier `close` was canceled. Its writes must not be mistaken for new ones.
         self.drain(1 - old).await;
         self.parity.set(1 - old);
         self.drain(old).await;
@@ -132,21 +126,21 @@ impl Gate {
         self.opened.notify_all();
     }
 
-    async fn take_turn(&self) {
-        while self.taken.replace(true) {
-            self.turn.notified().await;
+    async fn lock(&self) {
+        while self.locked.replace(true) {
+            self.unlocked.notified().await;
         }
     }
 
-    fn give_turn(&self) {
-        self.taken.set(false);
-        self.turn.notify_one();
+    fn unlock(&self) {
+        self.locked.set(false);
+        self.unlocked.notify_one();
     }
 }
 
-/// Runs `work` while no write that overlaps `range` runs on any core. `None` if the cores could not be asked;
-/// `work` has then not begun.
-pub(super) async fn alone<T>(
+/// Runs `work` while writes overlapping `range` are excluded on all cores. Returns `None`, without starting `work`, if
+/// a core could not be reached.
+pub(super) async fn run_exclusive<T>(
     id: GateId,
     home: CoreId,
     range: ByteRange,
@@ -155,50 +149,50 @@ pub(super) async fn alone<T>(
     let cores = peers().filter(|cores| cores.count() > 1);
     let Some(cores) = cores else {
         let gate = local(id);
-        gate.take_turn().await;
+        gate.lock().await;
         gate.close(range).await;
         let outcome = work.await;
         gate.open();
-        gate.give_turn();
+        gate.unlock();
         release(id, &gate);
         return Some(outcome);
     };
-    let taken = cores.run_on(home, move || async move { local(id).take_turn().await });
-    taken.await.ok()?;
-    let outcome = if close_everywhere(&cores, id, range).await { Some(work.await) } else { None };
+    let locked = cores.run_on(home, move || async move { local(id).lock().await });
+    locked.await.ok()?;
+    let outcome = if close_on_all_cores(&cores, id, range).await { Some(work.await) } else { None };
     for core in cores.ids() {
-        told(&cores, core, move || {
+        run_with_retry(&cores, core, move || {
             let gate = local(id);
             gate.open();
             release(id, &gate);
         })
         .await;
     }
-    told(&cores, home, move || {
+    run_with_retry(&cores, home, move || {
         let gate = local(id);
-        gate.give_turn();
+        gate.unlock();
         release(id, &gate);
     })
     .await;
     outcome
 }
 
-async fn close_everywhere(cores: &CoresHandle, id: GateId, range: ByteRange) -> bool {
-    let here = current_core();
-    let others = cores.ids().filter(|core| Some(*core) != here);
-    let asked: Vec<_> =
+async fn close_on_all_cores(cores: &CoresHandle, id: GateId, range: ByteRange) -> bool {
+    let this_core = current_core();
+    let others = cores.ids().filter(|core| Some(*core) != this_core);
+    let requests: Vec<_> =
         others.map(|core| cores.run_on(core, move || async move { local(id).close(range).await })).collect();
     let gate = local(id);
     gate.close(range).await;
     let mut all = true;
-    for answer in asked {
-        all &= answer.await.is_ok();
+    for response in requests {
+        all &= response.await.is_ok();
     }
     all
 }
 
-/// Runs `message` on a core, however often it has to be sent. A core that has stopped needs no message.
-async fn told(cores: &CoresHandle, core: CoreId, message: impl FnOnce() + Send + Copy + 'static) {
+/// Runs `message` on a core, retrying while its inbox is full. Does nothing if the core has stopped.
+async fn run_with_retry(cores: &CoresHandle, core: CoreId, message: impl FnOnce() + Send + Copy + 'static) {
     if current_core() == Some(core) {
         message();
         return;
@@ -223,12 +217,14 @@ mod tests {
     }
 
     #[test]
-    fn closing_waits_for_writes_that_run_and_not_for_those_that_start_later() {
+    fn close_waits_only_for_earlier_writes() {
         let gate = Gate::default();
-        let Poll::Ready(before) = poll(pin!(gate.enter(NEXT))) else { panic!("an open gate lets in") };
+        let Poll::Ready(before) = poll(pin!(gate.enter(NEXT))) else { panic!("open gate blocked a write") };
         let mut closing = pin!(gate.close(BLOCK));
         assert!(poll(closing.as_mut()).is_pending());
-        let Poll::Ready(later) = poll(pin!(gate.enter(NEXT))) else { panic!("another block is open") };
+        let Poll::Ready(later) = poll(pin!(gate.enter(NEXT))) else {
+            panic!("gate blocked a non-overlapping write")
+        };
         drop(before);
         assert!(poll(closing.as_mut()).is_ready());
         drop(later);
@@ -245,12 +241,12 @@ mod tests {
     }
 
     #[test]
-    fn a_closing_that_was_given_up_leaves_no_write_uncounted() {
+    fn close_after_canceled_close_waits_for_earlier_writes() {
         let gate = Gate::default();
-        let Poll::Ready(before) = poll(pin!(gate.enter(NEXT))) else { panic!("an open gate lets in") };
+        let Poll::Ready(before) = poll(pin!(gate.enter(NEXT))) else { panic!("open gate blocked a write") };
         {
-            let mut given_up = pin!(gate.close(BLOCK));
-            assert!(poll(given_up.as_mut()).is_pending());
+            let mut canceled = pin!(gate.close(BLOCK));
+            assert!(poll(canceled.as_mut()).is_pending());
         }
         gate.open();
         let mut closing = pin!(gate.close(NEXT));
@@ -260,14 +256,14 @@ mod tests {
     }
 
     #[test]
-    fn the_turn_goes_round_in_order() {
+    fn lock_is_granted_in_fifo_order() {
         let gate = Gate::default();
-        assert!(poll(pin!(gate.take_turn())).is_ready());
-        let mut second = pin!(gate.take_turn());
-        let mut third = pin!(gate.take_turn());
+        assert!(poll(pin!(gate.lock())).is_ready());
+        let mut second = pin!(gate.lock());
+        let mut third = pin!(gate.lock());
         assert!(poll(second.as_mut()).is_pending());
         assert!(poll(third.as_mut()).is_pending());
-        gate.give_turn();
+        gate.unlock();
         assert!(poll(third.as_mut()).is_pending());
         assert!(poll(second.as_mut()).is_ready());
     }

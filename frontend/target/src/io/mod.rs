@@ -1,19 +1,19 @@
-//! Execution of I/O commands on one core: what is checked before data moves, and what is done with it.
+//! Validation and execution of I/O commands on one core.
 //!
-//! The transport takes a command through three steps. [`addressee`] says which namespace it is for. [`check`]
-//! turns it into a [`Request`], whose [`Request::transfer`] says how much data moves which way, or says the
-//! status that it fails with before any data moves. [`execute`] carries it out, with the data going through a
-//! [`DataPort`]. Fused pairs go through [`Pairing`], [`check_fused`] and [`execute_fused`] instead.
+//! The transport processes a command in three steps. [`namespace_scope`] determines its namespace. [`check`] validates
+//! it before any data moves and returns a [`Request`]; [`Request::transfer`] gives the size and direction of its data.
+//! [`execute`] runs it, transferring data through a [`DataPort`]. Fused pairs use [`Pairing`], [`check_fused`] and
+//! [`execute_fused`] instead.
 //!
-//! | file | what |
+//! | module | contents |
 //! |---|---|
-//! | `check` | a submission entry against its namespace: every status that needs no data |
-//! | `namespace` | a namespace on all cores and on one |
-//! | `execute` | Read, Write, Flush, and the way to the rarer ones |
+//! | `check` | validation of a submission entry against its namespace |
+//! | `namespace` | shared and per-core namespace state |
+//! | `execute` | Read, Write, Flush, and dispatch of the other commands |
 //! | `compare` | Compare and Verify |
-//! | `clear` | Write Zeroes, Dataset Management |
-//! | `fused` | Compare-and-Write, and finding pairs |
-//! | `gate` | how a fused pair keeps other writes out, on all cores |
+//! | `clear` | Write Zeroes and Dataset Management |
+//! | `fused` | pairing and execution of Compare-and-Write |
+//! | `gate` | cross-core exclusion of writes during a fused pair |
 
 use std::future::Future;
 
@@ -29,33 +29,32 @@ mod fused;
 mod gate;
 mod namespace;
 
-pub use check::{Addressee, Request, Transfer, absent_namespace, addressee, check};
+pub use check::{NamespaceScope, Request, Transfer, absent_namespace, check, namespace_scope};
 pub use execute::execute;
 pub use fused::{ATOMIC_BYTES, Arrival, FusedRequest, Pairing, check_fused, execute_fused};
 pub use namespace::{NamespaceCore, SharedNamespace};
 
-/// Where a command's data comes from and goes to: the transport's side of one command.
+/// The transport's data channel for one command.
 ///
-/// Offsets are bytes of this command's transfer. They ascend without gaps, in parts of
-/// [`crate::limits::SLICE_BYTES`] of which the last may be shorter, so that the next part is known before it is
-/// wanted; only one call is under way at a time. Once a call has failed no other follows.
+/// Offsets are in bytes from the start of the transfer. They ascend without gaps in slices of
+/// [`crate::limits::SLICE_BYTES`] (the last may be shorter), so the transport can prefetch. Only one call is in
+/// progress at a time, and no call follows a failed one.
 pub trait DataPort {
-    /// The host's data, `len` bytes from `offset` on.
+    /// Receives `len` bytes of host data at `offset`.
     fn fetch(&self, offset: u32, len: u32) -> impl Future<Output = Result<WriteData, Status>>;
 
-    /// Waits for something that the command needs before it goes on. Fails when the host takes the command back
-    /// meanwhile (Abort).
-    fn wait<T>(&self, place: impl Future<Output = T>) -> impl Future<Output = Result<T, Status>> {
-        async { Ok(place.await) }
+    /// Awaits `future`, failing early if the host aborts the command.
+    fn wait<T>(&self, future: impl Future<Output = T>) -> impl Future<Output = Result<T, Status>> {
+        async { Ok(future.await) }
     }
 
-    /// The backend has a part of the command from now on: for ports that want to know how long that takes.
-    fn backend_begins(&self) {}
+    /// Called before each backend read or write, for latency tracing.
+    fn backend_started(&self) {}
 
-    /// It has done it.
-    fn backend_ended(&self) {}
+    /// Called after each backend read or write.
+    fn backend_finished(&self) {}
 
-    /// Hands `len` bytes from `offset` on over to be sent. Done when the next part may follow, not when it is
-    /// sent.
+    /// Queues `len` bytes at `offset` for sending. Completes when the next slice may be queued, which can be before
+    /// this one is sent.
     fn deliver(&self, offset: u32, len: u32, data: ReadData) -> impl Future<Output = Result<(), Status>>;
 }

@@ -1,4 +1,4 @@
-//! A namespace as all cores share it, and as one core has it.
+//! Shared and per-core namespace state.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -12,8 +12,7 @@ use super::gate::{self, Gate, GateId};
 use crate::backend::{Backend, BackendError, OpenBackend};
 use crate::inventory::Namespace;
 
-/// A namespace for all cores: made once when it is added, then opened on every core before it is served on
-/// any.
+/// Namespace state shared by all cores. Must be opened on every core before any core serves it.
 #[derive(Debug)]
 pub struct SharedNamespace<O> {
     opener: O,
@@ -22,17 +21,17 @@ pub struct SharedNamespace<O> {
 }
 
 impl<O: OpenBackend> SharedNamespace<O> {
-    /// A namespace behind `opener`, to be opened on `cores` cores.
+    /// Creates a namespace backed by `opener`, to be opened on `cores` cores.
     pub fn new(opener: O, cores: usize) -> Arc<Self> {
         Arc::new(Self { opener, gate: GateId::unique(), cores: cores.max(1) })
     }
 
-    /// What opens the backend.
+    /// Returns the backend opener.
     pub fn opener(&self) -> &O {
         &self.opener
     }
 
-    /// Opens it on the current core, which is `core`.
+    /// Opens the namespace on `core`, which must be the current core.
     pub async fn open(
         self: &Arc<Self>,
         core: CoreId,
@@ -54,7 +53,7 @@ impl<O: OpenBackend> SharedNamespace<O> {
     }
 }
 
-/// A namespace on one core. A clone is a reference count.
+/// Reference-counted handle to a namespace on one core.
 pub struct NamespaceCore<B> {
     inner: Rc<Inner<B>>,
 }
@@ -88,18 +87,18 @@ impl<B> Drop for Inner<B> {
 }
 
 impl<B: Backend> NamespaceCore<B> {
-    /// How hosts see it at present.
+    /// Returns the current namespace description.
     pub fn namespace(&self) -> Arc<Namespace> {
         Arc::clone(&self.inner.namespace.borrow())
     }
 
-    /// Looks at its present description without taking a reference.
-    pub fn with_namespace<T>(&self, look: impl FnOnce(&Namespace) -> T) -> T {
-        look(&self.inner.namespace.borrow())
+    /// Calls `f` with the current description, without cloning the `Arc`.
+    pub fn with_namespace<T>(&self, f: impl FnOnce(&Namespace) -> T) -> T {
+        f(&self.inner.namespace.borrow())
     }
 
-    /// It was resized or its ANA state changed. Commands that have been checked before are checked for size
-    /// again when they start.
+    /// Replaces the description after a resize or ANA state change. Commands validated earlier are checked against the
+    /// new size when they start.
     pub fn set_namespace(&self, namespace: Arc<Namespace>) {
         *self.inner.namespace.borrow_mut() = namespace;
     }
@@ -116,7 +115,7 @@ impl<B: Backend> NamespaceCore<B> {
         self.inner.gate_id
     }
 
-    /// The core that orders the namespace's fused pairs.
+    /// Returns the core that serializes this namespace's fused pairs.
     pub(super) fn home(&self) -> CoreId {
         let Nsid(nsid) = self.inner.namespace.borrow().nsid;
         // Core numbers have 16 bits.

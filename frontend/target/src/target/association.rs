@@ -1,10 +1,8 @@
-//! A controller on its owner core, with its admin queue and the places of its I/O queues: from Connect to its
-//! end.
+//! Host associations: a controller, its admin queue and the locations of its I/O queues, from Connect to teardown.
 //!
-//! The end of an association (NVME N6, PROTOCOL R9): first its state says so on all cores, so that nothing
-//! starts any more. Then the I/O queues that are on their way to a core arrive or fail; then every core
-//! closes those it has and waits until each started command is accounted for; then the controller is
-//! forgotten.
+//! Teardown (NVME N6, PROTOCOL R9) first marks the controller as ended, so that no core starts another command. It then
+//! waits for I/O queues that are still being placed. Next, every core closes its queues of the controller and waits for
+//! their started commands. Finally the controller is removed.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,124 +15,135 @@ use ashlar_nvme::ids::{CommandId, Nqn};
 use ashlar_reactor::{CoreId, Notify};
 
 use crate::backend::OpenBackend;
-use crate::controller::connect::{ConnectRefusal, IoQueueAdmission};
+use crate::controller::connect::{ConnectRejection, IoQueueAdmission};
 use crate::controller::{
     AbortFuture, Aborted, Controller, ControllerShared, ControllerState, HealthCounters, HealthSource, Queues,
 };
 use crate::target::core_state::CoreState;
 use crate::target::metrics::Operation;
-use crate::target::shared::{ACCEPTING, TargetShared};
-use crate::transport::queue::{Queue, Reason};
+use crate::target::shared::{ACCEPT_CORE, TargetShared};
+use crate::transport::queue::{CloseReason, Queue};
 
-/// See the module.
+/// A controller and its queues, kept on the owner core.
 pub(crate) struct Association<F: OpenBackend> {
     pub(crate) controller: Rc<Controller>,
     admin: Rc<Queue<F>>,
-    places: Rc<IoPlaces>,
-    /// I/O queues that are admitted and not yet on their core.
-    placing: Cell<u32>,
-    settled: Notify,
+    queue_cores: Rc<IoQueueCores>,
+    /// Number of I/O queues that are admitted but not yet running on their core.
+    pending_placements: Cell<u32>,
+    placement_finished: Notify,
 }
 
-/// Which core has which I/O queue.
+/// Maps each I/O queue to the core that runs it.
 #[derive(Default)]
-pub(crate) struct IoPlaces(RefCell<BTreeMap<Qid, CoreId>>);
+pub(crate) struct IoQueueCores(RefCell<BTreeMap<Qid, CoreId>>);
 
 impl<F: OpenBackend> Association<F> {
-    pub(crate) fn new(controller: Rc<Controller>, admin: Rc<Queue<F>>, places: Rc<IoPlaces>) -> Rc<Self> {
-        Rc::new(Self { controller, admin, places, placing: Cell::new(0), settled: Notify::new() })
+    pub(crate) fn new(
+        controller: Rc<Controller>,
+        admin: Rc<Queue<F>>,
+        queue_cores: Rc<IoQueueCores>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            controller,
+            admin,
+            queue_cores,
+            pending_placements: Cell::new(0),
+            placement_finished: Notify::new(),
+        })
     }
 
-    /// The host has an I/O queue, or is about to get one.
+    /// Returns whether any I/O queue is connected or being placed.
     pub(crate) fn has_io(&self) -> bool {
-        self.placing.get() > 0 || !self.places.0.borrow().is_empty()
+        self.pending_placements.get() > 0 || !self.queue_cores.0.borrow().is_empty()
     }
 
-    /// Judges an I/O Connect. What it admits must be settled.
+    /// Validates an I/O Connect. On success the caller must later call [`Association::finish_placement`].
     pub(crate) fn admit(
         &self,
         command: &ConnectCommand,
         data: &ConnectData,
-    ) -> Result<(Arc<ControllerShared>, IoQueueAdmission), ConnectRefusal> {
+    ) -> Result<(Arc<ControllerShared>, IoQueueAdmission), ConnectRejection> {
         let shared = self.controller.shared();
         if self.admin.is_closed() || shared.state() == ControllerState::Ended {
-            return Err(ConnectRefusal::UNKNOWN_CONTROLLER);
+            return Err(ConnectRejection::UNKNOWN_CONTROLLER);
         }
         let admission = self.controller.admit_io_queue(command, data)?;
-        self.placing.set(self.placing.get() + 1);
+        self.pending_placements.set(self.pending_placements.get() + 1);
         Ok((Arc::clone(shared), admission))
     }
 
-    /// An admitted queue is on `core`, or could not be brought there.
-    pub(crate) fn settle(&self, qid: Qid, core: Option<CoreId>) {
+    /// Records that an admitted queue is running on `core`, or releases it if placement failed (`None`).
+    pub(crate) fn finish_placement(&self, qid: Qid, core: Option<CoreId>) {
         match core {
             Some(core) => {
-                self.places.0.borrow_mut().insert(qid, core);
+                self.queue_cores.0.borrow_mut().insert(qid, core);
             }
             None => self.controller.release_io_queue(qid),
         }
-        self.placing.set(self.placing.get().saturating_sub(1));
-        self.settled.notify_all();
+        self.pending_placements.set(self.pending_placements.get().saturating_sub(1));
+        self.placement_finished.notify_all();
     }
 
-    /// A queue is gone, with every command of it accounted for.
+    /// Releases a queue after all its commands have finished.
     pub(crate) fn release(&self, qid: Qid) {
-        self.places.0.borrow_mut().remove(&qid);
+        self.queue_cores.0.borrow_mut().remove(&qid);
         self.controller.release_io_queue(qid);
     }
 
-    /// Ends the association; [`Association::wind_up`] follows when the admin queue is quiet.
-    pub(crate) fn end(&self, reason: Reason) {
+    /// Ends the association. [`Association::tear_down`] follows once the admin queue has drained.
+    pub(crate) fn end(&self, reason: CloseReason) {
         self.controller.end();
         self.admin.close(reason);
     }
 
-    /// Closes the I/O queues on all cores; ends when every command of them is accounted for.
-    pub(crate) async fn sweep_all(&self, state: &Rc<CoreState<F>>) {
-        while self.placing.get() > 0 {
-            self.settled.notified().await;
+    /// Closes the I/O queues on all cores and waits for their commands to finish.
+    pub(crate) async fn drain_io_queues(&self, state: &Rc<CoreState<F>>) {
+        while self.pending_placements.get() > 0 {
+            self.placement_finished.notified().await;
         }
-        let mut sweeps = Vec::new();
+        let mut tasks = Vec::new();
         for core in state.shared.cores.ids() {
             let (shared, controller) = (Arc::clone(&state.shared), Arc::clone(self.controller.shared()));
-            sweeps.push(ashlar_reactor::spawn_join(async move {
-                let sweep = move |there: Rc<CoreState<F>>| there.sweep(controller);
-                shared.surely_on(core, sweep).await;
+            tasks.push(ashlar_reactor::spawn_join(async move {
+                let drain = move |remote_state: Rc<CoreState<F>>| remote_state.drain_io_queues(controller);
+                shared.run_on_with_retry(core, drain).await;
             }));
         }
-        for sweep in sweeps {
-            // A core that stops drops its queues by itself.
-            let _ = sweep.await;
+        for drain in tasks {
+            // A stopping core drops its own queues.
+            let _ = drain.await;
         }
     }
 
-    /// Everything that is left to be done once the admin queue is closed and quiet.
-    pub(crate) async fn wind_up(&self, state: &Rc<CoreState<F>>) {
+    /// Closes the I/O queues and removes the controller, after the admin queue has closed and drained.
+    pub(crate) async fn tear_down(&self, state: &Rc<CoreState<F>>) {
         self.controller.end();
-        self.sweep_all(state).await;
+        self.drain_io_queues(state).await;
         let shared = self.controller.shared();
         let removed = state.associations.borrow_mut().remove(&shared.cntlid);
         drop(removed);
         let host = shared.host_nqn.clone();
-        let forget = move |there: Rc<CoreState<F>>| async move { there.forget_host(&host) };
-        state.shared.surely_on(ACCEPTING, forget).await;
+        let release =
+            move |remote_state: Rc<CoreState<F>>| async move { remote_state.release_host_slot(&host) };
+        state.shared.run_on_with_retry(ACCEPT_CORE, release).await;
     }
 }
 
 impl<F: OpenBackend> CoreState<F> {
-    /// One more controller of a host; false if it has too many. On the accepting core.
-    pub(crate) fn count_host(&self, host: &Nqn, most: usize) -> bool {
+    /// Increments a host's controller count, or returns false if it has reached `limit`. Runs on the accepting core.
+    pub(crate) fn acquire_host_slot(&self, host: &Nqn, limit: usize) -> bool {
         let mut hosts = self.hosts.borrow_mut();
         let count = hosts.entry(host.clone()).or_default();
-        if *count >= most {
+        if *count >= limit {
             return false;
         }
         *count += 1;
         true
     }
 
-    /// One controller of a host less. On the accepting core.
-    pub(crate) fn forget_host(&self, host: &Nqn) {
+    /// Decrements a host's controller count. Runs on the accepting core.
+    pub(crate) fn release_host_slot(&self, host: &Nqn) {
         let mut hosts = self.hosts.borrow_mut();
         if let Some(count) = hosts.get_mut(host) {
             *count -= 1;
@@ -145,36 +154,36 @@ impl<F: OpenBackend> CoreState<F> {
     }
 }
 
-/// Reaches a controller's queues on all cores, for Abort.
+/// Forwards Abort requests to a controller's queues on any core.
 pub(crate) struct RemoteQueues<F: OpenBackend> {
     pub(crate) shared: Arc<TargetShared>,
     pub(crate) controller: Arc<ControllerShared>,
-    pub(crate) places: Rc<IoPlaces>,
+    pub(crate) queue_cores: Rc<IoQueueCores>,
     pub(crate) opener: std::marker::PhantomData<fn() -> F>,
 }
 
 impl<F: OpenBackend> Queues for RemoteQueues<F> {
     fn abort(&self, queue: Qid, command: CommandId) -> AbortFuture {
-        let place = match queue.is_admin() {
+        let queue_core = match queue.is_admin() {
             true => Some(self.controller.owner),
-            false => self.places.0.borrow().get(&queue).copied(),
+            false => self.queue_cores.0.borrow().get(&queue).copied(),
         };
         let (shared, controller) = (Arc::clone(&self.shared), Arc::clone(&self.controller));
         Box::pin(async move {
-            let Some(core) = place else { return Aborted::No };
-            let abort = move |there: Rc<CoreState<F>>| async move {
+            let Some(core) = queue_core else { return Aborted::No };
+            let abort = move |remote_state: Rc<CoreState<F>>| async move {
                 let queue = match queue.is_admin() {
-                    true => {
-                        there.association_of(&controller).map(|association| Rc::clone(&association.admin))
-                    }
-                    false => there.io_queue(&controller, queue),
+                    true => remote_state
+                        .association_of(&controller)
+                        .map(|association| Rc::clone(&association.admin)),
+                    false => remote_state.io_queue(&controller, queue),
                 };
                 match queue {
                     Some(queue) => queue.abort(command).await,
                     None => Aborted::No,
                 }
             };
-            shared.surely_on(core, abort).await.unwrap_or(Aborted::No)
+            shared.run_on_with_retry(core, abort).await.unwrap_or(Aborted::No)
         })
     }
 }
@@ -185,7 +194,7 @@ pub(crate) struct SubsystemHealth<F: OpenBackend> {
     pub(crate) subsystem: Nqn,
 }
 
-/// A device's life in minutes is counted from here.
+/// Returns the whole minutes elapsed since `start`.
 fn minutes_since(start: ashlar_reactor::Instant) -> u64 {
     ashlar_reactor::now().since(start).as_secs() / 60
 }
@@ -197,12 +206,12 @@ impl<F: OpenBackend> HealthSource for SubsystemHealth<F> {
         health.busy_minutes = minutes_since(state.shared.started);
         let Some(subsystem) = state.subsystem(&self.subsystem) else { return health };
         for counts in subsystem.all().iter().flat_map(|served| served.counts().snapshot()) {
-            let of = |operation: Operation| {
+            let totals = |operation: Operation| {
                 let kind = operation as usize;
                 (counts.operations[kind], counts.bytes[kind])
             };
             let (reads, writes, compares) =
-                (of(Operation::Read), of(Operation::Write), of(Operation::Compare));
+                (totals(Operation::Read), totals(Operation::Write), totals(Operation::Compare));
             health.reads += reads.0 + compares.0;
             health.bytes_read += reads.1;
             health.writes += writes.0;

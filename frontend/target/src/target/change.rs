@@ -1,4 +1,4 @@
-//! Changes of what is served: what each needs, and every reason to refuse one.
+//! Parameters, validation and errors of target configuration changes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,164 +16,165 @@ use crate::limits::NAMESPACES_MAX;
 const SERIAL_MAX: usize = 20;
 const MODEL_MAX: usize = 40;
 
-/// A subsystem that shall be served.
+/// Parameters for adding a subsystem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewSubsystem {
-    /// Its name.
+    /// Subsystem NQN.
     pub nqn: Nqn,
     /// Serial number, at most 20 printable ASCII characters.
     pub serial: String,
     /// Model number, at most 40 printable ASCII characters.
     pub model: String,
-    /// Who may connect.
+    /// Hosts allowed to connect.
     pub hosts: HostAccess,
 }
 
-/// A namespace that shall be served.
+/// Parameters for adding a namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewNamespace {
-    /// Its id in its subsystem, from 1 to [`NAMESPACES_MAX`].
+    /// Namespace ID, from 1 to [`NAMESPACES_MAX`].
     pub nsid: Nsid,
-    /// Stable wherever it is served, unique in the target, not nil.
+    /// Non-nil UUID: identical on all paths and unique within the target.
     pub uuid: Uuid,
-    /// Stable wherever it is served, unique in the target, not zero.
+    /// Non-zero NGUID: identical on all paths and unique within the target.
     pub nguid: Nguid,
     /// Logical block size.
     pub lba: LbaSize,
-    /// Size in logical blocks; `None`: all that the backend has.
+    /// Size in logical blocks, or `None` to use the whole backend.
     pub blocks: Option<u64>,
-    /// ANA state here.
+    /// Initial ANA state on this target.
     pub ana_state: AnaState,
 }
 
-/// Why a change was refused; nothing has changed then.
+/// Error changing the target's configuration. A change that fails validation has no effect.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeError {
-    /// A subsystem has that name.
-    #[error("subsystem {0} exists already")]
+    /// A subsystem with this NQN already exists.
+    #[error("subsystem {0} already exists")]
     SubsystemExists(Nqn),
-    /// No subsystem has that name.
-    #[error("there is no subsystem {0}")]
+    /// No subsystem has this NQN.
+    #[error("subsystem {0} not found")]
     NoSubsystem(Nqn),
-    /// The name belongs to discovery.
-    #[error("{0} is the name of discovery and cannot be a subsystem's")]
+    /// The NQN is the well-known discovery NQN.
+    #[error("subsystem NQN {0} is reserved for discovery")]
     ReservedName(Nqn),
-    /// Serial or model number.
-    #[error("the {what} of subsystem {subsystem} must be 1 to {most} printable ASCII characters")]
-    Text {
-        /// Which.
-        what: &'static str,
+    /// The serial or model number is invalid.
+    #[error("the {field} of subsystem {subsystem} must be 1 to {max_len} printable ASCII characters")]
+    InvalidText {
+        /// Name of the invalid field.
+        field: &'static str,
         /// The subsystem.
         subsystem: Nqn,
-        /// Longest.
-        most: usize,
+        /// Maximum length in characters.
+        max_len: usize,
     },
-    /// The id is taken.
-    #[error("subsystem {subsystem} has a namespace {nsid} already")]
+    /// The namespace ID is in use.
+    #[error("namespace {nsid} already exists in subsystem {subsystem}")]
     NamespaceExists {
         /// The subsystem.
         subsystem: Nqn,
-        /// The id.
+        /// The namespace ID.
         nsid: Nsid,
     },
-    /// No namespace has that id.
-    #[error("subsystem {subsystem} has no namespace {nsid}")]
+    /// The namespace does not exist.
+    #[error("namespace {nsid} not found in subsystem {subsystem}")]
     NoNamespace {
         /// The subsystem.
         subsystem: Nqn,
-        /// The id.
+        /// The namespace ID.
         nsid: Nsid,
     },
-    /// The id is out of range.
-    #[error("namespace id {0} is not within 1 to {NAMESPACES_MAX}")]
+    /// The namespace ID is out of range.
+    #[error("namespace ID {0} must be between 1 and {NAMESPACES_MAX}")]
     BadNsid(Nsid),
-    /// Another namespace has that UUID or NGUID: hosts would take both for one.
-    #[error("the {what} {value} belongs to namespace {nsid} of subsystem {subsystem} already")]
+    /// Another namespace has the same UUID or NGUID, so hosts would treat the two as one.
+    #[error("{field} {value} is already used by namespace {nsid} of subsystem {subsystem}")]
     IdentityTaken {
         /// UUID or NGUID.
-        what: &'static str,
-        /// Its value.
+        field: &'static str,
+        /// The duplicate value.
         value: Uuid,
-        /// Whose it is.
+        /// Subsystem of the existing namespace.
         subsystem: Nqn,
-        /// Whose it is.
+        /// ID of the existing namespace.
         nsid: Nsid,
     },
     /// A nil UUID or zero NGUID.
-    #[error("namespace {nsid} needs a {what} that is not zero")]
+    #[error("namespace {nsid} requires a non-zero {field}")]
     NoIdentity {
         /// UUID or NGUID.
-        what: &'static str,
+        field: &'static str,
         /// The namespace.
         nsid: Nsid,
     },
-    /// The size does not fit.
+    /// The size is zero or exceeds the backend.
     #[error(
-        "namespace {nsid} of {blocks} blocks of {lba} bytes is empty or does not fit into its {backend} bytes"
+        "invalid size for namespace {nsid}: {blocks} blocks of {lba} bytes must be non-zero and fit in \
+         the {backend}-byte backend"
     )]
     BadSize {
         /// The namespace.
         nsid: Nsid,
-        /// Blocks asked for.
+        /// Requested number of blocks.
         blocks: u64,
-        /// Bytes of a block.
+        /// Block size in bytes.
         lba: u32,
-        /// Bytes that the backend has.
+        /// Backend size in bytes.
         backend: u64,
     },
-    /// The backend reads and writes larger units only.
-    #[error("namespace {nsid} cannot have blocks of {lba} bytes: its backend moves {access} bytes at least")]
-    BadBlock {
+    /// The block size is smaller than the backend's minimum I/O size.
+    #[error("invalid block size {lba} for namespace {nsid}: the backend requires at least {access} bytes")]
+    BadBlockSize {
         /// The namespace.
         nsid: Nsid,
-        /// Bytes of a block.
+        /// Requested block size in bytes.
         lba: u32,
-        /// Smallest unit of the backend.
+        /// Minimum I/O size of the backend in bytes.
         access: u32,
     },
     /// The backend could not be opened.
-    #[error("could not open the backend of namespace {nsid}: {source}")]
+    #[error("failed to open the backend of namespace {nsid}: {source}")]
     Open {
         /// The namespace.
         nsid: Nsid,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: BackendError,
     },
     /// The portal's address could not be bound.
-    #[error("could not listen on {address}: {source}")]
+    #[error("failed to listen on {address}: {source}")]
     Listen {
         /// The address.
         address: SocketAddr,
-        /// The kernel's reason.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// The address is listened on.
-    #[error("a portal listens on {0} already")]
+    /// A portal with this address already exists.
+    #[error("portal {0} already exists")]
     PortalExists(SocketAddr),
-    /// Nothing listens there.
-    #[error("no portal listens on {0}")]
+    /// No portal has this address.
+    #[error("portal {0} not found")]
     NoPortal(SocketAddr),
     /// A core could not be reached.
-    #[error("a data core could not be reached: {0}")]
+    #[error("failed to reach a data core: {0}")]
     Core(#[from] ReactorError),
     /// The target has been stopped.
     #[error("the target has been stopped")]
     Stopped,
 }
 
-fn check_text(what: &'static str, text: &str, most: usize, subsystem: &Nqn) -> Result<(), ChangeError> {
+fn check_text(field: &'static str, text: &str, max_len: usize, subsystem: &Nqn) -> Result<(), ChangeError> {
     let printable = text.bytes().all(|byte| (0x20..0x7F).contains(&byte));
-    if text.is_empty() || text.len() > most || !printable {
-        return Err(ChangeError::Text { what, subsystem: subsystem.clone(), most });
+    if text.is_empty() || text.len() > max_len || !printable {
+        return Err(ChangeError::InvalidText { field, subsystem: subsystem.clone(), max_len });
     }
     Ok(())
 }
 
 impl NewSubsystem {
-    /// The subsystem, if it may be added.
+    /// Validates the parameters and builds the subsystem.
     pub(super) fn check(self, inventory: &Inventory) -> Result<Subsystem, ChangeError> {
         if self.nqn.is_discovery() {
             return Err(ChangeError::ReservedName(self.nqn));
@@ -188,40 +189,40 @@ impl NewSubsystem {
     }
 }
 
-/// The number of blocks, if it fits.
+/// Validates a namespace size against its backend and returns it in blocks.
 pub(super) fn check_size(
     nsid: Nsid,
     lba: LbaSize,
     blocks: Option<u64>,
     backend: &BackendInfo,
 ) -> Result<u64, ChangeError> {
-    let most = backend.bytes >> lba.shift();
-    let blocks = blocks.unwrap_or(most);
-    if blocks == 0 || blocks > most {
+    let max_blocks = backend.bytes >> lba.shift();
+    let blocks = blocks.unwrap_or(max_blocks);
+    if blocks == 0 || blocks > max_blocks {
         return Err(ChangeError::BadSize { nsid, blocks, lba: lba.bytes(), backend: backend.bytes });
     }
     Ok(blocks)
 }
 
 impl NewNamespace {
-    /// The namespace, if it may be added beside those of `taken`.
+    /// Validates the parameters against the `existing` namespaces and builds the namespace.
     pub(super) fn check<'a>(
         &self,
         subsystem: &Nqn,
         backend: BackendInfo,
-        taken: impl Iterator<Item = (&'a Nqn, &'a Arc<Namespace>)>,
+        existing: impl Iterator<Item = (&'a Nqn, &'a Arc<Namespace>)>,
     ) -> Result<Namespace, ChangeError> {
         let nsid = self.nsid;
         if nsid.0 == 0 || nsid.0 > NAMESPACES_MAX {
             return Err(ChangeError::BadNsid(nsid));
         }
         if self.uuid.is_nil() {
-            return Err(ChangeError::NoIdentity { what: "UUID", nsid });
+            return Err(ChangeError::NoIdentity { field: "UUID", nsid });
         }
         if self.nguid == Nguid::default() {
-            return Err(ChangeError::NoIdentity { what: "NGUID", nsid });
+            return Err(ChangeError::NoIdentity { field: "NGUID", nsid });
         }
-        for (owner, other) in taken {
+        for (owner, other) in existing {
             if owner == subsystem && other.nsid == nsid {
                 return Err(ChangeError::NamespaceExists { subsystem: owner.clone(), nsid });
             }
@@ -232,14 +233,14 @@ impl NewNamespace {
             } else {
                 None
             };
-            if let Some((what, value)) = identity {
+            if let Some((field, value)) = identity {
                 let (subsystem, nsid) = (owner.clone(), other.nsid);
-                return Err(ChangeError::IdentityTaken { what, value, subsystem, nsid });
+                return Err(ChangeError::IdentityTaken { field, value, subsystem, nsid });
             }
         }
         if self.lba.bytes() < backend.access_bytes {
             let (lba, access) = (self.lba.bytes(), backend.access_bytes);
-            return Err(ChangeError::BadBlock { nsid, lba, access });
+            return Err(ChangeError::BadBlockSize { nsid, lba, access });
         }
         let blocks = check_size(nsid, self.lba, self.blocks, &backend)?;
         Ok(Namespace {
@@ -249,7 +250,7 @@ impl NewNamespace {
             lba: self.lba,
             blocks,
             backend,
-            // One group per namespace, with its number.
+            // Each namespace has its own ANA group, whose ID is the NSID.
             ana_group: nsid.0,
             ana_state: self.ana_state,
         })

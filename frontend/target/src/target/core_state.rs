@@ -1,4 +1,4 @@
-//! What one core keeps of the target: namespaces, queues, the controllers that it owns.
+//! Per-core target state: namespaces, queues and the controllers that the core owns.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -19,25 +19,25 @@ use crate::target::association::Association;
 use crate::target::metrics::{CoreCounts, NamespaceCounts, Operation};
 use crate::target::shared::TargetShared;
 use crate::transport::accept::Acceptors;
-use crate::transport::budget::Owed;
-use crate::transport::gathers::Gathers;
-use crate::transport::queue::{Queue, Reason};
+use crate::transport::budget::R2tQuota;
+use crate::transport::gather_pool::GatherPool;
+use crate::transport::queue::{CloseReason, Queue};
 
 thread_local! {
-    /// The states of this core, one per target of the process.
+    /// This core's state for each target in the process.
     static STATES: RefCell<Vec<(u64, Rc<dyn Any>)>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The state of the target `id` on the current core.
+/// Returns the current core's state for target `id`.
 pub(crate) fn current<F: OpenBackend>(id: u64) -> Option<Rc<CoreState<F>>> {
     let state = STATES.with_borrow(|states| {
-        states.iter().find(|(known, _)| *known == id).map(|(_, state)| Rc::clone(state))
+        states.iter().find(|(existing, _)| *existing == id).map(|(_, state)| Rc::clone(state))
     })?;
     state.downcast().ok()
 }
 
-/// A namespace as this core serves it.
-pub(crate) struct Served<B: Backend> {
+/// A namespace served by this core, with its counters.
+pub(crate) struct ServedNamespace<B: Backend> {
     pub(crate) core: NamespaceCore<B>,
     core_id: CoreId,
     counts: Arc<NamespaceCounts>,
@@ -45,22 +45,22 @@ pub(crate) struct Served<B: Backend> {
     idle: Notify,
 }
 
-impl<B: Backend> Served<B> {
-    /// Waits until no command of it runs on this core.
+impl<B: Backend> ServedNamespace<B> {
+    /// Waits until no command is running on this namespace on this core.
     pub(crate) async fn idle(&self) {
         while self.running.get() > 0 {
             self.idle.notified().await;
         }
     }
 
-    fn with_counts(&self, note: impl FnOnce(&CoreCounts)) {
+    fn with_counts(&self, record: impl FnOnce(&CoreCounts)) {
         if let Some(counts) = self.counts.core(self.core_id) {
-            note(counts);
+            record(counts);
         }
     }
 
-    /// Counts a command that was refused before it was carried out.
-    pub(crate) fn note_refusal(&self, status: Status) {
+    /// Counts a command that was rejected before execution.
+    pub(crate) fn record_rejection(&self, status: Status) {
         self.with_counts(|counts| counts.record_error(status));
     }
 
@@ -69,13 +69,13 @@ impl<B: Backend> Served<B> {
     }
 }
 
-/// A command runs on a namespace: it is not taken away meanwhile.
-pub(crate) struct Use<B: Backend>(Rc<Served<B>>);
+/// Marks a command as running on a namespace. Namespace removal waits until all guards are dropped.
+pub(crate) struct NamespaceGuard<B: Backend>(Rc<ServedNamespace<B>>);
 
-impl<B: Backend> Use<B> {
-    pub(crate) fn begin(served: Rc<Served<B>>) -> Self {
+impl<B: Backend> NamespaceGuard<B> {
+    pub(crate) fn begin(served: Rc<ServedNamespace<B>>) -> Self {
         served.running.set(served.running.get() + 1);
-        served.with_counts(CoreCounts::begin);
+        served.with_counts(CoreCounts::command_started);
         Self(served)
     }
 
@@ -83,23 +83,23 @@ impl<B: Backend> Use<B> {
         &self.0.core
     }
 
-    /// Counts an operation.
-    pub(crate) fn note(&self, operation: Operation, bytes: u32, status: Status, arrived: Instant) {
+    /// Records a completed operation in the metrics.
+    pub(crate) fn record(&self, operation: Operation, bytes: u32, status: Status, arrived: Instant) {
         let latency = ashlar_reactor::now().since(arrived);
         self.0.with_counts(|counts| counts.record(operation, bytes, status, latency));
     }
 
-    /// Counts the operation, which has ended.
+    /// Records the completed operation and releases the namespace.
     pub(crate) fn end(self, operation: Operation, bytes: u32, status: Status, arrived: Instant) {
-        self.note(operation, bytes, status, arrived);
+        self.record(operation, bytes, status, arrived);
     }
 }
 
-impl<B: Backend> Drop for Use<B> {
+impl<B: Backend> Drop for NamespaceGuard<B> {
     fn drop(&mut self) {
         let served = &self.0;
         served.running.set(served.running.get() - 1);
-        served.with_counts(CoreCounts::gone);
+        served.with_counts(CoreCounts::command_finished);
         if served.running.get() == 0 {
             served.idle.notify_all();
         }
@@ -108,7 +108,7 @@ impl<B: Backend> Drop for Use<B> {
 
 /// A subsystem's namespaces on this core, by id.
 pub(crate) struct SubsystemCore<B: Backend> {
-    namespaces: RefCell<Vec<Option<Rc<Served<B>>>>>,
+    namespaces: RefCell<Vec<Option<Rc<ServedNamespace<B>>>>>,
 }
 
 impl<B: Backend> SubsystemCore<B> {
@@ -116,36 +116,36 @@ impl<B: Backend> SubsystemCore<B> {
         Rc::new(Self { namespaces: RefCell::default() })
     }
 
-    /// The namespace with an id.
-    pub(crate) fn namespace(&self, nsid: Nsid) -> Option<Rc<Served<B>>> {
+    /// Looks up a namespace by ID.
+    pub(crate) fn namespace(&self, nsid: Nsid) -> Option<Rc<ServedNamespace<B>>> {
         self.namespaces.borrow().get(nsid.0 as usize)?.clone()
     }
 
-    /// All namespaces, ids ascending.
-    pub(crate) fn all(&self) -> Vec<Rc<Served<B>>> {
+    /// Returns all namespaces in ascending ID order.
+    pub(crate) fn all(&self) -> Vec<Rc<ServedNamespace<B>>> {
         self.namespaces.borrow().iter().flatten().cloned().collect()
     }
 
-    fn set(&self, nsid: Nsid, served: Option<Rc<Served<B>>>) -> Option<Rc<Served<B>>> {
+    fn set(&self, nsid: Nsid, served: Option<Rc<ServedNamespace<B>>>) -> Option<Rc<ServedNamespace<B>>> {
         let mut namespaces = self.namespaces.borrow_mut();
         let index = nsid.0 as usize;
         if namespaces.len() <= index {
             namespaces.resize_with(index + 1, || None);
         }
-        namespaces.get_mut(index).and_then(|place| std::mem::replace(place, served))
+        namespaces.get_mut(index).and_then(|slot| std::mem::replace(slot, served))
     }
 }
 
-/// A namespace that was opened and is not served yet.
-type Opened<B> = BTreeMap<(Nqn, Nsid), Rc<Served<B>>>;
+/// Namespaces that have been opened but are not in the inventory yet.
+type OpenedNamespaces<B> = BTreeMap<(Nqn, Nsid), Rc<ServedNamespace<B>>>;
 
-/// See the module.
+/// The state of one target on one data core.
 pub(crate) struct CoreState<F: OpenBackend> {
     pub(crate) id: CoreId,
     pub(crate) shared: Arc<TargetShared>,
-    pub(crate) gathers: Gathers,
-    /// Buffers that wait for hosts' data.
-    pub(crate) owed: Owed,
+    pub(crate) gathers: GatherPool,
+    /// Limits the buffers reserved for outstanding R2Ts on this core.
+    pub(crate) r2t_quota: R2tQuota,
     pub(crate) inventory: RefCell<Arc<Inventory>>,
     pub(crate) queues: RefCell<Vec<Rc<Queue<F>>>>,
     pub(crate) associations: RefCell<BTreeMap<Cntlid, Rc<Association<F>>>>,
@@ -153,34 +153,34 @@ pub(crate) struct CoreState<F: OpenBackend> {
     pub(crate) hosts: RefCell<HashMap<Nqn, usize>>,
     pub(crate) acceptors: Acceptors,
     pub(crate) last_cntlid: Cell<u16>,
-    pub(crate) ending: Cell<Ending>,
-    /// Told when a queue or an association comes or goes.
+    pub(crate) lifecycle: Cell<Lifecycle>,
+    /// Notified when a queue or association is added or removed.
     pub(crate) changed: Notify,
     subsystems: RefCell<BTreeMap<Nqn, Rc<SubsystemCore<F::Backend>>>>,
-    opened: RefCell<Opened<F::Backend>>,
+    opened: RefCell<OpenedNamespaces<F::Backend>>,
 }
 
 /// Whether the target is being stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ending {
-    No,
-    Yes,
+pub(crate) enum Lifecycle {
+    Running,
+    Stopping,
 }
 
 impl<F: OpenBackend> CoreState<F> {
-    /// Makes the state of the current core and lets it be found.
+    /// Creates the current core's state and registers it for [`current`].
     pub(crate) fn install(id: CoreId, shared: Arc<TargetShared>) -> Rc<Self> {
         let state = Rc::new(Self {
             id,
-            gathers: Gathers::default(),
-            owed: Owed::of_core(),
+            gathers: GatherPool::default(),
+            r2t_quota: R2tQuota::for_current_core(),
             inventory: RefCell::default(),
             queues: RefCell::default(),
             associations: RefCell::default(),
             hosts: RefCell::default(),
             acceptors: Acceptors::default(),
             last_cntlid: Cell::new(0),
-            ending: Cell::new(Ending::No),
+            lifecycle: Cell::new(Lifecycle::Running),
             changed: Notify::new(),
             subsystems: RefCell::default(),
             opened: RefCell::default(),
@@ -191,17 +191,17 @@ impl<F: OpenBackend> CoreState<F> {
         state
     }
 
-    /// Lets it be found no more.
+    /// Unregisters this state.
     pub(crate) fn remove(&self) {
         let id = self.shared.id;
         let removed = STATES.with_borrow_mut(|states| {
-            let at = states.iter().position(|(known, _)| *known == id)?;
-            Some(states.swap_remove(at))
+            let index = states.iter().position(|(existing, _)| *existing == id)?;
+            Some(states.swap_remove(index))
         });
         drop(removed);
     }
 
-    /// Opens a namespace; it is served once an inventory that has it is applied.
+    /// Opens a namespace. It is served once an inventory containing it is applied.
     pub(crate) async fn open(
         &self,
         subsystem: Nqn,
@@ -212,18 +212,18 @@ impl<F: OpenBackend> CoreState<F> {
         let nsid = namespace.nsid;
         let core = storage.open(self.id, namespace).await?;
         let (running, idle) = (Cell::new(0), Notify::new());
-        let served = Rc::new(Served { core, core_id: self.id, counts, running, idle });
+        let served = Rc::new(ServedNamespace { core, core_id: self.id, counts, running, idle });
         self.opened.borrow_mut().insert((subsystem, nsid), served);
         Ok(())
     }
 
-    /// Forgets a namespace that was opened and is not served.
-    pub(crate) fn forget(&self, subsystem: &Nqn, nsid: Nsid) {
-        let forgotten = self.opened.borrow_mut().remove(&(subsystem.clone(), nsid));
-        drop(forgotten);
+    /// Discards a namespace that was opened but never served.
+    pub(crate) fn discard_opened(&self, subsystem: &Nqn, nsid: Nsid) {
+        let removed = self.opened.borrow_mut().remove(&(subsystem.clone(), nsid));
+        drop(removed);
     }
 
-    /// A subsystem's namespaces on this core. Discovery has none.
+    /// Returns a subsystem's namespaces on this core. The discovery subsystem has none.
     pub(crate) fn subsystem(&self, nqn: &Nqn) -> Option<Rc<SubsystemCore<F::Backend>>> {
         if nqn.is_discovery() {
             return Some(SubsystemCore::empty());
@@ -231,28 +231,28 @@ impl<F: OpenBackend> CoreState<F> {
         self.subsystems.borrow().get(nqn).cloned()
     }
 
-    /// Serves what `inventory` says from now on. Ends when nothing runs any more on what it no longer has.
+    /// Switches to `inventory`, then waits for running commands on removed namespaces to finish.
     pub(crate) async fn apply(self: Rc<Self>, inventory: Arc<Inventory>) {
-        let gone = self.replace_inventory(&inventory);
+        let removed = self.replace_inventory(&inventory);
         let associations: Vec<_> = self.associations.borrow().values().cloned().collect();
         for association in associations {
-            if association.controller.inventory_changed(&inventory) == Access::Lost {
-                association.end(Reason::Withdrawn);
+            if association.controller.inventory_changed(&inventory) == Access::Revoked {
+                association.end(CloseReason::Withdrawn);
             }
         }
-        for served in gone {
+        for served in removed {
             served.idle().await;
         }
     }
 
-    fn replace_inventory(&self, inventory: &Arc<Inventory>) -> Vec<Rc<Served<F::Backend>>> {
+    fn replace_inventory(&self, inventory: &Arc<Inventory>) -> Vec<Rc<ServedNamespace<F::Backend>>> {
         let old = self.inventory.replace(Arc::clone(inventory));
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         let mut subsystems = self.subsystems.borrow_mut();
         for (nqn, subsystem) in old.changed(inventory) {
             let Some(subsystem) = subsystem else {
                 let core = subsystems.remove(nqn);
-                gone.extend(core.into_iter().flat_map(|core| core.namespaces.take()).flatten());
+                removed.extend(core.into_iter().flat_map(|core| core.namespaces.take()).flatten());
                 continue;
             };
             let core = subsystems.entry(nqn.clone()).or_insert_with(SubsystemCore::empty);
@@ -260,28 +260,28 @@ impl<F: OpenBackend> CoreState<F> {
                 let nsid = served.core.with_namespace(|namespace| namespace.nsid);
                 match subsystem.namespaces.get(&nsid) {
                     Some(namespace) => served.core.set_namespace(Arc::clone(namespace)),
-                    None => gone.extend(core.set(nsid, None)),
+                    None => removed.extend(core.set(nsid, None)),
                 }
             }
             for (nsid, namespace) in &subsystem.namespaces {
                 if let Some(served) = self.opened.borrow_mut().remove(&(nqn.clone(), *nsid)) {
                     served.core.set_namespace(Arc::clone(namespace));
-                    gone.extend(core.set(*nsid, Some(served)));
+                    removed.extend(core.set(*nsid, Some(served)));
                 }
             }
         }
-        gone
+        removed
     }
 
-    /// A fresh controller id of this core: cyclic, not soon used again, `id mod cores` is the owner (NVME
-    /// N6).
+    /// Allocates an unused controller ID, cyclically to delay reuse. The ID modulo the core count identifies the owner
+    /// core (NVME N6).
     pub(crate) fn next_cntlid(&self) -> Option<Cntlid> {
         let cores = u32::try_from(self.shared.cores.count()).ok()?;
         let ids = self.shared.cntlids();
-        // The least that is this core's; 0 is nobody's.
-        let own = u32::from(self.id.0);
+        // Find the lowest ID that maps to this core. ID 0 is never used.
+        let core_index = u32::from(self.id.0);
         let first = ids.start.max(1);
-        let first = first + (own + cores - first % cores) % cores;
+        let first = first + (core_index + cores - first % cores) % cores;
         let associations = self.associations.borrow();
         let mut id = u32::from(self.last_cntlid.get());
         for _ in 0..ids.len() as u32 / cores {
@@ -296,39 +296,39 @@ impl<F: OpenBackend> CoreState<F> {
         None
     }
 
-    pub(crate) fn enter(&self, queue: &Rc<Queue<F>>) {
+    pub(crate) fn add_queue(&self, queue: &Rc<Queue<F>>) {
         self.queues.borrow_mut().push(Rc::clone(queue));
         self.changed.notify_all();
     }
 
-    /// A quiet queue leaves.
-    pub(crate) fn leave(&self, queue: &Rc<Queue<F>>) {
-        self.queues.borrow_mut().retain(|known| !Rc::ptr_eq(known, queue));
-        let places = &self.shared.places;
-        let place = if queue.qid.is_admin() { places.admin(self.id) } else { places.io(self.id) };
-        if let Some(place) = place {
-            place.fetch_sub(1, Ordering::AcqRel);
+    /// Removes a drained queue and updates the connection counts.
+    pub(crate) fn remove_queue(&self, queue: &Rc<Queue<F>>) {
+        self.queues.borrow_mut().retain(|existing| !Rc::ptr_eq(existing, queue));
+        let counts = &self.shared.connection_counts;
+        let count = if queue.qid.is_admin() { counts.admin(self.id) } else { counts.io(self.id) };
+        if let Some(count) = count {
+            count.fetch_sub(1, Ordering::AcqRel);
         }
-        places.connections.fetch_sub(1, Ordering::AcqRel);
+        counts.connections.fetch_sub(1, Ordering::AcqRel);
         self.changed.notify_all();
     }
 
     fn queues_of(&self, controller: &ControllerShared) -> Vec<Rc<Queue<F>>> {
         let queues = self.queues.borrow();
-        let of_it = queues.iter().filter(|queue| {
+        let matching = queues.iter().filter(|queue| {
             !queue.qid.is_admin() && std::ptr::eq(Arc::as_ptr(&queue.controller), controller)
         });
-        of_it.cloned().collect()
+        matching.cloned().collect()
     }
 
-    /// The association of a controller that this core owns, if it is still there.
+    /// Returns the association of a controller owned by this core, unless it has been removed.
     pub(crate) fn association_of(&self, controller: &Arc<ControllerShared>) -> Option<Rc<Association<F>>> {
         let association = self.associations.borrow().get(&controller.cntlid).cloned()?;
-        // A later controller with the same number is another one.
+        // The ID may have been reused by a newer controller.
         Arc::ptr_eq(association.controller.shared(), controller).then_some(association)
     }
 
-    /// Subsystems of controllers of this core that have I/O queues, each with its host.
+    /// Returns the (subsystem, host) pairs of this core's controllers that have I/O queues.
     pub(crate) fn connected(&self) -> BTreeSet<(Nqn, Nqn)> {
         let associations = self.associations.borrow();
         let connected = associations.values().filter(|association| association.has_io());
@@ -336,18 +336,19 @@ impl<F: OpenBackend> CoreState<F> {
         controllers.map(|shared| (shared.subsystem.clone(), shared.host_nqn.clone())).collect()
     }
 
-    /// A host has a controller of a subsystem that this core owns, or had one of which commands are still under way.
+    /// Returns whether this core owns a controller of `host` for `subsystem`, including an ended one with commands
+    /// still in flight.
     pub(crate) fn has_host(&self, subsystem: &Nqn, host: &Nqn) -> bool {
         let associations = self.associations.borrow();
         let mut controllers = associations.values().map(|association| association.controller.shared());
         controllers.any(|shared| (&shared.subsystem, &shared.host_nqn) == (subsystem, host))
     }
 
-    /// Closes a controller's I/O queues on this core; ends when every command of them is accounted for.
-    pub(crate) async fn sweep(self: Rc<Self>, controller: Arc<ControllerShared>) {
+    /// Closes a controller's I/O queues on this core and waits for their commands to finish.
+    pub(crate) async fn drain_io_queues(self: Rc<Self>, controller: Arc<ControllerShared>) {
         let queues = self.queues_of(&controller);
         for queue in &queues {
-            queue.close(Reason::ControllerEnded);
+            queue.close(CloseReason::ControllerEnded);
         }
         drop(queues);
         while !self.queues_of(&controller).is_empty() {
@@ -355,7 +356,7 @@ impl<F: OpenBackend> CoreState<F> {
         }
     }
 
-    /// An I/O queue of a controller on this core.
+    /// Looks up an I/O queue of a controller on this core.
     pub(crate) fn io_queue(
         &self,
         controller: &ControllerShared,
@@ -364,31 +365,31 @@ impl<F: OpenBackend> CoreState<F> {
         self.queues_of(controller).into_iter().find(|queue| queue.qid == qid)
     }
 
-    /// Closes the I/O queues of a controller that was disabled, on all cores, behind this call.
+    /// Closes a disabled controller's I/O queues on all cores, in the background.
     pub(crate) fn close_io_queues(self: &Rc<Self>, controller: &Arc<ControllerShared>) {
         let association = self.associations.borrow().get(&controller.cntlid).cloned();
         if let Some(association) = association {
             let state = Rc::clone(self);
-            ashlar_reactor::spawn(async move { association.sweep_all(&state).await });
+            ashlar_reactor::spawn(async move { association.drain_io_queues(&state).await });
         }
     }
 
-    /// The target has ended on this core.
-    pub(crate) fn is_over(&self) -> bool {
-        self.ending.get() == Ending::Yes && self.is_empty()
+    /// Returns whether the target has finished stopping on this core.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.lifecycle.get() == Lifecycle::Stopping && self.is_empty()
     }
 
-    /// No host is connected here.
+    /// Returns whether this core has no queues or associations.
     pub(crate) fn is_empty(&self) -> bool {
         self.queues.borrow().is_empty() && self.associations.borrow().is_empty()
     }
 
-    /// Lets no host in any more and closes what is there; ends when nothing is left.
-    pub(crate) async fn end(self: Rc<Self>) {
-        self.ending.set(Ending::Yes);
+    /// Stops accepting connections, closes all queues and waits for them to drain.
+    pub(crate) async fn stop(self: Rc<Self>) {
+        self.lifecycle.set(Lifecycle::Stopping);
         self.acceptors.remove_all();
         while !self.is_empty() {
-            self.close_all(Reason::Withdrawn);
+            self.close_all(CloseReason::Withdrawn);
             self.changed.notified().await;
         }
         self.changed.notify_all();
@@ -401,22 +402,22 @@ impl<F: OpenBackend> CoreState<F> {
         self.remove();
     }
 
-    /// Closes every queue of this core without executing what was not started.
-    pub(crate) fn close_all(&self, reason: Reason) {
-        self.close_those(reason, |_| true);
+    /// Closes every queue on this core, discarding commands that have not started.
+    pub(crate) fn close_all(&self, reason: CloseReason) {
+        self.close_matching(reason, |_| true);
     }
 
-    /// The same but for admin queues of hosts that have no I/O queue: they have sent nothing that a late core could do
-    /// too late (PROTOCOL R9), and Linux lets a connection that ends while it is made wait for a minute.
-    pub(crate) fn close_those_with_io(&self, reason: Reason) {
-        self.close_those(reason, |queue| {
+    /// Closes every queue except the admin queues of controllers without I/O queues. Those cannot have stale I/O
+    /// pending (PROTOCOL R9), and Linux waits for a minute if a connection closes during setup.
+    pub(crate) fn close_queues_with_io(&self, reason: CloseReason) {
+        self.close_matching(reason, |queue| {
             let association = self.association_of(&queue.controller).filter(|_| queue.qid.is_admin());
             association.is_none_or(|association| association.has_io())
         });
     }
 
-    fn close_those(&self, reason: Reason, which: impl Fn(&Queue<F>) -> bool) {
-        let queues: Vec<_> = self.queues.borrow().iter().filter(|queue| which(queue)).cloned().collect();
+    fn close_matching(&self, reason: CloseReason, predicate: impl Fn(&Queue<F>) -> bool) {
+        let queues: Vec<_> = self.queues.borrow().iter().filter(|queue| predicate(queue)).cloned().collect();
         for queue in queues {
             if queue.qid.is_admin() {
                 queue.controller.set_state(ControllerState::Ended);

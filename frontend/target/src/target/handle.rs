@@ -1,8 +1,8 @@
-//! The handle on a running target: start, change what is served, look at it, stop.
+//! The public handle for starting, reconfiguring, inspecting and stopping a target.
 //!
-//! A change makes a new inventory and brings it to every core by message; it is done when all cores have it,
-//! and when nothing runs any more on what it took away. Messages of changes leave in one order, kept by a
-//! lock that only control threads take.
+//! Each change builds a new inventory and sends it to every core. It completes when all cores have applied it and no
+//! command is running on a removed namespace. A lock, taken only by control threads, ensures that all cores see changes
+//! in the same order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,20 +15,20 @@ use ashlar_reactor::{CoresHandle, Reply};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::backend::OpenBackend;
-use crate::inventory::{AnaState, Elsewhere, HostAccess, Inventory, Namespace, Portal};
+use crate::inventory::{AnaState, HostAccess, Inventory, Namespace, Portal, RemoteSubsystem};
 use crate::io::SharedNamespace;
 use crate::limits::Limits;
 use crate::target::change::{ChangeError, NewNamespace, NewSubsystem, check_size};
 use crate::target::core_state::CoreState;
 use crate::target::metrics::{CoreMetrics, Counts, Metrics, NamespaceCounts, NamespaceMetrics};
-use crate::target::shared::{ACCEPTING, TargetShared};
-use crate::target::watch::watch;
+use crate::target::shared::{ACCEPT_CORE, TargetShared};
+use crate::target::watchdog::run_watchdog;
 use crate::transport::accept;
 
-/// A target on the data cores. Clones are the same target; it runs until [`Target::stop`].
+/// Cloneable handle to a target running on the data cores. The target runs until [`Target::stop`].
 pub struct Target<F: OpenBackend> {
     shared: Arc<TargetShared>,
-    control: Arc<Mutex<Control<F>>>,
+    control: Arc<Mutex<ControlState<F>>>,
 }
 
 impl<F: OpenBackend> Clone for Target<F> {
@@ -43,41 +43,41 @@ impl<F: OpenBackend> std::fmt::Debug for Target<F> {
     }
 }
 
-/// What only control threads know.
-struct Control<F: OpenBackend> {
+/// State accessed only by control threads.
+struct ControlState<F: OpenBackend> {
     inventory: Arc<Inventory>,
-    /// Namespaces that are being opened: their ids and identities are taken.
+    /// Namespaces being opened, whose NSIDs, UUIDs and NGUIDs are reserved.
     opening: Vec<(Nqn, Arc<Namespace>)>,
-    storage: BTreeMap<(Nqn, Nsid), Storage<F>>,
-    /// What each core counted for namespaces that were removed: sums over all must not fall.
+    storage: BTreeMap<(Nqn, Nsid), NamespaceStorage<F>>,
+    /// Per-core counters of removed namespaces, retained so that totals never decrease.
     removed: Vec<Counts>,
     stopped: bool,
 }
 
-struct Storage<F: OpenBackend> {
+struct NamespaceStorage<F: OpenBackend> {
     storage: Arc<SharedNamespace<F>>,
     counts: Arc<NamespaceCounts>,
 }
 
-impl<F: OpenBackend> Control<F> {
+impl<F: OpenBackend> ControlState<F> {
     fn remove_storage(&mut self, is_removed: impl Fn(&(Nqn, Nsid)) -> bool) {
         let removed = &mut self.removed;
-        self.storage.retain(|place, storage| {
-            let stays = !is_removed(place);
-            if !stays {
+        self.storage.retain(|key, storage| {
+            let keep = !is_removed(key);
+            if !keep {
                 let counted = storage.counts.snapshot().into_iter();
                 let ended = counted.map(|counts| Counts { in_flight: 0, ..counts });
                 removed.iter_mut().zip(ended).for_each(|(sum, counts)| *sum += &counts);
             }
-            stays
+            keep
         });
     }
 }
 
-/// Answers of all cores to one message.
+/// Pending replies from all cores.
 type Replies = Vec<Reply<Option<()>>>;
 
-async fn all(replies: Replies) -> Result<(), ChangeError> {
+async fn await_all(replies: Replies) -> Result<(), ChangeError> {
     for reply in replies {
         reply.await?.ok_or(ChangeError::Stopped)?;
     }
@@ -85,15 +85,15 @@ async fn all(replies: Replies) -> Result<(), ChangeError> {
 }
 
 impl<F: OpenBackend> Target<F> {
-    /// Starts a target that serves nothing yet.
+    /// Starts a target with no subsystems or portals.
     pub async fn start(cores: CoresHandle) -> Result<Self, ChangeError> {
         Self::start_with(cores, Limits::default()).await
     }
 
-    /// As [`Target::start`], with limits of its own.
+    /// Like [`Target::start`], with custom limits.
     pub async fn start_with(cores: CoresHandle, limits: Limits) -> Result<Self, ChangeError> {
         let shared = TargetShared::new(cores, limits);
-        let control = Control {
+        let control = ControlState {
             inventory: Arc::default(),
             opening: Vec::new(),
             storage: BTreeMap::new(),
@@ -102,10 +102,10 @@ impl<F: OpenBackend> Target<F> {
         };
         let mut replies = Vec::new();
         for core in shared.cores.ids() {
-            let shared_there = Arc::clone(&shared);
+            let core_shared = Arc::clone(&shared);
             replies.push(shared.cores.run_on(core, move || async move {
-                let state = CoreState::<F>::install(core, shared_there);
-                ashlar_reactor::spawn(watch(state));
+                let state = CoreState::<F>::install(core, core_shared);
+                ashlar_reactor::spawn(run_watchdog(state));
             }));
         }
         for reply in replies {
@@ -114,14 +114,14 @@ impl<F: OpenBackend> Target<F> {
         Ok(Self { shared, control: Arc::new(Mutex::new(control)) })
     }
 
-    fn control(&self) -> MutexGuard<'_, Control<F>> {
+    fn control(&self) -> MutexGuard<'_, ControlState<F>> {
         self.control.lock()
     }
 
-    /// Changes the inventory and sends it to every core, in the order of changes.
+    /// Applies `change` to the inventory and sends the result to every core, preserving the order of changes.
     fn publish(
         &self,
-        change: impl FnOnce(&mut Inventory, &mut Control<F>) -> Result<(), ChangeError>,
+        change: impl FnOnce(&mut Inventory, &mut ControlState<F>) -> Result<(), ChangeError>,
     ) -> Result<Replies, ChangeError> {
         let mut control = self.control();
         if control.stopped {
@@ -134,59 +134,61 @@ impl<F: OpenBackend> Target<F> {
         let inventory = &control.inventory;
         let apply = |core| {
             let inventory = Arc::clone(inventory);
-            self.shared.on(core, move |state: Rc<CoreState<F>>| state.apply(inventory))
+            self.shared.run_on(core, move |state: Rc<CoreState<F>>| state.apply(inventory))
         };
         Ok(self.shared.cores.ids().map(apply).collect())
     }
 
-    /// Gives new controllers ids of this range: where several targets serve one subsystem, each has its own (NVMe Base
-    /// 2.0, section 3.1.1).
+    /// Sets the range from which controller IDs are allocated. Targets that serve the same subsystem need disjoint
+    /// ranges (NVMe Base 2.0 §3.1.1).
     pub fn set_controller_ids(&self, ids: &Range<u16>) {
         self.shared.set_cntlids(ids);
     }
 
-    /// What is served now.
+    /// Returns the current inventory.
     pub fn inventory(&self) -> Arc<Inventory> {
         Arc::clone(&self.control().inventory)
     }
 
-    /// Serves one more subsystem, without namespaces at first.
+    /// Adds a subsystem with no namespaces.
     pub async fn add_subsystem(&self, new: NewSubsystem) -> Result<(), ChangeError> {
         let replies = self.publish(|inventory, _| {
             let subsystem = new.check(inventory)?;
             inventory.subsystems.insert(subsystem.nqn.clone(), Arc::new(subsystem));
             Ok(())
         })?;
-        all(replies).await
+        await_all(replies).await
     }
 
-    /// Serves a subsystem no more, nor its namespaces. Hosts that are connected to it are let go.
+    /// Removes a subsystem and its namespaces, and disconnects its hosts.
     pub async fn remove_subsystem(&self, nqn: &Nqn) -> Result<(), ChangeError> {
         let replies = self.publish(|inventory, control| {
             inventory.subsystems.remove(nqn).ok_or_else(|| ChangeError::NoSubsystem(nqn.clone()))?;
             control.remove_storage(|(subsystem, _)| subsystem == nqn);
             Ok(())
         })?;
-        all(replies).await
+        await_all(replies).await
     }
 
-    /// Says who may connect to a subsystem. Hosts that may not any more are let go.
+    /// Sets the hosts allowed to connect to a subsystem, and disconnects all others.
     pub async fn set_hosts(&self, nqn: &Nqn, hosts: HostAccess) -> Result<(), ChangeError> {
         let replies = self.publish(|inventory, _| {
             let subsystem = subsystem_mut(inventory, nqn)?;
             subsystem.hosts = hosts;
             Ok(())
         })?;
-        all(replies).await
+        await_all(replies).await
     }
 
-    /// Serves one more namespace, behind `opener`. Hosts are told by an event.
+    /// Adds a namespace backed by `opener`, and notifies hosts with an asynchronous event.
     pub async fn add_namespace(&self, nqn: &Nqn, new: NewNamespace, opener: F) -> Result<(), ChangeError> {
         let cores = self.shared.cores.count();
         let namespace = self.reserve(nqn, new, &opener)?;
-        let opened =
-            Storage { storage: SharedNamespace::new(opener, cores), counts: NamespaceCounts::new(cores) };
-        let result = match self.open_everywhere(nqn, &namespace, &opened).await {
+        let opened = NamespaceStorage {
+            storage: SharedNamespace::new(opener, cores),
+            counts: NamespaceCounts::new(cores),
+        };
+        let result = match self.open_on_all_cores(nqn, &namespace, &opened).await {
             Ok(()) => self.publish(|inventory, control| {
                 let subsystem = subsystem_mut(inventory, nqn)?;
                 subsystem.namespaces.insert(namespace.nsid, Arc::clone(&namespace));
@@ -197,16 +199,17 @@ impl<F: OpenBackend> Target<F> {
         };
         self.control().opening.retain(|(_, opening)| !Arc::ptr_eq(opening, &namespace));
         match result {
-            Ok(replies) => all(replies).await,
+            Ok(replies) => await_all(replies).await,
             Err(error) => {
-                let forget = |core| {
+                let discard = |core| {
                     let (nqn, nsid) = (nqn.clone(), namespace.nsid);
-                    self.shared
-                        .on(core, move |state: Rc<CoreState<F>>| async move { state.forget(&nqn, nsid) })
+                    self.shared.run_on(core, move |state: Rc<CoreState<F>>| async move {
+                        state.discard_opened(&nqn, nsid)
+                    })
                 };
-                let forgotten: Replies = self.shared.cores.ids().map(forget).collect();
-                // The first error is the one to tell.
-                let _ = all(forgotten).await;
+                let discarded: Replies = self.shared.cores.ids().map(discard).collect();
+                // Report the original error, not a cleanup failure.
+                let _ = await_all(discarded).await;
                 Err(error)
             }
         }
@@ -229,17 +232,17 @@ impl<F: OpenBackend> Target<F> {
         Ok(namespace)
     }
 
-    async fn open_everywhere(
+    async fn open_on_all_cores(
         &self,
         nqn: &Nqn,
         namespace: &Arc<Namespace>,
-        opened: &Storage<F>,
+        opened: &NamespaceStorage<F>,
     ) -> Result<(), ChangeError> {
         let nsid = namespace.nsid;
         let open = |core| {
             let (nqn, namespace) = (nqn.clone(), Arc::clone(namespace));
             let (storage, counts) = (Arc::clone(&opened.storage), Arc::clone(&opened.counts));
-            self.shared.on(core, move |state: Rc<CoreState<F>>| async move {
+            self.shared.run_on(core, move |state: Rc<CoreState<F>>| async move {
                 state.open(nqn, namespace, storage, counts).await
             })
         };
@@ -254,7 +257,7 @@ impl<F: OpenBackend> Target<F> {
         result
     }
 
-    /// Serves a namespace no more. Hosts are told by an event; done when no command of it runs on any core.
+    /// Removes a namespace, notifies hosts, and waits for its running commands on all cores.
     pub async fn remove_namespace(&self, nqn: &Nqn, nsid: Nsid) -> Result<(), ChangeError> {
         let replies = self.publish(|inventory, control| {
             let subsystem = subsystem_mut(inventory, nqn)?;
@@ -263,10 +266,10 @@ impl<F: OpenBackend> Target<F> {
             control.remove_storage(|(subsystem, number)| subsystem == nqn && *number == nsid);
             Ok(())
         })?;
-        all(replies).await
+        await_all(replies).await
     }
 
-    /// Gives a namespace another size, within what its backend has. Hosts are told by an event.
+    /// Resizes a namespace within the capacity of its backend, and notifies hosts.
     pub async fn resize_namespace(&self, nqn: &Nqn, nsid: Nsid, blocks: u64) -> Result<(), ChangeError> {
         let replies = self.publish(|inventory, control| {
             let info =
@@ -278,10 +281,10 @@ impl<F: OpenBackend> Target<F> {
                 Ok(())
             })
         })?;
-        all(replies).await
+        await_all(replies).await
     }
 
-    /// Says how a namespace can be reached here. Hosts are told by an event.
+    /// Sets the ANA state of a namespace on this target, and notifies hosts.
     pub async fn set_ana_state(&self, nqn: &Nqn, nsid: Nsid, state: AnaState) -> Result<(), ChangeError> {
         let replies = self.publish(|inventory, _| {
             change_namespace(inventory, nqn, nsid, |namespace| {
@@ -289,95 +292,96 @@ impl<F: OpenBackend> Target<F> {
                 Ok(())
             })
         })?;
-        all(replies).await
+        await_all(replies).await
     }
 
-    /// Says whether there are subsystems that are not known yet. Linux gives up for good when it is told that there is
-    /// none of the name that it asks for (NVME N12).
+    /// Sets whether more subsystems are still being loaded. If so, a Connect to an unknown subsystem is retryable;
+    /// otherwise Linux stops reconnecting permanently (NVME N12).
     pub async fn set_incomplete(&self, is_incomplete: bool) -> Result<(), ChangeError> {
         let replies = self.publish(|inventory, _| {
             inventory.is_incomplete = is_incomplete;
             Ok(())
         })?;
-        all(replies).await
+        await_all(replies).await
     }
 
-    /// Says what other targets serve, for discovery, and from where on this one's PORTIDs are not theirs. Hosts that
-    /// see a change are told by an event.
-    pub async fn set_elsewhere(
+    /// Sets the remote subsystems listed by discovery and the base of this target's PORTIDs. Notifies hosts whose
+    /// discovery log changes.
+    pub async fn set_remote_subsystems(
         &self,
-        elsewhere: BTreeMap<Nqn, Elsewhere>,
-        port_ids_from: u16,
+        remote_subsystems: BTreeMap<Nqn, RemoteSubsystem>,
+        port_id_base: u16,
     ) -> Result<(), ChangeError> {
         let before = self.inventory();
-        if *before.elsewhere == elsewhere && before.port_ids_from == port_ids_from {
+        if *before.remote_subsystems == remote_subsystems && before.port_id_base == port_id_base {
             return Ok(());
         }
         let replies = self.publish(|inventory, _| {
-            inventory.elsewhere = Arc::new(elsewhere);
-            inventory.port_ids_from = port_ids_from;
+            inventory.remote_subsystems = Arc::new(remote_subsystems);
+            inventory.port_id_base = port_id_base;
             Ok(())
         })?;
-        all(replies).await
+        await_all(replies).await
     }
 
-    /// Listens on one more address. Returns where: port 0 takes a free one.
+    /// Starts listening on a portal and returns the bound address. Port 0 selects a free port.
     pub async fn add_portal(&self, portal: Portal) -> Result<SocketAddr, ChangeError> {
         let taken = |inventory: &Inventory, address: &SocketAddr| {
-            inventory.portals.iter().any(|known| known.listen == *address)
+            inventory.portals.iter().any(|existing| existing.listen == *address)
         };
         if taken(&self.inventory(), &portal.listen) {
             return Err(ChangeError::PortalExists(portal.listen));
         }
         let listen = move |state: Rc<CoreState<F>>| async move { accept::listen(&state, portal) };
-        let bound = self.shared.on(ACCEPTING, listen).await?.ok_or(ChangeError::Stopped)?;
+        let bound = self.shared.run_on(ACCEPT_CORE, listen).await?.ok_or(ChangeError::Stopped)?;
         let listen = bound.map_err(|source| ChangeError::Listen { address: portal.listen, source })?;
         let replies = self.publish(|inventory, _| {
             inventory.portals.push(Portal { listen, ..portal });
             Ok(())
         })?;
-        all(replies).await?;
+        await_all(replies).await?;
         Ok(listen)
     }
 
-    /// Stops listening on an address. Hosts that came in there stay.
+    /// Stops listening on a portal. Existing connections stay open.
     pub async fn remove_portal(&self, listen: SocketAddr) -> Result<(), ChangeError> {
         let replies = self.publish(|inventory, _| {
             let before = inventory.portals.len();
             inventory.portals.retain(|portal| portal.listen != listen);
             if inventory.portals.len() == before { Err(ChangeError::NoPortal(listen)) } else { Ok(()) }
         })?;
-        all(replies).await?;
+        await_all(replies).await?;
         let close = move |state: Rc<CoreState<F>>| async move { state.acceptors.remove(&listen) };
-        self.shared.on(ACCEPTING, close).await?.ok_or(ChangeError::Stopped)
+        self.shared.run_on(ACCEPT_CORE, close).await?.ok_or(ChangeError::Stopped)
     }
 
-    /// Subsystems with hosts that are connected and can do I/O, or will once this is a path to take.
+    /// Returns the (subsystem, host) pairs that have I/O queues, regardless of ANA state.
     pub async fn connected(&self) -> Result<BTreeSet<(Nqn, Nqn)>, ChangeError> {
-        let ask = |core| self.shared.on(core, |state: Rc<CoreState<F>>| async move { state.connected() });
+        let query =
+            |core| self.shared.run_on(core, |state: Rc<CoreState<F>>| async move { state.connected() });
         let mut connected = BTreeSet::new();
-        for reply in self.shared.cores.ids().map(ask).collect::<Vec<_>>() {
+        for reply in self.shared.cores.ids().map(query).collect::<Vec<_>>() {
             connected.append(&mut reply.await?.ok_or(ChangeError::Stopped)?);
         }
         Ok(connected)
     }
 
-    /// Whether a host is connected to a subsystem, or was and something that it asked for is still under way. One that
-    /// was not allowed any more when this was asked, and is not there, has written its last.
+    /// Returns whether `host` is connected to `subsystem` or still has commands in flight. If its access was revoked
+    /// before this call and the result is false, it can issue no further writes.
     pub async fn has_host(&self, subsystem: &Nqn, host: &Nqn) -> Result<bool, ChangeError> {
-        let ask = |core| {
+        let query = |core| {
             let (subsystem, host) = (subsystem.clone(), host.clone());
-            let look = move |state: Rc<CoreState<F>>| async move { state.has_host(&subsystem, &host) };
-            self.shared.on(core, look)
+            let check = move |state: Rc<CoreState<F>>| async move { state.has_host(&subsystem, &host) };
+            self.shared.run_on(core, check)
         };
-        let mut has = false;
-        for reply in self.shared.cores.ids().map(ask).collect::<Vec<_>>() {
-            has |= reply.await?.ok_or(ChangeError::Stopped)?;
+        let mut found = false;
+        for reply in self.shared.cores.ids().map(query).collect::<Vec<_>>() {
+            found |= reply.await?.ok_or(ChangeError::Stopped)?;
         }
-        Ok(has)
+        Ok(found)
     }
 
-    /// Everything that was counted up to now.
+    /// Returns a snapshot of all counters.
     pub fn metrics(&self) -> Metrics {
         let control = self.control();
         let mut cores = control.removed.clone();
@@ -388,9 +392,9 @@ impl<F: OpenBackend> Target<F> {
                 continue;
             };
             let mut counts = Counts::default();
-            for (sum, of_core) in cores.iter_mut().zip(storage.counts.snapshot()) {
-                *sum += &of_core;
-                counts += &of_core;
+            for (sum, core_counts) in cores.iter_mut().zip(storage.counts.snapshot()) {
+                *sum += &core_counts;
+                counts += &core_counts;
             }
             namespaces.push(NamespaceMetrics {
                 subsystem: nqn.clone(),
@@ -401,17 +405,17 @@ impl<F: OpenBackend> Target<F> {
                 counts,
             });
         }
-        let places = &self.shared.places;
-        let cores = places.per_core().into_iter().zip(cores);
+        let connection_counts = &self.shared.connection_counts;
+        let cores = connection_counts.per_core().into_iter().zip(cores);
         Metrics {
             namespaces,
             cores: cores.map(|(queues, counts)| CoreMetrics { queues, counts }).collect(),
-            connections: places.connections.load(std::sync::atomic::Ordering::Acquire),
-            refused: places.refused.load(std::sync::atomic::Ordering::Relaxed),
+            connections: connection_counts.connections.load(std::sync::atomic::Ordering::Acquire),
+            refused: connection_counts.refused.load(std::sync::atomic::Ordering::Relaxed),
         }
     }
 
-    /// Lets all hosts go and ends. Done when every started command is accounted for.
+    /// Disconnects all hosts, stops the target and waits for all started commands to finish.
     pub async fn stop(&self) -> Result<(), ChangeError> {
         let replies: Replies = {
             let mut control = self.control();
@@ -419,10 +423,10 @@ impl<F: OpenBackend> Target<F> {
                 return Ok(());
             }
             control.stopped = true;
-            let end = |core| self.shared.on(core, move |state: Rc<CoreState<F>>| state.end());
-            self.shared.cores.ids().map(end).collect()
+            let stop = |core| self.shared.run_on(core, move |state: Rc<CoreState<F>>| state.stop());
+            self.shared.cores.ids().map(stop).collect()
         };
-        all(replies).await
+        await_all(replies).await
     }
 }
 

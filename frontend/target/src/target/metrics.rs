@@ -1,7 +1,7 @@
-//! What is counted per namespace and core: operations, bytes, errors by status, latency, commands in flight.
+//! Metrics per namespace and core: operations, bytes, errors by status, latency and commands in flight.
 //!
-//! Each core writes its own counters, alone and without read-modify-write; anybody reads them (NVME N7's idea
-//! for statistics: no shared cache lines).
+//! Each core is the only writer of its counters, so updates need no atomic read-modify-write and share no cache lines.
+//! Any thread may read them.
 
 use std::ops::AddAssign;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use ashlar_reactor::CoreId;
 use ashlar_reactor::latency::{Histogram, Latencies};
 use uuid::Uuid;
 
-/// Kinds of operations that are told apart.
+/// Operation types distinguished in metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Operation {
@@ -36,7 +36,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// All of them.
+    /// All operation types, in counter order.
     pub const ALL: [Operation; 7] = [
         Operation::Read,
         Operation::Write,
@@ -47,8 +47,8 @@ impl Operation {
         Operation::Other,
     ];
 
-    /// The kind of an I/O opcode.
-    pub fn of(opcode: u8) -> Operation {
+    /// Classifies an I/O opcode.
+    pub fn from_opcode(opcode: u8) -> Operation {
         match NvmOpcode::try_from(opcode) {
             Ok(NvmOpcode::Read) => Operation::Read,
             Ok(NvmOpcode::Write) => Operation::Write,
@@ -60,7 +60,7 @@ impl Operation {
         }
     }
 
-    /// Its name in metrics.
+    /// Returns the metric label value.
     pub const fn name(self) -> &'static str {
         match self {
             Operation::Read => "read",
@@ -76,8 +76,8 @@ impl Operation {
 
 const OPERATIONS: usize = Operation::ALL.len();
 
-/// Different failing statuses that are counted apart, per namespace and core; further ones count as the last.
-const ERRORS: usize = 16;
+/// Number of distinct error statuses counted per namespace and core. Further statuses are added to the last slot.
+const ERROR_SLOTS: usize = 16;
 
 /// Counters of one namespace on one core, in cache lines of their own.
 #[derive(Debug, Default)]
@@ -87,21 +87,21 @@ pub(crate) struct CoreCounts {
     bytes: [AtomicU64; OPERATIONS],
     read_latency: Latencies,
     write_latency: Latencies,
-    errors: [(AtomicU32, AtomicU64); ERRORS],
+    errors: [(AtomicU32, AtomicU64); ERROR_SLOTS],
     in_flight: AtomicU64,
 }
 
-/// Only the owning core writes, so a load and a store are enough.
-fn add(counter: &AtomicU64, more: u64) {
-    counter.store(counter.load(Ordering::Relaxed).wrapping_add(more), Ordering::Relaxed);
+/// Adds to a counter. Only the owning core writes, so a plain load and store suffice.
+fn add(counter: &AtomicU64, delta: u64) {
+    counter.store(counter.load(Ordering::Relaxed).wrapping_add(delta), Ordering::Relaxed);
 }
 
 impl CoreCounts {
-    pub(crate) fn begin(&self) {
+    pub(crate) fn command_started(&self) {
         add(&self.in_flight, 1);
     }
 
-    pub(crate) fn gone(&self) {
+    pub(crate) fn command_finished(&self) {
         add(&self.in_flight, u64::MAX);
     }
 
@@ -111,8 +111,8 @@ impl CoreCounts {
             add(count, 1);
         }
         match operation {
-            Operation::Read => self.read_latency.note(latency),
-            Operation::Write => self.write_latency.note(latency),
+            Operation::Read => self.read_latency.record(latency),
+            Operation::Write => self.write_latency.record(latency),
             _ => {}
         }
         if !status.is_success() {
@@ -123,29 +123,29 @@ impl CoreCounts {
         }
     }
 
-    /// A failure alone: of a command that was refused before it was carried out, and so is no operation.
+    /// Counts an error without counting an operation, as for a command rejected before execution.
     pub(crate) fn record_error(&self, status: Status) {
-        // 0 is success and so marks a free place.
+        // Code 0 (success) marks a free slot.
         let code = u32::from(status.code());
-        let place = self.errors.iter().position(|(known, _)| {
-            matches!(known.load(Ordering::Relaxed), 0) || known.load(Ordering::Relaxed) == code
+        let slot = self.errors.iter().position(|(existing, _)| {
+            matches!(existing.load(Ordering::Relaxed), 0) || existing.load(Ordering::Relaxed) == code
         });
-        let (known, count) = &self.errors[place.unwrap_or(ERRORS - 1)];
-        if known.load(Ordering::Relaxed) == 0 {
-            known.store(code, Ordering::Relaxed);
+        let (existing, count) = &self.errors[slot.unwrap_or(ERROR_SLOTS - 1)];
+        if existing.load(Ordering::Relaxed) == 0 {
+            existing.store(code, Ordering::Relaxed);
         }
         add(count, 1);
     }
 
-    /// What was counted up to now.
+    /// Returns the current counter values.
     pub(crate) fn snapshot(&self) -> Counts {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let errors = self.errors.iter().filter(|(code, _)| code.load(Ordering::Relaxed) != 0);
         Counts {
             operations: self.operations.each_ref().map(load),
             bytes: self.bytes.each_ref().map(load),
-            read_latency: self.read_latency.noted(),
-            write_latency: self.write_latency.noted(),
+            read_latency: self.read_latency.snapshot(),
+            write_latency: self.write_latency.snapshot(),
             errors: errors
                 .map(|(code, count)| {
                     let code = code.load(Ordering::Relaxed);
@@ -168,42 +168,42 @@ impl NamespaceCounts {
         Arc::new(Self { cores: (0..cores).map(|_| CoreCounts::default()).collect() })
     }
 
-    /// One core's.
+    /// Returns the counters of `core`.
     pub(crate) fn core(&self, core: CoreId) -> Option<&CoreCounts> {
         self.cores.get(core.index())
     }
 
-    /// Each core's, in order.
+    /// Returns a snapshot of each core's counters, in core order.
     pub(crate) fn snapshot(&self) -> Vec<Counts> {
         self.cores.iter().map(CoreCounts::snapshot).collect()
     }
 }
 
-/// What was counted, by one core or by several, for one namespace or for several.
+/// A snapshot of I/O counters, possibly summed over cores or namespaces.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Counts {
-    /// Operations that ended, by [`Operation::ALL`].
+    /// Completed operations, indexed like [`Operation::ALL`].
     pub operations: [u64; OPERATIONS],
-    /// Bytes of those that succeeded.
+    /// Bytes transferred by successful operations.
     pub bytes: [u64; OPERATIONS],
     /// Latencies of reads.
     pub read_latency: Histogram,
     /// Latencies of writes.
     pub write_latency: Histogram,
-    /// Failures by status, those of commands included that were refused before they were carried out.
+    /// Failures by status, including commands rejected before execution.
     pub errors: Vec<(Status, u64)>,
-    /// Commands that run now.
+    /// Commands currently running.
     pub in_flight: u64,
 }
 
 impl AddAssign<&Counts> for Counts {
     fn add_assign(&mut self, other: &Counts) {
-        self.operations.iter_mut().zip(other.operations).for_each(|(sum, more)| *sum += more);
-        self.bytes.iter_mut().zip(other.bytes).for_each(|(sum, more)| *sum += more);
+        self.operations.iter_mut().zip(other.operations).for_each(|(sum, delta)| *sum += delta);
+        self.bytes.iter_mut().zip(other.bytes).for_each(|(sum, delta)| *sum += delta);
         self.read_latency += other.read_latency;
         self.write_latency += other.write_latency;
         for (status, count) in &other.errors {
-            match self.errors.iter_mut().find(|(known, _)| known == status) {
+            match self.errors.iter_mut().find(|(existing, _)| existing == status) {
                 Some((_, sum)) => *sum += count,
                 None => self.errors.push((*status, *count)),
             }
@@ -215,17 +215,17 @@ impl AddAssign<&Counts> for Counts {
 /// Counters of one namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamespaceMetrics {
-    /// Its subsystem.
+    /// Subsystem NQN.
     pub subsystem: Nqn,
-    /// Its id there.
+    /// Namespace ID.
     pub nsid: Nsid,
-    /// Its identity.
+    /// Namespace UUID.
     pub uuid: Uuid,
-    /// Its size.
+    /// Size in bytes.
     pub bytes: u64,
-    /// The volume behind it, if there is one.
+    /// ID of the backing volume, if any.
     pub volume: Option<Uuid>,
-    /// Of all cores.
+    /// Counters summed over all cores.
     pub counts: Counts,
 }
 
@@ -238,23 +238,23 @@ pub struct CoreQueues {
     pub admin: usize,
 }
 
-/// What one core serves.
+/// Metrics of one core.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CoreMetrics {
-    /// Its connections.
+    /// Number of queues on the core.
     pub queues: CoreQueues,
-    /// Of all namespaces, those included that were removed.
+    /// Counters summed over all namespaces, including removed ones.
     pub counts: Counts,
 }
 
-/// Everything that the target counts.
+/// A snapshot of all target metrics.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Metrics {
-    /// Per namespace.
+    /// Metrics per namespace.
     pub namespaces: Vec<NamespaceMetrics>,
-    /// Per core.
+    /// Metrics per core.
     pub cores: Vec<CoreMetrics>,
-    /// Connections, those included that have not finished Connect.
+    /// Open connections, including those that have not completed Connect.
     pub connections: usize,
     /// Connections refused because a limit was reached.
     pub refused: u64,
@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_are_counted_by_status_and_move_no_bytes() {
+    fn failures_are_counted_by_status_without_bytes() {
         let counts = CoreCounts::default();
         counts.record(Operation::Read, 4096, Status::SUCCESS, Duration::ZERO);
         counts.record(Operation::Read, 4096, Status::LBA_OUT_OF_RANGE, Duration::ZERO);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn more_kinds_of_failures_than_places_are_still_counted() {
+    fn statuses_beyond_slot_count_are_still_counted() {
         let counts = CoreCounts::default();
         for status in Status::ALL.iter().filter(|status| !status.is_success()) {
             counts.record(Operation::Other, 0, *status, Duration::ZERO);

@@ -1,14 +1,14 @@
-//! The target as a whole: started on the data cores, changed and stopped from control threads.
+//! The top-level target: runs on the data cores and is reconfigured and stopped from control threads.
 //!
-//! | file | what | runs on |
+//! | module | contents | runs on |
 //! |---|---|---|
-//! | `handle` | start, change, look at, stop | control threads |
-//! | `change` | what a change may not do | control threads |
-//! | `shared` | who the cores are, how many connections each has | everywhere |
+//! | `handle` | the public [`Target`] API | control threads |
+//! | `change` | validation of configuration changes | control threads |
+//! | `shared` | cross-core calls and connection counts | any thread |
 //! | `core_state` | namespaces, queues and controllers of one core | data core |
-//! | `association` | a controller with its queues, from Connect to its end | owner core |
-//! | `watch` | lateness, keep-alive, peers that make no progress | data core |
-//! | `metrics` | counters | written by one core each, read everywhere |
+//! | `association` | a controller and its queues, from Connect to teardown | owner core |
+//! | `watchdog` | stall detection, keep-alive and progress timeouts | data core |
+//! | `metrics` | per-core counters | written by one core, read by any thread |
 
 pub(crate) mod association;
 mod change;
@@ -16,7 +16,7 @@ pub(crate) mod core_state;
 mod handle;
 pub(crate) mod metrics;
 pub(crate) mod shared;
-mod watch;
+mod watchdog;
 
 pub use change::{ChangeError, NewNamespace, NewSubsystem};
 pub use handle::Target;

@@ -1,4 +1,4 @@
-//! What the cores share of the target: who they are, and how many connections each has.
+//! Target state shared by all cores: cross-core calls, limits and connection counts.
 
 use std::future::Future;
 use std::ops::Range;
@@ -15,42 +15,42 @@ use crate::limits::Limits;
 use crate::target::core_state::{self, CoreState};
 use crate::target::metrics::CoreQueues;
 
-/// Pause before a message is offered again to a core whose inbox is full.
-const INBOX_PAUSE: Duration = Duration::from_millis(1);
+/// Backoff before resending to a core whose inbox is full.
+const INBOX_BACKOFF: Duration = Duration::from_millis(1);
 
 /// The core that accepts connections.
-pub(crate) const ACCEPTING: CoreId = CoreId(0);
+pub(crate) const ACCEPT_CORE: CoreId = CoreId(0);
 
-/// See the module.
+/// The state of one target that all threads can access.
 pub(crate) struct TargetShared {
-    /// Tells targets of one process apart.
+    /// Distinguishes targets within one process.
     pub(crate) id: u64,
     pub(crate) cores: CoresHandle,
-    pub(crate) places: Places,
+    pub(crate) connection_counts: ConnectionCounts,
     pub(crate) started: Instant,
     pub(crate) limits: Limits,
-    /// Controller ids that this target gives out: the first, and in the upper half the end.
+    /// Range of controller IDs to allocate: start in the low 16 bits, exclusive end in the high 16 bits.
     cntlids: AtomicU32,
 }
 
 impl TargetShared {
     pub(crate) fn new(cores: CoresHandle, limits: Limits) -> Arc<Self> {
         static NEXT: AtomicU64 = AtomicU64::new(1);
-        let places = Places::new(cores.count());
+        let connection_counts = ConnectionCounts::new(cores.count());
         Arc::new(Self {
             id: NEXT.fetch_add(1, Ordering::Relaxed),
             cores,
-            places,
+            connection_counts,
             started: ashlar_reactor::clock::read(),
             limits,
             cntlids: AtomicU32::new(u32::from(Cntlid::RESERVED_FROM) << 16),
         })
     }
 
-    /// Controller ids that new controllers get.
+    /// Returns the range from which controller IDs are allocated.
     pub(crate) fn cntlids(&self) -> Range<u32> {
-        let both = self.cntlids.load(Ordering::Relaxed);
-        (both & 0xFFFF)..(both >> 16)
+        let packed = self.cntlids.load(Ordering::Relaxed);
+        (packed & 0xFFFF)..(packed >> 16)
     }
 
     pub(crate) fn set_cntlids(&self, ids: &Range<u16>) {
@@ -58,14 +58,14 @@ impl TargetShared {
         self.cntlids.store(u32::from(end) << 16 | u32::from(ids.start), Ordering::Relaxed);
     }
 
-    /// The core that owns a controller: the number says it.
+    /// Returns the core that owns a controller, derived from its ID.
     pub(crate) fn owner_of(&self, cntlid: Cntlid) -> CoreId {
         let cores = u16::try_from(self.cores.count()).unwrap_or(u16::MAX).max(1);
         CoreId(cntlid.0 % cores)
     }
 
-    /// Runs `function` on a core with its state; `None` if the target has ended there.
-    pub(crate) fn on<F, T, Fut>(
+    /// Runs `function` on a core with that core's state. Yields `None` if the target has stopped there.
+    pub(crate) fn run_on<F, T, Fut>(
         &self,
         core: CoreId,
         function: impl FnOnce(Rc<CoreState<F>>) -> Fut + Send + 'static,
@@ -84,9 +84,8 @@ impl TargetShared {
         })
     }
 
-    /// As [`TargetShared::on`], from a data core, for what must not get lost: offered again while the inbox
-    /// is full.
-    pub(crate) async fn surely_on<F, T, Fut>(
+    /// Like [`TargetShared::run_on`], but retries while the inbox is full. Must be called on a data core.
+    pub(crate) async fn run_on_with_retry<F, T, Fut>(
         &self,
         core: CoreId,
         function: impl FnOnce(Rc<CoreState<F>>) -> Fut + Clone + Send + 'static,
@@ -97,33 +96,33 @@ impl TargetShared {
         Fut: Future<Output = T> + 'static,
     {
         loop {
-            match self.on(core, function.clone()).await {
+            match self.run_on(core, function.clone()).await {
                 Ok(result) => return result,
-                Err(Error::InboxFull { .. }) => ashlar_reactor::sleep(INBOX_PAUSE).await,
+                Err(Error::InboxFull { .. }) => ashlar_reactor::sleep(INBOX_BACKOFF).await,
                 Err(_) => return None,
             }
         }
     }
 }
 
-/// How many connections there are, and where. Touched when one comes or goes only.
-pub(crate) struct Places {
+/// Total and per-core connection counts. Updated only on connect and disconnect.
+pub(crate) struct ConnectionCounts {
     io: Box<[AtomicUsize]>,
     admin: Box<[AtomicUsize]>,
-    /// All connections, those included that have not finished Connect.
+    /// All connections, including those that have not completed Connect.
     pub(crate) connections: AtomicUsize,
-    /// Refused because of a limit.
+    /// Connections refused because a limit was reached.
     pub(crate) refused: AtomicU64,
 }
 
-/// What a connection is for.
+/// The type of queue that a connection carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum QueueKind {
     Io,
     Admin,
 }
 
-impl Places {
+impl ConnectionCounts {
     fn new(cores: usize) -> Self {
         let zeroes = || (0..cores).map(|_| AtomicUsize::new(0)).collect();
         Self { io: zeroes(), admin: zeroes(), connections: AtomicUsize::new(0), refused: AtomicU64::new(0) }
@@ -137,34 +136,34 @@ impl Places {
         self.admin.get(core.index())
     }
 
-    /// Takes a place on the core that has the fewest (NVME N14). Called on the accepting core only, so that
-    /// two connections never choose at once. Given back when the queue leaves its core.
-    pub(crate) fn choose(&self, purpose: Purpose) -> CoreId {
-        let counts = match purpose {
-            Purpose::Io => &self.io,
-            Purpose::Admin => &self.admin,
+    /// Assigns a queue to the core with the fewest queues of its kind (NVME N14). Called only on the accepting core, so
+    /// assignments never race. The count is decremented when the queue is removed.
+    pub(crate) fn assign_core(&self, kind: QueueKind) -> CoreId {
+        let counts = match kind {
+            QueueKind::Io => &self.io,
+            QueueKind::Admin => &self.admin,
         };
         let fewest = counts.iter().enumerate().min_by_key(|(_, count)| count.load(Ordering::Acquire));
-        let Some((index, count)) = fewest else { return ACCEPTING };
+        let Some((index, count)) = fewest else { return ACCEPT_CORE };
         count.fetch_add(1, Ordering::AcqRel);
         CoreId(index as u16)
     }
 
-    /// Gives a chosen place back that was not taken.
-    pub(crate) fn give_back(&self, purpose: Purpose, core: CoreId) {
-        let place = match purpose {
-            Purpose::Io => self.io(core),
-            Purpose::Admin => self.admin(core),
+    /// Reverts an assignment after placement has failed.
+    pub(crate) fn unassign(&self, kind: QueueKind, core: CoreId) {
+        let count = match kind {
+            QueueKind::Io => self.io(core),
+            QueueKind::Admin => self.admin(core),
         };
-        if let Some(place) = place {
-            place.fetch_sub(1, Ordering::AcqRel);
+        if let Some(count) = count {
+            count.fetch_sub(1, Ordering::AcqRel);
         }
     }
 
-    /// Counts one more connection, unless there are `most`.
-    pub(crate) fn admit(&self, most: usize) -> bool {
+    /// Counts a new connection, or returns false if `limit` has been reached.
+    pub(crate) fn admit(&self, limit: usize) -> bool {
         let before = self.connections.fetch_add(1, Ordering::AcqRel);
-        if before >= most {
+        if before >= limit {
             self.connections.fetch_sub(1, Ordering::AcqRel);
             self.refused.fetch_add(1, Ordering::Relaxed);
             return false;
@@ -186,10 +185,10 @@ mod tests {
     #[test]
     fn queues_of_up_to_sixteen_hosts_are_spread_evenly() {
         for hosts in 1..=16 {
-            let places = Places::new(3);
+            let connection_counts = ConnectionCounts::new(3);
             for _ in 0..hosts * 4 {
-                places.choose(Purpose::Io);
-                let counts = places.per_core();
+                connection_counts.assign_core(QueueKind::Io);
+                let counts = connection_counts.per_core();
                 let (most, fewest) = (counts.iter().map(|c| c.io).max(), counts.iter().map(|c| c.io).min());
                 assert!(most.zip(fewest).is_some_and(|(most, fewest)| most - fewest <= 1), "{counts:?}");
             }
@@ -197,11 +196,11 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_was_given_back_is_taken_next() {
-        let places = Places::new(2);
-        assert_eq!(places.choose(Purpose::Admin), CoreId(0));
-        assert_eq!(places.choose(Purpose::Admin), CoreId(1));
-        places.give_back(Purpose::Admin, CoreId(1));
-        assert_eq!(places.choose(Purpose::Admin), CoreId(1));
+    fn unassigned_core_is_chosen_next() {
+        let connection_counts = ConnectionCounts::new(2);
+        assert_eq!(connection_counts.assign_core(QueueKind::Admin), CoreId(0));
+        assert_eq!(connection_counts.assign_core(QueueKind::Admin), CoreId(1));
+        connection_counts.unassign(QueueKind::Admin, CoreId(1));
+        assert_eq!(connection_counts.assign_core(QueueKind::Admin), CoreId(1));
     }
 }

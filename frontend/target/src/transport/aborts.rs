@@ -1,6 +1,5 @@
-//! Commands of a queue that can be aborted while they wait for a place: for buffers, or for a fused pair to pass (NVMe
-//! Base 2.0 §5.1). Those that wait for the host's data are with the transfers. A command that a backend is carrying
-//! out is in nobody's list, and is not aborted.
+//! Abort support for commands that are waiting for buffers or for a fused pair (NVMe Base 2.0 §5.1). Commands waiting
+//! for host data are aborted through `transfers`. Commands executing in a backend cannot be aborted.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -11,50 +10,50 @@ use std::task::Poll;
 use ashlar_nvme::{CommandId, Status};
 use ashlar_reactor::{Notify, first};
 
-/// See the module.
+/// Tracks the abortable waits of one queue.
 #[derive(Default)]
 pub(crate) struct Aborts {
-    waiting: RefCell<Vec<Rc<Waiting>>>,
-    /// Aborted commands whose end somebody waits for.
-    watched: RefCell<Vec<Rc<Watched>>>,
+    waiting: RefCell<Vec<Rc<WaitingCommand>>>,
+    /// Commands whose completion an Abort is waiting for.
+    watched: RefCell<Vec<Rc<WatchedCommand>>>,
     ended: Notify,
 }
 
-struct Waiting {
+struct WaitingCommand {
     cid: CommandId,
     aborted: Cell<bool>,
     wake: Notify,
 }
 
-struct Watched {
+struct WatchedCommand {
     cid: CommandId,
     ended: Cell<bool>,
 }
 
 impl Aborts {
-    /// Waits for `place` on behalf of a command, which stops waiting when it is aborted.
-    pub(crate) async fn wait<T>(&self, cid: CommandId, place: impl Future<Output = T>) -> Result<T, Status> {
-        let mut place = pin!(place);
-        // Mostly there is nothing to wait for.
-        if let Poll::Ready(output) = poll_fn(|context| Poll::Ready(place.as_mut().poll(context))).await {
+    /// Awaits `future` on behalf of a command, failing if the command is aborted first.
+    pub(crate) async fn wait<T>(&self, cid: CommandId, future: impl Future<Output = T>) -> Result<T, Status> {
+        let mut future = pin!(future);
+        // Fast path: the future is usually ready immediately.
+        if let Poll::Ready(output) = poll_fn(|context| Poll::Ready(future.as_mut().poll(context))).await {
             return Ok(output);
         }
-        let waiting = Rc::new(Waiting { cid, aborted: Cell::new(false), wake: Notify::new() });
+        let waiting = Rc::new(WaitingCommand { cid, aborted: Cell::new(false), wake: Notify::new() });
         self.waiting.borrow_mut().push(Rc::clone(&waiting));
-        let _leave = Leave { aborts: self, waiting: &waiting };
+        let _guard = WaitGuard { aborts: self, waiting: &waiting };
         let aborted = async {
             while !waiting.aborted.get() {
                 waiting.wake.notified().await;
             }
         };
-        // What was aborted goes on in no case, also if its place is there by now.
-        match first(aborted, place).await {
+        // An abort takes precedence even if the future has also become ready.
+        match first(aborted, future).await {
             Ok(()) => Err(Status::ABORT_REQUESTED),
             Err(output) => Ok(output),
         }
     }
 
-    /// A command that waits for a place stops waiting. False if none with this identifier does.
+    /// Aborts a waiting command. Returns false if no command with this ID is waiting.
     pub(crate) fn abort(&self, cid: CommandId) -> bool {
         let mut stopped = false;
         for waiting in self.waiting.borrow().iter().filter(|waiting| waiting.cid == cid) {
@@ -65,15 +64,15 @@ impl Aborts {
         stopped
     }
 
-    /// Begins to watch for a command's end.
-    pub(crate) fn watch(&self, cid: CommandId) -> Watch<'_> {
-        let watched = Rc::new(Watched { cid, ended: Cell::new(false) });
+    /// Registers interest in a command's completion.
+    pub(crate) fn watch(&self, cid: CommandId) -> CompletionWatch<'_> {
+        let watched = Rc::new(WatchedCommand { cid, ended: Cell::new(false) });
         self.watched.borrow_mut().push(Rc::clone(&watched));
-        Watch { aborts: self, watched }
+        CompletionWatch { aborts: self, watched }
     }
 
-    /// A command has been answered, or never will be.
-    pub(crate) fn note_end(&self, cid: CommandId) {
+    /// Notifies watchers that a command has completed or been dropped.
+    pub(crate) fn notify_completed(&self, cid: CommandId) {
         let watched = self.watched.borrow();
         if watched.is_empty() {
             return;
@@ -85,25 +84,25 @@ impl Aborts {
     }
 }
 
-struct Leave<'a> {
+struct WaitGuard<'a> {
     aborts: &'a Aborts,
-    waiting: &'a Rc<Waiting>,
+    waiting: &'a Rc<WaitingCommand>,
 }
 
-impl Drop for Leave<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        self.aborts.waiting.borrow_mut().retain(|known| !Rc::ptr_eq(known, self.waiting));
+        self.aborts.waiting.borrow_mut().retain(|existing| !Rc::ptr_eq(existing, self.waiting));
     }
 }
 
-/// Watches for a command's end.
-pub(crate) struct Watch<'a> {
+/// A registration for a command's completion.
+pub(crate) struct CompletionWatch<'a> {
     aborts: &'a Aborts,
-    watched: Rc<Watched>,
+    watched: Rc<WatchedCommand>,
 }
 
-impl Watch<'_> {
-    /// Waits until the command has ended.
+impl CompletionWatch<'_> {
+    /// Waits until the command has completed or been dropped.
     pub(crate) async fn ended(&self) {
         while !self.watched.ended.get() {
             self.aborts.ended.notified().await;
@@ -111,8 +110,8 @@ impl Watch<'_> {
     }
 }
 
-impl Drop for Watch<'_> {
+impl Drop for CompletionWatch<'_> {
     fn drop(&mut self) {
-        self.aborts.watched.borrow_mut().retain(|known| !Rc::ptr_eq(known, &self.watched));
+        self.aborts.watched.borrow_mut().retain(|existing| !Rc::ptr_eq(existing, &self.watched));
     }
 }

@@ -1,4 +1,4 @@
-//! Accepting connections, on one core: limits, and a task per connection until Connect has been answered.
+//! Accepts connections on one core, enforces connection limits and spawns a handshake task for each.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
@@ -13,22 +13,22 @@ use ashlar_reactor::{Notify, first, now, timeout};
 use crate::backend::OpenBackend;
 use crate::inventory::Portal;
 use crate::target::core_state::CoreState;
-use crate::transport::bursts::Burst;
-use crate::transport::handshake::{self, Greeted};
-use crate::transport::placing;
+use crate::transport::handshake::{self, Handshake};
+use crate::transport::log_limiter::LogLimiter;
+use crate::transport::placement;
 
-/// Pause after an accept that failed: out of descriptors, mostly, which passes.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Backoff after a failed accept, which usually means temporary file descriptor exhaustion.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// The portals that are listened on, and the peers that have not finished Connect.
+/// Active listeners, and per-peer counts of connections that have not completed Connect.
 #[derive(Default)]
 pub(crate) struct Acceptors {
     portals: RefCell<BTreeMap<SocketAddr, Rc<Notify>>>,
     unbound: RefCell<HashMap<IpAddr, usize>>,
-    /// Connections that could not be accepted.
-    failures: Burst,
-    /// Connections that were refused, here or at Connect.
-    pub(super) refusals: Burst,
+    /// Rate-limits log messages about failed accepts.
+    failure_log: LogLimiter,
+    /// Rate-limits log messages about rejected connections and Connect commands.
+    pub(super) rejection_log: LogLimiter,
 }
 
 impl Acceptors {
@@ -39,7 +39,7 @@ impl Acceptors {
         }
     }
 
-    /// Stops listening everywhere.
+    /// Stops listening on all portals.
     pub(crate) fn remove_all(&self) {
         for (_, stop) in std::mem::take(&mut *self.portals.borrow_mut()) {
             stop.notify_one();
@@ -47,7 +47,7 @@ impl Acceptors {
     }
 }
 
-/// Listens on a portal; returns it with the address that it got.
+/// Starts listening on a portal and returns the bound address.
 pub(crate) fn listen<F: OpenBackend>(
     state: &Rc<CoreState<F>>,
     portal: Portal,
@@ -68,28 +68,28 @@ pub(crate) fn listen<F: OpenBackend>(
 async fn accept_all<F: OpenBackend>(state: &Rc<CoreState<F>>, mut listener: Listener, portal: Portal) {
     loop {
         match listener.accept().await {
-            Ok(stream) => accepted(state, stream, portal),
+            Ok(stream) => handle_connection(state, stream, portal),
             Err(error) => {
-                if let Some(left_out) = state.acceptors.failures.tell(now()) {
-                    tracing::warn!(portal = %portal.listen, %error, left_out, "could not accept a connection");
+                if let Some(suppressed) = state.acceptors.failure_log.allow(now()) {
+                    tracing::warn!(portal = %portal.listen, %error, suppressed, "failed to accept connection");
                 }
-                ashlar_reactor::sleep(ACCEPT_PAUSE).await;
+                ashlar_reactor::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
-fn accepted<F: OpenBackend>(state: &Rc<CoreState<F>>, stream: Stream, portal: Portal) {
-    // A peer that is gone already is no error of ours.
+fn handle_connection<F: OpenBackend>(state: &Rc<CoreState<F>>, stream: Stream, portal: Portal) {
+    // The peer may already have disconnected, which is not an error.
     let (Ok(peer), Ok(local)) = (stream.peer_address(), stream.local_address()) else { return };
     let limits = state.shared.limits;
-    if !state.shared.places.admit(limits.connections) {
-        if let Some(left_out) = state.acceptors.refusals.tell(now()) {
-            tracing::warn!(%peer, left_out, "connection refused: the target has as many as it takes");
+    if !state.shared.connection_counts.admit(limits.connections) {
+        if let Some(suppressed) = state.acceptors.rejection_log.allow(now()) {
+            tracing::warn!(%peer, suppressed, "connection refused: connection limit reached");
         }
         return;
     }
-    let slot = Slot { state: Rc::clone(state), peer: peer.ip() };
+    let slot = ConnectionSlot { state: Rc::clone(state), peer: peer.ip() };
     let unbound = {
         let mut peers = state.acceptors.unbound.borrow_mut();
         let count = peers.entry(peer.ip()).or_default();
@@ -97,56 +97,56 @@ fn accepted<F: OpenBackend>(state: &Rc<CoreState<F>>, stream: Stream, portal: Po
         *count
     };
     if unbound > limits.unbound_connections_per_peer {
-        state.shared.places.refused.fetch_add(1, Ordering::Relaxed);
-        if let Some(left_out) = state.acceptors.refusals.tell(now()) {
-            tracing::warn!(%peer, left_out, "connection refused: too many of this host wait for Connect");
+        state.shared.connection_counts.refused.fetch_add(1, Ordering::Relaxed);
+        if let Some(suppressed) = state.acceptors.rejection_log.allow(now()) {
+            tracing::warn!(%peer, suppressed, "connection refused: too many pending handshakes from this peer");
         }
         return;
     }
     let options = StreamOptions { user_timeout: limits.peer_timeout, ..StreamOptions::default() };
     if let Err(error) = stream.set_options(options) {
-        tracing::debug!(%peer, %error, "could not set a connection's options");
+        tracing::debug!(%peer, %error, "failed to set socket options");
     }
     let state = Rc::clone(state);
     ashlar_reactor::spawn(async move {
-        let greeted = timeout(limits.connect_time, handshake::greet(&stream));
-        // A peer that says nothing must not keep the core from stopping.
-        let Ok(greeted) = first(greeted, ashlar_reactor::stop_requested()).await else {
+        let negotiation = timeout(limits.connect_timeout, handshake::negotiate(&stream));
+        // An idle peer must not prevent the core from stopping.
+        let Ok(negotiation) = first(negotiation, ashlar_reactor::stop_requested()).await else {
             return stream.shut_down();
         };
-        match greeted {
-            Ok(Ok(Greeted { terms, connect, surplus })) => {
-                placing::place(
+        match negotiation {
+            Ok(Ok(Handshake { params, connect, surplus })) => {
+                placement::place(
                     &state,
-                    placing::Moving { stream, terms, connect, surplus, portal, local, slot },
+                    placement::PendingConnection { stream, params, connect, surplus, portal, local, slot },
                 )
                 .await;
             }
-            Ok(Err(unwelcome)) => handshake::part(&stream, unwelcome).await,
+            Ok(Err(error)) => handshake::reject(&stream, error).await,
             Err(_) => {
-                tracing::debug!(%peer, "connection dropped: no Connect in time");
+                tracing::debug!(%peer, "connection dropped: timed out waiting for Connect");
                 stream.shut_down();
             }
         }
     });
 }
 
-/// A connection counts from accept until its queue has left its core.
-pub(crate) struct Slot<F: OpenBackend> {
+/// Counts a connection against the total and per-peer limits during its handshake.
+pub(crate) struct ConnectionSlot<F: OpenBackend> {
     state: Rc<CoreState<F>>,
     peer: IpAddr,
 }
 
-impl<F: OpenBackend> Slot<F> {
-    /// The connection has become a queue, which counts on.
+impl<F: OpenBackend> ConnectionSlot<F> {
+    /// Releases the per-peer count and transfers the total count to the new queue.
     pub(crate) fn keep(self) {
-        self.state.shared.places.connections.fetch_add(1, Ordering::AcqRel);
+        self.state.shared.connection_counts.connections.fetch_add(1, Ordering::AcqRel);
     }
 }
 
-impl<F: OpenBackend> Drop for Slot<F> {
+impl<F: OpenBackend> Drop for ConnectionSlot<F> {
     fn drop(&mut self) {
-        self.state.shared.places.connections.fetch_sub(1, Ordering::AcqRel);
+        self.state.shared.connection_counts.connections.fetch_sub(1, Ordering::AcqRel);
         let mut peers = self.state.acceptors.unbound.borrow_mut();
         if let Some(count) = peers.get_mut(&self.peer) {
             *count -= 1;

@@ -1,4 +1,4 @@
-//! Admin and Fabrics commands: their data in and out, around the controller that executes them.
+//! Transport side of admin and Fabrics commands: transfers their data and passes them to the controller.
 
 use std::rc::Rc;
 
@@ -12,20 +12,20 @@ use crate::backend::{OpenBackend, ReadData};
 use crate::controller::{AdminReply, Controller, PropertyEffect};
 use crate::io::DataPort;
 use crate::limits::{ADMIN_IN_CAPSULE_BYTES, SLICE_BYTES};
-use crate::transport::host_data::{Answered, CapsuleBytes, HostData, data_pointer};
-use crate::transport::queue::{Arrived, Queue, Reason};
+use crate::transport::host_data::{CapsuleBytes, Completion, HostData, data_pointer};
+use crate::transport::queue::{CloseReason, IncomingCommand, Queue};
 use crate::transport::transfers::DigestCheck;
 
 impl<F: OpenBackend> Queue<F> {
-    pub(super) fn start_admin(self: &Rc<Self>, controller: Rc<Controller>, arrived: Arrived<F>) {
-        if arrived.sqe.opcode == FABRICS {
-            return self.start_fabrics_admin(&controller, arrived);
+    pub(super) fn start_admin(self: &Rc<Self>, controller: Rc<Controller>, incoming: IncomingCommand<F>) {
+        if incoming.sqe.opcode == FABRICS {
+            return self.start_fabrics_admin(&controller, incoming);
         }
-        ashlar_reactor::spawn_now(execute(controller, arrived));
+        ashlar_reactor::spawn_now(execute(controller, incoming));
     }
 
-    fn start_fabrics_admin(self: &Rc<Self>, controller: &Rc<Controller>, arrived: Arrived<F>) {
-        let Arrived { running, sqe, .. } = arrived;
+    fn start_fabrics_admin(self: &Rc<Self>, controller: &Rc<Controller>, incoming: IncomingCommand<F>) {
+        let IncomingCommand { running, sqe, .. } = incoming;
         match fabrics::fctype(&sqe) {
             Ok(FabricsType::PropertyGet) => {
                 let command = PropertyCommand::of(&sqe);
@@ -47,39 +47,39 @@ impl<F: OpenBackend> Queue<F> {
                 if let Ok(PropertyEffect::Disabled | PropertyEffect::ShutDown) = effect {
                     self.core.close_io_queues(&self.controller);
                 }
-                running.answer(effect.err().unwrap_or(Status::SUCCESS));
+                running.complete(effect.err().unwrap_or(Status::SUCCESS));
             }
-            // The queue is connected (NVMe Base 2.0 §6.3).
-            Ok(FabricsType::Connect) => running.answer(Status::COMMAND_SEQUENCE_ERROR),
-            Ok(FabricsType::Disconnect) => running.answer(Status::DISCONNECT_INVALID_QUEUE_TYPE),
+            // The queue is already connected (NVMe Base 2.0 §6.3).
+            Ok(FabricsType::Connect) => running.complete(Status::COMMAND_SEQUENCE_ERROR),
+            Ok(FabricsType::Disconnect) => running.complete(Status::DISCONNECT_INVALID_QUEUE_TYPE),
             Ok(FabricsType::AuthenticationSend | FabricsType::AuthenticationReceive) | Err(_) => {
-                running.answer(Status::INVALID_FIELD);
+                running.complete(Status::INVALID_FIELD);
             }
         }
     }
 
-    /// On I/O queues only Disconnect has a meaning.
-    pub(super) fn start_fabrics_io(self: &Rc<Self>, arrived: Arrived<F>) {
-        let Arrived { running, sqe, .. } = arrived;
+    /// Handles a Fabrics command on an I/O queue, where only Disconnect is valid.
+    pub(super) fn start_fabrics_io(self: &Rc<Self>, incoming: IncomingCommand<F>) {
+        let IncomingCommand { running, sqe, .. } = incoming;
         match fabrics::fctype(&sqe) {
             Ok(FabricsType::Disconnect) if fabrics::DisconnectCommand::of(&sqe).recfmt.get() != 0 => {
-                running.answer(Status::CONNECT_INCOMPATIBLE_FORMAT);
+                running.complete(Status::CONNECT_INCOMPATIBLE_FORMAT);
             }
             Ok(FabricsType::Disconnect) => {
                 let queue = Rc::clone(self);
                 ashlar_reactor::spawn_now(async move {
                     running.respond(|cid, sqhd| Cqe::new(cid, sqhd, Status::SUCCESS)).await;
-                    queue.finish_sending(Reason::Disconnected);
+                    queue.finish_sending(CloseReason::Disconnected);
                 });
             }
-            Ok(FabricsType::Connect) => running.answer(Status::COMMAND_SEQUENCE_ERROR),
-            Ok(_) | Err(_) => running.answer(Status::INVALID_FIELD),
+            Ok(FabricsType::Connect) => running.complete(Status::COMMAND_SEQUENCE_ERROR),
+            Ok(_) | Err(_) => running.complete(Status::INVALID_FIELD),
         }
     }
 }
 
-async fn execute<F: OpenBackend>(controller: Rc<Controller>, arrived: Arrived<F>) {
-    let Arrived { running, sqe, capsule } = arrived;
+async fn execute<F: OpenBackend>(controller: Rc<Controller>, incoming: IncomingCommand<F>) {
+    let IncomingCommand { running, sqe, capsule } = incoming;
     let queue = Rc::clone(&running.queue);
     if capsule.digest == DigestCheck::Failed {
         return running.respond(|cid, sqhd| Cqe::new(cid, sqhd, Status::TRANSIENT_TRANSPORT_ERROR)).await;
@@ -88,43 +88,44 @@ async fn execute<F: OpenBackend>(controller: Rc<Controller>, arrived: Arrived<F>
         Ok(pointer) => pointer,
         Err(status) => return running.respond(move |cid, sqhd| Cqe::new(cid, sqhd, status)).await,
     };
-    // What came with a command that takes no data goes at once: event requests wait for long, and receive buffers are
-    // few.
+    // Do not keep in-capsule data for a command that takes none: event requests are long-lived and receive buffers are
+    // scarce.
     let takes_data = DataDirection::of(sqe.opcode) == DataDirection::HostToController;
     let bytes = if takes_data { capsule.bytes } else { CapsuleBytes::None };
     let port = HostData::new(&queue, running.cid, pointer, bytes, 0);
-    // An answer is in memory until the host has taken it, and anybody who reaches a portal may ask for many.
-    let is_answered = DataDirection::of(sqe.opcode) == DataDirection::ControllerToHost && !pointer.is_empty();
-    let _allowance = match is_answered {
-        true => queue.reads.take(pointer.len().min(SLICE_BYTES)).await.ok(),
+    // Response data stays in memory until the host reads it, so limit how much any peer can request at once.
+    let returns_data =
+        DataDirection::of(sqe.opcode) == DataDirection::ControllerToHost && !pointer.is_empty();
+    let _permit = match returns_data {
+        true => queue.read_budget.acquire(pointer.len().min(SLICE_BYTES)).await.ok(),
         false => None,
     };
     let mut reply = match fetch_all(&sqe, pointer, &port).await {
-        // An Abort waits for a command of another queue, which is closed only after this one: it must not hold up the
-        // end of this one.
-        Ok(data) => first(controller.execute(&sqe, &data), queue.closing())
+        // An Abort may wait for a command on an I/O queue, and those close only after the admin queue. Cancel it on
+        // close to avoid a deadlock.
+        Ok(data) => first(controller.execute(&sqe, &data), queue.wait_closed())
             .await
             .unwrap_or_else(|()| AdminReply::status(Status::ABORTED_SQ_DELETION)),
         Err(status) => AdminReply::status(status),
     };
-    port.settle().await;
+    port.drain_transfers().await;
     drop(port);
     let data = reply.data.take().filter(|data| !data.is_empty() && reply.status.is_success());
     if let Some(data) = data {
         match deliver_all(&running.queue, running.cid, pointer, &data, reply.dw0).await {
-            Ok(Answered::ByData) => return running.answered_by_data(),
-            Ok(Answered::No) => {}
+            Ok(Completion::ByData) => return running.completed_by_data(),
+            Ok(Completion::NeedsResponse) => {}
             Err(status) => reply = AdminReply::status(status),
         }
     }
     if sqe.opcode == AdminOpcode::Abort.code() {
-        // The completion of what was aborted comes first; who waits for room is served in order.
+        // Let the aborted command queue its completion first; the outbox serves waiters in FIFO order.
         ashlar_reactor::yield_now().await;
     }
     running.respond(move |cid, sqhd| Cqe::new(cid, sqhd, reply.status).with_dw0(reply.dw0)).await;
 }
 
-/// The host's data of an admin command. None of ours has more than fits into a capsule.
+/// Receives the host data of an admin command. No supported command needs more than fits in a capsule.
 async fn fetch_all<F: OpenBackend>(
     sqe: &Sqe,
     pointer: DataPointer,
@@ -145,22 +146,22 @@ async fn deliver_all<F: OpenBackend>(
     pointer: DataPointer,
     data: &[u8],
     dw0: u32,
-) -> Result<Answered, Status> {
+) -> Result<Completion, Status> {
     let DataPointer::Transport { len } = pointer else { return Err(Status::SGL_DESCRIPTOR_TYPE_INVALID) };
     if data.len() > len as usize || !data.len().is_multiple_of(4) {
         return Err(Status::DATA_SGL_LENGTH_INVALID);
     }
     let port = HostData::new(queue, cid, pointer, CapsuleBytes::None, data.len() as u32);
-    // The success flag says DW0 0 (NVME N1).
+    // The SUCCESS flag implies that DW0 is 0 (NVME N1).
     if dw0 != 0 {
-        port.needs_response();
+        port.require_response();
     }
     for (index, slice) in data.chunks(SLICE_BYTES as usize).enumerate() {
-        // None of those that I/O commands wait for.
+        // Use the heap so as not to compete with I/O commands for pool buffers.
         let mut buffer = IoBuf::heap(slice.len());
         buffer.copy_from_slice(slice);
         let offset = index as u32 * SLICE_BYTES;
         port.deliver(offset, slice.len() as u32, ReadData::Buffer(buffer)).await?;
     }
-    Ok(port.answered())
+    Ok(port.completion())
 }

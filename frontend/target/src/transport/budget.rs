@@ -1,153 +1,152 @@
-//! Buffers that one queue may hold at a time, so that none takes a core's all, and that all of a core may hold for data
-//! which hosts have not sent yet (NVME N14).
+//! Buffer budgets (NVME N14): a per-queue limit, so that one queue cannot exhaust a core's pool, and a per-core limit
+//! on buffers waiting for R2T data.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
 use ashlar_nvme::Status;
 use ashlar_reactor::buffer::CLASS_BYTES;
-use ashlar_reactor::{BufferCounts, Line, Notify};
+use ashlar_reactor::{BufferCounts, FifoMutex, Notify};
 
-/// Bytes of host data that one queue may have asked for by R2T, and bytes of large reads that it may be carrying out,
-/// at a time: 32 slices each, a tenth of a core's; or a thousand small writes. Alone it always gets one, so that each
-/// queue makes progress.
+/// Per-queue limit, applied separately to outstanding R2T data and to large reads. It equals 32 slices (a tenth of a
+/// core's pool) or about a thousand small writes. A request is always granted if nothing else is held, so every queue
+/// makes progress.
 const BYTES_MAX: u32 = 4 * 1024 * 1024;
 
-/// Which size of buffer so many bytes take, and how many bytes that has.
-fn size(bytes: u32) -> (usize, u32) {
+/// Returns the index and size of the smallest buffer class that holds `bytes`.
+fn size_class(bytes: u32) -> (usize, u32) {
     let fits = CLASS_BYTES.iter().position(|size| bytes as usize <= *size);
-    // Nobody asks for more than a slice.
+    // Requests never exceed one slice, the largest class.
     let index = fits.unwrap_or(CLASS_BYTES.len() - 1);
     (index, CLASS_BYTES[index] as u32)
 }
 
-/// Buffers that wait for data which hosts were asked for, by their size.
-pub(crate) struct Owed([Rc<Budget>; CLASS_BYTES.len()]);
+/// Limits, per size class, the number of buffers waiting for R2T data.
+pub(crate) struct R2tQuota([Rc<Budget>; CLASS_BYTES.len()]);
 
-impl Owed {
-    /// Those of the current core: half of each size. A host that has gone sends nothing, and holds them until that is
-    /// noticed; the others have the rest to go on with.
-    pub(crate) fn of_core() -> Self {
+impl R2tQuota {
+    /// Creates the current core's quota: half of each size class. A dead host pins its buffers until it times out, and
+    /// the other half keeps the remaining hosts running.
+    pub(crate) fn for_current_core() -> Self {
         let BufferCounts { blocks, capsules, slices } = BufferCounts::current();
-        Self([blocks, capsules, slices].map(|count| Rc::new(Budget::of((count / 2).max(1)))))
+        Self([blocks, capsules, slices].map(|count| Rc::new(Budget::with_limit((count / 2).max(1)))))
     }
 
-    /// One of any size.
-    pub(crate) fn one() -> Self {
-        let one = Rc::new(Budget::of(1));
-        Self(std::array::from_fn(|_| Rc::clone(&one)))
+    /// Creates a quota of one buffer of any size.
+    pub(crate) fn single_buffer() -> Self {
+        let budget = Rc::new(Budget::with_limit(1));
+        Self(std::array::from_fn(|_| Rc::clone(&budget)))
     }
 
-    /// The right to have a buffer of `bytes` bytes wait, if nobody has to wait for it.
-    pub(crate) fn try_take(&self, bytes: usize) -> Option<Owing> {
-        let budget = &self.0[size(bytes as u32).0];
-        budget.try_take_units(1)?.keep();
-        Some(Owing(Rc::clone(budget)))
+    /// Acquires a permit for a buffer of `bytes` bytes if one is available immediately.
+    pub(crate) fn try_acquire(&self, bytes: usize) -> Option<R2tPermit> {
+        let budget = &self.0[size_class(bytes as u32).0];
+        budget.try_acquire_units(1)?.forget();
+        Some(R2tPermit(Rc::clone(budget)))
     }
 
-    /// The same, as soon as it is one's turn.
-    pub(crate) async fn take(&self, bytes: usize) -> Result<Owing, Status> {
-        let budget = &self.0[size(bytes as u32).0];
-        budget.take_units(1).await?.keep();
-        Ok(Owing(Rc::clone(budget)))
+    /// Waits for a permit, in FIFO order.
+    pub(crate) async fn acquire(&self, bytes: usize) -> Result<R2tPermit, Status> {
+        let budget = &self.0[size_class(bytes as u32).0];
+        budget.acquire_units(1).await?.forget();
+        Ok(R2tPermit(Rc::clone(budget)))
     }
 }
 
-/// The right to have one buffer wait for a host's data.
-pub(crate) struct Owing(Rc<Budget>);
+/// Permit for one buffer to wait for R2T data. Released on drop.
+pub(crate) struct R2tPermit(Rc<Budget>);
 
-impl Drop for Owing {
+impl Drop for R2tPermit {
     fn drop(&mut self) {
-        self.0.give_units(1);
+        self.0.release_units(1);
     }
 }
 
-/// What a queue holds of one kind.
+/// A FIFO counting semaphore for buffers.
 pub(crate) struct Budget {
-    most: u32,
+    limit: u32,
     used: Cell<u32>,
-    line: Line,
-    room: Notify,
-    ended: Cell<bool>,
+    waiters: FifoMutex,
+    released: Notify,
+    closed: Cell<bool>,
 }
 
 impl Budget {
     pub(crate) fn new() -> Self {
-        Self::of(BYTES_MAX)
+        Self::with_limit(BYTES_MAX)
     }
 
-    fn of(most: u32) -> Self {
-        let (used, ended) = (Cell::new(0), Cell::new(false));
-        Self { most, used, line: Line::new(), room: Notify::new(), ended }
+    fn with_limit(limit: u32) -> Self {
+        let (used, closed) = (Cell::new(0), Cell::new(false));
+        Self { limit, used, waiters: FifoMutex::new(), released: Notify::new(), closed }
     }
 
-    /// Waits for the right to hold a buffer of `bytes` bytes, which [`Allowance`] gives back. Those who wait are served
-    /// in order.
-    pub(crate) async fn take(&self, bytes: u32) -> Result<Allowance<'_>, Status> {
-        self.take_units(size(bytes).1).await
+    /// Waits, in FIFO order, for a [`BudgetPermit`] to hold a buffer of `bytes` bytes.
+    pub(crate) async fn acquire(&self, bytes: u32) -> Result<BudgetPermit<'_>, Status> {
+        self.acquire_units(size_class(bytes).1).await
     }
 
-    async fn take_units(&self, units: u32) -> Result<Allowance<'_>, Status> {
-        let _turn = self.line.turn().await;
+    async fn acquire_units(&self, units: u32) -> Result<BudgetPermit<'_>, Status> {
+        let _guard = self.waiters.lock().await;
         loop {
-            if self.ended.get() {
+            if self.closed.get() {
                 return Err(Status::ABORTED_SQ_DELETION);
             }
             let used = self.used.get();
-            if used == 0 || used + units <= self.most {
+            if used == 0 || used + units <= self.limit {
                 self.used.set(used + units);
-                return Ok(Allowance { budget: self, units });
+                return Ok(BudgetPermit { budget: self, units });
             }
-            self.room.notified().await;
+            self.released.notified().await;
         }
     }
 
-    /// The same, if nobody has to wait for it.
-    pub(crate) fn try_take(&self, bytes: u32) -> Option<Allowance<'_>> {
-        self.try_take_units(size(bytes).1)
+    /// Acquires a permit if one is available immediately.
+    pub(crate) fn try_acquire(&self, bytes: u32) -> Option<BudgetPermit<'_>> {
+        self.try_acquire_units(size_class(bytes).1)
     }
 
-    fn try_take_units(&self, units: u32) -> Option<Allowance<'_>> {
+    fn try_acquire_units(&self, units: u32) -> Option<BudgetPermit<'_>> {
         let used = self.used.get();
-        if self.ended.get() || self.line.is_busy() || used + units > self.most {
+        if self.closed.get() || self.waiters.is_locked() || used + units > self.limit {
             return None;
         }
         self.used.set(used + units);
-        Some(Allowance { budget: self, units })
+        Some(BudgetPermit { budget: self, units })
     }
 
-    /// Takes back what an [`Allowance`] that was kept allowed: a buffer of `bytes` bytes.
-    pub(crate) fn give(&self, bytes: u32) {
-        self.give_units(size(bytes).1);
+    /// Releases the share of a forgotten [`BudgetPermit`] for a buffer of `bytes` bytes.
+    pub(crate) fn release(&self, bytes: u32) {
+        self.release_units(size_class(bytes).1);
     }
 
-    fn give_units(&self, units: u32) {
+    fn release_units(&self, units: u32) {
         self.used.set(self.used.get().saturating_sub(units));
-        self.room.notify_one();
+        self.released.notify_one();
     }
 
-    /// The queue has ended: nobody waits any more.
-    pub(crate) fn end(&self) {
-        self.ended.set(true);
-        self.room.notify_all();
+    /// Fails all current and future waiters, because the queue has closed.
+    pub(crate) fn close(&self) {
+        self.closed.set(true);
+        self.released.notify_all();
     }
 }
 
-/// The right to hold a buffer.
-pub(crate) struct Allowance<'a> {
+/// Permit to hold one buffer. Released on drop.
+pub(crate) struct BudgetPermit<'a> {
     budget: &'a Budget,
     units: u32,
 }
 
-impl Allowance<'_> {
-    /// Leaves it to the caller to [`Budget::give`] it back.
-    pub(crate) fn keep(self) {
+impl BudgetPermit<'_> {
+    /// Consumes the permit without releasing it. The caller must later call [`Budget::release`].
+    pub(crate) fn forget(self) {
         std::mem::forget(self);
     }
 }
 
-impl Drop for Allowance<'_> {
+impl Drop for BudgetPermit<'_> {
     fn drop(&mut self) {
-        self.budget.give_units(self.units);
+        self.budget.release_units(self.units);
     }
 }

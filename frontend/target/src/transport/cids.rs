@@ -1,6 +1,6 @@
-//! Which command identifiers of a queue are live (NVMe Base 2.0 §3.3.3.1; NVME N15).
+//! Tracks the command identifiers in use on a queue (NVMe Base 2.0 §3.3.3.1; NVME N15).
 //!
-//! Hosts use arbitrary 16-bit identifiers, so there is a bit for each: a test and a set touch one word.
+//! Hosts may use any 16-bit identifier, so a bitmap covers them all and each lookup touches one word.
 
 use std::cell::Cell;
 
@@ -9,7 +9,7 @@ use ashlar_nvme::CommandId;
 /// Words of the bitmap: 65536 identifiers.
 const WORDS: usize = 1024;
 
-/// The identifiers of commands that have arrived and are not answered.
+/// The identifiers of commands that have arrived but not completed.
 pub(crate) struct LiveCids {
     words: Box<[Cell<u64>]>,
 }
@@ -23,13 +23,13 @@ impl LiveCids {
         Self { words: (0..WORDS).map(|_| Cell::new(0)).collect() }
     }
 
-    fn place(&self, cid: CommandId) -> (Option<&Cell<u64>>, u64) {
+    fn word_and_bit(&self, cid: CommandId) -> (Option<&Cell<u64>>, u64) {
         (self.words.get(usize::from(cid.0 >> 6)), 1 << (cid.0 & 63))
     }
 
     /// Marks an identifier as live.
     pub(crate) fn begin(&self, cid: CommandId) -> Result<(), CidConflict> {
-        let (word, bit) = self.place(cid);
+        let (word, bit) = self.word_and_bit(cid);
         match word {
             Some(word) if word.get() & bit == 0 => {
                 word.set(word.get() | bit);
@@ -39,9 +39,9 @@ impl LiveCids {
         }
     }
 
-    /// The command was answered.
+    /// Frees the identifier of a completed command.
     pub(crate) fn end(&self, cid: CommandId) {
-        let (word, bit) = self.place(cid);
+        let (word, bit) = self.word_and_bit(cid);
         if let Some(word) = word {
             word.set(word.get() & !bit);
         }
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identifier_is_free_again_once_its_command_was_answered() {
+    fn identifier_is_reusable_after_completion() {
         let live = LiveCids::new();
         for cid in [0, 1, 63, 64, 0xFFFE, 0xFFFF].map(CommandId) {
             assert_eq!(live.begin(cid), Ok(()));

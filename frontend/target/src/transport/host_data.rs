@@ -1,4 +1,4 @@
-//! A command's data on its way: from the capsule or by R2T, and back in C2HData (NVME N1, N5, N14).
+//! Data transfer for one command: in-capsule data or R2T from the host, C2HData to the host (NVME N1, N5, N14).
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -9,25 +9,25 @@ use ashlar_nvme::opcode::DataDirection;
 use ashlar_nvme::pdu::data::Last;
 use ashlar_nvme::sgl::DataPointer;
 use ashlar_nvme::{CommandId, Sqe, Status};
-use ashlar_reactor::net::Received;
+use ashlar_reactor::net::ReceivedBuf;
 use ashlar_reactor::{IoBuf, first};
 
 use crate::backend::{OpenBackend, ReadData, ReceivedSlice, WriteData};
 use crate::controller::connect::FlowControl;
 use crate::io::DataPort;
 use crate::limits::{R2TS_PER_COMMAND, SLICE_BYTES};
-use crate::transport::budget::{Allowance, Owing};
+use crate::transport::budget::{BudgetPermit, R2tPermit};
 use crate::transport::queue::Queue;
-use crate::transport::transfers::{DigestCheck, Standing, Ttag};
+use crate::transport::transfers::{DigestCheck, TransferStatus, Ttag};
 
-/// Data that came with a command.
+/// In-capsule data of a command.
 #[derive(Debug)]
 pub(crate) enum CapsuleBytes {
-    /// None.
+    /// No data.
     None,
-    /// It lies where it arrived.
-    Received { received: Rc<Received>, start: usize, len: usize },
-    /// It arrived in pieces, and was put together.
+    /// Contiguous data, still in the receive buffer.
+    Received { received: Rc<ReceivedBuf>, start: usize, len: usize },
+    /// Data copied or reassembled into a separate buffer.
     Buffer(IoBuf),
 }
 
@@ -42,31 +42,31 @@ impl CapsuleBytes {
 }
 
 impl CapsuleBytes {
-    /// What a command's data pointer names. The rest goes: receive buffers are few, and commands may take long.
-    fn named_by(self, pointer: DataPointer) -> CapsuleBytes {
+    /// Keeps only the data that `pointer` refers to, so that long-running commands do not pin scarce receive buffers.
+    fn trim_to(self, pointer: DataPointer) -> CapsuleBytes {
         match (pointer, self) {
             (
                 DataPointer::InCapsule { offset, len },
-                CapsuleBytes::Received { received, start, len: have },
+                CapsuleBytes::Received { received, start, len: available },
             ) => {
                 let end = (offset + len) as usize;
-                CapsuleBytes::Received { received, start, len: have.min(end) }
+                CapsuleBytes::Received { received, start, len: available.min(end) }
             }
-            (DataPointer::InCapsule { .. }, own) => own,
+            (DataPointer::InCapsule { .. }, owned) => owned,
             _ => CapsuleBytes::None,
         }
     }
 
-    /// The same bytes in a buffer of their own.
-    pub(crate) fn into_own(self) -> CapsuleBytes {
+    /// Copies the data out of the receive buffer, if it is still there.
+    pub(crate) fn into_owned(self) -> CapsuleBytes {
         match self {
             CapsuleBytes::Received { received, start, len } => {
                 let mut buffer = IoBuf::heap(len);
-                // The range was taken from what was received.
+                // The range was derived from this buffer, so it is in bounds.
                 buffer.copy_from_slice(&received[start..start + len]);
                 CapsuleBytes::Buffer(buffer)
             }
-            own => own,
+            owned => owned,
         }
     }
 }
@@ -83,7 +83,7 @@ impl CapsuleData {
         CapsuleData { bytes: CapsuleBytes::None, digest: DigestCheck::Passed };
 }
 
-/// Where a command's data is. A command without data may leave its descriptor empty.
+/// Parses a command's data pointer. A command without data may leave its descriptor empty.
 pub(crate) fn data_pointer(sqe: &Sqe, capsule_bytes: u32) -> Result<DataPointer, Status> {
     let without_data = DataDirection::of(sqe.opcode) == DataDirection::None;
     if without_data && sqe.dptr.length.get() == 0 && sqe.psdt()? != Psdt::Prp {
@@ -92,26 +92,26 @@ pub(crate) fn data_pointer(sqe: &Sqe, capsule_bytes: u32) -> Result<DataPointer,
     DataPointer::parse(sqe, capsule_bytes)
 }
 
-/// Whether the data PDUs have answered the command.
+/// Whether the data PDUs have already completed the command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Answered {
+pub(crate) enum Completion {
     /// A response must follow.
-    No,
+    NeedsResponse,
     /// The last data PDU had the SUCCESS flag.
     ByData,
 }
 
-/// Transfers of one command that were asked for and not handed over, the oldest first.
+/// A command's open R2T transfers, oldest first.
 #[derive(Debug, Clone, Copy)]
-struct Window {
+struct R2tWindow {
     tags: [Ttag; R2TS_PER_COMMAND],
     len: usize,
-    /// First byte that has not been asked for.
+    /// Offset of the first byte that has not been requested.
     next: u32,
 }
 
-impl Window {
-    const EMPTY: Window = Window { tags: [Ttag(0); R2TS_PER_COMMAND], len: 0, next: 0 };
+impl R2tWindow {
+    const EMPTY: R2tWindow = R2tWindow { tags: [Ttag(0); R2TS_PER_COMMAND], len: 0, next: 0 };
 
     fn tags(&self) -> &[Ttag] {
         self.tags.get(..self.len).unwrap_or_default()
@@ -121,42 +121,42 @@ impl Window {
         self.len == R2TS_PER_COMMAND
     }
 
-    /// One more was asked for, unless it is full.
+    /// Appends a transfer, unless the window is full.
     fn push(&mut self, ttag: Ttag, bytes: u32) {
-        if let Some(place) = self.tags.get_mut(self.len) {
-            *place = ttag;
+        if let Some(slot) = self.tags.get_mut(self.len) {
+            *slot = ttag;
             self.len += 1;
             self.next += bytes;
         }
     }
 
-    /// The oldest is handed over.
+    /// Removes the oldest transfer.
     fn shift(&mut self) {
         self.tags.rotate_left(1);
         self.len = self.len.saturating_sub(1);
     }
 }
 
-/// The data of one command.
+/// The [`DataPort`] of one command.
 pub(crate) struct HostData<'a, F: OpenBackend> {
     queue: &'a Queue<F>,
     cid: CommandId,
     pointer: DataPointer,
     capsule: Cell<CapsuleBytes>,
-    /// Bytes that go to the host in all.
+    /// Total number of bytes to send to the host.
     to_host: u32,
-    answered: Cell<Answered>,
-    /// Without flow control the last data PDU can answer (NVME N1).
+    completion: Cell<Completion>,
+    /// With flow control disabled, the last data PDU can complete the command (NVME N1).
     success: Cell<FlowControl>,
-    window: Cell<Window>,
-    /// Nanoseconds that the backend had it. While it has it, less the time at which that began.
+    window: Cell<R2tWindow>,
+    /// Nanoseconds spent in the backend. Each call subtracts its start time and adds its end time, with wrapping.
     backend_ns: Cell<u64>,
 }
 
 impl<F: OpenBackend> Drop for HostData<'_, F> {
     fn drop(&mut self) {
         for ttag in self.window.get().tags() {
-            self.queue.transfers.leave(*ttag);
+            self.queue.transfers.release(*ttag);
         }
     }
 }
@@ -169,144 +169,148 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
         capsule: CapsuleBytes,
         to_host: u32,
     ) -> Self {
-        let answered = Cell::new(Answered::No);
+        let completion = Cell::new(Completion::NeedsResponse);
         let success = Cell::new(queue.flow_control);
-        let window = Cell::new(Window::EMPTY);
-        let (capsule, backend_ns) = (Cell::new(capsule.named_by(pointer)), Cell::new(0));
-        Self { queue, cid, pointer, capsule, to_host, answered, success, window, backend_ns }
+        let window = Cell::new(R2tWindow::EMPTY);
+        let (capsule, backend_ns) = (Cell::new(capsule.trim_to(pointer)), Cell::new(0));
+        Self { queue, cid, pointer, capsule, to_host, completion, success, window, backend_ns }
     }
 
-    pub(crate) fn answered(&self) -> Answered {
-        self.answered.get()
+    pub(crate) fn completion(&self) -> Completion {
+        self.completion.get()
     }
 
-    /// How long the backend had the command.
-    pub(crate) fn in_backend(&self) -> Duration {
+    /// Returns the time that the command spent in the backend.
+    pub(crate) fn backend_time(&self) -> Duration {
         Duration::from_nanos(self.backend_ns.get())
     }
 
-    /// A response follows in any case.
-    pub(crate) fn needs_response(&self) {
+    /// Forces a response capsule instead of the SUCCESS flag.
+    pub(crate) fn require_response(&self) {
         self.success.set(FlowControl::Enabled);
     }
 
-    fn in_capsule(&self, at: usize, len: usize) -> Result<WriteData, Status> {
+    fn in_capsule(&self, offset: usize, len: usize) -> Result<WriteData, Status> {
         match self.capsule.replace(CapsuleBytes::None) {
             CapsuleBytes::None => Err(Status::INTERNAL_ERROR),
-            CapsuleBytes::Received { received, start, len: have } => {
-                let from = start + at;
-                if at + len < have {
-                    let rest = CapsuleBytes::Received { received: Rc::clone(&received), start, len: have };
+            CapsuleBytes::Received { received, start, len: available } => {
+                let from = start + offset;
+                if offset + len < available {
+                    let rest =
+                        CapsuleBytes::Received { received: Rc::clone(&received), start, len: available };
                     self.capsule.set(rest);
                 }
                 let slice = ReceivedSlice::new(received, from..from + len).ok_or(Status::INTERNAL_ERROR)?;
                 Ok(WriteData::Received(slice))
             }
-            CapsuleBytes::Buffer(buffer) if at == 0 && len == buffer.len() => Ok(WriteData::Buffer(buffer)),
+            CapsuleBytes::Buffer(buffer) if offset == 0 && len == buffer.len() => {
+                Ok(WriteData::Buffer(buffer))
+            }
             CapsuleBytes::Buffer(buffer) => {
-                let mut part = IoBuf::heap(len);
-                part.copy_from_slice(buffer.get(at..at + len).ok_or(Status::INTERNAL_ERROR)?);
+                let mut copy = IoBuf::heap(len);
+                copy.copy_from_slice(buffer.get(offset..offset + len).ok_or(Status::INTERNAL_ERROR)?);
                 self.capsule.set(CapsuleBytes::Buffer(buffer));
-                Ok(WriteData::Buffer(part))
+                Ok(WriteData::Buffer(copy))
             }
         }
     }
 
-    /// Waits until the host owes no data that was asked for: before that the command is not answered, however it ended
-    /// (NVME N5). A host that is told of a command's end forgets the data that it still sends for it.
-    pub(crate) async fn settle(&self) {
+    /// Waits until all requested data has arrived. Even a failed command must not complete earlier (NVME N5), because
+    /// the host would release data that it is still sending.
+    pub(crate) async fn drain_transfers(&self) {
         for ttag in self.window.get().tags() {
             self.queue.transfers.drained(*ttag).await;
         }
     }
 
-    async fn by_r2t(&self, offset: u32, len: u32) -> Result<WriteData, Status> {
+    async fn fetch_by_r2t(&self, offset: u32, len: u32) -> Result<WriteData, Status> {
         let queue = self.queue;
         if self.window.get().len == 0 {
             if offset != self.window.get().next {
                 return Err(Status::INTERNAL_ERROR);
             }
-            self.ask(len).await?;
+            self.request_next(len).await?;
         }
-        self.ask_ahead();
+        self.request_ahead();
         let Some(&ttag) = self.window.get().tags().first() else { return Err(Status::INTERNAL_ERROR) };
         let buffer = queue.transfers.complete(ttag).await?;
         let mut window = self.window.get();
         window.shift();
         self.window.set(window);
-        queue.transfers.leave(ttag);
-        // What was waited for may have come after the controller's end (PROTOCOL R9).
-        queue.may_go_on()?;
+        queue.transfers.release(ttag);
+        // The controller may have ended while the data was in transit (PROTOCOL R9).
+        queue.check_active()?;
         if buffer.len() != len as usize {
             return Err(Status::INTERNAL_ERROR);
         }
-        // The host sends on while this part is worked on.
-        self.ask_ahead();
+        // Keep the host sending while this slice is processed.
+        self.request_ahead();
         Ok(WriteData::Buffer(buffer))
     }
 
-    /// A buffer for data that the host is asked for.
-    async fn buffer(&self, len: usize) -> Result<(IoBuf, Owing), Status> {
+    /// Allocates a buffer for R2T data, from the core's pool or else from the queue's reserve.
+    async fn buffer(&self, len: usize) -> Result<(IoBuf, R2tPermit), Status> {
         let queue = self.queue;
-        let of_core = async {
-            let owing = queue.core.owed.take(len).await?;
-            Ok((IoBuf::wait(len).await.ok_or(Status::INTERNAL_ERROR)?, owing))
+        let from_pool = async {
+            let r2t_permit = queue.core.r2t_quota.acquire(len).await?;
+            Ok((IoBuf::wait(len).await.ok_or(Status::INTERNAL_ERROR)?, r2t_permit))
         };
-        // Hosts of other queues may have gone with what they hold.
-        let of_queue = async {
-            let owing = queue.transfers.reserve.take(len).await?;
-            Ok((IoBuf::heap(len), owing))
+        // Dead hosts on other queues may be pinning the core's whole quota.
+        let from_reserve = async {
+            let r2t_permit = queue.transfers.reserve.acquire(len).await?;
+            Ok((IoBuf::heap(len), r2t_permit))
         };
-        match first(first(of_core, of_queue), queue.closing()).await {
+        match first(first(from_pool, from_reserve), queue.wait_closed()).await {
             Ok(Ok(buffer) | Err(buffer)) => buffer,
             Err(()) => Err(Status::ABORTED_SQ_DELETION),
         }
     }
 
-    /// Asks for the next part, when there is room for it.
-    async fn ask(&self, len: u32) -> Result<(), Status> {
+    /// Waits for budget, a buffer and outbox space, then sends an R2T for the next slice.
+    async fn request_next(&self, len: u32) -> Result<(), Status> {
         let queue = self.queue;
-        let room = async {
+        let resources = async {
             // Bounded per queue, then fair among the queues of the core (NVME N14).
-            let allowance = queue.transfers.budget.take(len).await?;
+            let permit = queue.transfers.budget.acquire(len).await?;
             let buffer = self.buffer(len as usize).await?;
-            queue.outbox.room_for_header().await.map_err(|_| Status::ABORTED_SQ_DELETION)?;
-            Ok((allowance, buffer))
+            queue.outbox.wait_for_header_space().await.map_err(|_| Status::ABORTED_SQ_DELETION)?;
+            Ok((permit, buffer))
         };
-        let (allowance, buffer) = queue.aborts.wait(self.cid, room).await??;
-        queue.may_go_on()?;
-        self.open(len, buffer, allowance)
+        let (permit, buffer) = queue.aborts.wait(self.cid, resources).await??;
+        queue.check_active()?;
+        self.send_r2t(len, buffer, permit)
     }
 
-    /// Asks for further parts, as many as the host takes R2Ts for (NVMe-TCP 1.0 §3.5.2, MAXR2T), as long as nothing
-    /// has to be waited for: who waits goes first.
-    fn ask_ahead(&self) {
+    /// Sends further R2Ts, up to the host's MAXR2T (NVMe-TCP 1.0 §3.5.2), while resources are available immediately.
+    /// Commands that are already waiting take priority.
+    fn request_ahead(&self) {
         let queue = self.queue;
-        while !self.window.get().is_full() && queue.may_go_on().is_ok() && queue.outbox.has_room_for_header()
+        while !self.window.get().is_full() && queue.check_active().is_ok() && queue.outbox.has_header_space()
         {
             let window = self.window.get();
-            let standing = |ttag: &Ttag| queue.transfers.standing(*ttag);
-            let owed = window.tags().iter().filter(|ttag| standing(ttag) == Standing::Owed).count();
-            let failed = window.tags().iter().any(|ttag| standing(ttag) == Standing::Failed);
+            let status = |ttag: &Ttag| queue.transfers.status(*ttag);
+            let outstanding =
+                window.tags().iter().filter(|ttag| status(ttag) == TransferStatus::Outstanding).count();
+            let failed = window.tags().iter().any(|ttag| status(ttag) == TransferStatus::Failed);
             let len = SLICE_BYTES.min(self.pointer.len().saturating_sub(window.next));
-            if len == 0 || failed || owed >= queue.terms.r2ts_max {
+            if len == 0 || failed || outstanding >= queue.params.r2ts_max {
                 return;
             }
-            let Some(allowance) = queue.transfers.budget.try_take(len) else { return };
-            let Some(owing) = queue.core.owed.try_take(len as usize) else { return };
+            let Some(permit) = queue.transfers.budget.try_acquire(len) else { return };
+            let Some(r2t_permit) = queue.core.r2t_quota.try_acquire(len as usize) else { return };
             let Some(buffer) = IoBuf::take_spare(len as usize) else { return };
-            if self.open(len, (buffer, owing), allowance).is_err() {
+            if self.send_r2t(len, (buffer, r2t_permit), permit).is_err() {
                 return;
             }
         }
     }
 
-    /// Sends an R2T for the next part.
-    fn open(&self, len: u32, buffer: (IoBuf, Owing), allowance: Allowance<'_>) -> Result<(), Status> {
+    /// Sends an R2T for the next slice.
+    fn send_r2t(&self, len: u32, buffer: (IoBuf, R2tPermit), permit: BudgetPermit<'_>) -> Result<(), Status> {
         let queue = self.queue;
         let mut window = self.window.get();
         let offset = window.next;
-        let opened = queue.transfers.open(self.cid, offset, buffer, allowance);
+        let opened = queue.transfers.open(self.cid, offset, buffer, permit);
         let ttag = opened.ok_or(Status::INTERNAL_ERROR)?;
         window.push(ttag, len);
         self.window.set(window);
@@ -321,28 +325,28 @@ impl<F: OpenBackend> DataPort for HostData<'_, F> {
             DataPointer::InCapsule { offset: base, .. } => {
                 self.in_capsule((base + offset) as usize, len as usize)
             }
-            DataPointer::Transport { .. } => self.by_r2t(offset, len).await,
+            DataPointer::Transport { .. } => self.fetch_by_r2t(offset, len).await,
         }
     }
 
-    async fn wait<T>(&self, place: impl Future<Output = T>) -> Result<T, Status> {
-        let place = self.queue.aborts.wait(self.cid, place).await?;
-        // The host may have gone meanwhile, come back, and written what must not be overwritten now.
-        self.queue.may_go_on()?;
-        Ok(place)
+    async fn wait<T>(&self, future: impl Future<Output = T>) -> Result<T, Status> {
+        let output = self.queue.aborts.wait(self.cid, future).await?;
+        // The host may have reconnected and written newer data, which this command must not overwrite.
+        self.queue.check_active()?;
+        Ok(output)
     }
 
-    fn backend_begins(&self) {
+    fn backend_started(&self) {
         self.backend_ns.set(self.backend_ns.get().wrapping_sub(ashlar_reactor::now().as_ns()));
     }
 
-    fn backend_ended(&self) {
+    fn backend_finished(&self) {
         self.backend_ns.set(self.backend_ns.get().wrapping_add(ashlar_reactor::now().as_ns()));
     }
 
     async fn deliver(&self, offset: u32, len: u32, data: ReadData) -> Result<(), Status> {
         let queue = self.queue;
-        queue.outbox.room_for(len as usize).await.map_err(|_| Status::ABORTED_SQ_DELETION)?;
+        queue.outbox.wait_for_data_space(len as usize).await.map_err(|_| Status::ABORTED_SQ_DELETION)?;
         let last = match (offset + len == self.to_host, self.success.get()) {
             (false, _) => Last::No,
             // NVME N1
@@ -351,7 +355,7 @@ impl<F: OpenBackend> DataPort for HostData<'_, F> {
         };
         queue.outbox.data(self.cid, offset, len, data, last).map_err(|_| Status::ABORTED_SQ_DELETION)?;
         if last == Last::YesWithSuccess {
-            self.answered.set(Answered::ByData);
+            self.completion.set(Completion::ByData);
         }
         Ok(())
     }

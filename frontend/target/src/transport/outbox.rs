@@ -1,12 +1,12 @@
-//! What a connection has to send: PDUs gathered over a turn, sent by one task with one call at a time.
+//! The send path of a connection: PDUs are batched per reactor iteration and sent by one task, one call at a time.
 //!
-//! Whoever completes a command appends its PDUs to the gather that is being filled; the first to do so wakes
-//! the sender, which runs behind everything that is ready in this turn, so that the rest of the turn joins.
-//! While a gather is with the kernel the next one fills. Payloads are sent where they lie (design §11).
+//! Commands append their PDUs to the current gather list. The first append wakes the sender task, which runs after all
+//! other ready tasks, so their PDUs join the batch. The next list fills while the previous one is being sent. Payloads
+//! are sent in place (design §11).
 //!
-//! Bounds: a gather has a fixed number of segments; payloads larger than [`SMALL_BYTES`] take at most one
-//! slice of each gather, so that a small read waits behind at most one slice of its neighbours (NVME N14);
-//! and when [`UNSENT_BYTES_MAX`] bytes are unsent everybody waits. Those who wait are served in order.
+//! A gather list has a fixed number of segments and holds at most one slice of payloads larger than [`SMALL_BYTES`], so
+//! a small read waits behind at most one slice (NVME N14). Above [`UNSENT_BYTES_MAX`] unsent bytes, all payloads wait.
+//! Waiters are served in FIFO order.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -18,55 +18,55 @@ use ashlar_nvme::pdu::header::Framing;
 use ashlar_nvme::pdu::{C2hData, CapsuleResp, DigestUse, Direction, HeaderError, PduKind, R2t, TermReq};
 use ashlar_nvme::{CommandId, Cqe, Wire};
 use ashlar_reactor::net::{Gather, Stream};
-use ashlar_reactor::{Instant, Line, Notify};
+use ashlar_reactor::{FifoMutex, Instant, Notify};
 
 use crate::backend::ReadData;
 use crate::limits::{SLICE_BYTES, UNSENT_BYTES_MAX};
-use crate::transport::gathers::Gathers;
+use crate::transport::gather_pool::GatherPool;
 
-/// Payloads up to this do not wait for their neighbours' large ones.
+/// Payloads up to this size do not queue behind larger ones.
 pub(super) const SMALL_BYTES: usize = 16 * 1024;
 
-/// Bytes that all PDU headers of one command's slice need at most: a C2HData header with digest and padding
-/// to 128 bytes, a data digest, a response with digest.
+/// Worst-case header bytes for one slice: a C2HData header with digest and padding to 128 bytes, a data digest, and a
+/// response with digest.
 const HEADERS_MAX: usize = 128 + 128 + DIGEST_SIZE + 24 + DIGEST_SIZE;
 
-/// Nothing can be sent on this connection any more.
+/// The connection no longer accepts PDUs for sending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Closed;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Life {
+enum OutboxState {
     Open,
-    /// What is there is the last to be sent.
+    /// Queued PDUs are still sent, but no new ones are accepted.
     Terminating,
     Closed,
 }
 
-/// See the module.
+/// The outgoing PDUs of one connection.
 pub(crate) struct Outbox {
     framing: Framing,
-    gathers: Gathers,
+    gathers: GatherPool,
     filling: RefCell<Option<Box<Gather>>>,
     /// Bytes of large payloads in `filling`.
     bulk: Cell<usize>,
     /// Bytes of the gather that is being sent.
     sending: Cell<usize>,
-    /// When the peer last took something, while something is being sent.
+    /// When the current send last made progress.
     progress: Cell<Instant>,
     sender: Cell<Option<Waker>>,
-    /// Told when there may be room: the first of each line waits for it, and the receiver.
-    room: Notify,
-    headers: Line,
-    small: Line,
-    large: Line,
-    life: Cell<Life>,
-    /// Digest of the last all-zero payload: its length and sum.
+    /// Notified when space may be available. Awaited by the head of each wait queue and by the receive task.
+    space_freed: Notify,
+    headers: FifoMutex,
+    small: FifoMutex,
+    large: FifoMutex,
+    state: Cell<OutboxState>,
+    /// Cached length and digest of the last all-zero payload.
     zeroes: Cell<(usize, u32)>,
 }
 
 impl Outbox {
-    pub(crate) fn new(framing: Framing, gathers: Gathers) -> Self {
+    pub(crate) fn new(framing: Framing, gathers: GatherPool) -> Self {
         Self {
             framing,
             gathers,
@@ -75,26 +75,26 @@ impl Outbox {
             sending: Cell::new(0),
             progress: Cell::default(),
             sender: Cell::new(None),
-            room: Notify::new(),
-            headers: Line::new(),
-            small: Line::new(),
-            large: Line::new(),
-            life: Cell::new(Life::Open),
+            space_freed: Notify::new(),
+            headers: FifoMutex::new(),
+            small: FifoMutex::new(),
+            large: FifoMutex::new(),
+            state: Cell::new(OutboxState::Open),
             zeroes: Cell::new((0, 0)),
         }
     }
 
-    /// Bytes that the peer has not taken yet.
+    /// Returns the number of bytes not yet sent.
     pub(crate) fn unsent(&self) -> usize {
         self.sending.get() + self.filling.borrow().as_ref().map_or(0, |gather| gather.remaining())
     }
 
-    /// So much is unsent that no further command may start.
+    /// Returns whether the send backlog is too large to start new commands.
     pub(crate) fn is_over_limit(&self) -> bool {
         self.unsent() > UNSENT_BYTES_MAX
     }
 
-    /// Since when the peer takes nothing of what is being sent.
+    /// Returns when the current send last made progress, or `None` if nothing is being sent.
     pub(crate) fn stalled_since(&self) -> Option<Instant> {
         (self.sending.get() > 0).then(|| self.progress.get())
     }
@@ -102,53 +102,52 @@ impl Outbox {
     fn fits(&self, payload: usize) -> bool {
         let filling = self.filling.borrow();
         let Some(gather) = filling.as_ref() else { return self.sending.get() <= UNSENT_BYTES_MAX };
-        gather.has_room(HEADERS_MAX)
+        gather.has_capacity(HEADERS_MAX)
             && self.sending.get() + gather.remaining() <= UNSENT_BYTES_MAX
             && (payload <= SMALL_BYTES
                 || self.bulk.get() == 0
                 || self.bulk.get() + payload <= SLICE_BYTES as usize)
     }
 
-    /// Waits until the PDUs of one step of one command, with `payload` bytes of data, can be appended. They
-    /// must be appended before anything else is awaited. Small payloads and large ones stand in lines of their own.
-    pub(crate) async fn room_for(&self, payload: usize) -> Result<(), Closed> {
-        let line = if payload <= SMALL_BYTES { &self.small } else { &self.large };
-        let _turn = line.turn().await;
+    /// Waits for space for a data PDU with `payload` bytes. The caller must append it before its next await. Small and
+    /// large payloads wait in separate queues.
+    pub(crate) async fn wait_for_data_space(&self, payload: usize) -> Result<(), Closed> {
+        let waiters = if payload <= SMALL_BYTES { &self.small } else { &self.large };
+        let _guard = waiters.lock().await;
         self.wait_until(|| self.fits(payload)).await
     }
 
-    /// Waits until one more PDU without data can be appended. It must be appended before anything else is
-    /// awaited.
-    pub(crate) async fn room_for_header(&self) -> Result<(), Closed> {
-        let _turn = self.headers.turn().await;
+    /// Waits for space for a PDU without data. The caller must append it before its next await.
+    pub(crate) async fn wait_for_header_space(&self) -> Result<(), Closed> {
+        let _guard = self.headers.lock().await;
         self.wait_until(|| self.fits_header()).await
     }
 
-    /// One more PDU without data can be appended now, and nobody waits to do so.
-    pub(crate) fn has_room_for_header(&self) -> bool {
-        self.life.get() == Life::Open && !self.headers.is_busy() && self.fits_header()
+    /// Returns whether a PDU without data can be appended immediately without overtaking a waiter.
+    pub(crate) fn has_header_space(&self) -> bool {
+        self.state.get() == OutboxState::Open && !self.headers.is_locked() && self.fits_header()
     }
 
     fn fits_header(&self) -> bool {
-        self.filling.borrow().as_ref().is_none_or(|gather| gather.has_room(HEADERS_MAX))
+        self.filling.borrow().as_ref().is_none_or(|gather| gather.has_capacity(HEADERS_MAX))
     }
 
     async fn wait_until(&self, fits: impl Fn() -> bool) -> Result<(), Closed> {
         loop {
-            if self.life.get() != Life::Open {
+            if self.state.get() != OutboxState::Open {
                 return Err(Closed);
             }
             if fits() {
                 return Ok(());
             }
-            self.room.notified().await;
+            self.space_freed.notified().await;
         }
     }
 
     /// Waits until unsent bytes are below the limit again.
     pub(crate) async fn below_limit(&self) {
-        while self.is_over_limit() && self.life.get() == Life::Open {
-            self.room.notified().await;
+        while self.is_over_limit() && self.state.get() == OutboxState::Open {
+            self.space_freed.notified().await;
         }
     }
 
@@ -179,23 +178,23 @@ impl Outbox {
 
     /// Appends a response.
     pub(crate) fn response(&self, cqe: Cqe) -> Result<(), Closed> {
-        if self.life.get() != Life::Open {
+        if self.state.get() != OutboxState::Open {
             return Err(Closed);
         }
         let response = CapsuleResp::new(self.framing, cqe);
         self.with_gather(|gather| self.put_header(gather, &response, 0)).ok_or(Closed)
     }
 
-    /// Appends a request for a part of a command's data.
+    /// Appends an R2T.
     pub(crate) fn r2t(&self, cid: CommandId, ttag: u16, offset: u32, len: u32) -> Result<(), Closed> {
-        if self.life.get() != Life::Open {
+        if self.state.get() != OutboxState::Open {
             return Err(Closed);
         }
         let r2t = R2t::new(self.framing, cid, ttag, offset, len);
         self.with_gather(|gather| self.put_header(gather, &r2t, 0)).ok_or(Closed)
     }
 
-    /// Appends a part of a command's data, at most one slice.
+    /// Appends a C2HData PDU of at most one slice.
     pub(crate) fn data(
         &self,
         cid: CommandId,
@@ -204,7 +203,7 @@ impl Outbox {
         data: ReadData,
         last: Last,
     ) -> Result<(), Closed> {
-        if self.life.get() != Life::Open {
+        if self.state.get() != OutboxState::Open {
             return Err(Closed);
         }
         let bytes = len as usize;
@@ -232,54 +231,54 @@ impl Outbox {
         .ok_or(Closed)
     }
 
-    /// Reads of one size follow one another, and zeroes have always the same sum.
+    /// Returns the digest of `len` zero bytes. It is cached because consecutive reads usually have the same size.
     fn digest_of_zeroes(&self, len: usize) -> u32 {
         static BLOCK: [u8; 4096] = [0; 4096];
-        let (known, sum) = self.zeroes.get();
-        if known == len {
-            return sum;
+        let (cached_len, digest) = self.zeroes.get();
+        if cached_len == len {
+            return digest;
         }
         let mut crc = Crc32c::default();
-        let mut left = len;
-        while left > 0 {
-            let step = left.min(BLOCK.len());
+        let mut remaining = len;
+        while remaining > 0 {
+            let step = remaining.min(BLOCK.len());
             crc.update(&BLOCK[..step]);
-            left -= step;
+            remaining -= step;
         }
         self.zeroes.set((len, crc.finish()));
         crc.finish()
     }
 
-    /// Appends a termination request, the last thing that is sent (NVMe-TCP 1.0 §3.6.2.5).
+    /// Appends a termination request as the final PDU (NVMe-TCP 1.0 §3.6.2.5).
     pub(crate) fn terminate(&self, error: HeaderError, offending: &[u8]) {
-        if self.life.get() != Life::Open {
+        if self.state.get() != OutboxState::Open {
             return;
         }
-        self.life.set(Life::Terminating);
+        self.state.set(OutboxState::Terminating);
         let mut pdu = [0; TermReq::PLEN_MAX];
         let written = TermReq::put_with(Direction::ControllerToHost, error, offending, &mut pdu);
         if let Ok(len) = written {
-            // Without room the connection ends without the request.
+            // If the gather list is full, the connection closes without the request.
             self.with_gather(|gather| gather.header(len).map(|space| space.copy_from_slice(&pdu[..len])));
         }
-        self.room.notify_all();
+        self.space_freed.notify_all();
     }
 
-    /// Sends what is there, and nothing more.
+    /// Stops accepting PDUs but still sends the queued ones.
     pub(crate) fn finish(&self) {
-        if self.life.get() == Life::Open {
-            self.life.set(Life::Terminating);
+        if self.state.get() == OutboxState::Open {
+            self.state.set(OutboxState::Terminating);
         }
-        self.room.notify_all();
+        self.space_freed.notify_all();
         if let Some(sender) = self.sender.take() {
             sender.wake();
         }
     }
 
-    /// Sends nothing any more; those who wait for room end.
+    /// Stops sending immediately and fails all waiters.
     pub(crate) fn close(&self) {
-        self.life.set(Life::Closed);
-        self.room.notify_all();
+        self.state.set(OutboxState::Closed);
+        self.space_freed.notify_all();
         if let Some(sender) = self.sender.take() {
             sender.wake();
         }
@@ -287,15 +286,15 @@ impl Outbox {
 
     async fn next(&self) -> Option<Box<Gather>> {
         poll_fn(|context| {
-            if self.life.get() == Life::Closed {
+            if self.state.get() == OutboxState::Closed {
                 return Poll::Ready(None);
             }
             match self.filling.borrow_mut().take() {
                 Some(gather) => Poll::Ready(Some(gather)),
-                None if self.life.get() == Life::Terminating => Poll::Ready(None),
+                None if self.state.get() == OutboxState::Terminating => Poll::Ready(None),
                 None => {
-                    let known = self.sender.take().filter(|waker| waker.will_wake(context.waker()));
-                    self.sender.set(Some(known.unwrap_or_else(|| context.waker().clone())));
+                    let existing = self.sender.take().filter(|waker| waker.will_wake(context.waker()));
+                    self.sender.set(Some(existing.unwrap_or_else(|| context.waker().clone())));
                     Poll::Pending
                 }
             }
@@ -309,22 +308,22 @@ impl Outbox {
             self.bulk.set(0);
             self.sending.set(gather.remaining());
             // The next gather fills while this one is sent.
-            self.room.notify_all();
+            self.space_freed.notify_all();
             while !gather.is_empty() {
                 self.progress.set(ashlar_reactor::now());
                 self.sending.set(gather.remaining());
                 let (result, rest) = stream.send(gather).await;
                 gather = rest;
-                if result.is_err() || self.life.get() == Life::Closed {
+                if result.is_err() || self.state.get() == OutboxState::Closed {
                     self.sending.set(0);
                     gather.clear();
-                    self.gathers.give(gather);
+                    self.gathers.recycle(gather);
                     return self.close();
                 }
             }
             self.sending.set(0);
-            self.gathers.give(gather);
-            self.room.notify_all();
+            self.gathers.recycle(gather);
+            self.space_freed.notify_all();
         }
     }
 }
@@ -333,7 +332,7 @@ impl Drop for Outbox {
     fn drop(&mut self) {
         if let Some(mut gather) = self.filling.take() {
             gather.clear();
-            self.gathers.give(gather);
+            self.gathers.recycle(gather);
         }
     }
 }

@@ -1,12 +1,9 @@
-//! A queue: one connection on its core, the commands that run for it, and how it ends.
+//! An NVMe queue: one connection on its core, its running commands and its shutdown.
 //!
-//! A queue ends in three steps. It is *closed*: nothing of it starts any more, the socket is shut down,
-//! commands that wait for the host's data or for room to answer stop waiting. Commands that a backend is
-//! carrying out go on to their end, their answers go nowhere. When the last has ended the queue is *quiet*:
-//! no started command is unaccounted for (NVME N6). Then it leaves its core and its controller is told.
-//!
-//! In-band authentication (DH-HMAC-CHAP) would sit between Connect and the first other command: a life of its
-//! own here, and Authentication Send and Receive in `fabrics`. TLS would sit below `receive` and `outbox`.
+//! Shutdown has three steps. First the queue is *closed*: no new commands start, the socket is shut down, and commands
+//! waiting for host data or outbox space fail. Commands executing in a backend run to completion and their responses
+//! are discarded. When the last one finishes, the queue is *drained* (NVME N6). Finally it is *removed* from its core
+//! and its controller is notified.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -28,40 +25,40 @@ use crate::target::core_state::{CoreState, SubsystemCore};
 use crate::transport::aborts::Aborts;
 use crate::transport::budget::Budget;
 use crate::transport::cids::LiveCids;
+use crate::transport::error_reports::CommandLocation;
 use crate::transport::host_data::CapsuleData;
 use crate::transport::outbox::Outbox;
-use crate::transport::reports::Place;
 use crate::transport::transfers::Transfers;
 
-/// What ICReq, ICResp and Connect settled for a connection.
+/// Connection parameters negotiated by ICReq, ICResp and Connect.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Terms {
-    /// For what the host sends.
+pub(crate) struct ConnectionParams {
+    /// Validation rules for incoming PDUs.
     pub(crate) rules: HeaderRules,
-    /// For what we send.
+    /// Framing of outgoing PDUs.
     pub(crate) framing: Framing,
     /// R2Ts that a command may have outstanding.
     pub(crate) r2ts_max: usize,
 }
 
-/// Why a connection ends.
+/// The reason for closing a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reason {
-    /// The host closed it, or it broke.
-    PeerGone,
+pub(crate) enum CloseReason {
+    /// The host closed the connection, or the connection failed.
+    ConnectionLost,
     /// The host sent a termination request.
     HostTerminated,
-    /// The host did what the protocol forbids.
+    /// The host violated the transport protocol.
     Violation(HeaderError),
     /// The host sent Disconnect.
     Disconnected,
-    /// Nothing of a started PDU, or of data that was asked for, came in time.
+    /// A partially received PDU or an R2T transfer timed out.
     ReceiveStalled,
-    /// The host takes nothing.
+    /// The host stopped reading.
     SendStalled,
-    /// The core ran too late (PROTOCOL R9).
-    CoreLate,
-    /// Its controller was disabled, shut down, or its association ended.
+    /// The core stalled for too long (PROTOCOL R9).
+    CoreStalled,
+    /// The controller was disabled or shut down, or its association ended.
     ControllerEnded,
     /// The keep-alive timer expired.
     KeepAlive,
@@ -69,49 +66,49 @@ pub(crate) enum Reason {
     Withdrawn,
 }
 
-/// What a queue is for.
-pub(crate) enum Role {
+/// Whether a queue carries admin or I/O commands.
+pub(crate) enum QueueRole {
     /// Admin commands, with the controller that executes them.
     Admin(Rc<Controller>),
     /// I/O commands.
     Io,
 }
 
-/// A command that arrived, before it starts.
-pub(crate) struct Arrived<F: OpenBackend> {
-    pub(crate) running: Running<F>,
+/// A received command that has not started yet.
+pub(crate) struct IncomingCommand<F: OpenBackend> {
+    pub(crate) running: RunningCommand<F>,
     pub(crate) sqe: Sqe,
     pub(crate) capsule: CapsuleData,
 }
 
-/// See the module.
+/// An admin or I/O queue and its TCP connection.
 pub(crate) struct Queue<F: OpenBackend> {
     pub(crate) core: Rc<CoreState<F>>,
     pub(crate) controller: Arc<ControllerShared>,
     pub(crate) subsystem: Rc<SubsystemCore<F::Backend>>,
-    pub(crate) role: Role,
+    pub(crate) role: QueueRole,
     pub(crate) qid: Qid,
     pub(crate) entries: u16,
     pub(crate) flow_control: FlowControl,
-    pub(crate) terms: Terms,
+    pub(crate) params: ConnectionParams,
     pub(crate) stream: Stream,
     pub(crate) outbox: Outbox,
     pub(crate) transfers: Transfers,
     pub(crate) aborts: Aborts,
-    /// Large reads under way.
-    pub(crate) reads: Budget,
-    /// Failed commands that are being told to the controller.
-    pub(crate) reports: Cell<u32>,
-    pub(crate) pairing: RefCell<Pairing<Arrived<F>>>,
+    /// Buffer budget for large reads.
+    pub(crate) read_budget: Budget,
+    /// Number of error reports in transit to the controller.
+    pub(crate) pending_reports: Cell<u32>,
+    pub(crate) pairing: RefCell<Pairing<IncomingCommand<F>>>,
     pub(crate) first_half: Cell<FirstHalf>,
-    /// Since when a PDU has begun and not ended; renewed with each piece of it.
+    /// When a partially received PDU last made progress; `None` between PDUs.
     pub(crate) partial_since: Cell<Option<Instant>>,
     cids: LiveCids,
     sqhd: Cell<u16>,
     running: Cell<u32>,
-    closed: Cell<Option<Reason>>,
-    sender: Cell<Sender>,
-    place: Cell<Presence>,
+    closed: Cell<Option<CloseReason>>,
+    sender: Cell<SenderState>,
+    presence: Cell<Presence>,
     changed: Notify,
 }
 
@@ -119,11 +116,11 @@ pub(crate) struct Queue<F: OpenBackend> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FirstHalf {
     None,
-    Held,
+    Pending,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Sender {
+enum SenderState {
     Running,
     Ended,
 }
@@ -131,27 +128,27 @@ enum Sender {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Presence {
     OnCore,
-    Left,
+    Removed,
 }
 
-/// How a queue is made.
+/// Parameters for creating a queue.
 pub(crate) struct QueueParts<F: OpenBackend> {
     pub(crate) core: Rc<CoreState<F>>,
     pub(crate) controller: Arc<ControllerShared>,
     pub(crate) subsystem: Rc<SubsystemCore<F::Backend>>,
-    pub(crate) role: Role,
+    pub(crate) role: QueueRole,
     pub(crate) qid: Qid,
     pub(crate) entries: u16,
     pub(crate) flow_control: FlowControl,
-    pub(crate) terms: Terms,
+    pub(crate) params: ConnectionParams,
     pub(crate) stream: Stream,
 }
 
 impl<F: OpenBackend> Queue<F> {
     pub(crate) fn new(parts: QueueParts<F>) -> Rc<Self> {
-        let QueueParts { core, controller, subsystem, role, qid, entries, flow_control, terms, stream } =
+        let QueueParts { core, controller, subsystem, role, qid, entries, flow_control, params, stream } =
             parts;
-        let outbox = Outbox::new(terms.framing, core.gathers.clone());
+        let outbox = Outbox::new(params.framing, core.gathers.clone());
         Rc::new(Self {
             core,
             controller,
@@ -160,13 +157,13 @@ impl<F: OpenBackend> Queue<F> {
             qid,
             entries,
             flow_control,
-            terms,
+            params,
             stream,
             outbox,
             transfers: Transfers::new(),
             aborts: Aborts::default(),
-            reads: Budget::new(),
-            reports: Cell::new(0),
+            read_budget: Budget::new(),
+            pending_reports: Cell::new(0),
             pairing: RefCell::default(),
             first_half: Cell::new(FirstHalf::None),
             partial_since: Cell::new(None),
@@ -174,95 +171,96 @@ impl<F: OpenBackend> Queue<F> {
             sqhd: Cell::new(0),
             running: Cell::new(0),
             closed: Cell::new(None),
-            sender: Cell::new(Sender::Running),
-            place: Cell::new(Presence::OnCore),
+            sender: Cell::new(SenderState::Running),
+            presence: Cell::new(Presence::OnCore),
             changed: Notify::new(),
         })
     }
 
-    /// Nothing of it may start any more.
+    /// Returns whether the queue is closed, in which case no new commands may start.
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.get().is_some()
     }
 
-    /// Why it was closed.
-    pub(crate) fn reason(&self) -> Option<Reason> {
+    /// Returns the reason for closing, or `None` if the queue is open.
+    pub(crate) fn reason(&self) -> Option<CloseReason> {
         self.closed.get()
     }
 
-    /// Whether a started command that waited may go on to its next part (PROTOCOL R9).
-    pub(crate) fn may_go_on(&self) -> Result<(), Status> {
+    /// Fails if the queue is closed or the controller has ended. Commands call this after each wait (PROTOCOL R9).
+    pub(crate) fn check_active(&self) -> Result<(), Status> {
         if self.is_closed() || self.controller.state() == ControllerState::Ended {
             return Err(Status::ABORTED_SQ_DELETION);
         }
         Ok(())
     }
 
-    /// Something was heard of the host (NVME N7).
-    pub(crate) fn note_traffic(&self) {
+    /// Records host activity for keep-alive (NVME N7).
+    pub(crate) fn record_traffic(&self) {
         if let Some(traffic) = self.controller.traffic(self.core.id) {
-            traffic.heard(ashlar_reactor::now());
+            traffic.record(ashlar_reactor::now());
         }
     }
 
-    /// Takes a command in. An error ends the connection.
-    pub(crate) fn arrive(self: &Rc<Self>, sqe: Sqe, capsule: CapsuleData) -> Result<(), HeaderError> {
-        // More commands than the queue has entries: the host does not follow its own Connect.
+    /// Starts a received command. An error is fatal to the connection.
+    pub(crate) fn handle_command(self: &Rc<Self>, sqe: Sqe, capsule: CapsuleData) -> Result<(), HeaderError> {
+        // The host exceeded the queue size that it requested at Connect.
         if self.running.get() >= u32::from(self.entries) {
             return Err(HeaderError::sequence());
         }
         let cid = sqe.command_id();
         if self.cids.begin(cid).is_err() {
-            if let Role::Io = self.role {
-                self.count_refusal(Place::of(&sqe), Status::COMMAND_ID_CONFLICT);
+            if let QueueRole::Io = self.role {
+                self.count_rejection(CommandLocation::from_sqe(&sqe), Status::COMMAND_ID_CONFLICT);
             }
-            self.answer_conflict(cid);
+            self.reject_cid_conflict(cid);
             return Ok(());
         }
         self.running.set(self.running.get() + 1);
-        let arrived = Arrived { running: Running { queue: Rc::clone(self), cid }, sqe, capsule };
+        let incoming =
+            IncomingCommand { running: RunningCommand { queue: Rc::clone(self), cid }, sqe, capsule };
         match &self.role {
-            Role::Io => self.start_io(arrived),
-            Role::Admin(controller) => self.start_admin(Rc::clone(controller), arrived),
+            QueueRole::Io => self.start_io(incoming),
+            QueueRole::Admin(controller) => self.start_admin(Rc::clone(controller), incoming),
         }
         Ok(())
     }
 
-    /// The command with the identifier that lives goes on; this one is refused (NVME N15). It takes an entry of the
-    /// queue like others, until it is answered.
-    fn answer_conflict(self: &Rc<Self>, cid: CommandId) {
+    /// Rejects a command whose identifier is in use, without affecting the original command (NVME N15). The duplicate
+    /// occupies a queue entry until it completes.
+    fn reject_cid_conflict(self: &Rc<Self>, cid: CommandId) {
         let queue = Rc::clone(self);
         self.running.set(self.running.get() + 1);
         ashlar_reactor::spawn_now(async move {
-            if queue.outbox.room_for_header().await.is_ok() {
-                let sqhd = queue.advance();
-                // A closed outbox needs no answer.
+            if queue.outbox.wait_for_header_space().await.is_ok() {
+                let sqhd = queue.advance_sqhd();
+                // If the outbox is closed, no response is needed.
                 let _ = queue.outbox.response(Cqe::new(cid, sqhd, Status::COMMAND_ID_CONFLICT));
             }
-            queue.one_less();
+            queue.decrement_running();
         });
     }
 
-    fn start_io(self: &Rc<Self>, arrived: Arrived<F>) {
+    fn start_io(self: &Rc<Self>, incoming: IncomingCommand<F>) {
         // A command is bound to its controller and never starts after that has ended (PROTOCOL R9).
         if self.controller.state() != ControllerState::Ready {
-            return self.close(Reason::ControllerEnded);
+            return self.close(CloseReason::ControllerEnded);
         }
-        if arrived.sqe.opcode == FABRICS {
-            return self.start_fabrics_io(arrived);
+        if incoming.sqe.opcode == FABRICS {
+            return self.start_fabrics_io(incoming);
         }
-        let fused = match arrived.sqe.fused() {
+        let fused = match incoming.sqe.fused() {
             Ok(FusedOperation::Normal) if self.first_half.get() == FirstHalf::None => {
-                return self.start_alone(arrived);
+                return self.start_single(incoming);
             }
             Ok(fused) => fused,
-            Err(status) => return arrived.running.refuse(Place::of(&arrived.sqe), status),
+            Err(status) => return incoming.running.reject(CommandLocation::from_sqe(&incoming.sqe), status),
         };
-        self.start_fused(fused, arrived);
+        self.start_fused(fused, incoming);
     }
 
-    /// One more entry of the submission queue was consumed: the value for SQHD (NVME N1).
-    pub(crate) fn advance(&self) -> u16 {
+    /// Consumes a submission queue entry and returns the new SQHD (NVME N1).
+    pub(crate) fn advance_sqhd(&self) -> u16 {
         match self.flow_control {
             FlowControl::Disabled => Cqe::SQHD_DISABLED,
             FlowControl::Enabled => {
@@ -273,163 +271,163 @@ impl<F: OpenBackend> Queue<F> {
         }
     }
 
-    fn account(&self, cid: CommandId) {
+    fn finish_command(&self, cid: CommandId) {
         self.cids.end(cid);
-        self.aborts.note_end(cid);
-        self.one_less();
+        self.aborts.notify_completed(cid);
+        self.decrement_running();
     }
 
-    fn one_less(&self) {
+    fn decrement_running(&self) {
         self.running.set(self.running.get().saturating_sub(1));
         if self.running.get() == 0 && self.is_closed() {
             self.changed.notify_all();
         }
     }
 
-    /// Closes it: nothing starts any more and nothing is sent any more.
-    pub(crate) fn close(&self, reason: Reason) {
+    /// Closes the queue immediately, discarding unsent PDUs.
+    pub(crate) fn close(&self, reason: CloseReason) {
         if self.closed.get().is_none() {
             tracing::debug!(controller = %self.controller.cntlid, queue = %self.qid, ?reason, "queue closed");
             self.closed.set(Some(reason));
         }
-        self.stop_waiting();
+        self.cancel_waiters();
         self.outbox.close();
         self.stream.shut_down();
     }
 
-    /// Nothing starts any more; the peer is told why and then let go.
+    /// Closes the queue after a protocol violation, sending a termination request.
     pub(crate) fn terminate(&self, error: HeaderError, offending: &[u8]) {
         if self.is_closed() {
             return;
         }
         let (controller, queue) = (self.controller.cntlid, self.qid);
-        tracing::debug!(%controller, %queue, %error, "host violates the protocol");
-        self.closed.set(Some(Reason::Violation(error)));
+        tracing::debug!(%controller, %queue, %error, "protocol violation by host");
+        self.closed.set(Some(CloseReason::Violation(error)));
         self.outbox.terminate(error, offending);
-        self.stop_waiting();
+        self.cancel_waiters();
     }
 
-    /// Nothing starts any more; what is to be sent is sent, then the connection ends.
-    pub(crate) fn finish_sending(&self, reason: Reason) {
+    /// Closes the queue gracefully: no new commands start, but queued PDUs are still sent.
+    pub(crate) fn finish_sending(&self, reason: CloseReason) {
         if self.is_closed() {
             return;
         }
         self.closed.set(Some(reason));
         self.outbox.finish();
-        self.stop_waiting();
+        self.cancel_waiters();
     }
 
-    fn stop_waiting(&self) {
-        self.transfers.end();
-        self.reads.end();
-        // A first half that was held has not started.
-        let held = self.pairing.borrow_mut().take_held();
-        drop(held);
-        if let Role::Admin(controller) = &self.role {
+    fn cancel_waiters(&self) {
+        self.transfers.close();
+        self.read_budget.close();
+        // A pending first half of a fused pair has not started, so it can be dropped.
+        let pending = self.pairing.borrow_mut().take_pending();
+        drop(pending);
+        if let QueueRole::Admin(controller) = &self.role {
             controller.end();
         }
         self.changed.notify_all();
     }
 
-    /// Waits until nothing of it may start any more.
-    pub(crate) async fn closing(&self) {
+    /// Waits until the queue is closed.
+    pub(crate) async fn wait_closed(&self) {
         while !self.is_closed() {
             self.changed.notified().await;
         }
     }
 
-    /// The sender has sent its last.
+    /// Records that the send task has exited.
     pub(crate) fn sender_ended(&self) {
-        self.sender.set(Sender::Ended);
+        self.sender.set(SenderState::Ended);
         self.changed.notify_all();
     }
 
-    /// Waits until everything that shall be sent is sent, or cannot be.
-    pub(crate) async fn sent(&self) {
-        while self.sender.get() == Sender::Running {
+    /// Waits until the send task has sent everything or failed.
+    pub(crate) async fn wait_sent(&self) {
+        while self.sender.get() == SenderState::Running {
             self.changed.notified().await;
         }
     }
 
     /// Waits until no command runs and nothing is being sent.
-    pub(crate) async fn quiet(&self) {
-        while self.running.get() > 0 || self.sender.get() == Sender::Running {
+    pub(crate) async fn wait_drained(&self) {
+        while self.running.get() > 0 || self.sender.get() == SenderState::Running {
             self.changed.notified().await;
         }
     }
 
-    /// It has left its core.
-    pub(crate) fn set_left(&self) {
-        self.place.set(Presence::Left);
+    /// Records that the queue has been removed from its core.
+    pub(crate) fn set_removed(&self) {
+        self.presence.set(Presence::Removed);
         self.changed.notify_all();
     }
 
-    /// Waits until it has left its core.
-    pub(crate) async fn left(&self) {
-        while self.place.get() == Presence::OnCore {
+    /// Waits until the queue has been removed from its core.
+    pub(crate) async fn wait_removed(&self) {
+        while self.presence.get() == Presence::OnCore {
             self.changed.notified().await;
         }
     }
 
-    /// A command that waits, for its data, its other half or a place, is not carried out any further. Ends when it is
-    /// answered, which it is when the host owes no data for it.
+    /// Aborts a command that is waiting for host data, its fused partner or a resource. Resolves when the command has
+    /// completed, which requires all its outstanding R2T data to arrive.
     pub(crate) async fn abort(&self, cid: CommandId) -> Aborted {
         let watch = self.aborts.watch(cid);
-        // Both, as a command can wait in one place and have data outstanding in the other.
-        let (owed, waits) = (self.transfers.abort(cid), self.aborts.abort(cid));
-        if !(owed || waits || self.abort_held(cid)) {
+        // Try both: a command can wait for a resource while it also has R2T data outstanding.
+        let (aborted_transfer, aborted_wait) = (self.transfers.abort(cid), self.aborts.abort(cid));
+        if !(aborted_transfer || aborted_wait || self.abort_pending_half(cid)) {
             return Aborted::No;
         }
         watch.ended().await;
         Aborted::Yes
     }
 
-    /// A first half that waits for its second has not started.
-    fn abort_held(&self, cid: CommandId) -> bool {
+    /// Aborts the first half of a fused pair if it is still waiting for the second.
+    fn abort_pending_half(&self, cid: CommandId) -> bool {
         let mut pairing = self.pairing.borrow_mut();
-        if pairing.held().is_none_or(|held| held.running.cid != cid) {
+        if pairing.pending().is_none_or(|pending| pending.running.cid != cid) {
             return false;
         }
-        let held = pairing.take_held();
+        let pending = pairing.take_pending();
         drop(pairing);
         self.first_half.set(FirstHalf::None);
-        if let Some(held) = held {
-            self.count_refusal(Place::of(&held.sqe), Status::ABORT_REQUESTED);
-            held.running.answer(Status::ABORT_REQUESTED);
+        if let Some(pending) = pending {
+            self.count_rejection(CommandLocation::from_sqe(&pending.sqe), Status::ABORT_REQUESTED);
+            pending.running.complete(Status::ABORT_REQUESTED);
         }
         true
     }
 }
 
-/// A command that counts as started until it is answered or dropped.
-pub(crate) struct Running<F: OpenBackend> {
+/// Guard that counts a command as in flight until it is completed or dropped.
+pub(crate) struct RunningCommand<F: OpenBackend> {
     pub(crate) queue: Rc<Queue<F>>,
     pub(crate) cid: CommandId,
 }
 
-impl<F: OpenBackend> Running<F> {
-    /// Answers with a completion built from this command's identifier and SQHD.
+impl<F: OpenBackend> RunningCommand<F> {
+    /// Sends the completion that `complete` builds from the command ID and SQHD.
     pub(crate) async fn respond(self, complete: impl FnOnce(CommandId, u16) -> Cqe) {
-        if self.queue.outbox.room_for_header().await.is_ok() {
-            let sqhd = self.queue.advance();
-            // A closed outbox needs no answer.
+        if self.queue.outbox.wait_for_header_space().await.is_ok() {
+            let sqhd = self.queue.advance_sqhd();
+            // If the outbox is closed, no response is needed.
             let _ = self.queue.outbox.response(complete(self.cid, sqhd));
         }
     }
 
-    /// Answers with a status, at once if there is room.
-    pub(crate) fn answer(self, status: Status) {
+    /// Completes the command with `status`, in the background if the outbox is full.
+    pub(crate) fn complete(self, status: Status) {
         ashlar_reactor::spawn_now(self.respond(move |cid, sqhd| Cqe::new(cid, sqhd, status)));
     }
 
-    /// It was answered by its data.
-    pub(crate) fn answered_by_data(self) {
-        self.queue.advance();
+    /// Finishes a command that was completed by the SUCCESS flag of its last C2HData.
+    pub(crate) fn completed_by_data(self) {
+        self.queue.advance_sqhd();
     }
 }
 
-impl<F: OpenBackend> Drop for Running<F> {
+impl<F: OpenBackend> Drop for RunningCommand<F> {
     fn drop(&mut self) {
-        self.queue.account(self.cid);
+        self.queue.finish_command(self.cid);
     }
 }

@@ -1,12 +1,11 @@
-//! Receiving: a stream of bytes in pieces of any size becomes PDUs, and PDUs become commands and data.
+//! The receive path: parses an arbitrarily fragmented byte stream into PDUs, commands and data.
 //!
-//! A PDU that lies wholly in what was received is used where it lies, its in-capsule data without a copy. A
-//! header that is cut is carried over in a small buffer; in-capsule data that is cut is put together in a
-//! buffer of its own; data that was asked for goes into its transfer's buffer, and when much of it is missing
-//! the kernel receives it directly there. The state machine is the same for a stream cut at every byte.
+//! A PDU contained in one receive buffer is processed in place, without copying its in-capsule data. Split headers and
+//! split in-capsule data are reassembled in separate buffers. R2T data goes into its transfer's buffer, directly from
+//! the kernel if a large amount remains.
 //!
-//! After [`COMMANDS_PER_ROUND`] commands the queue lets others of its core have their turn; while too much is
-//! unsent nothing is parsed, and so nothing is received (NVME N14).
+//! The parser yields to other queues after [`COMMANDS_PER_ROUND`] commands. It stops receiving while the send backlog
+//! is over its limit (NVME N14).
 
 use std::rc::Rc;
 
@@ -14,60 +13,60 @@ use ashlar_nvme::Wire;
 use ashlar_nvme::digest::{Crc32c, DIGEST_SIZE, crc32c, matches};
 use ashlar_nvme::pdu::{CapsuleCmd, CommonHeader, H2cData, HeaderError, PduKind, PduLayout};
 use ashlar_reactor::IoBuf;
-use ashlar_reactor::net::Received;
+use ashlar_reactor::net::ReceivedBuf;
 
 use crate::backend::OpenBackend;
 use crate::transport::host_data::{CapsuleBytes, CapsuleData};
-use crate::transport::queue::{Queue, Reason};
-use crate::transport::transfers::{DigestCheck, Piece};
+use crate::transport::queue::{CloseReason, Queue};
+use crate::transport::transfers::{DataChunk, DigestCheck};
 
-/// Commands that a queue starts before others of its core have their turn: a full usual queue.
+/// Commands started before yielding to other queues on the core; equal to a typical queue depth.
 const COMMANDS_PER_ROUND: u32 = 128;
 
-/// Missing bytes of a PDU's data from which on the kernel receives directly into place: below it an extra
-/// call costs more than the copy.
+/// Minimum remaining PDU data to receive directly into the destination buffer. Below this, the extra call costs more
+/// than a copy.
 const DIRECT_BYTES_MIN: usize = 16 * 1024;
 
 /// Longest header with digest and padding: PDO is one byte.
-const HEAD_MAX: usize = 256;
+const HEADER_BYTES_MAX: usize = 256;
 
 /// Bytes of a common header.
-const COMMON: usize = CommonHeader::SIZE;
+const CH_BYTES: usize = CommonHeader::SIZE;
 
-/// How a connection's input ended.
+/// The reason why the receive loop exited.
 #[derive(Debug)]
-pub(crate) enum Ending {
-    /// It shall be closed.
-    Close(Reason),
-    /// The peer shall be told what it did wrong, with the start of the offending PDU.
-    Terminate(HeaderError, Box<Head>),
+pub(crate) enum ReceiveExit {
+    /// Close the connection.
+    Close(CloseReason),
+    /// Send a termination request that echoes the offending header.
+    Terminate(HeaderError, Box<HeaderBuf>),
 }
 
-/// The start of a PDU.
+/// Buffer for a PDU header with its digest and padding.
 #[derive(Clone)]
-pub(crate) struct Head {
-    bytes: [u8; HEAD_MAX],
+pub(crate) struct HeaderBuf {
+    bytes: [u8; HEADER_BYTES_MAX],
     len: usize,
 }
 
-impl std::fmt::Debug for Head {
+impl std::fmt::Debug for HeaderBuf {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Head").field("len", &self.len).finish_non_exhaustive()
+        f.debug_struct("HeaderBuf").field("len", &self.len).finish_non_exhaustive()
     }
 }
 
-impl Head {
-    const EMPTY: Head = Head { bytes: [0; HEAD_MAX], len: 0 };
+impl HeaderBuf {
+    const EMPTY: HeaderBuf = HeaderBuf { bytes: [0; HEADER_BYTES_MAX], len: 0 };
 
-    fn of(bytes: &[u8]) -> Head {
-        let mut head = Head::EMPTY;
-        head.extend_to(bytes, HEAD_MAX);
+    fn from_bytes(bytes: &[u8]) -> HeaderBuf {
+        let mut head = HeaderBuf::EMPTY;
+        head.extend_to(bytes, HEADER_BYTES_MAX);
         head
     }
 
-    /// Takes from `bytes` until `target` bytes are there; returns how many were taken.
+    /// Appends from `bytes` until the length reaches `target`, and returns the number of bytes consumed.
     fn extend_to(&mut self, bytes: &[u8], target: usize) -> usize {
-        let take = target.min(HEAD_MAX).saturating_sub(self.len).min(bytes.len());
+        let take = target.min(HEADER_BYTES_MAX).saturating_sub(self.len).min(bytes.len());
         self.bytes[self.len..self.len + take].copy_from_slice(&bytes[..take]);
         self.len += take;
         take
@@ -77,156 +76,163 @@ impl Head {
         &self.bytes[..self.len]
     }
 
-    /// What a termination request echoes: the header without what follows it.
+    /// Returns the header without digest or padding, as echoed in a termination request.
     pub(crate) fn header(&self) -> &[u8] {
         let hlen = self.bytes.get(2).copied().map_or(0, usize::from);
-        let echoed = if hlen < COMMON { COMMON } else { hlen };
+        let echoed = if hlen < CH_BYTES { CH_BYTES } else { hlen };
         self.bytes().get(..echoed).unwrap_or(self.bytes())
     }
 }
 
-/// Where data of a PDU goes.
+/// Destination of a PDU's data.
 enum Sink {
     /// In-capsule data of a command.
     Capsule(CapsuleCmd, IoBuf),
-    /// Data that was asked for.
-    Transfer(Piece),
-    /// Nobody wants it: a termination request's echo.
-    Nowhere,
+    /// Data requested by R2T.
+    Transfer(DataChunk),
+    /// Discarded data: the header echoed in a termination request.
+    Discard,
 }
 
-enum Stage {
-    /// Collecting a header, of which so much is there.
-    Head(Head),
+enum ParseState {
+    /// Collecting a header.
+    Header(HeaderBuf),
     /// Collecting data and its digest.
     Body {
         layout: PduLayout,
         sink: Sink,
-        have: usize,
-        sum: Crc32c,
+        filled: usize,
+        crc: Crc32c,
         digest: [u8; DIGEST_SIZE],
-        digest_have: usize,
+        digest_filled: usize,
     },
 }
 
-/// What stopped the parser.
-enum Stop {
-    /// Everything was used.
+/// The reason why the parser paused.
+enum ParsePause {
+    /// All input was consumed.
     Empty,
-    /// Others shall have their turn.
-    Round,
-    /// Too much is unsent.
-    Unsent,
+    /// The queue must yield to other tasks.
+    Yield,
+    /// The send backlog is over its limit.
+    Backpressure,
 }
 
-/// Where the parser's bytes lie.
+/// The buffer being parsed.
 enum Source {
-    Shared(Rc<Received>),
-    /// Surplus of the handshake.
-    Own(Vec<u8>),
+    Shared(Rc<ReceivedBuf>),
+    /// Bytes left over from the handshake.
+    Owned(Vec<u8>),
 }
 
 impl Source {
     fn bytes(&self) -> &[u8] {
         match self {
             Source::Shared(received) => received,
-            Source::Own(bytes) => bytes,
+            Source::Owned(bytes) => bytes,
         }
     }
 }
 
-/// Receives until the connection ends, and says how.
-pub(crate) async fn run<F: OpenBackend>(queue: &Rc<Queue<F>>, surplus: Vec<u8>) -> Ending {
-    let mut parser = Parser { queue, stage: Stage::Head(Head::EMPTY) };
-    let mut source = Source::Own(surplus);
+/// Runs the receive loop until the connection ends, and returns the reason.
+pub(crate) async fn run<F: OpenBackend>(queue: &Rc<Queue<F>>, surplus: Vec<u8>) -> ReceiveExit {
+    let mut parser = Parser { queue, state: ParseState::Header(HeaderBuf::EMPTY) };
+    let mut source = Source::Owned(surplus);
     loop {
-        if let Err(ending) = parser.use_all(&source).await {
-            return ending;
+        if let Err(exit) = parser.process(&source).await {
+            return exit;
         }
         drop(source);
-        if let Err(ending) = parser.receive_directly().await {
-            return ending;
+        if let Err(exit) = parser.receive_directly().await {
+            return exit;
         }
-        let partial = !matches!(&parser.stage, Stage::Head(head) if head.len == 0);
+        let partial = !matches!(&parser.state, ParseState::Header(head) if head.len == 0);
         queue.partial_since.set(partial.then(ashlar_reactor::now));
         let received = queue.stream.receive().await;
         queue.partial_since.set(None);
         match received {
             Ok(Some(received)) => source = Source::Shared(Rc::new(received)),
-            Ok(None) | Err(_) => return Ending::Close(queue.reason().unwrap_or(Reason::PeerGone)),
+            Ok(None) | Err(_) => {
+                return ReceiveExit::Close(queue.reason().unwrap_or(CloseReason::ConnectionLost));
+            }
         }
-        queue.note_traffic();
+        queue.record_traffic();
     }
 }
 
 struct Parser<'a, F: OpenBackend> {
     queue: &'a Rc<Queue<F>>,
-    stage: Stage,
+    state: ParseState,
 }
 
 impl<F: OpenBackend> Parser<'_, F> {
-    async fn use_all(&mut self, source: &Source) -> Result<(), Ending> {
-        let mut at = 0;
+    async fn process(&mut self, source: &Source) -> Result<(), ReceiveExit> {
+        let mut offset = 0;
         loop {
-            // Nothing starts once the queue was closed: here input that waited meets a core that was late.
-            if let Some(reason) = self.reason() {
-                return Err(Ending::Close(reason));
+            // Discard remaining input if the queue is closed, including input delayed by a core stall.
+            if let Some(reason) = self.close_reason() {
+                return Err(ReceiveExit::Close(reason));
             }
-            match self.parse(source, &mut at)? {
-                Stop::Empty => return Ok(()),
-                Stop::Round => ashlar_reactor::next_turn().await,
-                Stop::Unsent => self.queue.outbox.below_limit().await,
+            match self.parse(source, &mut offset)? {
+                ParsePause::Empty => return Ok(()),
+                ParsePause::Yield => ashlar_reactor::next_iteration().await,
+                ParsePause::Backpressure => self.queue.outbox.below_limit().await,
             }
         }
     }
 
-    /// Why nothing of the queue may start any more. The core may have stood still since this turn began, and with it
-    /// what is to start now.
-    fn reason(&self) -> Option<Reason> {
+    /// Returns the close reason if no more commands may start. Checks for a stall first, because the core may have
+    /// stalled since this iteration began.
+    fn close_reason(&self) -> Option<CloseReason> {
         if !self.queue.is_closed() {
-            self.queue.core.mind_lateness(ashlar_reactor::now());
+            self.queue.core.check_stall(ashlar_reactor::now());
         }
         self.queue.reason()
     }
 
-    fn parse(&mut self, source: &Source, at: &mut usize) -> Result<Stop, Ending> {
+    fn parse(&mut self, source: &Source, offset: &mut usize) -> Result<ParsePause, ReceiveExit> {
         let bytes = source.bytes();
         let mut commands = 0;
-        while let Some(rest) = bytes.get(*at..).filter(|rest| !rest.is_empty()) {
+        while let Some(rest) = bytes.get(*offset..).filter(|rest| !rest.is_empty()) {
             if self.queue.outbox.is_over_limit() {
-                return Ok(Stop::Unsent);
+                return Ok(ParsePause::Backpressure);
             }
             if commands >= COMMANDS_PER_ROUND {
-                return Ok(Stop::Round);
+                return Ok(ParsePause::Yield);
             }
             commands += 1;
-            if let Stage::Head(head) = &self.stage
+            if let ParseState::Header(head) = &self.state
                 && head.len == 0
-                && let Some(taken) = self.whole(source, *at, rest)?
+                && let Some(consumed) = self.parse_complete_pdu(source, *offset, rest)?
             {
-                *at += taken;
+                *offset += consumed;
             } else {
-                *at += self.piece(rest)?;
+                *offset += self.parse_fragment(rest)?;
             }
             if self.queue.is_closed() {
-                return Ok(Stop::Round);
+                return Ok(ParsePause::Yield);
             }
         }
-        Ok(Stop::Empty)
+        Ok(ParsePause::Empty)
     }
 
     fn layout(&self, head: &[u8]) -> Result<PduLayout, HeaderError> {
-        // At least 8 bytes are there.
+        // Callers pass at least 8 bytes.
         let ch = CommonHeader::ref_from(head).map_err(|_| HeaderError::invalid(0))?;
-        self.queue.terms.rules.check(ch)
+        self.queue.params.rules.check(ch)
     }
 
-    /// Uses a PDU that lies wholly in `rest`. `None` if it does not.
-    fn whole(&mut self, source: &Source, at: usize, rest: &[u8]) -> Result<Option<usize>, Ending> {
-        if rest.len() < COMMON {
+    /// Processes a complete PDU at the start of `rest` and returns its length, or `None` if it is incomplete.
+    fn parse_complete_pdu(
+        &mut self,
+        source: &Source,
+        offset: usize,
+        rest: &[u8],
+    ) -> Result<Option<usize>, ReceiveExit> {
+        if rest.len() < CH_BYTES {
             return Ok(None);
         }
-        let fatal = |error| Ending::Terminate(error, Box::new(Head::of(rest)));
+        let fatal = |error| ReceiveExit::Terminate(error, Box::new(HeaderBuf::from_bytes(rest)));
         let layout = self.layout(rest).map_err(fatal)?;
         let plen = layout.plen() as usize;
         let Some(pdu) = rest.get(..plen) else { return Ok(None) };
@@ -243,49 +249,54 @@ impl<F: OpenBackend> Parser<'_, F> {
                 let bytes = match source {
                     _ if len == 0 => CapsuleBytes::None,
                     Source::Shared(received) => {
-                        CapsuleBytes::Received { received: Rc::clone(received), start: at + from, len }
+                        CapsuleBytes::Received { received: Rc::clone(received), start: offset + from, len }
                     }
-                    Source::Own(_) => {
+                    Source::Owned(_) => {
                         let mut buffer = self.capsule_buffer(len);
                         buffer.copy_from_slice(data);
                         CapsuleBytes::Buffer(buffer)
                     }
                 };
-                self.queue.arrive(capsule.sqe, CapsuleData { bytes, digest }).map_err(fatal)?;
+                self.queue.handle_command(capsule.sqe, CapsuleData { bytes, digest }).map_err(fatal)?;
             }
             PduKind::H2cData => {
-                let piece = self.accept(pdu, &layout).map_err(fatal)?;
-                self.queue.transfers.write(piece.ttag, piece.at, data);
-                self.queue.transfers.finish(piece, digest);
+                let chunk = self.accept(pdu, &layout).map_err(fatal)?;
+                self.queue.transfers.write(chunk.ttag, chunk.offset, data);
+                self.queue.transfers.finish(chunk, digest);
             }
-            _ => return Err(Ending::Close(Reason::HostTerminated)),
+            _ => return Err(ReceiveExit::Close(CloseReason::HostTerminated)),
         }
         Ok(Some(plen))
     }
 
-    /// Uses a part of a PDU; returns how many bytes.
-    fn piece(&mut self, rest: &[u8]) -> Result<usize, Ending> {
-        match &mut self.stage {
-            Stage::Head(head) => {
-                let mut taken = head.extend_to(rest, COMMON);
-                if head.len < COMMON {
-                    return Ok(taken);
+    /// Processes a fragment of a PDU and returns the number of bytes consumed.
+    fn parse_fragment(&mut self, rest: &[u8]) -> Result<usize, ReceiveExit> {
+        match &mut self.state {
+            ParseState::Header(head) => {
+                let mut consumed = head.extend_to(rest, CH_BYTES);
+                if head.len < CH_BYTES {
+                    return Ok(consumed);
                 }
                 let head = head.clone();
-                self.head_piece(head, rest, &mut taken)?;
-                Ok(taken)
+                self.parse_header_fragment(head, rest, &mut consumed)?;
+                Ok(consumed)
             }
-            Stage::Body { .. } => self.body_piece(rest),
+            ParseState::Body { .. } => self.parse_body_fragment(rest),
         }
     }
 
-    fn head_piece(&mut self, mut head: Head, rest: &[u8], taken: &mut usize) -> Result<(), Ending> {
-        let fatal = |error, head: &Head| Ending::Terminate(error, Box::new(head.clone()));
+    fn parse_header_fragment(
+        &mut self,
+        mut head: HeaderBuf,
+        rest: &[u8],
+        consumed: &mut usize,
+    ) -> Result<(), ReceiveExit> {
+        let fatal = |error, head: &HeaderBuf| ReceiveExit::Terminate(error, Box::new(head.clone()));
         let layout = self.layout(head.bytes()).map_err(|error| fatal(error, &head))?;
         let end = layout.data_offset as usize;
-        *taken += head.extend_to(&rest[*taken..], end);
+        *consumed += head.extend_to(&rest[*consumed..], end);
         if head.len < end {
-            self.stage = Stage::Head(head);
+            self.state = ParseState::Header(head);
             return Ok(());
         }
         check_header_digest(head.bytes(), &layout).map_err(|error| fatal(error, &head))?;
@@ -294,123 +305,124 @@ impl<F: OpenBackend> Parser<'_, F> {
             PduKind::CapsuleCmd => {
                 let capsule = capsule(head.bytes()).map_err(|error| fatal(error, &head))?;
                 if len == 0 {
-                    self.stage = Stage::Head(Head::EMPTY);
-                    let arrived = self.queue.arrive(capsule.sqe, CapsuleData::NONE);
-                    return arrived.map_err(|error| fatal(error, &head));
+                    self.state = ParseState::Header(HeaderBuf::EMPTY);
+                    let result = self.queue.handle_command(capsule.sqe, CapsuleData::NONE);
+                    return result.map_err(|error| fatal(error, &head));
                 }
                 Sink::Capsule(capsule, self.capsule_buffer(len))
             }
             PduKind::H2cData => {
-                let piece = self.accept(head.bytes(), &layout).map_err(|error| fatal(error, &head))?;
-                Sink::Transfer(piece)
+                let chunk = self.accept(head.bytes(), &layout).map_err(|error| fatal(error, &head))?;
+                Sink::Transfer(chunk)
             }
-            _ if len == 0 => return Err(Ending::Close(Reason::HostTerminated)),
-            _ => Sink::Nowhere,
+            _ if len == 0 => return Err(ReceiveExit::Close(CloseReason::HostTerminated)),
+            _ => Sink::Discard,
         };
-        let (sum, digest) = (Crc32c::default(), [0; DIGEST_SIZE]);
-        self.stage = Stage::Body { layout, sink, have: 0, sum, digest, digest_have: 0 };
+        let (crc, digest) = (Crc32c::default(), [0; DIGEST_SIZE]);
+        self.state = ParseState::Body { layout, sink, filled: 0, crc, digest, digest_filled: 0 };
         Ok(())
     }
 
-    fn body_piece(&mut self, rest: &[u8]) -> Result<usize, Ending> {
-        let Stage::Body { layout, sink, have, sum, digest, digest_have } = &mut self.stage else {
+    fn parse_body_fragment(&mut self, rest: &[u8]) -> Result<usize, ReceiveExit> {
+        let ParseState::Body { layout, sink, filled, crc, digest, digest_filled } = &mut self.state else {
             return Ok(0);
         };
-        let missing = layout.data_len as usize - *have;
+        let missing = layout.data_len as usize - *filled;
         let data = &rest[..missing.min(rest.len())];
         match sink {
-            Sink::Capsule(_, buffer) => buffer[*have..*have + data.len()].copy_from_slice(data),
-            Sink::Transfer(piece) => self.queue.transfers.write(piece.ttag, piece.at + *have, data),
-            Sink::Nowhere => {}
+            Sink::Capsule(_, buffer) => buffer[*filled..*filled + data.len()].copy_from_slice(data),
+            Sink::Transfer(chunk) => self.queue.transfers.write(chunk.ttag, chunk.offset + *filled, data),
+            Sink::Discard => {}
         }
         let digested = layout.data_digest.is_on();
         if digested {
-            sum.update(data);
+            crc.update(data);
         }
-        *have += data.len();
-        let mut taken = data.len();
-        if *have < layout.data_len as usize {
-            return Ok(taken);
+        *filled += data.len();
+        let mut consumed = data.len();
+        if *filled < layout.data_len as usize {
+            return Ok(consumed);
         }
         if digested {
-            let tail = &rest[taken..];
-            let more = (DIGEST_SIZE - *digest_have).min(tail.len());
-            digest[*digest_have..*digest_have + more].copy_from_slice(&tail[..more]);
-            *digest_have += more;
-            taken += more;
-            if *digest_have < DIGEST_SIZE {
-                return Ok(taken);
+            let tail = &rest[consumed..];
+            let more = (DIGEST_SIZE - *digest_filled).min(tail.len());
+            digest[*digest_filled..*digest_filled + more].copy_from_slice(&tail[..more]);
+            *digest_filled += more;
+            consumed += more;
+            if *digest_filled < DIGEST_SIZE {
+                return Ok(consumed);
             }
         }
-        let passed = !digested || sum.finish() == u32::from_le_bytes(*digest);
+        let passed = !digested || crc.finish() == u32::from_le_bytes(*digest);
         let check = if passed { DigestCheck::Passed } else { DigestCheck::Failed };
         self.end_body(check)?;
-        Ok(taken)
+        Ok(consumed)
     }
 
-    fn end_body(&mut self, digest: DigestCheck) -> Result<(), Ending> {
-        let stage = std::mem::replace(&mut self.stage, Stage::Head(Head::EMPTY));
-        let Stage::Body { sink, .. } = stage else { return Ok(()) };
+    fn end_body(&mut self, digest: DigestCheck) -> Result<(), ReceiveExit> {
+        let state = std::mem::replace(&mut self.state, ParseState::Header(HeaderBuf::EMPTY));
+        let ParseState::Body { sink, .. } = state else { return Ok(()) };
         match sink {
             Sink::Capsule(capsule, buffer) => {
                 let data = CapsuleData { bytes: CapsuleBytes::Buffer(buffer), digest };
-                let fatal = |error| Ending::Terminate(error, Box::new(Head::of(capsule.bytes())));
-                self.queue.arrive(capsule.sqe, data).map_err(fatal)
+                let fatal =
+                    |error| ReceiveExit::Terminate(error, Box::new(HeaderBuf::from_bytes(capsule.bytes())));
+                self.queue.handle_command(capsule.sqe, data).map_err(fatal)
             }
-            Sink::Transfer(piece) => {
-                self.queue.transfers.finish(piece, digest);
+            Sink::Transfer(chunk) => {
+                self.queue.transfers.finish(chunk, digest);
                 Ok(())
             }
-            Sink::Nowhere => Err(Ending::Close(Reason::HostTerminated)),
+            Sink::Discard => Err(ReceiveExit::Close(CloseReason::HostTerminated)),
         }
     }
 
-    fn accept(&self, pdu: &[u8], layout: &PduLayout) -> Result<Piece, HeaderError> {
+    fn accept(&self, pdu: &[u8], layout: &PduLayout) -> Result<DataChunk, HeaderError> {
         let header = H2cData::ref_from(pdu).map_err(|_| HeaderError::invalid(0))?;
-        // Who the data belongs to is judged before how much it is: fields in the order in which they lie.
+        // Validate fields in wire order: command and transfer tag before offset and length.
         self.queue.transfers.identify(header)?;
         header.check(layout)?;
         self.queue.transfers.accept(header)
     }
 
-    /// In-capsule data that came in pieces, at most one per connection at a time here. Without a free buffer
-    /// it gets one from the heap, so that a queue never waits for what only its own input could free (NVME
-    /// N14).
+    /// Allocates a buffer for reassembling in-capsule data; a connection needs one at a time. Falls back to the heap,
+    /// because waiting for a buffer that only this queue's later input can free would deadlock (NVME N14).
     fn capsule_buffer(&self, len: usize) -> IoBuf {
         IoBuf::take(len).unwrap_or_else(|| IoBuf::heap(len))
     }
 
-    /// Lets the kernel put the rest of a large piece of data where it belongs.
-    async fn receive_directly(&mut self) -> Result<(), Ending> {
+    /// Receives the remainder of a large H2CData PDU directly into its transfer buffer.
+    async fn receive_directly(&mut self) -> Result<(), ReceiveExit> {
         loop {
-            let Stage::Body { layout, sink: Sink::Transfer(piece), have, sum, .. } = &mut self.stage else {
+            let ParseState::Body { layout, sink: Sink::Transfer(chunk), filled, crc, .. } = &mut self.state
+            else {
                 return Ok(());
             };
-            let missing = layout.data_len as usize - *have;
+            let missing = layout.data_len as usize - *filled;
             if missing < DIRECT_BYTES_MIN {
                 return Ok(());
             }
             let queue = self.queue;
-            let Some(mut buffer) = queue.transfers.lend(piece.ttag) else { return Ok(()) };
-            let (whole, from) = (buffer.len(), piece.at + *have);
+            let Some(mut buffer) = queue.transfers.lend(chunk.ttag) else { return Ok(()) };
+            let (full_len, from) = (buffer.len(), chunk.offset + *filled);
             buffer.set_len(from + missing);
             queue.partial_since.set(Some(ashlar_reactor::now()));
             let (result, mut buffer) = queue.stream.receive_into(buffer, from).await;
             let received = result.as_ref().copied().unwrap_or(0);
             if layout.data_digest.is_on() {
-                sum.update(buffer.get(from..from + received).unwrap_or_default());
+                crc.update(buffer.get(from..from + received).unwrap_or_default());
             }
-            *have += received;
-            let done = *have == layout.data_len as usize && !layout.data_digest.is_on();
-            buffer.set_len(whole);
-            queue.transfers.take_back(piece.ttag, buffer);
+            *filled += received;
+            let done = *filled == layout.data_len as usize && !layout.data_digest.is_on();
+            buffer.set_len(full_len);
+            queue.transfers.take_back(chunk.ttag, buffer);
             if received == 0 {
-                return Err(Ending::Close(queue.reason().unwrap_or(Reason::PeerGone)));
+                return Err(ReceiveExit::Close(queue.reason().unwrap_or(CloseReason::ConnectionLost)));
             }
-            if let Some(reason) = self.reason() {
-                return Err(Ending::Close(reason));
+            if let Some(reason) = self.close_reason() {
+                return Err(ReceiveExit::Close(reason));
             }
-            queue.note_traffic();
+            queue.record_traffic();
             if done {
                 self.end_body(DigestCheck::Passed)?;
             }
@@ -418,8 +430,8 @@ impl<F: OpenBackend> Parser<'_, F> {
     }
 }
 
-fn array_at(pdu: &[u8], at: usize) -> [u8; DIGEST_SIZE] {
-    pdu.get(at..at + DIGEST_SIZE).and_then(|bytes| bytes.try_into().ok()).unwrap_or_default()
+fn array_at(pdu: &[u8], offset: usize) -> [u8; DIGEST_SIZE] {
+    pdu.get(offset..offset + DIGEST_SIZE).and_then(|bytes| bytes.try_into().ok()).unwrap_or_default()
 }
 
 fn check_header_digest(pdu: &[u8], layout: &PduLayout) -> Result<(), HeaderError> {

@@ -1,9 +1,8 @@
-//! Data that was asked for by R2T and has not all come (NVMe-TCP 1.0 §3.3.2; NVME N5, N14, N15).
+//! Outstanding R2T transfers (NVMe-TCP 1.0 §3.3.2; NVME N5, N14, N15).
 //!
-//! Each R2T has a transfer tag, the index of a slot here. A slot lives until all of its data has come, also when its
-//! command failed or was aborted meanwhile: a host that has the R2T sends the data all the same. The command is not
-//! answered before ([`Transfers::drained`]), so that no host is told of the end of a command that it still sends
-//! data for.
+//! The transfer tag of an R2T is a slot index. A slot stays allocated until all its data has arrived, even if the
+//! command has failed or been aborted, because the host sends the data regardless. The command completes only after
+//! that ([`Transfers::drained`]), so a host never sees a completion while it is still sending the command's data.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -15,8 +14,8 @@ use ashlar_nvme::pdu::{H2cData, HeaderError};
 use ashlar_nvme::{CommandId, Status};
 use ashlar_reactor::{Instant, IoBuf};
 
-use crate::limits::RECEIVE_PROGRESS_TIMES;
-use crate::transport::budget::{Allowance, Budget, Owed, Owing};
+use crate::limits::R2T_TIMEOUT_FACTOR;
+use crate::transport::budget::{Budget, BudgetPermit, R2tPermit, R2tQuota};
 
 /// Byte offsets of an H2CData header's fields (NVMe-TCP 1.0 §3.6.2.8).
 mod field {
@@ -26,165 +25,165 @@ mod field {
     pub(super) const DATAO: u32 = 12;
 }
 
-/// Names a transfer; the TTAG on the wire.
+/// Transfer tag (TTAG).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ttag(pub(crate) u16);
 
 #[derive(Debug)]
-enum State {
+enum SlotState {
     Vacant,
-    /// The command waits.
+    /// The command is waiting for the data.
     Waiting(Option<Waker>),
-    /// All data is there.
+    /// All data has arrived.
     Complete,
-    /// The command will not use the data; why.
+    /// The command has failed with this status and will not use the data.
     Failed(Status),
-    /// The command waits for what it will not use.
+    /// The command is waiting for the remaining data, which is discarded.
     Draining(Option<Waker>),
-    /// The command has gone; what still comes is thrown away.
+    /// The command was dropped; any remaining data is discarded.
     Abandoned,
 }
 
-struct Slot {
-    state: State,
+struct TransferSlot {
+    state: SlotState,
     cid: CommandId,
-    /// First byte asked for, from the start of the command's data.
+    /// Offset of the first requested byte within the command's data.
     start: u32,
     /// Byte expected next.
     next: u32,
     end: u32,
-    /// Bytes that are there.
-    landed: u32,
-    /// Away while the kernel receives into it.
+    /// Number of bytes received.
+    received: u32,
+    /// `None` while the kernel is receiving into the buffer, or if the data is being discarded.
     buffer: Option<IoBuf>,
-    /// The buffer waits for the host.
-    owing: Option<Owing>,
+    /// Held while the buffer is waiting for host data.
+    r2t_permit: Option<R2tPermit>,
     digest_failed: bool,
-    asked: Instant,
+    requested_at: Instant,
     progress: Instant,
 }
 
-impl Slot {
+impl TransferSlot {
     fn wants_data(&self) -> bool {
-        !matches!(self.state, State::Vacant) && self.next < self.end
+        !matches!(self.state, SlotState::Vacant) && self.next < self.end
     }
 
     fn len(&self) -> u32 {
         self.end - self.start
     }
 
-    fn has_landed(&self) -> bool {
-        self.landed == self.len()
+    fn is_received(&self) -> bool {
+        self.received == self.len()
     }
 
-    /// Nobody will use the data.
-    fn let_go(&mut self) {
-        (self.buffer, self.owing) = (None, None);
+    /// Frees the buffer and its permit; further data is discarded.
+    fn discard_buffer(&mut self) {
+        (self.buffer, self.r2t_permit) = (None, None);
     }
 
     fn vacant() -> Self {
         Self {
-            state: State::Vacant,
+            state: SlotState::Vacant,
             cid: CommandId(0),
             start: 0,
             next: 0,
             end: 0,
-            landed: 0,
+            received: 0,
             buffer: None,
-            owing: None,
+            r2t_permit: None,
             digest_failed: false,
-            asked: Instant::default(),
+            requested_at: Instant::default(),
             progress: Instant::default(),
         }
     }
 }
 
-/// Where a transfer stands.
+/// Progress of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Standing {
-    /// The host owes data.
-    Owed,
-    /// All data has come.
-    Landed,
+pub(crate) enum TransferStatus {
+    /// Data is still outstanding.
+    Outstanding,
+    /// All data has arrived.
+    Received,
     /// The command will not use the data.
     Failed,
 }
 
-/// A piece of data that an H2CData PDU brings.
+/// The portion of a transfer carried by one H2CData PDU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Piece {
+pub(crate) struct DataChunk {
     pub(crate) ttag: Ttag,
-    /// Where it goes in the transfer's buffer.
-    pub(crate) at: usize,
+    /// Offset in the transfer's buffer.
+    pub(crate) offset: usize,
     pub(crate) len: usize,
 }
 
 /// The transfers of one queue.
 pub(crate) struct Transfers {
-    slots: RefCell<Vec<Slot>>,
-    /// Used again oldest first, so that a tag is not soon seen again.
+    slots: RefCell<Vec<TransferSlot>>,
+    /// Free tags, in FIFO order to delay reuse.
     free: RefCell<VecDeque<u16>>,
-    ended: Cell<bool>,
+    closed: Cell<bool>,
     pub(crate) budget: Budget,
-    /// One buffer beside those of the core, so that each queue makes progress.
-    pub(crate) reserve: Owed,
+    /// One buffer in addition to the core's quota, so that every queue can make progress.
+    pub(crate) reserve: R2tQuota,
 }
 
 impl Transfers {
     pub(crate) fn new() -> Self {
         let (slots, free) = (RefCell::default(), RefCell::default());
-        let (budget, reserve) = (Budget::new(), Owed::one());
-        Self { slots, free, ended: Cell::new(false), budget, reserve }
+        let (budget, reserve) = (Budget::new(), R2tQuota::single_buffer());
+        Self { slots, free, closed: Cell::new(false), budget, reserve }
     }
 
-    /// Opens a transfer into a buffer, which has its length, as `allowance` has. `None` without a free tag. It must be
-    /// left ([`Transfers::leave`]).
+    /// Opens a transfer of `buffer.len()` bytes, which `permit` must cover. Returns `None` if no tag is free. The
+    /// caller must later call [`Transfers::release`].
     pub(crate) fn open(
         &self,
         cid: CommandId,
         start: u32,
-        (buffer, owing): (IoBuf, Owing),
-        allowance: Allowance<'_>,
+        (buffer, r2t_permit): (IoBuf, R2tPermit),
+        permit: BudgetPermit<'_>,
     ) -> Option<Ttag> {
         let mut slots = self.slots.borrow_mut();
         let tag = match self.free.borrow_mut().pop_front() {
             Some(tag) => tag,
             None => {
                 let tag = u16::try_from(slots.len()).ok()?;
-                slots.push(Slot::vacant());
+                slots.push(TransferSlot::vacant());
                 tag
             }
         };
         let slot = slots.get_mut(usize::from(tag))?;
         let now = ashlar_reactor::now();
-        *slot = Slot {
-            state: State::Waiting(None),
+        *slot = TransferSlot {
+            state: SlotState::Waiting(None),
             cid,
             start,
             next: start,
             end: start + buffer.len() as u32,
-            landed: 0,
+            received: 0,
             buffer: Some(buffer),
-            owing: Some(owing),
+            r2t_permit: Some(r2t_permit),
             digest_failed: false,
-            asked: now,
+            requested_at: now,
             progress: now,
         };
-        // Given back when the transfer is left.
-        allowance.keep();
+        // Returned to the budget by `release`.
+        permit.forget();
         Some(Ttag(tag))
     }
 
-    /// Where an open transfer stands.
-    pub(crate) fn standing(&self, ttag: Ttag) -> Standing {
+    /// Returns the status of an open transfer.
+    pub(crate) fn status(&self, ttag: Ttag) -> TransferStatus {
         match self.slots.borrow().get(usize::from(ttag.0)) {
-            Some(slot) if matches!(slot.state, State::Waiting(_)) => Standing::Owed,
-            Some(slot) if matches!(slot.state, State::Complete) => Standing::Landed,
-            _ => Standing::Failed,
+            Some(slot) if matches!(slot.state, SlotState::Waiting(_)) => TransferStatus::Outstanding,
+            Some(slot) if matches!(slot.state, SlotState::Complete) => TransferStatus::Received,
+            _ => TransferStatus::Failed,
         }
     }
 
-    /// Waits until all data of a transfer is there.
+    /// Waits until all data of a transfer has arrived, and returns its buffer.
     pub(crate) async fn complete(&self, ttag: Ttag) -> Result<IoBuf, Status> {
         poll_fn(|context| {
             let mut slots = self.slots.borrow_mut();
@@ -192,15 +191,17 @@ impl Transfers {
                 return Poll::Ready(Err(Status::INTERNAL_ERROR));
             };
             match &mut slot.state {
-                State::Waiting(waker) => {
+                SlotState::Waiting(waker) => {
                     *waker = Some(context.waker().clone());
                     Poll::Pending
                 }
                 // A data digest error fails its command only (NVMe-TCP 1.0 §3.3.1.1).
-                State::Complete if slot.digest_failed => Poll::Ready(Err(Status::TRANSIENT_TRANSPORT_ERROR)),
-                State::Complete => Poll::Ready(slot.buffer.take().ok_or(Status::INTERNAL_ERROR)),
-                State::Failed(status) => Poll::Ready(Err(*status)),
-                State::Vacant | State::Draining(_) | State::Abandoned => {
+                SlotState::Complete if slot.digest_failed => {
+                    Poll::Ready(Err(Status::TRANSIENT_TRANSPORT_ERROR))
+                }
+                SlotState::Complete => Poll::Ready(slot.buffer.take().ok_or(Status::INTERNAL_ERROR)),
+                SlotState::Failed(status) => Poll::Ready(Err(*status)),
+                SlotState::Vacant | SlotState::Draining(_) | SlotState::Abandoned => {
                     Poll::Ready(Err(Status::INTERNAL_ERROR))
                 }
             }
@@ -208,14 +209,14 @@ impl Transfers {
         .await
     }
 
-    /// Waits until the host owes no data of a transfer any more; what comes is thrown away. Ends when the queue does.
+    /// Discards a transfer's data and waits until all of it has arrived or the queue closes.
     pub(crate) async fn drained(&self, ttag: Ttag) {
         poll_fn(|context| {
             let mut slots = self.slots.borrow_mut();
             match slots.get_mut(usize::from(ttag.0)) {
-                Some(slot) if !self.ended.get() && !slot.has_landed() => {
-                    slot.let_go();
-                    slot.state = State::Draining(Some(context.waker().clone()));
+                Some(slot) if !self.closed.get() && !slot.is_received() => {
+                    slot.discard_buffer();
+                    slot.state = SlotState::Draining(Some(context.waker().clone()));
                     Poll::Pending
                 }
                 _ => Poll::Ready(()),
@@ -224,26 +225,26 @@ impl Transfers {
         .await;
     }
 
-    /// The command has done with a transfer.
-    pub(crate) fn leave(&self, ttag: Ttag) {
+    /// Releases a transfer that its command no longer needs.
+    pub(crate) fn release(&self, ttag: Ttag) {
         let mut slots = self.slots.borrow_mut();
         let Some(slot) = slots.get_mut(usize::from(ttag.0)) else { return };
-        if matches!(slot.state, State::Vacant | State::Abandoned) {
+        if matches!(slot.state, SlotState::Vacant | SlotState::Abandoned) {
             return;
         }
         let len = slot.len();
-        if slot.has_landed() {
-            *slot = Slot::vacant();
+        if slot.is_received() {
+            *slot = TransferSlot::vacant();
             self.free.borrow_mut().push_back(ttag.0);
         } else {
-            slot.state = State::Abandoned;
-            slot.let_go();
+            slot.state = SlotState::Abandoned;
+            slot.discard_buffer();
         }
         drop(slots);
-        self.budget.give(len);
+        self.budget.release(len);
     }
 
-    /// Whether an H2CData header names a transfer that waits for data, and its command.
+    /// Checks that an H2CData header refers to an outstanding transfer and to that transfer's command.
     pub(crate) fn identify(&self, header: &H2cData) -> Result<(), HeaderError> {
         let slots = self.slots.borrow();
         let slot = slots.get(usize::from(header.ttag.get())).filter(|slot| slot.wants_data());
@@ -254,8 +255,8 @@ impl Transfers {
         }
     }
 
-    /// Takes the data that an identified H2CData header announces, or says what is wrong with it.
-    pub(crate) fn accept(&self, header: &H2cData) -> Result<Piece, HeaderError> {
+    /// Validates the offset, length and flags of an identified H2CData header, and advances the transfer.
+    pub(crate) fn accept(&self, header: &H2cData) -> Result<DataChunk, HeaderError> {
         let ttag = Ttag(header.ttag.get());
         let mut slots = self.slots.borrow_mut();
         let slot = slots.get_mut(usize::from(ttag.0)).ok_or(HeaderError::invalid(field::TTAG))?;
@@ -272,105 +273,107 @@ impl Transfers {
         }
         slot.next = from + len;
         slot.progress = ashlar_reactor::now();
-        Ok(Piece { ttag, at: (from - slot.start) as usize, len: len as usize })
+        Ok(DataChunk { ttag, offset: (from - slot.start) as usize, len: len as usize })
     }
 
-    /// Puts bytes of a piece where they belong, `at` bytes into the transfer's buffer.
-    pub(crate) fn write(&self, ttag: Ttag, at: usize, bytes: &[u8]) {
+    /// Copies `bytes` into the transfer's buffer at `offset`.
+    pub(crate) fn write(&self, ttag: Ttag, offset: usize, bytes: &[u8]) {
         let mut slots = self.slots.borrow_mut();
         let Some(slot) = slots.get_mut(usize::from(ttag.0)) else { return };
         slot.progress = ashlar_reactor::now();
-        // Without a buffer the command has gone and the bytes are thrown away.
-        if let Some(to) = slot.buffer.as_mut().and_then(|buffer| buffer.get_mut(at..at + bytes.len())) {
+        // There is no buffer if the data is being discarded.
+        if let Some(to) = slot.buffer.as_mut().and_then(|buffer| buffer.get_mut(offset..offset + bytes.len()))
+        {
             to.copy_from_slice(bytes);
         }
     }
 
-    /// Lends the buffer to the kernel.
+    /// Takes the buffer so that the kernel can receive directly into it.
     pub(crate) fn lend(&self, ttag: Ttag) -> Option<IoBuf> {
         self.slots.borrow_mut().get_mut(usize::from(ttag.0))?.buffer.take()
     }
 
-    /// Takes the buffer back; it is dropped if the command has gone.
+    /// Restores a lent buffer, or drops it if the command is no longer waiting.
     pub(crate) fn take_back(&self, ttag: Ttag, buffer: IoBuf) {
         let mut slots = self.slots.borrow_mut();
         let Some(slot) = slots.get_mut(usize::from(ttag.0)) else { return };
         slot.progress = ashlar_reactor::now();
-        if matches!(slot.state, State::Waiting(_)) {
+        if matches!(slot.state, SlotState::Waiting(_)) {
             slot.buffer = Some(buffer);
         }
     }
 
-    /// All bytes of a piece are there.
-    pub(crate) fn finish(&self, piece: Piece, digest: DigestCheck) {
+    /// Records that a chunk has fully arrived, and wakes the command if the transfer is complete.
+    pub(crate) fn finish(&self, chunk: DataChunk, digest: DigestCheck) {
         let mut slots = self.slots.borrow_mut();
-        let Some(slot) = slots.get_mut(usize::from(piece.ttag.0)) else { return };
+        let Some(slot) = slots.get_mut(usize::from(chunk.ttag.0)) else { return };
         slot.digest_failed |= digest == DigestCheck::Failed;
-        slot.landed += piece.len as u32;
-        if !slot.has_landed() {
+        slot.received += chunk.len as u32;
+        if !slot.is_received() {
             return;
         }
-        slot.owing = None;
-        match std::mem::replace(&mut slot.state, State::Complete) {
-            State::Waiting(waker) | State::Draining(waker) => {
+        slot.r2t_permit = None;
+        match std::mem::replace(&mut slot.state, SlotState::Complete) {
+            SlotState::Waiting(waker) | SlotState::Draining(waker) => {
                 if let Some(waker) = waker {
                     waker.wake();
                 }
             }
-            State::Failed(status) => slot.state = State::Failed(status),
-            State::Vacant | State::Complete | State::Abandoned => {
-                *slot = Slot::vacant();
-                self.free.borrow_mut().push_back(piece.ttag.0);
+            SlotState::Failed(status) => slot.state = SlotState::Failed(status),
+            SlotState::Vacant | SlotState::Complete | SlotState::Abandoned => {
+                *slot = TransferSlot::vacant();
+                self.free.borrow_mut().push_back(chunk.ttag.0);
             }
         }
     }
 
-    fn fail(&self, status: Status, concerned: impl Fn(&Slot) -> bool) -> usize {
+    fn fail(&self, status: Status, predicate: impl Fn(&TransferSlot) -> bool) -> usize {
         let mut failed = 0;
         for slot in self.slots.borrow_mut().iter_mut() {
-            if let State::Waiting(waker) = &mut slot.state {
+            if let SlotState::Waiting(waker) = &mut slot.state {
                 let waker = waker.take();
-                if concerned(slot) {
-                    slot.state = State::Failed(status);
-                    slot.let_go();
+                if predicate(slot) {
+                    slot.state = SlotState::Failed(status);
+                    slot.discard_buffer();
                     failed += 1;
                     if let Some(waker) = waker {
                         waker.wake();
                     }
                 } else {
-                    slot.state = State::Waiting(waker);
+                    slot.state = SlotState::Waiting(waker);
                 }
             }
         }
         failed
     }
 
-    /// A command that waits for data stops waiting. False if none with this identifier does.
+    /// Aborts a command that is waiting for data. Returns false if no command with this ID is waiting.
     pub(crate) fn abort(&self, cid: CommandId) -> bool {
         self.fail(Status::ABORT_REQUESTED, |slot| slot.cid == cid) > 0
     }
 
-    /// The queue has ended: nobody waits any more.
-    pub(crate) fn end(&self) {
-        self.ended.set(true);
+    /// Fails or wakes all waiters, because the queue has closed.
+    pub(crate) fn close(&self) {
+        self.closed.set(true);
         self.fail(Status::ABORTED_SQ_DELETION, |_| true);
         for slot in self.slots.borrow_mut().iter_mut() {
-            if let State::Draining(waker) = &mut slot.state
+            if let SlotState::Draining(waker) = &mut slot.state
                 && let Some(waker) = waker.take()
             {
                 waker.wake();
             }
         }
-        self.budget.end();
+        self.budget.close();
     }
 
-    /// Since when data that was asked for makes no progress, of which there must be some in each `limit`, or so little
-    /// that it does not count any more.
+    /// Returns the oldest progress time among outstanding transfers. Late progress is ignored, so that a transfer times
+    /// out at most [`R2T_TIMEOUT_FACTOR`] times `limit` after its R2T.
     pub(crate) fn stalled_since(&self, limit: Duration) -> Option<Instant> {
-        let most = limit * (RECEIVE_PROGRESS_TIMES - 1);
+        let progress_cutoff = limit * (R2T_TIMEOUT_FACTOR - 1);
         let slots = self.slots.borrow();
-        let owed = slots.iter().filter(|slot| !matches!(slot.state, State::Vacant) && !slot.has_landed());
-        owed.map(|slot| slot.progress.min(slot.asked + most)).min()
+        let outstanding =
+            slots.iter().filter(|slot| !matches!(slot.state, SlotState::Vacant) && !slot.is_received());
+        outstanding.map(|slot| slot.progress.min(slot.requested_at + progress_cutoff)).min()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Compare-and-Write against itself and against ordinary writes, from two cores.
+//! Atomicity of Compare-and-Write against other pairs and ordinary writes, on one and two cores.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use ashlar_target::backends::memory::{Memory, MemoryOpener};
 use ashlar_target::inventory::LbaSize;
 use ashlar_target::io::{NamespaceCore, SharedNamespace};
 
-use crate::world::{World, memory, pair, perform, perform_fused, ranged};
+use crate::fixture::{Fixture, memory, pair, perform, perform_fused, ranged};
 
 const BLOCK: u32 = 4096;
 
@@ -36,13 +36,13 @@ async fn read<B: Backend>(namespace: &NamespaceCore<B>, slba: u64) -> Vec<u8> {
     bytes
 }
 
-/// Adds one to the second number of a block by Compare-and-Write, as often as it takes.
+/// Increments the second counter in a block with Compare-and-Write, retrying on miscompare.
 async fn increment<B: Backend>(namespace: &NamespaceCore<B>, slba: u64) {
     loop {
-        let present = read(namespace, slba).await;
-        let new = block(number(&present, 0), number(&present, 1) + 1);
-        let request = pair(namespace, slba, 1).expect("one block is within the unit");
-        match perform_fused(namespace, &request, present, new).await {
+        let current = read(namespace, slba).await;
+        let new = block(number(&current, 0), number(&current, 1) + 1);
+        let request = pair(namespace, slba, 1).expect("validate fused pair");
+        match perform_fused(namespace, &request, current, new).await {
             (Status::SUCCESS, Status::SUCCESS) => return,
             (Status::COMPARE_FAILURE, Status::ABORTED_FAILED_FUSED) => {}
             other => panic!("{other:?}"),
@@ -51,14 +51,14 @@ async fn increment<B: Backend>(namespace: &NamespaceCore<B>, slba: u64) {
 }
 
 #[test]
-fn increments_by_compare_and_write_from_two_cores_are_all_kept() {
+fn concurrent_compare_and_write_loses_no_increments() {
     const TASKS: u64 = 4;
     const EACH: u64 = 25;
-    let world = World::start(2, &memory(4 << 20), LbaSize::B4096);
-    // Block 300 is in the second stripe: the other core's for the first core.
+    let fixture = Fixture::start(2, &memory(4 << 20), LbaSize::B4096);
+    // Block 300 is in the second stripe, which core 1 owns.
     let workers: Vec<_> = [0u16, 1]
         .map(|core| {
-            world.begin(core, |namespace| async move {
+            fixture.spawn(core, |namespace| async move {
                 let tasks: Vec<_> = (0..TASKS)
                     .map(|_| {
                         let namespace = namespace.clone();
@@ -70,20 +70,20 @@ fn increments_by_compare_and_write_from_two_cores_are_all_kept() {
                     })
                     .collect();
                 for task in tasks {
-                    task.await.expect("it ends");
+                    task.await.expect("join task");
                 }
             })
         })
         .into_iter()
         .collect();
     for worker in workers {
-        worker.wait().expect("the core answers");
+        worker.wait().expect("run task on core");
     }
-    let last = world.run(0, |namespace| async move { read(&namespace, 300).await });
+    let last = fixture.run(0, |namespace| async move { read(&namespace, 300).await });
     assert_eq!(number(&last, 1), 2 * TASKS * EACH);
 }
 
-/// Memory that is slow to say what it has read, so that there is time between compare and write.
+/// A memory backend with slow reads, which widens the window between compare and write.
 struct SlowOpener(MemoryOpener);
 struct Slow(Memory);
 
@@ -121,26 +121,26 @@ impl Backend for Slow {
         self.0.flush().await
     }
 
-    async fn clear(&self, range: ByteRange, how: Clear, durability: Durability) -> Result<(), BackendError> {
-        self.0.clear(range, how, durability).await
+    async fn clear(&self, range: ByteRange, mode: Clear, durability: Durability) -> Result<(), BackendError> {
+        self.0.clear(range, mode, durability).await
     }
 }
 
-/// Numbered writes on one core, pairs that keep the number on another: the number never goes back.
-fn numbers_never_go_back(cores: u16, writing: u16, pairing: u16) {
+/// Writes increasing stamps on one core while fused pairs rewrite the current stamp. The stamp must never decrease.
+fn assert_stamps_are_monotonic(cores: u16, writer_core: u16, fused_core: u16) {
     const WRITES: u64 = 100;
     // Longer than a pair with its two slow reads, so that pairs also succeed.
-    const PAUSE: usize = 100;
-    let world = World::start(cores, &memory(4 << 20), LbaSize::B4096);
+    const YIELDS_BETWEEN_WRITES: usize = 100;
+    let fixture = Fixture::start(cores, &memory(4 << 20), LbaSize::B4096);
     let slow = SlowOpener(MemoryOpener::new(4 << 20, None, usize::from(cores)));
     let shared = SharedNamespace::new(slow, usize::from(cores));
-    let described = Arc::new(world.describe(1024));
+    let description = Arc::new(fixture.describe(1024));
     let opened = |core| {
-        let (shared, described) = (Arc::clone(&shared), Arc::clone(&described));
-        async move { shared.open(CoreId(core), described).await.expect("it opens") }
+        let (shared, description) = (Arc::clone(&shared), Arc::clone(&description));
+        async move { shared.open(CoreId(core), description).await.expect("open backend") }
     };
     let written = Arc::new(AtomicU64::new(0));
-    // As in a target, nobody works on a namespace before it is open on every core that uses it.
+    // As in the target, I/O starts only after the namespace is open on all cores.
     let open = Arc::new(AtomicU64::new(0));
     let both_open = |open: Arc<AtomicU64>| async move {
         open.fetch_add(1, Ordering::SeqCst);
@@ -148,8 +148,8 @@ fn numbers_never_go_back(cores: u16, writing: u16, pairing: u16) {
             yield_now().await;
         }
     };
-    let (opening, done, ready) = (opened(writing), Arc::clone(&written), both_open(Arc::clone(&open)));
-    let writer = world.begin(writing, move |_| async move {
+    let (opening, done, ready) = (opened(writer_core), Arc::clone(&written), both_open(Arc::clone(&open)));
+    let writer = fixture.spawn(writer_core, move |_| async move {
         let namespace = opening.await;
         ready.await;
         for stamp in 1..=WRITES {
@@ -157,24 +157,24 @@ fn numbers_never_go_back(cores: u16, writing: u16, pairing: u16) {
             let (status, _) = perform(&namespace, &write, block(stamp, 0), WriteCache::Enabled).await;
             assert_eq!(status, Status::SUCCESS);
             done.store(stamp, Ordering::SeqCst);
-            for _ in 0..PAUSE {
+            for _ in 0..YIELDS_BETWEEN_WRITES {
                 yield_now().await;
             }
         }
     });
-    let (opening, ready) = (opened(pairing), both_open(open));
-    let pairs = world.begin(pairing, move |_| async move {
+    let (opening, ready) = (opened(fused_core), both_open(open));
+    let pairs = fixture.spawn(fused_core, move |_| async move {
         let namespace = opening.await;
         ready.await;
         let mut succeeded = 0;
         loop {
             let before = written.load(Ordering::SeqCst);
             let found = number(&read(&namespace, 5).await, 0);
-            assert!(found >= before, "write {before} was undone: {found} is there");
+            assert!(found >= before, "write {before} was undone: read {found}");
             if before == WRITES && succeeded > 0 {
                 return;
             }
-            let request = pair(&namespace, 5, 1).expect("one block is within the unit");
+            let request = pair(&namespace, 5, 1).expect("validate fused pair");
             let (old, new) = (block(found, 0), block(found, 0));
             let statuses = perform_fused(&namespace, &request, old, new).await;
             match statuses.0 {
@@ -183,27 +183,27 @@ fn numbers_never_go_back(cores: u16, writing: u16, pairing: u16) {
             }
         }
     });
-    writer.wait().expect("the core answers");
-    pairs.wait().expect("the core answers");
+    writer.wait().expect("run task on core");
+    pairs.wait().expect("run task on core");
 }
 
 #[test]
 fn a_write_of_another_core_between_compare_and_write_is_never_undone() {
-    numbers_never_go_back(2, 0, 1);
+    assert_stamps_are_monotonic(2, 0, 1);
 }
 
 #[test]
 fn a_write_of_the_same_core_between_compare_and_write_is_never_undone() {
-    numbers_never_go_back(1, 0, 0);
+    assert_stamps_are_monotonic(1, 0, 0);
 }
 
 #[test]
-fn a_pair_beside_writes_to_other_blocks_ends() {
-    let world = World::start(2, &memory(4 << 20), LbaSize::B4096);
+fn fused_pair_is_not_starved_by_writes_to_other_blocks() {
+    let fixture = Fixture::start(2, &memory(4 << 20), LbaSize::B4096);
     let writers: Vec<_> = [0u16, 1]
         .into_iter()
         .map(|core| {
-            world.begin(core, move |namespace| async move {
+            fixture.spawn(core, move |namespace| async move {
                 for round in 0..200u64 {
                     let write = ranged(NvmOpcode::Write, 10 + u64::from(core) * 300, 1, BLOCK);
                     let (status, _) = perform(&namespace, &write, block(round, 0), WriteCache::Enabled).await;
@@ -212,14 +212,14 @@ fn a_pair_beside_writes_to_other_blocks_ends() {
             })
         })
         .collect();
-    world.run(1, |namespace| async move {
+    fixture.run(1, |namespace| async move {
         for _ in 0..50 {
             increment(&namespace, 5).await;
         }
     });
     for writer in writers {
-        writer.wait().expect("the core answers");
+        writer.wait().expect("run task on core");
     }
-    let last = world.run(0, |namespace| async move { read(&namespace, 5).await });
+    let last = fixture.run(0, |namespace| async move { read(&namespace, 5).await });
     assert_eq!(number(&last, 1), 50);
 }

@@ -1,7 +1,7 @@
-//! I/O commands against a model, on one and two cores, through a port without a network.
+//! I/O command tests on one and two cores, using a fake data port instead of a network.
 
+mod fixture;
 mod fused;
 mod model;
 mod raw;
 mod statuses;
-mod world;

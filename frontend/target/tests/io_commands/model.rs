@@ -1,4 +1,4 @@
-//! Random commands on random cores leave what they leave in a vector of bytes.
+//! Model-based tests: random commands on random cores must match a byte-vector model.
 
 use ashlar_nvme::Status;
 use ashlar_nvme::nvm::RwControl;
@@ -8,7 +8,7 @@ use ashlar_target::inventory::LbaSize;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
-use crate::world::{World, discard, memory, pair, perform_fused, ranged, with_control};
+use crate::fixture::{Fixture, discard, memory, pair, perform_fused, ranged, with_control};
 
 /// Four stripes of the memory backend, so that ranges straddle two cores.
 const BYTES: u64 = 4 << 20;
@@ -19,54 +19,54 @@ enum Step {
     Read { slba: u64, nlb: u32 },
     WriteZeroes { slba: u64, nlb: u32, deallocate: bool },
     Discard { ranges: Vec<(u64, u32)> },
-    Compare { slba: u64, nlb: u32, spoil: bool },
-    CompareAndWrite { slba: u64, seed: u8, spoil: bool },
+    Compare { slba: u64, nlb: u32, mismatch: bool },
+    CompareAndWrite { slba: u64, seed: u8, mismatch: bool },
     Verify { slba: u64, nlb: u32 },
     Flush,
 }
 
-/// What a discard does to blocks of 4 KiB that it covers in part.
+/// The effect of a discard on partially covered 4 KiB blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Partial {
+enum PartialDiscard {
     Zeroed,
     Kept,
 }
 
-fn range(blocks: u64, most: u32) -> impl Strategy<Value = (u64, u32)> {
-    (0..blocks, 1..=most).prop_map(move |(slba, nlb)| (slba, nlb.min((blocks - slba) as u32)))
+fn range(blocks: u64, max_blocks: u32) -> impl Strategy<Value = (u64, u32)> {
+    (0..blocks, 1..=max_blocks).prop_map(move |(slba, nlb)| (slba, nlb.min((blocks - slba) as u32)))
 }
 
 fn steps(lba: LbaSize) -> impl Strategy<Value = Vec<(u16, Step)>> {
     let blocks = BYTES >> lba.shift();
-    // Three slices and a bit.
-    let most = (400 * 1024) >> lba.shift();
+    // Slightly more than three slices.
+    let max_blocks = (400 * 1024) >> lba.shift();
     let step = prop_oneof![
-        4 => (range(blocks, most), any::<(u8, bool)>())
+        4 => (range(blocks, max_blocks), any::<(u8, bool)>())
             .prop_map(|((slba, nlb), (seed, fua))| Step::Write { slba, nlb, seed, fua }),
         2 => (range(blocks, 16), any::<(u8, bool)>())
             .prop_map(|((slba, nlb), (seed, fua))| Step::Write { slba, nlb, seed, fua }),
-        3 => range(blocks, most).prop_map(|(slba, nlb)| Step::Read { slba, nlb }),
-        2 => (range(blocks, most), any::<bool>())
+        3 => range(blocks, max_blocks).prop_map(|(slba, nlb)| Step::Read { slba, nlb }),
+        2 => (range(blocks, max_blocks), any::<bool>())
             .prop_map(|((slba, nlb), deallocate)| Step::WriteZeroes { slba, nlb, deallocate }),
-        2 => prop::collection::vec(range(blocks, most), 1..4).prop_map(|ranges| Step::Discard { ranges }),
-        1 => (range(blocks, most), any::<bool>())
-            .prop_map(|((slba, nlb), spoil)| Step::Compare { slba, nlb, spoil }),
+        2 => prop::collection::vec(range(blocks, max_blocks), 1..4).prop_map(|ranges| Step::Discard { ranges }),
+        1 => (range(blocks, max_blocks), any::<bool>())
+            .prop_map(|((slba, nlb), mismatch)| Step::Compare { slba, nlb, mismatch }),
         2 => (0..blocks, any::<(u8, bool)>())
-            .prop_map(|(slba, (seed, spoil))| Step::CompareAndWrite { slba, seed, spoil }),
-        1 => range(blocks, most).prop_map(|(slba, nlb)| Step::Verify { slba, nlb }),
+            .prop_map(|(slba, (seed, mismatch))| Step::CompareAndWrite { slba, seed, mismatch }),
+        1 => range(blocks, max_blocks).prop_map(|(slba, nlb)| Step::Verify { slba, nlb }),
         1 => Just(Step::Flush),
     ];
     prop::collection::vec((0..2u16, step), 1..24)
 }
 
-struct Run {
-    world: World,
+struct ModelRun {
+    fixture: Fixture,
     model: Vec<u8>,
     shift: u32,
-    partial: Partial,
+    partial: PartialDiscard,
 }
 
-impl Run {
+impl ModelRun {
     fn span(&self, slba: u64, nlb: u32) -> std::ops::Range<usize> {
         let from = (slba << self.shift) as usize;
         from..from + ((nlb as usize) << self.shift)
@@ -84,7 +84,7 @@ impl Run {
                 let sqe = with_control(NvmOpcode::Write, slba, nlb, data.len() as u32, control);
                 let span = self.span(slba, nlb);
                 self.model[span].copy_from_slice(&data);
-                prop_assert_eq!(self.world.status(core, sqe, data), Status::SUCCESS);
+                prop_assert_eq!(self.fixture.status(core, sqe, data), Status::SUCCESS);
             }
             Step::Read { slba, nlb } => self.read(core, slba, nlb)?,
             Step::WriteZeroes { slba, nlb, deallocate } => {
@@ -92,22 +92,22 @@ impl Run {
                 let sqe = with_control(NvmOpcode::WriteZeroes, slba, nlb, 0, control);
                 let span = self.span(slba, nlb);
                 self.model[span].fill(0);
-                prop_assert_eq!(self.world.status(core, sqe, Vec::new()), Status::SUCCESS);
+                prop_assert_eq!(self.fixture.status(core, sqe, Vec::new()), Status::SUCCESS);
             }
-            Step::Compare { slba, nlb, spoil } => {
+            Step::Compare { slba, nlb, mismatch } => {
                 let mut data = self.model[self.span(slba, nlb)].to_vec();
-                let expected = if spoil {
+                let expected = if mismatch {
                     *data.last_mut().expect("not empty") ^= 1;
                     Status::COMPARE_FAILURE
                 } else {
                     Status::SUCCESS
                 };
                 let sqe = ranged(NvmOpcode::Compare, slba, nlb, data.len() as u32);
-                prop_assert_eq!(self.world.status(core, sqe, data), expected);
+                prop_assert_eq!(self.fixture.status(core, sqe, data), expected);
             }
             Step::Verify { slba, nlb } => {
                 let sqe = ranged(NvmOpcode::Verify, slba, nlb, 0);
-                prop_assert_eq!(self.world.status(core, sqe, Vec::new()), Status::SUCCESS);
+                prop_assert_eq!(self.fixture.status(core, sqe, Vec::new()), Status::SUCCESS);
             }
             Step::Discard { .. } | Step::CompareAndWrite { .. } | Step::Flush => {}
         }
@@ -117,7 +117,7 @@ impl Run {
     fn read(&self, core: u16, slba: u64, nlb: u32) -> Result<(), TestCaseError> {
         let expected = &self.model[self.span(slba, nlb)];
         let (status, data) =
-            self.world.command(core, ranged(NvmOpcode::Read, slba, nlb, expected.len() as u32), Vec::new());
+            self.fixture.command(core, ranged(NvmOpcode::Read, slba, nlb, expected.len() as u32), Vec::new());
         prop_assert_eq!(status, Status::SUCCESS);
         if data != expected {
             let at = data.iter().zip(expected).position(|(a, b)| a != b);
@@ -128,12 +128,12 @@ impl Run {
 
     fn discard(&mut self, core: u16, ranges: &[(u64, u32)]) -> Result<(), TestCaseError> {
         let (sqe, list) = discard(ranges);
-        prop_assert_eq!(self.world.status(core, sqe, list), Status::SUCCESS);
+        prop_assert_eq!(self.fixture.status(core, sqe, list), Status::SUCCESS);
         for &(slba, nlb) in ranges {
             let span = self.span(slba, nlb);
             let span = match self.partial {
-                Partial::Zeroed => span,
-                Partial::Kept => span.start.next_multiple_of(4096)..span.end / 4096 * 4096,
+                PartialDiscard::Zeroed => span,
+                PartialDiscard::Kept => span.start.next_multiple_of(4096)..span.end / 4096 * 4096,
             };
             if !span.is_empty() {
                 self.model[span].fill(0);
@@ -147,60 +147,60 @@ impl Run {
         core: u16,
         slba: u64,
         seed: u8,
-        spoil: bool,
+        mismatch: bool,
     ) -> Result<(), TestCaseError> {
         let mut expected = self.model[self.span(slba, 1)].to_vec();
         let new = self.pattern(slba, 1, seed);
-        if spoil {
+        if mismatch {
             expected[0] ^= 0x80;
         } else {
             let span = self.span(slba, 1);
             self.model[span].copy_from_slice(&new);
         }
-        let statuses = self.world.run(core, move |namespace| async move {
-            let request = pair(&namespace, slba, 1).expect("one block is within the unit");
+        let statuses = self.fixture.run(core, move |namespace| async move {
+            let request = pair(&namespace, slba, 1).expect("validate fused pair");
             perform_fused(&namespace, &request, expected, new).await
         });
-        let wanted = if spoil {
+        let expected_statuses = if mismatch {
             (Status::COMPARE_FAILURE, Status::ABORTED_FAILED_FUSED)
         } else {
             (Status::SUCCESS, Status::SUCCESS)
         };
-        prop_assert_eq!(statuses, wanted);
+        prop_assert_eq!(statuses, expected_statuses);
         Ok(())
     }
 
-    fn all(&mut self, cores: u16, steps: &[(u16, Step)]) -> Result<(), TestCaseError> {
+    fn run_steps(&mut self, cores: u16, steps: &[(u16, Step)]) -> Result<(), TestCaseError> {
         for (core, step) in steps {
             let core = core % cores;
             match step {
-                Step::Discard { ranges } if self.world.zeroes_discarded() => self.discard(core, ranges)?,
+                Step::Discard { ranges } if self.fixture.zeroes_discarded() => self.discard(core, ranges)?,
                 Step::Discard { .. } => {}
-                Step::CompareAndWrite { slba, seed, spoil } => {
-                    self.compare_and_write(core, *slba, *seed, *spoil)?;
+                Step::CompareAndWrite { slba, seed, mismatch } => {
+                    self.compare_and_write(core, *slba, *seed, *mismatch)?;
                 }
                 Step::Flush => {
-                    let sqe = ashlar_nvme::nvm::flush(ashlar_nvme::CommandId(1), crate::world::NSID);
-                    prop_assert_eq!(self.world.status(core, sqe, Vec::new()), Status::SUCCESS);
+                    let sqe = ashlar_nvme::nvm::flush(ashlar_nvme::CommandId(1), crate::fixture::NSID);
+                    prop_assert_eq!(self.fixture.status(core, sqe, Vec::new()), Status::SUCCESS);
                 }
                 ranged => self.ranged(core, ranged)?,
             }
         }
         let blocks = (BYTES >> self.shift) as u32;
-        let most = (1024 * 1024) >> self.shift;
-        for slba in (0..blocks).step_by(most as usize) {
-            self.read(slba as u16 % cores, u64::from(slba), most.min(blocks - slba))?;
+        let max_blocks = (1024 * 1024) >> self.shift;
+        for slba in (0..blocks).step_by(max_blocks as usize) {
+            self.read(slba as u16 % cores, u64::from(slba), max_blocks.min(blocks - slba))?;
         }
         Ok(())
     }
 }
 
-fn check(cores: u16, lba: LbaSize, partial: Partial, cases: u32, source: impl Fn() -> BackendSource) {
+fn check(cores: u16, lba: LbaSize, partial: PartialDiscard, cases: u32, source: impl Fn() -> BackendSource) {
     let config = Config { cases, failure_persistence: None, ..Config::default() };
     let outcome = TestRunner::new(config).run(&steps(lba), |steps| {
-        let world = World::start(cores, &source(), lba);
-        let mut run = Run { world, model: vec![0; BYTES as usize], shift: lba.shift(), partial };
-        run.all(cores, &steps)
+        let fixture = Fixture::start(cores, &source(), lba);
+        let mut run = ModelRun { fixture, model: vec![0; BYTES as usize], shift: lba.shift(), partial };
+        run.run_steps(cores, &steps)
     });
     if let Err(error) = outcome {
         panic!("{error}");
@@ -208,32 +208,32 @@ fn check(cores: u16, lba: LbaSize, partial: Partial, cases: u32, source: impl Fn
 }
 
 #[test]
-fn memory_on_one_core_keeps_what_is_written_with_4096_byte_blocks() {
-    check(1, LbaSize::B4096, Partial::Zeroed, 24, || memory(BYTES));
+fn memory_matches_model_on_one_core_with_4096_byte_blocks() {
+    check(1, LbaSize::B4096, PartialDiscard::Zeroed, 24, || memory(BYTES));
 }
 
 #[test]
-fn memory_on_one_core_keeps_what_is_written_with_512_byte_blocks() {
-    check(1, LbaSize::B512, Partial::Zeroed, 24, || memory(BYTES));
+fn memory_matches_model_on_one_core_with_512_byte_blocks() {
+    check(1, LbaSize::B512, PartialDiscard::Zeroed, 24, || memory(BYTES));
 }
 
 #[test]
-fn memory_on_two_cores_keeps_what_is_written_with_4096_byte_blocks() {
-    check(2, LbaSize::B4096, Partial::Zeroed, 24, || memory(BYTES));
+fn memory_matches_model_on_two_cores_with_4096_byte_blocks() {
+    check(2, LbaSize::B4096, PartialDiscard::Zeroed, 24, || memory(BYTES));
 }
 
 #[test]
-fn memory_on_two_cores_keeps_what_is_written_with_512_byte_blocks() {
-    check(2, LbaSize::B512, Partial::Zeroed, 24, || memory(BYTES));
+fn memory_matches_model_on_two_cores_with_512_byte_blocks() {
+    check(2, LbaSize::B512, PartialDiscard::Zeroed, 24, || memory(BYTES));
 }
 
 fn check_file(cores: u16, lba: LbaSize) {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
     let number = std::cell::Cell::new(0);
-    check(cores, lba, Partial::Kept, 12, || {
+    check(cores, lba, PartialDiscard::Kept, 12, || {
         number.set(number.get() + 1);
         BackendSource::Raw {
-            path: folder.path().join(format!("file-{}", number.get())),
+            path: directory.path().join(format!("file-{}", number.get())),
             create_bytes: Some(BYTES),
             page_cache: PageCache::Bypassed,
         }
@@ -241,11 +241,11 @@ fn check_file(cores: u16, lba: LbaSize) {
 }
 
 #[test]
-fn a_file_on_one_core_keeps_what_is_written_with_4096_byte_blocks() {
+fn file_matches_model_on_one_core_with_4096_byte_blocks() {
     check_file(1, LbaSize::B4096);
 }
 
 #[test]
-fn a_file_on_two_cores_keeps_what_is_written_with_512_byte_blocks() {
+fn file_matches_model_on_two_cores_with_512_byte_blocks() {
     check_file(2, LbaSize::B512);
 }

@@ -20,7 +20,7 @@ spec:
         - name: {{ . }}
         {{- end }}
       {{- end }}
-      # One user for all: only the owner of the socket can use it.
+      # All containers run as the same user, because only its owner can use the CSI socket.
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -42,9 +42,9 @@ spec:
       containers:
         - name: ashlar-csi
           image: {{ include "ashlar.image" . }}
-          args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json{{ if .Values.topology }}, --near{{ end }}]
+          args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json{{ if .Values.topology }}, --preferred-topology{{ end }}]
           {{- include "ashlar.probes" (dict "port" 9808) | nindent 10 }}
-          securityContext: {{- include "ashlar.confined" . | nindent 12 }}
+          securityContext: {{- include "ashlar.restrictedSecurityContext" . | nindent 12 }}
           resources: {{- toYaml .Values.controller.resources | nindent 12 }}
           volumeMounts:
             - { name: socket, mountPath: /csi }
@@ -56,16 +56,16 @@ spec:
             - --http-endpoint=:8080
             - --leader-election
             - --timeout=60s
-            # Whoever waits for a cluster that was away does not wait much longer than that.
+            # Cap the backoff so that provisioning resumes soon after an outage.
             - --retry-interval-max=30s
             - --default-fstype=ext4
             - --enable-capacity
-            # What it tells of room belongs to the owner of the owner of its pod: this Deployment.
+            # Make this Deployment the owner of the CSIStorageCapacity objects.
             - --capacity-ownerref-level=2
-            # Volumes have nothing that could be changed that way.
+            # Volumes have no mutable parameters.
             - --feature-gates=VolumeAttributesClass=false
             {{- if .Values.topology }}
-            # Where no pod is known yet, no place is better than another.
+            # With immediate binding there is no pod yet, so pass no topology preference.
             - --immediate-topology=false
             {{- end }}
           env:
@@ -74,7 +74,7 @@ spec:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
           ports: [{ name: provisioner, containerPort: 8080 }]
-          securityContext: {{- include "ashlar.confined" . | nindent 12 }}
+          securityContext: {{- include "ashlar.restrictedSecurityContext" . | nindent 12 }}
           resources: {{- toYaml .Values.controller.resources | nindent 12 }}
           volumeMounts: [{ name: socket, mountPath: /csi }]
         - name: csi-attacher
@@ -86,7 +86,7 @@ spec:
             - --timeout=60s
             - --retry-interval-max=30s
           ports: [{ name: attacher, containerPort: 8081 }]
-          securityContext: {{- include "ashlar.confined" . | nindent 12 }}
+          securityContext: {{- include "ashlar.restrictedSecurityContext" . | nindent 12 }}
           resources: {{- toYaml .Values.controller.resources | nindent 12 }}
           volumeMounts: [{ name: socket, mountPath: /csi }]
         - name: csi-resizer
@@ -97,25 +97,25 @@ spec:
             - --leader-election
             - --timeout=60s
             - --retry-interval-max=30s
-            # Volumes grow while they are used; it need not know by which pods.
+            # Expansion is online, so the resizer does not need to watch pods.
             - --handle-volume-inuse-error=false
             - --feature-gates=VolumeAttributesClass=false
           ports: [{ name: resizer, containerPort: 8082 }]
-          securityContext: {{- include "ashlar.confined" . | nindent 12 }}
+          securityContext: {{- include "ashlar.restrictedSecurityContext" . | nindent 12 }}
           resources: {{- toYaml .Values.controller.resources | nindent 12 }}
           volumeMounts: [{ name: socket, mountPath: /csi }]
         {{- if .Values.controller.healthMonitor }}
         - name: csi-health-monitor
           image: {{ .Values.sidecars.healthMonitor }}
           args: [--csi-address=/csi/csi.sock, --leader-election, --timeout=60s]
-          securityContext: {{- include "ashlar.confined" . | nindent 12 }}
+          securityContext: {{- include "ashlar.restrictedSecurityContext" . | nindent 12 }}
           resources: {{- toYaml .Values.controller.resources | nindent 12 }}
           volumeMounts: [{ name: socket, mountPath: /csi }]
         {{- end }}
         - name: livenessprobe
           image: {{ .Values.sidecars.livenessProbe }}
           args: [--csi-address=/csi/csi.sock, '--http-endpoint=:9808', --probe-timeout=30s]
-          securityContext: {{- include "ashlar.confined" . | nindent 12 }}
+          securityContext: {{- include "ashlar.restrictedSecurityContext" . | nindent 12 }}
           resources: {{- toYaml .Values.controller.resources | nindent 12 }}
           volumeMounts: [{ name: socket, mountPath: /csi }]
       volumes:

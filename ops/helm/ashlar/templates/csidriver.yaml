@@ -4,10 +4,10 @@ metadata:
   name: csi.ashlar.io
   labels: {{- include "ashlar.labels" (list . "driver") | nindent 4 }}
 spec:
-  # A volume is published to a machine before it is mounted there, and taken away for good after.
+  # Attaching grants a node access to the volume; detaching fences the node.
   attachRequired: true
   podInfoOnMount: false
   fsGroupPolicy: File
-  # Pods wait for room instead of failing; the provisioner tells how much there is.
+  # Let the scheduler use the capacity that the provisioner reports.
   storageCapacity: true
   volumeLifecycleModes: [Persistent]

@@ -18,7 +18,7 @@ spec:
 {{- end }}
 {{- if .storageNodes }}
 ---
-# Rules and dashboards go by these two labels.
+# Rules and dashboards depend on the `job` and `cluster` labels.
 apiVersion: monitoring.coreos.com/v1alpha1
 kind: ScrapeConfig
 metadata:

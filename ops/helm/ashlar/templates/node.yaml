@@ -10,20 +10,20 @@ spec:
   selector:
     matchLabels: {{- include "ashlar.selector" "node" | nindent 6 }}
   updateStrategy:
-    # Pods go on without it; only what is mounted or unmounted meanwhile waits.
+    # A restart delays mounts and unmounts but does not affect running pods.
     rollingUpdate: { maxUnavailable: 10% }
   template:
     metadata:
       labels: {{- include "ashlar.selector" "node" | nindent 8 }}
     spec:
       serviceAccountName: ashlar-csi-node
-      # It asks Kubernetes nothing.
+      # The node plugin does not use the Kubernetes API.
       automountServiceAccountToken: false
       priorityClassName: system-node-critical
-      # The kernel's NVMe host connects from the machine's own network.
+      # The kernel's NVMe/TCP connections use the host network.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
-      # Only the owner of the socket can use it, and that is the one who mounts.
+      # The plugin runs as root and owns the CSI socket, so the sidecars must run as root too.
       securityContext:
         runAsUser: 0
         seccompProfile: { type: RuntimeDefault }
@@ -51,13 +51,13 @@ spec:
               valueFrom: { fieldRef: { fieldPath: 'metadata.labels[''topology.kubernetes.io/{{ . }}'']' } }
             {{- end }}
           {{- include "ashlar.probes" (dict "host" "127.0.0.1" "port" .Values.node.healthPort) | nindent 10 }}
-          # It connects, formats and mounts.
+          # Required to connect, format and mount volumes.
           securityContext: { privileged: true }
           resources: {{- toYaml .Values.node.resources | nindent 12 }}
           volumeMounts:
             - { name: socket, mountPath: /csi }
             - { name: credential, mountPath: /etc/ashlar, readOnly: true }
-            # What it mounts there the kubelet and pods see, too.
+            # Propagate mounts to the kubelet and to pods.
             - { name: kubelet, mountPath: {{ $kubelet }}, mountPropagation: Bidirectional }
             - { name: dev, mountPath: /dev }
             - { name: sys, mountPath: /sys }
@@ -66,7 +66,7 @@ spec:
           args:
             - --csi-address=/csi/csi.sock
             - --kubelet-registration-path={{ $kubelet }}/plugins/csi.ashlar.io/csi.sock
-          securityContext: {{- include "ashlar.confined" . | nindent 12 }}
+          securityContext: {{- include "ashlar.restrictedSecurityContext" . | nindent 12 }}
           resources: {{- toYaml .Values.node.resources | nindent 12 }}
           volumeMounts:
             - { name: socket, mountPath: /csi }
@@ -74,7 +74,7 @@ spec:
         - name: livenessprobe
           image: {{ .Values.sidecars.livenessProbe }}
           args: [--csi-address=/csi/csi.sock, '--http-endpoint={{ $health }}', --probe-timeout=30s]
-          securityContext: {{- include "ashlar.confined" . | nindent 12 }}
+          securityContext: {{- include "ashlar.restrictedSecurityContext" . | nindent 12 }}
           resources: {{- toYaml .Values.node.resources | nindent 12 }}
           volumeMounts: [{ name: socket, mountPath: /csi }]
       volumes:

@@ -1,4 +1,4 @@
-//! `ashlar cluster backup|restore`: what the cluster has decided, in a file.
+//! `ashlar cluster backup|restore`: backups of the control plane state.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -12,7 +12,7 @@ use clap::Args;
 use tempfile::NamedTempFile;
 
 use super::show;
-use crate::api::NodeArgs;
+use crate::api::ApiArgs;
 use crate::credential;
 use crate::exit::{Exit, Failure, Outcome};
 use crate::output::{self, Format};
@@ -20,94 +20,94 @@ use crate::output::{self, Format};
 /// Options of `ashlar cluster backup`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct BackupArgs {
-    /// Where to write it; what is there is replaced
+    /// Output file. An existing file is replaced
     file: PathBuf,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
 /// Options of `ashlar cluster restore`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RestoreArgs {
-    /// What `ashlar cluster backup` has written
+    /// Backup file from `ashlar cluster backup`
     file: PathBuf,
-    /// Give up the membership that this node has in the cluster that was lost
+    /// Discard this node's membership in the lost cluster
     #[arg(long)]
-    leave_former: bool,
-    /// Also if other members know who leads that cluster: nobody shall use it any more
-    #[arg(long, requires = "leave_former")]
-    despite_living: bool,
+    leave_current: bool,
+    /// Restore even if the current cluster still has a leader. That cluster must never be used again
+    #[arg(long, requires = "leave_current")]
+    force_new_cluster: bool,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
-/// Bytes of a backup that are sent at a time.
-const PIECE_BYTES: usize = 1 << 20;
+/// Size of each chunk of a backup upload.
+const CHUNK_BYTES: usize = 1 << 20;
 
-/// Writes one.
+/// Runs `ashlar cluster backup`.
 pub(super) fn back_up(args: &BackupArgs) -> Outcome {
-    let data = args.node.ask("making a backup of the control plane", async |channel| {
+    let data = args.node.call("backing up the control plane", async |channel| {
         let mut client = ClusterServiceClient::new(channel);
-        let mut pieces = client.backup_cluster(BackupClusterRequest {}).await?.into_inner();
+        let mut chunks = client.backup_cluster(BackupClusterRequest {}).await?.into_inner();
         let mut data = Vec::new();
-        while let Some(piece) = pieces.message().await? {
-            data.extend(piece.data);
+        while let Some(chunk) = chunks.message().await? {
+            data.extend(chunk.data);
         }
         Ok(data)
     })?;
     let file = &args.file;
     let write = || {
-        let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
-        // Nobody else can read it: the cluster's keys are in it.
-        let mut written = NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;
-        written.write_all(&data)?;
-        written.as_file().sync_all()?;
-        written.persist(file).map_err(|refused| refused.error)
+        let directory = file.parent().filter(|directory| !directory.as_os_str().is_empty());
+        // The temporary file has mode 0600, which protects the cluster's keys in the backup.
+        let mut temp_file = NamedTempFile::new_in(directory.unwrap_or(Path::new(".")))?;
+        temp_file.write_all(&data)?;
+        temp_file.as_file().sync_all()?;
+        temp_file.persist(file).map_err(|failure| failure.error)
     };
     write().map_err(|error| Failure::file(format!("writing {}", file.display()), &error))?;
-    output::done(&format!("{} has {} bytes", file.display(), data.len()))
+    output::print_success(&format!("backup saved to {} ({} bytes)", file.display(), data.len()))
 }
 
-/// Founds the cluster of one anew.
+/// Runs `ashlar cluster restore`.
 pub(super) fn restore(args: &RestoreArgs, format: Format) -> Outcome {
-    let doing = "restoring the control plane";
+    let action = "restoring the control plane";
     let reading = || format!("reading {}", args.file.display());
     let mut data = Vec::new();
     let read = fs::File::open(&args.file)
         .and_then(|file| file.take(BACKUP_BYTES_MAX as u64 + 1).read_to_end(&mut data));
     let bytes = read.map_err(|error| Failure::file(reading(), &error))?;
     if bytes > BACKUP_BYTES_MAX {
-        return Err(Failure::new(Exit::Precondition, reading(), "no backup is that large"));
+        return Err(Failure::new(Exit::Precondition, reading(), "file exceeds the maximum backup size"));
     }
-    let (leave_former, despite_living) = (args.leave_former, args.despite_living);
-    let pieces: Vec<_> = data.chunks(PIECE_BYTES).map(<[u8]>::to_vec).collect();
-    let pieces =
-        pieces.into_iter().map(move |data| RestoreClusterRequest { data, leave_former, despite_living });
-    let answer = args.node.ask(doing, async |channel| {
-        LocalClusterServiceClient::new(channel).restore_cluster(tokio_stream::iter(pieces)).await
+    let (leave_current, force_new_cluster) = (args.leave_current, args.force_new_cluster);
+    let chunks: Vec<_> = data.chunks(CHUNK_BYTES).map(<[u8]>::to_vec).collect();
+    let chunks =
+        chunks.into_iter().map(move |data| RestoreClusterRequest { data, leave_current, force_new_cluster });
+    let response = args.node.call(action, async |channel| {
+        LocalClusterServiceClient::new(channel).restore_cluster(tokio_stream::iter(chunks)).await
     })?;
-    output::print(&show(doing, answer.into_inner().cluster, format)?)?;
-    let revived = revived(&credential::all(&args.node, doing).unwrap_or_default());
+    output::print(&show(action, response.into_inner().cluster, format)?)?;
+    let warning = credential_warning(&credential::fetch_all(&args.node, action).unwrap_or_default());
     match format {
-        Format::Table => output::print(&output::readable(revived)),
-        // Who reads the document finds no place for it there.
-        Format::Json => {
-            eprint!("ashlar: {revived}");
+        Format::Table => output::print(&output::wrap_to_terminal(warning)),
+        // Keep the warning out of the structured output.
+        Format::Structured => {
+            eprint!("ashlar: {warning}");
             Ok(())
         }
     }
 }
 
-/// Whom the cluster lets in now: the backup does not know which credentials were deleted after it.
-fn revived(credentials: &[Credential]) -> String {
-    let names: Vec<&str> = credentials.iter().map(|one| one.display_name.as_str()).collect();
+/// Returns a warning that credentials deleted after the backup are valid again.
+fn credential_warning(credentials: &[Credential]) -> String {
+    let names: Vec<&str> = credentials.iter().map(|credential| credential.display_name.as_str()).collect();
     let valid = match names.as_slice() {
-        [] => "`ashlar credential list` shows those that are valid now".to_owned(),
-        names => format!("valid now: {}", names.join(", ")),
+        [] => "Review them with `ashlar credential list`".to_owned(),
+        names => format!("Valid credentials: {}", names.join(", ")),
     };
     format!(
-        "\ncredentials are as the backup has them, also those that were deleted since. {valid}; `ashlar credential delete` \
-         ends one\n"
+        "\nwarning: credentials deleted after the backup are valid again. {valid}; revoke with `ashlar \
+         credential delete`\n"
     )
 }
 
@@ -116,11 +116,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_is_let_in_again_is_named() {
+    fn warning_lists_restored_credentials() {
         let credential = |name: &str| Credential { display_name: name.to_owned(), ..Credential::default() };
         assert!(
-            revived(&[credential("laptop"), credential("former")]).contains("valid now: laptop, former;")
+            credential_warning(&[credential("laptop"), credential("former")])
+                .contains("Valid credentials: laptop, former;")
         );
-        assert!(revived(&[]).contains("`ashlar credential list`"));
+        assert!(credential_warning(&[]).contains("`ashlar credential list`"));
     }
 }

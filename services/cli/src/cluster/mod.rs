@@ -1,10 +1,12 @@
-//! `ashlar cluster`: the control plane, from a node that takes part in it or is to.
+//! `ashlar cluster`: control plane membership, status and upgrades.
 
 mod backup;
 mod check;
+mod wait;
 
 use std::time::Duration;
 
+use ashlar_proto::readiness::node_readiness;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::local_cluster_service_client::LocalClusterServiceClient;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
@@ -14,41 +16,44 @@ use ashlar_proto::v1::{
 };
 use clap::{Args, Subcommand};
 
-use crate::api::NodeArgs;
+use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Column, Format, lines, table};
+use crate::output::{self, Column, Format, render_table, table};
 use crate::units::parse_duration;
+use crate::wait::WaitArgs;
 use crate::watch::WatchArgs;
 
-/// The cluster that a node is in, or is to be in
+/// Create, join and maintain a cluster
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Found a cluster with this node as its first member
-    Init(PlainArgs),
-    /// Print a token with which one other node can join
+    /// Create a cluster with this node as its first member, and wait until it is ready
+    Init(WaitArgs),
+    /// Create a single-use join token
     Token(TokenArgs),
-    /// Let this node join the cluster of a token
+    /// Join this node to a cluster, and wait until it is ready
     Join(JoinArgs),
-    /// Show who carries the control plane, who leads, and how many may fail
+    /// Wait until this node is ready, or until control plane recovery is complete
+    Wait(wait::ClusterWaitArgs),
+    /// Show the control plane's members, leader and fault tolerance
     #[command(visible_alias = "members")]
     Status(StatusArgs),
-    /// Say what is not as it should be: members, nodes, clocks, volumes
+    /// Check the health of members, nodes, clocks, devices and volumes
     Check(PlainArgs),
-    /// Let the cluster use what its new version brings. The version before can take part no more
+    /// Finalize a rolling upgrade: enable new features and prevent rollback
     FinalizeUpgrade(PlainArgs),
-    /// Remove a member for good
+    /// Permanently remove a control plane member
     Remove(RemoveArgs),
-    /// Write everything that the cluster has decided to a file
+    /// Back up the control plane state to a file
     Backup(backup::BackupArgs),
-    /// Found the cluster of a backup anew on this node, after the whole control plane was lost
+    /// Restore the control plane from a backup, with this node as its only member
     Restore(backup::RestoreArgs),
 }
 
-/// Only where the node is.
+/// Options of subcommands that take only an API endpoint.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PlainArgs {
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
 /// Options of `ashlar cluster status`.
@@ -57,52 +62,53 @@ pub(crate) struct StatusArgs {
     #[command(flatten)]
     watch: WatchArgs,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
 /// Options of `ashlar cluster token`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TokenArgs {
-    /// How long the token can be used
+    /// Token lifetime
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_duration)]
     ttl: Duration,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
 /// Options of `ashlar cluster join`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct JoinArgs {
-    /// What `ashlar cluster token` printed on a member
+    /// Join token from `ashlar cluster token`
     token: String,
-    /// Give up the membership that this node has, if that cluster was lost or recovered without it
+    /// Discard this node's current membership. Use if the cluster was lost, or recovered without this node
     #[arg(long)]
-    leave_former: bool,
+    leave_current: bool,
     #[command(flatten)]
-    node: NodeArgs,
+    wait: WaitArgs,
 }
 
 /// Options of `ashlar cluster remove`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RemoveArgs {
-    /// Id of the member, as `ashlar cluster status` shows it
-    #[arg(value_parser = member_id)]
+    /// Member ID, from `ashlar cluster status`
+    #[arg(value_parser = parse_member_id)]
     member: u64,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
-/// The id of a member.
-fn member_id(text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| "members have numbers: `ashlar cluster status` shows them".to_owned())
+/// Parses a member ID.
+fn parse_member_id(text: &str) -> Result<u64, String> {
+    text.parse().map_err(|_| "expected a numeric member ID; see `ashlar cluster status`".to_owned())
 }
 
 /// Runs `ashlar cluster`.
 pub(crate) fn run(command: &ClusterCommand, format: Format) -> Outcome {
     match command {
-        ClusterCommand::Init(args) => init(&args.node, format),
+        ClusterCommand::Init(args) => init(args, format),
         ClusterCommand::Token(args) => token(args, format),
         ClusterCommand::Join(args) => join(args),
+        ClusterCommand::Wait(args) => wait::run(args),
         ClusterCommand::Status(args) => args.watch.show(|| status(&args.node, format)),
         ClusterCommand::Check(args) => check::run(&args.node, format),
         ClusterCommand::FinalizeUpgrade(args) => finalize_upgrade(&args.node, format),
@@ -112,63 +118,68 @@ pub(crate) fn run(command: &ClusterCommand, format: Format) -> Outcome {
     }
 }
 
-fn init(node: &NodeArgs, format: Format) -> Outcome {
-    let doing = "founding a cluster";
-    let answer = node.ask(doing, async |channel| {
+fn init(args: &WaitArgs, format: Format) -> Outcome {
+    let action = "creating the cluster";
+    let waiter = args.start();
+    waiter.call(action, async |channel| {
         LocalClusterServiceClient::new(channel).create_cluster(CreateClusterRequest {}).await
     })?;
-    output::print(&show(doing, answer.into_inner().cluster, format)?)
+    let cluster = waiter.poll("waiting for the new cluster to become ready", node_readiness)?;
+    output::print(&show(action, Some(cluster), format)?)
 }
 
-fn finalize_upgrade(node: &NodeArgs, format: Format) -> Outcome {
-    let doing = "finalizing the upgrade";
-    let answer = node.ask(doing, async |channel| {
+fn finalize_upgrade(node: &ApiArgs, format: Format) -> Outcome {
+    let action = "finalizing the upgrade";
+    let response = node.call(action, async |channel| {
         ClusterServiceClient::new(channel).finalize_upgrade(FinalizeUpgradeRequest {}).await
     })?;
-    let answer = answer.into_inner();
+    let response = response.into_inner();
     match format {
-        Format::Table => output::done(&format!(
-            "the cluster has feature level {}: earlier versions can take part no more",
-            answer.level
+        Format::Table => output::print_success(&format!(
+            "upgrade finalized at feature level {}; older versions can no longer join",
+            response.feature_level
         )),
-        Format::Json => output::print_message(doing, "ashlar.v1.FinalizeUpgradeResponse", &answer),
+        Format::Structured => output::print_message(action, "ashlar.v1.FinalizeUpgradeResponse", &response),
     }
 }
 
-fn status(node: &NodeArgs, format: Format) -> Outcome<String> {
-    let doing = "looking at the cluster";
-    let answer = node.ask(doing, async |channel| {
+fn status(node: &ApiArgs, format: Format) -> Outcome<String> {
+    let action = "getting cluster status";
+    let response = node.call(action, async |channel| {
         ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await
     })?;
-    show(doing, answer.into_inner().cluster, format)
+    show(action, response.into_inner().cluster, format)
 }
 
 fn token(args: &TokenArgs, format: Format) -> Outcome {
-    let doing = "making a token to join with";
+    let action = "creating a join token";
     let seconds = i64::try_from(args.ttl.as_secs()).unwrap_or(i64::MAX);
     let request = CreateJoinTokenRequest { ttl: Some(prost_types::Duration { seconds, nanos: 0 }) };
-    let answer = args
+    let response = args
         .node
-        .ask(doing, async |channel| ClusterServiceClient::new(channel).create_join_token(request).await)?;
-    let answer = answer.into_inner();
+        .call(action, async |channel| ClusterServiceClient::new(channel).create_join_token(request).await)?;
+    let response = response.into_inner();
     match format {
-        Format::Table => output::print(&format!("{}\n", answer.token)),
-        Format::Json => output::print_message(doing, "ashlar.v1.CreateJoinTokenResponse", &answer),
+        Format::Table => output::print(&format!("{}\n", response.token)),
+        Format::Structured => output::print_message(action, "ashlar.v1.CreateJoinTokenResponse", &response),
     }
 }
 
 fn join(args: &JoinArgs) -> Outcome {
-    let request = JoinClusterRequest { token: args.token.clone(), leave_former: args.leave_former };
-    let answer = args.node.ask("joining a cluster", async |channel| {
+    let request = JoinClusterRequest { token: args.token.clone(), leave_current: args.leave_current };
+    let waiter = args.wait.start();
+    let response = waiter.call("joining the cluster", async |channel| {
         LocalClusterServiceClient::new(channel).join_cluster(request).await
     })?;
-    output::done(&format!("this node is member {} of the cluster", answer.get_ref().member_id))
+    let id = response.get_ref().member_id;
+    waiter.poll(&format!("waiting for new member {id} to become ready"), node_readiness)?;
+    output::print_success(&format!("joined the cluster as member {id}"))
 }
 
-/// Removes a member. Who asks for one that is not there may mean a node that was one.
+/// Removes a member. If the ID is unknown, the error lists the nodes that are no longer members.
 fn remove(args: &RemoveArgs) -> Outcome {
-    let (doing, id) = (format!("removing member {}", args.member), args.member);
-    let former = args.node.ask(&doing, async |channel| {
+    let (action, id) = (format!("removing member {}", args.member), args.member);
+    let former_members = args.node.call(&action, async |channel| {
         let mut client = ClusterServiceClient::new(channel.clone());
         let cluster = client.get_cluster(GetClusterRequest {}).await?.into_inner().cluster;
         let members: Vec<u64> =
@@ -178,40 +189,44 @@ fn remove(args: &RemoveArgs) -> Outcome {
             return Ok(None);
         }
         let nodes = NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner().nodes;
-        // One that is heard is about to say as which member it runs now.
-        let former = nodes.into_iter().filter(|node| node.silent && !members.contains(&node.member_id));
-        Ok(Some(former.map(|node| node.display_name).collect::<Vec<_>>()))
+        // Skip reachable nodes: they are about to register their new member ID.
+        let former_members =
+            nodes.into_iter().filter(|node| node.unreachable && !members.contains(&node.member_id));
+        Ok(Some(former_members.map(|node| node.display_name).collect::<Vec<_>>()))
     })?;
-    let Some(former) = former else { return output::done(&format!("member {id} is removed")) };
-    let absent = Failure::new(Exit::NotFound, doing, "the cluster has no such member now");
-    Err(match former.as_slice() {
-        [] => absent.next("`ashlar cluster status` shows all"),
-        names => absent.next(format!(
-            "`ashlar node remove` forgets nodes that are no members any more: {}",
+    let Some(former_members) = former_members else {
+        return output::print_success(&format!("member {id} removed"));
+    };
+    let not_found = Failure::new(Exit::NotFound, action, "member not found");
+    Err(match former_members.as_slice() {
+        [] => not_found.hint("run `ashlar cluster status` to see all members"),
+        names => not_found.hint(format!(
+            "use `ashlar node remove` for nodes that are no longer members: {}",
             names.join(", ")
         )),
     })
 }
 
-fn show(doing: &str, cluster: Option<Cluster>, format: Format) -> Outcome<String> {
+fn show(action: &str, cluster: Option<Cluster>, format: Format) -> Outcome<String> {
     let cluster = cluster.unwrap_or_default();
     match format {
-        Format::Table => Ok(text(&cluster)),
-        Format::Json => output::document(&output::message(doing, "ashlar.v1.Cluster", &cluster)?),
+        Format::Table => Ok(render(&cluster)),
+        Format::Structured => output::document(&output::message(action, "ashlar.v1.Cluster", &cluster)?),
     }
 }
 
-fn text(cluster: &Cluster) -> String {
-    let leads = match cluster.leader_id {
-        0 => "nobody leads: nothing can be changed until most voters are reached; running I/O goes on"
-            .to_owned(),
+fn render(cluster: &Cluster) -> String {
+    let leadership = match cluster.leader_id {
+        0 => {
+            "no leader: changes are blocked until a majority of voters is reachable; I/O continues".to_owned()
+        }
         leader => {
             let failures = match cluster.tolerated_failures {
-                0 => "no failure".to_owned(),
+                0 => "no failures".to_owned(),
                 1 => "1 failure".to_owned(),
-                many => format!("{many} failures"),
+                count => format!("{count} failures"),
             };
-            format!("member {leader} leads; the control plane tolerates {failures} now")
+            format!("leader: member {leader}; the control plane tolerates {failures}")
         }
     };
     let mut members = table(&[
@@ -233,60 +248,59 @@ fn text(cluster: &Cluster) -> String {
             member.node.clone(),
             member.address.clone(),
             role.to_owned(),
-            state(cluster, member),
+            member_state(cluster, member),
         ]);
     }
-    let waits = match cluster.awaited_nodes.as_slice() {
+    let recovery = match cluster.pending_nodes.as_slice() {
         [] => String::new(),
         nodes => format!(
-            "it has lost data, and decides nothing about {} volumes before these nodes say what they know: {}\n",
-            cluster.undecided_volumes,
+            "recovery in progress: changes to {} volumes are blocked until these nodes report: {}\n",
+            cluster.pending_volumes,
             nodes.join(", ")
         ),
     };
     let upgrade = match is_upgraded(cluster) {
         true => "",
-        false => {
-            "it is being upgraded: when all nodes have their new version, `ashlar cluster finalize-upgrade` allows what \
-             that brings\n"
-        }
+        false => "upgrade in progress: run `ashlar cluster finalize-upgrade` once all nodes are upgraded\n",
     };
-    format!("cluster {}\n{leads}\n{waits}{upgrade}\n{}", cluster.uid, lines(&members))
+    format!("cluster {}\n{leadership}\n{recovery}{upgrade}\n{}", cluster.uid, render_table(&members))
 }
 
-/// It uses all that the version brings which the member runs that answered.
+/// Returns whether the cluster is at the highest feature level that the responding member supports.
 fn is_upgraded(cluster: &Cluster) -> bool {
-    cluster.level >= cluster.newest_level
+    cluster.feature_level >= cluster.max_feature_level
 }
 
 /// Returns whether this is the member that the CLI contacted.
-fn is_here(cluster: &Cluster, member: &Member) -> bool {
-    member.id == cluster.asked
+fn is_contacted(cluster: &Cluster, member: &Member) -> bool {
+    member.id == cluster.contacted_id
 }
 
-fn state(cluster: &Cluster, member: &Member) -> String {
-    let how = match member.missing_entries {
-        _ if member.silent => "silent".to_owned(),
-        _ if member.differs => "differs from the leader".to_owned(),
-        None if cluster.leader_id == 0 => "answers".to_owned(),
-        None if member.id == cluster.leader_id && member.id == cluster.answered_by => "up to date".to_owned(),
-        // Only the leader knows, and did not say.
+fn member_state(cluster: &Cluster, member: &Member) -> String {
+    let state = match member.lag_entries {
+        _ if member.unreachable => "unreachable".to_owned(),
+        _ if member.diverged => "diverged from leader".to_owned(),
+        None if cluster.leader_id == 0 => "reachable".to_owned(),
+        None if member.id == cluster.leader_id && member.id == cluster.responder_id => {
+            "up to date".to_owned()
+        }
+        // Lag is reported only by the leader.
         None => "?".to_owned(),
         Some(0) => "up to date".to_owned(),
-        Some(missing) => format!("{missing} entries behind"),
+        Some(lag) => format!("{lag} entries behind"),
     };
-    let is_sound = !member.silent && !member.differs && member.missing_entries.unwrap_or(0) == 0;
-    match is_here(cluster, member) {
-        true if is_sound => "here".to_owned(),
-        true => format!("here, {how}"),
-        false => how,
+    let is_healthy = !member.unreachable && !member.diverged && member.lag_entries.unwrap_or(0) == 0;
+    match is_contacted(cluster, member) {
+        true if is_healthy => "this node".to_owned(),
+        true => format!("this node, {state}"),
+        false => state,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::tests::{fits_and_names, long_name};
+    use crate::layout::tests::{assert_fits_with_names, long_name};
 
     #[test]
     fn long_names_fit_a_terminal() {
@@ -296,27 +310,27 @@ mod tests {
         let cluster = Cluster {
             uid: "u".to_owned(),
             members: vec![member],
-            awaited_nodes: vec![node.clone(); 3],
+            pending_nodes: vec![node.clone(); 3],
             ..Cluster::default()
         };
-        fits_and_names(&text(&cluster), &[&node, &address]);
+        assert_fits_with_names(&render(&cluster), &[&node, &address]);
     }
 
     #[test]
-    fn the_status_says_who_leads_and_who_is_missing() {
-        let member = |id, role: MemberRole, missing_entries, silent| Member {
+    fn status_shows_leader_and_member_states() {
+        let member = |id, role: MemberRole, lag_entries, unreachable| Member {
             id,
             address: format!("10.0.0.{id}:4421"),
             role: role.into(),
-            missing_entries,
-            silent,
+            lag_entries,
+            unreachable,
             node: format!("n{id}"),
             ..Member::default()
         };
         let cluster = Cluster {
             uid: "u".to_owned(),
             leader_id: 2,
-            answered_by: 2,
+            responder_id: 2,
             tolerated_failures: 1,
             members: vec![
                 member(1, MemberRole::Voter, Some(3), true),
@@ -325,22 +339,30 @@ mod tests {
             ],
             ..Cluster::default()
         };
-        let shown = text(&cluster);
-        for expected in
-            ["member 2 leads", "tolerates 1 failure now\n", "silent", "leader", "learner", "7 entries behind"]
-        {
-            assert!(shown.contains(expected), "{expected} in {shown}");
+        let rendered = render(&cluster);
+        for expected in [
+            "leader: member 2",
+            "tolerates 1 failure\n",
+            "unreachable",
+            " leader ",
+            "learner",
+            "7 entries behind",
+        ] {
+            assert!(rendered.contains(expected), "{expected} in {rendered}");
         }
         let row = |node: &str, cluster: &Cluster| {
-            let shown = text(cluster);
-            shown.lines().find(|line| line.contains(node)).expect("it has one").to_owned()
+            let rendered = render(cluster);
+            rendered.lines().find(|line| line.contains(node)).expect("find the node's row").to_owned()
         };
-        // Another member was asked, and had the leader answer.
-        let asked = Cluster { asked: 3, ..cluster.clone() };
-        assert!(row("n2", &asked).ends_with("up to date") && row("n3", &asked).contains("here, 7 entries"));
-        assert!(text(&Cluster::default()).contains("nobody leads"));
-        assert!(!shown.contains("finalize-upgrade"), "{shown}");
-        let between = text(&Cluster { level: 1, newest_level: 2, ..cluster });
-        assert!(between.contains("finalize-upgrade"), "{between}");
+        // Member 3 was contacted and forwarded the request to the leader.
+        let forwarded = Cluster { contacted_id: 3, ..cluster.clone() };
+        assert!(
+            row("n2", &forwarded).ends_with("up to date")
+                && row("n3", &forwarded).contains("this node, 7 entries")
+        );
+        assert!(render(&Cluster::default()).contains("no leader"));
+        assert!(!rendered.contains("finalize-upgrade"), "{rendered}");
+        let upgrading = render(&Cluster { feature_level: 1, max_feature_level: 2, ..cluster });
+        assert!(upgrading.contains("finalize-upgrade"), "{upgrading}");
     }
 }

@@ -1,4 +1,4 @@
-//! `ashlar device check`: verifies a device, changing nothing.
+//! `ashlar device check`: read-only consistency check of a device.
 
 use std::path::PathBuf;
 
@@ -7,54 +7,54 @@ use ashlar_store::device::{CheckReport, Depth, Severity, check};
 use clap::Args;
 use serde::Serialize;
 
-use super::{DeviceFacts, cannot_open, with_disk};
+use super::{DeviceSummary, open_failure, with_disk};
 use crate::exit::{Exit, Failure, Outcome};
 use crate::output::{self, Format};
 
 /// Options of `ashlar device check`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CheckArgs {
-    /// The block device or file
+    /// Path of the block device or file
     path: PathBuf,
-    /// Read all data that is in use and compare it with its checksums, too
+    /// Also verify the checksums of all allocated data blocks
     #[arg(long)]
     data: bool,
 }
 
-/// Something that was found.
+/// One finding, for structured output.
 #[derive(Debug, Clone, Serialize)]
-struct Found {
+struct FindingRecord {
     severity: String,
-    part: String,
+    structure: String,
     block: Option<u64>,
-    what: String,
+    message: String,
 }
 
-/// What is shown of a check.
+/// Result of a check, for display.
 #[derive(Debug, Clone, Serialize)]
-struct Checked {
+struct CheckSummary {
     #[serde(flatten)]
-    facts: DeviceFacts,
+    summary: DeviceSummary,
     journal_blocks: u64,
     extents_checked: u64,
     checksum_pages: u64,
     data_blocks: u64,
     errors: usize,
     warnings: usize,
-    findings: Vec<Found>,
+    findings: Vec<FindingRecord>,
 }
 
-impl Checked {
-    fn of(report: &CheckReport) -> Self {
+impl CheckSummary {
+    fn from_report(report: &CheckReport) -> Self {
         let count = |severity| report.findings.iter().filter(|finding| finding.severity == severity).count();
-        let findings = report.findings.iter().map(|finding| Found {
+        let findings = report.findings.iter().map(|finding| FindingRecord {
             severity: finding.severity.to_string(),
-            part: finding.part.to_string(),
+            structure: finding.component.to_string(),
             block: finding.address,
-            what: finding.what.clone(),
+            message: finding.message.clone(),
         });
         Self {
-            facts: DeviceFacts::of(&report.device.superblock),
+            summary: DeviceSummary::from_superblock(&report.device.superblock),
             journal_blocks: report.counts.journal_blocks,
             extents_checked: report.counts.extents,
             checksum_pages: report.counts.checksum_pages,
@@ -65,12 +65,12 @@ impl Checked {
         }
     }
 
-    fn text(&self, report: &CheckReport) -> String {
+    fn render(&self, report: &CheckReport) -> String {
         let mut text: String = report.findings.iter().map(|finding| format!("{finding}\n")).collect();
         text += &format!(
-            "device {}: {} errors, {} warnings; {} journal blocks, {} extents, {} checksum pages and {} blocks of data \
-             were verified\n",
-            self.facts.device,
+            "device {}: {} errors, {} warnings; verified {} journal blocks, {} extents, {} checksum pages \
+             and {} data blocks\n",
+            self.summary.device,
             self.errors,
             self.warnings,
             self.journal_blocks,
@@ -84,20 +84,20 @@ impl Checked {
 
 /// Runs `ashlar device check`.
 pub(crate) fn run(args: &CheckArgs, format: Format) -> Outcome {
-    let doing = format!("checking {}", args.path.display());
-    let depth = if args.data { Depth::Data } else { Depth::Structures };
-    let opening = doing.clone();
+    let action = format!("checking {}", args.path.display());
+    let depth = if args.data { Depth::Data } else { Depth::Metadata };
+    let open_action = action.clone();
     let report = with_disk(&args.path, "checking", move |disk| async move {
-        check(&ReactorWorld, &disk, depth, |_| {}).await.map_err(|error| cannot_open(&opening, &error))
+        check(&ReactorWorld, &disk, depth, |_| {}).await.map_err(|error| open_failure(&open_action, &error))
     })?;
-    let checked = Checked::of(&report);
+    let result = CheckSummary::from_report(&report);
     match format {
-        Format::Table => output::print(&checked.text(&report))?,
-        Format::Json => output::print_json(&checked)?,
+        Format::Table => output::print(&result.render(&report))?,
+        Format::Structured => output::print_document(&result)?,
     }
-    match checked.errors {
+    match result.errors {
         0 => Ok(()),
-        errors => Err(Failure::new(Exit::Failed, doing, format!("{errors} errors were found"))
-            .next("what is lost here must come from another replica")),
+        errors => Err(Failure::new(Exit::Failed, action, format!("{errors} errors found"))
+            .hint("the affected data must be recovered from another replica")),
     }
 }

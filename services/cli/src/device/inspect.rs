@@ -1,87 +1,87 @@
-//! `ashlar device inspect`: what is on a device, or what it knows about one block.
+//! `ashlar device inspect`: dumps a device's on-disk metadata, or the history of one block.
 
 use std::path::PathBuf;
 
 use ashlar_reactor::world::ReactorWorld;
 use ashlar_store::device::inspect::{BlockHistory, EventKind, LaneReport};
 use ashlar_store::device::{DeviceReport, history, inspect};
-use ashlar_store::{EXTENT_BLOCKS, ExtentId, SegmentId, Stored};
+use ashlar_store::{Checksum, EXTENT_BLOCKS, ExtentId, SegmentId};
 use clap::Args;
 use serde::Serialize;
 use uuid::Uuid;
 
-use super::{DeviceFacts, cannot_open, with_disk};
+use super::{DeviceSummary, open_failure, with_disk};
 use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Column, Format, lines, table};
+use crate::output::{self, Column, Format, render_table, table};
 
 /// Options of `ashlar device inspect`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct InspectArgs {
-    /// The block device or file
+    /// Path of the block device or file
     path: PathBuf,
-    /// List every extent that holds something
+    /// List all allocated extents
     #[arg(long, conflicts_with = "volume")]
     extents: bool,
-    /// Show what the device knows about a block of this volume
+    /// Show the history of a block of this volume
     #[arg(long, value_name = "UUID", requires = "block")]
     volume: Option<Uuid>,
-    /// Segment of the volume that the block is in
+    /// Index of the segment that contains the block
     #[arg(long, value_name = "N", default_value_t = 0)]
     segment: u32,
-    /// Block of 4 KiB, counted from the segment's beginning
+    /// Index of the 4 KiB block within the segment
     #[arg(long, value_name = "N", requires = "volume")]
     block: Option<u32>,
 }
 
 /// Runs `ashlar device inspect`.
 pub(crate) fn run(args: &InspectArgs, format: Format) -> Outcome {
-    let doing = format!("inspecting {}", args.path.display());
+    let action = format!("inspecting {}", args.path.display());
     if let (Some(volume), Some(block)) = (args.volume, args.block) {
         let segment = SegmentId { volume, index: args.segment };
         let extent = ExtentId { segment, index: block / EXTENT_BLOCKS };
         let found = {
-            let doing = doing.clone();
+            let action = action.clone();
             with_disk(&args.path, "inspecting", move |disk| async move {
                 history(&ReactorWorld, &disk, extent, block % EXTENT_BLOCKS)
                     .await
-                    .map_err(|error| cannot_open(&doing, &error))
+                    .map_err(|error| open_failure(&action, &error))
             })?
         };
         if found.is_empty() {
-            let why = format!("extent {extent} is not on this device");
-            return Err(Failure::new(Exit::NotFound, doing, why));
+            let reason = format!("extent {extent} is not on this device");
+            return Err(Failure::new(Exit::NotFound, action, reason));
         }
-        let histories: Vec<History> = found.iter().map(History::of).collect();
+        let histories: Vec<History> = found.iter().map(History::from_report).collect();
         return match format {
-            Format::Table => output::print(&histories.iter().map(History::text).collect::<String>()),
-            Format::Json => output::print_json(&histories),
+            Format::Table => output::print(&histories.iter().map(History::render).collect::<String>()),
+            Format::Structured => output::print_document(&histories),
         };
     }
     let report = with_disk(&args.path, "inspecting", move |disk| async move {
-        inspect(&ReactorWorld, &disk).await.map_err(|error| cannot_open(&doing, &error))
+        inspect(&ReactorWorld, &disk).await.map_err(|error| open_failure(&action, &error))
     })?;
-    let shown = Inspection::of(&report, args.extents);
+    let inspection = Inspection::from_report(&report, args.extents);
     match format {
-        Format::Table => output::print(&shown.text()),
-        Format::Json => output::print_json(&shown),
+        Format::Table => output::print(&inspection.render()),
+        Format::Structured => output::print_document(&inspection),
     }
 }
 
 /// A copy of the superblock.
 #[derive(Debug, Clone, Serialize)]
-struct Copy {
+struct SuperblockCopy {
     block: u64,
     generation: Option<u64>,
-    trouble: Option<String>,
+    error: Option<String>,
 }
 
-/// A lane.
+/// Summary of one lane.
 #[derive(Debug, Clone, Serialize)]
-struct Lane {
+struct LaneSummary {
     lane: u32,
-    /// Generation of the newest good root; `None` if both are bad.
+    /// Generation of the newest valid root, or `None` if both slots are invalid.
     root: Option<u64>,
-    trouble: Vec<String>,
+    errors: Vec<String>,
     incarnation: Option<u32>,
     journal_tail: Option<u64>,
     journal_end: Option<u64>,
@@ -94,15 +94,15 @@ struct Lane {
     suspect_extents: usize,
 }
 
-impl Lane {
-    fn of(lane: &LaneReport) -> Self {
+impl LaneSummary {
+    fn from_report(lane: &LaneReport) -> Self {
         let roots = || lane.roots.iter().filter_map(|root| root.as_ref().ok());
         let journal = lane.journal.as_ref();
-        let trouble = lane.roots.iter().filter_map(|root| root.as_ref().err());
+        let errors = lane.roots.iter().filter_map(|root| root.as_ref().err());
         Self {
             lane: lane.lane,
             root: roots().map(|root| root.generation).max(),
-            trouble: trouble.map(|bad| format!("a root slot is bad: {bad}")).collect(),
+            errors: errors.map(|bad| format!("invalid root slot: {bad}")).collect(),
             incarnation: journal.map(|journal| journal.incarnation),
             journal_tail: journal.map(|journal| journal.tail),
             journal_end: journal.map(|journal| journal.end),
@@ -117,71 +117,71 @@ impl Lane {
     }
 }
 
-/// An extent that holds something.
+/// An allocated extent.
 #[derive(Debug, Clone, Serialize)]
-struct Extent {
+struct ExtentSummary {
     extent: u32,
     lane: u32,
-    holds: String,
+    logical_extent: String,
     version: String,
     open: bool,
     suspect: bool,
 }
 
-/// What is shown of a device.
+/// Device metadata, for display.
 #[derive(Debug, Clone, Serialize)]
 struct Inspection {
     #[serde(flatten)]
-    facts: DeviceFacts,
-    superblocks: Vec<Copy>,
+    summary: DeviceSummary,
+    superblocks: Vec<SuperblockCopy>,
     grown_by_blocks: u64,
     catalog_bytes: Option<u64>,
     slabs_unowned: u32,
-    lane_list: Vec<Lane>,
+    lane_list: Vec<LaneSummary>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    extent_list: Option<Vec<Extent>>,
+    extent_list: Option<Vec<ExtentSummary>>,
 }
 
 impl Inspection {
-    fn of(report: &DeviceReport, with_extents: bool) -> Self {
-        let copies = report.device.copies.iter().map(|copy| Copy {
+    fn from_report(report: &DeviceReport, with_extents: bool) -> Self {
+        let copies = report.device.copies.iter().map(|copy| SuperblockCopy {
             block: copy.address,
             generation: copy.state.as_ref().ok().copied(),
-            trouble: copy.state.as_ref().err().map(ToString::to_string),
+            error: copy.state.as_ref().err().map(ToString::to_string),
         });
         let extents = report.lanes.iter().flat_map(|lane| {
-            lane.extents.iter().map(|extent| Extent {
+            lane.extents.iter().map(|extent| ExtentSummary {
                 extent: extent.extent.0,
                 lane: lane.lane,
-                holds: extent.holds.to_string(),
+                logical_extent: extent.extent_id.to_string(),
                 version: extent.last.to_string(),
                 open: extent.open,
                 suspect: extent.suspect,
             })
         });
         Self {
-            facts: DeviceFacts::of(&report.device.superblock),
+            summary: DeviceSummary::from_superblock(&report.device.superblock),
             superblocks: copies.collect(),
             grown_by_blocks: report.device.grown_by,
             catalog_bytes: report.catalog.map(|(_, bytes)| bytes),
             slabs_unowned: report.slabs_unowned,
-            lane_list: report.lanes.iter().map(Lane::of).collect(),
+            lane_list: report.lanes.iter().map(LaneSummary::from_report).collect(),
             extent_list: with_extents.then(|| extents.collect()),
         }
     }
 
-    fn text(&self) -> String {
-        let mut text = self.facts.text();
+    fn render(&self) -> String {
+        let mut text = self.summary.render();
         for copy in &self.superblocks {
-            if let Some(trouble) = &copy.trouble {
-                text += &format!("superblock at block {}: {trouble}\n", copy.block);
+            if let Some(error) = &copy.error {
+                text += &format!("superblock at block {}: {error}\n", copy.block);
             }
         }
         if self.grown_by_blocks > 0 {
-            text += &format!("the disk has {} blocks more than the device\n", self.grown_by_blocks);
+            text += &format!("disk has grown by {} blocks since it was formatted\n", self.grown_by_blocks);
         }
         if self.catalog_bytes.is_none() {
-            text += "both slots of the catalog are bad\n";
+            text += "both catalog slots are invalid\n";
         }
         let mut lanes = table(&[
             Column::Number("lane"),
@@ -212,10 +212,10 @@ impl Inspection {
             ]);
         }
         text.push('\n');
-        text += &lines(&lanes);
+        text += &render_table(&lanes);
         for lane in &self.lane_list {
-            for trouble in &lane.trouble {
-                text += &format!("lane {}: {trouble}\n", lane.lane);
+            for error in &lane.errors {
+                text += &format!("lane {}: {error}\n", lane.lane);
             }
             if let Some(gap) = lane.journal_gap {
                 text += &format!("lane {}: journal block {gap} is lost\n", lane.lane);
@@ -229,11 +229,11 @@ impl Inspection {
     }
 }
 
-fn extent_table(extents: &[Extent]) -> String {
+fn extent_table(extents: &[ExtentSummary]) -> String {
     let mut list = table(&[
         Column::Number("extent"),
         Column::Number("lane"),
-        Column::Text("holds"),
+        Column::Text("logical extent"),
         Column::Text("version"),
         Column::Text("state"),
     ]);
@@ -244,23 +244,23 @@ fn extent_table(extents: &[Extent]) -> String {
             (false, false) => "",
         };
         let (number, lane) = (extent.extent.to_string(), extent.lane.to_string());
-        list.add_row([number.as_str(), &lane, &extent.holds, &extent.version, state]);
+        list.add_row([number.as_str(), &lane, &extent.logical_extent, &extent.version, state]);
     }
-    lines(&list)
+    render_table(&list)
 }
 
-/// Something that the journal says about a block.
+/// A journal record that affects a block.
 #[derive(Debug, Clone, Serialize)]
-struct Event {
+struct JournalEvent {
     journal_block: u64,
     record: u64,
     version: String,
-    what: &'static str,
+    kind: &'static str,
     checksum: Option<String>,
     landed: bool,
 }
 
-/// What a lane knows about a block.
+/// Location, checksums and journal records of a block in one lane.
 #[derive(Debug, Clone, Serialize)]
 struct History {
     lane: u32,
@@ -268,31 +268,31 @@ struct History {
     device_block: u64,
     checksum_page: String,
     found_checksum: String,
-    events: Vec<Event>,
+    events: Vec<JournalEvent>,
 }
 
-fn checksum(stored: Stored) -> String {
+fn checksum(stored: Checksum) -> String {
     match stored {
-        Stored::NEVER => "never written".to_owned(),
-        Stored::ZERO => "zero".to_owned(),
-        Stored(sum) => format!("{sum:08x}"),
+        Checksum::UNWRITTEN => "never written".to_owned(),
+        Checksum::ZERO => "zero".to_owned(),
+        Checksum(sum) => format!("{sum:08x}"),
     }
 }
 
 impl History {
-    fn of(history: &BlockHistory) -> Self {
+    fn from_report(history: &BlockHistory) -> Self {
         let events = history.events.iter().map(|event| {
-            let (what, sum) = match event.kind {
+            let (kind, sum) = match event.kind {
                 EventKind::Written(sum) => ("written", Some(sum)),
                 EventKind::Zeroed => ("zeroed", None),
                 EventKind::Allocated => ("allocated", None),
                 EventKind::Freed => ("freed", None),
             };
-            Event {
+            JournalEvent {
                 journal_block: event.sequence,
                 record: event.record,
                 version: event.version.to_string(),
-                what,
+                kind,
                 checksum: sum.map(checksum),
                 landed: event.landed,
             }
@@ -307,18 +307,18 @@ impl History {
         }
     }
 
-    fn text(&self) -> String {
-        let mut facts = table(&[Column::Text("field"), Column::Text("value")]);
-        facts.add_row(["lane", &self.lane.to_string()]);
-        facts.add_row(["extent", &self.extent.to_string()]);
-        facts.add_row(["block of the device", &self.device_block.to_string()]);
-        facts.add_row(["checksum page says", &self.checksum_page]);
-        facts.add_row(["checksum of what is there", &self.found_checksum]);
+    fn render(&self) -> String {
+        let mut summary = table(&[Column::Text("field"), Column::Text("value")]);
+        summary.add_row(["lane", &self.lane.to_string()]);
+        summary.add_row(["extent", &self.extent.to_string()]);
+        summary.add_row(["device block", &self.device_block.to_string()]);
+        summary.add_row(["stored checksum", &self.checksum_page]);
+        summary.add_row(["computed checksum", &self.found_checksum]);
         let mut events = table(&[
             Column::Number("journal block"),
             Column::Number("record"),
             Column::Text("version"),
-            Column::Text("what"),
+            Column::Text("type"),
             Column::Text("checksum"),
             Column::Text("landed"),
         ]);
@@ -327,11 +327,11 @@ impl History {
                 event.journal_block.to_string(),
                 event.record.to_string(),
                 event.version.clone(),
-                event.what.to_owned(),
+                event.kind.to_owned(),
                 event.checksum.clone().unwrap_or_default(),
                 if event.landed { "yes" } else { "no" }.to_owned(),
             ]);
         }
-        format!("{}\n{}", lines(&facts), lines(&events))
+        format!("{}\n{}", render_table(&summary), render_table(&events))
     }
 }

@@ -1,49 +1,49 @@
-//! `ashlar device`: devices that no node has, and those of a running node.
+//! `ashlar device`: offline device tools and online device management.
 //!
-//! - [`format`]: makes a device of a disk
-//! - [`inspect`]: what is on a device, down to the history of a block
-//! - [`check`]: verifies it, changing nothing
-//! - [`running`]: asks a node for its devices
+//! - [`format`]: formats a block device or file
+//! - [`inspect`]: dumps on-disk metadata, or the history of one block
+//! - [`check`]: read-only consistency check
+//! - [`online`]: manages the devices of running nodes through the API
 
 mod check;
 mod format;
 mod inspect;
-pub(crate) mod running;
+pub(crate) mod online;
 
 use std::future::Future;
 use std::path::Path;
 
-use ashlar_reactor::world::{AnyDevice, AnyDisk, FileDevice, HoldError};
+use ashlar_reactor::world::{AnyDevice, AnyDisk, ClaimError, FileDevice};
 use ashlar_store::device::OpenError;
 use ashlar_store::format::Superblock;
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::connect::Host;
+use crate::connect::DataCores;
 use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{Column, Format, lines, table};
-use crate::units::show_bytes;
+use crate::output::{Column, Format, render_table, table};
+use crate::units::format_bytes;
 use crate::watch::ListArgs;
 
-/// Devices: make, look at and verify them offline; those of a running node
+/// Manage storage devices
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum DeviceCommand {
-    /// Make a device of a disk or file; what it carries is lost only with --force
+    /// Format a block device or file for use by Ashlar (offline)
     Format(format::FormatArgs),
-    /// Show what is on a device, or what it knows about one block
+    /// Show a device's on-disk metadata, or the history of one block (offline)
     Inspect(inspect::InspectArgs),
-    /// Verify every structure, and with --data every block, changing nothing
+    /// Check a device for corruption without modifying it (offline)
     Check(check::CheckArgs),
-    /// List the devices of a running node and its cluster, and those that are missing
+    /// List devices, including missing ones
     List(ListArgs),
-    /// Show one of them
-    Show(running::ShowArgs),
+    /// Show a device
+    Show(online::ShowArgs),
     /// Add a formatted device to a pool of a running node
-    Add(running::AddArgs),
-    /// Take a device out of its pool, after others have what it holds; give up a missing one
-    Remove(running::RemoveArgs),
-    /// Add a device and remove another one of the same pool
-    Replace(running::ReplaceArgs),
+    Add(online::AddArgs),
+    /// Drain a device and remove it from its pool, or remove a missing device
+    Remove(online::RemoveArgs),
+    /// Replace a device with a new one in the same pool
+    Replace(online::ReplaceArgs),
 }
 
 /// Runs `ashlar device`.
@@ -52,56 +52,57 @@ pub(crate) fn run(command: &DeviceCommand, format: Format) -> Outcome {
         DeviceCommand::Format(args) => format::run(args, format),
         DeviceCommand::Inspect(args) => inspect::run(args, format),
         DeviceCommand::Check(args) => check::run(args, format),
-        DeviceCommand::List(args) => running::list(args, format),
-        DeviceCommand::Show(args) => running::show(args, format),
-        DeviceCommand::Add(args) => running::add(args),
-        DeviceCommand::Remove(args) => running::remove(args),
-        DeviceCommand::Replace(args) => running::replace(args),
+        DeviceCommand::List(args) => online::list(args, format),
+        DeviceCommand::Show(args) => online::show(args, format),
+        DeviceCommand::Add(args) => online::add(args),
+        DeviceCommand::Remove(args) => online::remove(args),
+        DeviceCommand::Replace(args) => online::replace(args),
     }
 }
 
-/// Holds a device and does something with it on a data core.
-fn with_disk<T, F, Fut>(path: &Path, doing: &str, work: F) -> Outcome<T>
+/// Opens a device exclusively and runs `work` on a data core.
+fn with_disk<T, F, Fut>(path: &Path, action: &str, work: F) -> Outcome<T>
 where
     T: Send + 'static,
     F: FnOnce(AnyDisk) -> Fut + Send + 'static,
     Fut: Future<Output = Outcome<T>> + 'static,
 {
-    let doing = format!("{doing} {}", path.display());
-    let held = FileDevice::hold(path).map_err(|error| cannot_hold(&doing, &error))?;
-    let device = AnyDevice::File(held);
-    let host = Host::for_devices()?;
-    let result = host.run(move || async move {
-        let disk = device.open().map_err(|error| Failure::file(doing, &error))?;
+    let action = format!("{action} {}", path.display());
+    let locked = FileDevice::claim(path).map_err(|error| lock_failure(&action, &error))?;
+    let device = AnyDevice::File(locked);
+    let cores = DataCores::for_devices()?;
+    let result = cores.run(move || async move {
+        let disk = device.open().map_err(|error| Failure::file(action, &error))?;
         work(disk).await
     });
-    host.stop();
+    cores.stop();
     result
 }
 
-fn cannot_hold(doing: &str, error: &HoldError) -> Failure {
+fn lock_failure(action: &str, error: &ClaimError) -> Failure {
     match error {
-        HoldError::System { source, .. } => Failure::file(doing, source),
-        HoldError::InUse { .. } => {
-            Failure::new(Exit::Conflict, doing, error).next("unmount it, or stop the ashlard that serves it")
-        }
-        _ => Failure::new(Exit::Precondition, doing, error),
+        ClaimError::System { source, .. } => Failure::file(action, source),
+        ClaimError::InUse { .. } => Failure::new(Exit::Conflict, action, error)
+            .hint("unmount it, or stop the ashlard process that is using it"),
+        _ => Failure::new(Exit::Precondition, action, error),
     }
 }
 
-/// A device that cannot be opened.
-fn cannot_open(doing: &str, error: &OpenError) -> Failure {
+/// Converts an error from opening a device to a failure.
+fn open_failure(action: &str, error: &OpenError) -> Failure {
     let exit = match error {
-        OpenError::NotADevice { .. } => Exit::NotFound,
-        OpenError::Newer(_) | OpenError::Obsolete | OpenError::Shrunk { .. } => Exit::Precondition,
+        OpenError::NotFormatted { .. } => Exit::NotFound,
+        OpenError::UnsupportedFormat(_) | OpenError::Obsolete | OpenError::Shrunk { .. } => {
+            Exit::Precondition
+        }
         _ => Exit::Failed,
     };
-    Failure::new(exit, doing, error)
+    Failure::new(exit, action, error)
 }
 
-/// What a superblock says, as it is shown.
+/// Superblock fields, for display.
 #[derive(Debug, Clone, Serialize)]
-struct DeviceFacts {
+struct DeviceSummary {
     device: String,
     label: String,
     node: Option<String>,
@@ -113,19 +114,19 @@ struct DeviceFacts {
     extents: u32,
     journal_bytes: u64,
     formatted_at_s: u64,
-    torn_prone: bool,
+    non_atomic_writes: bool,
 }
 
-impl DeviceFacts {
-    fn of(superblock: &Superblock) -> Self {
+impl DeviceSummary {
+    fn from_superblock(superblock: &Superblock) -> Self {
         let layout = &superblock.layout;
-        let known = |id: uuid::Uuid| (!id.is_nil()).then(|| id.to_string());
+        let non_nil = |id: uuid::Uuid| (!id.is_nil()).then(|| id.to_string());
         let journal_blocks: u64 = (0..layout.lanes()).map(|lane| layout.journal(lane).blocks).sum();
         Self {
             device: superblock.device.to_string(),
             label: superblock.label.to_string(),
-            node: known(superblock.node),
-            pool: known(superblock.pool),
+            node: non_nil(superblock.node),
+            pool: non_nil(superblock.pool),
             cluster: superblock.cluster.map(|id| id.to_string()),
             bytes: layout.device_blocks() * BLOCK_BYTES,
             lanes: layout.lanes(),
@@ -133,33 +134,33 @@ impl DeviceFacts {
             extents: layout.extents(),
             journal_bytes: journal_blocks * BLOCK_BYTES,
             formatted_at_s: superblock.formatted_at,
-            torn_prone: superblock.torn_prone,
+            non_atomic_writes: superblock.non_atomic_writes,
         }
     }
 
-    fn text(&self) -> String {
-        let mut facts = table(&[Column::Text("field"), Column::Text("value")]);
-        let none = || "none yet".to_owned();
-        facts.add_row(["device", &self.device]);
+    fn render(&self) -> String {
+        let mut rows = table(&[Column::Text("field"), Column::Text("value")]);
+        let unassigned = || "unassigned".to_owned();
+        rows.add_row(["device", &self.device]);
         if !self.label.is_empty() {
-            facts.add_row(["label", &self.label]);
+            rows.add_row(["label", &self.label]);
         }
-        facts.add_row(["node", &self.node.clone().unwrap_or_else(none)]);
-        facts.add_row(["pool", &self.pool.clone().unwrap_or_else(none)]);
+        rows.add_row(["node", &self.node.clone().unwrap_or_else(unassigned)]);
+        rows.add_row(["pool", &self.pool.clone().unwrap_or_else(unassigned)]);
         if let Some(cluster) = &self.cluster {
-            facts.add_row(["cluster", cluster]);
+            rows.add_row(["cluster", cluster]);
         }
-        facts.add_row(["size", &show_bytes(self.bytes)]);
-        facts.add_row(["lanes", &self.lanes.to_string()]);
-        facts.add_row(["slabs", &self.slabs.to_string()]);
-        facts.add_row(["extents", &self.extents.to_string()]);
-        facts.add_row(["journals", &show_bytes(self.journal_bytes)]);
-        if self.torn_prone {
-            facts.add_row(["writes", "logged: the device may tear blocks"]);
+        rows.add_row(["size", &format_bytes(self.bytes)]);
+        rows.add_row(["lanes", &self.lanes.to_string()]);
+        rows.add_row(["slabs", &self.slabs.to_string()]);
+        rows.add_row(["extents", &self.extents.to_string()]);
+        rows.add_row(["journals", &format_bytes(self.journal_bytes)]);
+        if self.non_atomic_writes {
+            rows.add_row(["writes", "double-written (device lacks atomic 4 KiB writes)"]);
         }
-        lines(&facts)
+        render_table(&rows)
     }
 }
 
-/// Bytes of a block, as sizes are counted.
+/// Block size in bytes, as a `u64`.
 const BLOCK_BYTES: u64 = ashlar_io::BLOCK_BYTES as u64;

@@ -1,5 +1,5 @@
-//! `ashlar io read` and `ashlar io write`: the main thread does the files, the core does the namespace, and a
-//! window of commands is kept in flight between them.
+//! `ashlar io read|write`. File I/O runs on the main thread and NVMe I/O on a data core, with a window of commands in
+//! flight.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -15,18 +15,18 @@ use clap::Args;
 use serde::Serialize;
 
 use super::progress::Progress;
-use super::session::{Attached, Losses, SessionArgs, current};
-use crate::connect::core_gone;
+use super::session::{PathStats, SessionArgs, SessionHandle, current};
+use crate::connect::core_failure;
 use crate::exit::{Exit, Failure, Outcome};
 use crate::output::{self, Format};
-use crate::units::{parse_size, show_bytes};
+use crate::units::{format_bytes, parse_size};
 
 /// Options of `ashlar io read`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ReadArgs {
     #[command(flatten)]
     session: SessionArgs,
-    /// File to write to, replaced if it exists; - is standard output
+    /// Output file, or - for standard output. An existing file is overwritten
     #[arg(long, value_name = "FILE", default_value = "-")]
     to: PathBuf,
 }
@@ -36,123 +36,128 @@ pub(crate) struct ReadArgs {
 pub(crate) struct WriteArgs {
     #[command(flatten)]
     session: SessionArgs,
-    /// File to read from; - is standard input
+    /// Input file, or - for standard input
     #[arg(long, value_name = "FILE", default_value = "-")]
     from: PathBuf,
-    /// Bytes of the file to skip
+    /// Number of input bytes to skip
     #[arg(long, value_name = "BYTES", default_value = "0", value_parser = parse_size)]
     skip: u64,
-    /// Force unit access: every write is on the medium when it completes
+    /// Set Force Unit Access (FUA), so that each write is durable on completion
     #[arg(long)]
     fua: bool,
 }
 
-/// What was moved. This is the JSON document of both commands.
+/// Transfer statistics: the structured output of both commands.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-struct Moved {
+struct TransferStats {
     bytes: u64,
     offset: u64,
     seconds: f64,
     bytes_per_s: f64,
     #[serde(flatten)]
-    losses: Losses,
+    path_stats: PathStats,
 }
 
-impl Moved {
-    fn new(attached: &Attached, offset: u64, bytes: u64, since: Instant) -> Self {
-        let seconds = since.elapsed().as_secs_f64().max(1e-9);
-        Self { bytes, offset, seconds, bytes_per_s: bytes as f64 / seconds, losses: attached.losses() }
+impl TransferStats {
+    fn new(attached: &SessionHandle, offset: u64, bytes: u64, start: Instant) -> Self {
+        let seconds = start.elapsed().as_secs_f64().max(1e-9);
+        Self {
+            bytes,
+            offset,
+            seconds,
+            bytes_per_s: bytes as f64 / seconds,
+            path_stats: attached.path_stats(),
+        }
     }
 
-    fn line(&self, verb: &str, end: &str) -> String {
+    fn summary(&self, verb: &str, suffix: &str) -> String {
         format!(
-            "{verb} {} at offset {} in {:.1} s, {}/s{}{end}\n",
-            show_bytes(self.bytes),
+            "{verb} {} at offset {} in {:.1} s, {}/s{}{suffix}\n",
+            format_bytes(self.bytes),
             self.offset,
             self.seconds,
-            show_bytes(self.bytes_per_s as u64),
-            self.losses
+            format_bytes(self.bytes_per_s as u64),
+            self.path_stats
         )
     }
 }
 
-fn is_standard(path: &std::path::Path) -> bool {
+fn is_stdio(path: &std::path::Path) -> bool {
     path.as_os_str() == "-"
 }
 
 /// Runs `ashlar io read`.
 pub(crate) fn read(args: &ReadArgs, format: Format) -> Outcome {
-    let attached = Attached::open(&args.session)?;
-    let moved = read_all(args, &attached);
+    let attached = SessionHandle::open(&args.session)?;
+    let stats = read_all(args, &attached);
     attached.close();
-    let moved = moved?;
-    let text = moved.line("read", "");
+    let stats = stats?;
+    let text = stats.summary("read", "");
     match format {
-        // Standard output is the data's.
-        _ if is_standard(&args.to) => {
+        // Stdout carries the data, so the summary goes to stderr.
+        _ if is_stdio(&args.to) => {
             eprint!("{text}");
             Ok(())
         }
         Format::Table => output::print(&text),
-        Format::Json => output::print_json(&moved),
+        Format::Structured => output::print_document(&stats),
     }
 }
 
-fn read_all(args: &ReadArgs, attached: &Attached) -> Outcome<Moved> {
+fn read_all(args: &ReadArgs, attached: &SessionHandle) -> Outcome<TransferStats> {
     let (offset, length) = attached.range(&args.session, args.session.length)?;
-    let name =
-        if is_standard(&args.to) { "standard output".to_owned() } else { args.to.display().to_string() };
+    let name = if is_stdio(&args.to) { "standard output".to_owned() } else { args.to.display().to_string() };
     let failed = |error: io::Error| Failure::file(format!("writing to {name}"), &error);
-    let mut out: Box<dyn Write> = match is_standard(&args.to) {
+    let mut out: Box<dyn Write> = match is_stdio(&args.to) {
         true => Box::new(io::stdout().lock()),
         false => Box::new(File::create(&args.to).map_err(failed)?),
     };
-    let since = Instant::now();
+    let start = Instant::now();
     let progress = Progress::new("reading", Some(length));
     let mut window = VecDeque::new();
-    let (mut asked, mut written) = (0, 0);
+    let (mut submitted, mut written) = (0, 0);
     while written < length {
-        while asked < length && window.len() < usize::from(attached.depth) {
-            let wanted = attached.size.min(length - asked);
-            window.push_back((wanted, start_read(attached, offset + asked, wanted)));
-            asked += wanted;
+        while submitted < length && window.len() < usize::from(attached.depth) {
+            let chunk_len = attached.size.min(length - submitted);
+            window.push_back((chunk_len, start_read(attached, offset + submitted, chunk_len)));
+            submitted += chunk_len;
         }
-        let Some((wanted, reply)) = window.pop_front() else { break };
-        let buffer = reply.wait().map_err(core_gone)??;
-        out.write_all(buffer.get(..wanted as usize).unwrap_or(&buffer)).map_err(failed)?;
-        written += wanted;
+        let Some((chunk_len, reply)) = window.pop_front() else { break };
+        let buffer = reply.wait().map_err(core_failure)??;
+        out.write_all(buffer.get(..chunk_len as usize).unwrap_or(&buffer)).map_err(failed)?;
+        written += chunk_len;
         progress.set(written);
     }
     out.flush().map_err(failed)?;
     drop(progress);
-    Ok(Moved::new(attached, offset, written, since))
+    Ok(TransferStats::new(attached, offset, written, start))
 }
 
-/// Reads the blocks that hold `wanted` bytes from `offset` on.
-fn start_read(attached: &Attached, offset: u64, wanted: u64) -> Reply<Outcome<IoBuf>> {
-    let block = attached.seen.block_bytes;
-    let doing = attached.doing(&format!("reading {wanted} bytes at offset {offset} of"));
-    // At most a transfer, which is below 4 GiB.
-    let (slba, len) = (Lba(offset / block), wanted.next_multiple_of(block) as u32);
+/// Starts reading `length` bytes at `offset`, rounded up to whole blocks.
+fn start_read(attached: &SessionHandle, offset: u64, length: u64) -> Reply<Outcome<IoBuf>> {
+    let block = attached.info.block_bytes;
+    let action = attached.error_context(&format!("reading {length} bytes at offset {offset} of"));
+    // The cast is lossless: the maximum transfer size is below 4 GiB.
+    let (slba, len) = (Lba(offset / block), length.next_multiple_of(block) as u32);
     attached
-        .start(move || async move { current()?.read(slba, len).await.map_err(|error| doing.failed(&error)) })
+        .start(move || async move { current()?.read(slba, len).await.map_err(|error| action.failed(&error)) })
 }
 
 /// Runs `ashlar io write`.
 pub(crate) fn write(args: &WriteArgs, format: Format) -> Outcome {
-    let attached = Attached::open(&args.session)?;
-    let moved = write_all(args, &attached);
+    let attached = SessionHandle::open(&args.session)?;
+    let stats = write_all(args, &attached);
     attached.close();
-    let moved = moved?;
+    let stats = stats?;
     match format {
-        Format::Table => output::print(&moved.line("wrote", ", flushed")),
-        Format::Json => output::print_json(&moved),
+        Format::Table => output::print(&stats.summary("wrote", ", flushed")),
+        Format::Structured => output::print_document(&stats),
     }
 }
 
-/// Where the bytes come from, and how many there are if that is known.
-fn source(args: &WriteArgs) -> Outcome<(Box<dyn Read>, Option<u64>)> {
-    if is_standard(&args.from) {
+/// Opens the input and returns it with its length, if known.
+fn open_input(args: &WriteArgs) -> Outcome<(Box<dyn Read>, Option<u64>)> {
+    if is_stdio(&args.from) {
         let mut input = io::stdin().lock();
         let failed = |error: io::Error| Failure::file("skipping bytes of standard input", &error);
         io::copy(&mut input.by_ref().take(args.skip), &mut io::sink()).map_err(failed)?;
@@ -161,73 +166,78 @@ fn source(args: &WriteArgs) -> Outcome<(Box<dyn Read>, Option<u64>)> {
     let failed = |error: io::Error| Failure::file(format!("opening {}", args.from.display()), &error);
     let mut file = File::open(&args.from).map_err(failed)?;
     let kind = file.metadata().map_err(failed)?.file_type();
-    let doing = || format!("reading {}", args.from.display());
+    let action = || format!("reading {}", args.from.display());
     if kind.is_dir() {
-        return Err(Failure::usage(doing(), "it is a folder"));
+        return Err(Failure::usage(action(), "is a directory"));
     }
     if kind.is_char_device() && args.session.length.is_none() {
-        return Err(Failure::usage(doing(), "it has no end").next("say with --length how much to write"));
+        return Err(Failure::usage(action(), "a character device has no size").hint("specify --length"));
     }
     if kind.is_char_device() || kind.is_fifo() {
         io::copy(&mut (&file).take(args.skip), &mut io::sink()).map_err(failed)?;
         return Ok((Box::new(file), None));
     }
-    // Of a block device the metadata knows no size, its end does.
+    // Seek to find the size, because metadata reports 0 for block devices.
     let bytes = file.seek(SeekFrom::End(0)).map_err(failed)?;
     file.seek(SeekFrom::Start(args.skip)).map_err(failed)?;
     Ok((Box::new(file), Some(bytes.saturating_sub(args.skip))))
 }
 
-fn write_all(args: &WriteArgs, attached: &Attached) -> Outcome<Moved> {
-    let (source, available) = source(args)?;
-    let wanted = match (args.session.length, available) {
+fn write_all(args: &WriteArgs, attached: &SessionHandle) -> Outcome<TransferStats> {
+    let (source, available) = open_input(args)?;
+    let requested = match (args.session.length, available) {
         (Some(length), Some(available)) if available < length => {
-            let why = format!("it has only {available} of the {length} bytes asked for");
-            return Err(Failure::new(Exit::Precondition, format!("reading {}", args.from.display()), why));
+            let reason = format!("input has only {available} of the {length} bytes requested");
+            return Err(Failure::new(Exit::Precondition, format!("reading {}", args.from.display()), reason));
         }
         (Some(length), _) => Some(length),
         (None, available) => available,
     };
-    let (offset, room) = attached.range(&args.session, wanted)?;
-    // Of a source without an end known before, one byte too many is what shows that it does not fit.
-    let mut source = source.take(if wanted.is_some() { room } else { room.saturating_add(1) });
+    let (offset, capacity) = attached.range(&args.session, requested)?;
+    // If the input length is unknown, read one extra byte to detect input that does not fit.
+    let mut source = source.take(if requested.is_some() { capacity } else { capacity.saturating_add(1) });
     let fua = if args.fua { Fua::Yes } else { Fua::No };
-    let since = Instant::now();
-    let progress = Progress::new("writing", wanted);
+    let start = Instant::now();
+    let progress = Progress::new("writing", requested);
     let mut window: VecDeque<(u64, Reply<Outcome>)> = VecDeque::new();
-    let (mut taken, mut written) = (0_u64, 0_u64);
-    let mut ended = false;
+    let (mut submitted, mut written) = (0_u64, 0_u64);
+    let mut at_eof = false;
     loop {
-        while !ended && window.len() < usize::from(attached.depth) {
+        while !at_eof && window.len() < usize::from(attached.depth) {
             let bytes = next_chunk(&mut source, attached.size as usize)?;
-            ended = bytes.len() < attached.size as usize;
+            at_eof = bytes.len() < attached.size as usize;
             if bytes.is_empty() {
                 break;
             }
-            if taken + bytes.len() as u64 > room {
-                let why = format!("the input is longer than the {room} bytes that it has from {offset} on");
-                return Err(Failure::new(Exit::Precondition, format!("writing to {}", attached.name), why));
+            if submitted + bytes.len() as u64 > capacity {
+                let reason =
+                    format!("input is larger than the {capacity} bytes available from offset {offset}");
+                return Err(Failure::new(
+                    Exit::Precondition,
+                    format!("writing to {}", attached.name),
+                    reason,
+                ));
             }
-            window.push_back((bytes.len() as u64, start_write(attached, offset + taken, &bytes, fua)));
-            taken += bytes.len() as u64;
+            window.push_back((bytes.len() as u64, start_write(attached, offset + submitted, &bytes, fua)));
+            submitted += bytes.len() as u64;
         }
         let Some((bytes, reply)) = window.pop_front() else { break };
-        reply.wait().map_err(core_gone)??;
+        reply.wait().map_err(core_failure)??;
         written += bytes;
         progress.set(written);
     }
     if let Some(length) = args.session.length
         && written < length
     {
-        let why = format!("the input ended after {written} of the {length} bytes asked for");
-        return Err(Failure::new(Exit::Precondition, format!("writing to {}", attached.name), why));
+        let reason = format!("input ended after {written} of the {length} bytes requested");
+        return Err(Failure::new(Exit::Precondition, format!("writing to {}", attached.name), reason));
     }
     attached.flush()?;
     drop(progress);
-    Ok(Moved::new(attached, offset, written, since))
+    Ok(TransferStats::new(attached, offset, written, start))
 }
 
-/// The next `size` bytes; fewer only at the end.
+/// Reads the next `size` bytes, or fewer at the end of the input.
 fn next_chunk(source: &mut impl Read, size: usize) -> Outcome<Vec<u8>> {
     let mut bytes = Vec::with_capacity(size);
     source
@@ -237,27 +247,27 @@ fn next_chunk(source: &mut impl Read, size: usize) -> Outcome<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Writes `bytes` at `offset`. A part of a block at the end keeps the rest of that block as it was.
-fn start_write(attached: &Attached, offset: u64, bytes: &[u8], fua: Fua) -> Reply<Outcome> {
-    let block = attached.seen.block_bytes;
-    let doing = attached.doing(&format!("writing {} bytes at offset {offset} of", bytes.len()));
-    let whole = (bytes.len() as u64).next_multiple_of(block) as usize;
-    let mut buffer = IoBuf::heap(whole);
+/// Starts writing `bytes` at `offset`. A partial last block is read, modified and written back.
+fn start_write(attached: &SessionHandle, offset: u64, bytes: &[u8], fua: Fua) -> Reply<Outcome> {
+    let block = attached.info.block_bytes;
+    let action = attached.error_context(&format!("writing {} bytes at offset {offset} of", bytes.len()));
+    let padded_len = (bytes.len() as u64).next_multiple_of(block) as usize;
+    let mut buffer = IoBuf::heap(padded_len);
     if let Some(to) = buffer.get_mut(..bytes.len()) {
         to.copy_from_slice(bytes);
     }
     let (used, slba) = (bytes.len(), offset / block);
     attached.start(move || async move {
         let session = current()?;
-        if used < whole {
-            let last = slba + (whole as u64 / block - 1);
-            let old = session.read(Lba(last), block as u32).await.map_err(|error| doing.failed(&error))?;
-            let kept = old.get((used as u64 % block) as usize..).unwrap_or_default();
-            for (to, from) in buffer.iter_mut().skip(used).zip(kept) {
+        if used < padded_len {
+            let last = slba + (padded_len as u64 / block - 1);
+            let old = session.read(Lba(last), block as u32).await.map_err(|error| action.failed(&error))?;
+            let tail = old.get((used as u64 % block) as usize..).unwrap_or_default();
+            for (to, from) in buffer.iter_mut().skip(used).zip(tail) {
                 *to = *from;
             }
         }
-        session.write(Lba(slba), Payload::from(buffer), fua).await.map_err(|error| doing.failed(&error))
+        session.write(Lba(slba), Payload::from(buffer), fua).await.map_err(|error| action.failed(&error))
     })
 }
 
@@ -265,10 +275,10 @@ fn start_write(attached: &Attached, offset: u64, bytes: &[u8], fua: Fua) -> Repl
 mod tests {
     use super::*;
 
-    /// Gives one byte per call, as a slow pipe does.
-    struct Trickle(Vec<u8>);
+    /// A reader that returns one byte per call, like a slow pipe.
+    struct OneByteReader(Vec<u8>);
 
-    impl Read for Trickle {
+    impl Read for OneByteReader {
         fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
             if self.0.is_empty() || to.is_empty() {
                 return Ok(0);
@@ -279,20 +289,26 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_pipe_still_gives_whole_chunks() {
-        let mut source = Trickle((0..10).collect());
-        assert_eq!(next_chunk(&mut source, 4).expect("reads"), [0, 1, 2, 3]);
-        assert_eq!(next_chunk(&mut source, 4).expect("reads"), [4, 5, 6, 7]);
-        assert_eq!(next_chunk(&mut source, 4).expect("reads"), [8, 9]);
-        assert!(next_chunk(&mut source, 4).expect("reads").is_empty());
+    fn short_reads_are_combined_into_full_chunks() {
+        let mut source = OneByteReader((0..10).collect());
+        assert_eq!(next_chunk(&mut source, 4).expect("read chunk"), [0, 1, 2, 3]);
+        assert_eq!(next_chunk(&mut source, 4).expect("read chunk"), [4, 5, 6, 7]);
+        assert_eq!(next_chunk(&mut source, 4).expect("read chunk"), [8, 9]);
+        assert!(next_chunk(&mut source, 4).expect("read chunk").is_empty());
     }
 
     #[test]
-    fn the_summary_is_one_line() {
-        let losses = Losses::default();
-        let moved = Moved { bytes: 1 << 30, offset: 4096, seconds: 2.0, bytes_per_s: 536_870_912.0, losses };
+    fn summary_is_one_line() {
+        let path_stats = PathStats::default();
+        let stats = TransferStats {
+            bytes: 1 << 30,
+            offset: 4096,
+            seconds: 2.0,
+            bytes_per_s: 536_870_912.0,
+            path_stats,
+        };
         assert_eq!(
-            moved.line("wrote", ", flushed"),
+            stats.summary("wrote", ", flushed"),
             "wrote 1 GiB at offset 4096 in 2.0 s, 512 MiB/s, flushed\n"
         );
     }

@@ -1,10 +1,10 @@
-//! `ashlar io`: data in and out of namespaces.
+//! `ashlar io`: reads, writes and verifies namespace data.
 //!
-//! - [`copy`]: from and to files, standard input and output
-//! - [`verify`]: a pattern that says of itself where it belongs, and its check
-//! - [`target`]: which namespace, over which paths
-//! - [`session`]: the namespace on its core, reached from the main thread
-//! - [`progress`]: the bar on a terminal
+//! - [`copy`]: copies between a namespace and a file, stdin or stdout
+//! - [`verify`]: writes and checks a self-describing pattern
+//! - [`target`]: selects the namespace and its paths
+//! - [`session`]: main-thread handle to the session on the data core
+//! - [`progress`]: progress bar
 
 mod copy;
 pub(crate) mod progress;
@@ -17,14 +17,14 @@ use clap::Subcommand;
 use crate::exit::Outcome;
 use crate::output::Format;
 
-/// Move data in and out of namespaces, and verify it
+/// Read, write and verify namespace data
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum IoCommand {
     /// Copy from a namespace to a file or standard output
     Read(copy::ReadArgs),
     /// Copy from a file or standard input to a namespace, and flush it
     Write(copy::WriteArgs),
-    /// Write a self-describing pattern and check it later, across restarts of the target
+    /// Write a test pattern and verify it, immediately or after a restart or failover
     Verify(verify::VerifyArgs),
 }
 

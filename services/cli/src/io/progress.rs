@@ -1,4 +1,4 @@
-//! The bar of a long transfer: bytes, speed and time left. It draws on a terminal only.
+//! Progress bar with bytes, throughput and ETA. Drawn only on a terminal.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,33 +7,35 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// Time between two redraws.
-pub(crate) const REDRAW: Duration = Duration::from_millis(200);
+pub(crate) const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
-const KNOWN: &str = "{msg} {bar:20} {bytes}/{total_bytes} {bytes_per_sec} ETA {eta}";
-const UNKNOWN: &str = "{msg} {spinner} {bytes} {bytes_per_sec}";
+const BAR_TEMPLATE: &str = "{msg} {bar:20} {bytes}/{total_bytes} {bytes_per_sec} ETA {eta}";
+const SPINNER_TEMPLATE: &str = "{msg} {spinner} {bytes} {bytes_per_sec}";
 
-/// A bar on standard error.
+/// A progress bar on stderr.
 #[derive(Debug)]
 pub(crate) struct Progress(ProgressBar);
 
 impl Progress {
-    /// For `bytes` bytes, if their number is known.
-    pub(crate) fn new(what: &'static str, bytes: Option<u64>) -> Self {
+    /// Creates a bar for a total of `bytes`, or a spinner if the total is unknown.
+    pub(crate) fn new(label: &'static str, bytes: Option<u64>) -> Self {
         let bar = bytes.map_or_else(ProgressBar::new_spinner, ProgressBar::new);
-        // The templates are constants; should one not parse, indicatif's own style does.
-        if let Ok(style) = ProgressStyle::with_template(if bytes.is_some() { KNOWN } else { UNKNOWN }) {
+        // Fall back to indicatif's default style if a template does not parse.
+        if let Ok(style) =
+            ProgressStyle::with_template(if bytes.is_some() { BAR_TEMPLATE } else { SPINNER_TEMPLATE })
+        {
             bar.set_style(style);
         }
-        bar.set_message(what);
+        bar.set_message(label);
         Self(bar)
     }
 
-    /// Writes a line on standard error, above the bar if there is one.
-    pub(crate) fn say(&self, line: &str) {
+    /// Prints a line to stderr, above the bar.
+    pub(crate) fn println(&self, line: &str) {
         self.0.suspend(|| eprintln!("{line}"));
     }
 
-    /// This many bytes are done.
+    /// Sets the number of completed bytes.
     pub(crate) fn set(&self, bytes: u64) {
         self.0.set_position(bytes);
     }
@@ -45,17 +47,17 @@ impl Drop for Progress {
     }
 }
 
-/// A count of bytes that a core raises and the drawing thread reads.
+/// A byte counter that a data core increments and the progress thread reads.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Done(Arc<AtomicU64>);
+pub(crate) struct ByteCounter(Arc<AtomicU64>);
 
-impl Done {
-    /// This many more.
+impl ByteCounter {
+    /// Adds `bytes` to the count.
     pub(crate) fn add(&self, bytes: u64) {
         self.0.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// So far.
+    /// Returns the current count.
     pub(crate) fn bytes(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }

@@ -1,4 +1,5 @@
-//! A namespace on its core. The session cannot leave the core, so the main thread sends functions to it.
+//! Main-thread handle to a namespace session. The session is not `Send`, so the main thread sends closures to its data
+//! core.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -11,66 +12,66 @@ use clap::Args;
 use serde::Serialize;
 
 use super::target::{Target, TargetArgs};
-use crate::connect::{ConnectionArgs, Doing, Host};
+use crate::connect::{ConnectionArgs, DataCores, ErrorContext};
 use crate::exit::{Exit, Failure, Outcome};
 use crate::units::{parse_duration, parse_size};
 
-/// Deepest queue that copying and verifying use: deeper ones add memory, not speed.
+/// Maximum queue depth. Deeper queues use more memory without improving throughput.
 const DEPTH_MAX: u16 = 1024;
 
-/// Keep alive time where there are other paths to go on with: a node that is cut off is noticed soon.
+/// Keep-alive timeout with multiple paths. Short, so that a partitioned node is detected quickly.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-/// Which namespace, which part of it, and how to move its data.
+/// Namespace, byte range and transfer options.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SessionArgs {
     #[command(flatten)]
     target: TargetArgs,
     #[command(flatten)]
     connection: ConnectionArgs,
-    /// First byte of the namespace to use
+    /// Starting byte offset in the namespace
     #[arg(long, default_value = "0", value_parser = parse_size)]
     pub(crate) offset: u64,
-    /// Bytes to use; as many as there are if not given
+    /// Number of bytes. Defaults to all that are available
     #[arg(long, value_parser = parse_size)]
     pub(crate) length: Option<u64>,
-    /// Bytes per command, at most what the controller takes
+    /// I/O size, capped at the controller's maximum transfer size
     #[arg(short, long, default_value = "128k", value_parser = parse_size)]
     size: u64,
-    /// Commands in flight
+    /// Queue depth
     #[arg(short, long, default_value_t = 32)]
     depth: u16,
-    /// How long a command waits for a path that can be used, and lost connections are set up again
+    /// Time to keep reconnecting and waiting for a usable path before I/O fails
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
     reconnect: Duration,
 }
 
-/// What the main thread knows of the namespace.
+/// Namespace properties, copied to the main thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Seen {
-    /// Bytes of a block.
+pub(crate) struct NamespaceInfo {
+    /// Logical block size in bytes.
     pub(crate) block_bytes: u64,
     /// Size in bytes.
     pub(crate) bytes: u64,
-    /// Most bytes of one command.
+    /// Maximum transfer size in bytes.
     pub(crate) transfer_max: u64,
-    /// NGUID, by which it is known again.
+    /// NGUID, which identifies the namespace across runs.
     pub(crate) nguid: [u8; 16],
 }
 
-/// What the paths went through.
+/// Counts of reconnects and path changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-pub(crate) struct Losses {
+pub(crate) struct PathStats {
     reconnects: u64,
     path_changes: u64,
 }
 
-impl std::fmt::Display for Losses {
-    /// For the end of a line; nothing if there were none.
+impl std::fmt::Display for PathStats {
+    /// Formats the non-zero counts as a suffix for a summary line.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for (count, what) in [(self.reconnects, "reconnects"), (self.path_changes, "path changes")] {
+        for (count, label) in [(self.reconnects, "reconnects"), (self.path_changes, "path changes")] {
             if count > 0 {
-                write!(f, ", {count} {what}")?;
+                write!(f, ", {count} {label}")?;
             }
         }
         Ok(())
@@ -81,21 +82,21 @@ thread_local! {
     static SESSION: RefCell<Option<Rc<Session>>> = const { RefCell::new(None) };
 }
 
-/// The session of this core.
+/// Returns the session of the current core.
 pub(crate) fn current() -> Outcome<Rc<Session>> {
     SESSION
         .with_borrow(Clone::clone)
-        .ok_or_else(|| Failure::new(Exit::Failed, "using the namespace", "it is not connected"))
+        .ok_or_else(|| Failure::new(Exit::Failed, "using the namespace", "not connected"))
 }
 
-/// A namespace that is attached.
-pub(crate) struct Attached {
-    host: Host,
-    /// What it is.
-    pub(crate) seen: Seen,
-    /// Where it is.
+/// A connected namespace and the data core that owns its session.
+pub(crate) struct SessionHandle {
+    data_cores: DataCores,
+    /// Namespace properties.
+    pub(crate) info: NamespaceInfo,
+    /// Subsystem, namespace ID and paths.
     pub(crate) target: Target,
-    /// How it is called in messages.
+    /// Name used in messages.
     pub(crate) name: String,
     /// Bytes per command.
     pub(crate) size: u64,
@@ -103,53 +104,54 @@ pub(crate) struct Attached {
     pub(crate) depth: u16,
 }
 
-impl Attached {
-    /// Connects and looks at the namespace.
+impl SessionHandle {
+    /// Connects and identifies the namespace.
     pub(crate) fn open(args: &SessionArgs) -> Outcome<Self> {
         if args.depth == 0 || args.depth > DEPTH_MAX {
-            let why = format!("{} is not from 1 to {DEPTH_MAX}", args.depth);
-            return Err(Failure::usage("reading --depth", why));
+            let reason = format!("must be between 1 and {DEPTH_MAX}, got {}", args.depth);
+            return Err(Failure::usage("parsing --depth", reason));
         }
-        let target = args.target.find(&args.connection)?;
+        let target = args.target.resolve(&args.connection)?;
         let name = format!("namespace {} of {}", target.nsid, target.subsystem);
         let mut config = args.connection.config()?;
         config.queue_entries = args.depth + 1;
         config.reconnect.give_up_after = args.reconnect;
-        config.reconnect.unknown = args.target.unknown();
+        config.reconnect.missing_namespace = args.target.unknown_subsystem_policy();
         if target.addresses.len() > 1 {
             config.keep_alive = KEEP_ALIVE;
         }
-        let places: Vec<_> = target.addresses.iter().map(ToString::to_string).collect();
-        let doing = Doing::new(format!("connecting to {name} at {}", places.join(", ")));
-        let (Target { addresses, subsystem, nsid }, limit) = (target.clone(), args.reconnect);
-        let host = Host::start(vec![None])?;
-        let seen = host.run(move || async move {
-            let session = Session::open(&addresses, subsystem, nsid, config, limit)
+        let paths: Vec<_> = target.addresses.iter().map(ToString::to_string).collect();
+        let action = ErrorContext::new(format!("connecting to {name} at {}", paths.join(", ")));
+        let (Target { addresses, subsystem, nsid }, timeout) = (target.clone(), args.reconnect);
+        let data_cores = DataCores::start(vec![None])?;
+        let info = data_cores.run(move || async move {
+            let session = Session::open(&addresses, subsystem, nsid, config, timeout)
                 .await
-                .map_err(|error| doing.failed(&error))?;
+                .map_err(|error| action.failed(&error))?;
             let namespace = session.namespace();
-            let seen = Seen {
+            let info = NamespaceInfo {
                 block_bytes: u64::from(namespace.block_bytes),
                 bytes: namespace.blocks.saturating_mul(u64::from(namespace.block_bytes)),
                 transfer_max: u64::from(session.transfer_max()),
                 nguid: namespace.identify.nguid,
             };
             SESSION.set(Some(Rc::new(session)));
-            Ok(seen)
+            Ok(info)
         });
-        let seen = match seen {
-            Ok(seen) => seen,
+        let info = match info {
+            Ok(info) => info,
             Err(failure) => {
-                host.stop();
+                data_cores.stop();
                 return Err(failure);
             }
         };
-        let size = args.size.min(seen.transfer_max);
-        let attached = Self { host, size, depth: args.depth, target, name, seen };
-        if size == 0 || !size.is_multiple_of(attached.seen.block_bytes.max(1)) {
-            let why = format!("{size} is not a multiple of the {}-byte blocks", attached.seen.block_bytes);
+        let size = args.size.min(info.transfer_max);
+        let attached = Self { data_cores, size, depth: args.depth, target, name, info };
+        if size == 0 || !size.is_multiple_of(attached.info.block_bytes.max(1)) {
+            let reason =
+                format!("{size} is not a multiple of the block size ({} bytes)", attached.info.block_bytes);
             attached.close();
-            return Err(Failure::usage("reading --size", why));
+            return Err(Failure::usage("parsing --size", reason));
         }
         Ok(attached)
     }
@@ -161,7 +163,7 @@ impl Attached {
         F: FnOnce() -> Fut + Send + 'static,
         Fut: Future<Output = Outcome<T>> + 'static,
     {
-        self.host.cores().handle().run_on(CoreId(0), work)
+        self.data_cores.cores().handle().run_on(CoreId(0), work)
     }
 
     /// Runs an async function on the core and waits for it.
@@ -171,65 +173,70 @@ impl Attached {
         F: FnOnce() -> Fut + Send + 'static,
         Fut: Future<Output = Outcome<T>> + 'static,
     {
-        self.host.run(work)
+        self.data_cores.run(work)
     }
 
-    /// Reaches the core from another thread.
+    /// Returns a handle for using the core from another thread.
     pub(crate) fn cores(&self) -> ashlar_reactor::CoresHandle {
-        self.host.cores().handle()
+        self.data_cores.cores().handle()
     }
 
-    /// How often a connection was set up again, and how often commands went on over another path.
-    pub(crate) fn losses(&self) -> Losses {
-        let losses = || async {
+    /// Returns the session's reconnect and path change counts.
+    pub(crate) fn path_stats(&self) -> PathStats {
+        let path_stats = || async {
             let session = current()?;
-            Ok(Losses { reconnects: session.reconnects(), path_changes: session.path_changes() })
+            Ok(PathStats { reconnects: session.reconnects(), path_changes: session.path_changes() })
         };
-        self.run(losses).unwrap_or_default()
+        self.run(path_stats).unwrap_or_default()
     }
 
-    /// Makes what was written durable.
+    /// Flushes the namespace.
     pub(crate) fn flush(&self) -> Outcome {
-        let doing = self.doing("flushing");
-        self.run(|| async move { current()?.flush().await.map_err(|error| doing.failed(&error)) })
+        let action = self.error_context("flushing");
+        self.run(|| async move { current()?.flush().await.map_err(|error| action.failed(&error)) })
     }
 
     /// Disconnects and stops the core.
     pub(crate) fn close(self) {
-        // The work is over; an untidy end of the association does not spoil it.
+        // The I/O is complete, so errors during disconnect are ignored.
         let _ = self.run(|| async {
             if let Some(session) = SESSION.take().and_then(Rc::into_inner) {
                 let _: Result<(), HostError> = session.close().await;
             }
             Ok(())
         });
-        self.host.stop();
+        self.data_cores.stop();
     }
 
-    /// Something done to this namespace, for messages.
-    pub(crate) fn doing(&self, gerund: &str) -> Doing {
-        Doing::new(format!("{gerund} {}", self.name))
+    /// Returns an error context for an action on this namespace.
+    pub(crate) fn error_context(&self, action: &str) -> ErrorContext {
+        ErrorContext::new(format!("{action} {}", self.name))
     }
 
-    /// The bytes from `offset` on that are to be used, checked against the namespace.
+    /// Validates the requested range against the namespace and returns its offset and length.
     pub(crate) fn range(&self, args: &SessionArgs, length: Option<u64>) -> Outcome<(u64, u64)> {
-        range(&self.seen, &self.name, args.offset, length)
+        range(&self.info, &self.name, args.offset, length)
     }
 }
 
-fn range(seen: &Seen, name: &str, offset: u64, length: Option<u64>) -> Outcome<(u64, u64)> {
-    let doing = || format!("choosing the bytes of {name}");
-    if !offset.is_multiple_of(seen.block_bytes.max(1)) {
-        let why = format!("--offset {offset} is not a multiple of its {}-byte blocks", seen.block_bytes);
-        return Err(Failure::usage(doing(), why));
+fn range(info: &NamespaceInfo, name: &str, offset: u64, length: Option<u64>) -> Outcome<(u64, u64)> {
+    let action = || format!("selecting a range of {name}");
+    if !offset.is_multiple_of(info.block_bytes.max(1)) {
+        let reason =
+            format!("--offset {offset} is not a multiple of the block size ({} bytes)", info.block_bytes);
+        return Err(Failure::usage(action(), reason));
     }
-    let rest = seen.bytes.checked_sub(offset).ok_or_else(|| {
-        Failure::usage(doing(), format!("--offset {offset} is beyond its {} bytes", seen.bytes))
+    let rest = info.bytes.checked_sub(offset).ok_or_else(|| {
+        Failure::usage(
+            action(),
+            format!("--offset {offset} exceeds the namespace size ({} bytes)", info.bytes),
+        )
     })?;
     let length = length.unwrap_or(rest);
     if length > rest {
-        let why = format!("{length} bytes from {offset} do not fit into its {} bytes", seen.bytes);
-        return Err(Failure::usage(doing(), why));
+        let reason =
+            format!("{length} bytes at offset {offset} exceed the namespace size ({} bytes)", info.bytes);
+        return Err(Failure::usage(action(), reason));
     }
     Ok((offset, length))
 }
@@ -240,8 +247,8 @@ mod tests {
 
     #[test]
     fn ranges_stay_within_the_namespace() {
-        let seen = Seen { block_bytes: 4096, bytes: 65536, transfer_max: 1 << 20, nguid: [0; 16] };
-        let range = |offset, length| range(&seen, "namespace 1", offset, length).map_err(|f| f.exit());
+        let info = NamespaceInfo { block_bytes: 4096, bytes: 65536, transfer_max: 1 << 20, nguid: [0; 16] };
+        let range = |offset, length| range(&info, "namespace 1", offset, length).map_err(|f| f.exit());
         assert_eq!(range(0, None), Ok((0, 65536)));
         assert_eq!(range(4096, None), Ok((4096, 61440)));
         assert_eq!(range(4096, Some(100)), Ok((4096, 100)));

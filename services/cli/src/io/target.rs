@@ -1,23 +1,23 @@
-//! Which namespace `ashlar io` works on, and over which paths.
+//! Selects the namespace and paths for `ashlar io` and `ashlar perf`.
 
 use std::net::SocketAddr;
 
-use ashlar_initiator::Unknown;
+use ashlar_initiator::MissingNamespace;
 use ashlar_nvme::{Nqn, Nsid};
 use clap::Args;
 
-use crate::api::SocketArgs;
+use crate::api::EndpointArgs;
 use crate::connect::{self, ConnectionArgs};
 use crate::exit::{Failure, Outcome};
 use crate::volume;
 
-/// Where the environment names a subsystem.
-const SUBSYSTEM: &str = "ASHLAR_SUBSYSTEM";
+/// Environment variable that provides the default subsystem NQN.
+const SUBSYSTEM_VAR: &str = "ASHLAR_SUBSYSTEM";
 
-/// A namespace, by its subsystem's name or its volume's.
+/// Options that select a namespace by subsystem NQN or by volume name.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TargetArgs {
-    /// Address of the target, as HOST or HOST:PORT; several (or separated by commas) are as many paths to the namespace
+    /// Target address, as HOST or HOST:PORT. Repeat, or separate with commas, for multipath
     #[arg(
         short = 'a',
         long,
@@ -26,54 +26,55 @@ pub(crate) struct TargetArgs {
         value_delimiter = ','
     )]
     address: Vec<String>,
-    /// NQN of the subsystem, if no --volume is named
-    #[arg(short = 'n', long, value_name = "NQN", env = SUBSYSTEM)]
+    /// Subsystem NQN. Required unless --volume is set
+    #[arg(short = 'n', long, value_name = "NQN", env = SUBSYSTEM_VAR)]
     subsystem: Option<String>,
     /// Namespace identifier
     #[arg(long, default_value_t = 1)]
     nsid: u32,
-    /// A volume of the cluster, which knows where it is reached: in place of --address and --subsystem
+    /// Cluster volume to use. Replaces --address and --subsystem
     #[arg(long, value_name = "NAME")]
     volume: Option<String>,
     #[command(flatten)]
-    socket: SocketArgs,
+    endpoint: EndpointArgs,
 }
 
-/// Where a namespace is.
+/// A resolved namespace and its paths.
 #[derive(Debug, Clone)]
 pub(crate) struct Target {
     /// One address per path.
     pub(crate) addresses: Vec<SocketAddr>,
-    /// Its subsystem.
+    /// Subsystem NQN.
     pub(crate) subsystem: Nqn,
-    /// Its identifier there.
+    /// Namespace ID.
     pub(crate) nsid: Nsid,
 }
 
 impl TargetArgs {
-    /// What it means if a node does not know it: others may have heard of a new volume first.
-    pub(crate) fn unknown(&self) -> Unknown {
-        if self.volume.is_some() { Unknown::Awaited } else { Unknown::Absent }
+    /// Returns how to treat a target that does not know the subsystem. A new cluster volume may not have reached every
+    /// node yet, so it is retried.
+    pub(crate) fn unknown_subsystem_policy(&self) -> MissingNamespace {
+        if self.volume.is_some() { MissingNamespace::Wait } else { MissingNamespace::Fail }
     }
 
-    /// Finds it; asks the cluster for a volume's paths.
-    pub(crate) fn find(&self, connection: &ConnectionArgs) -> Outcome<Target> {
-        let refused = |why| Err(Failure::usage("choosing a namespace", why));
+    /// Resolves the options, querying the API for the paths of `--volume`.
+    pub(crate) fn resolve(&self, connection: &ConnectionArgs) -> Outcome<Target> {
+        let usage_error = |reason| Err(Failure::usage("selecting a namespace", reason));
         let (addresses, subsystem) = match (&self.volume, &self.subsystem) {
-            // What the environment says gives way.
-            (Some(_), Some(_)) if std::env::var_os(SUBSYSTEM).is_none() => {
-                return refused("--volume and --subsystem both name one: leave one of them out");
+            // --volume overrides a subsystem from the environment.
+            (Some(_), Some(_)) if std::env::var_os(SUBSYSTEM_VAR).is_none() => {
+                return usage_error("--volume and --subsystem are mutually exclusive");
             }
             (Some(name), _) => {
-                let volume = volume::exported(name, &self.socket, connection.timeout)?;
+                let volume = volume::fetch_with_paths(name, &self.endpoint, connection.timeout)?;
                 (volume.addresses, volume.subsystem_nqn)
             }
             (None, Some(subsystem)) => (self.address.clone(), subsystem.clone()),
-            (None, None) => return refused("name it: --volume NAME, or --subsystem NQN with --address"),
+            (None, None) => return usage_error("specify --volume NAME, or --subsystem NQN with --address"),
         };
         Ok(Target {
             addresses: addresses.iter().map(|address| connect::resolve(address)).collect::<Outcome<_>>()?,
-            subsystem: connect::subsystem(&subsystem)?,
+            subsystem: connect::parse_subsystem(&subsystem)?,
             nsid: Nsid(self.nsid),
         })
     }

@@ -1,55 +1,55 @@
-//! `ashlar node`: the nodes of a cluster and what they offer.
+//! `ashlar node`: lists, cordons, drains and removes nodes.
 
 mod drain;
 mod show;
 
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::{
-    CordonNodeRequest, GiveUpNodeRequest, ListNodesRequest, ListNodesResponse, Node, RemoveNodeRequest,
+    CordonNodeRequest, ListNodesRequest, ListNodesResponse, MarkNodeLostRequest, Node, RemoveNodeRequest,
     UncordonNodeRequest,
 };
 use clap::{Args, Subcommand};
 
-use crate::api::NodeArgs;
+use crate::api::ApiArgs;
 use crate::exit::Outcome;
-use crate::output::{self, Column, Format, lines, table};
-use crate::units::show_bytes;
+use crate::output::{self, Column, Format, render_table, table};
+use crate::units::format_bytes;
 use crate::watch::ListArgs;
 
-/// Nodes of a cluster
+/// Manage cluster nodes
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// Show all nodes and their pools
+    /// List nodes and their pools
     List(ListArgs),
-    /// Show a node, and the volumes that it serves or has copies of
+    /// Show a node, its pools and its volumes
     Show(show::ShowArgs),
-    /// Let nothing new be placed on a node; what is there stays
+    /// Mark a node unschedulable. Existing replicas stay in place
     Cordon(NamedArgs),
-    /// Move everything that is on a node to others
+    /// Move all primaries and replicas off a node
     Drain(drain::DrainArgs),
-    /// Let replicas be placed on a node again, and call off its draining
+    /// Mark a node schedulable and cancel any drain
     Uncordon(NamedArgs),
-    /// Say that a node is lost for good for which a recovered or restored cluster waits
-    Lost(LostArgs),
-    /// Forget a node that has gone for good
+    /// Declare a node permanently lost, so that control plane recovery stops waiting for it
+    MarkLost(MarkLostArgs),
+    /// Remove a node that is no longer a control plane member
     Remove(NamedArgs),
 }
 
-/// Options of the commands about one node.
+/// Options of commands that take one node.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NamedArgs {
-    /// Name or id of the node
+    /// Node name or ID
     name: String,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
-/// Options of `ashlar node lost`.
+/// Options of `ashlar node mark-lost`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct LostArgs {
+pub(crate) struct MarkLostArgs {
     #[command(flatten)]
-    of: NamedArgs,
-    /// Also if something answers where it served hosts: another machine that took its place
+    named: NamedArgs,
+    /// Proceed even if the node's NVMe/TCP address is reachable, because a replacement machine reuses it
     #[arg(long)]
     replaced: bool,
 }
@@ -61,82 +61,89 @@ pub(crate) fn run(command: &NodeCommand, format: Format) -> Outcome {
         NodeCommand::Show(args) => show::run(args, format),
         NodeCommand::Cordon(args) => {
             let name = format!("nodes/{}", args.name);
-            args.node.ask(&format!("cordoning node {}", args.name), async |channel| {
+            args.node.call(&format!("cordoning node {}", args.name), async |channel| {
                 NodeServiceClient::new(channel).cordon_node(CordonNodeRequest { name }).await
             })?;
-            output::done(&format!("nothing new is placed on node {}", args.name))
+            output::print_success(&format!("node {} cordoned", args.name))
         }
         NodeCommand::Drain(args) => drain::run(args),
         NodeCommand::Uncordon(args) => {
             let name = format!("nodes/{}", args.name);
-            args.node.ask(&format!("uncordoning node {}", args.name), async |channel| {
+            args.node.call(&format!("uncordoning node {}", args.name), async |channel| {
                 NodeServiceClient::new(channel).uncordon_node(UncordonNodeRequest { name }).await
             })?;
-            output::done(&format!("replicas may be placed on node {}", args.name))
+            output::print_success(&format!("node {} uncordoned", args.name))
         }
-        NodeCommand::Lost(LostArgs { of: args, replaced }) => {
+        NodeCommand::MarkLost(MarkLostArgs { named: args, replaced }) => {
             let (name, replaced) = (format!("nodes/{}", args.name), *replaced);
-            args.node.ask(&format!("giving up node {}", args.name), async |channel| {
-                NodeServiceClient::new(channel).give_up_node(GiveUpNodeRequest { name, replaced }).await
+            args.node.call(&format!("marking node {} lost", args.name), async |channel| {
+                NodeServiceClient::new(channel).mark_node_lost(MarkNodeLostRequest { name, replaced }).await
             })?;
-            output::done(&format!("the cluster goes on without what node {} knows", args.name))
+            output::print_success(&format!("node {} marked lost", args.name))
         }
         NodeCommand::Remove(args) => {
             let name = format!("nodes/{}", args.name);
-            args.node.ask(&format!("removing node {}", args.name), async |channel| {
+            args.node.call(&format!("removing node {}", args.name), async |channel| {
                 NodeServiceClient::new(channel).remove_node(RemoveNodeRequest { name }).await
             })?;
-            output::done(&format!("node {} is forgotten", args.name))
+            output::print_success(&format!("node {} removed", args.name))
         }
     }
 }
 
-/// All nodes of the cluster.
-pub(crate) fn all(node: &NodeArgs, doing: &str) -> Outcome<ListNodesResponse> {
-    let answer = node
-        .ask(doing, async |channel| NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await)?;
-    Ok(answer.into_inner())
+/// Fetches all nodes.
+pub(crate) fn fetch_all(node: &ApiArgs, action: &str) -> Outcome<ListNodesResponse> {
+    let response = node.call(action, async |channel| {
+        NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await
+    })?;
+    Ok(response.into_inner())
 }
 
-fn list(node: &NodeArgs, format: Format) -> Outcome<String> {
-    let doing = "looking at the nodes";
-    let answer = all(node, doing)?;
+fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
+    let action = "listing nodes";
+    let response = fetch_all(node, action)?;
     match format {
-        Format::Table => Ok(text(&answer.nodes)),
-        Format::Json => output::document(&output::message(doing, "ashlar.v1.ListNodesResponse", &answer)?),
+        Format::Table => Ok(render(&response.nodes)),
+        Format::Structured => {
+            output::document(&output::message(action, "ashlar.v1.ListNodesResponse", &response)?)
+        }
     }
 }
 
-/// A row for each pool, and one for a node without any.
-fn text(nodes: &[Node]) -> String {
+/// Renders one row per pool, or a single row for a node without pools.
+fn render(nodes: &[Node]) -> String {
     let mut rows = table(&[
         Column::Text("node"),
         Column::Text("state"),
         Column::Text("address"),
         Column::Text("pool"),
         Column::Number("capacity"),
-        Column::Number("promised"),
+        Column::Number("provisioned"),
     ]);
     for node in nodes {
         let first = [node.display_name.clone(), state(node).to_owned(), node.addresses.join(" ")];
         let mut pools = node.pools.iter().map(|pool| {
-            [pool.display_name.clone(), show_bytes(pool.capacity_bytes), show_bytes(pool.promised_bytes)]
+            [
+                pool.display_name.clone(),
+                format_bytes(pool.capacity_bytes),
+                format_bytes(pool.provisioned_bytes),
+            ]
         });
         rows.add_row(first.into_iter().chain(pools.next().unwrap_or_default()));
         for pool in pools {
             rows.add_row(<[String; 3]>::default().into_iter().chain(pool));
         }
     }
-    lines(&rows)
+    render_table(&rows)
 }
 
 fn state(node: &Node) -> &'static str {
     match &node.drain {
-        _ if node.silent => "silent",
+        _ if node.unreachable => "unreachable",
         Some(drain) if drain.done => "drained",
         Some(_) => "draining",
         None if node.cordoned => "cordoned",
-        None => "open",
+        None => "ready",
     }
 }
 
@@ -145,19 +152,19 @@ mod tests {
     use ashlar_proto::v1::Pool;
 
     use super::*;
-    use crate::layout::tests::{fits_and_names, long_name};
+    use crate::layout::tests::{assert_fits_with_names, long_name};
 
     #[test]
     fn long_names_fit_a_terminal() {
         let [node, pool] = ["a", "fast"].map(long_name);
         let address = "[2001:0db8:0000:0000:0000:0000:0000:0001]:4420".to_owned();
-        let shown = Node {
+        let long_node = Node {
             display_name: node.clone(),
             addresses: vec![address.clone(); 2],
             pools: vec![Pool { display_name: pool.clone(), ..Pool::default() }],
             ..Node::default()
         };
-        fits_and_names(&text(&[shown]), &[&node, &pool, &address]);
+        assert_fits_with_names(&render(&[long_node]), &[&node, &pool, &address]);
     }
 
     #[test]
@@ -165,7 +172,7 @@ mod tests {
         let pool = |name: &str| Pool {
             display_name: name.to_owned(),
             capacity_bytes: 1 << 40,
-            promised_bytes: 1 << 30,
+            provisioned_bytes: 1 << 30,
             ..Pool::default()
         };
         let node = |name: &str, pools| Node {
@@ -175,7 +182,7 @@ mod tests {
             pools,
             ..Node::default()
         };
-        let text = text(&[node("a", vec![pool("fast"), pool("slow")]), node("b", Vec::new())]);
+        let text = render(&[node("a", vec![pool("fast"), pool("slow")]), node("b", Vec::new())]);
         assert_eq!(text.lines().count(), 4, "{text}");
         for expected in ["cordoned", "10.0.0.1:4420", "slow", "1 TiB", "1 GiB"] {
             assert!(text.contains(expected), "{expected} in {text}");

@@ -1,82 +1,83 @@
-//! `ashlar node show`: a node, its pools, and the volumes that concern it.
+//! `ashlar node show`: a node, its pools and its volumes.
 
 use ashlar_proto::v1::{Node, Volume};
 use clap::Args;
 use serde_json::json;
 
-use super::{state, text};
-use crate::api::NodeArgs;
+use super::{render, state};
+use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Column, Format, lines, table};
+use crate::output::{self, Column, Format, render_table, table};
 use crate::pool::nodes_and_volumes;
-use crate::units::show_bytes;
+use crate::units::format_bytes;
 use crate::watch::WatchArgs;
 
 /// Options of `ashlar node show`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ShowArgs {
-    /// Name or id of the node
+    /// Node name or ID
     name: String,
     #[command(flatten)]
     watch: WatchArgs,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
-/// Shows one.
+/// Runs `ashlar node show`.
 pub(super) fn run(args: &ShowArgs, format: Format) -> Outcome {
-    args.watch.show(|| look(args, format))
+    args.watch.show(|| describe(args, format))
 }
 
-fn look(args: &ShowArgs, format: Format) -> Outcome<String> {
-    let doing = format!("looking at node {}", args.name);
-    let (nodes, volumes) = args.node.ask(&doing, nodes_and_volumes)?;
+fn describe(args: &ShowArgs, format: Format) -> Outcome<String> {
+    let action = format!("getting node {}", args.name);
+    let (nodes, volumes) = args.node.call(&action, nodes_and_volumes)?;
     let found = nodes.iter().find(|node| node.display_name == args.name || node.uid == args.name);
     let node = found.ok_or_else(|| {
-        Failure::new(Exit::NotFound, &doing, "there is no such node").next("`ashlar node list` shows all")
+        Failure::new(Exit::NotFound, &action, "node not found")
+            .hint("run `ashlar node list` to see all nodes")
     })?;
-    let concerning: Vec<&Volume> = volumes.iter().filter(|volume| concerns(volume, node)).collect();
-    if format == Format::Json {
-        let names: Vec<&str> = concerning.iter().map(|volume| volume.display_name.as_str()).collect();
-        let node = output::message(&doing, "ashlar.v1.Node", node)?;
+    let on_node: Vec<&Volume> = volumes.iter().filter(|volume| uses_node(volume, node)).collect();
+    if format == Format::Structured {
+        let names: Vec<&str> = on_node.iter().map(|volume| volume.display_name.as_str()).collect();
+        let node = output::message(&action, "ashlar.v1.Node", node)?;
         return output::document(&json!({ "node": node, "volumes": names }));
     }
-    Ok(shown(node, &concerning))
+    Ok(render_details(node, &on_node))
 }
 
-fn is_there(node: &Node, pool: &str) -> bool {
+fn owns_pool(node: &Node, pool: &str) -> bool {
     pool.strip_prefix(&node.display_name).is_some_and(|rest| rest.starts_with('/'))
 }
 
-/// It has a copy, or serves it.
-fn concerns(volume: &Volume, node: &Node) -> bool {
-    let has_copy = || volume.replicas.iter().any(|replica| is_there(node, &replica.pool));
-    !volume.subsystem_nqn.is_empty() && (volume.target_node == node.display_name || has_copy())
+/// Returns whether `node` is the primary of `volume` or holds one of its replicas.
+fn uses_node(volume: &Volume, node: &Node) -> bool {
+    let has_replica = || volume.replicas.iter().any(|replica| owns_pool(node, &replica.pool));
+    !volume.subsystem_nqn.is_empty() && (volume.primary_node == node.display_name || has_replica())
 }
 
-fn shown(node: &Node, volumes: &[&Volume]) -> String {
-    let mut facts =
+fn render_details(node: &Node, volumes: &[&Volume]) -> String {
+    let mut summary =
         format!("node {}, {}\n{}, member {}", node.display_name, node.uid, state(node), node.member_id);
     let topology: std::collections::BTreeMap<_, _> = node.topology.iter().collect();
-    topology.iter().for_each(|(key, value)| facts.push_str(&format!(", {key} {value}")));
+    topology.iter().for_each(|(key, value)| summary.push_str(&format!(", {key} {value}")));
     if let Some(drain) = node.drain.as_ref().filter(|drain| !drain.done) {
-        let (served, copies) = (drain.served_volumes, show_bytes(drain.replica_bytes));
-        facts.push_str(&format!("\nleft: {served} served volumes, {copies} of copies"));
-        if !drain.obstacle.is_empty() {
-            facts.push_str(&format!("\nwaits: {}", drain.obstacle));
+        let (primaries, replica_size) = (drain.primary_volumes, format_bytes(drain.replica_bytes));
+        summary.push_str(&format!("\nremaining: {primaries} primary volumes, {replica_size} of replicas"));
+        if !drain.blocked_reason.is_empty() {
+            summary.push_str(&format!("\nblocked: {}", drain.blocked_reason));
         }
     }
-    let mut rows = table(&[Column::Text("volume"), Column::Text("copy"), Column::Text("served here")]);
+    let mut rows = table(&[Column::Text("volume"), Column::Text("replica"), Column::Text("primary")]);
     for volume in volumes {
-        let copy = match volume.replicas.iter().find(|replica| is_there(node, &replica.pool)) {
+        let replica_state = match volume.replicas.iter().find(|replica| owns_pool(node, &replica.pool)) {
             None => "none",
-            Some(replica) if replica.segments_away + replica.segments_catching_up == 0 => "in sync",
-            Some(_) => "not in sync",
+            Some(replica) if replica.segments_offline + replica.segments_resyncing == 0 => "in sync",
+            Some(_) => "out of sync",
         };
-        let served = if volume.target_node == node.display_name { "yes" } else { "no" };
-        rows.add_row([volume.display_name.as_str(), copy, served]);
+        let is_primary = if volume.primary_node == node.display_name { "yes" } else { "no" };
+        rows.add_row([volume.display_name.as_str(), replica_state, is_primary]);
     }
-    format!("{facts}\n\n{}\n{}", text(std::slice::from_ref(node)), lines(&rows))
+    format!("{summary}\n\n{}\n{}", render(std::slice::from_ref(node)), render_table(&rows))
 }
 
 #[cfg(test)]
@@ -86,25 +87,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_shown_with_what_concerns_it() {
-        let drain = Drain { served_volumes: 1, obstacle: "no room".to_owned(), ..Drain::default() };
+    fn node_details_list_only_its_volumes() {
+        let drain =
+            Drain { primary_volumes: 1, blocked_reason: "no capacity".to_owned(), ..Drain::default() };
         let node = Node {
             display_name: "a".to_owned(),
             topology: [("zone".to_owned(), "east".to_owned())].into(),
             drain: Some(drain),
             ..Node::default()
         };
-        let volume = |name: &str, pool: &str, target: &str| Volume {
+        let volume = |name: &str, pool: &str, primary: &str| Volume {
             display_name: name.to_owned(),
             subsystem_nqn: "nqn".to_owned(),
-            target_node: target.to_owned(),
-            replicas: vec![Replica { pool: pool.to_owned(), segments_away: 1, ..Replica::default() }],
+            primary_node: primary.to_owned(),
+            replicas: vec![Replica { pool: pool.to_owned(), segments_offline: 1, ..Replica::default() }],
             ..Volume::default()
         };
         let all = [volume("db", "a/fast", "b"), volume("log", "b/fast", "a"), volume("far", "ab/fast", "b")];
-        let concerning: Vec<&Volume> = all.iter().filter(|one| concerns(one, &node)).collect();
-        let text = shown(&node, &concerning);
-        for expected in ["draining", "zone east", "waits: no room", "db", "not in sync", "log", "none"] {
+        let on_node: Vec<&Volume> = all.iter().filter(|volume| uses_node(volume, &node)).collect();
+        let text = render_details(&node, &on_node);
+        for expected in ["draining", "zone east", "blocked: no capacity", "db", "out of sync", "log", "none"]
+        {
             assert!(text.contains(expected), "{expected} in {text}");
         }
         assert!(!text.contains("far"), "{text}");

@@ -1,4 +1,4 @@
-//! Identify Controller by the specification's field names (NVMe Base 2.0 figure 276).
+//! Decodes Identify Controller, using the specification's field names (NVMe Base 2.0 figure 276).
 
 use ashlar_nvme::identify::IdentifyController;
 use ashlar_nvme::identify::controller::{
@@ -8,7 +8,7 @@ use ashlar_nvme::identify::controller::{
 use ashlar_nvme::registers::Vs;
 
 use super::fields::{BitNames, Fields, ascii, hex};
-use crate::units::show_bytes;
+use crate::units::format_bytes;
 
 /// Unit of MDTS: CAP.MPSMIN, which over Fabrics is 4 KiB in practice.
 const PAGE_BYTES: u64 = 4096;
@@ -104,7 +104,7 @@ fn general(c: &IdentifyController, f: &mut Fields) {
         n => 1_u64
             .checked_shl(u32::from(n))
             .and_then(|pages| pages.checked_mul(PAGE_BYTES))
-            .map_or_else(|| "beyond 64 bits".to_owned(), show_bytes),
+            .map_or_else(|| "exceeds 64 bits".to_owned(), format_bytes),
     };
     f.number("mdts", c.mdts, mdts);
     f.number("cntlid", c.cntlid.get(), "controller");
@@ -129,7 +129,7 @@ fn general(c: &IdentifyController, f: &mut Fields) {
 
 fn admin(c: &IdentifyController, f: &mut Fields) {
     f.bits("oacs", c.oacs.get(), OACS);
-    f.number("acl", c.acl, format!("{} aborts at a time", u16::from(c.acl) + 1));
+    f.number("acl", c.acl, format!("{} concurrent aborts", u16::from(c.acl) + 1));
     f.number("aerl", c.aerl, format!("{} event requests", u16::from(c.aerl) + 1));
     f.bits("frmw", c.frmw, &[(1, "slot 1 read-only"), (1 << 4, "activation without reset")]);
     f.bits("lpa", c.lpa, LPA);
@@ -183,12 +183,12 @@ fn io(c: &IdentifyController, f: &mut Fields) {
     f.number("acwu", c.acwu.get(), format!("{} blocks", u32::from(c.acwu.get()) + 1));
     f.bits("cdfs", c.cdfs.get(), &[]);
     f.bits("sgls", c.sgls.get(), SGLS);
-    f.number("mnan", c.mnan.get(), "most namespaces");
+    f.number("mnan", c.mnan.get(), "maximum namespaces");
     f.text("subnqn", ascii(&c.subnqn), "");
 }
 
 fn fabrics(c: &IdentifyController, f: &mut Fields) {
-    f.number("ioccsz", c.ioccsz.get(), format!("{} in the capsule", show_bytes(c.in_capsule_bytes())));
+    f.number("ioccsz", c.ioccsz.get(), format!("{} in the capsule", format_bytes(c.in_capsule_bytes())));
     f.number("iorcsz", c.iorcsz.get(), format!("{} bytes", u64::from(c.iorcsz.get()) * 16));
     f.number("icdoff", c.icdoff.get(), "");
     f.number("fcatt", c.fcatt, if c.fcatt & 1 == 0 { "dynamic controllers" } else { "static controllers" });
@@ -204,8 +204,8 @@ fn kelvin(kelvin: u16) -> String {
 fn capacity(bytes: u128) -> String {
     match u64::try_from(bytes) {
         Ok(0) => String::new(),
-        Ok(bytes) => show_bytes(bytes),
-        Err(_) => "beyond 64 bits".to_owned(),
+        Ok(bytes) => format_bytes(bytes),
+        Err(_) => "exceeds 64 bits".to_owned(),
     }
 }
 
@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_carry_the_specifications_names_and_their_meaning() {
+    fn fields_use_spec_names_with_descriptions() {
         let mut c = IdentifyController::zeroed();
         c.mn = ascii_field("Ashlar");
         c.mdts = 8;
@@ -247,7 +247,7 @@ mod tests {
         #![proptest_config(proptest::prelude::ProptestConfig::with_cases(32))]
         #[test]
         fn any_bytes_decode(bytes in proptest::collection::vec(proptest::num::u8::ANY, 4096)) {
-            let c = IdentifyController::read_from(&bytes).expect("4096 bytes are one");
+            let c = IdentifyController::read_from(&bytes).expect("decode 4096 bytes");
             let escapes = decode(&c).table().matches('\x1b').count();
             proptest::prop_assert_eq!(escapes, 0);
         }

@@ -1,4 +1,4 @@
-//! `ashlar nvme discover`: the discovery log, and the commands that connect a Linux host.
+//! `ashlar nvme discover`: prints the discovery log and the matching `nvme connect` commands.
 
 use ashlar_initiator::{DiscoveryLog, HostConfig, discover};
 use ashlar_nvme::ids::HostId;
@@ -11,7 +11,7 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use super::fields::ascii;
-use crate::connect::{self, Doing, Host, HostArgs};
+use crate::connect::{self, DataCores, ErrorContext, HostArgs};
 use crate::exit::Outcome;
 use crate::output::{self, Column, Format};
 
@@ -22,7 +22,7 @@ pub(crate) struct DiscoverArgs {
     host: HostArgs,
 }
 
-/// One entry, decoded.
+/// A decoded discovery log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Entry {
     /// NQN of the subsystem.
@@ -45,14 +45,14 @@ pub(crate) struct Entry {
     pub(crate) can_disable_sq_flow_control: bool,
     /// EFLAGS: a persistent connection is supported.
     pub(crate) persistent_discovery: bool,
-    /// The command that connects a Linux host to it.
+    /// The nvme-cli command for this entry.
     pub(crate) command: String,
 }
 
 /// A discovery log, decoded. This is the JSON document of `ashlar nvme discover -o json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Discovered {
-    /// Who asked: the target shows each host what it may connect to.
+pub(crate) struct DiscoveryReport {
+    /// Host NQN used for discovery. The target lists only the subsystems that this host may access.
     pub(crate) host: String,
     /// GENCTR.
     pub(crate) generation: u64,
@@ -60,8 +60,8 @@ pub(crate) struct Discovered {
     pub(crate) entries: Vec<Entry>,
 }
 
-/// The name of a code, or its number if it has none.
-fn named<T: std::fmt::Debug>(code: u8, known: Result<T, impl Sized>) -> String {
+/// Returns the name of a known code, or the code in hexadecimal.
+fn code_name<T: std::fmt::Debug>(code: u8, known: Result<T, impl Sized>) -> String {
     known.map_or_else(|_| format!("{code:#04x}"), |name| format!("{name:?}"))
 }
 
@@ -80,11 +80,11 @@ impl Entry {
             _ => String::new(),
         };
         Self {
-            kind: named(entry.subtype, subtype),
-            transport: named(entry.trtype, transport),
-            family: named(entry.adrfam, AddressFamily::try_from(entry.adrfam)),
+            kind: code_name(entry.subtype, subtype),
+            transport: code_name(entry.trtype, transport),
+            family: code_name(entry.adrfam, AddressFamily::try_from(entry.adrfam)),
             port_id: entry.portid.get(),
-            secure_channel: named(entry.treq & 3, SecureChannel::try_from(entry.treq & 3)),
+            secure_channel: code_name(entry.treq & 3, SecureChannel::try_from(entry.treq & 3)),
             can_disable_sq_flow_control: entry.treq & TREQ_DISABLE_SQ_FLOW != 0,
             persistent_discovery: entry.eflags.get() & eflags::EPCSD != 0,
             subsystem,
@@ -94,7 +94,7 @@ impl Entry {
         }
     }
 
-    /// SUBTYPE in one word of the specification.
+    /// Returns an abbreviation of SUBTYPE for table output.
     fn short_kind(&self) -> &str {
         match self.kind.as_str() {
             "CurrentDiscovery" => "current",
@@ -104,8 +104,8 @@ impl Entry {
         }
     }
 
-    /// Address and port; with the transport if it is not TCP.
-    pub(crate) fn place(&self) -> String {
+    /// Returns `ADDRESS:PORT`, followed by the transport if it is not TCP.
+    pub(crate) fn endpoint(&self) -> String {
         let address = match self.address.contains(':') {
             true => format!("[{}]:{}", self.address, self.service),
             false => format!("{}:{}", self.address, self.service),
@@ -113,17 +113,19 @@ impl Entry {
         if self.transport == "Tcp" { address } else { format!("{address} {}", self.transport) }
     }
 
-    /// Whether it is a subsystem with namespaces.
+    /// Returns whether the entry is an NVM subsystem.
     pub(crate) fn is_nvm(&self) -> bool {
         self.kind == "Nvm"
     }
 }
 
-/// A line for a Linux shell. The host's names are in it, because targets allow hosts by name.
+/// Builds an nvme-cli command line. It includes the host NQN and ID, because targets authorize hosts by NQN.
 fn command(verb: &str, subsystem: &str, address: &str, service: &str, config: &HostConfig) -> String {
     let HostId(id) = config.host_id;
-    let (nqn, patience) = match verb {
-        "connect" => (format!(" -n {}", quoted(subsystem)), format!(" {}", connect::LINUX_PATIENCE)),
+    let (nqn, options) = match verb {
+        "connect" => {
+            (format!(" -n {}", shell_quote(subsystem)), format!(" {}", connect::NVME_CONNECT_OPTIONS))
+        }
         _ => Default::default(),
     };
     let digests = match (config.header_digest, config.data_digest) {
@@ -133,16 +135,16 @@ fn command(verb: &str, subsystem: &str, address: &str, service: &str, config: &H
         (ashlar_nvme::pdu::DigestUse::On, ashlar_nvme::pdu::DigestUse::On) => " --hdr-digest --data-digest",
     };
     format!(
-        "nvme {verb} -t tcp -a {} -s {}{nqn} --hostnqn={} --hostid={}{digests}{patience}",
-        quoted(address),
-        quoted(service),
-        quoted(config.host_nqn.as_str()),
+        "nvme {verb} -t tcp -a {} -s {}{nqn} --hostnqn={} --hostid={}{digests}{options}",
+        shell_quote(address),
+        shell_quote(service),
+        shell_quote(config.host_nqn.as_str()),
         Uuid::from_bytes(id)
     )
 }
 
-/// Text that a shell takes as one word: what a target says is not to be trusted with a shell.
-fn quoted(text: &str) -> String {
+/// Quotes `text` as one shell word. Strings from a target are untrusted.
+fn shell_quote(text: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/%@+,".contains(c);
     if !text.is_empty() && text.chars().all(plain) {
         return text.to_owned();
@@ -151,8 +153,8 @@ fn quoted(text: &str) -> String {
 }
 
 /// Decodes a log.
-fn decode(log: &DiscoveryLog, config: &HostConfig) -> Discovered {
-    Discovered {
+fn decode(log: &DiscoveryLog, config: &HostConfig) -> DiscoveryReport {
+    DiscoveryReport {
         host: config.host_nqn.to_string(),
         generation: log.generation,
         entries: log.entries.iter().map(|entry| Entry::decode(entry, config)).collect(),
@@ -160,29 +162,29 @@ fn decode(log: &DiscoveryLog, config: &HostConfig) -> Discovered {
 }
 
 /// Reads the discovery log of the target.
-pub(crate) fn read(args: &HostArgs) -> Outcome<Discovered> {
+pub(crate) fn read(args: &HostArgs) -> Outcome<DiscoveryReport> {
     let address = connect::resolve(&args.address)?;
     let config = super::admin_config(args)?;
-    let host = Host::start(vec![None])?;
-    let asked = config.clone();
-    let log = host.run(move || async move {
-        let doing = Doing::new(format!("reading the discovery log of {address}"));
-        discover(address, &asked).await.map_err(|error| doing.failed(&error))
+    let cores = DataCores::start(vec![None])?;
+    let core_config = config.clone();
+    let log = cores.run(move || async move {
+        let action = ErrorContext::new(format!("reading the discovery log of {address}"));
+        discover(address, &core_config).await.map_err(|error| action.failed(&error))
     });
-    host.stop();
+    cores.stop();
     Ok(decode(&log?, &config))
 }
 
-impl Discovered {
-    fn table(&self) -> String {
+impl DiscoveryReport {
+    fn render(&self) -> String {
         let mut table =
             output::table(&[Column::Text("subsystem"), Column::Text("type"), Column::Text("address")]);
         for entry in &self.entries {
-            table.add_row([entry.subsystem.clone(), entry.short_kind().to_owned(), entry.place()]);
+            table.add_row([entry.subsystem.clone(), entry.short_kind().to_owned(), entry.endpoint()]);
         }
         let mut text = format!("{} entries, generation {}\n", self.entries.len(), self.generation);
         text.push_str(&format!("as host {}\n\n", self.host));
-        text.push_str(&output::lines(&table));
+        text.push_str(&output::render_table(&table));
         let commands: Vec<_> =
             self.entries.iter().filter(|entry| entry.is_nvm() && !entry.command.is_empty()).collect();
         if !commands.is_empty() {
@@ -197,10 +199,10 @@ impl Discovered {
 }
 
 /// Prints a decoded log.
-pub(crate) fn print(found: &Discovered, format: Format) -> Outcome {
+pub(crate) fn print(report: &DiscoveryReport, format: Format) -> Outcome {
     match format {
-        Format::Table => output::print(&found.table()),
-        Format::Json => output::print_json(found),
+        Format::Table => output::print(&report.render()),
+        Format::Structured => output::print_document(report),
     }
 }
 
@@ -216,7 +218,7 @@ mod tests {
     use super::*;
 
     fn config() -> HostConfig {
-        let nqn = Nqn::parse("nqn.2024-01.example:host").expect("an NQN");
+        let nqn = Nqn::parse("nqn.2024-01.example:host").expect("parse NQN");
         HostConfig::new(nqn, HostId([7; 16]))
     }
 
@@ -235,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn each_subsystem_comes_with_its_connect_line() {
+    fn each_subsystem_has_a_connect_command() {
         let log = DiscoveryLog {
             generation: 3,
             entries: vec![
@@ -243,19 +245,19 @@ mod tests {
                 entry(SubsystemType::Nvm, "nqn.2024-01.io.ashlar:demo"),
             ],
         };
-        let text = decode(&log, &config()).table();
+        let text = decode(&log, &config()).render();
         let line = "nvme connect -t tcp -a 192.0.2.7 -s 4420 -n nqn.2024-01.io.ashlar:demo \
                     --hostnqn=nqn.2024-01.example:host --hostid=07070707-0707-0707-0707-070707070707";
-        assert!(text.contains(&format!("{line} {}\n", connect::LINUX_PATIENCE)), "{text}");
+        assert!(text.contains(&format!("{line} {}\n", connect::NVME_CONNECT_OPTIONS)), "{text}");
         assert_eq!(text.matches("nvme connect").count(), 1, "{text}");
         assert!(text.contains("2 entries, generation 3"), "{text}");
-        // The longest name that every log has is not broken.
+        // The well-known discovery NQN is not wrapped.
         assert!(text.contains(" nqn.2014-08.org.nvmexpress.discovery"), "{text}");
         assert!(text.contains("192.0.2.7:4420\n"), "{text}");
     }
 
     #[test]
-    fn digests_asked_for_are_in_the_connect_line() {
+    fn connect_command_includes_requested_digests() {
         let mut config = config();
         config.data_digest = ashlar_nvme::pdu::DigestUse::On;
         let entry = Entry::decode(&entry(SubsystemType::Nvm, "nqn.2024-01.io.ashlar:demo"), &config);
@@ -263,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hostile_name_stays_one_word_of_the_shell() {
+    fn untrusted_nqn_is_shell_quoted() {
         let entry = Entry::decode(&entry(SubsystemType::Nvm, "nqn.2024-01.x:a;reboot $(id) 'q'"), &config());
         assert!(entry.command.contains(r"-n 'nqn.2024-01.x:a;reboot $(id) '\''q'\''' "), "{}", entry.command);
     }

@@ -1,4 +1,4 @@
-//! A decoded structure: its fields by the specification's names, with what their values mean.
+//! Renders a decoded NVMe structure as a list of field names, values and descriptions.
 
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
@@ -9,7 +9,7 @@ use crate::output::{self, Column};
 pub(crate) enum Value {
     /// A number.
     Number(u128),
-    /// A number that is read by its bits.
+    /// A bit field, shown in hexadecimal.
     Bits(u64),
     /// Text.
     Text(String),
@@ -23,7 +23,7 @@ pub(crate) struct Field {
     meaning: String,
 }
 
-/// Bits of a field and what they stand for.
+/// Masks and names of the bits in a field.
 pub(crate) type BitNames = &'static [(u64, &'static str)];
 
 /// Fields in the structure's order.
@@ -31,17 +31,17 @@ pub(crate) type BitNames = &'static [(u64, &'static str)];
 pub(crate) struct Fields(Vec<Field>);
 
 impl Fields {
-    /// A number, with what it means.
+    /// Adds a numeric field.
     pub(crate) fn number(&mut self, name: &str, value: impl Into<u128>, meaning: impl Into<String>) {
         self.push(name, Value::Number(value.into()), meaning.into());
     }
 
-    /// Text, with what it means.
+    /// Adds a text field.
     pub(crate) fn text(&mut self, name: &str, value: impl Into<String>, meaning: impl Into<String>) {
         self.push(name, Value::Text(value.into()), meaning.into());
     }
 
-    /// Bits; those that are set are named.
+    /// Adds a bit field, described by the names of its set bits.
     pub(crate) fn bits(&mut self, name: &str, value: impl Into<u64>, names: BitNames) {
         let value = value.into();
         let mut rest = value;
@@ -62,17 +62,17 @@ impl Fields {
         self.0.push(Field { name: name.to_owned(), value, meaning });
     }
 
-    /// As a table; fields that are zero and mean nothing are left out.
+    /// Renders a table, omitting zero or empty fields that have no description.
     pub(crate) fn table(&self) -> String {
         let mut table =
             output::table(&[Column::Text("field"), Column::Text("value"), Column::Text("meaning")]);
         for field in &self.0 {
-            let silent = match &field.value {
+            let is_empty = match &field.value {
                 Value::Number(0) | Value::Bits(0) => true,
                 Value::Text(text) => text.is_empty(),
                 _ => false,
             };
-            if silent && field.meaning.is_empty() {
+            if is_empty && field.meaning.is_empty() {
                 continue;
             }
             let value = match &field.value {
@@ -82,10 +82,10 @@ impl Fields {
             };
             table.add_row([field.name.as_str(), &value, &field.meaning]);
         }
-        output::lines(&table)
+        output::render_table(&table)
     }
 
-    /// A field's value, for tests.
+    /// Returns a field's value and description.
     #[cfg(test)]
     pub(crate) fn get(&self, name: &str) -> Option<(&Value, &str)> {
         let field = self.0.iter().find(|field| field.name == name)?;
@@ -98,7 +98,7 @@ impl Serialize for Fields {
         let mut map = serializer.serialize_map(Some(self.0.len()))?;
         for field in &self.0 {
             match &field.value {
-                // JSON readers keep 53 bits; SMART counters have 128.
+                // SMART counters have 128 bits. Values above `u64` are emitted as strings, which JSON parsers preserve.
                 Value::Number(number) => match u64::try_from(*number) {
                     Ok(number) => map.serialize_entry(&field.name, &number)?,
                     Err(_) => map.serialize_entry(&field.name, &number.to_string())?,
@@ -111,7 +111,7 @@ impl Serialize for Fields {
     }
 }
 
-/// ASCII of a structure, without padding; bytes that are no printable ASCII as dots.
+/// Decodes a padded ASCII field, replacing non-printable bytes with dots.
 pub(crate) fn ascii(bytes: &[u8]) -> String {
     let end = bytes.iter().position(|&byte| byte == 0).unwrap_or(bytes.len());
     let text: String = bytes
@@ -122,7 +122,7 @@ pub(crate) fn ascii(bytes: &[u8]) -> String {
     text.trim().to_owned()
 }
 
-/// Bytes in hexadecimal; nothing if they are all zero.
+/// Formats bytes in hexadecimal. Returns an empty string if all are zero.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     use std::fmt::Write;
     if bytes.iter().all(|&byte| byte == 0) {
@@ -143,13 +143,13 @@ mod tests {
     fn set_bits_are_named_and_unknown_ones_shown() {
         let mut fields = Fields::default();
         fields.bits("oncs", 0x8105_u16, &[(1, "Compare"), (4, "Dataset Management"), (2, "never")]);
-        let (value, meaning) = fields.get("oncs").expect("there");
+        let (value, meaning) = fields.get("oncs").expect("field exists");
         assert_eq!(*value, Value::Bits(0x8105));
         assert_eq!(meaning, "Compare, Dataset Management, 0x8100");
     }
 
     #[test]
-    fn tables_leave_out_what_says_nothing() {
+    fn table_omits_empty_fields() {
         let mut fields = Fields::default();
         fields.number("rab", 0_u8, "");
         fields.number("mdts", 0_u8, "no limit");
@@ -164,12 +164,12 @@ mod tests {
         fields.number("b", 7_u8, "");
         fields.number("a", u128::MAX, "");
         fields.text("c", "x", "");
-        let json = serde_json::to_string(&fields).expect("serializes");
+        let json = serde_json::to_string(&fields).expect("serialize to JSON");
         assert_eq!(json, r#"{"b":7,"a":"340282366920938463463374607431768211455","c":"x"}"#);
     }
 
     #[test]
-    fn foreign_bytes_do_not_reach_the_terminal() {
+    fn non_printable_bytes_are_sanitized() {
         assert_eq!(ascii(b"Ashlar \x1b[31m \0junk"), "Ashlar .[31m");
         assert_eq!(hex(&[0, 0]), "");
         assert_eq!(hex(&[0x0a, 0xff]), "0aff");

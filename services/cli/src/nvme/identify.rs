@@ -9,17 +9,17 @@ use ashlar_nvme::{Nsid, Wire};
 use clap::{Args, Subcommand};
 
 use super::list::Identifiers;
-use super::{ask, controller, namespace, subsystem};
-use crate::connect::{Doing, HostArgs, NamespaceArgs};
+use super::{controller, namespace, parse_subsystem, with_controller};
+use crate::connect::{ErrorContext, HostArgs, NamespaceArgs};
 use crate::exit::{Exit, Failure, Outcome};
 use crate::output::{self, Format};
 
-/// What is to be identified.
+/// Identify data structure to show.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum IdentifyCommand {
-    /// Identify Controller (CNS 01h); --subsystem discovery is the discovery controller
+    /// Show Identify Controller data (CNS 01h)
     Controller(ControllerArgs),
-    /// Identify Namespace (CNS 00h) and its identifiers (CNS 03h)
+    /// Show Identify Namespace data (CNS 00h) and the namespace identifiers (CNS 03h)
     Namespace(NamespaceIdentifyArgs),
 }
 
@@ -28,7 +28,7 @@ pub(crate) enum IdentifyCommand {
 pub(crate) struct ControllerArgs {
     #[command(flatten)]
     host: HostArgs,
-    /// NQN of the subsystem, or discovery
+    /// Subsystem NQN, or `discovery` for the discovery controller
     #[arg(short = 'n', long, value_name = "NQN", env = "ASHLAR_SUBSYSTEM")]
     subsystem: String,
 }
@@ -46,39 +46,41 @@ pub(crate) struct NamespaceIdentifyArgs {
 pub(crate) fn run(command: &IdentifyCommand, format: Format) -> Outcome {
     let fields = match command {
         IdentifyCommand::Controller(args) => {
-            let subsystem = subsystem(&args.subsystem)?;
-            let doing = Doing::new(format!("identifying the controller of {subsystem}"));
-            let bytes = ask(&args.host, &subsystem, move |asked: Rc<Controller>| async move {
-                let command = admin::IdentifyCommand::new(Cns::Controller);
-                asked.identify(command, Nsid::NONE).await.map_err(|error| doing.failed(&error))
-            })?;
-            controller::decode(&decoded::<IdentifyController>(&bytes)?)
+            let subsystem = parse_subsystem(&args.subsystem)?;
+            let action = ErrorContext::new(format!("identifying the controller of {subsystem}"));
+            let bytes =
+                with_controller(&args.host, &subsystem, move |controller: Rc<Controller>| async move {
+                    let command = admin::IdentifyCommand::new(Cns::Controller);
+                    controller.identify(command, Nsid::NONE).await.map_err(|error| action.failed(&error))
+                })?;
+            controller::decode(&decode_wire::<IdentifyController>(&bytes)?)
         }
         IdentifyCommand::Namespace(args) => {
-            let subsystem = subsystem(&args.namespace.subsystem)?;
+            let subsystem = parse_subsystem(&args.namespace.subsystem)?;
             let nsid = Nsid(args.namespace.nsid);
-            let doing = Doing::new(format!("identifying namespace {nsid} of {subsystem}"));
-            let (bytes, list) = ask(&args.host, &subsystem, move |asked: Rc<Controller>| async move {
-                let fail = |error: HostError| doing.failed(&error);
-                // An inactive namespace would identify as zeroes (NVMe Base 2.0 §5.17.2.1).
-                asked.namespace(nsid).await.map_err(fail)?;
-                let command = admin::IdentifyCommand::new(Cns::Namespace);
-                let bytes = asked.identify(command, nsid).await.map_err(fail)?;
-                let command = admin::IdentifyCommand::new(Cns::NamespaceDescriptors);
-                let list = asked.identify(command, nsid).await.map_err(fail)?;
-                Ok((bytes, list))
-            })?;
-            namespace::decode(&decoded::<IdentifyNamespace>(&bytes)?, &Identifiers::decode(&list))
+            let action = ErrorContext::new(format!("identifying namespace {nsid} of {subsystem}"));
+            let (bytes, list) =
+                with_controller(&args.host, &subsystem, move |controller: Rc<Controller>| async move {
+                    let fail = |error: HostError| action.failed(&error);
+                    // An inactive namespace would identify as zeroes (NVMe Base 2.0 §5.17.2.1).
+                    controller.namespace(nsid).await.map_err(fail)?;
+                    let command = admin::IdentifyCommand::new(Cns::Namespace);
+                    let bytes = controller.identify(command, nsid).await.map_err(fail)?;
+                    let command = admin::IdentifyCommand::new(Cns::NamespaceDescriptors);
+                    let list = controller.identify(command, nsid).await.map_err(fail)?;
+                    Ok((bytes, list))
+                })?;
+            namespace::decode(&decode_wire::<IdentifyNamespace>(&bytes)?, &Identifiers::decode(&list))
         }
     };
     match format {
         Format::Table => output::print(&fields.table()),
-        Format::Json => output::print_json(&fields),
+        Format::Structured => output::print_document(&fields),
     }
 }
 
-/// A structure from the bytes that a target sent.
-pub(super) fn decoded<T: Wire>(bytes: &[u8]) -> Outcome<T> {
+/// Decodes a wire structure received from a target.
+pub(super) fn decode_wire<T: Wire>(bytes: &[u8]) -> Outcome<T> {
     <T as Wire>::read_from(bytes)
         .map_err(|error| Failure::new(Exit::Failed, format!("decoding the {}", T::NAME), error))
 }

@@ -13,18 +13,18 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use super::fields::hex;
-use super::{ask, discover, subsystem};
-use crate::connect::{Doing, HostArgs};
+use super::{discover, parse_subsystem, with_controller};
+use crate::connect::{ErrorContext, HostArgs};
 use crate::exit::Outcome;
 use crate::output::{self, Column, Format};
-use crate::units::show_bytes;
+use crate::units::format_bytes;
 
 /// Options of `ashlar nvme list`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ListArgs {
     #[command(flatten)]
     host: HostArgs,
-    /// NQN of the subsystem; all subsystems that the target offers this host if not given
+    /// Subsystem NQN. Defaults to all subsystems in the discovery log
     #[arg(short = 'n', long, value_name = "NQN")]
     subsystem: Option<String>,
 }
@@ -32,29 +32,29 @@ pub(crate) struct ListArgs {
 /// Identifiers of a namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Identifiers {
-    /// UUID, if it has one.
+    /// Namespace UUID, if reported.
     pub(crate) uuid: Option<String>,
-    /// NGUID, if it has one.
+    /// NGUID, if reported.
     pub(crate) nguid: Option<String>,
-    /// EUI64, if it has one.
+    /// EUI64, if reported.
     pub(crate) eui64: Option<String>,
-    /// Command set, if it says.
+    /// Command Set Identifier, if reported.
     pub(crate) csi: Option<u8>,
 }
 
 impl Identifiers {
-    /// From a descriptor list (CNS 03h).
+    /// Decodes a Namespace Identification Descriptor list (CNS 03h).
     pub(crate) fn decode(list: &[u8]) -> Self {
-        let mut found = Self::default();
+        let mut identifiers = Self::default();
         for descriptor in NsIdDescriptors::new(list) {
             match descriptor {
-                NsIdDescriptor::Uuid(bytes) => found.uuid = Some(Uuid::from_bytes(bytes).to_string()),
-                NsIdDescriptor::Nguid(Nguid(bytes)) => found.nguid = Some(hex(&bytes)),
-                NsIdDescriptor::Eui64(Eui64(bytes)) => found.eui64 = Some(hex(&bytes)),
-                NsIdDescriptor::Csi(csi) => found.csi = Some(csi),
+                NsIdDescriptor::Uuid(bytes) => identifiers.uuid = Some(Uuid::from_bytes(bytes).to_string()),
+                NsIdDescriptor::Nguid(Nguid(bytes)) => identifiers.nguid = Some(hex(&bytes)),
+                NsIdDescriptor::Eui64(Eui64(bytes)) => identifiers.eui64 = Some(hex(&bytes)),
+                NsIdDescriptor::Csi(csi) => identifiers.csi = Some(csi),
             }
         }
-        found
+        identifiers
     }
 }
 
@@ -71,21 +71,21 @@ struct Row {
 }
 
 async fn namespaces(controller: Rc<Controller>, subsystem: Nqn) -> Outcome<Vec<Row>> {
-    let listing = Doing::new(format!("listing the namespaces of {subsystem}"));
+    let listing = ErrorContext::new(format!("listing the namespaces of {subsystem}"));
     let nsids = controller.active_namespaces().await.map_err(|error| listing.failed(&error))?;
     let mut rows = Vec::with_capacity(nsids.len());
     for nsid in nsids {
-        let looking = Doing::new(format!("looking at namespace {nsid} of {subsystem}"));
+        let identifying = ErrorContext::new(format!("identifying namespace {nsid} of {subsystem}"));
         let namespace = match controller.namespace(nsid).await {
             Ok(namespace) => namespace,
-            // Removed between the two questions.
+            // The namespace was removed after it was listed.
             Err(ashlar_initiator::HostError::NoNamespace(_)) => continue,
-            Err(error) => return Err(looking.failed(&error)),
+            Err(error) => return Err(identifying.failed(&error)),
         };
         let list = controller
             .identify(IdentifyCommand::new(Cns::NamespaceDescriptors), nsid)
             .await
-            .map_err(|error| looking.failed(&error))?;
+            .map_err(|error| identifying.failed(&error))?;
         rows.push(Row {
             subsystem: subsystem.to_string(),
             nsid: nsid.0,
@@ -98,53 +98,55 @@ async fn namespaces(controller: Rc<Controller>, subsystem: Nqn) -> Outcome<Vec<R
     Ok(rows)
 }
 
-/// Where the subsystems are that the target offers this host: here first, then where the discovery log says.
-fn offered(host: &HostArgs) -> Outcome<BTreeMap<Nqn, Vec<String>>> {
-    let mut places: BTreeMap<Nqn, Vec<String>> = BTreeMap::new();
+/// Returns the addresses to try for each discovered subsystem: `--address` first, then those in the discovery log.
+fn discover_subsystems(host: &HostArgs) -> Outcome<BTreeMap<Nqn, Vec<String>>> {
+    let mut addresses: BTreeMap<Nqn, Vec<String>> = BTreeMap::new();
     let over_tcp = |entry: &&discover::Entry| entry.is_nvm() && entry.transport == "Tcp";
     for entry in discover::read(host)?.entries.iter().filter(over_tcp) {
         let Ok(subsystem) = Nqn::parse(&entry.subsystem) else { continue };
-        let places = places.entry(subsystem).or_insert_with(|| vec![host.address.clone()]);
-        if !places.contains(&entry.place()) {
-            places.push(entry.place());
+        let addresses = addresses.entry(subsystem).or_insert_with(|| vec![host.address.clone()]);
+        if !addresses.contains(&entry.endpoint()) {
+            addresses.push(entry.endpoint());
         }
     }
-    Ok(places)
+    Ok(addresses)
 }
 
-/// The namespaces of a subsystem, from the first place that tells them.
-fn ask_any(host: &HostArgs, subsystem: &Nqn, places: Vec<String>) -> Outcome<Vec<Row>> {
-    let mut answer = Ok(Vec::new());
-    for address in places {
-        let (host, asked) = (HostArgs { address, ..host.clone() }, subsystem.clone());
-        answer = ask(&host, subsystem, |controller| namespaces(controller, asked));
-        if answer.is_ok() {
+/// Lists a subsystem's namespaces through the first address that works.
+fn list_namespaces(host: &HostArgs, subsystem: &Nqn, addresses: Vec<String>) -> Outcome<Vec<Row>> {
+    let mut result = Ok(Vec::new());
+    for address in addresses {
+        let (host, nqn) = (HostArgs { address, ..host.clone() }, subsystem.clone());
+        result = with_controller(&host, subsystem, |controller| namespaces(controller, nqn));
+        if result.is_ok() {
             break;
         }
     }
-    answer
+    result
 }
 
 /// Runs `ashlar nvme list`.
 pub(crate) fn run(args: &ListArgs, format: Format) -> Outcome {
-    let places = match &args.subsystem {
-        Some(text) => BTreeMap::from([(subsystem(text)?, vec![args.host.address.clone()])]),
-        None => offered(&args.host)?,
+    let addresses = match &args.subsystem {
+        Some(text) => BTreeMap::from([(parse_subsystem(text)?, vec![args.host.address.clone()])]),
+        None => discover_subsystems(&args.host)?,
     };
-    let answers = places.into_iter().map(|(subsystem, places)| ask_any(&args.host, &subsystem, places));
-    let (told, failed): (Vec<_>, Vec<_>) = answers.partition(Result::is_ok);
-    let rows: Vec<Row> = told.into_iter().flatten().flatten().collect();
-    // One that cannot be asked does not hide the others.
+    let results = addresses
+        .into_iter()
+        .map(|(subsystem, addresses)| list_namespaces(&args.host, &subsystem, addresses));
+    let (succeeded, failed): (Vec<_>, Vec<_>) = results.partition(Result::is_ok);
+    let rows: Vec<Row> = succeeded.into_iter().flatten().flatten().collect();
+    // Print partial results even if some subsystems failed.
     if !rows.is_empty() || failed.is_empty() {
         match format {
             Format::Table => output::print(&table(&rows))?,
-            Format::Json => output::print_json(&rows)?,
+            Format::Structured => output::print_document(&rows)?,
         }
     }
     failed.into_iter().next().map_or(Ok(()), |failed| failed.map(drop))
 }
 
-/// One block of lines per subsystem: an NQN and a UUID do not fit on one line of 80 columns.
+/// Renders one table per subsystem, because an NQN and a UUID do not fit together in 80 columns.
 fn table(rows: &[Row]) -> String {
     let mut text = String::new();
     for group in rows.chunk_by(|a, b| a.subsystem == b.subsystem) {
@@ -166,13 +168,13 @@ fn table(rows: &[Row]) -> String {
             let identity = row.identifiers.uuid.clone().or_else(|| row.identifiers.nguid.clone());
             table.add_row([
                 Nsid(row.nsid).to_string(),
-                show_bytes(row.bytes),
+                format_bytes(row.bytes),
                 row.block_bytes.to_string(),
                 row.ana_group.to_string(),
                 identity.unwrap_or_else(|| "-".to_owned()),
             ]);
         }
-        text.push_str(&output::lines(&table));
+        text.push_str(&output::render_table(&table));
     }
     if rows.is_empty() {
         text.push_str("no namespaces\n");
@@ -217,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn identifiers_are_those_of_the_descriptor_list() {
+    fn identifiers_are_decoded_from_descriptor_list() {
         let row = row("nqn.2024-01.io.ashlar:a", 1);
         assert_eq!(row.identifiers.nguid.as_deref(), Some("22222222222222222222222222222222"));
         assert_eq!(row.identifiers.csi, Some(0));

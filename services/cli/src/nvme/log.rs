@@ -1,4 +1,4 @@
-//! `ashlar nvme log`: log pages, read whole and decoded.
+//! `ashlar nvme log`: reads and decodes log pages.
 
 use std::rc::Rc;
 
@@ -19,23 +19,23 @@ use comfy_table::Table;
 use serde_json::{Value, json};
 
 use super::fields::{Fields, ascii};
-use super::identify::decoded;
-use super::{ask, discover, subsystem};
-use crate::connect::{Doing, HostArgs};
+use super::identify::decode_wire;
+use super::{discover, parse_subsystem, with_controller};
+use crate::connect::{ErrorContext, HostArgs};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Column, Format};
 
-/// Largest ANA log that is read: one group for each of 65536 namespaces and more.
+/// Maximum ANA log size to read. Enough for 65,536 namespaces with one group each.
 const ANA_BYTES_MAX: usize = 4 << 20;
 
-/// The ANA log is read in pieces of this size: how long it is only its content says, and an offset beyond its
-/// end is an error (NVMe Base 2.0 §5.16). A multiple of a dword.
-const ANA_PIECE_BYTES: u64 = 32 << 10;
+/// Chunk size for reading the ANA log, a multiple of a dword. The log's length is known only from its contents, and an
+/// offset past the end is an error (NVMe Base 2.0 §5.16).
+const ANA_CHUNK_BYTES: u64 = 32 << 10;
 
-/// How often an ANA log that changed while it was read in pieces is read again.
+/// Maximum number of attempts to read an ANA log that changes between chunks.
 const ANA_ATTEMPTS: u32 = 5;
 
-/// The pages that are decoded.
+/// Supported log pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Page {
     /// Error information (01h)
@@ -44,7 +44,7 @@ enum Page {
     Smart,
     /// Firmware slots (03h)
     Firmware,
-    /// Changed namespaces (04h); reading it clears it
+    /// Changed namespaces (04h), cleared on read
     ChangedNs,
     /// Commands supported and effects (05h)
     Effects,
@@ -52,28 +52,28 @@ enum Page {
     Ana,
     /// Supported log pages (00h)
     Supported,
-    /// Discovery (70h), of the discovery controller
+    /// Discovery (70h), read from the discovery controller
     Discovery,
 }
 
 /// Options of `ashlar nvme log`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct LogArgs {
-    /// The page
+    /// Log page to read
     #[arg(value_enum)]
     page: Page,
     #[command(flatten)]
     host: HostArgs,
-    /// NQN of the subsystem, or discovery; not needed for the discovery page
+    /// Subsystem NQN, or `discovery`. Not required for the discovery page
     #[arg(short = 'n', long, value_name = "NQN", env = "ASHLAR_SUBSYSTEM")]
     subsystem: Option<String>,
-    /// Namespace, for the pages that differ by namespace; the whole controller if not given
+    /// Namespace ID, for per-namespace pages. Defaults to the whole controller
     #[arg(long)]
     nsid: Option<u32>,
 }
 
-/// A page for people and for programs.
-struct Shown {
+/// A log page rendered as both a table and JSON.
+struct RenderedPage {
     table: String,
     json: Value,
 }
@@ -92,7 +92,7 @@ impl Page {
         }
     }
 
-    /// Bytes of the page at this controller.
+    /// Returns the number of bytes to read from `controller` for this page.
     fn bytes(self, controller: &IdentifyController) -> u32 {
         let bytes = match self {
             Page::Error => (u64::from(controller.elpe) + 1) * ErrorEntry::SIZE as u64,
@@ -100,7 +100,7 @@ impl Page {
             Page::Firmware => FirmwareSlotLog::SIZE as u64,
             Page::ChangedNs => NamespaceList::SIZE as u64,
             Page::Effects => CommandsEffectsLog::SIZE as u64,
-            Page::Ana => ANA_PIECE_BYTES,
+            Page::Ana => ANA_CHUNK_BYTES,
             Page::Supported | Page::Discovery => SupportedLogPages::SIZE as u64,
         };
         // At most 16 KiB of error entries; Get Log Page counts dwords.
@@ -114,15 +114,15 @@ pub(crate) fn run(args: &LogArgs, format: Format) -> Outcome {
         return discover::print(&discover::read(&args.host)?, format);
     }
     let Some(name) = &args.subsystem else {
-        return Err(Failure::usage("choosing the controller to ask", "--subsystem is missing")
-            .next("`ashlar nvme discover` shows the subsystems of this host"));
+        return Err(Failure::usage("selecting a controller", "--subsystem is required")
+            .hint("run `ashlar nvme discover` to see the subsystems available to this host"));
     };
-    let subsystem = subsystem(name)?;
+    let subsystem = parse_subsystem(name)?;
     let page = args.page;
     let nsid = args.nsid.map_or(Nsid::BROADCAST, Nsid);
-    let doing = Doing::new(format!("reading log page {:02x}h of {subsystem}", page.id().code()));
-    let log = ask(&args.host, &subsystem, move |controller: Rc<Controller>| async move {
-        let fail = |error: HostError| doing.failed(&error);
+    let action = ErrorContext::new(format!("reading log page {:02x}h of {subsystem}", page.id().code()));
+    let log = with_controller(&args.host, &subsystem, move |controller: Rc<Controller>| async move {
+        let fail = |error: HostError| action.failed(&error);
         if page == Page::Ana {
             return read_ana(&controller, nsid).await.map_err(fail);
         }
@@ -130,26 +130,26 @@ pub(crate) fn run(args: &LogArgs, format: Format) -> Outcome {
         let command = GetLogPageCommand::new(page.id(), 0, page.bytes(&identify));
         controller.log_page(command, nsid).await.map_err(fail)
     })?;
-    let shown = show(page, &log)?;
+    let rendered = render(page, &log)?;
     match format {
-        Format::Table => output::print(&shown.table),
-        Format::Json => output::print_json(&shown.json),
+        Format::Table => output::print(&rendered.table),
+        Format::Structured => output::print_document(&rendered.json),
     }
 }
 
-/// Reads the ANA log until all groups that its header counts are there.
+/// Reads the ANA log in chunks until it contains as many groups as its header declares.
 async fn read_ana(controller: &Controller, nsid: Nsid) -> Result<Vec<u8>, HostError> {
-    let piece = async |offset: u64| {
-        let command = GetLogPageCommand::new(LogId::Ana, offset, ANA_PIECE_BYTES as u32);
+    let read_chunk = async |offset: u64| {
+        let command = GetLogPageCommand::new(LogId::Ana, offset, ANA_CHUNK_BYTES as u32);
         controller.log_page(command, nsid).await
     };
     let mut log = Vec::new();
     for _ in 0..ANA_ATTEMPTS {
         log.clear();
-        while !ana_is_whole(&log) && log.len() < ANA_BYTES_MAX {
-            log.extend(piece(log.len() as u64).await?);
+        while !ana_is_complete(&log) && log.len() < ANA_BYTES_MAX {
+            log.extend(read_chunk(log.len() as u64).await?);
         }
-        if log.len() as u64 == ANA_PIECE_BYTES || change_count(&piece(0).await?) == change_count(&log) {
+        if log.len() as u64 == ANA_CHUNK_BYTES || change_count(&read_chunk(0).await?) == change_count(&log) {
             break;
         }
     }
@@ -160,33 +160,33 @@ fn change_count(log: &[u8]) -> Option<u64> {
     AnaLogHeader::ref_from(log).ok().map(|header| header.chgcnt.get())
 }
 
-fn ana_is_whole(log: &[u8]) -> bool {
+fn ana_is_complete(log: &[u8]) -> bool {
     let Ok(header) = AnaLogHeader::ref_from(log) else { return false };
     AnaGroups::new(log).is_ok_and(|groups| groups.count() == usize::from(header.ngrps.get()))
 }
 
-fn show(page: Page, log: &[u8]) -> Outcome<Shown> {
+fn render(page: Page, log: &[u8]) -> Outcome<RenderedPage> {
     Ok(match page {
         Page::Error => errors(log),
-        Page::Smart => fields(smart(&decoded::<SmartLog>(log)?)),
-        Page::Firmware => fields(firmware(&decoded::<FirmwareSlotLog>(log)?)),
-        Page::ChangedNs => changed(&decoded::<NamespaceList>(log)?),
-        Page::Effects => effects(&decoded::<CommandsEffectsLog>(log)?),
+        Page::Smart => fields(smart(&decode_wire::<SmartLog>(log)?)),
+        Page::Firmware => fields(firmware(&decode_wire::<FirmwareSlotLog>(log)?)),
+        Page::ChangedNs => changed(&decode_wire::<NamespaceList>(log)?),
+        Page::Effects => effects(&decode_wire::<CommandsEffectsLog>(log)?),
         Page::Ana => ana(log)?,
-        Page::Supported | Page::Discovery => supported(&decoded::<SupportedLogPages>(log)?),
+        Page::Supported | Page::Discovery => supported(&decode_wire::<SupportedLogPages>(log)?),
     })
 }
 
-fn fields(fields: Fields) -> Shown {
-    // Fields serialize without fail: their keys are text.
-    Shown { table: fields.table(), json: serde_json::to_value(&fields).unwrap_or_default() }
+fn fields(fields: Fields) -> RenderedPage {
+    // Serialization cannot fail, because all keys are strings.
+    RenderedPage { table: fields.table(), json: serde_json::to_value(&fields).unwrap_or_default() }
 }
 
-fn lines_or(table: &Table, nothing: &str) -> String {
-    if table.row_count() == 0 { format!("{nothing}\n") } else { output::lines(table) }
+fn table_or(table: &Table, empty_message: &str) -> String {
+    if table.row_count() == 0 { format!("{empty_message}\n") } else { output::render_table(table) }
 }
 
-fn errors(log: &[u8]) -> Shown {
+fn errors(log: &[u8]) -> RenderedPage {
     let mut table = output::table(&[
         Column::Number("count"),
         Column::Number("queue"),
@@ -199,7 +199,7 @@ fn errors(log: &[u8]) -> Shown {
     for chunk in log.chunks_exact(ErrorEntry::SIZE) {
         let Ok(entry) = ErrorEntry::ref_from(chunk) else { continue };
         let count = entry.error_count.get();
-        // A count of zero is no entry (NVMe Base 2.0 §5.16.1.2).
+        // An error count of zero marks an unused entry (NVMe Base 2.0 §5.16.1.2).
         if count == 0 {
             continue;
         }
@@ -224,7 +224,7 @@ fn errors(log: &[u8]) -> Shown {
             "dnr": status.dnr(),
         }));
     }
-    Shown { table: lines_or(&table, "no errors"), json: Value::Array(json) }
+    RenderedPage { table: table_or(&table, "no errors"), json: Value::Array(json) }
 }
 
 fn smart(log: &SmartLog) -> Fields {
@@ -246,7 +246,7 @@ fn smart(log: &SmartLog) -> Fields {
     f.number("avail_spare", log.avail_spare, "%");
     f.number("spare_thresh", log.spare_thresh, "%");
     f.number("percent_used", log.percent_used, "%");
-    // Thousands of 512 bytes (NVMe Base 2.0 §5.16.1.3).
+    // One data unit is 1000 × 512 bytes (NVMe Base 2.0 §5.16.1.3).
     let data = |units: u128| format!("about {:.1} GB", units as f64 * 512_000.0 / 1e9);
     f.number("data_units_read", log.data_units_read.get(), data(log.data_units_read.get()));
     f.number("data_units_written", log.data_units_written.get(), data(log.data_units_written.get()));
@@ -272,18 +272,18 @@ fn firmware(log: &FirmwareSlotLog) -> Fields {
     f
 }
 
-fn changed(log: &NamespaceList) -> Shown {
+fn changed(log: &NamespaceList) -> RenderedPage {
     if log.is_overflow() {
         let table = "more namespaces changed than the list holds\n".to_owned();
-        return Shown { table, json: json!({"overflow": true, "nsids": []}) };
+        return RenderedPage { table, json: json!({"overflow": true, "nsids": []}) };
     }
     let nsids: Vec<u32> = log.iter().map(|nsid| nsid.0).collect();
     let text: Vec<_> = nsids.iter().map(ToString::to_string).collect();
     let table = if text.is_empty() { "no changes\n".to_owned() } else { text.join("\n") + "\n" };
-    Shown { table, json: json!({"overflow": false, "nsids": nsids}) }
+    RenderedPage { table, json: json!({"overflow": false, "nsids": nsids}) }
 }
 
-fn effects(log: &CommandsEffectsLog) -> Shown {
+fn effects(log: &CommandsEffectsLog) -> RenderedPage {
     let mut table = output::table(&[
         Column::Text("set"),
         Column::Number("opcode"),
@@ -310,7 +310,7 @@ fn effects(log: &CommandsEffectsLog) -> Shown {
             table.add_row([set, &format!("{code:02x}h"), &name, &changes]);
         }
     }
-    Shown { table: lines_or(&table, "no commands"), json: Value::Array(json) }
+    RenderedPage { table: table_or(&table, "no commands"), json: Value::Array(json) }
 }
 
 fn changes(effects: CommandEffects) -> String {
@@ -333,8 +333,8 @@ fn changes(effects: CommandEffects) -> String {
     changes.join(", ")
 }
 
-fn ana(log: &[u8]) -> Outcome<Shown> {
-    let header = decoded::<AnaLogHeader>(log)?;
+fn ana(log: &[u8]) -> Outcome<RenderedPage> {
+    let header = decode_wire::<AnaLogHeader>(log)?;
     let mut table = output::table(&[
         Column::Number("group"),
         Column::Text("state"),
@@ -363,10 +363,10 @@ fn ana(log: &[u8]) -> Outcome<Shown> {
         }));
     }
     let json = json!({"change_count": header.chgcnt.get(), "groups": json});
-    Ok(Shown { table: lines_or(&table, "no groups"), json })
+    Ok(RenderedPage { table: table_or(&table, "no groups"), json })
 }
 
-fn supported(log: &SupportedLogPages) -> Shown {
+fn supported(log: &SupportedLogPages) -> RenderedPage {
     let mut table = output::table(&[Column::Number("page"), Column::Text("name")]);
     let mut json = Vec::new();
     for (code, raw) in (0..=u8::MAX).zip(&log.lid) {
@@ -377,7 +377,7 @@ fn supported(log: &SupportedLogPages) -> Shown {
         table.add_row([format!("{code:02x}h"), name.clone()]);
         json.push(json!({"lid": code, "name": name}));
     }
-    Shown { table: lines_or(&table, "no pages"), json: Value::Array(json) }
+    RenderedPage { table: table_or(&table, "no pages"), json: Value::Array(json) }
 }
 
 #[cfg(test)]
@@ -388,26 +388,26 @@ mod tests {
 
     use super::*;
 
-    fn shown(page: Page, log: &[u8]) -> Shown {
-        show(page, log).expect("decodes")
+    fn rendered(page: Page, log: &[u8]) -> RenderedPage {
+        render(page, log).expect("decode log page")
     }
 
     #[test]
-    fn errors_are_listed_with_their_status_in_words() {
+    fn error_log_shows_status_names() {
         let mut entry = ErrorEntry::zeroed();
         entry.error_count = U64::new(7);
         entry.sqid = U16::new(2);
         entry.status = U16::new(StatusField::from(Status::LBA_OUT_OF_RANGE).0);
         let log = [entry.bytes(), ErrorEntry::zeroed().bytes()].concat();
-        let shown = shown(Page::Error, &log);
-        assert!(shown.table.contains("LBA Out of Range"), "{}", shown.table);
-        assert_eq!(shown.json.as_array().map(Vec::len), Some(1));
-        assert_eq!(shown.json[0]["dnr"], true);
+        let rendered = rendered(Page::Error, &log);
+        assert!(rendered.table.contains("LBA Out of Range"), "{}", rendered.table);
+        assert_eq!(rendered.json.as_array().map(Vec::len), Some(1));
+        assert_eq!(rendered.json[0]["dnr"], true);
     }
 
     #[test]
-    fn an_empty_error_log_says_so() {
-        assert_eq!(shown(Page::Error, &[0; 640]).table, "no errors\n");
+    fn empty_error_log_prints_no_errors() {
+        assert_eq!(rendered(Page::Error, &[0; 640]).table, "no errors\n");
     }
 
     #[test]
@@ -415,41 +415,45 @@ mod tests {
         let mut log = AnaLogHeader::new(5, 1).bytes().to_vec();
         log.extend(AnaGroupDescriptor::new(1, 2, 4, AnaState::Optimized).bytes());
         log.extend([3, 0, 0, 0, 9, 0, 0, 0]);
-        let shown = shown(Page::Ana, &log);
-        assert!(shown.table.contains("Optimized") && shown.table.contains("3 9"), "{}", shown.table);
-        assert_eq!(shown.json["groups"][0]["nsids"], json!([3, 9]));
+        let rendered = rendered(Page::Ana, &log);
+        assert!(rendered.table.contains("Optimized") && rendered.table.contains("3 9"), "{}", rendered.table);
+        assert_eq!(rendered.json["groups"][0]["nsids"], json!([3, 9]));
     }
 
     #[test]
-    fn supported_commands_show_what_they_change() {
+    fn effects_log_shows_command_effects() {
         let mut log = CommandsEffectsLog::zeroed();
         log.set_io(NvmOpcode::Write.code(), CommandEffects(0).with_csupp(true).with_lbcc(true));
-        let shown = shown(Page::Effects, log.bytes());
-        assert!(shown.table.contains("Write") && shown.table.contains("changes blocks"), "{}", shown.table);
+        let rendered = rendered(Page::Effects, log.bytes());
+        assert!(
+            rendered.table.contains("Write") && rendered.table.contains("changes blocks"),
+            "{}",
+            rendered.table
+        );
     }
 
     #[test]
-    fn changed_namespaces_tell_overflow_from_nothing() {
-        assert_eq!(shown(Page::ChangedNs, NamespaceList::zeroed().bytes()).table, "no changes\n");
-        assert_eq!(shown(Page::ChangedNs, NamespaceList::overflow().bytes()).json["overflow"], true);
+    fn changed_namespaces_distinguish_overflow_from_empty() {
+        assert_eq!(rendered(Page::ChangedNs, NamespaceList::zeroed().bytes()).table, "no changes\n");
+        assert_eq!(rendered(Page::ChangedNs, NamespaceList::overflow().bytes()).json["overflow"], true);
         let some = NamespaceList::from_ids([Nsid(3), Nsid(4)]);
-        assert_eq!(shown(Page::ChangedNs, some.bytes()).table, "3\n4\n");
+        assert_eq!(rendered(Page::ChangedNs, some.bytes()).table, "3\n4\n");
     }
 
     #[test]
-    fn a_short_log_is_an_error_not_a_guess() {
-        assert!(show(Page::Smart, &[0; 100]).is_err());
-        assert!(show(Page::Ana, &[0; 3]).is_err());
+    fn truncated_log_is_an_error() {
+        assert!(render(Page::Smart, &[0; 100]).is_err());
+        assert!(render(Page::Ana, &[0; 3]).is_err());
     }
 
     proptest::proptest! {
         #![proptest_config(proptest::prelude::ProptestConfig::with_cases(64))]
         #[test]
-        fn any_bytes_of_a_target_decode_or_fail(
+        fn arbitrary_log_bytes_never_panic(
             bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..8192)
         ) {
             for page in Page::value_variants() {
-                let _ = show(*page, &bytes);
+                let _ = render(*page, &bytes);
             }
         }
     }

@@ -1,10 +1,10 @@
-//! `ashlar nvme`: looking at targets. Everything is decoded by the specification's names.
+//! `ashlar nvme`: inspects targets, using the field names of the NVMe specification.
 //!
-//! - [`discover`]: the discovery log and how to connect
+//! - [`discover`]: the discovery log and `nvme connect` commands
 //! - [`list`]: the namespaces of subsystems
-//! - [`identify`], [`controller`], [`namespace`]: Identify, decoded
-//! - [`log`]: log pages, decoded
-//! - [`fields`]: how a decoded structure is shown
+//! - [`identify`], [`controller`], [`namespace`]: Identify data
+//! - [`log`]: log pages
+//! - [`fields`]: rendering of decoded structures
 
 mod controller;
 mod discover;
@@ -21,18 +21,18 @@ use ashlar_initiator::{Controller, HostConfig};
 use ashlar_nvme::Nqn;
 use clap::Subcommand;
 
-use crate::connect::{self, Doing, Host, HostArgs};
+use crate::connect::{self, DataCores, ErrorContext, HostArgs};
 use crate::exit::Outcome;
 use crate::output::Format;
 
-/// Look at targets: discovery, identification, logs
+/// Discover and inspect NVMe/TCP targets
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum NvmeCommand {
-    /// Show the subsystems that a target offers this host, and how to connect to them from Linux
+    /// List the subsystems available to this host and print `nvme connect` commands
     Discover(discover::DiscoverArgs),
-    /// List the namespaces of one subsystem, or of all that this host is offered
+    /// List the namespaces of one subsystem, or of all discovered subsystems
     List(list::ListArgs),
-    /// Decode what a controller or a namespace says of itself
+    /// Show Identify data for a controller or namespace
     #[command(subcommand)]
     Identify(identify::IdentifyCommand),
     /// Read and decode a log page
@@ -49,20 +49,20 @@ pub(crate) fn run(command: &NvmeCommand, format: Format) -> Outcome {
     }
 }
 
-/// The NQN of `--subsystem`, where `discovery` stands for the discovery subsystem.
-fn subsystem(text: &str) -> Outcome<Nqn> {
-    if text == "discovery" { Ok(Nqn::discovery()) } else { connect::subsystem(text) }
+/// Parses `--subsystem`, accepting `discovery` as an alias for the discovery NQN.
+fn parse_subsystem(text: &str) -> Outcome<Nqn> {
+    if text == "discovery" { Ok(Nqn::discovery()) } else { connect::parse_subsystem(text) }
 }
 
-/// A config for admin commands only.
+/// Builds a host configuration without I/O queues.
 fn admin_config(args: &HostArgs) -> Outcome<HostConfig> {
     let mut config = args.connection.config()?;
     config.io_queues = 0;
     Ok(config)
 }
 
-/// Connects to a controller, asks it something, and disconnects.
-fn ask<T, F, Fut>(args: &HostArgs, subsystem: &Nqn, question: F) -> Outcome<T>
+/// Connects to a controller, runs `query`, and disconnects.
+fn with_controller<T, F, Fut>(args: &HostArgs, subsystem: &Nqn, query: F) -> Outcome<T>
 where
     T: Send + 'static,
     F: FnOnce(Rc<Controller>) -> Fut + Send + 'static,
@@ -71,18 +71,18 @@ where
     let address = connect::resolve(&args.address)?;
     let config = admin_config(args)?;
     let subsystem = subsystem.clone();
-    let host = Host::start(vec![None])?;
-    let answer = host.run(move || async move {
-        let doing = Doing::new(format!("connecting to {subsystem} at {address}"));
+    let cores = DataCores::start(vec![None])?;
+    let result = cores.run(move || async move {
+        let action = ErrorContext::new(format!("connecting to {subsystem} at {address}"));
         let controller = Controller::connect(address, &subsystem, &config).await;
-        let controller = Rc::new(controller.map_err(|error| doing.failed(&error))?);
-        let answer = question(Rc::clone(&controller)).await;
+        let controller = Rc::new(controller.map_err(|error| action.failed(&error))?);
+        let result = query(Rc::clone(&controller)).await;
         if let Some(controller) = Rc::into_inner(controller) {
-            // The answer is there; an untidy end of the association does not spoil it.
+            // The query is complete, so errors during shutdown are ignored.
             let _ = controller.shut_down().await;
         }
-        answer
+        result
     });
-    host.stop();
-    answer
+    cores.stop();
+    result
 }

@@ -1,15 +1,15 @@
-//! Identify Namespace by the specification's field names (NVM Command Set 1.0 §4.1.5).
+//! Decodes Identify Namespace, using the specification's field names (NVM Command Set 1.0 §4.1.5).
 
 use ashlar_nvme::identify::IdentifyNamespace;
 use ashlar_nvme::identify::namespace::{NMIC_SHARED, NSATTR_WRITE_PROTECTED, dlfeat, nsfeat};
 
 use super::fields::{BitNames, Fields, hex};
 use super::list::Identifiers;
-use crate::units::show_bytes;
+use crate::units::format_bytes;
 
 const NSFEAT: BitNames = &[
     (nsfeat::THIN as u64, "thin provisioning"),
-    (nsfeat::NSABP as u64, "own atomic units"),
+    (nsfeat::NSABP as u64, "namespace atomic units"),
     (nsfeat::DAE as u64, "deallocated block error"),
     (nsfeat::UIDREUSE as u64, "ids never reused"),
     (nsfeat::OPTPERF as u64, "preferred sizes"),
@@ -23,8 +23,9 @@ const DLFEAT: BitNames = &[
 pub(super) fn decode(n: &IdentifyNamespace, identifiers: &Identifiers) -> Fields {
     let mut f = Fields::default();
     let block = n.block_size();
-    let bytes =
-        |blocks: u64| block.and_then(|block| blocks.checked_mul(block)).map_or_else(String::new, show_bytes);
+    let bytes = |blocks: u64| {
+        block.and_then(|block| blocks.checked_mul(block)).map_or_else(String::new, format_bytes)
+    };
     f.number("nsze", n.nsze.get(), bytes(n.nsze.get()));
     f.number("ncap", n.ncap.get(), bytes(n.ncap.get()));
     f.number("nuse", n.nuse.get(), bytes(n.nuse.get()));
@@ -55,7 +56,7 @@ pub(super) fn decode(n: &IdentifyNamespace, identifiers: &Identifiers) -> Fields
     f.number("nabo", n.nabo.get(), "");
     f.number("noiob", n.noiob.get(), "");
     let capacity = u128::from_le_bytes(n.nvmcap);
-    f.number("nvmcap", capacity, u64::try_from(capacity).map_or_else(|_| String::new(), show_bytes));
+    f.number("nvmcap", capacity, u64::try_from(capacity).map_or_else(|_| String::new(), format_bytes));
     f.number("mssrl", n.mssrl.get(), "");
     f.number("mcl", n.mcl.get(), "");
     f.number("msrc", n.msrc, "");
@@ -87,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_shown_in_bytes_of_the_format_in_use() {
+    fn sizes_use_the_active_lba_format() {
         let mut n = IdentifyNamespace::zeroed();
         n.nsze = U64::new(1 << 18);
         n.lbaf[0] = LbaFormat::new(12);
@@ -106,7 +107,7 @@ mod tests {
         #![proptest_config(proptest::prelude::ProptestConfig::with_cases(32))]
         #[test]
         fn any_bytes_decode(bytes in proptest::collection::vec(proptest::num::u8::ANY, 4096)) {
-            let n = IdentifyNamespace::read_from(&bytes).expect("4096 bytes are one");
+            let n = IdentifyNamespace::read_from(&bytes).expect("decode 4096 bytes");
             proptest::prop_assert!(!decode(&n, &Identifiers::default()).table().is_empty());
         }
     }

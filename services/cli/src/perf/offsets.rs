@@ -1,51 +1,52 @@
-//! Which command comes next: offset and direction, without a division or a system call.
+//! Offset generation and rate limiting, with no division or system call per command.
 
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
-use super::plan::{Part, Pattern};
+use super::plan::{Partition, Pattern};
 
-/// Where the next command goes, in units of the command's size, from 0 to below the number of units.
+/// Generates offsets in units of the I/O size.
 #[derive(Debug, Clone)]
 pub(crate) enum Offsets {
-    /// Anywhere.
+    /// Uniformly random offsets.
     Random {
-        /// Source.
+        /// Random number generator.
         random: SplitMix64,
         /// Number of units.
         units: u64,
     },
-    /// One after the other from `first`, at `end` again from `first`.
+    /// Ascending offsets in `first..end`, wrapping around.
     Sequential {
-        /// Start of the queue's part.
+        /// First unit of the queue's partition.
         first: u64,
-        /// End of the queue's part.
+        /// End of the queue's partition (exclusive).
         end: u64,
-        /// Next.
+        /// Next unit to return.
         next: u64,
     },
 }
 
 impl Offsets {
-    /// For a range of `units` units, at least one.
-    pub(crate) fn new(pattern: Pattern, part: Part, units: u64, seed: u64) -> Self {
+    /// Creates a generator over `units` units, which must be at least 1.
+    pub(crate) fn new(pattern: Pattern, partition: Partition, units: u64, seed: u64) -> Self {
         match pattern {
             Pattern::Random => {
                 Offsets::Random { random: SplitMix64::seed_from_u64(seed), units: units.max(1) }
             }
             Pattern::Sequential => {
-                let at =
-                    |index: u64| (u128::from(units) * u128::from(index) / u128::from(part.of.max(1))) as u64;
-                let first = at(part.index);
-                // A range with fewer units than queues leaves some parts empty: those share a unit.
-                let end = at(part.index + 1).max(first + 1).min(units.max(1));
+                let at = |index: u64| {
+                    (u128::from(units) * u128::from(index) / u128::from(partition.count.max(1))) as u64
+                };
+                let first = at(partition.index);
+                // With fewer units than queues, partitions that would be empty share a unit.
+                let end = at(partition.index + 1).max(first + 1).min(units.max(1));
                 let first = first.min(end - 1);
                 Offsets::Sequential { first, end, next: first }
             }
         }
     }
 
-    /// The next unit.
+    /// Returns the next unit.
     #[inline]
     pub(crate) fn next(&mut self) -> u64 {
         match self {
@@ -59,37 +60,36 @@ impl Offsets {
     }
 }
 
-/// How many commands a rate limit allows so far.
+/// A rate limiter that spaces commands evenly.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Pace {
+pub(crate) struct RateLimiter {
     /// Nanoseconds between commands.
-    gap_ns: f64,
-    /// When the next is due, in nanoseconds from the start.
+    interval_ns: f64,
+    /// Time at which the next command is due, in nanoseconds from the start.
     due_ns: f64,
 }
 
-/// How far behind its schedule a queue may fall and still catch up. A longer stall of the target is not
-/// followed by a burst that nobody asked for.
-const CATCH_UP_NS: f64 = 10_000_000.0;
+/// Maximum schedule backlog. Limits the burst that follows a target stall.
+const BACKLOG_NS_MAX: f64 = 10_000_000.0;
 
-impl Pace {
-    /// `rate` commands per second.
+impl RateLimiter {
+    /// Creates a limiter for `rate` commands per second.
     pub(crate) fn new(rate: f64) -> Self {
-        Self { gap_ns: 1e9 / rate, due_ns: 0.0 }
+        Self { interval_ns: 1e9 / rate, due_ns: 0.0 }
     }
 
-    /// Takes one command if it is due at `elapsed_ns`.
+    /// Returns whether a command is due at `elapsed_ns`, and advances the schedule if so.
     #[inline]
-    pub(crate) fn take(&mut self, elapsed_ns: u64) -> bool {
+    pub(crate) fn try_acquire(&mut self, elapsed_ns: u64) -> bool {
         let now = elapsed_ns as f64;
         if now < self.due_ns {
             return false;
         }
-        self.due_ns = (self.due_ns + self.gap_ns).max(now - CATCH_UP_NS);
+        self.due_ns = (self.due_ns + self.interval_ns).max(now - BACKLOG_NS_MAX);
         true
     }
 
-    /// When the next command is due, in nanoseconds from the start.
+    /// Returns when the next command is due, in nanoseconds from the start.
     pub(crate) fn due_ns(&self) -> u64 {
         self.due_ns as u64
     }
@@ -101,8 +101,8 @@ mod tests {
 
     #[test]
     fn random_offsets_cover_the_range_evenly() {
-        let part = Part { index: 0, of: 1 };
-        let mut offsets = Offsets::new(Pattern::Random, part, 16, 7);
+        let partition = Partition { index: 0, count: 1 };
+        let mut offsets = Offsets::new(Pattern::Random, partition, 16, 7);
         let mut hits = [0_u32; 16];
         for _ in 0..16_000 {
             hits[offsets.next() as usize] += 1;
@@ -112,9 +112,9 @@ mod tests {
 
     #[test]
     fn the_same_seed_gives_the_same_offsets() {
-        let part = Part { index: 0, of: 1 };
+        let partition = Partition { index: 0, count: 1 };
         let run = |seed| {
-            let mut offsets = Offsets::new(Pattern::Random, part, 1 << 40, seed);
+            let mut offsets = Offsets::new(Pattern::Random, partition, 1 << 40, seed);
             (0..8).map(|_| offsets.next()).collect::<Vec<_>>()
         };
         assert_eq!(run(1), run(1));
@@ -122,8 +122,8 @@ mod tests {
     }
 
     #[test]
-    fn sequential_queues_walk_their_own_part_and_wrap() {
-        let mut offsets = Offsets::new(Pattern::Sequential, Part { index: 1, of: 3 }, 10, 0);
+    fn sequential_offsets_wrap_within_partition() {
+        let mut offsets = Offsets::new(Pattern::Sequential, Partition { index: 1, count: 3 }, 10, 0);
         let walked: Vec<_> = (0..7).map(|_| offsets.next()).collect();
         assert_eq!(walked, [3, 4, 5, 3, 4, 5, 3]);
     }
@@ -131,25 +131,26 @@ mod tests {
     #[test]
     fn more_queues_than_units_stay_in_range() {
         for index in 0..5 {
-            let mut offsets = Offsets::new(Pattern::Sequential, Part { index, of: 5 }, 2, 0);
+            let mut offsets = Offsets::new(Pattern::Sequential, Partition { index, count: 5 }, 2, 0);
             assert!((0..4).all(|_| offsets.next() < 2));
         }
     }
 
     #[test]
-    fn a_pace_lets_its_rate_through() {
-        let mut pace = Pace::new(1_000.0);
-        let taken = (0..1_000_000_u64).step_by(10_000).filter(|&ns| pace.take(ns)).count();
+    fn rate_limiter_admits_configured_rate() {
+        let mut limiter = RateLimiter::new(1_000.0);
+        let taken = (0..1_000_000_u64).step_by(10_000).filter(|&ns| limiter.try_acquire(ns)).count();
         assert_eq!(taken, 1, "one per millisecond");
-        let taken = (1_000_000..101_000_000_u64).step_by(10_000).filter(|&ns| pace.take(ns)).count();
+        let taken =
+            (1_000_000..101_000_000_u64).step_by(10_000).filter(|&ns| limiter.try_acquire(ns)).count();
         assert_eq!(taken, 100);
     }
 
     #[test]
-    fn a_stall_is_not_followed_by_an_endless_burst() {
-        let mut pace = Pace::new(1_000.0);
-        assert!(pace.take(0));
-        let burst = (0..1_000).filter(|_| pace.take(60_000_000_000)).count();
-        assert!((10..=12).contains(&burst), "{burst}: what 10 ms of schedule hold");
+    fn burst_after_stall_is_bounded() {
+        let mut limiter = RateLimiter::new(1_000.0);
+        assert!(limiter.try_acquire(0));
+        let burst = (0..1_000).filter(|_| limiter.try_acquire(60_000_000_000)).count();
+        assert!((10..=12).contains(&burst), "burst of {burst}, expected 10 ms worth of commands");
     }
 }

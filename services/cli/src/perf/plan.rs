@@ -1,4 +1,4 @@
-//! What a load consists of: groups of queues, dealt out to cores.
+//! Workload definition: groups of queues and their assignment to cores.
 
 use std::str::FromStr;
 
@@ -7,16 +7,16 @@ use serde::Serialize;
 
 use crate::units::{parse_count, parse_size};
 
-/// Most queues of one run: the queue identifiers that one controller could offer to a large host.
+/// Maximum number of queues in one run.
 pub(crate) const QUEUES_MAX: usize = 1024;
 
-/// Deepest queue: the most entries that our host takes, less the one that stays empty.
+/// Maximum queue depth: the initiator's maximum queue size, minus the entry that always stays empty.
 pub(crate) const DEPTH_MAX: u16 = ashlar_initiator::config::QUEUE_ENTRIES_MAX - 1;
 
-/// Largest single transfer: what the target takes at most (MDTS).
+/// Maximum I/O size: the target's maximum data transfer size (MDTS).
 pub(crate) const SIZE_MAX: u32 = 1 << 20;
 
-/// Which commands are sent.
+/// I/O type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Rw {
@@ -24,41 +24,41 @@ pub(crate) enum Rw {
     Read,
     /// Write only.
     Write,
-    /// Both, by `--read-percent`.
+    /// Reads and writes, in the ratio set by `--read-percent`.
     Mixed,
 }
 
-/// Order of the offsets.
+/// Access pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Pattern {
-    /// Each anywhere, evenly.
+    /// Uniformly random offsets.
     Random,
-    /// One after the other, each queue in a part of its own.
+    /// Ascending offsets, with a separate range for each queue.
     Sequential,
 }
 
-/// What all queues of a group do.
+/// Workload settings shared by the queues of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Load {
-    /// Commands.
+pub(crate) struct Workload {
+    /// I/O type.
     pub(crate) rw: Rw,
-    /// Share of reads in percent, when mixed.
+    /// Percentage of reads for [`Rw::Mixed`].
     pub(crate) read_percent: u8,
-    /// Order of offsets.
+    /// Access pattern.
     pub(crate) pattern: Pattern,
     /// Bytes per command.
     pub(crate) size: u32,
     /// Commands in flight per queue.
     pub(crate) depth: u16,
-    /// Queues.
+    /// Number of queues.
     pub(crate) queues: u16,
     /// Commands per second of the whole group, if limited.
     pub(crate) rate: Option<u64>,
 }
 
-impl Load {
-    /// Share of reads in percent, whatever `rw` is.
+impl Workload {
+    /// Returns the effective percentage of reads for any I/O type.
     pub(crate) fn reads(&self) -> u8 {
         match self.rw {
             Rw::Read => 100,
@@ -67,27 +67,30 @@ impl Load {
         }
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), String> {
         if self.size == 0 || !self.size.is_multiple_of(512) || self.size > SIZE_MAX {
-            return Err(format!("size {} is not a multiple of 512 from 512 to {SIZE_MAX}", self.size));
+            return Err(format!(
+                "size must be a multiple of 512 between 512 and {SIZE_MAX}, got {}",
+                self.size
+            ));
         }
         if self.depth == 0 || self.depth > DEPTH_MAX {
-            return Err(format!("depth {} is not from 1 to {DEPTH_MAX}", self.depth));
+            return Err(format!("depth must be between 1 and {DEPTH_MAX}, got {}", self.depth));
         }
         if self.queues == 0 {
-            return Err("no queues".to_owned());
+            return Err("queues must be at least 1".to_owned());
         }
         if self.read_percent > 100 {
-            return Err(format!("read-percent {} is above 100", self.read_percent));
+            return Err(format!("read-percent must be at most 100, got {}", self.read_percent));
         }
         if self.rate == Some(0) {
-            return Err("a rate of 0 never sends anything; leave it out for no limit".to_owned());
+            return Err("rate must be at least 1; omit it for no limit".to_owned());
         }
         Ok(())
     }
 }
 
-/// `NAME:key=value,…` of `--group`.
+/// A parsed `--group NAME:key=value,…` argument.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct GroupSpec {
     name: String,
@@ -100,20 +103,20 @@ impl FromStr for GroupSpec {
     fn from_str(text: &str) -> Result<Self, String> {
         let (name, rest) = text.split_once(':').unwrap_or((text, ""));
         if name.is_empty() {
-            return Err("a group needs a name: NAME:queues=6,depth=4".to_owned());
+            return Err("missing group name; expected a value such as NAME:queues=6,depth=4".to_owned());
         }
         let settings = rest
             .split(',')
             .filter(|part| !part.is_empty())
             .map(|part| {
                 let (key, value) =
-                    part.split_once('=').ok_or_else(|| format!("{part:?} is not key=value"))?;
+                    part.split_once('=').ok_or_else(|| format!("expected key=value, got {part:?}"))?;
                 Ok((key.trim().to_owned(), value.trim().to_owned()))
             })
             .collect::<Result<_, String>>()?;
         let spec = Self { name: name.to_owned(), settings };
-        // Unknown keys and broken values are told when the command line is read.
-        let any = Load {
+        // Validate against placeholder defaults, so that clap reports unknown keys and invalid values.
+        let defaults = Workload {
             rw: Rw::Read,
             read_percent: 50,
             pattern: Pattern::Random,
@@ -122,121 +125,120 @@ impl FromStr for GroupSpec {
             queues: 1,
             rate: None,
         };
-        spec.over(&any)?;
+        spec.apply_to(&defaults)?;
         Ok(spec)
     }
 }
 
 impl GroupSpec {
-    /// The group's load: its own settings, for the rest those of the command line.
-    fn over(&self, base: &Load) -> Result<Load, String> {
+    /// Returns `base` with this group's settings applied.
+    fn apply_to(&self, base: &Workload) -> Result<Workload, String> {
         let mut load = base.clone();
         for (key, value) in &self.settings {
-            let number = || format!("{value:?} is no valid {key}");
+            let invalid = || format!("invalid value {value:?} for {key}");
             match key.as_str() {
-                "rw" => load.rw = Rw::from_str(value, true).map_err(|_| number())?,
-                "read-percent" => load.read_percent = value.parse().map_err(|_| number())?,
-                "pattern" => load.pattern = Pattern::from_str(value, true).map_err(|_| number())?,
+                "rw" => load.rw = Rw::from_str(value, true).map_err(|_| invalid())?,
+                "read-percent" => load.read_percent = value.parse().map_err(|_| invalid())?,
+                "pattern" => load.pattern = Pattern::from_str(value, true).map_err(|_| invalid())?,
                 "size" => {
                     load.size = u32::try_from(parse_size(value).map_err(|error| error.to_string())?)
-                        .map_err(|_| number())?
+                        .map_err(|_| invalid())?
                 }
-                "depth" => load.depth = value.parse().map_err(|_| number())?,
-                "queues" => load.queues = value.parse().map_err(|_| number())?,
+                "depth" => load.depth = value.parse().map_err(|_| invalid())?,
+                "queues" => load.queues = value.parse().map_err(|_| invalid())?,
                 "rate" => load.rate = Some(parse_count(value)?),
                 _ => {
                     return Err(format!(
-                        "{key:?} is no setting of a group; there are rw, read-percent, pattern, size, depth, \
-                         queues, rate"
+                        "unknown group setting {key:?}; expected rw, read-percent, pattern, size, depth, queues or rate"
                     ));
                 }
             }
         }
-        load.check().map_err(|why| format!("group {:?}: {why}", self.name))?;
+        load.validate().map_err(|reason| format!("group {:?}: {reason}", self.name))?;
         Ok(load)
     }
 }
 
-/// A group with its settings complete.
+/// A group with all settings resolved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Group {
     /// Name in the results.
     pub(crate) name: String,
-    /// What its queues do.
+    /// Workload of the group's queues.
     #[serde(flatten)]
-    pub(crate) load: Load,
+    pub(crate) load: Workload,
 }
 
 /// One queue of the run.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct QueuePlan {
-    /// Index of its group.
+    /// Index into [`Plan::groups`].
     pub(crate) group: usize,
     /// Queue identifier, from 1.
     pub(crate) qid: u16,
-    /// Index of the core that drives it.
+    /// Index of the core that drives the queue.
     pub(crate) core: usize,
-    /// What it does.
-    pub(crate) load: Load,
+    /// Workload settings.
+    pub(crate) load: Workload,
     /// Commands per second of this queue, if limited.
     pub(crate) rate: Option<f64>,
-    /// Which part of the namespace it walks when sequential.
-    pub(crate) part: Part,
+    /// The queue's share of the range, for sequential access.
+    pub(crate) partition: Partition,
 }
 
-/// The `index`-th of `of` equal parts.
+/// One of `count` equal partitions of a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Part {
-    /// From zero.
+pub(crate) struct Partition {
+    /// Zero-based index.
     pub(crate) index: u64,
-    /// Number of parts.
-    pub(crate) of: u64,
+    /// Number of partitions.
+    pub(crate) count: u64,
 }
 
-/// The whole load.
+/// All groups and queues of a run.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Plan {
     /// Groups in the order of the command line.
     pub(crate) groups: Vec<Group>,
-    /// Queues of all groups; core and group are dealt out evenly.
+    /// Queues of all groups, assigned to cores round-robin.
     pub(crate) queues: Vec<QueuePlan>,
 }
 
 impl Plan {
-    /// Groups over their base, dealt out to `cores` cores. Without groups the base is the only one, named
-    /// `all`.
-    pub(crate) fn new(base: &Load, specs: &[GroupSpec], cores: usize) -> Result<Self, String> {
+    /// Applies each group's settings to `base` and assigns the queues to `cores` cores. Without groups, `base` becomes
+    /// a single group named `all`.
+    pub(crate) fn new(base: &Workload, specs: &[GroupSpec], cores: usize) -> Result<Self, String> {
         let groups = if specs.is_empty() {
-            base.check()?;
+            base.validate()?;
             vec![Group { name: "all".to_owned(), load: base.clone() }]
         } else {
             specs
                 .iter()
-                .map(|spec| Ok(Group { name: spec.name.clone(), load: spec.over(base)? }))
+                .map(|spec| Ok(Group { name: spec.name.clone(), load: spec.apply_to(base)? }))
                 .collect::<Result<Vec<_>, String>>()?
         };
         for (index, group) in groups.iter().enumerate() {
             if groups.iter().take(index).any(|earlier| earlier.name == group.name) {
-                return Err(format!("two groups have the name {:?}", group.name));
+                return Err(format!("duplicate group name {:?}", group.name));
             }
         }
         let count: usize = groups.iter().map(|group| usize::from(group.load.queues)).sum();
         if count > QUEUES_MAX {
-            return Err(format!("{count} queues are more than {QUEUES_MAX}"));
+            return Err(format!("{count} queues exceed the maximum of {QUEUES_MAX}"));
         }
         let mut queues = Vec::with_capacity(count);
         for (group_index, group) in groups.iter().enumerate() {
             let load = &group.load;
             for _ in 0..load.queues {
-                let at = queues.len();
+                let index = queues.len();
                 queues.push(QueuePlan {
                     group: group_index,
                     // At most QUEUES_MAX, so it fits.
-                    qid: at as u16 + 1,
-                    core: at % cores.max(1),
+                    qid: index as u16 + 1,
+                    core: index % cores.max(1),
                     load: load.clone(),
                     rate: load.rate.map(|rate| rate as f64 / f64::from(load.queues)),
-                    part: Part { index: at as u64, of: count as u64 },
+                    partition: Partition { index: index as u64, count: count as u64 },
                 });
             }
         }
@@ -244,13 +246,13 @@ impl Plan {
     }
 }
 
-/// CPUs as in `0,2-3`.
+/// Parses a CPU list such as `0,2-3`.
 pub(crate) fn parse_cpus(text: &str) -> Result<Vec<usize>, String> {
-    /// Far above any machine's number of CPUs; keeps `0-99999999` from being taken seriously.
+    /// Highest accepted CPU number. Prevents a huge allocation for `0-99999999`.
     const CPU_MAX: usize = 8191;
     let number = |part: &str| {
         let cpu = part.trim().parse::<usize>().ok().filter(|cpu| *cpu <= CPU_MAX);
-        cpu.ok_or_else(|| format!("{part:?} is no CPU number"))
+        cpu.ok_or_else(|| format!("invalid CPU number {part:?}"))
     };
     let mut cpus = Vec::new();
     for part in text.split(',') {
@@ -259,7 +261,7 @@ pub(crate) fn parse_cpus(text: &str) -> Result<Vec<usize>, String> {
             None => (number(part)?, number(part)?),
         };
         if first > last {
-            return Err(format!("{part:?} runs backwards"));
+            return Err(format!("invalid CPU range {part:?}: start is greater than end"));
         }
         cpus.extend(first..=last);
     }
@@ -267,7 +269,7 @@ pub(crate) fn parse_cpus(text: &str) -> Result<Vec<usize>, String> {
     seen.sort_unstable();
     seen.dedup();
     if seen.len() != cpus.len() {
-        return Err(format!("{text:?} names a CPU twice"));
+        return Err(format!("duplicate CPU in {text:?}"));
     }
     Ok(cpus)
 }
@@ -276,8 +278,8 @@ pub(crate) fn parse_cpus(text: &str) -> Result<Vec<usize>, String> {
 mod tests {
     use super::*;
 
-    fn base() -> Load {
-        Load {
+    fn base() -> Workload {
+        Workload {
             rw: Rw::Read,
             read_percent: 50,
             pattern: Pattern::Random,
@@ -289,21 +291,21 @@ mod tests {
     }
 
     fn spec(text: &str) -> GroupSpec {
-        text.parse().expect("a valid group")
+        text.parse().expect("parse group")
     }
 
     #[test]
-    fn without_groups_the_options_are_the_load() {
-        let plan = Plan::new(&Load { queues: 3, ..base() }, &[], 2).expect("a plan");
+    fn options_form_the_default_group() {
+        let plan = Plan::new(&Workload { queues: 3, ..base() }, &[], 2).expect("build plan");
         assert_eq!(plan.groups.len(), 1);
         assert_eq!(plan.queues.iter().map(|queue| queue.qid).collect::<Vec<_>>(), [1, 2, 3]);
         assert_eq!(plan.queues.iter().map(|queue| queue.core).collect::<Vec<_>>(), [0, 1, 0]);
     }
 
     #[test]
-    fn groups_take_what_they_do_not_set_from_the_options() {
+    fn groups_inherit_unset_options() {
         let specs = [spec("readers:queues=6,depth=4"), spec("hog:queues=1,depth=1024,rw=write,size=128k")];
-        let plan = Plan::new(&Load { size: 8192, ..base() }, &specs, 1).expect("a plan");
+        let plan = Plan::new(&Workload { size: 8192, ..base() }, &specs, 1).expect("build plan");
         assert_eq!(plan.queues.len(), 7);
         let readers = &plan.groups[0].load;
         assert_eq!((readers.size, readers.depth, readers.rw), (8192, 4, Rw::Read));
@@ -314,38 +316,39 @@ mod tests {
 
     #[test]
     fn a_groups_rate_is_shared_by_its_queues() {
-        let plan = Plan::new(&base(), &[spec("a:queues=4,rate=10k")], 1).expect("a plan");
+        let plan = Plan::new(&base(), &[spec("a:queues=4,rate=10k")], 1).expect("build plan");
         assert!(plan.queues.iter().all(|queue| queue.rate == Some(2_500.0)));
     }
 
     #[test]
-    fn each_queue_has_a_part_of_its_own() {
-        let plan = Plan::new(&base(), &[spec("a:queues=2"), spec("b:queues=2")], 1).expect("a plan");
-        let parts: Vec<_> = plan.queues.iter().map(|queue| (queue.part.index, queue.part.of)).collect();
+    fn each_queue_has_its_own_partition() {
+        let plan = Plan::new(&base(), &[spec("a:queues=2"), spec("b:queues=2")], 1).expect("build plan");
+        let parts: Vec<_> =
+            plan.queues.iter().map(|queue| (queue.partition.index, queue.partition.count)).collect();
         assert_eq!(parts, [(0, 4), (1, 4), (2, 4), (3, 4)]);
     }
 
     #[test]
-    fn broken_groups_are_refused_by_name() {
+    fn invalid_groups_are_rejected() {
         for text in
             ["", ":depth=1", "a:depth", "a:depth=x", "a:color=red", "a:depth=0", "a:size=100", "a:rate=0"]
         {
             assert!(text.parse::<GroupSpec>().is_err(), "{text}");
         }
-        let twice = Plan::new(&base(), &[spec("a"), spec("a")], 1).expect_err("refused");
-        assert!(twice.contains("\"a\""), "{twice}");
+        let error = Plan::new(&base(), &[spec("a"), spec("a")], 1).expect_err("duplicate group name");
+        assert!(error.contains("\"a\""), "{error}");
     }
 
     #[test]
-    fn loads_beyond_the_limits_are_refused() {
+    fn out_of_range_workloads_are_rejected() {
         for load in [
-            Load { queues: 0, ..base() },
-            Load { queues: 2000, ..base() },
-            Load { depth: 0, ..base() },
-            Load { size: 0, ..base() },
-            Load { size: 4097, ..base() },
-            Load { size: SIZE_MAX + 512, ..base() },
-            Load { read_percent: 101, ..base() },
+            Workload { queues: 0, ..base() },
+            Workload { queues: 2000, ..base() },
+            Workload { depth: 0, ..base() },
+            Workload { size: 0, ..base() },
+            Workload { size: 4097, ..base() },
+            Workload { size: SIZE_MAX + 512, ..base() },
+            Workload { read_percent: 101, ..base() },
         ] {
             assert!(Plan::new(&load, &[], 1).is_err(), "{load:?}");
         }

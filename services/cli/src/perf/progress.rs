@@ -1,5 +1,4 @@
-//! The live line of a run on a terminal: what the queues have done so far, read from counters that each core
-//! writes once per batch.
+//! Progress bar with live IOPS and throughput, read from counters that each core updates once per batch.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,21 +6,21 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::units::{show_bytes, show_rate};
+use crate::units::{format_bytes, format_rate};
 
-/// Time between two redraws: fast enough to look alive, slow enough to cost nothing.
-pub(crate) const REDRAW: Duration = Duration::from_millis(250);
+/// Time between redraws.
+pub(crate) const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Counters of one core, alone on their cache line.
+/// Per-core counters, aligned to avoid false sharing.
 #[derive(Debug, Default)]
 #[repr(align(128))]
-pub(crate) struct Live {
+pub(crate) struct LiveCounters {
     ops: AtomicU64,
     bytes: AtomicU64,
 }
 
-impl Live {
-    /// Adds a batch. Only its core writes.
+impl LiveCounters {
+    /// Adds a completed batch. Called only by the owning core.
     #[inline]
     pub(crate) fn add(&self, ops: u64, bytes: u64) {
         self.ops.fetch_add(ops, Ordering::Relaxed);
@@ -29,20 +28,20 @@ impl Live {
     }
 }
 
-/// Draws the line; on anything but a terminal it draws nothing.
+/// The progress bar. Hidden if stderr is not a terminal.
 pub(crate) struct Progress {
     bar: ProgressBar,
-    live: Vec<Arc<Live>>,
+    live: Vec<Arc<LiveCounters>>,
     started: Instant,
     length: Duration,
     last: (Instant, u64, u64),
 }
 
 impl Progress {
-    /// For a run of `length`.
-    pub(crate) fn new(live: Vec<Arc<Live>>, length: Duration) -> Self {
+    /// Creates a bar for a run of duration `length`.
+    pub(crate) fn new(live: Vec<Arc<LiveCounters>>, length: Duration) -> Self {
         let bar = ProgressBar::new(length.as_millis() as u64);
-        // The template is a constant; should it not parse, indicatif's own style does.
+        // Fall back to indicatif's default style if the template does not parse.
         if let Ok(style) = ProgressStyle::with_template("{bar:20} {msg}") {
             bar.set_style(style);
         }
@@ -50,11 +49,11 @@ impl Progress {
         Self { bar, live, started: now, length, last: (now, 0, 0) }
     }
 
-    /// Draws what happened since the last time.
+    /// Redraws with the rates since the previous call.
     pub(crate) fn draw(&mut self) {
         let now = Instant::now();
-        let sum = |of: fn(&Live) -> &AtomicU64| -> u64 {
-            self.live.iter().map(|live| of(live).load(Ordering::Relaxed)).sum()
+        let sum = |counter: fn(&LiveCounters) -> &AtomicU64| -> u64 {
+            self.live.iter().map(|live| counter(live).load(Ordering::Relaxed)).sum()
         };
         let (ops, bytes) = (sum(|live| &live.ops), sum(|live| &live.bytes));
         let (then, ops_then, bytes_then) = self.last;
@@ -82,8 +81,8 @@ fn line(elapsed: Duration, length: Duration, iops: f64, bytes_per_s: f64) -> Str
         "{:.0} of {:.0} s  {} IOPS  {}/s",
         elapsed.as_secs_f64(),
         length.as_secs_f64(),
-        show_rate(iops),
-        show_bytes(bytes_per_s as u64)
+        format_rate(iops),
+        format_bytes(bytes_per_s as u64)
     )
 }
 
@@ -92,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_line_fits_beside_its_bar() {
+    fn status_line_fits_80_columns() {
         let text = line(Duration::from_secs(9999), Duration::from_secs(10_000), 1_234_567.0, 12.3e9);
         assert!(text.len() + 21 <= 80, "{text}");
         assert!(text.contains("1.23M IOPS"), "{text}");

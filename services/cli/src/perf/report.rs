@@ -1,33 +1,33 @@
-//! Results of a run: from tallies to a document, and the document as tables.
+//! Aggregates per-queue statistics into a report and renders it as tables.
 
 use std::fmt::Write;
 
 use serde::Serialize;
 
-use super::measure::{Figures, Tally};
 use super::plan::{Group, Plan};
+use super::stats::{OpStats, OpSummary};
 use crate::output::{self, Column};
-use crate::units::{show_bytes, show_count, show_ns};
+use crate::units::{format_bytes, format_count, format_ns};
 
-/// What one queue measured.
+/// Read and write statistics of one queue.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct QueueTally {
+pub(crate) struct QueueStats {
     /// Reads.
-    pub(crate) read: Tally,
+    pub(crate) read: OpStats,
     /// Writes.
-    pub(crate) write: Tally,
+    pub(crate) write: OpStats,
 }
 
-/// What was attached.
+/// The namespace and connection settings under test.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub(crate) struct Attached {
+pub(crate) struct TargetInfo {
     /// Address and port.
     pub(crate) address: String,
     /// Subsystem NQN.
     pub(crate) subsystem: String,
-    /// Namespace.
+    /// Namespace ID.
     pub(crate) nsid: u32,
-    /// Logical block in bytes.
+    /// Logical block size in bytes.
     pub(crate) block_bytes: u64,
     /// Size of the namespace in bytes.
     pub(crate) namespace_bytes: u64,
@@ -42,141 +42,141 @@ pub(crate) struct Attached {
 /// One core of the load generator.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct CoreReport {
-    /// CPU that it was pinned to.
+    /// CPU to which the core was pinned, if any.
     pub(crate) cpu: Option<usize>,
-    /// Share of the time that was neither slept nor spent looking for work.
+    /// Fraction of the time not spent sleeping or polling for work.
     pub(crate) busy_share: f64,
-    /// System calls into the ring.
+    /// Number of `io_uring_enter` calls.
     pub(crate) enters: u64,
-    /// Turns of the loop.
-    pub(crate) turns: u64,
+    /// Number of event loop iterations.
+    pub(crate) iterations: u64,
 }
 
-/// Reads, writes, and both together.
+/// Results for reads, for writes, and combined.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub(crate) struct Split {
-    /// Reads, if any were asked for.
+pub(crate) struct Breakdown {
+    /// Read results, if the workload has reads.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) read: Option<Figures>,
-    /// Writes, if any were asked for.
+    pub(crate) read: Option<OpSummary>,
+    /// Write results, if the workload has writes.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) write: Option<Figures>,
-    /// Both.
-    pub(crate) all: Figures,
+    pub(crate) write: Option<OpSummary>,
+    /// Combined results.
+    pub(crate) all: OpSummary,
 }
 
-/// One queue.
+/// Results of one queue.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct QueueReport {
     /// Queue identifier.
     pub(crate) qid: u16,
-    /// Index of its core.
+    /// Index of the core that drove the queue.
     pub(crate) core: usize,
-    /// What it measured.
+    /// Throughput and latency.
     #[serde(flatten)]
-    pub(crate) split: Split,
+    pub(crate) breakdown: Breakdown,
 }
 
-/// One group.
+/// Results of one group.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct GroupReport {
-    /// What it was asked to do.
+    /// Group name and workload.
     #[serde(flatten)]
     pub(crate) group: Group,
-    /// All its queues together.
-    pub(crate) total: Split,
-    /// IOPS of its slowest queue over that of its fastest; 1 is perfectly fair.
+    /// Totals over the group's queues.
+    pub(crate) total: Breakdown,
+    /// Ratio of the slowest queue's IOPS to the fastest queue's. 1 is perfectly fair.
     pub(crate) fairness: f64,
-    /// Each queue.
+    /// Per-queue results.
     pub(crate) per_queue: Vec<QueueReport>,
 }
 
-/// A run. This is the JSON document of `ashlar perf -o json`.
+/// Results of a run: the output of `ashlar perf -o json`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct Report {
-    /// Version of this program.
+    /// Version of `ashlar`.
     pub(crate) version: &'static str,
-    /// What was attached.
-    pub(crate) target: Attached,
+    /// Namespace under test.
+    pub(crate) target: TargetInfo,
     /// Measured time in seconds.
     pub(crate) seconds: f64,
-    /// Time before that which is not in the figures, in seconds.
+    /// Warm-up time in seconds, excluded from the results.
     pub(crate) warmup_seconds: f64,
-    /// Everything together.
-    pub(crate) total: Split,
-    /// By group.
+    /// Totals over all groups.
+    pub(crate) total: Breakdown,
+    /// Per-group results.
     pub(crate) groups: Vec<GroupReport>,
-    /// Cores of this program.
+    /// Utilization of the load generator's cores.
     pub(crate) cores: Vec<CoreReport>,
 }
 
-/// Frame of a run that its figures hang in.
+/// Run metadata to include in a [`Report`].
 #[derive(Debug, Clone)]
-pub(crate) struct Run {
-    /// What was attached.
-    pub(crate) target: Attached,
+pub(crate) struct RunInfo {
+    /// Namespace under test.
+    pub(crate) target: TargetInfo,
     /// Measured time in seconds.
     pub(crate) seconds: f64,
     /// Warm-up in seconds.
     pub(crate) warmup_seconds: f64,
-    /// Cores of this program.
+    /// Utilization of the load generator's cores.
     pub(crate) cores: Vec<CoreReport>,
 }
 
-/// Collects reads and writes with the bytes that belong to them.
+/// Accumulates statistics and byte counts over queues.
 #[derive(Default)]
-struct Sum {
-    read: Tally,
-    write: Tally,
+struct Accumulator {
+    read: OpStats,
+    write: OpStats,
     read_bytes: u64,
     write_bytes: u64,
     reads: bool,
     writes: bool,
 }
 
-impl Sum {
-    fn add(&mut self, tally: &QueueTally, group: &Group) {
-        self.read.add(&tally.read);
-        self.write.add(&tally.write);
-        self.read_bytes += tally.read.ops() * u64::from(group.load.size);
-        self.write_bytes += tally.write.ops() * u64::from(group.load.size);
+impl Accumulator {
+    fn add(&mut self, stats: &QueueStats, group: &Group) {
+        self.read.merge(&stats.read);
+        self.write.merge(&stats.write);
+        self.read_bytes += stats.read.ops() * u64::from(group.load.size);
+        self.write_bytes += stats.write.ops() * u64::from(group.load.size);
         self.reads |= group.load.reads() > 0;
         self.writes |= group.load.reads() < 100;
     }
 
-    fn split(&self, seconds: f64) -> Split {
+    fn breakdown(&self, seconds: f64) -> Breakdown {
         let mut all = self.read.clone();
-        all.add(&self.write);
-        Split {
-            read: self.reads.then(|| self.read.figures(seconds, self.read_bytes)),
-            write: self.writes.then(|| self.write.figures(seconds, self.write_bytes)),
-            all: all.figures(seconds, self.read_bytes + self.write_bytes),
+        all.merge(&self.write);
+        Breakdown {
+            read: self.reads.then(|| self.read.summary(seconds, self.read_bytes)),
+            write: self.writes.then(|| self.write.summary(seconds, self.write_bytes)),
+            all: all.summary(seconds, self.read_bytes + self.write_bytes),
         }
     }
 }
 
 impl Report {
-    /// Puts together what the queues of `plan` measured, in the plan's order.
-    pub(crate) fn new(run: Run, plan: &Plan, tallies: &[QueueTally]) -> Self {
-        let mut total = Sum::default();
+    /// Builds the report. `queue_stats` must be in the order of `plan.queues`.
+    pub(crate) fn new(run: RunInfo, plan: &Plan, queue_stats: &[QueueStats]) -> Self {
+        let mut total = Accumulator::default();
         let mut groups = Vec::with_capacity(plan.groups.len());
         for (index, group) in plan.groups.iter().enumerate() {
-            let mut sum = Sum::default();
+            let mut sum = Accumulator::default();
             let mut per_queue = Vec::new();
-            for (queue, tally) in plan.queues.iter().zip(tallies) {
+            for (queue, stats) in plan.queues.iter().zip(queue_stats) {
                 if queue.group != index {
                     continue;
                 }
-                sum.add(tally, group);
-                total.add(tally, group);
-                let mut own = Sum::default();
-                own.add(tally, group);
-                let split = own.split(run.seconds);
-                per_queue.push(QueueReport { qid: queue.qid, core: queue.core, split });
+                sum.add(stats, group);
+                total.add(stats, group);
+                let mut queue_sum = Accumulator::default();
+                queue_sum.add(stats, group);
+                let breakdown = queue_sum.breakdown(run.seconds);
+                per_queue.push(QueueReport { qid: queue.qid, core: queue.core, breakdown });
             }
             groups.push(GroupReport {
                 group: group.clone(),
-                total: sum.split(run.seconds),
+                total: sum.breakdown(run.seconds),
                 fairness: fairness(&per_queue),
                 per_queue,
             });
@@ -186,15 +186,15 @@ impl Report {
             target: run.target,
             seconds: run.seconds,
             warmup_seconds: run.warmup_seconds,
-            total: total.split(run.seconds),
+            total: total.breakdown(run.seconds),
             groups,
             cores: run.cores,
         }
     }
 
-    /// The tables for people.
+    /// Renders the report as human-readable tables.
     pub(crate) fn tables(&self) -> String {
-        let mut text = self.head();
+        let mut text = self.header();
         let mut rates = output::table(&[
             Column::Text("group"),
             Column::Number("queues"),
@@ -217,33 +217,33 @@ impl Report {
         for report in &self.groups {
             let load = &report.group.load;
             let fair = if load.queues > 1 { format!("{:.3}", report.fairness) } else { "-".to_owned() };
-            for (op, figures) in report.total.rows() {
+            for (op, summary) in report.total.rows() {
                 rates.add_row([
                     report.group.name.clone(),
                     load.queues.to_string(),
                     load.depth.to_string(),
                     op.to_owned(),
-                    show_count(figures.iops.round() as u64),
-                    mib_per_s(figures),
+                    format_count(summary.iops.round() as u64),
+                    mib_per_s(summary),
                     fair.clone(),
                 ]);
-                latencies.add_row(latency_row(format!("{} {op}", report.group.name), figures));
+                latencies.add_row(latency_row(format!("{} {op}", report.group.name), summary));
             }
         }
         if self.groups.len() > 1 {
             let all = &self.total.all;
-            let (iops, mib) = (show_count(all.iops.round() as u64), mib_per_s(all));
+            let (iops, mib) = (format_count(all.iops.round() as u64), mib_per_s(all));
             rates.add_row(["total", "", "", "", &iops, &mib, ""]);
             latencies.add_row(latency_row("total".to_owned(), all));
         }
         text.push('\n');
-        text.push_str(&output::lines(&rates));
+        text.push_str(&output::render_table(&rates));
         text.push('\n');
-        text.push_str(&output::lines(&latencies));
+        text.push_str(&output::render_table(&latencies));
         text
     }
 
-    fn head(&self) -> String {
+    fn header(&self) -> String {
         let target = &self.target;
         let on = |on: bool| if on { "on" } else { "off" };
         let mut text = String::new();
@@ -253,7 +253,7 @@ impl Report {
             text,
             "namespace {}: {} in blocks of {} bytes",
             target.nsid,
-            show_bytes(target.namespace_bytes),
+            format_bytes(target.namespace_bytes),
             target.block_bytes
         );
         let _ = writeln!(
@@ -271,13 +271,17 @@ impl Report {
                 percent => format!("{percent}% reads"),
             };
             let pattern = format!("{:?}", load.pattern).to_lowercase();
-            let _ =
-                writeln!(text, "{}: {pattern} {ops} of {}", report.group.name, show_bytes(load.size.into()));
+            let _ = writeln!(
+                text,
+                "{}: {pattern} {ops} of {}",
+                report.group.name,
+                format_bytes(load.size.into())
+            );
         }
         let busy: Vec<_> = self.cores.iter().map(|core| format!("{:.0}%", core.busy_share * 100.0)).collect();
         let _ = writeln!(
             text,
-            "{:.1} s measured after {:.1} s warm-up; own cores busy: {}",
+            "{:.1} s measured after {:.1} s warm-up; load generator CPU: {}",
             self.seconds,
             self.warmup_seconds,
             busy.join(", ")
@@ -286,11 +290,11 @@ impl Report {
     }
 }
 
-impl Split {
-    fn rows(&self) -> Vec<(&'static str, &Figures)> {
+impl Breakdown {
+    fn rows(&self) -> Vec<(&'static str, &OpSummary)> {
         let mut rows = Vec::new();
-        rows.extend(self.read.as_ref().map(|figures| ("read", figures)));
-        rows.extend(self.write.as_ref().map(|figures| ("write", figures)));
+        rows.extend(self.read.as_ref().map(|summary| ("read", summary)));
+        rows.extend(self.write.as_ref().map(|summary| ("write", summary)));
         if rows.len() != 1 {
             rows.push(("all", &self.all));
         }
@@ -299,22 +303,22 @@ impl Split {
 }
 
 fn fairness(queues: &[QueueReport]) -> f64 {
-    let iops = || queues.iter().map(|queue| queue.split.all.iops);
+    let iops = || queues.iter().map(|queue| queue.breakdown.all.iops);
     let fastest = iops().fold(0.0, f64::max);
     let slowest = iops().fold(f64::INFINITY, f64::min);
     if fastest > 0.0 { slowest / fastest } else { 0.0 }
 }
 
-fn mib_per_s(figures: &Figures) -> String {
-    format!("{:.1}", figures.bytes_per_s / f64::from(1 << 20))
+fn mib_per_s(summary: &OpSummary) -> String {
+    format!("{:.1}", summary.bytes_per_s / f64::from(1 << 20))
 }
 
-fn latency_row(label: String, figures: &Figures) -> [String; 8] {
-    let latency = &figures.latency_ns;
-    let ns = |value: u64| show_ns(value as f64);
+fn latency_row(label: String, summary: &OpSummary) -> [String; 8] {
+    let latency = &summary.latency_ns;
+    let ns = |value: u64| format_ns(value as f64);
     [
         label,
-        show_ns(latency.mean),
+        format_ns(latency.mean),
         ns(latency.p50),
         ns(latency.p90),
         ns(latency.p99),
@@ -327,10 +331,10 @@ fn latency_row(label: String, figures: &Figures) -> [String; 8] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::perf::plan::{GroupSpec, Load, Pattern, Rw};
+    use crate::perf::plan::{GroupSpec, Pattern, Rw, Workload};
 
     fn report(specs: &[&str]) -> Report {
-        let base = Load {
+        let base = Workload {
             rw: Rw::Mixed,
             read_percent: 70,
             pattern: Pattern::Random,
@@ -339,21 +343,21 @@ mod tests {
             queues: 1,
             rate: None,
         };
-        let specs: Vec<GroupSpec> = specs.iter().map(|spec| spec.parse().expect("a group")).collect();
-        let plan = Plan::new(&base, &specs, 1).expect("a plan");
-        let tallies: Vec<_> = plan
+        let specs: Vec<GroupSpec> = specs.iter().map(|spec| spec.parse().expect("parse group")).collect();
+        let plan = Plan::new(&base, &specs, 1).expect("build plan");
+        let queue_stats: Vec<_> = plan
             .queues
             .iter()
             .map(|queue| {
-                let mut tally = QueueTally::default();
+                let mut stats = QueueStats::default();
                 for _ in 0..u64::from(queue.qid) * 100 {
-                    tally.read.record(123_456);
-                    tally.write.record(12_345_678);
+                    stats.read.record(123_456);
+                    stats.write.record(12_345_678);
                 }
-                tally
+                stats
             })
             .collect();
-        let target = Attached {
+        let target = TargetInfo {
             address: "127.0.0.1:4420".into(),
             subsystem: "nqn.2024-01.io.ashlar:test".into(),
             nsid: 1,
@@ -363,12 +367,12 @@ mod tests {
             data_digest: true,
             sq_flow_control: false,
         };
-        let cores = vec![CoreReport { cpu: Some(1), busy_share: 0.97, enters: 10, turns: 20 }];
-        Report::new(Run { target, seconds: 2.0, warmup_seconds: 1.0, cores }, &plan, &tallies)
+        let cores = vec![CoreReport { cpu: Some(1), busy_share: 0.97, enters: 10, iterations: 20 }];
+        Report::new(RunInfo { target, seconds: 2.0, warmup_seconds: 1.0, cores }, &plan, &queue_stats)
     }
 
     #[test]
-    fn tables_fit_80_columns_and_name_what_matters() {
+    fn tables_fit_80_columns_and_include_key_fields() {
         let text = report(&["readers:queues=6,depth=4", "hog:depth=1024"]).tables();
         for line in text.lines() {
             assert!(line.chars().count() <= 80, "{line:?}");
@@ -381,13 +385,13 @@ mod tests {
     }
 
     #[test]
-    fn every_queue_has_its_own_figures() {
+    fn report_includes_per_queue_results() {
         let report = report(&["readers:queues=3"]);
-        let json = serde_json::to_value(&report).expect("serializes");
-        let queues = json["groups"][0]["per_queue"].as_array().expect("a list");
+        let json = serde_json::to_value(&report).expect("serialize to JSON");
+        let queues = json["groups"][0]["per_queue"].as_array().expect("value is an array");
         let iops: Vec<_> = queues.iter().map(|queue| queue["read"]["iops"].as_f64()).collect();
         assert_eq!(iops, [Some(50.0), Some(100.0), Some(150.0)]);
-        let fairness = json["groups"][0]["fairness"].as_f64().expect("a number");
+        let fairness = json["groups"][0]["fairness"].as_f64().expect("value is a number");
         assert!((fairness - 1.0 / 3.0).abs() < 1e-9, "{fairness}");
         assert_eq!(json["groups"][0]["name"], "readers");
         assert_eq!(json["groups"][0]["depth"], 128);
@@ -396,8 +400,8 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_asked_for_is_not_reported() {
-        let json = serde_json::to_value(report(&["r:rw=read"])).expect("serializes");
+    fn read_only_report_omits_writes() {
+        let json = serde_json::to_value(report(&["r:rw=read"])).expect("serialize to JSON");
         assert!(json["total"].get("write").is_none());
         assert!(json["total"].get("read").is_some());
     }

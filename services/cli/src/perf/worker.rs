@@ -1,5 +1,5 @@
-//! What a core does in a run: it keeps each of its queues full and notes when commands come back. One call of
-//! a handler per completion; no task, no allocation and no reading of the clock per command.
+//! Per-core I/O loop: keeps each queue full and records completions. Each completion costs one handler call, with no
+//! task, allocation or clock read per command.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -7,63 +7,65 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use ashlar_initiator::{Done, Handler, HostError, IoQueue, Payload, Refused, Sink, Submitter, Token};
+use ashlar_initiator::{
+    CompletedCommand, Handler, HostError, IoQueue, Payload, Sink, SubmitError, Submitter, Token,
+};
 use ashlar_nvme::{Lba, Nsid};
 use ashlar_reactor::{Instant, IoBuf, now, sleep_until, spawn_join};
 use rand::{RngCore, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
-use super::offsets::{Offsets, Pace};
+use super::offsets::{Offsets, RateLimiter};
 use super::plan::QueuePlan;
-use super::progress::Live;
-use super::report::QueueTally;
+use super::progress::LiveCounters;
+use super::report::QueueStats;
 
-/// Memory for what a queue writes. Each command in flight has its own bytes up to this; beyond it they share,
-/// so that a deep queue of large writes fits into memory.
+/// Maximum write buffer memory per queue. Each in-flight command has its own buffer up to this limit; beyond it,
+/// buffers are shared.
 const PAYLOAD_BYTES_MAX: usize = 64 << 20;
 
-/// How often an idle or paced queue looks whether the run is over.
-const LOOK: Duration = Duration::from_millis(10);
+/// Interval at which a rate-limited queue checks whether the run has ended.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The part of a namespace that a run works on.
+/// The LBA range that a run accesses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Area {
-    /// Namespace.
+pub(crate) struct LbaRange {
+    /// Namespace ID.
     pub(crate) nsid: Nsid,
-    /// Bytes of a block.
+    /// Logical block size in bytes.
     pub(crate) block_bytes: u32,
-    /// First block.
+    /// Starting LBA.
     pub(crate) first: u64,
-    /// Blocks.
+    /// Number of logical blocks.
     pub(crate) blocks: u64,
 }
 
-/// When a run is measured.
+/// Timeline of a run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Window {
-    /// First command.
+    /// Start of the warm-up.
     pub(crate) start: Instant,
-    /// Completions from here on count.
+    /// Start of the measurement.
     pub(crate) measure: Instant,
-    /// No command is sent, and no completion counts, from here on.
+    /// End of the measurement. Submission stops, and later completions are not counted.
     pub(crate) end: Instant,
 }
 
-/// Why a queue ended early.
+/// Reason that a queue stopped early.
 #[derive(Debug, Clone)]
-pub(crate) enum Broken {
-    /// A command was not completed with success.
+pub(crate) enum QueueFailure {
+    /// A command failed.
     Command(String),
-    /// The queue is gone.
+    /// The queue's connection failed.
     Queue(HostError),
 }
 
-/// Shared by all cores of a run.
+/// A cancellation flag shared by all cores.
 #[derive(Debug, Default)]
-pub(crate) struct Stop(AtomicBool);
+pub(crate) struct StopFlag(AtomicBool);
 
-impl Stop {
-    /// Ends the run of all queues.
+impl StopFlag {
+    /// Stops all queues.
     pub(crate) fn raise(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -73,26 +75,26 @@ impl Stop {
     }
 }
 
-/// A queue that is connected and knows what to do.
+/// A connected queue and its workload.
 #[derive(Debug)]
-pub(crate) struct Ready {
+pub(crate) struct ConnectedQueue {
     /// The queue.
     pub(crate) queue: IoQueue,
-    /// Its place in the plan's list.
+    /// Index into the plan's queues.
     pub(crate) index: usize,
-    /// What it is to do.
+    /// The queue's workload.
     pub(crate) plan: QueuePlan,
 }
 
-/// What a queue brought home.
+/// Result of running one queue.
 #[derive(Debug)]
-pub(crate) struct Ran {
-    /// Its place in the plan's list.
+pub(crate) struct QueueResult {
+    /// Index into the plan's queues.
     pub(crate) index: usize,
-    /// What it measured.
-    pub(crate) tally: QueueTally,
-    /// Why it ended early, if it did.
-    pub(crate) broken: Option<Broken>,
+    /// Recorded statistics.
+    pub(crate) stats: QueueStats,
+    /// Reason that the queue stopped early, if any.
+    pub(crate) failure: Option<QueueFailure>,
 }
 
 /// A command in flight.
@@ -109,73 +111,79 @@ enum Kind {
     Write,
 }
 
-/// The load of one queue.
-struct Load {
-    area: Area,
+/// Generates the I/O for one queue.
+struct Generator {
+    range: LbaRange,
     size: u32,
     blocks: u32,
     offsets: Offsets,
     mix: SplitMix64,
-    /// Of 2^32, how many commands are reads.
-    reads: u64,
-    pace: Option<Pace>,
+    /// Read probability, scaled to 2^32.
+    read_threshold: u64,
+    limiter: Option<RateLimiter>,
     window: Window,
     slots: Vec<Slot>,
-    /// Slots without a command: all at the start, later those that wait for their time.
+    /// Slots with no command in flight.
     idle: Vec<u32>,
     payloads: Vec<Payload>,
-    tally: QueueTally,
-    live: Arc<Live>,
-    stop: Arc<Stop>,
+    stats: QueueStats,
+    live: Arc<LiveCounters>,
+    stop: Arc<StopFlag>,
     batch_ops: u64,
-    /// This batch's clock value; `None` between batches.
+    /// Cached time for the current batch, or `None` between batches.
     clock: Option<Instant>,
-    over: bool,
-    broken: Option<Broken>,
+    finished: bool,
+    failure: Option<QueueFailure>,
 }
 
-impl Load {
-    fn new(plan: &QueuePlan, area: Area, window: Window, live: Arc<Live>, stop: Arc<Stop>) -> Self {
+impl Generator {
+    fn new(
+        plan: &QueuePlan,
+        range: LbaRange,
+        window: Window,
+        live: Arc<LiveCounters>,
+        stop: Arc<StopFlag>,
+    ) -> Self {
         let load = &plan.load;
-        let blocks = load.size / area.block_bytes.max(1);
-        let units = area.blocks / u64::from(blocks.max(1));
+        let blocks = load.size / range.block_bytes.max(1);
+        let units = range.blocks / u64::from(blocks.max(1));
         let depth = usize::from(load.depth);
-        // Queues differ, runs do not.
+        // Seed by queue ID, so that queues differ but runs are reproducible.
         let seed = u64::from(plan.qid);
         let mut random = SplitMix64::seed_from_u64(seed ^ 0xD15C_0000);
-        let mut tally = QueueTally::default();
+        let mut stats = QueueStats::default();
         let mut payloads = Vec::new();
         if load.reads() > 0 {
-            tally.read.prepare();
+            stats.read.preallocate();
         }
         if load.reads() < 100 {
-            tally.write.prepare();
-            let own = (PAYLOAD_BYTES_MAX / load.size.max(1) as usize).clamp(1, depth);
-            payloads.extend((0..own).map(|_| {
+            stats.write.preallocate();
+            let buffer_count = (PAYLOAD_BYTES_MAX / load.size.max(1) as usize).clamp(1, depth);
+            payloads.extend((0..buffer_count).map(|_| {
                 let mut buffer = IoBuf::heap(load.size as usize);
                 random.fill_bytes(&mut buffer);
                 Payload::from(buffer)
             }));
         }
         Self {
-            area,
+            range,
             size: load.size,
             blocks,
-            offsets: Offsets::new(load.pattern, plan.part, units, seed),
+            offsets: Offsets::new(load.pattern, plan.partition, units, seed),
             mix: random,
-            reads: (u64::from(load.reads()) << 32) / 100,
-            pace: plan.rate.map(Pace::new),
+            read_threshold: (u64::from(load.reads()) << 32) / 100,
+            limiter: plan.rate.map(RateLimiter::new),
             window,
             slots: vec![Slot::default(); depth],
             idle: (0..u32::from(load.depth)).rev().collect(),
             payloads,
-            tally,
+            stats,
             live,
             stop,
             batch_ops: 0,
             clock: None,
-            over: false,
-            broken: None,
+            finished: false,
+            failure: None,
         }
     }
 
@@ -184,13 +192,13 @@ impl Load {
         *self.clock.get_or_insert_with(now)
     }
 
-    /// Sends commands while there are slots, room, and (with a rate) time for them.
+    /// Submits commands while a slot is free, the queue has space and the rate limit allows.
     fn fill(&mut self, queue: &mut Submitter<'_>) {
-        while !self.over {
+        while !self.finished {
             let Some(slot) = self.idle.pop() else { break };
             let clock = self.clock();
-            let due = match &mut self.pace {
-                Some(pace) => pace.take(clock.since(self.window.start).as_nanos() as u64),
+            let due = match &mut self.limiter {
+                Some(limiter) => limiter.try_acquire(clock.since(self.window.start).as_nanos() as u64),
                 None => true,
             };
             if !due || !self.send(queue, slot, clock) {
@@ -203,19 +211,19 @@ impl Load {
     #[inline]
     fn send(&mut self, queue: &mut Submitter<'_>, slot: u32, clock: Instant) -> bool {
         let unit = self.offsets.next();
-        let slba = Lba(self.area.first + unit * u64::from(self.blocks));
-        let is_read = match self.reads {
+        let slba = Lba(self.range.first + unit * u64::from(self.blocks));
+        let is_read = match self.read_threshold {
             0 => false,
-            reads if reads == 1 << 32 => true,
-            reads => (self.mix.next_u64() >> 32) < reads,
+            read_threshold if read_threshold == 1 << 32 => true,
+            read_threshold => (self.mix.next_u64() >> 32) < read_threshold,
         };
         let token = Token(u64::from(slot));
         let (kind, sent) = if is_read {
-            (Kind::Read, queue.read(token, self.area.nsid, slba, self.blocks, self.size, Sink::Discard))
+            (Kind::Read, queue.read(token, self.range.nsid, slba, self.blocks, self.size, Sink::Discard))
         } else {
             let at = slot as usize % self.payloads.len().max(1);
             let Some(payload) = self.payloads.get(at) else { return false };
-            (Kind::Write, queue.write(token, self.area.nsid, slba, self.blocks, payload))
+            (Kind::Write, queue.write(token, self.range.nsid, slba, self.blocks, payload))
         };
         match sent {
             Ok(()) => {
@@ -224,8 +232,8 @@ impl Load {
                 }
                 true
             }
-            // The connection's end is told by the completions of what was in flight, and by `run`.
-            Err(Refused::Full(_) | Refused::Lost) => false,
+            // A lost connection is reported through the in-flight completions and by `run`.
+            Err(SubmitError::Full(_) | SubmitError::Lost) => false,
         }
     }
 
@@ -235,7 +243,7 @@ impl Load {
     }
 
     #[inline]
-    fn complete(&mut self, queue: &mut Submitter<'_>, done: &Done) {
+    fn complete(&mut self, queue: &mut Submitter<'_>, done: &CompletedCommand) {
         let clock = self.clock();
         let number = done.token.0 as u32;
         if !done.is_success() {
@@ -246,16 +254,16 @@ impl Load {
         if clock >= self.window.measure && clock < self.window.end {
             let ns = clock.as_ns().saturating_sub(slot.sent_ns);
             match slot.kind {
-                Kind::Read => self.tally.read.record(ns),
-                Kind::Write => self.tally.write.record(ns),
+                Kind::Read => self.stats.read.record(ns),
+                Kind::Write => self.stats.write.record(ns),
             }
         }
         self.batch_ops += 1;
-        if clock >= self.window.end || self.over {
-            self.over = true;
+        if clock >= self.window.end || self.finished {
+            self.finished = true;
             return;
         }
-        if self.pace.is_some() {
+        if self.limiter.is_some() {
             self.idle.push(number);
             self.fill(queue);
         } else if !self.send(queue, number, clock) {
@@ -264,14 +272,14 @@ impl Load {
     }
 
     #[cold]
-    fn fail(&mut self, done: &Done) {
-        self.over = true;
+    fn fail(&mut self, done: &CompletedCommand) {
+        self.finished = true;
         self.stop.raise();
-        if self.broken.is_none() {
+        if self.failure.is_none() {
             let kind = self.slots.get(done.token.0 as usize).map_or(Kind::Read, |slot| slot.kind);
-            self.broken = Some(Broken::Command(match done.status() {
-                Some(status) => format!("a {kind:?} ended with {status}").to_lowercase(),
-                None => format!("a {kind:?} ended with {:?}", done.outcome).to_lowercase(),
+            self.failure = Some(QueueFailure::Command(match done.status() {
+                Some(status) => format!("{kind:?} failed: {status}").to_lowercase(),
+                None => format!("{kind:?} failed: {:?}", done.outcome).to_lowercase(),
             }));
         }
     }
@@ -281,9 +289,9 @@ impl Load {
         self.live.add(self.batch_ops, self.batch_ops * u64::from(self.size));
         self.batch_ops = 0;
         if self.stop.is_raised() {
-            self.over = true;
+            self.finished = true;
         }
-        // Slots that were refused for want of room, or wait for their time.
+        // Retry slots that found the queue full or were rate-limited.
         if !self.idle.is_empty() {
             self.fill(queue);
         }
@@ -291,31 +299,31 @@ impl Load {
     }
 }
 
-/// A [`Load`] that its pacemaker reaches, too.
-struct Shared(Rc<RefCell<Load>>);
+/// A [`Generator`] shared with its pacing task.
+struct SharedGenerator(Rc<RefCell<Generator>>);
 
-impl Handler for Load {
+impl Handler for Generator {
     fn begin(&mut self, queue: &mut Submitter<'_>) {
-        Load::begin(self, queue);
+        Generator::begin(self, queue);
     }
 
     #[inline]
-    fn complete(&mut self, queue: &mut Submitter<'_>, done: Done) {
-        Load::complete(self, queue, &done);
+    fn complete(&mut self, queue: &mut Submitter<'_>, done: CompletedCommand) {
+        Generator::complete(self, queue, &done);
     }
 
     #[inline]
     fn end_of_batch(&mut self, queue: &mut Submitter<'_>) {
-        Load::end_of_batch(self, queue);
+        Generator::end_of_batch(self, queue);
     }
 }
 
-impl Handler for Shared {
+impl Handler for SharedGenerator {
     fn begin(&mut self, queue: &mut Submitter<'_>) {
         self.0.borrow_mut().begin(queue);
     }
 
-    fn complete(&mut self, queue: &mut Submitter<'_>, done: Done) {
+    fn complete(&mut self, queue: &mut Submitter<'_>, done: CompletedCommand) {
         self.0.borrow_mut().complete(queue, &done);
     }
 
@@ -324,19 +332,21 @@ impl Handler for Shared {
     }
 
     fn is_done(&self) -> bool {
-        self.0.borrow().over
+        self.0.borrow().finished
     }
 }
 
-/// Sends what has become due while no completion came, and ends the run in time.
-async fn pacemaker(queue: IoQueue, load: Rc<RefCell<Load>>, ended: Rc<Cell<bool>>) {
+/// Submits commands that become due between completions, and ends the run at its deadline.
+async fn run_pacer(queue: IoQueue, load: Rc<RefCell<Generator>>, ended: Rc<Cell<bool>>) {
     while !ended.get() {
         let wake = {
             let load = load.borrow();
-            let due = load.pace.map_or(0, |pace| pace.due_ns());
-            (load.window.start + Duration::from_nanos(due)).min(now() + LOOK).min(load.window.end)
+            let due = load.limiter.map_or(0, |limiter| limiter.due_ns());
+            (load.window.start + Duration::from_nanos(due))
+                .min(now() + STOP_POLL_INTERVAL)
+                .min(load.window.end)
         };
-        // Later than now, so that other tasks have their turn.
+        // Always sleep, to yield to other tasks.
         sleep_until(wake.max(now() + Duration::from_nanos(1))).await;
         if ended.get() {
             return;
@@ -345,7 +355,7 @@ async fn pacemaker(queue: IoQueue, load: Rc<RefCell<Load>>, ended: Rc<Cell<bool>
             let mut load = load.borrow_mut();
             load.clock = None;
             if load.clock() >= load.window.end || load.stop.is_raised() {
-                load.over = true;
+                load.finished = true;
             }
             load.fill(submitter);
             load.clock = None;
@@ -354,18 +364,24 @@ async fn pacemaker(queue: IoQueue, load: Rc<RefCell<Load>>, ended: Rc<Cell<bool>
 }
 
 /// Drives one queue through the run.
-async fn drive(ready: Ready, area: Area, window: Window, live: Arc<Live>, stop: Arc<Stop>) -> Ran {
-    let Ready { queue, index, plan } = ready;
-    let load = Load::new(&plan, area, window, live, Arc::clone(&stop));
+async fn drive(
+    ready: ConnectedQueue,
+    range: LbaRange,
+    window: Window,
+    live: Arc<LiveCounters>,
+    stop: Arc<StopFlag>,
+) -> QueueResult {
+    let ConnectedQueue { queue, index, plan } = ready;
+    let load = Generator::new(&plan, range, window, live, Arc::clone(&stop));
     sleep_until(window.start).await;
-    let (result, load) = if load.pace.is_some() {
+    let (result, load) = if load.limiter.is_some() {
         let shared = Rc::new(RefCell::new(load));
         let ended = Rc::new(Cell::new(false));
-        let pacer = spawn_join(pacemaker(queue.clone(), Rc::clone(&shared), Rc::clone(&ended)));
-        let (result, handler) = queue.run(Shared(Rc::clone(&shared))).await;
+        let pacer = spawn_join(run_pacer(queue.clone(), Rc::clone(&shared), Rc::clone(&ended)));
+        let (result, handler) = queue.run(SharedGenerator(Rc::clone(&shared))).await;
         ended.set(true);
         drop(handler);
-        // It ends by itself, and only a stopping core drops it.
+        // The task exits on its own, and is canceled only when the core stops.
         let _ = pacer.await;
         let load = Rc::try_unwrap(shared).ok().map(RefCell::into_inner);
         (result, load)
@@ -373,31 +389,31 @@ async fn drive(ready: Ready, area: Area, window: Window, live: Arc<Live>, stop: 
         let (result, load) = queue.run(load).await;
         (result, Some(load))
     };
-    let (tally, mut broken) = load.map(|load| (load.tally, load.broken)).unwrap_or_default();
+    let (stats, mut failure) = load.map(|load| (load.stats, load.failure)).unwrap_or_default();
     if let Err(error) = result {
         stop.raise();
-        // The connection's reason says more than "a command was lost".
-        broken = Some(Broken::Queue(error));
+        // The connection error is more informative than the command failures that it caused.
+        failure = Some(QueueFailure::Queue(error));
     }
-    Ran { index, tally, broken }
+    QueueResult { index, stats, failure }
 }
 
 /// Drives all queues of this core.
 pub(crate) async fn drive_all(
-    queues: Vec<Ready>,
-    area: Area,
+    queues: Vec<ConnectedQueue>,
+    range: LbaRange,
     window: Window,
-    live: Arc<Live>,
-    stop: Arc<Stop>,
-) -> Vec<Ran> {
+    live: Arc<LiveCounters>,
+    stop: Arc<StopFlag>,
+) -> Vec<QueueResult> {
     let tasks: Vec<_> = queues
         .into_iter()
-        .map(|ready| spawn_join(drive(ready, area, window, Arc::clone(&live), Arc::clone(&stop))))
+        .map(|ready| spawn_join(drive(ready, range, window, Arc::clone(&live), Arc::clone(&stop))))
         .collect();
     let mut results = Vec::with_capacity(tasks.len());
     for task in tasks {
-        if let Ok(ran) = task.await {
-            results.push(ran);
+        if let Ok(result) = task.await {
+            results.push(result);
         }
     }
     results

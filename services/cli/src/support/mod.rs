@@ -1,7 +1,7 @@
-//! `ashlar support-bundle`: one file with what others need to see to help. It is made of what can be had, also if the
-//! node does not run, or its cluster has no quorum.
+//! `ashlar support-bundle`: collects diagnostics into one archive. Collection is best effort, so it also works when the
+//! node is down or the cluster has no quorum.
 
-mod parts;
+mod collectors;
 mod redact;
 
 use std::collections::BTreeMap;
@@ -17,105 +17,114 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 
-use self::parts::Gather;
-use self::redact::Redaction;
-use crate::api::NodeArgs;
+use self::collectors::Collector;
+use self::redact::Redactor;
+use crate::api::ApiArgs;
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format};
-use crate::units::show_bytes;
+use crate::units::format_bytes;
 
-/// Where a node serves metrics unless its configuration says otherwise.
-const METRICS: &str = "127.0.0.1:9420";
+/// Default metrics address of a node.
+const DEFAULT_METRICS_ADDRESS: &str = "127.0.0.1:9420";
 
-/// Most bytes of each part. What is said about it all is far less, compressed, than a mail may have.
-const PART_BYTES_MAX: usize = 16 << 20;
+/// Maximum uncompressed size of each file, which keeps the archive small enough to email.
+const FILE_BYTES_MAX: usize = 16 << 20;
 
 /// Options of `ashlar support-bundle`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SupportArgs {
-    /// Where to write it; else a new file in this folder
+    /// Output file. Defaults to ashlar-support-TIME.tar.gz in the current directory
     file: Option<PathBuf>,
-    /// Configuration of the node
+    /// Node configuration file
     #[arg(long, value_name = "FILE", default_value = "/etc/ashlar/ashlard.toml")]
     config: PathBuf,
-    /// Where the node serves metrics; else as its configuration says
+    /// Metrics address. Defaults to the one in the configuration file
     #[arg(long, value_name = "HOST:PORT")]
     metrics: Option<String>,
-    /// A log of the node, if not the journal has it; can be given several times
+    /// Log file to include instead of the systemd journal. Repeatable
     #[arg(long = "log", value_name = "FILE")]
     logs: Vec<PathBuf>,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
-/// What became of a part.
-struct Part {
+/// One file of the bundle, or the reason that it could not be collected.
+struct BundleFile {
     file: String,
     text: Result<String, String>,
-    /// Bytes that it had too many.
-    cut: usize,
+    /// Number of bytes over the size limit.
+    truncated_bytes: usize,
 }
 
-/// Writes one.
+/// Runs `ashlar support-bundle`.
 pub(crate) fn run(args: &SupportArgs, format: Format) -> Outcome {
-    let redaction = Redaction::new()?;
-    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let seconds = i64::try_from(since_1970.as_secs()).unwrap_or(0);
+    let redactor = Redactor::new()?;
+    let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let seconds = i64::try_from(unix_time.as_secs()).unwrap_or(0);
     let now = prost_types::Timestamp { seconds, nanos: 0 }.to_string();
     let name = format!("ashlar-support-{}", now.replace([':', '-'], ""));
     let path = args.file.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
-    let doing = format!("writing {}", path.display());
-    // Names of volumes and hosts are nobody else's business.
+    let action = format!("writing {}", path.display());
+    // Mode 0600, because the bundle contains volume and host names.
     let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
-    let file = file.map_err(|error| Failure::file(&doing, &error))?;
-    let parts = gather(parts::all(args), args, &redaction);
-    let told: Vec<Value> = parts.iter().map(tell).collect();
-    let about = json!({ "made": now, "ashlar": env!("CARGO_PKG_VERSION"), "parts": told });
-    let bytes = write(file, &name, seconds, &about, &parts).map_err(|error| Failure::file(&doing, &error))?;
+    let file = file.map_err(|error| Failure::file(&action, &error))?;
+    let parts = collect_all(collectors::all(args), args, &redactor);
+    let entries: Vec<Value> = parts.iter().map(manifest_entry).collect();
+    let manifest = json!({ "created": now, "ashlar": env!("CARGO_PKG_VERSION"), "parts": entries });
+    let bytes =
+        write(file, &name, seconds, &manifest, &parts).map_err(|error| Failure::file(&action, &error))?;
     match format {
-        Format::Json => output::print_json(&json!({ "file": path, "bytes": bytes, "parts": told })),
-        Format::Table => output::print(&output::readable(said(&path, bytes, &parts))),
+        Format::Structured => {
+            output::print_document(&json!({ "file": path, "bytes": bytes, "parts": entries }))
+        }
+        Format::Table => output::print(&output::wrap_to_terminal(summary(&path, bytes, &parts))),
     }
 }
 
-/// Gathers all parts side by side. Those that are not there in time are missing.
-fn gather(all: Vec<(String, Gather)>, args: &SupportArgs, redaction: &Redaction) -> Vec<Part> {
-    let limit = args.node.limit();
-    let end = Instant::now() + limit;
-    let begin = |(file, gather): (String, Gather)| {
+/// Runs all collectors in parallel. Those that miss the timeout are reported as missing.
+fn collect_all(
+    collectors: Vec<(String, Collector)>,
+    args: &SupportArgs,
+    redactor: &Redactor,
+) -> Vec<BundleFile> {
+    let timeout = args.node.timeout();
+    let deadline = Instant::now() + timeout;
+    let spawn = |(file, collect): (String, Collector)| {
         let (sender, receiver) = mpsc::channel();
-        // One that hangs ends with the process.
-        std::thread::spawn(move || sender.send(gather()));
+        // The thread is detached, so a hung collector does not block exit.
+        std::thread::spawn(move || sender.send(collect()));
         (file, receiver)
     };
-    let begun: Vec<_> = all.into_iter().map(begin).collect();
-    let end = |(file, receiver): (String, mpsc::Receiver<Result<String, String>>)| {
-        let late = |_| Err(format!("it took longer than {limit:?}; --timeout gives it more"));
-        let text = receiver.recv_timeout(end.saturating_duration_since(Instant::now())).unwrap_or_else(late);
-        let text = text.map(|text| redaction.of(&text)).map_err(|why| redaction.of(&why));
-        // Of what happened the newest counts, of all else the beginning.
+    let pending: Vec<_> = collectors.into_iter().map(spawn).collect();
+    let finish = |(file, receiver): (String, mpsc::Receiver<Result<String, String>>)| {
+        let timed_out = |_| Err(format!("timed out after {timeout:?}; increase --timeout"));
+        let text = receiver
+            .recv_timeout(deadline.saturating_duration_since(Instant::now()))
+            .unwrap_or_else(timed_out);
+        let text = text.map(|text| redactor.redact(&text)).map_err(|reason| redactor.redact(&reason));
+        // Keep the end of logs and the start of everything else.
         let is_log = file.starts_with("log");
-        let cut = text.as_ref().map_or(0, |text| text.len().saturating_sub(PART_BYTES_MAX));
-        Part { file, text: text.map(|text| shortened(text, is_log)), cut }
+        let truncated_bytes = text.as_ref().map_or(0, |text| text.len().saturating_sub(FILE_BYTES_MAX));
+        BundleFile { file, text: text.map(|text| truncate(text, is_log)), truncated_bytes }
     };
-    begun.into_iter().map(end).collect()
+    pending.into_iter().map(finish).collect()
 }
 
-/// Whole lines of a text, as many as a part may have.
-fn shortened(text: String, is_log: bool) -> String {
-    if text.len() <= PART_BYTES_MAX {
+/// Truncates `text` to the size limit at a line boundary.
+fn truncate(text: String, is_log: bool) -> String {
+    if text.len() <= FILE_BYTES_MAX {
         return text;
     }
     let mut kept = Vec::new();
-    let mut room = PART_BYTES_MAX;
+    let mut budget = FILE_BYTES_MAX;
     let lines: Box<dyn Iterator<Item = &str>> = if is_log {
         Box::new(text.split_inclusive('\n').rev())
     } else {
         Box::new(text.split_inclusive('\n'))
     };
     for line in lines {
-        let Some(left) = room.checked_sub(line.len()) else { break };
-        room = left;
+        let Some(left) = budget.checked_sub(line.len()) else { break };
+        budget = left;
         kept.push(line);
     }
     if is_log {
@@ -124,24 +133,26 @@ fn shortened(text: String, is_log: bool) -> String {
     kept.concat()
 }
 
-fn tell(part: &Part) -> Value {
+fn manifest_entry(part: &BundleFile) -> Value {
     match &part.text {
-        Ok(text) => json!({ "file": part.file, "bytes": text.len(), "cut_bytes": part.cut }),
-        Err(why) => json!({ "file": part.file, "missing": why }),
+        Ok(text) => {
+            json!({ "file": part.file, "bytes": text.len(), "truncated_bytes": part.truncated_bytes })
+        }
+        Err(reason) => json!({ "file": part.file, "missing": reason }),
     }
 }
 
 /// Writes the archive. Returns its size.
-fn write(file: File, folder: &str, mtime: i64, about: &Value, parts: &[Part]) -> io::Result<u64> {
+fn write(file: File, directory: &str, mtime: i64, manifest: &Value, parts: &[BundleFile]) -> io::Result<u64> {
     let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
     let mut add = |name: &str, text: &str| {
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
         header.set_mode(0o600);
         header.set_mtime(u64::try_from(mtime).unwrap_or(0));
-        archive.append_data(&mut header, format!("{folder}/{name}"), text.as_bytes())
+        archive.append_data(&mut header, format!("{directory}/{name}"), text.as_bytes())
     };
-    add("about.json", &serde_json::to_string_pretty(about)?)?;
+    add("about.json", &serde_json::to_string_pretty(manifest)?)?;
     for part in parts {
         if let Ok(text) = &part.text {
             add(&part.file, text)?;
@@ -152,18 +163,18 @@ fn write(file: File, folder: &str, mtime: i64, about: &Value, parts: &[Part]) ->
     Ok(file.metadata()?.len())
 }
 
-/// What became of it, and what is missing for which reason.
-fn said(path: &Path, bytes: u64, parts: &[Part]) -> String {
+/// Returns a summary with the archive size and the missing files, grouped by reason.
+fn summary(path: &Path, bytes: u64, parts: &[BundleFile]) -> String {
     let mut missing: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for part in parts {
-        if let Err(why) = &part.text {
-            missing.entry(why).or_default().push(&part.file);
+        if let Err(reason) = &part.text {
+            missing.entry(reason).or_default().push(&part.file);
         }
     }
-    let mut text = format!("{} has {}", path.display(), show_bytes(bytes));
-    text.push_str(if missing.is_empty() { "\n" } else { "; it lacks\n" });
-    for (why, files) in missing {
-        text.push_str(&format!("  {}: {why}\n", files.join(", ")));
+    let mut text = format!("support bundle saved to {} ({})", path.display(), format_bytes(bytes));
+    text.push_str(if missing.is_empty() { "\n" } else { "; not collected:\n" });
+    for (reason, files) in missing {
+        text.push_str(&format!("  {}: {reason}\n", files.join(", ")));
     }
     text
 }
@@ -173,13 +184,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_log_keeps_its_end_and_a_long_document_its_beginning() {
+    fn truncation_keeps_log_tail_and_document_head() {
         let line = format!("{}\n", "x".repeat(999));
-        let text = format!("first\n{}last\n", line.repeat(PART_BYTES_MAX / 1000 + 1));
-        let [log, document] = [true, false].map(|is_log| shortened(text.clone(), is_log));
-        assert!(log.len() <= PART_BYTES_MAX && log.ends_with("last\n") && !log.contains("first"));
-        assert!(document.len() <= PART_BYTES_MAX && document.starts_with("first\n"));
+        let text = format!("first\n{}last\n", line.repeat(FILE_BYTES_MAX / 1000 + 1));
+        let [log, document] = [true, false].map(|is_log| truncate(text.clone(), is_log));
+        assert!(log.len() <= FILE_BYTES_MAX && log.ends_with("last\n") && !log.contains("first"));
+        assert!(document.len() <= FILE_BYTES_MAX && document.starts_with("first\n"));
         assert!(!document.contains("last"));
-        assert_eq!(shortened("a".to_owned(), true), "a");
+        assert_eq!(truncate("a".to_owned(), true), "a");
     }
 }

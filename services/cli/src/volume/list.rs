@@ -1,4 +1,4 @@
-//! `ashlar volume list`: all volumes, a line each.
+//! `ashlar volume list`: one row per volume.
 
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
@@ -7,11 +7,11 @@ use tonic::Status;
 
 use super::health;
 use crate::exit::Outcome;
-use crate::output::{self, Column, Format, lines, table};
-use crate::units::show_bytes;
+use crate::output::{self, Column, Format, render_table, table};
+use crate::units::format_bytes;
 use crate::watch::ListArgs;
 
-/// All volumes that a node knows, page by page.
+/// Fetches all pages of ListVolumes.
 pub(crate) async fn all_volumes(client: &mut VolumeServiceClient<Channel>) -> Result<Vec<Volume>, Status> {
     let mut volumes = Vec::new();
     let mut page_token = String::new();
@@ -25,47 +25,47 @@ pub(crate) async fn all_volumes(client: &mut VolumeServiceClient<Channel>) -> Re
     }
 }
 
-/// Shows them.
+/// Runs `ashlar volume list`.
 pub(super) fn run(args: &ListArgs, format: Format) -> Outcome {
-    let doing = "looking at the volumes";
+    let action = "listing volumes";
     args.watch.show(|| {
         let volumes = args
             .node
-            .ask(doing, async |channel| all_volumes(&mut VolumeServiceClient::new(channel)).await)?;
+            .call(action, async |channel| all_volumes(&mut VolumeServiceClient::new(channel)).await)?;
         match format {
-            Format::Table => Ok(text(&volumes)),
-            Format::Json => {
+            Format::Table => Ok(render(&volumes)),
+            Format::Structured => {
                 let all = ListVolumesResponse { volumes, ..ListVolumesResponse::default() };
-                output::document(&output::message(doing, "ashlar.v1.ListVolumesResponse", &all)?)
+                output::document(&output::message(action, "ashlar.v1.ListVolumesResponse", &all)?)
             }
         }
     })
 }
 
-fn text(volumes: &[Volume]) -> String {
+fn render(volumes: &[Volume]) -> String {
     let mut rows = table(&[
         Column::Text("volume"),
         Column::Number("size"),
         Column::Text("health"),
-        Column::Number("copies"),
-        Column::Text("served by"),
+        Column::Number("replicas"),
+        Column::Text("primary"),
     ]);
     for volume in volumes {
-        // One of the node itself has no other.
-        let served = if volume.subsystem_nqn.is_empty() { "this node" } else { &volume.target_node };
+        // A standalone volume is always served by the contacted node.
+        let primary = if volume.subsystem_nqn.is_empty() { "this node" } else { &volume.primary_node };
         rows.add_row([
             volume.display_name.clone(),
-            show_bytes(volume.size_bytes),
+            format_bytes(volume.size_bytes),
             health(volume.health()).to_owned(),
-            match volume.copies {
-                // Of one of the node itself each pool has one.
+            match volume.replica_count {
+                // Standalone volumes have no desired count, and one replica per pool.
                 0 => volume.replicas.len().to_string(),
-                copies => copies.to_string(),
+                count => count.to_string(),
             },
-            served.to_owned(),
+            primary.to_owned(),
         ]);
     }
-    lines(&rows)
+    render_table(&rows)
 }
 
 #[cfg(test)]
@@ -73,19 +73,19 @@ mod tests {
     use ashlar_proto::v1::{Replica, VolumeHealth};
 
     use super::*;
-    use crate::layout::tests::{fits_and_names, long_name};
+    use crate::layout::tests::{assert_fits_with_names, long_name};
 
     #[test]
     fn long_names_fit_a_terminal() {
         let [volume, node] = ["db", "a"].map(long_name);
-        let shown = Volume {
+        let long_volume = Volume {
             display_name: volume.clone(),
             size_bytes: 1 << 30,
             subsystem_nqn: "nqn".to_owned(),
-            target_node: node.clone(),
+            primary_node: node.clone(),
             ..Volume::default()
         };
-        fits_and_names(&text(&[shown]), &[&volume, &node, "1 GiB"]);
+        assert_fits_with_names(&render(&[long_volume]), &[&volume, &node, "1 GiB"]);
     }
 
     #[test]
@@ -95,12 +95,12 @@ mod tests {
             size_bytes: 1 << 30,
             health: VolumeHealth::Degraded.into(),
             subsystem_nqn: "nqn".to_owned(),
-            target_node: node.to_owned(),
+            primary_node: node.to_owned(),
             replicas: vec![Replica::default(); 2],
             ..Volume::default()
         };
-        let own = Volume { subsystem_nqn: String::new(), ..volume("own", "") };
-        let text = text(&[volume("db", "b"), own]);
+        let standalone = Volume { subsystem_nqn: String::new(), ..volume("own", "") };
+        let text = render(&[volume("db", "b"), standalone]);
         assert_eq!(text.lines().count(), 3, "{text}");
         for expected in ["db", "1 GiB", "degraded", " 2 ", "this node"] {
             assert!(text.contains(expected), "{expected} in {text}");

@@ -1,8 +1,9 @@
-//! `ashlar volume`: volumes of a running node and of its cluster.
+//! `ashlar volume`: manages cluster volumes and standalone volumes.
 
-mod change;
 mod create;
 pub(crate) mod list;
+mod update;
+mod wait;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -15,62 +16,64 @@ use ashlar_proto::v1::{
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-pub(crate) use self::create::exported;
-use crate::api::NodeArgs;
-use crate::device::running::rows;
+pub(crate) use self::create::fetch_with_paths;
+use crate::api::ApiArgs;
+use crate::device::online::device_table;
 use crate::exit::{Failure, Outcome};
-use crate::output::{self, Column, Format, lines, table};
-use crate::units::show_bytes;
+use crate::output::{self, Column, Format, render_table, table};
+use crate::units::format_bytes;
 use crate::watch::{ListArgs, WatchArgs};
 
-/// Volumes of a running node and of its cluster
+/// Manage volumes
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum VolumeCommand {
-    /// List all volumes
+    /// List volumes
     List(ListArgs),
-    /// Show health, replicas and scrub of one volume, or of all, and the devices
+    /// Show volume health, replicas and scrub status, and the node's devices
     Show(ShowArgs),
-    /// Make a volume of the cluster, with copies on several nodes
+    /// Create a replicated volume
     Create(create::CreateArgs),
-    /// Print the commands that connect a Linux host to a volume of the cluster, by all its paths
+    /// Wait until a volume is healthy, available or degraded
+    Wait(wait::VolumeWaitArgs),
+    /// Print the `nvme connect` commands for all paths to a volume
     Connect(create::ConnectArgs),
-    /// Change how many copies a volume of the cluster has, its class, and how fast copies catch up
-    Set(change::SetArgs),
-    /// Let a volume of the cluster grow; its hosts see the new size at once
-    Resize(change::ResizeArgs),
-    /// Let a host connect to a volume of the cluster
-    Grant(change::GrantArgs),
-    /// Let a host connect no more
-    Revoke(change::HostArgs),
-    /// Have another node serve a volume of the cluster; hosts go on over their path to it
-    Move(change::MoveArgs),
-    /// Go on with older data: the nodes that have the newest are lost for good
-    Recover(change::RecoverArgs),
-    /// Delete a volume of the cluster, or one that the node does not serve any more: what it held is lost
+    /// Change a volume's replica count, pool class or resync limit
+    Set(update::SetArgs),
+    /// Expand a volume online
+    Resize(update::ResizeArgs),
+    /// Grant a host access to a volume
+    Grant(update::GrantArgs),
+    /// Revoke a host's access to a volume
+    Revoke(update::HostArgs),
+    /// Switch a volume's primary over to another node
+    Move(update::MoveArgs),
+    /// Recover a volume from a stale replica after losing all in-sync replicas. Loses data
+    Recover(update::RecoverArgs),
+    /// Permanently delete a volume and its data
     Delete(DeleteArgs),
 }
 
 /// Options of `ashlar volume show`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ShowArgs {
-    /// The volume; all of the node if not given
+    /// Volume name or ID. Defaults to all volumes
     name: Option<String>,
     #[command(flatten)]
     watch: WatchArgs,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
 /// Options of `ashlar volume delete`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DeleteArgs {
-    /// The volume
+    /// Volume name or ID
     name: String,
-    /// Yes, lose its data
+    /// Confirm that the volume's data will be destroyed
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    node: NodeArgs,
+    node: ApiArgs,
 }
 
 /// Runs `ashlar volume`.
@@ -79,76 +82,78 @@ pub(crate) fn run(command: &VolumeCommand, format: Format) -> Outcome {
         VolumeCommand::List(args) => list::run(args, format),
         VolumeCommand::Show(args) => args.watch.show(|| show(args, format)),
         VolumeCommand::Create(args) => create::create(args),
+        VolumeCommand::Wait(args) => wait::run(args),
         VolumeCommand::Connect(args) => create::connect(args, format),
-        VolumeCommand::Set(args) => change::set(args),
-        VolumeCommand::Resize(args) => change::resize(args),
-        VolumeCommand::Grant(args) => change::grant(args),
-        VolumeCommand::Revoke(args) => change::revoke(args),
-        VolumeCommand::Move(args) => change::relocate(args),
-        VolumeCommand::Recover(args) => change::recover(args),
+        VolumeCommand::Set(args) => update::set(args),
+        VolumeCommand::Resize(args) => update::resize(args),
+        VolumeCommand::Grant(args) => update::grant(args),
+        VolumeCommand::Revoke(args) => update::revoke(args),
+        VolumeCommand::Move(args) => update::move_primary(args),
+        VolumeCommand::Recover(args) => update::recover(args),
         VolumeCommand::Delete(args) => delete(args),
     }
 }
 
 fn delete(args: &DeleteArgs) -> Outcome {
-    let doing = format!("deleting volume {}", args.name);
+    let action = format!("deleting volume {}", args.name);
     let name = format!("volumes/{}", args.name);
     if !args.yes {
         let request = GetVolumeRequest { name, ..Default::default() };
-        let answer = args
+        let response = args
             .node
-            .ask(&doing, async |channel| VolumeServiceClient::new(channel).get_volume(request).await)?;
-        let hosts = answer.into_inner().volume.unwrap_or_default().connected_host_nqns;
-        return Err(Failure::usage(doing, lost_with_it(&hosts)).next("say --yes if that is right"));
+            .call(&action, async |channel| VolumeServiceClient::new(channel).get_volume(request).await)?;
+        let hosts = response.into_inner().volume.unwrap_or_default().connected_host_nqns;
+        return Err(Failure::usage(action, deletion_warning(&hosts)).hint("use --yes to confirm"));
     }
     let request = DeleteVolumeRequest { name };
-    args.node.ask(&doing, async |channel| VolumeServiceClient::new(channel).delete_volume(request).await)?;
-    output::done(&format!("volume {} is deleted", args.name))
+    args.node
+        .call(&action, async |channel| VolumeServiceClient::new(channel).delete_volume(request).await)?;
+    output::print_success(&format!("volume {} deleted", args.name))
 }
 
-/// What deleting a volume means, to which these hosts are connected.
-fn lost_with_it(hosts: &[String]) -> String {
+/// Returns the data loss warning for deleting a volume with these connected hosts.
+fn deletion_warning(hosts: &[String]) -> String {
     match hosts {
-        [] => "its data will be lost; no host is connected to it".to_owned(),
-        hosts => format!("its data will be lost, and hosts are connected to it: {}", hosts.join(", ")),
+        [] => "all data will be lost (no hosts are connected)".to_owned(),
+        hosts => format!("all data will be lost, and these hosts are connected: {}", hosts.join(", ")),
     }
 }
 
 fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
-    let doing = match &args.name {
-        Some(name) => format!("looking at volume {name}"),
-        None => "looking at the volumes".to_owned(),
+    let action = match &args.name {
+        Some(name) => format!("getting volume {name}"),
+        None => "listing volumes".to_owned(),
     };
-    let (volumes, devices) = args.node.ask(&doing, async |channel| {
-        let mut asked = VolumeServiceClient::new(channel.clone());
+    let (volumes, devices) = args.node.call(&action, async |channel| {
+        let mut client = VolumeServiceClient::new(channel.clone());
         let volumes = match &args.name {
             Some(name) => {
                 let request = GetVolumeRequest {
                     name: format!("volumes/{name}"),
-                    without_quorum: true,
+                    allow_stale: true,
                     ..Default::default()
                 };
-                asked.get_volume(request).await?.into_inner().volume.into_iter().collect()
+                client.get_volume(request).await?.into_inner().volume.into_iter().collect()
             }
-            None => list::all_volumes(&mut asked).await?,
+            None => list::all_volumes(&mut client).await?,
         };
         let devices =
-            DeviceServiceClient::new(channel).list_devices(ListDevicesRequest { own_only: true }).await?;
+            DeviceServiceClient::new(channel).list_devices(ListDevicesRequest { local_only: true }).await?;
         Ok((volumes, devices.into_inner().devices))
     })?;
     match format {
         Format::Table => Ok(tables(&volumes, &devices)),
-        Format::Json => {
-            let of = |volume| output::message(&doing, "ashlar.v1.Volume", volume);
-            let volumes = volumes.iter().map(of).collect::<Outcome<Vec<_>>>()?;
-            let of = |device| output::message(&doing, "ashlar.v1.Device", device);
-            let devices = devices.iter().map(of).collect::<Outcome<Vec<_>>>()?;
+        Format::Structured => {
+            let to_json = |volume| output::message(&action, "ashlar.v1.Volume", volume);
+            let volumes = volumes.iter().map(to_json).collect::<Outcome<Vec<_>>>()?;
+            let to_json = |device| output::message(&action, "ashlar.v1.Device", device);
+            let devices = devices.iter().map(to_json).collect::<Outcome<Vec<_>>>()?;
             output::document(&json!({ "volumes": volumes, "devices": devices }))
         }
     }
 }
 
-/// Volumes, their replicas and scrubs, and the devices.
+/// Renders the volume, replica, scrub and device tables.
 fn tables(all: &[Volume], devices: &[Device]) -> String {
     let mut volumes = table(&[
         Column::Text("volume"),
@@ -166,60 +171,62 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
         Column::Number("bad"),
         Column::Number("lost"),
         Column::Number("unread"),
-        Column::Number("last ended"),
+        Column::Number("last scrub"),
     ]);
     for volume in all {
         let blocks = volume.blocks.unwrap_or_default();
         volumes.add_row([
             volume.display_name.clone(),
             health(volume.health()).to_owned(),
-            show_bytes(volume.size_bytes),
+            format_bytes(volume.size_bytes),
             blocks.corrupted.to_string(),
             blocks.repaired.to_string(),
             blocks.lost.to_string(),
         ]);
-        // Nodes scrub what is theirs.
+        // Scrub status is not available for every volume.
         if volume.scrub.is_some() {
             scrubs.add_row(scrub_row(volume));
         }
     }
-    let serving = |volume: &Volume| match (volume.reason.as_str(), volume.target_node.as_str()) {
+    let primary_status = |volume: &Volume| match (volume.reason.as_str(), volume.primary_node.as_str()) {
         ("", "") => None,
-        ("", node) => Some(format!("{} is served by {node}\n", volume.display_name)),
-        (reason, node) if volume.health() != VolumeHealth::Closed => {
-            Some(format!("{} is served by {node}; {reason}\n", volume.display_name))
+        ("", node) => Some(format!("{}: primary is {node}\n", volume.display_name)),
+        (reason, node) if volume.health() != VolumeHealth::Unavailable => {
+            Some(format!("{}: primary is {node}; {reason}\n", volume.display_name))
         }
-        (reason, _) => Some(format!("{} is not served: {reason}\n", volume.display_name)),
+        (reason, _) => Some(format!("{} is unavailable: {reason}\n", volume.display_name)),
     };
-    let serving: String = all.iter().filter_map(serving).collect();
-    let copies = all.iter().flat_map(|one| one.replicas.iter().map(move |replica| (one, replica)));
-    let (volumes, replicas, scrubs) = (lines(&volumes), replicas(copies), lines(&scrubs));
-    format!("{volumes}{serving}\n{replicas}\n{scrubs}\n{}", lines(&rows(devices)))
+    let primary_status: String = all.iter().filter_map(primary_status).collect();
+    let all_replicas =
+        all.iter().flat_map(|volume| volume.replicas.iter().map(move |replica| (volume, replica)));
+    let (volumes, replicas, scrubs) =
+        (render_table(&volumes), replica_table(all_replicas), render_table(&scrubs));
+    format!("{volumes}{primary_status}\n{replicas}\n{scrubs}\n{}", render_table(&device_table(devices)))
 }
 
-/// A row for each replica.
-pub(crate) fn replicas<'a>(all: impl IntoIterator<Item = (&'a Volume, &'a Replica)>) -> String {
+/// Renders a table with one row per replica.
+pub(crate) fn replica_table<'a>(all: impl IntoIterator<Item = (&'a Volume, &'a Replica)>) -> String {
     let mut replicas = table(&[
         Column::Text("volume"),
         Column::Text("pool"),
         Column::Text("state"),
         Column::Number("done"),
         Column::Number("rate"),
-        Column::Number("left"),
+        Column::Number("ETA"),
     ]);
     for (volume, replica) in all {
         replicas.add_row(replica_row(&volume.display_name, replica));
     }
-    lines(&replicas)
+    render_table(&replicas)
 }
 
 fn health(health: VolumeHealth) -> &'static str {
     match health {
         VolumeHealth::Unspecified => "?",
         VolumeHealth::Healthy => "healthy",
-        VolumeHealth::CatchingUp => "catching up",
+        VolumeHealth::Resyncing => "resyncing",
         VolumeHealth::Degraded => "degraded",
-        VolumeHealth::Closed => "closed",
+        VolumeHealth::Unavailable => "unavailable",
     }
 }
 
@@ -238,7 +245,7 @@ fn scrub_row(volume: &Volume) -> [String; 8] {
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let ended = match scrub.end_time {
         Some(ended) => {
-            format!("{} ago", show_age(now_s.saturating_sub(u64::try_from(ended.seconds).unwrap_or(0))))
+            format!("{} ago", format_age(now_s.saturating_sub(u64::try_from(ended.seconds).unwrap_or(0))))
         }
         None => "never".to_owned(),
     };
@@ -246,7 +253,7 @@ fn scrub_row(volume: &Volume) -> [String; 8] {
         volume.display_name.clone(),
         stage.to_owned(),
         done,
-        show_bytes(scrub.verified_bytes),
+        format_bytes(scrub.verified_bytes),
         scrub.bad_blocks.to_string(),
         scrub.lost_blocks.to_string(),
         scrub.unread_blocks.to_string(),
@@ -254,8 +261,8 @@ fn scrub_row(volume: &Volume) -> [String; 8] {
     ]
 }
 
-/// Seconds in the largest unit of which there is one.
-pub(crate) fn show_age(seconds: u64) -> String {
+/// Formats an age in the largest whole unit.
+pub(crate) fn format_age(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds} s"),
         60..3600 => format!("{} min", seconds / 60),
@@ -265,41 +272,41 @@ pub(crate) fn show_age(seconds: u64) -> String {
 }
 
 fn replica_row(volume: &str, replica: &Replica) -> [String; 6] {
-    let state = match (replica.segments_away, replica.segments_catching_up) {
+    let state = match (replica.segments_offline, replica.segments_resyncing) {
         (0, 0) => "in sync".to_owned(),
-        (0, _) => "catching up".to_owned(),
-        _ if replica.reason.is_empty() => "away".to_owned(),
-        _ => format!("away: {}", replica.reason),
+        (0, _) => "resyncing".to_owned(),
+        _ if replica.reason.is_empty() => "offline".to_owned(),
+        _ => format!("offline: {}", replica.reason),
     };
-    let [done, rate, left] = match replica.catch_up {
-        Some(catch_up) => [
-            percent(catch_up.done_bytes, catch_up.total_bytes),
-            format!("{}/s", show_bytes(catch_up.bytes_per_second)),
-            catch_up.remaining.map_or_else(String::new, |left| format!("{} s", left.seconds)),
+    let [done, rate, eta] = match replica.resync {
+        Some(resync) => [
+            percent(resync.done_bytes, resync.total_bytes),
+            format!("{}/s", format_bytes(resync.bytes_per_second)),
+            resync.remaining.map_or_else(String::new, |eta| format!("{} s", eta.seconds)),
         ],
         None => Default::default(),
     };
-    [volume.to_owned(), replica.pool.clone(), state, done, rate, left]
+    [volume.to_owned(), replica.pool.clone(), state, done, rate, eta]
 }
 
 #[cfg(test)]
 mod tests {
-    use ashlar_proto::v1::{BlockCounts, CatchUp, Scrub};
+    use ashlar_proto::v1::{BlockCounts, Resync, Scrub};
 
     use super::*;
-    use crate::layout::tests::{fits_and_names, long_name};
+    use crate::layout::tests::{assert_fits_with_names, long_name};
 
     #[test]
     fn long_names_fit_a_terminal() {
         let [volume, node, pool] = ["db", "a", "fast"].map(long_name);
-        let reason = "its node does not answer, and has not done so for a long time".to_owned();
+        let reason = "the replica node has been unreachable for longer than the timeout".to_owned();
         let replica =
-            Replica { pool: format!("{node}/{pool}"), segments_away: 1, reason, ..Replica::default() };
-        let shown = Volume {
+            Replica { pool: format!("{node}/{pool}"), segments_offline: 1, reason, ..Replica::default() };
+        let long_volume = Volume {
             display_name: volume.clone(),
             replicas: vec![replica],
             scrub: Some(Scrub::default()),
-            reason: format!("its newest data is on {node}, which does not answer"),
+            reason: format!("the last in-sync replica is on {node}, which is unreachable"),
             ..Volume::default()
         };
         let device = Device {
@@ -310,16 +317,16 @@ mod tests {
             ..Device::default()
         };
         let names = [volume.as_str(), node.as_str(), device.uid.as_str(), device.path.as_str()];
-        fits_and_names(&tables(&[shown], std::slice::from_ref(&device)), &names);
+        assert_fits_with_names(&tables(&[long_volume], std::slice::from_ref(&device)), &names);
     }
 
     #[test]
-    fn tables_show_what_is_wrong() {
-        let replica = |pool: &str, away, catch_up: bool, reason: &str| Replica {
+    fn tables_show_resync_offline_and_scrub_status() {
+        let replica = |pool: &str, offline, resync: bool, reason: &str| Replica {
             pool: pool.to_owned(),
-            segments_away: away,
-            segments_catching_up: u64::from(catch_up),
-            catch_up: catch_up.then_some(CatchUp {
+            segments_offline: offline,
+            segments_resyncing: u64::from(resync),
+            resync: resync.then_some(Resync {
                 done_bytes: 50,
                 total_bytes: 200,
                 bytes_per_second: 2048,
@@ -330,13 +337,13 @@ mod tests {
         };
         let volume = Volume {
             display_name: "db".to_owned(),
-            health: VolumeHealth::CatchingUp.into(),
+            health: VolumeHealth::Resyncing.into(),
             size_bytes: 1 << 30,
             blocks: Some(BlockCounts { corrupted: 3, ..BlockCounts::default() }),
             replicas: vec![
                 replica("a", 0, false, ""),
                 replica("b", 0, true, ""),
-                replica("c", 1, false, "it hangs"),
+                replica("c", 1, false, "timeout"),
             ],
             scrub: Some(Scrub {
                 stage: ScrubStage::Running.into(),
@@ -351,7 +358,7 @@ mod tests {
         let device = Device { path: "/dev/x".to_owned(), ..Device::default() };
         let text = tables(&[volume], &[device]);
         for expected in
-            ["catching up", "1 GiB", "in sync", "25.0 %", "2 KiB/s", "7 s", "away: it hangs", "/dev/x"]
+            ["resyncing", "1 GiB", "in sync", "25.0 %", "2 KiB/s", "7 s", "offline: timeout", "/dev/x"]
                 .into_iter()
                 .chain(["running", "5 MiB", "17", " d ago"])
         {

@@ -1,15 +1,15 @@
-//! Members: who there is, who joins, who leaves.
+//! Cluster API handlers: status, membership, backup and restore.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::apply::Refusal;
+use ashlar_control::apply::Rejection;
 use ashlar_control::backup::Backup;
 use ashlar_control::ids::{DiskId, MemberId, NodeId};
-use ashlar_control::member::{MemberChange, NotChanged, Role, Standing};
-use ashlar_control::state::{Authority, ControlMember, State, Volume};
-use ashlar_control::{Command, Entry, Level};
+use ashlar_control::raft::{MemberChange, MemberChangeError, RaftStatus, Role};
+use ashlar_control::state::{CertificateAuthority, ControlMember, State, Volume};
+use ashlar_control::{Command, Entry, FeatureLevel};
 use ashlar_proto::BACKUP_BYTES_MAX;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -31,23 +31,23 @@ use uuid::Uuid;
 
 use super::Api;
 use crate::clock::now_ms;
-use crate::dial::endpoint;
-use crate::leader::{LEADER_MAX, Leader, no_leader, refusal};
-use crate::plane::PlaneError;
-use crate::seat::{AskError, Owned, Seat};
-use crate::trust::{self, fingerprint};
+use crate::dialer::endpoint;
+use crate::leader::{LEADER_WAIT_MAX, Leader, no_leader, raft_error_status};
+use crate::pki::{self, fingerprint};
+use crate::plane::ControlPlaneError;
+use crate::raft_driver::{LocalMember, RaftError, RaftHandle};
 
-/// How long the leader may take to say how members are, before this one says what it knows itself.
-const STATUS_MAX: Duration = Duration::from_secs(1);
+/// Timeout for fetching the status from the leader before falling back to the local view.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a token to join with can be used, if nobody says.
-const TOKEN_S: i64 = 3600;
+/// Default lifetime of a join token.
+const TOKEN_TTL_S: i64 = 3600;
 
-/// Bytes of a backup that are sent at a time.
-const PIECE_BYTES: usize = 1 << 20;
+/// Chunk size for streaming a backup.
+const CHUNK_BYTES: usize = 1 << 20;
 
-/// Longest such time: a week.
-const TOKEN_S_MAX: i64 = 7 * 24 * 3600;
+/// Maximum lifetime of a join token: one week.
+const TOKEN_TTL_S_MAX: i64 = 7 * 24 * 3600;
 
 #[tonic::async_trait]
 impl ClusterService for Api {
@@ -57,8 +57,8 @@ impl ClusterService for Api {
         &self,
         request: Request<CheckMembersRequest>,
     ) -> Result<Response<CheckMembersResponse>, Status> {
-        self.admit(request.metadata()).await?;
-        let members = self.plane.greet_members().await?;
+        self.check_caller(request.metadata()).await?;
+        let members = self.plane.probe_members().await?;
         Ok(Response::new(CheckMembersResponse { members }))
     }
 
@@ -66,42 +66,46 @@ impl ClusterService for Api {
         &self,
         request: Request<FinalizeUpgradeRequest>,
     ) -> Result<Response<FinalizeUpgradeResponse>, Status> {
-        self.admit(request.metadata()).await?;
+        self.check_caller(request.metadata()).await?;
         let level = self.plane.finalize_upgrade().await?;
-        Ok(Response::new(FinalizeUpgradeResponse { level: level.0 }))
+        Ok(Response::new(FinalizeUpgradeResponse { feature_level: level.0 }))
     }
 
     async fn backup_cluster(
         &self,
         request: Request<BackupClusterRequest>,
     ) -> Result<Response<Self::BackupClusterStream>, Status> {
-        self.admit(request.metadata()).await?;
+        self.check_caller(request.metadata()).await?;
         let backup = self.plane.back_up().await?;
-        let pieces: Vec<_> = backup.chunks(PIECE_BYTES).map(<[u8]>::to_vec).collect();
-        let pieces = pieces.into_iter().map(|data| Ok(BackupClusterResponse { data }));
-        Ok(Response::new(Box::pin(tokio_stream::iter(pieces))))
+        let chunks: Vec<_> = backup.chunks(CHUNK_BYTES).map(<[u8]>::to_vec).collect();
+        let chunks = chunks.into_iter().map(|data| Ok(BackupClusterResponse { data }));
+        Ok(Response::new(Box::pin(tokio_stream::iter(chunks))))
     }
 
     async fn get_cluster(
         &self,
         request: Request<GetClusterRequest>,
     ) -> Result<Response<GetClusterResponse>, Status> {
-        let is_passed_on = self.admit(request.metadata()).await?;
-        let seat = self.plane.member()?;
-        let asked = seat.look(|member| member.identity().id.0).await.map_err(refusal)?;
-        // Only the leader knows how the others are.
-        if !is_passed_on && let Ok(Leader::There(_, channel)) = self.plane.leader(Instant::now(), false).await
+        let is_forwarded = self.check_caller(request.metadata()).await?;
+        let raft = self.plane.member()?;
+        let contacted_id =
+            raft.read_local(|member| member.identity().id.0).await.map_err(raft_error_status)?;
+        // Only the leader knows each member's lag and reachability.
+        if !is_forwarded
+            && let Ok(Leader::Remote(_, channel)) = self.plane.leader(Instant::now(), false).await
         {
             let mut leader = ClusterServiceClient::new(channel);
-            let answer = leader.get_cluster(self.plane.passed_on(GetClusterRequest {}));
-            if let Ok(Ok(answer)) = tokio::time::timeout(STATUS_MAX, answer).await {
-                let cluster = answer.into_inner().cluster.map(|cluster| Cluster { asked, ..cluster });
+            let response = leader.get_cluster(self.plane.peer_request(GetClusterRequest {}));
+            if let Ok(Ok(response)) = tokio::time::timeout(STATUS_TIMEOUT, response).await {
+                let cluster =
+                    response.into_inner().cluster.map(|cluster| Cluster { contacted_id, ..cluster });
                 return Ok(Response::new(GetClusterResponse { cluster }));
             }
         }
-        let mut cluster = Cluster { asked, ..seat.look(cluster).await.map_err(refusal)? };
+        let mut cluster =
+            Cluster { contacted_id, ..raft.read_local(cluster_status).await.map_err(raft_error_status)? };
         if cluster.leader_id == 0 {
-            self.ask_silent(&mut cluster).await?;
+            self.probe_reachability(&mut cluster).await?;
         }
         Ok(Response::new(GetClusterResponse { cluster: Some(cluster) }))
     }
@@ -110,20 +114,20 @@ impl ClusterService for Api {
         &self,
         request: Request<CreateJoinTokenRequest>,
     ) -> Result<Response<CreateJoinTokenResponse>, Status> {
-        self.admit(request.metadata()).await?;
-        let seconds = request.get_ref().ttl.map_or(TOKEN_S, |ttl| ttl.seconds);
-        if !(1..=TOKEN_S_MAX).contains(&seconds) {
-            let text = format!("ttl: {seconds} s is not allowed; allowed are 1 to {TOKEN_S_MAX} s");
+        self.check_caller(request.metadata()).await?;
+        let seconds = request.get_ref().ttl.map_or(TOKEN_TTL_S, |ttl| ttl.seconds);
+        if !(1..=TOKEN_TTL_S_MAX).contains(&seconds) {
+            let text = format!("ttl: must be between 1 and {TOKEN_TTL_S_MAX} s, got {seconds} s");
             return Err(Reason::InvalidField.status(text));
         }
-        let secret = trust::new_secret(&self.plane.authority().await?);
+        let secret = pki::generate_join_secret(&self.plane.ensure_ca().await?);
         let secret = secret.map_err(|error| Status::internal(error.to_string()))?;
-        let until_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
-        self.change(Command::AddToken { hash: fingerprint(secret.as_bytes()), until_ms }).await?;
+        let expires_at_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
+        self.commit(Command::AddToken { hash: fingerprint(secret.as_bytes()), expires_at_ms }).await?;
         Ok(Response::new(CreateJoinTokenResponse {
             token: format!("{}/{secret}", self.plane.address()),
             expire_time: Some(Timestamp {
-                seconds: i64::try_from(until_ms / 1000).unwrap_or(i64::MAX),
+                seconds: i64::try_from(expires_at_ms / 1000).unwrap_or(i64::MAX),
                 nanos: 0,
             }),
         }))
@@ -133,226 +137,231 @@ impl ClusterService for Api {
         &self,
         request: Request<AddMemberRequest>,
     ) -> Result<Response<AddMemberResponse>, Status> {
-        let is_secured = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>().is_some();
-        // The secret is what lets it in.
-        let is_passed_on = self.plane.is_passed_on(request.metadata()).await;
+        let is_tls = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>().is_some();
+        // The caller is authorized by its join secret, unless a member forwarded the request.
+        let is_forwarded = self.plane.is_from_member(request.metadata()).await;
         let request = request.into_inner();
         let disk =
-            Uuid::parse_str(&request.disk).map_err(|_| Reason::InvalidField.status("disk: it is no UUID"))?;
+            Uuid::parse_str(&request.disk).map_err(|_| Reason::InvalidField.status("disk: invalid UUID"))?;
         if endpoint(&request.address).is_err() || !request.address.contains(':') {
             return Err(
                 Reason::InvalidField.status(format!("address: {:?} is not HOST:PORT", request.address))
             );
         }
         let disk = DiskId(disk);
-        if !is_passed_on {
+        if !is_forwarded {
             let hash = fingerprint(request.secret.as_bytes());
-            // Strangers must not be able to fill the log.
+            // Check the token before proposing, so that unauthenticated callers cannot fill the log.
             let (known, now_ms) = (hash.clone(), now_ms());
-            let lets_in = move |state: &State| {
+            let is_token_valid = move |state: &State| {
                 let now_ms = now_ms.max(state.now_ms);
-                let token = state.tokens.get(&known).filter(|token| token.until_ms > now_ms);
-                token.is_some_and(|token| token.disk.is_none_or(|one| one == disk))
+                let token = state.tokens.get(&known).filter(|token| token.expires_at_ms > now_ms);
+                token.is_some_and(|token| token.disk.is_none_or(|item| item == disk))
             };
-            if !self.plane.read(lets_in).await? {
-                return Err(Reason::BadToken.status(Refusal::BadToken.to_string()));
+            if !self.plane.read(is_token_valid).await? {
+                return Err(Reason::BadToken.status(Rejection::InvalidToken.to_string()));
             }
-            self.change(Command::UseToken { hash, disk }).await?;
+            self.commit(Command::UseToken { hash, disk }).await?;
             self.check_name(&request.node_name, &request.node_uid).await?;
-            self.plane.check_newcomer(request.level).await?;
+            self.plane.check_joining_node(request.feature_level).await?;
         }
-        let answer = self.plane.at_leader(is_passed_on, |leader| {
-            let (address, request) = (request.address.clone(), self.plane.passed_on(request.clone()));
+        let response = self.plane.call_leader(is_forwarded, |leader| {
+            let (address, request) = (request.address.clone(), self.plane.peer_request(request.clone()));
             Box::pin(async move {
                 match leader {
-                    Leader::Here(seat) => take_in(&seat, ControlMember { disk, address }).await,
-                    Leader::There(_, channel) => {
+                    Leader::Local(raft) => add_learner(&raft, ControlMember { disk, address }).await,
+                    Leader::Remote(_, channel) => {
                         Ok(ClusterServiceClient::new(channel).add_member(request).await?.into_inner())
                     }
                 }
             })
         });
-        let mut answer = answer.await?;
-        if is_secured && !is_passed_on {
-            let Authority { certificate, key } = self.plane.authority().await?;
-            (answer.authority, answer.authority_key) = (certificate, key.0);
+        let mut response = response.await?;
+        if is_tls && !is_forwarded {
+            let CertificateAuthority { certificate, key } = self.plane.ensure_ca().await?;
+            (response.ca_certificate, response.ca_key) = (certificate, key.0);
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn remove_member(
         &self,
         request: Request<RemoveMemberRequest>,
     ) -> Result<Response<RemoveMemberResponse>, Status> {
-        let is_passed_on = self.admit(request.metadata()).await?;
+        let is_forwarded = self.check_caller(request.metadata()).await?;
         let id = MemberId(request.get_ref().member_id);
-        let seat = self.plane.member()?;
-        let node = seat.look(move |member| member.state().node_with(id).map(|(node, _)| node));
-        let node = node.await.map_err(refusal)?.filter(|_| !is_passed_on);
+        let raft = self.plane.member()?;
+        let node = raft.read_local(move |member| member.state().node_of_member(id).map(|(node, _)| node));
+        let node = node.await.map_err(raft_error_status)?.filter(|_| !is_forwarded);
         if let Some(node) = node {
-            self.check_copies(node).await?;
+            self.check_no_replicas(node).await?;
         }
-        let answer = self.plane.at_leader(is_passed_on, |leader| {
-            let request = self.plane.passed_on(RemoveMemberRequest { member_id: id.0 });
+        let response = self.plane.call_leader(is_forwarded, |leader| {
+            let request = self.plane.peer_request(RemoveMemberRequest { member_id: id.0 });
             Box::pin(async move {
                 match leader {
-                    Leader::Here(seat) => {
-                        let answer = remove(&seat, id).await?;
-                        forget_node(&seat, id).await;
-                        Ok(answer)
+                    Leader::Local(raft) => {
+                        let response = remove(&raft, id).await?;
+                        remove_member_node(&raft, id).await;
+                        Ok(response)
                     }
-                    Leader::There(_, channel) => {
+                    Leader::Remote(_, channel) => {
                         Ok(ClusterServiceClient::new(channel).remove_member(request).await?.into_inner())
                     }
                 }
             })
         });
-        Ok(Response::new(answer.await?))
+        Ok(Response::new(response.await?))
     }
 }
 
 impl Api {
-    /// While nobody leads, members that do not vote say nothing, and others seldom. People decide by this who is lost,
-    /// so each has to be asked.
-    async fn ask_silent(&self, cluster: &mut Cluster) -> Result<(), Status> {
-        let answering = self.plane.greet_members().await?;
+    /// Probes each member directly. Without a leader there are no heartbeats, and operators need accurate reachability
+    /// to decide on recovery.
+    async fn probe_reachability(&self, cluster: &mut Cluster) -> Result<(), Status> {
+        let responders = self.plane.probe_members().await?;
         for member in &mut cluster.members {
-            member.silent = !answering.iter().any(|one| one.id == member.id);
+            member.unreachable = !responders.iter().any(|item| item.id == member.id);
         }
         Ok(())
     }
 
-    /// A node that is heard does not go while it has copies: hosts would find paths to it that lead nowhere.
-    async fn check_copies(&self, node: NodeId) -> Result<(), Status> {
-        if !self.plane.living().await?.contains(&node) {
+    /// Refuses to remove a reachable node that holds in-sync replicas, which would leave hosts with dead paths.
+    async fn check_no_replicas(&self, node: NodeId) -> Result<(), Status> {
+        if !self.plane.live_nodes().await?.contains(&node) {
             return Ok(());
         }
-        let held = self.plane.read(move |state| {
-            let is_there = |volume: &&Volume| {
+        let result = self.plane.read(move |state| {
+            let is_on_node = |volume: &&Volume| {
                 let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
-                replicas.any(|one| one.in_sync.is_some() && state.node_of(one.pool) == Some(node))
+                replicas.any(|item| item.in_sync.is_some() && state.node_of(item.pool) == Some(node))
             };
-            let there = state.volumes.values().filter(is_there).map(|volume| volume.name.clone());
-            (state.node_name(node), Vec::from_iter(there))
+            let names = state.volumes.values().filter(is_on_node).map(|volume| volume.name.clone());
+            (state.node_name(node), Vec::from_iter(names))
         });
-        let (name, volumes) = held.await?;
+        let (name, volumes) = result.await?;
         let Some(first) = volumes.first() else { return Ok(()) };
         let others = match volumes.len() - 1 {
             0 => String::new(),
             others => format!(" and {others} more"),
         };
         let text = format!(
-            "node {name} has a copy of volume {first}{others}: `ashlar node drain {name}` first; or stop the node, if what \
-             only it has may be lost"
+            "node {name} holds a replica of volume {first}{others}; run `ashlar node drain {name}` first, \
+             or stop the node if data that only it holds may be lost"
         );
         Err(Reason::NodeInUse.status(text))
     }
 
-    /// No other node is called so: two of one name could not be told apart, and the cluster would not know the second.
+    /// Checks that no other node has this name, since the new node could not register otherwise.
     async fn check_name(&self, name: &str, uid: &str) -> Result<(), Status> {
-        let (wanted, uid) = (name.to_owned(), uid.to_owned());
+        let (requested, uid) = (name.to_owned(), uid.to_owned());
         let taken = self.plane.read(move |state| {
             let (_, other) =
-                state.nodes.iter().find(|(id, node)| node.name == wanted && id.to_string() != uid)?;
+                state.nodes.iter().find(|(id, node)| node.name == requested && id.to_string() != uid)?;
             Some(state.members.contains_key(&other.member).then_some(other.member))
         });
-        let Some(runs_as) = taken.await? else { return Ok(()) };
+        let Some(member) = taken.await? else { return Ok(()) };
         let remove =
-            runs_as.map_or_else(|| format!("node remove {name}"), |id| format!("cluster remove {id}"));
+            member.map_or_else(|| format!("node remove {name}"), |id| format!("cluster remove {id}"));
         let text = format!(
-            "another node of the cluster is called {name}: give this one a `name` of its own in the [cluster] of its \
-             configuration, restart ashlard and join again; or, if it replaces that one, `ashlar {remove}` first"
+            "node name {name} is already in use; set a unique `name` in the [cluster] section of the \
+             configuration, restart ashlard and join again, or run `ashlar {remove}` first if this node is \
+             a replacement"
         );
         Err(Reason::NameTaken.status(text))
     }
 
-    /// The cluster that this node has founded, as soon as it leads it.
-    async fn founded(&self) -> Result<Cluster, Status> {
-        let seat = self.plane.member()?;
-        // It elects itself within two seconds.
-        seat.leader(Instant::now() + LEADER_MAX).await.map_err(refusal)?;
-        self.plane.authority().await?;
-        seat.look(cluster).await.map_err(refusal)
+    /// Waits until this node leads its new cluster and returns the cluster status.
+    async fn wait_for_new_cluster(&self) -> Result<Cluster, Status> {
+        let raft = self.plane.member()?;
+        // A sole member elects itself within two seconds.
+        raft.leader(Instant::now() + LEADER_WAIT_MAX).await.map_err(raft_error_status)?;
+        self.plane.ensure_ca().await?;
+        raft.read_local(cluster_status).await.map_err(raft_error_status)
     }
 }
 
-/// Takes in a member.
-async fn take_in(seat: &Seat, member: ControlMember) -> Result<AddMemberResponse, Status> {
-    let id = match seat.change(MemberChange::Add(vec![member])).await {
+/// Adds a member as a learner.
+async fn add_learner(raft: &RaftHandle, member: ControlMember) -> Result<AddMemberResponse, Status> {
+    let id = match raft.change(MemberChange::Add(vec![member])).await {
         Ok(new) => new.first().copied(),
-        // The answer to an earlier request was lost.
-        Err(AskError::NotChanged(NotChanged::Exists(id))) => Some(id),
-        Err(error) => return Err(refusal(error)),
+        // This is a retry after a lost response.
+        Err(RaftError::MemberChange(MemberChangeError::AlreadyExists(id))) => Some(id),
+        Err(error) => return Err(raft_error_status(error)),
     };
-    let id = id.ok_or_else(|| Status::internal("the new member has no id"))?;
-    let answer = seat.look(move |member| {
-        let Cluster { uid, incarnation, members, .. } = cluster(member);
+    let id = id.ok_or_else(|| Status::internal("no ID was assigned to the new member"))?;
+    let response = raft.read_local(move |member| {
+        let Cluster { uid, incarnation, members, .. } = cluster_status(member);
         AddMemberResponse { cluster: uid, incarnation, member_id: id.0, members, ..Default::default() }
     });
-    answer.await.map_err(refusal)
+    response.await.map_err(raft_error_status)
 }
 
-/// The node of a member that was removed goes, too. The leader sees to that: whoever asked may be that member.
-async fn forget_node(seat: &Seat, id: MemberId) {
-    let node = seat.look(move |member| member.state().node_with(id).map(|(node, _)| node));
+/// Removes the node of a removed member. This runs on the leader, because the caller may be the removed member.
+async fn remove_member_node(raft: &RaftHandle, id: MemberId) {
+    let node = raft.read_local(move |member| member.state().node_of_member(id).map(|(node, _)| node));
     let Ok(Some(node)) = node.await else { return };
     let entry = Entry { now_ms: now_ms(), request: None, command: Command::RemoveNode { node } };
-    match seat.propose(entry).await {
+    match raft.propose(entry).await {
         Ok(Ok(_)) => {}
-        Ok(Err(refused)) => tracing::info!(%node, %refused, "the node of a removed member stays known"),
-        // To ask again finishes it.
-        Err(error) => tracing::info!(%node, %error, "the node of a removed member stays known"),
+        Ok(Err(rejection)) => {
+            tracing::info!(%node, %rejection, "removed member, but failed to remove its node")
+        }
+        // Repeating the request completes the removal.
+        Err(error) => tracing::info!(%node, %error, "removed member, but failed to remove its node"),
     }
 }
 
-async fn remove(seat: &Seat, id: MemberId) -> Result<RemoveMemberResponse, Status> {
-    match seat.change(MemberChange::Remove([id].into())).await {
+async fn remove(raft: &RaftHandle, id: MemberId) -> Result<RemoveMemberResponse, Status> {
+    match raft.change(MemberChange::Remove([id].into())).await {
         Ok(_) => Ok(RemoveMemberResponse {}),
-        Err(AskError::NotChanged(NotChanged::Leads(_))) => {
-            // Another one has to lead first, and then removes it.
-            let next = seat.next_leader().await.map_err(refusal)?;
+        Err(RaftError::MemberChange(MemberChangeError::IsLeader(_))) => {
+            // Transfer leadership; the retry then reaches the new leader.
+            let next = raft.transfer_candidate().await.map_err(raft_error_status)?;
             let next = next.ok_or_else(|| {
-                Reason::LastMember.status("no other member votes and is reached: let others join first")
+                Reason::LastMember.status("cannot remove the last reachable voter; add other members first")
             })?;
-            seat.hand_over(next);
-            Err(no_leader("leadership is handed over"))
+            raft.transfer_leadership(next);
+            Err(no_leader("leadership transfer in progress"))
         }
-        Err(AskError::NotChanged(NotChanged::Unknown(id))) => {
-            let was_there =
-                seat.look(move |member| id <= member.state().last_member).await.map_err(refusal)?;
-            match was_there && id.0 > 0 {
-                // An earlier request did it.
+        Err(RaftError::MemberChange(MemberChangeError::NotFound(id))) => {
+            let was_member = raft
+                .read_local(move |member| id <= member.state().last_member)
+                .await
+                .map_err(raft_error_status)?;
+            match was_member && id.0 > 0 {
+                // An earlier request already removed the member.
                 true => Ok(RemoveMemberResponse {}),
-                false => Err(Reason::NoSuchResource.status(format!("there is no member {id}"))),
+                false => Err(Reason::NoSuchResource.status(format!("member {id} not found"))),
             }
         }
-        Err(error) => Err(refusal(error)),
+        Err(error) => Err(raft_error_status(error)),
     }
 }
 
-/// Voters that may still fail at the same time. Only the leader knows; the others say none.
-pub(crate) fn tolerated(member: &Owned) -> u32 {
+/// Returns how many more voters can fail without losing quorum. Returns 0 unless this member is the leader.
+pub(crate) fn tolerated_failures(member: &LocalMember) -> u32 {
     let (voters, followers) = (member.voters(), member.followers());
-    if member.standing().role != Role::Leader {
+    if member.status().role != Role::Leader {
         return 0;
     }
-    let is_reached = |id: &&MemberId| followers.get(id).is_none_or(|follower| follower.is_heard);
-    let spare = voters.iter().filter(is_reached).count().saturating_sub(voters.len() / 2 + 1);
+    let is_reachable = |id: &&MemberId| followers.get(id).is_none_or(|follower| follower.is_reachable);
+    let spare = voters.iter().filter(is_reachable).count().saturating_sub(voters.len() / 2 + 1);
     u32::try_from(spare).unwrap_or(u32::MAX)
 }
 
-/// The cluster as a member sees it.
-fn cluster(member: &Owned) -> Cluster {
+/// Builds the cluster status from a member's local view.
+fn cluster_status(member: &LocalMember) -> Cluster {
     let (identity, state, voters) = (member.identity(), member.state(), member.voters());
-    let (Standing { leader, term, .. }, followers) = (member.standing(), member.followers());
-    let shown = |(id, known): (&MemberId, &ControlMember)| Member {
+    let (RaftStatus { leader, term, .. }, followers) = (member.status(), member.followers());
+    let to_proto = |(id, known): (&MemberId, &ControlMember)| Member {
         id: id.0,
         address: known.address.clone(),
         role: if voters.contains(id) { MemberRole::Voter } else { MemberRole::Learner }.into(),
-        missing_entries: followers.get(id).map(|follower| follower.missing_entries),
-        silent: followers.get(id).is_some_and(|follower| !follower.is_heard),
-        differs: followers.get(id).is_some_and(|follower| follower.differs),
-        node: state.node_with(*id).map_or_else(String::new, |(_, node)| node.name.clone()),
+        lag_entries: followers.get(id).map(|follower| follower.lag_entries),
+        unreachable: followers.get(id).is_some_and(|follower| !follower.is_reachable),
+        diverged: followers.get(id).is_some_and(|follower| follower.diverged),
+        node: state.node_of_member(*id).map_or_else(String::new, |(_, node)| node.name.clone()),
     };
     Cluster {
         uid: identity.cluster.to_string(),
@@ -360,14 +369,14 @@ fn cluster(member: &Owned) -> Cluster {
         leader_id: leader.map_or(0, |leader| leader.0),
         term,
         revision: state.revision,
-        tolerated_failures: tolerated(member),
-        members: state.members.iter().map(shown).collect(),
-        answered_by: identity.id.0,
-        awaited_nodes: state.awaited().into_iter().collect(),
-        undecided_volumes: state.adopting.len() as u64,
-        level: state.level.0,
-        newest_level: Level::NEWEST.0,
-        asked: 0,
+        tolerated_failures: tolerated_failures(member),
+        members: state.members.iter().map(to_proto).collect(),
+        responder_id: identity.id.0,
+        pending_nodes: state.pending_nodes().into_iter().collect(),
+        pending_volumes: state.adoptions.len() as u64,
+        feature_level: state.feature_level.0,
+        max_feature_level: FeatureLevel::NEWEST.0,
+        contacted_id: 0,
     }
 }
 
@@ -378,43 +387,43 @@ impl LocalClusterService for Api {
         _: Request<CreateClusterRequest>,
     ) -> Result<Response<CreateClusterResponse>, Status> {
         let plane = Arc::clone(&self.plane);
-        to_its_end(async move { plane.found().await }).await?;
-        Ok(Response::new(CreateClusterResponse { cluster: Some(self.founded().await?) }))
+        run_to_completion(async move { plane.bootstrap().await }).await?;
+        Ok(Response::new(CreateClusterResponse { cluster: Some(self.wait_for_new_cluster().await?) }))
     }
 
     async fn restore_cluster(
         &self,
         request: Request<Streaming<RestoreClusterRequest>>,
     ) -> Result<Response<RestoreClusterResponse>, Status> {
-        let (mut pieces, mut bytes, mut leaves) = (request.into_inner(), Vec::new(), false);
-        let mut checks = true;
-        while let Some(RestoreClusterRequest { data, leave_former, despite_living }) =
-            pieces.message().await?
+        let (mut chunks, mut bytes, mut should_leave) = (request.into_inner(), Vec::new(), false);
+        let mut check_split_brain = true;
+        while let Some(RestoreClusterRequest { data, leave_current, force_new_cluster }) =
+            chunks.message().await?
         {
-            leaves |= leave_former;
-            checks &= !despite_living;
+            should_leave |= leave_current;
+            check_split_brain &= !force_new_cluster;
             bytes.extend(data);
             if bytes.len() > BACKUP_BYTES_MAX {
-                return Err(Reason::InvalidField.status("data: no backup is that large"));
+                return Err(Reason::InvalidField.status("data: backup exceeds the maximum size"));
             }
         }
         let backup = Backup::decode(&bytes);
         let backup = backup.map_err(|error| Reason::InvalidField.status(format!("data: {error}")))?;
         let plane = Arc::clone(&self.plane);
-        to_its_end(async move {
-            if checks {
-                plane.check_backup(&backup).await?;
+        run_to_completion(async move {
+            if check_split_brain {
+                plane.check_backup_cluster_down(&backup).await?;
             }
-            if leaves {
-                if checks {
-                    plane.check_former().await?;
+            if should_leave {
+                if check_split_brain {
+                    plane.check_current_cluster_down().await?;
                 }
-                plane.leave_former().await?;
+                plane.leave_current().await?;
             }
             plane.restore(backup).await
         })
         .await?;
-        Ok(Response::new(RestoreClusterResponse { cluster: Some(self.founded().await?) }))
+        Ok(Response::new(RestoreClusterResponse { cluster: Some(self.wait_for_new_cluster().await?) }))
     }
 
     async fn join_cluster(
@@ -422,28 +431,32 @@ impl LocalClusterService for Api {
         request: Request<JoinClusterRequest>,
     ) -> Result<Response<JoinClusterResponse>, Status> {
         let plane = Arc::clone(&self.plane);
-        let JoinClusterRequest { token, leave_former } = request.into_inner();
+        let JoinClusterRequest { token, leave_current } = request.into_inner();
         let join = async move {
-            let joined = plane.join(&token, leave_former).await;
-            joined.inspect_err(|error| tracing::warn!(%error, "this node has not joined the cluster"))
+            let joined = plane.join(&token, leave_current).await;
+            joined.inspect_err(|error| tracing::warn!(%error, "failed to join cluster"))
         };
-        let id = to_its_end(join).await?;
+        let id = run_to_completion(join).await?;
         Ok(Response::new(JoinClusterResponse { member_id: id.0 }))
     }
 }
 
-/// [`ashlar_telemetry::grpc::run_to_completion`], and says why it was refused.
-async fn to_its_end<T: Send + 'static>(
-    work: impl Future<Output = Result<T, PlaneError>> + Send + 'static,
+/// Runs `work` to completion even if the client disconnects, and converts its error to a gRPC status.
+async fn run_to_completion<T: Send + 'static>(
+    work: impl Future<Output = Result<T, ControlPlaneError>> + Send + 'static,
 ) -> Result<T, Status> {
     ashlar_telemetry::grpc::run_to_completion(work).await?.map_err(|error| match error {
-        PlaneError::AlreadyInside(_) => Reason::AlreadyInCluster.status(error.to_string()),
-        PlaneError::NoToken | PlaneError::OldToken => Reason::InvalidField.status(error.to_string()),
-        PlaneError::NotReached { .. } => Reason::NotReady.status(error.to_string()),
-        PlaneError::Refused { ref status, .. } => Reason::of(status)
+        ControlPlaneError::AlreadyInCluster(_) => Reason::AlreadyInCluster.status(error.to_string()),
+        ControlPlaneError::InvalidToken | ControlPlaneError::OldToken => {
+            Reason::InvalidField.status(error.to_string())
+        }
+        ControlPlaneError::Unreachable { .. } => Reason::NotReady.status(error.to_string()),
+        ControlPlaneError::Rejected { ref status, .. } => Reason::from_status(status)
             .map_or_else(|| Status::internal(error.to_string()), |reason| reason.status(error.to_string())),
-        PlaneError::Lives(_) => Reason::ClusterLives.status(error.to_string()),
-        PlaneError::Leftover(_) | PlaneError::CutShort(_) => Reason::NotReady.status(error.to_string()),
+        ControlPlaneError::StillRunning(_) => Reason::ClusterLives.status(error.to_string()),
+        ControlPlaneError::OrphanedDatabases(_) | ControlPlaneError::RecoveryInterrupted(_) => {
+            Reason::NotReady.status(error.to_string())
+        }
         other => Status::internal(other.to_string()),
     })
 }

@@ -1,12 +1,12 @@
-//! Who may manage the cluster over the network.
+//! Credential API handlers.
 
 use ashlar_control::Command;
-use ashlar_control::apply::Refusal;
+use ashlar_control::apply::Rejection;
 use ashlar_control::state::{self, CredentialRole};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::credential_service_server::CredentialService;
 use ashlar_proto::v1::{
-    CreateCredentialRequest, CreateCredentialResponse, Credential, CredentialRole as Shown,
+    CreateCredentialRequest, CreateCredentialResponse, Credential, CredentialRole as ProtoRole,
     DeleteCredentialRequest, DeleteCredentialResponse, ListCredentialsRequest, ListCredentialsResponse,
 };
 use prost_types::Timestamp;
@@ -16,61 +16,61 @@ use tonic::{Request, Response, Status};
 
 use super::Api;
 use crate::clock::now_ms;
-use crate::trust::fingerprint;
+use crate::pki::fingerprint;
 
-/// How long a credential can be used if nobody says, and at most.
+/// Default and maximum lifetime of a credential.
 const TTL_S: i64 = 365 * 24 * 3600;
 const TTL_S_MAX: i64 = 10 * TTL_S;
 
-/// Longest name, as that of a volume.
+/// Maximum name length, the same as for volumes.
 const NAME_MAX: usize = 63;
 
-/// Largest certificate: of an RSA key with 4096 bits.
+/// Maximum certificate size, enough for a 4096-bit RSA key.
 const CERTIFICATE_BYTES_MAX: usize = 4096;
 
-fn shown(name: &str, credential: &state::Credential) -> Credential {
-    let seconds = i64::try_from(credential.until_ms / 1000).unwrap_or(i64::MAX);
+fn to_proto(name: &str, credential: &state::Credential) -> Credential {
+    let seconds = i64::try_from(credential.expires_at_ms / 1000).unwrap_or(i64::MAX);
     Credential {
         name: format!("credentials/{name}"),
         display_name: name.to_owned(),
         role: match credential.role {
-            CredentialRole::Admin => Shown::Admin,
-            CredentialRole::Viewer => Shown::Viewer,
-            CredentialRole::CsiController => Shown::CsiController,
-            CredentialRole::CsiNode => Shown::CsiNode,
+            CredentialRole::Admin => ProtoRole::Admin,
+            CredentialRole::Viewer => ProtoRole::Viewer,
+            CredentialRole::CsiController => ProtoRole::CsiController,
+            CredentialRole::CsiNode => ProtoRole::CsiNode,
         }
         .into(),
         expire_time: Some(Timestamp { seconds, nanos: 0 }),
     }
 }
 
-/// What is asked for, if it makes sense.
-fn wanted(request: &CreateCredentialRequest) -> Result<state::Credential, String> {
+/// Validates a request and builds the credential to store.
+fn parse_request(request: &CreateCredentialRequest) -> Result<state::Credential, String> {
     let name = &request.display_name;
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     if name.is_empty() || name.len() > NAME_MAX || !name.chars().all(is_allowed) {
         return Err(format!(
-            "display_name: {name:?} is not allowed; allowed are 1 to {NAME_MAX} lower-case letters, digits and dashes"
+            "display_name: invalid name {name:?}; use 1 to {NAME_MAX} lowercase letters, digits and dashes"
         ));
     }
     let role = match request.role() {
-        Shown::Admin => CredentialRole::Admin,
-        Shown::Viewer => CredentialRole::Viewer,
-        Shown::CsiController => CredentialRole::CsiController,
-        Shown::CsiNode => CredentialRole::CsiNode,
-        Shown::Unspecified => return Err("role: it is missing".to_owned()),
+        ProtoRole::Admin => CredentialRole::Admin,
+        ProtoRole::Viewer => CredentialRole::Viewer,
+        ProtoRole::CsiController => CredentialRole::CsiController,
+        ProtoRole::CsiNode => CredentialRole::CsiNode,
+        ProtoRole::Unspecified => return Err("role: field is required".to_owned()),
     };
     if !(1..=CERTIFICATE_BYTES_MAX).contains(&request.certificate.len()) {
-        return Err(format!("certificate: 1 to {CERTIFICATE_BYTES_MAX} bytes are allowed"));
+        return Err(format!("certificate: size must be between 1 and {CERTIFICATE_BYTES_MAX} bytes"));
     }
     ParsedCertificate::try_from(&CertificateDer::from(&*request.certificate))
-        .map_err(|error| format!("certificate: it is none in DER form: {error}"))?;
+        .map_err(|error| format!("certificate: invalid DER encoding: {error}"))?;
     let seconds = request.ttl.map_or(TTL_S, |ttl| ttl.seconds);
     if !(1..=TTL_S_MAX).contains(&seconds) {
-        return Err(format!("ttl: {seconds} s is not allowed; allowed are 1 to {TTL_S_MAX} s"));
+        return Err(format!("ttl: must be between 1 and {TTL_S_MAX} s, got {seconds} s"));
     }
-    let until_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
-    Ok(state::Credential { certificate: fingerprint(&request.certificate), role, until_ms })
+    let expires_at_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
+    Ok(state::Credential { certificate: fingerprint(&request.certificate), role, expires_at_ms })
 }
 
 #[tonic::async_trait]
@@ -79,9 +79,9 @@ impl CredentialService for Api {
         &self,
         request: Request<ListCredentialsRequest>,
     ) -> Result<Response<ListCredentialsResponse>, Status> {
-        self.admit(request.metadata()).await?;
+        self.check_caller(request.metadata()).await?;
         let credentials = self.plane.read(|state| {
-            state.credentials.iter().map(|(name, credential)| shown(name, credential)).collect()
+            state.credentials.iter().map(|(name, credential)| to_proto(name, credential)).collect()
         });
         Ok(Response::new(ListCredentialsResponse { credentials: credentials.await? }))
     }
@@ -90,35 +90,37 @@ impl CredentialService for Api {
         &self,
         request: Request<CreateCredentialRequest>,
     ) -> Result<Response<CreateCredentialResponse>, Status> {
-        self.admit(request.metadata()).await?;
+        self.check_caller(request.metadata()).await?;
         let request = request.into_inner();
-        let credential = wanted(&request).map_err(|text| Reason::InvalidField.status(text))?;
-        let authority = self.plane.authority().await?;
-        let (name, shown) = (request.display_name.clone(), shown(&request.display_name, &credential));
+        let credential = parse_request(&request).map_err(|text| Reason::InvalidField.status(text))?;
+        let ca = self.plane.ensure_ca().await?;
+        let (name, created) = (request.display_name.clone(), to_proto(&request.display_name, &credential));
         match self.plane.propose(Command::AddCredential { name, credential }).await? {
             Ok(_) => {}
-            Err(refused @ Refusal::Exists(_)) => return Err(Reason::NameTaken.status(refused.to_string())),
-            Err(refused) => return Err(Reason::InvalidField.status(refused.to_string())),
+            Err(rejection @ Rejection::AlreadyExists(_)) => {
+                return Err(Reason::NameTaken.status(rejection.to_string()));
+            }
+            Err(rejection) => return Err(Reason::InvalidField.status(rejection.to_string())),
         }
         let addresses = self
             .plane
             .read(|state| state.members.values().map(|member| member.address.clone()).collect())
             .await?;
-        let authority = authority.certificate;
-        Ok(Response::new(CreateCredentialResponse { credential: Some(shown), authority, addresses }))
+        let ca_certificate = ca.certificate;
+        Ok(Response::new(CreateCredentialResponse { credential: Some(created), ca_certificate, addresses }))
     }
 
     async fn delete_credential(
         &self,
         request: Request<DeleteCredentialRequest>,
     ) -> Result<Response<DeleteCredentialResponse>, Status> {
-        self.admit(request.metadata()).await?;
+        self.check_caller(request.metadata()).await?;
         let name = &request.get_ref().name;
-        let called = name.strip_prefix("credentials/").filter(|rest| !rest.is_empty()).ok_or_else(|| {
-            Reason::InvalidField
-                .status(format!("name: {name:?} is not allowed; allowed is credentials/DISPLAY_NAME"))
-        })?;
-        self.change(Command::RemoveCredential { name: called.to_owned() }).await?;
+        let display_name =
+            name.strip_prefix("credentials/").filter(|rest| !rest.is_empty()).ok_or_else(|| {
+                Reason::InvalidField.status(format!("name: expected credentials/DISPLAY_NAME, got {name:?}"))
+            })?;
+        self.commit(Command::RemoveCredential { name: display_name.to_owned() }).await?;
         Ok(Response::new(DeleteCredentialResponse {}))
     }
 }

@@ -1,8 +1,8 @@
-//! Devices, and what goes with them.
+//! Device commands: status updates, drain, removal and replica invalidation.
 
 use std::collections::BTreeSet;
 
-use super::{Refusal, check_count};
+use super::{Rejection, check_count};
 use crate::ids::{DeviceId, PoolId, ReplicaId, SegmentId};
 use crate::state::{Device, DeviceChange, State};
 
@@ -10,68 +10,74 @@ pub(super) fn set(
     state: &mut State,
     id: DeviceId,
     pool: PoolId,
-    (place, is_missing): (&str, bool),
-) -> Result<(), Refusal> {
+    (path, is_missing): (&str, bool),
+) -> Result<(), Rejection> {
     if !state.pools.contains_key(&pool) {
-        return Err(Refusal::Unknown(format!("pool {pool}")));
+        return Err(Rejection::NotFound(format!("pool {pool}")));
     }
     let before = state.devices.get(&id);
     let change = match (before.map(|device| device.is_missing), is_missing) {
         (None, false) => Some(DeviceChange::Added),
         (None | Some(false), true) => Some(DeviceChange::Failed),
-        (Some(true), false) => Some(DeviceChange::Returned),
+        (Some(true), false) => Some(DeviceChange::Recovered),
         _ => None,
     };
-    let leaving = before.and_then(|device| device.leaving.clone());
-    state.devices.insert(id, Device { pool, place: place.to_owned(), is_missing, leaving });
+    let draining = before.and_then(|device| device.draining.clone());
+    state.devices.insert(id, Device { pool, path: path.to_owned(), is_missing, draining });
     if let Some(change) = change {
-        state.note_device(id, change);
+        state.record_device_event(id, change);
     }
     if !is_missing && let Some(node) = state.node_of(pool) {
-        state.try_again(node);
+        state.unblock_volumes(node);
     }
     Ok(())
 }
 
-pub(super) fn empty(
+pub(super) fn drain(
     state: &mut State,
     id: DeviceId,
     replicas: Option<BTreeSet<ReplicaId>>,
-) -> Result<(), Refusal> {
-    let device = state.devices.get_mut(&id).ok_or_else(|| Refusal::Unknown(format!("device {id}")))?;
-    let leaves = replicas.is_some();
-    if std::mem::replace(&mut device.leaving, replicas).is_some() != leaves {
-        state.note_device(id, if leaves { DeviceChange::Leaving } else { DeviceChange::Kept });
+) -> Result<(), Rejection> {
+    let device = state.devices.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("device {id}")))?;
+    let is_draining = replicas.is_some();
+    if std::mem::replace(&mut device.draining, replicas).is_some() != is_draining {
+        state.record_device_event(
+            id,
+            if is_draining { DeviceChange::Draining } else { DeviceChange::RemovalCanceled },
+        );
     }
     Ok(())
 }
 
-pub(super) fn remove(state: &mut State, id: DeviceId) -> Result<(), Refusal> {
+pub(super) fn remove(state: &mut State, id: DeviceId) -> Result<(), Rejection> {
     if !state.devices.contains_key(&id) {
-        return Err(Refusal::Unknown(format!("device {id}")));
+        return Err(Rejection::NotFound(format!("device {id}")));
     }
-    state.note_device(id, DeviceChange::Removed);
-    let gone = state.devices.remove(&id);
-    if let Some(node) = gone.and_then(|device| state.node_of(device.pool)) {
-        state.try_again(node);
+    state.record_device_event(id, DeviceChange::Removed);
+    let removed = state.devices.remove(&id);
+    if let Some(node) = removed.and_then(|device| state.node_of(device.pool)) {
+        state.unblock_volumes(node);
     }
     Ok(())
 }
 
-/// What is left of these replicas counts for nothing from now on, also if people accept a loss. Their epochs rise, so
-/// that nobody adds one to an in-sync set who was in step with it before.
-pub(super) fn lose(state: &mut State, replicas: &[(SegmentId, ReplicaId)]) -> Result<(), Refusal> {
+/// Marks replicas as blank so that they are never used as a data source, even when an operator accepts data loss.
+/// Raising the membership epoch rejects any pending request to add them to the in-sync set.
+pub(super) fn invalidate_replicas(
+    state: &mut State,
+    replicas: &[(SegmentId, ReplicaId)],
+) -> Result<(), Rejection> {
     check_count(replicas)?;
     let is_in_sync = |(segment, replica): &&(SegmentId, ReplicaId)| {
         state.replica(*segment, *replica).is_some_and(|replica| replica.in_sync.is_some())
     };
     if let Some((segment, replica)) = replicas.iter().find(is_in_sync) {
-        return Err(Refusal::InUse(format!("replica {replica} of segment {segment} is in sync")));
+        return Err(Rejection::InUse(format!("replica {replica} of segment {segment} is in sync")));
     }
     for (id, replica) in replicas {
         let volume = state.volumes.get_mut(&id.volume);
         let segment = volume.and_then(|volume| volume.segments.get_mut(id.index as usize));
-        // Others have it by now if it is not there.
+        // A replica that no longer exists has already been replaced.
         if let Some(segment) = segment
             && let Some(replica) = segment.replicas.get_mut(replica)
         {

@@ -1,71 +1,71 @@
-//! Who may connect to a volume, and of whom something may still come.
+//! Host access control: grants and two-phase revocation.
 
 use std::collections::BTreeSet;
 
-use super::{Refusal, volumes};
+use super::{Rejection, volumes};
 use crate::ids::VolumeId;
 use crate::state::{State, VolumeChange};
 
-/// Most hosts of a volume: each node keeps their names in memory, and reads them at each connection.
+/// Maximum number of hosts per volume. Nodes keep the NQNs in memory and check them on every connect.
 const HOSTS_MAX: usize = 1024;
 
-/// A volume has not too many.
-pub(super) fn check(count: usize) -> Result<(), Refusal> {
+/// Enforces the per-volume host limit.
+pub(super) fn check_count(count: usize) -> Result<(), Rejection> {
     if count <= HOSTS_MAX {
         return Ok(());
     }
-    Err(Refusal::Invalid(format!("{count} hosts are more than the {HOSTS_MAX} that a volume may let in")))
+    Err(Rejection::Invalid(format!("{count} hosts exceed the limit of {HOSTS_MAX} per volume")))
 }
 
-/// Changes who may connect, and who is leaving.
+/// Updates a volume's sets of allowed and revoking hosts.
 fn change(
     state: &mut State,
     id: VolumeId,
     change: impl FnOnce(&mut BTreeSet<String>, &mut BTreeSet<String>),
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let volume = volumes::find(state, id)?;
-    let (mut hosts, mut leaving) = (volume.hosts.clone(), volume.leaving_hosts.clone());
-    change(&mut hosts, &mut leaving);
-    check(hosts.len().max(leaving.len()))?;
-    if volume.leaving_hosts != leaving {
-        volume.leaving_hosts = leaving;
+    let (mut hosts, mut revoking) = (volume.hosts.clone(), volume.revoking_hosts.clone());
+    change(&mut hosts, &mut revoking);
+    check_count(hosts.len().max(revoking.len()))?;
+    if volume.revoking_hosts != revoking {
+        volume.revoking_hosts = revoking;
     }
     if volume.hosts != hosts {
         volume.hosts = hosts;
-        state.note_volume(id, VolumeChange::HostsChanged);
+        state.record_volume_event(id, VolumeChange::HostsChanged);
     }
     Ok(())
 }
 
-pub(super) fn set(state: &mut State, id: VolumeId, hosts: &BTreeSet<String>) -> Result<(), Refusal> {
-    change(state, id, |now, leaving| {
-        now.clone_from(hosts);
-        leaving.retain(|host| !hosts.contains(host));
+pub(super) fn set(state: &mut State, id: VolumeId, hosts: &BTreeSet<String>) -> Result<(), Rejection> {
+    change(state, id, |allowed, revoking| {
+        allowed.clone_from(hosts);
+        revoking.retain(|host| !hosts.contains(host));
     })
 }
 
-pub(super) fn grant(state: &mut State, id: VolumeId, host: &str, alone: bool) -> Result<(), Refusal> {
+pub(super) fn grant(state: &mut State, id: VolumeId, host: &str, exclusive: bool) -> Result<(), Rejection> {
     let volume = volumes::find(state, id)?;
-    let other = volume.hosts.iter().chain(&volume.leaving_hosts).find(|other| *other != host);
-    if let (true, Some(other)) = (alone, other) {
-        return Err(Refusal::InUse(format!("host {other} has volume {}", volume.name)));
+    let other = volume.hosts.iter().chain(&volume.revoking_hosts).find(|other| *other != host);
+    if let (true, Some(other)) = (exclusive, other) {
+        return Err(Rejection::InUse(format!("host {other} still has access to volume {}", volume.name)));
     }
-    change(state, id, |hosts, leaving| {
-        leaving.remove(host);
+    change(state, id, |hosts, revoking| {
+        revoking.remove(host);
         hosts.insert(host.to_owned());
     })
 }
 
-pub(super) fn revoke(state: &mut State, id: VolumeId, host: &str) -> Result<(), Refusal> {
-    change(state, id, |hosts, leaving| {
+pub(super) fn revoke(state: &mut State, id: VolumeId, host: &str) -> Result<(), Rejection> {
+    change(state, id, |hosts, revoking| {
         if hosts.remove(host) {
-            leaving.insert(host.to_owned());
+            revoking.insert(host.to_owned());
         }
     })
 }
 
-pub(super) fn gone(state: &mut State, id: VolumeId, host: &str) -> Result<(), Refusal> {
-    change(state, id, |_, leaving| {
-        leaving.remove(host);
+pub(super) fn complete_revocation(state: &mut State, id: VolumeId, host: &str) -> Result<(), Rejection> {
+    change(state, id, |_, revoking| {
+        revoking.remove(host);
     })
 }

@@ -1,14 +1,14 @@
-//! Applies commands. What is refused changes nothing.
+//! Applies commands to the state. A rejected command has no effect.
 
-mod adopting;
+mod adoption;
 mod credentials;
 mod devices;
-mod formats;
+mod feature_level;
+mod filesystems;
 mod hosts;
-mod joining;
-mod levels;
-mod members;
+mod join_tokens;
 mod nodes;
+mod replicas;
 mod volumes;
 
 use serde::{Deserialize, Serialize};
@@ -17,110 +17,110 @@ use crate::command::{Command, Entry};
 use crate::ids::{PoolId, VolumeId};
 use crate::state::State;
 
-pub use self::volumes::COPIES_MAX;
+pub use self::volumes::REPLICAS_MAX;
 
-/// What came of a command.
+/// The result of an accepted command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Outcome {
-    /// It was done.
+    /// The command was applied.
     Done,
-    /// Of each item, in order: the epoch that it has now, or why it was refused.
-    Items(Vec<Result<u64, Refusal>>),
+    /// Per-item results of a batch, in order: the new epoch or the rejection.
+    Items(Vec<Result<u64, Rejection>>),
 }
 
-/// Why a command, or an item of one, was refused.
+/// The reason a command or batch item was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 #[non_exhaustive]
-pub enum Refusal {
-    /// It names what is not there.
-    #[error("{0} is not known")]
-    Unknown(String),
+pub enum Rejection {
+    /// The named resource does not exist.
+    #[error("{0} not found")]
+    NotFound(String),
     /// The name is taken.
-    #[error("{0} exists already")]
-    Exists(String),
-    /// It makes no sense.
+    #[error("{0} already exists")]
+    AlreadyExists(String),
+    /// An argument is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// Something changed since the proposer looked.
-    #[error("its epoch is {epoch} by now")]
-    Stale {
-        /// The present one.
+    /// The compare-and-set on an epoch failed.
+    #[error("stale epoch; the current epoch is {epoch}")]
+    StaleEpoch {
+        /// The current epoch.
         epoch: u64,
     },
-    /// The process has been started again since, or another one is meant.
-    #[error("the node runs as another process by now")]
-    OldInstance,
-    /// Only the target of a volume speaks for its replicas (PROTOCOL R15).
-    #[error("whoever asks does not serve volume {0}")]
-    NotTheTarget(VolumeId),
-    /// A segment never loses its last replica in sync, nor one that may be the last to have something (PROTOCOL R3).
-    #[error("it may be the last replica that has everything")]
-    LastMember,
-    /// The pool has not that much left to promise.
-    #[error("pool {pool} has {free_bytes} bytes left to promise")]
+    /// The instance is not the node's current one.
+    #[error("stale instance; the node has restarted")]
+    StaleInstance,
+    /// Only a volume's primary may change its in-sync sets (PROTOCOL R15).
+    #[error("caller is not the primary of volume {0}")]
+    NotPrimary(VolumeId),
+    /// The replica is the last one in sync, or may hold the only copy of a write (PROTOCOL R3).
+    #[error("cannot remove a replica that may hold the only up-to-date data")]
+    LastInSyncReplica,
+    /// The pool has too little unprovisioned capacity.
+    #[error("pool {pool} has only {free_bytes} bytes of unprovisioned capacity")]
     NoSpace {
         /// The pool.
         pool: PoolId,
-        /// What it has.
+        /// The pool's unprovisioned bytes.
         free_bytes: u64,
     },
-    /// Something depends on it.
+    /// The resource is still in use.
     #[error("{0}")]
     InUse(String),
-    /// Whoever makes a file system on a volume that has one loses what is there.
-    #[error("volume {0} has a file system of type {1} already")]
-    Formatted(String, String),
-    /// The secret to join with is not known, has expired, or was used by another.
-    #[error("the token to join with is not known, has expired, or was used by another node")]
-    BadToken,
-    /// The same request id came with another body (CONTROL C9).
-    #[error("this request id was used for something else")]
-    OtherBody,
-    /// More answers than can be remembered for a day (CONTROL C9).
-    #[error("too many requests were made within a day: try again later")]
+    /// Formatting would destroy an existing file system.
+    #[error("volume {0} already has a file system of type {1}")]
+    AlreadyFormatted(String, String),
+    /// The join token is unknown, expired or already used.
+    #[error("join token is unknown, has expired or was used by another node")]
+    InvalidToken,
+    /// The request ID was reused with a different body (CONTROL C9).
+    #[error("request ID was already used for a different request")]
+    RequestIdReused,
+    /// The request cache is full (CONTROL C9).
+    #[error("too many requests in the last 24 hours; try again later")]
     TooManyRequests,
 }
 
-/// Applies a command of the log.
+/// Applies a committed log entry.
 ///
 /// # Errors
-/// Why it was refused. Members agree on that, too.
-pub fn apply(state: &mut State, entry: &Entry) -> Result<Outcome, Refusal> {
-    // Leaders' clocks differ; time does not go back all the same (CONTROL C8).
+/// Returns the reason for a rejection, which is the same on every member.
+pub fn apply(state: &mut State, entry: &Entry) -> Result<Outcome, Rejection> {
+    // Keep time monotonic even though leaders' clocks differ (CONTROL C8).
     state.now_ms = state.now_ms.max(entry.now_ms);
     state.requests.expire(state.now_ms);
     if let Some(request) = &entry.request {
-        if let Some(answer) = state.requests.find(request) {
-            return answer;
+        if let Some(result) = state.requests.find(request) {
+            return result;
         }
         if state.requests.is_full() {
-            return Err(Refusal::TooManyRequests);
+            return Err(Rejection::TooManyRequests);
         }
     }
-    let answer = change(state, &entry.command);
-    let changed = match &answer {
+    let result = execute(state, &entry.command);
+    let changed = match &result {
         Ok(Outcome::Done) => true,
         Ok(Outcome::Items(items)) => items.iter().any(Result::is_ok),
         Err(_) => false,
     };
     state.revision += u64::from(changed);
     if let Some(request) = &entry.request {
-        state.requests.keep(request, state.now_ms, answer.clone());
+        state.requests.insert(request, state.now_ms, result.clone());
     }
-    answer
+    result
 }
 
-fn change(state: &mut State, command: &Command) -> Result<Outcome, Refusal> {
+fn execute(state: &mut State, command: &Command) -> Result<Outcome, Rejection> {
     match command {
-        Command::AddToken { hash, until_ms } => joining::add(state, hash, *until_ms)?,
-        Command::UseToken { hash, disk } => joining::spend(state, hash, *disk)?,
-        Command::SetAuthority { authority } => credentials::set_authority(state, authority)?,
+        Command::AddToken { hash, expires_at_ms } => join_tokens::add(state, hash, *expires_at_ms)?,
+        Command::UseToken { hash, disk } => join_tokens::redeem(state, hash, *disk)?,
+        Command::SetCa { ca } => credentials::set_ca(state, ca)?,
         Command::AddCredential { name, credential } => credentials::add(state, name, credential)?,
         Command::RemoveCredential { name } => credentials::remove(state, name)?,
         Command::SetAddress { member, disk, address } => {
-            joining::set_address(state, *member, *disk, address)?
+            join_tokens::set_address(state, *member, *disk, address)?
         }
         Command::RegisterNode { node, name, instance, member, addresses, topology } => {
             nodes::register(state, *node, (name, *instance, *member), addresses, topology)?;
@@ -128,59 +128,70 @@ fn change(state: &mut State, command: &Command) -> Result<Outcome, Refusal> {
         Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile } => {
             nodes::set_pool(state, *pool, *node, (name, class), (*capacity_bytes, *is_volatile))?;
         }
-        Command::SetDevice { device, pool, place, is_missing } => {
-            devices::set(state, *device, *pool, (place, *is_missing))?;
+        Command::SetDevice { device, pool, path, is_missing } => {
+            devices::set(state, *device, *pool, (path, *is_missing))?;
         }
-        Command::EmptyDevice { device, replicas } => devices::empty(state, *device, replicas.clone())?,
+        Command::DrainDevice { device, replicas } => devices::drain(state, *device, replicas.clone())?,
         Command::RemoveDevice { device } => devices::remove(state, *device)?,
-        Command::LoseReplicas { replicas } => devices::lose(state, replicas)?,
-        Command::SetAdmission { node, admission } => nodes::set_admission(state, *node, *admission)?,
-        Command::SetLost { node, is_lost } => nodes::set_lost(state, *node, *is_lost)?,
+        Command::InvalidateReplicas { replicas } => devices::invalidate_replicas(state, replicas)?,
+        Command::SetScheduling { node, scheduling } => nodes::set_scheduling(state, *node, *scheduling)?,
+        Command::SetNodeDown { node, is_down } => nodes::set_down(state, *node, *is_down)?,
         Command::RemoveNode { node } => nodes::remove(state, *node)?,
         Command::CreateVolume { volume, .. } => volumes::create(state, *volume, command)?,
         Command::GrowVolume { volume, bytes, segments } => volumes::grow(state, *volume, *bytes, segments)?,
-        Command::SetCopies { volume, copies } => volumes::set_copies(state, *volume, *copies)?,
-        Command::SetClass { volume, class } => volumes::set_class(state, *volume, class.as_ref())?,
-        Command::SetCatchUpLimit { volume, bytes_per_s } => {
-            volumes::limit_catch_up(state, *volume, *bytes_per_s)?;
+        Command::SetReplicaCount { volume, replica_count } => {
+            volumes::set_replica_count(state, *volume, *replica_count)?
         }
-        Command::SetLevel { level } => levels::set(state, *level)?,
+        Command::SetClass { volume, class } => volumes::set_class(state, *volume, class.as_ref())?,
+        Command::SetResyncLimit { volume, bytes_per_s } => {
+            volumes::set_resync_limit(state, *volume, *bytes_per_s)?;
+        }
+        Command::SetFeatureLevel { level } => feature_level::set(state, *level)?,
         Command::SetHosts { volume, hosts } => hosts::set(state, *volume, hosts)?,
-        Command::GrantHost { volume, host, alone } => hosts::grant(state, *volume, host, *alone)?,
+        Command::GrantHost { volume, host, exclusive } => hosts::grant(state, *volume, host, *exclusive)?,
         Command::RevokeHost { volume, host } => hosts::revoke(state, *volume, host)?,
-        Command::HostGone { volume, host } => hosts::gone(state, *volume, host)?,
-        Command::RecordFormat { volume, host, format } => formats::record(state, *volume, host, format)?,
+        Command::CompleteRevocation { volume, host } => hosts::complete_revocation(state, *volume, host)?,
+        Command::RecordFormat { volume, host, format } => filesystems::record(state, *volume, host, format)?,
         Command::DeleteVolume { volume } => volumes::delete(state, *volume)?,
-        Command::Freed { pool, replicas } => volumes::freed(state, *pool, replicas)?,
+        Command::ClearTombstones { pool, replicas } => volumes::clear_tombstones(state, *pool, replicas)?,
         Command::PlaceReplica { segment, epoch, new, old } => {
-            members::place(state, *segment, *epoch, *new, *old)?;
+            replicas::place(state, *segment, *epoch, *new, *old)?;
         }
         Command::RemoveReplica { segment, epoch, replica } => {
-            members::remove(state, *segment, *epoch, *replica)?;
+            replicas::remove(state, *segment, *epoch, *replica)?;
         }
-        Command::AcceptLoss { volume, epoch, from, lost } => {
-            members::accept_loss(state, *volume, (*epoch, *from), lost)?;
+        Command::AcceptDataLoss { volume, epoch, from, lost } => {
+            replicas::accept_data_loss(state, *volume, (*epoch, *from), lost)?;
         }
-        Command::Recall { node, volumes, is_all } => adopting::recall(state, *node, volumes, *is_all)?,
-        Command::GiveUpNode { node } => adopting::give_up(state, *node)?,
-        Command::MoveTargets { moves } => {
-            return items(moves, |one| members::move_target(state, one).map(u64::from));
+        Command::ReportVolumes { node, volumes, is_last } => {
+            adoption::report_volumes(state, *node, volumes, *is_last)?
         }
-        Command::ChangeMembers { target, changes } => {
-            return items(changes, |one| members::change(state, *target, one));
+        Command::MarkNodeLost { node } => adoption::mark_lost(state, *node)?,
+        Command::ChangePrimaries { moves } => {
+            return apply_batch(moves, |item| replicas::change_primary(state, item).map(u64::from));
+        }
+        Command::ChangeInSyncSets { primary, changes } => {
+            return apply_batch(changes, |item| replicas::change_in_sync(state, *primary, item));
         }
     }
     Ok(Outcome::Done)
 }
 
-/// A command has no more of them than it may.
-fn check_count<T>(items: &[T]) -> Result<(), Refusal> {
-    let (count, most) = (items.len(), crate::command::ITEMS_MAX);
-    if count > most { Err(Refusal::Invalid(format!("{count} items are more than {most}"))) } else { Ok(()) }
+/// Enforces the batch size limit.
+fn check_count<T>(items: &[T]) -> Result<(), Rejection> {
+    let (count, max) = (items.len(), crate::command::ITEMS_MAX);
+    if count > max {
+        Err(Rejection::Invalid(format!("batch of {count} items exceeds the limit of {max}")))
+    } else {
+        Ok(())
+    }
 }
 
-/// Judges items one by one (CONTROL C2).
-fn items<T>(all: &[T], judge: impl FnMut(&T) -> Result<u64, Refusal>) -> Result<Outcome, Refusal> {
-    check_count(all)?;
-    Ok(Outcome::Items(all.iter().map(judge).collect()))
+/// Applies each item of a batch independently (CONTROL C2).
+fn apply_batch<T>(
+    items: &[T],
+    apply_item: impl FnMut(&T) -> Result<u64, Rejection>,
+) -> Result<Outcome, Rejection> {
+    check_count(items)?;
+    Ok(Outcome::Items(items.iter().map(apply_item).collect()))
 }

@@ -1,10 +1,10 @@
-//! Nodes and pools.
+//! Node and pool commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Refusal, adopting, volumes};
+use super::{Rejection, adoption, volumes};
 use crate::ids::{Instance, MemberId, NodeId, PoolId};
-use crate::state::{Admission, Node, NodeChange, Pool, Replica, State};
+use crate::state::{Node, NodeChange, Pool, Replica, SchedulingState, State};
 
 pub(super) fn register(
     state: &mut State,
@@ -12,21 +12,22 @@ pub(super) fn register(
     (name, instance, member): (&str, Instance, MemberId),
     addresses: &[String],
     topology: &BTreeMap<String, String>,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     if state.nodes.iter().any(|(other, node)| *other != id && node.name == name) {
-        return Err(Refusal::Exists(format!("node {name}")));
+        return Err(Rejection::AlreadyExists(format!("node {name}")));
     }
     let before = state.nodes.get(&id);
-    let (admission, is_lost) = before.map_or((Admission::Open, false), |node| (node.admission, node.is_lost));
+    let (scheduling, is_down) =
+        before.map_or((SchedulingState::Ready, false), |node| (node.scheduling, node.is_down));
     let change = match before {
         None => Some(NodeChange::Added),
         Some(node) => (node.instance != instance).then_some(NodeChange::Started),
     };
     let (name, addresses, topology) = (name.to_owned(), addresses.to_vec(), topology.clone());
-    state.nodes.insert(id, Node { name, instance, member, addresses, topology, admission, is_lost });
+    state.nodes.insert(id, Node { name, instance, member, addresses, topology, scheduling, is_down });
     if let Some(change) = change {
-        state.note_node(id, change);
-        state.try_again(id);
+        state.record_node_event(id, change);
+        state.unblock_volumes(id);
     }
     Ok(())
 }
@@ -37,101 +38,106 @@ pub(super) fn set_pool(
     node: NodeId,
     (name, class): (&str, &str),
     (capacity_bytes, is_volatile): (u64, bool),
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     if !state.nodes.contains_key(&node) {
-        return Err(Refusal::Unknown(format!("node {node}")));
+        return Err(Rejection::NotFound(format!("node {node}")));
     }
     if state.pools.iter().any(|(other, pool)| *other != id && pool.node == node && pool.name == name) {
-        return Err(Refusal::Exists(format!("pool {name} of node {node}")));
+        return Err(Rejection::AlreadyExists(format!("pool {name} of node {node}")));
     }
-    let promised_bytes = match state.pools.get(&id) {
+    let provisioned_bytes = match state.pools.get(&id) {
         Some(pool) if pool.node != node => {
-            return Err(Refusal::Invalid(format!("pool {id} belongs to node {}", pool.node)));
+            return Err(Rejection::Invalid(format!("pool {id} belongs to node {}", pool.node)));
         }
-        Some(pool) => pool.promised_bytes,
-        // More than nothing if a restored control plane did not know the pool.
-        None => state.promised(id),
+        Some(pool) => pool.provisioned_bytes,
+        // Nonzero if the pool was missing from a restored backup but already holds replicas.
+        None => state.provisioned(id),
     };
     let (name, class) = (name.to_owned(), class.to_owned());
-    state.pools.insert(id, Pool { node, name, class, capacity_bytes, is_volatile, promised_bytes });
+    state.pools.insert(id, Pool { node, name, class, capacity_bytes, is_volatile, provisioned_bytes });
     Ok(())
 }
 
-pub(super) fn set_admission(state: &mut State, id: NodeId, admission: Admission) -> Result<(), Refusal> {
-    let node = state.nodes.get_mut(&id).ok_or_else(|| Refusal::Unknown(format!("node {id}")))?;
-    if std::mem::replace(&mut node.admission, admission) != admission {
-        state.note_node(id, admission.into());
+pub(super) fn set_scheduling(
+    state: &mut State,
+    id: NodeId,
+    scheduling: SchedulingState,
+) -> Result<(), Rejection> {
+    let node = state.nodes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("node {id}")))?;
+    if std::mem::replace(&mut node.scheduling, scheduling) != scheduling {
+        state.record_node_event(id, scheduling.into());
     }
     Ok(())
 }
 
-pub(super) fn set_lost(state: &mut State, id: NodeId, is_lost: bool) -> Result<(), Refusal> {
-    let node = state.nodes.get_mut(&id).ok_or_else(|| Refusal::Unknown(format!("node {id}")))?;
-    if std::mem::replace(&mut node.is_lost, is_lost) != is_lost {
-        state.note_node(id, if is_lost { NodeChange::Lost } else { NodeChange::Returned });
-        if !is_lost {
-            state.try_again(id);
+pub(super) fn set_down(state: &mut State, id: NodeId, is_down: bool) -> Result<(), Rejection> {
+    let node = state.nodes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("node {id}")))?;
+    if std::mem::replace(&mut node.is_down, is_down) != is_down {
+        state.record_node_event(id, if is_down { NodeChange::Down } else { NodeChange::Up });
+        if !is_down {
+            state.unblock_volumes(id);
         }
     }
     Ok(())
 }
 
-/// A node that was taken out for good takes its replicas with it, where others have everything. If it joins anew it
-/// frees them: also those of volumes that were deleted meanwhile, of which nobody else would know (PROTOCOL R10).
-fn give_up_replicas(state: &mut State, id: NodeId) -> Result<(), Refusal> {
+/// Discards the replicas of a removed node, provided that none is in sync. The tombstones make the node free them if it
+/// rejoins, even if their volumes were deleted in the meantime (PROTOCOL R10).
+fn discard_replicas(state: &mut State, id: NodeId) -> Result<(), Rejection> {
     let pools: BTreeSet<PoolId> =
         state.pools.iter().filter(|(_, pool)| pool.node == id).map(|(pool, _)| *pool).collect();
-    let is_there = |replica: &Replica| pools.contains(&replica.pool);
-    let mut given_up = Vec::new();
-    for (volume, of) in &state.volumes {
-        for (index, segment) in (0..).zip(&of.segments) {
-            if segment.replicas.values().any(|replica| is_there(replica) && replica.in_sync.is_some()) {
-                let why = format!(
-                    "node {id} has a copy of volume {} that counts as good: wait until others have it, or drain the node",
-                    of.name
+    let is_on_node = |replica: &Replica| pools.contains(&replica.pool);
+    let mut affected = Vec::new();
+    for (volume, info) in &state.volumes {
+        for (index, segment) in (0..).zip(&info.segments) {
+            if segment.replicas.values().any(|replica| is_on_node(replica) && replica.in_sync.is_some()) {
+                let message = format!(
+                    "node {id} holds an in-sync replica of volume {}; wait for the rebuild or drain the node",
+                    info.name
                 );
-                return Err(Refusal::InUse(why));
+                return Err(Rejection::InUse(message));
             }
-            if segment.replicas.values().any(is_there) {
-                given_up.push((*volume, index));
+            if segment.replicas.values().any(is_on_node) {
+                affected.push((*volume, index));
             }
         }
     }
-    for (volume, index) in given_up {
-        let Some(of) = state.volumes.get_mut(&volume) else { continue };
-        let bytes = of.segment_space(index as u64);
-        let Some(segment) = of.segments.get_mut(index) else { continue };
-        let gone: Vec<_> = segment.replicas.extract_if(.., |_, replica| is_there(replica)).collect();
+    for (volume, index) in affected {
+        let Some(info) = state.volumes.get_mut(&volume) else { continue };
+        let bytes = info.segment_space(index as u64);
+        let Some(segment) = info.segments.get_mut(index) else { continue };
+        let removed: Vec<_> = segment.replicas.extract_if(.., |_, replica| is_on_node(replica)).collect();
         segment.membership_epoch += 1;
-        for (replica, of) in gone {
-            volumes::leave(state, of.pool, replica, bytes);
+        for (replica, info) in removed {
+            volumes::add_tombstone(state, info.pool, replica, bytes);
         }
     }
     Ok(())
 }
 
-pub(super) fn remove(state: &mut State, id: NodeId) -> Result<(), Refusal> {
+pub(super) fn remove(state: &mut State, id: NodeId) -> Result<(), Rejection> {
     if !state.nodes.contains_key(&id) {
-        return Err(Refusal::Unknown(format!("node {id}")));
+        return Err(Rejection::NotFound(format!("node {id}")));
     }
     let name = state.node_name(id);
-    let serves = |volume: &&crate::state::Volume| volume.target.is_some_and(|target| target.node == id);
+    let serves = |volume: &&crate::state::Volume| volume.primary.is_some_and(|primary| primary.node == id);
     if let Some(volume) = state.volumes.values().find(serves) {
-        return Err(Refusal::InUse(format!("node {name} serves volume {}", volume.name)));
+        return Err(Rejection::InUse(format!("node {name} is the primary of volume {}", volume.name)));
     }
-    let is_out = state.nodes.get(&id).is_some_and(|node| !state.members.contains_key(&node.member));
-    if is_out {
-        give_up_replicas(state, id)?;
-    } else if let Some(pool) = state.pools.values().find(|pool| pool.node == id && pool.promised_bytes > 0) {
-        return Err(Refusal::InUse(format!("pool {} of node {name} holds replicas", pool.name)));
+    let member_removed = state.nodes.get(&id).is_some_and(|node| !state.members.contains_key(&node.member));
+    if member_removed {
+        discard_replicas(state, id)?;
+    } else if let Some(pool) = state.pools.values().find(|pool| pool.node == id && pool.provisioned_bytes > 0)
+    {
+        return Err(Rejection::InUse(format!("pool {} of node {name} holds replicas", pool.name)));
     }
-    state.note_node(id, NodeChange::Removed);
+    state.record_node_event(id, NodeChange::Removed);
     state.pools.retain(|_, pool| pool.node != id);
     let State { devices, pools, .. } = state;
     devices.retain(|_, device| pools.contains_key(&device.pool));
     state.nodes.remove(&id);
-    // Nobody waits for what it remembers any more.
-    adopting::settle_all(state);
-    state.count_promised();
+    // Adoption no longer waits for this node's report.
+    adoption::adopt_ready(state);
+    state.recompute_provisioned();
     Ok(())
 }

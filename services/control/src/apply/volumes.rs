@@ -1,189 +1,203 @@
-//! Volumes come, grow and go; space is promised once.
+//! Volume lifecycle commands and capacity accounting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
-use super::{Refusal, adopting, hosts};
+use super::{Rejection, adoption, hosts};
 use crate::command::{Command, Placement};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
 use crate::state::{EXTENT_BYTES, List, Replica, SEGMENTS_MAX, Segment, State, Volume, VolumeChange};
 
-/// What sizes of volumes are multiples of: the store's block.
+/// The store's block size. Volume sizes must be a multiple of it.
 const BLOCK_BYTES: u64 = 4096;
 
-/// Most copies (design §7).
-pub const COPIES_MAX: u32 = 3;
+/// Maximum replica count (design §7).
+pub const REPLICAS_MAX: u32 = 3;
 
-pub(super) fn find(state: &mut State, id: VolumeId) -> Result<&mut Volume, Refusal> {
-    state.volumes.get_mut(&id).ok_or_else(|| Refusal::Unknown(format!("volume {id}")))
+pub(super) fn find(state: &mut State, id: VolumeId) -> Result<&mut Volume, Rejection> {
+    state.volumes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))
 }
 
-fn invalid<T>(message: String) -> Result<T, Refusal> {
-    Err(Refusal::Invalid(message))
+fn invalid<T>(message: String) -> Result<T, Rejection> {
+    Err(Rejection::Invalid(message))
 }
 
-/// Bytes that are asked of each pool.
+/// Additional bytes to provision, by pool.
 #[derive(Debug, Default)]
-pub(super) struct Demand(BTreeMap<PoolId, u64>);
+pub(super) struct CapacityDemand(BTreeMap<PoolId, u64>);
 
-impl Demand {
+impl CapacityDemand {
     pub(super) fn add(&mut self, pool: PoolId, bytes: u64) {
         let sum = self.0.entry(pool).or_default();
         *sum = sum.saturating_add(bytes);
     }
 
-    /// Promises all of it, or nothing.
-    pub(super) fn promise(&self, state: &mut State) -> Result<(), Refusal> {
+    /// Provisions the bytes in all pools, or in none if any pool is too full.
+    pub(super) fn provision(&self, state: &mut State) -> Result<(), Rejection> {
         for (&id, &bytes) in &self.0 {
-            let pool = state.pools.get(&id).ok_or_else(|| Refusal::Unknown(format!("pool {id}")))?;
+            let pool = state.pools.get(&id).ok_or_else(|| Rejection::NotFound(format!("pool {id}")))?;
             let free_bytes = pool.free_bytes();
             if bytes > free_bytes {
-                return Err(Refusal::NoSpace { pool: id, free_bytes });
+                return Err(Rejection::NoSpace { pool: id, free_bytes });
             }
         }
         for (id, bytes) in &self.0 {
             if let Some(pool) = state.pools.get_mut(id) {
-                pool.promised_bytes += bytes;
+                pool.provisioned_bytes += bytes;
             }
         }
         Ok(())
     }
 }
 
-pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Result<(), Refusal> {
+pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Result<(), Rejection> {
     let Command::CreateVolume {
         name,
         bytes,
         segment_bytes,
         shards,
-        copies,
+        replica_count,
         domain,
         class,
         block_size,
-        near,
-        hosts: welcome,
+        preferred_topology,
+        hosts: allowed_hosts,
         segments,
         ..
     } = command
     else {
-        return invalid("this does not make a volume".to_owned());
+        return invalid("expected a CreateVolume command".to_owned());
     };
     if state.volumes.contains_key(&id) {
-        return Err(Refusal::Exists(format!("volume {id}")));
+        return Err(Rejection::AlreadyExists(format!("volume {id}")));
     }
     if state.volume(name).is_some() {
-        return Err(Refusal::Exists(format!("volume {name}")));
+        return Err(Rejection::AlreadyExists(format!("volume {name}")));
     }
     if name.is_empty() {
-        return invalid("a volume has a name".to_owned());
+        return invalid("volume name must not be empty".to_owned());
     }
     if *bytes == 0 || !bytes.is_multiple_of(BLOCK_BYTES) {
-        return invalid(format!("{bytes} bytes are not whole blocks of {BLOCK_BYTES}"));
+        return invalid(format!("volume size {bytes} is not a positive multiple of {BLOCK_BYTES} bytes"));
     }
     if *segment_bytes == 0 || !segment_bytes.is_multiple_of(EXTENT_BYTES) {
-        return invalid(format!("segments of {segment_bytes} bytes are not made of whole extents"));
+        return invalid(format!(
+            "segment size {segment_bytes} is not a positive multiple of the extent size"
+        ));
     }
     if *shards == 0 || u64::from(*shards) > segment_bytes / EXTENT_BYTES {
-        return invalid(format!("{shards} shards do not fit a segment"));
+        return invalid(format!(
+            "shard count {shards} must be between 1 and the number of extents per segment"
+        ));
     }
-    check_copies(*copies)?;
-    hosts::check(welcome.len())?;
+    check_replica_count(*replica_count)?;
+    hosts::check_count(allowed_hosts.len())?;
     let mut volume = Volume {
         name: name.clone(),
         bytes: *bytes,
         segment_bytes: *segment_bytes,
         shards: *shards,
-        copies: *copies,
+        replica_count: *replica_count,
         domain: domain.clone(),
         class: class.clone(),
         block_size: *block_size,
-        near: near.clone(),
-        catch_up_limit: None,
-        hosts: welcome.clone(),
-        leaving_hosts: BTreeSet::new(),
+        preferred_topology: preferred_topology.clone(),
+        resync_limit: None,
+        hosts: allowed_hosts.clone(),
+        revoking_hosts: BTreeSet::new(),
         format: None,
-        target_epoch: 0,
-        target: None,
-        lacking: BTreeSet::new(),
+        primary_epoch: 0,
+        primary: None,
+        blocked_nodes: BTreeSet::new(),
         segments: List::default(),
     };
-    let mut demand = Demand::default();
+    let mut demand = CapacityDemand::default();
     add_segments(state, &mut volume, segments, &mut demand)?;
-    demand.promise(state)?;
+    demand.provision(state)?;
     state.volumes.insert(id, volume);
-    state.note_volume(id, VolumeChange::Created);
+    state.record_volume_event(id, VolumeChange::Created);
     Ok(())
 }
 
-fn check_copies(copies: u32) -> Result<(), Refusal> {
-    match copies {
-        1..=COPIES_MAX => Ok(()),
-        _ => invalid(format!("{copies} copies are not allowed; allowed are 1 to {COPIES_MAX}")),
+fn check_replica_count(replica_count: u32) -> Result<(), Rejection> {
+    match replica_count {
+        1..=REPLICAS_MAX => Ok(()),
+        _ => invalid(format!("invalid replica count {replica_count}: must be between 1 and {REPLICAS_MAX}")),
     }
 }
 
-/// From now on the leader makes those that are missing, and takes away those that are too many.
-pub(super) fn set_copies(state: &mut State, id: VolumeId, copies: u32) -> Result<(), Refusal> {
-    check_copies(copies)?;
+/// Sets the desired replica count. The leader adds or removes replicas to match.
+pub(super) fn set_replica_count(
+    state: &mut State,
+    id: VolumeId,
+    replica_count: u32,
+) -> Result<(), Rejection> {
+    check_replica_count(replica_count)?;
     let volume = find(state, id)?;
-    if volume.copies != copies {
-        volume.copies = copies;
-        state.note_volume(id, VolumeChange::CopiesChanged);
+    if volume.replica_count != replica_count {
+        volume.replica_count = replica_count;
+        state.record_volume_event(id, VolumeChange::ReplicaCountChanged);
     }
     Ok(())
 }
 
-/// From now on the leader makes copies in such pools, and takes away those that are in others.
-pub(super) fn set_class(state: &mut State, id: VolumeId, class: Option<&String>) -> Result<(), Refusal> {
+/// Sets the pool class. The leader migrates replicas to pools of that class.
+pub(super) fn set_class(state: &mut State, id: VolumeId, class: Option<&String>) -> Result<(), Rejection> {
     let volume = find(state, id)?;
     if volume.class.as_ref() != class {
         volume.class = class.cloned();
-        state.note_volume(id, VolumeChange::ClassChanged);
+        state.record_volume_event(id, VolumeChange::ClassChanged);
     }
     Ok(())
 }
 
-/// Whoever serves the volume keeps to it.
-pub(super) fn limit_catch_up(
+/// Sets the resync bandwidth limit, which the primary enforces.
+pub(super) fn set_resync_limit(
     state: &mut State,
     id: VolumeId,
     bytes_per_s: Option<NonZeroU64>,
-) -> Result<(), Refusal> {
-    find(state, id)?.catch_up_limit = bytes_per_s;
+) -> Result<(), Rejection> {
+    find(state, id)?.resync_limit = bytes_per_s;
     Ok(())
 }
 
-/// Adds the segments that the volume's size asks for. New replicas are blank, all of them: so they are in sync.
+/// Appends the segments required by the volume's size. Their replicas are all empty, so they start in sync.
 fn add_segments(
     state: &State,
     volume: &mut Volume,
     new: &[Vec<Placement>],
-    demand: &mut Demand,
-) -> Result<(), Refusal> {
+    demand: &mut CapacityDemand,
+) -> Result<(), Rejection> {
     let count = Volume::segment_count(volume.bytes, volume.segment_bytes);
-    let there = volume.segments.len() as u64;
+    let existing = volume.segments.len() as u64;
     if count > SEGMENTS_MAX {
-        return invalid(format!("{count} segments are more than {SEGMENTS_MAX}"));
+        return invalid(format!("{count} segments exceed the limit of {SEGMENTS_MAX}"));
     }
-    if there + new.len() as u64 != count {
-        return invalid(format!("{count} segments are needed, and there are {there} and {} new", new.len()));
+    if existing + new.len() as u64 != count {
+        return invalid(format!("expected {count} segments, got {existing} existing and {} new", new.len()));
     }
     let paths = state.paths_since_ms(volume);
     let mut ids = BTreeSet::new();
-    for (index, placements) in (there..).zip(new) {
-        if placements.len() != volume.copies as usize {
-            return invalid(format!("segment {index} has {} of {} copies", placements.len(), volume.copies));
+    for (index, placements) in (existing..).zip(new) {
+        if placements.len() != volume.replica_count as usize {
+            return invalid(format!(
+                "segment {index} has {} replicas, expected {}",
+                placements.len(),
+                volume.replica_count
+            ));
         }
         let mut replicas = BTreeMap::new();
         let mut pools = BTreeSet::new();
         for Placement { replica, pool } in placements {
             if !pools.insert(*pool) || !ids.insert(*replica) {
-                return invalid(format!("segment {index} has two replicas in pool {pool}, or one twice"));
+                return invalid(format!(
+                    "segment {index} has two replicas in pool {pool} or a duplicate replica ID"
+                ));
             }
-            let unknown = || Refusal::Unknown(format!("pool {pool}"));
+            let unknown = || Rejection::NotFound(format!("pool {pool}"));
             let node = state.pools.get(pool).ok_or_else(unknown)?.node;
             let in_sync = state.nodes.get(&node).map(|node| node.instance);
-            let since_ms = if there == 0 { 0 } else { paths.get(&node).copied().unwrap_or(state.now_ms) };
+            let since_ms = if existing == 0 { 0 } else { paths.get(&node).copied().unwrap_or(state.now_ms) };
             replicas.insert(*replica, Replica { pool: *pool, in_sync, is_blank: false, since_ms });
             demand.add(*pool, volume.segment_space(index));
         }
@@ -192,9 +206,9 @@ fn add_segments(
     check_new(state, &ids)
 }
 
-/// Nothing has these replicas yet.
-pub(super) fn check_new(state: &State, ids: &BTreeSet<ReplicaId>) -> Result<(), Refusal> {
-    state.known_replica(ids).map_or(Ok(()), |known| Err(Refusal::Exists(format!("replica {known}"))))
+/// Checks that none of the replica IDs is in use.
+pub(super) fn check_new(state: &State, ids: &BTreeSet<ReplicaId>) -> Result<(), Rejection> {
+    state.known_replica(ids).map_or(Ok(()), |known| Err(Rejection::AlreadyExists(format!("replica {known}"))))
 }
 
 pub(super) fn grow(
@@ -202,58 +216,62 @@ pub(super) fn grow(
     id: VolumeId,
     bytes: u64,
     new: &[Vec<Placement>],
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let mut volume = find(state, id)?.clone();
     if bytes <= volume.bytes || !bytes.is_multiple_of(BLOCK_BYTES) {
-        return invalid(format!("volume {id} has {} bytes and cannot grow to {bytes}", volume.bytes));
+        return invalid(format!("cannot expand volume {id} from {} to {bytes} bytes", volume.bytes));
     }
-    let mut demand = Demand::default();
-    // What was the last segment so far may become longer.
+    let mut demand = CapacityDemand::default();
+    // The current last segment may grow too.
     let last = volume.segments.len().saturating_sub(1) as u64;
     let before = volume.segment_space(last);
     volume.bytes = bytes;
-    let longer = volume.segment_space(last) - before;
+    let growth = volume.segment_space(last) - before;
     for replica in volume.segments.last().into_iter().flat_map(|segment| segment.replicas.values()) {
-        demand.add(replica.pool, longer);
+        demand.add(replica.pool, growth);
     }
     add_segments(state, &mut volume, new, &mut demand)?;
-    demand.promise(state)?;
+    demand.provision(state)?;
     state.volumes.insert(id, volume);
-    state.note_volume(id, VolumeChange::Grown);
+    state.record_volume_event(id, VolumeChange::Resized);
     Ok(())
 }
 
-pub(super) fn delete(state: &mut State, id: VolumeId) -> Result<(), Refusal> {
-    if state.adopting.contains_key(&id) {
-        return adopting::forget(state, id);
+pub(super) fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
+    if state.adoptions.contains_key(&id) {
+        return adoption::delete_pending(state, id);
     }
     let volume = find(state, id)?;
-    if volume.target.is_some() {
-        return Err(Refusal::InUse(format!("volume {} is served", volume.name)));
+    if volume.primary.is_some() {
+        return Err(Rejection::InUse(format!("volume {} still has a primary", volume.name)));
     }
-    state.note_volume(id, VolumeChange::Deleted);
+    state.record_volume_event(id, VolumeChange::Deleted);
     let Some(volume) = state.volumes.remove(&id) else { return Ok(()) };
     for (index, segment) in (0..).zip(&volume.segments) {
-        for (replica, of) in &segment.replicas {
-            leave(state, of.pool, *replica, volume.segment_space(index));
+        for (replica, info) in &segment.replicas {
+            add_tombstone(state, info.pool, *replica, volume.segment_space(index));
         }
     }
     Ok(())
 }
 
-/// A replica is of no use any more; its space is promised until its node has freed it (PROTOCOL R10).
-pub(super) fn leave(state: &mut State, pool: PoolId, replica: ReplicaId, bytes: u64) {
-    state.leftovers.get_or_default(pool).insert(replica, bytes);
+/// Marks a replica for garbage collection. Its space stays provisioned until the node frees it (PROTOCOL R10).
+pub(super) fn add_tombstone(state: &mut State, pool: PoolId, replica: ReplicaId, bytes: u64) {
+    state.tombstones.get_or_default(pool).insert(replica, bytes);
 }
 
-pub(super) fn freed(state: &mut State, id: PoolId, replicas: &BTreeSet<ReplicaId>) -> Result<(), Refusal> {
-    let pool = state.pools.get_mut(&id).ok_or_else(|| Refusal::Unknown(format!("pool {id}")))?;
-    if let Some(left) = state.leftovers.get_mut(&id) {
-        // Those that are not there were told before.
-        let bytes: u64 = replicas.iter().filter_map(|replica| left.remove(replica)).sum();
-        pool.promised_bytes = pool.promised_bytes.saturating_sub(bytes);
-        if left.is_empty() {
-            state.leftovers.remove(&id);
+pub(super) fn clear_tombstones(
+    state: &mut State,
+    id: PoolId,
+    replicas: &BTreeSet<ReplicaId>,
+) -> Result<(), Rejection> {
+    let pool = state.pools.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("pool {id}")))?;
+    if let Some(tombstones) = state.tombstones.get_mut(&id) {
+        // Replicas without a tombstone were already reported as freed.
+        let bytes: u64 = replicas.iter().filter_map(|replica| tombstones.remove(replica)).sum();
+        pool.provisioned_bytes = pool.provisioned_bytes.saturating_sub(bytes);
+        if tombstones.is_empty() {
+            state.tombstones.remove(&id);
         }
     }
     Ok(())

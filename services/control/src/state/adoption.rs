@@ -1,68 +1,69 @@
-//! What the nodes know better than a control plane that was restored from a backup, or recovered from one member
-//! (PROTOCOL R10, CONTROL C13).
+//! Volume adoption after the control plane was restored from a backup or recovered from one member (PROTOCOL R10,
+//! CONTROL C13).
 //!
-//! Such a control plane decides nothing about a volume before every node with a copy of it has said what it remembers:
-//! the newest of that counts, and epochs never fall. Until then the volume is served as it was.
+//! The restored state may be older than what the nodes know. A volume therefore cannot be changed until every node with
+//! a replica has reported its persisted record. The newest record wins, and epochs never decrease. The existing primary
+//! keeps serving I/O in the meantime.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{ClusterChange, ControlMember, Happening, Node, State, Volume};
+use super::{ClusterChange, ControlMember, EventKind, Node, State, Volume};
 use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
 
-/// When something was so, as the cluster counts: the greater is the later.
+/// A state revision that is ordered across cluster incarnations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Moment {
+pub struct Revision {
     /// The cluster's incarnation.
     pub incarnation: u64,
     /// The state's revision.
     pub revision: u64,
 }
 
-/// A volume as it was at some time.
+/// A volume's configuration at a given revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Memory {
-    /// When.
-    pub at: Moment,
-    /// What was decided about it.
+pub struct VolumeRecord {
+    /// The revision at which the record was taken.
+    pub as_of: Revision,
+    /// The volume configuration.
     pub volume: Volume,
 }
 
-/// A volume about which nothing is decided yet.
+/// A volume that is waiting for node reports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Adoption {
-    /// The newest that is known of it.
-    pub newest: Memory,
-    /// The highest target epoch that a node has heard of.
+    /// The newest record seen so far.
+    pub newest: VolumeRecord,
+    /// The highest primary epoch reported by any node.
     pub epoch: u32,
-    /// Copies that nodes said they have.
-    pub held: BTreeSet<ReplicaId>,
+    /// The replicas that nodes have reported.
+    pub stored_replicas: BTreeSet<ReplicaId>,
 }
 
-/// What became of a node's memory.
+/// The reason adoption no longer waits for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Witness {
-    /// It said everything.
-    Heard,
-    /// An operator said that it is lost for good.
-    GivenUp,
+pub enum ReportStatus {
+    /// The node has reported all its volumes.
+    Reported,
+    /// An operator marked the node as permanently lost.
+    Lost,
 }
 
 impl State {
-    /// Goes on with a single member from what a backup or the last member of a lost quorum has. Others join anew.
-    pub fn begin_again(
+    /// Turns a restored or salvaged state into that of a single-member cluster. All other nodes must rejoin.
+    pub fn reset_for_recovery(
         &mut self,
         incarnation: u64,
         (id, member): (MemberId, ControlMember),
         change: ClusterChange,
     ) {
-        let at = Moment { incarnation, revision: self.revision };
+        let as_of = Revision { incarnation, revision: self.revision };
         self.members.retain(|_, _| false);
         self.members.insert(id, member);
         self.last_member = self.last_member.max(id);
@@ -70,66 +71,69 @@ impl State {
         let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
         for node in nodes {
             if let Some(node) = self.nodes.get_mut(&node) {
-                // Whatever runs there has to say so.
+                // The node must register again.
                 (node.instance, node.member) = (Instance(Uuid::nil()), MemberId::default());
             }
         }
         let volumes: Vec<_> = self.volumes.iter().map(|(id, volume)| (*id, volume.clone())).collect();
         for (id, volume) in volumes {
             self.volumes.remove(&id);
-            let (epoch, newest) = (volume.target_epoch, Memory { at, volume });
-            self.adopting.insert(id, Adoption { newest, epoch, held: BTreeSet::new() });
+            let (epoch, newest) = (volume.primary_epoch, VolumeRecord { as_of, volume });
+            self.adoptions.insert(id, Adoption { newest, epoch, stored_replicas: BTreeSet::new() });
         }
-        self.witnesses = Some(BTreeMap::new());
-        self.note(Happening::Cluster { change });
+        self.node_reports = Some(BTreeMap::new());
+        self.record_event(EventKind::Cluster { change });
         self.revision += 1;
     }
 
-    /// The node that says what a pool has. One that is not known, as it joined after the backup, goes by the pool's id.
-    pub fn witness_of(&self, pool: PoolId) -> NodeId {
+    /// Returns the node expected to report for a pool. A node that joined after the backup is identified by the pool's
+    /// ID.
+    pub fn reporter_of(&self, pool: PoolId) -> NodeId {
         self.node_of(pool).unwrap_or(NodeId(pool.0))
     }
 
-    /// Whether a node has yet to say what it remembers.
-    pub fn waits_for(&self, node: NodeId) -> bool {
-        self.witnesses.as_ref().is_some_and(|witnesses| !witnesses.contains_key(&node))
+    /// Returns whether a node's volume report is still outstanding.
+    pub fn awaits_report(&self, node: NodeId) -> bool {
+        self.node_reports.as_ref().is_some_and(|node_reports| !node_reports.contains_key(&node))
     }
 
-    /// Nodes that have yet to say what they remember, by what people call them: they may know volumes that are not
-    /// known here.
-    pub fn yet_to_tell(&self) -> BTreeSet<String> {
+    /// Returns the names of the nodes that have not reported yet. They may hold volumes that are missing from the
+    /// state.
+    pub fn unreported_nodes(&self) -> BTreeSet<String> {
         let has_pools = |id: &NodeId| self.pools.values().any(|pool| pool.node == *id);
-        // Those without pools have nothing to remember, as soon as they are there and have said that they have none.
+        // A node that has registered again and has no pools has nothing to report.
         let may_know = |(id, node): &(&NodeId, &Node)| node.instance.0.is_nil() || has_pools(id);
-        let nodes = self.nodes.iter().filter(|(id, _)| self.waits_for(**id)).filter(may_know);
+        let nodes = self.nodes.iter().filter(|(id, _)| self.awaits_report(**id)).filter(may_know);
         nodes.map(|(id, _)| self.node_name(*id)).collect()
     }
 
-    /// Nothing follows for a node from what is not known here about a volume: it may know more.
-    pub fn is_unsure(&self, volume: VolumeId, node: NodeId) -> bool {
-        self.adopting.contains_key(&volume) || self.waits_for(node)
+    /// Returns whether `node` may have newer information about `volume` than this state, and so must not act on the
+    /// state.
+    pub fn may_be_stale(&self, volume: VolumeId, node: NodeId) -> bool {
+        self.adoptions.contains_key(&volume) || self.awaits_report(node)
     }
 
-    /// Nodes without which nothing is decided about some volumes, by what people call them.
-    pub fn awaited(&self) -> BTreeSet<String> {
-        self.adopting.values().flat_map(|one| self.awaited_for(&one.newest.volume)).collect()
+    /// Returns the names of the nodes whose missing reports block the adoption of any volume.
+    pub fn pending_nodes(&self) -> BTreeSet<String> {
+        self.adoptions.values().flat_map(|adoption| self.pending_nodes_for(&adoption.newest.volume)).collect()
     }
 
-    /// The same for one of them.
-    pub fn awaited_for(&self, volume: &Volume) -> BTreeSet<String> {
-        let nodes = volume.pools().into_iter().map(|pool| self.witness_of(pool));
-        let mut awaited: BTreeSet<String> =
-            nodes.filter(|node| self.waits_for(*node)).map(|node| self.node_name(node)).collect();
-        awaited.extend(self.others_awaited_for(volume));
-        awaited
+    /// Returns the names of the nodes whose missing reports block the adoption of `volume`.
+    pub fn pending_nodes_for(&self, volume: &Volume) -> BTreeSet<String> {
+        let nodes = volume.pools().into_iter().map(|pool| self.reporter_of(pool));
+        let mut pending_nodes: BTreeSet<String> =
+            nodes.filter(|node| self.awaits_report(*node)).map(|node| self.node_name(node)).collect();
+        pending_nodes.extend(self.extra_pending_nodes_for(volume));
+        pending_nodes
     }
 
-    /// Nodes that have no copy of it as far as is known, and may know better than one that was given up.
-    pub(crate) fn others_awaited_for(&self, volume: &Volume) -> BTreeSet<String> {
-        let how = |pool| self.witnesses.as_ref()?.get(&self.witness_of(pool));
-        let is_given_up = |pool| how(pool) == Some(&Witness::GivenUp);
-        match volume.pools().into_iter().any(is_given_up) {
-            true => self.yet_to_tell(),
+    /// Returns all unreported nodes if one of the volume's nodes is lost, because the replicas may have moved to any of
+    /// them.
+    pub(crate) fn extra_pending_nodes_for(&self, volume: &Volume) -> BTreeSet<String> {
+        let status = |pool| self.node_reports.as_ref()?.get(&self.reporter_of(pool));
+        let is_lost = |pool| status(pool) == Some(&ReportStatus::Lost);
+        match volume.pools().into_iter().any(is_lost) {
+            true => self.unreported_nodes(),
             false => BTreeSet::new(),
         }
     }

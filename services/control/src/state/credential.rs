@@ -1,10 +1,10 @@
-//! Who may manage the cluster over the network, and by what its members are known there.
+//! The cluster CA and management API credentials.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Text that no log shows.
+/// A string that is redacted in debug output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Secret(pub String);
@@ -15,27 +15,27 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// The cluster's own certificate authority: members sign with it what they show to clients.
+/// The cluster's certificate authority, which signs node certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Authority {
-    /// Its certificate, PEM.
+pub struct CertificateAuthority {
+    /// The CA certificate in PEM format.
     pub certificate: String,
-    /// Its private key, PKCS #8 in PEM.
+    /// The CA private key, as PKCS #8 in PEM format.
     pub key: Secret,
 }
 
-/// What a credential is for.
+/// The permissions granted to a credential.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CredentialRole {
-    /// Everything.
+    /// Full access.
     Admin,
-    /// Whatever only looks.
+    /// Read-only access.
     Viewer,
-    /// What the controller of the Kubernetes plugin does: volumes, and who may connect to them.
+    /// For the CSI controller: manages volumes and host access.
     CsiController,
-    /// What the same plugin does on each machine, with the volumes that are attached to it.
+    /// For the CSI node plugin: stages the volumes attached to a host.
     CsiNode,
 }
 
@@ -50,14 +50,14 @@ impl fmt::Display for CredentialRole {
     }
 }
 
-/// The right of somebody to manage the cluster. Its key in the table is what people call it.
+/// A credential for the management API. The table key is its name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Credential {
-    /// Hash of the certificate that its holder shows.
+    /// Fingerprint of the client certificate.
     pub certificate: String,
-    /// What it is for.
+    /// The granted role.
     pub role: CredentialRole,
-    /// Until when it can be used, in milliseconds since 1970-01-01 UTC.
-    pub until_ms: u64,
+    /// Expiry time, in milliseconds since the Unix epoch.
+    pub expires_at_ms: u64,
 }

@@ -1,259 +1,263 @@
-//! What happened in the cluster: the newest of it, in order, for people and their programs.
+//! The cluster's bounded event log.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Admission, Device, State, Volume};
-use crate::command::Cause;
+use super::{Device, SchedulingState, State, Volume};
+use crate::command::PrimaryChangeCause;
 use crate::ids::{DeviceId, NodeId, PoolId, VolumeId};
 
-/// Events that are kept: about 2 MB. The oldest go first.
+/// Number of events retained (about 2 MB). The oldest are dropped first.
 pub const EVENTS_MAX: usize = 10_000;
 
-/// Something that happened.
+/// An entry in the event log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Event {
-    /// Revision that the state had after it. What happened together has the same.
+    /// The state revision after the event. Events from one command share a revision.
     pub revision: u64,
-    /// When, in milliseconds since 1970-01-01 UTC.
-    pub at_ms: u64,
-    /// What.
-    pub what: Happening,
+    /// Timestamp in milliseconds since the Unix epoch.
+    pub timestamp_ms: u64,
+    /// The event type and details.
+    pub kind: EventKind,
 }
 
-/// A volume, by the name that it had.
+/// A volume's ID and its name at the time of an event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Named {
-    /// Its id.
+pub struct VolumeRef {
+    /// The volume ID.
     pub id: VolumeId,
-    /// What people called it.
+    /// The volume name.
     pub name: String,
 }
 
-/// See [`Event`]. Nodes are named as people called them.
+/// The type and details of an [`Event`]. Nodes are identified by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Happening {
-    /// To a volume.
+pub enum EventKind {
+    /// A volume changed.
     Volume {
-        /// Which.
-        volume: Named,
-        /// What became of it.
+        /// The volume.
+        volume: VolumeRef,
+        /// The type of change.
         change: VolumeChange,
     },
-    /// To who serves a volume.
-    Target {
-        /// Which.
-        volume: Named,
-        /// The node that served it, if one did.
+    /// A volume's primary changed.
+    Primary {
+        /// The volume.
+        volume: VolumeRef,
+        /// The previous primary node, if any.
         from: Option<String>,
-        /// The one that shall, if one can.
+        /// The new primary node, if any.
         to: Option<String>,
-        /// Why.
-        cause: Cause,
+        /// The reason for the change.
+        cause: PrimaryChangeCause,
     },
-    /// To copies of a volume.
+    /// A volume's replicas on one node changed.
     Replica {
-        /// Of which.
-        volume: Named,
-        /// The node that has them.
+        /// The volume.
+        volume: VolumeRef,
+        /// The node that holds the replicas.
         node: String,
-        /// What became of them.
+        /// The type of change.
         change: ReplicaChange,
-        /// Of how many segments.
+        /// Number of segments affected.
         segments: u32,
     },
-    /// To the control plane itself.
+    /// The control plane changed.
     Cluster {
-        /// What became of it.
+        /// The type of change.
         change: ClusterChange,
     },
-    /// To a device.
+    /// A device changed.
     Device {
-        /// Which.
+        /// The device.
         device: DeviceId,
-        /// The node that has it.
+        /// The device's node.
         node: String,
-        /// Where it is there, or was.
-        place: String,
-        /// What became of it.
+        /// The device's current or last known path.
+        path: String,
+        /// The type of change.
         change: DeviceChange,
     },
-    /// To a node.
+    /// A node changed.
     Node {
-        /// Which.
+        /// The node name.
         node: String,
-        /// What became of it.
+        /// The type of change.
         change: NodeChange,
     },
 }
 
-/// What became of the control plane.
+/// Cluster event types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClusterChange {
-    /// It goes on from what one member had: the quorum was lost.
+    /// The control plane was recovered from one member after quorum loss.
     Recovered,
-    /// It goes on from a backup.
+    /// The control plane was restored from a backup.
     Restored,
-    /// Its members use what a later version brought, and earlier ones are shut out.
+    /// The feature level was raised.
     Upgraded,
 }
 
-/// What became of a volume.
+/// Volume event types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeChange {
-    /// It was made.
+    /// The volume was created.
     Created,
-    /// It has become larger.
-    Grown,
-    /// Other hosts may connect.
+    /// The volume was expanded.
+    Resized,
+    /// The list of allowed hosts changed.
     HostsChanged,
-    /// More copies are wanted, or fewer.
-    CopiesChanged,
-    /// Its copies are to be in other pools.
+    /// The desired replica count changed.
+    ReplicaCountChanged,
+    /// The pool class changed.
     ClassChanged,
-    /// It was deleted.
+    /// The volume was deleted.
     Deleted,
-    /// It goes on with older data: the loss of the newest was accepted.
+    /// An operator recovered the volume from stale replicas, accepting data loss.
     Recovered,
 }
 
-/// What became of a replica.
+/// Replica event types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ReplicaChange {
-    /// It is new, and has nothing yet.
+    /// A blank replica was added.
     Placed,
-    /// It has every acknowledged write from now on.
-    Joined,
-    /// It has not any more.
-    Left,
-    /// It is not used any more: others are in its place.
+    /// The replica joined the in-sync set.
+    InSync,
+    /// The replica left the in-sync set.
+    OutOfSync,
+    /// The replica was removed or replaced.
     Removed,
 }
 
-/// What became of a device.
+/// Device event types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeviceChange {
-    /// It is in use from now on.
+    /// The device was added to a pool.
     Added,
-    /// It is not there, or does not work.
+    /// The device failed or is missing.
     Failed,
-    /// It is back.
-    Returned,
-    /// It is to leave its pool: what it holds goes elsewhere.
-    Leaving,
-    /// It stays in its pool after all.
-    Kept,
-    /// It is in its pool no more.
+    /// The device is working again.
+    Recovered,
+    /// The device is being drained for removal.
+    Draining,
+    /// The removal was canceled.
+    RemovalCanceled,
+    /// The device was removed from its pool.
     Removed,
 }
 
-/// What became of a node.
+/// Node event types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeChange {
-    /// It is new.
+    /// The node registered for the first time.
     Added,
-    /// It was started again.
+    /// The node restarted.
     Started,
-    /// The leader does not hear it.
-    Lost,
-    /// It is heard again.
-    Returned,
-    /// Replicas may be placed on it again.
-    Opened,
-    /// Nothing new is placed on it.
+    /// The leader cannot reach the node.
+    Down,
+    /// The node is reachable again.
+    Up,
+    /// The node accepts new replicas again.
+    Uncordoned,
+    /// The node no longer accepts new replicas.
     Cordoned,
-    /// What it has goes elsewhere.
+    /// The node's replicas and primaries are moving to other nodes.
     Draining,
-    /// It was forgotten.
+    /// The node was removed from the cluster.
     Removed,
 }
 
-impl From<Admission> for NodeChange {
-    fn from(admission: Admission) -> Self {
-        match admission {
-            Admission::Open => Self::Opened,
-            Admission::Cordoned => Self::Cordoned,
-            Admission::Draining => Self::Draining,
+impl From<SchedulingState> for NodeChange {
+    fn from(scheduling: SchedulingState) -> Self {
+        match scheduling {
+            SchedulingState::Ready => Self::Uncordoned,
+            SchedulingState::Cordoned => Self::Cordoned,
+            SchedulingState::Draining => Self::Draining,
         }
     }
 }
 
-impl fmt::Display for Happening {
+impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Volume { volume, change } => {
                 let text = match change {
                     VolumeChange::Created => "was created",
-                    VolumeChange::Grown => "has grown",
-                    VolumeChange::HostsChanged => "lets in other hosts",
-                    VolumeChange::CopiesChanged => "is to have another number of copies",
-                    VolumeChange::ClassChanged => "is to be in pools of another class",
+                    VolumeChange::Resized => "was resized",
+                    VolumeChange::HostsChanged => "has a new list of allowed hosts",
+                    VolumeChange::ReplicaCountChanged => "has a new replica count",
+                    VolumeChange::ClassChanged => "has a new pool class",
                     VolumeChange::Deleted => "was deleted",
-                    VolumeChange::Recovered => "goes on with older data: the loss of the newest was accepted",
+                    VolumeChange::Recovered => "was recovered from stale replicas with accepted data loss",
                 };
                 write!(f, "volume {} {text}", volume.name)
             }
-            Self::Target { volume, from, to, cause } => {
+            Self::Primary { volume, from, to, cause } => {
                 let name = &volume.name;
                 match (from, to) {
-                    (Some(from), Some(to)) => write!(f, "volume {name} moved from node {from} to node {to}")?,
-                    (None, Some(to)) => write!(f, "node {to} serves volume {name}")?,
-                    (Some(from), None) => write!(f, "node {from} serves volume {name} no more")?,
-                    (None, None) => write!(f, "nobody serves volume {name}")?,
+                    (Some(from), Some(to)) => {
+                        write!(f, "primary of volume {name} moved from node {from} to node {to}")?
+                    }
+                    (None, Some(to)) => write!(f, "node {to} is now the primary of volume {name}")?,
+                    (Some(from), None) => write!(f, "node {from} is no longer the primary of volume {name}")?,
+                    (None, None) => write!(f, "volume {name} has no primary")?,
                 }
                 match cause {
-                    Cause::Asked | Cause::Unserved => Ok(()),
-                    Cause::Lost => f.write_str(": the first was lost"),
-                    Cause::Drained => f.write_str(": the first is drained"),
-                    Cause::Stops => f.write_str(": the first stops"),
-                    Cause::Failed => f.write_str(": it could not"),
-                    Cause::Lacks => f.write_str(": a device is missing that it is on"),
+                    PrimaryChangeCause::Requested | PrimaryChangeCause::Unassigned => Ok(()),
+                    PrimaryChangeCause::NodeDown => f.write_str(": previous primary went down"),
+                    PrimaryChangeCause::Drain => f.write_str(": previous primary is being drained"),
+                    PrimaryChangeCause::Shutdown => f.write_str(": previous primary is shutting down"),
+                    PrimaryChangeCause::Failed => {
+                        f.write_str(": previous primary failed to serve the volume")
+                    }
+                    PrimaryChangeCause::DeviceMissing => f.write_str(": a required device is missing"),
                 }
             }
             Self::Replica { volume, node, change, segments } => {
                 let text = match change {
-                    ReplicaChange::Placed => "is being made",
-                    ReplicaChange::Joined => "is in sync",
-                    ReplicaChange::Left => "is not in sync any more",
-                    ReplicaChange::Removed => "is not used any more",
+                    ReplicaChange::Placed => "is being built",
+                    ReplicaChange::InSync => "is in sync",
+                    ReplicaChange::OutOfSync => "is out of sync",
+                    ReplicaChange::Removed => "was removed",
                 };
-                write!(f, "the copy of volume {} on node {node} {text}", volume.name)?;
+                write!(f, "replica of volume {} on node {node} {text}", volume.name)?;
                 if *segments > 1 { write!(f, " ({segments} segments)") } else { Ok(()) }
             }
             Self::Cluster { change } => f.write_str(match change {
                 ClusterChange::Recovered => {
-                    "the control plane was recovered from one member: the others were given up"
+                    "the control plane was recovered from one member; all other members were removed"
                 }
                 ClusterChange::Restored => "the control plane was restored from a backup",
-                ClusterChange::Upgraded => "the upgrade was finalized: earlier versions are shut out",
+                ClusterChange::Upgraded => "the upgrade was finalized; older versions can no longer join",
             }),
-            Self::Device { node, place, change, .. } => {
+            Self::Device { node, path, change, .. } => {
                 let text = match change {
-                    DeviceChange::Added => "is new",
-                    DeviceChange::Failed => "failed, or is missing",
-                    DeviceChange::Returned => "is back",
-                    DeviceChange::Leaving => "is being emptied",
-                    DeviceChange::Kept => "stays in its pool after all",
-                    DeviceChange::Removed => "is in its pool no more",
+                    DeviceChange::Added => "was added",
+                    DeviceChange::Failed => "failed or is missing",
+                    DeviceChange::Recovered => "recovered",
+                    DeviceChange::Draining => "is being drained",
+                    DeviceChange::RemovalCanceled => "is no longer being removed",
+                    DeviceChange::Removed => "was removed from its pool",
                 };
-                write!(f, "device {place} of node {node} {text}")
+                write!(f, "device {path} on node {node} {text}")
             }
             Self::Node { node, change } => {
                 let text = match change {
-                    NodeChange::Added => "is new",
-                    NodeChange::Started => "was started again",
-                    NodeChange::Lost => "is not heard any more",
-                    NodeChange::Returned => "is heard again",
-                    NodeChange::Opened => "takes new copies again",
+                    NodeChange::Added => "was added",
+                    NodeChange::Started => "restarted",
+                    NodeChange::Down => "is down",
+                    NodeChange::Up => "is up",
+                    NodeChange::Uncordoned => "was uncordoned",
                     NodeChange::Cordoned => "was cordoned",
                     NodeChange::Draining => "is being drained",
                     NodeChange::Removed => "was removed",
@@ -264,9 +268,9 @@ impl fmt::Display for Happening {
     }
 }
 
-impl Happening {
-    /// Adds the same that happened to another segment. False if it is not the same.
-    fn include(&mut self, other: &Self) -> bool {
+impl EventKind {
+    /// Merges an identical replica event for another segment into this one. Returns false if the events differ.
+    fn merge(&mut self, other: &Self) -> bool {
         let Self::Replica { segments, .. } = self else { return false };
         let before = *segments;
         *segments = 1;
@@ -279,26 +283,26 @@ impl Happening {
 }
 
 impl State {
-    /// Remembers what a command does that is being applied.
-    pub(crate) fn note(&mut self, what: Happening) {
-        // It counts when the command is done.
-        let (revision, at_ms) = (self.revision + 1, self.now_ms);
+    /// Records an event for the command being applied.
+    pub(crate) fn record_event(&mut self, kind: EventKind) {
+        // The revision is incremented after the command completes.
+        let (revision, timestamp_ms) = (self.revision + 1, self.now_ms);
         let last = self.events.get_max().map(|(number, event)| (*number, event.revision));
-        if let Some((number, _)) = last.filter(|(_, of)| *of == revision)
+        if let Some((number, _)) = last.filter(|(_, last_revision)| *last_revision == revision)
             && let Some(event) = self.events.get_mut(&number)
-            && event.what.include(&what)
+            && event.kind.merge(&kind)
         {
             return;
         }
         let number = last.map_or(1, |(number, _)| number + 1);
-        self.events.insert(number, Event { revision, at_ms, what });
+        self.events.insert(number, Event { revision, timestamp_ms, kind });
         while self.events.len() > EVENTS_MAX {
             let Some(oldest) = self.events.get_min().map(|(number, _)| *number) else { return };
             self.events.remove(&oldest);
         }
     }
 
-    /// Number of the first event after a revision. `None` if some of them are forgotten.
+    /// Returns the sequence number of the first event after `revision`, or `None` if such events may have been dropped.
     pub fn event_after(&self, revision: u64) -> Option<u64> {
         let Some((first, oldest)) = self.events.get_min() else { return Some(1) };
         if *first > 1 && revision < oldest.revision {
@@ -309,37 +313,37 @@ impl State {
         Some(newer.last().map_or(end, |(number, _)| *number))
     }
 
-    /// What people call a node.
+    /// Returns a node's name, or its ID if the node is unknown.
     pub fn node_name(&self, node: NodeId) -> String {
         self.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone())
     }
 
-    pub(crate) fn note_volume(&mut self, id: VolumeId, change: VolumeChange) {
-        if let Some(volume) = self.named(id) {
-            self.note(Happening::Volume { volume, change });
+    pub(crate) fn record_volume_event(&mut self, id: VolumeId, change: VolumeChange) {
+        if let Some(volume) = self.volume_ref(id) {
+            self.record_event(EventKind::Volume { volume, change });
         }
     }
 
-    pub(crate) fn note_replica(&mut self, id: VolumeId, pool: PoolId, change: ReplicaChange) {
+    pub(crate) fn record_replica_event(&mut self, id: VolumeId, pool: PoolId, change: ReplicaChange) {
         let node = self.node_of(pool).map(|node| self.node_name(node)).unwrap_or_default();
-        if let Some(volume) = self.named(id) {
-            self.note(Happening::Replica { volume, node, change, segments: 1 });
+        if let Some(volume) = self.volume_ref(id) {
+            self.record_event(EventKind::Replica { volume, node, change, segments: 1 });
         }
     }
 
-    pub(crate) fn note_node(&mut self, node: NodeId, change: NodeChange) {
+    pub(crate) fn record_node_event(&mut self, node: NodeId, change: NodeChange) {
         let node = self.node_name(node);
-        self.note(Happening::Node { node, change });
+        self.record_event(EventKind::Node { node, change });
     }
 
-    pub(crate) fn note_device(&mut self, id: DeviceId, change: DeviceChange) {
-        let Some(Device { pool, place, .. }) = self.devices.get(&id) else { return };
+    pub(crate) fn record_device_event(&mut self, id: DeviceId, change: DeviceChange) {
+        let Some(Device { pool, path, .. }) = self.devices.get(&id) else { return };
         let node = self.node_of(*pool).map(|node| self.node_name(node)).unwrap_or_default();
-        self.note(Happening::Device { device: id, node, place: place.clone(), change });
+        self.record_event(EventKind::Device { device: id, node, path: path.clone(), change });
     }
 
-    pub(crate) fn named(&self, id: VolumeId) -> Option<Named> {
-        self.volumes.get(&id).map(|Volume { name, .. }| Named { id, name: name.clone() })
+    pub(crate) fn volume_ref(&self, id: VolumeId) -> Option<VolumeRef> {
+        self.volumes.get(&id).map(|Volume { name, .. }| VolumeRef { id, name: name.clone() })
     }
 }
 
@@ -349,41 +353,47 @@ mod tests {
 
     use super::*;
 
-    fn replica(name: &str, change: ReplicaChange) -> Happening {
-        let volume = Named { id: VolumeId(Uuid::nil()), name: name.to_owned() };
-        Happening::Replica { volume, node: "a".to_owned(), change, segments: 1 }
+    fn replica(name: &str, change: ReplicaChange) -> EventKind {
+        let volume = VolumeRef { id: VolumeId(Uuid::nil()), name: name.to_owned() };
+        EventKind::Replica { volume, node: "a".to_owned(), change, segments: 1 }
     }
 
     #[test]
-    fn the_newest_are_kept_and_who_missed_some_hears_that() {
+    fn oldest_events_are_dropped_and_gaps_are_detected() {
         let mut state = State::new(Uuid::nil());
         assert_eq!(state.event_after(0), Some(1));
         for revision in 0..EVENTS_MAX as u64 + 5 {
             state.revision = revision;
-            state.note(replica("db", ReplicaChange::Left));
+            state.record_event(replica("db", ReplicaChange::OutOfSync));
         }
         assert_eq!(state.events.len(), EVENTS_MAX);
         let last = EVENTS_MAX as u64 + 5;
-        assert_eq!(state.event_after(5), None, "the sixth is the oldest, and others may be of its revision");
         assert_eq!(
-            [6, last - 1, last].map(|one| state.event_after(one)),
+            state.event_after(5),
+            None,
+            "events up to the oldest retained revision may have been dropped"
+        );
+        assert_eq!(
+            [6, last - 1, last].map(|revision| state.event_after(revision)),
             [Some(7), Some(last), Some(last + 1)]
         );
     }
 
     #[test]
-    fn what_happens_to_many_segments_at_once_is_one_event() {
+    fn replica_events_from_one_command_are_merged() {
         let mut state = State::new(Uuid::nil());
-        for (name, change) in
-            [("db", ReplicaChange::Left), ("db", ReplicaChange::Left), ("db", ReplicaChange::Joined)]
-        {
-            state.note(replica(name, change));
+        for (name, change) in [
+            ("db", ReplicaChange::OutOfSync),
+            ("db", ReplicaChange::OutOfSync),
+            ("db", ReplicaChange::InSync),
+        ] {
+            state.record_event(replica(name, change));
         }
         state.revision += 1;
-        state.note(replica("db", ReplicaChange::Joined));
-        let texts: Vec<_> = state.events.values().map(|event| event.what.to_string()).collect();
+        state.record_event(replica("db", ReplicaChange::InSync));
+        let texts: Vec<_> = state.events.values().map(|event| event.kind.to_string()).collect();
         let [one, two, three] = <[String; 3]>::try_from(texts).expect("three events");
-        assert_eq!(one, "the copy of volume db on node a is not in sync any more (2 segments)");
-        assert_eq!((two.as_str(), two.clone()), ("the copy of volume db on node a is in sync", three));
+        assert_eq!(one, "replica of volume db on node a is out of sync (2 segments)");
+        assert_eq!((two.as_str(), two.clone()), ("replica of volume db on node a is in sync", three));
     }
 }

@@ -1,5 +1,5 @@
-//! A list that notes which of its items were changed, as a [`Table`](super::Table) does: a large volume has thousands
-//! of segments, and they change one by one (CONTROL C10).
+//! A list with change tracking, like [`Table`](super::Table). A large volume has thousands of segments, and only
+//! modified ones are written (CONTROL C10).
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
@@ -7,7 +7,7 @@ use std::slice;
 
 use serde::{Deserialize, Serialize};
 
-/// See the module. It reads like the list that it is.
+/// A vector that tracks modified indexes. Dereferences to a slice.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct List<T> {
@@ -23,19 +23,19 @@ impl<T> List<T> {
         self.items.push(item);
     }
 
-    /// An item that will be changed.
+    /// Returns an item for modification and marks it as changed.
     pub fn get_mut(&mut self, index: usize) -> Option<&mut T> {
         let item = self.items.get_mut(index)?;
         self.changed.insert(index);
         Some(item)
     }
 
-    /// Which were changed since this was last asked.
+    /// Returns the indexes changed since the last call.
     pub(super) fn take_changed(&mut self) -> BTreeSet<usize> {
         std::mem::take(&mut self.changed)
     }
 
-    /// Adds an item that was read: it is not a change.
+    /// Appends an item loaded from storage without marking it as changed.
     pub(super) fn restore(&mut self, item: T) {
         self.items.push(item);
     }
@@ -47,7 +47,7 @@ impl<T> Default for List<T> {
     }
 }
 
-/// What is in it counts, not what was noted.
+/// Compares the items and ignores change tracking.
 impl<T: PartialEq> PartialEq for List<T> {
     fn eq(&self, other: &Self) -> bool {
         self.items == other.items

@@ -1,16 +1,16 @@
-//! Who carries the control plane itself.
+//! Raft members and join tokens.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::DiskId;
 
-/// A permission to join that was given out. Its key is the secret's hash (CONTROL C13).
+/// A single-use join token, keyed by the hash of its secret (CONTROL C13).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinToken {
-    /// Until when it may be used, in milliseconds since 1970-01-01 UTC.
-    pub until_ms: u64,
-    /// Who has used it: nobody else can.
+    /// Expiry time, in milliseconds since the Unix epoch.
+    pub expires_at_ms: u64,
+    /// The disk that redeemed the token. No other disk can use it.
     pub disk: Option<DiskId>,
 }
 
@@ -18,8 +18,8 @@ pub struct JoinToken {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ControlMember {
-    /// Its disk as it was when it joined. A blank one is another, and joins as a new member (CONTROL C7).
+    /// The disk ID at join time. A node with wiped storage must rejoin as a new member (CONTROL C7).
     pub disk: DiskId,
-    /// Where other members reach it: HOST:PORT.
+    /// The peer address, as HOST:PORT.
     pub address: String,
 }

@@ -1,16 +1,15 @@
-//! Everything that the cluster has decided. No usage, progress or liveness: those are reports, soft at the leader
-//! (CONTROL C10).
+//! The replicated cluster state. Usage and progress are not stored here; nodes report them on request (CONTROL C10).
 
 mod adoption;
 mod credential;
-mod difference;
+mod diff;
 mod event;
+mod latest_data;
 mod list;
 mod member;
-mod newest;
 mod node;
 mod paths;
-mod requests;
+mod request_cache;
 mod rows;
 mod table;
 mod volume;
@@ -20,262 +19,269 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-pub use adoption::{Adoption, Memory, Moment, Witness};
-pub use credential::{Authority, Credential, CredentialRole, Secret};
+pub use adoption::{Adoption, ReportStatus, Revision, VolumeRecord};
+pub use credential::{CertificateAuthority, Credential, CredentialRole, Secret};
 pub use event::{
-    ClusterChange, DeviceChange, EVENTS_MAX, Event, Happening, Named, NodeChange, ReplicaChange, VolumeChange,
+    ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, NodeChange, ReplicaChange, VolumeChange,
+    VolumeRef,
 };
+pub use latest_data::LatestData;
 pub use list::List;
 pub use member::{ControlMember, JoinToken};
-pub use newest::Newest;
-pub use node::{Admission, Device, Node, Pool};
-pub use requests::{Answered, Requests};
-pub use rows::{BadRow, Changes, Row};
+pub use node::{Device, Node, Pool, SchedulingState};
+pub use request_cache::{CachedResult, RequestCache};
+pub use rows::{Changes, Row, RowError};
 pub use table::Table;
 pub use volume::{
-    BlockSize, Domain, EXTENT_BYTES, Format, Replica, SEGMENTS_MAX, Segment, Target, Volume, space,
+    BlockSize, EXTENT_BYTES, FailureDomain, Format, Primary, Replica, SEGMENTS_MAX, Segment, Volume,
+    round_up_to_extents,
 };
 
+use crate::feature_level::FeatureLevel;
 use crate::ids::{DeviceId, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::level::Level;
 
-/// See the module.
+/// The state of the control plane's state machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct State {
     /// The cluster.
     pub cluster: Uuid,
-    /// What all members understand.
-    pub level: Level,
-    /// Rises with each command that changed something: watches go on from here (CONTROL C12).
+    /// The feature level that all members support.
+    pub feature_level: FeatureLevel,
+    /// Incremented by every accepted command. Watches resume from a revision (CONTROL C12).
     pub revision: u64,
-    /// The newest time that a command brought, in milliseconds since 1970-01-01 UTC. It never goes back (CONTROL C8).
+    /// The latest command timestamp, in milliseconds since the Unix epoch. Monotonic (CONTROL C8).
     pub now_ms: u64,
-    /// Who carries the control plane. Raft's own configuration says who votes.
+    /// Raft members, both voters and learners.
     pub members: Table<MemberId, ControlMember>,
-    /// The newest of them ever: ids are never used again (CONTROL C7).
+    /// The highest member ID ever assigned. IDs are never reused (CONTROL C7).
     pub last_member: MemberId,
-    /// Permissions to join, by the hashes of their secrets.
+    /// Join tokens, keyed by the hash of the secret.
     pub tokens: Table<String, JoinToken>,
-    /// What vouches for members to clients, by number: the last one signs.
-    pub authorities: Table<u32, Authority>,
-    /// Who may manage the cluster over the network, by name.
+    /// Certificate authorities by sequence number. The last one signs node certificates.
+    pub certificate_authorities: Table<u32, CertificateAuthority>,
+    /// Management API credentials by name.
     pub credentials: Table<String, Credential>,
-    /// Machines.
+    /// Registered nodes.
     pub nodes: Table<NodeId, Node>,
-    /// What they offer.
+    /// Storage pools of all nodes.
     pub pools: Table<PoolId, Pool>,
-    /// What those are made of.
+    /// Devices of all pools.
     pub devices: Table<DeviceId, Device>,
-    /// What hosts see.
+    /// Volumes, except those awaiting adoption.
     pub volumes: Table<VolumeId, Volume>,
-    /// Replicas of deleted volumes, and replaced ones, whose space is not free yet, by the pool that they are in.
-    /// Without this nothing is freed (PROTOCOL R10), and until it is, the space is not promised to anybody else.
-    pub leftovers: Table<PoolId, BTreeMap<ReplicaId, u64>>,
-    /// Volumes about which a restored control plane knows too little yet to decide anything.
-    pub adopting: Table<VolumeId, Adoption>,
-    /// Nodes that said what they remember, if the control plane was ever restored or recovered.
-    pub witnesses: Option<BTreeMap<NodeId, Witness>>,
-    /// What happened, by number.
+    /// Deleted or replaced replicas that have not been freed yet, with their sizes, by pool. Nodes need a tombstone to
+    /// free a replica (PROTOCOL R10), and its space stays provisioned until they do.
+    pub tombstones: Table<PoolId, BTreeMap<ReplicaId, u64>>,
+    /// Volumes that are waiting for node reports after a restore or recovery.
+    pub adoptions: Table<VolumeId, Adoption>,
+    /// Report status by node. `None` if the control plane was never restored or recovered.
+    pub node_reports: Option<BTreeMap<NodeId, ReportStatus>>,
+    /// Recent events by sequence number.
     pub events: Table<u64, Event>,
-    /// Requests that were answered, so that a repeated one gets the same answer (CONTROL C9).
-    pub requests: Requests,
+    /// Cached results for deduplicating retried requests (CONTROL C9).
+    pub requests: RequestCache,
 }
 
 impl State {
-    /// Of a new cluster: it has no members of earlier versions.
+    /// Creates the state of a new cluster at the newest feature level.
     pub fn new(cluster: Uuid) -> Self {
         Self {
             cluster,
-            level: Level::NEWEST,
+            feature_level: FeatureLevel::NEWEST,
             revision: 0,
             now_ms: 0,
             members: Table::default(),
             last_member: MemberId::default(),
             tokens: Table::default(),
-            authorities: Table::default(),
+            certificate_authorities: Table::default(),
             credentials: Table::default(),
             nodes: Table::default(),
             pools: Table::default(),
             devices: Table::default(),
             volumes: Table::default(),
-            leftovers: Table::default(),
-            adopting: Table::default(),
-            witnesses: None,
+            tombstones: Table::default(),
+            adoptions: Table::default(),
+            node_reports: None,
             events: Table::default(),
-            requests: Requests::default(),
+            requests: RequestCache::default(),
         }
     }
 
-    /// The volume that people call so.
+    /// Looks up a volume by name.
     pub fn volume(&self, name: &str) -> Option<(VolumeId, &Volume)> {
         self.volumes.iter().find(|(_, volume)| volume.name == name).map(|(id, volume)| (*id, volume))
     }
 
-    /// What vouches for members to clients, once it is needed.
-    pub fn authority(&self) -> Option<&Authority> {
-        self.authorities.values().next_back()
+    /// Returns the cluster CA, if it has been created.
+    pub fn ca(&self) -> Option<&CertificateAuthority> {
+        self.certificate_authorities.values().next_back()
     }
 
-    /// What the holder of a certificate may do, by its hash.
+    /// Returns the role of the unexpired credential with the given certificate fingerprint.
     pub fn role(&self, certificate: &str, now_ms: u64) -> Option<CredentialRole> {
-        let mut valid = self.credentials.values().filter(|one| one.until_ms > now_ms);
-        valid.find(|one| one.certificate == certificate).map(|one| one.role)
+        let mut valid = self.credentials.values().filter(|item| item.expires_at_ms > now_ms);
+        valid.find(|item| item.certificate == certificate).map(|item| item.role)
     }
 
-    /// What people call a pool: `NODE/POOL`.
+    /// Returns a pool's display name, `NODE/POOL`.
     pub fn pool_name(&self, id: PoolId) -> String {
         let Some(pool) = self.pools.get(&id) else { return id.to_string() };
         format!("{}/{}", self.node_name(pool.node), pool.name)
     }
 
-    /// The first of these replicas that a segment has already, or a pool until it has freed it. A replica's id names
-    /// one copy for ever (PROTOCOL R15).
+    /// Returns the first of `ids` that a segment or tombstone already uses. Replica IDs must be unique (PROTOCOL R15).
     pub(crate) fn known_replica(&self, ids: &BTreeSet<ReplicaId>) -> Option<ReplicaId> {
         let segments = self.known_volumes().flat_map(|volume| &volume.segments);
         let placed = segments.flat_map(|segment| segment.replicas.keys());
-        let left = self.leftovers.values().flat_map(BTreeMap::keys);
-        placed.chain(left).find(|id| ids.contains(id)).copied()
+        let unfreed = self.tombstones.values().flat_map(BTreeMap::keys);
+        placed.chain(unfreed).find(|id| ids.contains(id)).copied()
     }
 
-    /// The node that a pool belongs to.
+    /// Returns the node that owns a pool.
     pub fn node_of(&self, pool: PoolId) -> Option<NodeId> {
         self.pools.get(&pool).map(|pool| pool.node)
     }
 
-    /// The node in which a member runs, once that has registered.
-    pub fn node_with(&self, member: MemberId) -> Option<(NodeId, &Node)> {
+    /// Returns the node that runs a member, if it has registered.
+    pub fn node_of_member(&self, member: MemberId) -> Option<(NodeId, &Node)> {
         self.nodes.iter().find(|(_, node)| node.member == member).map(|(id, node)| (*id, node))
     }
 
-    /// Where other nodes reach a node.
+    /// Returns a node's peer address.
     pub fn address(&self, node: NodeId) -> Option<String> {
         Some(self.members.get(&self.nodes.get(&node)?.member)?.address.clone())
     }
 
-    /// What is on a node is to go elsewhere.
+    /// Returns whether a node is being drained.
     pub fn is_draining(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|node| node.admission == Admission::Draining)
+        self.nodes.get(&node).is_some_and(|node| node.scheduling == SchedulingState::Draining)
     }
 
-    /// A node is not heard, or not known.
-    pub fn is_lost(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_none_or(|node| node.is_lost)
+    /// Returns whether a node is down or unknown.
+    pub fn is_down(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_none_or(|node| node.is_down)
     }
 
-    /// Those included about which nothing can be decided yet.
+    /// Returns all volumes, including those awaiting adoption.
     fn known_volumes(&self) -> impl Iterator<Item = &Volume> {
-        self.volumes.values().chain(self.adopting.values().map(|one| &one.newest.volume))
+        self.volumes.values().chain(self.adoptions.values().map(|item| &item.newest.volume))
     }
 
-    /// Counts anew what pools have promised, where it was found out and not decided.
-    pub(crate) fn count_promised(&mut self) {
+    /// Recomputes the provisioned bytes of every pool after adoption has changed the set of replicas.
+    pub(crate) fn recompute_provisioned(&mut self) {
         let pools: Vec<PoolId> = self.pools.keys().copied().collect();
         for id in pools {
-            let promised_bytes = self.promised(id);
+            let provisioned_bytes = self.provisioned(id);
             if let Some(pool) = self.pools.get_mut(&id) {
-                pool.promised_bytes = promised_bytes;
+                pool.provisioned_bytes = provisioned_bytes;
             }
         }
     }
 
-    /// A replica of a segment, if it has it still.
+    /// Looks up a replica of a segment.
     pub fn replica(&self, id: SegmentId, replica: ReplicaId) -> Option<&Replica> {
         self.volumes.get(&id.volume)?.segments.get(id.index as usize)?.replicas.get(&replica)
     }
 
-    /// Replicas that have to leave the devices that they are on.
-    pub fn leaving(&self) -> BTreeSet<ReplicaId> {
-        self.devices.values().filter_map(|device| device.leaving.as_ref()).flatten().copied().collect()
+    /// Returns the replicas that must move off draining devices.
+    pub fn draining_replicas(&self) -> BTreeSet<ReplicaId> {
+        self.devices.values().filter_map(|device| device.draining.as_ref()).flatten().copied().collect()
     }
 
-    /// A replica is in a pool of another class than its volume is to be in.
-    pub fn is_misplaced(&self, of: &Volume, replica: &Replica) -> bool {
+    /// Returns whether a replica is in a pool of the wrong class for its volume.
+    pub fn is_misplaced(&self, volume: &Volume, replica: &Replica) -> bool {
         let pool = self.pools.get(&replica.pool);
-        of.class.as_ref().is_some_and(|class| pool.is_some_and(|pool| pool.class != *class))
+        volume.class.as_ref().is_some_and(|class| pool.is_some_and(|pool| pool.class != *class))
     }
 
-    /// Of some segment of a volume, everything that is in sync is in pools that lack a device, or on nodes that are not
-    /// heard.
-    pub fn lacks_device(&self, volume: &Volume) -> bool {
-        let short: BTreeSet<PoolId> =
+    /// Returns whether a device is missing and some segment has in-sync replicas only in pools with missing devices or
+    /// on down nodes.
+    pub fn is_blocked_by_missing_device(&self, volume: &Volume) -> bool {
+        let degraded: BTreeSet<PoolId> =
             self.devices.values().filter(|device| device.is_missing).map(|device| device.pool).collect();
-        let is_lost = |pool| self.node_of(pool).is_none_or(|node| self.is_lost(node));
-        let is_away = |replica: &Replica| {
-            replica.in_sync.is_none() || short.contains(&replica.pool) || is_lost(replica.pool)
+        let is_down = |pool| self.node_of(pool).is_none_or(|node| self.is_down(node));
+        let is_unusable = |replica: &Replica| {
+            replica.in_sync.is_none() || degraded.contains(&replica.pool) || is_down(replica.pool)
         };
-        !short.is_empty() && volume.segments.iter().any(|segment| segment.replicas.values().all(is_away))
+        !degraded.is_empty()
+            && volume.segments.iter().any(|segment| segment.replicas.values().all(is_unusable))
     }
 
-    /// A node has returned, or a device of it: volumes with copies there may be served again.
-    pub(crate) fn try_again(&mut self, node: NodeId) {
-        let is_there = |pool: &PoolId| self.node_of(*pool) == Some(node);
-        let waiting = self.volumes.iter().filter(|(_, volume)| !volume.lacking.is_empty());
-        let waiting = waiting.filter(|(_, volume)| volume.pools().iter().any(is_there)).map(|(id, _)| *id);
+    /// Allows new takeover attempts for volumes with replicas on `node`, after the node or one of its devices has
+    /// recovered.
+    pub(crate) fn unblock_volumes(&mut self, node: NodeId) {
+        let is_on_node = |pool: &PoolId| self.node_of(*pool) == Some(node);
+        let waiting = self.volumes.iter().filter(|(_, volume)| !volume.blocked_nodes.is_empty());
+        let waiting = waiting.filter(|(_, volume)| volume.pools().iter().any(is_on_node)).map(|(id, _)| *id);
         for id in waiting.collect::<Vec<_>>() {
             if let Some(volume) = self.volumes.get_mut(&id) {
-                volume.lacking.clear();
+                volume.blocked_nodes.clear();
             }
         }
     }
 
-    /// Pools that lack a device, or have none, and have no room for the replicas that are in them.
-    pub fn short_pools(&self) -> BTreeSet<PoolId> {
-        let lacking = self.devices.values().filter(|device| device.is_missing).map(|device| device.pool);
-        let is_short = |id: &PoolId| {
-            let left: u64 = self.leftovers.get(id).into_iter().flat_map(BTreeMap::values).sum();
-            self.pools.get(id).is_some_and(|pool| pool.promised_bytes - left > pool.capacity_bytes)
+    /// Returns the pools that have lost devices and no longer have the capacity for their replicas.
+    pub fn undersized_pools(&self) -> BTreeSet<PoolId> {
+        let degraded = self.devices.values().filter(|device| device.is_missing).map(|device| device.pool);
+        let is_undersized = |id: &PoolId| {
+            let unfreed: u64 = self.tombstones.get(id).into_iter().flat_map(BTreeMap::values).sum();
+            self.pools.get(id).is_some_and(|pool| pool.provisioned_bytes - unfreed > pool.capacity_bytes)
         };
         let has_device = |id: &PoolId| self.devices.values().any(|device| device.pool == *id);
-        let bare = self.pools.keys().copied().filter(|id| !has_device(id));
-        lacking.chain(bare).filter(is_short).collect()
+        let empty = self.pools.keys().copied().filter(|id| !has_device(id));
+        degraded.chain(empty).filter(is_undersized).collect()
     }
 
-    /// Bytes of a pool that replicas were promised, counted anew.
-    pub(crate) fn promised(&self, pool: PoolId) -> u64 {
+    /// Computes a pool's provisioned bytes from its replicas and tombstones.
+    pub(crate) fn provisioned(&self, pool: PoolId) -> u64 {
         let segments = self.known_volumes().flat_map(|volume| {
             (0..).zip(&volume.segments).map(|(index, segment)| (volume.segment_space(index), segment))
         });
-        let held = segments.filter(|(_, segment)| segment.replicas.values().any(|one| one.pool == pool));
-        let left = self.leftovers.get(&pool).into_iter().flat_map(BTreeMap::values);
-        held.map(|(bytes, _)| bytes).chain(left.copied()).sum()
+        let in_pool = segments.filter(|(_, segment)| segment.replicas.values().any(|item| item.pool == pool));
+        let unfreed = self.tombstones.get(&pool).into_iter().flat_map(BTreeMap::values);
+        in_pool.map(|(bytes, _)| bytes).chain(unfreed.copied()).sum()
     }
 
-    /// What must hold after every command. Says what does not.
+    /// Checks the invariants that must hold after every command.
     ///
     /// # Errors
-    /// The first promise that is broken.
-    pub fn check(&self) -> Result<(), String> {
+    /// Describes the first violated invariant.
+    pub fn check_invariants(&self) -> Result<(), String> {
         let mut replicas = BTreeSet::new();
         for (id, volume) in &self.volumes {
             for (index, segment) in volume.segments.iter().enumerate() {
-                let at = format!("segment {index} of volume {id}");
+                let location = format!("segment {index} of volume {id}");
                 if segment.in_sync().next().is_none() {
-                    return Err(format!("{at} has nothing in sync"));
+                    return Err(format!("{location} has no in-sync replica"));
                 }
                 let pools: BTreeSet<_> = segment.replicas.values().map(|replica| replica.pool).collect();
                 if pools.len() != segment.replicas.len() {
-                    return Err(format!("{at} has two replicas in one pool"));
+                    return Err(format!("{location} has two replicas in one pool"));
                 }
                 if let Some(pool) = pools.iter().find(|pool| !self.pools.contains_key(*pool)) {
-                    return Err(format!("{at} is in pool {pool}, which is not there"));
+                    return Err(format!("{location} refers to unknown pool {pool}"));
                 }
-                if let Some(twice) = segment.replicas.keys().find(|replica| !replicas.insert(**replica)) {
-                    return Err(format!("{at} has replica {twice}, which is elsewhere, too"));
+                if let Some(duplicate) = segment.replicas.keys().find(|replica| !replicas.insert(**replica)) {
+                    return Err(format!("{location} has duplicate replica ID {duplicate}"));
                 }
             }
         }
         for (id, pool) in &self.pools {
             if !self.nodes.contains_key(&pool.node) {
-                return Err(format!("pool {id} is of node {}, which is not there", pool.node));
+                return Err(format!("pool {id} refers to unknown node {}", pool.node));
             }
-            let promised = self.promised(*id);
-            if promised != pool.promised_bytes {
-                return Err(format!("pool {id} counts {} promised bytes of {promised}", pool.promised_bytes));
+            let provisioned = self.provisioned(*id);
+            if provisioned != pool.provisioned_bytes {
+                return Err(format!(
+                    "pool {id} records {} provisioned bytes, expected {provisioned}",
+                    pool.provisioned_bytes
+                ));
             }
         }
-        if let Some((id, device)) = self.devices.iter().find(|(_, one)| !self.pools.contains_key(&one.pool)) {
-            return Err(format!("device {id} is of pool {}, which is not there", device.pool));
+        if let Some((id, device)) = self.devices.iter().find(|(_, item)| !self.pools.contains_key(&item.pool))
+        {
+            return Err(format!("device {id} refers to unknown pool {}", device.pool));
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Machines and what they offer.
+//! Nodes, pools and devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,16 +6,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId};
 
-/// What may be placed on a node: replicas, and volumes that it serves.
+/// Controls whether replicas and primaries can be placed on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Admission {
-    /// Anything.
+pub enum SchedulingState {
+    /// The node accepts new placements.
     #[default]
-    Open,
-    /// Nothing new. What is there stays.
+    Ready,
+    /// No new placements; existing ones stay.
     Cordoned,
-    /// Nothing new, and what is there goes to other nodes.
+    /// No new placements; existing ones move to other nodes.
     Draining,
 }
 
@@ -23,27 +23,27 @@ pub enum Admission {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Node {
-    /// What people call it; unique.
+    /// The node name, unique in the cluster.
     pub name: String,
-    /// Its process as it is now. What an earlier one held is out of sync until it was removed and caught up (PROTOCOL
+    /// The current process instance. Replicas of an earlier instance must leave the in-sync set and resync (PROTOCOL
     /// R3).
     pub instance: Instance,
-    /// The member of the control plane that runs in it: other nodes reach the node where they reach that.
+    /// The node's Raft member, whose address is also the node's peer address.
     pub member: MemberId,
-    /// Where hosts reach it: HOST:PORT.
+    /// NVMe/TCP portals, as HOST:PORT.
     pub addresses: Vec<String>,
-    /// Where it stands: failure domains by their keys, such as `zone`.
+    /// Topology labels that define failure domains, such as `zone`.
     pub topology: BTreeMap<String, String>,
-    /// What may be placed on it.
-    pub admission: Admission,
-    /// The leader did not hear it when it last said something about that.
-    pub is_lost: bool,
+    /// Whether the node is ready, cordoned or draining.
+    pub scheduling: SchedulingState,
+    /// Whether the leader last recorded the node as unreachable.
+    pub is_down: bool,
 }
 
 impl Node {
-    /// In how much of a topology it stands.
-    pub fn nearness(&self, to: &BTreeMap<String, String>) -> usize {
-        to.iter().filter(|(key, value)| self.topology.get(*key) == Some(value)).count()
+    /// Returns how many of `labels` match the node's topology.
+    pub fn affinity(&self, labels: &BTreeMap<String, String>) -> usize {
+        labels.iter().filter(|(key, value)| self.topology.get(*key) == Some(value)).count()
     }
 }
 
@@ -51,41 +51,39 @@ impl Node {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pool {
-    /// Its node.
+    /// The node that owns the pool.
     pub node: NodeId,
-    /// What people call it; unique on its node.
+    /// The pool name, unique on its node.
     pub name: String,
-    /// What kind of devices it has, such as `nvme`.
+    /// The device class, such as `nvme`.
     pub class: String,
-    /// Bytes that may be promised: its devices' capacity times its overcommit ratio, less metadata and a reserve for
-    /// rebuilds (CONTROL C11).
+    /// Bytes available for provisioning, as reported by the node (CONTROL C11).
     pub capacity_bytes: u64,
-    /// With their power, devices may lose what was acknowledged and not flushed.
+    /// The devices have a volatile write cache and may lose unflushed writes on power loss.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_volatile: bool,
-    /// Bytes that are promised to replicas, also to those whose space is still to be freed. More than the capacity only
-    /// if that has shrunk.
-    pub promised_bytes: u64,
+    /// Bytes provisioned to replicas, including those not yet freed. Exceeds the capacity only if the pool has shrunk.
+    pub provisioned_bytes: u64,
 }
 
-/// What a pool is made of, as its node tells.
+/// A device, as reported by its node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Device {
-    /// Its pool.
+    /// The device's pool.
     pub pool: PoolId,
-    /// Where it is on its node, or was found last.
-    pub place: String,
-    /// It is not there, or does not work.
+    /// The current or last known path.
+    pub path: String,
+    /// The device is absent or has failed.
     pub is_missing: bool,
-    /// Replicas that were on it when it was told to leave its pool: they go elsewhere first. `None`: it stays.
+    /// The replicas that must move before the device can be removed, or `None` if it is not being drained.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub leaving: Option<BTreeSet<ReplicaId>>,
+    pub draining: Option<BTreeSet<ReplicaId>>,
 }
 
 impl Pool {
-    /// Bytes that can be promised to others.
+    /// Returns the unprovisioned capacity in bytes.
     pub fn free_bytes(&self) -> u64 {
-        self.capacity_bytes.saturating_sub(self.promised_bytes)
+        self.capacity_bytes.saturating_sub(self.provisioned_bytes)
     }
 }

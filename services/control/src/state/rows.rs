@@ -1,4 +1,5 @@
-//! The state as rows of a store: all of them for a snapshot, the changed ones after a command (CONTROL C3, C10).
+//! Serializes the state as key-value rows: all rows for a snapshot, or only the changed rows after a command (CONTROL
+//! C3, C10).
 
 use std::collections::BTreeMap;
 
@@ -6,181 +7,191 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Segment, State, Table, Witness};
+use super::{ReportStatus, Segment, State, Table};
+use crate::feature_level::{FeatureLevel, UnsupportedFeatureLevel};
 use crate::ids::{MemberId, NodeId, SegmentId, VolumeId};
-use crate::level::{Level, TooNew};
 
-/// A row of the store: a table's name with the row's key, and the row.
+/// A key-value pair in the state store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Row {
-    /// Where it is.
+    /// The table name, a slash and the JSON-encoded key.
     pub key: Vec<u8>,
-    /// What is there.
+    /// The JSON-encoded value.
     pub value: Vec<u8>,
 }
 
-/// What to write so that the store has what the state has.
+/// A write batch that brings the store up to date with the in-memory state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Changes {
-    /// What the keys of many rows begin with that are gone. These go first.
-    pub gone_under: Vec<Vec<u8>>,
-    /// Keys of rows that are gone.
-    pub gone: Vec<Vec<u8>>,
-    /// Rows that are new or were changed.
+    /// Key prefixes to delete. These are applied first.
+    pub delete_prefixes: Vec<Vec<u8>>,
+    /// Keys to delete.
+    pub delete: Vec<Vec<u8>>,
+    /// Rows to insert or update.
     pub put: Vec<Row>,
 }
 
-/// A stored row cannot be read: it is damaged, or of a later version. The member must not go on (CONTROL C8).
+/// A stored row is corrupt or from an unsupported version. The member must halt (CONTROL C8).
 #[derive(Debug, thiserror::Error)]
-pub enum BadRow {
+pub enum RowError {
     /// There is no such table.
-    #[error("row {key:?} is of a table that this version does not know")]
-    Table {
-        /// Its key.
+    #[error("row {key:?} belongs to a table that this version does not support")]
+    UnknownTable {
+        /// The row key.
         key: String,
     },
-    /// Its table is known, and it does not fit.
-    #[error("row {key:?} cannot be read: {source}")]
-    Form {
-        /// Its key.
+    /// The row does not match its table's schema.
+    #[error("failed to decode row {key:?}: {source}")]
+    Decode {
+        /// The row key.
         key: String,
-        /// Why.
+        /// The decoding error.
         source: serde_json::Error,
     },
-    /// A volume lacks a segment, or a segment its volume.
-    #[error("segment {0} is missing, or its volume")]
+    /// A volume is missing a segment, or a segment has no volume.
+    #[error("segment {0} is out of sequence or has no volume")]
     Segment(SegmentId),
-    /// A later version wrote them, and they may mean what this one does not know.
+    /// The state requires a newer feature level.
     #[error(transparent)]
-    Level(#[from] TooNew),
-    /// There are rows, and none says of which cluster.
-    #[error("the row {HEAD:?} is missing")]
-    NoHead,
+    Level(#[from] UnsupportedFeatureLevel),
+    /// The header row is missing.
+    #[error("header row {HEADER_KEY:?} is missing")]
+    MissingHeader,
 }
 
-/// Key of the row with what is in no table.
-const HEAD: &str = "state";
+/// Key of the header row.
+const HEADER_KEY: &str = "state";
 
-/// What is in no table. It changes with each command.
+/// The state fields that belong to no table. Rewritten with every batch.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Head {
+struct Header {
     cluster: Uuid,
-    level: Level,
+    level: FeatureLevel,
     revision: u64,
     now_ms: u64,
     last_member: MemberId,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    witnesses: Option<BTreeMap<NodeId, Witness>>,
+    node_reports: Option<BTreeMap<NodeId, ReportStatus>>,
 }
 
-/// What can be read of a [`Head`] of any version.
+/// The part of a [`Header`] that every version can parse.
 #[derive(Debug, Deserialize)]
-struct HeadLevel {
-    level: Level,
+struct HeaderLevel {
+    level: FeatureLevel,
 }
 
-/// The level of the state that has these rows. To be looked at first: of a later version's rows any may be strange.
-fn level<'a>(mut rows: impl Iterator<Item = &'a Row>) -> Result<Level, BadRow> {
-    let head = rows.find(|row| row.key == HEAD.as_bytes()).ok_or(BadRow::NoHead)?;
-    let head: Result<HeadLevel, _> = serde_json::from_slice(&head.value);
-    Ok(head.map_err(|source| BadRow::Form { key: HEAD.to_owned(), source })?.level)
+/// Reads the feature level. Check it first, because rows from a newer version may not parse.
+fn read_feature_level<'a>(mut rows: impl Iterator<Item = &'a Row>) -> Result<FeatureLevel, RowError> {
+    let header = rows.find(|row| row.key == HEADER_KEY.as_bytes()).ok_or(RowError::MissingHeader)?;
+    let header: Result<HeaderLevel, _> = serde_json::from_slice(&header.value);
+    Ok(header.map_err(|source| RowError::Decode { key: HEADER_KEY.to_owned(), source })?.level)
 }
 
 impl State {
-    fn head(&self) -> Result<Row, serde_json::Error> {
-        let Self { cluster, level, revision, now_ms, last_member, ref witnesses, .. } = *self;
-        let witnesses = witnesses.clone();
-        let value = serde_json::to_vec(&Head { cluster, level, revision, now_ms, last_member, witnesses })?;
-        Ok(Row { key: HEAD.into(), value })
+    fn header(&self) -> Result<Row, serde_json::Error> {
+        let Self { cluster, feature_level: level, revision, now_ms, last_member, ref node_reports, .. } =
+            *self;
+        let node_reports = node_reports.clone();
+        let value =
+            serde_json::to_vec(&Header { cluster, level, revision, now_ms, last_member, node_reports })?;
+        Ok(Row { key: HEADER_KEY.into(), value })
     }
 
-    /// What has changed since this was last asked.
+    /// Returns the row changes since the last call.
     ///
     /// # Errors
-    /// Never, as far as is known: every field has a form.
+    /// Propagates JSON serialization errors; none is expected.
     pub fn take_changes(&mut self) -> Result<Changes, serde_json::Error> {
         let mut changes = Changes::default();
-        changes.put.push(self.head()?);
+        changes.put.push(self.header()?);
         changes.take("member", &mut self.members)?;
         changes.take("token", &mut self.tokens)?;
-        changes.take("authority", &mut self.authorities)?;
+        changes.take("ca", &mut self.certificate_authorities)?;
         changes.take("credential", &mut self.credentials)?;
         changes.take("node", &mut self.nodes)?;
         changes.take("pool", &mut self.pools)?;
         changes.take("device", &mut self.devices)?;
         self.take_volumes(&mut changes)?;
-        changes.take("leftover", &mut self.leftovers)?;
-        changes.take("adopting", &mut self.adopting)?;
+        changes.take("tombstone", &mut self.tombstones)?;
+        changes.take("adoption", &mut self.adoptions)?;
         changes.take("event", &mut self.events)?;
-        changes.take("answer", &mut self.requests.answers)?;
+        changes.take("request", &mut self.requests.results)?;
         Ok(changes)
     }
 
-    /// Of a volume only the segments that were changed: there may be thousands.
+    /// Collects volume changes. Only modified segments are written, since a volume can have thousands.
     fn take_volumes(&mut self, changes: &mut Changes) -> Result<(), serde_json::Error> {
         for id in self.volumes.take_changed() {
-            let Some(volume) = self.volumes.noted(&id) else {
-                changes.gone.push(row_key("volume", &id)?);
-                changes.gone_under.push(segments_key(id)?);
+            let Some(volume) = self.volumes.get_mut_untracked(&id) else {
+                changes.delete.push(row_key("volume", &id)?);
+                changes.delete_prefixes.push(segments_key(id)?);
                 continue;
             };
             let changed = volume.segments.take_changed();
-            // It may have taken the place of one that had more.
+            // The volume may have replaced one that had more segments.
             if changed.len() == volume.segments.len() {
-                changes.gone_under.push(segments_key(id)?);
+                changes.delete_prefixes.push(segments_key(id)?);
             }
             for index in changed {
                 if let Some(segment) = volume.segments.get(index) {
                     changes.put.push(segment_row(id, index, segment)?);
                 }
             }
-            changes.put.push(row("volume", &id, &volume.frame())?);
+            changes.put.push(row("volume", &id, &volume.without_segments())?);
         }
         Ok(())
     }
 
-    /// All rows, in an order that is the same on every member.
+    /// Returns all rows in a deterministic order.
     ///
     /// # Errors
-    /// Never, as far as is known: every field has a form.
+    /// Propagates JSON serialization errors; none is expected.
     pub fn rows(&self) -> Result<Vec<Row>, serde_json::Error> {
-        let mut rows = vec![self.head()?];
+        let mut rows = vec![self.header()?];
         put_all("member", &self.members, &mut rows)?;
         put_all("token", &self.tokens, &mut rows)?;
-        put_all("authority", &self.authorities, &mut rows)?;
+        put_all("ca", &self.certificate_authorities, &mut rows)?;
         put_all("credential", &self.credentials, &mut rows)?;
         put_all("node", &self.nodes, &mut rows)?;
         put_all("pool", &self.pools, &mut rows)?;
         put_all("device", &self.devices, &mut rows)?;
         for (id, volume) in &self.volumes {
-            rows.push(row("volume", id, &volume.frame())?);
+            rows.push(row("volume", id, &volume.without_segments())?);
             for (index, segment) in volume.segments.iter().enumerate() {
                 rows.push(segment_row(*id, index, segment)?);
             }
         }
-        put_all("leftover", &self.leftovers, &mut rows)?;
-        put_all("adopting", &self.adopting, &mut rows)?;
+        put_all("tombstone", &self.tombstones, &mut rows)?;
+        put_all("adoption", &self.adoptions, &mut rows)?;
         put_all("event", &self.events, &mut rows)?;
-        put_all("answer", &self.requests.answers, &mut rows)?;
+        put_all("request", &self.requests.results, &mut rows)?;
         Ok(rows)
     }
 
-    /// The state that has these rows.
+    /// Rebuilds the state from its rows.
     ///
     /// # Errors
-    /// One is damaged, or of a later version.
-    pub fn from_rows<'a>(rows: impl IntoIterator<Item = &'a Row, IntoIter: Clone>) -> Result<Self, BadRow> {
+    /// Fails if a row is corrupt or from an unsupported version.
+    pub fn from_rows<'a>(rows: impl IntoIterator<Item = &'a Row, IntoIter: Clone>) -> Result<Self, RowError> {
         let rows = rows.into_iter();
-        level(rows.clone())?.check()?;
+        read_feature_level(rows.clone())?.check()?;
         let mut state = Self::new(Uuid::nil());
         let mut segments = BTreeMap::new();
         for row in rows {
-            let of = |source| BadRow::Form { key: row.name(), source };
-            if row.key == HEAD.as_bytes() {
-                let head: Head = serde_json::from_slice(&row.value).map_err(of)?;
-                let Head { cluster, level, revision, now_ms, last_member, witnesses } = head;
-                state = Self { cluster, level, revision, now_ms, last_member, witnesses, ..state };
+            let decode_error = |source| RowError::Decode { key: row.name(), source };
+            if row.key == HEADER_KEY.as_bytes() {
+                let header: Header = serde_json::from_slice(&row.value).map_err(decode_error)?;
+                let Header { cluster, level, revision, now_ms, last_member, node_reports } = header;
+                state = Self {
+                    cluster,
+                    feature_level: level,
+                    revision,
+                    now_ms,
+                    last_member,
+                    node_reports,
+                    ..state
+                };
                 continue;
             }
             let slash = row.key.iter().position(|byte| *byte == b'/').unwrap_or(row.key.len());
@@ -189,25 +200,25 @@ impl State {
             let restored = match table {
                 b"member" => restore(&mut state.members, key, value),
                 b"token" => restore(&mut state.tokens, key, value),
-                b"authority" => restore(&mut state.authorities, key, value),
+                b"ca" => restore(&mut state.certificate_authorities, key, value),
                 b"credential" => restore(&mut state.credentials, key, value),
                 b"node" => restore(&mut state.nodes, key, value),
                 b"pool" => restore(&mut state.pools, key, value),
                 b"device" => restore(&mut state.devices, key, value),
                 b"volume" => restore(&mut state.volumes, key, value),
                 b"segment" => restore_segment(&mut segments, key, value),
-                b"leftover" => restore(&mut state.leftovers, key, value),
-                b"adopting" => restore(&mut state.adopting, key, value),
+                b"tombstone" => restore(&mut state.tombstones, key, value),
+                b"adoption" => restore(&mut state.adoptions, key, value),
                 b"event" => restore(&mut state.events, key, value),
-                b"answer" => restore(&mut state.requests.answers, key, value),
-                _ => return Err(BadRow::Table { key: row.name() }),
+                b"request" => restore(&mut state.requests.results, key, value),
+                _ => return Err(RowError::UnknownTable { key: row.name() }),
             };
-            restored.map_err(of)?;
+            restored.map_err(decode_error)?;
         }
         for (id, segment) in segments {
-            let volume = state.volumes.noted(&id.volume);
+            let volume = state.volumes.get_mut_untracked(&id.volume);
             let volume = volume.filter(|volume| volume.segments.len() == id.index as usize);
-            volume.ok_or(BadRow::Segment(id))?.segments.restore(segment);
+            volume.ok_or(RowError::Segment(id))?.segments.restore(segment);
         }
         state.requests.restore_order();
         Ok(state)
@@ -229,14 +240,14 @@ impl Changes {
         for key in table.take_changed() {
             match table.get(&key) {
                 Some(value) => self.put.push(row(name, &key, value)?),
-                None => self.gone.push(row_key(name, &key)?),
+                None => self.delete.push(row_key(name, &key)?),
             }
         }
         Ok(())
     }
 }
 
-/// What keys of a volume's segments begin with.
+/// Returns the key prefix of a volume's segments.
 fn segments_key(volume: VolumeId) -> Result<Vec<u8>, serde_json::Error> {
     let mut key = row_key("segment", &volume)?;
     key.push(b'/');
@@ -295,14 +306,19 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Command, Entry, Request};
+    use crate::command::{Command, Entry, RequestKey};
     use crate::ids::{Instance, NodeId};
 
     fn register(number: u128) -> Entry {
         let id = number.to_string();
         Entry {
             now_ms: 7,
-            request: Some(Request { caller: "ops".to_owned(), method: "Add".to_owned(), id, body: 1 }),
+            request: Some(RequestKey {
+                caller: "ops".to_owned(),
+                method: "Add".to_owned(),
+                id,
+                body_hash: 1,
+            }),
             command: Command::RegisterNode {
                 member: MemberId(1),
                 node: NodeId(Uuid::from_u128(number)),
@@ -315,13 +331,13 @@ mod tests {
     }
 
     #[test]
-    fn a_command_writes_only_the_rows_that_it_changed_and_they_make_the_state_again() {
+    fn incremental_changes_reproduce_the_state() {
         let mut state = State::new(Uuid::from_u128(5));
         let mut store = BTreeMap::new();
         for number in 0..20 {
-            crate::apply(&mut state, &register(number)).expect("it is new");
-            let changes = state.take_changes().expect("they have a form");
-            assert_eq!(changes.put.len(), 4, "the head, the node, the event, the answer");
+            crate::apply(&mut state, &register(number)).expect("apply command");
+            let changes = state.take_changes().expect("serialize rows");
+            assert_eq!(changes.put.len(), 4, "expected header, node, event and request rows");
             store.extend(changes.put.into_iter().map(|row| (row.key.clone(), row)));
         }
         crate::apply(
@@ -332,32 +348,32 @@ mod tests {
                 command: Command::RemoveNode { node: NodeId(Uuid::from_u128(3)) },
             },
         )
-        .expect("it holds nothing");
-        let changes = state.take_changes().expect("they have a form");
-        assert_eq!(changes.gone.len(), 1);
+        .expect("remove empty node");
+        let changes = state.take_changes().expect("serialize rows");
+        assert_eq!(changes.delete.len(), 1);
         store.extend(changes.put.into_iter().map(|row| (row.key.clone(), row)));
-        changes.gone.iter().for_each(|key| drop(store.remove(key)));
-        assert_eq!(State::from_rows(store.values()).expect("they are whole"), state);
+        changes.delete.iter().for_each(|key| drop(store.remove(key)));
+        assert_eq!(State::from_rows(store.values()).expect("load state from rows"), state);
         assert_eq!(
-            State::from_rows(&state.rows().expect("they have a form")).expect("they are whole"),
+            State::from_rows(&state.rows().expect("serialize rows")).expect("load state from rows"),
             state
         );
     }
 
     #[test]
-    fn a_row_of_a_later_version_stops_the_member() {
-        let mut rows = State::new(Uuid::nil()).rows().expect("they have a form");
+    fn unknown_table_is_rejected() {
+        let mut rows = State::new(Uuid::nil()).rows().expect("serialize rows");
         rows.push(Row { key: b"quota/1".to_vec(), value: b"1".to_vec() });
-        assert!(matches!(State::from_rows(&rows), Err(BadRow::Table { .. })));
+        assert!(matches!(State::from_rows(&rows), Err(RowError::UnknownTable { .. })));
     }
 
     #[test]
-    fn the_level_of_a_later_version_is_the_first_that_is_said() {
+    fn unsupported_feature_level_is_reported_first() {
         let mut state = State::new(Uuid::nil());
-        state.level = Level(Level::NEWEST.0 + 1);
-        let mut rows = state.rows().expect("they have a form");
+        state.feature_level = FeatureLevel(FeatureLevel::NEWEST.0 + 1);
+        let mut rows = state.rows().expect("serialize rows");
         rows.insert(0, Row { key: b"quota/1".to_vec(), value: b"1".to_vec() });
-        let refused = State::from_rows(&rows).expect_err("it is of a later version").to_string();
-        assert!(refused.contains("install that version"), "{refused}");
+        let rejected = State::from_rows(&rows).expect_err("feature level is unsupported").to_string();
+        assert!(rejected.contains("install that version"), "{rejected}");
     }
 }

@@ -1,4 +1,4 @@
-//! A table that notes which of its rows were changed, so that a command writes only those (CONTROL C10).
+//! A table with change tracking, so that a command writes only the rows it modified (CONTROL C10).
 
 use std::collections::{BTreeSet, btree_set};
 use std::ops::Deref;
@@ -6,7 +6,7 @@ use std::ops::Deref;
 use imbl::{OrdMap, ordmap};
 use serde::{Deserialize, Serialize};
 
-/// See the module. It reads like the map that it is. Copies share what is the same.
+/// An ordered map that tracks modified keys. Clones are cheap because they share structure.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(transparent, bound(deserialize = "K: Deserialize<'de> + Clone, V: Deserialize<'de> + Clone"))]
 pub struct Table<K: Ord, V> {
@@ -16,27 +16,27 @@ pub struct Table<K: Ord, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> Table<K, V> {
-    /// Puts a row in, perhaps in place of another.
+    /// Inserts or replaces a row.
     pub fn insert(&mut self, key: K, row: V) -> Option<V> {
         self.changed.insert(key.clone());
         self.rows.insert(key, row)
     }
 
-    /// Takes a row out.
+    /// Removes a row.
     pub fn remove(&mut self, key: &K) -> Option<V> {
         let row = self.rows.remove(key)?;
         self.changed.insert(key.clone());
         Some(row)
     }
 
-    /// A row that will be changed. It counts as changed even if it is not: that costs a write, and nothing else.
+    /// Returns a row for modification and marks it as changed. Leaving it unmodified only costs a redundant write.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let row = self.rows.get_mut(key)?;
         self.changed.insert(key.clone());
         Some(row)
     }
 
-    /// A row that will be changed, and is made if it is not there.
+    /// Returns a row for modification, inserting a default if it is missing.
     pub fn get_or_default(&mut self, key: K) -> &mut V
     where
         V: Default,
@@ -45,25 +45,25 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         self.rows.entry(key).or_default()
     }
 
-    /// Takes out all rows that are not to be kept.
+    /// Removes the rows for which `keep` returns false.
     pub fn retain(&mut self, mut keep: impl FnMut(&K, &V) -> bool) {
-        let gone = self.rows.iter().filter(|(key, row)| !keep(key, row));
-        for key in gone.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+        let removed = self.rows.iter().filter(|(key, row)| !keep(key, row));
+        for key in removed.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.remove(&key);
         }
     }
 
-    /// Keys of rows that were changed, are new or are gone since this was last asked.
+    /// Returns the keys inserted, modified or removed since the last call.
     pub(super) fn take_changed(&mut self) -> btree_set::IntoIter<K> {
         std::mem::take(&mut self.changed).into_iter()
     }
 
-    /// A row whose own notes are to be taken: it is not a change.
-    pub(super) fn noted(&mut self, key: &K) -> Option<&mut V> {
+    /// Returns a mutable row without marking it as changed.
+    pub(super) fn get_mut_untracked(&mut self, key: &K) -> Option<&mut V> {
         self.rows.get_mut(key)
     }
 
-    /// Puts a row in that was read: it is not a change.
+    /// Inserts a row loaded from storage without marking it as changed.
     pub(super) fn restore(&mut self, key: K, row: V) {
         self.rows.insert(key, row);
     }
@@ -75,7 +75,7 @@ impl<K: Ord, V> Default for Table<K, V> {
     }
 }
 
-/// What is in it counts, not what was noted.
+/// Compares the rows and ignores change tracking.
 impl<K: Ord, V: PartialEq> PartialEq for Table<K, V> {
     fn eq(&self, other: &Self) -> bool {
         self.rows == other.rows

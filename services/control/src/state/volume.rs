@@ -1,4 +1,4 @@
-//! Volumes, their segments, and who holds and orders them.
+//! Volumes, segments, replicas and primaries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,58 +9,58 @@ use serde::{Deserialize, Serialize};
 use super::List;
 use crate::ids::{Instance, NodeId, PoolId, ReplicaId};
 
-/// Most segments of a volume: 512 TiB with segments of the usual size.
+/// Maximum number of segments per volume: 512 TiB with 32 GiB segments.
 pub const SEGMENTS_MAX: u64 = 16_384;
 
-/// What pools are allocated in: the store's extent.
+/// The store's extent size, which is the unit of allocation in a pool.
 pub const EXTENT_BYTES: u64 = 4 << 20;
 
-/// Bytes that so much of a volume takes of a pool, in whole extents.
-pub fn space(bytes: u64) -> u64 {
+/// Rounds a size in bytes up to whole extents.
+pub fn round_up_to_extents(bytes: u64) -> u64 {
     bytes.checked_next_multiple_of(EXTENT_BYTES).unwrap_or(u64::MAX)
 }
 
-/// What must not take two replicas of a segment with it.
+/// Failure domain for replica placement.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Domain {
-    /// A pool's devices: replicas may be on one node.
+pub enum FailureDomain {
+    /// Replicas are in different pools, possibly on the same node.
     Device,
-    /// A node.
+    /// Replicas are on different nodes.
     Node,
-    /// Whatever has the same value of this key in its topology, such as `zone`.
+    /// Replicas are on nodes with different values of this topology label, such as `zone`.
     Topology(String),
 }
 
-impl fmt::Display for Domain {
+impl fmt::Display for FailureDomain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Domain::Device => f.write_str("device"),
-            Domain::Node => f.write_str("node"),
-            Domain::Topology(key) => f.write_str(key),
+            FailureDomain::Device => f.write_str("device"),
+            FailureDomain::Node => f.write_str("node"),
+            FailureDomain::Topology(key) => f.write_str(key),
         }
     }
 }
 
-/// Bytes of the blocks by which hosts read and write. The store has its own.
+/// The logical block size presented to hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum BlockSize {
-    /// 4096: what the store has.
+    /// 4096 bytes, the store's native block size.
     #[default]
     #[serde(rename = "4096")]
     B4096,
-    /// 512: for programs that know no other. Writes that are no multiples of 4096 bytes take longer.
+    /// 512 bytes, for applications that require it. Writes not aligned to 4096 bytes are slower.
     #[serde(rename = "512")]
     B512,
 }
 
 impl BlockSize {
-    /// That of so many bytes, if it is allowed.
-    pub fn of_bytes(bytes: u32) -> Option<Self> {
+    /// Converts a byte count, or returns `None` if it is not a supported block size.
+    pub fn from_bytes(bytes: u32) -> Option<Self> {
         [Self::B4096, Self::B512].into_iter().find(|size| size.bytes() == bytes)
     }
 
-    /// How many bytes a block has.
+    /// Returns the block size in bytes.
     pub fn bytes(self) -> u32 {
         match self {
             Self::B4096 => 4096,
@@ -68,76 +68,76 @@ impl BlockSize {
         }
     }
 
-    pub(crate) fn is_usual(&self) -> bool {
+    pub(crate) fn is_default(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// What a host sees as one namespace.
+/// A block volume, exported to hosts as one NVMe namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Volume {
-    /// What people call it; unique.
+    /// The volume name, unique in the cluster.
     pub name: String,
     /// Size in bytes; it only grows.
     pub bytes: u64,
-    /// Bytes of each segment but the last.
+    /// Segment size in bytes. The last segment may be shorter.
     pub segment_bytes: u64,
-    /// Shards of each segment.
+    /// Number of shards per segment.
     pub shards: u32,
-    /// Copies that are wanted.
-    pub copies: u32,
-    /// What keeps them apart.
-    pub domain: Domain,
-    /// Class of the pools that they are in; `None`: any.
+    /// Desired number of replicas.
+    pub replica_count: u32,
+    /// Failure domain for replica placement.
+    pub domain: FailureDomain,
+    /// Required pool class, or `None` for any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub class: Option<String>,
-    /// Blocks that hosts see.
-    #[serde(default, skip_serializing_if = "BlockSize::is_usual")]
+    /// Logical block size presented to hosts.
+    #[serde(default, skip_serializing_if = "BlockSize::is_default")]
     pub block_size: BlockSize,
-    /// Where its hosts stand, by keys of nodes' topology. A node there serves it, if nothing speaks against that.
+    /// Topology labels of the preferred location for the primary, usually that of the hosts.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub near: BTreeMap<String, String>,
-    /// Bytes per second at which they are brought into step at most; `None`: as fast as hosts' own requests allow.
+    pub preferred_topology: BTreeMap<String, String>,
+    /// Resync bandwidth limit in bytes per second. With `None`, resync is throttled only in favor of host I/O.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub catch_up_limit: Option<NonZeroU64>,
+    pub resync_limit: Option<NonZeroU64>,
     /// Host NQNs that may connect.
     pub hosts: BTreeSet<String>,
-    /// Those that may connect no more, and of which something may still come.
+    /// Revoked hosts that may still have I/O in flight.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub leaving_hosts: BTreeSet<String>,
-    /// Rises each time the target changes: what fences (PROTOCOL R1, R15).
-    pub target_epoch: u32,
-    /// Who serves it and orders its writes, if anybody.
-    pub target: Option<Target>,
-    /// Nodes that could not serve it for lack of a device, until one returns.
+    pub revoking_hosts: BTreeSet<String>,
+    /// The fencing token, incremented on every primary change (PROTOCOL R1, R15).
+    pub primary_epoch: u32,
+    /// The process that serves the volume and orders its writes, if any.
+    pub primary: Option<Primary>,
+    /// Nodes that failed to serve the volume because of a missing device. Cleared when a node or device recovers.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub lacking: BTreeSet<NodeId>,
-    /// What a host made of it that keeps files there. A host that finds nothing there may make something only if this
-    /// says that there never was anything.
+    pub blocked_nodes: BTreeSet<NodeId>,
+    /// The file system created by a host. A host may format a volume that looks blank only if no completed format is
+    /// recorded here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<Format>,
-    /// Its segments, in order.
+    /// The segments, in order.
     pub segments: List<Segment>,
 }
 
-/// A file system that was made on a volume, or begun.
+/// A started or completed file system creation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Format {
-    /// What hosts call it: `ext4`.
+    /// The file system type, such as `ext4`.
     pub filesystem: String,
-    /// It is whole: files may be there.
+    /// Formatting has completed, so the volume may contain user data.
     pub is_done: bool,
 }
 
-/// Who serves a volume: a process, not a machine (PROTOCOL R1).
+/// A volume's primary: a specific process instance on a node (PROTOCOL R1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Target {
+pub struct Primary {
     /// The node.
     pub node: NodeId,
-    /// Its process.
+    /// The process instance.
     pub instance: Instance,
 }
 
@@ -145,24 +145,24 @@ pub struct Target {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Segment {
-    /// Rises with each change of its replicas or of who is in sync (PROTOCOL R15).
+    /// Incremented on every change to the replicas or the in-sync set (PROTOCOL R15).
     pub membership_epoch: u64,
-    /// Its copies, each in another pool.
+    /// The replicas, each in a different pool.
     pub replicas: BTreeMap<ReplicaId, Replica>,
 }
 
-/// One copy of a segment.
+/// One replica of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Replica {
-    /// Where it is.
+    /// The pool that stores the replica.
     pub pool: PoolId,
-    /// The process that holds every acknowledged write of the segment there, if one does (PROTOCOL R3).
+    /// The instance that holds every acknowledged write, or `None` if the replica is out of sync (PROTOCOL R3).
     pub in_sync: Option<Instance>,
-    /// It never held everything: whatever is there is not the volume.
+    /// The replica has never been complete or has lost data, so it is not a valid data source.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_blank: bool,
-    /// When its node got its first copy of the volume; 0 if it had one from the volume's beginning.
+    /// Time at which the node received its first replica of the volume; 0 means at volume creation.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub since_ms: u64,
 }
@@ -172,53 +172,53 @@ fn is_zero(number: &u64) -> bool {
 }
 
 impl Volume {
-    /// What it is but for its segments: they are rows of their own.
-    pub(super) fn frame(&self) -> Self {
+    /// Returns a clone without the segments, which are stored in separate rows.
+    pub(super) fn without_segments(&self) -> Self {
         Self {
             name: self.name.clone(),
             bytes: self.bytes,
             segment_bytes: self.segment_bytes,
             shards: self.shards,
-            copies: self.copies,
+            replica_count: self.replica_count,
             domain: self.domain.clone(),
             class: self.class.clone(),
             block_size: self.block_size,
-            near: self.near.clone(),
-            catch_up_limit: self.catch_up_limit,
+            preferred_topology: self.preferred_topology.clone(),
+            resync_limit: self.resync_limit,
             hosts: self.hosts.clone(),
-            leaving_hosts: self.leaving_hosts.clone(),
-            target_epoch: self.target_epoch,
-            target: self.target,
-            lacking: self.lacking.clone(),
+            revoking_hosts: self.revoking_hosts.clone(),
+            primary_epoch: self.primary_epoch,
+            primary: self.primary,
+            blocked_nodes: self.blocked_nodes.clone(),
             format: self.format.clone(),
             segments: List::default(),
         }
     }
 
-    /// Pools that have copies of it.
+    /// Returns the pools that hold replicas of the volume.
     pub fn pools(&self) -> BTreeSet<PoolId> {
         let replicas = self.segments.iter().flat_map(|segment| segment.replicas.values());
         replicas.map(|replica| replica.pool).collect()
     }
 
-    /// Bytes of a segment.
+    /// Returns a segment's length in bytes.
     pub fn segment_len(&self, index: u64) -> u64 {
         self.bytes.saturating_sub(index.saturating_mul(self.segment_bytes)).min(self.segment_bytes)
     }
 
-    /// Bytes that each copy of a segment takes of its pool.
+    /// Returns the pool capacity in bytes that one replica of a segment uses.
     pub fn segment_space(&self, index: u64) -> u64 {
-        space(self.segment_len(index))
+        round_up_to_extents(self.segment_len(index))
     }
 
-    /// Segments that so many bytes make.
+    /// Returns the number of segments needed for `bytes`.
     pub fn segment_count(bytes: u64, segment_bytes: u64) -> u64 {
         bytes.div_ceil(segment_bytes.max(1))
     }
 }
 
 impl Segment {
-    /// Replicas that hold every acknowledged write.
+    /// Returns the replicas in the in-sync set.
     pub fn in_sync(&self) -> impl Iterator<Item = ReplicaId> {
         self.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some()).map(|(id, _)| *id)
     }

@@ -1,32 +1,32 @@
-//! A disk that loses what was not synced when the power fails, and lets it fail in the middle of a write.
+//! A simulated disk that loses unsynced writes on power loss, which can strike during a write.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ashlar_control::member::storage::{LogEntry, LogWrite, Stored};
-use ashlar_control::member::{Storage, StorageFailure};
+use ashlar_control::raft::storage::{LogEntry, LogWrite, StorageContents};
+use ashlar_control::raft::{Storage, StorageFailure};
 use ashlar_control::state::{Changes, Row};
 
-use crate::chance::Chance;
+use crate::rng::Rng;
 
-/// What a disk does wrong: each is a way to break CONTROL C3 or C4 that the simulation must notice.
+/// Injected violations of CONTROL C3 and C4 that the simulation must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Bug {
-    /// Nothing.
+    /// No bug.
     #[default]
     None,
-    /// The log is written, not synced: so messages leave before what they promise is durable.
+    /// Log writes are not synced, so messages are sent before the state they depend on is durable.
     LogIsNotSynced,
-    /// The state is not synced before the log drops what it has.
+    /// The state is not synced before log compaction.
     StateIsNotSynced,
-    /// The applied index goes to the disk later than the rows.
-    IndexIsWrittenApart,
+    /// The applied index is not written atomically with the rows.
+    IndexIsWrittenSeparately,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Log {
-    head: Option<Vec<u8>>,
+    header: Option<Vec<u8>>,
     entries: BTreeMap<u64, Vec<u8>>,
 }
 
@@ -38,7 +38,7 @@ struct Versions<T>(Vec<T>);
 
 impl<T: Clone> Versions<T> {
     fn last(&self) -> &T {
-        self.0.last().expect("there is always one")
+        self.0.last().expect("at least one version exists")
     }
 
     fn push(&mut self, change: impl FnOnce(&mut T)) {
@@ -51,140 +51,141 @@ impl<T: Clone> Versions<T> {
         self.0.drain(..self.0.len() - 1);
     }
 
-    /// What comes back after a crash: any version since the last sync.
-    fn crash(&mut self, chance: &mut Chance) {
-        let survivor = self.0.swap_remove(chance.below(self.0.len()));
+    /// Reverts to a random version since the last sync.
+    fn crash(&mut self, rng: &mut Rng) {
+        let survivor = self.0.swap_remove(rng.below(self.0.len()));
         self.0 = vec![survivor];
     }
 }
 
 #[derive(Debug)]
-struct Platter {
+struct DiskState {
     log: Versions<Log>,
     rows: Versions<Rows>,
     bug: Bug,
-    /// Writes until the power fails, and whether the last one is still done.
-    fuse: Option<(usize, bool)>,
+    /// Number of writes until the power fails, and whether the interrupted write takes effect.
+    power_failure: Option<(usize, bool)>,
 }
 
-/// A process's grip on a disk. The disk outlives it.
+/// A handle to a simulated disk. The contents survive member restarts.
 #[derive(Debug, Clone)]
-pub(crate) struct Disk(Rc<RefCell<Platter>>);
+pub(crate) struct Disk(Rc<RefCell<DiskState>>);
 
 impl Disk {
     pub(crate) fn new(bug: Bug) -> Self {
         let (log, rows) = (Versions(vec![Log::default()]), Versions(vec![Rows::new()]));
-        Self(Rc::new(RefCell::new(Platter { log, rows, bug, fuse: None })))
+        Self(Rc::new(RefCell::new(DiskState { log, rows, bug, power_failure: None })))
     }
 
-    /// All that is there stays.
-    pub(crate) fn settle(&self) {
-        let mut platter = self.0.borrow_mut();
-        platter.log.sync();
-        platter.rows.sync();
+    /// Makes all writes durable.
+    pub(crate) fn sync_all(&self) {
+        let mut disk = self.0.borrow_mut();
+        disk.log.sync();
+        disk.rows.sync();
     }
 
-    /// Something else is read from now on where this was written.
-    pub(crate) fn damage(&self, written: &str, read: &str) {
-        let mut platter = self.0.borrow_mut();
-        platter.rows.push(|rows| {
+    /// Corrupts the state by replacing `written` with `read` in every row.
+    pub(crate) fn corrupt(&self, written: &str, read: &str) {
+        let mut disk = self.0.borrow_mut();
+        disk.rows.push(|rows| {
             for value in rows.values_mut() {
                 *value = String::from_utf8_lossy(value).replace(written, read).into_bytes();
             }
         });
-        platter.rows.sync();
+        disk.rows.sync();
     }
 
-    /// The power will fail in the middle of a write.
-    pub(crate) fn set_fuse(&self, writes: usize, is_last_done: bool) {
-        self.0.borrow_mut().fuse = Some((writes, is_last_done));
+    /// Schedules a power failure after `writes` more writes.
+    pub(crate) fn fail_power_after(&self, writes: usize, last_write_lands: bool) {
+        self.0.borrow_mut().power_failure = Some((writes, last_write_lands));
     }
 
-    /// The power is gone, and with it what was not synced.
-    pub(crate) fn crash(&self, chance: &mut Chance) {
-        let mut platter = self.0.borrow_mut();
-        platter.fuse = None;
-        platter.log.crash(chance);
-        platter.rows.crash(chance);
+    /// Simulates a power loss, which may discard unsynced writes.
+    pub(crate) fn crash(&self, rng: &mut Rng) {
+        let mut disk = self.0.borrow_mut();
+        disk.power_failure = None;
+        disk.log.crash(rng);
+        disk.rows.crash(rng);
     }
 
-    fn write(&self, write: impl FnOnce(&mut Platter)) -> Result<(), StorageFailure> {
-        let mut platter = self.0.borrow_mut();
-        let gone = || StorageFailure { doing: "write".to_owned(), source: "the power is gone".into() };
-        match &mut platter.fuse {
+    fn write(&self, write: impl FnOnce(&mut DiskState)) -> Result<(), StorageFailure> {
+        let mut disk = self.0.borrow_mut();
+        let power_loss =
+            || StorageFailure { operation: "write".to_owned(), source: "simulated power loss".into() };
+        match &mut disk.power_failure {
             Some((0, is_done)) => {
                 if std::mem::take(is_done) {
-                    write(&mut platter);
+                    write(&mut disk);
                 }
-                return Err(gone());
+                return Err(power_loss());
             }
             Some((writes, _)) => *writes -= 1,
             None => {}
         }
-        write(&mut platter);
+        write(&mut disk);
         Ok(())
     }
 }
 
 impl Storage for Disk {
-    fn load(&mut self) -> Result<Stored, StorageFailure> {
-        let platter = self.0.borrow();
-        let Log { head, entries } = platter.log.last().clone();
+    fn load(&mut self) -> Result<StorageContents, StorageFailure> {
+        let disk = self.0.borrow();
+        let Log { header, entries } = disk.log.last().clone();
         let row = |(key, value): (&Vec<u8>, &Vec<u8>)| Row { key: key.clone(), value: value.clone() };
-        Ok(Stored {
-            head,
+        Ok(StorageContents {
+            header,
             entries: entries.into_iter().map(|(index, bytes)| LogEntry { index, bytes }).collect(),
-            rows: platter.rows.last().iter().map(row).collect(),
+            rows: disk.rows.last().iter().map(row).collect(),
         })
     }
 
     fn write_log(&mut self, write: &LogWrite) -> Result<(), StorageFailure> {
-        self.write(|platter| {
-            platter.log.push(|log| {
-                log.head = Some(write.head.clone());
+        self.write(|disk| {
+            disk.log.push(|log| {
+                log.header = Some(write.header.clone());
                 log.entries.retain(|index, _| {
                     write.drop_before.is_none_or(|before| *index >= before)
                         && write.drop_from.is_none_or(|from| *index < from)
                 });
                 log.entries.extend(write.entries.iter().map(|entry| (entry.index, entry.bytes.clone())));
             });
-            if platter.bug != Bug::LogIsNotSynced {
-                platter.log.sync();
+            if disk.bug != Bug::LogIsNotSynced {
+                disk.log.sync();
             }
         })
     }
 
     fn write_state(&mut self, changes: &Changes) -> Result<(), StorageFailure> {
-        self.write(|platter| {
-            let is_apart = |row: &&Row| platter.bug == Bug::IndexIsWrittenApart && row.key == b"applied";
-            let (later, now): (Vec<&Row>, Vec<&Row>) = changes.put.iter().partition(is_apart);
+        self.write(|disk| {
+            let is_delayed = |row: &&Row| disk.bug == Bug::IndexIsWrittenSeparately && row.key == b"applied";
+            let (later, now): (Vec<&Row>, Vec<&Row>) = changes.put.iter().partition(is_delayed);
             let put = |rows: &mut Rows, part: &[&Row]| {
                 rows.extend(part.iter().map(|row| (row.key.clone(), row.value.clone())));
             };
-            platter.rows.push(|rows| {
-                rows.retain(|key, _| !changes.gone_under.iter().any(|under| key.starts_with(under)));
-                changes.gone.iter().for_each(|key| drop(rows.remove(key)));
+            disk.rows.push(|rows| {
+                rows.retain(|key, _| !changes.delete_prefixes.iter().any(|prefix| key.starts_with(prefix)));
+                changes.delete.iter().for_each(|key| drop(rows.remove(key)));
                 put(rows, &now);
             });
             if !later.is_empty() {
-                platter.rows.push(|rows| put(rows, &later));
+                disk.rows.push(|rows| put(rows, &later));
             }
         })
     }
 
     fn sync_state(&mut self) -> Result<(), StorageFailure> {
-        self.write(|platter| {
-            if platter.bug != Bug::StateIsNotSynced {
-                platter.rows.sync();
+        self.write(|disk| {
+            if disk.bug != Bug::StateIsNotSynced {
+                disk.rows.sync();
             }
         })
     }
 
     fn replace_state(&mut self, rows: &[Row]) -> Result<(), StorageFailure> {
-        self.write(|platter| {
+        self.write(|disk| {
             let rows = rows.iter().map(|row| (row.key.clone(), row.value.clone())).collect();
-            platter.rows.push(|all| *all = rows);
-            platter.rows.sync();
+            disk.rows.push(|all| *all = rows);
+            disk.rows.sync();
         })
     }
 }

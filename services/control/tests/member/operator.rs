@@ -1,32 +1,32 @@
-//! Somebody who wants other members, and looks again and again whether they are there.
+//! A simulated operator that reconciles the Raft membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::ids::{DiskId, MemberId};
-use ashlar_control::member::MemberChange;
+use ashlar_control::raft::MemberChange;
 use ashlar_control::state::ControlMember;
 
-use crate::world::{Wait, World, control_member, disk_id};
+use crate::world::{PendingRequest, World, control_member, disk_id};
 
 impl World {
-    /// Takes the next step towards these machines, known by their disks, being the voters. Whether all is as wanted.
-    pub(crate) fn want_voters(&mut self, disks: &[u64]) -> Result<bool, String> {
+    /// Takes one step toward making the given disks the voters. Returns true once they are.
+    pub(crate) fn reconcile_voters(&mut self, disks: &[u64]) -> Result<bool, String> {
         let Some(id) = self.leader() else { return Ok(false) };
         let member = self.machines.get_mut(&id).and_then(|machine| machine.member.as_mut());
-        let member = member.expect("it leads");
-        let there: BTreeMap<DiskId, MemberId> =
+        let member = member.expect("member is the leader");
+        let current: BTreeMap<DiskId, MemberId> =
             member.state().members.iter().map(|(id, member)| (member.disk, *id)).collect();
-        let wanted: BTreeSet<DiskId> = disks.iter().map(|disk| disk_id(*disk)).collect();
+        let desired: BTreeSet<DiskId> = disks.iter().map(|disk| disk_id(*disk)).collect();
         let missing: Vec<ControlMember> = disks
             .iter()
-            .filter(|disk| !there.contains_key(&disk_id(**disk)))
+            .filter(|disk| !current.contains_key(&disk_id(**disk)))
             .map(|disk| control_member(*disk))
             .collect();
         let surplus: BTreeSet<MemberId> =
-            there.iter().filter(|(disk, _)| !wanted.contains(disk)).map(|(_, id)| *id).collect();
+            current.iter().filter(|(disk, _)| !desired.contains(disk)).map(|(_, id)| *id).collect();
         let voters = member.voters();
         let learners: BTreeSet<MemberId> =
-            there.values().copied().filter(|id| !voters.contains(id) && !surplus.contains(id)).collect();
+            current.values().copied().filter(|id| !voters.contains(id) && !surplus.contains(id)).collect();
         let change = if !missing.is_empty() {
             MemberChange::Add(missing)
         } else if !learners.is_empty() {
@@ -34,7 +34,7 @@ impl World {
         } else if let Some(other) = voters.iter().find(|voter| !surplus.contains(voter))
             && surplus.contains(&id)
         {
-            member.hand_over(*other);
+            member.transfer_leadership(*other);
             return Ok(false);
         } else if !surplus.is_empty() {
             MemberChange::Remove(surplus)
@@ -42,24 +42,24 @@ impl World {
             return Ok(true);
         };
         if let Ok(ticket) = member.change_members(&change) {
-            self.waits.insert((id, ticket), Wait::Other);
+            self.pending.insert((id, ticket), PendingRequest::Other);
         }
-        // Whoever was added is started with the id that it got, and whoever is gone is switched off.
-        let added: Vec<(DiskId, MemberId)> = there
+        // Start newly added members with their assigned IDs.
+        let added: Vec<(DiskId, MemberId)> = current
             .iter()
             .filter(|(_, id)| !self.machines.contains_key(id))
             .map(|(disk, id)| (*disk, *id))
             .collect();
         added.into_iter().for_each(|(disk, id)| self.add_machine(id, disk));
-        self.work(id)?;
+        self.process(id)?;
         Ok(false)
     }
 
-    /// Switches off machines that are no members any more.
-    pub(crate) fn clear_away(&mut self) {
+    /// Shuts down machines that are no longer members.
+    pub(crate) fn stop_removed_members(&mut self) {
         let Some(leader) = self.leader() else { return };
-        let member = self.machines[&leader].member.as_ref().expect("it leads");
-        let there: BTreeSet<MemberId> = member.state().members.keys().copied().collect();
-        self.machines.retain(|id, _| there.contains(id));
+        let member = self.machines[&leader].member.as_ref().expect("member is the leader");
+        let current: BTreeSet<MemberId> = member.state().members.keys().copied().collect();
+        self.machines.retain(|id, _| current.contains(id));
     }
 }

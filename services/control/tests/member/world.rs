@@ -1,49 +1,50 @@
-//! Members, the network between them, a client, and what goes wrong.
+//! The simulated cluster: members, network, a client and fault injection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use ashlar_control::Entry;
 use ashlar_control::apply::Outcome;
-use ashlar_control::command::{Command, Request};
+use ashlar_control::command::{Command, RequestKey};
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId};
-use ashlar_control::member::{
-    Answer, Body, Envelope, Failed, Identity, Member, Output, Role, Salvage, Settings, Ticket, found, salvage,
+use ashlar_control::raft::{
+    Body, Completion, Envelope, FatalError, Identity, Member, Output, Role, SalvagedState, Settings, Ticket,
+    bootstrap, salvage,
 };
 use ashlar_control::state::ControlMember;
 use uuid::Uuid;
 
-use crate::chance::Chance;
+use crate::corruption::corrupt;
 use crate::disk::{Bug, Disk};
-use crate::garble::garble;
-use crate::promises::{Floor, Promises, name};
+use crate::invariants::{Invariants, ReadFloor, name};
+use crate::rng::Rng;
 
-/// Steps of time in a tick: messages come in between.
+/// Simulation steps per Raft tick. Messages can arrive on any step.
 const TICK: u64 = 10;
 
-/// Ticks after which there is a leader once all is well: a few elections.
+/// Deadline for electing a leader once faults stop. Allows for a few election rounds.
 const ELECTION_TICKS_MAX: u64 = 100;
 
-/// A machine: its disk outlives its process.
+/// A simulated machine whose disk survives crashes.
 pub(crate) struct Machine {
     disk: Disk,
     identity: Identity,
     pub(crate) member: Option<Member<Disk>>,
-    /// When it comes back.
+    /// The time at which a crashed machine restarts.
     down_until: u64,
 }
 
-/// What a client waits for.
+/// A pending client request.
 #[derive(Debug, Clone)]
-pub(crate) enum Wait {
+pub(crate) enum PendingRequest {
     Command(usize),
-    Read(Floor),
+    Read(ReadFloor),
     Other,
 }
 
-/// What has happened: a history without trouble proves nothing.
+/// Coverage counters, used to check that the simulation exercised faults.
 #[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct Tally {
+pub(crate) struct Coverage {
     pub(crate) crashes: u64,
     pub(crate) snapshots: u64,
     pub(crate) commands: u64,
@@ -51,25 +52,25 @@ pub(crate) struct Tally {
 }
 
 pub(crate) struct World {
-    chance: Chance,
+    rng: Rng,
     pub(crate) now: u64,
     bug: Bug,
     pub(crate) machines: BTreeMap<MemberId, Machine>,
-    /// By when they arrive.
+    /// In-flight messages, ordered by arrival time.
     network: BTreeMap<(u64, u64), Envelope>,
     sent: u64,
-    /// Who does not reach whom.
-    cut: BTreeSet<(MemberId, MemberId)>,
-    pub(crate) waits: BTreeMap<(MemberId, Ticket), Wait>,
-    pub(crate) promises: Promises,
+    /// Blocked links, as `(from, to)`.
+    partitions: BTreeSet<(MemberId, MemberId)>,
+    pub(crate) pending: BTreeMap<(MemberId, Ticket), PendingRequest>,
+    pub(crate) invariants: Invariants,
     commands: usize,
-    pub(crate) tally: Tally,
-    /// Messages are lost, machines crash.
-    pub(crate) is_rough: bool,
-    /// One in so many messages is changed on its way.
-    pub(crate) garbled_one_in: Option<usize>,
-    /// Nobody asks for anything.
-    pub(crate) is_quiet: bool,
+    pub(crate) coverage: Coverage,
+    /// Whether message loss, partitions and crashes are injected.
+    pub(crate) inject_faults: bool,
+    /// Corrupts one in this many messages.
+    pub(crate) corrupt_one_in: Option<usize>,
+    /// Whether the client is paused.
+    pub(crate) is_client_paused: bool,
 }
 
 pub(crate) fn disk_id(number: u64) -> DiskId {
@@ -85,14 +86,14 @@ fn register(node: NodeId, name: String) -> Command {
     Command::RegisterNode { member: MemberId(1), node, name, instance, addresses, topology: BTreeMap::new() }
 }
 
-/// How the members stand.
+/// Shows the Raft status of each member.
 impl fmt::Debug for World {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut list = f.debug_map();
         for (id, machine) in &self.machines {
             let state = machine.member.as_ref().map(|member| {
                 let members: Vec<u64> = member.state().members.keys().map(|id| id.0).collect();
-                (member.standing(), member.applied(), members, member.voters())
+                (member.status(), member.applied(), members, member.voters())
             });
             list.entry(&id.0, &state);
         }
@@ -101,30 +102,31 @@ impl fmt::Debug for World {
 }
 
 impl World {
-    /// A cluster of so many members.
+    /// Creates a cluster with the given number of members.
     pub(crate) fn new(seed: u64, members: u64, bug: Bug) -> Self {
         let mut world = Self {
-            chance: Chance::new(seed),
+            rng: Rng::new(seed),
             now: 0,
             bug,
             machines: BTreeMap::new(),
             network: BTreeMap::new(),
             sent: 0,
-            cut: BTreeSet::new(),
-            waits: BTreeMap::new(),
-            promises: Promises::default(),
+            partitions: BTreeSet::new(),
+            pending: BTreeMap::new(),
+            invariants: Invariants::default(),
             commands: 0,
-            tally: Tally::default(),
-            is_rough: true,
-            garbled_one_in: None,
-            is_quiet: false,
+            coverage: Coverage::default(),
+            inject_faults: true,
+            corrupt_one_in: None,
+            is_client_paused: false,
         };
-        let founders = (1..=members).map(|number| (MemberId(number), control_member(number))).collect();
+        let initial_members =
+            (1..=members).map(|number| (MemberId(number), control_member(number))).collect();
         for number in 1..=members {
             world.add_machine(MemberId(number), disk_id(number));
-            let machine = &mut world.machines.get_mut(&MemberId(number)).expect("it was added");
-            found(&mut machine.disk, machine.identity, &founders).expect("the disk is blank");
-            machine.disk.settle();
+            let machine = &mut world.machines.get_mut(&MemberId(number)).expect("machine exists");
+            bootstrap(&mut machine.disk, machine.identity, &initial_members).expect("bootstrap cluster");
+            machine.disk.sync_all();
         }
         world
     }
@@ -139,17 +141,17 @@ impl World {
         let Some(machine) = self.machines.get_mut(&id) else { return Ok(()) };
         let settings = Settings {
             seed: 7,
-            // Small enough for snapshots of several parts.
+            // Small enough to force multi-chunk snapshots.
             log_bytes_max: 5_000,
-            part_bytes: 8_000,
+            chunk_bytes: 8_000,
             ..Settings::default()
         };
         let member = Member::start(machine.identity, machine.disk.clone(), settings);
         match member {
             Ok(member) => machine.member = Some(member),
-            // The power fails again.
-            Err(Failed::Storage(_)) => self.crash(id),
-            Err(error) => return Err(format!("member {id} does not start: {error}")),
+            // The power failed again during startup.
+            Err(FatalError::Storage(_)) => self.crash(id),
+            Err(error) => return Err(format!("member {id} failed to start: {error}")),
         }
         Ok(())
     }
@@ -157,56 +159,57 @@ impl World {
     fn crash(&mut self, id: MemberId) {
         let Some(machine) = self.machines.get_mut(&id) else { return };
         machine.member = None;
-        self.tally.crashes += 1;
-        machine.disk.crash(&mut self.chance);
-        machine.down_until = self.now + self.chance.next() % (40 * TICK);
-        self.waits.retain(|(member, _), _| *member != id);
+        self.coverage.crashes += 1;
+        machine.disk.crash(&mut self.rng);
+        machine.down_until = self.now + self.rng.next() % (40 * TICK);
+        self.pending.retain(|(member, _), _| *member != id);
     }
 
-    /// Lets a member work, and looks at what comes of it.
-    pub(crate) fn work(&mut self, id: MemberId) -> Result<(), String> {
+    /// Processes a member's pending work and checks the results.
+    pub(crate) fn process(&mut self, id: MemberId) -> Result<(), String> {
         let Some(member) = self.machines.get_mut(&id).and_then(|machine| machine.member.as_mut()) else {
             return Ok(());
         };
-        let Ok(Output { messages, answers, .. }) = member.work() else {
+        let Ok(Output { messages, completions, .. }) = member.process() else {
             self.crash(id);
             return Ok(());
         };
-        self.promises.check(id, member)?;
-        for (ticket, answer) in answers {
-            let wait = self.waits.remove(&(id, ticket));
-            match (wait, answer) {
-                (Some(Wait::Command(number)), Answer::Applied(answer)) => {
-                    if answer != Ok(Outcome::Done) {
-                        return Err(format!("command {number} was answered {answer:?}"));
+        self.invariants.check(id, member)?;
+        for (ticket, result) in completions {
+            let request = self.pending.remove(&(id, ticket));
+            match (request, result) {
+                (Some(PendingRequest::Command(number)), Completion::Applied(result)) => {
+                    if result != Ok(Outcome::Done) {
+                        return Err(format!("command {number} returned {result:?}"));
                     }
-                    self.promises.answered.insert(number);
-                    self.tally.commands += 1;
+                    self.invariants.acknowledged.insert(number);
+                    self.coverage.commands += 1;
                 }
-                (Some(Wait::Read(floor)), Answer::Current) => {
-                    self.promises.check_read(member, &floor)?;
-                    self.tally.reads += 1;
+                (Some(PendingRequest::Read(floor)), Completion::ReadReady) => {
+                    self.invariants.check_read(member, &floor)?;
+                    self.coverage.reads += 1;
                 }
-                (Some(Wait::Other), _) | (Some(_), Answer::Dropped | Answer::Unknown) => {}
-                (wait, answer) => return Err(format!("{wait:?} was answered {answer:?}")),
+                (Some(PendingRequest::Other), _) | (Some(_), Completion::Dropped | Completion::Unknown) => {}
+                (request, result) => return Err(format!("{request:?} completed with {result:?}")),
             }
         }
         for message in messages {
-            self.tally.snapshots += u64::from(matches!(message.envelope.body, Body::AskPart { part: 0, .. }));
+            self.coverage.snapshots +=
+                u64::from(matches!(message.envelope.body, Body::ChunkRequest { chunk: 0, .. }));
             self.send(message.envelope);
         }
         Ok(())
     }
 
     fn send(&mut self, envelope: Envelope) {
-        let is_cut = self.cut.contains(&(envelope.from, envelope.to));
-        if is_cut || (self.is_rough && self.chance.one_in(20)) {
+        let is_partitioned = self.partitions.contains(&(envelope.from, envelope.to));
+        if is_partitioned || (self.inject_faults && self.rng.one_in(20)) {
             return;
         }
-        let is_late = self.is_rough && self.chance.one_in(30);
-        let delay = 1 + self.chance.next() % if is_late { 20 * TICK } else { TICK };
-        if self.is_rough && self.chance.one_in(50) {
-            // It comes twice.
+        let is_late = self.inject_faults && self.rng.one_in(30);
+        let delay = 1 + self.rng.next() % if is_late { 20 * TICK } else { TICK };
+        if self.inject_faults && self.rng.one_in(50) {
+            // Duplicate the message.
             self.sent += 1;
             self.network.insert((self.now + 2 * delay, self.sent), envelope.clone());
         }
@@ -214,176 +217,179 @@ impl World {
         self.network.insert((self.now + delay, self.sent), envelope);
     }
 
-    /// One step of time.
+    /// Advances the simulation by one step.
     pub(crate) fn step(&mut self) -> Result<(), String> {
         self.now += 1;
         while let Some(entry) = self.network.first_entry()
             && entry.key().0 <= self.now
         {
             let mut envelope = entry.remove();
-            if self.garbled_one_in.is_some_and(|times| self.chance.one_in(times)) {
-                garble(&mut envelope, &mut self.chance);
+            if self.corrupt_one_in.is_some_and(|times| self.rng.one_in(times)) {
+                corrupt(&mut envelope, &mut self.rng);
             }
             let to = envelope.to;
             if let Some(member) = self.machines.get_mut(&to).and_then(|machine| machine.member.as_mut()) {
-                // Refusals are for the log: a member that was removed goes on talking.
+                // Rejections are expected, because removed members keep sending.
                 let _ = member.receive(envelope);
-                if !self.chance.one_in(4) {
-                    self.work(to)?;
+                if !self.rng.one_in(4) {
+                    self.process(to)?;
                 }
             }
         }
         let ids: Vec<MemberId> = self.machines.keys().copied().collect();
         for &id in &ids {
-            let machine = &mut self.machines.get_mut(&id).expect("it is one of them");
+            let machine = &mut self.machines.get_mut(&id).expect("machine exists");
             match &mut machine.member {
                 Some(member) if (self.now + id.0 * 3).is_multiple_of(TICK) => {
                     member.tick();
-                    self.work(id)?;
+                    self.process(id)?;
                 }
                 None if machine.down_until <= self.now => self.start(id)?,
                 _ => {}
             }
         }
-        let id = self.chance.pick(&ids);
-        if !self.is_quiet && self.chance.one_in(6) {
-            // Mostly where it is of use.
-            let whom = self.leader().filter(|_| !self.chance.one_in(3)).unwrap_or(id);
-            self.ask(whom);
-            self.work(whom)?;
+        let id = self.rng.pick(&ids);
+        if !self.is_client_paused && self.rng.one_in(6) {
+            // Send most requests to the leader.
+            let recipient = self.leader().filter(|_| !self.rng.one_in(3)).unwrap_or(id);
+            self.submit_request(recipient);
+            self.process(recipient)?;
         }
-        if self.is_rough {
-            self.go_wrong(id, &ids);
+        if self.inject_faults {
+            self.inject_fault(id, &ids);
         }
         Ok(())
     }
 
-    fn go_wrong(&mut self, id: MemberId, ids: &[MemberId]) {
-        match self.chance.below(1500) {
+    fn inject_fault(&mut self, id: MemberId, ids: &[MemberId]) {
+        match self.rng.below(1500) {
             0..3 => self.crash(id),
             3..6 => {
-                let (writes, is_last_done) = (self.chance.below(6), self.chance.one_in(2));
-                self.machines[&id].disk.set_fuse(writes, is_last_done);
+                let (writes, last_write_lands) = (self.rng.below(6), self.rng.one_in(2));
+                self.machines[&id].disk.fail_power_after(writes, last_write_lands);
             }
-            6..9 => self.cut.extend(ids.iter().flat_map(|other| [(id, *other), (*other, id)])),
-            9..14 => drop(self.cut.insert((id, self.chance.pick(ids)))),
-            14..20 => self.cut.clear(),
+            6..9 => self.partitions.extend(ids.iter().flat_map(|other| [(id, *other), (*other, id)])),
+            9..14 => drop(self.partitions.insert((id, self.rng.pick(ids)))),
+            14..20 => self.partitions.clear(),
             _ => {}
         }
     }
 
-    /// A client asks for something: a new command, one that was asked for before, or a read.
-    fn ask(&mut self, id: MemberId) {
+    /// Submits a random client request: a new command, a retry or a read.
+    fn submit_request(&mut self, id: MemberId) {
         let Some(member) = self.machines.get_mut(&id).and_then(|machine| machine.member.as_mut()) else {
             return;
         };
-        if self.chance.one_in(3) {
+        if self.rng.one_in(3) {
             let ticket = member.read();
-            self.waits.insert((id, ticket), Wait::Read(self.promises.floor()));
+            self.pending.insert((id, ticket), PendingRequest::Read(self.invariants.floor()));
             return;
         }
-        if self.chance.one_in(4) {
-            // Nobody would notice if this were done twice, but for the revision.
+        if self.rng.one_in(4) {
+            // Without a request key, applying this command twice shows only in the revision.
             let command = register(NodeId(Uuid::nil()), "plain".to_owned());
             if let Ok(ticket) = member.propose(&Entry { now_ms: self.now, request: None, command }) {
-                self.waits.insert((id, ticket), Wait::Other);
+                self.pending.insert((id, ticket), PendingRequest::Other);
             }
             return;
         }
-        let number = match self.chance.one_in(3) {
-            true => self.chance.below(self.commands + 1),
+        let number = match self.rng.one_in(3) {
+            true => self.rng.below(self.commands + 1),
             false => self.commands,
         };
-        let request = Request {
+        let request = RequestKey {
             caller: "client".to_owned(),
             method: "AddNode".to_owned(),
             id: number.to_string(),
-            body: number as u64,
+            body_hash: number as u64,
         };
-        // Who asks again draws another id. If it were done twice, the name would be taken.
-        let node = NodeId(Uuid::from_u128(u128::from(self.chance.next())));
+        // Each retry uses a new node ID, so applying it twice would fail with a name conflict.
+        let node = NodeId(Uuid::from_u128(u128::from(self.rng.next())));
         let command = register(node, name(number));
         if let Ok(ticket) = member.propose(&Entry { now_ms: self.now, request: Some(request), command }) {
             self.commands = self.commands.max(number + 1);
-            self.waits.insert((id, ticket), Wait::Command(number));
+            self.pending.insert((id, ticket), PendingRequest::Command(number));
         }
     }
 
-    /// All works from now on, and nothing is cut.
+    /// Stops injecting faults and heals all partitions.
     pub(crate) fn heal(&mut self) {
-        self.is_rough = false;
-        self.cut.clear();
+        self.inject_faults = false;
+        self.partitions.clear();
         for machine in self.machines.values_mut() {
             machine.down_until = self.now;
-            machine.disk.set_fuse(usize::MAX, true);
+            machine.disk.fail_power_after(usize::MAX, true);
         }
     }
 
-    /// The power fails everywhere. What the member has that knows most.
-    pub(crate) fn wreck(&mut self) -> Option<Salvage> {
+    /// Crashes all machines and salvages the state of the most up-to-date member.
+    pub(crate) fn crash_and_salvage(&mut self) -> Option<SalvagedState> {
         let ids: Vec<MemberId> = self.machines.keys().copied().collect();
-        let left = ids.into_iter().filter_map(|id| {
+        let salvaged = ids.into_iter().filter_map(|id| {
             let applied = self.machines[&id].member.as_ref().map(|member| member.state().revision);
             self.crash(id);
-            let left = salvage(&mut self.machines.get_mut(&id)?.disk).ok()?;
-            // What nodes remember is compared with it.
-            assert!(Some(left.state.revision) >= applied, "{id} was at {applied:?} of its state: {left:?}");
-            Some(left)
+            let salvaged = salvage(&mut self.machines.get_mut(&id)?.disk).ok()?;
+            // The revision must not regress, because nodes' volume records are compared with it.
+            assert!(
+                Some(salvaged.state.revision) >= applied,
+                "member {id} had applied revision {applied:?}, but salvaged {salvaged:?}"
+            );
+            Some(salvaged)
         });
-        left.max_by_key(|one| (one.last.term, one.last.index))
+        salvaged.max_by_key(|candidate| (candidate.last.term, candidate.last.index))
     }
 
     pub(crate) fn leader(&self) -> Option<MemberId> {
-        let leads = |member: &Member<Disk>| member.standing().role == Role::Leader;
+        let is_leader = |member: &Member<Disk>| member.status().role == Role::Leader;
         self.machines
             .iter()
-            .find(|(_, machine)| machine.member.as_ref().is_some_and(leads))
+            .find(|(_, machine)| machine.member.as_ref().is_some_and(is_leader))
             .map(|(id, _)| *id)
     }
 
-    /// Steps until something holds, and says how many ticks it took.
+    /// Steps until the condition holds and returns the elapsed ticks.
     pub(crate) fn run_until(
         &mut self,
-        what: &str,
+        description: &str,
         ticks: u64,
-        mut holds: impl FnMut(&mut Self) -> bool,
+        mut condition: impl FnMut(&mut Self) -> bool,
     ) -> Result<u64, String> {
         let start = self.now;
-        while !holds(self) {
+        while !condition(self) {
             if self.now - start > ticks * TICK {
-                return Err(format!("after {ticks} ticks there is still no {what}: {self:?}"));
+                return Err(format!("timed out after {ticks} ticks waiting for {description}: {self:?}"));
             }
             self.step()?;
         }
         Ok((self.now - start) / TICK)
     }
 
-    /// All is well again: there is a leader soon, it answers, and all members come to have the same.
+    /// Heals all faults and checks that a leader is elected, commands commit and the members converge.
     pub(crate) fn recover(&mut self) -> Result<(), String> {
         self.heal();
         self.run_until("leader", ELECTION_TICKS_MAX, |world| world.leader().is_some())?;
-        let answered = self.tally.commands;
-        self.run_until("answer", 100, |world| world.tally.commands > answered)?;
-        // It leads, and has applied all that was agreed on before: it knows who is a member.
-        self.clear_away();
-        self.is_quiet = true;
-        self.run_until("agreement", 200, Self::agrees)?;
-        self.is_quiet = false;
+        let acknowledged = self.coverage.commands;
+        self.run_until("a commit", 100, |world| world.coverage.commands > acknowledged)?;
+        // The leader has applied all earlier entries, so its member list is current.
+        self.stop_removed_members();
+        self.is_client_paused = true;
+        self.run_until("convergence", 200, Self::has_converged)?;
+        self.is_client_paused = false;
         let leader = self.leader().and_then(|id| self.machines.get(&id)?.member.as_ref());
-        // Where messages are changed on their way, what was summed up is, too.
-        if self.garbled_one_in.is_none()
+        // Corrupted messages can cause real checksum mismatches.
+        if self.corrupt_one_in.is_none()
             && let Some((id, _)) =
-                leader.into_iter().flat_map(Member::followers).find(|(_, follower)| follower.differs)
+                leader.into_iter().flat_map(Member::followers).find(|(_, follower)| follower.diverged)
         {
-            return Err(format!("member {id} is said to have another state, and nothing was damaged"));
+            return Err(format!("member {id} is reported as diverged without injected corruption"));
         }
         self.machines
             .values()
             .filter_map(|machine| machine.member.as_ref())
-            .try_for_each(|member| self.promises.check_end(member.state()))
+            .try_for_each(|member| self.invariants.check_end(member.state()))
     }
 
-    fn agrees(&mut self) -> bool {
+    fn has_converged(&mut self) -> bool {
         let members = || self.machines.values().filter_map(|machine| machine.member.as_ref());
         let indexes: BTreeSet<u64> = members().map(|member| member.applied().index).collect();
         indexes.len() == 1 && members().count() == self.machines.len()

@@ -1,17 +1,17 @@
-//! Makes volumes, and says which machine may use them.
+//! The CSI Controller service: provisions volumes and controls which hosts can access them.
 
-mod listing;
-mod publishing;
+mod list;
+mod publish;
 mod volumes;
 
 use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 
-use crate::busy::Busy;
 use crate::cluster::Cluster;
+use crate::locks::OperationLocks;
 use ashlar_csi::v1::controller_server;
-use ashlar_csi::v1::controller_service_capability::rpc::Type as Offer;
+use ashlar_csi::v1::controller_service_capability::rpc::Type as RpcType;
 use ashlar_csi::v1::controller_service_capability::{Rpc, Type};
 use ashlar_csi::v1::{
     ControllerExpandVolumeRequest, ControllerExpandVolumeResponse, ControllerGetCapabilitiesRequest,
@@ -23,36 +23,36 @@ use ashlar_csi::v1::{
     ValidateVolumeCapabilitiesResponse,
 };
 
-/// What works.
-const OFFERS: [Offer; 9] = [
-    Offer::CreateDeleteVolume,
-    Offer::PublishUnpublishVolume,
-    Offer::ListVolumes,
-    Offer::GetCapacity,
-    Offer::ExpandVolume,
-    Offer::ListVolumesPublishedNodes,
-    Offer::VolumeCondition,
-    Offer::GetVolume,
-    Offer::SingleNodeMultiWriter,
+/// Supported controller capabilities.
+const CAPABILITIES: [RpcType; 9] = [
+    RpcType::CreateDeleteVolume,
+    RpcType::PublishUnpublishVolume,
+    RpcType::ListVolumes,
+    RpcType::GetCapacity,
+    RpcType::ExpandVolume,
+    RpcType::ListVolumesPublishedNodes,
+    RpcType::VolumeCondition,
+    RpcType::GetVolume,
+    RpcType::SingleNodeMultiWriter,
 ];
 
-/// See the module.
+/// Implements the CSI Controller service.
 #[derive(Debug)]
 pub(crate) struct Controller {
     cluster: Arc<Cluster>,
-    busy: Busy,
+    locks: OperationLocks,
 }
 
 impl Controller {
     pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
-        Self { cluster, busy: Busy::default() }
+        Self { cluster, locks: OperationLocks::default() }
     }
 }
 
-/// A field that every request has.
-fn needed<'a>(field: &str, value: &'a str) -> Result<&'a str, Status> {
+/// Returns `value`, or an error if the required field is empty.
+fn required<'a>(field: &str, value: &'a str) -> Result<&'a str, Status> {
     if value.is_empty() {
-        Err(Status::invalid_argument(format!("{field}: it is missing")))
+        Err(Status::invalid_argument(format!("{field}: required field is missing")))
     } else {
         Ok(value)
     }
@@ -116,8 +116,9 @@ impl controller_server::Controller for Controller {
         &self,
         _: Request<ControllerGetCapabilitiesRequest>,
     ) -> Result<Response<ControllerGetCapabilitiesResponse>, Status> {
-        let offered = |offer: Offer| Some(Type::Rpc(Rpc { r#type: offer.into() }));
-        let capabilities = OFFERS.map(|offer| ControllerServiceCapability { r#type: offered(offer) }).into();
+        let to_capability = |rpc: RpcType| Some(Type::Rpc(Rpc { r#type: rpc.into() }));
+        let capabilities =
+            CAPABILITIES.map(|rpc| ControllerServiceCapability { r#type: to_capability(rpc) }).into();
         Ok(Response::new(ControllerGetCapabilitiesResponse { capabilities }))
     }
 

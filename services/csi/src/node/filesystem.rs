@@ -1,4 +1,4 @@
-//! File systems on volumes: made once, never where anything is.
+//! Formats, checks and resizes file systems. A volume that contains data is never formatted.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,114 +6,129 @@ use std::time::Duration;
 use tonic::Status;
 use uuid::Uuid;
 
-use super::{Cluster, Node, failed};
-use crate::machine::{Disk, Machine};
+use super::{Cluster, Node, io_error};
+use crate::host::{Disk, Host};
 use ashlar_proto::v1::Volume;
 
-/// How long programs may take that make, mend or grow a file system. The orchestrator asks again meanwhile.
-const LONG: Duration = Duration::from_mins(10);
+/// Timeout for formatting, checking or resizing a file system. The orchestrator keeps retrying in the meantime.
+const LONG_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// What is to be done with a disk before it is mounted.
+/// The action needed before a disk can be mounted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
-    /// It has its file system.
-    Use,
-    /// It gets one.
-    Make,
+enum FormatAction {
+    /// Use the existing file system.
+    UseExisting,
+    /// Create a file system.
+    Format,
 }
 
-/// `recorded` is what the cluster knows: a file system, and whether it was only begun. `found` is what the disk shows.
-fn decide(wanted: &str, recorded: Option<(&str, bool)>, found: Option<&str>) -> Result<Step, Status> {
+/// Decides whether to format a disk. `recorded` is the file system that the cluster has on record and whether
+/// formatting is incomplete. `found` is the content detected on the disk.
+fn decide(
+    requested: &str,
+    recorded: Option<(&str, bool)>,
+    found: Option<&str>,
+) -> Result<FormatAction, Status> {
     match (recorded, found) {
-        // It was begun, never finished, and never mounted: whatever is there is a part of it.
-        (Some((begun, true)), _) if begun == wanted => Ok(Step::Make),
-        (Some((begun, true)), _) => Err(Status::failed_precondition(format!(
-            "somebody began to make {begun} on the volume, and not {wanted}"
+        // Formatting was interrupted and the volume was never mounted, so it holds no user data.
+        (Some((partial, true)), _) if partial == requested => Ok(FormatAction::Format),
+        (Some((partial, true)), _) => Err(Status::failed_precondition(format!(
+            "volume is partially formatted as {partial}, but {requested} was requested"
         ))),
-        (_, Some(found)) if found == wanted => Ok(Step::Use),
+        (_, Some(found)) if found == requested => Ok(FormatAction::UseExisting),
         (_, Some(found)) => Err(Status::failed_precondition(format!(
-            "the volume has {found}, and not {wanted}: it stays as it is"
+            "volume contains {found}, but {requested} was requested; refusing to format it"
         ))),
-        (Some((made, false)), None) => Err(Status::failed_precondition(format!(
-            "the volume had {made}, and nothing is found there: it is damaged, and stays as it is"
+        (Some((formatted, false)), None) => Err(Status::failed_precondition(format!(
+            "volume was formatted as {formatted}, but no file system was found; refusing to format a \
+             possibly corrupt volume"
         ))),
-        (None, None) => Ok(Step::Make),
+        (None, None) => Ok(FormatAction::Format),
     }
 }
 
-impl<M: Machine, C: Cluster> Node<M, C> {
-    /// What a disk holds. An error if that is not certain.
-    async fn found(&self, disk: &Disk) -> Result<Option<String>, Status> {
+impl<M: Host, C: Cluster> Node<M, C> {
+    /// Detects the content of a disk. Returns `None` if it is blank, and an error if detection is inconclusive.
+    async fn probe_content(&self, disk: &Disk) -> Result<Option<String>, Status> {
         let path = disk.path();
-        let is_blank = self.machine.is_blank(disk).await.map_err(failed(format!("reading {path}")))?;
-        let unclear = |program: &str, why: &str| {
-            Status::internal(format!("{program} cannot say what {path} holds: {why}"))
+        let is_blank = self.host.is_blank(disk).await.map_err(io_error(format!("read {path}")))?;
+        let probe_error = |program: &str, reason: &str| {
+            Status::internal(format!("{program} failed to probe {path}: {reason}"))
         };
-        let probed = self.machine.run("blkid", &["-p", "-o", "export", &path], LONG).await;
-        let probed = probed.map_err(failed(format!("running blkid on {path}")))?;
-        let field = |name: &str| probed.output.lines().find_map(|line| line.strip_prefix(name));
+        let probed = self.host.run("blkid", &["-p", "-o", "export", &path], LONG_TIMEOUT).await;
+        let probed = probed.map_err(io_error(format!("run blkid on {path}")))?;
+        let field = |name: &str| probed.stdout.lines().find_map(|line| line.strip_prefix(name));
         match probed.code {
             0 => {
                 let found = field("TYPE=").or_else(|| field("PTTYPE="));
-                return Ok(Some(found.unwrap_or("something that has no name").to_owned()));
+                return Ok(Some(found.unwrap_or("an unidentified signature").to_owned()));
             }
             // Nothing was found.
             2 => {}
-            _ => return Err(unclear("blkid", &probed.errors)),
+            _ => return Err(probe_error("blkid", &probed.stderr)),
         }
-        // It knows more marks, and finds several.
-        let marks =
-            self.machine.run("wipefs", &["--no-act", "--noheadings", "--output", "TYPE", &path], LONG).await;
-        let marks = marks.map_err(failed(format!("running wipefs on {path}")))?;
-        if marks.code != 0 {
-            return Err(unclear("wipefs", &marks.errors));
+        // wipefs recognizes more signatures than blkid, and can report several.
+        let signatures = self
+            .host
+            .run("wipefs", &["--no-act", "--noheadings", "--output", "TYPE", &path], LONG_TIMEOUT)
+            .await;
+        let signatures = signatures.map_err(io_error(format!("run wipefs on {path}")))?;
+        if signatures.code != 0 {
+            return Err(probe_error("wipefs", &signatures.stderr));
         }
-        let known = marks.output.lines().next().map(|first| first.trim().to_owned());
-        // What no program knows is somebody's data all the same.
-        Ok(known.or_else(|| (!is_blank).then(|| "data of an unknown kind".to_owned())))
+        let known = signatures.stdout.lines().next().map(|first| first.trim().to_owned());
+        // Unrecognized content may still be user data.
+        Ok(known.or_else(|| (!is_blank).then(|| "data in an unknown format".to_owned())))
     }
 
-    /// Makes sure that a disk has a file system that can be mounted.
-    pub(super) async fn prepare(
+    /// Formats a blank disk, or checks its existing file system.
+    pub(super) async fn prepare_filesystem(
         &self,
-        (id, host): (Uuid, &str),
+        (id, host_nqn): (Uuid, &str),
         volume: &Volume,
         disk: &Disk,
-        wanted: &str,
+        requested: &str,
     ) -> Result<(), Status> {
         let recorded =
             Some((volume.filesystem.as_str(), volume.formatting)).filter(|(name, _)| !name.is_empty());
         let path = disk.path();
-        if decide(wanted, recorded, self.found(disk).await?.as_deref())? == Step::Make {
-            self.cluster.record_format(id, host, wanted, false).await?;
-            // The defaults of Debian 12, which Linux 6.1 reads. There is nothing to discard, and nobody is root there
-            // for whom blocks would have to be kept.
-            match wanted {
-                "xfs" => self.run("mkfs.xfs", &["-f", "-K", &path], LONG).await?,
-                _ => self.run("mkfs.ext4", &["-F", "-m", "0", "-E", "nodiscard", &path], LONG).await?,
+        if decide(requested, recorded, self.probe_content(disk).await?.as_deref())? == FormatAction::Format {
+            self.cluster.record_format(id, host_nqn, requested, false).await?;
+            // Debian 12's default features are supported by Linux 6.1. A new volume needs no discard and no blocks
+            // reserved for root.
+            match requested {
+                "xfs" => self.run("mkfs.xfs", &["-f", "-K", &path], LONG_TIMEOUT).await?,
+                _ => {
+                    self.run("mkfs.ext4", &["-F", "-m", "0", "-E", "nodiscard", &path], LONG_TIMEOUT).await?
+                }
             }
-            return self.cluster.record_format(id, host, wanted, true).await;
+            return self.cluster.record_format(id, host_nqn, requested, true).await;
         }
-        // XFS mends itself when it is mounted.
-        if wanted == "ext4" {
-            let checked = self.machine.run("e2fsck", &["-p", &path], LONG).await;
-            let checked = checked.map_err(failed(format!("running e2fsck on {path}")))?;
-            // 1: it has mended something.
+        // XFS replays its log at mount time.
+        if requested == "ext4" {
+            let checked = self.host.run("e2fsck", &["-p", &path], LONG_TIMEOUT).await;
+            let checked = checked.map_err(io_error(format!("run e2fsck on {path}")))?;
+            // Exit code 1 means that errors were corrected.
             if !matches!(checked.code, 0 | 1) {
-                let why = [checked.output, checked.errors].join("; ");
+                let reason = [checked.stdout, checked.stderr].join("; ");
                 return Err(Status::internal(format!(
-                    "the file system is damaged, and a person has to see to it: {why}"
+                    "file system is corrupt and needs manual repair with e2fsck: {reason}"
                 )));
             }
         }
         Ok(())
     }
 
-    /// Lets a mounted file system have all of its disk.
-    pub(super) async fn grow(&self, disk: &Disk, place: &Path, filesystem: &str) -> Result<(), Status> {
+    /// Grows a mounted file system to fill its disk.
+    pub(super) async fn grow_filesystem(
+        &self,
+        disk: &Disk,
+        mount_point: &Path,
+        filesystem: &str,
+    ) -> Result<(), Status> {
         match filesystem {
-            "xfs" => self.run("xfs_growfs", &["-d", &place.to_string_lossy()], LONG).await,
-            _ => self.run("resize2fs", &[&disk.path()], LONG).await,
+            "xfs" => self.run("xfs_growfs", &["-d", &mount_point.to_string_lossy()], LONG_TIMEOUT).await,
+            _ => self.run("resize2fs", &[&disk.path()], LONG_TIMEOUT).await,
         }
     }
 }
@@ -123,14 +138,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_made_where_anything_is_or_was() {
-        let makes = |recorded, found| decide("ext4", recorded, found).map(|step| step == Step::Make).ok();
-        assert_eq!(makes(None, None), Some(true));
-        assert_eq!(makes(None, Some("ext4")), Some(false), "somebody else made it");
-        assert_eq!(makes(Some(("ext4", false)), Some("ext4")), Some(false));
-        // What was begun is begun again, whatever of it is seen.
-        assert_eq!(makes(Some(("ext4", true)), None), Some(true));
-        assert_eq!(makes(Some(("ext4", true)), Some("ext4")), Some(true));
+    fn formats_only_blank_or_partially_formatted_volumes() {
+        let formats = |recorded, found| {
+            decide("ext4", recorded, found).map(|action| action == FormatAction::Format).ok()
+        };
+        assert_eq!(formats(None, None), Some(true));
+        assert_eq!(
+            formats(None, Some("ext4")),
+            Some(false),
+            "an externally created file system is used as is"
+        );
+        assert_eq!(formats(Some(("ext4", false)), Some("ext4")), Some(false));
+        // An interrupted format is restarted regardless of what is detected.
+        assert_eq!(formats(Some(("ext4", true)), None), Some(true));
+        assert_eq!(formats(Some(("ext4", true)), Some("ext4")), Some(true));
         for (recorded, found) in [
             (None, Some("xfs")),
             (None, Some("gpt")),
@@ -139,7 +160,7 @@ mod tests {
             (Some(("xfs", true)), None),
             (Some(("xfs", false)), Some("xfs")),
         ] {
-            assert_eq!(makes(recorded, found), None, "{recorded:?} {found:?}");
+            assert_eq!(formats(recorded, found), None, "{recorded:?} {found:?}");
         }
     }
 }

@@ -1,15 +1,15 @@
-//! Brings volumes into the machine on which it runs, and takes them out again.
+//! The CSI Node service: connects, mounts and unmounts volumes on the local host.
 //!
-//! Nothing is kept but in the kernel and in the cluster: what is connected and mounted is looked up each time, and
-//! another copy of the plugin goes on where one was killed.
+//! The service is stateless. Every call reads the current connections and mounts from the kernel, so a restarted plugin
+//! can resume any operation.
 
+mod capacity;
 mod filesystem;
-mod paths;
-mod publishing;
-mod staging;
+mod multipath;
+mod publish;
+mod stage;
 #[cfg(test)]
 mod tests;
-mod using;
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -21,10 +21,10 @@ use ashlar_proto::v1::Volume;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
-use crate::busy::Busy;
-use crate::machine::{Machine, Mount};
+use crate::host::{Host, Mount};
+use crate::locks::OperationLocks;
 use ashlar_csi::v1::node_server;
-use ashlar_csi::v1::node_service_capability::rpc::Type as Offer;
+use ashlar_csi::v1::node_service_capability::rpc::Type as RpcType;
 use ashlar_csi::v1::node_service_capability::{Rpc, Type};
 use ashlar_csi::v1::{
     NodeExpandVolumeRequest, NodeExpandVolumeResponse, NodeGetCapabilitiesRequest,
@@ -34,137 +34,142 @@ use ashlar_csi::v1::{
     NodeUnstageVolumeRequest, NodeUnstageVolumeResponse, Topology,
 };
 
-/// What works.
-const OFFERS: [Offer; 5] = [
-    Offer::StageUnstageVolume,
-    Offer::GetVolumeStats,
-    Offer::ExpandVolume,
-    Offer::VolumeCondition,
-    Offer::SingleNodeMultiWriter,
+/// Supported node capabilities.
+const CAPABILITIES: [RpcType; 5] = [
+    RpcType::StageUnstageVolume,
+    RpcType::GetVolumeStats,
+    RpcType::ExpandVolume,
+    RpcType::VolumeCondition,
+    RpcType::SingleNodeMultiWriter,
 ];
 
-/// Most volumes on a machine: each has a connection to every node with a copy, with some queues of its own.
+/// Maximum volumes per host. Each volume has a controller, with its own queues, for every replica node.
 const VOLUMES_MAX: i64 = 128;
 
-/// How long something may take that neither reads nor writes much.
-const SHORT: Duration = Duration::from_secs(10);
+/// Timeout for operations that do little I/O.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Between two looks at something that the kernel is about to do.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Interval for polling kernel state.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The cluster, as far as a machine asks it.
+/// The part of the cluster API that the node plugin uses.
 pub(crate) trait Cluster: std::fmt::Debug + Send + Sync + 'static {
-    /// A volume that this host may use. Others are unknown to it.
-    fn attached(&self, id: Uuid, host: &str) -> impl Future<Output = Result<Volume, Status>> + Send;
+    /// Looks up a volume. Fails with `NOT_FOUND` unless `host_nqn` has access to it.
+    fn attached_volume(
+        &self,
+        id: Uuid,
+        host_nqn: &str,
+    ) -> impl Future<Output = Result<Volume, Status>> + Send;
 
-    /// This host makes a file system there, or has made it.
+    /// Records that the host has started or finished formatting the volume.
     fn record_format(
         &self,
         id: Uuid,
-        host: &str,
+        host_nqn: &str,
         filesystem: &str,
         is_done: bool,
     ) -> impl Future<Output = Result<(), Status>> + Send;
 }
 
-/// The part of the plugin that runs on each machine.
+/// The node plugin, which runs on every host.
 #[derive(Debug)]
 pub(crate) struct Node<M, C> {
-    /// The machine, as the orchestrator calls it.
+    /// The CSI node ID.
     name: String,
-    /// Where it stands, by its labels.
+    /// The host's topology labels.
     topology: HashMap<String, String>,
-    machine: M,
+    host: M,
     cluster: C,
-    several_copies: SeveralCopies,
-    busy: Busy,
+    multipath_policy: MultipathPolicy,
+    locks: OperationLocks,
 }
 
-/// Which machines may use volumes with several copies.
+/// Whether replicated volumes require native NVMe multipath.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SeveralCopies {
-    /// Those that go on over another path when a node fails.
-    WithAllPaths,
-    /// Also those that have a single path, and lose the volume with that.
-    Anyhow,
+pub(crate) enum MultipathPolicy {
+    /// Reject replicated volumes on a host that cannot fail over to another path.
+    Required,
+    /// Allow a single path. The volume is inaccessible if that path fails.
+    Optional,
 }
 
-/// Serves [`Node`].
+/// The gRPC service for a [`Node`].
 #[derive(Debug)]
 pub(crate) struct Service<M, C>(pub(crate) Arc<Node<M, C>>);
 
-fn invalid(field: &str, why: &str) -> Status {
-    Status::invalid_argument(format!("{field}: {why}"))
+fn invalid(field: &str, reason: &str) -> Status {
+    Status::invalid_argument(format!("{field}: {reason}"))
 }
 
-/// Volumes have ids that the cluster has given them: nothing else was ever here.
+/// Parses a volume ID. All IDs are UUIDs, so any other value is `NOT_FOUND`.
 fn volume_id(text: &str) -> Result<Uuid, Status> {
     if text.is_empty() {
-        return Err(invalid("volume_id", "it is missing"));
+        return Err(invalid("volume_id", "required field is missing"));
     }
-    Uuid::parse_str(text).map_err(|_| Status::not_found(format!("there is no volume {text}")))
+    Uuid::parse_str(text).map_err(|_| Status::not_found(format!("volume {text} not found")))
 }
 
-/// Something went wrong on the machine. It may do the next time.
-fn failed(doing: impl Into<String>) -> impl FnOnce(std::io::Error) -> Status {
-    let doing = doing.into();
-    move |error| Status::internal(format!("{doing}: {error}"))
+/// Returns a function that converts a host I/O error to a retryable `INTERNAL` status.
+fn io_error(operation: impl Into<String>) -> impl FnOnce(std::io::Error) -> Status {
+    let operation = operation.into();
+    move |error| Status::internal(format!("failed to {operation}: {error}"))
 }
 
-fn at<'a>(mounts: &'a [Mount], place: &Path) -> Option<&'a Mount> {
-    // The last one hides those before.
-    mounts.iter().rev().find(|mount| mount.at == place)
+fn find_mount<'a>(mounts: &'a [Mount], mount_point: &Path) -> Option<&'a Mount> {
+    // The most recent mount hides earlier ones at the same path.
+    mounts.iter().rev().find(|mount| mount.mount_point == mount_point)
 }
 
-impl<M: Machine, C: Cluster> Node<M, C> {
+impl<M: Host, C: Cluster> Node<M, C> {
     pub(crate) fn new(
         (name, topology): (String, HashMap<String, String>),
-        machine: M,
+        host: M,
         cluster: C,
-        several_copies: SeveralCopies,
+        multipath_policy: MultipathPolicy,
     ) -> Self {
-        Self { name, topology, machine, cluster, several_copies, busy: Busy::default() }
+        Self { name, topology, host, cluster, multipath_policy, locks: OperationLocks::default() }
     }
 
-    fn place(&self, field: &str, path: &str) -> Result<PathBuf, Status> {
-        let place = Path::new(path);
-        let is_plain = place.components().all(|part| part != std::path::Component::ParentDir);
-        if !place.is_absolute() || !is_plain {
-            return Err(invalid(field, "it is no absolute path"));
+    fn resolve_path(&self, field: &str, path: &str) -> Result<PathBuf, Status> {
+        let mount_point = Path::new(path);
+        let has_no_parent_dir =
+            mount_point.components().all(|component| component != std::path::Component::ParentDir);
+        if !mount_point.is_absolute() || !has_no_parent_dir {
+            return Err(invalid(field, "must be an absolute path without '..'"));
         }
-        Ok(self.machine.resolve(place))
+        Ok(self.host.resolve(mount_point))
     }
 
     fn mounts(&self) -> Result<Vec<Mount>, Status> {
-        self.machine.mounts().map_err(failed("reading what is mounted"))
+        self.host.mounts().map_err(io_error("read the mount table"))
     }
 
-    async fn unmount(&self, place: &Path, limit: Duration) -> Result<(), Status> {
-        self.run("umount", &[&place.to_string_lossy()], limit).await
+    async fn unmount(&self, mount_point: &Path, limit: Duration) -> Result<(), Status> {
+        self.run("umount", &[&mount_point.to_string_lossy()], limit).await
     }
 
-    /// Takes away all that is mounted at a place, one on the other.
-    async fn unmount_all(&self, place: &Path) -> Result<(), Status> {
-        while at(&self.mounts()?, place).is_some() {
-            self.unmount(place, SHORT).await?;
+    /// Unmounts all mounts stacked on a mount point.
+    async fn unmount_all(&self, mount_point: &Path) -> Result<(), Status> {
+        while find_mount(&self.mounts()?, mount_point).is_some() {
+            self.unmount(mount_point, SHORT_TIMEOUT).await?;
         }
         Ok(())
     }
 
-    /// Runs a program that must do what it is asked to.
+    /// Runs a command and fails unless it exits with code 0.
     async fn run(&self, program: &str, arguments: &[&str], limit: Duration) -> Result<(), Status> {
-        let ended = self.machine.run(program, arguments, limit).await;
-        let ended = ended.map_err(failed(format!("running {program} {}", arguments.join(" "))))?;
-        if ended.code == 0 {
+        let output = self.host.run(program, arguments, limit).await;
+        let output = output.map_err(io_error(format!("run {program} {}", arguments.join(" "))))?;
+        if output.code == 0 {
             return Ok(());
         }
-        let (code, why) = (ended.code, [ended.errors, ended.output].join("; "));
-        Err(Status::internal(format!("{program} {} ended with {code}: {why}", arguments.join(" "))))
+        let (code, reason) = (output.code, [output.stderr, output.stdout].join("; "));
+        Err(Status::internal(format!("{program} {} exited with code {code}: {reason}", arguments.join(" "))))
     }
 }
 
-/// [`ashlar_telemetry::grpc::run_to_completion`], and answers.
-async fn to_its_end<T: Send + 'static>(
+/// Runs `work` to completion even if the caller disconnects, and logs any error.
+async fn run_to_completion<T: Send + 'static>(
     work: impl Future<Output = Result<T, Status>> + Send + 'static,
 ) -> Result<Response<T>, Status> {
     ashlar_telemetry::grpc::run_to_completion(work)
@@ -174,14 +179,16 @@ async fn to_its_end<T: Send + 'static>(
 }
 
 #[tonic::async_trait]
-impl<M: Machine, C: Cluster> node_server::Node for Service<M, C> {
+impl<M: Host, C: Cluster> node_server::Node for Service<M, C> {
     async fn node_stage_volume(
         &self,
         request: Request<NodeStageVolumeRequest>,
     ) -> Result<Response<NodeStageVolumeResponse>, Status> {
         let node = Arc::clone(&self.0);
-        to_its_end(async move { node.stage(request.into_inner()).await.map(|()| NodeStageVolumeResponse {}) })
-            .await
+        run_to_completion(async move {
+            node.stage(request.into_inner()).await.map(|()| NodeStageVolumeResponse {})
+        })
+        .await
     }
 
     async fn node_unstage_volume(
@@ -189,9 +196,9 @@ impl<M: Machine, C: Cluster> node_server::Node for Service<M, C> {
         request: Request<NodeUnstageVolumeRequest>,
     ) -> Result<Response<NodeUnstageVolumeResponse>, Status> {
         let node = Arc::clone(&self.0);
-        to_its_end(
-            async move { node.unstage(request.into_inner()).await.map(|()| NodeUnstageVolumeResponse {}) },
-        )
+        run_to_completion(async move {
+            node.unstage(request.into_inner()).await.map(|()| NodeUnstageVolumeResponse {})
+        })
         .await
     }
 
@@ -200,9 +207,9 @@ impl<M: Machine, C: Cluster> node_server::Node for Service<M, C> {
         request: Request<NodePublishVolumeRequest>,
     ) -> Result<Response<NodePublishVolumeResponse>, Status> {
         let node = Arc::clone(&self.0);
-        to_its_end(
-            async move { node.publish(request.into_inner()).await.map(|()| NodePublishVolumeResponse {}) },
-        )
+        run_to_completion(async move {
+            node.publish(request.into_inner()).await.map(|()| NodePublishVolumeResponse {})
+        })
         .await
     }
 
@@ -211,7 +218,7 @@ impl<M: Machine, C: Cluster> node_server::Node for Service<M, C> {
         request: Request<NodeUnpublishVolumeRequest>,
     ) -> Result<Response<NodeUnpublishVolumeResponse>, Status> {
         let node = Arc::clone(&self.0);
-        to_its_end(async move {
+        run_to_completion(async move {
             node.unpublish(request.into_inner()).await.map(|()| NodeUnpublishVolumeResponse {})
         })
         .await
@@ -222,7 +229,7 @@ impl<M: Machine, C: Cluster> node_server::Node for Service<M, C> {
         request: Request<NodeGetVolumeStatsRequest>,
     ) -> Result<Response<NodeGetVolumeStatsResponse>, Status> {
         let node = Arc::clone(&self.0);
-        to_its_end(async move { node.stats(request.into_inner()).await }).await
+        run_to_completion(async move { node.stats(request.into_inner()).await }).await
     }
 
     async fn node_expand_volume(
@@ -230,15 +237,16 @@ impl<M: Machine, C: Cluster> node_server::Node for Service<M, C> {
         request: Request<NodeExpandVolumeRequest>,
     ) -> Result<Response<NodeExpandVolumeResponse>, Status> {
         let node = Arc::clone(&self.0);
-        to_its_end(async move { node.expand(request.into_inner()).await }).await
+        run_to_completion(async move { node.expand(request.into_inner()).await }).await
     }
 
     async fn node_get_capabilities(
         &self,
         _: Request<NodeGetCapabilitiesRequest>,
     ) -> Result<Response<NodeGetCapabilitiesResponse>, Status> {
-        let offered = |offer: Offer| Some(Type::Rpc(Rpc { r#type: offer.into() }));
-        let capabilities = OFFERS.map(|offer| NodeServiceCapability { r#type: offered(offer) }).into();
+        let to_capability = |rpc: RpcType| Some(Type::Rpc(Rpc { r#type: rpc.into() }));
+        let capabilities =
+            CAPABILITIES.map(|rpc| NodeServiceCapability { r#type: to_capability(rpc) }).into();
         Ok(Response::new(NodeGetCapabilitiesResponse { capabilities }))
     }
 

@@ -1,5 +1,5 @@
-//! The plugin on a machine that is a model: killed after every effect, and asked for everything that `docs/csi.md` has
-//! in its table.
+//! Tests of the node plugin on a fake host, including a crash after every side effect and the status code table in
+//! `docs/reference/csi.md`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,10 +8,10 @@ use std::time::Duration;
 use tonic::{Code, Request, Status};
 use uuid::Uuid;
 
-use super::{Node, Service, SeveralCopies};
-use crate::attachment::SUBSYSTEM;
-use crate::machine::model::{HOST, Model, STUCK, UNKNOWN, World, addresses};
-use crate::machine::{Controller, Mount};
+use super::{MultipathPolicy, Node, Service};
+use crate::attachment::SUBSYSTEM_NQN_PREFIX;
+use crate::host::fake::{FakeHost, FakeState, HOST_NQN, STUCK, UNKNOWN, addresses};
+use crate::host::{Controller, Mount};
 use ashlar_csi::v1::node_server::Node as _;
 use ashlar_csi::v1::volume_capability::access_mode::Mode;
 use ashlar_csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
@@ -25,51 +25,51 @@ const ID: Uuid = Uuid::from_u128(9);
 const STAGED: &str = "/kubelet/staging";
 const TARGET: &str = "/kubelet/pod/volume";
 
-/// How a volume is asked for.
+/// The requested way of accessing a volume.
 #[derive(Debug, Clone, Copy)]
-struct Wish {
-    /// A file system, or the raw disk.
+struct Access {
+    /// The file system type, or `None` for raw block access.
     filesystem: Option<&'static str>,
     is_read_only: bool,
 }
 
-const EXT4: Wish = Wish { filesystem: Some("ext4"), is_read_only: false };
+const EXT4: Access = Access { filesystem: Some("ext4"), is_read_only: false };
 
-fn capability(wish: Wish) -> Option<VolumeCapability> {
+fn capability(access: Access) -> Option<VolumeCapability> {
     let mount = |name: &str| MountVolume { fs_type: name.to_owned(), ..MountVolume::default() };
     let access_type =
-        wish.filesystem.map_or(AccessType::Block(BlockVolume {}), |name| AccessType::Mount(mount(name)));
+        access.filesystem.map_or(AccessType::Block(BlockVolume {}), |name| AccessType::Mount(mount(name)));
     let access_mode = Some(AccessMode { mode: Mode::SingleNodeSingleWriter.into() });
     Some(VolumeCapability { access_type: Some(access_type), access_mode })
 }
 
 /// Calls a method for the volume with this id.
-async fn call(model: &Model, method: &str, id: Uuid, wish: Wish) -> Result<(), Status> {
-    call_of(&node(model), method, id, wish, TARGET).await
+async fn call(fake: &FakeHost, method: &str, id: Uuid, access: Access) -> Result<(), Status> {
+    call_on(&node(fake), method, id, access, TARGET).await
 }
 
-fn node(model: &Model) -> Arc<Node<Model, Model>> {
+fn node(fake: &FakeHost) -> Arc<Node<FakeHost, FakeHost>> {
     Arc::new(Node::new(
         ("here".to_owned(), HashMap::new()),
-        model.clone(),
-        model.clone(),
-        SeveralCopies::WithAllPaths,
+        fake.clone(),
+        fake.clone(),
+        MultipathPolicy::Required,
     ))
 }
 
-async fn call_of(
-    node: &Node<Model, Model>,
+async fn call_on(
+    node: &Node<FakeHost, FakeHost>,
     method: &str,
     id: Uuid,
-    wish: Wish,
+    access: Access,
     target: &str,
 ) -> Result<(), Status> {
     let (volume_id, staging_target_path, target_path) =
         (id.to_string(), STAGED.to_owned(), target.to_owned());
-    let volume_capability = capability(wish);
+    let volume_capability = capability(access);
     match method {
         "NodeStageVolume" => {
-            let publish_context = [("hostNqn".to_owned(), HOST.to_owned())].into();
+            let publish_context = [("hostNqn".to_owned(), HOST_NQN.to_owned())].into();
             let volume_context = HashMap::new();
             let request = NodeStageVolumeRequest {
                 volume_id,
@@ -89,8 +89,8 @@ async fn call_of(
                 staging_target_path,
                 target_path,
                 volume_capability,
-                readonly: wish.is_read_only,
-                publish_context: [("hostNqn".to_owned(), HOST.to_owned())].into(),
+                readonly: access.is_read_only,
+                publish_context: [("hostNqn".to_owned(), HOST_NQN.to_owned())].into(),
                 ..NodePublishVolumeRequest::default()
             };
             node.publish(request).await
@@ -112,31 +112,32 @@ async fn call_of(
             let request = NodeGetVolumeStatsRequest { volume_id, volume_path, staging_target_path };
             node.stats(request).await.map(drop)
         }
-        other => panic!("{other} is no method"),
+        other => panic!("unknown method: {other}"),
     }
 }
 
-/// What the method makes of the world when it is killed after so many effects and asked again until it has done it.
-async fn killed_after(world: &World, effects: usize, method: &str, wish: Wish) -> (World, bool) {
-    let model = Model::from(World { effects_left: effects, ..world.clone() });
-    let was_killed = call(&model, method, ID, wish).await.is_err();
-    model.world().effects_left = usize::MAX;
+/// Calls `method`, simulates a crash after `effects` side effects, and retries. Returns the final state and whether the
+/// crash occurred.
+async fn killed_after(state: &FakeState, effects: usize, method: &str, access: Access) -> (FakeState, bool) {
+    let fake = FakeHost::from(FakeState { effects_left: effects, ..state.clone() });
+    let was_killed = call(&fake, method, ID, access).await.is_err();
+    fake.state().effects_left = usize::MAX;
     if was_killed {
-        call(&model, method, ID, wish).await.expect("another one goes on");
+        call(&fake, method, ID, access).await.expect("retry after crash");
     }
-    // Paths that are missing are made beside.
-    node(&model).keep_once().await.expect("the cluster answers");
+    // Missing paths are connected in the background.
+    node(&fake).reconcile_all().await.expect("reconcile paths");
     tokio::task::yield_now().await;
-    let world = World { effects_left: usize::MAX, ..model.world().clone() };
-    (world, was_killed)
+    let state = FakeState { effects_left: usize::MAX, ..fake.state().clone() };
+    (state, was_killed)
 }
 
 #[tokio::test]
-async fn a_plugin_that_is_killed_anywhere_leaves_nothing_behind_that_the_next_does_not_see_to() {
-    let xfs = Wish { filesystem: Some("xfs"), is_read_only: true };
-    for wish in [EXT4, xfs, Wish { filesystem: None, is_read_only: false }] {
-        let begin = Model::new(ID).world().clone();
-        let mut world = begin.clone();
+async fn retry_after_crash_at_any_point_reaches_same_state() {
+    let xfs = Access { filesystem: Some("xfs"), is_read_only: true };
+    for access in [EXT4, xfs, Access { filesystem: None, is_read_only: false }] {
+        let initial = FakeHost::new(ID).state().clone();
+        let mut state = initial.clone();
         let mut kills = 0;
         for method in [
             "NodeStageVolume",
@@ -146,211 +147,219 @@ async fn a_plugin_that_is_killed_anywhere_leaves_nothing_behind_that_the_next_do
             "NodeUnstageVolume",
         ] {
             if method == "NodeExpandVolume" {
-                world.volume.size_bytes *= 2;
+                state.volume.size_bytes *= 2;
             }
-            let (ideal, _) = killed_after(&world, usize::MAX - 1, method, wish).await;
+            let (expected, _) = killed_after(&state, usize::MAX - 1, method, access).await;
             for effects in 0.. {
-                let (after, was_killed) = killed_after(&world, effects, method, wish).await;
-                assert_eq!(after, ideal, "{method} for {wish:?}, killed after {effects} effects");
+                let (after, was_killed) = killed_after(&state, effects, method, access).await;
+                assert_eq!(after, expected, "{method} for {access:?}, killed after {effects} effects");
                 if !was_killed {
                     break;
                 }
                 kills += 1;
             }
-            world = ideal;
-            if wish.filesystem.is_some() && method == "NodeExpandVolume" {
-                assert_eq!(world.filesystem_bytes, world.volume.size_bytes);
+            state = expected;
+            if access.filesystem.is_some() && method == "NodeExpandVolume" {
+                assert_eq!(state.filesystem_bytes, state.volume.size_bytes);
             }
         }
         assert!(kills >= 7, "{kills}");
-        assert_eq!((&world.controllers, &world.mounts), (&begin.controllers, &begin.mounts));
+        assert_eq!((&state.controllers, &state.mounts), (&initial.controllers, &initial.mounts));
     }
 }
 
 #[tokio::test]
-async fn paths_follow_the_volume() {
-    let model = Model::new(ID);
-    call(&model, "NodeStageVolume", ID, EXT4).await.expect("it is published");
+async fn reconciler_tracks_volume_addresses() {
+    let fake = FakeHost::new(ID);
+    call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
     let moved = "10.0.0.3:4420";
-    model.world().volume.addresses = vec!["10.0.0.1:4420".to_owned(), moved.to_owned()];
-    let node = node(&model);
-    // The new path is made beside.
-    while !addresses(&model.world()).contains(&moved.parse().expect("an address")) {
-        node.keep_once().await.expect("the cluster answers");
+    fake.state().volume.addresses = vec!["10.0.0.1:4420".to_owned(), moved.to_owned()];
+    let node = node(&fake);
+    // The new path is connected in the background.
+    while !addresses(&fake.state()).contains(&moved.parse().expect("parse address")) {
+        node.reconcile_all().await.expect("reconcile paths");
         tokio::task::yield_now().await;
     }
-    node.keep_once().await.expect("the cluster answers");
-    assert_eq!(addresses(&model.world()).len(), 2, "and the old one goes");
-    // Once it is another machine's, it is left alone as long as it is mounted.
-    model.world().volume.host_nqns.clear();
-    node.keep_once().await.expect("the cluster answers");
-    assert_eq!(model.world().controllers.len(), 2);
-    model.world().mounts.clear();
-    node.keep_once().await.expect("the cluster answers");
-    assert_eq!(model.world().controllers.len(), 0);
+    node.reconcile_all().await.expect("reconcile paths");
+    assert_eq!(addresses(&fake.state()).len(), 2, "the old path should be removed");
+    // After a detach, live paths are kept while the volume is mounted.
+    fake.state().volume.host_nqns.clear();
+    node.reconcile_all().await.expect("reconcile paths");
+    assert_eq!(fake.state().controllers.len(), 2);
+    fake.state().mounts.clear();
+    node.reconcile_all().await.expect("reconcile paths");
+    assert_eq!(fake.state().controllers.len(), 0);
 }
 
 #[tokio::test]
-async fn what_was_taken_from_a_machine_ends_there_once_it_does_not_answer() {
-    let model = Model::new(ID);
-    call(&model, "NodeStageVolume", ID, EXT4).await.expect("it is published");
-    model.world().volume.host_nqns.clear();
-    model.world().is_dead = true;
-    node(&model).keep_once().await.expect("the cluster answers");
-    assert!(model.world().controllers.is_empty(), "who waits for it could not be killed");
+async fn dead_paths_of_detached_volume_are_disconnected() {
+    let fake = FakeHost::new(ID);
+    call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
+    fake.state().volume.host_nqns.clear();
+    fake.state().is_unreachable = true;
+    node(&fake).reconcile_all().await.expect("reconcile paths");
+    assert!(fake.state().controllers.is_empty(), "dead paths would block I/O forever");
 }
 
-/// The kubelet stages nothing that it has not unstaged, and a forced detachment does not ask the machine.
+/// A forced detach bypasses the host, and the kubelet does not restage a volume that it never unstaged.
 #[tokio::test]
-async fn a_volume_that_comes_again_under_another_name_is_brought_when_it_is_published() {
-    let (model, raw) = (Model::new(ID), Wish { filesystem: None, ..EXT4 });
-    call(&model, "NodeStageVolume", ID, raw).await.expect("it is published");
-    let again = HOST.replace("0007", "0008");
-    model.world().volume.host_nqns = vec![again.clone()];
+async fn publish_restages_reattached_volume() {
+    let (fake, raw) = (FakeHost::new(ID), Access { filesystem: None, ..EXT4 });
+    call(&fake, "NodeStageVolume", ID, raw).await.expect("stage volume");
+    let new_host_nqn = HOST_NQN.replace("0007", "0008");
+    fake.state().volume.host_nqns = vec![new_host_nqn.clone()];
     let request = NodePublishVolumeRequest {
         volume_id: ID.to_string(),
-        publish_context: [("hostNqn".to_owned(), again.clone())].into(),
+        publish_context: [("hostNqn".to_owned(), new_host_nqn.clone())].into(),
         staging_target_path: STAGED.to_owned(),
         target_path: TARGET.to_owned(),
         volume_capability: capability(raw),
         ..NodePublishVolumeRequest::default()
     };
-    node(&model).publish(request).await.expect("it is there again");
-    let world = model.world();
-    assert!(!world.controllers.is_empty() && world.controllers.iter().all(|one| one.host == again));
+    node(&fake).publish(request).await.expect("publish volume");
+    let state = fake.state();
+    assert!(
+        !state.controllers.is_empty()
+            && state.controllers.iter().all(|controller| controller.host_nqn == new_host_nqn)
+    );
 }
 
 #[tokio::test]
-async fn a_path_that_somebody_else_connected_is_never_given_up_either() {
-    let model = Model::new(ID);
-    call(&model, "NodeStageVolume", ID, EXT4).await.expect("it is published");
-    let whole = model.world().controllers.clone();
-    model.world().controllers[0].is_kept = false;
-    node(&model).keep_once().await.expect("the cluster answers");
-    assert_eq!(model.world().controllers, whole);
+async fn reconciler_disables_loss_timeout_on_external_paths() {
+    let fake = FakeHost::new(ID);
+    call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
+    let expected = fake.state().controllers.clone();
+    fake.state().controllers[0].reconnects_forever = false;
+    node(&fake).reconcile_all().await.expect("reconcile paths");
+    assert_eq!(fake.state().controllers, expected);
 }
 
-/// Where the kernel joins no paths, a second one would be another disk, and the end of the first that of the volume.
+/// Without multipath, a second path would be a separate disk, so the host cannot fail over.
 #[tokio::test]
-async fn several_copies_need_several_paths_unless_somebody_does_without() {
-    let model = Model::new(ID);
-    (model.world().has_single_paths, model.world().volume.copies) = (true, 2);
-    let refused = call(&model, "NodeStageVolume", ID, EXT4).await.expect_err("it would end with a node");
-    assert_eq!(refused.code(), Code::FailedPrecondition);
-    let helps = ["nvme_core.multipath=Y", "--allow-single-path"];
-    assert!(helps.iter().all(|help| refused.message().contains(help)), "{refused}");
-    let anyhow =
-        Node::new(("here".to_owned(), HashMap::new()), model.clone(), model.clone(), SeveralCopies::Anyhow);
-    let anyhow = Arc::new(anyhow);
+async fn replicated_volume_requires_multipath_unless_overridden() {
+    let fake = FakeHost::new(ID);
+    (fake.state().multipath_disabled, fake.state().volume.replica_count) = (true, 2);
+    let error =
+        call(&fake, "NodeStageVolume", ID, EXT4).await.expect_err("staging without multipath should fail");
+    assert_eq!(error.code(), Code::FailedPrecondition);
+    let remedies = ["nvme_core.multipath=Y", "--allow-single-path"];
+    assert!(remedies.iter().all(|remedy| error.message().contains(remedy)), "{error}");
+    let single_path =
+        Node::new(("here".to_owned(), HashMap::new()), fake.clone(), fake.clone(), MultipathPolicy::Optional);
+    let single_path = Arc::new(single_path);
     for _ in 0..2 {
-        call_of(&anyhow, "NodeStageVolume", ID, EXT4, TARGET).await.expect("that is known");
-        anyhow.keep_once().await.expect("sysfs is read");
+        call_on(&single_path, "NodeStageVolume", ID, EXT4, TARGET)
+            .await
+            .expect("stage with single path allowed");
+        single_path.reconcile_all().await.expect("reconcile paths");
         tokio::task::yield_now().await;
-        assert_eq!(model.world().controllers.len(), 1);
+        assert_eq!(fake.state().controllers.len(), 1);
     }
-    call(&model, "NodeUnstageVolume", ID, EXT4).await.expect("it goes");
-    model.world().volume.copies = 1;
-    call(&model, "NodeStageVolume", ID, EXT4).await.expect("a single copy has a single path anyway");
+    call(&fake, "NodeUnstageVolume", ID, EXT4).await.expect("unstage volume");
+    fake.state().volume.replica_count = 1;
+    call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage single-replica volume");
 }
 
 #[tokio::test]
-async fn a_volume_in_trouble_keeps_no_other_from_being_followed() {
-    let model = Model::new(ID);
-    call(&model, "NodeStageVolume", ID, EXT4).await.expect("it is published");
+async fn failing_volume_does_not_block_reconciliation_of_others() {
+    let fake = FakeHost::new(ID);
+    call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
     let stuck = Controller {
         name: STUCK.to_owned(),
-        subsystem: format!("{SUBSYSTEM}{}", Uuid::from_u128(1)),
-        ..model.world().controllers[0].clone()
+        subsystem: format!("{SUBSYSTEM_NQN_PREFIX}{}", Uuid::from_u128(1)),
+        ..fake.state().controllers[0].clone()
     };
-    model.world().controllers.push(stuck);
-    // What is left of a volume that was taken away cannot be disconnected, and comes before the other.
-    model.world().volume.addresses.truncate(1);
-    node(&model).keep_once().await.expect("sysfs is read");
-    assert_eq!(model.world().controllers.len(), 2, "one path of the volume, and the one that is stuck");
+    fake.state().controllers.push(stuck);
+    // The stuck controller belongs to a detached volume that sorts before the healthy one.
+    fake.state().volume.addresses.truncate(1);
+    node(&fake).reconcile_all().await.expect("reconcile paths");
+    assert_eq!(fake.state().controllers.len(), 2, "one path of the volume, and the one that is stuck");
 }
 
 #[tokio::test]
-async fn a_volume_goes_also_if_nobody_serves_it_any_more() {
-    let model = Model::new(ID);
-    call(&model, "NodeStageVolume", ID, EXT4).await.expect("it is published");
-    model.world().is_dead = true;
-    call(&model, "NodeUnstageVolume", ID, EXT4).await.expect("it goes");
-    let world = model.world();
-    assert!(world.mounts.is_empty() && world.controllers.is_empty());
-    // To disconnect takes 10 s at most, and all has to end within 30 s.
-    assert!(world.waited < Duration::from_secs(20), "{:?}", world.waited);
+async fn unstage_completes_when_volume_is_unreachable() {
+    let fake = FakeHost::new(ID);
+    call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
+    fake.state().is_unreachable = true;
+    call(&fake, "NodeUnstageVolume", ID, EXT4).await.expect("unstage volume");
+    let state = fake.state();
+    assert!(state.mounts.is_empty() && state.controllers.is_empty());
+    // Disconnecting takes up to 10 s of the 30 s budget.
+    assert!(state.waited < Duration::from_secs(20), "{:?}", state.waited);
 }
 
 #[tokio::test]
-async fn what_is_still_being_written_is_not_cut_off() {
-    let model = Model::new(ID);
-    call(&model, "NodeStageVolume", ID, EXT4).await.expect("it is published");
-    model.world().flushes_left = 2;
-    let staged = model.world().clone();
+async fn unstage_waits_for_writeback_on_live_volume() {
+    let fake = FakeHost::new(ID);
+    call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
+    fake.state().flush_timeouts = 2;
+    let staged = fake.state().clone();
     for _ in 0..2 {
-        let refused = call(&model, "NodeUnstageVolume", ID, EXT4).await.expect_err("it takes its time");
-        assert_eq!(refused.code(), Code::Unavailable);
-        let world = model.world();
-        assert_eq!((&world.controllers, &world.mounts), (&staged.controllers, &staged.mounts));
+        let error = call(&fake, "NodeUnstageVolume", ID, EXT4).await.expect_err("flush should time out");
+        assert_eq!(error.code(), Code::Unavailable);
+        let state = fake.state();
+        assert_eq!((&state.controllers, &state.mounts), (&staged.controllers, &staged.mounts));
     }
-    call(&model, "NodeUnstageVolume", ID, EXT4).await.expect("all is written");
-    assert!(model.world().controllers.is_empty());
+    call(&fake, "NodeUnstageVolume", ID, EXT4).await.expect("unstage after flush");
+    assert!(fake.state().controllers.is_empty());
 }
 
 #[tokio::test]
 async fn data_of_an_unknown_kind_is_never_formatted() {
-    let model = Model::new(ID);
+    let fake = FakeHost::new(ID);
     let data = Some((UNKNOWN.to_owned(), true));
-    model.world().content.clone_from(&data);
+    fake.state().content.clone_from(&data);
     for filesystem in ["ext4", "xfs"] {
-        let wish = Wish { filesystem: Some(filesystem), ..EXT4 };
-        let refused = call(&model, "NodeStageVolume", ID, wish).await.expect_err("somebody needs it");
-        assert_eq!(refused.code(), Code::FailedPrecondition);
-        assert!(refused.message().contains("unknown"), "{refused}");
-        assert_eq!(model.world().content, data);
+        let access = Access { filesystem: Some(filesystem), ..EXT4 };
+        let error = call(&fake, "NodeStageVolume", ID, access).await.expect_err("staging should fail");
+        assert_eq!(error.code(), Code::FailedPrecondition);
+        assert!(error.message().contains("unknown"), "{error}");
+        assert_eq!(fake.state().content, data);
     }
-    // Unless it is what is left of a file system that the plugin began to make.
-    (model.world().volume.filesystem, model.world().volume.formatting) = ("ext4".to_owned(), true);
-    call(&model, "NodeStageVolume", ID, EXT4).await.expect("it is begun again");
+    // The exception is data left by an interrupted format.
+    (fake.state().volume.filesystem, fake.state().volume.formatting) = ("ext4".to_owned(), true);
+    call(&fake, "NodeStageVolume", ID, EXT4).await.expect("restart interrupted format");
 }
 
-/// A disk as a file stays mounted when the disk has gone, and is good for nothing.
+/// A bind mount of a device node remains after the device is removed.
 #[tokio::test]
-async fn a_raw_volume_comes_again_before_somebody_has_cleared_up() {
-    let (model, raw) = (Model::new(ID), Wish { filesystem: None, ..EXT4 });
-    call(&model, "NodeStageVolume", ID, raw).await.expect("it is published");
-    call(&model, "NodePublishVolume", ID, raw).await.expect("nobody has it");
-    let whole = model.world().mounts.clone();
-    model.world().mounts[0].root.push_str("//deleted");
-    call(&model, "NodePublishVolume", ID, raw).await.expect("it is another disk now");
-    assert_eq!(model.world().mounts, whole);
+async fn publish_replaces_stale_raw_block_mount() {
+    let (fake, raw) = (FakeHost::new(ID), Access { filesystem: None, ..EXT4 });
+    call(&fake, "NodeStageVolume", ID, raw).await.expect("stage volume");
+    call(&fake, "NodePublishVolume", ID, raw).await.expect("publish volume");
+    let expected = fake.state().mounts.clone();
+    fake.state().mounts[0].root.push_str("//deleted");
+    call(&fake, "NodePublishVolume", ID, raw).await.expect("publish over stale mount");
+    assert_eq!(fake.state().mounts, expected);
 }
 
-/// What the kubelet mounts by itself is no other user, also if it forgot what was published.
+/// The kubelet's own bind mounts do not count as users, even when they outlive the published mount.
 #[tokio::test]
-async fn one_user_is_one_whatever_the_kubelet_mounts_for_him() {
-    let of_raw = "/kubelet/plugins/kubernetes.io/csi/volumeDevices";
-    let raw = Wish { filesystem: None, ..EXT4 };
-    for (wish, target, kubelets, other) in [
+async fn single_writer_check_ignores_kubelet_mounts() {
+    let devices_dir = "/kubelet/plugins/kubernetes.io/csi/volumeDevices";
+    let raw = Access { filesystem: None, ..EXT4 };
+    for (access, target, kubelet_mount, other) in [
         (EXT4, TARGET.to_owned(), "/kubelet/pods/1/volume-subpaths/pv/app/0".to_owned(), "/kubelet/other"),
-        (raw, format!("{of_raw}/publish/pv/1"), format!("{of_raw}/pv/dev/1"), "/kubelet/other"),
+        (raw, format!("{devices_dir}/publish/pv/1"), format!("{devices_dir}/pv/dev/1"), "/kubelet/other"),
     ] {
-        let model = Model::new(ID);
-        let node = node(&model);
-        call_of(&node, "NodeStageVolume", ID, wish, &target).await.expect("it is published");
-        call_of(&node, "NodePublishVolume", ID, wish, &target).await.expect("nobody has it");
-        let own = model.world().mounts.last().expect("it is there").clone();
-        model.world().mounts.insert(0, Mount { at: kubelets.into(), ..own });
-        call_of(&node, "NodePublishVolume", ID, wish, &target).await.expect("he has it");
-        let refused = call_of(&node, "NodePublishVolume", ID, wish, other).await.expect_err("he has it");
-        assert_eq!(refused.code(), Code::FailedPrecondition);
-        call_of(&node, "NodeUnpublishVolume", ID, wish, &target).await.expect("it is there");
-        call_of(&node, "NodePublishVolume", ID, wish, &target).await.expect("nobody else has it");
+        let fake = FakeHost::new(ID);
+        let node = node(&fake);
+        call_on(&node, "NodeStageVolume", ID, access, &target).await.expect("stage volume");
+        call_on(&node, "NodePublishVolume", ID, access, &target).await.expect("publish volume");
+        let published = fake.state().mounts.last().expect("find published mount").clone();
+        fake.state().mounts.insert(0, Mount { mount_point: kubelet_mount.into(), ..published });
+        call_on(&node, "NodePublishVolume", ID, access, &target).await.expect("repeat publish");
+        let error = call_on(&node, "NodePublishVolume", ID, access, other)
+            .await
+            .expect_err("second writer should be rejected");
+        assert_eq!(error.code(), Code::FailedPrecondition);
+        call_on(&node, "NodeUnpublishVolume", ID, access, &target).await.expect("unpublish volume");
+        call_on(&node, "NodePublishVolume", ID, access, &target).await.expect("publish after unpublish");
     }
 }
 
-fn spelled(answer: &Result<(), Status>) -> &'static str {
-    match answer.as_ref().map_err(Status::code) {
+fn code_name(result: &Result<(), Status>) -> &'static str {
+    match result.as_ref().map_err(Status::code) {
         Ok(()) => "OK",
         Err(Code::NotFound) => "NOT_FOUND",
         Err(Code::AlreadyExists) => "ALREADY_EXISTS",
@@ -361,66 +370,69 @@ fn spelled(answer: &Result<(), Status>) -> &'static str {
 }
 
 #[tokio::test]
-async fn each_method_answers_as_the_table_says() {
-    let document = include_str!("../../../../docs/csi.md");
+async fn status_codes_match_documented_table() {
+    let document = include_str!("../../../../docs/reference/csi.md");
     let rows: Vec<Vec<&str>> = document
         .lines()
         .filter(|line| line.starts_with("| Node"))
         .map(|line| line.split('|').map(str::trim).filter(|cell| !cell.is_empty()).collect())
         .collect();
     assert_eq!(rows.len(), 6);
-    let before = |method: &str| match method {
+    let prerequisites = |method: &str| match method {
         "NodeStageVolume" => &[][..],
         "NodeUnstageVolume" | "NodePublishVolume" => &["NodeStageVolume"],
         _ => &["NodeStageVolume", "NodePublishVolume"],
     };
     for row in rows {
-        let [method, repeated, other, unknown, in_use, under_way] = row[..] else { panic!("{row:?}") };
-        let model = Model::new(ID);
-        for earlier in before(method) {
-            call(&model, earlier, ID, EXT4).await.expect("it can be");
+        let [method, repeated, other, unknown, in_use, concurrent] = row[..] else { panic!("{row:?}") };
+        let fake = FakeHost::new(ID);
+        for earlier in prerequisites(method) {
+            call(&fake, earlier, ID, EXT4).await.expect("call method");
         }
-        let check = |what: &str, expected: &str, answer: Result<(), Status>| {
+        let check = |case: &str, expected: &str, result: Result<(), Status>| {
             assert!(
-                expected == "-" || spelled(&answer) == expected,
-                "{method}, {what}: {answer:?}, not {expected}"
+                expected == "-" || code_name(&result) == expected,
+                "{method}, {case}: got {result:?}, expected {expected}"
             );
         };
         if in_use != "-" {
-            // Where another one uses it.
-            let node = node(&model);
-            call_of(&node, "NodePublishVolume", ID, EXT4, "/kubelet/other").await.expect("nobody has it");
-            check("in use", in_use, call(&model, method, ID, EXT4).await);
-            call_of(&node, "NodeUnpublishVolume", ID, EXT4, "/kubelet/other").await.expect("it is there");
+            // Publish the volume for another workload.
+            let node = node(&fake);
+            call_on(&node, "NodePublishVolume", ID, EXT4, "/kubelet/other").await.expect("publish volume");
+            check("in use", in_use, call(&fake, method, ID, EXT4).await);
+            call_on(&node, "NodeUnpublishVolume", ID, EXT4, "/kubelet/other")
+                .await
+                .expect("unpublish volume");
         }
-        let node = node(&model);
-        let turn = node.busy.begin(&ID.to_string()).expect("nobody else is there");
-        check("under way", under_way, call_of(&node, method, ID, EXT4, TARGET).await);
-        drop(turn);
-        check("unknown", unknown, call(&model, method, Uuid::from_u128(1), EXT4).await);
+        let node = node(&fake);
+        let guard = node.locks.try_acquire(&ID.to_string()).expect("acquire lock");
+        check("concurrent", concurrent, call_on(&node, method, ID, EXT4, TARGET).await);
+        drop(guard);
+        check("unknown", unknown, call(&fake, method, Uuid::from_u128(1), EXT4).await);
         if other != "-" {
-            let first = Wish { is_read_only: true, ..EXT4 };
-            call(&model, method, ID, first).await.expect("it can be");
-            let wish =
-                if method == "NodeStageVolume" { Wish { filesystem: Some("xfs"), ..EXT4 } } else { EXT4 };
-            check("other", other, call(&model, method, ID, wish).await);
+            let first = Access { is_read_only: true, ..EXT4 };
+            call(&fake, method, ID, first).await.expect("call method");
+            let access =
+                if method == "NodeStageVolume" { Access { filesystem: Some("xfs"), ..EXT4 } } else { EXT4 };
+            check("other", other, call(&fake, method, ID, access).await);
         } else {
-            call(&model, method, ID, EXT4).await.expect("it can be");
-            check("repeated", repeated, call(&model, method, ID, EXT4).await);
+            call(&fake, method, ID, EXT4).await.expect("call method");
+            check("repeated", repeated, call(&fake, method, ID, EXT4).await);
         }
     }
 }
 
 #[tokio::test]
-async fn a_machine_says_where_it_stands_if_it_knows() {
-    let told = async |topology: &[(&str, &str)]| {
+async fn node_info_reports_configured_topology() {
+    let reported_topology = async |topology: &[(&str, &str)]| {
         let topology = topology.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-        let model = Model::new(ID);
-        let node = Node::new(("here".to_owned(), topology), model.clone(), model, SeveralCopies::Anyhow);
-        let answer = Service(Arc::new(node)).node_get_info(Request::new(NodeGetInfoRequest {})).await;
-        answer.expect("it answers").into_inner().accessible_topology
+        let fake = FakeHost::new(ID);
+        let node = Node::new(("here".to_owned(), topology), fake.clone(), fake, MultipathPolicy::Optional);
+        let result = Service(Arc::new(node)).node_get_info(Request::new(NodeGetInfoRequest {})).await;
+        result.expect("get node info").into_inner().accessible_topology
     };
-    assert_eq!(told(&[]).await, None, "volumes are reached from everywhere");
-    let zone = told(&[("topology.kubernetes.io/zone", "a")]).await.expect("it is known");
+    assert_eq!(reported_topology(&[]).await, None, "no topology without labels");
+    let zone =
+        reported_topology(&[("topology.kubernetes.io/zone", "a")]).await.expect("topology is reported");
     assert_eq!(zone.segments["topology.kubernetes.io/zone"], "a");
 }

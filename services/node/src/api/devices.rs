@@ -1,4 +1,4 @@
-//! Devices, as the API shows them: those of the node, and what other nodes of its cluster tell of theirs.
+//! `DeviceService`: lists, adds and removes devices, forwarding to other nodes where needed.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::state::State;
 use ashlar_control_server::ControlPlane;
-use ashlar_control_server::api::{Api as ClusterApi, Door};
+use ashlar_control_server::api::{Api as ClusterApi, RequestOrigin};
 use ashlar_control_server::devices::removal;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
@@ -22,95 +22,107 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
-use super::{id, refusal, timestamp, to_its_end, within};
-use crate::volumes::{DeviceStatus, Engine, Serving};
+use super::{parse_uuid, resource_id, run_to_completion, timestamp, to_status};
+use crate::volumes::{ClusterVolumes, DeviceStatus, Engine};
 
-/// How long another node may take to tell of its devices.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+/// Timeout for listing another node's devices.
+const REMOTE_LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// `DeviceService`, on the node's own socket or for other members.
+/// Implementation of `DeviceService`, for either API clients or other cluster members.
 #[derive(Debug, Clone)]
-pub(crate) struct Devices {
+pub(crate) struct DeviceApi {
     pub(crate) engine: Arc<Engine>,
-    /// The node's part in a cluster, if it may have one.
-    pub(crate) shared: Option<(Arc<ControlPlane>, Serving)>,
-    pub(crate) door: Door,
+    /// Set if `[cluster]` is configured.
+    pub(crate) cluster: Option<(Arc<ControlPlane>, ClusterVolumes)>,
+    pub(crate) origin: RequestOrigin,
 }
 
-/// Another node: where it is reached, and what the cluster knows of its devices.
-struct Other {
+/// Another node's address, and its devices as registered in the control plane.
+struct RemoteNode {
     name: String,
     address: Option<String>,
-    known: Vec<Device>,
+    registered: Vec<Device>,
 }
 
-fn others(state: &State, own: NodeId) -> Vec<Other> {
-    let other = |(id, node): (&NodeId, &ashlar_control::state::Node)| {
+fn remote_nodes(state: &State, local: NodeId) -> Vec<RemoteNode> {
+    let remote = |(id, node): (&NodeId, &ashlar_control::state::Node)| {
         let devices = state.devices.iter().filter(|(_, device)| state.node_of(device.pool) == Some(*id));
-        let known = devices.map(|(device, known)| Device {
+        let registered = devices.map(|(device, registered)| Device {
             name: format!("devices/{device}"),
             uid: device.to_string(),
-            pool: state.pools.get(&known.pool).map(|pool| pool.name.clone()).unwrap_or_default(),
-            path: known.place.clone(),
-            reason: format!("node {} does not answer", node.name),
+            pool: state.pools.get(&registered.pool).map(|pool| pool.name.clone()).unwrap_or_default(),
+            path: registered.path.clone(),
+            reason: format!("node {} is unreachable", node.name),
             ..Device::default()
         });
-        Other { name: node.name.clone(), address: state.address(*id), known: known.collect() }
+        RemoteNode { name: node.name.clone(), address: state.address(*id), registered: registered.collect() }
     };
-    state.nodes.iter().filter(|(id, _)| **id != own).map(other).collect()
+    state.nodes.iter().filter(|(id, _)| **id != local).map(remote).collect()
 }
 
-/// The node that has a device, if that is another one: its name, and where it is reached if it is a member still.
-fn elsewhere(state: &State, device: DeviceId, own: NodeId) -> Option<(String, Option<String>)> {
-    let node = state.node_of(state.devices.get(&device)?.pool).filter(|node| *node != own)?;
+/// Returns the name of the node that owns a remote device, and its address if it is still a member. Returns `None` for
+/// a local or unknown device.
+fn remote_owner(state: &State, device: DeviceId, local: NodeId) -> Option<(String, Option<String>)> {
+    let node = state.node_of(state.devices.get(&device)?.pool).filter(|node| *node != local)?;
     Some((state.node_name(node), state.address(node)))
 }
 
-impl Devices {
-    async fn admit(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        match &self.shared {
-            Some((plane, _)) => ClusterApi::new(Arc::clone(plane), self.door).admit(metadata).await.map(drop),
+impl DeviceApi {
+    async fn authorize(&self, metadata: &MetadataMap) -> Result<(), Status> {
+        match &self.cluster {
+            Some((plane, _)) => {
+                ClusterApi::new(Arc::clone(plane), self.origin).check_caller(metadata).await.map(drop)
+            }
             None => Ok(()),
         }
     }
 
-    /// Asks another node for its devices.
-    async fn ask(&self, plane: &ControlPlane, other: Other) -> Vec<Device> {
-        let Other { name, address, known } = other;
-        let asked = async {
+    /// Lists another node's devices, falling back to the registered ones if the node is unreachable.
+    async fn list_remote(&self, plane: &ControlPlane, remote: RemoteNode) -> Vec<Device> {
+        let RemoteNode { name, address, registered } = remote;
+        let call = async {
             let mut client = DeviceServiceClient::new(plane.channel(&address?)?);
-            let answer = client.list_devices(plane.passed_on(ListDevicesRequest { own_only: true })).await;
-            Some(answer.ok()?.into_inner().devices)
+            let response =
+                client.list_devices(plane.peer_request(ListDevicesRequest { local_only: true })).await;
+            Some(response.ok()?.into_inner().devices)
         };
-        let told = tokio::time::timeout(ANSWER_MAX, asked).await.ok().flatten();
-        told.unwrap_or(known).into_iter().map(|device| Device { node: name.clone(), ..device }).collect()
+        let reported = tokio::time::timeout(REMOTE_LIST_TIMEOUT, call).await.ok().flatten();
+        reported
+            .unwrap_or(registered)
+            .into_iter()
+            .map(|device| Device { node: name.clone(), ..device })
+            .collect()
     }
 }
 
 #[tonic::async_trait]
-impl DeviceService for Devices {
+impl DeviceService for DeviceApi {
     async fn list_devices(
         &self,
         request: Request<ListDevicesRequest>,
     ) -> Result<Response<ListDevicesResponse>, Status> {
-        self.admit(request.metadata()).await?;
-        let own = self.engine.device_statuses().await.map_err(|error| refusal(&error))?;
-        let mut devices: Vec<Device> = own.into_iter().map(shown).collect();
-        let shared = self.shared.as_ref().filter(|_| !request.get_ref().own_only);
-        if let Some((plane, serving)) = shared
-            && let Ok(own) = serving.target()
+        self.authorize(request.metadata()).await?;
+        let local = self.engine.device_statuses().await.map_err(|error| to_status(&error))?;
+        let mut devices: Vec<Device> = local.into_iter().map(to_proto).collect();
+        let cluster = self.cluster.as_ref().filter(|_| !request.get_ref().local_only);
+        if let Some((plane, cluster_volumes)) = cluster
+            && let Ok(local) = cluster_volumes.as_primary()
         {
-            let seen = plane.look(move |state| {
-                let leaving =
+            let view = plane.read_local(move |state| {
+                let draining =
                     state.devices.keys().filter_map(|id| Some((id.to_string(), removal(state, *id)?)));
-                (state.node_name(own.node), others(state, own.node), leaving.collect::<BTreeMap<_, _>>())
+                (
+                    state.node_name(local.node),
+                    remote_nodes(state, local.node),
+                    draining.collect::<BTreeMap<_, _>>(),
+                )
             });
-            let (name, others, leaving) = seen.await?;
+            let (name, remote_nodes, draining) = view.await?;
             devices.iter_mut().for_each(|device| device.node.clone_from(&name));
-            let asked = others.into_iter().map(|other| self.ask(plane, other));
-            devices.extend(join_all(asked).await.into_iter().flatten());
-            devices.iter_mut().for_each(|device| device.removal = leaving.get(&device.uid).copied());
-            devices.sort_by(|one, other| (&one.node, &one.path).cmp(&(&other.node, &other.path)));
+            let call = remote_nodes.into_iter().map(|remote| self.list_remote(plane, remote));
+            devices.extend(join_all(call).await.into_iter().flatten());
+            devices.iter_mut().for_each(|device| device.removal = draining.get(&device.uid).copied());
+            devices.sort_by(|a, b| (&a.node, &a.path).cmp(&(&b.node, &b.path)));
         }
         Ok(Response::new(ListDevicesResponse { devices }))
     }
@@ -119,24 +131,24 @@ impl DeviceService for Devices {
         &self,
         request: Request<AddDeviceRequest>,
     ) -> Result<Response<AddDeviceResponse>, Status> {
-        self.admit(request.metadata()).await?;
+        self.authorize(request.metadata()).await?;
         let AddDeviceRequest { path, pool } = request.into_inner();
-        let place = PathBuf::from(&path);
-        if !place.is_absolute() {
-            let text = format!("path: {path:?} is not allowed; allowed is an absolute path");
+        let device_path = PathBuf::from(&path);
+        if !device_path.is_absolute() {
+            let text = format!("invalid path {path:?}: expected an absolute path");
             return Err(Reason::InvalidField.status(text));
         }
-        let (engine, shared) = (Arc::clone(&self.engine), self.shared.clone());
-        let added = to_its_end(async move {
-            let device = engine.add(&place, &pool).await?;
-            if let Some((_, serving)) = shared {
-                serving.keep_device(device).await?;
+        let (engine, cluster) = (Arc::clone(&self.engine), self.cluster.clone());
+        let added = run_to_completion(async move {
+            let device = engine.add_device(&device_path, &pool).await?;
+            if let Some((_, cluster_volumes)) = cluster {
+                cluster_volumes.cancel_drain(device).await?;
             }
             Ok(device.to_string())
         });
         let added = added.await?;
-        let own = self.engine.device_statuses().await.map_err(|error| refusal(&error))?;
-        let device = own.into_iter().find(|device| device.id == added).map(shown);
+        let local = self.engine.device_statuses().await.map_err(|error| to_status(&error))?;
+        let device = local.into_iter().find(|device| device.id == added).map(to_proto);
         Ok(Response::new(AddDeviceResponse { device }))
     }
 
@@ -144,37 +156,38 @@ impl DeviceService for Devices {
         &self,
         request: Request<RemoveDeviceRequest>,
     ) -> Result<Response<RemoveDeviceResponse>, Status> {
-        self.admit(request.metadata()).await?;
+        self.authorize(request.metadata()).await?;
         let device = device_id(&request.get_ref().name)?;
-        let shared = self.shared.as_ref().filter(|_| self.door == Door::Local);
-        if let Some((plane, serving)) = shared
-            && let Ok(own) = serving.target()
+        let cluster = self.cluster.as_ref().filter(|_| self.origin == RequestOrigin::Local);
+        if let Some((plane, cluster_volumes)) = cluster
+            && let Ok(local) = cluster_volumes.as_primary()
             && let Some((node, address)) =
-                plane.look(move |state| elsewhere(state, DeviceId(device), own.node)).await?
+                plane.read_local(move |state| remote_owner(state, DeviceId(device), local.node)).await?
         {
             let Some(channel) = address.and_then(|address| plane.channel(&address)) else {
                 let text = format!(
-                    "node {node} has the device, and is no member of the cluster any more: `ashlar node remove {node}` \
-                     forgets both, if they are lost for good"
+                    "the device belongs to node {node}, which is no longer a cluster member; if the node \
+                     is permanently lost, run `ashlar node remove {node}`"
                 );
                 return Err(Reason::DeviceUnusable.status(text));
             };
-            let request = plane.passed_on(request.into_inner());
+            let request = plane.peer_request(request.into_inner());
             let removed = DeviceServiceClient::new(channel).remove_device(request).await;
-            return removed.map_err(|status| match Reason::of(&status) {
+            return removed.map_err(|status| match Reason::from_status(&status) {
                 Some(_) => status,
                 None => Reason::NotReady.status(format!(
-                    "node {node} has the device, and does not answer: {}. If it is lost for good, `ashlar cluster remove` \
-                     takes it out with all that it has",
+                    "the device belongs to node {node}, which is unreachable: {}. If the node is \
+                     permanently lost, remove it and its devices with `ashlar cluster remove`",
                     status.message()
                 )),
             });
         }
-        let (engine, serving) = (Arc::clone(&self.engine), self.shared.clone().map(|(_, serving)| serving));
-        to_its_end(async move {
-            match serving {
-                Some(serving) => serving.remove_device(device).await,
-                None => engine.remove(device).await,
+        let (engine, cluster_volumes) =
+            (Arc::clone(&self.engine), self.cluster.clone().map(|(_, cluster_volumes)| cluster_volumes));
+        run_to_completion(async move {
+            match cluster_volumes {
+                Some(cluster_volumes) => cluster_volumes.remove_device(device).await,
+                None => engine.remove_device(device).await,
             }
         })
         .await?;
@@ -183,23 +196,22 @@ impl DeviceService for Devices {
 }
 
 fn device_id(name: &str) -> Result<Uuid, Status> {
-    let wanted = within("devices", name)?;
-    id(wanted).ok_or_else(|| {
-        Reason::InvalidField.status(format!("name: {wanted:?} is not the id of a device, which is a UUID"))
-    })
+    let text = resource_id("devices", name)?;
+    parse_uuid(text)
+        .ok_or_else(|| Reason::InvalidField.status(format!("invalid name: device ID {text:?} is not a UUID")))
 }
 
-fn shown(device: DeviceStatus) -> Device {
+fn to_proto(device: DeviceStatus) -> Device {
     let health = match (device.missing_since_s, &device.failure) {
         (Some(_), _) => DeviceHealth::Missing,
         (None, Some(_)) => DeviceHealth::Damaged,
-        (None, None) => DeviceHealth::Working,
+        (None, None) => DeviceHealth::Healthy,
     };
     Device {
         name: format!("devices/{}", device.id),
         uid: device.id,
         pool: device.pool,
-        path: device.place,
+        path: device.path,
         health: health.into(),
         reason: device.failure.unwrap_or_default(),
         missing_since: device.missing_since_s.map(timestamp),

@@ -1,36 +1,37 @@
-//! The management API, `ashlar.v1`, on a Unix socket in the folder of the state: whoever may use that folder may manage
-//! the node. The same but for what makes the node a member is served to whoever has a credential, where other nodes are
-//! listened to.
+//! The management API, `ashlar.v1`.
 //!
-//! | file | what |
+//! The API is served on a Unix socket in the state directory, protected by file permissions. Everything except
+//! `LocalClusterService` is also served on the cluster port to clients with a credential.
+//!
+//! | module | contents |
 //! |---|---|
 //! | `volumes` | `VolumeService` |
-//! | `shared` | its volumes of the cluster |
-//! | `served` | how those are |
-//! | `using` | what hosts do with volumes |
-//! | `revoking` | when hosts have gone from them |
+//! | `cluster_volumes` | volume requests that go to the control plane |
+//! | `volume_status` | live volume status, fetched from primaries |
+//! | `volume_usage` | connected hosts and I/O counters |
+//! | `revocation` | waiting for a revoked host's I/O to drain |
 //! | `devices` | `DeviceService` |
 //! | `operations` | `OperationService` |
-//! | `guard` | who may call what over the network |
-//! | `calls` | what is called, counted |
+//! | `authorization` | access control for network clients |
+//! | `request_metrics` | request counts and latency |
 //!
-//! What is about the cluster comes from `ashlar-control-server`.
+//! The cluster, node, credential and event services are implemented in `ashlar-control-server`.
 
-mod calls;
+mod authorization;
+mod cluster_volumes;
 mod devices;
-mod guard;
 mod operations;
-mod revoking;
-mod served;
-mod shared;
-mod using;
+mod request_metrics;
+mod revocation;
+mod volume_status;
+mod volume_usage;
 mod volumes;
 
-pub use calls::{CallCounts, Calls};
-pub(crate) use devices::Devices;
-pub(crate) use guard::for_members;
-pub(crate) use using::used;
-use volumes::shown;
+pub(crate) use authorization::with_member_auth;
+pub(crate) use devices::DeviceApi;
+pub use request_metrics::{RequestCounts, RequestMetrics};
+pub(crate) use volume_usage::with_usage;
+use volumes::status_to_proto;
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -40,8 +41,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control_server::ControlPlane;
-use ashlar_control_server::access::Secured;
-use ashlar_control_server::api::{Api as ClusterApi, Door};
+use ashlar_control_server::api::{Api as ClusterApi, RequestOrigin};
+use ashlar_control_server::auth::TlsConnection;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::device_service_server::DeviceServiceServer;
 use ashlar_proto::v1::operation_service_server::OperationServiceServer;
@@ -58,20 +59,20 @@ use tonic::transport::Server;
 use uuid::Uuid;
 
 use crate::storage::Storage;
-use crate::volumes::{Engine, EngineError, Needed, Serving};
+use crate::volumes::{ClusterVolumes, Engine, EngineError, RemovalBlocker};
 
-/// Requests of one connection that are worked on at a time.
-const REQUESTS_MAX: usize = 16;
+/// Maximum number of concurrent requests per connection.
+const CONCURRENT_REQUESTS_MAX: usize = 16;
 
-/// How long a request may take: freeing the space of a large volume takes longest.
-const REQUEST_MAX: Duration = Duration::from_secs(600);
+/// Request timeout, sized for the slowest request: freeing a large volume.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Listens in a folder that this process holds: a socket that is there is an earlier one's.
+/// Binds the API socket, replacing any stale socket file. The caller must hold the directory lock.
 ///
 /// # Errors
-/// If the system does not let it.
-pub fn listen(folder: &Path) -> io::Result<UnixListener> {
-    let path = folder.join(ashlar_proto::SOCKET);
+/// Fails if the socket cannot be created.
+pub fn listen(directory: &Path) -> io::Result<UnixListener> {
+    let path = directory.join(ashlar_proto::SOCKET);
     match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -81,28 +82,28 @@ pub fn listen(folder: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Serves until the runtime ends: whoever may use the socket, and clients on the network that come as `guests`.
+/// Serves the API on the Unix socket and to network clients until the runtime shuts down.
 pub async fn serve(
-    (listener, calls): (UnixListener, Calls),
+    (listener, request_metrics): (UnixListener, RequestMetrics),
     engine: Option<Arc<Engine>>,
-    plane: Option<(Arc<ControlPlane>, Option<mpsc::Receiver<Secured>>)>,
-    (target, serving): (Target<Storage>, Option<Serving>),
+    plane: Option<(Arc<ControlPlane>, Option<mpsc::Receiver<TlsConnection>>)>,
+    (target, cluster_volumes): (Target<Storage>, Option<ClusterVolumes>),
 ) {
-    let (plane, guests) = plane.map_or((None, None), |(plane, guests)| (Some(plane), guests));
-    let devices = engine.clone().map(|engine| Devices {
+    let (plane, connections) = plane.map_or((None, None), |(plane, connections)| (Some(plane), connections));
+    let devices = engine.clone().map(|engine| DeviceApi {
         engine,
-        shared: plane.clone().zip(serving.clone()),
-        door: Door::Local,
+        cluster: plane.clone().zip(cluster_volumes.clone()),
+        origin: RequestOrigin::Local,
     });
-    let api = engine.map(|engine| Api { engine, plane: plane.clone(), target, serving });
-    let operations = operations::Operations { plane: plane.clone(), volumes: api.clone() };
-    let cluster = plane.clone().map(|plane| ClusterApi::new(plane, Door::Local));
+    let api = engine.map(|engine| Api { engine, plane: plane.clone(), target, cluster_volumes });
+    let operations = operations::OperationApi { plane: plane.clone(), volumes: api.clone() };
+    let cluster = plane.clone().map(|plane| ClusterApi::new(plane, RequestOrigin::Local));
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(ashlar_proto::DESCRIPTORS)
         .build_v1();
     let reflection = match reflection {
         Ok(reflection) => reflection,
-        Err(error) => return tracing::error!(%error, "the management API is not served"),
+        Err(error) => return tracing::error!(%error, "failed to start management API"),
     };
     let mut routes = Routes::builder();
     routes.add_service(reflection).add_service(OperationServiceServer::new(operations));
@@ -117,53 +118,55 @@ pub async fn serve(
         routes.add_service(cluster.nodes()).add_service(cluster.events());
     }
     let routes = routes.routes();
-    let routes = Routes::from(routes.into_axum_router().layer(from_fn_with_state(calls, calls::note)));
-    if let (Some(plane), Some(guests)) = (plane, guests) {
-        tokio::spawn(guard::serve(plane, guests, routes.clone()));
+    let routes = Routes::from(
+        routes.into_axum_router().layer(from_fn_with_state(request_metrics, request_metrics::record)),
+    );
+    if let (Some(plane), Some(connections)) = (plane, connections) {
+        tokio::spawn(authorization::serve(plane, connections, routes.clone()));
     }
-    let served = Server::builder()
-        .concurrency_limit_per_connection(REQUESTS_MAX)
-        .timeout(REQUEST_MAX)
+    let server = Server::builder()
+        .concurrency_limit_per_connection(CONCURRENT_REQUESTS_MAX)
+        .timeout(REQUEST_TIMEOUT)
         .add_routes(routes)
         .add_optional_service(cluster.as_ref().map(ClusterApi::local))
         .serve_with_incoming(UnixListenerStream::new(listener));
-    if let Err(error) = served.await {
-        tracing::error!(%error, "the management API is no longer served");
+    if let Err(error) = server.await {
+        tracing::error!(%error, "management API server failed");
     }
 }
 
-/// What answers.
+/// Implementation of `VolumeService`.
 #[derive(Debug, Clone)]
 struct Api {
     engine: Arc<Engine>,
-    /// The node may be in a cluster.
+    /// Set if `[cluster]` is configured.
     plane: Option<Arc<ControlPlane>>,
-    /// What hosts are connected to.
+    /// The node's NVMe-oF target.
     target: Target<Storage>,
-    /// And serve its volumes.
-    serving: Option<Serving>,
+    /// Set if `[cluster]` is configured.
+    cluster_volumes: Option<ClusterVolumes>,
 }
 
-/// [`ashlar_telemetry::grpc::run_to_completion`], and says why it was refused.
-async fn to_its_end<T: Send + 'static>(
+/// Runs `work` to completion even if the client disconnects, and converts its error to a gRPC status.
+async fn run_to_completion<T: Send + 'static>(
     work: impl Future<Output = Result<T, EngineError>> + Send + 'static,
 ) -> Result<T, Status> {
-    ashlar_telemetry::grpc::run_to_completion(work).await?.map_err(|error| refusal(&error))
+    ashlar_telemetry::grpc::run_to_completion(work).await?.map_err(|error| to_status(&error))
 }
 
-/// A refusal that says why.
-fn refusal(error: &EngineError) -> Status {
+/// Converts an engine error to a gRPC status with an error reason.
+fn to_status(error: &EngineError) -> Status {
     let reason = match error {
-        EngineError::Served(_) => Reason::VolumeInUse,
-        EngineError::DeviceUsed(_) => Reason::DeviceInUse,
-        EngineError::Unknown(_) | EngineError::UnknownDevice(_) | EngineError::UnknownPool(_) => {
+        EngineError::VolumeExported(_) => Reason::VolumeInUse,
+        EngineError::DeviceInUse(_) => Reason::DeviceInUse,
+        EngineError::UnknownVolume(_) | EngineError::UnknownDevice(_) | EngineError::UnknownPool(_) => {
             Reason::NoSuchResource
         }
         EngineError::Device(_) => Reason::DeviceUnusable,
-        EngineError::Needed(Needed::LastCopy { .. }) => Reason::LastCopy,
-        EngineError::Needed(Needed::Cluster) => Reason::NotReady,
-        EngineError::Needed(Needed::NoRoom) => Reason::NoSpace,
-        EngineError::Needed(_) => Reason::NoOtherDevice,
+        EngineError::DeviceRequired(RemovalBlocker::LastReplica { .. }) => Reason::LastCopy,
+        EngineError::DeviceRequired(RemovalBlocker::NotReported) => Reason::NotReady,
+        EngineError::DeviceRequired(RemovalBlocker::NoCapacity) => Reason::NoSpace,
+        EngineError::DeviceRequired(_) => Reason::NoOtherDevice,
         EngineError::Cluster(status) => return Status::clone(status),
         EngineError::Core(_) => Reason::NotReady,
         other => return Status::internal(other.to_string()),
@@ -171,11 +174,11 @@ fn refusal(error: &EngineError) -> Status {
     reason.status(error.to_string())
 }
 
-/// What stands behind the collection's name in a resource's name.
-fn within<'a>(collection: &str, name: &'a str) -> Result<&'a str, Status> {
+/// Extracts the ID from a resource name of the form `collection/ID`.
+fn resource_id<'a>(collection: &str, name: &'a str) -> Result<&'a str, Status> {
     let rest = name.strip_prefix(collection).and_then(|rest| rest.strip_prefix('/'));
     rest.filter(|rest| !rest.is_empty()).ok_or_else(|| {
-        Reason::InvalidField.status(format!("name: {name:?} is not allowed; allowed is {collection}/ID"))
+        Reason::InvalidField.status(format!("invalid name {name:?}: expected {collection}/ID"))
     })
 }
 
@@ -183,6 +186,6 @@ fn timestamp(seconds: u64) -> Timestamp {
     Timestamp { seconds: i64::try_from(seconds).unwrap_or(i64::MAX), nanos: 0 }
 }
 
-fn id(text: &str) -> Option<Uuid> {
+fn parse_uuid(text: &str) -> Option<Uuid> {
     Uuid::parse_str(text).ok()
 }

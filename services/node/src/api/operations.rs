@@ -1,10 +1,10 @@
-//! Long work, as the API shows it: nodes and devices that are being emptied, and copies that get what they lack.
+//! `OperationService`: long-running operations, namely node and device drains, resyncs and rebuilds.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control_server::ControlPlane;
-use ashlar_control_server::access::Watching;
+use ashlar_control_server::auth::WatchPermit;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::operation_service_server::OperationService;
 use ashlar_proto::v1::{
@@ -15,51 +15,57 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::{Api, refusal, shown, within};
+use super::{Api, resource_id, status_to_proto, to_status};
 
-/// Most operations of an answer: it stays below the 4 MiB that clients take.
+/// Maximum page size, which keeps a response below the 4 MiB gRPC message limit.
 const PAGE_MAX: usize = 1000;
 
-/// How often it is looked whether something has changed.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// Interval at which a watch checks for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After so many looks something is told although nothing has changed, so that both sides know that the other is there.
-const LOOKS_IDLE_MAX: u32 = 5;
+/// A watch resends unchanged state after this many polls, as a heartbeat.
+const IDLE_POLLS_MAX: u32 = 5;
 
-fn lacks_copies(volume: &Volume) -> bool {
-    volume.replicas.iter().any(|replica| replica.segments_away + replica.segments_catching_up > 0)
+fn has_out_of_sync_replicas(volume: &Volume) -> bool {
+    volume.replicas.iter().any(|replica| replica.segments_offline + replica.segments_resyncing > 0)
 }
 
-/// Copies of a volume that get what they lack, or wait for something.
-fn filling(volume: &Volume) -> Option<Operation> {
-    let lacking = volume.replicas.iter().filter(|one| one.segments_away + one.segments_catching_up > 0);
-    let pools: Vec<&str> = lacking.clone().map(|replica| replica.pool.as_str()).collect();
-    let progress: Vec<_> = lacking.clone().filter_map(|replica| replica.catch_up.as_ref()).collect();
-    let total_bytes: u64 = progress.iter().map(|one| one.total_bytes).sum();
-    let waits = lacking.clone().find(|_| progress.is_empty()).map(|replica| match replica.reason.as_str() {
-        _ if !volume.reason.is_empty() => volume.reason.clone(),
-        "" => format!("the copy in pool {} is away", replica.pool),
-        reason => reason.to_owned(),
-    });
+/// Returns the operation for a volume's resyncing or offline replicas, if it has any.
+fn sync_operation(volume: &Volume) -> Option<Operation> {
+    let degraded =
+        volume.replicas.iter().filter(|replica| replica.segments_offline + replica.segments_resyncing > 0);
+    let pools: Vec<&str> = degraded.clone().map(|replica| replica.pool.as_str()).collect();
+    let progress: Vec<_> = degraded.clone().filter_map(|replica| replica.resync.as_ref()).collect();
+    let total_bytes: u64 = progress.iter().map(|resync| resync.total_bytes).sum();
+    let blocked =
+        degraded.clone().find(|_| progress.is_empty()).map(|replica| match replica.reason.as_str() {
+            _ if !volume.reason.is_empty() => volume.reason.clone(),
+            "" => format!("the replica in pool {} is offline", replica.pool),
+            reason => reason.to_owned(),
+        });
     (!pools.is_empty()).then(|| Operation {
-        name: format!("operations/fill-{}", volume.uid),
-        r#type: OperationType::FillCopies.into(),
-        message: format!("volume {} gets its copies in {}", volume.display_name, pools.join(", ")),
+        name: format!("operations/sync-{}", volume.uid),
+        r#type: OperationType::SyncReplicas.into(),
+        message: format!("syncing replicas of volume {} in {}", volume.display_name, pools.join(", ")),
         volume: volume.display_name.clone(),
-        left_bytes: total_bytes - progress.iter().map(|one| one.done_bytes).sum::<u64>().min(total_bytes),
+        remaining_bytes: total_bytes
+            - progress.iter().map(|resync| resync.done_bytes).sum::<u64>().min(total_bytes),
         total_bytes: (!progress.is_empty()).then_some(total_bytes),
-        bytes_per_second: progress.iter().map(|one| one.bytes_per_second).sum(),
-        remaining: progress.iter().filter_map(|one| one.remaining).max_by_key(|left| left.seconds),
-        obstacle: waits.unwrap_or_default(),
+        bytes_per_second: progress.iter().map(|resync| resync.bytes_per_second).sum(),
+        remaining: progress
+            .iter()
+            .filter_map(|resync| resync.remaining)
+            .max_by_key(|remaining| remaining.seconds),
+        blocked_reason: blocked.unwrap_or_default(),
         ..Operation::default()
     })
 }
 
-/// The part that is asked for.
-fn page(mut all: Vec<Operation>, asked: &ListOperationsRequest) -> ListOperationsResponse {
-    all.retain(|operation| operation.name > asked.page_token);
+/// Returns the requested page of `all`, which must be sorted by name.
+fn page(mut all: Vec<Operation>, request: &ListOperationsRequest) -> ListOperationsResponse {
+    all.retain(|operation| operation.name > request.page_token);
     let size =
-        Some(asked.page_size as usize).filter(|size| (1..=PAGE_MAX).contains(size)).unwrap_or(PAGE_MAX);
+        Some(request.page_size as usize).filter(|size| (1..=PAGE_MAX).contains(size)).unwrap_or(PAGE_MAX);
     let is_last = all.len() <= size;
     all.truncate(size);
     let last = all.last().filter(|_| !is_last);
@@ -67,66 +73,67 @@ fn page(mut all: Vec<Operation>, asked: &ListOperationsRequest) -> ListOperation
     ListOperationsResponse { operations: all, next_page_token }
 }
 
-/// `OperationService`. A node without pools knows only of what is being emptied.
+/// Implementation of `OperationService`. A node without pools reports only drains.
 #[derive(Debug, Clone)]
-pub(super) struct Operations {
+pub(super) struct OperationApi {
     pub(super) plane: Option<Arc<ControlPlane>>,
     pub(super) volumes: Option<Api>,
 }
 
-impl Operations {
-    /// All of them, in the order of their names.
-    async fn all(&self) -> Result<Vec<Operation>, Status> {
+impl OperationApi {
+    /// Returns all operations, sorted by name.
+    async fn list(&self) -> Result<Vec<Operation>, Status> {
         let mut all = match &self.plane {
-            Some(plane) if !plane.is_outside() => plane.emptying().await?,
+            Some(plane) if !plane.is_unjoined() => plane.drain_operations().await?,
             _ => Vec::new(),
         };
         if let Some(api) = &self.volumes {
-            let own = api.engine.volumes().await.map_err(|error| refusal(&error))?;
-            let volumes = own.into_iter().map(shown).chain(api.shared().await?);
-            let mut lacking: Vec<Volume> = volumes.filter(lacks_copies).collect();
-            api.describe(&mut lacking).await;
-            all.extend(lacking.iter().filter_map(filling));
+            let standalone = api.engine.volumes().await.map_err(|error| to_status(&error))?;
+            let volumes =
+                standalone.into_iter().map(status_to_proto).chain(api.list_cluster_volumes().await?);
+            let mut degraded: Vec<Volume> = volumes.filter(has_out_of_sync_replicas).collect();
+            api.add_live_status(&mut degraded).await;
+            all.extend(degraded.iter().filter_map(sync_operation));
         }
-        all.sort_by(|one, other| one.name.cmp(&other.name));
+        all.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(all)
     }
 
-    /// Tells them until nobody listens.
-    async fn tell(self, watching: Watching, listener: mpsc::Sender<Result<WatchOperationsResponse, Status>>) {
-        let (mut before, mut looks) = (None, 0);
-        while !listener.is_closed() {
-            let is_let = match &self.plane {
-                Some(plane) => watching.check(plane).await,
+    /// Streams operations until the client disconnects or an error occurs.
+    async fn watch(self, permit: WatchPermit, sender: mpsc::Sender<Result<WatchOperationsResponse, Status>>) {
+        let (mut previous, mut idle_polls) = (None, 0);
+        while !sender.is_closed() {
+            let authorized = match &self.plane {
+                Some(plane) => permit.check(plane).await,
                 None => Ok(()),
             };
-            let now = match is_let {
-                Ok(()) => self.all().await,
+            let current = match authorized {
+                Ok(()) => self.list().await,
                 Err(status) => Err(status),
             };
-            let now = now.map(|all| page(all, &ListOperationsRequest::default()).operations);
-            let is_over = now.is_err();
-            looks += 1;
-            if before.as_ref() != now.as_ref().ok() || looks == LOOKS_IDLE_MAX {
-                before = now.as_ref().ok().cloned();
-                looks = 0;
-                let told = now.map(|operations| WatchOperationsResponse { operations });
-                if listener.send(told).await.is_err() || is_over {
+            let current = current.map(|all| page(all, &ListOperationsRequest::default()).operations);
+            let is_error = current.is_err();
+            idle_polls += 1;
+            if previous.as_ref() != current.as_ref().ok() || idle_polls == IDLE_POLLS_MAX {
+                previous = current.as_ref().ok().cloned();
+                idle_polls = 0;
+                let response = current.map(|operations| WatchOperationsResponse { operations });
+                if sender.send(response).await.is_err() || is_error {
                     return;
                 }
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 #[tonic::async_trait]
-impl OperationService for Operations {
+impl OperationService for OperationApi {
     async fn list_operations(
         &self,
         request: Request<ListOperationsRequest>,
     ) -> Result<Response<ListOperationsResponse>, Status> {
-        Ok(Response::new(page(self.all().await?, request.get_ref())))
+        Ok(Response::new(page(self.list().await?, request.get_ref())))
     }
 
     async fn get_operation(
@@ -134,10 +141,10 @@ impl OperationService for Operations {
         request: Request<GetOperationRequest>,
     ) -> Result<Response<GetOperationResponse>, Status> {
         let name = &request.get_ref().name;
-        let id = within("operations", name)?;
-        let found = self.all().await?.into_iter().find(|operation| operation.name == *name);
+        let id = resource_id("operations", name)?;
+        let found = self.list().await?.into_iter().find(|operation| operation.name == *name);
         let operation = found.ok_or_else(|| {
-            Reason::NoSuchResource.status(format!("there is no operation {id}: it may have ended"))
+            Reason::NoSuchResource.status(format!("operation {id} not found; it may have finished"))
         })?;
         Ok(Response::new(GetOperationResponse { operation: Some(operation) }))
     }
@@ -148,38 +155,43 @@ impl OperationService for Operations {
         &self,
         request: Request<WatchOperationsRequest>,
     ) -> Result<Response<Self::WatchOperationsStream>, Status> {
-        // Who is slow is waited for, and then told how it is.
+        // Capacity 1 applies backpressure, so a slow client skips intermediate states.
         let (sender, receiver) = mpsc::channel(1);
-        tokio::spawn(self.clone().tell(Watching::begin(&request)?, sender));
+        tokio::spawn(self.clone().watch(WatchPermit::acquire(&request)?, sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use ashlar_proto::v1::{CatchUp, Replica};
+    use ashlar_proto::v1::{Replica, Resync};
 
     use super::*;
 
-    fn volume(uid: &str, catch_up: Option<CatchUp>) -> Volume {
-        let replica = Replica { pool: "b/fast".to_owned(), segments_away: 1, catch_up, ..Replica::default() };
+    fn volume(uid: &str, resync: Option<Resync>) -> Volume {
+        let replica =
+            Replica { pool: "b/fast".to_owned(), segments_offline: 1, resync, ..Replica::default() };
         let uid = uid.to_owned();
         Volume { uid, replicas: vec![Replica::default(), replica], ..Volume::default() }
     }
 
     #[test]
-    fn copies_that_lack_something_are_told_with_their_progress() {
-        assert_eq!(filling(&Volume::default()), None);
-        let progress = CatchUp { done_bytes: 30, total_bytes: 100, bytes_per_second: 7, remaining: None };
-        let running = filling(&volume("1", Some(progress))).expect("it lacks something");
-        assert_eq!((running.left_bytes, running.total_bytes, running.obstacle.as_str()), (70, Some(100), ""));
-        let waiting = filling(&volume("1", None)).expect("it lacks something");
-        assert_eq!((waiting.total_bytes, waiting.obstacle.contains("b/fast")), (None, true));
+    fn sync_operation_reports_progress_or_blocked_reason() {
+        assert_eq!(sync_operation(&Volume::default()), None);
+        let progress = Resync { done_bytes: 30, total_bytes: 100, bytes_per_second: 7, remaining: None };
+        let running = sync_operation(&volume("1", Some(progress))).expect("volume has a sync operation");
+        assert_eq!(
+            (running.remaining_bytes, running.total_bytes, running.blocked_reason.as_str()),
+            (70, Some(100), "")
+        );
+        let waiting = sync_operation(&volume("1", None)).expect("volume has a sync operation");
+        assert_eq!((waiting.total_bytes, waiting.blocked_reason.contains("b/fast")), (None, true));
     }
 
     #[test]
-    fn pages_go_on_where_the_last_one_ended() {
-        let all: Vec<_> = ["1", "2", "3"].iter().filter_map(|uid| filling(&volume(uid, None))).collect();
+    fn pagination_resumes_after_token() {
+        let all: Vec<_> =
+            ["1", "2", "3"].iter().filter_map(|uid| sync_operation(&volume(uid, None))).collect();
         let first = page(all.clone(), &ListOperationsRequest { page_size: 2, page_token: String::new() });
         assert_eq!((first.operations.len(), first.next_page_token.is_empty()), (2, false));
         let rest = page(all, &ListOperationsRequest { page_size: 2, page_token: first.next_page_token });

@@ -1,47 +1,47 @@
-//! Volumes, as the API shows them.
+//! `VolumeService` handlers, pagination, and conversion of volume status to API types.
 
 use std::sync::Arc;
 
 use ashlar_control::state::CredentialRole;
 use ashlar_control_server::volumes::Access;
-use ashlar_nvme::veiled;
+use ashlar_nvme::redact_host_nqn;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::volume_service_server::VolumeService;
 use ashlar_proto::v1::{
-    BlockCounts, CatchUp, CheckVolumeRequest, CheckVolumeResponse, CreateVolumeRequest, CreateVolumeResponse,
+    BlockCounts, CheckVolumeRequest, CheckVolumeResponse, CreateVolumeRequest, CreateVolumeResponse,
     DeleteVolumeRequest, DeleteVolumeResponse, GetVolumeRequest, GetVolumeResponse, GrantHostRequest,
     GrantHostResponse, ListVolumesRequest, ListVolumesResponse, MoveVolumeRequest, MoveVolumeResponse,
-    RecordFormatRequest, RecordFormatResponse, RecoverVolumeRequest, RecoverVolumeResponse, Replica,
+    RecordFormatRequest, RecordFormatResponse, RecoverVolumeRequest, RecoverVolumeResponse, Replica, Resync,
     RevokeHostRequest, RevokeHostResponse, Scrub, ScrubStage, UpdateVolumeRequest, UpdateVolumeResponse,
     Volume, VolumeHealth,
 };
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
-use super::shared::no_volume;
-use super::{Api, id, refusal, timestamp, to_its_end, used, within};
+use super::cluster_volumes::volume_not_found;
+use super::{Api, parse_uuid, resource_id, run_to_completion, timestamp, to_status, with_usage};
 use crate::volumes::{self, Health, ReplicaStatus, ScrubProgress, VolumeStatus};
 
-/// Most volumes of an answer, and bytes of them: it stays below the 4 MiB that clients take, also with what is added
-/// for each volume later.
+/// Page limits in volumes and bytes. They keep a response below the 4 MiB gRPC message limit even after live status is
+/// added.
 const PAGE_MAX: usize = 1000;
 const PAGE_BYTES_MAX: usize = 2 << 20;
 
-/// In which order volumes are listed: names may be the same, one being of the node, the other of the cluster.
-fn place(volume: &Volume) -> (&str, &str) {
+/// Returns the listing order key. It includes the ID because a standalone volume and a cluster volume can share a name.
+fn sort_key(volume: &Volume) -> (&str, &str) {
     (&volume.display_name, &volume.uid)
 }
 
-/// The part of all volumes that is asked for. A token is the place after which it goes on, so that nothing is listed
-/// twice or left out when others come and go meanwhile.
-fn page(mut all: Vec<Volume>, asked: &ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
-    if !asked.page_token.is_empty() {
-        let after = asked.page_token.split_once('/');
-        let after = after.ok_or_else(|| Reason::InvalidField.status("page_token: it is none"))?;
-        all.retain(|volume| place(volume) > after);
+/// Returns the requested page. The token is the sort key of the last volume returned, so concurrent creates and deletes
+/// cause no duplicates or gaps.
+fn page(mut all: Vec<Volume>, request: &ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
+    if !request.page_token.is_empty() {
+        let after = request.page_token.split_once('/');
+        let after = after.ok_or_else(|| Reason::InvalidField.status("invalid page_token"))?;
+        all.retain(|volume| sort_key(volume) > after);
     }
     let size =
-        Some(asked.page_size as usize).filter(|size| (1..=PAGE_MAX).contains(size)).unwrap_or(PAGE_MAX);
+        Some(request.page_size as usize).filter(|size| (1..=PAGE_MAX).contains(size)).unwrap_or(PAGE_MAX);
     let mut bytes = 0;
     let fitting = all.iter().take_while(|volume| {
         bytes += volume.encoded_len();
@@ -56,18 +56,18 @@ fn page(mut all: Vec<Volume>, asked: &ListVolumesRequest) -> Result<ListVolumesR
 }
 
 impl Api {
-    /// A volume of this node, if it has one that is called so.
-    async fn own(&self, name: &str) -> Result<Option<VolumeStatus>, Status> {
-        let wanted = within("volumes", name)?;
-        let volumes = self.engine.volumes().await.map_err(|error| refusal(&error))?;
-        Ok(volumes.into_iter().find(|volume| volume.id == wanted || volume.name == wanted))
+    /// Looks up a standalone volume by resource name.
+    async fn find_standalone(&self, name: &str) -> Result<Option<VolumeStatus>, Status> {
+        let name_or_id = resource_id("volumes", name)?;
+        let volumes = self.engine.volumes().await.map_err(|error| to_status(&error))?;
+        Ok(volumes.into_iter().find(|volume| volume.id == name_or_id || volume.name == name_or_id))
     }
 
-    async fn admit(&self, name: &str, nqn: &str, access: Access) -> Result<Volume, Status> {
-        if self.own(name).await?.is_some() {
-            return Err(of_configuration());
+    async fn set_host_access(&self, name: &str, nqn: &str, access: Access) -> Result<Volume, Status> {
+        if self.find_standalone(name).await?.is_some() {
+            return Err(standalone_volume_error());
         }
-        self.change_host(within("volumes", name)?, nqn, access).await
+        self.change_host(resource_id("volumes", name)?, nqn, access).await
     }
 }
 
@@ -77,38 +77,38 @@ impl VolumeService for Api {
         &self,
         request: Request<ListVolumesRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
-        let own = self.engine.volumes().await.map_err(|error| refusal(&error))?;
-        let mut volumes = used(own, &self.target).await;
-        volumes.extend(self.shared().await?);
-        volumes.sort_by(|one, other| place(one).cmp(&place(other)));
-        let mut answer = page(volumes, request.get_ref())?;
-        self.describe(&mut answer.volumes).await;
-        answer.volumes.iter_mut().for_each(|volume| veil(&request, volume));
-        Ok(Response::new(answer))
+        let standalone = self.engine.volumes().await.map_err(|error| to_status(&error))?;
+        let mut volumes = with_usage(standalone, &self.target).await;
+        volumes.extend(self.list_cluster_volumes().await?);
+        volumes.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
+        let mut response = page(volumes, request.get_ref())?;
+        self.add_live_status(&mut response.volumes).await;
+        response.volumes.iter_mut().for_each(|volume| redact_host_nqns(&request, volume));
+        Ok(Response::new(response))
     }
 
     async fn get_volume(
         &self,
         request: Request<GetVolumeRequest>,
     ) -> Result<Response<GetVolumeResponse>, Status> {
-        let GetVolumeRequest { name, host_nqn, without_quorum } = request.get_ref();
+        let GetVolumeRequest { name, host_nqn, allow_stale } = request.get_ref();
         check_host(&request, host_nqn)?;
-        let mut volume = match self.own(name).await? {
-            Some(volume) => used(vec![volume], &self.target).await.pop().unwrap_or_default(),
-            None => self.shared_volume(within("volumes", name)?, *without_quorum).await?,
+        let mut volume = match self.find_standalone(name).await? {
+            Some(volume) => with_usage(vec![volume], &self.target).await.pop().unwrap_or_default(),
+            None => self.get_cluster_volume(resource_id("volumes", name)?, *allow_stale).await?,
         };
         if !host_nqn.is_empty() {
-            volume.leaving_host_nqns.clear();
+            volume.revoking_host_nqns.clear();
             volume.host_nqns.retain(|host| host == host_nqn);
             volume.connected_host_nqns.retain(|host| host == host_nqn);
             if volume.host_nqns.is_empty() {
-                // A control plane that was restored may have forgotten the host: that means nothing until it has heard.
-                self.decided(within("volumes", name)?).await?;
-                // As if it were not there: others need not know.
-                return Err(no_volume(within("volumes", name)?));
+                // A restored control plane may have lost the grant, so report "not ready" until recovery completes.
+                self.resolve_mutable(resource_id("volumes", name)?).await?;
+                // Do not reveal the volume's existence to hosts without access.
+                return Err(volume_not_found(resource_id("volumes", name)?));
             }
         }
-        veil(&request, &mut volume);
+        redact_host_nqns(&request, &mut volume);
         Ok(Response::new(GetVolumeResponse { volume: Some(volume) }))
     }
 
@@ -116,7 +116,7 @@ impl VolumeService for Api {
         &self,
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<CreateVolumeResponse>, Status> {
-        let volume = self.create_shared(request.into_inner()).await?;
+        let volume = self.create_cluster_volume(request.into_inner()).await?;
         Ok(Response::new(CreateVolumeResponse { volume: Some(volume) }))
     }
 
@@ -124,7 +124,7 @@ impl VolumeService for Api {
         &self,
         request: Request<CheckVolumeRequest>,
     ) -> Result<Response<CheckVolumeResponse>, Status> {
-        let volume = self.check_shared(request.into_inner().wanted.unwrap_or_default()).await?;
+        let volume = self.check_cluster_volume(request.into_inner().request.unwrap_or_default()).await?;
         Ok(Response::new(CheckVolumeResponse { volume: Some(volume) }))
     }
 
@@ -136,12 +136,13 @@ impl VolumeService for Api {
         let UpdateVolumeRequest { volume, update_mask } = request.into_inner();
         let (volume, mask) = (volume.unwrap_or_default(), update_mask.unwrap_or_default());
         if role == Some(CredentialRole::CsiController) && mask.paths.iter().any(|path| path != "size_bytes") {
-            return Err(Reason::NotAllowed.status("credentials with this role only let volumes grow"));
+            return Err(Reason::NotAllowed.status("this credential's role can only update size_bytes"));
         }
-        if self.own(&volume.name).await?.is_some() {
-            return Err(of_configuration());
+        if self.find_standalone(&volume.name).await?.is_some() {
+            return Err(standalone_volume_error());
         }
-        let volume = self.update_shared(within("volumes", &volume.name)?, &volume, &mask.paths).await?;
+        let volume =
+            self.update_cluster_volume(resource_id("volumes", &volume.name)?, &volume, &mask.paths).await?;
         Ok(Response::new(UpdateVolumeResponse { volume: Some(volume) }))
     }
 
@@ -149,9 +150,9 @@ impl VolumeService for Api {
         &self,
         request: Request<GrantHostRequest>,
     ) -> Result<Response<GrantHostResponse>, Status> {
-        let GrantHostRequest { name, host_nqn, alone } = request.get_ref();
-        let access = if *alone { Access::Alone } else { Access::Granted };
-        let volume = self.admit(name, host_nqn, access).await?;
+        let GrantHostRequest { name, host_nqn, exclusive } = request.get_ref();
+        let access = if *exclusive { Access::Exclusive } else { Access::Granted };
+        let volume = self.set_host_access(name, host_nqn, access).await?;
         Ok(Response::new(GrantHostResponse { volume: Some(volume) }))
     }
 
@@ -160,7 +161,7 @@ impl VolumeService for Api {
         request: Request<RevokeHostRequest>,
     ) -> Result<Response<RevokeHostResponse>, Status> {
         let RevokeHostRequest { name, host_nqn } = request.get_ref();
-        let volume = self.admit(name, host_nqn, Access::Revoked).await?;
+        let volume = self.set_host_access(name, host_nqn, Access::Revoked).await?;
         Ok(Response::new(RevokeHostResponse { volume: Some(volume) }))
     }
 
@@ -169,11 +170,11 @@ impl VolumeService for Api {
         request: Request<RecordFormatRequest>,
     ) -> Result<Response<RecordFormatResponse>, Status> {
         check_host(&request, &request.get_ref().host_nqn)?;
-        let asked = request.into_inner();
-        if self.own(&asked.name).await?.is_some() {
-            return Err(of_configuration());
+        let request = request.into_inner();
+        if self.find_standalone(&request.name).await?.is_some() {
+            return Err(standalone_volume_error());
         }
-        self.record_shared(within("volumes", &asked.name.clone())?, asked).await?;
+        self.record_cluster_volume_format(resource_id("volumes", &request.name.clone())?, request).await?;
         Ok(Response::new(RecordFormatResponse {}))
     }
 
@@ -182,10 +183,10 @@ impl VolumeService for Api {
         request: Request<MoveVolumeRequest>,
     ) -> Result<Response<MoveVolumeResponse>, Status> {
         let MoveVolumeRequest { name, node } = request.get_ref();
-        if self.own(name).await?.is_some() {
-            return Err(of_configuration());
+        if self.find_standalone(name).await?.is_some() {
+            return Err(standalone_volume_error());
         }
-        self.move_shared(within("volumes", name)?, within("nodes", node)?).await?;
+        self.move_cluster_volume(resource_id("volumes", name)?, resource_id("nodes", node)?).await?;
         Ok(Response::new(MoveVolumeResponse {}))
     }
 
@@ -194,14 +195,14 @@ impl VolumeService for Api {
         request: Request<RecoverVolumeRequest>,
     ) -> Result<Response<RecoverVolumeResponse>, Status> {
         let RecoverVolumeRequest { name, node, accept_data_loss } = request.get_ref();
-        if self.own(name).await?.is_some() {
-            return Err(of_configuration());
+        if self.find_standalone(name).await?.is_some() {
+            return Err(standalone_volume_error());
         }
         if !accept_data_loss {
-            let text = "accept_data_loss: what was written last would be lost, and that is not accepted";
+            let text = "recovery can lose recent writes; set accept_data_loss to proceed";
             return Err(Reason::InvalidField.status(text));
         }
-        self.recover_shared(within("volumes", name)?, within("nodes", node)?).await?;
+        self.recover_cluster_volume(resource_id("volumes", name)?, resource_id("nodes", node)?).await?;
         Ok(Response::new(RecoverVolumeResponse {}))
     }
 
@@ -210,52 +211,51 @@ impl VolumeService for Api {
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
         let name = &request.get_ref().name;
-        let Some(volume) = self.own(name).await? else {
-            self.delete_shared(within("volumes", name)?).await?;
+        let Some(volume) = self.find_standalone(name).await? else {
+            self.delete_cluster_volume(resource_id("volumes", name)?).await?;
             return Ok(Response::new(DeleteVolumeResponse {}));
         };
-        let id = id(&volume.id).ok_or_else(|| Status::internal("the volume's id is none"))?;
+        let id = parse_uuid(&volume.id).ok_or_else(|| Status::internal("volume ID is not a valid UUID"))?;
         let engine = Arc::clone(&self.engine);
-        to_its_end(async move { engine.delete(id).await }).await?;
+        run_to_completion(async move { engine.delete(id).await }).await?;
         Ok(Response::new(DeleteVolumeResponse {}))
     }
 }
 
-/// The plugin on a machine of Kubernetes has to do only with what is attached there. All machines have the same
-/// credential, but each knows only its own host NQNs: they are random, and drawn anew for each attachment.
+/// Restricts the CSI node plugin to volumes attached to its own host, by requiring a host NQN. All plugin instances
+/// share one credential, but host NQNs are random per attachment and known only to that host.
 fn check_host<T>(request: &Request<T>, host_nqn: &str) -> Result<(), Status> {
     match request.extensions().get() {
         Some(role @ CredentialRole::CsiNode) if host_nqn.is_empty() => {
-            let text = format!("credentials with the role {role} allow this only for a host_nqn");
+            let text = format!("host_nqn is required for credentials with role {role}");
             Err(Reason::NotAllowed.status(text))
         }
         _ => Ok(()),
     }
 }
 
-/// Who may only look sees which host is which, and not the names by which hosts are let in: with one of them he could
-/// write.
-fn veil<T>(request: &Request<T>, volume: &mut Volume) {
+/// Redacts host NQNs for the viewer role, keeping them distinguishable. A full NQN is enough to connect and write.
+fn redact_host_nqns<T>(request: &Request<T>, volume: &mut Volume) {
     if request.extensions().get() != Some(&CredentialRole::Viewer) {
         return;
     }
-    let Volume { host_nqns, leaving_host_nqns, connected_host_nqns, .. } = volume;
-    for name in [host_nqns, leaving_host_nqns, connected_host_nqns].into_iter().flatten() {
-        *name = veiled(name);
+    let Volume { host_nqns, revoking_host_nqns, connected_host_nqns, .. } = volume;
+    for name in [host_nqns, revoking_host_nqns, connected_host_nqns].into_iter().flatten() {
+        *name = redact_host_nqn(name);
     }
 }
 
-fn of_configuration() -> Status {
-    Reason::VolumeInUse.status("the volume belongs to the node, and its configuration says what it is like")
+fn standalone_volume_error() -> Status {
+    Reason::VolumeInUse.status("this is a standalone volume; change it in the node's configuration file")
 }
 
-/// A volume, as it is.
-pub(super) fn shown(volume: VolumeStatus) -> Volume {
+/// Converts a volume's status to its API form.
+pub(super) fn status_to_proto(volume: VolumeStatus) -> Volume {
     let health = match volume.health {
         Health::Healthy => VolumeHealth::Healthy,
-        Health::CatchingUp => VolumeHealth::CatchingUp,
+        Health::Resyncing => VolumeHealth::Resyncing,
         Health::Degraded => VolumeHealth::Degraded,
-        Health::Closed => VolumeHealth::Closed,
+        Health::Unavailable => VolumeHealth::Unavailable,
     };
     Volume {
         name: format!("volumes/{}", volume.id),
@@ -263,13 +263,13 @@ pub(super) fn shown(volume: VolumeStatus) -> Volume {
         display_name: volume.name,
         size_bytes: volume.provisioned_bytes,
         health: health.into(),
-        target_epoch: volume.target_epoch,
+        primary_epoch: volume.primary_epoch,
         replicas: volume.replicas.into_iter().map(replica).collect(),
         blocks: Some(BlockCounts {
             corrupted: volume.corrupted_blocks,
             repaired: volume.repaired_blocks,
             lost: volume.lost_blocks,
-            chosen: volume.chosen_blocks,
+            arbitrated: volume.arbitrated_blocks,
             copied: volume.copied_blocks,
         }),
         scrub: Some(scrub(volume.scrub)),
@@ -278,7 +278,7 @@ pub(super) fn shown(volume: VolumeStatus) -> Volume {
 }
 
 fn replica(replica: ReplicaStatus) -> Replica {
-    let catch_up = CatchUp {
+    let resync = Resync {
         done_bytes: replica.done_bytes,
         total_bytes: replica.total_bytes,
         bytes_per_second: replica.bytes_per_s as u64,
@@ -287,10 +287,10 @@ fn replica(replica: ReplicaStatus) -> Replica {
     Replica {
         pool: replica.pool,
         segments_in_sync: replica.in_sync,
-        segments_catching_up: replica.catching_up,
-        segments_away: replica.away,
-        catch_up: (replica.catching_up > 0).then_some(catch_up),
-        reason: replica.why.unwrap_or_default(),
+        segments_resyncing: replica.resyncing,
+        segments_offline: replica.offline,
+        resync: (replica.resyncing > 0).then_some(resync),
+        reason: replica.reason.unwrap_or_default(),
     }
 }
 
@@ -307,7 +307,7 @@ fn scrub(scrub: ScrubProgress) -> Scrub {
         bad_blocks: scrub.bad_blocks,
         lost_blocks: scrub.lost_blocks,
         unread_blocks: scrub.unread_blocks,
-        begin_time: scrub.began_s.map(timestamp),
+        start_time: scrub.started_s.map(timestamp),
         end_time: scrub.ended_s.map(timestamp),
     }
 }
@@ -317,28 +317,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_have_each_volume_once() {
+    fn pagination_lists_each_volume_once() {
         let volume = |name: &str, uid: &str| Volume {
             display_name: name.to_owned(),
             uid: uid.to_owned(),
             ..Volume::default()
         };
         let all = [volume("a", "1"), volume("b", "1"), volume("b", "2"), volume("c", "1"), volume("d", "1")];
-        let mut asked = ListVolumesRequest { page_size: 2, page_token: String::new() };
+        let mut request = ListVolumesRequest { page_size: 2, page_token: String::new() };
         let mut seen = Vec::new();
         loop {
-            let page = page(all.to_vec(), &asked).expect("the token is good");
+            let page = page(all.to_vec(), &request).expect("valid page token");
             assert!((1..=2).contains(&page.volumes.len()));
             seen.extend(page.volumes);
-            asked.page_token = page.next_page_token;
-            if asked.page_token.is_empty() {
+            request.page_token = page.next_page_token;
+            if request.page_token.is_empty() {
                 break;
             }
         }
         assert_eq!(seen, all);
-        // As many hosts as there may be, with names as long as they may be.
-        let crowded = Volume { host_nqns: vec!["n".repeat(223); 1024], ..volume("e", "1") };
-        let first = page(vec![crowded; 20], &ListVolumesRequest::default()).expect("there is no token");
+        // The maximum number of hosts, each with an NQN of maximum length.
+        let largest = Volume { host_nqns: vec!["n".repeat(223); 1024], ..volume("e", "1") };
+        let first = page(vec![largest; 20], &ListVolumesRequest::default()).expect("list first page");
         assert!((1..20).contains(&first.volumes.len()) && first.encoded_len() < 4 << 20);
         assert!(page(Vec::new(), &ListVolumesRequest { page_token: "x".to_owned(), page_size: 0 }).is_err());
     }

@@ -1,5 +1,7 @@
-//! Volumes of the cluster as hosts see them: each node that has a replica exports them, under one name and with one
-//! identity. The one that serves a volume is the optimized path (design §9, NVME N12).
+//! NVMe-oF exports of cluster volumes.
+//!
+//! Every replica node exports a volume with the same NQN and namespace identity. The primary is the ANA optimized path
+//! (design §9, NVME N12).
 
 use std::collections::BTreeSet;
 
@@ -13,14 +15,14 @@ use ashlar_target::target::{ChangeError, NewNamespace, NewSubsystem};
 
 use crate::config::identity;
 use crate::storage::Storage;
-use crate::volumes::OpenVolume;
+use crate::volumes::VolumeHandle;
 
 /// The only namespace of a volume's subsystem.
 const NSID: Nsid = Nsid(1);
 
 const MODEL: &str = "Ashlar volume";
 
-/// See the module.
+/// The subsystem and namespace of one cluster volume on this node.
 #[derive(Debug)]
 pub(super) struct Export {
     target: Target<Storage>,
@@ -38,7 +40,7 @@ fn lba(size: BlockSize) -> LbaSize {
     }
 }
 
-pub(super) fn access(hosts: &BTreeSet<String>) -> HostAccess {
+pub(super) fn host_access(hosts: &BTreeSet<String>) -> HostAccess {
     match hosts.contains(ANY_HOST) {
         true => HostAccess::Any,
         false => HostAccess::Listed(hosts.iter().filter_map(|host| Nqn::parse(host).ok()).collect()),
@@ -46,20 +48,20 @@ pub(super) fn access(hosts: &BTreeSet<String>) -> HostAccess {
 }
 
 impl Export {
-    /// Lets hosts see a volume that is served elsewhere, or will be served here.
-    pub(super) async fn begin(
+    /// Exports a volume, initially in the ANA inaccessible state.
+    pub(super) async fn create(
         target: Target<Storage>,
         (id, volume): (VolumeId, &Volume),
-        place: OpenVolume,
+        handle: VolumeHandle,
     ) -> Result<Self, ChangeError> {
-        // Made of what NQNs may have.
+        // Cannot fail: the generated NQN contains only valid characters.
         let nqn = Nqn::parse(&subsystem(id)).map_err(|_| ChangeError::Stopped)?;
         let (hosts, state, lba) = (volume.hosts.clone(), AnaState::Inaccessible, lba(volume.block_size));
         let new = NewSubsystem {
             nqn: nqn.clone(),
             serial: identity::serial(&nqn),
             model: MODEL.to_owned(),
-            hosts: access(&hosts),
+            hosts: host_access(&hosts),
         };
         target.add_subsystem(new).await?;
         let namespace = NewNamespace {
@@ -70,7 +72,7 @@ impl Export {
             blocks: None,
             ana_state: state,
         };
-        let storage = Storage::of_volume(place);
+        let storage = Storage::from_volume(handle);
         if let Err(error) = target.add_namespace(&nqn, namespace, storage.clone()).await {
             target.remove_subsystem(&nqn).await?;
             return Err(error);
@@ -78,14 +80,14 @@ impl Export {
         Ok(Self { target, nqn, hosts, state, lba, storage })
     }
 
-    /// The subsystem's name.
+    /// Returns the subsystem NQN.
     pub(super) fn nqn(&self) -> &Nqn {
         &self.nqn
     }
 
-    /// Says whether this is the path to take.
-    pub(super) async fn serve(&mut self, is_here: bool) -> Result<(), ChangeError> {
-        let state = if is_here { AnaState::Optimized } else { AnaState::Inaccessible };
+    /// Sets the ANA state to optimized on the primary and inaccessible otherwise.
+    pub(super) async fn set_optimized(&mut self, is_primary: bool) -> Result<(), ChangeError> {
+        let state = if is_primary { AnaState::Optimized } else { AnaState::Inaccessible };
         if self.state != state {
             self.target.set_ana_state(&self.nqn, NSID, state).await?;
             self.state = state;
@@ -93,26 +95,26 @@ impl Export {
         Ok(())
     }
 
-    /// Shows the volume's size; false if it is the same as before.
+    /// Updates the namespace size. Returns whether it changed.
     pub(super) async fn resize(&mut self, bytes: u64) -> Result<bool, ChangeError> {
-        let is_new = self.storage.set_bytes(bytes) != bytes;
-        if is_new {
+        let changed = self.storage.set_bytes(bytes) != bytes;
+        if changed {
             self.target.resize_namespace(&self.nqn, NSID, bytes >> self.lba.shift()).await?;
         }
-        Ok(is_new)
+        Ok(changed)
     }
 
-    /// Lets in whom the volume names.
-    pub(super) async fn admit(&mut self, hosts: &BTreeSet<String>) -> Result<(), ChangeError> {
+    /// Updates the subsystem's allowed hosts.
+    pub(super) async fn set_hosts(&mut self, hosts: &BTreeSet<String>) -> Result<(), ChangeError> {
         if self.hosts != *hosts {
-            self.target.set_hosts(&self.nqn, access(hosts)).await?;
+            self.target.set_hosts(&self.nqn, host_access(hosts)).await?;
             self.hosts.clone_from(hosts);
         }
         Ok(())
     }
 
-    /// Hosts see the volume here no more.
-    pub(super) async fn end(self) -> Result<(), ChangeError> {
+    /// Removes the subsystem from this node.
+    pub(super) async fn remove(self) -> Result<(), ChangeError> {
         self.target.remove_subsystem(&self.nqn).await
     }
 }

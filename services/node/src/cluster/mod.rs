@@ -1,30 +1,29 @@
-//! The node's part in a cluster: its member of the control plane, what it tells of itself, and what it does of what the
-//! cluster decided.
+//! The node's cluster integration: its control plane member, node registration and volume reconciliation.
 //!
-//! | file | what |
+//! | module | contents |
 //! |---|---|
-//! | `following` | volumes that concern this node |
-//! | `discovery` | where else hosts find them |
-//! | `exports` | how hosts see them |
-//! | `holding` | what other nodes ask |
+//! | `reconciler` | drives local volumes to the state in the control plane |
+//! | `discovery` | discovery log entries for other nodes' portals |
+//! | `exports` | NVMe subsystems and ANA state of cluster volumes |
+//! | `replica_service` | gRPC service called by other nodes |
 
 pub(crate) mod discovery;
 mod exports;
-mod following;
-mod holding;
+mod reconciler;
+mod replica_service;
 
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use ashlar_control::member::StorageFailure;
-use ashlar_control_server::access::{Hosts, Secured, greet};
-use ashlar_control_server::api::Door;
-use ashlar_control_server::listener::{Doors, admit};
-use ashlar_control_server::{ControlPlane, Disk, NodeFacts, Settings, api};
-use ashlar_control_store::RocksDisk;
-use ashlar_proto::control::v1::holder_service_server::HolderServiceServer;
+use ashlar_control::raft::StorageFailure;
+use ashlar_control_server::api::RequestOrigin;
+use ashlar_control_server::auth::{TlsConnection, TlsRoutes, accept_tls};
+use ashlar_control_server::listener::{Acceptor, accept_loop};
+use ashlar_control_server::{ControlPlane, DynStorage, NodeInventory, Settings, api};
+use ashlar_control_store::RocksStorage;
+use ashlar_proto::control::v1::replica_service_server::ReplicaServiceServer;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::device_service_server::DeviceServiceServer;
 use ashlar_target::Target;
@@ -35,257 +34,284 @@ use tokio::task::JoinSet;
 use tonic::Code;
 use uuid::Uuid;
 
-use self::following::{OPENED_TOGETHER, Served, Site};
-use self::holding::Holding;
-use crate::api::{Devices, for_members};
+use self::reconciler::{CONCURRENT_OPENS_MAX, PrimaryEpochs, Reconciler};
+use self::replica_service::ReplicaApi;
+use crate::api::{DeviceApi, with_member_auth};
 use crate::config::{ClusterSettings, Name};
 use crate::storage::Storage;
-use crate::volumes::{Engine, Serving};
+use crate::volumes::{ClusterVolumes, Engine};
 
-/// The member's folder, within that of the state.
-pub(crate) const FOLDER: &str = "control";
+/// Subdirectory of the state directory that holds control plane data.
+pub(crate) const CONTROL_DIRECTORY: &str = "control";
 
-/// How often it is looked whether there is something new to tell.
-const TELL_AGAIN: Duration = Duration::from_secs(2);
+/// Interval for checking whether the node's registration needs updating.
+const REGISTER_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Connections of other nodes' cores that wait for one of this node's.
-const LINKS_WAITING: usize = 64;
+/// Maximum number of replication connections waiting to be handed to a data core.
+const LINK_BACKLOG: usize = 64;
 
-/// Clients of the management API that have come and are not asked yet who they are.
-const GUESTS_WAITING: usize = 64;
+/// Maximum number of connections queued for the TLS handshake, and for the management API.
+const CLIENT_BACKLOG: usize = 64;
 
-/// How long a node that stops waits until others serve what it served.
-const HAND_OVER_MAX: Duration = Duration::from_secs(3);
+/// How long shutdown waits for volumes to switch over to other nodes.
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a node that starts waits until hosts can see its volumes of the cluster.
-const EXPORTED_MAX: Duration = Duration::from_secs(5);
+/// How long startup waits for cluster volumes to be exported.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often it is looked whether it has let go of them.
-const LEFT_AGAIN: Duration = Duration::from_millis(10);
+/// Interval for checking whether the switchover has finished.
+const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Opens a member's databases.
-pub(crate) fn open_disk(folder: &Path) -> Result<Disk, StorageFailure> {
-    Ok(Box::new(RocksDisk::open(folder)?))
+pub(crate) fn open_disk(directory: &Path) -> Result<DynStorage, StorageFailure> {
+    Ok(Box::new(RocksStorage::open(directory)?))
 }
 
-/// The node's part in a cluster.
+/// The node's cluster services and background tasks.
 #[derive(Debug)]
 pub struct Cluster {
     plane: Arc<ControlPlane>,
-    listens: SocketAddr,
-    /// This process.
+    listen_address: SocketAddr,
+    /// Instance ID, unique to this process.
     instance: Uuid,
-    serving: Option<Serving>,
-    /// Volumes of the cluster that are served here.
-    served: Arc<Served>,
-    /// What hosts connect to.
+    cluster_volumes: Option<ClusterVolumes>,
+    /// Volumes that are open on this node as primary.
+    primaries: Arc<PrimaryEpochs>,
+    /// The NVMe-oF target, set when the reconciler starts.
     target: Arc<OnceLock<Target<Storage>>>,
-    /// Clients of the management API that come over the network, until somebody serves them.
-    guests: Mutex<Option<mpsc::Receiver<Secured>>>,
-    /// What follows the cluster's decisions, until the node stops.
-    following: Mutex<JoinSet<()>>,
+    /// Incoming management API connections, until the API server takes the receiver.
+    api_connections: Mutex<Option<mpsc::Receiver<TlsConnection>>>,
+    /// Background tasks, aborted at shutdown.
+    tasks: Mutex<JoinSet<()>>,
 }
 
 impl Cluster {
-    /// Listens to other nodes, and takes up the node's membership if it has one.
+    /// Binds the cluster port and starts the control plane member, if the node has joined a cluster.
     ///
     /// # Errors
-    /// If the address cannot be listened on.
+    /// Fails if the address cannot be bound.
     pub async fn start(
         settings: &ClusterSettings,
         (state, rebuild_after): (&Path, Option<Duration>),
         engine: Option<&Arc<Engine>>,
     ) -> std::io::Result<Self> {
         let listener = TcpListener::bind(settings.listen).await?;
-        let listens = listener.local_addr()?;
-        let address = settings.advertise.clone().unwrap_or_else(|| listens.to_string());
-        let folder = state.join(FOLDER);
-        let (name, node) = (called(Some(settings)), engine.and_then(|engine| engine.node()));
+        let listen_address = listener.local_addr()?;
+        let address = settings.advertise.clone().unwrap_or_else(|| listen_address.to_string());
+        let directory = state.join(CONTROL_DIRECTORY);
+        let (name, node) = (node_name(Some(settings)), engine.and_then(|engine| engine.node()));
         let data = settings.data;
-        let settings = Settings { folder, address, name, node, rebuild_after, open: open_disk };
+        let settings = Settings { directory, address, name, node, rebuild_after, open: open_disk };
         let plane = ControlPlane::start(settings).await;
         let instance = Uuid::new_v4();
-        let serving =
-            engine.map(|engine| Serving::new(Arc::clone(engine), Arc::clone(&plane), (instance, data)));
-        let (served, target) = (Arc::<Served>::default(), Arc::default());
-        let holding = serving.clone().map(|serving| Holding {
+        let cluster_volumes = engine
+            .map(|engine| ClusterVolumes::new(Arc::clone(engine), Arc::clone(&plane), (instance, data)));
+        let (primaries, target) = (Arc::<PrimaryEpochs>::default(), Arc::default());
+        let replica_service = cluster_volumes.clone().map(|cluster_volumes| ReplicaApi {
             plane: Arc::clone(&plane),
-            serving,
-            served: Arc::clone(&served),
+            cluster_volumes,
+            primaries: Arc::clone(&primaries),
             target: Arc::clone(&target),
         });
-        let (links, mut linked) = mpsc::channel(LINKS_WAITING);
-        let devices = engine.cloned().zip(serving.clone()).map(|(engine, serving)| Devices {
-            engine,
-            shared: Some((Arc::clone(&plane), serving)),
-            door: Door::Network,
-        });
-        let mut routes = api::network(&plane);
-        if let (Some(devices), Some(holding)) = (devices, holding) {
+        let (links, mut incoming_links) = mpsc::channel(LINK_BACKLOG);
+        let devices =
+            engine.cloned().zip(cluster_volumes.clone()).map(|(engine, cluster_volumes)| DeviceApi {
+                engine,
+                cluster: Some((Arc::clone(&plane), cluster_volumes)),
+                origin: RequestOrigin::Network,
+            });
+        let mut routes = api::peer_routes(&plane);
+        if let (Some(devices), Some(replica_service)) = (devices, replica_service) {
             routes.add_service(DeviceServiceServer::new(devices));
-            routes.add_service(HolderServiceServer::new(holding));
+            routes.add_service(ReplicaServiceServer::new(replica_service));
         }
         let routes = routes.routes();
-        let (secured, greeted) = mpsc::channel(GUESTS_WAITING);
-        let ((member, members), (client, guests)) = (mpsc::channel(1), mpsc::channel(GUESTS_WAITING));
-        let hosts = Hosts { members: member, clients: client, links: links.clone() };
-        tokio::spawn(admit(listener, Doors { links, data, secured }));
-        tokio::spawn(greet(Arc::clone(&plane), greeted, hosts));
-        tokio::spawn(api::serve(for_members(routes), members));
-        let mut following = JoinSet::new();
-        if let Some(serving) = serving.clone() {
-            following.spawn(async move {
-                while let Some(link) = linked.recv().await {
-                    serving.connect(link).await;
+        let (secured, incoming_tls) = mpsc::channel(CLIENT_BACKLOG);
+        let ((member, members), (client, api_connections)) =
+            (mpsc::channel(1), mpsc::channel(CLIENT_BACKLOG));
+        let handlers = TlsRoutes { members: member, clients: client, links: links.clone() };
+        tokio::spawn(accept_loop(listener, Acceptor { links, link_security: data, tls: secured }));
+        tokio::spawn(accept_tls(Arc::clone(&plane), incoming_tls, handlers));
+        tokio::spawn(api::serve(with_member_auth(routes), members));
+        let mut tasks = JoinSet::new();
+        if let Some(cluster_volumes) = cluster_volumes.clone() {
+            tasks.spawn(async move {
+                while let Some(link) = incoming_links.recv().await {
+                    cluster_volumes.accept_link(link).await;
                 }
             });
         }
-        let (guests, following) = (Mutex::new(Some(guests)), Mutex::new(following));
-        Ok(Self { plane, listens, instance, serving, served, target, guests, following })
+        let (api_connections, tasks) = (Mutex::new(Some(api_connections)), Mutex::new(tasks));
+        Ok(Self {
+            plane,
+            listen_address,
+            instance,
+            cluster_volumes,
+            primaries,
+            target,
+            api_connections,
+            tasks,
+        })
     }
 
-    /// Does what the cluster decides about volumes, from now on. Returns when hosts can see those that the node knows:
-    /// one that connected earlier would be told that there is no such subsystem, and never try again (NVME N12).
-    pub async fn follow(&self, target: &Target<Storage>) {
-        // There is one in a process.
+    /// Starts reconciliation and waits until the known volumes are exported. A host that connected earlier would be
+    /// rejected with an unknown subsystem and would not retry (NVME N12).
+    pub async fn start_reconciler(&self, target: &Target<Storage>) {
+        // A process has only one target, so this is set once.
         let _ = self.target.set(target.clone());
-        self.following().spawn(discovery::tell(Arc::clone(&self.plane), target.clone()));
-        let Some(serving) = self.serving.clone() else { return };
-        if !self.plane.is_outside() || serving.holds_any() {
-            // Also if its member cannot start, or its folder has gone: the volumes are there.
-            say_incomplete(target, true).await;
+        self.tasks().spawn(discovery::run(Arc::clone(&self.plane), target.clone()));
+        let Some(cluster_volumes) = self.cluster_volumes.clone() else { return };
+        if !self.plane.is_unjoined() || cluster_volumes.has_replicas() {
+            // Local replicas imply pending exports, even if the member failed to start or lost its directory.
+            set_exports_incomplete(target, true).await;
         }
         let (ready, mut is_ready) = watch::channel(false);
-        let (plane, served) = (Arc::clone(&self.plane), Arc::clone(&self.served));
-        let site = Site {
+        let (plane, primaries) = (Arc::clone(&self.plane), Arc::clone(&self.primaries));
+        let reconciler = Reconciler {
             plane,
-            serving,
+            cluster_volumes,
             target: target.clone(),
-            served,
+            primaries,
             in_use: Arc::default(),
             missing: Arc::default(),
-            used: Arc::default(),
-            turns: Arc::new(Semaphore::new(OPENED_TOGETHER)),
+            connected_subsystems: Arc::default(),
+            open_permits: Arc::new(Semaphore::new(CONCURRENT_OPENS_MAX)),
             exported: Arc::default(),
         };
-        self.following().spawn(following::follow(site, ready));
-        let (mut all_seen, exports) = (is_ready.clone(), target.clone());
-        self.following().spawn(async move {
-            if all_seen.wait_for(|is_ready| *is_ready).await.is_ok() {
-                say_incomplete(&exports, false).await;
+        self.tasks().spawn(reconciler::run(reconciler, ready));
+        let (mut all_exported, exports) = (is_ready.clone(), target.clone());
+        self.tasks().spawn(async move {
+            if all_exported.wait_for(|is_ready| *is_ready).await.is_ok() {
+                set_exports_incomplete(&exports, false).await;
             }
         });
         if self.plane.identity().is_some()
-            && tokio::time::timeout(EXPORTED_MAX, is_ready.wait_for(|is_ready| *is_ready)).await.is_err()
+            && tokio::time::timeout(EXPORT_TIMEOUT, is_ready.wait_for(|is_ready| *is_ready)).await.is_err()
         {
-            tracing::warn!("hosts may connect before all volumes of the cluster can be seen");
+            tracing::warn!("accepting host connections before all cluster volumes are exported");
         }
     }
 
-    fn following(&self) -> MutexGuard<'_, JoinSet<()>> {
-        self.following.lock()
+    fn tasks(&self) -> MutexGuard<'_, JoinSet<()>> {
+        self.tasks.lock()
     }
 
-    /// What can be asked about the cluster.
+    /// Returns the control plane handle.
     pub fn plane(&self) -> Arc<ControlPlane> {
         Arc::clone(&self.plane)
     }
 
-    /// Clients of the management API that come over the network: for the first who asks.
-    pub fn guests(&self) -> Option<mpsc::Receiver<Secured>> {
-        self.guests.lock().take()
+    /// Takes the receiver of network management API connections. Later calls return `None`.
+    pub fn take_api_connections(&self) -> Option<mpsc::Receiver<TlsConnection>> {
+        self.api_connections.lock().take()
     }
 
-    /// Its volumes, if this node has devices.
-    pub fn serving(&self) -> Option<Serving> {
-        self.serving.clone()
+    /// Returns the cluster volume interface, if this node has pools.
+    pub fn cluster_volumes(&self) -> Option<ClusterVolumes> {
+        self.cluster_volumes.clone()
     }
 
-    /// Where other nodes are listened to.
-    pub fn listens(&self) -> SocketAddr {
-        self.listens
+    /// Returns the bound cluster address.
+    pub fn listen_address(&self) -> SocketAddr {
+        self.listen_address
     }
 
-    /// Has the cluster know what this node is and offers, as long as it runs.
-    pub fn tell(&self, settings: &ClusterSettings, engine: Option<&Arc<Engine>>, portals: &[SocketAddr]) {
-        let known = Facts {
+    /// Spawns a task that keeps this node's addresses, pools and devices registered with the control plane.
+    pub fn start_registration(
+        &self,
+        settings: &ClusterSettings,
+        engine: Option<&Arc<Engine>>,
+        portals: &[SocketAddr],
+    ) {
+        let info = StaticNodeInfo {
             instance: self.instance,
-            name: called(Some(settings)),
+            name: node_name(Some(settings)),
             addresses: portals.iter().map(SocketAddr::to_string).collect(),
             topology: settings.topology.clone(),
         };
-        tokio::spawn(tell(Arc::downgrade(&self.plane), engine.map(Arc::downgrade), known));
+        tokio::spawn(register_periodically(Arc::downgrade(&self.plane), engine.map(Arc::downgrade), info));
     }
 
-    async fn hand_over(&self) {
-        let Some(serving) = &self.serving else { return };
-        let (Ok(target), Ok(living)) = (serving.target(), serving.companions().await) else { return };
-        let served = self.served.count();
-        let Ok(left) = self.plane.leave(target, living).await else { return };
-        while self.served.count() > served.saturating_sub(left) {
-            tokio::time::sleep(LEFT_AGAIN).await;
+    async fn switch_over(&self) {
+        let Some(cluster_volumes) = &self.cluster_volumes else { return };
+        let (Ok(primary), Ok(reachable)) =
+            (cluster_volumes.as_primary(), cluster_volumes.reachable_replica_nodes().await)
+        else {
+            return;
+        };
+        let primary_count = self.primaries.count();
+        let Ok(moved) = self.plane.switch_over_all(primary, reachable).await else { return };
+        while self.primaries.count() > primary_count.saturating_sub(moved) {
+            tokio::time::sleep(SWITCHOVER_POLL_INTERVAL).await;
         }
     }
 
-    /// Lets others serve what this node serves, and ends the member. The others go on without it.
+    /// Switches this node's volumes over to other primaries, then stops the control plane member.
     pub async fn stop(&self) {
-        if self.served.count() > 0 && tokio::time::timeout(HAND_OVER_MAX, self.hand_over()).await.is_err() {
-            tracing::warn!("volumes of the cluster were not handed over: others take them over in a moment");
+        if self.primaries.count() > 0
+            && tokio::time::timeout(SWITCHOVER_TIMEOUT, self.switch_over()).await.is_err()
+        {
+            tracing::warn!("switchover timed out; remaining volumes will fail over");
         }
-        let following = std::mem::take(&mut *self.following());
-        drop(following);
+        let tasks = std::mem::take(&mut *self.tasks());
+        drop(tasks);
         self.plane.stop().await;
     }
 }
 
-async fn say_incomplete(target: &Target<Storage>, is_incomplete: bool) {
+async fn set_exports_incomplete(target: &Target<Storage>, is_incomplete: bool) {
     if let Err(error) = target.set_incomplete(is_incomplete).await {
-        // It is stopping.
-        tracing::debug!(%error, "hosts are not told whether more is to come");
+        // The target is shutting down.
+        tracing::debug!(%error, "failed to update the target's pending-exports flag");
     }
 }
 
-/// What stays the same as long as the process runs.
-struct Facts {
+/// Registration fields that are constant for the life of the process.
+struct StaticNodeInfo {
     instance: Uuid,
     name: String,
     addresses: Vec<String>,
     topology: std::collections::BTreeMap<String, String>,
 }
 
-async fn tell(plane: Weak<ControlPlane>, engine: Option<Weak<Engine>>, facts: Facts) {
-    let mut told = None;
+async fn register_periodically(
+    plane: Weak<ControlPlane>,
+    engine: Option<Weak<Engine>>,
+    info: StaticNodeInfo,
+) {
+    let mut last_rejection = None;
     loop {
-        tokio::time::sleep(TELL_AGAIN).await;
+        tokio::time::sleep(REGISTER_INTERVAL).await;
         let Some(plane) = plane.upgrade() else { return };
         let (id, pools, devices) = match &engine {
             None => (None, Vec::new(), Vec::new()),
             Some(engine) => {
                 let Some(engine) = engine.upgrade() else { return };
-                let Ok((id, pools, devices)) = engine.offers().await else { continue };
+                let Ok((id, pools, devices)) = engine.inventory().await else { continue };
                 (Some(id), pools, devices)
             }
         };
-        let Facts { instance, ref name, ref addresses, ref topology } = facts;
+        let StaticNodeInfo { instance, ref name, ref addresses, ref topology } = info;
         let (name, addresses, topology) = (name.clone(), addresses.clone(), topology.clone());
-        let told_now = NodeFacts { id, instance, name, addresses, topology, pools, devices };
-        let refused = plane.register(&told_now).await.err();
-        // Outside of a cluster, and without a quorum, there is nobody to tell.
-        let refused = refused.filter(|status| {
-            status.code() == Code::FailedPrecondition && Reason::of(status) != Some(Reason::NotInCluster)
+        let registration = NodeInventory { id, instance, name, addresses, topology, pools, devices };
+        let rejection = plane.register(&registration).await.err();
+        // Failures are expected outside a cluster or without a quorum, so log only rejections.
+        let rejection = rejection.filter(|status| {
+            status.code() == Code::FailedPrecondition
+                && Reason::from_status(status) != Some(Reason::NotInCluster)
         });
-        let refused = refused.map(|status| status.message().to_owned());
-        if refused != told {
-            if let Some(why) = &refused {
-                tracing::warn!(why, "the cluster does not know this node as it is");
+        let rejection = rejection.map(|status| status.message().to_owned());
+        if rejection != last_rejection {
+            if let Some(reason) = &rejection {
+                tracing::warn!(reason, "control plane rejected node registration");
             }
-            told = refused;
+            last_rejection = rejection;
         }
     }
 }
 
-/// What people call the node: the machine's name if no other is given, if that is one.
-pub fn called(settings: Option<&ClusterSettings>) -> String {
+/// Returns the configured node name, else the hostname if it is a valid name, else `node`.
+pub fn node_name(settings: Option<&ClusterSettings>) -> String {
     if let Some(name) = settings.and_then(|settings| settings.name.as_ref()) {
         return name.to_string();
     }

@@ -1,4 +1,4 @@
-//! `backend = { … }`: what holds a namespace's data.
+//! Validates a namespace's `backend = { … }` table.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -7,26 +7,26 @@ use ashlar_proto::size::parse_size;
 use ashlar_target::inventory::LbaSize;
 use toml::Spanned;
 
-use super::check::Check;
 use super::document::{BackendKind, BackendTable};
+use super::validation::Validator;
 use super::{BackendSettings, PageCache, RawExtent};
 
 pub(super) fn settings(
-    check: &mut Check<'_>,
+    validator: &mut Validator<'_>,
     table: &Spanned<BackendTable>,
     block_size: LbaSize,
 ) -> Option<BackendSettings> {
-    let place = table.span();
+    let span = table.span();
     let table = table.get_ref();
-    refuse_foreign_keys(check, table);
-    let before = check.problems();
-    let bytes = table.size.as_ref().and_then(|text| size(check, text, block_size));
-    let memory_max = table.memory_max.as_ref().and_then(|text| size(check, text, block_size));
+    reject_unsupported_keys(validator, table);
+    let before = validator.problem_count();
+    let bytes = table.size.as_ref().and_then(|text| size(validator, text, block_size));
+    let memory_max = table.memory_max.as_ref().and_then(|text| size(validator, text, block_size));
     let settings = match table.kind {
-        BackendKind::Raw => raw(check, table, place, bytes),
+        BackendKind::Raw => raw(validator, table, span, bytes),
         kind => {
             if table.size.is_none() {
-                check.refuse(place, "missing key `size`, such as \"10 GiB\"");
+                validator.reject(span, "missing key `size`, such as \"10 GiB\"");
             }
             bytes.map(|bytes| match kind {
                 BackendKind::Memory => BackendSettings::Memory { bytes, memory_max },
@@ -34,11 +34,11 @@ pub(super) fn settings(
             })
         }
     };
-    settings.filter(|_| check.problems() == before)
+    settings.filter(|_| validator.problem_count() == before)
 }
 
-/// Keys that belong to another kind of backend.
-fn refuse_foreign_keys(check: &mut Check<'_>, table: &BackendTable) {
+/// Rejects keys that apply only to other backend kinds.
+fn reject_unsupported_keys(validator: &mut Validator<'_>, table: &BackendTable) {
     let (name, allowed) = match table.kind {
         BackendKind::Null => ("null", "kind and size"),
         BackendKind::Memory => ("memory", "kind, size and memory_max"),
@@ -53,40 +53,39 @@ fn refuse_foreign_keys(check: &mut Check<'_>, table: &BackendTable) {
     let (is_raw, is_memory) = (table.kind == BackendKind::Raw, table.kind == BackendKind::Memory);
     let raw_only = raw_only.into_iter().filter(|_| !is_raw);
     let memory_only = memory_only.into_iter().filter(|_| !is_memory);
-    for place in raw_only.chain(memory_only).flatten() {
-        check.refuse(place, format!("not for kind \"{name}\"; allowed there are {allowed}"));
+    for span in raw_only.chain(memory_only).flatten() {
+        validator.reject(span, format!("not supported for kind \"{name}\"; supported keys are {allowed}"));
     }
 }
 
 fn raw(
-    check: &mut Check<'_>,
+    validator: &mut Validator<'_>,
     table: &BackendTable,
-    place: Range<usize>,
+    span: Range<usize>,
     bytes: Option<u64>,
 ) -> Option<BackendSettings> {
     let Some(path) = &table.path else {
-        check.refuse(place, "missing key `path`: the absolute path of a file or block device");
+        validator.reject(span, "missing key `path`: the absolute path of a file or block device");
         return None;
     };
     if !path.get_ref().starts_with('/') {
-        let message = format!("{:?} is not allowed; allowed is an absolute path", path.get_ref());
-        check.refuse(path.span(), message);
+        let message = format!("{:?} is invalid; expected an absolute path", path.get_ref());
+        validator.reject(path.span(), message);
     }
     let create = table.create.as_ref().filter(|create| *create.get_ref());
     let extent = match (create, bytes, &table.size) {
         (Some(_), Some(bytes), _) => RawExtent::Create { bytes },
-        // Its size is wrong, and that was said.
+        // The invalid size has already been reported.
         (Some(_), None, Some(_)) => return None,
         (Some(create), None, None) => {
-            check.refuse(create.span(), "a file is created with a size: give size, such as \"10 GiB\"");
+            validator.reject(create.span(), "create = true requires a size, such as \"10 GiB\"");
             return None;
         }
         (None, _, None) => RawExtent::Whole,
         (None, _, Some(size)) => {
-            check.refuse(
+            validator.reject(
                 size.span(),
-                "the file or device has its own size: leave out size, or give create = true to make or \
-                 grow a file",
+                "size requires create = true; omit size to use the whole file or device",
             );
             return None;
         }
@@ -98,14 +97,14 @@ fn raw(
     Some(BackendSettings::Raw { path: PathBuf::from(path.get_ref()), extent, page_cache })
 }
 
-fn size(check: &mut Check<'_>, text: &Spanned<String>, block_size: LbaSize) -> Option<u64> {
-    let bytes = check.accept(text.span(), parse_size(text.get_ref()))?;
+fn size(validator: &mut Validator<'_>, text: &Spanned<String>, block_size: LbaSize) -> Option<u64> {
+    let bytes = validator.accept(text.span(), parse_size(text.get_ref()))?;
     let block = u64::from(block_size.bytes());
     if bytes == 0 || bytes % block != 0 {
         let value = text.get_ref();
-        check.refuse(
+        validator.reject(
             text.span(),
-            format!("{value:?} is not allowed; allowed are multiples of the block size, {block} B"),
+            format!("{value:?} is invalid; expected a nonzero multiple of the block size, {block} B"),
         );
         return None;
     }

@@ -1,79 +1,88 @@
-//! `[cluster]`: that this node takes part in a cluster.
+//! Validates the `[cluster]` table.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use ashlar_control_server::links::Data;
+use ashlar_control_server::data_links::LinkSecurity;
 use toml::{Spanned, Value};
 
-use super::check::Check;
 use super::document::{ClusterTable, PortalTable};
 use super::portals::address;
+use super::validation::Validator;
 use super::{CLUSTER_PORT, ClusterSettings, Name};
 
-/// Longest address: that of a domain name, and its port.
+/// Maximum address length: a DNS name plus a port.
 const ADDRESS_BYTES_MAX: usize = 253 + 6;
 
-/// Most keys of `topology`, and most bytes of a key or value.
+/// Maximum number of topology labels, and maximum length of a key or value in bytes.
 const TOPOLOGY_MAX: usize = 64;
 
-/// A key and its value, of so many, say where something stands.
+/// Validates one topology label out of `count`.
 ///
 /// # Errors
-/// What is allowed.
+/// Returns a message that describes the limits.
 pub(crate) fn check_topology(count: usize, pair: [&String; 2]) -> Result<(), String> {
-    let is_good =
+    let is_valid =
         |text: &String| (1..=TOPOLOGY_MAX).contains(&text.len()) && !text.chars().any(char::is_control);
-    match count <= TOPOLOGY_MAX && pair.into_iter().all(is_good) {
+    match count <= TOPOLOGY_MAX && pair.into_iter().all(is_valid) {
         true => Ok(()),
         false => Err(format!(
-            "keys and values have 1 to {TOPOLOGY_MAX} bytes, none a control character, and there are {TOPOLOGY_MAX} at most"
+            "expected at most {TOPOLOGY_MAX} labels, with keys and values of 1 to {TOPOLOGY_MAX} bytes \
+             and no control characters"
         )),
     }
 }
 
 pub(super) fn settings(
-    check: &mut Check<'_>,
+    validator: &mut Validator<'_>,
     table: Option<&Spanned<ClusterTable>>,
     portals: &[Spanned<PortalTable>],
 ) -> Option<ClusterSettings> {
     let table = table?.get_ref();
-    let listen = check.accept(table.listen.span(), address(table.listen.get_ref(), Some(CLUSTER_PORT)));
-    let data = table.insecure.as_ref().and_then(|value| insecure(check, value)).unwrap_or(Data::Sealed);
+    let listen = validator.accept(table.listen.span(), address(table.listen.get_ref(), Some(CLUSTER_PORT)));
+    let data = table
+        .insecure
+        .as_ref()
+        .and_then(|value| insecure(validator, value))
+        .unwrap_or(LinkSecurity::Encrypted);
     if let Some(listen) = listen {
-        check.refuse_portals_address(table.listen.span(), listen, portals, "nodes need");
+        validator.reject_portal_conflict(table.listen.span(), listen, portals, "cluster traffic");
     }
-    let advertise = table.advertise.as_ref().and_then(|text| advertised(check, text));
-    let anywhere = listen.is_some_and(|listen| listen.ip().is_unspecified());
-    if anywhere && table.advertise.is_none() {
-        check.refuse(
+    let advertise = table.advertise.as_ref().and_then(|text| advertised(validator, text));
+    let is_wildcard = listen.is_some_and(|listen| listen.ip().is_unspecified());
+    if is_wildcard && table.advertise.is_none() {
+        validator.reject(
             table.listen.span(),
-            "others cannot connect to this address: give advertise = \"HOST:PORT\", where they reach this node",
+            "other nodes cannot connect to a wildcard address; set advertise = \"HOST:PORT\"",
         );
     }
-    let name = table.name.as_ref().and_then(|name| check.accept(name.span(), Name::parse(name.get_ref())));
-    let topology = topology(check, &table.topology);
+    let name =
+        table.name.as_ref().and_then(|name| validator.accept(name.span(), Name::parse(name.get_ref())));
+    let topology = topology(validator, &table.topology);
     Some(ClusterSettings { listen: listen?, advertise, data, name, topology })
 }
 
-fn insecure(check: &mut Check<'_>, value: &Spanned<Value>) -> Option<Data> {
+fn insecure(validator: &mut Validator<'_>, value: &Spanned<Value>) -> Option<LinkSecurity> {
     match value.get_ref() {
-        Value::Boolean(false) => Some(Data::Sealed),
-        Value::String(text) if text == "data" => Some(Data::Open),
+        Value::Boolean(false) => Some(LinkSecurity::Encrypted),
+        Value::String(text) if text == "data" => Some(LinkSecurity::Plaintext),
         other => {
-            check.refuse(
+            validator.reject(
                 value.span(),
-                format!("invalid value {other}: expected false, or \"data\" to disable encryption of replication traffic"),
+                format!(
+                    "invalid value {other}: expected false, or \"data\" to disable encryption of \
+                     replication traffic"
+                ),
             );
             None
         }
     }
 }
 
-/// `HOST:PORT`; the host may be a name.
-fn advertised(check: &mut Check<'_>, text: &Spanned<String>) -> Option<String> {
+/// Validates `HOST:PORT`, where the host is an IP address or a DNS name.
+fn advertised(validator: &mut Validator<'_>, text: &Spanned<String>) -> Option<String> {
     let address = text.get_ref();
-    let is_good = match address.parse::<SocketAddr>() {
+    let is_valid = match address.parse::<SocketAddr>() {
         Ok(address) => !address.ip().is_unspecified() && address.port() != 0,
         Err(_) => address.rsplit_once(':').is_some_and(|(host, port)| {
             let is_host = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);
@@ -83,17 +92,19 @@ fn advertised(check: &mut Check<'_>, text: &Spanned<String>) -> Option<String> {
                 && port.parse::<u16>().is_ok_and(|port| port != 0)
         }),
     };
-    if !is_good {
-        let message =
-            format!("{address:?} is not allowed; allowed is HOST:PORT, such as \"node1.example:4421\"");
-        check.refuse(text.span(), message);
+    if !is_valid {
+        let message = format!("{address:?} is invalid; expected HOST:PORT, such as \"node1.example:4421\"");
+        validator.reject(text.span(), message);
     }
-    is_good.then(|| address.clone())
+    is_valid.then(|| address.clone())
 }
 
-fn topology(check: &mut Check<'_>, table: &BTreeMap<String, Spanned<String>>) -> BTreeMap<String, String> {
+fn topology(
+    validator: &mut Validator<'_>,
+    table: &BTreeMap<String, Spanned<String>>,
+) -> BTreeMap<String, String> {
     for (key, value) in table {
-        check.accept(value.span(), check_topology(table.len(), [key, value.get_ref()]));
+        validator.accept(value.span(), check_topology(table.len(), [key, value.get_ref()]));
     }
     table.iter().map(|(key, value)| (key.clone(), value.get_ref().clone())).collect()
 }

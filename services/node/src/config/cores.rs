@@ -1,4 +1,4 @@
-//! `[cores]` and `[buffers]`: how many data cores there are, on which CPUs, with which memory.
+//! Validates the `[cores]` and `[buffers]` tables.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,83 +6,93 @@ use std::time::Duration;
 use ashlar_reactor::BufferCounts;
 use ashlar_reactor::limits::SPIN_MAX;
 
-use super::check::Check;
 use super::document::{BuffersTable, CoresTable};
+use super::validation::Validator;
 use super::{CoreSettings, Machine};
 
-/// Data cores of one process: what hosts' queues (128 per controller) can make use of.
+/// Maximum number of data cores, matching the limit of 128 queues per controller.
 const CORES_MAX: u32 = 128;
 
-/// Buffers of one class per core: below 16 slices a few large transfers use them up, above a million there
-/// is a slip of the pen.
+/// Limits on buffers per class and core. A few large transfers would exhaust fewer than 16, and more than a million is
+/// most likely a typo.
 const BUFFERS_MIN: u32 = 16;
 const BUFFERS_MAX: u32 = 1 << 20;
 
 pub(super) fn settings(
-    check: &mut Check<'_>,
+    validator: &mut Validator<'_>,
     cores: &CoresTable,
     buffers: &BuffersTable,
     machine: &Machine,
 ) -> CoreSettings {
     let spin_max = u32::try_from(SPIN_MAX.as_micros()).unwrap_or(u32::MAX);
-    let spin_us = check.integer(cores.spin_us.as_ref(), 0..=spin_max, spin_max);
+    let spin_us = validator.integer(cores.spin_us.as_ref(), 0..=spin_max, spin_max);
     let default = BufferCounts::default();
     let allowed = BUFFERS_MIN..=BUFFERS_MAX;
     let buffers = BufferCounts {
-        blocks: check.integer(buffers.blocks.as_ref(), allowed.clone(), default.blocks),
-        capsules: check.integer(buffers.capsules.as_ref(), allowed.clone(), default.capsules),
-        slices: check.integer(buffers.slices.as_ref(), allowed, default.slices),
+        blocks: validator.integer(buffers.blocks.as_ref(), allowed.clone(), default.blocks),
+        capsules: validator.integer(buffers.capsules.as_ref(), allowed.clone(), default.capsules),
+        slices: validator.integer(buffers.slices.as_ref(), allowed, default.slices),
     };
-    CoreSettings { cpus: cpus(check, cores, machine), spin: Duration::from_micros(spin_us.into()), buffers }
+    CoreSettings {
+        cpus: cpus(validator, cores, machine),
+        spin: Duration::from_micros(spin_us.into()),
+        buffers,
+    }
 }
 
-fn cpus(check: &mut Check<'_>, cores: &CoresTable, machine: &Machine) -> Vec<Option<usize>> {
+fn cpus(validator: &mut Validator<'_>, cores: &CoresTable, machine: &Machine) -> Vec<Option<usize>> {
     if let (Some(_), Some(count)) = (&cores.cpus, &cores.count) {
-        check.refuse(count.span(), "give either count or cpus, not both");
+        validator.reject(count.span(), "count and cpus are mutually exclusive");
     }
     let pin = cores.pin.as_ref().is_none_or(|pin| *pin.get_ref());
     if cores.cpus.is_some() {
-        if let Some(place) = cores.pin.as_ref().filter(|_| !pin) {
-            check.refuse(
-                place.span(),
-                "cpus names CPUs to pin to: leave out pin, or give count instead of cpus",
+        if let Some(value) = cores.pin.as_ref().filter(|_| !pin) {
+            validator.reject(
+                value.span(),
+                "pin = false conflicts with cpus; omit pin, or use count instead of cpus",
             );
         }
-        return named(check, cores, machine).into_iter().map(Some).collect();
+        return listed_cpus(validator, cores, machine).into_iter().map(Some).collect();
     }
     let available = machine.cpus.len();
-    // There is at least one CPU, and far fewer than the type holds.
-    let most = u32::try_from(available).unwrap_or(CORES_MAX).clamp(1, CORES_MAX);
+    // The CPU count is at least 1 and always fits in a `u32`.
+    let count_max = u32::try_from(available).unwrap_or(CORES_MAX).clamp(1, CORES_MAX);
     let count = match pin {
-        true => check.integer(cores.count.as_ref(), 1..=most, most),
-        false => check.integer(cores.count.as_ref(), 1..=CORES_MAX, most),
+        true => validator.integer(cores.count.as_ref(), 1..=count_max, count_max),
+        false => validator.integer(cores.count.as_ref(), 1..=CORES_MAX, count_max),
     };
     let cpu = |index: usize| machine.cpus.get(index).copied().filter(|_| pin);
     (0..count as usize).map(cpu).collect()
 }
 
-/// The CPUs that the file names.
-fn named(check: &mut Check<'_>, cores: &CoresTable, machine: &Machine) -> Vec<usize> {
+/// Validates and returns the `cpus` list.
+fn listed_cpus(validator: &mut Validator<'_>, cores: &CoresTable, machine: &Machine) -> Vec<usize> {
     let mut cpus = BTreeSet::new();
     let Some(list) = &cores.cpus else { return Vec::new() };
     if list.get_ref().is_empty() {
-        check.refuse(list.span(), "no CPU is named; give at least one, or leave out cpus");
+        validator.reject(list.span(), "the list is empty; add at least one CPU, or omit cpus");
     }
-    let mut named = Vec::new();
+    let mut listed = Vec::new();
     for cpu in list.get_ref() {
         let number = *cpu.get_ref();
         let known = usize::try_from(number).ok().filter(|number| machine.cpus.contains(number));
         match known {
             None => {
                 let allowed = machine.cpu_list();
-                check.refuse(cpu.span(), format!("CPU {number} is not usable here; usable are {allowed}"));
+                validator.reject(
+                    cpu.span(),
+                    format!("CPU {number} is not available; available CPUs are {allowed}"),
+                );
             }
-            Some(number) if cpus.insert(number) => named.push(number),
-            Some(number) => check.refuse(cpu.span(), format!("CPU {number} is named twice")),
+            Some(number) if cpus.insert(number) => listed.push(number),
+            Some(number) => validator.reject(cpu.span(), format!("CPU {number} is listed twice")),
         }
     }
-    if named.len() > CORES_MAX as usize {
-        check.refuse(list.span(), format!("{} CPUs are named; at most {CORES_MAX} are allowed", named.len()));
+    if listed.len() > CORES_MAX as usize {
+        validator.reject(
+            list.span(),
+            format!("{} CPUs are listed; at most {CORES_MAX} are allowed", listed.len()),
+        );
     }
-    named
+    listed
 }

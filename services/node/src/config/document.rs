@@ -1,4 +1,4 @@
-//! The tables of the configuration file as they are written, each value with its place in the text.
+//! The raw TOML schema. Values keep their source spans for error reporting.
 
 use std::collections::BTreeMap;
 
@@ -64,28 +64,28 @@ pub(super) struct LogTable {
     pub(super) format: LogFormat,
 }
 
-/// What is logged: this and everything graver.
+/// Minimum severity to log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogLevel {
-    /// What needs somebody's attention.
+    /// Failures that need operator attention.
     Error,
-    /// What may need it.
+    /// Conditions that may need operator attention.
     Warn,
-    /// Starts, stops, changes; hosts that come and go.
+    /// Startup, shutdown, configuration changes and host connections.
     #[default]
     Info,
-    /// Why things were decided.
+    /// Diagnostic detail.
     Debug,
-    /// Everything.
+    /// All messages.
     Trace,
 }
 
-/// How logs are written.
+/// Log output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// A line for people.
+    /// Human-readable lines.
     #[default]
     Text,
     /// A JSON object per line.
@@ -103,7 +103,7 @@ pub(super) struct MetricsTable {
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct TracesTable {
     pub(super) endpoint: Option<Spanned<String>>,
-    pub(super) one_in: Option<Spanned<i64>>,
+    pub(super) sample_every: Option<Spanned<i64>>,
 }
 
 #[derive(Deserialize)]
@@ -219,7 +219,7 @@ pub(super) struct VolumeTable {
     pub(super) allow_any_host: Option<Spanned<bool>>,
 }
 
-/// A number of replicas, or the pools that have one each.
+/// A replica count, or a list of pools with one replica each.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "expected a number of replicas or a list of pools")]
 pub(super) enum ReplicasValue {
@@ -227,7 +227,7 @@ pub(super) enum ReplicasValue {
     Pools(Vec<String>),
 }
 
-/// What must not take more than one replica of a segment with it when it fails (design §7).
+/// Failure domain for replica placement (design §7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FailureDomain {

@@ -1,38 +1,38 @@
-//! What is wrong with a configuration file, so that the person who wrote it can mend it.
+//! Configuration errors, with the file, line and key needed to fix them.
 
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
-/// A configuration file is not usable.
+/// Error loading a configuration file.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// It could not be read.
-    #[error("reading the configuration {}: {source}", path.display())]
+    /// The file could not be read.
+    #[error("failed to read configuration {}: {source}", path.display())]
     Read {
         /// The file.
         path: PathBuf,
-        /// The system's reason.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// It breaks rules.
+    /// The file failed validation.
     #[error("{}", Listing { path, problems })]
     Invalid {
         /// The file.
         path: PathBuf,
-        /// Every rule that it breaks, by line. Not empty.
+        /// All validation errors, sorted by line. Never empty.
         problems: Vec<Problem>,
     },
 }
 
-/// One broken rule.
+/// One validation error.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
-    /// The line, from 1.
+    /// Line number, starting at 1.
     pub line: usize,
-    /// The key with the tables around it, such as `subsystem.namespace.nsid`; empty for the file as a whole.
+    /// Dotted key path, such as `subsystem.namespace.nsid`. Empty if the error applies to the whole file.
     pub key: String,
-    /// What is wrong, and what is allowed.
+    /// Description of the error and the expected value.
     pub message: String,
 }
 
@@ -45,7 +45,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// `FILE:LINE: KEY: MESSAGE`, one problem a line.
+/// Formats one `FILE:LINE: KEY: MESSAGE` line per problem.
 struct Listing<'a> {
     path: &'a PathBuf,
     problems: &'a [Problem],

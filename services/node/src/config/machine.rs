@@ -1,30 +1,30 @@
-//! What the configuration is checked against beside itself: the CPUs that this process may use.
+//! The CPUs available to this process, used to validate `[cores]`.
 
 use procfs_core::FromRead;
 use procfs_core::process::Status;
 
-/// The machine that a configuration is for.
+/// Host properties that a configuration is validated against.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Machine {
-    /// Numbers of the CPUs that may be used, ascending. Not empty.
+    /// Usable CPU numbers in ascending order. Never empty.
     pub cpus: Vec<usize>,
 }
 
 impl Machine {
-    /// This one, as far as the process is allowed to use it (cgroups and taskset count).
-    pub fn this() -> Machine {
+    /// Detects the CPUs in this process's affinity mask, which reflects cpusets and taskset.
+    pub fn detect() -> Machine {
         let ranges = Status::from_file("/proc/self/status").ok().and_then(|status| status.cpus_allowed_list);
         let cpus: Vec<usize> =
             ranges.into_iter().flatten().flat_map(|(first, last)| first as usize..=last as usize).collect();
         if cpus.is_empty() {
-            // Without /proc there is still a number of CPUs; their names are a guess.
+            // Fall back to assuming that CPUs are numbered from 0.
             let count = std::thread::available_parallelism().map_or(1, usize::from);
             return Machine { cpus: (0..count).collect() };
         }
         Machine { cpus }
     }
 
-    /// The CPUs as the kernel writes them: `0-3,8`.
+    /// Formats the CPUs in the kernel's list format, such as `0-3,8`.
     pub fn cpu_list(&self) -> String {
         let mut ranges: Vec<(usize, usize)> = Vec::new();
         for &cpu in &self.cpus {
@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_has_a_cpu() {
-        assert!(!Machine::this().cpus.is_empty());
+    fn detects_at_least_one_cpu() {
+        assert!(!Machine::detect().cpus.is_empty());
     }
 }

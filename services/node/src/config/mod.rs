@@ -18,14 +18,13 @@ use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ashlar_control_server::links::Data;
+use ashlar_control_server::data_links::LinkSecurity;
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_reactor::BufferCounts;
 use ashlar_target::inventory::{HostAccess, LbaSize};
 use uuid::Uuid;
 
 mod backend;
-mod check;
 mod cluster;
 mod cores;
 mod document;
@@ -36,11 +35,12 @@ mod name;
 mod pools;
 mod portals;
 mod scrub;
-mod source;
+mod source_map;
 mod subsystems;
 #[cfg(test)]
 mod tests;
 mod traces;
+mod validation;
 mod volumes;
 #[cfg(test)]
 mod volumes_tests;
@@ -54,49 +54,49 @@ pub use name::Name;
 /// The example that `--print-example-config` prints; it is a valid configuration.
 pub const EXAMPLE: &str = include_str!("../../../../ops/ashlard.example.toml");
 
-/// Where metrics are served unless the file says otherwise: on this machine only.
+/// Default metrics address (loopback only).
 pub const METRICS_LISTEN: &str = "127.0.0.1:9420";
 
-/// Where the node keeps its state unless the file says otherwise.
+/// Default state directory.
 pub const STATE_DIRECTORY: &str = "/var/lib/ashlar";
 
-/// Port of a portal (IANA: nvme).
+/// Default portal port (IANA: nvme).
 pub const PORT: u16 = 4420;
 
-/// Port of a portal for discovery only (IANA: nvme-disc).
+/// Default port of a discovery-only portal (IANA: nvme-disc).
 pub const DISCOVERY_PORT: u16 = 8009;
 
-/// Port at which nodes of a cluster reach each other.
+/// Default port for traffic between nodes.
 pub const CLUSTER_PORT: u16 = 4421;
 
-/// Everything that a configuration file says.
+/// A validated configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Data cores.
+    /// Data core settings.
     pub cores: CoreSettings,
-    /// Logs.
+    /// Logging settings.
     pub log: LogSettings,
-    /// Where metrics are served, if at all.
+    /// Metrics listen address, or `None` if disabled.
     pub metrics: Option<SocketAddr>,
-    /// Who wants to know of single requests, if anybody.
+    /// Tracing settings, or `None` if disabled.
     pub traces: Option<TraceSettings>,
-    /// Where hosts connect. At least one.
+    /// NVMe/TCP portals. Never empty.
     pub portals: Vec<PortalSettings>,
-    /// Subsystems by name, those of the volumes among them.
+    /// Subsystems by NQN, including those of standalone volumes.
     pub subsystems: BTreeMap<Nqn, SubsystemSettings>,
-    /// Where the node keeps what it must remember about its volumes.
+    /// Directory for persistent node state.
     pub state_directory: PathBuf,
-    /// How the node takes part in a cluster, if it does.
+    /// Cluster settings, or `None` for a standalone node.
     pub cluster: Option<ClusterSettings>,
-    /// Pools with their devices. None is empty.
-    pub pools: BTreeMap<Name, Vec<DevicePlace>>,
-    /// What kind of devices pools have, of those that say so.
+    /// Devices by pool name. Every pool has at least one.
+    pub pools: BTreeMap<Name, Vec<DeviceSource>>,
+    /// Device class by pool name, for pools that set one.
     pub classes: BTreeMap<Name, Name>,
-    /// Volumes by name.
+    /// Standalone volumes by name.
     pub volumes: BTreeMap<Name, VolumeSettings>,
-    /// How volumes are scrubbed, if at all.
+    /// Scrub settings, or `None` if disabled.
     pub scrub: Option<ScrubSettings>,
-    /// After which time what a missing device held is rebuilt on others, if ever.
+    /// Delay before a missing device's data is rebuilt elsewhere, or `None` if disabled.
     pub rebuild_after: Option<Duration>,
 }
 
@@ -105,40 +105,40 @@ pub struct Config {
 pub struct TraceSettings {
     /// The collector: `http://HOST:PORT`.
     pub endpoint: String,
-    /// One request in so many is followed.
-    pub one_in: NonZeroU32,
+    /// Sampling rate: one in this many requests is traced.
+    pub sample_every: NonZeroU32,
 }
 
 /// `[cluster]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterSettings {
-    /// Where other nodes are listened to; port 0 lets the kernel choose one.
+    /// Listen address for cluster traffic. Port 0 selects an ephemeral port.
     pub listen: SocketAddr,
-    /// Where they reach this node, if not there: `HOST:PORT`.
+    /// The `HOST:PORT` that other nodes connect to, if different from `listen`.
     pub advertise: Option<String>,
-    /// Whether others may read what goes to copies.
-    pub data: Data,
-    /// What people call the node; the machine's name if not given.
+    /// Whether replication traffic is encrypted.
+    pub data: LinkSecurity,
+    /// Node name. Defaults to the hostname.
     pub name: Option<Name>,
-    /// Where it stands: failure domains by their keys.
+    /// Topology labels, such as zone or rack, used as failure domains.
     pub topology: BTreeMap<String, String>,
 }
 
 /// `[scrub]`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScrubSettings {
-    /// Bytes of copies that the node reads per second at most, for all its volumes together.
+    /// Maximum scrub read rate in bytes per second, across all of the node's volumes.
     pub bytes_per_s: u64,
-    /// From the begin of a volume's pass to that of its next. Zero: the next begins when one ends.
+    /// Time between the starts of consecutive passes over a volume. Zero scrubs continuously.
     pub interval: Duration,
 }
 
-/// Where a `[[device]]` is looked for. What it is stands on the device itself.
+/// Location of a `[[device]]`. The device's identity comes from its superblock.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DevicePlace {
-    /// A file or block device; absolute.
+pub enum DeviceSource {
+    /// Absolute path of a file or block device.
     Path(PathBuf),
-    /// Memory of this process, gone when it ends.
+    /// Process memory. The contents are lost on exit.
     Memory {
         /// Size in bytes.
         bytes: u64,
@@ -149,20 +149,20 @@ pub enum DevicePlace {
 /// own in [`Config::subsystems`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeSettings {
-    /// Size in bytes: whole blocks of 4 KiB, not zero.
+    /// Size in bytes, a nonzero multiple of 4 KiB.
     pub bytes: u64,
-    /// Where its replicas are.
+    /// Replica placement.
     pub replicas: Replicas,
-    /// What may take only one replica with it.
+    /// Failure domain for replica placement.
     pub failure_domain: FailureDomain,
 }
 
-/// Where the replicas of a volume are.
+/// Replica placement of a standalone volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Replicas {
-    /// In these pools, one each. One to three.
+    /// One replica in each of these pools (1 to 3).
     Pools(Vec<Name>),
-    /// So many, in pools that are chosen when the volume is made. One to three.
+    /// This many replicas (1 to 3), in pools selected at creation.
     Count(usize),
 }
 
@@ -180,20 +180,20 @@ pub struct CoreSettings {
 /// `[log]`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogSettings {
-    /// What is logged.
+    /// Minimum severity to log.
     pub level: LogLevel,
-    /// How.
+    /// Output format.
     pub format: LogFormat,
 }
 
 /// One `[[portal]]`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PortalSettings {
-    /// Where it listens; port 0 lets the kernel choose one.
+    /// Listen address. Port 0 selects an ephemeral port.
     pub listen: SocketAddr,
-    /// What discovery tells hosts.
+    /// Address reported in the discovery log, if different from `listen`.
     pub advertise: Option<SocketAddr>,
-    /// Whether it serves discovery only.
+    /// Whether the portal serves only the discovery subsystem.
     pub discovery_only: bool,
 }
 
@@ -204,7 +204,7 @@ pub struct SubsystemSettings {
     pub serial: String,
     /// Model number, 1 to 40 printable ASCII characters.
     pub model: String,
-    /// Who may connect.
+    /// Hosts allowed to connect.
     pub hosts: HostAccess,
     /// Namespaces.
     pub namespaces: BTreeMap<Nsid, NamespaceSettings>,
@@ -213,43 +213,43 @@ pub struct SubsystemSettings {
 /// One `[[subsystem.namespace]]`; its nsid is the key in [`SubsystemSettings::namespaces`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamespaceSettings {
-    /// Given, or derived from NQN and nsid ([`identity::namespace_uuid`]).
+    /// Configured UUID, or one derived from the NQN and NSID ([`identity::namespace_uuid`]).
     pub uuid: Uuid,
     /// Logical block size.
     pub block_size: LbaSize,
-    /// What holds its data.
+    /// Backing storage.
     pub backend: BackendSettings,
 }
 
-/// What holds a namespace's data. Sizes are in bytes, multiples of the namespace's block size, not zero.
+/// Backing storage of a namespace. Sizes are nonzero multiples of the namespace's block size.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BackendSettings {
-    /// Nothing: reads bring zeroes, writes vanish.
+    /// Discards writes and reads as zeroes.
     Null {
-        /// Size.
+        /// Size in bytes.
         bytes: u64,
     },
-    /// Memory of this process, gone when it ends.
+    /// Process memory. The contents are lost on exit.
     Memory {
-        /// Size.
+        /// Size in bytes.
         bytes: u64,
-        /// Most memory that its blocks may take, if less than all.
+        /// Optional limit on allocated memory, in bytes.
         memory_max: Option<u64>,
     },
     /// A file or block device.
     Raw {
-        /// Where it is; absolute.
+        /// Absolute path.
         path: PathBuf,
-        /// How large the namespace is.
+        /// How the namespace size is determined.
         extent: RawExtent,
-        /// Whether its data goes through the kernel's page cache.
+        /// Whether I/O goes through the kernel's page cache.
         page_cache: PageCache,
     },
     /// A volume on this node's pools.
     Volume {
-        /// Its name in [`Config::volumes`].
+        /// Key in [`Config::volumes`].
         name: Name,
-        /// Size.
+        /// Size in bytes.
         bytes: u64,
     },
 }
@@ -259,16 +259,16 @@ pub enum BackendSettings {
 pub enum PageCache {
     /// Direct I/O.
     Bypassed,
-    /// Buffered I/O, for file systems that know no direct I/O.
+    /// Buffered I/O, for file systems without direct I/O support.
     Used,
 }
 
-/// How large a namespace on a file or block device is.
+/// Size of a namespace backed by a file or block device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RawExtent {
-    /// As large as the file or device is.
+    /// The entire file or device.
     Whole,
-    /// A file of this many bytes: made if it is missing, grown if it is smaller.
+    /// A file that is created or extended to this size as needed.
     Create {
         /// Size of the namespace.
         bytes: u64,
@@ -276,22 +276,22 @@ pub enum RawExtent {
 }
 
 impl Config {
-    /// Reads and checks a file, for the machine that this is.
+    /// Reads a configuration file and validates it against this machine.
     ///
     /// # Errors
-    /// If it cannot be read, or breaks a rule: then every broken rule is named with its line.
+    /// Fails if the file is unreadable or invalid. Every validation error is reported with its line number.
     pub fn load(path: &Path) -> Result<Config, ConfigError> {
         let read_error = |source| ConfigError::Read { path: path.to_owned(), source };
         let text = fs::read_to_string(path).map_err(read_error)?;
-        Config::parse(path, &text, &Machine::this())
+        Config::parse(path, &text, &Machine::detect())
     }
 
-    /// Checks a file's text. `path` is only named in errors.
+    /// Parses and validates configuration text. `path` is used only in error messages.
     ///
     /// # Errors
-    /// If it breaks a rule.
+    /// Fails if the configuration is invalid.
     pub fn parse(path: &Path, text: &str, machine: &Machine) -> Result<Config, ConfigError> {
-        check::config(text, machine)
+        validation::validate(text, machine)
             .map_err(|problems| ConfigError::Invalid { path: path.to_owned(), problems })
     }
 }

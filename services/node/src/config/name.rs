@@ -1,28 +1,28 @@
-//! What people call pools and volumes.
+//! Validated names of nodes, pools, classes and volumes.
 
 use std::fmt;
 
-/// Bytes of the longest name.
+/// Maximum name length in bytes.
 const NAME_BYTES_MAX: usize = 63;
 
-/// A name: 1 to 63 lower-case letters, digits, `-`, `_` and `.`, beginning with a letter or digit. It goes into NQNs
-/// and metrics as it is.
+/// A name of 1 to 63 lowercase letters, digits, `-`, `_` and `.`, starting with a letter or digit. Safe to use
+/// unescaped in NQNs and metric labels.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Name(String);
 
-/// A text is no name.
+/// Error parsing a [`Name`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} is not a name; allowed are 1 to {NAME_BYTES_MAX} lower-case letters, digits, \"-\", \"_\" and \".\", \
-     beginning with a letter or digit"
+    "{0:?} is not a valid name; expected 1 to {NAME_BYTES_MAX} lowercase letters, digits, \"-\", \"_\" \
+     and \".\", beginning with a letter or digit"
 )]
 pub struct NameError(String);
 
 impl Name {
-    /// Checks a name.
+    /// Parses a name.
     ///
     /// # Errors
-    /// If it has another form.
+    /// Fails if the length or a character is invalid.
     pub fn parse(text: &str) -> Result<Name, NameError> {
         let first =
             text.bytes().next().is_some_and(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
@@ -35,7 +35,7 @@ impl Name {
         Err(NameError(text.to_owned()))
     }
 
-    /// The text.
+    /// Returns the name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_short_and_plain() {
+    fn validates_length_and_characters() {
         for good in ["a", "0", "db-1", "pool_a.b", &"a".repeat(63)] {
             assert!(Name::parse(good).is_ok(), "{good}");
         }

@@ -1,4 +1,4 @@
-//! `[[portal]]`: where hosts connect.
+//! Validates the `[[portal]]` tables.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -6,22 +6,22 @@ use std::ops::Range;
 
 use toml::Spanned;
 
-use super::check::Check;
 use super::document::PortalTable;
+use super::validation::Validator;
 use super::{DISCOVERY_PORT, PORT, PortalSettings};
 
-/// Portals of one node: each is a discovery entry per subsystem and host.
+/// Maximum number of portals per node. Each adds one discovery log entry per subsystem.
 const PORTALS_MAX: usize = 64;
 
-/// Why a text is no address.
+/// Error parsing a socket address.
 #[derive(Debug, thiserror::Error)]
-#[error("{text:?} is not an address; allowed is {allowed}")]
+#[error("{text:?} is not a valid address; expected {allowed}")]
 pub(super) struct AddressError {
     text: String,
     allowed: &'static str,
 }
 
-/// An IP address with a port; the port can be left out if there is a default.
+/// Parses `IP:PORT`. The port is optional if there is a default.
 pub(super) fn address(text: &str, default_port: Option<u16>) -> Result<SocketAddr, AddressError> {
     if let Ok(address) = text.parse() {
         return Ok(address);
@@ -39,26 +39,29 @@ pub(super) fn address(text: &str, default_port: Option<u16>) -> Result<SocketAdd
     }
 }
 
-pub(super) fn settings(check: &mut Check<'_>, tables: &[Spanned<PortalTable>]) -> Vec<PortalSettings> {
+pub(super) fn settings(
+    validator: &mut Validator<'_>,
+    tables: &[Spanned<PortalTable>],
+) -> Vec<PortalSettings> {
     if tables.is_empty() {
-        check.refuse_file(
-            "no portal: give at least one [[portal]] with listen = \"IP:PORT\", such as \"0.0.0.0:4420\"",
+        validator.reject_file(
+            "no portal is configured; add at least one [[portal]] with listen = \"IP:PORT\", such as \"0.0.0.0:4420\"",
         );
     }
     if let Some(table) = tables.get(PORTALS_MAX) {
-        check.refuse(table.span(), format!("more than {PORTALS_MAX} portals; at most that many are allowed"));
+        validator.reject(table.span(), format!("too many portals; the maximum is {PORTALS_MAX}"));
     }
     let mut seen: BTreeMap<SocketAddr, Range<usize>> = BTreeMap::new();
     let mut portals = Vec::new();
     for table in tables {
         let table = table.get_ref();
-        let Some(portal) = portal(check, table) else { continue };
-        // The kernel gives every portal with port 0 a port of its own.
+        let Some(portal) = portal(validator, table) else { continue };
+        // Portals with port 0 get distinct ephemeral ports and never conflict.
         if portal.listen.port() != 0
             && let Some(before) = seen.insert(portal.listen, table.listen.span())
         {
-            let line = check.line(before);
-            check.refuse(
+            let line = validator.line(before);
+            validator.reject(
                 table.listen.span(),
                 format!("another portal listens on {} (line {line})", portal.listen),
             );
@@ -68,31 +71,31 @@ pub(super) fn settings(check: &mut Check<'_>, tables: &[Spanned<PortalTable>]) -
     portals
 }
 
-/// Whether a portal takes this address, which something else wants.
-pub(super) fn listens_on(table: &PortalTable, wanted: SocketAddr) -> bool {
+/// Returns whether a portal's listen address conflicts with `other`.
+pub(super) fn listens_on(table: &PortalTable, other: SocketAddr) -> bool {
     let default_port = if table.discovery_only { DISCOVERY_PORT } else { PORT };
     let Ok(listen) = address(table.listen.get_ref(), Some(default_port)) else { return false };
-    let every = |address: SocketAddr| address.ip().is_unspecified();
-    wanted.port() != 0
-        && listen.port() == wanted.port()
-        && (listen.ip() == wanted.ip() || every(listen) || every(wanted))
+    let is_wildcard = |address: SocketAddr| address.ip().is_unspecified();
+    other.port() != 0
+        && listen.port() == other.port()
+        && (listen.ip() == other.ip() || is_wildcard(listen) || is_wildcard(other))
 }
 
-fn portal(check: &mut Check<'_>, table: &PortalTable) -> Option<PortalSettings> {
+fn portal(validator: &mut Validator<'_>, table: &PortalTable) -> Option<PortalSettings> {
     let default_port = if table.discovery_only { DISCOVERY_PORT } else { PORT };
-    let place = table.listen.span();
-    let listen = check.accept(place, address(table.listen.get_ref(), Some(default_port)))?;
+    let span = table.listen.span();
+    let listen = validator.accept(span, address(table.listen.get_ref(), Some(default_port)))?;
     let advertise = match &table.advertise {
         None => None,
         Some(text) => {
             let port = if listen.port() == 0 { None } else { Some(listen.port()) };
-            let address = check.accept(text.span(), address(text.get_ref(), port))?;
+            let address = validator.accept(text.span(), address(text.get_ref(), port))?;
             // NVME N13
             if address.ip().is_unspecified() || address.port() == 0 {
-                check.refuse(
+                validator.reject(
                     text.span(),
                     format!(
-                        "hosts cannot connect to {address}; give an address and port that they can reach"
+                        "hosts cannot connect to {address}; specify an address and port that they can reach"
                     ),
                 );
             }

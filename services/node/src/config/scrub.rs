@@ -1,39 +1,39 @@
-//! `[scrub]`: how often and how fast all copies are verified.
+//! Validates the `[scrub]` table.
 
 use std::time::Duration;
 
 use ashlar_proto::size::parse_size;
 
 use super::ScrubSettings;
-use super::check::Check;
 use super::document::ScrubTable;
+use super::validation::Validator;
 
-/// Bytes per second, of all copies of all volumes together, unless the file says otherwise: little beside what a device
-/// reads, and 36 TiB per week.
-const RATE: u64 = 64 << 20;
+/// Default scrub rate per node in bytes per second. A small fraction of device bandwidth that still covers 36 TiB per
+/// week.
+const DEFAULT_RATE: u64 = 64 << 20;
 
-/// Slowest rate, in bytes per second: at less, a pass takes longer than devices live.
+/// Minimum rate in bytes per second. Slower passes would take impractically long.
 const RATE_MIN: u64 = 1 << 20;
 
-/// Hours from the begin of a pass to that of the next, unless the file says otherwise: a week.
-const INTERVAL_H: u32 = 7 * 24;
+/// Default time between the starts of consecutive passes, in hours (one week).
+const DEFAULT_INTERVAL_H: u32 = 7 * 24;
 
-/// Longest interval, in hours: a year.
+/// Maximum interval in hours (one year).
 const INTERVAL_H_MAX: u32 = 365 * 24;
 
-pub(super) fn settings(check: &mut Check<'_>, table: &ScrubTable) -> Option<ScrubSettings> {
+pub(super) fn settings(validator: &mut Validator<'_>, table: &ScrubTable) -> Option<ScrubSettings> {
     let enabled = table.enabled.as_ref().is_none_or(|enabled| *enabled.get_ref());
-    let mut bytes_per_s = RATE;
+    let mut bytes_per_s = DEFAULT_RATE;
     if let Some(rate) = &table.rate
-        && let Some(bytes) = check.accept(rate.span(), parse_size(rate.get_ref()))
+        && let Some(bytes) = validator.accept(rate.span(), parse_size(rate.get_ref()))
     {
         if bytes < RATE_MIN {
-            let message = format!("{:?} is not allowed; allowed is at least 1 MiB", rate.get_ref());
-            check.refuse(rate.span(), message);
+            let message = format!("{:?} is invalid; expected at least 1 MiB", rate.get_ref());
+            validator.reject(rate.span(), message);
         }
         bytes_per_s = bytes;
     }
-    let hours = check.integer(table.interval_h.as_ref(), 0..=INTERVAL_H_MAX, INTERVAL_H);
+    let hours = validator.integer(table.interval_h.as_ref(), 0..=INTERVAL_H_MAX, DEFAULT_INTERVAL_H);
     let interval = Duration::from_secs(u64::from(hours) * 3600);
     enabled.then_some(ScrubSettings { bytes_per_s, interval })
 }

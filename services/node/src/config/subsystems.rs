@@ -1,4 +1,4 @@
-//! `[[subsystem]]` and `[[subsystem.namespace]]`: what is served, and to whom.
+//! Validates the `[[subsystem]]` and `[[subsystem.namespace]]` tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -10,13 +10,13 @@ use ashlar_target::limits::NAMESPACES_MAX;
 use toml::Spanned;
 use uuid::Uuid;
 
-use super::check::Check;
 use super::document::{NamespaceTable, SubsystemTable};
+use super::validation::Validator;
 use super::volumes::Export;
 use super::{BackendSettings, NamespaceSettings, SubsystemSettings, backend, identity};
 
-/// Model number unless the file gives one.
-const MODEL: &str = "Ashlar";
+/// Default model number.
+const DEFAULT_MODEL: &str = "Ashlar";
 
 /// Bytes of the serial number field (NVMe Base 2.0 §5.17.2.1).
 const SERIAL_MAX: usize = 20;
@@ -24,144 +24,148 @@ const SERIAL_MAX: usize = 20;
 /// Bytes of the model number field (NVMe Base 2.0 §5.17.2.1).
 const MODEL_MAX: usize = 40;
 
-/// What must not be there twice in the whole file, with the place where it was first.
+/// Values that must be unique in the file, with the span where each was defined.
 #[derive(Default)]
-struct Seen {
+struct UniqueValues {
     uuids: BTreeMap<Uuid, Range<usize>>,
     paths: BTreeMap<PathBuf, Range<usize>>,
 }
 
 pub(super) fn settings(
-    check: &mut Check<'_>,
+    validator: &mut Validator<'_>,
     tables: &[Spanned<SubsystemTable>],
     volumes: Vec<Export>,
 ) -> BTreeMap<Nqn, SubsystemSettings> {
-    let mut seen = Seen::default();
-    let mut places: BTreeMap<Nqn, Range<usize>> = BTreeMap::new();
+    let mut seen = UniqueValues::default();
+    let mut spans: BTreeMap<Nqn, Range<usize>> = BTreeMap::new();
     let mut subsystems = BTreeMap::new();
     for table in tables {
         let table = table.get_ref();
-        // What is below a wrong name may be wrong, too.
-        let nqn = name(check, &table.nqn, &mut places);
-        let subsystem = subsystem(check, nqn.as_ref(), table, &mut seen);
+        // Validate the remaining keys even if the NQN is invalid.
+        let nqn = name(validator, &table.nqn, &mut spans);
+        let subsystem = subsystem(validator, nqn.as_ref(), table, &mut seen);
         subsystems.extend(nqn.map(|nqn| (nqn, subsystem)));
     }
-    for Export { nqn, place, subsystem } in volumes {
-        claim(check, &nqn, place.clone(), &mut places);
+    for Export { nqn, span, subsystem } in volumes {
+        claim_nqn(validator, &nqn, span.clone(), &mut spans);
         for namespace in subsystem.namespaces.values() {
-            claim_uuid(check, namespace.uuid, place.clone(), &mut seen);
+            claim_uuid(validator, namespace.uuid, span.clone(), &mut seen);
         }
         subsystems.insert(nqn, subsystem);
     }
     subsystems
 }
 
-/// The NQN of a subsystem.
+/// Parses a subsystem NQN and checks that it is unique.
 fn name(
-    check: &mut Check<'_>,
+    validator: &mut Validator<'_>,
     text: &Spanned<String>,
-    places: &mut BTreeMap<Nqn, Range<usize>>,
+    spans: &mut BTreeMap<Nqn, Range<usize>>,
 ) -> Option<Nqn> {
-    let nqn = check.accept(text.span(), Nqn::parse(text.get_ref()))?;
-    claim(check, &nqn, text.span(), places);
+    let nqn = validator.accept(text.span(), Nqn::parse(text.get_ref()))?;
+    claim_nqn(validator, &nqn, text.span(), spans);
     Some(nqn)
 }
 
-fn claim(check: &mut Check<'_>, nqn: &Nqn, place: Range<usize>, places: &mut BTreeMap<Nqn, Range<usize>>) {
+fn claim_nqn(
+    validator: &mut Validator<'_>,
+    nqn: &Nqn,
+    span: Range<usize>,
+    spans: &mut BTreeMap<Nqn, Range<usize>>,
+) {
     if nqn.is_discovery() {
-        check.refuse(place.clone(), "this name belongs to discovery, which every portal serves anyway");
+        validator.reject(span.clone(), "this NQN is reserved for the discovery subsystem");
     }
-    if let Some(before) = places.insert(nqn.clone(), place.clone()) {
-        let line = check.line(before);
-        check.refuse(place, format!("subsystem {nqn} is there already (line {line})"));
+    if let Some(before) = spans.insert(nqn.clone(), span.clone()) {
+        let line = validator.line(before);
+        validator.reject(span, format!("subsystem {nqn} is already defined (line {line})"));
     }
 }
 
-fn claim_uuid(check: &mut Check<'_>, uuid: Uuid, place: Range<usize>, seen: &mut Seen) {
-    if let Some(before) = seen.uuids.insert(uuid, place.clone()) {
-        let line = check.line(before);
-        check.refuse(place, format!("UUID {uuid} belongs to another namespace (line {line})"));
+fn claim_uuid(validator: &mut Validator<'_>, uuid: Uuid, span: Range<usize>, seen: &mut UniqueValues) {
+    if let Some(before) = seen.uuids.insert(uuid, span.clone()) {
+        let line = validator.line(before);
+        validator.reject(span, format!("UUID {uuid} is already used by another namespace (line {line})"));
     }
 }
 
 fn subsystem(
-    check: &mut Check<'_>,
+    validator: &mut Validator<'_>,
     nqn: Option<&Nqn>,
     table: &SubsystemTable,
-    seen: &mut Seen,
+    seen: &mut UniqueValues,
 ) -> SubsystemSettings {
-    let (serial, model) = identification(check, nqn, table.serial.as_ref(), table.model.as_ref());
-    let hosts = hosts(check, &table.hosts, table.allow_any_host.as_ref());
-    let mut places: BTreeMap<Nsid, Range<usize>> = BTreeMap::new();
+    let (serial, model) = identification(validator, nqn, table.serial.as_ref(), table.model.as_ref());
+    let hosts = hosts(validator, &table.hosts, table.allow_any_host.as_ref());
+    let mut spans: BTreeMap<Nsid, Range<usize>> = BTreeMap::new();
     let mut namespaces = BTreeMap::new();
     for table in &table.namespace {
         let table = table.get_ref();
-        let nsid = check.integer_in(&table.nsid, 1..=NAMESPACES_MAX).map(Nsid);
+        let nsid = validator.integer_in(&table.nsid, 1..=NAMESPACES_MAX).map(Nsid);
         if let Some(nsid) = nsid
-            && let Some(before) = places.insert(nsid, table.nsid.span())
+            && let Some(before) = spans.insert(nsid, table.nsid.span())
         {
-            let line = check.line(before);
-            check.refuse(table.nsid.span(), format!("namespace {nsid} is there already (line {line})"));
+            let line = validator.line(before);
+            validator.reject(table.nsid.span(), format!("namespace {nsid} is already defined (line {line})"));
         }
-        let namespace = namespace(check, nqn.zip(nsid), table, seen);
+        let namespace = namespace(validator, nqn.zip(nsid), table, seen);
         namespaces.extend(nsid.zip(namespace));
     }
     SubsystemSettings { serial, model, hosts, namespaces }
 }
 
-/// Serial and model number of a subsystem.
+/// Returns a subsystem's serial and model number, applying defaults.
 pub(super) fn identification(
-    check: &mut Check<'_>,
+    validator: &mut Validator<'_>,
     nqn: Option<&Nqn>,
     serial: Option<&Spanned<String>>,
     model: Option<&Spanned<String>>,
 ) -> (String, String) {
     let serial = match serial {
-        Some(serial) => printable(check, serial, SERIAL_MAX),
+        Some(serial) => printable(validator, serial, SERIAL_MAX),
         None => nqn.map(identity::serial).unwrap_or_default(),
     };
     let model = match model {
-        Some(model) => printable(check, model, MODEL_MAX),
-        None => MODEL.to_owned(),
+        Some(model) => printable(validator, model, MODEL_MAX),
+        None => DEFAULT_MODEL.to_owned(),
     };
     (serial, model)
 }
 
-/// A serial or model number.
-fn printable(check: &mut Check<'_>, text: &Spanned<String>, bytes_max: usize) -> String {
+/// Validates a serial or model number.
+fn printable(validator: &mut Validator<'_>, text: &Spanned<String>, bytes_max: usize) -> String {
     let value = text.get_ref();
     let printable = value.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic());
     if value.trim().is_empty() || value.len() > bytes_max || !printable || value.trim() != value {
-        check.refuse(
+        validator.reject(
             text.span(),
             format!(
-                "{value:?} is not allowed; allowed are 1 to {bytes_max} printable ASCII characters \
-                 without spaces at either end"
+                "{value:?} is invalid; expected 1 to {bytes_max} printable ASCII characters without \
+                 leading or trailing spaces"
             ),
         );
     }
     value.clone()
 }
 
-/// Who may connect.
+/// Validates `hosts` and `allow_any_host`.
 pub(super) fn hosts(
-    check: &mut Check<'_>,
+    validator: &mut Validator<'_>,
     listed: &[Spanned<String>],
     any: Option<&Spanned<bool>>,
 ) -> HostAccess {
     let mut hosts = BTreeSet::new();
     for host in listed {
-        let Some(nqn) = check.accept(host.span(), Nqn::parse(host.get_ref())) else { continue };
+        let Some(nqn) = validator.accept(host.span(), Nqn::parse(host.get_ref())) else { continue };
         if hosts.contains(&nqn) {
-            check.refuse(host.span(), format!("host {nqn} is named twice"));
+            validator.reject(host.span(), format!("host {nqn} is listed twice"));
         }
         hosts.insert(nqn);
     }
     match any {
         Some(any) if *any.get_ref() => {
             if !listed.is_empty() {
-                check
-                    .refuse(any.span(), "every host would be allowed, named or not: leave out this or hosts");
+                validator.reject(any.span(), "allow_any_host and hosts are mutually exclusive");
             }
             HostAccess::Any
         }
@@ -170,53 +174,53 @@ pub(super) fn hosts(
 }
 
 fn namespace(
-    check: &mut Check<'_>,
+    validator: &mut Validator<'_>,
     number: Option<(&Nqn, Nsid)>,
     table: &NamespaceTable,
-    seen: &mut Seen,
+    seen: &mut UniqueValues,
 ) -> Option<NamespaceSettings> {
-    let (uuid, uuid_place) = match &table.uuid {
+    let (uuid, uuid_span) = match &table.uuid {
         None => (number.map(|(nqn, nsid)| identity::namespace_uuid(nqn, nsid)), table.nsid.span()),
-        Some(text) => (uuid(check, text), text.span()),
+        Some(text) => (uuid(validator, text), text.span()),
     };
     if let Some(uuid) = uuid {
-        claim_uuid(check, uuid, uuid_place, seen);
+        claim_uuid(validator, uuid, uuid_span, seen);
     }
-    let block_size = block_size(check, table.block_size.as_ref());
-    // A size that no block size takes is wrong in any case.
-    let backend = backend::settings(check, &table.backend, block_size.unwrap_or(LbaSize::B512))?;
-    if let (BackendSettings::Raw { path, .. }, Some(place)) =
+    let block_size = block_size(validator, table.block_size.as_ref());
+    // If the block size is invalid, check the size against the smallest supported one.
+    let backend = backend::settings(validator, &table.backend, block_size.unwrap_or(LbaSize::B512))?;
+    if let (BackendSettings::Raw { path, .. }, Some(span)) =
         (&backend, table.backend.get_ref().path.as_ref().map(Spanned::span))
-        && let Some(before) = seen.paths.insert(path.clone(), place.clone())
+        && let Some(before) = seen.paths.insert(path.clone(), span.clone())
     {
-        let line = check.line(before);
-        check.refuse(place, format!("{} belongs to another namespace (line {line})", path.display()));
+        let line = validator.line(before);
+        validator
+            .reject(span, format!("{} is already used by another namespace (line {line})", path.display()));
     }
     Some(NamespaceSettings { uuid: uuid?, block_size: block_size?, backend })
 }
 
-/// Logical block size of a namespace.
-pub(super) fn block_size(check: &mut Check<'_>, size: Option<&Spanned<i64>>) -> Option<LbaSize> {
+/// Validates a namespace's logical block size.
+pub(super) fn block_size(validator: &mut Validator<'_>, size: Option<&Spanned<i64>>) -> Option<LbaSize> {
     let Some(size) = size else { return Some(LbaSize::B4096) };
     match size.get_ref() {
         4096 => Some(LbaSize::B4096),
         512 => Some(LbaSize::B512),
         other => {
-            check.refuse(size.span(), format!("{other} is not allowed; allowed are 4096 and 512"));
+            validator.reject(size.span(), format!("{other} is invalid; expected 4096 or 512"));
             None
         }
     }
 }
 
-pub(super) fn uuid(check: &mut Check<'_>, text: &Spanned<String>) -> Option<Uuid> {
+pub(super) fn uuid(validator: &mut Validator<'_>, text: &Spanned<String>) -> Option<Uuid> {
     let parsed = Uuid::parse_str(text.get_ref()).ok().filter(|uuid| !uuid.is_nil());
     if parsed.is_none() {
         let message = format!(
-            "{:?} is not a UUID; allowed is a UUID other than zero, such as \
-             \"2b6f3a52-8d55-4c62-9a0b-4fd0a1b2c3d4\"",
+            "{:?} is not a valid UUID; expected a nonzero UUID, such as \"2b6f3a52-8d55-4c62-9a0b-4fd0a1b2c3d4\"",
             text.get_ref()
         );
-        check.refuse(text.span(), message);
+        validator.reject(text.span(), message);
     }
     parsed
 }

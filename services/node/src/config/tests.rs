@@ -1,4 +1,4 @@
-//! What a file means, and what each mistake in it is answered with.
+//! Tests of configuration parsing and error messages.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -19,25 +19,25 @@ fn config(text: &str) -> Config {
     parse(text).expect("a valid configuration")
 }
 
-/// The whole error message.
-fn refusal(text: &str) -> String {
+/// Returns the full error message for an invalid configuration.
+fn error_message(text: &str) -> String {
     parse(text).expect_err("an invalid configuration").to_string()
 }
 
-/// The error message for a file that begins with a portal; its lines count from the third.
-fn refusal_after_portal(text: &str) -> String {
-    refusal(&format!("{PORTAL}{text}"))
+/// Returns the error message for `text` appended to a portal table, so that it starts on line 3.
+fn error_after_portal(text: &str) -> String {
+    error_message(&format!("{PORTAL}{text}"))
 }
 
-/// The error message for keys of a namespace; they stand on line 5 and after.
-fn refusal_of_namespace(keys: &str) -> String {
-    refusal_after_portal(&format!(
+/// Returns the error message for `keys` in a namespace table whose header is on line 5.
+fn namespace_error(keys: &str) -> String {
+    error_after_portal(&format!(
         "[[subsystem]]\nnqn = \"nqn.2026-01.io.x:a\"\n[[subsystem.namespace]]\n{keys}"
     ))
 }
 
 fn nqn(text: &str) -> Nqn {
-    Nqn::parse(text).expect("an NQN")
+    Nqn::parse(text).expect("parse NQN")
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn example_is_valid() {
     let config = config(EXAMPLE);
     assert_eq!(config.portals.len(), 2);
     assert_eq!(config.subsystems.len(), 1);
-    // What it has for a node of a cluster is a whole configuration, too.
+    // The commented-out cluster example must also be a complete, valid configuration.
     let node = EXAMPLE.lines().skip_while(|line| *line != "# [[portal]]");
     let node: Vec<&str> = node.map(|line| line.trim_start_matches('#').trim_start()).collect();
     let node = self::config(&node.join("\n"));
@@ -65,7 +65,7 @@ fn everything_but_a_portal_has_a_default() {
 }
 
 #[test]
-fn every_key_is_heard() {
+fn parses_every_key() {
     let config = config(
         r#"
         [cores]
@@ -110,7 +110,7 @@ fn every_key_is_heard() {
     assert_eq!((buffers.blocks, buffers.capsules, buffers.slices), (100, 200, 300));
     assert_eq!(config.log, LogSettings { level: LogLevel::Debug, format: LogFormat::Json });
     assert_eq!(config.metrics, None);
-    let address = |text: &str| text.parse::<SocketAddr>().expect("an address");
+    let address = |text: &str| text.parse::<SocketAddr>().expect("parse address");
     assert_eq!(
         config.portals,
         [
@@ -138,19 +138,19 @@ fn every_key_is_heard() {
 }
 
 #[test]
-fn floating_cores_may_outnumber_cpus() {
+fn unpinned_cores_may_outnumber_cpus() {
     let config = config(&format!("{PORTAL}[cores]\ncount = 9\npin = false\n"));
     assert_eq!(config.cores.cpus, [None; 9]);
 }
 
 #[test]
-fn nobody_is_let_in_by_default() {
+fn no_host_is_allowed_by_default() {
     let config = config(&format!("{PORTAL}[[subsystem]]\nnqn = \"nqn.2026-01.io.x:a\"\n"));
     assert_eq!(config.subsystems[&nqn("nqn.2026-01.io.x:a")].hosts, HostAccess::default());
 }
 
 #[test]
-fn identity_left_out_is_derived() {
+fn derives_default_identity() {
     let config = config(&format!(
         "{PORTAL}[[subsystem]]\nnqn = \"nqn.2026-01.io.x:a\"\n[[subsystem.namespace]]\nnsid = 3\n\
          backend = {{ kind = \"null\", size = \"1 MiB\" }}\n"
@@ -162,13 +162,13 @@ fn identity_left_out_is_derived() {
 }
 
 #[test]
-fn text_that_is_no_toml_names_its_line() {
-    assert_eq!(refusal("[cores]\ncount = = 1\n"), "a.toml:2: extra `=`, expected nothing");
-    assert_eq!(refusal("[cores]\ncount = 1\ncount = 2\n"), "a.toml:3: duplicate key");
+fn syntax_error_reports_line() {
+    assert_eq!(error_message("[cores]\ncount = = 1\n"), "a.toml:2: extra `=`, expected nothing");
+    assert_eq!(error_message("[cores]\ncount = 1\ncount = 2\n"), "a.toml:3: duplicate key");
 }
 
 #[test]
-fn unknown_keys_name_their_line_and_what_is_allowed() {
+fn unknown_key_reports_line_and_valid_keys() {
     for (text, message) in [
         (
             "x = 1\n",
@@ -190,19 +190,19 @@ fn unknown_keys_name_their_line_and_what_is_allowed() {
              `path`, `create`, `page_cache`, `memory_max`",
         ),
     ] {
-        assert_eq!(refusal(text), message);
+        assert_eq!(error_message(text), message);
     }
 }
 
 #[test]
-fn values_of_another_type_name_their_key_and_what_is_allowed() {
+fn type_error_reports_key_and_expected_type() {
     for (text, message) in [
         (
             "[cores]\ncount = \"2\"\n",
             "a.toml:2: cores.count: invalid type: string \"2\", expected an integer",
         ),
         ("[portal]\nlisten = \"::\"\n", "a.toml:1: portal: invalid type: table, expected an array"),
-        ("[[cores]]\n", "a.toml:1: cores: [[cores]] is not allowed; allowed is [cores], once"),
+        ("[[cores]]\n", "a.toml:1: cores: [[cores]] is invalid; expected a single [cores] table"),
         ("cores = 3\n", "a.toml:1: cores: invalid type: integer `3`, expected a table"),
         (
             "[log]\nlevel = \"loud\"\n",
@@ -215,100 +215,97 @@ fn values_of_another_type_name_their_key_and_what_is_allowed() {
         ),
         ("\n[[subsystem]]\nserial = \"1\"\n", "a.toml:2: subsystem: missing key `nqn`"),
     ] {
-        assert_eq!(refusal(text), message);
+        assert_eq!(error_message(text), message);
     }
 }
 
 #[test]
-fn no_portal_is_refused() {
+fn requires_a_portal() {
     assert_eq!(
-        refusal(""),
-        "a.toml:1: no portal: give at least one [[portal]] with listen = \"IP:PORT\", such as \
-         \"0.0.0.0:4420\""
+        error_message(""),
+        "a.toml:1: no portal is configured; add at least one [[portal]] with listen = \"IP:PORT\", such \
+         as \"0.0.0.0:4420\""
     );
 }
 
 #[test]
-fn a_cluster_is_listened_to_where_others_can_reach_it() {
-    let cluster = |keys: &str| config(&format!("{PORTAL}[cluster]\n{keys}")).cluster.expect("it is there");
+fn validates_cluster_table() {
+    let cluster =
+        |keys: &str| config(&format!("{PORTAL}[cluster]\n{keys}")).cluster.expect("cluster settings");
     let settings = cluster("listen = \"127.0.0.1\"\nname = \"a\"\ntopology = { zone = \"z\" }\n");
-    assert_eq!(settings.listen, "127.0.0.1:4421".parse().expect("an address"));
-    assert_eq!(settings.data, Data::Sealed, "loopback is no exception");
+    assert_eq!(settings.listen, "127.0.0.1:4421".parse().expect("parse address"));
+    assert_eq!(settings.data, LinkSecurity::Encrypted, "loopback is no exception");
     assert_eq!(settings.topology, [("zone".to_owned(), "z".to_owned())].into());
     let open = cluster("listen = \"0.0.0.0\"\nadvertise = \"n1.example:4421\"\n");
-    assert_eq!((open.advertise.as_deref(), open.data), (Some("n1.example:4421"), Data::Sealed));
+    assert_eq!((open.advertise.as_deref(), open.data), (Some("n1.example:4421"), LinkSecurity::Encrypted));
     let closed = cluster("listen = \"192.0.2.1\"\ninsecure = \"data\"\n");
-    assert_eq!(closed.data, Data::Open);
+    assert_eq!(closed.data, LinkSecurity::Plaintext);
     for safe in ["", "insecure = false\n"] {
         let safe = cluster(&format!("listen = \"192.0.2.1\"\n{safe}"));
-        assert_eq!(safe.data, Data::Sealed);
+        assert_eq!(safe.data, LinkSecurity::Encrypted);
     }
     for (keys, message) in [
         ("listen = \"127.0.0.1\"\ninsecure = \"a bit\"", "expected false, or"),
         ("listen = \"127.0.0.1\"\ninsecure = true", "expected false, or"),
-        ("listen = \"0.0.0.0\"", "give advertise"),
-        ("listen = \"127.0.0.1:4420\"", "nodes need another port"),
-        ("listen = \"127.0.0.1\"\nadvertise = \"nowhere\"", "allowed is HOST:PORT"),
-        ("listen = \"127.0.0.1\"\nname = \"A b\"", "is not a name"),
+        ("listen = \"0.0.0.0\"", "set advertise"),
+        ("listen = \"127.0.0.1:4420\"", "choose another port for cluster traffic"),
+        ("listen = \"127.0.0.1\"\nadvertise = \"nowhere\"", "expected HOST:PORT"),
+        ("listen = \"127.0.0.1\"\nname = \"A b\"", "is not a valid name"),
         ("listen = \"127.0.0.1\"\ntopology = { zone = \"\" }", "1 to 64 bytes"),
     ] {
-        let refused = refusal_after_portal(&format!("[cluster]\n{keys}\n"));
-        assert!(refused.contains(message), "{refused}");
+        let error = error_after_portal(&format!("[cluster]\n{keys}\n"));
+        assert!(error.contains(message), "{error}");
     }
 }
 
 #[test]
-fn metrics_take_no_portals_port() {
+fn rejects_metrics_port_used_by_portal() {
     assert_eq!(
-        refusal_after_portal("[metrics]\nlisten = \"127.0.0.1:4420\"\n"),
-        "a.toml:4: metrics.listen: a portal listens on 127.0.0.1:4420 (line 2): metrics need another port"
+        error_after_portal("[metrics]\nlisten = \"127.0.0.1:4420\"\n"),
+        "a.toml:4: metrics.listen: 127.0.0.1:4420 is already used by a portal (line 2); choose another port for metrics"
     );
 }
 
 #[test]
-fn cores_outside_the_machine_are_refused() {
+fn rejects_invalid_core_settings() {
     for (text, message) in [
-        ("[cores]\ncount = 0\n", "a.toml:4: cores.count: 0 is not allowed; allowed are 1 to 4"),
-        ("[cores]\ncount = 5\n", "a.toml:4: cores.count: 5 is not allowed; allowed are 1 to 4"),
-        ("[cores]\ncount = -1\n", "a.toml:4: cores.count: -1 is not allowed; allowed are 1 to 4"),
-        (
-            "[cores]\ncount = 129\npin = false\n",
-            "a.toml:4: cores.count: 129 is not allowed; allowed are 1 to 128",
-        ),
+        ("[cores]\ncount = 0\n", "a.toml:4: cores.count: 0 is invalid; expected 1 to 4"),
+        ("[cores]\ncount = 5\n", "a.toml:4: cores.count: 5 is invalid; expected 1 to 4"),
+        ("[cores]\ncount = -1\n", "a.toml:4: cores.count: -1 is invalid; expected 1 to 4"),
+        ("[cores]\ncount = 129\npin = false\n", "a.toml:4: cores.count: 129 is invalid; expected 1 to 128"),
         (
             "[cores]\ncpus = []\n",
-            "a.toml:4: cores.cpus: no CPU is named; give at least one, or leave out cpus",
+            "a.toml:4: cores.cpus: the list is empty; add at least one CPU, or omit cpus",
         ),
-        ("[cores]\ncpus = [\n0,\n3]\n", "a.toml:6: cores.cpus: CPU 3 is not usable here; usable are 0-2,6"),
-        ("[cores]\ncpus = [0, 0]\n", "a.toml:4: cores.cpus: CPU 0 is named twice"),
-        ("[cores]\ncpus = [0]\ncount = 1\n", "a.toml:5: cores.count: give either count or cpus, not both"),
+        (
+            "[cores]\ncpus = [\n0,\n3]\n",
+            "a.toml:6: cores.cpus: CPU 3 is not available; available CPUs are 0-2,6",
+        ),
+        ("[cores]\ncpus = [0, 0]\n", "a.toml:4: cores.cpus: CPU 0 is listed twice"),
+        ("[cores]\ncpus = [0]\ncount = 1\n", "a.toml:5: cores.count: count and cpus are mutually exclusive"),
         (
             "[cores]\ncpus = [0]\npin = false\n",
-            "a.toml:5: cores.pin: cpus names CPUs to pin to: leave out pin, or give count instead of cpus",
+            "a.toml:5: cores.pin: pin = false conflicts with cpus; omit pin, or use count instead of cpus",
         ),
-        ("[cores]\nspin_us = 51\n", "a.toml:4: cores.spin_us: 51 is not allowed; allowed are 0 to 50"),
-        (
-            "[buffers]\nslices = 1\n",
-            "a.toml:4: buffers.slices: 1 is not allowed; allowed are 16 to \
-         1048576",
-        ),
+        ("[cores]\nspin_us = 51\n", "a.toml:4: cores.spin_us: 51 is invalid; expected 0 to 50"),
+        ("[buffers]\nslices = 1\n", "a.toml:4: buffers.slices: 1 is invalid; expected 16 to 1048576"),
     ] {
-        assert_eq!(refusal_after_portal(text), message);
+        assert_eq!(error_after_portal(text), message);
     }
 }
 
 #[test]
-fn addresses_that_are_none_are_refused() {
+fn rejects_invalid_addresses() {
     for (text, message) in [
         (
             "[metrics]\nlisten = \"9420\"\n",
-            "a.toml:4: metrics.listen: \"9420\" is not an address; allowed is IP:PORT, such as \
+            "a.toml:4: metrics.listen: \"9420\" is not a valid address; expected IP:PORT, such as \
              \"127.0.0.1:9420\" or \"[::1]:9420\"",
         ),
         (
             "[[portal]]\nlisten = \"host:4420\"\n",
-            "a.toml:4: portal.listen: \"host:4420\" is not an address; allowed is IP or IP:PORT, such as \
-             \"192.0.2.1:4420\" or \"[2001:db8::1]:4420\"",
+            "a.toml:4: portal.listen: \"host:4420\" is not a valid address; expected IP or IP:PORT, such \
+             as \"192.0.2.1:4420\" or \"[2001:db8::1]:4420\"",
         ),
         (
             "[[portal]]\nlisten = \"127.0.0.1\"\n",
@@ -316,16 +313,16 @@ fn addresses_that_are_none_are_refused() {
         ),
         (
             "[[portal]]\nlisten = \"::\"\nadvertise = \"0.0.0.0\"\n",
-            "a.toml:5: portal.advertise: hosts cannot connect to 0.0.0.0:4420; give an address and port \
-             that they can reach",
+            "a.toml:5: portal.advertise: hosts cannot connect to 0.0.0.0:4420; specify an address and \
+             port that they can reach",
         ),
     ] {
-        assert_eq!(refusal_after_portal(text), message);
+        assert_eq!(error_after_portal(text), message);
     }
 }
 
 #[test]
-fn subsystems_that_cannot_be_are_refused() {
+fn rejects_invalid_subsystems() {
     let a = "[[subsystem]]\nnqn = \"nqn.2026-01.io.x:a\"\n";
     for (text, message) in [
         (
@@ -335,21 +332,21 @@ fn subsystems_that_cannot_be_are_refused() {
         ),
         (
             "[[subsystem]]\nnqn = \"nqn.2014-08.org.nvmexpress.discovery\"\n".to_owned(),
-            "a.toml:4: subsystem.nqn: this name belongs to discovery, which every portal serves anyway",
+            "a.toml:4: subsystem.nqn: this NQN is reserved for the discovery subsystem",
         ),
         (
             format!("{a}{a}"),
-            "a.toml:6: subsystem.nqn: subsystem nqn.2026-01.io.x:a is there already (line 4)",
+            "a.toml:6: subsystem.nqn: subsystem nqn.2026-01.io.x:a is already defined (line 4)",
         ),
         (
             format!("{a}serial = \"123456789012345678901\"\n"),
-            "a.toml:5: subsystem.serial: \"123456789012345678901\" is not allowed; allowed are 1 to 20 \
-             printable ASCII characters without spaces at either end",
+            "a.toml:5: subsystem.serial: \"123456789012345678901\" is invalid; expected 1 to 20 printable \
+             ASCII characters without leading or trailing spaces",
         ),
         (
             format!("{a}model = \"\"\n"),
-            "a.toml:5: subsystem.model: \"\" is not allowed; allowed are 1 to 40 printable ASCII \
-             characters without spaces at either end",
+            "a.toml:5: subsystem.model: \"\" is invalid; expected 1 to 40 printable ASCII characters \
+             without leading or trailing spaces",
         ),
         (
             format!("{a}hosts = [\"me\"]\n"),
@@ -358,54 +355,50 @@ fn subsystems_that_cannot_be_are_refused() {
         ),
         (
             format!("{a}hosts = [\"nqn.2026-01.io.x:h\",\n\"nqn.2026-01.io.x:h\"]\n"),
-            "a.toml:6: subsystem.hosts: host nqn.2026-01.io.x:h is named twice",
+            "a.toml:6: subsystem.hosts: host nqn.2026-01.io.x:h is listed twice",
         ),
         (
             format!("{a}hosts = [\"nqn.2026-01.io.x:h\"]\nallow_any_host = true\n"),
-            "a.toml:6: subsystem.allow_any_host: every host would be allowed, named or not: leave out \
-             this or hosts",
+            "a.toml:6: subsystem.allow_any_host: allow_any_host and hosts are mutually exclusive",
         ),
     ] {
-        assert_eq!(refusal_after_portal(&text), message);
+        assert_eq!(error_after_portal(&text), message);
     }
 }
 
 #[test]
-fn namespaces_that_cannot_be_are_refused() {
+fn rejects_invalid_namespaces() {
     let null = "backend = { kind = \"null\", size = \"1 MiB\" }\n";
     for (text, message) in [
-        (
-            format!("nsid = 0\n{null}"),
-            "a.toml:6: subsystem.namespace.nsid: 0 is not allowed; allowed are 1 to 4096",
-        ),
+        (format!("nsid = 0\n{null}"), "a.toml:6: subsystem.namespace.nsid: 0 is invalid; expected 1 to 4096"),
         (
             format!("nsid = 4097\n{null}"),
-            "a.toml:6: subsystem.namespace.nsid: 4097 is not allowed; allowed are 1 to 4096",
+            "a.toml:6: subsystem.namespace.nsid: 4097 is invalid; expected 1 to 4096",
         ),
         (
             format!(
                 "nsid = 1\n{null}[[subsystem.namespace]]\nnsid = 1\nuuid = \
                  \"2b6f3a52-8d55-4c62-9a0b-4fd0a1b2c3d4\"\n{null}"
             ),
-            "a.toml:9: subsystem.namespace.nsid: namespace 1 is there already (line 6)",
+            "a.toml:9: subsystem.namespace.nsid: namespace 1 is already defined (line 6)",
         ),
         (
             format!("nsid = 1\nuuid = \"2b6f\"\n{null}"),
-            "a.toml:7: subsystem.namespace.uuid: \"2b6f\" is not a UUID; allowed is a UUID other than \
-             zero, such as \"2b6f3a52-8d55-4c62-9a0b-4fd0a1b2c3d4\"",
+            "a.toml:7: subsystem.namespace.uuid: \"2b6f\" is not a valid UUID; expected a nonzero UUID, \
+             such as \"2b6f3a52-8d55-4c62-9a0b-4fd0a1b2c3d4\"",
         ),
         (
             format!("nsid = 1\nblock_size = 1024\n{null}"),
-            "a.toml:7: subsystem.namespace.block_size: 1024 is not allowed; allowed are 4096 and 512",
+            "a.toml:7: subsystem.namespace.block_size: 1024 is invalid; expected 4096 or 512",
         ),
         ("nsid = 1\n".to_owned(), "a.toml:5: subsystem.namespace: missing key `backend`"),
     ] {
-        assert_eq!(refusal_of_namespace(&text), message);
+        assert_eq!(namespace_error(&text), message);
     }
 }
 
 #[test]
-fn one_uuid_on_two_namespaces_is_refused() {
+fn rejects_duplicate_namespace_uuid() {
     let namespace = |nsid| {
         format!(
             "[[subsystem.namespace]]\nnsid = {nsid}\nuuid = \"2b6f3a52-8d55-4c62-9a0b-4fd0a1b2c3d4\"\n\
@@ -415,33 +408,33 @@ fn one_uuid_on_two_namespaces_is_refused() {
     let subsystem = |name| format!("[[subsystem]]\nnqn = \"nqn.2026-01.io.x:{name}\"\n");
     let text = format!("{PORTAL}{}{}{}{}", subsystem("a"), namespace(1), subsystem("b"), namespace(2));
     assert_eq!(
-        refusal(&text),
-        "a.toml:13: subsystem.namespace.uuid: UUID 2b6f3a52-8d55-4c62-9a0b-4fd0a1b2c3d4 belongs to another \
-         namespace (line 7)"
+        error_message(&text),
+        "a.toml:13: subsystem.namespace.uuid: UUID 2b6f3a52-8d55-4c62-9a0b-4fd0a1b2c3d4 is already used \
+         by another namespace (line 7)"
     );
 }
 
 #[test]
-fn backends_that_cannot_be_are_refused() {
+fn rejects_invalid_backends() {
     for (backend, message) in [
         ("{ kind = \"tape\" }", "kind: unknown variant `tape`, expected one of `null`, `memory`, `raw`"),
         ("{ kind = \"null\" }", ": missing key `size`, such as \"10 GiB\""),
         (
             "{ kind = \"null\", size = \"0 B\" }",
-            "size: \"0 B\" is not allowed; allowed are multiples of the block size, 4096 B",
+            "size: \"0 B\" is invalid; expected a nonzero multiple of the block size, 4096 B",
         ),
         (
             "{ kind = \"null\", size = \"6 kB\" }",
-            "size: \"6 kB\" is not allowed; allowed are multiples of the block size, 4096 B",
+            "size: \"6 kB\" is invalid; expected a nonzero multiple of the block size, 4096 B",
         ),
         (
             "{ kind = \"null\", size = \"big\" }",
-            "size: \"big\" is not a size: write a whole number and a unit (B, KiB, MiB, GiB, TiB, PiB, \
-             kB, MB, GB, TB, PB), such as \"10 GiB\"",
+            "size: invalid size \"big\": expected a whole number and a unit, such as 10G or 10GiB (binary) \
+             or 10GB (decimal)",
         ),
         (
             "{ kind = \"memory\", size = \"1 GiB\", path = \"/x\" }",
-            "path: not for kind \"memory\"; allowed there are kind, size and memory_max",
+            "path: not supported for kind \"memory\"; supported keys are kind, size and memory_max",
         ),
         (
             "{ kind = \"raw\", size = \"1 GiB\" }",
@@ -449,50 +442,49 @@ fn backends_that_cannot_be_are_refused() {
         ),
         (
             "{ kind = \"null\", size = \"1 GiB\", page_cache = false }",
-            "page_cache: not for kind \"null\"; allowed there are kind and size",
+            "page_cache: not supported for kind \"null\"; supported keys are kind and size",
         ),
         (
             "{ kind = \"raw\", path = \"/x\", memory_max = \"1 MiB\" }",
-            "memory_max: not for kind \"raw\"; allowed there are kind, path, size, create and page_cache",
+            "memory_max: not supported for kind \"raw\"; supported keys are kind, path, size, create and page_cache",
         ),
         (
             "{ kind = \"raw\", path = \"/x\", size = \"1 GiB\" }",
-            "size: the file or device has its own size: leave out size, or give create = true to make or \
-             grow a file",
+            "size: size requires create = true; omit size to use the whole file or device",
         ),
-        ("{ kind = \"raw\", path = \"x\" }", "path: \"x\" is not allowed; allowed is an absolute path"),
+        ("{ kind = \"raw\", path = \"x\" }", "path: \"x\" is invalid; expected an absolute path"),
         (
             "{ kind = \"raw\", path = \"/x\", create = true }",
-            "create: a file is created with a size: give size, such as \"10 GiB\"",
+            "create: create = true requires a size, such as \"10 GiB\"",
         ),
     ] {
         let message = format!(
             "a.toml:7: subsystem.namespace.backend{}{message}",
             if message.starts_with(':') { "" } else { "." }
         );
-        assert_eq!(refusal_of_namespace(&format!("nsid = 1\nbackend = {backend}\n")), message);
+        assert_eq!(namespace_error(&format!("nsid = 1\nbackend = {backend}\n")), message);
     }
 }
 
 #[test]
-fn one_path_behind_two_namespaces_is_refused() {
+fn rejects_duplicate_backend_path() {
     let raw = "backend = { kind = \"raw\", path = \"/dev/x\" }\n";
     let text = format!("nsid = 1\n{raw}[[subsystem.namespace]]\nnsid = 2\n{raw}");
     assert_eq!(
-        refusal_of_namespace(&text),
-        "a.toml:10: subsystem.namespace.backend.path: /dev/x belongs to another namespace (line 7)"
+        namespace_error(&text),
+        "a.toml:10: subsystem.namespace.backend.path: /dev/x is already used by another namespace (line 7)"
     );
 }
 
 #[test]
-fn all_broken_rules_are_told_in_order() {
+fn reports_all_errors_in_line_order() {
     let text = "[[subsystem]]\nnqn = \"x\"\n[[portal]]\nlisten = \"y\"\n[cores]\ncount = 0\n";
-    let lines: Vec<String> = refusal(text).lines().map(|line| line.chars().take(9).collect()).collect();
+    let lines: Vec<String> = error_message(text).lines().map(|line| line.chars().take(9).collect()).collect();
     assert_eq!(lines, ["a.toml:2:", "a.toml:4:", "a.toml:6:"]);
 }
 
 #[test]
-fn what_is_wrong_below_something_wrong_is_told_too() {
+fn reports_errors_nested_in_invalid_tables() {
     let text = "\
         [[subsystem]]
         nqn = \"x\"
@@ -510,19 +502,20 @@ fn what_is_wrong_below_something_wrong_is_told_too() {
         nsid = 1
         backend = { kind = \"null\", size = \"1 MiB\" }
     ";
-    let told: Vec<String> = refusal_after_portal(text)
+    let lines: Vec<String> = error_after_portal(text)
         .lines()
         .map(|line| line.splitn(3, ':').take(2).last().unwrap_or_default().to_owned())
         .collect();
-    // Line 10 has a size and a path, 14 two sizes. Nothing is said of numbers that are there twice, for none is.
-    assert_eq!(told, ["4", "5", "6", "8", "9", "10", "10", "12", "13", "14", "14"]);
+    // Line 10 has an invalid size and path, and line 14 two invalid sizes. Invalid NSIDs are not also reported as
+    // duplicates.
+    assert_eq!(lines, ["4", "5", "6", "8", "9", "10", "10", "12", "13", "14", "14"]);
 }
 
 #[test]
-fn unreadable_file_is_named() {
+fn read_error_includes_path() {
     let error = Config::load(Path::new("/nonexistent/a.toml")).expect_err("no such file");
     assert_eq!(
         error.to_string(),
-        "reading the configuration /nonexistent/a.toml: No such file or directory (os error 2)"
+        "failed to read configuration /nonexistent/a.toml: No such file or directory (os error 2)"
     );
 }

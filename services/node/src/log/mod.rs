@@ -1,4 +1,4 @@
-//! Logs: text or JSON on the standard error stream; the level can change while the node runs.
+//! Text or JSON logging to standard error, with a level that can change at runtime.
 
 mod writer;
 
@@ -12,27 +12,27 @@ use tracing_subscriber::{Layer, Registry, reload};
 pub use self::writer::finish;
 use crate::config::{LogFormat, LogLevel, LogSettings};
 
-/// Changes the level of the logs.
+/// Handle for changing the log level at runtime.
 #[derive(Debug, Clone)]
-pub struct LevelSwitch(reload::Handle<LevelFilter, Registry>);
+pub struct LevelHandle(reload::Handle<LevelFilter, Registry>);
 
-impl LevelSwitch {
-    /// Logs this and everything graver from now on.
+impl LevelHandle {
+    /// Sets the minimum severity to log.
     pub fn set(&self, level: LogLevel) {
-        // It fails only if the subscriber is gone, and then there are no logs.
+        // Fails only if the subscriber has been dropped, in which case the level is irrelevant.
         let _ = self.0.reload(filter(level));
     }
 }
 
 /// Installs the global subscriber. `format` overrides the configured format. Call [`finish`] before exiting.
-pub fn start(settings: LogSettings, format: Option<LogFormat>, exporter: Option<&Exporter>) -> LevelSwitch {
-    let panics = std::panic::take_hook();
+pub fn start(settings: LogSettings, format: Option<LogFormat>, exporter: Option<&Exporter>) -> LevelHandle {
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         // An abort would lose the queued lines that explain the panic.
         if cfg!(panic = "abort") {
             finish();
         }
-        panics(panic);
+        default_hook(panic);
     }));
     let (level, handle) = reload::Layer::new(filter(settings.level));
     let layer = tracing_subscriber::fmt::layer().with_writer(writer::start());
@@ -41,9 +41,9 @@ pub fn start(settings: LogSettings, format: Option<LogFormat>, exporter: Option<
         LogFormat::Text => layer.with_ansi(std::io::stderr().is_terminal()).boxed(),
     };
     let subscriber = Registry::default().with(level).with(layer).with(exporter.map(Exporter::layer));
-    // It fails only if the process logs already, as tests in one process may: that goes on.
+    // Fails only if a subscriber is already installed, as can happen in tests.
     let _ = tracing::subscriber::set_global_default(subscriber);
-    LevelSwitch(handle)
+    LevelHandle(handle)
 }
 
 fn filter(level: LogLevel) -> LevelFilter {

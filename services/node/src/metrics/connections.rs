@@ -1,7 +1,7 @@
-//! Connections to the metrics server: a few at a time, one request each, none for long.
+//! Connection handling for the metrics server: a bounded number of connections, one request each, with timeouts.
 //!
-//! Each holds a descriptor, and the node needs those for hosts and devices. Who connects and says nothing, or does not
-//! read the answer, must not keep others out: when there are too many, the oldest goes.
+//! The bound preserves file descriptors for hosts and devices. At the limit the oldest connection is closed, so that
+//! idle or slow clients cannot lock out scrapers.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,27 +13,27 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-/// Connections at a time: many times what scrapers, supervisors and people need together.
+/// Maximum concurrent connections; far more than scrapers and health checks need.
 const CONNECTIONS_MAX: usize = 64;
 
-/// Longest time until a request's head is there: a packet on a network of the same house, sent again a few times.
-const HEAD_MAX: Duration = Duration::from_secs(5);
+/// Timeout for reading request headers. Allows for several retransmissions on a local network.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Longest time for a request and its answer: a scraper has given up by then.
-const EXCHANGE_MAX: Duration = Duration::from_secs(30);
+/// Timeout for a complete request and response. Exceeds typical scrape timeouts.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Pause after a connection could not be accepted: the process is out of descriptors, mostly.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+/// Backoff after a failed accept, which usually means that the process is out of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Serves until the runtime ends.
+/// Accepts connections until the runtime shuts down.
 pub(super) async fn serve(listener: TcpListener, router: Router) {
     let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::debug!(%error, "a connection to the metrics server was not accepted");
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+                tracing::debug!(%error, "failed to accept metrics connection");
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
@@ -42,18 +42,18 @@ pub(super) async fn serve(listener: TcpListener, router: Router) {
             && let Some(oldest) = connections.pop_front()
         {
             oldest.abort();
-            // It has its descriptor until then.
+            // Wait for the task to close its socket.
             let _ = oldest.await;
         }
-        connections.push_back(tokio::spawn(exchange(stream, router.clone())));
+        connections.push_back(tokio::spawn(serve_request(stream, router.clone())));
     }
 }
 
-/// Answers one request.
-async fn exchange(stream: TcpStream, router: Router) {
+/// Serves one request.
+async fn serve_request(stream: TcpStream, router: Router) {
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD_MAX).keep_alive(false);
-    let answered = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
-    // Whoever asked has gone, asked nonsense, or was too slow: nobody here has to know.
-    let _ = tokio::time::timeout(EXCHANGE_MAX, answered).await;
+    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).keep_alive(false);
+    let connection = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+    // Client disconnects, malformed requests and timeouts are not worth logging.
+    let _ = tokio::time::timeout(REQUEST_TIMEOUT, connection).await;
 }

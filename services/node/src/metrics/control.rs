@@ -1,60 +1,65 @@
-//! Metrics of the node's member of the control plane.
+//! Metrics of the node's Raft member.
 
 use std::fmt;
 
-use ashlar_control_server::figures::{Figures, MemberFigures};
+use ashlar_control_server::metrics::{MemberMetrics, RaftMetrics};
 use prometheus_client::encoding::DescriptorEncoder;
 
-use super::labels::{Labels, Name, counter, counters, gauge, gauges};
+use super::encoding::{Descriptor, Labels, counter, counters, gauge, gauges};
 use super::latency;
 
-const FAILED: Name =
-    Name::count("control_failed", "1 if the node's member of the control plane cannot go on.");
-const LEADER: Name = Name::count("control_leader", "1 if this member leads the control plane.");
-const LEADER_KNOWN: Name = Name::count("control_leader_known", "1 if this member knows who leads.");
-const TERM: Name = Name::count("control_term", "The term that this member is in.");
-const ELECTIONS: Name = Name::count("control_elections", "Terms that began since the process started.");
-const MEMBERS: Name = Name::count("control_members", "Members of the control plane.");
-const TOLERATED: Name = Name::count(
+const FAILED: Descriptor =
+    Descriptor::count("control_failed", "1 if the Raft member on this node has stopped after a fatal error.");
+const LEADER: Descriptor = Descriptor::count("control_leader", "1 if this member is the Raft leader.");
+const LEADER_KNOWN: Descriptor =
+    Descriptor::count("control_leader_known", "1 if this member knows the current leader.");
+const TERM: Descriptor = Descriptor::count("control_term", "Current Raft term.");
+const ELECTIONS: Descriptor =
+    Descriptor::count("control_elections", "Raft terms started since the process started.");
+const MEMBERS: Descriptor = Descriptor::count("control_members", "Number of Raft members, by role.");
+const TOLERATED: Descriptor = Descriptor::count(
     "control_tolerated_failures",
-    "Voters that may still fail at the same time; the leader only.",
+    "Additional voter failures that the quorum can tolerate (leader only).",
 );
-const MEMBER_LAG: Name = Name::count(
+const MEMBER_LAG: Descriptor = Descriptor::count(
     "control_member_lag_entries",
-    "Entries of the log that another member lacks; the leader only.",
+    "Log entries not yet replicated to a member (leader only).",
 );
-const APPLIED: Name = Name::count("control_applied_index", "The last entry of the log that the state has.");
-const LAG: Name = Name::count("control_lag_entries", "Entries of the log that the state does not have yet.");
-const LOG_ENTRIES: Name = Name::count("control_log_entries", "Entries of the log that are kept.");
-const LOG_SIZE: Name = Name::bytes("control_log", "Bytes of the log that are kept.");
-const COMMITS: Name =
-    Name::seconds("control_commit_latency", "Time from a command's proposal to its answer.");
-const FSYNCS: Name = Name::seconds("control_fsync_latency", "Time that a durable write of the log took.");
-const SNAPSHOTS: Name =
-    Name::count("control_snapshots", "Whole states that went from one member to another.");
+const APPLIED: Descriptor =
+    Descriptor::count("control_applied_index", "Index of the last applied log entry.");
+const LAG: Descriptor =
+    Descriptor::count("control_lag_entries", "Log entries not yet applied to the state machine.");
+const LOG_ENTRIES: Descriptor =
+    Descriptor::count("control_log_entries", "Number of retained Raft log entries.");
+const LOG_SIZE: Descriptor = Descriptor::bytes("control_log", "Size of the retained Raft log.");
+const COMMITS: Descriptor =
+    Descriptor::seconds("control_commit_latency", "Time from proposing a command to its result.");
+const FSYNCS: Descriptor =
+    Descriptor::seconds("control_fsync_latency", "Latency of durable Raft log writes.");
+const SNAPSHOTS: Descriptor = Descriptor::count("control_snapshots", "Raft snapshots sent and received.");
 
-pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, member: &MemberFigures) -> Result<(), fmt::Error> {
+pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, member: &MemberMetrics) -> Result<(), fmt::Error> {
     match member {
-        MemberFigures::Failed => gauge(encoder, &FAILED, 1_u64),
-        MemberFigures::Works(figures) => {
+        MemberMetrics::Failed => gauge(encoder, &FAILED, 1_u64),
+        MemberMetrics::Running(metrics) => {
             gauge(encoder, &FAILED, 0_u64)?;
-            encode_standing(encoder, figures)?;
-            encode_log(encoder, figures)
+            encode_membership(encoder, metrics)?;
+            encode_log(encoder, metrics)
         }
     }
 }
 
-fn encode_standing(encoder: &mut DescriptorEncoder<'_>, figures: &Figures) -> Result<(), fmt::Error> {
-    gauge(encoder, &LEADER, u64::from(figures.leads))?;
-    gauge(encoder, &LEADER_KNOWN, u64::from(figures.knows_leader))?;
-    gauge(encoder, &TERM, figures.term)?;
-    counter(encoder, &ELECTIONS, figures.elections)?;
-    let members = [("voter", figures.voters), ("learner", figures.learners)];
+fn encode_membership(encoder: &mut DescriptorEncoder<'_>, metrics: &RaftMetrics) -> Result<(), fmt::Error> {
+    gauge(encoder, &LEADER, u64::from(metrics.is_leader))?;
+    gauge(encoder, &LEADER_KNOWN, u64::from(metrics.has_leader))?;
+    gauge(encoder, &TERM, metrics.term)?;
+    counter(encoder, &ELECTIONS, metrics.elections)?;
+    let members = [("voter", metrics.voters), ("learner", metrics.learners)];
     gauges(encoder, &MEMBERS, members.map(|(role, count)| (Labels([("role", role)]), count)))?;
-    if let Some(tolerated) = figures.tolerated_failures {
+    if let Some(tolerated) = metrics.tolerated_failures {
         gauge(encoder, &TOLERATED, tolerated)?;
     }
-    let lags: Vec<_> = figures.lags.iter().map(|(member, lag)| (member.to_string(), *lag)).collect();
+    let lags: Vec<_> = metrics.lags.iter().map(|(member, lag)| (member.to_string(), *lag)).collect();
     gauges(
         encoder,
         &MEMBER_LAG,
@@ -62,15 +67,15 @@ fn encode_standing(encoder: &mut DescriptorEncoder<'_>, figures: &Figures) -> Re
     )
 }
 
-fn encode_log(encoder: &mut DescriptorEncoder<'_>, figures: &Figures) -> Result<(), fmt::Error> {
-    gauge(encoder, &APPLIED, figures.applied_index)?;
-    gauge(encoder, &LAG, figures.lag_entries)?;
-    gauge(encoder, &LOG_ENTRIES, figures.log_entries)?;
-    gauge(encoder, &LOG_SIZE, figures.log_bytes)?;
-    for (name, times) in [(&COMMITS, &figures.commits), (&FSYNCS, &figures.fsyncs)] {
+fn encode_log(encoder: &mut DescriptorEncoder<'_>, metrics: &RaftMetrics) -> Result<(), fmt::Error> {
+    gauge(encoder, &APPLIED, metrics.applied_index)?;
+    gauge(encoder, &LAG, metrics.lag_entries)?;
+    gauge(encoder, &LOG_ENTRIES, metrics.log_entries)?;
+    gauge(encoder, &LOG_SIZE, metrics.log_bytes)?;
+    for (name, times) in [(&COMMITS, &metrics.commits), (&FSYNCS, &metrics.fsyncs)] {
         latency::encode_one(encoder, name, times)?;
     }
-    let snapshots = [("sent", figures.snapshots.sent), ("received", figures.snapshots.received)];
+    let snapshots = [("sent", metrics.snapshots.sent), ("received", metrics.snapshots.received)];
     counters(
         encoder,
         &SNAPSHOTS,

@@ -1,4 +1,4 @@
-//! Metrics of the data cores: where their time goes, how often they enter the kernel.
+//! Data core metrics: CPU time, system calls, queues and latency.
 
 use std::fmt;
 
@@ -8,64 +8,60 @@ use ashlar_reactor::stages::{Direction, Size, Stage, Stages};
 use ashlar_target::target::{CoreMetrics, Metrics};
 use prometheus_client::encoding::DescriptorEncoder;
 
-use super::labels::{Labels, Name, counters, gauges};
+use super::encoding::{Descriptor, Labels, counters, gauges};
 use super::{CoreSnapshot, latency};
 
-const TIME: Name = Name::seconds(
-    "core_time",
-    "Time of a data core by what it did: busy with tasks and in system calls, polling for work, asleep.",
-);
-const TURNS: Name = Name::count("core_turns", "Turns of a data core's loop.");
-const SYSCALLS: Name = Name::count("core_syscalls", "System calls into a data core's ring.");
-const SUBMISSIONS: Name = Name::count("core_submissions", "Operations submitted to the kernel.");
-const COMPLETIONS: Name = Name::count("core_completions", "Completions taken from the kernel.");
-const POLLS: Name = Name::count("core_task_polls", "Times that a task ran until it waited or ended.");
-const QUEUES: Name = Name::count("core_queues", "Hosts' queues on a data core, one connection each.");
-const COMMANDS: Name = Name::count("core_commands", "Hosts' commands that run on a data core now.");
-const LATENCY: Name = Name::seconds(
-    "core_latency",
-    "Time from a command's arrival to its end, on a data core, all volumes together.",
-);
-const STAGES: Name = Name::seconds(
-    "stage_latency",
-    "Time that a stage of hosts' reads and writes took, by how much data it was.",
-);
-const TASKS: Name = Name::count("core_tasks", "Tasks alive on a data core.");
+const TIME: Descriptor =
+    Descriptor::seconds("core_time", "Data core time by state: busy, spinning or sleeping.");
+const ITERATIONS: Descriptor = Descriptor::count("core_iterations", "Event loop iterations on a data core.");
+const SYSCALLS: Descriptor = Descriptor::count("core_syscalls", "Calls to io_uring_enter on a data core.");
+const SUBMISSIONS: Descriptor = Descriptor::count("core_submissions", "Operations submitted to the kernel.");
+const COMPLETIONS: Descriptor =
+    Descriptor::count("core_completions", "Completions received from the kernel.");
+const POLLS: Descriptor = Descriptor::count("core_task_polls", "Task polls on a data core.");
+const QUEUES: Descriptor =
+    Descriptor::count("core_queues", "NVMe queues on a data core, one TCP connection each.");
+const COMMANDS: Descriptor = Descriptor::count("core_commands", "Host commands in flight on a data core.");
+const LATENCY: Descriptor =
+    Descriptor::seconds("core_latency", "Host command latency on a data core, across all volumes.");
+const STAGES: Descriptor =
+    Descriptor::seconds("stage_latency", "Latency of each stage of host reads and writes, by I/O size.");
+const TASKS: Descriptor = Descriptor::count("core_tasks", "Live tasks on a data core.");
 
 pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, cores: &[CoreSnapshot]) -> Result<(), fmt::Error> {
-    let named: Vec<(String, &CoreSnapshot)> =
+    let labeled: Vec<(String, &CoreSnapshot)> =
         cores.iter().enumerate().map(|(core, snapshot)| (core.to_string(), snapshot)).collect();
-    counters(encoder, &TIME, named.iter().flat_map(|(core, snapshot)| time(core, snapshot)))?;
+    counters(encoder, &TIME, labeled.iter().flat_map(|(core, snapshot)| time(core, snapshot)))?;
     type Value = fn(&CoreCounters) -> u64;
-    let each: [(&Name, Value); 5] = [
-        (&TURNS, |counters| counters.turns),
+    let series: [(&Descriptor, Value); 5] = [
+        (&ITERATIONS, |counters| counters.iterations),
         (&SYSCALLS, |counters| counters.enters),
         (&SUBMISSIONS, |counters| counters.submissions),
         (&COMPLETIONS, |counters| counters.completions),
         (&POLLS, |counters| counters.polls),
     ];
-    for (name, value) in each {
+    for (name, value) in series {
         counters(
             encoder,
             name,
-            named.iter().map(|(core, snapshot)| (labels(core), value(&snapshot.counters))),
+            labeled.iter().map(|(core, snapshot)| (labels(core), value(&snapshot.counters))),
         )?;
     }
-    gauges(encoder, &TASKS, named.iter().map(|(core, snapshot)| (labels(core), snapshot.counters.tasks)))
+    gauges(encoder, &TASKS, labeled.iter().map(|(core, snapshot)| (labels(core), snapshot.counters.tasks)))
 }
 
-/// Metrics that the target keeps per core.
+/// Encodes the per-core metrics of the NVMe-oF target.
 pub(super) fn encode_target(encoder: &mut DescriptorEncoder<'_>, target: &Metrics) -> Result<(), fmt::Error> {
-    let named: Vec<(String, &CoreMetrics)> =
+    let labeled: Vec<(String, &CoreMetrics)> =
         target.cores.iter().enumerate().map(|(core, metrics)| (core.to_string(), metrics)).collect();
-    let queues = named.iter().flat_map(|(core, CoreMetrics { queues, .. })| {
+    let queues = labeled.iter().flat_map(|(core, CoreMetrics { queues, .. })| {
         [("io", queues.io), ("admin", queues.admin)]
             .map(|(kind, count)| (Labels([("core", core.as_str()), ("kind", kind)]), count as u64))
     });
     gauges(encoder, &QUEUES, queues)?;
-    let commands = named.iter().map(|(core, metrics)| (labels(core), metrics.counts.in_flight));
+    let commands = labeled.iter().map(|(core, metrics)| (labels(core), metrics.counts.in_flight));
     gauges(encoder, &COMMANDS, commands)?;
-    let latencies = named.iter().flat_map(|(core, CoreMetrics { counts, .. })| {
+    let latencies = labeled.iter().flat_map(|(core, CoreMetrics { counts, .. })| {
         [("read", counts.read_latency), ("write", counts.write_latency)].map(|(operation, latency)| {
             (Labels([("core", core.as_str()), ("operation", operation)]), latency)
         })
@@ -73,26 +69,26 @@ pub(super) fn encode_target(encoder: &mut DescriptorEncoder<'_>, target: &Metric
     latency::encode(encoder, &LATENCY, latencies)
 }
 
-/// Parts of the commands' way, on all cores together.
+/// Encodes per-stage latency, aggregated over all cores.
 pub(super) fn encode_stages(encoder: &mut DescriptorEncoder<'_>, stages: &Stages) -> Result<(), fmt::Error> {
-    let named = Stage::ALL.into_iter().zip(["frontend", "cross_core", "replication", "device"]);
-    let each = named.flat_map(|(stage, stage_name)| {
+    let labeled = Stage::ALL.into_iter().zip(["frontend", "cross_core", "replication", "device"]);
+    let series = labeled.flat_map(|(stage, stage_name)| {
         Direction::ALL.into_iter().zip(["read", "write"]).flat_map(move |(direction, operation)| {
             Size::ALL.into_iter().zip(["4KiB", "64KiB", "larger"]).map(move |(size, size_name)| {
                 let labels = [("stage", stage_name), ("operation", operation), ("size", size_name)];
-                (Labels(labels), *stages.of(stage, direction, size))
+                (Labels(labels), *stages.get(stage, direction, size))
             })
         })
     });
-    // What a node never does, such as crossing on a single core, needs no series.
-    latency::encode(encoder, &STAGES, each.filter(|(_, histogram)| *histogram != Histogram::default()))
+    // Omit empty histograms, such as `cross_core` on a single-core node.
+    latency::encode(encoder, &STAGES, series.filter(|(_, histogram)| *histogram != Histogram::default()))
 }
 
 fn labels(core: &str) -> Labels<'_, 1> {
     Labels([("core", core)])
 }
 
-/// Seconds by state.
+/// Returns a core's time in seconds, by state.
 fn time<'a>(core: &'a str, snapshot: &CoreSnapshot) -> [(Labels<'a, 2>, f64); 3] {
     let CoreSnapshot { counters, busy_ns } = snapshot;
     [("busy", *busy_ns), ("spin", counters.spin_ns), ("sleep", counters.sleep_ns)]

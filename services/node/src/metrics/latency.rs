@@ -1,4 +1,4 @@
-//! Latency histograms, written as Prometheus wants them.
+//! Encodes latency histograms for Prometheus.
 
 use std::fmt;
 
@@ -6,10 +6,10 @@ use ashlar_reactor::latency::Histogram;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 
-use super::labels::Name;
+use super::encoding::Descriptor;
 
 fn write(histogram: &Histogram, metric: &mut MetricEncoder<'_>) -> Result<(), fmt::Error> {
-    // Upper bounds in seconds with their counts; the last one has none.
+    // Pair each count with its upper bound in seconds. `f64::MAX` is rendered as `+Inf`.
     let bound = |bucket| Histogram::bound(bucket).map_or(f64::MAX, |bound| bound.as_secs_f64());
     let buckets: Vec<_> =
         histogram.buckets.iter().enumerate().map(|(bucket, count)| (bound(bucket), *count)).collect();
@@ -20,11 +20,12 @@ fn write(histogram: &Histogram, metric: &mut MetricEncoder<'_>) -> Result<(), fm
 /// Writes a histogram per set of labels.
 pub(super) fn encode<L: EncodeLabelSet>(
     encoder: &mut DescriptorEncoder<'_>,
-    name: &Name,
+    descriptor: &Descriptor,
     histograms: impl IntoIterator<Item = (L, Histogram)>,
 ) -> Result<(), fmt::Error> {
-    let unit = name.unit.as_ref();
-    let mut metric = encoder.encode_descriptor(name.name, name.help, unit, MetricType::Histogram)?;
+    let unit = descriptor.unit.as_ref();
+    let mut metric =
+        encoder.encode_descriptor(descriptor.name, descriptor.help, unit, MetricType::Histogram)?;
     for (labels, histogram) in histograms {
         write(&histogram, &mut metric.encode_family(&labels)?)?;
     }
@@ -34,9 +35,12 @@ pub(super) fn encode<L: EncodeLabelSet>(
 /// Writes a histogram that has no labels.
 pub(super) fn encode_one(
     encoder: &mut DescriptorEncoder<'_>,
-    name: &Name,
+    descriptor: &Descriptor,
     histogram: &Histogram,
 ) -> Result<(), fmt::Error> {
-    let unit = name.unit.as_ref();
-    write(histogram, &mut encoder.encode_descriptor(name.name, name.help, unit, MetricType::Histogram)?)
+    let unit = descriptor.unit.as_ref();
+    write(
+        histogram,
+        &mut encoder.encode_descriptor(descriptor.name, descriptor.help, unit, MetricType::Histogram)?,
+    )
 }

@@ -1,26 +1,26 @@
-//! What the node tells Prometheus: a snapshot of all counters per scrape, and the page that shows it.
+//! Prometheus metrics. Each scrape takes a snapshot of all counters and renders it as OpenMetrics text.
 //!
-//! Data cores count for themselves and never wait: a scrape only reads. `docs/metrics.md` describes each
-//! metric; a test keeps it complete.
+//! Data cores update their own counters and never block on a scrape. `docs/reference/metrics.md` documents every
+//! metric, and a test checks that it is complete.
 //!
-//! | module | metrics |
+//! | module | contents |
 //! |---|---|
 //! | `cluster` | `ashlar_cluster_…` |
-//! | `connections` | none: who may ask, and for how long |
+//! | `connections` | HTTP connection limits and timeouts |
 //! | `control` | `ashlar_control_…` |
 //! | `cores` | `ashlar_core_…`, `ashlar_stage_…` |
 //! | `devices` | `ashlar_device_…` |
-//! | `examples` | traces, beside the histogram of volumes' writes |
-//! | `latency` | histograms |
-//! | `node` | the process, its connections and its API |
-//! | `labels` | label values, escaped |
+//! | `encoding` | descriptors, labels, counters and gauges |
+//! | `exemplars` | trace exemplars for volume write latency |
+//! | `latency` | histogram encoding |
+//! | `node` | process, host connection and API metrics |
 //! | `volumes` | `ashlar_volume_…` |
 //! | [`server`] | `/metrics`, `/healthz` |
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use ashlar_control_server::figures::MemberFigures;
+use ashlar_control_server::metrics::MemberMetrics;
 use ashlar_reactor::CoreCounters;
 use ashlar_reactor::stages::Stages;
 use ashlar_target::target::Metrics;
@@ -34,67 +34,67 @@ mod connections;
 mod control;
 mod cores;
 mod devices;
-mod examples;
-mod labels;
+mod encoding;
+mod exemplars;
 mod latency;
 mod node;
 pub mod server;
 mod volumes;
 
-pub use examples::Example;
+pub use exemplars::Exemplar;
 pub use node::{LastReload, NodeCounts};
 
-use crate::api::CallCounts;
+use crate::api::RequestCounts;
 use crate::volumes::{ClusterStatus, DeviceStatus, VolumeStatus};
 
 /// Prefix of every metric.
 const PREFIX: &str = "ashlar";
 
-/// All counters at one moment.
+/// Point-in-time values of all metrics.
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot {
-    /// Each data core's, in order.
+    /// Per-core counters, indexed by core.
     pub cores: Vec<CoreSnapshot>,
-    /// Where the time of hosts' commands went.
+    /// Host I/O latency by stage.
     pub stages: Stages,
-    /// The node's own.
+    /// Process-level counters.
     pub node: NodeCounts,
-    /// The target's.
+    /// NVMe-oF target metrics.
     pub target: Metrics,
     /// Volumes, if there are pools.
     pub volumes: Vec<VolumeStatus>,
     /// Devices, if there are pools.
     pub devices: Vec<DeviceStatus>,
-    /// The member of the control plane, if there is one.
-    pub member: Option<MemberFigures>,
+    /// Raft member metrics, if the node runs a member.
+    pub member: Option<MemberMetrics>,
     /// The cluster, if the node is in one.
     pub cluster: Option<ClusterStatus>,
-    /// What the management API was asked.
-    pub calls: CallCounts,
-    /// Slow writes of volumes, by their ids, if whoever asks wants to know.
-    pub examples: BTreeMap<String, Example>,
+    /// Management API call counters.
+    pub calls: RequestCounts,
+    /// Slow-write exemplars by volume ID. Cleared if the scraper does not support them.
+    pub exemplars: BTreeMap<String, Exemplar>,
 }
 
 /// Counters of one data core.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CoreSnapshot {
-    /// What the runtime counts.
+    /// Reactor counters.
     pub counters: CoreCounters,
-    /// Time in nanoseconds that it neither polled nor slept.
+    /// Time spent neither spinning nor sleeping, in nanoseconds.
     pub busy_ns: u64,
 }
 
-/// The page in the OpenMetrics text format.
+/// Renders a snapshot in the OpenMetrics text format.
 ///
 /// # Errors
-/// Never in fact: a text takes everything.
-pub fn page(mut snapshot: Snapshot) -> Result<String, fmt::Error> {
-    let examples = std::mem::take(&mut snapshot.examples);
+/// Propagates formatting errors, which do not occur when writing to a `String`.
+pub fn render(mut snapshot: Snapshot) -> Result<String, fmt::Error> {
+    let exemplars = std::mem::take(&mut snapshot.exemplars);
     let mut registry = Registry::with_prefix(PREFIX);
     registry.register_collector(Box::new(snapshot));
-    let mut page = String::new();
-    encode(&mut page, &registry)?;
-    if examples.is_empty() { Ok(page) } else { examples::add(&page, examples) }
+    let mut text = String::new();
+    encode(&mut text, &registry)?;
+    if exemplars.is_empty() { Ok(text) } else { exemplars::add(&text, exemplars) }
 }
 
 impl Collector for Snapshot {

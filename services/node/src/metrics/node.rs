@@ -1,4 +1,4 @@
-//! Metrics of the node as a whole: what runs, since when, what its configuration did.
+//! Process-level metrics: version, start time, configuration reloads, host connections and API calls.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,53 +8,56 @@ use ashlar_target::target::Metrics;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
 
-use super::labels::{Labels, Name, counter, counters, gauge};
+use super::encoding::{Descriptor, Labels, counter, counters, gauge};
 use super::latency;
-use crate::api::CallCounts;
+use crate::api::RequestCounts;
 
-const START: Name = Name::seconds("start_time", "When the node started, since 1970-01-01 UTC.");
-const RELOADS: Name =
-    Name::count("config_reloads", "Times that the configuration was read again, by what came of it.");
-const VALID: Name =
-    Name::count("config_applied", "1 if the last configuration read is the one in force, 0 if not.");
+const START: Descriptor = Descriptor::seconds("start_time", "Unix time at which the node started.");
+const RELOADS: Descriptor = Descriptor::count("config_reloads", "Configuration reloads, by result.");
+const VALID: Descriptor = Descriptor::count(
+    "config_applied",
+    "1 if the most recently loaded configuration was fully applied, otherwise 0.",
+);
 
-const CONNECTIONS: Name =
-    Name::count("connections", "TCP connections of hosts, those included that have not finished Connect.");
-const REFUSED: Name =
-    Name::count("connections_refused", "Connections that were refused because a limit was reached.");
-const CONTROLLERS: Name = Name::count("controllers", "Controllers, one per host and path.");
-const ERRORS: Name =
-    Name::count("command_errors", "Hosts' commands that failed, by the status that they got.");
-const CALLS: Name = Name::count("api_calls", "Calls of the management API, by method and gRPC code.");
-const CALL_LATENCY: Name =
-    Name::seconds("api_latency", "Time from a call of the management API to the beginning of its answer.");
+const CONNECTIONS: Descriptor = Descriptor::count(
+    "connections",
+    "Host TCP connections, including those that have not completed Connect.",
+);
+const REFUSED: Descriptor =
+    Descriptor::count("connections_refused", "Connections that were refused because a limit was reached.");
+const CONTROLLERS: Descriptor = Descriptor::count("controllers", "NVMe controllers, one per host and path.");
+const ERRORS: Descriptor = Descriptor::count("command_errors", "Failed host commands, by NVMe status.");
+const CALLS: Descriptor =
+    Descriptor::count("api_calls", "Management API calls, by method and gRPC status code.");
+const CALL_LATENCY: Descriptor =
+    Descriptor::seconds("api_latency", "Time from a management API request to the start of its response.");
 
-/// What the node counts about itself.
+/// Process-level counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NodeCounts {
-    /// When it started, in seconds since 1970.
+    /// Unix start time in seconds.
     pub start_s: u64,
     /// Reloads whose changes were all applied.
     pub reloads_applied: u64,
-    /// Reloads that were refused, or of which something failed.
+    /// Reloads that were rejected or only partly applied.
     pub reloads_failed: u64,
-    /// Whether the last one failed.
+    /// Result of the most recent reload.
     pub last_reload: LastReload,
 }
 
-/// What came of the last configuration that was read.
+/// Result of the most recent configuration load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LastReload {
-    /// It is in force.
+    /// Fully applied.
     #[default]
     Applied,
-    /// It was refused, or something of it failed.
+    /// Rejected or only partly applied.
     Failed,
 }
 
 pub(super) fn encode_calls(
     encoder: &mut DescriptorEncoder<'_>,
-    counts: &CallCounts,
+    counts: &RequestCounts,
 ) -> Result<(), fmt::Error> {
     let labels = |(method, code)| Labels([("method", method), ("code", code)]);
     counters(encoder, &CALLS, counts.calls.iter().map(|(call, count)| (labels(*call), *count)))?;
@@ -63,7 +66,7 @@ pub(super) fn encode_calls(
 
 pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, node: &NodeCounts) -> Result<(), fmt::Error> {
     encoder
-        .encode_descriptor("build", "The version that runs.", None, MetricType::Info)?
+        .encode_descriptor("build", "Version of the running binary.", None, MetricType::Info)?
         .encode_info(&Labels([("version", env!("CARGO_PKG_VERSION"))]))?;
     gauge(encoder, &START, node.start_s)?;
     let reloads = [("applied", node.reloads_applied), ("failed", node.reloads_failed)];
@@ -82,13 +85,13 @@ pub(super) fn encode_connections(
     gauge(encoder, &CONTROLLERS, controllers as u64)?;
     let mut errors: BTreeMap<String, u64> = BTreeMap::new();
     for (status, count) in target.cores.iter().flat_map(|core| &core.counts.errors) {
-        *errors.entry(name_of(*status)).or_default() += count;
+        *errors.entry(status_name(*status)).or_default() += count;
     }
-    let labelled = errors.iter().map(|(status, count)| (Labels([("status", status.as_str())]), *count));
-    counters(encoder, &ERRORS, labelled)
+    let labeled = errors.iter().map(|(status, count)| (Labels([("status", status.as_str())]), *count));
+    counters(encoder, &ERRORS, labeled)
 }
 
-/// A status as I/O commands mean it; Fabrics gives some codes another meaning.
-fn name_of(status: Status) -> String {
+/// Returns the name of a status for I/O commands. Fabrics commands reuse some codes with other meanings.
+fn status_name(status: Status) -> String {
     status.name().map_or_else(|| status.to_string(), str::to_owned)
 }

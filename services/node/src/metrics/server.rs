@@ -1,4 +1,4 @@
-//! The page over HTTP: `/metrics` for Prometheus, `/healthz` for whoever asks whether the node lives.
+//! HTTP endpoints: `/metrics` for Prometheus and `/healthz` for health checks.
 
 use std::error::Error;
 use std::io::{self, Write as _};
@@ -14,31 +14,31 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use tokio::net::TcpListener;
 
-use super::{Snapshot, connections, page};
+use super::{Snapshot, connections, render};
 
-/// What the exposition format is called (OpenMetrics 1.0).
+/// Media type of OpenMetrics 1.0 text.
 const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Where snapshots come from.
+/// Provides metrics and health status to the server.
 pub trait Source: Send + Sync + 'static {
-    /// All counters as they are now.
+    /// Returns the current metric values.
     fn snapshot(&self) -> impl Future<Output = Snapshot> + Send;
 
-    /// Why the node does not do its work, if it does not.
-    fn trouble(&self) -> impl Future<Output = Option<String>> + Send;
+    /// Returns the reason the node is unhealthy, or `None` if it is healthy.
+    fn health_error(&self) -> impl Future<Output = Option<String>> + Send;
 }
 
-/// Listens; returns the address really bound.
+/// Binds a listener and returns it with the actual address.
 ///
 /// # Errors
-/// If the address is taken or not of this machine.
+/// Fails if the address is in use or not local.
 pub async fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
     let listener = TcpListener::bind(address).await?;
     let bound = listener.local_addr()?;
     Ok((listener, bound))
 }
 
-/// Serves until the runtime ends.
+/// Serves requests until the runtime shuts down.
 pub async fn serve<S: Source>(listener: TcpListener, source: Arc<S>) {
     let router = Router::new()
         .route("/metrics", get(metrics::<S>))
@@ -47,52 +47,52 @@ pub async fn serve<S: Source>(listener: TcpListener, source: Arc<S>) {
     connections::serve(listener, router).await;
 }
 
-/// Whether whoever asks says that he reads OpenMetrics: others stumble over its exemplars.
-fn reads_openmetrics(headers: &HeaderMap) -> bool {
+/// Returns whether the client accepts OpenMetrics. Other parsers reject exemplars.
+fn accepts_openmetrics(headers: &HeaderMap) -> bool {
     let accepted = headers.get_all(header::ACCEPT).into_iter().filter_map(|value| value.to_str().ok());
     accepted.into_iter().any(|accepted| accepted.contains("application/openmetrics-text"))
 }
 
-/// Whether whoever asks takes what gzip has packed, as Prometheus does.
-fn takes_gzip(headers: &HeaderMap) -> bool {
+/// Returns whether the client accepts gzip encoding.
+fn accepts_gzip(headers: &HeaderMap) -> bool {
     let accepted =
         headers.get_all(header::ACCEPT_ENCODING).into_iter().filter_map(|value| value.to_str().ok());
-    accepted.flat_map(|accepted| accepted.split(',')).any(|one| one.trim() == "gzip")
+    accepted.flat_map(|accepted| accepted.split(',')).any(|encoding| encoding.trim() == "gzip")
 }
 
-fn pack(page: &str) -> io::Result<Vec<u8>> {
-    let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
-    packed.write_all(page.as_bytes())?;
-    packed.finish()
+fn gzip(text: &str) -> io::Result<Vec<u8>> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(text.as_bytes())?;
+    encoder.finish()
 }
 
-/// The page, packed if that is wanted.
-async fn answer(snapshot: Snapshot, is_packed: bool) -> Result<Response, Box<dyn Error + Send + Sync>> {
-    let kind = (header::CONTENT_TYPE, CONTENT_TYPE);
-    // That of a thousand volumes takes a while, in which others want to be answered.
-    let made = tokio::task::spawn_blocking(move || {
-        let page = page(snapshot)?;
-        let answer = if is_packed {
-            ([kind, (header::CONTENT_ENCODING, "gzip")], pack(&page)?).into_response()
+/// Builds the `/metrics` response, optionally compressed.
+async fn respond(snapshot: Snapshot, compressed: bool) -> Result<Response, Box<dyn Error + Send + Sync>> {
+    let content_type = (header::CONTENT_TYPE, CONTENT_TYPE);
+    // Rendering a thousand volumes is slow enough to delay other tasks on the runtime.
+    let task = tokio::task::spawn_blocking(move || {
+        let text = render(snapshot)?;
+        let response = if compressed {
+            ([content_type, (header::CONTENT_ENCODING, "gzip")], gzip(&text)?).into_response()
         } else {
-            ([kind], page).into_response()
+            ([content_type], text).into_response()
         };
-        Ok(answer)
+        Ok(response)
     });
-    made.await?
+    task.await?
 }
 
 async fn metrics<S: Source>(State(source): State<Arc<S>>, headers: HeaderMap) -> Response {
     let mut snapshot = source.snapshot().await;
-    if !reads_openmetrics(&headers) {
-        snapshot.examples.clear();
+    if !accepts_openmetrics(&headers) {
+        snapshot.exemplars.clear();
     }
-    let answered = answer(snapshot, takes_gzip(&headers)).await;
-    answered.unwrap_or_else(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response())
+    let result = respond(snapshot, accepts_gzip(&headers)).await;
+    result.unwrap_or_else(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response())
 }
 
 async fn health<S: Source>(State(source): State<Arc<S>>) -> Response {
-    match source.trouble().await {
+    match source.health_error().await {
         None => "ok\n".into_response(),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
     }
@@ -107,34 +107,34 @@ mod tests {
 
     use super::*;
 
-    struct Still;
+    struct FakeSource;
 
-    impl Source for Still {
+    impl Source for FakeSource {
         async fn snapshot(&self) -> Snapshot {
             Snapshot::default()
         }
 
-        async fn trouble(&self) -> Option<String> {
+        async fn health_error(&self) -> Option<String> {
             None
         }
     }
 
     #[tokio::test]
-    async fn a_page_is_packed_for_those_who_say_that_they_take_it() {
-        let ask = async |accepted: &'static str| {
+    async fn response_is_compressed_when_client_accepts_gzip() {
+        let scrape = async |accepted: &'static str| {
             let headers = [(header::ACCEPT_ENCODING, HeaderValue::from_static(accepted))];
-            let answer = metrics(State(Arc::new(Still)), headers.into_iter().collect()).await;
-            let is_packed = answer.headers().contains_key(header::CONTENT_ENCODING);
-            let body = axum::body::to_bytes(answer.into_body(), 1 << 20).await.expect("it is whole");
-            (is_packed, body)
+            let response = metrics(State(Arc::new(FakeSource)), headers.into_iter().collect()).await;
+            let compressed = response.headers().contains_key(header::CONTENT_ENCODING);
+            let body = axum::body::to_bytes(response.into_body(), 1 << 20).await.expect("read response body");
+            (compressed, body)
         };
-        let (is_packed, plain) = ask("identity").await;
-        assert!(!is_packed && plain.ends_with(b"# EOF\n"));
+        let (compressed, plain) = scrape("identity").await;
+        assert!(!compressed && plain.ends_with(b"# EOF\n"));
         for accepted in ["gzip", "deflate, gzip"] {
-            let (is_packed, body) = ask(accepted).await;
-            let mut unpacked = Vec::new();
-            GzDecoder::new(&body[..]).read_to_end(&mut unpacked).expect("it is sound");
-            assert!(is_packed && unpacked == plain && body.len() < plain.len(), "{accepted}");
+            let (compressed, body) = scrape(accepted).await;
+            let mut decompressed = Vec::new();
+            GzDecoder::new(&body[..]).read_to_end(&mut decompressed).expect("decompress response");
+            assert!(compressed && decompressed == plain && body.len() < plain.len(), "{accepted}");
         }
     }
 }

@@ -1,9 +1,8 @@
-//! The state's files.
+//! On-disk format of the node state: a snapshot and a change log.
 //!
-//! One is whole: a line that tells version and checksum, then the document as JSON. It is written beside the old one,
-//! made durable, and put in its place, so that at every moment one of the two is whole. The other has what was changed
-//! since: a line for each change, with its checksum. What a crash cut short at its end was never promised. Files that
-//! are damaged all the same are never guessed at: the node does not start with them.
+//! The snapshot is a header line with version and checksum, followed by JSON. It is replaced atomically by write, fsync
+//! and rename. The change log has one checksummed line per change since the snapshot. A torn last line was never
+//! acknowledged and is ignored. Any other corruption prevents the node from starting.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
@@ -12,216 +11,222 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use super::{State, change};
+use super::{State, delta};
 
-/// The whole file.
-const FILE: &str = "state";
+/// File name of the snapshot.
+const SNAPSHOT_FILE: &str = "state";
 
-/// Changes since.
+/// File name of the change log.
 const CHANGES_FILE: &str = "state.changes";
 
-/// What is written before it takes the file's place.
-const NEW_FILE: &str = "state.new";
+/// Temporary file that is renamed over the snapshot.
+const TEMP_FILE: &str = "state.new";
 
-/// What the file begins with, before its version.
+/// First word of the snapshot header.
 const MAGIC: &str = "ashlar-state";
 
-/// Version of the document.
+/// Format version of the snapshot.
 const VERSION: u32 = 2;
 
 /// The state could not be read or written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StateError {
-    /// The system refused something.
-    #[error("could not {what} {}: {source}", path.display())]
+    /// A file system operation failed.
+    #[error("failed to {operation} {}: {source}", path.display())]
     System {
-        /// What was being done.
-        what: &'static str,
-        /// To what.
+        /// The operation that failed.
+        operation: &'static str,
+        /// The path it was applied to.
         path: PathBuf,
-        /// The system's reason.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Another process has it.
-    #[error("the state in {} is in use by another process", path.display())]
+    /// Another process holds the directory lock.
+    #[error("state directory {} is in use by another process", path.display())]
     InUse {
-        /// The folder.
+        /// The state directory.
         path: PathBuf,
     },
-    /// The file is not what was written.
-    #[error("{} is damaged: {why}; move it away, and the copy that the devices have is taken", path.display())]
-    Damaged {
+    /// The snapshot or change log is corrupt.
+    #[error(
+        "{} is corrupt: {reason}; move the file aside to restore the state from the backup on the devices",
+        path.display()
+    )]
+    Corrupt {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
-        why: String,
+        /// Description of the corruption.
+        reason: String,
     },
-    /// It has something that only later versions know.
-    #[error("{} was written by a later version of Ashlar, which is needed here: {why}", path.display())]
-    Unknown {
+    /// The state is intact but does not match this version's schema.
+    #[error("{} was written by a newer version of Ashlar; upgrade this node: {reason}", path.display())]
+    UnknownSchema {
         /// The file.
         path: PathBuf,
-        /// What it is.
-        why: String,
+        /// The deserialization error.
+        reason: String,
     },
     /// The file predates version 0.3.
-    #[error("{} was written by Ashlar 0.2 or earlier (format version 1) and was left unchanged; use that version to copy the volumes, as described in CHANGELOG.md", .0.display())]
+    #[error(
+        "{} was written by Ashlar 0.2 or earlier (format version 1) and was left unchanged; use that \
+         version to copy the volumes, as described in CHANGELOG.md", .0.display())]
     Obsolete(PathBuf),
-    /// A later program wrote it.
-    #[error("{} has version {found}, and this program knows {VERSION}", path.display())]
+    /// The format version is unsupported.
+    #[error("{} has format version {found}, but this binary supports version {VERSION}", path.display())]
     Version {
         /// The file.
         path: PathBuf,
-        /// Its version.
+        /// The file's format version.
         found: u32,
     },
-    /// Root would leave files there that the daemon cannot read.
+    /// Running as root would create files that the directory's owner cannot read.
     #[error(
-        "{} belongs to user {owner}, who could not use it any more after root has: run this as that user, such as \
-         `runuser -u ashlar -- ashlard …`",
+        "{} is owned by user {owner}, and running as root would create files that user cannot read; run \
+         as the owner, for example `runuser -u ashlar -- ashlard …`",
         path.display()
     )]
-    Others {
-        /// The folder.
+    WrongOwner {
+        /// The state directory.
         path: PathBuf,
-        /// Whose it is.
+        /// UID of the owner.
         owner: u32,
     },
-    /// The control thread has ended.
-    #[error("the state is no longer kept: its thread has ended")]
-    Ended,
+    /// The metadata store thread has exited.
+    #[error("metadata store has stopped")]
+    Stopped,
 }
 
-/// The folder of the state, held by this process.
+/// The state directory, exclusively locked by this process.
 #[derive(Debug)]
-pub struct Folder {
+pub struct StateDirectory {
     path: PathBuf,
-    /// Locked as long as it is open.
-    held: File,
+    /// Holds the lock until it is closed.
+    handle: File,
 }
 
-impl Folder {
-    /// Makes the folder if it is missing, and holds it.
+impl StateDirectory {
+    /// Creates the directory if necessary and locks it.
     ///
     /// # Errors
-    /// If another process has it, or the system refuses.
-    pub fn hold(path: &Path) -> Result<Folder, StateError> {
-        let failed = |what| move |source| StateError::System { what, path: path.to_owned(), source };
-        fs::create_dir_all(path).map_err(failed("make the folder"))?;
-        let held = File::open(path).map_err(failed("open the folder"))?;
-        let owner = held.metadata().map_err(failed("look at the folder"))?.uid();
+    /// Fails if the directory is already locked, if root opens another user's directory, or on an I/O error.
+    pub fn lock(path: &Path) -> Result<StateDirectory, StateError> {
+        let failed =
+            |operation| move |source| StateError::System { operation, path: path.to_owned(), source };
+        fs::create_dir_all(path).map_err(failed("create directory"))?;
+        let handle = File::open(path).map_err(failed("open directory"))?;
+        let owner = handle.metadata().map_err(failed("stat directory"))?.uid();
         if owner != 0 && rustix::process::geteuid().is_root() {
-            return Err(StateError::Others { path: path.to_owned(), owner });
+            return Err(StateError::WrongOwner { path: path.to_owned(), owner });
         }
-        held.try_lock().map_err(|error| match error {
+        handle.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => StateError::InUse { path: path.to_owned() },
-            TryLockError::Error(source) => failed("lock the folder")(source),
+            TryLockError::Error(source) => failed("lock directory")(source),
         })?;
-        Ok(Folder { path: path.to_owned(), held })
+        Ok(StateDirectory { path: path.to_owned(), handle })
     }
 
-    /// What was written last; `None` if nothing ever was.
+    /// Loads the snapshot and replays the change log. Returns `None` if there is no snapshot.
     ///
     /// # Errors
-    /// If it is damaged, or cannot be read.
+    /// Fails if the files are corrupt, unreadable or of an unsupported version.
     pub fn load(&self) -> Result<Option<State>, StateError> {
-        let path = self.path.join(FILE);
+        let path = self.path.join(SNAPSHOT_FILE);
         let Some(bytes) = read(&path)? else { return Ok(None) };
         let mut document = decode(&bytes, &path)?;
-        make_all(&mut document, &read(&self.path.join(CHANGES_FILE))?.unwrap_or_default(), &path)?;
-        // Checksums have said that it is what was written.
+        replay(&mut document, &read(&self.path.join(CHANGES_FILE))?.unwrap_or_default(), &path)?;
+        // The checksums matched, so an error here is a schema mismatch and not corruption.
         serde_json::from_value(document)
             .map(Some)
-            .map_err(|error| StateError::Unknown { path, why: error.to_string() })
+            .map_err(|error| StateError::UnknownSchema { path, reason: error.to_string() })
     }
 
-    /// Writes what was changed, after a [`Folder::save`] by this process. At return it is durable. Returns how many
-    /// bytes that took.
+    /// Durably appends a delta to the change log and returns its size in bytes. This process must have called
+    /// [`StateDirectory::save`] first.
     ///
     /// # Errors
-    /// If the system refuses. Then the state must be saved before anything else can be changed.
+    /// Fails on an I/O error, after which a snapshot must be saved before appending again.
     pub fn save_change(&self, old: &State, new: &State) -> Result<usize, StateError> {
         let path = self.path.join(CHANGES_FILE);
-        let failed = |what| {
+        let failed = |operation| {
             let path = path.clone();
-            move |source| StateError::System { what, path, source }
+            move |source| StateError::System { operation, path, source }
         };
-        let line = line(old, new).map_err(|source| failed("encode")(source.into()))?;
+        let line = encode_change(old, new).map_err(|source| failed("encode")(source.into()))?;
         let mut file = OpenOptions::new().append(true).open(&path).map_err(failed("open"))?;
         file.write_all(&line).map_err(failed("write"))?;
-        file.sync_data().map_err(failed("make durable"))?;
+        file.sync_data().map_err(failed("sync"))?;
         Ok(line.len())
     }
 
-    /// Writes the state. At return it is durable. Returns how many bytes it takes.
+    /// Durably writes a snapshot, truncates the change log, and returns the snapshot size in bytes.
     ///
     /// # Errors
-    /// If the system refuses. The file is then the old one or the new one.
+    /// Fails on an I/O error, leaving either the old or the new snapshot in place.
     pub fn save(&self, state: &State) -> Result<usize, StateError> {
-        let (new, path) = (self.path.join(NEW_FILE), self.path.join(FILE));
+        let (new, path) = (self.path.join(TEMP_FILE), self.path.join(SNAPSHOT_FILE));
         let changes = self.path.join(CHANGES_FILE);
-        let failed = |what, path: &Path| {
+        let failed = |operation, path: &Path| {
             let path = path.to_owned();
-            move |source| StateError::System { what, path, source }
+            move |source| StateError::System { operation, path, source }
         };
         let bytes = encode(state).map_err(|source| failed("encode", &path)(source.into()))?;
-        let mut file = File::create(&new).map_err(failed("make", &new))?;
+        let mut file = File::create(&new).map_err(failed("create", &new))?;
         file.write_all(&bytes).map_err(failed("write", &new))?;
-        file.sync_all().map_err(failed("make durable", &new))?;
+        file.sync_all().map_err(failed("sync", &new))?;
         fs::rename(&new, &path).map_err(failed("replace", &path))?;
-        self.held.sync_all().map_err(failed("make durable", &self.path))?;
-        // Not before: until now the old file needed them.
-        File::create(&changes).map_err(failed("empty", &changes))?;
-        self.held.sync_all().map_err(failed("make durable", &self.path))?;
+        self.handle.sync_all().map_err(failed("sync", &self.path))?;
+        // The old snapshot depends on the log, so truncate only after the rename is durable.
+        File::create(&changes).map_err(failed("truncate", &changes))?;
+        self.handle.sync_all().map_err(failed("sync", &self.path))?;
         Ok(bytes.len())
     }
 }
 
-/// A file's bytes; `None` if it is not there.
+/// Reads a file, returning `None` if it does not exist.
 fn read(path: &Path) -> Result<Option<Vec<u8>>, StateError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(StateError::System { what: "read", path: path.to_owned(), source }),
+        Err(source) => Err(StateError::System { operation: "read", path: path.to_owned(), source }),
     }
 }
 
-/// A change as a line.
-fn line(old: &State, new: &State) -> serde_json::Result<Vec<u8>> {
-    let change = serde_json::to_string(&change::between(old, new)?)?;
+/// Encodes a delta as one change log line.
+fn encode_change(old: &State, new: &State) -> serde_json::Result<Vec<u8>> {
+    let change = serde_json::to_string(&delta::between(old, new)?)?;
     Ok(format!("{:08x} {change}\n", crc32c::crc32c(change.as_bytes())).into_bytes())
 }
 
-fn change_of(line: &[u8]) -> Option<Value> {
+fn decode_change(line: &[u8]) -> Option<Value> {
     let line = line.strip_suffix(b"\n")?;
     let (crc, change) = (line.get(..8)?, line.get(9..)?);
-    let is_good = crc == format!("{:08x}", crc32c::crc32c(change)).as_bytes();
-    serde_json::from_slice(change).ok().filter(|_| is_good)
+    let is_valid = crc == format!("{:08x}", crc32c::crc32c(change)).as_bytes();
+    serde_json::from_slice(change).ok().filter(|_| is_valid)
 }
 
-/// Makes the changes that came after a document was written as a whole to `path`. If they are damaged, that file is
-/// named: whoever moved only the changes away would go on with an old state.
-fn make_all(document: &mut Value, changes: &[u8], path: &Path) -> Result<(), StateError> {
-    let revision = |of: &Value| of["revision"].as_u64().unwrap_or(0);
+/// Replays the change log onto the snapshot read from `path`. Corruption errors name the snapshot, because an operator
+/// who removed only the log would silently get an outdated state.
+fn replay(document: &mut Value, changes: &[u8], path: &Path) -> Result<(), StateError> {
+    let revision = |value: &Value| value["revision"].as_u64().unwrap_or(0);
     let mut lines = changes.split_inclusive(|&byte| byte == b'\n').peekable();
     while let Some(line) = lines.next() {
-        let Some(change) = change_of(line) else {
+        let Some(change) = decode_change(line) else {
             if lines.peek().is_some() {
-                let why = format!("a change in {CHANGES_FILE} beside it is not what was written");
-                return Err(StateError::Damaged { path: path.to_owned(), why });
+                let reason = format!("invalid record in change log {CHANGES_FILE}");
+                return Err(StateError::Corrupt { path: path.to_owned(), reason });
             }
             break;
         };
-        // Those before were there when the document was written.
+        // Skip changes that the snapshot already includes.
         if revision(&change) > revision(document) {
-            change::make(document, change);
+            delta::apply(document, change);
         }
     }
     Ok(())
 }
 
-/// The file's content.
+/// Encodes a snapshot, including its header.
 pub(super) fn encode(state: &State) -> serde_json::Result<Vec<u8>> {
     let mut body = serde_json::to_vec_pretty(state)?;
     body.push(b'\n');
@@ -231,16 +236,15 @@ pub(super) fn encode(state: &State) -> serde_json::Result<Vec<u8>> {
 }
 
 fn decode(bytes: &[u8], path: &Path) -> Result<Value, StateError> {
-    let damaged = |why: &str| StateError::Damaged { path: path.to_owned(), why: why.to_owned() };
-    let end =
-        bytes.iter().position(|&byte| byte == b'\n').ok_or_else(|| damaged("its first line is missing"))?;
+    let corrupt = |reason: &str| StateError::Corrupt { path: path.to_owned(), reason: reason.to_owned() };
+    let end = bytes.iter().position(|&byte| byte == b'\n').ok_or_else(|| corrupt("missing header"))?;
     let (line, body) = (&bytes[..end], &bytes[end + 1..]);
     let line = std::str::from_utf8(line).unwrap_or_default();
     let words: Vec<&str> = line.split(' ').collect();
     let [MAGIC, version, "crc32c", crc] = words[..] else {
-        return Err(damaged("its first line is not that of a state"));
+        return Err(corrupt("invalid header"));
     };
-    let found = version.parse().map_err(|_| damaged("its version is no number"))?;
+    let found = version.parse().map_err(|_| corrupt("invalid version number"))?;
     if found < VERSION {
         return Err(StateError::Obsolete(path.to_owned()));
     }
@@ -248,10 +252,10 @@ fn decode(bytes: &[u8], path: &Path) -> Result<Value, StateError> {
         return Err(StateError::Version { path: path.to_owned(), found });
     }
     if crc != format!("{:08x}", crc32c::crc32c(body)) {
-        return Err(damaged("its checksum is not that of its content"));
+        return Err(corrupt("checksum mismatch"));
     }
     serde_json::from_slice(body)
-        .map_err(|error| StateError::Damaged { path: path.to_owned(), why: error.to_string() })
+        .map_err(|error| StateError::Corrupt { path: path.to_owned(), reason: error.to_string() })
 }
 
 #[cfg(test)]
@@ -273,9 +277,9 @@ mod tests {
             bytes: 1 << 30,
             segment_bytes: 32 << 30,
             shards: 32,
-            target_epoch: 7,
+            primary_epoch: 7,
             segments: vec![SegmentState { membership_epoch: 9, replicas: vec![replica] }],
-            scrub: ScrubState { began_s: Some(5), ended_s: None, at: Some((0, 17)) },
+            scrub: ScrubState { started_s: Some(5), ended_s: None, position: Some((0, 17)) },
         };
         let mut state = State::new(Uuid::from_u128(1));
         state.volumes.insert(Uuid::from_u128(2), volume);
@@ -283,79 +287,79 @@ mod tests {
     }
 
     #[test]
-    fn what_was_saved_is_loaded_also_beside_the_remains_of_a_crash() {
-        let place = tempfile::tempdir().expect("a folder");
-        let folder = Folder::hold(&place.path().join("a/b")).expect("hold");
-        assert_eq!(folder.load().expect("nothing there"), None);
-        folder.save(&state()).expect("save");
-        fs::write(place.path().join("a/b").join(NEW_FILE), "half").expect("write");
-        assert_eq!(folder.load().expect("load"), Some(state()));
-        folder.save(&State::new(Uuid::from_u128(8))).expect("save");
-        assert_eq!(folder.load().expect("load"), Some(State::new(Uuid::from_u128(8))));
+    fn load_ignores_leftover_temp_file() {
+        let temp = tempfile::tempdir().expect("create temp directory");
+        let directory = StateDirectory::lock(&temp.path().join("a/b")).expect("lock directory");
+        assert_eq!(directory.load().expect("load empty directory"), None);
+        directory.save(&state()).expect("save");
+        fs::write(temp.path().join("a/b").join(TEMP_FILE), "half").expect("write");
+        assert_eq!(directory.load().expect("load"), Some(state()));
+        directory.save(&State::new(Uuid::from_u128(8))).expect("save");
+        assert_eq!(directory.load().expect("load"), Some(State::new(Uuid::from_u128(8))));
     }
 
-    /// A folder with a state and three changes, and the states that it had in turn.
-    fn changed(place: &Path) -> (Folder, Vec<State>) {
-        let folder = Folder::hold(place).expect("hold");
+    /// Writes a snapshot and three changes. Returns the directory and all four states.
+    fn directory_with_changes(temp: &Path) -> (StateDirectory, Vec<State>) {
+        let directory = StateDirectory::lock(temp).expect("lock directory");
         let mut states = vec![state()];
-        folder.save(&states[0]).expect("save");
+        directory.save(&states[0]).expect("save");
         for revision in 1..=3 {
             let mut next = states[states.len() - 1].clone();
             next.revision = revision;
             match revision {
                 1 => drop(next.pools.insert("a".to_owned(), Uuid::from_u128(4))),
-                2 => next.scrub_mut(Uuid::from_u128(2)).expect("it is there").at = None,
+                2 => next.scrub_mut(Uuid::from_u128(2)).expect("volume exists").position = None,
                 _ => next.volumes.clear(),
             }
-            folder.save_change(&states[states.len() - 1], &next).expect("save");
+            directory.save_change(&states[states.len() - 1], &next).expect("save");
             states.push(next);
         }
-        (folder, states)
+        (directory, states)
     }
 
     #[test]
-    fn changes_are_made_up_to_the_one_that_a_crash_cut_short() {
-        let place = tempfile::tempdir().expect("a folder");
-        let (folder, states) = changed(place.path());
-        let path = place.path().join(CHANGES_FILE);
+    fn replay_stops_at_torn_tail() {
+        let temp = tempfile::tempdir().expect("create temp directory");
+        let (directory, states) = directory_with_changes(temp.path());
+        let path = temp.path().join(CHANGES_FILE);
         let changes = fs::read(&path).expect("read");
         let ends: Vec<usize> = (1..=changes.len()).filter(|end| changes[end - 1] == b'\n').collect();
         for end in 0..=changes.len() {
             fs::write(&path, &changes[..end]).expect("write");
-            let whole = ends.iter().filter(|one| **one <= end).count();
-            assert_eq!(folder.load().expect("load").as_ref(), Some(&states[whole]), "{end} bytes");
+            let complete = ends.iter().filter(|line_end| **line_end <= end).count();
+            assert_eq!(directory.load().expect("load").as_ref(), Some(&states[complete]), "{end} bytes");
         }
-        // The newest whole state may be there before older changes have gone.
-        let [_, _, third, last] = &states[..] else { unreachable!("there are four") };
-        folder.save(third).expect("save");
+        // Simulate a crash between writing a snapshot and truncating the log.
+        let [_, _, third, last] = &states[..] else { unreachable!("expected four states") };
+        directory.save(third).expect("save");
         fs::write(&path, &changes).expect("write");
-        assert_eq!(folder.load().expect("load").as_ref(), Some(last));
+        assert_eq!(directory.load().expect("load").as_ref(), Some(last));
     }
 
     #[test]
-    fn a_broken_change_before_others_is_noticed() {
-        let place = tempfile::tempdir().expect("a folder");
-        let (folder, _) = changed(place.path());
-        let path = place.path().join(CHANGES_FILE);
+    fn detects_corruption_in_middle_of_change_log() {
+        let temp = tempfile::tempdir().expect("create temp directory");
+        let (directory, _) = directory_with_changes(temp.path());
+        let path = temp.path().join(CHANGES_FILE);
         let mut changes = fs::read(&path).expect("read");
         changes[20] ^= 1;
         fs::write(&path, &changes).expect("write");
-        let error = folder.load().expect_err("it is damaged");
-        let whole = place.path().join(FILE);
-        assert!(matches!(&error, StateError::Damaged { path: at, .. } if *at == whole), "{error}");
+        let error = directory.load().expect_err("change log is corrupt");
+        let snapshot = temp.path().join(SNAPSHOT_FILE);
+        assert!(matches!(&error, StateError::Corrupt { path: at, .. } if *at == snapshot), "{error}");
     }
 
     #[test]
-    fn a_folder_belongs_to_one_holder() {
-        let place = tempfile::tempdir().expect("a folder");
-        let held = Folder::hold(place.path()).expect("hold");
-        assert!(matches!(Folder::hold(place.path()), Err(StateError::InUse { .. })));
-        drop(held);
-        Folder::hold(place.path()).expect("it is free again");
+    fn directory_lock_is_exclusive() {
+        let temp = tempfile::tempdir().expect("create temp directory");
+        let handle = StateDirectory::lock(temp.path()).expect("lock directory");
+        assert!(matches!(StateDirectory::lock(temp.path()), Err(StateError::InUse { .. })));
+        drop(handle);
+        StateDirectory::lock(temp.path()).expect("lock after release");
     }
 
     #[test]
-    fn a_change_of_any_byte_is_noticed() {
+    fn detects_corruption_of_any_byte() {
         let good = encode(&state()).expect("encode");
         for at in 0..good.len() {
             for bit in [0, 5] {
@@ -370,10 +374,10 @@ mod tests {
     }
 
     #[test]
-    fn a_later_version_is_named() {
+    fn unsupported_version_error_names_version() {
         let obsolete = decode(b"ashlar-state 1 crc32c 00000000\n", Path::new("/x/state"));
         assert!(matches!(obsolete, Err(StateError::Obsolete(_))), "{obsolete:?}");
         let error = decode(b"ashlar-state 3 crc32c 00000000\n", Path::new("/x/state")).expect_err("too new");
-        assert_eq!(error.to_string(), "/x/state has version 3, and this program knows 2");
+        assert_eq!(error.to_string(), "/x/state has format version 3, but this binary supports version 2");
     }
 }

@@ -1,21 +1,21 @@
-//! What the node must remember about its volumes: their ids and epochs, where their replicas are, which are in sync.
+//! Persistent node metadata: devices, volume IDs, epochs, replica locations and in-sync sets.
 //!
-//! On a node without a control plane this takes the place of its Raft state machine (design §7, PROTOCOL R15).
+//! On a standalone node this replaces the control plane's Raft state machine (design §7, PROTOCOL R15).
 //!
-//! | file | what |
+//! | module | contents |
 //! |---|---|
-//! | `document` | what is remembered |
-//! | `change` | what changed of it |
-//! | `file` | the files that have it, durably |
-//! | `keeper` | the control thread that changes it |
+//! | `schema` | the persisted types |
+//! | `delta` | differences between two states |
+//! | `file` | the snapshot and change log files |
+//! | `metadata_store` | the thread that applies and persists updates |
 
-mod change;
-mod document;
+mod delta;
 mod file;
-mod keeper;
+mod metadata_store;
+mod schema;
 
-pub use document::{
-    DeviceState, InSync, Presence, ReplicaState, ScrubState, SegmentState, State, TakenState, VolumeState,
+pub use file::{StateDirectory, StateError};
+pub use metadata_store::MetadataStore;
+pub use schema::{
+    DeviceState, InSync, Presence, ReplicaState, ScrubState, SegmentState, State, TakeoverState, VolumeState,
 };
-pub use file::{Folder, StateError};
-pub use keeper::Keeper;

@@ -1,7 +1,8 @@
-//! A volume behind a namespace: each request is cut at extents, and each piece goes to the core that owns its shard.
+//! The namespace backend for volumes. Splits each request at extent boundaries and routes each piece to the core that
+//! owns its shard.
 //!
-//! A piece of a shard of this core is a call. One of another core crosses once, with its data in an I/O buffer that
-//! both cores' devices write without a copy.
+//! A local shard is called directly. A shard on another core costs one cross-core hop, and the I/O buffer is shared
+//! without copying.
 
 use std::fmt;
 use std::rc::Rc;
@@ -10,10 +11,10 @@ use std::time::Duration;
 use ashlar_io::{BLOCK_BYTES, World as _};
 use ashlar_reactor::stages::{self, Direction, Stage};
 use ashlar_reactor::world::ReactorWorld;
-use ashlar_reactor::{CoreId, Error as ReactorError, FrozenBuf, IoBuf, next_turn, peers};
+use ashlar_reactor::{CoreId, Error as ReactorError, FrozenBuf, IoBuf, next_iteration, peers};
 use ashlar_replication::layout::{Layout, Piece};
 use ashlar_replication::peer::PeerError;
-use ashlar_replication::{Followed, ShardError, VolumeError};
+use ashlar_replication::{ShardError, Traced, VolumeError};
 use ashlar_store::lane::ReadData as LaneData;
 use ashlar_target::backend::{
     Backend, BackendError, BackendInfo, ByteRange, Clear, Deallocated, Durability, OpenBackend, ReadData,
@@ -21,17 +22,17 @@ use ashlar_target::backend::{
 };
 use uuid::Uuid;
 
-use super::engine::OpenVolume;
-use super::part::{self, Opened, VolumePart};
-use super::seat::Seat;
+use super::core_state::{self, CoreVolume, ReplicatedVolume};
+use super::engine::VolumeHandle;
+use super::io_gate::IoGate;
 
-impl OpenBackend for OpenVolume {
+impl OpenBackend for VolumeHandle {
     type Backend = VolumeBackend;
 
     fn info(&self) -> BackendInfo {
         BackendInfo {
             bytes: self.bytes,
-            // What is less than a block is read, changed and written at the shard.
+            // The shard handles sub-block writes by read-modify-write.
             access_bytes: 512,
             volatile_cache: self.volatile,
             deallocated: Deallocated::Zeroes,
@@ -39,8 +40,8 @@ impl OpenBackend for OpenVolume {
     }
 
     async fn open(&self, core: CoreId) -> Result<VolumeBackend, BackendError> {
-        let seat = part::seat(self.id).ok_or(BackendError::NotReady)?;
-        Ok(VolumeBackend { core, id: self.id, seat })
+        let gate = core_state::gate(self.id).ok_or(BackendError::NotReady)?;
+        Ok(VolumeBackend { core, id: self.id, gate })
     }
 }
 
@@ -48,7 +49,7 @@ impl OpenBackend for OpenVolume {
 pub struct VolumeBackend {
     core: CoreId,
     id: Uuid,
-    seat: Rc<Seat>,
+    gate: Rc<IoGate>,
 }
 
 impl fmt::Debug for VolumeBackend {
@@ -57,50 +58,50 @@ impl fmt::Debug for VolumeBackend {
     }
 }
 
-/// What is asked of a volume, of one piece.
+/// The operation to perform on one piece.
 #[derive(Clone)]
-enum Work {
+enum ShardRequest {
     Read,
-    /// Whole blocks.
+    /// A write of whole blocks.
     Write(FrozenBuf, Durability),
-    /// Parts of blocks.
-    WritePart(FrozenBuf, Durability),
+    /// A write that is not block-aligned.
+    PartialWrite(FrozenBuf, Durability),
     Clear(Durability),
 }
 
-/// What it brings.
-enum Answer {
+/// Result of one shard request.
+enum ShardResponse {
     Done,
-    /// And somebody follows the change.
-    Followed(Followed),
+    /// A completed write that was sampled for tracing.
+    Traced(Traced),
     Zeroes,
     Blocks(IoBuf),
 }
 
-/// Another node serves the volume by now.
-fn is_deposed(error: &VolumeError) -> bool {
+/// Returns whether the error means that a newer primary has taken over.
+fn is_demoted(error: &VolumeError) -> bool {
     matches!(
         error,
         VolumeError::Shard(
-            ShardError::Deposed { .. } | ShardError::Failed { cause: PeerError::Fenced { .. }, .. }
+            ShardError::Demoted { .. } | ShardError::Failed { cause: PeerError::Fenced { .. }, .. }
         )
     )
 }
 
-fn failed(error: &VolumeError, piece: &Piece, read: bool) -> BackendError {
+fn to_backend_error(error: &VolumeError, piece: &Piece, read: bool) -> BackendError {
     match error {
         VolumeError::Shard(
             ShardError::NoSpace { .. } | ShardError::Failed { cause: PeerError::Full { .. }, .. },
         ) => BackendError::CapacityExceeded,
         VolumeError::Shard(ShardError::Unrecovered { .. }) => {
-            // The host asked for bytes from here on.
-            BackendError::Unrecovered { offset: piece.at }
+            // Relative to the start of the request until `with_absolute_offset` converts it.
+            BackendError::Unrecovered { offset: piece.request_offset }
         }
-        VolumeError::NotHere { .. } => BackendError::NotReady,
-        error if is_deposed(error) => BackendError::PathLost,
-        // Its last device has gone, and may come back: the host shall try again.
+        VolumeError::ShardNotOpen { .. } => BackendError::NotReady,
+        error if is_demoted(error) => BackendError::PathLost,
+        // The last in-sync device is missing but may return, so have the host retry.
         VolumeError::Shard(ShardError::Failed {
-            cause: PeerError::Stopped { .. } | PeerError::Hung | PeerError::Gone,
+            cause: PeerError::Stopped { .. } | PeerError::TimedOut | PeerError::Detached,
             ..
         }) => BackendError::NotReady,
         other if read => BackendError::ReadFault(std::io::Error::other(other.to_string())),
@@ -108,92 +109,106 @@ fn failed(error: &VolumeError, piece: &Piece, read: bool) -> BackendError {
     }
 }
 
-impl Work {
+impl ShardRequest {
     fn direction(&self) -> Option<Direction> {
         match self {
-            Work::Read => Some(Direction::Read),
-            Work::Write(..) | Work::WritePart(..) => Some(Direction::Write),
-            Work::Clear(_) => None,
+            ShardRequest::Read => Some(Direction::Read),
+            ShardRequest::Write(..) | ShardRequest::PartialWrite(..) => Some(Direction::Write),
+            ShardRequest::Clear(_) => None,
         }
     }
 }
 
-/// Does a piece's work on the core that owns its shard, and tells how long that took.
-async fn timed(volume: &VolumePart, piece: &Piece, asked: Work) -> Result<(Answer, Duration), BackendError> {
-    let (began, direction) = (ashlar_reactor::now(), asked.direction());
-    let answer = work(volume, piece, asked).await?;
-    let took = ashlar_reactor::now().since(began);
+/// Executes a request on the shard's own core and records its latency.
+async fn execute_timed(
+    volume: &ReplicatedVolume,
+    piece: &Piece,
+    request: ShardRequest,
+) -> Result<(ShardResponse, Duration), BackendError> {
+    let (start, direction) = (ashlar_reactor::now(), request.direction());
+    let response = execute(volume, piece, request).await?;
+    let elapsed = ashlar_reactor::now().since(start);
     if let Some(direction) = direction {
-        stages::note(Stage::Replication, direction, piece.part.len, took);
+        stages::record(Stage::Replication, direction, piece.range.len, elapsed);
     }
-    Ok((answer, took))
+    Ok((response, elapsed))
 }
 
-async fn work(volume: &VolumePart, piece: &Piece, work: Work) -> Result<Answer, BackendError> {
-    let durability = match &work {
-        Work::Read => {
-            let read = volume.read(piece).await.map_err(|error| failed(&error, piece, true))?;
+async fn execute(
+    volume: &ReplicatedVolume,
+    piece: &Piece,
+    execute: ShardRequest,
+) -> Result<ShardResponse, BackendError> {
+    let durability = match &execute {
+        ShardRequest::Read => {
+            let read = volume.read(piece).await.map_err(|error| to_backend_error(&error, piece, true))?;
             return Ok(match read {
-                LaneData::Zeroes => Answer::Zeroes,
-                LaneData::Buffer(buffer) => Answer::Blocks(buffer),
+                LaneData::Zeroes => ShardResponse::Zeroes,
+                LaneData::Buffer(buffer) => ShardResponse::Blocks(buffer),
             });
         }
-        Work::Write(_, durability) | Work::WritePart(_, durability) | Work::Clear(durability) => *durability,
+        ShardRequest::Write(_, durability)
+        | ShardRequest::PartialWrite(_, durability)
+        | ShardRequest::Clear(durability) => *durability,
     };
-    let written = match work {
-        Work::Write(data, _) => volume.write(piece, data).await,
-        Work::WritePart(data, _) => volume.write_part(piece, &data).await,
-        Work::Clear(_) | Work::Read => volume.clear(piece).await.map(|()| None),
+    let written = match execute {
+        ShardRequest::Write(data, _) => volume.write(piece, data).await,
+        ShardRequest::PartialWrite(data, _) => volume.write_unaligned(piece, &data).await,
+        ShardRequest::Clear(_) | ShardRequest::Read => volume.clear(piece).await.map(|()| None),
     };
-    let followed = written.map_err(|error| failed(&error, piece, false))?;
+    let traced = written.map_err(|error| to_backend_error(&error, piece, false))?;
     if durability == Durability::Durable
         && let Some(shard) = volume.shard(piece.segment, piece.shard)
     {
         let flushed = shard.flush().await.map_err(VolumeError::from);
-        flushed.map_err(|error| failed(&error, piece, false))?;
+        flushed.map_err(|error| to_backend_error(&error, piece, false))?;
     }
-    Ok(followed.map_or(Answer::Done, Answer::Followed))
+    Ok(traced.map_or(ShardResponse::Done, ShardResponse::Traced))
 }
 
 impl VolumeBackend {
-    /// Has a piece's work done; again if the volume's last device went away and came back meanwhile.
-    async fn ask(&self, piece: Piece, asked: impl Fn() -> Work) -> Result<Answer, BackendError> {
+    /// Submits a request, retrying if the volume was suspended and then reopened.
+    async fn submit(
+        &self,
+        piece: Piece,
+        request: impl Fn() -> ShardRequest,
+    ) -> Result<ShardResponse, BackendError> {
         loop {
-            let openings = self.seat.openings();
-            match self.ask_once(piece, asked()).await {
-                Err(BackendError::NotReady) if self.seat.opened_after(openings).await.is_some() => {}
-                Err(BackendError::NotReady) => return Err(closed(&self.seat)),
-                answer => return answer,
+            let generation = self.gate.generation();
+            match self.submit_once(piece, request()).await {
+                Err(BackendError::NotReady) if self.gate.wait_for_reopen(generation).await.is_some() => {}
+                Err(BackendError::NotReady) => return Err(unavailable_error(&self.gate)),
+                response => return response,
             }
         }
     }
 
-    /// Has a piece's work done where its shard is.
-    async fn ask_once(&self, piece: Piece, asked: Work) -> Result<Answer, BackendError> {
-        // Pieces are within the volume, all of whose shards have a core.
-        let home = self.seat.home(&piece).unwrap_or(self.core);
-        if home == self.core {
-            let own = self.seat.opened().await.ok_or(BackendError::NotReady)?;
-            return Ok(timed(&own.volume, &piece, asked).await?.0);
+    /// Executes a request on the core that owns the piece's shard.
+    async fn submit_once(&self, piece: Piece, request: ShardRequest) -> Result<ShardResponse, BackendError> {
+        // Pieces lie within the volume, and every shard of an open volume has a core.
+        let owner_core = self.gate.owner_core(&piece).unwrap_or(self.core);
+        if owner_core == self.core {
+            let local = self.gate.wait_until_open().await.ok_or(BackendError::NotReady)?;
+            return Ok(execute_timed(&local.volume, &piece, request).await?.0);
         }
-        let (id, began, direction) = (self.id, ashlar_reactor::now(), asked.direction());
-        let crossing = self.cross(home, move || {
-            let asked = asked.clone();
+        let (id, start, direction) = (self.id, ashlar_reactor::now(), request.direction());
+        let call = self.run_on_core(owner_core, move || {
+            let request = request.clone();
             move || async move {
-                let there = opened(id).await?;
-                timed(&there.volume, &piece, asked).await
+                let remote = wait_until_open(id).await?;
+                execute_timed(&remote.volume, &piece, request).await
             }
         });
-        let (answer, there) = crossing.await?;
+        let (response, remote_elapsed) = call.await?;
         if let Some(direction) = direction {
-            let took = ashlar_reactor::now().since(began).saturating_sub(there);
-            stages::note(Stage::CrossCore, direction, piece.part.len, took);
+            let elapsed = ashlar_reactor::now().since(start).saturating_sub(remote_elapsed);
+            stages::record(Stage::CrossCore, direction, piece.range.len, elapsed);
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    /// Runs something on another core; waits its turn if that has too much to do.
-    async fn cross<T, F, Fut>(&self, core: CoreId, again: impl Fn() -> F) -> Result<T, BackendError>
+    /// Runs a task on another core, yielding and retrying while that core's mailbox is full.
+    async fn run_on_core<T, F, Fut>(&self, core: CoreId, make_task: impl Fn() -> F) -> Result<T, BackendError>
     where
         T: Send + 'static,
         F: FnOnce() -> Fut + Send + 'static,
@@ -201,27 +216,28 @@ impl VolumeBackend {
     {
         let cores = peers().ok_or(BackendError::NotReady)?;
         loop {
-            match cores.run_on(core, again()).await {
-                Ok(answer) => return answer,
-                Err(ReactorError::InboxFull { .. }) => next_turn().await,
+            match cores.run_on(core, make_task()).await {
+                Ok(response) => return response,
+                Err(ReactorError::InboxFull { .. }) => next_iteration().await,
                 Err(_) => return Err(BackendError::NotReady),
             }
         }
     }
 }
 
-/// What is asked of the volume for a slice. One that begins within a block lies in one block more than a buffer has.
+/// Splits a range into pieces that each fit one I/O buffer. An unaligned range can span one block more than a buffer
+/// holds, so it needs an extra split.
 fn pieces(layout: Layout, range: ByteRange) -> impl Iterator<Item = Piece> {
-    let most = (ReactorWorld::MAX_BUFFER_BLOCKS * BLOCK_BYTES) as u64;
-    let first = (most - range.offset % BLOCK_BYTES as u64).min(range.len);
+    let buffer_bytes = (ReactorWorld::MAX_BUFFER_BLOCKS * BLOCK_BYTES) as u64;
+    let first = (buffer_bytes - range.offset % BLOCK_BYTES as u64).min(range.len);
     let rest = layout.pieces(range.offset + first, range.len - first);
-    let rest = rest.map(move |piece| Piece { at: first + piece.at, ..piece });
+    let rest = rest.map(move |piece| Piece { request_offset: first + piece.request_offset, ..piece });
     layout.pieces(range.offset, first).chain(rest)
 }
 
-/// The bytes that were asked for, out of whole blocks.
-fn cut(mut blocks: IoBuf, piece: &Piece) -> IoBuf {
-    let (skip, len) = (piece.part.skip, piece.part.len);
+/// Trims whole blocks to the requested byte range.
+fn trim(mut blocks: IoBuf, piece: &Piece) -> IoBuf {
+    let (skip, len) = (piece.range.skip, piece.range.len);
     if skip > 0 {
         blocks.copy_within(skip..skip + len, 0);
     }
@@ -231,29 +247,39 @@ fn cut(mut blocks: IoBuf, piece: &Piece) -> IoBuf {
 
 impl Backend for VolumeBackend {
     async fn read(&self, range: ByteRange) -> Result<ReadData, BackendError> {
-        let mut pieces = pieces(self.seat.layout(), range);
+        let mut pieces = pieces(self.gate.layout(), range);
         let Some(first) = pieces.next() else { return Ok(ReadData::Zeroes) };
-        if first.part.len as u64 == range.len {
-            let answer = self.ask(first, || Work::Read).await.map_err(|error| place(error, range))?;
-            return Ok(match answer {
-                Answer::Blocks(blocks) => ReadData::Buffer(cut(blocks, &first)),
-                Answer::Zeroes | Answer::Done | Answer::Followed(_) => ReadData::Zeroes,
+        if first.range.len as u64 == range.len {
+            let response = self
+                .submit(first, || ShardRequest::Read)
+                .await
+                .map_err(|error| with_absolute_offset(error, range))?;
+            return Ok(match response {
+                ShardResponse::Blocks(blocks) => ReadData::Buffer(trim(blocks, &first)),
+                ShardResponse::Zeroes | ShardResponse::Done | ShardResponse::Traced(_) => ReadData::Zeroes,
             });
         }
-        // None of those that its pieces wait for. So much of it is under way as each queue may read.
-        let mut whole = IoBuf::heap(range.len as usize);
-        let mut any = false;
+        // Allocate from the heap, because holding a pool buffer while the pieces wait for theirs could deadlock. The
+        // per-queue read limit bounds this memory.
+        let mut buffer = IoBuf::heap(range.len as usize);
+        let mut has_data = false;
         for piece in std::iter::once(first).chain(pieces) {
-            let into = piece.at as usize..piece.at as usize + piece.part.len;
-            match self.ask(piece, || Work::Read).await.map_err(|error| place(error, range))? {
-                Answer::Blocks(blocks) => {
-                    any = true;
-                    whole[into].copy_from_slice(&blocks[piece.part.skip..][..piece.part.len]);
+            let into = piece.request_offset as usize..piece.request_offset as usize + piece.range.len;
+            match self
+                .submit(piece, || ShardRequest::Read)
+                .await
+                .map_err(|error| with_absolute_offset(error, range))?
+            {
+                ShardResponse::Blocks(blocks) => {
+                    has_data = true;
+                    buffer[into].copy_from_slice(&blocks[piece.range.skip..][..piece.range.len]);
                 }
-                Answer::Zeroes | Answer::Done | Answer::Followed(_) => whole[into].fill(0),
+                ShardResponse::Zeroes | ShardResponse::Done | ShardResponse::Traced(_) => {
+                    buffer[into].fill(0)
+                }
             }
         }
-        Ok(if any { ReadData::Buffer(whole) } else { ReadData::Zeroes })
+        Ok(if has_data { ReadData::Buffer(buffer) } else { ReadData::Zeroes })
     }
 
     async fn write(
@@ -262,22 +288,27 @@ impl Backend for VolumeBackend {
         data: WriteData,
         durability: Durability,
     ) -> Result<(), BackendError> {
-        let began = ashlar_reactor::now();
+        let start = ashlar_reactor::now();
         let data = data.into_buffer().await.ok_or(BackendError::NotReady)?.freeze();
-        let mut followed = None;
-        for piece in pieces(self.seat.layout(), range) {
-            // The data of a whole piece is at a block's boundary only if the request began at one.
-            let aligned = piece.is_aligned() && (piece.at as usize).is_multiple_of(BLOCK_BYTES);
-            let asked = || {
-                let part = data.part(piece.at as usize..piece.at as usize + piece.part.len);
-                if aligned { Work::Write(part, durability) } else { Work::WritePart(part, durability) }
+        let mut traced = None;
+        for piece in pieces(self.gate.layout(), range) {
+            // The piece must be block-aligned both in the volume and in the request's buffer.
+            let aligned = piece.is_aligned() && (piece.request_offset as usize).is_multiple_of(BLOCK_BYTES);
+            let request = || {
+                let part = data
+                    .subrange(piece.request_offset as usize..piece.request_offset as usize + piece.range.len);
+                if aligned {
+                    ShardRequest::Write(part, durability)
+                } else {
+                    ShardRequest::PartialWrite(part, durability)
+                }
             };
-            if let Answer::Followed(change) = self.ask(piece, asked).await? {
-                followed = Some(change);
+            if let ShardResponse::Traced(change) = self.submit(piece, request).await? {
+                traced = Some(change);
             }
         }
-        if let Some(followed) = followed {
-            followed.end_of_host(&ReactorWorld, began);
+        if let Some(traced) = traced {
+            traced.end_host_request(&ReactorWorld, start);
         }
         Ok(())
     }
@@ -285,45 +316,45 @@ impl Backend for VolumeBackend {
     async fn flush(&self) -> Result<(), BackendError> {
         let id = self.id;
         let others = peers().into_iter().flat_map(|cores| cores.ids()).filter(|core| *core != self.core);
-        let others = others.map(|core| self.cross(core, move || move || flush(id)));
-        let (here, others) =
+        let others = others.map(|core| self.run_on_core(core, move || move || flush(id)));
+        let (local, others) =
             futures_util::future::join(flush(id), futures_util::future::join_all(others)).await;
-        others.into_iter().fold(here, Result::and)
+        others.into_iter().fold(local, Result::and)
     }
 
     async fn clear(&self, range: ByteRange, _: Clear, durability: Durability) -> Result<(), BackendError> {
-        for piece in self.seat.layout().pieces(range.offset, range.len) {
-            self.ask(piece, || Work::Clear(durability)).await?;
-            next_turn().await;
+        for piece in self.gate.layout().pieces(range.offset, range.len) {
+            self.submit(piece, || ShardRequest::Clear(durability)).await?;
+            next_iteration().await;
         }
         Ok(())
     }
 }
 
-/// This core's part of a volume, as soon as it is open.
-async fn opened(id: Uuid) -> Result<Rc<Opened>, BackendError> {
-    let seat = part::seat(id).ok_or(BackendError::NotReady)?;
-    seat.opened().await.ok_or_else(|| closed(&seat))
+/// Waits until the volume is open on this core.
+async fn wait_until_open(id: Uuid) -> Result<Rc<CoreVolume>, BackendError> {
+    let gate = core_state::gate(id).ok_or(BackendError::NotReady)?;
+    gate.wait_until_open().await.ok_or_else(|| unavailable_error(&gate))
 }
 
-/// What a host hears of a volume that is not open here: to wait, or to take another path.
-fn closed(seat: &Seat) -> BackendError {
-    if seat.is_away() { BackendError::PathLost } else { BackendError::NotReady }
+/// Returns the error for a volume that is not open here, telling the host to retry or to switch paths.
+fn unavailable_error(gate: &IoGate) -> BackendError {
+    if gate.is_redirected() { BackendError::PathLost } else { BackendError::NotReady }
 }
 
 /// Flushes this core's shards of a volume, if it has any.
 async fn flush(id: Uuid) -> Result<(), BackendError> {
-    let flushed = opened(id).await?.volume.flush().await;
+    let flushed = wait_until_open(id).await?.volume.flush().await;
     flushed.map_err(|error| match error {
-        // What was written is with the next target, and the host asks that one.
-        error if is_deposed(&error) => BackendError::PathLost,
-        // What is lost with a device stays lost, also if it comes back (NVME N16).
+        // The new primary has the written data, and the host retries the flush there.
+        error if is_demoted(&error) => BackendError::PathLost,
+        // Not retryable: cached writes lost with a device stay lost even if it returns (NVME N16).
         error => BackendError::WriteFault(std::io::Error::other(error.to_string())),
     })
 }
 
-/// The offset of an error in the namespace.
-fn place(error: BackendError, range: ByteRange) -> BackendError {
+/// Converts an error's request-relative offset to a namespace offset.
+fn with_absolute_offset(error: BackendError, range: ByteRange) -> BackendError {
     match error {
         BackendError::Unrecovered { offset } => BackendError::Unrecovered { offset: range.offset + offset },
         other => other,

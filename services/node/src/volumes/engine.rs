@@ -1,4 +1,4 @@
-//! Opens and closes volumes, over all cores: what control threads call.
+//! The storage engine's control interface: startup, and opening and closing standalone volumes on all cores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,146 +14,146 @@ use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use uuid::Uuid;
 
-use super::copies::{self, MissingDevices, RecoverError};
-use super::devices::{self, Device, DeviceError, Places};
-use super::events::{self, Told};
-use super::membership::{LocalMembership, set_of};
-use super::part::{self, SegmentPlan};
-use super::placement::Map;
-use super::records::Needed;
-use super::seat::Route;
-use super::{attending, exchanging, lanes, records, scrubbing};
+use super::core_state::{self, SegmentPlan};
+use super::device_discovery::{self, Device, DeviceError, PoolDevices};
+use super::health_log::{self, HealthLog};
+use super::in_sync_set::{LocalMembership, in_sync_set_of};
+use super::io_gate::ShardRoute;
+use super::placement::PlacementMap;
+use super::state_backup::{self, MissingDevices, RecoverError};
+use super::state_updates::RemovalBlocker;
+use super::{device_admin, hotplug, lanes, scrub_scheduler, state_updates};
 use crate::config::{Config, Name, Replicas, VolumeSettings};
-use crate::state::{Folder, Keeper, State, StateError, VolumeState};
+use crate::state::{MetadataStore, State, StateDirectory, StateError, VolumeState};
 
-/// A volume could not be opened.
+/// Error in a volume or device operation.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EngineError {
-    /// The state.
+    /// The node state could not be read or written.
     #[error(transparent)]
     State(#[from] StateError),
-    /// It was lost, and the devices do not make up for it.
+    /// The node state is missing and could not be restored from the devices.
     #[error(transparent)]
     Recover(#[from] RecoverError),
     /// A data core could not be reached.
-    #[error("a data core could not be reached: {0}")]
+    #[error("failed to reach data core: {0}")]
     Core(#[from] ReactorError),
-    /// It cannot be cut into segments.
+    /// The volume geometry is invalid.
     #[error(transparent)]
     Layout(#[from] LayoutError),
     /// There are fewer pools with devices than replicas.
-    #[error("its replicas need {wanted} pools with devices that can be used, and there are {there}")]
-    Pools {
-        /// Replicas that are wanted.
-        wanted: usize,
-        /// Pools that have devices.
-        there: usize,
+    #[error("volume requires {requested} pools with usable devices, but the node has {available}")]
+    TooFewPools {
+        /// Number of replicas requested.
+        requested: usize,
+        /// Number of pools with usable devices.
+        available: usize,
     },
-    /// A core could not open its part.
-    #[error("core {core}: {why}; `ashlar device list` tells what is wrong with devices")]
-    Part {
+    /// A core failed to open its shards.
+    #[error("core {core}: {reason}; run `ashlar device list` to check device health")]
+    CoreOpen {
         /// The core.
         core: CoreId,
-        /// Why.
-        why: String,
+        /// The cause of the failure.
+        reason: String,
     },
-    /// The member of the control plane has an older copy of its folder, too, and that could not be noted.
-    #[error("it cannot be noted that the state folder was an older copy: {0}")]
-    Older(#[source] std::io::Error),
-    /// Its devices could not name all its parts.
+    /// The state directory was rolled back, and the control plane data in it could not be marked as outdated.
+    #[error("failed to mark the state directory as rolled back: {0}")]
+    RollbackMarker(#[source] std::io::Error),
+    /// The volume would overfill the shard tables of a pool's devices.
     #[error(
-        "volume {name} cannot have {wanted} bytes: the devices of a pool can name {most} shards, and all volumes there would \
-         have {shards}"
+        "cannot size volume {name} to {requested} bytes: a pool would hold {shards} shards, more than 90% \
+         of its limit of {limit}"
     )]
-    Shards {
+    TooManyShards {
         /// The volume.
         name: Name,
-        /// The size that was asked for.
-        wanted: u64,
-        /// Shards that there would be.
+        /// Requested size in bytes.
+        requested: u64,
+        /// Resulting number of shards in the pool.
         shards: u64,
-        /// Most of them.
-        most: u64,
+        /// Capacity of the pool's shard tables.
+        limit: u64,
     },
-    /// It is smaller than it was.
-    #[error("volume {name} has {present} bytes and cannot shrink to {wanted}")]
+    /// The requested size is smaller than the current size.
+    #[error("volume {name} has {current} bytes and cannot shrink to {requested}")]
     Shrink {
         /// The volume.
         name: Name,
-        /// Its size.
-        present: u64,
-        /// The size that was asked for.
-        wanted: u64,
+        /// Current size in bytes.
+        current: u64,
+        /// Requested size in bytes.
+        requested: u64,
     },
-    /// It is served.
+    /// The volume cannot be deleted while it is exported.
     #[error(
-        "volume {0} is served: take its [[volume]] out of the configuration and reload ashlard (SIGHUP) first"
+        "volume {0} is exported; remove its [[volume]] from the configuration and reload ashlard (SIGHUP) first"
     )]
-    Served(Uuid),
-    /// No device of this id was ever used, or it has been given up.
-    #[error("device {0} is not known")]
+    VolumeExported(Uuid),
+    /// The device is unknown or has already been removed.
+    #[error("device {0} not found")]
     UnknownDevice(Uuid),
     /// There is no such pool.
-    #[error("this node has no pool {0}: [[pool]] in its configuration makes one")]
+    #[error("pool {0} not found on this node; define it with [[pool]] in the configuration")]
     UnknownPool(String),
     /// A device cannot be used.
     #[error(transparent)]
     Device(#[from] DeviceError),
     /// The device is in use.
     #[error("device {0} is in use")]
-    DeviceUsed(Uuid),
-    /// The cluster says no, or does not answer.
+    DeviceInUse(Uuid),
+    /// A control plane request was rejected or failed.
     #[error("{}", .0.message())]
     Cluster(Box<tonic::Status>),
-    /// The device cannot be done without.
+    /// The device is still required.
     #[error(transparent)]
-    Needed(#[from] Needed),
-    /// The state does not have it.
-    #[error("volume {0} is not known")]
-    Unknown(Uuid),
+    DeviceRequired(#[from] RemovalBlocker),
+    /// There is no such volume.
+    #[error("volume {0} not found")]
+    UnknownVolume(Uuid),
 }
 
-/// The class of pools whose configuration names none.
-const CLASS: &str = "any";
+/// Class of pools that do not configure one.
+const DEFAULT_CLASS: &str = "any";
 
-/// The volumes of this node.
+/// The node's storage engine, which owns its devices, shard placement and standalone volumes.
 pub struct Engine {
     pub(super) cores: CoresHandle,
-    pub(super) keeper: Keeper,
+    pub(super) metadata: MetadataStore,
     pub(super) membership: LocalMembership,
-    /// Where the configuration says that devices are.
-    pub(super) places: Places,
+    /// Device locations from the configuration file.
+    pub(super) configured_devices: PoolDevices,
     pools: BTreeMap<Name, Uuid>,
     classes: BTreeMap<Name, Name>,
-    /// Devices that are in use.
+    /// Attached devices by ID.
     devices: Mutex<BTreeMap<Uuid, Device>>,
-    /// What is wrong with devices that are here and not usable, or not in whole.
+    /// Errors of devices that are present but fully or partly unusable.
     faults: Mutex<BTreeMap<Uuid, String>>,
-    /// Devices that came, and whose volumes do not know that yet.
-    pub(super) came_up: Mutex<Vec<Device>>,
-    /// Where everything is. Who changes what is open, or which devices are there, has it meanwhile.
-    pub(super) map: AsyncMutex<Map>,
-    /// Volumes that are served: whether each is open.
-    served: Mutex<BTreeMap<Uuid, Stage>>,
-    /// What the log has told of volumes.
-    pub(super) told: AsyncMutex<Told>,
-    /// Hosts were told of a volatile cache.
+    /// Attached devices that have not yet been made available to volumes.
+    pub(super) newly_attached: Mutex<Vec<Device>>,
+    /// Shard placement. The lock also serializes opening and closing volumes with attaching and detaching devices.
+    pub(super) placement: AsyncMutex<PlacementMap>,
+    /// State of each exported standalone volume.
+    exported: Mutex<BTreeMap<Uuid, ExportState>>,
+    /// Rate-limiting state for volume health messages.
+    pub(super) health_log: AsyncMutex<HealthLog>,
+    /// Whether standalone volumes advertise a volatile write cache. Fixed at startup.
     pub(super) volatile: bool,
-    /// After what time missing devices are given up, if ever.
+    /// Delay before a missing device is marked lost, or `None` if disabled.
     pub(super) rebuild_after: Option<Duration>,
     pub(super) started: Instant,
-    /// Told when devices came: what could not be opened before may be openable now.
-    came: Notify,
+    /// Notified when a device is attached, so that failed opens can be retried.
+    device_attached: Notify,
 }
 
-/// How far a volume that is served is.
+/// State of an exported standalone volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum ExportState {
     /// Requests are served.
     Open,
-    /// Requests wait: the last device with a copy in sync has gone.
-    Waits,
+    /// Requests are held, because the volume is reopening or its last in-sync device is missing.
+    Suspended,
 }
 
 impl fmt::Debug for Engine {
@@ -162,164 +162,194 @@ impl fmt::Debug for Engine {
     }
 }
 
-/// A volume that is served. It may be opened anew meanwhile, and requests wait then.
+/// Handle to an exported volume. Remains valid while the volume is reopened.
 #[derive(Debug, Clone)]
-pub struct OpenVolume {
+pub struct VolumeHandle {
     pub(super) id: Uuid,
     pub(super) bytes: u64,
     pub(super) volatile: bool,
 }
 
-impl OpenVolume {
-    /// Its id; never used again.
+impl VolumeHandle {
+    /// Returns the volume ID.
     pub fn id(&self) -> Uuid {
         self.id
     }
 
-    /// Size in bytes that it had when it was opened first.
+    /// Returns the size in bytes at the time the handle was created.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 }
 
 impl Engine {
-    /// Takes up the state, finds the devices and opens their lanes. A device that is not usable is logged and left out.
+    /// Loads the node state, discovers devices and opens their lanes. Unusable devices are logged and skipped.
     ///
     /// # Errors
-    /// If the state cannot be taken up, or a core does not answer.
+    /// Fails if the state cannot be loaded or restored, or a core is unreachable.
     pub async fn start(
         cores: CoresHandle,
         config: &Config,
         missing: MissingDevices,
     ) -> Result<Arc<Engine>, EngineError> {
-        let folder = Folder::hold(&config.state_directory)?;
-        let found = match folder.load()? {
-            Some(known) => {
-                if let Some(newer) =
-                    copies::newer(&cores, &exchanging::places(&config.pools, &known), &known).await
+        let directory = StateDirectory::lock(&config.state_directory)?;
+        let found = match directory.load()? {
+            Some(existing) => {
+                if let Some(newer) = state_backup::find_newer(
+                    &cores,
+                    &device_admin::device_sources(&config.pools, &existing),
+                    &existing,
+                )
+                .await
                 {
                     tracing::error!(
-                        folder = %config.state_directory.display(), revision = known.revision, newer = newer.revision,
-                        "the state is older than its copy on the devices, and that one is taken"
+                        directory = %config.state_directory.display(), revision = existing.revision,
+                        newer = newer.revision,
+                        "node state is older than the backup on the devices; restoring the backup"
                     );
-                    let control = config.state_directory.join(crate::cluster::FOLDER);
-                    ashlar_control_server::forbid_older(&control).map_err(EngineError::Older)?;
-                    folder.save(&newer)?;
+                    let control = config.state_directory.join(crate::cluster::CONTROL_DIRECTORY);
+                    ashlar_control_server::mark_rolled_back(&control).map_err(EngineError::RollbackMarker)?;
+                    directory.save(&newer)?;
                 }
                 None
             }
-            None => copies::recover(&cores, &config.pools, config.state_directory.clone(), missing).await?,
+            None => {
+                state_backup::recover(&cores, &config.pools, config.state_directory.clone(), missing).await?
+            }
         };
-        let keeper = Keeper::start(folder, || found.unwrap_or_else(|| State::new(Uuid::new_v4())))?;
+        let metadata =
+            MetadataStore::start(directory, || found.unwrap_or_else(|| State::new(Uuid::new_v4())))?;
         let names: Vec<Name> = config.pools.keys().cloned().collect();
-        let owner = keeper.change(move |state| records::owner(state, names)).await?;
-        let state = keeper.state()?;
-        let devices = devices::find(&cores, &exchanging::places(&config.pools, &state), &owner).await;
+        let context = metadata.update(move |state| state_updates::discovery_context(state, names)).await?;
+        let state = metadata.state()?;
+        let devices =
+            device_discovery::find(&cores, &device_admin::device_sources(&config.pools, &state), &context)
+                .await;
         for core in cores.ids() {
-            cores.run_on(core, || async { part::begin() }).await?;
+            cores.run_on(core, || async { core_state::init() }).await?;
         }
-        let told = Told::at_start(&state);
+        let health_log = HealthLog::at_start(&state);
         let engine = Arc::new(Engine {
-            told: AsyncMutex::new(told),
-            membership: LocalMembership::new(keeper.clone(), cores.clone()),
-            places: config.pools.clone(),
-            pools: owner.pools,
+            health_log: AsyncMutex::new(health_log),
+            membership: LocalMembership::new(metadata.clone(), cores.clone()),
+            configured_devices: config.pools.clone(),
+            pools: context.pools,
             classes: config.classes.clone(),
             devices: Mutex::default(),
             faults: Mutex::default(),
-            came_up: Mutex::default(),
-            map: AsyncMutex::new(Map { cores: cores.count() as u32, ..Map::default() }),
-            served: Mutex::default(),
-            // Rather one promise too few.
+            newly_attached: Mutex::default(),
+            placement: AsyncMutex::new(PlacementMap {
+                cores: cores.count() as u32,
+                ..PlacementMap::default()
+            }),
+            exported: Mutex::default(),
+            // With no devices to inspect, advertising a volatile cache is the safe choice.
             volatile: devices.is_empty() || devices.iter().any(Device::is_volatile),
             rebuild_after: config.rebuild_after,
             started: Instant::now(),
-            came: Notify::new(),
+            device_attached: Notify::new(),
             cores,
-            keeper,
+            metadata,
         });
-        engine.take_up(devices).await?;
+        engine.attach_devices(devices).await?;
         if let Some(settings) = config.scrub {
-            tokio::spawn(scrubbing::scrub(Arc::downgrade(&engine), settings));
+            tokio::spawn(scrub_scheduler::run(Arc::downgrade(&engine), settings));
         }
-        tokio::spawn(events::tell(Arc::downgrade(&engine)));
-        tokio::spawn(copies::keep(Arc::downgrade(&engine)));
-        tokio::spawn(attending::attend(Arc::downgrade(&engine)));
+        tokio::spawn(health_log::run(Arc::downgrade(&engine)));
+        tokio::spawn(state_backup::run(Arc::downgrade(&engine)));
+        tokio::spawn(hotplug::run(Arc::downgrade(&engine)));
         Ok(engine)
     }
 
-    /// The node's id, if its state is known.
+    /// Returns the node ID, or `None` if the metadata store has stopped.
     pub fn node(&self) -> Option<Uuid> {
-        self.keeper.state().ok().map(|state| state.node)
+        self.metadata.state().ok().map(|state| state.node)
     }
 
-    /// A volume that has more parts than the devices can name would not be served any more, at no size.
-    fn check_shards(&self, map: &Map, name: &Name, bytes: u64, pools: &[Uuid]) -> Result<(), EngineError> {
-        let state = self.keeper.state()?;
-        let known = state.volume(name.as_str()).map(|(_, volume)| volume);
-        if known.is_some_and(|volume| bytes <= volume.bytes) {
+    /// Rejects a size that would overfill the devices' shard tables. Volumes cannot shrink, so such a volume could
+    /// never be opened again.
+    fn check_shards(
+        &self,
+        map: &PlacementMap,
+        name: &Name,
+        bytes: u64,
+        pools: &[Uuid],
+    ) -> Result<(), EngineError> {
+        let state = self.metadata.state()?;
+        let existing = state.volume(name.as_str()).map(|(_, volume)| volume);
+        if existing.is_some_and(|volume| bytes <= volume.bytes) {
             return Ok(());
         }
-        let first = known.and_then(|volume| volume.segments.first());
-        let pools = first.map_or(pools.to_vec(), |first| first.replicas.iter().map(|one| one.pool).collect());
+        let first = existing.and_then(|volume| volume.segments.first());
+        let pools =
+            first.map_or(pools.to_vec(), |first| first.replicas.iter().map(|replica| replica.pool).collect());
         let segments = Layout::new(bytes, SEGMENT_BYTES, SHARDS_PER_SEGMENT)?.segments();
-        let new = u64::from(segments) - known.map_or(0, |volume| volume.segments.len() as u64);
+        let new = u64::from(segments) - existing.map_or(0, |volume| volume.segments.len() as u64);
         let devices = self.devices();
         for pool in pools {
-            let of_pool = map.devices.iter().filter(|(_, room)| room.pool == pool);
-            let (mut shards, mut most) = (new * u64::from(SHARDS_PER_SEGMENT), 0);
-            for (id, room) in of_pool {
+            let pool_devices = map.devices.iter().filter(|(_, capacity)| capacity.pool == pool);
+            let (mut shards, mut limit) = (new * u64::from(SHARDS_PER_SEGMENT), 0);
+            for (id, capacity) in pool_devices {
                 let layout = devices.get(id).map(|device| device.superblock.layout);
-                most += layout.map_or(0, |layout| u64::from(room.lanes) * Root::shards_max(&layout));
-                shards += room.shards;
+                limit += layout.map_or(0, |layout| u64::from(capacity.lanes) * Root::shards_max(&layout));
+                shards += capacity.shards;
             }
-            // Without devices nothing is known; they take no exactly equal parts.
-            if most > 0 && shards > most - most / 10 {
-                return Err(EngineError::Shards { name: name.clone(), wanted: bytes, shards, most });
+            // The limit is unknown without devices. Keep a 10% margin, because shards are not spread perfectly evenly.
+            if limit > 0 && shards > limit - limit / 10 {
+                return Err(EngineError::TooManyShards {
+                    name: name.clone(),
+                    requested: bytes,
+                    shards,
+                    limit,
+                });
             }
         }
         Ok(())
     }
 
-    /// Opens a volume; makes it if it is not there yet, and lets it grow if it is smaller.
+    /// Opens a standalone volume, creating or growing it as needed.
     ///
     /// # Errors
-    /// If the state cannot be changed, or some shard has no replica that is whole.
-    pub async fn open(&self, name: &Name, settings: &VolumeSettings) -> Result<OpenVolume, EngineError> {
-        let mut map = self.map.lock().await;
+    /// Fails if the state cannot be updated or a shard has no usable replica.
+    pub async fn open(&self, name: &Name, settings: &VolumeSettings) -> Result<VolumeHandle, EngineError> {
+        let mut map = self.placement.lock().await;
         let pools = self.pools_for(&settings.replicas, &map);
         self.check_shards(&map, name, settings.bytes, &pools)?;
-        let (asked, wanted, present) = (name.clone(), settings.clone(), map.present());
-        let made = self.keeper.change(move |state| records::make(state, &asked, &wanted, pools, &present));
-        let id = made.await??;
-        let was_served = self.served.lock().contains_key(&id);
-        if let Err(error) = self.bring_up(&mut map, id).await {
-            // One that hosts know waits for its devices.
-            if !was_served {
-                self.shut(id).await;
+        let (volume_name, requested, present) = (name.clone(), settings.clone(), map.usable_devices());
+        let created = self.metadata.update(move |state| {
+            state_updates::create_or_grow(state, &volume_name, &requested, pools, &present)
+        });
+        let id = created.await??;
+        let was_exported = self.exported.lock().contains_key(&id);
+        if let Err(error) = self.reopen(&mut map, id).await {
+            // An already exported volume stays suspended until its devices return.
+            if !was_exported {
+                self.close_locked(id).await;
             }
             return Err(error);
         }
-        Ok(OpenVolume { id, bytes: settings.bytes, volatile: self.volatile })
+        Ok(VolumeHandle { id, bytes: settings.bytes, volatile: self.volatile })
     }
 
-    /// Opens a volume under a new epoch, whether it is open or not. Requests of hosts wait meanwhile, and go on waiting
-    /// if it cannot be opened.
-    pub(super) async fn bring_up(&self, map: &mut Map, id: Uuid) -> Result<(), EngineError> {
+    /// Opens or reopens a volume in a new epoch. Host requests are held meanwhile, and remain held on failure.
+    pub(super) async fn reopen(&self, map: &mut PlacementMap, id: Uuid) -> Result<(), EngineError> {
         self.suspend(id).await;
-        let present = map.present();
-        let begun = self.keeper.change(move |state| records::begin_epoch(state, id, &present)).await?;
-        let volume = begun.ok_or(EngineError::Unknown(id))?;
+        let present = map.usable_devices();
+        let updated =
+            self.metadata.update(move |state| state_updates::begin_epoch(state, id, &present)).await?;
+        let volume = updated.ok_or(EngineError::UnknownVolume(id))?;
         let layout = Layout::new(volume.bytes, volume.segment_bytes, volume.shards)?;
-        let (mut plans, homes) = self.plan(id, &volume, map);
+        let (mut plans, shard_cores) = self.plan(id, &volume, map);
         let opening = self.cores.ids().map(|core| {
-            let (route, epoch) = (Route { layout, homes: Arc::clone(&homes) }, volume.target_epoch);
-            let (membership, plan) = (self.membership.under(epoch), plans.remove(&core).unwrap_or_default());
+            let (route, epoch) =
+                (ShardRoute { layout, shard_cores: Arc::clone(&shard_cores) }, volume.primary_epoch);
+            let (membership, plan) =
+                (self.membership.for_epoch(epoch), plans.remove(&core).unwrap_or_default());
             let opened = self.cores.run_on(core, move || async move {
-                let opened = part::open_volume(id, route, epoch, membership, plan).await;
+                let opened = core_state::open_volume(id, route, epoch, membership, plan).await;
                 opened.map_err(|error| error.to_string())
             });
-            async move { opened.await?.map_err(|why| EngineError::Part { core, why }) }
+            async move { opened.await?.map_err(|reason| EngineError::CoreOpen { core, reason }) }
         });
         let opening: Vec<_> = opening.collect();
         let opened = futures_util::future::join_all(opening).await;
@@ -327,71 +357,73 @@ impl Engine {
             self.suspend(id).await;
             return Err(error);
         }
-        // A core may have been opening when another one's decision was told.
-        let state = self.keeper.state()?;
-        for (index, segment) in (0..).zip(state.volumes.get(&id).into_iter().flat_map(|one| &one.segments)) {
-            self.membership.tell(SegmentId { volume: id, index }, &set_of(segment)).await;
+        // A core that was still opening may have missed an in-sync set change made by another core.
+        let state = self.metadata.state()?;
+        for (index, segment) in
+            (0..).zip(state.volumes.get(&id).into_iter().flat_map(|volume| &volume.segments))
+        {
+            self.membership.broadcast(SegmentId { volume: id, index }, &in_sync_set_of(segment)).await;
         }
-        self.served.lock().insert(id, Stage::Open);
-        tracing::info!(volume = %volume.name, %id, epoch = volume.target_epoch, "volume opened");
+        self.exported.lock().insert(id, ExportState::Open);
+        tracing::info!(volume = %volume.name, %id, epoch = volume.primary_epoch, "volume opened");
         Ok(())
     }
 
-    /// Lets requests for a volume wait, and ends what is open of it.
+    /// Holds new requests for a volume and drains those in flight.
     pub(super) async fn suspend(&self, id: Uuid) {
-        if let Some(stage) = self.served.lock().get_mut(&id) {
-            *stage = Stage::Waits;
+        if let Some(stage) = self.exported.lock().get_mut(&id) {
+            *stage = ExportState::Suspended;
         }
-        // What was asked before is not decided any more.
-        self.membership.forget(id);
-        let each = self.cores.ids().map(|core| self.cores.run_on(core, move || part::suspend(id)));
-        // A core that does not answer is stopping, and ends what it has.
-        futures_util::future::join_all(each.collect::<Vec<_>>()).await;
+        // Discard pending in-sync set votes.
+        self.membership.unregister(id);
+        let per_core = self.cores.ids().map(|core| self.cores.run_on(core, move || core_state::suspend(id)));
+        // An unreachable core is shutting down and cleans up by itself.
+        futures_util::future::join_all(per_core.collect::<Vec<_>>()).await;
     }
 
-    /// Closes a volume, which nothing uses any more.
+    /// Closes a volume that is no longer exported.
     pub async fn close(&self, id: Uuid) {
-        let _map = self.map.lock().await;
-        self.shut(id).await;
+        let _map = self.placement.lock().await;
+        self.close_locked(id).await;
     }
 
-    async fn shut(&self, id: Uuid) {
+    async fn close_locked(&self, id: Uuid) {
         self.suspend(id).await;
-        self.served.lock().remove(&id);
+        self.exported.lock().remove(&id);
         for core in self.cores.ids() {
-            // As above.
-            let _ = self.cores.run_on(core, move || async move { part::close_volume(id) }).await;
+            // Fails only if the core is shutting down.
+            let _ = self.cores.run_on(core, move || async move { core_state::close_volume(id) }).await;
         }
     }
 
-    /// Hosts may know the volume.
-    pub(super) fn is_served(&self, id: Uuid) -> bool {
-        self.served.lock().contains_key(&id)
+    /// Returns whether a standalone volume is exported.
+    pub(super) fn is_exported(&self, id: Uuid) -> bool {
+        self.exported.lock().contains_key(&id)
     }
 
-    /// Volumes that are served and are in this stage.
-    pub(super) fn served(&self, stage: Stage) -> BTreeSet<Uuid> {
-        let served = self.served.lock();
-        served.iter().filter(|(_, at)| **at == stage).map(|(id, _)| *id).collect()
+    /// Returns the exported volumes in the given state.
+    pub(super) fn exported(&self, stage: ExportState) -> BTreeSet<Uuid> {
+        let exported = self.exported.lock();
+        exported.iter().filter(|(_, current)| **current == stage).map(|(id, _)| *id).collect()
     }
 
-    /// Devices that are in use.
+    /// Returns the attached devices.
     pub(super) fn devices(&self) -> BTreeMap<Uuid, Device> {
         self.devices.lock().clone()
     }
 
-    /// Changes which devices are in use.
-    pub(super) fn use_devices<T>(&self, change: impl FnOnce(&mut BTreeMap<Uuid, Device>) -> T) -> T {
+    /// Modifies the set of attached devices.
+    pub(super) fn update_devices<T>(&self, change: impl FnOnce(&mut BTreeMap<Uuid, Device>) -> T) -> T {
         change(&mut self.devices.lock())
     }
 
-    /// What is wrong with devices that are here.
+    /// Returns the errors of devices that are present but faulty.
     pub(super) fn faults(&self) -> BTreeMap<Uuid, String> {
         self.faults.lock().clone()
     }
 
-    /// Notes what is wrong with a device that is here, if anything.
-    pub(super) fn note_fault(&self, device: Uuid, fault: Option<String>) {
+    /// Sets or clears a device's error.
+    pub(super) fn set_fault(&self, device: Uuid, fault: Option<String>) {
         let mut faults = self.faults.lock();
         match fault {
             Some(fault) => faults.insert(device, fault),
@@ -399,28 +431,28 @@ impl Engine {
         };
     }
 
-    /// Waits until devices come.
-    pub async fn devices_came(&self) {
-        self.came.notified().await;
+    /// Waits until a device is attached.
+    pub async fn wait_for_new_devices(&self) {
+        self.device_attached.notified().await;
     }
 
-    /// Devices came.
-    pub(super) fn tell_of_devices(&self) {
-        self.came.notify_one();
+    /// Wakes the task waiting in [`Engine::wait_for_new_devices`].
+    pub(super) fn notify_new_devices(&self) {
+        self.device_attached.notify_one();
     }
 
-    /// Names of the pools, for errors and logs.
+    /// Returns the configured pools' IDs by name.
     pub(super) fn pools(&self) -> &BTreeMap<Name, Uuid> {
         &self.pools
     }
 
-    /// What kind of devices a pool has.
+    /// Returns a pool's device class.
     pub(super) fn class(&self, pool: &Name) -> String {
-        self.classes.get(pool).map_or_else(|| CLASS.to_owned(), Name::to_string)
+        self.classes.get(pool).map_or_else(|| DEFAULT_CLASS.to_owned(), Name::to_string)
     }
 
-    /// Pools for the replicas of a new volume.
-    fn pools_for(&self, replicas: &Replicas, map: &Map) -> Vec<Uuid> {
+    /// Selects pools for a new volume: those configured, or else the largest.
+    fn pools_for(&self, replicas: &Replicas, map: &PlacementMap) -> Vec<Uuid> {
         match replicas {
             Replicas::Pools(names) => names.iter().filter_map(|name| self.pools.get(name)).copied().collect(),
             Replicas::Count(count) => {
@@ -435,39 +467,45 @@ impl Engine {
                     .pools
                     .values()
                     .map(|&pool| (blocks(pool), pool))
-                    .filter(|(room, _)| *room > 0)
+                    .filter(|(capacity, _)| *capacity > 0)
                     .collect();
-                pools.sort_by_key(|(room, pool)| (std::cmp::Reverse(*room), *pool));
+                pools.sort_by_key(|(capacity, pool)| (std::cmp::Reverse(*capacity), *pool));
                 pools.into_iter().take(*count).map(|(_, pool)| pool).collect()
             }
         }
     }
 
-    /// What each core has of a volume, and the core of each shard.
+    /// Places a volume's shards. Returns each core's segment plans and the owner core of each shard.
     pub(super) fn plan(
         &self,
         id: Uuid,
         volume: &VolumeState,
-        map: &mut Map,
+        map: &mut PlacementMap,
     ) -> (BTreeMap<CoreId, Vec<SegmentPlan>>, Arc<[CoreId]>) {
         let mut plans: BTreeMap<CoreId, Vec<SegmentPlan>> = BTreeMap::new();
-        let mut homes = Vec::new();
+        let mut shard_cores = Vec::new();
         for (index, segment) in (0..).zip(&volume.segments) {
             let segment_id = SegmentId { volume: id, index };
             let mut by_core: BTreeMap<CoreId, Vec<_>> = BTreeMap::new();
             for shard in 0..volume.shards {
                 let placed = map.place(ShardId { segment: segment_id, index: shard }, segment);
-                let core =
-                    lanes::home(placed.first().map_or(shard, |(_, (_, lane))| *lane), self.cores.count());
-                homes.push(core);
+                let core = lanes::owner_core(
+                    placed.first().map_or(shard, |(_, (_, lane))| *lane),
+                    self.cores.count(),
+                );
+                shard_cores.push(core);
                 by_core.entry(core).or_default().push((shard, placed));
             }
-            self.membership.expect(segment_id, volume.target_epoch, by_core.keys().copied().collect());
+            self.membership.register_voters(
+                segment_id,
+                volume.primary_epoch,
+                by_core.keys().copied().collect(),
+            );
             for (core, shards) in by_core {
-                let plan = SegmentPlan { index, set: set_of(segment), shards };
+                let plan = SegmentPlan { index, set: in_sync_set_of(segment), shards };
                 plans.entry(core).or_default().push(plan);
             }
         }
-        (plans, homes.into())
+        (plans, shard_cores.into())
     }
 }

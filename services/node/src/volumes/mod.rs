@@ -1,52 +1,55 @@
-//! The volumes of this node: devices, the lanes on them, and what replication makes of those (design §5–§7).
+//! The node's storage engine: devices, lanes and replicated volumes (design §5–§7).
 //!
-//! Lane *i* of every device belongs to core *i* modulo the number of cores, and the replicas of a shard live in lanes
-//! of the same number: so all of a shard is on one core, however many cores there are.
+//! Lane *i* of every device belongs to core *i* modulo the core count. A shard's local replicas use the same lane
+//! number, so they share a core for any core count.
 //!
-//! | file | what |
+//! | module | contents |
 //! |---|---|
-//! | `devices` | found, held, taken in |
-//! | `attending` | devices that fail, return, or are replaced while the node runs |
-//! | `exchanging` | devices that people add and take out |
-//! | `copies` | the node's state on its devices, in case that its folder is lost |
-//! | `deleting` | volumes that are deleted, and their space |
-//! | `engine` | opens and closes volumes; control threads call it |
-//! | `records` | what the state says of volumes and devices |
-//! | `lanes` | the lanes of a device, each on its core |
-//! | `placement` | which lane a shard lives in |
-//! | `part` | what one core has of all this |
-//! | `seat` | a volume's place on a core, where requests wait while it is opened |
-//! | `tending` | replicas that are away are brought back, what a crash left suspect is verified |
-//! | `scrubbing` | when which volume is scrubbed, and where a pass is over restarts |
-//! | `membership` | which replicas are in sync, decided by the state's keeper |
-//! | `backend` | a volume behind a namespace |
-//! | `cluster` | volumes whose replicas are on several nodes |
-//! | `status` | what can be seen from outside |
-//! | `events` | what the log tells of volumes |
+//! | `engine` | startup, and opening and closing standalone volumes |
+//! | `device_discovery` | finding, locking and claiming devices |
+//! | `hotplug` | device failure, return and replacement at runtime |
+//! | `device_admin` | adding and removing devices on request |
+//! | `lanes` | opening a device's lanes on their cores |
+//! | `placement` | assigning shards to lanes |
+//! | `core_state` | lanes and open volumes of one data core |
+//! | `io_gate` | holding I/O while a volume is reopened |
+//! | `backend` | routing host I/O to shards |
+//! | `in_sync_set` | in-sync set changes of standalone volumes |
+//! | `resync` | standalone resync, and verification after a crash |
+//! | `scrub_scheduler` | scheduling and resuming scrubs |
+//! | `deletion` | deleting volumes and freeing their space |
+//! | `state_updates` | updates to the persistent node state |
+//! | `state_backup` | backups of the node state on the devices |
+//! | `status` | volume and device status |
+//! | `health_log` | rate-limited logging of volume health |
+//! | `cluster` | volumes replicated across nodes |
 
-mod attending;
 mod backend;
 mod cluster;
-mod copies;
-mod deleting;
-mod devices;
+mod core_state;
+mod deletion;
+mod device_admin;
+mod device_discovery;
 mod engine;
-mod events;
-mod exchanging;
+mod health_log;
+mod hotplug;
+mod in_sync_set;
+mod io_gate;
 mod lanes;
-mod membership;
-mod part;
 mod placement;
-mod records;
-mod scrubbing;
-mod seat;
+mod resync;
+mod scrub_scheduler;
+mod state_backup;
+mod state_updates;
 mod status;
-mod tending;
 
 pub use backend::VolumeBackend;
-pub use cluster::{ClusterStatus, Held, Missing, NodeCount, NotServed, Obstacle, Serves, Serving};
-pub use copies::{MissingDevices, RecoverError};
-pub use devices::{DeviceError, Places, unusable};
-pub use engine::{Engine, EngineError, OpenVolume};
-pub use records::Needed;
+pub use cluster::{
+    ClusterStatus, ClusterVolumeError, ClusterVolumes, MissingStorage, NodeCount, OpenFailure, PrimaryVolume,
+    ShardCores,
+};
+pub use device_discovery::{DeviceError, PoolDevices, check_devices};
+pub use engine::{Engine, EngineError, VolumeHandle};
+pub use state_backup::{MissingDevices, RecoverError};
+pub use state_updates::RemovalBlocker;
 pub use status::{DeviceStatus, Health, ReplicaStatus, ScrubProgress, ScrubStage, VolumeStatus};

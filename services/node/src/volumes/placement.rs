@@ -1,8 +1,8 @@
-//! Which lane a shard lives in.
+//! Assigns shards to lanes.
 //!
-//! A shard that is on some lane already stays there. A new one gets a lane number that is the same in every pool, and
-//! in each pool the device with the most space for the shards that it has. That is decided when a volume is opened;
-//! until a shard is first written nothing of it is on the device, so the next opening may decide otherwise.
+//! Existing shards keep their lanes. A new shard gets the same lane number in every pool, on the device with the most
+//! capacity per shard. Placement is computed when a volume is opened but persisted only by the shard's first write, so
+//! an unwritten shard can move on the next open.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,61 +10,63 @@ use ashlar_replication::ReplicaId;
 use ashlar_store::{SegmentId, ShardId};
 use uuid::Uuid;
 
-use super::part::LaneId;
-use super::records::Present;
+use super::core_state::LaneId;
+use super::state_updates::UsableDevices;
 use crate::state::SegmentState;
 
-/// A device, as far as placement is concerned.
+/// The properties of a device that placement uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Room {
+pub(super) struct DeviceCapacity {
     pub(super) pool: Uuid,
     pub(super) lanes: u32,
-    /// Blocks of the device: what its share of the shards follows.
+    /// Device size in blocks. Shards are distributed in proportion to it.
     pub(super) blocks: u64,
-    /// Shards that live there.
+    /// Number of shards placed on the device.
     pub(super) shards: u64,
-    /// All its lanes are open. Without that nobody knows what it holds.
-    pub(super) whole: bool,
+    /// Whether new shards can be placed here. False if a lane failed to open, leaving the contents unknown, or if stale
+    /// data remains.
+    pub(super) is_usable: bool,
 }
 
-/// Where everything is.
+/// In-memory map of the shards on this node's devices.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Map {
-    /// Data cores: lanes with the same remainder live on the same one.
+pub(super) struct PlacementMap {
+    /// Number of data cores. Lane numbers that are equal modulo this share a core.
     pub(super) cores: u32,
-    pub(super) devices: BTreeMap<Uuid, Room>,
-    /// Lanes that hold something of a shard: at most one per pool.
+    pub(super) devices: BTreeMap<Uuid, DeviceCapacity>,
+    /// The lanes that store each shard, at most one per pool.
     pub(super) lanes: BTreeMap<ShardId, BTreeSet<LaneId>>,
 }
 
-impl Map {
-    /// Devices that are whole, by pool.
-    pub(super) fn present(&self) -> Present {
-        let mut present = Present::new();
-        for (id, device) in self.devices.iter().filter(|(_, device)| device.whole) {
-            present.entry(device.pool).or_default().insert(*id);
+impl PlacementMap {
+    /// Returns the fully usable devices by pool.
+    pub(super) fn usable_devices(&self) -> UsableDevices {
+        let mut usable = UsableDevices::new();
+        for (id, device) in self.devices.iter().filter(|(_, device)| device.is_usable) {
+            usable.entry(device.pool).or_default().insert(*id);
         }
-        present
+        usable
     }
 
-    /// The lane of each replica of `shard` that is there for it, all on one core. New ones are placed and remembered.
+    /// Returns the lane of each available replica of `shard`, placing replicas that have none. All returned lanes are
+    /// on the same core.
     pub(super) fn place(&mut self, shard: ShardId, segment: &SegmentState) -> Vec<(ReplicaId, LaneId)> {
         let mut placed = Vec::new();
         let mut new = Vec::new();
         for replica in &segment.replicas {
             match self.lane_in(shard, replica.pool) {
                 Some(lane) => placed.push((ReplicaId(replica.id), lane)),
-                // With a device absent nobody knows whether it holds the shard (PROTOCOL R4).
-                None if replica.devices.iter().all(|device| self.is_whole(device)) => new.push(replica),
+                // A missing device might already hold the shard, so place it only if all are usable (PROTOCOL R4).
+                None if replica.devices.iter().all(|device| self.is_usable(device)) => new.push(replica),
                 None => {}
             }
         }
-        let remembered = self.lanes.get(&shard).and_then(BTreeSet::first).map(|(_, number)| *number);
-        let number = placed.first().map(|(_, (_, number))| *number).or(remembered);
-        let number = number.unwrap_or_else(|| self.number(shard, segment));
+        let recorded = self.lanes.get(&shard).and_then(BTreeSet::first).map(|(_, number)| *number);
+        let number = placed.first().map(|(_, (_, number))| *number).or(recorded);
+        let number = number.unwrap_or_else(|| self.lane_number(shard, segment));
         for replica in new {
-            if let Some(lane) = self.roomiest(replica.pool, number, &replica.devices) {
-                self.remember(shard, lane);
+            if let Some(lane) = self.least_loaded_lane(replica.pool, number, &replica.devices) {
+                self.record(shard, lane);
                 placed.push((ReplicaId(replica.id), lane));
             }
         }
@@ -73,8 +75,8 @@ impl Map {
         placed
     }
 
-    /// Notes that a lane holds something of a shard.
-    pub(super) fn remember(&mut self, shard: ShardId, lane: LaneId) {
+    /// Records that a lane stores a shard.
+    pub(super) fn record(&mut self, shard: ShardId, lane: LaneId) {
         if self.lanes.entry(shard).or_default().insert(lane)
             && let Some(device) = self.devices.get_mut(&lane.0)
         {
@@ -82,53 +84,53 @@ impl Map {
         }
     }
 
-    /// A device never returns with what it held.
-    pub(super) fn forget(&mut self, device: Uuid) {
+    /// Removes a device and all placements on it.
+    pub(super) fn remove_device(&mut self, device: Uuid) {
         self.devices.remove(&device);
         for lanes in self.lanes.values_mut() {
-            lanes.retain(|(on, _)| *on != device);
+            lanes.retain(|(lane_device, _)| *lane_device != device);
         }
     }
 
-    /// Nothing counts that a device has of a segment.
-    pub(super) fn forget_on(&mut self, device: Uuid, segment: SegmentId) {
+    /// Removes a segment's placements on one device.
+    pub(super) fn remove_segment_from_device(&mut self, device: Uuid, segment: SegmentId) {
         let Self { devices, lanes, .. } = self;
         for lanes in lanes.iter_mut().filter(|(shard, _)| shard.segment == segment).map(|(_, lanes)| lanes) {
             let before = lanes.len();
-            lanes.retain(|(on, _)| *on != device);
-            if let Some(room) = devices.get_mut(&device).filter(|_| lanes.len() < before) {
-                room.shards = room.shards.saturating_sub(1);
+            lanes.retain(|(lane_device, _)| *lane_device != device);
+            if let Some(capacity) = devices.get_mut(&device).filter(|_| lanes.len() < before) {
+                capacity.shards = capacity.shards.saturating_sub(1);
             }
         }
     }
 
-    /// Nothing of a segment is in a pool any more.
-    pub(super) fn forget_replica(&mut self, segment: SegmentId, pool: Uuid) {
+    /// Removes a segment's placements in one pool.
+    pub(super) fn remove_replica(&mut self, segment: SegmentId, pool: Uuid) {
         let Self { devices, lanes, .. } = self;
         for lanes in lanes.iter_mut().filter(|(shard, _)| shard.segment == segment).map(|(_, lanes)| lanes) {
             lanes.retain(|(id, _)| {
                 let device = devices.get_mut(id).filter(|device| device.pool == pool);
-                let is_gone = device.is_some();
+                let is_removed = device.is_some();
                 if let Some(device) = device {
                     device.shards = device.shards.saturating_sub(1);
                 }
-                !is_gone
+                !is_removed
             });
         }
     }
 
-    /// Nothing of a volume is anywhere any more.
-    pub(super) fn forget_volume(&mut self, volume: Uuid) {
-        let gone = self.lanes.extract_if(.., |shard, _| shard.segment.volume == volume);
-        for device in gone.flat_map(|(_, lanes)| lanes).map(|(device, _)| device).collect::<Vec<_>>() {
+    /// Removes all placements of a volume.
+    pub(super) fn remove_volume(&mut self, volume: Uuid) {
+        let removed = self.lanes.extract_if(.., |shard, _| shard.segment.volume == volume);
+        for device in removed.flat_map(|(_, lanes)| lanes).map(|(device, _)| device).collect::<Vec<_>>() {
             if let Some(device) = self.devices.get_mut(&device) {
                 device.shards = device.shards.saturating_sub(1);
             }
         }
     }
 
-    fn is_whole(&self, device: &Uuid) -> bool {
-        self.devices.get(device).is_some_and(|device| device.whole)
+    fn is_usable(&self, device: &Uuid) -> bool {
+        self.devices.get(device).is_some_and(|device| device.is_usable)
     }
 
     fn lane_in(&self, shard: ShardId, pool: Uuid) -> Option<LaneId> {
@@ -136,26 +138,27 @@ impl Map {
         self.lanes.get(&shard)?.iter().find(in_pool).copied()
     }
 
-    /// A lane number that every pool of the segment has on all devices: shards take turns.
-    fn number(&self, shard: ShardId, segment: &SegmentState) -> u32 {
+    /// Picks, round-robin by shard index, a lane number that exists on every device in the segment's pools.
+    fn lane_number(&self, shard: ShardId, segment: &SegmentState) -> u32 {
         let pools: BTreeSet<Uuid> = segment.replicas.iter().map(|replica| replica.pool).collect();
-        let lanes = self.devices.values().filter(|device| pools.contains(&device.pool)).map(|one| one.lanes);
+        let lanes =
+            self.devices.values().filter(|device| pools.contains(&device.pool)).map(|device| device.lanes);
         shard.index % lanes.min().unwrap_or(1).max(1)
     }
 
-    /// A lane for a shard that is in lanes of this number elsewhere: on the device with the most room for it.
-    fn roomiest(&self, pool: Uuid, number: u32, allowed: &BTreeSet<Uuid>) -> Option<LaneId> {
-        // The same number, or at least the same core on a device with fewer lanes.
-        let lane = |device: &Room| match number {
+    /// Selects lane `number`, or another lane of the same core, on the allowed device with the most capacity per shard.
+    fn least_loaded_lane(&self, pool: Uuid, number: u32, allowed: &BTreeSet<Uuid>) -> Option<LaneId> {
+        // On a device with fewer lanes, fall back to a lane on the same core.
+        let lane = |device: &DeviceCapacity| match number {
             number if number < device.lanes => Some(number),
             number => Some(number % self.cores.max(1)).filter(|number| *number < device.lanes),
         };
-        let fits = |(id, device): &(&Uuid, &Room)| {
-            device.pool == pool && device.whole && allowed.contains(id) && lane(device).is_some()
+        let fits = |(id, device): &(&Uuid, &DeviceCapacity)| {
+            device.pool == pool && device.is_usable && allowed.contains(id) && lane(device).is_some()
         };
-        // Most blocks for each shard, counting the new one.
-        let room = |(_, device): &(&Uuid, &Room)| device.blocks / (device.shards + 1);
-        let (id, device) = self.devices.iter().filter(fits).max_by_key(room)?;
+        // Blocks per shard, including the new shard.
+        let capacity = |(_, device): &(&Uuid, &DeviceCapacity)| device.blocks / (device.shards + 1);
+        let (id, device) = self.devices.iter().filter(fits).max_by_key(capacity)?;
         Some((*id, lane(device)?))
     }
 }
@@ -176,11 +179,17 @@ mod tests {
     }
 
     /// Pool 1 has devices 11 and 12, the second three times as large; pool 2 has device 21.
-    fn map() -> Map {
-        let device = |pool, lanes, blocks| Room { pool: id(pool), lanes, blocks, shards: 0, whole: true };
+    fn map() -> PlacementMap {
+        let device = |pool, lanes, blocks| DeviceCapacity {
+            pool: id(pool),
+            lanes,
+            blocks,
+            shards: 0,
+            is_usable: true,
+        };
         let devices =
             [(id(11), device(1, 4, 1000)), (id(12), device(1, 4, 3000)), (id(21), device(2, 2, 4000))];
-        Map { cores: 2, devices: devices.into(), lanes: BTreeMap::new() }
+        PlacementMap { cores: 2, devices: devices.into(), lanes: BTreeMap::new() }
     }
 
     fn segment() -> SegmentState {
@@ -195,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_of_a_shard_have_one_lane_number_and_devices_get_their_share() {
+    fn replicas_share_lane_number_and_spread_by_capacity() {
         let mut map = map();
         let mut numbers = BTreeSet::new();
         for index in 0..32 {
@@ -204,28 +213,28 @@ mod tests {
             assert_eq!(placed[0].1.1, placed[1].1.1);
             numbers.insert(placed[0].1.1);
         }
-        assert_eq!(numbers, BTreeSet::from([0, 1]), "as many as the device with the fewest lanes has");
+        assert_eq!(numbers, BTreeSet::from([0, 1]), "limited by the device with the fewest lanes");
         assert_eq!((map.devices[&id(11)].shards, map.devices[&id(12)].shards), (8, 24));
     }
 
     #[test]
-    fn a_shard_stays_where_it_is() {
+    fn existing_placement_is_kept() {
         let mut map = map();
-        map.remember(shard(0), (id(11), 3));
+        map.record(shard(0), (id(11), 3));
         let placed = map.place(shard(0), &segment());
         assert_eq!(placed[0], (ReplicaId(id(101)), (id(11), 3)));
         assert_eq!(
             placed[1],
             (ReplicaId(id(102)), (id(21), 1)),
-            "device 21 has no lane 3: one of the same core"
+            "device 21 has no lane 3, so another lane of the same core is used"
         );
         assert_eq!(map.place(shard(1), &segment()), map.place(shard(1), &segment()));
     }
 
     #[test]
-    fn with_a_device_absent_only_what_is_found_is_there() {
+    fn replica_with_missing_device_gets_no_new_shards() {
         let mut map = map();
-        map.remember(shard(0), (id(12), 0));
+        map.record(shard(0), (id(12), 0));
         map.devices.remove(&id(11));
         let replicas =
             |placed: Vec<(ReplicaId, LaneId)>| placed.into_iter().map(|(id, _)| id).collect::<Vec<_>>();

@@ -1,134 +1,134 @@
-//! What can be seen of volumes and devices from outside.
+//! Volume and device status, aggregated across cores for the API and metrics.
 
 use std::collections::BTreeMap;
 
-use ashlar_control_server::{DeviceFacts, PoolFacts};
+use ashlar_control_server::{DeviceInventory, PoolInventory};
 use ashlar_reactor::Instant;
 use ashlar_reactor::world::DiskCounts;
 use ashlar_replication::Layout;
 use ashlar_replication::scrub::{Position, ScrubStatus};
 use ashlar_replication::status::{Counts, ReplicaState};
 
-use super::attending::now_s;
+use super::core_state::{self, LaneStatus};
 use super::engine::{Engine, EngineError};
-use super::part::{self, LaneSeen};
+use super::hotplug::now_s;
 use crate::state::{DeviceState, InSync, Presence, ScrubState, State};
 
-/// How a volume is.
+/// Health of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
     /// Every replica is in sync.
     Healthy,
-    /// A replica is being brought into step.
-    CatchingUp,
-    /// A replica is away.
+    /// A replica is resyncing.
+    Resyncing,
+    /// A replica is offline.
     Degraded,
-    /// It is not open: the log says why.
-    Closed,
+    /// The volume is not open.
+    Unavailable,
 }
 
-/// A replica of a volume: over all its segments.
+/// Status of a volume's replicas in one pool, aggregated over all segments.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ReplicaStatus {
-    /// Its pool.
+    /// Pool name.
     pub pool: String,
-    /// Segments in which it is in sync.
+    /// Number of in-sync segments.
     pub in_sync: u64,
-    /// Segments in which it is being brought into step.
-    pub catching_up: u64,
-    /// Segments in which it is away.
-    pub away: u64,
-    /// How far the catch-up is, in bytes that must be compared.
+    /// Number of resyncing segments.
+    pub resyncing: u64,
+    /// Number of offline segments.
+    pub offline: u64,
+    /// Bytes compared so far by the resync.
     pub done_bytes: u64,
-    /// Bytes that must be compared in all.
+    /// Total bytes the resync must compare.
     pub total_bytes: u64,
     /// Bytes compared per second.
     pub bytes_per_s: f64,
-    /// Seconds that are left at this rate, once there is one.
+    /// Estimated seconds remaining, once a rate is available.
     pub eta_s: Option<f64>,
-    /// Why it left, or could not be brought back, if that is known.
-    pub why: Option<String>,
-    /// How long ago that was, in seconds.
-    pub lacking_s: Option<f64>,
+    /// Reason the replica went out of sync or failed to resync, if known.
+    pub reason: Option<String>,
+    /// Seconds since the replica went out of sync.
+    pub degraded_s: Option<f64>,
 }
 
-/// A volume.
+/// Status of a volume.
 #[derive(Debug, Clone, PartialEq)]
 pub struct VolumeStatus {
-    /// What the configuration calls it.
+    /// Volume name.
     pub name: String,
-    /// Its id.
+    /// Volume ID.
     pub id: String,
-    /// How it is.
+    /// Overall health.
     pub health: Health,
     /// Size in bytes.
     pub provisioned_bytes: u64,
-    /// Bytes that a copy takes, of what this node has a copy of.
+    /// Bytes allocated per replica, counting only segments stored on this node.
     pub used_bytes: u64,
-    /// Its target epoch.
-    pub target_epoch: u32,
-    /// Copies that it shall have.
-    pub copies: u64,
-    /// Copies in sync that every part of it has.
-    pub copies_in_sync: u64,
-    /// One per pool.
+    /// Current primary epoch.
+    pub primary_epoch: u32,
+    /// Desired number of replicas.
+    pub replica_count: u64,
+    /// Smallest number of in-sync replicas of any segment.
+    pub replicas_in_sync: u64,
+    /// Replica status, one entry per pool.
     pub replicas: Vec<ReplicaStatus>,
-    /// Copies of blocks that failed their checksum or could not be read.
+    /// Blocks that failed their checksum or could not be read, counted per replica.
     pub corrupted_blocks: u64,
-    /// Of these, rewritten from a good copy.
+    /// Corrupted blocks that were repaired from another replica.
     pub repaired_blocks: u64,
-    /// Reads of blocks of which no good copy is left.
+    /// Block reads for which no replica had valid data.
     pub lost_blocks: u64,
-    /// Blocks of which one copy was chosen after a crash (PROTOCOL S2).
-    pub chosen_blocks: u64,
-    /// Blocks that were copied to replicas that came back or are new.
+    /// Blocks for which one replica's data was selected after a crash (PROTOCOL S2).
+    pub arbitrated_blocks: u64,
+    /// Blocks copied by resyncs and rebuilds.
     pub copied_blocks: u64,
-    /// How its scrub gets on.
+    /// Scrub progress.
     pub scrub: ScrubProgress,
 }
 
 /// Whether a volume is being scrubbed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ScrubStage {
-    /// A pass is under way.
+    /// A pass is running.
     Running,
-    /// A pass has begun and does not go on now: other volumes have their turn, or scrubbing is off.
+    /// A pass is unfinished but not running, because another volume is being scrubbed or scrubbing is disabled.
     Interrupted,
-    /// The last pass has ended.
+    /// The next pass is not due yet.
     Waiting,
 }
 
-/// How the scrub of a volume gets on. Counts are since start, times in seconds since 1970-01-01 UTC.
+/// Scrub progress of a volume. Counters reset when it is opened, and times are Unix timestamps in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScrubProgress {
-    /// Whether it runs.
+    /// Whether a pass is running.
     pub stage: ScrubStage,
-    /// How far the pass has come in the volume, in bytes; 0 if there is none.
+    /// Byte offset reached by the current pass, or 0 if there is none.
     pub done_bytes: u64,
-    /// Bytes of copies that were read.
+    /// Bytes read, summed over replicas.
     pub verified_bytes: u64,
-    /// Copies of blocks that failed at first.
+    /// Blocks that failed verification, counted per replica.
     pub bad_blocks: u64,
-    /// Blocks of which no good copy was found.
+    /// Blocks for which no replica had valid data.
     pub lost_blocks: u64,
     /// Blocks that could not be read because the last replica failed.
     pub unread_blocks: u64,
-    /// When the last pass began.
-    pub began_s: Option<u64>,
-    /// When a pass ended last.
+    /// Start time of the latest pass.
+    pub started_s: Option<u64>,
+    /// End time of the last completed pass.
     pub ended_s: Option<u64>,
 }
 
-/// A device.
+/// Status of a device.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DeviceStatus {
-    /// Its id.
+    /// Device ID.
     pub id: String,
-    /// Where it is, or was found last.
-    pub place: String,
-    /// Its pool.
+    /// Current or last known path.
+    pub path: String,
+    /// Pool name.
     pub pool: String,
-    /// The pool's id.
+    /// Pool ID.
     pub pool_id: uuid::Uuid,
     /// Bytes of extents that hold data.
     pub used_bytes: u64,
@@ -138,123 +138,127 @@ pub struct DeviceStatus {
     pub journal_writes: u64,
     /// Reads and writes of other metadata since start.
     pub metadata_writes: u64,
-    /// How each kind of operation went, on all cores.
+    /// Latency and error counts by operation type, summed over all cores.
     pub operations: Vec<DiskCounts>,
-    /// Since when it is missing, in seconds since 1970-01-01 UTC.
+    /// Unix time at which the device went missing, in seconds.
     pub missing_since_s: Option<u64>,
-    /// Why it or a lane of it is of no use now, if so.
+    /// Reason the device or one of its lanes is unusable, if any.
     pub failure: Option<String>,
 }
 
-/// Bytes of an extent.
+/// Extent size in bytes.
 const EXTENT_BYTES: u64 = ashlar_store::EXTENT_BLOCKS as u64 * ashlar_io::BLOCK_BYTES as u64;
 
-/// What one core sees of all volumes.
-type Seen = BTreeMap<uuid::Uuid, part::VolumeSeen>;
+/// One core's status of each volume, by volume ID.
+type CoreStatuses = BTreeMap<uuid::Uuid, core_state::CoreVolumeStatus>;
 
-/// What was decided about a volume, by the node or by the cluster.
-pub(super) struct Decided {
+/// The persisted configuration of a standalone or cluster volume.
+pub(super) struct VolumeSpec {
     pub(super) id: uuid::Uuid,
     pub(super) name: String,
     pub(super) bytes: u64,
     pub(super) layout: Option<Layout>,
-    pub(super) target_epoch: u32,
-    pub(super) copies: u64,
-    pub(super) replicas: Vec<DecidedReplica>,
+    pub(super) primary_epoch: u32,
+    pub(super) replica_count: u64,
+    pub(super) replicas: Vec<ReplicaSpec>,
     pub(super) scrub: ScrubState,
 }
 
 /// A replica of a segment, and whether it is in sync.
-pub(super) struct DecidedReplica {
+pub(super) struct ReplicaSpec {
     pub(super) segment: u32,
     pub(super) id: uuid::Uuid,
-    /// Its pool, as it is shown.
+    /// Display name of the pool.
     pub(super) pool: String,
     pub(super) in_sync: bool,
 }
 
 impl Engine {
-    /// All volumes that the node remembers.
+    /// Returns the status of all standalone volumes.
     ///
     /// # Errors
-    /// If the state's keeper or a core does not answer.
+    /// Fails if the metadata store has stopped or a core is unreachable.
     pub async fn volumes(&self) -> Result<Vec<VolumeStatus>, EngineError> {
-        let state = self.keeper.state()?;
+        let state = self.metadata.state()?;
         if state.volumes.is_empty() {
-            // Cores are not asked for nothing: those of a cluster have others to tell of.
+            // Skip querying the cores, which would needlessly collect the status of all cluster volumes.
             return Ok(Vec::new());
         }
-        let seen = self.seen().await?;
-        Ok(state.volumes.keys().filter_map(|id| volume(&state, *id, &seen)).collect())
+        let core_statuses = self.core_statuses().await?;
+        Ok(state.volumes.keys().filter_map(|id| volume(&state, *id, &core_statuses)).collect())
     }
 
-    /// What each core sees.
-    pub(super) async fn seen(&self) -> Result<Vec<Seen>, EngineError> {
-        let mut seen = Vec::new();
+    /// Collects volume status from every core.
+    pub(super) async fn core_statuses(&self) -> Result<Vec<CoreStatuses>, EngineError> {
+        let mut core_statuses = Vec::new();
         for core in self.cores.ids() {
-            seen.push(self.cores.run_on(core, part::statuses).await?);
+            core_statuses.push(self.cores.run_on(core, core_state::statuses).await?);
         }
-        Ok(seen)
+        Ok(core_statuses)
     }
 
-    /// The node's id, what its pools have for volumes, and their devices.
+    /// Returns the node ID, pools and devices to register with the control plane.
     ///
     /// # Errors
-    /// If a core does not answer.
-    pub async fn offers(&self) -> Result<(uuid::Uuid, Vec<PoolFacts>, Vec<DeviceFacts>), EngineError> {
+    /// Fails if a core is unreachable.
+    pub async fn inventory(
+        &self,
+    ) -> Result<(uuid::Uuid, Vec<PoolInventory>, Vec<DeviceInventory>), EngineError> {
         let devices = self.device_statuses().await?;
         let (mut pools, mut found) = (Vec::new(), Vec::new());
         for (name, &id) in self.pools() {
-            let of_pool = devices.iter().filter(|device| device.pool == name.as_str());
+            let pool_devices = devices.iter().filter(|device| device.pool == name.as_str());
             let (name, class) = (name.to_string(), self.class(name));
-            pools.push(PoolFacts { id, name, class, is_volatile: self.volatile });
-            found.extend(of_pool.filter_map(|device| {
-                Some(DeviceFacts {
+            pools.push(PoolInventory { id, name, class, is_volatile: self.volatile });
+            found.extend(pool_devices.filter_map(|device| {
+                Some(DeviceInventory {
                     id: device.id.parse().ok()?,
                     pool: id,
-                    place: device.place.clone(),
+                    path: device.path.clone(),
                     is_missing: device.missing_since_s.is_some(),
                     bytes: device.used_bytes + device.free_bytes,
                 })
             }));
         }
-        Ok((self.keeper.state()?.node, pools, found))
+        Ok((self.metadata.state()?.node, pools, found))
     }
 
-    /// All devices that are used, and those that should be.
+    /// Returns the status of all attached and missing devices.
     ///
     /// # Errors
-    /// If a core does not answer.
+    /// Fails if a core is unreachable.
     pub async fn device_statuses(&self) -> Result<Vec<DeviceStatus>, EngineError> {
-        let state = self.keeper.state()?;
-        let mut lanes: Vec<LaneSeen> = Vec::new();
+        let state = self.metadata.state()?;
+        let mut lanes: Vec<LaneStatus> = Vec::new();
         for core in self.cores.ids() {
-            lanes.extend(self.cores.run_on(core, || async { part::lanes() }).await?);
+            lanes.extend(self.cores.run_on(core, || async { core_state::lanes() }).await?);
         }
         let faults = self.faults();
-        let status = |device: &super::devices::Device| {
+        let status = |device: &super::device_discovery::Device| {
             let id = device.superblock.device.0;
-            let own = || lanes.iter().filter(|lane| lane.lane.0 == id);
+            let device_lanes = || lanes.iter().filter(|lane| lane.lane.0 == id);
             let layout = device.superblock.layout;
-            // Lanes hand over to each other what they do not use.
-            let extents = if own().next().is_some() {
+            // Lanes share free slabs, so capacity is computed for the whole device.
+            let extents = if device_lanes().next().is_some() {
                 u64::from(layout.slabs()) * u64::from(layout.extents_per_slab())
             } else {
                 0
             };
-            let used = own().map(|lane| lane.space.used).sum::<u64>();
+            let used = device_lanes().map(|lane| lane.space.used).sum::<u64>();
             DeviceStatus {
                 id: id.to_string(),
-                place: device.place.display().to_string(),
+                path: device.path.display().to_string(),
                 pool: pool_name(&state, device.superblock.pool),
                 pool_id: device.superblock.pool,
                 used_bytes: used * EXTENT_BYTES,
                 free_bytes: extents.saturating_sub(used) * EXTENT_BYTES,
-                journal_writes: own().map(|lane| lane.counters.journal_writes).sum(),
-                metadata_writes: own().map(|lane| lane.counters.metadata_writes).sum(),
-                operations: operations(own().map(|lane| &lane.operations)),
+                journal_writes: device_lanes().map(|lane| lane.counters.journal_writes).sum(),
+                metadata_writes: device_lanes().map(|lane| lane.counters.metadata_writes).sum(),
+                operations: operations(device_lanes().map(|lane| &lane.operations)),
                 missing_since_s: None,
-                failure: own().find_map(|lane| lane.stopped.clone()).or_else(|| faults.get(&id).cloned()),
+                failure: device_lanes()
+                    .find_map(|lane| lane.stopped.clone())
+                    .or_else(|| faults.get(&id).cloned()),
             }
         };
         let used = self.devices();
@@ -262,13 +266,13 @@ impl Engine {
         let missing = |(id, device): (&uuid::Uuid, &DeviceState)| {
             let since_s = match device.presence {
                 Presence::Missing { since_s } => since_s,
-                // It is about to be noted.
-                Presence::Here => now_s,
-                Presence::GivenUp | Presence::Retired => return None,
+                // Just detached, and not yet recorded as missing.
+                Presence::Present => now_s,
+                Presence::Lost | Presence::Retired => return None,
             };
             (!used.contains_key(id)).then(|| DeviceStatus {
                 id: id.to_string(),
-                place: device.place.display().to_string(),
+                path: device.path.display().to_string(),
                 pool: pool_name(&state, device.pool),
                 pool_id: device.pool,
                 used_bytes: 0,
@@ -287,7 +291,7 @@ impl Engine {
     }
 }
 
-/// Adds up what lanes asked of their device.
+/// Sums the I/O counters of a device's lanes by operation type.
 fn operations<'a>(lanes: impl Iterator<Item = &'a Vec<DiskCounts>>) -> Vec<DiskCounts> {
     let mut sums: Vec<DiskCounts> = Vec::new();
     for counts in lanes.flatten() {
@@ -307,66 +311,72 @@ pub(super) fn pool_name(state: &State, id: uuid::Uuid) -> String {
     name.unwrap_or_else(|| id.to_string())
 }
 
-/// A volume of the node.
-fn volume(state: &State, id: uuid::Uuid, seen: &[Seen]) -> Option<VolumeStatus> {
+/// Returns the status of a standalone volume.
+fn volume(state: &State, id: uuid::Uuid, core_statuses: &[CoreStatuses]) -> Option<VolumeStatus> {
     let volume = state.volumes.get(&id)?;
-    let is_open = seen.iter().any(|seen| seen.contains_key(&id));
+    let is_open = core_statuses.iter().any(|core_statuses| core_statuses.contains_key(&id));
     let missing = |device: &uuid::Uuid| {
-        state.devices.get(device).is_some_and(|device| device.presence != Presence::Here)
+        state.devices.get(device).is_some_and(|device| device.presence != Presence::Present)
     };
-    let replicas = (0_u32..).zip(&volume.segments).flat_map(|(segment, of)| {
-        of.replicas.iter().map(move |replica| DecidedReplica {
+    let replicas = (0_u32..).zip(&volume.segments).flat_map(|(segment, segment_state)| {
+        segment_state.replicas.iter().map(move |replica| ReplicaSpec {
             segment,
             id: replica.id,
             pool: pool_name(state, replica.pool),
-            // Of a volume that is not open nobody has noticed yet that a device has gone.
+            // A closed volume's in-sync set does not reflect missing devices yet.
             in_sync: replica.in_sync == InSync::Yes && (is_open || !replica.devices.iter().any(missing)),
         })
     });
-    let decided = Decided {
+    let spec = VolumeSpec {
         id,
         name: volume.name.clone(),
         bytes: volume.bytes,
         layout: Layout::new(volume.bytes, volume.segment_bytes, volume.shards).ok(),
-        target_epoch: volume.target_epoch,
-        copies: volume.segments.iter().map(|of| of.replicas.len() as u64).max().unwrap_or(0),
+        primary_epoch: volume.primary_epoch,
+        replica_count: volume
+            .segments
+            .iter()
+            .map(|segment_state| segment_state.replicas.len() as u64)
+            .max()
+            .unwrap_or(0),
         replicas: replicas.collect(),
         scrub: volume.scrub,
     };
-    Some(decided.status(seen))
+    Some(spec.status(core_statuses))
 }
 
-impl Decided {
-    /// Puts it together with what all cores see of the volume.
-    pub(super) fn status(&self, seen: &[Seen]) -> VolumeStatus {
-        let seen: Vec<_> = seen.iter().filter_map(|seen| seen.get(&self.id)).collect();
-        let parts: Vec<_> = seen.iter().map(|seen| &seen.status).collect();
+impl VolumeSpec {
+    /// Combines the persisted configuration with the live status from all cores.
+    pub(super) fn status(&self, core_statuses: &[CoreStatuses]) -> VolumeStatus {
+        let core_statuses: Vec<_> =
+            core_statuses.iter().filter_map(|core_statuses| core_statuses.get(&self.id)).collect();
+        let statuses: Vec<_> = core_statuses.iter().map(|core_statuses| &core_statuses.status).collect();
         let mut replicas: BTreeMap<&str, ReplicaStatus> = BTreeMap::new();
-        let mut copies: BTreeMap<u32, u64> = BTreeMap::new();
+        let mut in_sync_counts: BTreeMap<u32, u64> = BTreeMap::new();
         let now = ashlar_reactor::clock::read();
         for replica in &self.replicas {
             let status =
-                replicas.entry(&replica.pool).or_insert_with(|| ReplicaStatus::of(replica.pool.clone()));
-            let of_segment = parts.iter().flat_map(|part| &part.segments);
-            let states: Vec<_> = of_segment
-                .filter(|one| one.index == replica.segment)
-                .filter_map(|one| one.replicas.get(&ashlar_replication::ReplicaId(replica.id)))
+                replicas.entry(&replica.pool).or_insert_with(|| ReplicaStatus::new(replica.pool.clone()));
+            let segments = statuses.iter().flat_map(|core| &core.segments);
+            let states: Vec<_> = segments
+                .filter(|segment| segment.index == replica.segment)
+                .filter_map(|segment| segment.replicas.get(&ashlar_replication::ReplicaId(replica.id)))
                 .collect();
-            let leaves = states.iter().any(|state| matches!(state, ReplicaState::Leaving(_)));
-            let in_sync = copies.entry(replica.segment).or_default();
-            if replica.in_sync && !leaves {
+            let is_leaving = states.iter().any(|state| matches!(state, ReplicaState::RemovalPending(_)));
+            let in_sync = in_sync_counts.entry(replica.segment).or_default();
+            if replica.in_sync && !is_leaving {
                 status.in_sync += 1;
                 *in_sync += 1;
             } else {
                 status.add(&states, now);
             }
         }
-        let counts = parts.iter().fold(Counts::default(), |sum, part| sum + part.counts);
+        let counts = statuses.iter().fold(Counts::default(), |sum, core| sum + core.counts);
         let replicas: Vec<_> = replicas.into_values().collect();
         let health = match () {
-            () if parts.is_empty() => Health::Closed,
-            () if replicas.iter().any(|replica| replica.away > 0) => Health::Degraded,
-            () if replicas.iter().any(|replica| replica.catching_up > 0) => Health::CatchingUp,
+            () if statuses.is_empty() => Health::Unavailable,
+            () if replicas.iter().any(|replica| replica.offline > 0) => Health::Degraded,
+            () if replicas.iter().any(|replica| replica.resyncing > 0) => Health::Resyncing,
             () => Health::Healthy,
         };
         VolumeStatus {
@@ -374,33 +384,37 @@ impl Decided {
             id: self.id.to_string(),
             health,
             provisioned_bytes: self.bytes,
-            used_bytes: seen.iter().map(|seen| seen.extents).sum::<u64>() * EXTENT_BYTES,
-            target_epoch: self.target_epoch,
-            copies: self.copies,
-            copies_in_sync: copies.into_values().min().unwrap_or(0),
+            used_bytes: core_statuses.iter().map(|core_statuses| core_statuses.extents).sum::<u64>()
+                * EXTENT_BYTES,
+            primary_epoch: self.primary_epoch,
+            replica_count: self.replica_count,
+            replicas_in_sync: in_sync_counts.into_values().min().unwrap_or(0),
             replicas,
             corrupted_blocks: counts.corrupted,
             repaired_blocks: counts.repaired,
             lost_blocks: counts.lost,
-            chosen_blocks: counts.chosen,
+            arbitrated_blocks: counts.arbitrated,
             copied_blocks: counts.copied,
-            scrub: scrub(self, &parts),
+            scrub: scrub(self, &statuses),
         }
     }
 }
 
-/// Puts together how far the cores are.
-fn scrub(volume: &Decided, parts: &[&ashlar_replication::status::VolumeStatus]) -> ScrubProgress {
-    let sum = |count: fn(&ScrubStatus) -> u64| parts.iter().map(|part| count(&part.scrub)).sum();
-    let ScrubState { began_s, ended_s, at } = volume.scrub;
-    let running = parts.iter().filter_map(|part| part.scrub.at).min();
-    let kept = at.map(|(segment, extent)| Position { segment, extent });
-    let (stage, at) = match (running, kept) {
-        (Some(at), _) => (ScrubStage::Running, Some(at)),
-        (None, Some(at)) => (ScrubStage::Interrupted, Some(at)),
+/// Combines the scrub progress of all cores.
+fn scrub(volume: &VolumeSpec, statuses: &[&ashlar_replication::status::VolumeStatus]) -> ScrubProgress {
+    let sum = |count: fn(&ScrubStatus) -> u64| statuses.iter().map(|core| count(&core.scrub)).sum();
+    let ScrubState { started_s, ended_s, position } = volume.scrub;
+    let running = statuses.iter().filter_map(|core| core.scrub.position).min();
+    let saved = position.map(|(segment, extent)| Position { segment, extent });
+    let (stage, position) = match (running, saved) {
+        (Some(position), _) => (ScrubStage::Running, Some(position)),
+        (None, Some(position)) => (ScrubStage::Interrupted, Some(position)),
         (None, None) => (ScrubStage::Waiting, None),
     };
-    let offset = volume.layout.zip(at).map(|(layout, at)| layout.offset(at.segment, at.extent));
+    let offset = volume
+        .layout
+        .zip(position)
+        .map(|(layout, position)| layout.offset(position.segment, position.extent));
     ScrubProgress {
         stage,
         done_bytes: offset.unwrap_or(0),
@@ -408,52 +422,52 @@ fn scrub(volume: &Decided, parts: &[&ashlar_replication::status::VolumeStatus]) 
         bad_blocks: sum(|scrub| scrub.bad_blocks),
         lost_blocks: sum(|scrub| scrub.lost_blocks),
         unread_blocks: sum(|scrub| scrub.unread_blocks),
-        began_s,
+        started_s,
         ended_s,
     }
 }
 
 impl ReplicaStatus {
-    fn of(pool: String) -> Self {
+    fn new(pool: String) -> Self {
         Self {
             pool,
             in_sync: 0,
-            catching_up: 0,
-            away: 0,
+            resyncing: 0,
+            offline: 0,
             done_bytes: 0,
             total_bytes: 0,
             bytes_per_s: 0.0,
             eta_s: None,
-            why: None,
-            lacking_s: None,
+            reason: None,
+            degraded_s: None,
         }
     }
 
-    /// Adds a segment in which it is not in sync, as each core sees it.
+    /// Accounts for one out-of-sync segment, given the replica's state on each core.
     fn add(&mut self, states: &[&ReplicaState], now: Instant) {
-        let mut catching_up = false;
+        let mut resyncing = false;
         for state in states {
             match state {
-                ReplicaState::CatchingUp { progress, .. } => {
-                    catching_up = true;
+                ReplicaState::Resyncing { progress, .. } => {
+                    resyncing = true;
                     self.done_bytes += progress.done_bytes;
                     self.total_bytes += progress.total_bytes;
                     self.bytes_per_s += progress.bytes_per_s;
                     let eta_s = progress.eta.map(|eta| eta.as_secs_f64());
                     self.eta_s = match (self.eta_s, eta_s) {
-                        (Some(one), Some(other)) => Some(one.max(other)),
-                        (one, other) => one.or(other),
+                        (Some(a), Some(b)) => Some(a.max(b)),
+                        (a, b) => a.or(b),
                     };
                 }
-                ReplicaState::Out(_) | ReplicaState::Leaving(_) | ReplicaState::InSync => {}
+                ReplicaState::OutOfSync(_) | ReplicaState::RemovalPending(_) | ReplicaState::InSync => {}
             }
-            let Some(loss) = state.loss() else { continue };
-            let ago_s = now.since(loss.when).as_secs_f64();
-            self.lacking_s = Some(self.lacking_s.unwrap_or(0.0).max(ago_s));
-            if self.why.is_none() {
-                self.why = Some(loss.why.clone());
+            let Some(loss) = state.failure() else { continue };
+            let ago_s = now.since(loss.detected_at).as_secs_f64();
+            self.degraded_s = Some(self.degraded_s.unwrap_or(0.0).max(ago_s));
+            if self.reason.is_none() {
+                self.reason = Some(loss.reason.clone());
             }
         }
-        if catching_up { self.catching_up += 1 } else { self.away += 1 }
+        if resyncing { self.resyncing += 1 } else { self.offline += 1 }
     }
 }

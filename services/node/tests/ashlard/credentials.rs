@@ -1,4 +1,4 @@
-//! The management API over the network: who may call what.
+//! Authentication and role-based authorization on the network API.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -19,113 +19,122 @@ use tonic::client::Grpc;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-use crate::cluster::{LIMIT, Member};
+use crate::cluster::{Member, TIMEOUT};
 use crate::devices::api;
-use crate::shared::eventually;
-use crate::volumes::{device, folder};
+use crate::replication::eventually;
+use crate::volumes::{device, temp_dir};
 
 const NODES: &str = "/ashlar.v1.NodeService/ListNodes";
 
-/// A host that has no volume.
-const STRANGER: &str = "nqn.2014-08.org.nvmexpress:uuid:00000000-0000-4000-8000-000000000001";
+/// A host NQN without access to any volume.
+const UNKNOWN_HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:00000000-0000-4000-8000-000000000001";
 
-/// Makes a credential, and writes it where its holder has it.
+/// Creates a credential and returns the path of its file.
 fn create(member: &Member, name: &str, role: CredentialRole) -> std::path::PathBuf {
-    let key = rcgen::KeyPair::generate().expect("a key");
-    let certificate = rcgen::CertificateParams::default().self_signed(&key).expect("a certificate");
+    let key = rcgen::KeyPair::generate().expect("generate key");
+    let certificate = rcgen::CertificateParams::default().self_signed(&key).expect("sign certificate");
     let request = CreateCredentialRequest {
         display_name: name.to_owned(),
         role: role.into(),
         certificate: certificate.der().to_vec(),
         ttl: None,
     };
-    let answer = api(&member.place, async |channel| {
+    let response = api(&member.dir, async |channel| {
         Ok(CredentialServiceClient::new(channel).create_credential(request).await?.into_inner())
     });
-    let answer = answer.expect("its name is free");
-    let held = Credential {
-        addresses: answer.addresses,
-        authority: answer.authority,
+    let response = response.expect("create credential");
+    let credential = Credential {
+        addresses: response.addresses,
+        ca_certificate: response.ca_certificate,
         certificate: certificate.pem(),
         key: key.serialize_pem(),
     };
-    let file = member.place.join(name);
-    std::fs::write(&file, serde_json::to_vec(&held).expect("it has a form")).expect("it is written");
+    let file = member.dir.join(name);
+    std::fs::write(&file, serde_json::to_vec(&credential).expect("serialize credential"))
+        .expect("write file");
     file
 }
 
-/// Does something as the holder of a credential does.
-fn as_holder<T>(file: &Path, work: impl AsyncFnOnce(Channel) -> T) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    runtime.block_on(async { work(connect(file, LIMIT).await.expect("a member answers")).await })
+/// Runs `work` on a channel authenticated with the credential in `file`.
+fn with_credential<T>(file: &Path, work: impl AsyncFnOnce(Channel) -> T) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create runtime");
+    runtime.block_on(async { work(connect(file, TIMEOUT).await.expect("connect to member")).await })
 }
 
-/// Calls a method for a volume that is not there, or, if it wants something else, with nonsense. Returns when it begins
-/// to answer.
+/// Calls any method with a `GetVolumeRequest` for a nonexistent volume, which is enough to exercise authorization.
+/// Returns when the response starts.
 async fn call(channel: &Channel, path: &str, host_nqn: &str) -> Result<(), Status> {
     let mut client = Grpc::new(channel.clone());
-    client.ready().await.expect("the connection lives");
+    client.ready().await.expect("channel is ready");
     let codec = ProstCodec::<GetVolumeRequest, ()>::default();
     let request = GetVolumeRequest {
         name: "volumes/none".to_owned(),
         host_nqn: host_nqn.to_owned(),
         ..Default::default()
     };
-    client.server_streaming(Request::new(request), path.parse().expect("a path"), codec).await.map(drop)
+    client
+        .server_streaming(Request::new(request), path.parse().expect("valid method path"), codec)
+        .await
+        .map(drop)
 }
 
-/// Every method of the API.
+/// Returns the names of all API methods.
 fn methods() -> BTreeSet<String> {
-    let files = FileDescriptorSet::decode(ashlar_proto::DESCRIPTORS).expect("it is a set of files");
+    let files = FileDescriptorSet::decode(ashlar_proto::DESCRIPTORS).expect("decode descriptors");
     let files = files.file.into_iter().filter(|file| file.package() == "ashlar.v1");
-    let of = |service: prost_types::ServiceDescriptorProto| {
+    let methods_of = |service: prost_types::ServiceDescriptorProto| {
         let name = service.name().to_owned();
         service.method.into_iter().map(move |method| format!("{name}/{}", method.name()))
     };
-    files.flat_map(|file| file.service).flat_map(of).collect()
+    files.flat_map(|file| file.service).flat_map(methods_of).collect()
 }
 
-/// The only node of a cluster, with a pool.
-fn alone(place: &Path) -> Member {
-    let disk = device(place, "disk");
+/// Starts a single-node cluster with one pool.
+fn single_node(dir: &Path) -> Member {
+    let disk = device(dir, "disk");
     let pool =
         format!("[[pool]]\nname = \"fast\"\n[[device]]\npath = \"{}\"\npool = \"fast\"\n", disk.display());
-    let member = Member::start(place, "a", &pool);
-    member.found().expect("it is in none");
+    let member = Member::start(dir, "a", &pool);
+    member.init_cluster().expect("create cluster");
     member
 }
 
 #[test]
-fn each_role_may_call_what_its_table_says_and_nothing_else() {
+fn authorization_matches_the_role_table() {
     let listed = METHODS.iter().map(|(method, _)| (*method).to_owned()).filter(|name| !name.starts_with('/'));
     assert_eq!(listed.collect::<BTreeSet<_>>(), methods(), "a new method needs a line in the table");
-    let place = folder();
-    let member = alone(place.path());
-    for (role, shown) in [
+    let dir = temp_dir();
+    let member = single_node(dir.path());
+    for (role, api_role) in [
         (Role::Admin, CredentialRole::Admin),
         (Role::Viewer, CredentialRole::Viewer),
         (Role::CsiController, CredentialRole::CsiController),
         (Role::CsiNode, CredentialRole::CsiNode),
     ] {
-        let file = create(&member, &role.to_string(), shown);
-        as_holder(&file, async |channel| {
+        let file = create(&member, &role.to_string(), api_role);
+        with_credential(&file, async |channel| {
             for (method, roles) in METHODS {
                 let path = if method.starts_with('/') {
                     (*method).to_owned()
                 } else {
                     format!("/ashlar.v1.{method}")
                 };
-                let refused = call(&channel, &path, STRANGER).await.err();
+                let rejection = call(&channel, &path, UNKNOWN_HOST).await.err();
                 let is_denied =
-                    refused.as_ref().is_some_and(|status| status.code() == Code::PermissionDenied);
-                assert_eq!(is_denied, !roles.contains(&role), "{role} calls {method}: {refused:?}");
+                    rejection.as_ref().is_some_and(|status| status.code() == Code::PermissionDenied);
+                assert_eq!(is_denied, !roles.contains(&role), "{role} calls {method}: {rejection:?}");
                 if role == Role::CsiNode {
-                    let refused = call(&channel, &path, "").await.expect_err("it names no host");
-                    assert_eq!(Reason::of(&refused), Some(Reason::NotAllowed), "{method}: {refused}");
+                    let rejection = call(&channel, &path, "").await.expect_err("the request has no host NQN");
+                    assert_eq!(
+                        Reason::from_status(&rejection),
+                        Some(Reason::NotAllowed),
+                        "{method}: {rejection}"
+                    );
                 }
             }
-            let unknown =
-                call(&channel, "/ashlar.v1.VolumeService/Forget", STRANGER).await.expect_err("there is none");
+            let unknown = call(&channel, "/ashlar.v1.VolumeService/Forget", UNKNOWN_HOST)
+                .await
+                .expect_err("no such method");
             assert_eq!(unknown.code(), Code::Unimplemented);
         });
     }
@@ -135,25 +144,25 @@ fn create_db(member: &Member, host_nqns: Vec<String>) {
     let request = CreateVolumeRequest {
         display_name: "db".to_owned(),
         size_bytes: 64 << 20,
-        copies: 1,
+        replica_count: 1,
         host_nqns,
         ..CreateVolumeRequest::default()
     };
     let create_volume = || {
         let request = request.clone();
-        api(&member.place, async |channel| VolumeServiceClient::new(channel).create_volume(request).await)
+        api(&member.dir, async |channel| VolumeServiceClient::new(channel).create_volume(request).await)
     };
-    eventually("its pool is known", create_volume, Result::is_ok);
+    eventually("the pool is registered", create_volume, Result::is_ok);
 }
 
 #[test]
-fn nobody_sees_the_names_of_hosts_who_could_then_write_as_them() {
-    let place = folder();
-    let member = alone(place.path());
-    let [own, other] = [2, 3].map(|last| format!("{}{last}", &STRANGER[..STRANGER.len() - 1]));
+fn host_nqns_are_hidden_from_read_only_roles() {
+    let dir = temp_dir();
+    let member = single_node(dir.path());
+    let [own, other] = [2, 3].map(|last| format!("{}{last}", &UNKNOWN_HOST[..UNKNOWN_HOST.len() - 1]));
     create_db(&member, vec![own.clone(), other]);
     let node = create(&member, "node", CredentialRole::CsiNode);
-    as_holder(&node, async |channel| {
+    with_credential(&node, async |channel| {
         let mut volumes = VolumeServiceClient::new(channel);
         let mut get = async |host: &str| {
             let request = GetVolumeRequest {
@@ -161,33 +170,29 @@ fn nobody_sees_the_names_of_hosts_who_could_then_write_as_them() {
                 host_nqn: host.to_owned(),
                 ..Default::default()
             };
-            volumes.get_volume(request).await.map(|answer| answer.into_inner().volume.unwrap_or_default())
+            volumes.get_volume(request).await.map(|response| response.into_inner().volume.unwrap_or_default())
         };
-        let seen = get(&own).await.expect("it is attached there");
-        assert_eq!(
-            seen.host_nqns,
-            std::slice::from_ref(&own),
-            "by the others' names it could connect as them"
-        );
-        assert_eq!(get(STRANGER).await.expect_err("it is elsewhere").code(), Code::NotFound);
+        let seen = get(&own).await.expect("get volume as an attached host");
+        assert_eq!(seen.host_nqns, std::slice::from_ref(&own), "other hosts' NQNs would allow impersonation");
+        assert_eq!(get(UNKNOWN_HOST).await.expect_err("the host has no access").code(), Code::NotFound);
     });
     let viewer = create(&member, "viewer", CredentialRole::Viewer);
-    as_holder(&viewer, async |channel| {
+    with_credential(&viewer, async |channel| {
         let mut volumes = VolumeServiceClient::new(channel);
-        let all = volumes.list_volumes(ListVolumesRequest::default()).await.expect("it may look");
+        let all = volumes.list_volumes(ListVolumesRequest::default()).await.expect("list volumes");
         let seen = &all.get_ref().volumes[0].host_nqns;
         assert_eq!(seen.len(), 2);
-        assert!(!seen.contains(&own), "a viewer could write: {seen:?}");
+        assert!(!seen.contains(&own), "a viewer could impersonate a host: {seen:?}");
     });
 }
 
 #[test]
-fn the_controller_of_kubernetes_changes_no_more_than_the_size() {
-    let place = folder();
-    let member = alone(place.path());
+fn csi_controller_can_update_only_the_size() {
+    let dir = temp_dir();
+    let member = single_node(dir.path());
     create_db(&member, Vec::new());
     let controller = create(&member, "controller", CredentialRole::CsiController);
-    as_holder(&controller, async |channel| {
+    with_credential(&controller, async |channel| {
         let mut volumes = VolumeServiceClient::new(channel);
         let mut update = async |path: &str| {
             let volume = Volume {
@@ -199,38 +204,40 @@ fn the_controller_of_kubernetes_changes_no_more_than_the_size() {
             let update_mask = Some(FieldMask { paths: vec![path.to_owned()] });
             volumes.update_volume(UpdateVolumeRequest { volume: Some(volume), update_mask }).await
         };
-        update("size_bytes").await.expect("it may grow");
-        let refused = update("allow_any_host").await.expect_err("anybody could write");
-        assert_eq!(Reason::of(&refused), Some(Reason::NotAllowed), "{refused}");
+        update("size_bytes").await.expect("resize volume");
+        let rejection = update("allow_any_host").await.expect_err("the role may not change access");
+        assert_eq!(Reason::from_status(&rejection), Some(Reason::NotAllowed), "{rejection}");
     });
 }
 
 #[test]
-fn a_credential_ends_when_it_is_deleted_and_is_for_one_cluster() {
-    let place = folder();
-    let member = Member::start(place.path(), "a", "");
-    member.found().expect("it is in none");
+fn credential_is_revoked_on_deletion_and_bound_to_its_cluster() {
+    let dir = temp_dir();
+    let member = Member::start(dir.path(), "a", "");
+    member.init_cluster().expect("create cluster");
     let [admin, viewer] = [("boss", CredentialRole::Admin), ("guest", CredentialRole::Viewer)]
         .map(|(name, role)| create(&member, name, role));
-    // A connection that is open helps nobody whose credential has gone.
-    let gone = as_holder(&viewer, async |channel| {
-        call(&channel, NODES, "").await.expect("it is a viewer");
+    // Deletion also applies to connections that are already open.
+    let gone = with_credential(&viewer, async |channel| {
+        call(&channel, NODES, "").await.expect("list nodes as a viewer");
         let request = DeleteCredentialRequest { name: "credentials/guest".to_owned() };
-        as_admin(&admin, request).await;
-        call(&channel, NODES, "").await.expect_err("it was deleted")
+        delete_as_admin(&admin, request).await;
+        call(&channel, NODES, "").await.expect_err("the credential was deleted")
     });
-    assert_eq!(Reason::of(&gone), Some(Reason::BadCredential), "{gone}");
-    // Nobody else has the authority of this cluster.
-    let text = std::fs::read_to_string(&admin).expect("it is there");
-    let mut held: Credential = serde_json::from_str(&text).expect("it is one");
-    let key = rcgen::KeyPair::generate().expect("a key");
-    held.authority = rcgen::CertificateParams::default().self_signed(&key).expect("a certificate").pem();
-    std::fs::write(&viewer, serde_json::to_vec(&held).expect("it has a form")).expect("it is written");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    assert!(runtime.block_on(connect(&viewer, LIMIT)).is_err(), "that is not the cluster that was meant");
+    assert_eq!(Reason::from_status(&gone), Some(Reason::BadCredential), "{gone}");
+    // The client rejects a server whose certificate is from a different CA.
+    let text = std::fs::read_to_string(&admin).expect("read credential");
+    let mut credential: Credential = serde_json::from_str(&text).expect("parse credential");
+    let key = rcgen::KeyPair::generate().expect("generate key");
+    credential.ca_certificate =
+        rcgen::CertificateParams::default().self_signed(&key).expect("sign certificate").pem();
+    std::fs::write(&viewer, serde_json::to_vec(&credential).expect("serialize credential"))
+        .expect("write file");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create runtime");
+    assert!(runtime.block_on(connect(&viewer, TIMEOUT)).is_err(), "connected despite the wrong CA");
 }
 
-async fn as_admin(file: &Path, request: DeleteCredentialRequest) {
-    let channel = connect(file, LIMIT).await.expect("a member answers");
-    CredentialServiceClient::new(channel).delete_credential(request).await.expect("it is there");
+async fn delete_as_admin(file: &Path, request: DeleteCredentialRequest) {
+    let channel = connect(file, TIMEOUT).await.expect("connect to member");
+    CredentialServiceClient::new(channel).delete_credential(request).await.expect("delete credential");
 }

@@ -1,4 +1,4 @@
-//! The running daemon: metrics, changes by SIGHUP, its supervisor, its end.
+//! Metrics endpoint, configuration reload, systemd notification and shutdown.
 
 use std::fs::{self, File};
 use std::net::TcpStream;
@@ -7,7 +7,7 @@ use std::os::unix::net::UnixDatagram;
 use rustix::process::Signal;
 
 use crate::exposition::value;
-use crate::running::{Daemon, SETTINGS, subsystem, text, write};
+use crate::process::{Daemon, SETTINGS, subsystem, text, write};
 
 const MEMORY: &str = "{ kind = \"memory\", size = \"1 MiB\" }";
 
@@ -15,7 +15,7 @@ fn settings_and(subsystems: &[String]) -> String {
     format!("{SETTINGS}{}", subsystems.concat())
 }
 
-/// Size of a namespace, as metrics tell it.
+/// Returns a namespace's size according to the metrics.
 fn size_of(daemon: &Daemon, subsystem: &str, nsid: &str) -> Option<f64> {
     let page = daemon.metrics();
     let name = format!("nqn.2026-01.io.x:{subsystem}/{nsid}");
@@ -39,24 +39,24 @@ fn metrics_and_health_are_served() {
     assert!(head.starts_with("HTTP/1.1 404"), "{head}");
     assert_eq!(size(&daemon, "1"), Some(1048576.0));
     assert_eq!(daemon.metric("ashlar_config_applied", &[]), Some(1.0));
-    assert!(daemon.metric("ashlar_core_turns_total", &[("core", "1")]) > Some(0.0));
+    assert!(daemon.metric("ashlar_core_iterations_total", &[("core", "1")]) > Some(0.0));
 }
 
 #[test]
-fn silent_connections_do_not_keep_a_supervisor_out() {
-    const SILENT: usize = 500;
+fn idle_connections_do_not_block_health_checks() {
+    const IDLE_CONNECTIONS: usize = 500;
     let daemon = Daemon::start(SETTINGS);
     let before = daemon.descriptors();
-    let silent: Vec<TcpStream> = (0..SILENT).map(|_| daemon.connect_to_metrics()).collect();
+    let idle: Vec<TcpStream> = (0..IDLE_CONNECTIONS).map(|_| daemon.connect_to_metrics()).collect();
     let (head, _) = daemon.get("/healthz");
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     let held = daemon.descriptors() - before;
-    assert!(held < SILENT / 4, "{held} descriptors are held for nothing");
-    drop(silent);
+    assert!(held < IDLE_CONNECTIONS / 4, "idle connections hold {held} descriptors");
+    drop(idle);
 }
 
 #[test]
-fn counters_never_fall() {
+fn counters_are_monotonic() {
     let daemon = Daemon::start(SETTINGS);
     let mut before = daemon.metrics();
     for _ in 0..5 {
@@ -72,12 +72,12 @@ fn counters_never_fall() {
 }
 
 #[test]
-fn hosts_can_connect_where_the_log_says() {
+fn logged_portals_accept_connections() {
     let daemon = Daemon::start(&format!("{SETTINGS}[[portal]]\nlisten = \"127.0.0.1:0\"\n"));
     let portals = daemon.portals();
     assert_eq!(portals.len(), 2);
     for portal in portals {
-        TcpStream::connect(portal).expect("somebody listens");
+        TcpStream::connect(portal).expect("connect");
     }
 }
 
@@ -92,7 +92,7 @@ fn reload_adds_removes_and_resizes() {
     assert_eq!(size(&daemon, "2"), None);
     assert_eq!(size(&daemon, "3"), Some(1048576.0));
     assert_eq!(size_of(&daemon, "b", "1"), Some(1048576.0));
-    // The same again changes nothing; the first again brings everything back.
+    // Reloading the same file is a no-op; reloading the original reverts the changes.
     assert_eq!(daemon.reload(&changed), (0, 0));
     let first = settings_and(&[subsystem("a", &[(1, MEMORY), (2, MEMORY)])]);
     assert_eq!(daemon.reload(&first), (4, 0));
@@ -104,7 +104,7 @@ fn reload_adds_removes_and_resizes() {
 }
 
 #[test]
-fn another_disk_under_the_same_nsid_takes_the_place_of_the_first() {
+fn reload_replaces_the_backend_of_a_namespace() {
     let mut daemon = Daemon::start(&settings_and(&[subsystem("a", &[(1, MEMORY)])]));
     let null = "{ kind = \"null\", size = \"2 MiB\" }";
     assert_eq!(daemon.reload(&settings_and(&[subsystem("a", &[(1, null)])])), (2, 0));
@@ -112,21 +112,21 @@ fn another_disk_under_the_same_nsid_takes_the_place_of_the_first() {
 }
 
 #[test]
-fn broken_configuration_changes_nothing_while_it_runs() {
+fn invalid_reload_changes_nothing() {
     let good = settings_and(&[subsystem("a", &[(1, MEMORY)])]);
     let mut daemon = Daemon::start(&good);
     let broken = settings_and(&[subsystem("b", &[(1, "{ kind = \"tape\" }")])]);
-    write(daemon.folder.path(), &broken);
+    write(daemon.directory.path(), &broken);
     daemon.signal(Signal::HUP);
-    let line = daemon.log_line("configuration refused");
-    let place = daemon.folder.path().join("ashlard.toml");
+    let line = daemon.log_line("configuration rejected");
+    let config_path = daemon.directory.path().join("ashlard.toml");
     let expected = format!(
-        "configuration refused: {}:17: subsystem.namespace.backend.kind: unknown variant `tape`, expected \
-         one of `null`, `memory`, `raw`",
-        place.display()
+        "configuration rejected: {}:17: subsystem.namespace.backend.kind: unknown variant `tape`, \
+         expected one of `null`, `memory`, `raw`",
+        config_path.display()
     );
     assert_eq!(text(&line, "message"), expected);
-    daemon.log_line("everything stays as it was");
+    daemon.log_line("keeping the previous configuration");
     assert_eq!(size(&daemon, "1"), Some(1048576.0));
     assert_eq!(daemon.metric("ashlar_config_applied", &[]), Some(0.0));
     assert_eq!(daemon.metric("ashlar_config_reloads_total", &[("result", "failed")]), Some(1.0));
@@ -135,18 +135,18 @@ fn broken_configuration_changes_nothing_while_it_runs() {
 }
 
 #[test]
-fn what_needs_a_restart_is_told() {
+fn reload_logs_changes_that_require_a_restart() {
     let mut daemon = Daemon::start(SETTINGS);
-    write(daemon.folder.path(), &SETTINGS.replace("count = 2", "count = 1"));
+    write(daemon.directory.path(), &SETTINGS.replace("count = 2", "count = 1"));
     daemon.signal(Signal::HUP);
-    let line = daemon.log_line("this change of the configuration needs a restart");
+    let line = daemon.log_line("configuration change requires a restart");
     assert_eq!(text(&line, "key"), "cores and buffers");
 }
 
 #[test]
-fn files_are_made_and_grow() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("disk");
+fn backing_files_are_created_and_extended() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let path = directory.path().join("disk");
     let raw = |size: &str| {
         let path = path.display();
         let backend = format!(
@@ -155,34 +155,34 @@ fn files_are_made_and_grow() {
         settings_and(&[subsystem("a", &[(1, &backend)])])
     };
     let mut daemon = Daemon::start(&raw("1 MiB"));
-    assert_eq!(fs::metadata(&path).expect("it was made").len(), 1 << 20);
+    assert_eq!(fs::metadata(&path).expect("stat file").len(), 1 << 20);
     assert_eq!(daemon.reload(&raw("2 MiB")), (1, 0));
-    assert_eq!(fs::metadata(&path).expect("it is there").len(), 2 << 20);
+    assert_eq!(fs::metadata(&path).expect("stat file").len(), 2 << 20);
     assert_eq!(size(&daemon, "1"), Some(2097152.0));
     assert!(daemon.stop().success());
 }
 
 #[test]
 fn file_that_grew_is_seen_on_reload() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("disk");
-    let file = File::create(&path).expect("a file");
-    file.set_len(1 << 20).expect("a sparse file");
+    let directory = tempfile::tempdir().expect("create directory");
+    let path = directory.path().join("disk");
+    let file = File::create(&path).expect("create file");
+    file.set_len(1 << 20).expect("resize file");
     let backend = format!("{{ kind = \"raw\", path = \"{}\", page_cache = true }}", path.display());
     let config = settings_and(&[subsystem("a", &[(1, &backend)])]);
     let mut daemon = Daemon::start(&config);
     assert_eq!(size(&daemon, "1"), Some(1048576.0));
     assert_eq!(daemon.reload(&config), (0, 0));
-    file.set_len(2 << 20).expect("a sparse file");
+    file.set_len(2 << 20).expect("resize file");
     assert_eq!(daemon.reload(&config), (1, 0));
     assert_eq!(size(&daemon, "1"), Some(2097152.0));
 }
 
 #[test]
 fn disk_can_move_to_another_nsid_in_one_reload() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("disk");
-    fs::write(&path, vec![0; 8192]).expect("the folder takes a file");
+    let directory = tempfile::tempdir().expect("create directory");
+    let path = directory.path().join("disk");
+    fs::write(&path, vec![0; 8192]).expect("write file");
     let backend = format!("{{ kind = \"raw\", path = \"{}\", page_cache = true }}", path.display());
     let mut daemon = Daemon::start(&settings_and(&[subsystem("a", &[(2, &backend)])]));
     let moved = settings_and(&[subsystem("a", &[(1, &backend)])]);
@@ -191,42 +191,42 @@ fn disk_can_move_to_another_nsid_in_one_reload() {
 }
 
 #[test]
-fn unusable_storage_is_left_out_and_tried_again() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("disk");
+fn unusable_backend_is_skipped_and_retried_on_reload() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let path = directory.path().join("disk");
     let backend = format!("{{ kind = \"raw\", path = \"{}\", page_cache = true }}", path.display());
     let config = settings_and(&[subsystem("a", &[(1, &backend), (2, MEMORY)])]);
     let mut daemon = Daemon::start(&config);
     assert_eq!((size(&daemon, "1"), size(&daemon, "2")), (None, Some(1048576.0)));
     assert_eq!(daemon.metric("ashlar_config_applied", &[]), Some(0.0));
     assert_eq!(daemon.reload(&config), (0, 1));
-    fs::write(&path, vec![0; 8192]).expect("the folder takes a file");
+    fs::write(&path, vec![0; 8192]).expect("write file");
     assert_eq!(daemon.reload(&config), (1, 0));
     assert_eq!(size(&daemon, "1"), Some(8192.0));
     assert_eq!(daemon.metric("ashlar_config_applied", &[]), Some(1.0));
 }
 
 #[test]
-fn both_signals_end_it_well() {
+fn sigterm_and_sigint_exit_cleanly() {
     for signal in [Signal::TERM, Signal::INT] {
         let mut daemon = Daemon::start(&settings_and(&[subsystem("a", &[(1, MEMORY)])]));
-        let connection = TcpStream::connect(daemon.portals()[0]).expect("somebody listens");
+        let connection = TcpStream::connect(daemon.portals()[0]).expect("connect");
         daemon.signal(signal);
-        assert_eq!(daemon.end().code(), Some(0));
+        assert_eq!(daemon.wait_for_exit().code(), Some(0));
         drop(connection);
     }
 }
 
 #[test]
-fn supervisor_is_told_of_start_and_end() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("notify");
-    let supervisor = UnixDatagram::bind(&path).expect("a socket");
+fn systemd_is_notified_of_ready_and_stopping() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let path = directory.path().join("notify");
+    let supervisor = UnixDatagram::bind(&path).expect("bind socket");
     let mut daemon = Daemon::start_with(SETTINGS, &[("NOTIFY_SOCKET", &path)]);
     assert!(daemon.stop().success());
     let mut message = [0; 64];
     let mut next = || {
-        let len = supervisor.recv(&mut message).expect("a message");
+        let len = supervisor.recv(&mut message).expect("receive notification");
         String::from_utf8_lossy(&message[..len]).into_owned()
     };
     assert_eq!([next(), next()], ["READY=1\n", "STOPPING=1\n"]);

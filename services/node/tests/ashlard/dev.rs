@@ -1,4 +1,4 @@
-//! `ashlard dev`: a cluster of its own.
+//! The `ashlard dev` local cluster.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -12,16 +12,16 @@ use ashlar_tests::ports::free_port;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::devices::api;
-use crate::shared::eventually;
-use crate::volumes::folder;
+use crate::replication::eventually;
+use crate::volumes::temp_dir;
 
-/// Its nodes end with it, if it is asked to stop: also when a test fails.
+/// An `ashlard dev` process, stopped gracefully on drop so that its nodes exit too.
 struct Dev(Child);
 
 impl Dev {
     fn stop(&mut self) -> bool {
-        let id = i32::try_from(self.0.id()).ok().and_then(Pid::from_raw).expect("it has an id");
-        // It may have ended, which its status tells.
+        let id = i32::try_from(self.0.id()).ok().and_then(Pid::from_raw).expect("valid PID");
+        // The process may already have exited; its status is checked below.
         let _ = kill_process(id, Signal::TERM);
         self.0.wait().is_ok_and(|status| status.success())
     }
@@ -35,67 +35,74 @@ impl Drop for Dev {
     }
 }
 
-/// Runs it until it says how it is used.
-fn start(place: &Path) -> Dev {
+/// Starts the cluster and waits for the usage hints.
+fn start(dir: &Path) -> Dev {
     let process = Command::new(env!("CARGO_BIN_EXE_ashlard"))
         .args(["dev", "--nodes", "2", "--directory"])
-        .arg(place)
+        .arg(dir)
         .stdout(Stdio::piped())
         .spawn()
-        .expect("it starts");
+        .expect("run ashlard");
     let mut dev = Dev(process);
-    let output = BufReader::new(dev.0.stdout.take().expect("it is piped"));
-    let said: Vec<String> =
+    let output = BufReader::new(dev.0.stdout.take().expect("stdout is piped"));
+    let lines: Vec<String> =
         output.lines().map_while(Result::ok).take_while(|line| !line.contains("volume connect")).collect();
-    assert!(said.first().is_some_and(|line| line.starts_with("2 nodes run, with a device of")), "{said:?}");
+    assert!(
+        lines.first().is_some_and(|line| line.starts_with("2 nodes are running, each with a")),
+        "{lines:?}"
+    );
     dev
 }
 
-/// Runs it, looks at it, and stops it.
-fn run(place: &Path, look: impl FnOnce()) {
-    let mut dev = start(place);
-    let second = Command::new(env!("CARGO_BIN_EXE_ashlard")).args(["dev", "--directory"]).arg(place).output();
-    let second = second.expect("it starts");
-    let why = String::from_utf8_lossy(&second.stderr).into_owned();
-    assert!(!second.status.success() && second.stdout.is_empty(), "it has no nodes to run: {why}");
-    assert!(why.contains(&format!("is held by process {}", dev.0.id())), "{why}");
-    look();
+/// Starts the cluster, checks that a second instance is rejected, runs `check`, and stops the cluster.
+fn run(dir: &Path, check: impl FnOnce()) {
+    let mut dev = start(dir);
+    let second = Command::new(env!("CARGO_BIN_EXE_ashlard")).args(["dev", "--directory"]).arg(dir).output();
+    let second = second.expect("run ashlard");
+    let stderr = String::from_utf8_lossy(&second.stderr).into_owned();
+    assert!(!second.status.success() && second.stdout.is_empty(), "a second instance must fail: {stderr}");
+    assert!(stderr.contains(&format!("is locked by process {}", dev.0.id())), "{stderr}");
+    check();
     assert!(dev.stop());
 }
 
 #[test]
-fn a_cluster_for_development_stays_between_runs() {
-    let place = folder();
+fn dev_cluster_persists_between_runs() {
+    let dir = temp_dir();
     for number in 1..=2 {
-        // Ports that nobody has; what there is of a configuration counts.
-        let [portal, cluster] = [0, 1].map(|_| free_port().expect("a port"));
-        let node = place.path().join(format!("node-{number}"));
-        fs::create_dir_all(&node).expect("a folder");
+        // Existing configuration files are kept, which lets the test use free ports.
+        let [portal, cluster] = [0, 1].map(|_| free_port().expect("reserve port"));
+        let node = dir.path().join(format!("node-{number}"));
+        fs::create_dir_all(&node).expect("create directory");
         let state = node.join("state");
         let text = format!(
             "[state]\ndirectory = \"{}\"\n[cores]\ncount = 1\npin = false\n[metrics]\nenabled = false\n\
              [cluster]\nlisten = \"{cluster}\"\nname = \"n{number}\"\n[[portal]]\nlisten = \"{portal}\"\n",
             state.display()
         );
-        fs::write(node.join("ashlard.toml"), text).expect("a file");
+        fs::write(node.join("ashlard.toml"), text).expect("create file");
     }
     for _ in 0..2 {
-        run(place.path(), || {
+        run(dir.path(), || {
             let members = || {
-                api(&place.path().join("node-2"), async |channel| {
-                    let answer = ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await?;
-                    Ok(answer.into_inner().cluster.unwrap_or_default().members.len())
+                api(&dir.path().join("node-2"), async |channel| {
+                    let response =
+                        ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await?;
+                    Ok(response.into_inner().cluster.unwrap_or_default().members.len())
                 })
             };
-            // Who has just joined hears of the others in a moment.
-            eventually("both are members", members, |count| matches!(count, Ok(2)));
+            assert!(matches!(members(), Ok(2)), "both nodes are members when the banner is printed");
+            let pid = fs::read_to_string(dir.path().join("node-2/pid")).expect("read PID file");
+            let command = fs::read_to_string(format!("/proc/{}/cmdline", pid.trim())).expect("read cmdline");
+            assert!(command.contains("node-2/ashlard.toml"), "{command}");
         });
+        assert!(!dir.path().join("node-2/pid").exists(), "the PID file is removed at shutdown");
     }
-    // Killed, it can stop nobody; what it has started ends all the same.
-    let mut killed = start(place.path());
-    killed.0.kill().and_then(|()| killed.0.wait()).expect("it ends");
+    // The nodes must exit even if the parent is killed.
+    let mut killed = start(dir.path());
+    killed.0.kill().and_then(|()| killed.0.wait()).expect("kill process");
     for number in 1..=2 {
-        let socket = place.path().join(format!("node-{number}/state/api.sock"));
-        eventually("its nodes end", || UnixStream::connect(&socket), Result::is_err);
+        let socket = dir.path().join(format!("node-{number}/state/api.sock"));
+        eventually("the nodes exit", || UnixStream::connect(&socket), Result::is_err);
     }
 }

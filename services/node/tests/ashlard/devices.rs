@@ -1,10 +1,10 @@
-//! Devices that fail, return and are replaced while a host is connected.
+//! Device failure, hotplug and replacement on a standalone node.
 
 use std::fs::File;
 use std::path::Path;
 
 use ashlar_initiator::IoQueue;
-use ashlar_node::state::Folder;
+use ashlar_node::state::StateDirectory;
 use ashlar_nvme::ids::Lba;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
@@ -15,71 +15,68 @@ use ashlar_tests::command::wait_until;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::running::{Daemon, run, write};
+use crate::process::{Daemon, run, write};
 use crate::volumes::{
-    BLOCKS, NSID, as_host, check_all, config, content, device, folder, health, pair, write_all,
+    BLOCKS, NSID, as_host, check_all, config, content, device, health, pair, temp_dir, write_all,
 };
 
-/// Asks the node whose state is there.
-pub(crate) fn api<T>(
-    place: &Path,
-    work: impl AsyncFnOnce(Channel) -> Result<T, Status>,
-) -> Result<T, Status> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+/// Runs `work` on the API socket of the node in `dir`.
+pub(crate) fn api<T>(dir: &Path, work: impl AsyncFnOnce(Channel) -> Result<T, Status>) -> Result<T, Status> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create runtime");
     runtime.block_on(async {
-        let socket = format!("unix:{}", place.join("state").join(ashlar_proto::SOCKET).display());
-        let endpoint = Endpoint::from_shared(socket).expect("an address");
-        work(endpoint.connect().await.expect("somebody listens")).await
+        let socket = format!("unix:{}", dir.join("state").join(ashlar_proto::SOCKET).display());
+        let endpoint = Endpoint::from_shared(socket).expect("valid address");
+        work(endpoint.connect().await.expect("connect")).await
     })
 }
 
-/// The device fails: the file behind it is cut off.
+/// Fails a device by truncating its backing file.
 fn fail(device: &Path) {
-    File::options().write(true).open(device).and_then(|file| file.set_len(0)).expect("it can be cut off");
+    File::options().write(true).open(device).and_then(|file| file.set_len(0)).expect("truncate device");
 }
 
-/// Reads a block again and again until another thread says that it is enough; none may fail.
-async fn keep_reading(queue: &IoQueue, enough: &std::sync::atomic::AtomicBool) {
-    while !enough.load(std::sync::atomic::Ordering::Acquire) {
-        let read = queue.read(NSID, Lba(BLOCKS[1]), 1, IoBuf::heap(4096)).await.expect("a read");
+/// Reads a block in a loop until `stop` is set. Every read must succeed.
+async fn keep_reading(queue: &IoQueue, stop: &std::sync::atomic::AtomicBool) {
+    while !stop.load(std::sync::atomic::Ordering::Acquire) {
+        let read = queue.read(NSID, Lba(BLOCKS[1]), 1, IoBuf::heap(4096)).await.expect("read");
         assert!(read[..] == content(BLOCKS[1], 1));
     }
 }
 
 #[test]
-fn a_device_that_fails_and_returns_catches_up_while_hosts_go_on() {
-    let place = folder();
-    let (devices, text) = pair(place.path());
+fn failed_device_resyncs_on_return_without_interrupting_io() {
+    let dir = temp_dir();
+    let (devices, text) = pair(dir.path());
     let mut daemon = Daemon::start(&text);
     let portal = daemon.portals()[0];
     as_host(portal, |queue| async move { write_all(&queue, 1).await });
-    // What the device has when it is lost to the node.
-    let aside = place.path().join("aside");
+    // Save the stale contents with which the device will return.
+    let aside = dir.path().join("aside");
     std::fs::copy(&devices[1], &aside).expect("copy");
     as_host(portal, |queue| async move { write_all(&queue, 2).await });
     fail(&devices[1]);
-    // Nobody asks anything of it: it is noticed all the same.
-    let line = daemon.log_line("a device failed").to_string();
-    assert!(line.contains("bytes left of"), "{line}");
+    // The failure is detected even without I/O.
+    let line = daemon.log_line("device failed").to_string();
+    assert!(line.contains("device shrank"), "{line}");
     as_host(portal, |queue| async move {
         check_all(&queue, 2).await;
         write_all(&queue, 3).await;
     });
     wait_until("the volume is degraded", || health(&daemon, "degraded") == Some(1.0));
     let missing = || {
-        api(place.path(), async |channel| {
+        api(dir.path(), async |channel| {
             let mut client = DeviceServiceClient::new(channel);
             let devices = client.list_devices(ListDevicesRequest::default()).await?.into_inner().devices;
-            Ok(devices.into_iter().filter(|one| one.missing_since.is_some()).count())
+            Ok(devices.into_iter().filter(|entry| entry.missing_since.is_some()).count())
         })
     };
-    wait_until("it is missed", || missing().expect("it is told") == 1);
+    wait_until("the device is reported missing", || missing().expect("list devices") == 1);
     std::fs::rename(&aside, &devices[1]).expect("rename");
-    daemon.log_line("a replica is in sync");
+    daemon.log_line("replica is in sync");
     assert_eq!(health(&daemon, "healthy"), Some(1.0));
     as_host(portal, |queue| async move { check_all(&queue, 3).await });
     assert!(daemon.stop().success());
-    // It has everything: it serves alone.
+    // The resynced device can serve the volume by itself.
     std::fs::remove_file(&devices[0]).expect("remove");
     let mut daemon = Daemon::start(&text);
     as_host(daemon.portals()[0], |queue| async move { check_all(&queue, 3).await });
@@ -87,69 +84,69 @@ fn a_device_that_fails_and_returns_catches_up_while_hosts_go_on() {
 }
 
 #[test]
-fn a_new_device_in_the_place_of_a_lost_one_is_filled() {
-    let place = folder();
-    let (devices, text) = pair(place.path());
+fn replacement_device_is_rebuilt() {
+    let dir = temp_dir();
+    let (devices, text) = pair(dir.path());
     let mut daemon = Daemon::start(&text);
     let portal = daemon.portals()[0];
     as_host(portal, |queue| async move { write_all(&queue, 1).await });
-    let old = place.path().join("old");
+    let old = dir.path().join("old");
     std::fs::copy(&devices[0], &old).expect("copy");
-    // Its file is deleted, and a new one made: nothing else tells the node.
+    // Replace the file without notifying the node.
     std::fs::remove_file(&devices[0]).expect("remove");
-    device(place.path(), "a");
-    let line = daemon.log_line("a device failed").to_string();
+    device(dir.path(), "a");
+    let line = daemon.log_line("device failed").to_string();
     assert!(line.contains("deleted or moved"), "{line}");
-    daemon.log_line("a missing device is given up");
-    daemon.log_line("a replica is in sync");
+    daemon.log_line("marked missing device as lost");
+    daemon.log_line("replica is in sync");
     assert_eq!(health(&daemon, "healthy"), Some(1.0));
     assert!(daemon.stop().success());
-    // The one that was given up does not come back with what it held (PROTOCOL R4), the new one has all of it.
+    // The abandoned device must not rejoin with its old data (PROTOCOL R4). The new one has everything.
     let also = format!("{text}[[device]]\npath = \"{}\"\npool = \"p0\"\n", old.display());
     std::fs::remove_file(&devices[1]).expect("remove");
     let mut daemon = Daemon::start(&also);
-    assert!(daemon.seen().iter().any(|line| line.to_string().contains("rebuilt on other devices")));
+    assert!(daemon.seen().iter().any(|line| line.to_string().contains("rebuilt elsewhere")));
     as_host(daemon.portals()[0], |queue| async move { check_all(&queue, 1).await });
     assert!(daemon.stop().success());
 }
 
 #[test]
 fn requests_wait_for_the_last_device_to_return() {
-    let place = folder();
-    let only = device(place.path(), "a");
-    let text = config(&place.path().join("state"), &[only.to_str().expect("text")]);
+    let dir = temp_dir();
+    let only = device(dir.path(), "a");
+    let text = config(&dir.path().join("state"), &[only.to_str().expect("valid UTF-8")]);
     let mut daemon = Daemon::start(&text);
     let portal = daemon.portals()[0];
     as_host(portal, |queue| async move { write_all(&queue, 1).await });
-    let aside = place.path().join("aside");
+    let aside = dir.path().join("aside");
     std::fs::copy(&only, &aside).expect("copy");
-    let enough = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
-    let told = std::sync::Arc::clone(&enough);
+    let stop = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
+    let reader_stop = std::sync::Arc::clone(&stop);
     let host = std::thread::spawn(move || {
-        as_host(portal, |queue| async move { keep_reading(&queue, &told).await });
+        as_host(portal, |queue| async move { keep_reading(&queue, &reader_stop).await });
     });
     fail(&only);
-    daemon.log_line("a volume waits for its last device");
+    daemon.log_line("volume suspended");
     std::fs::rename(&aside, &only).expect("rename");
     daemon.log_line("volume opened");
-    enough.store(true, std::sync::atomic::Ordering::Release);
+    stop.store(true, std::sync::atomic::Ordering::Release);
     host.join().expect("no read failed");
     as_host(portal, |queue| async move { check_all(&queue, 1).await });
     assert!(daemon.stop().success());
 }
 
 #[test]
-fn a_volume_is_served_as_soon_as_its_device_is_there() {
-    let place = folder();
-    let only = device(place.path(), "a");
-    let text = config(&place.path().join("state"), &[only.to_str().expect("text")]);
+fn volume_becomes_available_when_its_device_appears() {
+    let dir = temp_dir();
+    let only = device(dir.path(), "a");
+    let text = config(&dir.path().join("state"), &[only.to_str().expect("valid UTF-8")]);
     let mut daemon = Daemon::start(&text);
     as_host(daemon.portals()[0], |queue| async move { write_all(&queue, 1).await });
     assert!(daemon.stop().success());
-    let aside = place.path().join("aside");
+    let aside = dir.path().join("aside");
     std::fs::rename(&only, &aside).expect("rename");
     let mut daemon = Daemon::start(&text);
-    assert_eq!(health(&daemon, "closed"), Some(1.0));
+    assert_eq!(health(&daemon, "unavailable"), Some(1.0));
     std::fs::rename(&aside, &only).expect("rename");
     daemon.log_line("applied: add namespace");
     as_host(daemon.portals()[0], |queue| async move { check_all(&queue, 1).await });
@@ -158,8 +155,8 @@ fn a_volume_is_served_as_soon_as_its_device_is_there() {
 
 #[test]
 fn a_volume_grows_while_it_is_served() {
-    let place = folder();
-    let (_devices, text) = pair(place.path());
+    let dir = temp_dir();
+    let (_devices, text) = pair(dir.path());
     let mut daemon = Daemon::start(&text);
     let portal = daemon.portals()[0];
     as_host(portal, |queue| async move { write_all(&queue, 1).await });
@@ -167,64 +164,65 @@ fn a_volume_grows_while_it_is_served() {
     assert_eq!(daemon.reload(&larger), (1, 0));
     as_host(portal, |queue| async move {
         check_all(&queue, 1).await;
-        // In its third segment.
+        // A block in the third segment.
         let far = (69_u64 << 30) / 4096;
         let data = ashlar_initiator::Payload::copy_of(&content(far, 5));
-        queue.write(NSID, Lba(far), 1, data, ashlar_initiator::Fua::Yes).await.expect("a write");
-        let read = queue.read(NSID, Lba(far), 1, IoBuf::heap(4096)).await.expect("a read");
+        queue.write(NSID, Lba(far), 1, data, ashlar_initiator::Fua::Yes).await.expect("write");
+        let read = queue.read(NSID, Lba(far), 1, IoBuf::heap(4096)).await.expect("read");
         assert!(read[..] == content(far, 5));
     });
     assert!(daemon.stop().success());
 }
 
 #[test]
-fn growing_costs_no_replica_also_after_a_device_was_away() {
-    let place = folder();
-    let (devices, text) = pair(place.path());
+fn resize_after_resync_evicts_no_replica() {
+    let dir = temp_dir();
+    let (devices, text) = pair(dir.path());
     let mut daemon = Daemon::start(&text);
     let portal = daemon.portals()[0];
     as_host(portal, |queue| async move { write_all(&queue, 1).await });
-    let aside = place.path().join("aside");
+    let aside = dir.path().join("aside");
     std::fs::rename(&devices[1], &aside).expect("rename");
-    daemon.log_line("a device failed");
+    daemon.log_line("device failed");
     as_host(portal, |queue| async move { write_all(&queue, 2).await });
     std::fs::rename(&aside, &devices[1]).expect("rename");
-    daemon.log_line("a replica is in sync");
+    daemon.log_line("replica is in sync");
     as_host(portal, |queue| async move { write_all(&queue, 3).await });
-    let removed = |daemon: &Daemon| {
+    let membership_epoch = |daemon: &Daemon| {
         assert_eq!(health(daemon, "healthy"), Some(1.0));
-        // The folder itself is held by the daemon.
-        let copy = folder();
+        // Read a copy, because the daemon locks the state directory.
+        let copy = temp_dir();
         for file in ["state", "state.changes"] {
-            std::fs::copy(place.path().join("state").join(file), copy.path().join(file)).expect("a copy");
+            std::fs::copy(dir.path().join("state").join(file), copy.path().join(file)).expect("copy file");
         }
-        let state = Folder::hold(copy.path()).and_then(|folder| folder.load()).expect("the state");
-        let state = state.expect("one was written");
-        state.volumes.values().next().expect("one").segments[0].membership_epoch
+        let state =
+            StateDirectory::lock(copy.path()).and_then(|directory| directory.load()).expect("load state");
+        let state = state.expect("state exists");
+        state.volumes.values().next().expect("volume exists").segments[0].membership_epoch
     };
-    let before = removed(&daemon);
+    let before = membership_epoch(&daemon);
     assert_eq!(daemon.reload(&text.replace("200 MiB", "300 MiB")), (1, 0));
-    // Whoever leaves or joins raises it.
-    assert_eq!(removed(&daemon), before, "nobody left when the volume was opened anew");
+    // Any change to the in-sync set would raise the membership epoch.
+    assert_eq!(membership_epoch(&daemon), before, "reopening the volume changed the in-sync set");
     as_host(portal, |queue| async move { check_all(&queue, 3).await });
     assert!(daemon.stop().success());
 }
 
 #[test]
-fn a_lost_state_is_taken_from_the_devices() {
-    let place = folder();
-    let (devices, text) = pair(place.path());
-    let state = place.path().join("state");
+fn lost_node_state_is_recovered_from_devices() {
+    let dir = temp_dir();
+    let (devices, text) = pair(dir.path());
+    let state = dir.path().join("state");
     let mut daemon = Daemon::start(&text);
     as_host(daemon.portals()[0], |queue| async move { write_all(&queue, 1).await });
     assert!(daemon.stop().success());
     std::fs::remove_dir_all(&state).expect("remove");
-    // With a device missing, which may hold more than the other, it is not taken.
-    let aside = place.path().join("aside");
+    // Recovery is refused while a device is missing, because that device may hold newer state.
+    let aside = dir.path().join("aside");
     std::fs::rename(&devices[1], &aside).expect("rename");
-    let refused = run(&["--config", write(place.path(), &text).to_str().expect("text")]);
-    let told = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && told.contains("--accept-missing-devices"), "{told}");
+    let rejection = run(&["--config", write(dir.path(), &text).to_str().expect("valid UTF-8")]);
+    let stderr = String::from_utf8_lossy(&rejection.stderr).into_owned();
+    assert!(!rejection.status.success() && stderr.contains("--accept-missing-devices"), "{stderr}");
     std::fs::rename(&aside, &devices[1]).expect("rename");
     let mut daemon = Daemon::start(&text);
     as_host(daemon.portals()[0], |queue| async move { check_all(&queue, 1).await });
@@ -232,82 +230,85 @@ fn a_lost_state_is_taken_from_the_devices() {
     assert!(daemon.stop().success());
 }
 
-/// Bytes of the node's devices that hold data, by the path of each.
-fn used(place: &Path) -> Vec<(String, u64)> {
-    let listed = api(place, async |channel| {
+/// Returns the path and used bytes of each device.
+fn used(dir: &Path) -> Vec<(String, u64)> {
+    let listed = api(dir, async |channel| {
         DeviceServiceClient::new(channel).list_devices(ListDevicesRequest::default()).await
     });
-    let devices = listed.expect("they are listed").into_inner().devices;
+    let devices = listed.expect("list devices").into_inner().devices;
     devices.into_iter().map(|device| (device.path, device.used_bytes)).collect()
 }
 
 #[test]
-fn a_deleted_volumes_space_is_free_also_where_a_device_was_away() {
-    let place = folder();
-    let (devices, text) = pair(place.path());
+fn deleted_volume_is_freed_on_a_device_that_was_offline() {
+    let dir = temp_dir();
+    let (devices, text) = pair(dir.path());
     let mut daemon = Daemon::start(&text);
     as_host(daemon.portals()[0], |queue| async move { write_all(&queue, 1).await });
     let delete = || {
-        api(place.path(), async |channel| {
+        api(dir.path(), async |channel| {
             let request = DeleteVolumeRequest { name: "volumes/db".to_owned() };
             VolumeServiceClient::new(channel).delete_volume(request).await
         })
     };
-    let refused = delete().expect_err("it is served");
-    assert_eq!(Reason::of(&refused), Some(Reason::VolumeInUse), "{refused}");
+    let rejection = delete().expect_err("the volume is exported");
+    assert_eq!(Reason::from_status(&rejection), Some(Reason::VolumeInUse), "{rejection}");
     assert!(daemon.stop().success());
-    let without = text.split("[[volume]]").next().expect("what is before");
-    let aside = place.path().join("aside");
+    let without = text.split("[[volume]]").next().expect("split configuration");
+    let aside = dir.path().join("aside");
     std::fs::rename(&devices[1], &aside).expect("rename");
     let mut daemon = Daemon::start(without);
-    assert!(used(place.path())[0].1 > 0);
-    delete().expect("nobody uses it");
-    assert_eq!(used(place.path())[0].1, 0);
-    assert_eq!(Reason::of(&delete().expect_err("it has gone")), Some(Reason::NoSuchResource));
+    assert!(used(dir.path())[0].1 > 0);
+    delete().expect("delete volume");
+    assert_eq!(used(dir.path())[0].1, 0);
+    assert_eq!(
+        Reason::from_status(&delete().expect_err("the volume was deleted")),
+        Some(Reason::NoSuchResource)
+    );
     std::fs::rename(&aside, &devices[1]).expect("rename");
-    // It is back with what it held, and then without.
-    wait_until("nothing is used", || {
-        let devices = used(place.path());
+    // The returning device's stale replica is garbage collected.
+    wait_until("all space is freed", || {
+        let devices = used(dir.path());
         devices.len() == 2 && devices.iter().all(|(_, used)| *used == 0)
     });
     assert!(daemon.stop().success());
 }
 
 #[test]
-fn a_device_is_removed_only_if_it_can_be_done_without() {
-    let place = folder();
-    let devices = [device(place.path(), "a"), device(place.path(), "b"), device(place.path(), "c")];
-    let places = devices.each_ref().map(|path| path.to_str().expect("text"));
-    let text = config(&place.path().join("state"), &places[..2]);
+fn device_removal_requires_a_replacement() {
+    let dir = temp_dir();
+    let devices = [device(dir.path(), "a"), device(dir.path(), "b"), device(dir.path(), "c")];
+    let paths = devices.each_ref().map(|path| path.to_str().expect("valid UTF-8"));
+    let text = config(&dir.path().join("state"), &paths[..2]);
     let mut daemon = Daemon::start(&text);
     as_host(daemon.portals()[0], |queue| async move { write_all(&queue, 1).await });
-    let listed = api(place.path(), async |channel| {
+    let listed = api(dir.path(), async |channel| {
         DeviceServiceClient::new(channel).list_devices(ListDevicesRequest::default()).await
     });
-    let listed = listed.expect("they are listed").into_inner().devices;
-    let lost = listed.iter().find(|device| device.path == places[1]).expect("it is used").name.clone();
+    let listed = listed.expect("list devices").into_inner().devices;
+    let lost = listed.iter().find(|device| device.path == paths[1]).expect("find device").name.clone();
     let remove = || {
-        api(place.path(), async |channel| {
+        api(dir.path(), async |channel| {
             let request = RemoveDeviceRequest { name: lost.clone() };
             DeviceServiceClient::new(channel).remove_device(request).await
         })
     };
-    let reason = |refused: Status| Reason::of(&refused);
-    assert_eq!(reason(remove().expect_err("it works")), Some(Reason::DeviceInUse));
+    let reason = |rejection: Status| Reason::from_status(&rejection);
+    assert_eq!(reason(remove().expect_err("the device is in use")), Some(Reason::DeviceInUse));
     fail(&devices[1]);
-    // Until that is noticed it counts as used.
-    wait_until("it has no substitute", || {
-        let refused = reason(remove().expect_err("it has no substitute"));
-        assert!(matches!(refused, Some(Reason::DeviceInUse | Reason::NoOtherDevice)), "{refused:?}");
-        refused == Some(Reason::NoOtherDevice)
+    // The device counts as in use until the failure is detected.
+    wait_until("the pool has no replacement device", || {
+        let rejection = reason(remove().expect_err("the pool has no replacement device"));
+        assert!(matches!(rejection, Some(Reason::DeviceInUse | Reason::NoOtherDevice)), "{rejection:?}");
+        rejection == Some(Reason::NoOtherDevice)
     });
     assert!(daemon.stop().success());
-    // With another device in its pool, what it held is rebuilt there.
-    let more = format!("{text}[[device]]\npath = \"{}\"\npool = \"p1\"\n", places[2]);
-    let mut daemon = Daemon::start(&more);
-    remove().expect("there is another");
-    daemon.log_line_ever("a replica is in sync");
+    // With a spare in the pool, the data is rebuilt there.
+    let extra = format!("{text}[[device]]\npath = \"{}\"\npool = \"p1\"\n", paths[2]);
+    let mut daemon = Daemon::start(&extra);
+    remove().expect("remove device");
+    daemon.log_line_ever("replica is in sync");
     assert_eq!(health(&daemon, "healthy"), Some(1.0));
-    assert_eq!(reason(remove().expect_err("it has gone")), Some(Reason::NoSuchResource));
+    assert_eq!(reason(remove().expect_err("the device was removed")), Some(Reason::NoSuchResource));
     assert!(daemon.stop().success());
 }

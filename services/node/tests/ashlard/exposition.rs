@@ -1,4 +1,4 @@
-//! A strict reader of the OpenMetrics text format, so that what is served is judged by its rules.
+//! A strict OpenMetrics text parser for validating the metrics endpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ pub(crate) struct Family {
     pub(crate) samples: Vec<Sample>,
 }
 
-/// One value.
+/// A metric sample.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Sample {
     pub(crate) name: String,
@@ -22,7 +22,7 @@ pub(crate) struct Sample {
 /// All families by name.
 pub(crate) type Page = BTreeMap<String, Family>;
 
-/// The value of the sample with this name and at least these labels.
+/// Returns the value of the first sample with this name and at least these labels.
 pub(crate) fn value(page: &Page, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
     let fits = |sample: &&Sample| {
         let has = |(key, value): &(&str, &str)| sample.labels.get(*key).is_some_and(|has| has == value);
@@ -31,7 +31,7 @@ pub(crate) fn value(page: &Page, name: &str, labels: &[(&str, &str)]) -> Option<
     page.values().flat_map(|family| &family.samples).find(fits).map(|sample| sample.value)
 }
 
-/// Reads a page; says what breaks the format.
+/// Parses and validates an exposition.
 pub(crate) fn parse(text: &str) -> Result<Page, String> {
     let body = text.strip_suffix("# EOF\n").ok_or("the page does not end with # EOF")?;
     let mut page = Page::new();
@@ -44,7 +44,7 @@ pub(crate) fn parse(text: &str) -> Result<Page, String> {
             let rest = parts.next().unwrap_or_default().to_owned();
             if name != current {
                 if page.contains_key(name) {
-                    return Err(format!("{name} stands in two places"));
+                    return Err(format!("family {name} is not contiguous"));
                 }
                 name.clone_into(&mut current);
             }
@@ -57,15 +57,15 @@ pub(crate) fn parse(text: &str) -> Result<Page, String> {
             }
             continue;
         }
-        let sample = sample(line).ok_or_else(|| format!("no sample: {line}"))?;
+        let sample = sample(line).ok_or_else(|| format!("invalid sample: {line}"))?;
         let family = page.get_mut(&current).ok_or_else(|| format!("a sample before any family: {line}"))?;
         if !seen.insert((sample.name.clone(), sample.labels.clone())) {
-            return Err(format!("there twice: {line}"));
+            return Err(format!("duplicate sample: {line}"));
         }
         family.samples.push(sample);
     }
     for (name, family) in &page {
-        judge(name, family)?;
+        validate(name, family)?;
     }
     Ok(page)
 }
@@ -95,7 +95,7 @@ fn sample(line: &str) -> Option<Sample> {
     is_name(&name).then_some(Sample { name, labels, value })
 }
 
-/// A label's value up to its closing quote, and what follows.
+/// Parses a label value up to its closing quote and returns it with the remaining text.
 fn quoted(text: &str) -> Option<(String, &str)> {
     let mut value = String::new();
     let mut chars = text.char_indices();
@@ -119,8 +119,8 @@ fn is_name(text: &str) -> bool {
         && !text.starts_with(|c: char| c.is_ascii_digit())
 }
 
-/// The rules of one family.
-fn judge(name: &str, family: &Family) -> Result<(), String> {
+/// Validates one metric family.
+fn validate(name: &str, family: &Family) -> Result<(), String> {
     if family.help.is_empty() || family.kind.is_empty() {
         return Err(format!("{name} lacks help or type"));
     }
@@ -146,18 +146,18 @@ fn judge(name: &str, family: &Family) -> Result<(), String> {
     if family.kind == "histogram" { histogram(name, family) } else { Ok(()) }
 }
 
-/// Buckets rise and end at +Inf with the count.
+/// Checks that buckets are cumulative and that the last is `+Inf` and equals the count.
 fn histogram(name: &str, family: &Family) -> Result<(), String> {
     let mut series: BTreeMap<BTreeMap<String, String>, Vec<(f64, f64)>> = BTreeMap::new();
     for sample in family.samples.iter().filter(|sample| sample.name.ends_with("_bucket")) {
         let mut labels = sample.labels.clone();
         let le = labels.remove("le").ok_or_else(|| format!("a bucket of {name} has no le"))?;
-        let le = le.parse().map_err(|_| format!("le {le:?} of {name} is no number"))?;
+        let le = le.parse().map_err(|_| format!("le {le:?} of {name} is not a number"))?;
         series.entry(labels).or_default().push((le, sample.value));
     }
     for (labels, buckets) in series {
         if buckets.windows(2).any(|pair| pair[0].0 >= pair[1].0 || pair[0].1 > pair[1].1) {
-            return Err(format!("buckets of {name} {labels:?} do not rise"));
+            return Err(format!("buckets of {name} {labels:?} are not cumulative"));
         }
         let count = family
             .samples

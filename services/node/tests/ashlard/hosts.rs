@@ -1,4 +1,4 @@
-//! Changes and counters as a connected host sees them.
+//! Reloads, shutdown and metrics with a connected host.
 
 use std::net::SocketAddr;
 use std::sync::mpsc;
@@ -8,29 +8,29 @@ use ashlar_nvme::event::AsyncEvent;
 use ashlar_nvme::ids::{HostId, Lba, Nqn, Nsid, Qid};
 use ashlar_reactor::IoBuf;
 
-use crate::cores::HostCore;
-use crate::running::{Daemon, SETTINGS, subsystem, text};
+use crate::host_core::HostCore;
+use crate::process::{Daemon, SETTINGS, subsystem, text};
 
 const HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:47c4e13d-648a-4739-83f5-b6323569d949";
 const SUBSYSTEM: &str = "nqn.2026-01.io.x:a";
 const NSID: Nsid = Nsid(1);
 
 fn nqn(text: &str) -> Nqn {
-    Nqn::parse(text).expect("an NQN")
+    Nqn::parse(text).expect("valid NQN")
 }
 
 /// Connects as the host, with one I/O queue.
 async fn connect(portal: SocketAddr) -> (Controller, IoQueue) {
     let config = HostConfig::new(nqn(HOST), HostId([7; 16]));
-    let controller = Controller::connect(portal, &nqn(SUBSYSTEM), &config).await.expect("it may connect");
-    let queue = IoQueue::connect(&controller.ticket(), Qid(1)).await.expect("a queue");
+    let controller = Controller::connect(portal, &nqn(SUBSYSTEM), &config).await.expect("connect controller");
+    let queue = IoQueue::connect(&controller.connector(), Qid(1)).await.expect("connect I/O queue");
     (controller, queue)
 }
 
-async fn leave(controller: Controller, queue: IoQueue) {
+async fn disconnect(controller: Controller, queue: IoQueue) {
     queue.close();
     drop(queue);
-    controller.shut_down().await.expect("an orderly end");
+    controller.shut_down().await.expect("shut down controller");
 }
 
 fn memory(size: &str) -> String {
@@ -47,16 +47,16 @@ fn connected_host_sees_the_new_size_and_its_data() {
     let host = core.run(move || async move {
         let (controller, queue) = connect(portal).await;
         let block = [0x5A; 4096];
-        queue.write(NSID, Lba(9), 1, Payload::copy_of(&block), Fua::No).await.expect("a write");
-        let before = controller.namespace(NSID).await.expect("a namespace").blocks;
-        connected.send(()).expect("the test waits");
-        let event = controller.next_event().await.expect("an event").known;
-        let after = controller.namespace(NSID).await.expect("a namespace").blocks;
-        let kept = queue.read(NSID, Lba(9), 1, IoBuf::heap(4096)).await.expect("a read");
+        queue.write(NSID, Lba(9), 1, Payload::copy_of(&block), Fua::No).await.expect("write");
+        let before = controller.namespace(NSID).await.expect("identify namespace").blocks;
+        connected.send(()).expect("signal test thread");
+        let event = controller.next_event().await.expect("receive async event").decoded;
+        let after = controller.namespace(NSID).await.expect("identify namespace").blocks;
+        let kept = queue.read(NSID, Lba(9), 1, IoBuf::heap(4096)).await.expect("read");
         let new =
-            queue.read(NSID, Lba(after - 1), 1, IoBuf::heap(4096)).await.expect("a read of the new end");
+            queue.read(NSID, Lba(after - 1), 1, IoBuf::heap(4096)).await.expect("read the new last block");
         let read_right = kept[..] == block && new.iter().all(|byte| *byte == 0);
-        leave(controller, queue).await;
+        disconnect(controller, queue).await;
         (before, event, after, read_right)
     });
     is_connected.recv().expect("the host connects");
@@ -68,7 +68,7 @@ fn connected_host_sees_the_new_size_and_its_data() {
 }
 
 #[test]
-fn host_that_may_no_longer_connect_is_let_go() {
+fn revoked_host_is_disconnected() {
     let only =
         |host: &str| memory("1 MiB").replace("allow_any_host = true", &format!("hosts = [\"{host}\"]"));
     let mut daemon = Daemon::start(&only(HOST));
@@ -77,7 +77,7 @@ fn host_that_may_no_longer_connect_is_let_go() {
     let (connected, is_connected) = mpsc::channel();
     let host = core.run(move || async move {
         let (controller, queue) = connect(portal).await;
-        connected.send(()).expect("the test waits");
+        connected.send(()).expect("signal test thread");
         controller.lost().await;
         queue.lost().await;
         let config = HostConfig::new(nqn(HOST), HostId([7; 16]));
@@ -85,13 +85,13 @@ fn host_that_may_no_longer_connect_is_let_go() {
     });
     is_connected.recv().expect("the host connects");
     assert_eq!(daemon.reload(&only("nqn.2026-01.io.x:other")), (1, 0));
-    assert!(host.wait(), "it may not connect again");
-    // Whoever reads the log does not learn by which name one is let in.
-    let shown = "nqn.2014-08.org.nvmexpress:uuid:47c4e13d…";
-    let line = daemon.log_line_ever("host refused");
-    let told = ["host", "subsystem", "why"].map(|field| text(&line, field));
-    assert_eq!(told, [shown, SUBSYSTEM, "Connect Invalid Host"]);
-    assert_eq!(text(&daemon.log_line_ever("host connected"), "host"), shown);
+    assert!(host.wait(), "the host must not be able to reconnect");
+    // Host NQNs grant access, so logs redact them.
+    let redacted = "nqn.2014-08.org.nvmexpress:uuid:47c4e13d…";
+    let line = daemon.log_line_ever("host connect rejected");
+    let fields = ["host", "subsystem", "reason"].map(|field| text(&line, field));
+    assert_eq!(fields, [redacted, SUBSYSTEM, "Connect Invalid Host"]);
+    assert_eq!(text(&daemon.log_line_ever("host connected"), "host"), redacted);
     core.stop();
 }
 
@@ -101,21 +101,21 @@ fn operations_bytes_and_errors_are_counted() {
     let portal = daemon.portals()[0];
     let core = HostCore::start();
     let (done, is_done) = mpsc::channel();
-    let (looked, has_looked) = async_flag();
+    let (checked, metrics_checked) = async_flag();
     let host = core.run(move || async move {
         let (controller, queue) = connect(portal).await;
         for lba in 0..3 {
-            queue.write(NSID, Lba(lba), 1, Payload::copy_of(&[1; 4096]), Fua::No).await.expect("a write");
+            queue.write(NSID, Lba(lba), 1, Payload::copy_of(&[1; 4096]), Fua::No).await.expect("write");
         }
-        queue.read(NSID, Lba(0), 2, IoBuf::heap(8192)).await.expect("a read");
-        queue.flush(NSID).await.expect("a flush");
+        queue.read(NSID, Lba(0), 2, IoBuf::heap(8192)).await.expect("read");
+        queue.flush(NSID).await.expect("flush");
         let other = Payload::copy_of(&[2; 4096]);
-        queue.compare(NSID, Lba(0), 1, other).await.expect_err("other data");
-        done.send(()).expect("the test waits");
-        has_looked.await;
-        leave(controller, queue).await;
+        queue.compare(NSID, Lba(0), 1, other).await.expect_err("the data differs");
+        done.send(()).expect("signal test thread");
+        metrics_checked.await;
+        disconnect(controller, queue).await;
     });
-    is_done.recv().expect("the host does it");
+    is_done.recv().expect("the host completes its I/O");
     for (name, labels, expected) in [
         ("ashlar_volume_operations_total", vec![("operation", "write")], 3.0),
         ("ashlar_volume_operations_total", vec![("operation", "flush")], 1.0),
@@ -132,24 +132,24 @@ fn operations_bytes_and_errors_are_counted() {
     }
     let queues = |core| daemon.metric("ashlar_core_queues", &[("core", core), ("kind", "io")]);
     assert_eq!(queues("0").zip(queues("1")).map(|(one, other)| one + other), Some(1.0));
-    looked.set();
+    checked.set();
     host.wait();
     core.stop();
-    // What is deleted is told of no more, but sums over all do not fall.
+    // Per-volume series disappear with the volume, but node-wide counters keep their values.
     daemon.reload(SETTINGS);
     assert_eq!(daemon.metric("ashlar_volume_errors_total", &[]), None);
     assert_eq!(daemon.metric("ashlar_command_errors_total", &[("status", "Compare Failure")]), Some(1.0));
 }
 
 #[test]
-fn daemon_with_a_connected_host_ends_well() {
+fn daemon_exits_cleanly_with_a_connected_host() {
     let mut daemon = Daemon::start(&memory("1 MiB"));
     let portal = daemon.portals()[0];
     let core = HostCore::start();
     let (connected, is_connected) = mpsc::channel();
     let host = core.run(move || async move {
         let (controller, queue) = connect(portal).await;
-        connected.send(()).expect("the test waits");
+        connected.send(()).expect("signal test thread");
         controller.lost().await;
         queue.lost().await;
     });
@@ -163,7 +163,7 @@ fn daemon_with_a_connected_host_ends_well() {
 fn async_flag() -> (Flag, impl Future<Output = ()> + Send) {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     (Flag(sender), async move {
-        // A test that failed sets nothing; the host leaves all the same.
+        // Also proceed if the test panicked and dropped the sender.
         let _ = receiver.await;
     })
 }
@@ -172,7 +172,7 @@ struct Flag(tokio::sync::oneshot::Sender<()>);
 
 impl Flag {
     fn set(self) {
-        // A host that failed waits for nothing; its result tells.
+        // If the host task failed, its result reports the error.
         let _ = self.0.send(());
     }
 }

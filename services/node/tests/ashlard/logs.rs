@@ -1,4 +1,4 @@
-//! The log, and who reads it.
+//! Logging must not block the daemon.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -9,34 +9,33 @@ use std::time::{Duration, Instant};
 use ashlar_tests::ports::free_port;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::running::{SETTINGS, subsystem, write};
+use crate::process::{SETTINGS, subsystem, write};
 
-/// What takes milliseconds may take long on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+/// Generous, to tolerate a loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often a condition is looked at.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Subsystems that come and go with each change: a line each.
+/// Subsystems added or removed per reload. Each logs one line.
 const SUBSYSTEMS: usize = 100;
 
-/// Changes that together say more than a pipe holds (64 KiB).
+/// Enough reloads to overflow a 64 KiB pipe with log output.
 const CHANGES: usize = 10;
 
-/// A process that is ended when the test ends.
-struct Ended(Child);
+/// A child process that is killed on drop.
+struct KillOnDrop(Child);
 
-impl Drop for Ended {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Configurations that the daemon has applied, if it answers.
+/// Returns the number of successful reloads, or `None` if the scrape fails.
 fn applied(metrics: SocketAddr) -> Option<usize> {
     let mut stream = TcpStream::connect(metrics).ok()?;
-    stream.set_read_timeout(Some(LIMIT)).ok()?;
+    stream.set_read_timeout(Some(TIMEOUT)).ok()?;
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").ok()?;
     let mut page = String::new();
     stream.read_to_string(&mut page).ok()?;
@@ -46,36 +45,36 @@ fn applied(metrics: SocketAddr) -> Option<usize> {
 }
 
 #[test]
-fn a_log_that_nobody_reads_stops_nothing() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let metrics = free_port().expect("a port");
+fn full_log_pipe_blocks_neither_reload_nor_shutdown() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let metrics = free_port().expect("reserve port");
     let settings = SETTINGS.replacen("127.0.0.1:0", &metrics.to_string(), 1);
-    let path = write(folder.path(), &settings);
+    let path = write(directory.path(), &settings);
     let mut command = Command::new(env!("CARGO_BIN_EXE_ashlard"));
-    let process = command.arg("--config").arg(path).stderr(Stdio::piped()).spawn().expect("it runs");
-    let mut process = Ended(process);
-    let mut log = BufReader::new(process.0.stderr.take().expect("it was asked for"));
+    let process = command.arg("--config").arg(path).stderr(Stdio::piped()).spawn().expect("run ashlard");
+    let mut process = KillOnDrop(process);
+    let mut log = BufReader::new(process.0.stderr.take().expect("stderr is piped"));
     let mut line = String::new();
     while !line.contains("ready") {
         line.clear();
-        assert!(log.read_line(&mut line).expect("it logs") > 0, "it ended");
+        assert!(log.read_line(&mut line).expect("read log") > 0, "ashlard exited before it was ready");
     }
-    // From here on nobody reads.
+    // Stop reading, so that the pipe fills up.
     let many: String = (0..SUBSYSTEMS).map(|number| subsystem(&format!("s{number}"), &[])).collect();
     for change in 1..=CHANGES {
         let text = if change % 2 == 1 { format!("{settings}{many}") } else { settings.clone() };
-        write(folder.path(), &text);
-        kill_process(Pid::from_child(&process.0), Signal::HUP).expect("it runs");
-        let began = Instant::now();
+        write(directory.path(), &text);
+        kill_process(Pid::from_child(&process.0), Signal::HUP).expect("daemon is running");
+        let start_time = Instant::now();
         while applied(metrics) != Some(change) {
-            assert!(began.elapsed() < LIMIT, "change {change} is not applied");
-            thread::sleep(LOOK);
+            assert!(start_time.elapsed() < TIMEOUT, "change {change} is not applied");
+            thread::sleep(POLL_INTERVAL);
         }
     }
-    kill_process(Pid::from_child(&process.0), Signal::TERM).expect("it runs");
-    let began = Instant::now();
-    while process.0.try_wait().expect("our child").is_none() {
-        assert!(began.elapsed() < LIMIT, "it does not end");
-        thread::sleep(LOOK);
+    kill_process(Pid::from_child(&process.0), Signal::TERM).expect("daemon is running");
+    let start_time = Instant::now();
+    while process.0.try_wait().expect("poll child").is_none() {
+        assert!(start_time.elapsed() < TIMEOUT, "ashlard did not exit");
+        thread::sleep(POLL_INTERVAL);
     }
 }

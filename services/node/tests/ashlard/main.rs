@@ -1,23 +1,23 @@
-//! The daemon as its users meet it: command line, configuration, metrics page, signals.
+//! Black-box tests of `ashlard`: command line, configuration, signals, metrics, volumes and clustering.
 
 mod cluster;
-mod command;
-mod cores;
+mod cluster_devices;
+mod command_line;
 mod credentials;
 mod daemon;
-mod deleting;
 mod dev;
 mod devices;
 mod events;
 mod exposition;
-mod failing;
-mod histories;
+mod host_core;
 mod hosts;
 mod logs;
+mod metrics;
 mod operations;
-mod page;
-mod revoking;
-mod running;
-mod shared;
-mod snapshot;
+mod process;
+mod replication;
+mod revocation;
+mod sample_metrics;
+mod stale_state;
+mod volume_deletion;
 mod volumes;

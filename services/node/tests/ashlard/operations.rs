@@ -1,4 +1,4 @@
-//! Long work of a cluster, as its nodes tell of it.
+//! Watching long-running operations.
 
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
@@ -7,47 +7,49 @@ use ashlar_proto::v1::{
 };
 use tonic::{Status, Streaming};
 
-use crate::cluster::LIMIT;
+use crate::cluster::TIMEOUT;
 use crate::devices::api;
-use crate::shared::{cluster, create, eventually, is_healthy, volume};
-use crate::volumes::folder;
+use crate::replication::{cluster, create, eventually, is_healthy, volume};
+use crate::volumes::temp_dir;
 
-/// Listens until the operations are so.
-async fn hear(
-    answers: &mut Streaming<WatchOperationsResponse>,
-    what: &str,
-    is_so: impl Fn(&[Operation]) -> bool,
+/// Reads the stream until the operations satisfy `predicate`.
+async fn wait_for(
+    responses: &mut Streaming<WatchOperationsResponse>,
+    description: &str,
+    predicate: impl Fn(&[Operation]) -> bool,
 ) -> Result<(), Status> {
-    let heard = async {
+    let watched = async {
         loop {
-            let operations = answers.message().await?.expect("it goes on until the caller goes").operations;
-            if is_so(&operations) {
+            let operations = responses.message().await?.expect("stream stays open").operations;
+            if predicate(&operations) {
                 return Ok(());
             }
         }
     };
-    tokio::time::timeout(2 * LIMIT, heard).await.unwrap_or_else(|_| panic!("{what}"))
+    tokio::time::timeout(2 * TIMEOUT, watched).await.unwrap_or_else(|_| panic!("{description}"))
 }
 
 #[test]
-fn who_listens_hears_when_work_begins_and_when_it_has_ended() {
-    let place = folder();
-    let members = cluster(place.path(), "");
-    create(&members[0], 2).expect("there is room");
-    eventually("all copies are in sync", || volume(&members[0]), is_healthy);
-    let replicas = volume(&members[0]).expect("it is there").replicas;
+fn watch_reports_the_start_and_end_of_a_drain() {
+    let dir = temp_dir();
+    let members = cluster(dir.path(), "");
+    create(&members[0], 2).expect("create volume");
+    eventually("all replicas are in sync", || volume(&members[0]), is_healthy);
+    let replicas = volume(&members[0]).expect("get volume").replicas;
     let (node, _) = replicas[0].pool.split_once('/').expect("NODE/POOL");
-    let heard = api(&members[0].place, async |channel| {
+    let watched = api(&members[0].dir, async |channel| {
         let mut operations = OperationServiceClient::new(channel.clone());
-        let mut answers = operations.watch_operations(WatchOperationsRequest {}).await?.into_inner();
-        hear(&mut answers, "nothing goes on", <[_]>::is_empty).await?;
+        let mut responses = operations.watch_operations(WatchOperationsRequest {}).await?.into_inner();
+        wait_for(&mut responses, "no operation is running", <[_]>::is_empty).await?;
         let request = DrainNodeRequest { name: format!("nodes/{node}") };
         NodeServiceClient::new(channel).drain_node(request).await?;
-        let is_drained = |one: &Operation| {
-            one.r#type() == OperationType::DrainNode && one.node == node && one.left_bytes > 0
+        let is_drained = |operation: &Operation| {
+            operation.r#type() == OperationType::DrainNode
+                && operation.node == node
+                && operation.remaining_bytes > 0
         };
-        hear(&mut answers, "the node is being drained", |all| all.iter().any(is_drained)).await?;
-        hear(&mut answers, "it is empty", <[_]>::is_empty).await
+        wait_for(&mut responses, "the node is being drained", |all| all.iter().any(is_drained)).await?;
+        wait_for(&mut responses, "the drain has finished", <[_]>::is_empty).await
     });
-    heard.expect("it tells");
+    watched.expect("watch operations");
 }

@@ -1,5 +1,4 @@
-//! What one gathered send carries: protocol headers written in place, and buffers that are sent where they
-//! lie.
+//! Gather lists for vectored sends: protocol headers written in place, and payload buffers sent without copying.
 
 use std::fmt;
 use std::mem;
@@ -9,26 +8,24 @@ use crate::buffer::IoBuf;
 use crate::frozen::{FrozenBuf, StableBytes};
 use crate::limits::{GATHER_HEADER_BYTES, GATHER_SEGMENTS};
 
-/// What [`Gather::zeroes`] sends.
+/// Source buffer for [`Gather::zeroes`].
 static ZEROES: [u8; 128 * 1024] = [0; 128 * 1024];
 
-/// Bytes to be sent, in order, without copying the payload. Reused from send to send, it allocates nothing.
+/// An ordered list of byte ranges to send. Reusing it across sends avoids allocation.
 pub struct Gather {
     headers: Box<[u8]>,
     used: usize,
     segments: Vec<libc::iovec>,
     /// The last segment is the end of `headers[..used]`, so a header can extend it.
-    open: bool,
+    ends_with_header: bool,
     buffers: Vec<IoBuf>,
     shared: Vec<Rc<IoBuf>>,
     frozen: Vec<FrozenBuf>,
     message: Box<libc::msghdr>,
-    /// Segments sent entirely.
+    /// Number of fully sent segments.
     sent: usize,
     remaining: usize,
 }
-
-// Only the addresses in `segments` and `message` keep it from being Send by itself; it is used on one core.
 
 impl Default for Gather {
     fn default() -> Self {
@@ -46,15 +43,15 @@ impl fmt::Debug for Gather {
 }
 
 impl Gather {
-    /// Nothing to send yet.
+    /// Creates an empty gather list.
     pub fn new() -> Self {
-        // SAFETY: an all-zero msghdr names nothing.
+        // SAFETY: an all-zero msghdr is valid and references no memory.
         let message = Box::new(unsafe { mem::zeroed::<libc::msghdr>() });
         Self {
             headers: vec![0; GATHER_HEADER_BYTES].into_boxed_slice(),
             used: 0,
             segments: Vec::with_capacity(64),
-            open: false,
+            ends_with_header: false,
             buffers: Vec::with_capacity(64),
             shared: Vec::with_capacity(64),
             frozen: Vec::new(),
@@ -64,24 +61,27 @@ impl Gather {
         }
     }
 
-    /// Bytes still to be sent.
+    /// Returns the number of unsent bytes.
     pub fn remaining(&self) -> usize {
         self.remaining
     }
 
-    /// Nothing is left to be sent.
+    /// Returns whether there is nothing left to send.
     pub fn is_empty(&self) -> bool {
         self.remaining == 0
     }
 
-    /// Room for headers of `bytes` bytes together and two more segments, such as a header, its data and their digest.
-    pub fn has_room(&self, bytes: usize) -> bool {
+    /// Returns whether `bytes` header bytes and three more segments fit, such as a header, its data and the data
+    /// digest.
+    pub fn has_capacity(&self, bytes: usize) -> bool {
         self.used + bytes <= self.headers.len() && self.segments.len() + 3 <= GATHER_SEGMENTS
     }
 
-    /// Space for the next `len` bytes, to be filled in by the caller. `None` if there is no room.
+    /// Appends `len` header bytes for the caller to fill in. Returns `None` if the list is full.
     pub fn header(&mut self, len: usize) -> Option<&mut [u8]> {
-        if self.used + len > self.headers.len() || (!self.open && self.segments.len() >= GATHER_SEGMENTS) {
+        if self.used + len > self.headers.len()
+            || (!self.ends_with_header && self.segments.len() >= GATHER_SEGMENTS)
+        {
             return None;
         }
         let start = self.used;
@@ -89,17 +89,17 @@ impl Gather {
         self.remaining += len;
         let space = &mut self.headers[start..start + len];
         match self.segments.last_mut() {
-            Some(last) if self.open => last.iov_len += len,
+            Some(last) if self.ends_with_header => last.iov_len += len,
             _ => {
                 self.segments.push(libc::iovec { iov_base: space.as_mut_ptr().cast(), iov_len: len });
-                self.open = true;
+                self.ends_with_header = true;
             }
         }
         Some(space)
     }
 
-    /// Appends `range` of a buffer, which is kept until it has been sent. Gives the buffer back if there is
-    /// no room or the range is not within it.
+    /// Appends `range` of a buffer, which is kept until sent. Returns the buffer as `Err` if the list is full or the
+    /// range is out of bounds.
     pub fn buffer(&mut self, buffer: IoBuf, range: std::ops::Range<usize>) -> Result<(), IoBuf> {
         if self.segments.len() >= GATHER_SEGMENTS || range.start > range.end || range.end > buffer.len() {
             return Err(buffer);
@@ -108,61 +108,59 @@ impl Gather {
         if len > 0 {
             let base = buffer.pointer().wrapping_add(range.start);
             self.segments.push(libc::iovec { iov_base: base.cast(), iov_len: len });
-            self.open = false;
+            self.ends_with_header = false;
             self.remaining += len;
         }
         self.buffers.push(buffer);
         Ok(())
     }
 
-    /// Appends `range` of a buffer that others hold, too, for example one that is sent many times; our
-    /// reference is kept until it has been sent. Gives it back if there is no room or the range is not within
-    /// the buffer.
+    /// Appends `range` of a shared buffer, holding the reference until it is sent. Returns the buffer as `Err` if the
+    /// list is full or the range is out of bounds.
     pub fn shared(&mut self, buffer: Rc<IoBuf>, range: std::ops::Range<usize>) -> Result<(), Rc<IoBuf>> {
         if self.segments.len() >= GATHER_SEGMENTS || range.start > range.end || range.end > buffer.len() {
             return Err(buffer);
         }
         let len = range.len();
         if len > 0 {
-            // The kernel only reads what is sent, and while we hold a reference nobody can write to it.
+            // The kernel only reads the buffer, and our reference prevents mutation.
             let base = buffer.pointer().wrapping_add(range.start);
             self.segments.push(libc::iovec { iov_base: base.cast(), iov_len: len });
-            self.open = false;
+            self.ends_with_header = false;
             self.remaining += len;
         }
         self.shared.push(buffer);
         Ok(())
     }
 
-    /// Appends frozen bytes, which are kept until they have been sent. There must be room: see [`Gather::has_room`].
+    /// Appends a frozen buffer, which is kept until sent. The caller must check [`Gather::has_capacity`] first.
     pub fn frozen(&mut self, bytes: FrozenBuf) {
         let (base, len) = bytes.stable_bytes();
         if len > 0 {
-            // The kernel only reads what is sent.
+            // The kernel only reads through this pointer.
             self.segments.push(libc::iovec { iov_base: base.cast_mut().cast(), iov_len: len as usize });
-            self.open = false;
+            self.ends_with_header = false;
             self.remaining += len as usize;
         }
         self.frozen.push(bytes);
     }
 
-    /// Appends `len` zero bytes, which are nowhere written and nowhere kept. False if there is no room or
-    /// they are more than 128 KiB.
+    /// Appends `len` zero bytes from a static buffer. Returns false if the list is full or `len` exceeds 128 KiB.
     #[must_use]
     pub fn zeroes(&mut self, len: usize) -> bool {
         if self.segments.len() >= GATHER_SEGMENTS || len > ZEROES.len() {
             return false;
         }
         if len > 0 {
-            // The kernel only reads what is sent.
+            // The kernel only reads through this pointer.
             self.segments.push(libc::iovec { iov_base: ZEROES.as_ptr().cast_mut().cast(), iov_len: len });
-            self.open = false;
+            self.ends_with_header = false;
             self.remaining += len;
         }
         true
     }
 
-    /// Points the message at what is unsent.
+    /// Returns a `msghdr` that describes the unsent segments.
     pub(crate) fn message(&mut self) -> *const libc::msghdr {
         let unsent = &mut self.segments[self.sent..];
         self.message.msg_iov = unsent.as_mut_ptr();
@@ -170,7 +168,7 @@ impl Gather {
         &raw const *self.message
     }
 
-    /// Forgets the first `bytes` bytes; once all are sent it is empty and gives its buffers back.
+    /// Marks the next `bytes` bytes as sent. Releases the buffers once everything is sent.
     pub(crate) fn advance(&mut self, bytes: usize) {
         let mut bytes = bytes.min(self.remaining);
         self.remaining -= bytes;
@@ -189,14 +187,14 @@ impl Gather {
         }
     }
 
-    /// Forgets everything.
+    /// Discards all segments and releases their buffers.
     pub fn clear(&mut self) {
         self.segments.clear();
         self.buffers.clear();
         self.shared.clear();
         self.frozen.clear();
         self.used = 0;
-        self.open = false;
+        self.ends_with_header = false;
         self.sent = 0;
         self.remaining = 0;
     }
@@ -218,42 +216,42 @@ mod tests {
     }
 
     #[test]
-    fn bytes_keep_their_order_and_neighbouring_headers_share_a_segment() {
+    fn preserves_order_and_merges_adjacent_headers() {
         let mut gather = Gather::new();
-        gather.header(2).expect("room").copy_from_slice(b"ab");
-        gather.header(2).expect("room").copy_from_slice(b"cd");
+        gather.header(2).expect("append to gather").copy_from_slice(b"ab");
+        gather.header(2).expect("append to gather").copy_from_slice(b"cd");
         assert_eq!(gather.segments.len(), 1);
         let mut payload = IoBuf::heap(8);
         payload.copy_from_slice(b"01234567");
-        gather.buffer(payload, 2..6).expect("room");
-        gather.header(1).expect("room").copy_from_slice(b"e");
+        gather.buffer(payload, 2..6).expect("append to gather");
+        gather.header(1).expect("append to gather").copy_from_slice(b"e");
         assert_eq!(contents(&gather), b"abcd2345e");
         assert_eq!(gather.remaining(), 9);
     }
 
     #[test]
-    fn a_partial_send_at_every_boundary_leaves_exactly_the_rest() {
-        for cut in 0..=9 {
+    fn partial_send_leaves_remaining_bytes() {
+        for sent in 0..=9 {
             let mut gather = Gather::new();
-            gather.header(4).expect("room").copy_from_slice(b"abcd");
+            gather.header(4).expect("append to gather").copy_from_slice(b"abcd");
             let mut payload = IoBuf::heap(4);
             payload.copy_from_slice(b"2345");
-            gather.buffer(payload, 0..4).expect("room");
-            gather.header(1).expect("room").copy_from_slice(b"e");
-            gather.advance(cut);
-            assert_eq!(contents(&gather), &b"abcd2345e"[cut..]);
-            assert_eq!(gather.is_empty(), cut == 9);
+            gather.buffer(payload, 0..4).expect("append to gather");
+            gather.header(1).expect("append to gather").copy_from_slice(b"e");
+            gather.advance(sent);
+            assert_eq!(contents(&gather), &b"abcd2345e"[sent..]);
+            assert_eq!(gather.is_empty(), sent == 9);
         }
     }
 
     #[test]
-    fn what_there_is_room_for_goes_in_to_the_last_byte() {
+    fn appends_succeed_while_has_capacity_is_true() {
         let mut gather = Gather::new();
         let mut pdus = 0;
-        while gather.has_room(12) {
-            gather.header(8).expect("room");
-            gather.buffer(IoBuf::heap(4), 0..4).expect("room");
-            gather.header(4).expect("room");
+        while gather.has_capacity(12) {
+            gather.header(8).expect("append to gather");
+            gather.buffer(IoBuf::heap(4), 0..4).expect("append to gather");
+            gather.header(4).expect("append to gather");
             pdus += 1;
         }
         // A digest and the next header are one segment.
@@ -264,31 +262,31 @@ mod tests {
     #[test]
     fn zeroes_take_no_buffer() {
         let mut gather = Gather::new();
-        gather.header(1).expect("room")[0] = 1;
+        gather.header(1).expect("append to gather")[0] = 1;
         assert!(gather.zeroes(3));
         assert!(!gather.zeroes(ZEROES.len() + 1));
         assert_eq!(contents(&gather), [1, 0, 0, 0]);
     }
 
     #[test]
-    fn a_shared_buffer_is_sent_several_times_and_released_once_sent() {
+    fn shared_buffer_is_released_after_last_send() {
         let mut payload = IoBuf::heap(4);
         payload.copy_from_slice(b"wxyz");
         let payload = Rc::new(payload);
         let mut gather = Gather::new();
         for range in [0..4, 1..3] {
-            gather.header(1).expect("room")[0] = b'-';
-            gather.shared(Rc::clone(&payload), range).expect("room");
+            gather.header(1).expect("append to gather")[0] = b'-';
+            gather.shared(Rc::clone(&payload), range).expect("append to gather");
         }
         assert_eq!(contents(&gather), b"-wxyz-xy");
         gather.advance(7);
-        assert_eq!(Rc::strong_count(&payload), 3, "the rest is still to be sent");
+        assert_eq!(Rc::strong_count(&payload), 3, "the buffer is held until fully sent");
         gather.advance(1);
         assert_eq!(Rc::strong_count(&payload), 1);
     }
 
     #[test]
-    fn a_range_outside_the_buffer_is_refused() {
+    fn out_of_bounds_range_is_rejected() {
         let mut gather = Gather::new();
         assert!(gather.buffer(IoBuf::heap(4), 2..5).is_err());
         assert!(gather.shared(Rc::new(IoBuf::heap(4)), 2..5).is_err());

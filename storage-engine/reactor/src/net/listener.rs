@@ -12,7 +12,7 @@ use crate::net::Stream;
 use crate::ops::{StreamOp, close_descriptor};
 use crate::sys;
 
-/// Connections that wait in the kernel to be accepted.
+/// Length of the kernel's accept queue.
 const BACKLOG: i32 = 1024;
 
 /// A listening socket on one core.
@@ -42,17 +42,17 @@ impl Listener {
         Ok(Self { fd: Rc::new(socket.into()), address, accepting: None })
     }
 
-    /// Where it listens.
+    /// Returns the bound address.
     pub fn local_address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The next connection. An error concerns one connection (`ECONNABORTED`) or passes (`EMFILE`): wait a
-    /// moment and go on.
+    /// Accepts the next connection. Errors affect a single connection (`ECONNABORTED`) or are transient (`EMFILE`), so
+    /// callers should back off and retry.
     pub async fn accept(&mut self) -> io::Result<Stream> {
         loop {
             let accepting = self.accepting.get_or_insert_with(|| {
-                // SAFETY: no memory is named; the descriptor is kept by the operation.
+                // SAFETY: the operation references no memory and keeps the descriptor open.
                 unsafe {
                     StreamOp::submit(Rc::clone(&self.fd), close_descriptor, |fd| {
                         opcode::AcceptMulti::new(types::Fd(fd.as_raw_fd())).flags(libc::SOCK_CLOEXEC).build()

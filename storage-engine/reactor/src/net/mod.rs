@@ -1,4 +1,4 @@
-//! TCP through the ring.
+//! TCP on io_uring.
 
 mod gather;
 mod listener;
@@ -7,5 +7,5 @@ mod stream;
 
 pub use gather::Gather;
 pub use listener::Listener;
-pub use provided::Received;
+pub use provided::ReceivedBuf;
 pub use stream::{ReceiveMany, Stream, StreamOptions};

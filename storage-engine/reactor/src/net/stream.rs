@@ -13,7 +13,7 @@ use socket2::{SockAddr, SockRef, TcpKeepalive};
 
 use crate::buffer::IoBuf;
 use crate::net::Gather;
-use crate::net::provided::{Group, Received};
+use crate::net::provided::{BufferGroup, ReceivedBuf};
 use crate::ops::{Op, StreamOp, no_cleanup};
 use crate::sys;
 
@@ -22,8 +22,8 @@ use crate::sys;
 pub struct StreamOptions {
     /// Kernel buffer in each direction, in bytes. With the kernel's defaults deep write queues stall.
     pub buffer_bytes: u32,
-    /// Unacknowledged data older than this ends the connection (`TCP_USER_TIMEOUT`), and so do probes that nobody
-    /// answers for so long when there is no data (`SO_KEEPALIVE`): a peer that vanished. In steps of a second.
+    /// Timeout for detecting a dead peer. Applies to unacknowledged data (`TCP_USER_TIMEOUT`) and, on an idle
+    /// connection, to keepalive probes (`SO_KEEPALIVE`). The resolution is one second.
     pub user_timeout: Duration,
 }
 
@@ -33,13 +33,12 @@ impl Default for StreamOptions {
     }
 }
 
-/// A multishot receive, see [`Stream::receive_many`]. Dropping it ends the operation; what had arrived is
-/// lost.
+/// A multishot receive; see [`Stream::receive_many`]. Dropping it cancels the operation and discards unread data.
 pub struct ReceiveMany {
     stream: Stream,
     receiving: Option<StreamOp<Rc<OwnedFd>>>,
-    /// Buffers given back before it was submitted.
-    returns: u64,
+    /// Buffer release count when the operation was submitted.
+    releases: u64,
 }
 
 impl std::fmt::Debug for ReceiveMany {
@@ -49,33 +48,33 @@ impl std::fmt::Debug for ReceiveMany {
 }
 
 impl ReceiveMany {
-    /// What has arrived next; `None` at the end of the stream.
-    pub async fn next(&mut self) -> io::Result<Option<Received>> {
-        let provided = Group::Kept.of_core();
+    /// Returns the next received bytes, or `None` at the end of the stream.
+    pub async fn next(&mut self) -> io::Result<Option<ReceivedBuf>> {
+        let provided = BufferGroup::Retained.buffers();
         loop {
             let receiving = self.receiving.get_or_insert_with(|| {
-                self.returns = provided.returns();
+                self.releases = provided.releases();
                 // SAFETY: the kernel chooses buffers of the group, which outlives the ring.
                 unsafe {
-                    StreamOp::submit(Rc::clone(&self.stream.fd), Group::Kept.clean_up(), |fd| {
-                        opcode::RecvMulti::new(types::Fd(fd.as_raw_fd()), Group::Kept.id()).build()
+                    StreamOp::submit(Rc::clone(&self.stream.fd), BufferGroup::Retained.clean_up(), |fd| {
+                        opcode::RecvMulti::new(types::Fd(fd.as_raw_fd()), BufferGroup::Retained.id()).build()
                     })
                 }
             });
             match poll_fn(|context| receiving.poll_next(context)).await {
                 // The kernel ended the operation after an error or the end of the stream: arm it again.
                 None => self.receiving = None,
-                Some(completion) if completion.result == -libc::ENOBUFS => provided.wait(self.returns).await,
+                Some(completion) if completion.result == -libc::ENOBUFS => provided.wait(self.releases).await,
                 Some(completion) => {
-                    let arrived = completion.value()?;
-                    return Ok(provided.received(completion).filter(|_| arrived > 0));
+                    let len = completion.value()?;
+                    return Ok(provided.received(completion).filter(|_| len > 0));
                 }
             }
         }
     }
 }
 
-/// A TCP connection on one core. Clones are the same connection.
+/// A TCP connection on one core. Clones share the socket.
 #[derive(Debug, Clone)]
 pub struct Stream {
     fd: Rc<OwnedFd>,
@@ -87,7 +86,7 @@ impl Stream {
         Self { fd: Rc::new(fd) }
     }
 
-    /// Gives the socket up, to be moved to another core. Fails while a clone or an operation is alive.
+    /// Returns the socket so that it can be moved to another core. Fails while a clone or an operation is alive.
     pub fn into_fd(self) -> Result<OwnedFd, Stream> {
         Rc::try_unwrap(self.fd).map_err(|fd| Stream { fd })
     }
@@ -101,15 +100,15 @@ impl Stream {
         // SAFETY: the address is on the heap and owned by the operation.
         let op = unsafe {
             Op::submit(resource, no_cleanup, |(address, fd)| {
-                let at = address.as_ptr().cast();
-                opcode::Connect::new(types::Fd(fd.as_raw_fd()), at, address.len()).build()
+                let pointer = address.as_ptr().cast();
+                opcode::Connect::new(types::Fd(fd.as_raw_fd()), pointer, address.len()).build()
             })
         };
         op.await.0.value()?;
         Ok(stream)
     }
 
-    /// Sets the options; Nagle's algorithm is off in any case.
+    /// Applies the options and disables Nagle's algorithm.
     pub fn set_options(&self, options: StreamOptions) -> io::Result<()> {
         // The kernel takes both values as an int.
         let bytes = (options.buffer_bytes as usize).min(i32::MAX as usize);
@@ -119,7 +118,7 @@ impl Stream {
         socket.set_recv_buffer_size(bytes)?;
         socket.set_send_buffer_size(bytes)?;
         socket.set_tcp_user_timeout(Some(timeout))?;
-        // Several probes within the time, so that one that gets lost ends nothing.
+        // Send several probes per timeout so that one lost probe does not close the connection.
         let [idle, interval] = [timeout / 2, timeout / 6].map(|time| time.max(Duration::from_secs(1)));
         socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(idle).with_interval(interval))
     }
@@ -128,23 +127,23 @@ impl Stream {
         SockRef::from(&self.fd)
     }
 
-    /// Our end's address.
+    /// Returns the local address.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
         sys::ip_address(&self.socket().local_addr()?)
     }
 
-    /// The other end's address.
+    /// Returns the peer's address.
     pub fn peer_address(&self) -> io::Result<SocketAddr> {
         sys::ip_address(&self.socket().peer_addr()?)
     }
 
-    /// Ends both directions: receives and sends that wait end, and the peer is told.
+    /// Shuts down both directions, which completes pending receives and sends.
     pub fn shut_down(&self) {
         // Fails only if the connection is already closed.
         let _ = self.socket().shutdown(Shutdown::Both);
     }
 
-    /// As [`Stream::shut_down`], but what the peer does not have yet never reaches it.
+    /// Like [`Stream::shut_down`], but resets the connection and discards unsent data.
     pub fn abort(&self) {
         // Connecting to AF_UNSPEC resets the connection and discards unsent data (connect(2)).
         let _ = rustix::net::connect_unspec(&self.fd);
@@ -152,28 +151,26 @@ impl Stream {
         self.shut_down();
     }
 
-    /// Tells the peer that nothing follows what was sent; receiving goes on.
-    pub fn finish_sending(&self) {
+    /// Shuts down the write half. Receiving continues.
+    pub fn shut_down_write(&self) {
         let _ = self.socket().shutdown(Shutdown::Write);
     }
 
-    /// Receives whatever has arrived into a shared buffer; `None` at the end of the stream. Waits for a
-    /// buffer if all are in use.
-    pub async fn receive(&self) -> io::Result<Option<Received>> {
-        self.receive_of(Group::Kept).await
+    /// Receives into a provided buffer, waiting for one if all are in use. Returns `None` at the end of the stream.
+    pub async fn receive(&self) -> io::Result<Option<ReceivedBuf>> {
+        self.receive_from_group(BufferGroup::Retained).await
     }
 
-    /// As [`Stream::receive`], into buffers of its own kind: for who uses what has arrived at once, and gives the
-    /// buffer back before waiting for anybody who receives by [`Stream::receive`]. It goes on when those keep all of
-    /// theirs.
-    pub async fn receive_promptly(&self) -> io::Result<Option<Received>> {
-        self.receive_of(Group::Prompt).await
+    /// Like [`Stream::receive`], but uses a separate buffer group, so it makes progress when the main group is
+    /// exhausted. The caller must release the buffer before waiting on any task that uses [`Stream::receive`].
+    pub async fn receive_transient(&self) -> io::Result<Option<ReceivedBuf>> {
+        self.receive_from_group(BufferGroup::Transient).await
     }
 
-    async fn receive_of(&self, group: Group) -> io::Result<Option<Received>> {
-        let provided = group.of_core();
+    async fn receive_from_group(&self, group: BufferGroup) -> io::Result<Option<ReceivedBuf>> {
+        let provided = group.buffers();
         loop {
-            let returns = provided.returns();
+            let releases = provided.releases();
             // SAFETY: the kernel chooses a buffer of the group, which outlives the ring.
             let op = unsafe {
                 Op::submit(Rc::clone(&self.fd), group.clean_up(), |fd| {
@@ -185,46 +182,45 @@ impl Stream {
             };
             let (completion, _) = op.await;
             if completion.result == -libc::ENOBUFS {
-                provided.wait(returns).await;
+                provided.wait(releases).await;
                 continue;
             }
-            let arrived = completion.value()?;
-            return Ok(provided.received(completion).filter(|_| arrived > 0));
+            let len = completion.value()?;
+            return Ok(provided.received(completion).filter(|_| len > 0));
         }
     }
 
-    /// Receives again and again from one submission (multishot). It goes on taking shared buffers while
-    /// nobody looks, so it suits a reader that never holds its peer back; [`Stream::receive`] takes one
-    /// buffer at a time.
+    /// Starts a multishot receive. It keeps consuming provided buffers even when not polled, so use [`Stream::receive`]
+    /// where backpressure is needed.
     pub fn receive_many(&self) -> ReceiveMany {
-        ReceiveMany { stream: self.clone(), receiving: None, returns: 0 }
+        ReceiveMany { stream: self.clone(), receiving: None, releases: 0 }
     }
 
     /// Receives into `buffer[from..]`; returns the number of bytes, zero at the end of the stream.
     pub async fn receive_into(&self, buffer: IoBuf, from: usize) -> (io::Result<usize>, IoBuf) {
         let range = from..buffer.len();
-        self.receive_part(buffer, range).await
+        self.receive_range(buffer, range).await
     }
 
-    /// As [`Stream::receive_into`], into a part of the buffer: what comes after it is somebody else's.
-    pub async fn receive_part(&self, buffer: IoBuf, part: Range<usize>) -> (io::Result<usize>, IoBuf) {
-        let end = part.end.min(buffer.len());
-        let start = part.start.min(end);
+    /// Like [`Stream::receive_into`], but receives only into `range` and leaves further bytes in the socket.
+    pub async fn receive_range(&self, buffer: IoBuf, range: Range<usize>) -> (io::Result<usize>, IoBuf) {
+        let end = range.end.min(buffer.len());
+        let start = range.start.min(end);
         // SAFETY: the bytes belong to the buffer, which the operation owns; moving an `IoBuf` does not move
         // them.
         let op = unsafe {
             Op::submit((buffer, Rc::clone(&self.fd)), no_cleanup, |(buffer, fd)| {
-                let at = buffer.pointer().wrapping_add(start);
+                let pointer = buffer.pointer().wrapping_add(start);
                 let len = (end - start) as u32;
-                opcode::Recv::new(types::Fd(fd.as_raw_fd()), at, len).build()
+                opcode::Recv::new(types::Fd(fd.as_raw_fd()), pointer, len).build()
             })
         };
         let (completion, (buffer, _)) = op.await;
         (completion.value().map(|received| received as usize), buffer)
     }
 
-    /// Sends what `gather` holds, or a part of it; returns the number of bytes, which are gone from `gather`.
-    /// Call it again until the gather is empty.
+    /// Sends some or all of `gather`, advances it, and returns the number of bytes sent. Call repeatedly until it is
+    /// empty.
     pub async fn send(&self, mut gather: Box<Gather>) -> (io::Result<usize>, Box<Gather>) {
         let message = gather.message();
         // SAFETY: message, segments, headers and buffers are on the heap, owned by the gather that the

@@ -1,4 +1,4 @@
-//! A disk of either kind, chosen when it is opened, which counts what it is asked.
+//! A disk that dispatches to a file or memory backend and records metrics.
 
 use std::future::Future;
 use std::io;
@@ -6,26 +6,26 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use ashlar_io::{Disk, DiskError, DiskGeometry, DiskOperation, Full};
+use ashlar_io::{Disk, DiskError, DiskFull, DiskGeometry, DiskOperation};
 
-use super::counts::{Counters, DiskCounts};
 use super::device::FileDevice;
 use super::disk::FileDisk;
 use super::memory::MemoryDisk;
+use super::metrics::{Counters, DiskCounts};
 use crate::buffer::IoBuf;
 use crate::frozen::FrozenBuf;
 
-/// A device of either kind, which each core opens for itself.
+/// A file-backed or in-memory device. Each core opens it separately.
 #[derive(Debug, Clone)]
 pub enum AnyDevice {
     /// A file or block device.
     File(FileDevice),
-    /// Memory.
+    /// An in-memory disk.
     Memory(MemoryDisk),
 }
 
 impl AnyDevice {
-    /// What its disks promise.
+    /// Returns the device's size and capabilities.
     pub fn geometry(&self) -> DiskGeometry {
         match self {
             AnyDevice::File(device) => device.geometry(),
@@ -33,43 +33,43 @@ impl AnyDevice {
         }
     }
 
-    /// Opens it on the current data core.
+    /// Opens the device on the current data core.
     ///
     /// # Errors
-    /// If there is no descriptor left.
+    /// If the file descriptor cannot be duplicated.
     ///
     /// # Panics
-    /// Outside a data core.
+    /// If called outside a data core.
     pub fn open(&self) -> io::Result<AnyDisk> {
-        let kind = match self {
-            AnyDevice::File(device) => Kind::File(device.open()?),
-            AnyDevice::Memory(disk) => Kind::Memory(disk.clone()),
+        let backend = match self {
+            AnyDevice::File(device) => Backend::File(device.open()?),
+            AnyDevice::Memory(disk) => Backend::Memory(disk.clone()),
         };
-        Ok(AnyDisk { kind, counters: Counters::default() })
+        Ok(AnyDisk { backend, counters: Counters::default() })
     }
 }
 
-/// A disk of either kind, open on one core.
+/// A file-backed or in-memory disk, open on one core.
 #[derive(Debug, Clone)]
 pub struct AnyDisk {
-    kind: Kind,
+    backend: Backend,
     counters: Counters,
 }
 
 #[derive(Debug, Clone)]
-enum Kind {
+enum Backend {
     File(FileDisk),
     Memory(MemoryDisk),
 }
 
 impl AnyDisk {
-    /// How each kind of operation went since it was opened.
+    /// Returns latency and error metrics per operation type since the disk was opened.
     pub fn counts(&self) -> Vec<DiskCounts> {
         self.counters.counts()
     }
 }
 
-/// An operation of either kind of disk.
+/// A future from either backend.
 enum Either<F, M> {
     File(F),
     Memory(M),
@@ -94,34 +94,34 @@ impl Disk for AnyDisk {
     type Buffer = IoBuf;
 
     fn geometry(&self) -> DiskGeometry {
-        match &self.kind {
-            Kind::File(disk) => disk.geometry(),
-            Kind::Memory(disk) => disk.geometry(),
+        match &self.backend {
+            Backend::File(disk) => disk.geometry(),
+            Backend::Memory(disk) => disk.geometry(),
         }
     }
 
     fn read(&self, block: u64, buffer: IoBuf) -> impl Future<Output = (Result<(), DiskError>, IoBuf)> {
-        let counted = self.counters.begin(DiskOperation::Read, buffer.len());
-        let reading = match &self.kind {
-            Kind::File(disk) => Either::File(disk.read(block, buffer)),
-            Kind::Memory(disk) => Either::Memory(disk.read(block, buffer)),
+        let timer = self.counters.begin(DiskOperation::Read, buffer.len());
+        let reading = match &self.backend {
+            Backend::File(disk) => Either::File(disk.read(block, buffer)),
+            Backend::Memory(disk) => Either::Memory(disk.read(block, buffer)),
         };
         async move {
             let (result, buffer) = reading.await;
-            counted.end(&result);
+            timer.end(&result);
             (result, buffer)
         }
     }
 
     fn write(&self, block: u64, data: FrozenBuf) -> impl Future<Output = Result<(), DiskError>> {
-        let counted = self.counters.begin(DiskOperation::Write, data.len());
-        let writing = match &self.kind {
-            Kind::File(disk) => Either::File(disk.write(block, data)),
-            Kind::Memory(disk) => Either::Memory(disk.write(block, data)),
+        let timer = self.counters.begin(DiskOperation::Write, data.len());
+        let writing = match &self.backend {
+            Backend::File(disk) => Either::File(disk.write(block, data)),
+            Backend::Memory(disk) => Either::Memory(disk.write(block, data)),
         };
         async move {
             let result = writing.await;
-            counted.end(&result);
+            timer.end(&result);
             result
         }
     }
@@ -130,29 +130,29 @@ impl Disk for AnyDisk {
         if !self.geometry().volatile_cache {
             return Ok(());
         }
-        let counted = self.counters.begin(DiskOperation::Flush, 0);
-        let result = match &self.kind {
-            Kind::File(disk) => disk.flush().await,
-            Kind::Memory(disk) => disk.flush().await,
+        let timer = self.counters.begin(DiskOperation::Flush, 0);
+        let result = match &self.backend {
+            Backend::File(disk) => disk.flush().await,
+            Backend::Memory(disk) => disk.flush().await,
         };
-        counted.end(&result);
+        timer.end(&result);
         result
     }
 
-    async fn reserve(&self, blocks: Range<u64>) -> Result<(), Full> {
-        match &self.kind {
-            Kind::File(disk) => disk.reserve(blocks).await,
-            Kind::Memory(disk) => disk.reserve(blocks).await,
+    async fn reserve(&self, blocks: Range<u64>) -> Result<(), DiskFull> {
+        match &self.backend {
+            Backend::File(disk) => disk.reserve(blocks).await,
+            Backend::Memory(disk) => disk.reserve(blocks).await,
         }
     }
 
     async fn discard(&self, blocks: Range<u64>) -> Result<(), DiskError> {
-        let counted = self.counters.begin(DiskOperation::Discard, 0);
-        let result = match &self.kind {
-            Kind::File(disk) => disk.discard(blocks).await,
-            Kind::Memory(disk) => disk.discard(blocks).await,
+        let timer = self.counters.begin(DiskOperation::Discard, 0);
+        let result = match &self.backend {
+            Backend::File(disk) => disk.discard(blocks).await,
+            Backend::Memory(disk) => disk.discard(blocks).await,
         };
-        counted.end(&result);
+        timer.end(&result);
         result
     }
 }

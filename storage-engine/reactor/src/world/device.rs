@@ -1,9 +1,8 @@
-//! A file or block device that this process holds: nobody else uses it, and nothing that a process before this one
-//! left in flight still reaches it (PROTOCOL S18).
+//! Exclusive access to a file or block device, with no I/O from a previous process still in flight (PROTOCOL S18).
 //!
-//! One open file is shared by all cores. A block device is opened exclusively, a regular file is locked; both belong
-//! to the open file, and every operation in flight keeps it open. So the next process gets the device only once the
-//! last operation of this one has ended, however this one ended.
+//! All cores share one open file description. A block device is opened with `O_EXCL` and a regular file is locked. Both
+//! claims belong to the open file description, which every in-flight operation keeps alive. The next process can
+//! therefore claim the device only after the last operation has completed, even after a crash.
 
 use std::fs::{self, TryLockError};
 use std::io;
@@ -15,115 +14,121 @@ use std::sync::atomic::AtomicBool;
 
 use ashlar_io::{BLOCK_BYTES, DiskGeometry};
 
+use super::atomicity;
 use super::disk::FileDisk;
-use super::tearing;
 use crate::file::{File, FileKind, Geometry, geometry};
 
-/// What the system counts the space of files in.
+/// The unit of `st_blocks`.
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// A device could not be held.
+/// An error from [`FileDevice::claim`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum HoldError {
-    /// The system refused something.
-    #[error("could not {what} {}: {source}", path.display())]
+pub enum ClaimError {
+    /// A system call failed.
+    #[error("failed to {operation} {}: {source}", path.display())]
     System {
-        /// What was being done.
-        what: &'static str,
-        /// To what.
+        /// The operation that failed.
+        operation: &'static str,
+        /// The device path.
         path: PathBuf,
-        /// The system's reason.
+        /// The underlying OS error.
         source: io::Error,
     },
-    /// Somebody else has it. It may pass: a process that ended waits for its last operations (PROTOCOL S18).
-    #[error("{} is in use: it is mounted, or another process has it", path.display())]
+    /// The device is in use. This can be transient: an exited process keeps its claim until its in-flight I/O completes
+    /// (PROTOCOL S18).
+    #[error("{} is in use: it is mounted or held by another process", path.display())]
     InUse {
-        /// The device.
+        /// The device path.
         path: PathBuf,
     },
     /// Neither a regular file nor a block device.
     #[error("{} is neither a regular file nor a block device", path.display())]
-    Kind {
-        /// What was named.
+    UnsupportedFileType {
+        /// The device path.
         path: PathBuf,
     },
-    /// Sectors that are larger than a block.
-    #[error("{} has sectors of {bytes} bytes, more than the {BLOCK_BYTES} that can be used", path.display())]
-    Sectors {
-        /// The device.
+    /// The sector size exceeds the block size.
+    #[error("{} has {bytes}-byte sectors; the maximum supported size is {BLOCK_BYTES}", path.display())]
+    UnsupportedSectorSize {
+        /// The device path.
         path: PathBuf,
-        /// Size of its sectors.
+        /// The sector size in bytes.
         bytes: u32,
     },
 }
 
-/// A held device. Clones are the same; it is held until the last of them and of its disks is gone.
+/// An exclusively claimed device. The claim lasts until all clones and all disks opened from it are dropped.
 #[derive(Debug, Clone)]
 pub struct FileDevice {
-    pub(super) held: Arc<Held>,
+    pub(super) state: Arc<DeviceState>,
 }
 
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct DeviceState {
     pub(super) path: PathBuf,
     file: fs::File,
-    details: Geometry,
+    file_geometry: Geometry,
     pub(super) geometry: DiskGeometry,
     /// A flush failed on some core: see [`FileDisk`].
     pub(super) flush_failed: AtomicBool,
-    /// Its file system had no space when some core asked last.
+    /// The most recent space reservation failed because the file system is full.
     pub(super) full: AtomicBool,
 }
 
 impl FileDevice {
-    /// Opens and holds `path`, which exists. Blocks for a moment: for set-up, on any thread.
+    /// Opens an existing file or block device exclusively. Makes blocking system calls; can be used on any thread.
     ///
     /// # Errors
-    /// If somebody else has it, or it cannot be used for direct I/O of 4 KiB.
-    pub fn hold(path: &Path) -> Result<Self, HoldError> {
-        let failed = |what| move |source| HoldError::System { what, path: path.to_owned(), source };
-        let kind = fs::metadata(path).map_err(failed("find"))?.file_type();
+    /// If the device is in use or does not support 4 KiB direct I/O.
+    pub fn claim(path: &Path) -> Result<Self, ClaimError> {
+        let system_error =
+            |operation| move |source| ClaimError::System { operation, path: path.to_owned(), source };
+        let kind = fs::metadata(path).map_err(system_error("stat"))?.file_type();
         if !kind.is_file() && !kind.is_block_device() {
-            return Err(HoldError::Kind { path: path.to_owned() });
+            return Err(ClaimError::UnsupportedFileType { path: path.to_owned() });
         }
         let exclusive = if kind.is_block_device() { libc::O_EXCL } else { 0 };
         let opened =
             fs::OpenOptions::new().read(true).write(true).custom_flags(libc::O_DIRECT | exclusive).open(path);
         let file = match opened {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-                return Err(HoldError::InUse { path: path.to_owned() });
+                return Err(ClaimError::InUse { path: path.to_owned() });
             }
-            opened => opened.map_err(failed("open for direct I/O"))?,
+            opened => opened.map_err(system_error("open for direct I/O"))?,
         };
         if kind.is_file() {
             file.try_lock().map_err(|error| match error {
-                TryLockError::WouldBlock => HoldError::InUse { path: path.to_owned() },
-                TryLockError::Error(source) => failed("lock")(source),
+                TryLockError::WouldBlock => ClaimError::InUse { path: path.to_owned() },
+                TryLockError::Error(source) => system_error("lock")(source),
             })?;
         }
-        let details = geometry(file.as_fd()).map_err(failed("find out the geometry of"))?;
-        if details.logical_block_bytes as usize > BLOCK_BYTES {
-            return Err(HoldError::Sectors { path: path.to_owned(), bytes: details.logical_block_bytes });
+        let file_geometry = geometry(file.as_fd()).map_err(system_error("query the geometry of"))?;
+        if file_geometry.logical_block_bytes as usize > BLOCK_BYTES {
+            return Err(ClaimError::UnsupportedSectorSize {
+                path: path.to_owned(),
+                bytes: file_geometry.logical_block_bytes,
+            });
         }
-        let tearing = tearing::of(file.as_fd(), details).map_err(failed("find out the atomicity of"))?;
+        let tearing = atomicity::detect(file.as_fd(), file_geometry)
+            .map_err(system_error("query the write atomicity of"))?;
         let sparse = kind.is_file() && {
-            let metadata = file.metadata().map_err(failed("find out the space of"))?;
+            let metadata = file.metadata().map_err(system_error("query the allocated size of"))?;
             metadata.blocks() * STAT_BLOCK_BYTES < metadata.len()
         };
         let geometry = DiskGeometry {
-            blocks: details.bytes / BLOCK_BYTES as u64,
-            volatile_cache: details.volatile_cache,
+            blocks: file_geometry.bytes / BLOCK_BYTES as u64,
+            volatile_cache: file_geometry.volatile_cache,
             tearing,
-            // A file that has all its space keeps it: others could take it away.
-            discard: details.discard && (sparse || kind.is_block_device()),
+            // Never punch holes in a fully allocated file: other files could take the freed space.
+            discard: file_geometry.discard && (sparse || kind.is_block_device()),
             sparse,
         };
         Ok(Self {
-            held: Arc::new(Held {
+            state: Arc::new(DeviceState {
                 path: path.to_owned(),
                 file,
-                details,
+                file_geometry,
                 geometry,
                 flush_failed: AtomicBool::new(false),
                 full: AtomicBool::new(false),
@@ -131,54 +136,55 @@ impl FileDevice {
         })
     }
 
-    /// Where it was found.
+    /// Returns the path that the device was opened with.
     pub fn path(&self) -> &Path {
-        &self.held.path
+        &self.state.path
     }
 
-    /// File or block device.
+    /// Returns whether this is a regular file or a block device.
     pub fn kind(&self) -> FileKind {
-        self.held.details.kind
+        self.state.file_geometry.kind
     }
 
-    /// Smallest unit of direct I/O, in bytes.
+    /// Returns the smallest unit of direct I/O, in bytes.
     pub fn logical_block_bytes(&self) -> u32 {
-        self.held.details.logical_block_bytes
+        self.state.file_geometry.logical_block_bytes
     }
 
-    /// What its disks promise.
+    /// Returns the device's size and capabilities.
     pub fn geometry(&self) -> DiskGeometry {
-        self.held.geometry
+        self.state.geometry
     }
 
-    /// Its size in bytes as it is now: a file can be cut off, and a device can have gone. Blocks for a moment.
+    /// Queries the current size in bytes, which changes if the file is truncated or the device is removed. Blocks
+    /// briefly.
     ///
     /// # Errors
-    /// If the system does not say.
-    pub fn present_bytes(&self) -> io::Result<u64> {
-        geometry(self.held.file.as_fd()).map(|details| details.bytes)
+    /// If the size cannot be queried.
+    pub fn current_size_bytes(&self) -> io::Result<u64> {
+        geometry(self.state.file.as_fd()).map(|file_geometry| file_geometry.bytes)
     }
 
-    /// The path still leads to it. A file that was deleted or moved goes on working, and would be gone with the
-    /// process; a block device's path is only one of its names. Blocks for a moment.
-    pub fn is_in_place(&self) -> bool {
+    /// Returns whether the path still refers to this file. A deleted or moved file keeps working but would be missing
+    /// after a restart. Always true for block devices, whose paths are not stable. Blocks briefly.
+    pub fn is_at_path(&self) -> bool {
         if self.kind() == FileKind::BlockDevice {
             return true;
         }
-        let identity = |details: fs::Metadata| (details.dev(), details.ino());
-        let there = fs::metadata(&self.held.path).map(identity).ok();
-        there.is_some() && there == self.held.file.metadata().map(identity).ok()
+        let identity = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
+        let at_path = fs::metadata(&self.state.path).map(identity).ok();
+        at_path.is_some() && at_path == self.state.file.metadata().map(identity).ok()
     }
 
-    /// Opens it on the current data core.
+    /// Opens the device on the current data core.
     ///
     /// # Errors
-    /// If there is no descriptor left.
+    /// If the file descriptor cannot be duplicated.
     ///
     /// # Panics
-    /// Outside a data core.
+    /// If called outside a data core.
     pub fn open(&self) -> io::Result<FileDisk> {
-        let fd = OwnedFd::from(self.held.file.try_clone()?);
+        let fd = OwnedFd::from(self.state.file.try_clone()?);
         Ok(FileDisk::new(File::adopt(fd), self.clone()))
     }
 }

@@ -1,14 +1,14 @@
-//! A held device, open on one core: reads and writes by io_uring, with direct I/O and registered buffers.
+//! Per-core I/O on a claimed device, using io_uring, direct I/O and registered buffers.
 //!
-//! After a flush failed nobody knows which of the writes before it are durable, and no later flush would tell. So from
-//! then on every write and flush of the device fails, on all cores, until the process is started again and looks at
-//! what is there. Reads go on.
+//! After a failed flush it is unknown which earlier writes are durable, and a later successful flush proves nothing.
+//! All further writes and flushes to the device therefore fail, on all cores, until it is reopened and recovered. Reads
+//! continue.
 //!
-//! A sparse file takes its space before it is written. Then a full file system refuses what needs space and nothing
-//! else, and tells before anything has happened.
+//! Space in a sparse file is reserved before it is written, so a full file system fails only new allocations, before
+//! any data has changed.
 //!
-//! Discard asks the kernel to give back the space of a range (`fallocate`); on a block device that is Write Zeroes with
-//! deallocation, and what cannot do it is left alone: it is a hint.
+//! Discard uses `fallocate`, which on a block device issues Write Zeroes with deallocation. It is a hint and is ignored
+//! where unsupported.
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -19,81 +19,94 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
-use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskGeometry, DiskOperation, Full};
+use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskFull, DiskGeometry, DiskOperation};
 
 use super::device::FileDevice;
 use crate::buffer::IoBuf;
-use crate::file::{Clear, Durability, File, Transfer};
+use crate::file::{ClearMode, Durability, File, Transfer};
 use crate::frozen::FrozenBuf;
 
-/// Bytes of a block, as offsets are counted.
+/// The block size as `u64`, for offset arithmetic.
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
 /// A file or block device on one core.
 #[derive(Clone)]
 pub struct FileDisk {
-    open: Rc<Open>,
+    inner: Rc<FileDiskInner>,
 }
 
-struct Open {
+struct FileDiskInner {
     file: File,
     device: FileDevice,
-    /// Copied from the device, to be near at hand.
+    /// Cached from the device for the hot path.
     geometry: DiskGeometry,
 }
 
 impl fmt::Debug for FileDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FileDisk").field("path", &self.open.device.path()).finish_non_exhaustive()
+        f.debug_struct("FileDisk").field("path", &self.inner.device.path()).finish_non_exhaustive()
     }
 }
 
-/// How many blocks there are; `None` if there is nothing to do.
+/// Returns the number of blocks, or `None` if the range is empty.
 fn count(blocks: &Range<u64>) -> Option<u64> {
     blocks.end.checked_sub(blocks.start).filter(|count| *count > 0)
 }
 
-fn failed(operation: DiskOperation, block: u64, cause: impl fmt::Display) -> DiskError {
+fn disk_error(operation: DiskOperation, block: u64, cause: impl fmt::Display) -> DiskError {
     DiskError { operation, block, cause: cause.to_string() }
 }
 
 impl FileDisk {
     pub(super) fn new(file: File, device: FileDevice) -> Self {
         let geometry = device.geometry();
-        Self { open: Rc::new(Open { file, device, geometry }) }
+        Self { inner: Rc::new(FileDiskInner { file, device, geometry }) }
     }
 
-    /// The offset of `block`, if `len` bytes from there on are whole blocks within the disk. A write behind its end
-    /// would make a file larger.
+    /// Checks bounds and alignment, and returns the byte offset of `block`. An unchecked write past the end would
+    /// extend a file.
     fn offset(&self, operation: DiskOperation, block: u64, len: usize) -> Result<u64, DiskError> {
-        within(self.open.geometry.blocks, operation, block, len)?;
+        check_bounds(self.inner.geometry.blocks, operation, block, len)?;
         Ok(block * BLOCK)
     }
 
-    fn check_flushed(&self, operation: DiskOperation, block: u64) -> Result<(), DiskError> {
-        match self.open.device.held.flush_failed.load(Ordering::Relaxed) {
+    fn check_no_failed_flush(&self, operation: DiskOperation, block: u64) -> Result<(), DiskError> {
+        match self.inner.device.state.flush_failed.load(Ordering::Relaxed) {
             false => Ok(()),
-            true => Err(failed(operation, block, "an earlier flush failed, so earlier writes may be lost")),
+            true => {
+                Err(disk_error(operation, block, "an earlier flush failed, so earlier writes may be lost"))
+            }
         }
     }
 }
 
-/// Refuses what is not whole blocks within a disk of `blocks` blocks.
-pub(super) fn within(blocks: u64, operation: DiskOperation, block: u64, len: usize) -> Result<(), DiskError> {
+/// Checks that a transfer consists of whole blocks and fits in a disk of `blocks` blocks.
+pub(super) fn check_bounds(
+    blocks: u64,
+    operation: DiskOperation,
+    block: u64,
+    len: usize,
+) -> Result<(), DiskError> {
     if !len.is_multiple_of(BLOCK_BYTES) {
-        return Err(failed(operation, block, format_args!("{len} bytes are not whole blocks")));
+        return Err(disk_error(
+            operation,
+            block,
+            format_args!("length {len} is not a multiple of the block size"),
+        ));
     }
     let count = (len / BLOCK_BYTES) as u64;
     match block.checked_add(count) {
         Some(end) if end <= blocks => Ok(()),
-        _ => {
-            Err(failed(operation, block, format_args!("{count} blocks there end behind the disk's {blocks}")))
-        }
+        _ => Err(disk_error(
+            operation,
+            block,
+            format_args!("{count} blocks extend past the disk size of {blocks} blocks"),
+        )),
     }
 }
 
-/// All bytes must have been transferred.
-fn whole(
+/// Converts an I/O result, treating a short transfer as an error.
+fn check_complete(
     operation: DiskOperation,
     block: u64,
     len: usize,
@@ -102,31 +115,31 @@ fn whole(
     match result {
         Ok(done) if done == len => Ok(()),
         Ok(done) => {
-            Err(failed(operation, block, format_args!("only {done} of {len} bytes were transferred")))
+            Err(disk_error(operation, block, format_args!("only {done} of {len} bytes were transferred")))
         }
-        Err(error) => Err(failed(operation, block, error)),
+        Err(error) => Err(disk_error(operation, block, error)),
     }
 }
 
-/// A read or write, or why there is none.
-enum Transferring<B: 'static> {
-    Begun(Transfer<B>),
-    Refused(Option<(DiskError, B)>),
+/// A read or write that was either submitted or rejected by validation.
+enum TransferState<B: 'static> {
+    Submitted(Transfer<B>),
+    Rejected(Option<(DiskError, B)>),
 }
 
-impl<B> Transferring<B> {
+impl<B> TransferState<B> {
     fn poll(
         &mut self,
         (operation, block, len): (DiskOperation, u64, usize),
         context: &mut Context<'_>,
     ) -> Poll<(Result<(), DiskError>, B)> {
         match self {
-            Transferring::Begun(transfer) => Pin::new(transfer)
+            TransferState::Submitted(transfer) => Pin::new(transfer)
                 .poll(context)
-                .map(|(result, buffer)| (whole(operation, block, len, result), buffer)),
-            Transferring::Refused(refused) => match refused.take() {
+                .map(|(result, buffer)| (check_complete(operation, block, len, result), buffer)),
+            TransferState::Rejected(rejected) => match rejected.take() {
                 Some((error, buffer)) => Poll::Ready((Err(error), buffer)),
-                None => unreachable!("a transfer was polled after it had completed"),
+                None => unreachable!("transfer polled after completion"),
             },
         }
     }
@@ -136,14 +149,14 @@ impl Disk for FileDisk {
     type Buffer = IoBuf;
 
     fn geometry(&self) -> DiskGeometry {
-        self.open.geometry
+        self.inner.geometry
     }
 
     fn read(&self, block: u64, buffer: IoBuf) -> impl Future<Output = (Result<(), DiskError>, IoBuf)> {
         let len = buffer.len();
         let mut reading = match self.offset(DiskOperation::Read, block, len) {
-            Ok(offset) => Transferring::Begun(self.open.file.read_at(buffer, offset)),
-            Err(error) => Transferring::Refused(Some((error, buffer))),
+            Ok(offset) => TransferState::Submitted(self.inner.file.read_at(buffer, offset)),
+            Err(error) => TransferState::Rejected(Some((error, buffer))),
         };
         poll_fn(move |context| reading.poll((DiskOperation::Read, block, len), context))
     }
@@ -152,14 +165,14 @@ impl Disk for FileDisk {
         let len = data.len();
         let offset = self.offset(DiskOperation::Write, block, len);
         let checked = offset.and_then(|offset| {
-            self.check_flushed(DiskOperation::Write, block)?;
+            self.check_no_failed_flush(DiskOperation::Write, block)?;
             Ok(offset)
         });
         let mut writing = match checked {
             Ok(offset) => {
-                Transferring::Begun(self.open.file.write_frozen_at(data, offset, Durability::Cached))
+                TransferState::Submitted(self.inner.file.write_frozen_at(data, offset, Durability::Cached))
             }
-            Err(error) => Transferring::Refused(Some((error, data))),
+            Err(error) => TransferState::Rejected(Some((error, data))),
         };
         poll_fn(move |context| {
             writing.poll((DiskOperation::Write, block, len), context).map(|(result, _)| result)
@@ -167,42 +180,42 @@ impl Disk for FileDisk {
     }
 
     async fn flush(&self) -> Result<(), DiskError> {
-        if !self.open.geometry.volatile_cache {
+        if !self.inner.geometry.volatile_cache {
             return Ok(());
         }
-        self.check_flushed(DiskOperation::Flush, 0)?;
-        if let Err(error) = self.open.file.sync_data().await {
-            if !self.open.device.held.flush_failed.swap(true, Ordering::Relaxed) {
-                let path = self.open.device.path().display();
-                tracing::error!(%path, %error, "a flush failed: writes and flushes of this device fail from now on");
+        self.check_no_failed_flush(DiskOperation::Flush, 0)?;
+        if let Err(error) = self.inner.file.sync_data().await {
+            if !self.inner.device.state.flush_failed.swap(true, Ordering::Relaxed) {
+                let path = self.inner.device.path().display();
+                tracing::error!(%path, %error, "flush failed; rejecting further writes and flushes to this device");
             }
-            return Err(failed(DiskOperation::Flush, 0, error));
+            return Err(disk_error(DiskOperation::Flush, 0, error));
         }
-        // Another core's flush may have failed and taken the kernel's report of it meanwhile.
-        self.check_flushed(DiskOperation::Flush, 0)
+        // A concurrent flush on another core may have failed and consumed the kernel's error report.
+        self.check_no_failed_flush(DiskOperation::Flush, 0)
     }
 
-    async fn reserve(&self, blocks: Range<u64>) -> Result<(), Full> {
+    async fn reserve(&self, blocks: Range<u64>) -> Result<(), DiskFull> {
         let Some(count) = count(&blocks) else { return Ok(()) };
-        if !self.open.geometry.sparse {
+        if !self.inner.geometry.sparse {
             return Ok(());
         }
-        let device = &self.open.device;
+        let device = &self.inner.device;
         let path = device.path().display();
-        match self.open.file.allocate(blocks.start * BLOCK, count * BLOCK).await {
+        match self.inner.file.allocate(blocks.start * BLOCK, count * BLOCK).await {
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT)) => {
-                if !device.held.full.swap(true, Ordering::Relaxed) {
+                if !device.state.full.swap(true, Ordering::Relaxed) {
                     tracing::error!(
                         %path, %error,
-                        "the file system of a device is full: what needs new space on it fails until there is some"
+                        "file system backing the device is full; allocations will fail until space is freed"
                     );
                 }
-                Err(Full(format!("the file system of {path} is full ({error})")))
+                Err(DiskFull(format!("the file system of {path} is full ({error})")))
             }
-            // A file system that cannot promise space is told by the write.
+            // If the file system cannot preallocate, any error surfaces on the write instead.
             _ => {
-                if device.held.full.swap(false, Ordering::Relaxed) {
-                    tracing::info!(%path, "the file system of a device has space again");
+                if device.state.full.swap(false, Ordering::Relaxed) {
+                    tracing::info!(%path, "file system backing the device has free space again");
                 }
                 Ok(())
             }
@@ -211,20 +224,20 @@ impl Disk for FileDisk {
 
     async fn discard(&self, blocks: Range<u64>) -> Result<(), DiskError> {
         let Some(count) = count(&blocks) else { return Ok(()) };
-        if blocks.end > self.open.geometry.blocks {
-            let last = self.open.geometry.blocks;
-            let cause = format_args!("{count} blocks there end behind the disk's {last}");
-            return Err(failed(DiskOperation::Discard, blocks.start, cause));
+        if blocks.end > self.inner.geometry.blocks {
+            let disk_blocks = self.inner.geometry.blocks;
+            let cause = format_args!("{count} blocks extend past the disk size of {disk_blocks} blocks");
+            return Err(disk_error(DiskOperation::Discard, blocks.start, cause));
         }
-        if !self.open.geometry.discard {
+        if !self.inner.geometry.discard {
             return Ok(());
         }
-        match self.open.file.clear(blocks.start * BLOCK, count * BLOCK, Clear::Deallocate).await {
-            // Devices without the operation say EOPNOTSUPP, file systems without it ENOSYS or EINVAL.
+        match self.inner.file.clear(blocks.start * BLOCK, count * BLOCK, ClearMode::Deallocate).await {
+            // If unsupported, devices return EOPNOTSUPP and file systems ENOSYS or EINVAL.
             Err(error)
                 if !matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS | libc::EINVAL)) =>
             {
-                Err(failed(DiskOperation::Discard, blocks.start, error))
+                Err(disk_error(DiskOperation::Discard, blocks.start, error))
             }
             _ => Ok(()),
         }

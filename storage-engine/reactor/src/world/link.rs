@@ -1,11 +1,13 @@
 //! Connections to other nodes over TCP.
 //!
-//! A message is a frame of little-endian numbers (bytes of the head, bytes of the data, CRC-32C of both numbers and the
-//! head, CRC-32C of the data), then the head, then the data. TCP's own checksum lets too much pass.
+//! Each message consists of a frame prefix, a header and optional data. The prefix holds four little-endian `u32`
+//! values: header length, data length, CRC-32C of both lengths and the header, and CRC-32C of the data. TCP's own
+//! checksum is too weak to rely on.
 //!
-//! Messages of a connection with keys are sealed before that. Their checksums are zero: the cipher says more.
+//! On an encrypted connection, messages are encrypted before framing. Both checksums are zero because the
+//! authentication tags replace them.
 //!
-//! What is sent while a send is under way goes out together with the next one.
+//! Messages queued while a send is in flight are batched into the next send.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -13,63 +15,63 @@ use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use ashlar_io::{BLOCK_BYTES, Broken, Dial, Link, LinkKeys, Message, World};
+use ashlar_io::{BLOCK_BYTES, Dial, Link, LinkError, LinkKeys, Message, World};
 
 use super::ReactorWorld;
-use super::seal::Seal;
+use super::encryption::Cipher;
 use crate::buffer::IoBuf;
 use crate::frozen::FrozenBuf;
-use crate::net::{Gather, Received, Stream, StreamOptions};
+use crate::net::{Gather, ReceivedBuf, Stream, StreamOptions};
 use crate::sync::Notify;
 
-/// Bytes of a frame.
+/// Size of the frame prefix.
 const FRAME_BYTES: usize = 16;
-/// Longest head: what a node says about a shard with all its extents and a full journal of records.
-const HEAD_BYTES_MAX: usize = 64 << 20;
-/// Heads up to this size are copied into the send; longer ones are sent from where they are.
-const HEAD_BYTES_COPIED: usize = 1024;
-/// Bytes that wait to be sent. Whoever has more waits.
-const WAITING_BYTES_MAX: usize = 8 << 20;
+/// Maximum header size: enough for a shard report with all extents and a full journal of records.
+const HEADER_BYTES_MAX: usize = 64 << 20;
+/// Headers up to this size are copied inline into the gather list; longer ones get their own buffer.
+const INLINE_HEADER_BYTES_MAX: usize = 1024;
+/// Send queue size above which senders wait.
+const QUEUED_BYTES_MAX: usize = 8 << 20;
 
-/// A message on its way out.
-struct Parcel {
+/// A framed message in the send queue.
+struct OutgoingMessage {
     frame: [u8; FRAME_BYTES],
-    head: Vec<u8>,
+    header: Vec<u8>,
     data: Option<FrozenBuf>,
 }
 
-impl Parcel {
-    fn new(head: Vec<u8>, data: Option<FrozenBuf>, is_sealed: bool) -> Self {
+impl OutgoingMessage {
+    fn new(header: Vec<u8>, data: Option<FrozenBuf>, is_encrypted: bool) -> Self {
         let bytes = data.as_deref().unwrap_or_default();
         let mut frame = [0; FRAME_BYTES];
-        // Both are bounded far below this.
-        frame[..4].copy_from_slice(&(head.len() as u32).to_le_bytes());
+        // Both lengths are bounded far below `u32::MAX`.
+        frame[..4].copy_from_slice(&(header.len() as u32).to_le_bytes());
         frame[4..8].copy_from_slice(&(bytes.len() as u32).to_le_bytes());
-        if !is_sealed {
-            let crc = crc_of_head(&frame, &head);
+        if !is_encrypted {
+            let crc = header_crc(&frame, &header);
             frame[8..12].copy_from_slice(&crc.to_le_bytes());
             frame[12..].copy_from_slice(&crc32c::crc32c(bytes).to_le_bytes());
         }
-        Self { frame, head, data }
+        Self { frame, header, data }
     }
 
     fn len(&self) -> usize {
-        FRAME_BYTES + self.head.len() + self.data.as_ref().map_or(0, |data| data.len())
+        FRAME_BYTES + self.header.len() + self.data.as_ref().map_or(0, |data| data.len())
     }
 
-    /// Gives itself back if there is no room.
+    /// Appends the message to `gather`, or returns it as `Err` if it does not fit.
     fn pack(self, gather: &mut Gather) -> Result<(), Self> {
-        if !gather.has_room(FRAME_BYTES + HEAD_BYTES_COPIED) {
+        if !gather.has_capacity(FRAME_BYTES + INLINE_HEADER_BYTES_MAX) {
             return Err(self);
         }
-        let copied = if self.head.len() <= HEAD_BYTES_COPIED { self.head.len() } else { 0 };
+        let copied = if self.header.len() <= INLINE_HEADER_BYTES_MAX { self.header.len() } else { 0 };
         let Some(space) = gather.header(FRAME_BYTES + copied) else { return Err(self) };
         space[..FRAME_BYTES].copy_from_slice(&self.frame);
-        space[FRAME_BYTES..].copy_from_slice(&self.head[..copied]);
-        if copied < self.head.len() {
-            let mut long = IoBuf::heap(self.head.len());
-            long.copy_from_slice(&self.head);
-            let _has_room = gather.buffer(long, 0..self.head.len());
+        space[FRAME_BYTES..].copy_from_slice(&self.header[..copied]);
+        if copied < self.header.len() {
+            let mut buffer = IoBuf::heap(self.header.len());
+            buffer.copy_from_slice(&self.header);
+            let _capacity_checked = gather.buffer(buffer, 0..self.header.len());
         }
         if let Some(data) = self.data {
             gather.frozen(data);
@@ -78,29 +80,29 @@ impl Parcel {
     }
 }
 
-fn crc_of_head(frame: &[u8; FRAME_BYTES], head: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&frame[..8]), head)
+fn header_crc(frame: &[u8; FRAME_BYTES], header: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&frame[..8]), header)
 }
 
-/// See the module. Belongs to one core.
+/// A framed TCP connection to another node, owned by one core.
 pub struct TcpLink {
-    shared: Rc<Shared>,
-    /// Bytes that have arrived and belong to the next message.
-    rest: RefCell<Option<Received>>,
-    /// Opens what arrives, if it is sealed.
-    opens: Option<Seal>,
-    is_heard: Rc<Cell<bool>>,
+    shared: Rc<SendState>,
+    /// Bytes that were received but not yet consumed.
+    buffered: RefCell<Option<ReceivedBuf>>,
+    /// Decrypts incoming messages on an encrypted connection.
+    receive_cipher: Option<Cipher>,
+    has_received: Rc<Cell<bool>>,
 }
 
-struct Shared {
+struct SendState {
     stream: Stream,
-    /// Seals what is sent, if anything does.
-    seals: Option<Seal>,
-    waiting: RefCell<VecDeque<Parcel>>,
-    waiting_bytes: Cell<usize>,
-    /// Something was sent, or nothing ever will be.
-    moved: Notify,
-    /// Here while nothing is being sent.
+    /// Encrypts outgoing messages on an encrypted connection.
+    send_cipher: Option<Cipher>,
+    queue: RefCell<VecDeque<OutgoingMessage>>,
+    queued_bytes: Cell<usize>,
+    /// Notified when a batch has been sent or the connection breaks.
+    progress: Notify,
+    /// `None` while the send task is running.
     gather: Cell<Option<Box<Gather>>>,
     is_broken: Cell<bool>,
 }
@@ -111,134 +113,143 @@ impl std::fmt::Debug for TcpLink {
     }
 }
 
-fn broken(error: &io::Error) -> Broken {
-    Broken(error.to_string())
+fn link_error(error: &io::Error) -> LinkError {
+    LinkError(error.to_string())
 }
 
 impl TcpLink {
-    /// Of a connection that was made or accepted.
+    /// Creates an unencrypted link from a connected stream.
     pub fn new(stream: Stream) -> Self {
-        Self::with(stream, None)
+        Self::with_ciphers(stream, None)
     }
 
-    /// The same, of which nobody else reads or changes anything.
+    /// Creates an encrypted, authenticated link from a connected stream.
     ///
     /// # Errors
-    /// There is no cipher.
-    pub fn sealed(stream: Stream, keys: &LinkKeys) -> Result<Self, Broken> {
-        Ok(Self::with(stream, Some((Seal::new(&keys.sent)?, Seal::new(&keys.received)?))))
+    /// If the cipher cannot be initialized.
+    pub fn encrypted(stream: Stream, keys: &LinkKeys) -> Result<Self, LinkError> {
+        Ok(Self::with_ciphers(stream, Some((Cipher::new(&keys.sent)?, Cipher::new(&keys.received)?))))
     }
 
-    fn with(stream: Stream, seals: Option<(Seal, Seal)>) -> Self {
-        let (seals, opens) = seals.unzip();
-        let shared = Shared {
+    fn with_ciphers(stream: Stream, ciphers: Option<(Cipher, Cipher)>) -> Self {
+        let (send_cipher, receive_cipher) = ciphers.unzip();
+        let shared = SendState {
             stream,
-            seals,
-            waiting: RefCell::default(),
-            waiting_bytes: Cell::new(0),
-            moved: Notify::new(),
+            send_cipher,
+            queue: RefCell::default(),
+            queued_bytes: Cell::new(0),
+            progress: Notify::new(),
             gather: Cell::new(Some(Box::default())),
             is_broken: Cell::new(false),
         };
-        Self { shared: Rc::new(shared), rest: RefCell::new(None), opens, is_heard: Rc::default() }
-    }
-
-    /// Becomes true with the first message that arrives.
-    pub fn is_heard(&self) -> Rc<Cell<bool>> {
-        Rc::clone(&self.is_heard)
-    }
-
-    /// Some of the next bytes; an error at the end of the stream.
-    async fn some(&self) -> Result<Received, Broken> {
-        if let Some(rest) = self.rest.take() {
-            return Ok(rest);
+        Self {
+            shared: Rc::new(shared),
+            buffered: RefCell::new(None),
+            receive_cipher,
+            has_received: Rc::default(),
         }
-        match self.shared.stream.receive_promptly().await {
+    }
+
+    /// Returns a flag that is set when the first valid message arrives.
+    pub fn has_received(&self) -> Rc<Cell<bool>> {
+        Rc::clone(&self.has_received)
+    }
+
+    /// Returns the next received bytes. End of stream is an error.
+    async fn next_chunk(&self) -> Result<ReceivedBuf, LinkError> {
+        if let Some(buffered) = self.buffered.take() {
+            return Ok(buffered);
+        }
+        match self.shared.stream.receive_transient().await {
             Ok(Some(received)) => Ok(received),
-            Ok(None) => Err(Broken("the other side has closed the connection".to_owned())),
-            Err(error) => Err(broken(&error)),
+            Ok(None) => Err(LinkError("connection closed by peer".to_owned())),
+            Err(error) => Err(link_error(&error)),
         }
     }
 
-    /// Fills `to` with the next bytes.
-    async fn fill(&self, to: &mut [u8]) -> Result<(), Broken> {
+    /// Fills `destination` from the stream.
+    async fn read_exact(&self, destination: &mut [u8]) -> Result<(), LinkError> {
         let mut filled = 0;
-        while filled < to.len() {
-            let mut received = self.some().await?;
-            let taken = received.len().min(to.len() - filled);
-            to[filled..filled + taken].copy_from_slice(&received[..taken]);
+        while filled < destination.len() {
+            let mut received = self.next_chunk().await?;
+            let taken = received.len().min(destination.len() - filled);
+            destination[filled..filled + taken].copy_from_slice(&received[..taken]);
             filled += taken;
             received.consume(taken);
-            *self.rest.borrow_mut() = Some(received).filter(|rest| !rest.is_empty());
+            *self.buffered.borrow_mut() = Some(received).filter(|buffered| !buffered.is_empty());
         }
         Ok(())
     }
 
-    /// The next bytes, in a buffer of blocks.
-    async fn blocks(&self, len: usize) -> Result<IoBuf, Broken> {
-        // Not one that others wait for: whoever has them may wait for what comes here.
+    /// Reads `len` bytes into a block-aligned buffer.
+    async fn read_blocks(&self, len: usize) -> Result<IoBuf, LinkError> {
+        // Waiting for a pool buffer could deadlock: the tasks holding them may be waiting for this message.
         let mut buffer = ReactorWorld.spare_buffer(len / BLOCK_BYTES);
         let mut filled = 0;
-        if let Some(mut rest) = self.rest.take() {
-            filled = rest.len().min(len);
-            buffer[..filled].copy_from_slice(&rest[..filled]);
-            rest.consume(filled);
-            *self.rest.borrow_mut() = Some(rest).filter(|rest| !rest.is_empty());
+        if let Some(mut buffered) = self.buffered.take() {
+            filled = buffered.len().min(len);
+            buffer[..filled].copy_from_slice(&buffered[..filled]);
+            buffered.consume(filled);
+            *self.buffered.borrow_mut() = Some(buffered).filter(|buffered| !buffered.is_empty());
         }
         while filled < len {
-            let (received, back) = self.shared.stream.receive_part(buffer, filled..len).await;
-            buffer = back;
+            let (received, returned) = self.shared.stream.receive_range(buffer, filled..len).await;
+            buffer = returned;
             match received {
-                Ok(0) => return Err(Broken("the connection ended within a message".to_owned())),
+                Ok(0) => return Err(LinkError("connection closed in the middle of a message".to_owned())),
                 Ok(received) => filled += received,
-                Err(error) => return Err(broken(&error)),
+                Err(error) => return Err(link_error(&error)),
             }
         }
         Ok(buffer)
     }
 
-    async fn message(&self) -> Result<Message<IoBuf>, Broken> {
+    async fn read_message(&self) -> Result<Message<IoBuf>, LinkError> {
         let mut frame = [0; FRAME_BYTES];
-        self.fill(&mut frame).await?;
-        let number = |at: usize| u32::from_le_bytes([frame[at], frame[at + 1], frame[at + 2], frame[at + 3]]);
-        let (head_bytes, data_bytes) = (number(0) as usize, number(4) as usize);
+        self.read_exact(&mut frame).await?;
+        let field = |offset: usize| {
+            u32::from_le_bytes([frame[offset], frame[offset + 1], frame[offset + 2], frame[offset + 3]])
+        };
+        let (header_bytes, data_bytes) = (field(0) as usize, field(4) as usize);
         let data_bytes_max = ReactorWorld::MAX_BUFFER_BLOCKS * BLOCK_BYTES;
-        if head_bytes > HEAD_BYTES_MAX || data_bytes > data_bytes_max || data_bytes % BLOCK_BYTES != 0 {
-            return Err(Broken(format!("a message of {head_bytes} and {data_bytes} bytes is none")));
+        if header_bytes > HEADER_BYTES_MAX || data_bytes > data_bytes_max || data_bytes % BLOCK_BYTES != 0 {
+            return Err(LinkError(format!(
+                "invalid message length: header {header_bytes} bytes, data {data_bytes} bytes"
+            )));
         }
-        let mut head = Vec::new();
-        while head.len() < head_bytes {
-            // What has arrived decides how much memory is taken, not what was announced.
-            let (from, part) = (head.len(), (head_bytes - head.len()).min(1 << 20));
-            head.resize(from + part, 0);
-            self.fill(&mut head[from..]).await?;
+        let mut header = Vec::new();
+        while header.len() < header_bytes {
+            // Grow the buffer as data arrives, so that a bogus length cannot force a large allocation.
+            let (from, chunk_len) = (header.len(), (header_bytes - header.len()).min(1 << 20));
+            header.resize(from + chunk_len, 0);
+            self.read_exact(&mut header[from..]).await?;
         }
-        let is_sealed = self.opens.is_some();
-        if !is_sealed && crc_of_head(&frame, &head) != number(8) {
-            return Err(Broken("the head of a message was damaged on its way".to_owned()));
+        let is_encrypted = self.receive_cipher.is_some();
+        if !is_encrypted && header_crc(&frame, &header) != field(8) {
+            return Err(LinkError("message header checksum mismatch".to_owned()));
         }
         if data_bytes == 0 {
-            return Ok(Message { head, data: None });
+            return Ok(Message { head: header, data: None });
         }
-        let data = self.blocks(data_bytes).await?;
-        if !is_sealed && crc32c::crc32c(&data) != number(12) {
-            return Err(Broken("the data of a message were damaged on their way".to_owned()));
+        let data = self.read_blocks(data_bytes).await?;
+        if !is_encrypted && crc32c::crc32c(&data) != field(12) {
+            return Err(LinkError("message data checksum mismatch".to_owned()));
         }
-        Ok(Message { head, data: Some(data) })
+        Ok(Message { head: header, data: Some(data) })
     }
 }
 
-impl Shared {
-    /// Sends what waits until nothing does.
+impl SendState {
+    /// Sends queued messages until the queue is empty.
     async fn send_all(&self, mut gather: Box<Gather>) {
         while !self.is_broken.get() {
             let mut packed = 0;
             loop {
-                let next = self.waiting.borrow_mut().pop_front();
-                let Some(parcel) = next else { break };
-                let len = parcel.len();
-                if let Err(parcel) = parcel.pack(&mut gather) {
-                    self.waiting.borrow_mut().push_front(parcel);
+                let next = self.queue.borrow_mut().pop_front();
+                let Some(message) = next else { break };
+                let len = message.len();
+                if let Err(message) = message.pack(&mut gather) {
+                    self.queue.borrow_mut().push_front(message);
                     break;
                 }
                 packed += len;
@@ -247,96 +258,96 @@ impl Shared {
                 break;
             }
             while !gather.is_empty() {
-                let (sent, back) = self.stream.send(gather).await;
-                gather = back;
+                let (sent, returned) = self.stream.send(gather).await;
+                gather = returned;
                 if sent.is_err() {
-                    self.end();
+                    self.shut_down();
                     break;
                 }
             }
-            self.waiting_bytes.set(self.waiting_bytes.get() - packed);
-            self.moved.notify_all();
+            self.queued_bytes.set(self.queued_bytes.get() - packed);
+            self.progress.notify_all();
         }
         gather.clear();
         self.gather.set(Some(gather));
     }
 
-    fn end(&self) {
+    fn shut_down(&self) {
         self.is_broken.set(true);
         self.stream.shut_down();
-        self.moved.notify_all();
+        self.progress.notify_all();
     }
 
-    fn check(&self) -> Result<(), Broken> {
-        if self.is_broken.get() { Err(Broken("the connection is broken".to_owned())) } else { Ok(()) }
+    fn check_open(&self) -> Result<(), LinkError> {
+        if self.is_broken.get() { Err(LinkError("the connection is broken".to_owned())) } else { Ok(()) }
     }
 }
 
 impl Link for TcpLink {
     type Buffer = IoBuf;
 
-    async fn send(&self, head: &[u8], data: Option<FrozenBuf>) -> Result<(), Broken> {
+    async fn send(&self, header: &[u8], data: Option<FrozenBuf>) -> Result<(), LinkError> {
         let shared = &self.shared;
-        while shared.waiting_bytes.get() > WAITING_BYTES_MAX {
-            shared.check()?;
-            shared.moved.notified().await;
+        while shared.queued_bytes.get() > QUEUED_BYTES_MAX {
+            shared.check_open()?;
+            shared.progress.notified().await;
         }
-        shared.check()?;
-        // From here on nobody else is asked: messages go in the order of their seals.
-        let (head, data) = match &shared.seals {
-            Some(seal) => seal.seal(head, data).inspect_err(|_| shared.end())?,
-            None => (head.to_vec(), data),
+        shared.check_open()?;
+        // No await from here on: messages must be queued in the order in which they are encrypted.
+        let (header, data) = match &shared.send_cipher {
+            Some(cipher) => cipher.encrypt(header, data).inspect_err(|_| shared.shut_down())?,
+            None => (header.to_vec(), data),
         };
-        let parcel = Parcel::new(head, data, shared.seals.is_some());
-        shared.waiting_bytes.set(shared.waiting_bytes.get() + parcel.len());
-        shared.waiting.borrow_mut().push_back(parcel);
+        let message = OutgoingMessage::new(header, data, shared.send_cipher.is_some());
+        shared.queued_bytes.set(shared.queued_bytes.get() + message.len());
+        shared.queue.borrow_mut().push_back(message);
         if let Some(gather) = shared.gather.take() {
-            // A task of its own: whoever asked may go away in the middle of a message.
+            // Send from a separate task, because the caller may be canceled in the middle of a message.
             let shared = Rc::clone(shared);
             crate::spawn(async move { shared.send_all(gather).await });
         }
         Ok(())
     }
 
-    async fn receive(&self) -> Result<Message<IoBuf>, Broken> {
-        let message = self.message().await;
-        let message = message.and_then(|message| match &self.opens {
-            Some(seal) => seal.open(message),
+    async fn receive(&self) -> Result<Message<IoBuf>, LinkError> {
+        let message = self.read_message().await;
+        let message = message.and_then(|message| match &self.receive_cipher {
+            Some(cipher) => cipher.decrypt(message),
             None => Ok(message),
         });
         match &message {
-            Ok(_) => self.is_heard.set(true),
-            Err(_) => self.shared.end(),
+            Ok(_) => self.has_received.set(true),
+            Err(_) => self.shared.shut_down(),
         }
         message
     }
 
     fn close(&self) {
-        self.shared.end();
+        self.shared.shut_down();
     }
 }
 
 impl Drop for TcpLink {
     fn drop(&mut self) {
-        self.shared.end();
+        self.shared.shut_down();
     }
 }
 
 /// Connects to one address.
 #[derive(Debug, Clone, Copy)]
-pub struct TcpDial {
-    /// Where the other node listens.
+pub struct TcpDialer {
+    /// The peer's listen address.
     pub address: SocketAddr,
     /// Options of the connections.
     pub options: StreamOptions,
 }
 
-impl Dial for TcpDial {
+impl Dial for TcpDialer {
     type Buffer = IoBuf;
     type Link = TcpLink;
 
-    async fn dial(&self) -> Result<TcpLink, Broken> {
+    async fn dial(&self) -> Result<TcpLink, LinkError> {
         let stream = Stream::connect(&self.address, self.options).await;
-        stream.map(TcpLink::new).map_err(|error| Broken(format!("{}: {error}", self.address)))
+        stream.map(TcpLink::new).map_err(|error| LinkError(format!("{}: {error}", self.address)))
     }
 }

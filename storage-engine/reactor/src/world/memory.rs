@@ -1,39 +1,38 @@
-//! A disk in memory, gone with the process: for tests, trials and measurements. It keeps what was written and nothing
-//! else; memory is taken when a part is first written and given back when it is discarded.
+//! A non-persistent in-memory disk for tests, demos and benchmarks. Memory is allocated in chunks on first write and
+//! freed on discard.
 //!
-//! Its bytes are shared by all cores, each part behind a lock of its own. Lanes do not share parts, so nobody waits for
-//! such a lock; real disks have none.
+//! All cores share the disk, with one lock per chunk. Lanes never share a chunk, so the locks are uncontended.
 
 use std::fmt;
 use std::future::{Future, ready};
 use std::ops::Range;
 use std::sync::Arc;
 
-use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskGeometry, DiskOperation, Full, Tearing};
+use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskFull, DiskGeometry, DiskOperation, Tearing};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::disk::within;
+use super::disk::check_bounds;
 use crate::buffer::IoBuf;
 use crate::frozen::FrozenBuf;
 
-/// Blocks of a part: 1 MiB, less than an extent, so that lanes do not share any.
-const PART_BLOCKS: u64 = 256;
+/// Blocks per chunk: 1 MiB, less than an extent, so that lanes never share a chunk.
+const CHUNK_BLOCKS: u64 = 256;
 
-/// Bytes of a part.
-const PART_BYTES: usize = PART_BLOCKS as usize * BLOCK_BYTES;
+/// Bytes per chunk.
+const CHUNK_BYTES: usize = CHUNK_BLOCKS as usize * BLOCK_BYTES;
 
-/// Bytes of a part; one that is not there reads as zeroes.
-type Part = Option<Box<[u8]>>;
+/// The contents of a chunk. An unallocated chunk reads as zeroes.
+type Chunk = Option<Box<[u8]>>;
 
-/// A disk in memory. Clones are the same disk, on any core.
+/// An in-memory disk. Clones share the data and can be used on any core.
 #[derive(Clone)]
 pub struct MemoryDisk {
-    shared: Arc<Shared>,
+    shared: Arc<MemoryDiskInner>,
 }
 
-struct Shared {
+struct MemoryDiskInner {
     blocks: u64,
-    parts: Box<[Mutex<Part>]>,
+    chunks: Box<[Mutex<Chunk>]>,
 }
 
 impl fmt::Debug for MemoryDisk {
@@ -43,36 +42,36 @@ impl fmt::Debug for MemoryDisk {
 }
 
 impl MemoryDisk {
-    /// A disk of `blocks` blocks, all zeroes.
+    /// Creates a zeroed disk of `blocks` blocks.
     pub fn new(blocks: u64) -> Self {
-        let parts = (0..blocks.div_ceil(PART_BLOCKS)).map(|_| Mutex::default()).collect();
-        Self { shared: Arc::new(Shared { blocks, parts }) }
+        let chunks = (0..blocks.div_ceil(CHUNK_BLOCKS)).map(|_| Mutex::default()).collect();
+        Self { shared: Arc::new(MemoryDiskInner { blocks, chunks }) }
     }
 
-    /// Bytes of memory that it takes at present.
+    /// Returns the number of bytes currently allocated.
     pub fn memory_bytes(&self) -> u64 {
-        let there = self.shared.parts.iter().filter(|part| part.lock().is_some()).count();
-        there as u64 * PART_BYTES as u64
+        let allocated = self.shared.chunks.iter().filter(|chunk| chunk.lock().is_some()).count();
+        allocated as u64 * CHUNK_BYTES as u64
     }
 
-    /// Calls `f` with each part that blocks from `block` on touch, the bytes of the part, and the bytes of the whole
-    /// that they are.
-    fn each(
+    /// Calls `f` for each chunk that overlaps the `len` bytes starting at `block`, passing the byte range within the
+    /// chunk and the matching range within the transfer.
+    fn for_each_chunk(
         &self,
         block: u64,
         len: usize,
-        mut f: impl FnMut(MutexGuard<'_, Part>, Range<usize>, Range<usize>),
+        mut f: impl FnMut(MutexGuard<'_, Chunk>, Range<usize>, Range<usize>),
     ) {
-        let mut at = block;
+        let mut next_block = block;
         let mut done = 0;
         while done < len {
-            let inside = (at % PART_BLOCKS) as usize * BLOCK_BYTES;
-            let count = (PART_BYTES - inside).min(len - done);
-            // Checked to be within the disk.
-            let Some(part) = self.shared.parts.get((at / PART_BLOCKS) as usize) else { return };
-            f(part.lock(), inside..inside + count, done..done + count);
+            let offset = (next_block % CHUNK_BLOCKS) as usize * BLOCK_BYTES;
+            let count = (CHUNK_BYTES - offset).min(len - done);
+            // The caller has checked the bounds.
+            let Some(chunk) = self.shared.chunks.get((next_block / CHUNK_BLOCKS) as usize) else { return };
+            f(chunk.lock(), offset..offset + count, done..done + count);
             done += count;
-            at += (count / BLOCK_BYTES) as u64;
+            next_block += (count / BLOCK_BYTES) as u64;
         }
     }
 }
@@ -81,16 +80,16 @@ impl Disk for MemoryDisk {
     type Buffer = IoBuf;
 
     fn geometry(&self) -> DiskGeometry {
-        // What is in it is gone with the process, and no flush would change that.
+        // Report no volatile cache: a flush could not make the data durable anyway.
         let (volatile_cache, tearing) = (false, Tearing::Atomic);
         DiskGeometry { blocks: self.shared.blocks, volatile_cache, tearing, discard: true, sparse: false }
     }
 
     fn read(&self, block: u64, mut buffer: IoBuf) -> impl Future<Output = (Result<(), DiskError>, IoBuf)> {
-        if let Err(error) = within(self.shared.blocks, DiskOperation::Read, block, buffer.len()) {
+        if let Err(error) = check_bounds(self.shared.blocks, DiskOperation::Read, block, buffer.len()) {
             return ready((Err(error), buffer));
         }
-        self.each(block, buffer.len(), |part, from, to| match &*part {
+        self.for_each_chunk(block, buffer.len(), |chunk, from, to| match &*chunk {
             Some(bytes) => buffer[to].copy_from_slice(&bytes[from]),
             None => buffer[to].fill(0),
         });
@@ -98,11 +97,11 @@ impl Disk for MemoryDisk {
     }
 
     fn write(&self, block: u64, data: FrozenBuf) -> impl Future<Output = Result<(), DiskError>> {
-        if let Err(error) = within(self.shared.blocks, DiskOperation::Write, block, data.len()) {
+        if let Err(error) = check_bounds(self.shared.blocks, DiskOperation::Write, block, data.len()) {
             return ready(Err(error));
         }
-        self.each(block, data.len(), |mut part, to, from| {
-            let bytes = part.get_or_insert_with(|| vec![0; PART_BYTES].into_boxed_slice());
+        self.for_each_chunk(block, data.len(), |mut chunk, to, from| {
+            let bytes = chunk.get_or_insert_with(|| vec![0; CHUNK_BYTES].into_boxed_slice());
             bytes[to].copy_from_slice(&data[from]);
         });
         ready(Ok(()))
@@ -112,17 +111,17 @@ impl Disk for MemoryDisk {
         Ok(())
     }
 
-    async fn reserve(&self, _: Range<u64>) -> Result<(), Full> {
+    async fn reserve(&self, _: Range<u64>) -> Result<(), DiskFull> {
         Ok(())
     }
 
     async fn discard(&self, blocks: Range<u64>) -> Result<(), DiskError> {
-        // Parts that are discarded as a whole go; what is discarded of others keeps its bytes.
+        // Free fully covered chunks. Partially covered chunks keep their contents.
         let end = blocks.end.min(self.shared.blocks);
-        let last = if end == self.shared.blocks { end.div_ceil(PART_BLOCKS) } else { end / PART_BLOCKS };
-        for index in blocks.start.div_ceil(PART_BLOCKS)..last {
-            if let Some(part) = self.shared.parts.get(index as usize) {
-                *part.lock() = None;
+        let last = if end == self.shared.blocks { end.div_ceil(CHUNK_BLOCKS) } else { end / CHUNK_BLOCKS };
+        for index in blocks.start.div_ceil(CHUNK_BLOCKS)..last {
+            if let Some(chunk) = self.shared.chunks.get(index as usize) {
+                *chunk.lock() = None;
             }
         }
         Ok(())

@@ -1,40 +1,40 @@
-//! The real world of the storage engine: io_uring behind the traits of `ashlar_io`.
+//! The production implementation of the `ashlar_io` traits, on io_uring.
 //!
-//! | module | what |
+//! | module | contents |
 //! |---|---|
-//! | `device` | a file or block device, held by this process alone |
-//! | `tearing` | what a power loss does to a 4 KiB write (PROTOCOL S9) |
-//! | `nvme` | what an NVMe device says about that |
-//! | `disk` | a held device, open on one core |
-//! | `memory` | a disk in memory |
-//! | `any` | either |
-//! | `counts` | what a disk was asked, and how that went |
+//! | `device` | exclusive access to a file or block device |
+//! | `atomicity` | whether a 4 KiB write is atomic on power loss (PROTOCOL S9) |
+//! | `nvme` | querying an NVMe device for its atomic write units |
+//! | `disk` | per-core I/O on a file or block device |
+//! | `memory` | an in-memory disk |
+//! | `any` | dispatch between file and memory disks |
+//! | `metrics` | disk latency and error counters |
 //! | `link` | connections to other nodes |
-//! | `seal` | what nobody else reads of them |
+//! | `encryption` | encryption of messages between nodes |
 
 mod any;
-mod counts;
+mod atomicity;
 mod device;
 mod disk;
+mod encryption;
 mod link;
 mod memory;
+mod metrics;
 mod nvme;
-mod seal;
-mod tearing;
 
 use std::future::Future;
 use std::ops::Range;
 use std::time::Duration;
 
-use ashlar_io::follow::Step;
+use ashlar_io::trace::Step;
 use ashlar_io::{BLOCK_BYTES, Buffer, Data, Instant, World};
 
 pub use any::{AnyDevice, AnyDisk};
-pub use counts::DiskCounts;
-pub use device::{FileDevice, HoldError};
+pub use device::{ClaimError, FileDevice};
 pub use disk::FileDisk;
-pub use link::{TcpDial, TcpLink};
+pub use link::{TcpDialer, TcpLink};
 pub use memory::MemoryDisk;
+pub use metrics::DiskCounts;
 
 use crate::buffer::{CLASS_BYTES, IoBuf};
 use crate::frozen::FrozenBuf;
@@ -48,14 +48,14 @@ impl Buffer for IoBuf {
 }
 
 impl Data for FrozenBuf {
-    fn slice(&self, part: Range<usize>) -> Self {
-        let whole_blocks = part.start.is_multiple_of(BLOCK_BYTES) && part.end.is_multiple_of(BLOCK_BYTES);
-        assert!(whole_blocks, "{part:?} is not made of whole blocks");
-        self.part(part)
+    fn slice(&self, range: Range<usize>) -> Self {
+        let whole_blocks = range.start.is_multiple_of(BLOCK_BYTES) && range.end.is_multiple_of(BLOCK_BYTES);
+        assert!(whole_blocks, "range {range:?} is not block-aligned");
+        self.subrange(range)
     }
 }
 
-/// The world of the data core that it is used on.
+/// The [`World`] backed by the current data core.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReactorWorld;
 
@@ -75,8 +75,8 @@ impl World for ReactorWorld {
         crate::spawn(task);
     }
 
-    fn next_turn(&self) -> impl Future<Output = ()> {
-        crate::next_turn()
+    fn yield_now(&self) -> impl Future<Output = ()> {
+        crate::next_iteration()
     }
 
     fn random(&self) -> u64 {
@@ -85,7 +85,7 @@ impl World for ReactorWorld {
 
     async fn buffer(&self, blocks: usize) -> IoBuf {
         let len = blocks * BLOCK_BYTES;
-        // Only a buffer above the largest class is not in the arena.
+        // Sizes above the largest class come from the heap.
         IoBuf::wait(len).await.unwrap_or_else(|| IoBuf::heap(len))
     }
 
@@ -95,12 +95,12 @@ impl World for ReactorWorld {
     }
 
     #[inline]
-    fn follows(&self, sequence: u64) -> bool {
-        crate::follow::follows(sequence)
+    fn is_traced(&self, sequence: u64) -> bool {
+        crate::trace::is_traced(sequence)
     }
 
-    fn tell(&self, step: Step) {
-        crate::follow::tell(step);
+    fn record_step(&self, step: Step) {
+        crate::trace::record(step);
     }
 
     const MAX_BUFFER_BLOCKS: usize = CLASS_BYTES[CLASS_BYTES.len() - 1] / BLOCK_BYTES;

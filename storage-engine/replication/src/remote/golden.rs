@@ -1,22 +1,22 @@
-//! Messages are written as the first version wrote them: nodes of two versions that follow each other serve the same
-//! volumes.
+//! Golden test of the wire format, which must stay stable because adjacent releases replicate to each other during a
+//! rolling upgrade.
 //!
-//! `golden.txt` has a line for each: what it is, and its bytes.
+//! Each line of `golden.txt` has a message name and its encoding in hex.
 
 use std::fmt::Write as _;
 
 use ashlar_store::lane::{ExtentReport, Order, Origin, TailKind, TailRecord, Verdict};
-use ashlar_store::{Blocks, EXTENT_BLOCKS, Stored, Version};
+use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use smallvec::smallvec;
 use uuid::Uuid;
 
-use super::code::{Coded, whole};
+use super::codec::{Codec, decode_exact};
 use super::message::{
-    Address, Answer, Change, Greeting, Hello, Numbered, PROTOCOL, Question, Request, written,
+    Address, Change, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, ShardRequest, to_bytes,
 };
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
-use crate::peer::{Condition, PeerError, Report};
+use crate::peer::{Condition, PeerError, ReplicaReport};
 
 const VERSION: Version = Version { epoch: 3, sequence: 0x0102_0304_0506_0708 };
 
@@ -25,98 +25,106 @@ fn id(number: u128) -> Uuid {
 }
 
 fn blocks() -> Blocks {
-    Blocks::new(5, 2).expect("within an extent")
+    Blocks::new(5, 2).expect("block range fits in an extent")
 }
 
-fn line<T: Coded + PartialEq + std::fmt::Debug>(text: &mut String, name: &str, message: &T) {
-    let bytes = written(message);
-    assert_eq!(whole::<T>(&bytes).as_ref(), Some(message), "{name} reads back");
-    write!(text, "{name} ").expect("a string takes everything");
-    bytes.iter().for_each(|byte| write!(text, "{byte:02x}").expect("a string takes everything"));
+fn line<T: Codec + PartialEq + std::fmt::Debug>(text: &mut String, name: &str, message: &T) {
+    let bytes = to_bytes(message);
+    assert_eq!(decode_exact::<T>(&bytes).as_ref(), Some(message), "{name} round-trips");
+    write!(text, "{name} ").expect("write to string");
+    bytes.iter().for_each(|byte| write!(text, "{byte:02x}").expect("write to string"));
     text.push('\n');
 }
 
-fn questions() -> Vec<(&'static str, Question)> {
-    let apply =
-        |order, change| Question::Apply { extent: 7, version: VERSION, origin: Origin::Shard, order, change };
-    let write = Change::Write { blocks: blocks(), checksums: smallvec![Stored(9), Stored(10)] };
+fn shard_requests() -> Vec<(&'static str, ShardRequest)> {
+    let apply = |order, change| ShardRequest::Apply {
+        extent: 7,
+        version: VERSION,
+        origin: Origin::Shard,
+        order,
+        change,
+    };
+    let write = Change::Write { blocks: blocks(), checksums: smallvec![Checksum(9), Checksum(10)] };
     vec![
-        ("report", Question::Report),
+        ("report", ShardRequest::Report),
         ("write", apply(Order::Parallel, write)),
         ("zero", apply(Order::RecordFirst, Change::Zero { blocks: blocks() })),
         ("free", apply(Order::Parallel, Change::Free)),
         ("empty", apply(Order::Parallel, Change::Empty)),
-        ("read", Question::Read { extent: 7, blocks: blocks() }),
-        ("read-unverified", Question::ReadUnverified { extent: 7, blocks: blocks() }),
-        ("checksums", Question::Checksums { extent: 7 }),
-        ("digest", Question::Digest { extent: 7, blocks: Blocks::ALL }),
-        ("committed", Question::Committed { version: VERSION }),
-        ("set-base", Question::SetBase { base: Some(VERSION) }),
-        ("set-single", Question::SetSingle { single: true }),
-        ("flush", Question::Flush),
-        ("forget", Question::Forget),
+        ("read", ShardRequest::Read { extent: 7, blocks: blocks() }),
+        ("read-unverified", ShardRequest::ReadUnverified { extent: 7, blocks: blocks() }),
+        ("checksums", ShardRequest::Checksums { extent: 7 }),
+        ("digest", ShardRequest::Digest { extent: 7, blocks: Blocks::ALL }),
+        ("committed", ShardRequest::Committed { version: VERSION }),
+        ("set-base", ShardRequest::SetBase { base: Some(VERSION) }),
+        ("set-single", ShardRequest::SetSingle { single: true }),
+        ("flush", ShardRequest::Flush),
+        ("forget", ShardRequest::Delete),
     ]
 }
 
-fn answers() -> Vec<(&'static str, Answer)> {
-    let failed = |error| Answer::Failed { error };
+fn responses() -> Vec<(&'static str, Response)> {
+    let failed = |error| Response::Failed { error };
     let cause = || "no".to_owned();
     let record = |kind| TailRecord { extent: 7, version: VERSION, origin: Origin::Copy, kind };
-    let sums = vec![(Stored(9), Verdict::Valid), (Stored(10), Verdict::NotLanded)];
-    let report = Report {
+    let sums = vec![(Checksum(9), Verdict::Valid), (Checksum(10), Verdict::NotLanded)];
+    let report = ReplicaReport {
         condition: Condition::Incomplete,
         committed: VERSION,
         base: None,
         single: true,
-        tail: vec![record(TailKind::Write { blocks: blocks(), sums }), record(TailKind::Empty)],
+        tail: vec![record(TailKind::Write { blocks: blocks(), checksums: sums }), record(TailKind::Empty)],
         extents: vec![ExtentReport { index: 7, last: VERSION, suspect: true }],
     };
     vec![
-        ("done", Answer::Done),
+        ("done", Response::Done),
         ("no-space", failed(PeerError::NoSpace { extent: 7 })),
         ("full", failed(PeerError::Full { cause: cause() })),
         ("device", failed(PeerError::Device { cause: cause() })),
         ("mismatch", failed(PeerError::Mismatch { extent: 7, blocks: vec![1], suspect: false })),
         ("bad-page", failed(PeerError::BadPage { extent: 7 })),
         ("stopped", failed(PeerError::Stopped { cause: cause() })),
-        ("hung", failed(PeerError::Hung)),
-        ("gone", failed(PeerError::Gone)),
+        ("hung", failed(PeerError::TimedOut)),
+        ("gone", failed(PeerError::Detached)),
         ("fenced", failed(PeerError::Fenced { epoch: 4 })),
-        ("renewed", Answer::Renewed { fenced: vec![(id(4), 2)] }),
-        ("taken", Answer::Taken { instance: id(3), shards: vec![None, Some(true)] }),
-        ("report", Answer::Report { report }),
-        ("zeroes", Answer::Zeroes),
-        ("bytes", Answer::Bytes),
-        ("unverified", Answer::Unverified { sums: vec![Stored(9)] }),
-        ("checksums", Answer::Checksums { sums: Box::new([Stored(9); EXTENT_BLOCKS as usize]) }),
-        ("digest", Answer::Digest { digest: Digest([6; 16]) }),
+        ("renewed", Response::Renewed { fenced: vec![(id(4), 2)] }),
+        ("taken", Response::TakenOver { instance: id(3), shards: vec![None, Some(true)] }),
+        ("report", Response::Report { report }),
+        ("zeroes", Response::Zeroes),
+        ("bytes", Response::Bytes),
+        ("unverified", Response::Unverified { sums: vec![Checksum(9)] }),
+        ("checksums", Response::Checksums { sums: Box::new([Checksum(9); EXTENT_BLOCKS as usize]) }),
+        ("digest", Response::Digest { digest: Digest([6; 16]) }),
     ]
 }
 
 #[test]
-fn messages_are_written_as_ever() {
+fn encoding_matches_golden_file() {
     let mut text = String::new();
     line(
         &mut text,
         "hello",
         &Hello { protocol: PROTOCOL, cluster: id(1), node: id(2), instance: id(3), core: 7 },
     );
-    line(&mut text, "welcome", &Greeting::Welcome { instance: id(3) });
-    line(&mut text, "refused", &Greeting::Refused { why: "no".to_owned() });
+    line(&mut text, "welcome", &HelloResponse::Accepted { instance: id(3) });
+    line(&mut text, "refused", &HelloResponse::Rejected { reason: "no".to_owned() });
     let address = Address { volume: id(4), replica: ReplicaId(id(5)), shard: 6, epoch: 3 };
-    let mut ask = |name: &str, body| line(&mut text, name, &Numbered { id: 1 << 40, body });
-    ask("renew", Request::Renew);
-    ask("take-over", Request::TakeOver { volume: id(4), epoch: 4, shards: vec![(ReplicaId(id(5)), 6)] });
-    ask("release", Request::Release { volume: id(4), epoch: 4 });
-    for (name, question) in questions() {
-        ask(&format!("ask-{name}"), Request::Ask { address, question });
+    let mut add_request = |name: &str, body| line(&mut text, name, &Envelope { id: 1 << 40, body });
+    add_request("renew", Request::Renew);
+    add_request(
+        "take-over",
+        Request::TakeOver { volume: id(4), epoch: 4, shards: vec![(ReplicaId(id(5)), 6)] },
+    );
+    add_request("release", Request::Release { volume: id(4), epoch: 4 });
+    for (name, request) in shard_requests() {
+        add_request(&format!("ask-{name}"), Request::Shard { address, request });
     }
-    for (name, body) in answers() {
-        line(&mut text, &format!("answer-{name}"), &Numbered { id: 2, body });
+    for (name, body) in responses() {
+        line(&mut text, &format!("answer-{name}"), &Envelope { id: 2, body });
     }
-    // A new message belongs there as it is shown here.
-    for (written, golden) in text.lines().zip(include_str!("golden.txt").lines()) {
-        assert_eq!(written, golden);
+    // For a new message, copy its line from the assertion output into `golden.txt`.
+    for (actual, golden) in text.lines().zip(include_str!("golden.txt").lines()) {
+        assert_eq!(actual, golden);
     }
     assert_eq!(text.lines().count(), include_str!("golden.txt").lines().count(), "{text}");
 }

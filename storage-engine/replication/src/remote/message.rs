@@ -1,65 +1,64 @@
-//! What nodes say to each other about replicas.
+//! Messages of the replication protocol.
 
 use ashlar_store::lane::{Order, Origin};
-use ashlar_store::{Blocks, EXTENT_BLOCKS, Stored, Version};
+use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
-use super::code::{Coded, coded};
+use super::codec::{Codec, impl_codec};
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
-use crate::peer::{Checksums, PeerError, Report};
+use crate::peer::{Checksums, PeerError, ReplicaReport};
 
 /// Version of the replication protocol. A peer with another version is rejected.
 pub(crate) const PROTOCOL: u32 = 2;
 
-/// The first message, by whoever connects.
+/// The handshake, sent first by the connecting side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Hello {
     pub(crate) protocol: u32,
     pub(crate) cluster: Uuid,
     pub(crate) node: Uuid,
-    /// The process: a node that was started again is another one (PROTOCOL R3).
+    /// Process instance ID, which changes on every restart (PROTOCOL R3).
     pub(crate) instance: Uuid,
-    /// Which of its cores: each has a session of its own with every core that it needs.
+    /// Index of the connecting core. Each pair of cores has its own session.
     pub(crate) core: u16,
 }
 
-/// The answer to [`Hello`].
+/// The response to [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Greeting {
-    /// Everything of the sessions before this one has ended.
-    Welcome { instance: Uuid },
-    /// No session with such a one.
-    Refused { why: String },
+pub(crate) enum HelloResponse {
+    /// The session is established, and all requests of earlier sessions have finished.
+    Accepted { instance: Uuid },
+    /// The server rejected the session.
+    Rejected { reason: String },
 }
 
-/// One shard of a replica, as the target of an epoch sees it.
+/// Identifies the replica shard that a request is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Address {
     pub(crate) volume: Uuid,
     pub(crate) replica: ReplicaId,
     pub(crate) shard: u32,
-    /// Of the target that asks. Any other but the present one is refused.
+    /// The sender's primary epoch. Requests with any epoch but the current one are rejected.
     pub(crate) epoch: u32,
 }
 
-/// Everything after the greeting.
+/// A request from a primary, sent after the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Request {
-    /// Promise again that nobody else can take over (PROTOCOL R12).
+    /// Renews the lease (PROTOCOL R12).
     Renew,
-    /// Take no orders any more that are older than this target epoch (PROTOCOL R1, R6), and say which of these shards
-    /// of replicas are there.
+    /// Fences primaries older than `epoch` (PROTOCOL R1, R6) and looks up `shards`.
     TakeOver { volume: Uuid, epoch: u32, shards: Vec<(ReplicaId, u32)> },
-    /// The target of this epoch serves nothing any more: its promises need not be kept (PROTOCOL R13, R16).
+    /// Releases the lease on a volume that the primary of `epoch` has stopped serving (PROTOCOL R13, R16).
     Release { volume: Uuid, epoch: u32 },
-    /// Something about a replica.
-    Ask { address: Address, question: Question },
+    /// Performs an operation on one replica shard.
+    Shard { address: Address, request: ShardRequest },
 }
 
-/// See [`crate::Peer`], whose operations these are.
+/// Wire form of the [`crate::Peer`] operations.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Question {
+pub(crate) enum ShardRequest {
     Report,
     Apply {
         extent: u32,
@@ -83,7 +82,7 @@ pub(crate) enum Question {
         extent: u32,
         blocks: Blocks,
     },
-    /// Not answered.
+    /// Has no response.
     Committed {
         version: Version,
     },
@@ -94,10 +93,10 @@ pub(crate) enum Question {
         single: bool,
     },
     Flush,
-    Forget,
+    Delete,
 }
 
-/// What becomes of some blocks. The bytes of a write travel beside it.
+/// Wire form of an update. Write data is sent as the message payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Change {
     Write { blocks: Blocks, checksums: Checksums },
@@ -106,57 +105,59 @@ pub(crate) enum Change {
     Empty,
 }
 
-/// The answer to a [`Request`].
+/// The response to a [`Request`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum Response {
     Done,
     Failed {
         error: PeerError,
     },
-    /// The promise holds, but not for volumes that were taken over, under these epochs (PROTOCOL R13).
+    /// The lease was renewed, except for the listed volumes, which were taken over under the given epochs (PROTOCOL
+    /// R13).
     Renewed {
         fenced: Vec<(Uuid, u32)>,
     },
-    /// By which process, and for each shard whether it is volatile. `None`: it is not there.
-    Taken {
+    /// The takeover succeeded. For each requested shard, `shards` says whether its device has a volatile cache, or is
+    /// `None` if the shard was not found.
+    TakenOver {
         instance: Uuid,
         shards: Vec<Option<bool>>,
     },
     Report {
-        report: Report,
+        report: ReplicaReport,
     },
     Zeroes,
-    /// The bytes travel beside it.
+    /// The read data is in the message payload.
     Bytes,
-    /// The same, with the checksums that they should have.
+    /// The unverified data is in the message payload, and `sums` are its stored checksums.
     Unverified {
-        sums: Vec<Stored>,
+        sums: Vec<Checksum>,
     },
     Checksums {
-        sums: Box<[Stored; EXTENT_BLOCKS as usize]>,
+        sums: Box<[Checksum; EXTENT_BLOCKS as usize]>,
     },
     Digest {
         digest: Digest,
     },
 }
 
-/// A request or an answer, with the number by which they belong together.
+/// A request or response with its correlation ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Numbered<T> {
+pub(crate) struct Envelope<T> {
     pub(crate) id: u64,
     pub(crate) body: T,
 }
 
-coded!(struct Hello { protocol, cluster, node, instance, core });
-coded!(enum Greeting { 0 => Welcome { instance }, 1 => Refused { why } });
-coded!(struct Address { volume, replica, shard, epoch });
-coded!(enum Request {
+impl_codec!(struct Hello { protocol, cluster, node, instance, core });
+impl_codec!(enum HelloResponse { 0 => Accepted { instance }, 1 => Rejected { reason } });
+impl_codec!(struct Address { volume, replica, shard, epoch });
+impl_codec!(enum Request {
     0 => Renew,
     1 => TakeOver { volume, epoch, shards },
     2 => Release { volume, epoch },
-    3 => Ask { address, question },
+    3 => Shard { address, request },
 });
-coded!(enum Question {
+impl_codec!(enum ShardRequest {
     0 => Report,
     1 => Apply { extent, version, origin, order, change },
     2 => Read { extent, blocks },
@@ -167,14 +168,14 @@ coded!(enum Question {
     7 => SetBase { base },
     8 => SetSingle { single },
     9 => Flush,
-    10 => Forget,
+    10 => Delete,
 });
-coded!(enum Change { 0 => Write { blocks, checksums }, 1 => Zero { blocks }, 2 => Free, 3 => Empty });
-coded!(enum Answer {
+impl_codec!(enum Change { 0 => Write { blocks, checksums }, 1 => Zero { blocks }, 2 => Free, 3 => Empty });
+impl_codec!(enum Response {
     0 => Done,
     1 => Failed { error },
     2 => Renewed { fenced },
-    3 => Taken { instance, shards },
+    3 => TakenOver { instance, shards },
     4 => Report { report },
     5 => Zeroes,
     6 => Bytes,
@@ -183,7 +184,7 @@ coded!(enum Answer {
     9 => Digest { digest },
 });
 
-impl<T: Coded> Coded for Numbered<T> {
+impl<T: Codec> Codec for Envelope<T> {
     fn encode(&self, to: &mut Vec<u8>) {
         self.id.encode(to);
         self.body.encode(to);
@@ -194,8 +195,8 @@ impl<T: Coded> Coded for Numbered<T> {
     }
 }
 
-/// The bytes of a message.
-pub(crate) fn written(message: &impl Coded) -> Vec<u8> {
+/// Encodes a message.
+pub(crate) fn to_bytes(message: &impl Codec) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(128);
     message.encode(&mut bytes);
     bytes

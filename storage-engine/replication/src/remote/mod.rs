@@ -1,29 +1,29 @@
 //! Replicas on other nodes (design §7, PROTOCOL R1, R3, R6, R12, R13, R15).
 //!
-//! | module | what |
+//! | module | contents |
 //! |---|---|
-//! | `holder` | the replicas that a core holds, as targets use them |
-//! | `guard` | whose orders it takes, and what it promised to whom |
-//! | `held` | a replica of this core, for the target of an epoch |
-//! | `session` | a core's connection to another node |
-//! | `peer` | a replica on another node |
-//! | `node_peer` | one or the other |
-//! | `message`, `code` | what is said, and how it is written down |
+//! | `server` | serves a core's replicas to primaries |
+//! | `fencing` | epoch checks and lease grants on the replica side |
+//! | `fenced_peer` | a local replica behind an epoch check |
+//! | `session` | the primary's connection to a replica server, and lease renewal |
+//! | `peer` | client for a replica on another node |
+//! | `node_peer` | dispatch between local and remote replicas |
+//! | `message`, `codec` | wire messages and their encoding |
 
-mod code;
-mod guard;
-mod held;
-mod holder;
+mod codec;
+mod fenced_peer;
+mod fencing;
 mod message;
 mod node_peer;
 mod peer;
+mod server;
 mod session;
 
-pub use guard::{LEASE, Ledger, Taken};
-pub use held::HeldPeer;
-pub use holder::{Holder, Identity};
+pub use fenced_peer::FencedPeer;
+pub use fencing::{LEASE, TakeoverLedger, TakeoverRecord};
 pub use node_peer::NodePeer;
 pub use peer::{RemotePeer, release};
+pub use server::{Identity, ReplicaServer};
 pub use session::Session;
 
 #[cfg(test)]

@@ -1,48 +1,48 @@
-//! A replica, here or on another node.
+//! Dispatch between local and remote replicas.
 
 use ashlar_io::{Dial, Instant, World};
-use ashlar_store::lane::{Memory, ReadData};
-use ashlar_store::{Blocks, EXTENT_BLOCKS, Stored, Version};
+use ashlar_store::lane::{BufferSource, ReadData};
+use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 
-use super::held::HeldPeer;
+use super::fenced_peer::FencedPeer;
 use super::peer::RemotePeer;
 use crate::digest::Digest;
 use crate::local::LocalPeer;
-use crate::peer::{DataOf, Peer, PeerError, Report, Update};
+use crate::peer::{DataOf, Peer, PeerError, ReplicaReport, Update};
 
-/// See the module.
+/// A replica on this node or on another one.
 pub enum NodePeer<W: World, D: Dial<Buffer = W::Buffer>> {
-    /// A lane of this core has it, and no other node can ever use it (PROTOCOL R17).
-    Own(LocalPeer<W>),
-    /// A lane of this core has it.
-    Here(HeldPeer<W>),
-    /// Another node has it.
-    There(RemotePeer<W, D>),
+    /// A local replica that no other node can access, so it needs no fencing (PROTOCOL R17).
+    Standalone(LocalPeer<W>),
+    /// A local replica subject to fencing.
+    Local(FencedPeer<W>),
+    /// A replica on another node.
+    Remote(RemotePeer<W, D>),
 }
 
 macro_rules! either {
     ($self:ident, $peer:ident => $call:expr) => {
         match $self {
-            NodePeer::Own($peer) => $call,
-            NodePeer::Here($peer) => $call,
-            NodePeer::There($peer) => $call,
+            NodePeer::Standalone($peer) => $call,
+            NodePeer::Local($peer) => $call,
+            NodePeer::Remote($peer) => $call,
         }
     };
 }
 
 impl<W: World, D: Dial<Buffer = W::Buffer>> NodePeer<W, D> {
-    /// The replica itself, if it is here.
+    /// Returns the underlying replica if it is local.
     pub fn local(&self) -> Option<&LocalPeer<W>> {
         match self {
-            NodePeer::Own(peer) => Some(peer),
-            NodePeer::Here(peer) => Some(peer.local()),
-            NodePeer::There(_) => None,
+            NodePeer::Standalone(peer) => Some(peer),
+            NodePeer::Local(peer) => Some(peer.local()),
+            NodePeer::Remote(_) => None,
         }
     }
 }
 
 impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for NodePeer<W, D> {
-    async fn report(&self) -> Result<Report, PeerError> {
+    async fn report(&self) -> Result<ReplicaReport, PeerError> {
         either!(self, peer => peer.report().await)
     }
 
@@ -54,7 +54,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for NodePeer<W, D> {
         &self,
         extent: u32,
         blocks: Blocks,
-        memory: Memory<W::Buffer>,
+        memory: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
         either!(self, peer => peer.read(extent, blocks, memory).await)
     }
@@ -63,11 +63,11 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for NodePeer<W, D> {
         &self,
         extent: u32,
         blocks: Blocks,
-    ) -> Result<(W::Buffer, Vec<Stored>), PeerError> {
+    ) -> Result<(W::Buffer, Vec<Checksum>), PeerError> {
         either!(self, peer => peer.read_unverified(extent, blocks).await)
     }
 
-    async fn checksums(&self, extent: u32) -> Result<Box<[Stored; EXTENT_BLOCKS as usize]>, PeerError> {
+    async fn checksums(&self, extent: u32) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
         either!(self, peer => peer.checksums(extent).await)
     }
 
@@ -75,8 +75,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for NodePeer<W, D> {
         either!(self, peer => peer.digest(extent, blocks).await)
     }
 
-    fn committed(&self, version: Version) {
-        either!(self, peer => peer.committed(version));
+    fn set_committed(&self, version: Version) {
+        either!(self, peer => peer.set_committed(version));
     }
 
     async fn set_base(&self, base: Option<Version>) -> Result<(), PeerError> {
@@ -91,19 +91,19 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for NodePeer<W, D> {
         either!(self, peer => peer.flush().await)
     }
 
-    async fn forget(&self) -> Result<(), PeerError> {
-        either!(self, peer => peer.forget().await)
+    async fn delete(&self) -> Result<(), PeerError> {
+        either!(self, peer => peer.delete().await)
     }
 
     fn volatile(&self) -> bool {
         either!(self, peer => peer.volatile())
     }
 
-    fn covers(&self, now: Instant) -> bool {
-        either!(self, peer => peer.covers(now))
+    fn has_lease(&self, now: Instant) -> bool {
+        either!(self, peer => peer.has_lease(now))
     }
 
-    async fn renew(&self) -> Result<(), PeerError> {
-        either!(self, peer => peer.renew().await)
+    async fn renew_lease(&self) -> Result<(), PeerError> {
+        either!(self, peer => peer.renew_lease().await)
     }
 }

@@ -3,82 +3,87 @@
 use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, Dial, Instant, World};
-use ashlar_store::lane::{Memory, ReadData};
-use ashlar_store::{Blocks, EXTENT_BLOCKS, Stored, Version};
+use ashlar_store::lane::{BufferSource, ReadData};
+use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
-use super::holder::absent;
-use super::message::{Address, Answer, Change, Question, Request};
-use super::session::{Answered, Session, nonsense};
+use super::message::{Address, Change, Request, Response, ShardRequest};
+use super::server::shard_not_found;
+use super::session::{ResponseWithData, Session, unexpected_response};
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
-use crate::peer::{DataOf, Kind, Peer, PeerError, Report, Update};
+use crate::peer::{DataOf, Peer, PeerError, ReplicaReport, Update, UpdateKind};
 
-/// See the module.
+/// A [`Peer`] that forwards requests over a [`Session`].
 pub struct RemotePeer<W: World, D: Dial<Buffer = W::Buffer>> {
     session: Rc<Session<W, D>>,
-    /// Membership belongs to a process (PROTOCOL R3).
+    /// The remote process instance. In-sync membership does not survive its restart (PROTOCOL R3).
     instance: Uuid,
     address: Address,
     is_volatile: bool,
-    /// The number of the first call that can be its own.
-    first: u64,
+    /// The session's next call ID when this peer was created. Lower IDs belong to earlier peers.
+    first_call_id: u64,
 }
 
 impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
-    /// Takes the volume over there, under `epoch`, and finds shards of replicas: at return no other target's orders
-    /// count on that node (PROTOCOL R1, R6, R13). What is not there is an error of its own.
+    /// Takes over the volume on the remote core under `epoch`, fencing all other primaries (PROTOCOL R1, R6, R13).
+    /// Returns a peer for each of `shards`, or an error for each that was not found. Waits indefinitely if the node is
+    /// unreachable.
     ///
     /// # Errors
-    /// Another target has a newer epoch. Waits for as long as the node is not heard.
+    /// Fails if another primary has a newer epoch.
     pub async fn take_over(
         session: &Rc<Session<W, D>>,
         (volume, epoch): (Uuid, u32),
         shards: &[(ReplicaId, u32)],
     ) -> Result<Vec<Result<Self, PeerError>>, PeerError> {
         let request = Request::TakeOver { volume, epoch, shards: shards.to_vec() };
-        let (Answer::Taken { instance, shards: found }, _) = session.call(None, request, None).await? else {
-            return Err(nonsense());
+        let (Response::TakenOver { instance, shards: found }, _) = session.call(None, request, None).await?
+        else {
+            return Err(unexpected_response());
         };
         if found.len() != shards.len() {
-            return Err(nonsense());
+            return Err(unexpected_response());
         }
-        let first = session.next();
-        let taken = shards.iter().zip(found).map(|(&(replica, shard), volatile)| {
-            let is_volatile = volatile.ok_or_else(|| absent(replica, shard))?;
-            session.joined();
+        let first_call_id = session.next_call_id();
+        let peers = shards.iter().zip(found).map(|(&(replica, shard), volatile)| {
+            let is_volatile = volatile.ok_or_else(|| shard_not_found(replica, shard))?;
+            session.add_peer();
             let address = Address { volume, replica, shard, epoch };
-            Ok(Self { session: Rc::clone(session), instance, address, is_volatile, first })
+            Ok(Self { session: Rc::clone(session), instance, address, is_volatile, first_call_id })
         });
-        Ok(taken.collect())
+        Ok(peers.collect())
     }
 
-    /// The process that holds it.
+    /// Returns the ID of the process instance that serves the replica.
     pub fn instance(&self) -> Uuid {
         self.instance
     }
 
-    async fn ask(&self, question: Question, data: Option<DataOf<W>>) -> Result<Answered<W>, PeerError> {
-        let request = Request::Ask { address: self.address, question };
+    async fn call(
+        &self,
+        request: ShardRequest,
+        data: Option<DataOf<W>>,
+    ) -> Result<ResponseWithData<W>, PeerError> {
+        let request = Request::Shard { address: self.address, request };
         self.session.call(Some(self.instance), request, data).await
     }
 
-    async fn order(&self, question: Question, data: Option<DataOf<W>>) -> Result<(), PeerError> {
-        match self.ask(question, data).await? {
-            (Answer::Done, _) => Ok(()),
-            _ => Err(nonsense()),
+    async fn execute(&self, request: ShardRequest, data: Option<DataOf<W>>) -> Result<(), PeerError> {
+        match self.call(request, data).await? {
+            (Response::Done, _) => Ok(()),
+            _ => Err(unexpected_response()),
         }
     }
 }
 
 impl<W: World, D: Dial<Buffer = W::Buffer>> Drop for RemotePeer<W, D> {
     fn drop(&mut self) {
-        self.session.left();
+        self.session.remove_peer();
     }
 }
 
-/// The target of `epoch` serves nothing of the volume any more, nor will it: the other side need not keep its promise
-/// (PROTOCOL R13, R16).
+/// Releases the lease on `volume`. The primary of `epoch` must have permanently stopped serving it (PROTOCOL R13, R16).
 pub async fn release<W: World, D: Dial<Buffer = W::Buffer>>(
     session: &Session<W, D>,
     volume: Uuid,
@@ -87,47 +92,50 @@ pub async fn release<W: World, D: Dial<Buffer = W::Buffer>>(
     session.call(None, Request::Release { volume, epoch }, None).await.map(drop)
 }
 
-/// The bytes of so many blocks.
-fn sized<B: std::ops::Deref<Target = [u8]>>(data: Option<B>, blocks: Blocks) -> Result<B, PeerError> {
-    data.filter(|data| data.len() == blocks.count() as usize * BLOCK_BYTES).ok_or_else(nonsense)
+/// Returns the payload if its length matches `blocks`.
+fn checked_payload<B: std::ops::Deref<Target = [u8]>>(
+    data: Option<B>,
+    blocks: Blocks,
+) -> Result<B, PeerError> {
+    data.filter(|data| data.len() == blocks.count() as usize * BLOCK_BYTES).ok_or_else(unexpected_response)
 }
 
 impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
-    async fn report(&self) -> Result<Report, PeerError> {
-        // It says what the replica has, and nothing that was sent before may change that.
-        self.session.quiet((self.address.replica, self.address.shard), self.first).await;
-        match self.ask(Question::Report, None).await? {
-            (Answer::Report { report }, _) => Ok(report),
-            _ => Err(nonsense()),
+    async fn report(&self) -> Result<ReplicaReport, PeerError> {
+        // Drain requests sent by earlier peers, which could otherwise invalidate the report.
+        self.session.drain_calls((self.address.replica, self.address.shard), self.first_call_id).await;
+        match self.call(ShardRequest::Report, None).await? {
+            (Response::Report { report }, _) => Ok(report),
+            _ => Err(unexpected_response()),
         }
     }
 
     async fn apply(&self, update: &Update<DataOf<W>>) -> Result<(), PeerError> {
         let Update { extent, version, origin, order, kind } = update;
         let (change, data) = match kind {
-            Kind::Write { blocks, checksums, data } => {
+            UpdateKind::Write { blocks, checksums, data } => {
                 (Change::Write { blocks: *blocks, checksums: checksums.clone() }, Some(data.clone()))
             }
-            Kind::Zero(blocks) => (Change::Zero { blocks: *blocks }, None),
-            Kind::Free => (Change::Free, None),
-            Kind::Empty => (Change::Empty, None),
+            UpdateKind::Zero(blocks) => (Change::Zero { blocks: *blocks }, None),
+            UpdateKind::Free => (Change::Free, None),
+            UpdateKind::Empty => (Change::Empty, None),
         };
         let (extent, version, origin, order) = (*extent, *version, *origin, *order);
-        self.order(Question::Apply { extent, version, origin, order, change }, data).await
+        self.execute(ShardRequest::Apply { extent, version, origin, order, change }, data).await
     }
 
     async fn read(
         &self,
         extent: u32,
         blocks: Blocks,
-        memory: Memory<W::Buffer>,
+        memory: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
-        // The answer comes with its own. Who asks has so much under way as it has buffers for.
-        let _held = memory;
-        match self.ask(Question::Read { extent, blocks }, None).await? {
-            (Answer::Zeroes, _) => Ok(ReadData::Zeroes),
-            (Answer::Bytes, data) => Ok(ReadData::Buffer(sized(data, blocks)?)),
-            _ => Err(nonsense()),
+        // The response has its own buffer. Holding the caller's buffer limits the number of reads in flight.
+        let _reservation = memory;
+        match self.call(ShardRequest::Read { extent, blocks }, None).await? {
+            (Response::Zeroes, _) => Ok(ReadData::Zeroes),
+            (Response::Bytes, data) => Ok(ReadData::Buffer(checked_payload(data, blocks)?)),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -135,64 +143,64 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
         &self,
         extent: u32,
         blocks: Blocks,
-    ) -> Result<(W::Buffer, Vec<Stored>), PeerError> {
-        match self.ask(Question::ReadUnverified { extent, blocks }, None).await? {
-            (Answer::Unverified { sums }, data) if sums.len() == blocks.count() as usize => {
-                Ok((sized(data, blocks)?, sums))
+    ) -> Result<(W::Buffer, Vec<Checksum>), PeerError> {
+        match self.call(ShardRequest::ReadUnverified { extent, blocks }, None).await? {
+            (Response::Unverified { sums }, data) if sums.len() == blocks.count() as usize => {
+                Ok((checked_payload(data, blocks)?, sums))
             }
-            _ => Err(nonsense()),
+            _ => Err(unexpected_response()),
         }
     }
 
-    async fn checksums(&self, extent: u32) -> Result<Box<[Stored; EXTENT_BLOCKS as usize]>, PeerError> {
-        match self.ask(Question::Checksums { extent }, None).await? {
-            (Answer::Checksums { sums }, _) => Ok(sums),
-            _ => Err(nonsense()),
+    async fn checksums(&self, extent: u32) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
+        match self.call(ShardRequest::Checksums { extent }, None).await? {
+            (Response::Checksums { sums }, _) => Ok(sums),
+            _ => Err(unexpected_response()),
         }
     }
 
     async fn digest(&self, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
-        match self.ask(Question::Digest { extent, blocks }, None).await? {
-            (Answer::Digest { digest }, _) => Ok(digest),
-            _ => Err(nonsense()),
+        match self.call(ShardRequest::Digest { extent, blocks }, None).await? {
+            (Response::Digest { digest }, _) => Ok(digest),
+            _ => Err(unexpected_response()),
         }
     }
 
-    fn committed(&self, version: Version) {
-        let question = Question::Committed { version };
-        self.session.tell(Request::Ask { address: self.address, question });
+    fn set_committed(&self, version: Version) {
+        let request = ShardRequest::Committed { version };
+        self.session.notify(Request::Shard { address: self.address, request });
     }
 
     async fn set_base(&self, base: Option<Version>) -> Result<(), PeerError> {
-        self.order(Question::SetBase { base }, None).await
+        self.execute(ShardRequest::SetBase { base }, None).await
     }
 
     async fn set_single(&self, single: bool) -> Result<(), PeerError> {
-        self.order(Question::SetSingle { single }, None).await
+        self.execute(ShardRequest::SetSingle { single }, None).await
     }
 
     async fn flush(&self) -> Result<(), PeerError> {
-        self.order(Question::Flush, None).await
+        self.execute(ShardRequest::Flush, None).await
     }
 
-    async fn forget(&self) -> Result<(), PeerError> {
-        self.order(Question::Forget, None).await
+    async fn delete(&self) -> Result<(), PeerError> {
+        self.execute(ShardRequest::Delete, None).await
     }
 
     fn volatile(&self) -> bool {
         self.is_volatile
     }
 
-    fn covers(&self, now: Instant) -> bool {
+    fn has_lease(&self, now: Instant) -> bool {
         let Address { volume, epoch, .. } = self.address;
-        self.session.is_promised((volume, epoch), self.instance, now)
+        self.session.has_lease((volume, epoch), self.instance, now)
     }
 
-    async fn renew(&self) -> Result<(), PeerError> {
+    async fn renew_lease(&self) -> Result<(), PeerError> {
         let Address { volume, epoch, .. } = self.address;
         self.session.renew().await?;
         if self.session.instance() != Some(self.instance) {
-            return Err(PeerError::Gone);
+            return Err(PeerError::Detached);
         }
         match self.session.fenced_by(volume, epoch) {
             Some(epoch) => Err(PeerError::Fenced { epoch }),

@@ -1,9 +1,8 @@
-//! A core's connection to another node, and what it is promised there.
+//! The primary's session with a replica server: reconnection, request retransmission and lease renewal.
 //!
-//! Requests outlive connections: what was not answered is asked again on the next one, as long as the same process is
-//! at the other end. Asking twice does no harm. Of changes that overlap a shard has one under way at a time, and the
-//! other side ends everything of a session before the next one begins (PROTOCOL R6): so a change that is repeated
-//! finds its blocks as it left them, or as they were before it.
+//! Unanswered requests are resent after a reconnect, provided that the remote process has not restarted. This is safe
+//! because a shard never has overlapping updates in flight, and the server drains the old connection before accepting a
+//! new one (PROTOCOL R6). A resent update therefore cannot overwrite a newer one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,171 +13,171 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Broken, Bug, Dial, Instant, Link, World};
+use ashlar_io::{Bug, Dial, Instant, Link, LinkError, World};
 use futures_util::future::{Either, select};
 use uuid::Uuid;
 
-use super::code;
-use super::guard::{LEASE, TRUSTED};
-use super::holder::Identity;
-use super::message::{Answer, Greeting, Hello, Numbered, PROTOCOL, Request, written};
+use super::codec;
+use super::fencing::{LEASE, PRIMARY_LEASE};
+use super::message::{Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, to_bytes};
+use super::server::Identity;
 use crate::membership::ReplicaId;
 use crate::peer::{DataOf, PeerError};
 
-/// Pauses between attempts to connect: at first, and at most.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
-/// How often promises are renewed: a lost one is made up for before it matters.
-const RENEW_EVERY: Duration = LEASE.checked_div(4).expect("not by zero");
-/// A connection on which a renewal is not answered for so long is given up: there may be a better one.
-const SILENCE_MAX: Duration = LEASE.saturating_mul(2);
+/// Initial and maximum reconnect backoff.
+const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
+/// Lease renewal interval, short enough that one missed renewal does not let the lease expire.
+const RENEW_INTERVAL: Duration = LEASE.checked_div(4).expect("divisor is nonzero");
+/// Time without a renewal response after which the session reconnects.
+const RENEW_TIMEOUT: Duration = LEASE.saturating_mul(2);
 
-/// A request that is not answered yet.
+/// An outstanding request.
 struct Call<W: World> {
-    /// The shard of a replica that it is about.
-    about: Option<(ReplicaId, u32)>,
-    /// The only process that shall get it.
+    /// The replica shard that the request addresses, if any.
+    shard: Option<(ReplicaId, u32)>,
+    /// If set, the only process instance that may receive the request.
     to: Option<Uuid>,
     head: Rc<[u8]>,
     data: Option<DataOf<W>>,
-    answer: Option<Result<Answered<W>, PeerError>>,
+    response: Option<Result<ResponseWithData<W>, PeerError>>,
     waker: Option<Waker>,
 }
 
-/// An answer, and what travelled beside it.
-pub(super) type Answered<W> = (Answer, Option<<W as World>::Buffer>);
+/// A response and its optional payload.
+pub(super) type ResponseWithData<W> = (Response, Option<<W as World>::Buffer>);
 
-/// See the module. It goes on until it is ended.
+/// A session from one local core to one remote core. Reconnects automatically until closed.
 pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
     this: Weak<Self>,
     world: W,
     dial: D,
-    own: Identity,
-    /// The core that it belongs to.
+    identity: Identity,
+    /// Index of the local core.
     core: u16,
     link: RefCell<Option<Rc<D::Link>>>,
-    /// The process at the other end, as it was last.
-    other: Cell<Option<Uuid>>,
-    next: Cell<u64>,
+    /// The remote process instance, as of the last handshake.
+    remote_instance: Cell<Option<Uuid>>,
+    next_call_id: Cell<u64>,
     calls: RefCell<BTreeMap<u64, Call<W>>>,
-    /// Told when a call has gone.
-    left: Notify,
-    /// Until when the other side takes nobody else's orders.
-    promised_until: Cell<Instant>,
-    /// Volumes that this is not true of: they were taken over, under these epochs.
+    /// Notified when a call is removed from `calls`.
+    call_removed: Notify,
+    /// Expiry of the lease granted by the remote side.
+    lease_expiry: Cell<Instant>,
+    /// Volumes excluded from the lease, with the epochs that fenced them.
     fenced: RefCell<BTreeMap<Uuid, u32>>,
-    /// Peers that rely on it.
+    /// Number of peers that use this session.
     peers: Cell<u32>,
-    is_ended: Cell<bool>,
-    ended: Notify,
+    is_closed: Cell<bool>,
+    closed: Notify,
 }
 
 impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
-    /// Connects by and by, and whenever the connection breaks. Each core has one of its own.
-    pub fn new(world: W, dial: D, (own, core): (Identity, u16)) -> Rc<Self> {
+    /// Creates a session for one core and starts connecting in the background.
+    pub fn new(world: W, dial: D, (identity, core): (Identity, u16)) -> Rc<Self> {
         let session = Rc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             world: world.clone(),
             dial,
-            own,
+            identity,
             core,
             link: RefCell::default(),
-            other: Cell::default(),
-            next: Cell::new(1),
+            remote_instance: Cell::default(),
+            next_call_id: Cell::new(1),
             calls: RefCell::default(),
-            left: Notify::new(),
-            promised_until: Cell::default(),
+            call_removed: Notify::new(),
+            lease_expiry: Cell::default(),
             fenced: RefCell::default(),
             peers: Cell::default(),
-            is_ended: Cell::default(),
-            ended: Notify::new(),
+            is_closed: Cell::default(),
+            closed: Notify::new(),
         });
         let (connecting, renewing) = (Rc::clone(&session), Rc::clone(&session));
-        world.spawn(async move { connecting.until_it_ends(connecting.connect()).await });
-        world.spawn(async move { renewing.until_it_ends(renewing.keep_promises()).await });
+        world.spawn(async move { connecting.run_until_closed(connecting.connect()).await });
+        world.spawn(async move { renewing.run_until_closed(renewing.renew_leases()).await });
         session
     }
 
-    async fn until_it_ends(&self, work: impl Future<Output = ()>) {
-        let ended = async {
-            while !self.is_ended.get() {
-                self.ended.notified().await;
+    async fn run_until_closed(&self, work: impl Future<Output = ()>) {
+        let closed = async {
+            while !self.is_closed.get() {
+                self.closed.notified().await;
             }
         };
-        select(pin!(work), pin!(ended)).await;
+        select(pin!(work), pin!(closed)).await;
     }
 
-    /// Connects no more. Whoever waits for an answer hears that there will be none.
-    pub fn end(&self) {
-        self.is_ended.set(true);
-        self.calls.borrow_mut().values_mut().for_each(|call| call.end(Err(PeerError::Gone)));
+    /// Closes the session and fails all outstanding calls.
+    pub fn close(&self) {
+        self.is_closed.set(true);
+        self.calls.borrow_mut().values_mut().for_each(|call| call.complete(Err(PeerError::Detached)));
         if let Some(link) = self.link.take() {
             link.close();
         }
-        self.ended.notify_all();
+        self.closed.notify_all();
     }
 
-    /// Whether there is a connection now, as far as is known.
+    /// Returns whether the session currently has a connection.
     pub fn is_connected(&self) -> bool {
         self.link.borrow().is_some()
     }
 
-    /// The process at the other end, as far as is known.
+    /// Returns the remote process instance, as of the last handshake.
     pub fn instance(&self) -> Option<Uuid> {
-        self.other.get()
+        self.remote_instance.get()
     }
 
     async fn connect(&self) {
-        let mut pause = PAUSES.0;
+        let mut backoff = RECONNECT_BACKOFF.0;
         loop {
-            match self.greet().await {
+            match self.handshake().await {
                 Ok(link) => {
-                    pause = PAUSES.0;
-                    self.hear(&link).await;
+                    backoff = RECONNECT_BACKOFF.0;
+                    self.receive_responses(&link).await;
                     self.link.take();
                     link.close();
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "no connection to another node");
-                    pause = (pause * 2).min(PAUSES.1);
+                    tracing::debug!(%error, "failed to connect to replica server");
+                    backoff = (backoff * 2).min(RECONNECT_BACKOFF.1);
                 }
             }
-            self.world.sleep(pause).await;
+            self.world.sleep(backoff).await;
         }
     }
 
-    async fn greet(&self) -> Result<Rc<D::Link>, Broken> {
+    async fn handshake(&self) -> Result<Rc<D::Link>, LinkError> {
         let link = self.dial.dial().await?;
-        let Identity { cluster, node, instance } = self.own;
-        let hello = written(&Hello { protocol: PROTOCOL, cluster, node, instance, core: self.core });
+        let Identity { cluster, node, instance } = self.identity;
+        let hello = to_bytes(&Hello { protocol: PROTOCOL, cluster, node, instance, core: self.core });
         link.send(&hello, None).await?;
-        let greeting = link.receive().await?;
-        let instance = match code::whole(&greeting.head) {
-            Some(Greeting::Welcome { instance }) => instance,
-            Some(Greeting::Refused { why }) => return Err(Broken(why)),
-            None => return Err(Broken("the other side does not greet".to_owned())),
+        let response = link.receive().await?;
+        let instance = match codec::decode_exact(&response.head) {
+            Some(HelloResponse::Accepted { instance }) => instance,
+            Some(HelloResponse::Rejected { reason }) => return Err(LinkError(reason)),
+            None => return Err(LinkError("invalid handshake response".to_owned())),
         };
-        if self.other.replace(Some(instance)) != Some(instance) {
-            self.promised_until.set(Instant::default());
+        if self.remote_instance.replace(Some(instance)) != Some(instance) {
+            self.lease_expiry.set(Instant::default());
         }
         let link = Rc::new(link);
         *self.link.borrow_mut() = Some(Rc::clone(&link));
-        self.repeat(&link, instance);
+        self.resend(&link, instance);
         Ok(link)
     }
 
-    /// Asks again what was not answered. Who wants another process hears that it has gone.
-    fn repeat(&self, link: &Rc<D::Link>, instance: Uuid) {
-        let mut again = Vec::new();
-        for (id, call) in self.calls.borrow_mut().iter_mut().filter(|(_, call)| call.answer.is_none()) {
+    /// Resends outstanding calls, and fails those addressed to a different process instance.
+    fn resend(&self, link: &Rc<D::Link>, instance: Uuid) {
+        let mut pending = Vec::new();
+        for (id, call) in self.calls.borrow_mut().iter_mut().filter(|(_, call)| call.response.is_none()) {
             if call.to.is_some_and(|to| to != instance) {
-                call.end(Err(restarted()));
+                call.complete(Err(restarted()));
             } else {
-                again.push(*id);
+                pending.push(*id);
             }
         }
         let (Some(session), link) = (self.this.upgrade(), Rc::clone(link)) else { return };
         self.world.spawn(async move {
-            for id in again {
+            for id in pending {
                 if !session.send(&link, id).await {
                     return;
                 }
@@ -186,64 +185,65 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         });
     }
 
-    /// Sends a call if it still waits. False if the connection is broken.
+    /// Sends a call if it is still outstanding. Returns `false` if the connection has failed.
     async fn send(&self, link: &D::Link, id: u64) -> bool {
-        let waits = |call: &Call<W>| (Rc::clone(&call.head), call.data.clone());
-        let found = self.calls.borrow().get(&id).filter(|call| call.answer.is_none()).map(waits);
-        match found {
+        let clone_message = |call: &Call<W>| (Rc::clone(&call.head), call.data.clone());
+        let message = self.calls.borrow().get(&id).filter(|call| call.response.is_none()).map(clone_message);
+        match message {
             Some((head, data)) => link.send(&head, data).await.is_ok(),
             None => true,
         }
     }
 
-    /// Hands on answers until the connection breaks.
-    async fn hear(&self, link: &D::Link) {
+    /// Dispatches responses to their calls until the connection fails.
+    async fn receive_responses(&self, link: &D::Link) {
         while let Ok(message) = link.receive().await {
-            let Some(Numbered { id, body }) = code::whole(&message.head) else {
-                tracing::warn!("an answer of another node makes no sense");
+            let Some(Envelope { id, body }) = codec::decode_exact(&message.head) else {
+                tracing::warn!("received malformed replication response");
                 return;
             };
             if let Some(call) = self.calls.borrow_mut().get_mut(&id) {
-                call.end(match body {
-                    Answer::Failed { error } => Err(error),
-                    answer => Ok((answer, message.data)),
+                call.complete(match body {
+                    Response::Failed { error } => Err(error),
+                    response => Ok((response, message.data)),
                 });
             }
         }
     }
 
-    /// Asks, as often as connections break. `to` is the only process whose answer counts.
+    /// Sends a request and waits for its response, resending after each reconnect. If `to` is set, fails unless the
+    /// remote process is that instance.
     pub(super) async fn call(
         &self,
         to: Option<Uuid>,
         request: Request,
         data: Option<DataOf<W>>,
-    ) -> Result<Answered<W>, PeerError> {
-        if self.is_ended.get() {
-            return Err(PeerError::Gone);
+    ) -> Result<ResponseWithData<W>, PeerError> {
+        if self.is_closed.get() {
+            return Err(PeerError::Detached);
         }
-        if to.is_some() && to != self.other.get() {
+        if to.is_some() && to != self.remote_instance.get() {
             return Err(restarted());
         }
-        let id = self.next.replace(self.next.get() + 1);
-        let about = match &request {
-            Request::Ask { address, .. } => Some((address.replica, address.shard)),
+        let id = self.next_call_id.replace(self.next_call_id.get() + 1);
+        let shard = match &request {
+            Request::Shard { address, .. } => Some((address.replica, address.shard)),
             _ => None,
         };
-        let head = written(&Numbered { id, body: request }).into();
-        self.calls.borrow_mut().insert(id, Call { about, to, head, data, answer: None, waker: None });
-        // If whoever asks goes away, nobody needs the answer.
-        let _forgotten = Forgotten { calls: &self.calls, left: &self.left, id };
+        let head = to_bytes(&Envelope { id, body: request }).into();
+        self.calls.borrow_mut().insert(id, Call { shard, to, head, data, response: None, waker: None });
+        // Remove the call even if this future is dropped.
+        let _guard = CallGuard { calls: &self.calls, call_removed: &self.call_removed, id };
         let link = self.link.borrow().clone();
         if let Some(link) = link {
-            // Where it breaks, the next connection begins with this.
+            // If the send fails, the call is resent after the reconnect.
             let _is_sent = self.send(&link, id).await;
         }
         poll_fn(|context| {
             let mut calls = self.calls.borrow_mut();
-            let Some(call) = calls.get_mut(&id) else { return Poll::Ready(Err(PeerError::Gone)) };
-            match call.answer.take() {
-                Some(answer) => Poll::Ready(answer),
+            let Some(call) = calls.get_mut(&id) else { return Poll::Ready(Err(PeerError::Detached)) };
+            match call.response.take() {
+                Some(response) => Poll::Ready(response),
                 None => {
                     call.waker = Some(context.waker().clone());
                     Poll::Pending
@@ -253,22 +253,22 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         .await
     }
 
-    /// The number of the next call.
-    pub(super) fn next(&self) -> u64 {
-        self.next.get()
+    /// Returns the ID that the next call will use.
+    pub(super) fn next_call_id(&self) -> u64 {
+        self.next_call_id.get()
     }
 
-    /// Waits until nothing is under way any more that was asked of a replica's shard before the call of this number.
-    /// What nobody waits for can still happen, and is asked again on the next connection (PROTOCOL R6).
-    pub(super) async fn quiet(&self, about: (ReplicaId, u32), before: u64) {
-        while self.calls.borrow().range(..before).any(|(_, call)| call.about == Some(about)) {
-            self.left.notified().await;
+    /// Waits for all calls to `shard` with an ID below `before`. Calls that the shard has stopped waiting for can still
+    /// be resent and take effect (PROTOCOL R6).
+    pub(super) async fn drain_calls(&self, shard: (ReplicaId, u32), before: u64) {
+        while self.calls.borrow().range(..before).any(|(_, call)| call.shard == Some(shard)) {
+            self.call_removed.notified().await;
         }
     }
 
-    /// Says something that needs no answer, and is said again soon.
-    pub(super) fn tell(&self, request: Request) {
-        let (Some(link), head) = (self.link.borrow().clone(), written(&Numbered { id: 0, body: request }))
+    /// Sends a best-effort request that has no response. A later request supersedes it if it is lost.
+    pub(super) fn notify(&self, request: Request) {
+        let (Some(link), head) = (self.link.borrow().clone(), to_bytes(&Envelope { id: 0, body: request }))
         else {
             return;
         };
@@ -277,83 +277,84 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         });
     }
 
-    /// Renews the other side's promise. It counts from when it was asked for, not from when it came (PROTOCOL R12).
+    /// Renews the lease, measured from when the request was sent rather than when the response arrived (PROTOCOL R12).
     pub(super) async fn renew(&self) -> Result<(), PeerError> {
-        let (asked, to) = (self.world.now(), self.other.get());
-        let (answer, _) = self.call(to, Request::Renew, None).await?;
-        let Answer::Renewed { fenced } = answer else { return Err(nonsense()) };
-        // First what is excluded: nobody may see the one without the other.
+        let (sent_at, to) = (self.world.now(), self.remote_instance.get());
+        let (response, _) = self.call(to, Request::Renew, None).await?;
+        let Response::Renewed { fenced } = response else { return Err(unexpected_response()) };
+        // Record exclusions first, so that the extended lease never appears to cover a fenced volume.
         self.fenced.borrow_mut().extend(fenced);
-        let from = if self.world.bug(Bug::CountLeaseFromAnswer) { self.world.now() } else { asked };
-        self.promised_until.set(self.promised_until.get().max(from + TRUSTED));
+        let from = if self.world.bug(Bug::CountLeaseFromResponse) { self.world.now() } else { sent_at };
+        self.lease_expiry.set(self.lease_expiry.get().max(from + PRIMARY_LEASE));
         Ok(())
     }
 
-    async fn keep_promises(&self) {
+    async fn renew_leases(&self) {
         loop {
-            self.world.sleep(RENEW_EVERY).await;
+            self.world.sleep(RENEW_INTERVAL).await;
             let Some(link) = self.link.borrow().clone().filter(|_| self.peers.get() > 0) else { continue };
-            if let Either::Right(_) = select(pin!(self.renew()), pin!(self.world.sleep(SILENCE_MAX))).await {
+            if let Either::Right(_) = select(pin!(self.renew()), pin!(self.world.sleep(RENEW_TIMEOUT))).await
+            {
                 link.close();
             }
         }
     }
 
-    /// Whether `instance` takes orders about `volume` from nobody else than the target of `epoch`.
-    pub(super) fn is_promised(&self, (volume, epoch): (Uuid, u32), instance: Uuid, now: Instant) -> bool {
-        let is_held = self.other.get() == Some(instance) && now < self.promised_until.get();
+    /// Returns whether the primary of `epoch` holds a valid lease on `volume` from `instance`.
+    pub(super) fn has_lease(&self, (volume, epoch): (Uuid, u32), instance: Uuid, now: Instant) -> bool {
+        let is_held = self.remote_instance.get() == Some(instance) && now < self.lease_expiry.get();
         (is_held || self.world.bug(Bug::ReadWithoutLease)) && self.fenced_by(volume, epoch).is_none()
     }
 
-    /// The other side has not renewed its promise in time, and somebody relies on it.
-    pub fn is_silent(&self, now: Instant) -> bool {
-        self.peers.get() > 0 && now >= self.promised_until.get()
+    /// Returns whether the session is in use and its lease has expired.
+    pub fn is_unreachable(&self, now: Instant) -> bool {
+        self.peers.get() > 0 && now >= self.lease_expiry.get()
     }
 
-    /// The epoch by which `volume` was taken over since `epoch`, if that was heard.
+    /// Returns the newer epoch that fenced `epoch` of `volume`, if one is known.
     pub(super) fn fenced_by(&self, volume: Uuid, epoch: u32) -> Option<u32> {
         self.fenced.borrow().get(&volume).copied().filter(|newer| *newer > epoch)
     }
 
-    pub(super) fn joined(&self) {
+    pub(super) fn add_peer(&self) {
         self.peers.set(self.peers.get() + 1);
     }
 
-    pub(super) fn left(&self) {
+    pub(super) fn remove_peer(&self) {
         self.peers.set(self.peers.get() - 1);
     }
 }
 
 impl<W: World> Call<W> {
-    fn end(&mut self, answer: Result<Answered<W>, PeerError>) {
-        // The first answer counts: a repeated request may have found more.
-        self.answer.get_or_insert(answer);
+    fn complete(&mut self, response: Result<ResponseWithData<W>, PeerError>) {
+        // Keep the first response, because a retransmitted request may yield a different one.
+        self.response.get_or_insert(response);
         if let Some(waker) = self.waker.take() {
             waker.wake();
         }
     }
 }
 
-struct Forgotten<'a, W: World> {
+struct CallGuard<'a, W: World> {
     calls: &'a RefCell<BTreeMap<u64, Call<W>>>,
-    left: &'a Notify,
+    call_removed: &'a Notify,
     id: u64,
 }
 
-impl<W: World> Drop for Forgotten<'_, W> {
+impl<W: World> Drop for CallGuard<'_, W> {
     fn drop(&mut self) {
         let call = self.calls.borrow_mut().remove(&self.id);
         drop(call);
-        self.left.notify_all();
+        self.call_removed.notify_all();
     }
 }
 
-/// The process that was asked has ended (PROTOCOL R3).
+/// Returns the error for a call to a process instance that has exited (PROTOCOL R3).
 fn restarted() -> PeerError {
-    PeerError::Stopped { cause: "its node was started again".to_owned() }
+    PeerError::Stopped { cause: "node restarted".to_owned() }
 }
 
-/// What was answered is no answer to what was asked.
-pub(super) fn nonsense() -> PeerError {
-    PeerError::Stopped { cause: "its node answers something else than was asked".to_owned() }
+/// Returns the error for a response that does not match its request.
+pub(super) fn unexpected_response() -> PeerError {
+    PeerError::Stopped { cause: "node sent an unexpected response".to_owned() }
 }

@@ -1,4 +1,4 @@
-//! What nodes promise each other, when answers take long.
+//! Tests of leases, fencing and sessions.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -10,9 +10,9 @@ use ashlar_sim::network::Network;
 use ashlar_sim::{Bugs, ProcessSettings, SimWorld, Simulation};
 use uuid::Uuid;
 
-use super::guard::{Guard, Ledger, Taken, Tenant};
-use super::holder::{Holder, Identity};
-use super::message::{Address, Question, Request};
+use super::fencing::{Fence, LeaseHolder, TakeoverLedger, TakeoverRecord};
+use super::message::{Address, Request, ShardRequest};
+use super::server::{Identity, ReplicaServer};
 use super::session::Session;
 use crate::membership::ReplicaId;
 use crate::peer::PeerError;
@@ -20,15 +20,15 @@ use crate::peer::PeerError;
 const VOLUME: Uuid = Uuid::from_u128(7);
 
 #[derive(Clone, Default)]
-struct Memory(Rc<RefCell<BTreeMap<Uuid, Taken>>>);
+struct MemoryLedger(Rc<RefCell<BTreeMap<Uuid, TakeoverRecord>>>);
 
-impl Ledger for Memory {
-    fn last(&self, volume: Uuid) -> Option<Taken> {
+impl TakeoverLedger for MemoryLedger {
+    fn last(&self, volume: Uuid) -> Option<TakeoverRecord> {
         self.0.borrow().get(&volume).copied()
     }
 
-    async fn take(&self, volume: Uuid, taken: Taken) -> Result<(), PeerError> {
-        self.0.borrow_mut().insert(volume, taken);
+    async fn record(&self, volume: Uuid, takeover: TakeoverRecord) -> Result<(), PeerError> {
+        self.0.borrow_mut().insert(volume, takeover);
         Ok(())
     }
 }
@@ -38,15 +38,15 @@ fn identity(node: u128) -> Identity {
     Identity { cluster: VOLUME, node, instance: node }
 }
 
-/// What `test` finds, run by a process.
-fn found<T: 'static>(bugs: Bugs, test: impl AsyncFnOnce(SimWorld) -> T + 'static) -> T {
+/// Runs `test` in a simulated process and returns its result.
+fn simulate<T: 'static>(bugs: Bugs, test: impl AsyncFnOnce(SimWorld) -> T + 'static) -> T {
     let simulation = Simulation::new(1, bugs);
     let world = simulation.start(ProcessSettings::named("here"));
     let result = Rc::new(RefCell::new(None));
-    let (to, own) = (Rc::clone(&result), world.clone());
+    let (output, task_world) = (Rc::clone(&result), world.clone());
     world.spawn(async move {
-        let value = test(own).await;
-        *to.borrow_mut() = Some(value);
+        let value = test(task_world).await;
+        *output.borrow_mut() = Some(value);
     });
     let scenario = simulation.world();
     let value = simulation.run(async move {
@@ -58,65 +58,65 @@ fn found<T: 'static>(bugs: Bugs, test: impl AsyncFnOnce(SimWorld) -> T + 'static
         }
     });
     simulation.finish();
-    value.expect("the test ends")
+    value.expect("simulation completes")
 }
 
-/// Checks that something holds with every rule, and not without this one.
-fn needs(bug: Bug, holds: impl AsyncFnOnce(SimWorld) -> bool + Copy + 'static) {
-    assert!(found(Bugs::NONE, holds), "it does not hold with every rule");
-    assert!(!found(Bugs::NONE.with(bug), holds), "{bug} makes no difference");
+/// Asserts that a property holds normally and is violated when `bug` is injected.
+fn assert_detects(bug: Bug, property: impl AsyncFnOnce(SimWorld) -> bool + Copy + 'static) {
+    assert!(simulate(Bugs::NONE, property), "property is violated without an injected bug");
+    assert!(!simulate(Bugs::NONE.with(bug), property), "injected bug {bug} was not detected");
 }
 
-/// Starts another process that holds replicas. Counts the connections that it takes.
-fn hold_there(here: &SimWorld, network: &Network) -> Rc<Cell<u32>> {
-    let there = here.simulation().start(ProcessSettings::named("there"));
-    let (listener, world) = (network.listen(1, &there), there.clone());
+/// Starts a replica server in another process. Returns a counter of accepted connections.
+fn start_server(local: &SimWorld, network: &Network) -> Rc<Cell<u32>> {
+    let remote = local.simulation().start(ProcessSettings::named("there"));
+    let (listener, world) = (network.listen(1, &remote), remote.clone());
     let accepted = Rc::new(Cell::new(0));
     let counted = Rc::clone(&accepted);
-    there.spawn(async move {
-        let holder = Holder::new(world.clone(), Memory::default(), identity(2));
+    remote.spawn(async move {
+        let server = ReplicaServer::new(world.clone(), MemoryLedger::default(), identity(2));
         loop {
             let link = listener.accept().await;
             counted.set(counted.get() + 1);
-            world.spawn(Rc::clone(&holder).serve(link));
+            world.spawn(Rc::clone(&server).serve(link));
         }
     });
     accepted
 }
 
 #[test]
-fn a_promise_counts_from_when_it_was_asked_for() {
-    needs(Bug::CountLeaseFromAnswer, async |here: SimWorld| {
-        let network = Network::new(here.simulation());
-        hold_there(&here, &network);
-        let session = Session::new(here.clone(), network.dialer(0, &here, 1), (identity(1), 0));
-        session.renew().await.expect("it is heard");
-        let is_promised = |now| session.is_promised((VOLUME, 1), identity(2).instance, now);
-        assert!(is_promised(here.now()), "it was promised just now");
-        // The other side promises again, and that takes five seconds to arrive.
-        network.cut(1, 0);
+fn lease_starts_when_request_is_sent() {
+    assert_detects(Bug::CountLeaseFromResponse, async |local: SimWorld| {
+        let network = Network::new(local.simulation());
+        start_server(&local, &network);
+        let session = Session::new(local.clone(), network.dialer(0, &local, 1), (identity(1), 0));
+        session.renew().await.expect("renew lease");
+        let has_lease = |now| session.has_lease((VOLUME, 1), identity(2).instance, now);
+        assert!(has_lease(local.now()), "lease was just renewed");
+        // Delay the next renewal response by five seconds.
+        network.partition(1, 0);
         let healing = async {
-            here.sleep(Duration::from_secs(5)).await;
+            local.sleep(Duration::from_secs(5)).await;
             network.heal();
         };
         let (renewed, ()) = futures_util::future::join(session.renew(), healing).await;
-        renewed.expect("it is heard in the end");
-        !is_promised(here.now())
+        renewed.expect("renew lease after the partition heals");
+        !has_lease(local.now())
     });
 }
 
-/// A node may have more cores than another one, so that several need the same core there.
+/// Nodes can have different core counts, so several cores may connect to the same remote core.
 #[test]
-fn cores_of_one_node_do_not_throw_each_other_out() {
-    let connections = found(Bugs::NONE, async |here: SimWorld| {
-        let network = Network::new(here.simulation());
-        let accepted = hold_there(&here, &network);
-        let session = |core| Session::new(here.clone(), network.dialer(0, &here, 1), (identity(1), core));
+fn sessions_from_different_cores_coexist() {
+    let connections = simulate(Bugs::NONE, async |local: SimWorld| {
+        let network = Network::new(local.simulation());
+        let accepted = start_server(&local, &network);
+        let session = |core| Session::new(local.clone(), network.dialer(0, &local, 1), (identity(1), core));
         let sessions = [session(0), session(1)];
         for _ in 0..5 {
             for session in &sessions {
-                session.renew().await.expect("it is heard");
-                here.sleep(Duration::from_millis(50)).await;
+                session.renew().await.expect("renew lease");
+                local.sleep(Duration::from_millis(50)).await;
             }
         }
         accepted.get()
@@ -125,157 +125,176 @@ fn cores_of_one_node_do_not_throw_each_other_out() {
 }
 
 #[test]
-fn what_nobody_waits_for_any_more_is_known_to_be_under_way() {
-    found(Bugs::NONE, async |here: SimWorld| {
-        let network = Network::new(here.simulation());
-        hold_there(&here, &network);
-        let session = Session::new(here.clone(), network.dialer(0, &here, 1), (identity(1), 0));
-        session.renew().await.expect("it is heard");
-        network.cut(1, 0);
+fn drain_waits_for_outstanding_calls_to_same_shard() {
+    simulate(Bugs::NONE, async |local: SimWorld| {
+        let network = Network::new(local.simulation());
+        start_server(&local, &network);
+        let session = Session::new(local.clone(), network.dialer(0, &local, 1), (identity(1), 0));
+        session.renew().await.expect("renew lease");
+        network.partition(1, 0);
         let (replica, volume) = (ReplicaId(VOLUME), VOLUME);
-        let (asking, quiet) = (Rc::clone(&session), Rc::new(Cell::new(false)));
-        here.spawn(async move {
+        let (caller, drained) = (Rc::clone(&session), Rc::new(Cell::new(false)));
+        local.spawn(async move {
             let address = Address { volume, replica, shard: 0, epoch: 1 };
-            let asked = Request::Ask { address, question: Question::Flush };
-            asking.call(None, asked, None).await.expect_err("there is no such replica");
+            let request = Request::Shard { address, request: ShardRequest::Flush };
+            caller.call(None, request, None).await.expect_err("replica does not exist");
         });
-        here.sleep(Duration::from_millis(1)).await;
-        let (waiting, told) = (Rc::clone(&session), Rc::clone(&quiet));
-        here.spawn(async move {
-            waiting.quiet((replica, 0), waiting.next()).await;
-            told.set(true);
+        local.sleep(Duration::from_millis(1)).await;
+        let (waiting, done) = (Rc::clone(&session), Rc::clone(&drained));
+        local.spawn(async move {
+            waiting.drain_calls((replica, 0), waiting.next_call_id()).await;
+            done.set(true);
         });
-        session.quiet((replica, 1), session.next()).await;
-        here.sleep(Duration::from_secs(1)).await;
-        assert!(!quiet.get(), "the answer is on its way");
+        session.drain_calls((replica, 1), session.next_call_id()).await;
+        local.sleep(Duration::from_secs(1)).await;
+        assert!(!drained.get(), "call is still outstanding");
         network.heal();
-        here.sleep(Duration::from_secs(10)).await;
-        assert!(quiet.get());
+        local.sleep(Duration::from_secs(10)).await;
+        assert!(drained.get());
     });
 }
 
 #[test]
-fn a_takeover_waits_for_orders_under_way() {
-    needs(Bug::FenceWithOrdersUnderWay, async |world: SimWorld| {
-        let guard = Guard::new(VOLUME, None, world.now(), false);
-        let [former, latter] = [1, 2].map(|node| Tenant::new(identity(node).node, identity(node).instance));
-        let ledger = Memory::default();
-        guard.fence(&world, &ledger, 1, &former).await.expect("it is the first");
-        let order = guard.enter(1).expect("it is the target");
-        let is_answered = Rc::new(Cell::new(false));
-        let (told, taking, own) = (Rc::clone(&is_answered), Rc::clone(&guard), world.clone());
+fn takeover_waits_for_in_flight_requests() {
+    assert_detects(Bug::FenceWithRequestsInFlight, async |world: SimWorld| {
+        let fence = Fence::new(VOLUME, None, world.now(), false);
+        let [old_primary, new_primary] =
+            [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
+        let ledger = MemoryLedger::default();
+        fence.take_over(&world, &ledger, 1, &old_primary).await.expect("initial takeover");
+        let permit = fence.admit(1).expect("admit request of the current epoch");
+        let is_complete = Rc::new(Cell::new(false));
+        let (done, task_fence, task_world) = (Rc::clone(&is_complete), Rc::clone(&fence), world.clone());
         world.spawn(async move {
-            taking.fence(&own, &ledger, 2, &latter).await.expect("it is newer");
-            told.set(true);
+            task_fence
+                .take_over(&task_world, &ledger, 2, &new_primary)
+                .await
+                .expect("take over with a newer epoch");
+            done.set(true);
         });
         world.sleep(Duration::from_secs(10)).await;
-        let waits = !is_answered.get();
-        assert!(matches!(guard.enter(1), Err(PeerError::Fenced { epoch: 2 })), "nothing more is begun");
-        drop(order);
+        let waits = !is_complete.get();
+        assert!(matches!(fence.admit(1), Err(PeerError::Fenced { epoch: 2 })), "new requests are fenced");
+        drop(permit);
         world.sleep(Duration::from_secs(1)).await;
-        assert!(is_answered.get());
+        assert!(is_complete.get());
         waits
     });
 }
 
 #[test]
-fn a_promise_of_the_process_before_is_kept() {
+fn lease_is_honored_after_replica_restart() {
     let waited = |node: u128| {
-        found(Bugs::NONE, async move |world: SimWorld| {
-            let ledger = Memory::default();
-            ledger.take(VOLUME, Taken { epoch: 3, node: identity(1).node }).await.expect("it remembers");
-            let began = world.now();
-            let guard = Guard::new(VOLUME, ledger.last(VOLUME), began, false);
-            let tenant = Tenant::new(identity(node).node, identity(9).instance);
-            guard.fence(&world, &ledger, 4, &tenant).await.expect("it is newer");
-            world.now().since(began)
+        simulate(Bugs::NONE, async move |world: SimWorld| {
+            let ledger = MemoryLedger::default();
+            ledger
+                .record(VOLUME, TakeoverRecord { epoch: 3, node: identity(1).node })
+                .await
+                .expect("record takeover");
+            let started = world.now();
+            let fence = Fence::new(VOLUME, ledger.last(VOLUME), started, false);
+            let lease_holder = LeaseHolder::new(identity(node).node, identity(9).instance);
+            fence.take_over(&world, &ledger, 4, &lease_holder).await.expect("take over with a newer epoch");
+            world.now().since(started)
         })
     };
-    assert!(waited(2) >= super::LEASE, "somebody else may be reading still");
-    assert!(waited(1) < Duration::from_millis(10), "the node that was promised it has started again itself");
+    assert!(waited(2) >= super::LEASE, "previous primary may still be serving reads");
+    assert!(waited(1) < Duration::from_millis(10), "a node does not wait for its own previous lease");
 }
 
 #[test]
-fn a_target_that_was_there_before_a_replica_started_again_is_waited_for() {
-    // The former one may be reading still.
-    needs(Bug::FenceBeforeLeaseEnds, async |world: SimWorld| {
-        let ledger = Memory::default();
-        let [former, latter] = [1, 2].map(|node| Tenant::new(identity(node).node, identity(node).instance));
-        ledger.take(VOLUME, Taken { epoch: 3, node: former.node }).await.expect("it remembers");
-        let guard = Guard::new(VOLUME, ledger.last(VOLUME), world.now(), false);
-        assert!(guard.enter(3).is_err(), "it has promised nothing yet");
-        guard.fence(&world, &ledger, 3, &former).await.expect("it is the target still");
+fn takeover_waits_for_lease_regranted_after_restart() {
+    // The previous primary may still be serving reads.
+    assert_detects(Bug::FenceBeforeLeaseEnds, async |world: SimWorld| {
+        let ledger = MemoryLedger::default();
+        let [old_primary, new_primary] =
+            [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
+        ledger
+            .record(VOLUME, TakeoverRecord { epoch: 3, node: old_primary.node })
+            .await
+            .expect("record takeover");
+        let fence = Fence::new(VOLUME, ledger.last(VOLUME), world.now(), false);
+        assert!(fence.admit(3).is_err(), "no takeover since the restart");
+        fence
+            .take_over(&world, &ledger, 3, &old_primary)
+            .await
+            .expect("repeat takeover with the current epoch");
         world.sleep(Duration::from_secs(60)).await;
-        assert_eq!(former.promise(world.now()), [], "nobody has followed it");
-        let began = world.now();
-        guard.fence(&world, &ledger, 4, &latter).await.expect("it is newer");
-        assert_eq!(former.promise(world.now()), [(VOLUME, 4)]);
-        world.now().since(began) >= super::LEASE
+        assert_eq!(old_primary.grant_lease(world.now()), [], "no volume is fenced yet");
+        let started = world.now();
+        fence.take_over(&world, &ledger, 4, &new_primary).await.expect("take over with a newer epoch");
+        assert_eq!(old_primary.grant_lease(world.now()), [(VOLUME, 4)]);
+        world.now().since(started) >= super::LEASE
     });
 }
 
 #[test]
-fn who_has_released_a_volume_is_not_waited_for() {
-    let waited = found(Bugs::NONE, async |world: SimWorld| {
-        let ledger = Memory::default();
-        let guard = Guard::new(VOLUME, None, world.now(), false);
-        let [former, latter] = [1, 2].map(|node| Tenant::new(identity(node).node, identity(node).instance));
-        guard.fence(&world, &ledger, 1, &former).await.expect("it is the first");
-        // About all that it has here, so also for the sake of others.
-        former.promise(world.now());
-        guard.release(&former, 1);
-        let began = world.now();
-        guard.fence(&world, &ledger, 2, &latter).await.expect("it is newer");
-        world.now().since(began)
+fn takeover_does_not_wait_for_released_lease() {
+    let waited = simulate(Bugs::NONE, async |world: SimWorld| {
+        let ledger = MemoryLedger::default();
+        let fence = Fence::new(VOLUME, None, world.now(), false);
+        let [old_primary, new_primary] =
+            [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
+        fence.take_over(&world, &ledger, 1, &old_primary).await.expect("initial takeover");
+        // The lease covers all of the primary's volumes, so it remains valid after one is released.
+        old_primary.grant_lease(world.now());
+        fence.release(&old_primary, 1);
+        let started = world.now();
+        fence.take_over(&world, &ledger, 2, &new_primary).await.expect("take over with a newer epoch");
+        world.now().since(started)
     });
-    assert!(waited < Duration::from_millis(10), "a planned move must not take as long as a lease");
+    assert!(waited < Duration::from_millis(10), "switchover must not wait for lease expiry");
 }
 
 #[test]
-fn who_is_to_hand_over_relies_on_promises_until_another_one_is_appointed() {
-    needs(Bug::ReleaseUndecided, async |world: SimWorld| {
-        let ledger = Memory::default();
-        let guard = Guard::new(VOLUME, None, world.now(), false);
-        let [former, latter] = [1, 2].map(|node| Tenant::new(identity(node).node, identity(node).instance));
-        guard.fence(&world, &ledger, 1, &former).await.expect("it is the first");
-        former.promise(world.now());
-        if world.bug(Bug::ReleaseUndecided) {
-            guard.release(&former, 1);
+fn lease_is_held_until_switchover_is_committed() {
+    assert_detects(Bug::ReleaseBeforePromotion, async |world: SimWorld| {
+        let ledger = MemoryLedger::default();
+        let fence = Fence::new(VOLUME, None, world.now(), false);
+        let [old_primary, new_primary] =
+            [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
+        fence.take_over(&world, &ledger, 1, &old_primary).await.expect("initial takeover");
+        old_primary.grant_lease(world.now());
+        if world.bug(Bug::ReleaseBeforePromotion) {
+            fence.release(&old_primary, 1);
         }
-        // It has not heard of this one, and answers reads for as long as it was promised.
-        let began = world.now();
-        guard.fence(&world, &ledger, 2, &latter).await.expect("it is newer");
-        world.now().since(began) >= super::LEASE
+        // The old primary is unaware of this takeover and serves reads until its lease expires.
+        let started = world.now();
+        fence.take_over(&world, &ledger, 2, &new_primary).await.expect("take over with a newer epoch");
+        world.now().since(started) >= super::LEASE
     });
 }
 
 #[test]
-fn nothing_is_known_of_a_volume_that_was_forgotten() {
-    let is_forgotten = found(Bugs::NONE, async |world: SimWorld| {
-        let ledger = Memory::default();
-        let holder = Holder::new(world, ledger.clone(), identity(1));
-        holder.take_over(VOLUME, 5).await.expect("it is the first");
-        let refused = holder.take_over(VOLUME, 4).await;
-        assert!(matches!(refused, Err(PeerError::Fenced { epoch: 5 })), "{refused:?}");
+fn removing_volume_clears_its_fence() {
+    let is_removed = simulate(Bugs::NONE, async |world: SimWorld| {
+        let ledger = MemoryLedger::default();
+        let server = ReplicaServer::new(world, ledger.clone(), identity(1));
+        server.take_over(VOLUME, 5).await.expect("initial takeover");
+        let rejected = server.take_over(VOLUME, 4).await;
+        assert!(matches!(rejected, Err(PeerError::Fenced { epoch: 5 })), "{rejected:?}");
         ledger.0.borrow_mut().clear();
-        holder.forget(VOLUME);
-        holder.take_over(VOLUME, 4).await.is_ok()
+        server.remove_volume(VOLUME);
+        server.take_over(VOLUME, 4).await.is_ok()
     });
-    assert!(is_forgotten);
+    assert!(is_removed);
 }
 
-/// A greeting of a process that has ended may arrive late.
+/// The handshake of a process that has exited may arrive late.
 #[test]
-fn what_was_promised_to_a_process_holds_whoever_greets_later() {
-    found(Bugs::NONE, async |world: SimWorld| {
-        let holder = Holder::new(world.clone(), Memory::default(), identity(1));
-        let tenant = |process| holder.tenant(identity(2).node, Uuid::from_u128(process));
-        let living = tenant(100);
+fn late_handshakes_do_not_evict_active_lease() {
+    simulate(Bugs::NONE, async |world: SimWorld| {
+        let server = ReplicaServer::new(world.clone(), MemoryLedger::default(), identity(1));
+        let lease_holder = |process| server.lease_holder(identity(2).node, Uuid::from_u128(process));
+        let running = lease_holder(100);
         for process in 0..10 {
             world.sleep(Duration::from_secs(1)).await;
-            living.promise(world.now());
-            tenant(process);
-            assert!(Rc::ptr_eq(&living, &tenant(100)), "it is the same after process {process}");
+            running.grant_lease(world.now());
+            lease_holder(process);
+            assert!(
+                Rc::ptr_eq(&running, &lease_holder(100)),
+                "lease holder was replaced by instance {process}"
+            );
         }
     });
 }

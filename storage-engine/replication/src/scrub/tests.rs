@@ -1,4 +1,4 @@
-//! What a scrub finds, and what it leaves alone.
+//! Tests of scrubbing.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -8,53 +8,53 @@ use ashlar_store::Blocks;
 use futures_util::future::{Either, join, select};
 
 use super::Position;
-use crate::double::{Mirror, Mood, TestVolume, TestWorld, blocks, shard, write};
+use crate::fake::{Behavior, Mirror, TestVolume, TestWorld, blocks, shard, write};
 
 const MS: Duration = Duration::from_millis(1);
 const FAST: u64 = 1 << 40;
 const BEGIN: Position = Position { segment: 0, extent: 0 };
-/// Bytes of the copies of one extent that two replicas have.
-const BOTH_COPIES: u64 = 2 * (4 << 20);
+/// Size of one extent on two replicas, in bytes.
+const MIRRORED_EXTENT_BYTES: u64 = 2 * (4 << 20);
 
-/// A mirror of two with so many extents, and their first 8 blocks written.
+/// Returns a two-replica mirror with the first 8 blocks of `extents` extents written.
 async fn filled(world: &TestWorld, extents: u32) -> (Mirror, TestVolume) {
     let mirror = Mirror::new(world, 2);
     let volume = mirror.open().await;
     for extent in 0..extents {
         write(world, &shard(&volume), extent, blocks(0, 8), 1).await;
     }
-    // Until no host is there any more.
+    // Wait until the throttle considers hosts idle.
     world.sleep(100 * MS).await;
     (mirror, volume)
 }
 
 #[test]
-fn every_copy_is_verified_and_bad_ones_are_repaired() {
+fn scrub_verifies_and_repairs_all_replicas() {
     let world = TestWorld::default();
     world.run(async {
         let (mirror, volume) = filled(&world, 3).await;
-        mirror.peers[0].rot(0, 3);
-        mirror.peers[1].rot(2, 7);
+        mirror.peers[0].corrupt(0, 3);
+        mirror.peers[1].corrupt(2, 7);
         volume.scrub(BEGIN, FAST).await;
         let status = volume.status();
         assert_eq!((status.counts.corrupted, status.counts.repaired, status.counts.lost), (2, 2, 0));
-        assert_eq!((status.scrub.bad_blocks, status.scrub.lost_blocks, status.scrub.at), (2, 0, None));
-        assert_eq!(status.scrub.verified_bytes, 3 * BOTH_COPIES);
+        assert_eq!((status.scrub.bad_blocks, status.scrub.lost_blocks, status.scrub.position), (2, 0, None));
+        assert_eq!(status.scrub.verified_bytes, 3 * MIRRORED_EXTENT_BYTES);
         volume.scrub(BEGIN, FAST).await;
-        assert_eq!(volume.status().scrub.bad_blocks, 2, "what was repaired is good");
+        assert_eq!(volume.status().scrub.bad_blocks, 2, "second pass finds no new corruption");
     });
 }
 
 #[test]
-fn what_is_not_there_is_not_read() {
+fn unallocated_extents_are_skipped() {
     let world = TestWorld::default();
     world.run(async {
         let (mirror, volume) = filled(&world, 2).await;
-        shard(&volume).clear(0, Blocks::ALL).await.expect("it is freed");
+        shard(&volume).clear(0, Blocks::ALL).await.expect("free extent");
         volume.scrub(BEGIN, FAST).await;
-        assert_eq!(volume.status().scrub.verified_bytes, BOTH_COPIES);
+        assert_eq!(volume.status().scrub.verified_bytes, MIRRORED_EXTENT_BYTES);
         let reads: Vec<u32> = mirror.peers.iter().map(|peer| peer.reads.get()).collect();
-        assert_eq!(reads, [16, 16], "runs of one extent");
+        assert_eq!(reads, [16, 16], "only one extent is read");
     });
 }
 
@@ -63,55 +63,55 @@ fn lost_blocks_are_counted_and_the_rest_is_verified() {
     let world = TestWorld::default();
     world.run(async {
         let (mirror, volume) = filled(&world, 2).await;
-        mirror.peers[0].rot(0, 3);
-        mirror.peers[1].rot(0, 3);
-        mirror.peers[1].rot(0, 4);
-        mirror.peers[0].rot(1, 5);
+        mirror.peers[0].corrupt(0, 3);
+        mirror.peers[1].corrupt(0, 3);
+        mirror.peers[1].corrupt(0, 4);
+        mirror.peers[0].corrupt(1, 5);
         volume.scrub(BEGIN, FAST).await;
         let status = volume.status();
         assert_eq!((status.scrub.lost_blocks, status.counts.lost), (1, 1));
-        assert_eq!(status.counts.repaired, 2, "blocks 4 of the first and 5 of the second extent");
+        assert_eq!(status.counts.repaired, 2, "block 4 of extent 0 and block 5 of extent 1");
     });
 }
 
 #[test]
-fn a_pass_goes_on_where_it_was_left() {
+fn interrupted_pass_resumes() {
     let world = TestWorld::default();
     world.run(async {
         let (mirror, volume) = filled(&world, 6).await;
         // An extent takes 64 ms.
         {
-            let pass = pin!(volume.scrub(BEGIN, BOTH_COPIES * 1000 / 64));
+            let pass = pin!(volume.scrub(BEGIN, MIRRORED_EXTENT_BYTES * 1000 / 64));
             let time = pin!(world.sleep(150 * MS));
-            assert!(matches!(select(pass, time).await, Either::Right(_)), "it is not at its end");
+            assert!(matches!(select(pass, time).await, Either::Right(_)), "pass is still running");
         }
-        let at = volume.status().scrub.at.expect("it was under way");
-        assert_eq!(at, Position { segment: 0, extent: 2 });
+        let position = volume.status().scrub.position.expect("interrupted pass has a position");
+        assert_eq!(position, Position { segment: 0, extent: 2 });
         drop(volume);
         let volume = mirror.open().await;
-        mirror.peers[1].rot(1, 0);
-        mirror.peers[1].rot(2, 0);
-        volume.scrub(at, FAST).await;
+        mirror.peers[1].corrupt(1, 0);
+        mirror.peers[1].corrupt(2, 0);
+        volume.scrub(position, FAST).await;
         let status = volume.status().scrub;
-        assert_eq!((status.verified_bytes, status.bad_blocks), (4 * BOTH_COPIES, 1));
+        assert_eq!((status.verified_bytes, status.bad_blocks), (4 * MIRRORED_EXTENT_BYTES, 1));
     });
 }
 
 #[test]
-fn the_rate_is_kept() {
+fn scrub_respects_rate_limit() {
     let world = TestWorld::default();
     world.run(async {
         let (_mirror, volume) = filled(&world, 4).await;
-        let began = world.now();
-        volume.scrub(BEGIN, BOTH_COPIES).await;
-        let took = world.now().since(began);
+        let started = world.now();
+        volume.scrub(BEGIN, MIRRORED_EXTENT_BYTES).await;
+        let elapsed = world.now().since(started);
         // The first run starts at once.
-        assert!(took > Duration::from_millis(3900) && took <= Duration::from_secs(4), "{took:?}");
+        assert!(elapsed > Duration::from_millis(3900) && elapsed <= Duration::from_secs(4), "{elapsed:?}");
     });
 }
 
 #[test]
-fn writes_under_way_are_not_taken_for_corruption() {
+fn concurrent_writes_are_not_reported_as_corruption() {
     let world = TestWorld::default();
     world.run(async {
         let (mirror, volume) = filled(&world, 2).await;
@@ -126,19 +126,19 @@ fn writes_under_way_are_not_taken_for_corruption() {
         join(volume.scrub(BEGIN, FAST), writes).await;
         let status = volume.status();
         assert_eq!((status.counts.corrupted, status.scrub.bad_blocks), (0, 0));
-        assert_eq!(mirror.same(1, 4), 59);
+        assert_eq!(mirror.agreed_byte(1, 4), 59);
     });
 }
 
 #[test]
-fn a_member_that_fails_meanwhile_is_gone_and_the_rest_is_verified() {
+fn scrub_continues_after_replica_failure() {
     let world = TestWorld::default();
     world.run(async {
         let (mirror, volume) = filled(&world, 2).await;
-        mirror.peers[1].become_(Mood::Stopped);
-        mirror.peers[0].rot(1, 2);
+        mirror.peers[1].set_behavior(Behavior::Stopped);
+        mirror.peers[0].corrupt(1, 2);
         volume.scrub(BEGIN, FAST).await;
-        // A removal takes its time.
+        // Wait for the removal to commit.
         world.sleep(10 * MS).await;
         let status = volume.status();
         assert_eq!(mirror.members().len(), 1);

@@ -1,8 +1,8 @@
-//! Sends one thing to several members at once, and waits for as long as it takes.
+//! Sends a request to several replicas in parallel and waits for all of them.
 //!
-//! A member's passing error is tried again; one that lasts, or silence (see `watch`), is reported to the segment, and
-//! then the wait goes on until the member has answered or is no member any more (PROTOCOL R2, S1). If whoever
-//! waits goes away, a task takes over: a change that began always ends, and its place in line is held until then.
+//! Transient errors are retried. Persistent errors and timeouts (see `watchdog`) are reported to the segment, and the
+//! wait continues until the replica responds or is removed (PROTOCOL R2, S1). If the future is dropped, a background
+//! task finishes the request and holds its range lock until then.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,20 +10,20 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use ashlar_io::follow::Stage;
+use ashlar_io::trace::Stage;
 use ashlar_io::{Bug, World};
 use ashlar_store::Version;
 
-use crate::follow::Followed;
 use crate::member::{MEMBERS_MAX, Member, Role};
-use crate::peer::{DataOf, Kind, Peer, PeerError, Update};
-use crate::ranges::{MemberBits, Place};
-use crate::shard::{Inner, ShardError};
+use crate::peer::{DataOf, Peer, PeerError, Update, UpdateKind};
+use crate::range_lock::{MemberBits, RangeLock};
+use crate::shard::{ShardError, ShardState};
+use crate::trace::Traced;
 
-/// Pauses before each further attempt after a passing error: two within the time that hosts do not notice.
-const ATTEMPT_PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(100)];
+/// Backoff before each retry of a transient error, short enough that hosts do not notice.
+const RETRY_BACKOFF: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(100)];
 
-/// What members are asked.
+/// The request sent to each replica.
 #[derive(Debug)]
 pub(crate) enum Job<D> {
     /// See [`Peer::apply`].
@@ -47,114 +47,114 @@ impl<D> Clone for Job<D> {
     }
 }
 
-/// Who is asked.
+/// The replicas that receive a request.
 #[derive(Debug)]
-pub(crate) enum Targets<P> {
-    /// Every member that gets writes.
+pub(crate) enum Recipients<P> {
+    /// All members that receive writes.
     All,
-    /// Those members that get writes and have these bits.
+    /// The members in this mask that receive writes.
     Some(MemberBits),
-    /// This one.
+    /// A single member.
     One(Rc<Member<P>>),
 }
 
-type Sending = Pin<Box<dyn Future<Output = Result<(), PeerError>>>>;
+type RequestFuture = Pin<Box<dyn Future<Output = Result<(), PeerError>>>>;
 
-enum State {
-    Waiting(Sending),
+enum RequestState {
+    Waiting(RequestFuture),
     Accepted,
     NoSpace,
     Failed(PeerError),
-    Gone,
+    Abandoned,
 }
 
-struct Send<P> {
+struct ReplicaRequest<P> {
     member: Rc<Member<P>>,
     attempts: usize,
-    state: State,
+    state: RequestState,
 }
 
 enum Outcome {
     Accepted,
-    /// These have no room.
+    /// The members in this mask are out of space.
     NoSpace(MemberBits),
     Failed(PeerError),
 }
 
-/// The wait for all answers. It brings the place back.
-#[must_use = "runs in the background once it was polled, but who does not wait does not know"]
-pub(crate) struct Fanout<W: World, P: Peer<W>>(Option<Parts<W, P>>);
+/// Future that waits for all replicas and then returns the range lock.
+#[must_use = "a dropped fanout continues in the background and its result is lost"]
+pub(crate) struct Fanout<W: World, P: Peer<W>>(Option<FanoutState<W, P>>);
 
-struct Parts<W: World, P: Peer<W>> {
-    shard: Rc<Inner<W, P>>,
-    place: Place,
+struct FanoutState<W: World, P: Peer<W>> {
+    shard: Rc<ShardState<W, P>>,
+    lock: RangeLock,
     job: Job<DataOf<W>>,
-    /// The job is a change of all members, which a sequence number counts.
+    /// Set if the job is a replicated update that consumes a sequence number.
     version: Option<Version>,
-    sends: [Option<Send<P>>; MEMBERS_MAX],
-    /// A task has taken over. If that is dropped, the whole process ends.
-    orphan: bool,
+    requests: [Option<ReplicaRequest<P>>; MEMBERS_MAX],
+    /// Set once a background task owns the fanout. That task is dropped only at shutdown and must not be respawned.
+    is_detached: bool,
 }
 
 impl<W: World, P: Peer<W>> Fanout<W, P> {
-    /// Starts at once; the answers are heard when it is awaited.
+    /// Creates the replica requests and starts their timeout. They are driven by polling the returned future.
     pub(crate) fn start(
-        shard: &Rc<Inner<W, P>>,
-        place: Place,
+        shard: &Rc<ShardState<W, P>>,
+        lock: RangeLock,
         job: Job<DataOf<W>>,
-        targets: Targets<P>,
+        recipients: Recipients<P>,
         version: Option<Version>,
     ) -> Self {
-        let mut sends = [const { None }; MEMBERS_MAX];
+        let mut requests = [const { None }; MEMBERS_MAX];
         let mut send = |index: usize, member: &Rc<Member<P>>| {
-            let state = State::Waiting(sending(shard, member, &job, None));
-            sends[index] = Some(Send { member: Rc::clone(member), attempts: 0, state });
+            let state = RequestState::Waiting(send_job(shard, member, &job, None));
+            requests[index] = Some(ReplicaRequest { member: Rc::clone(member), attempts: 0, state });
         };
-        match targets {
-            Targets::One(member) => send(0, &member),
-            Targets::All | Targets::Some(_) => {
-                let bits = if let Targets::Some(bits) = targets { bits } else { MemberBits::MAX };
+        match recipients {
+            Recipients::One(member) => send(0, &member),
+            Recipients::All | Recipients::Some(_) => {
+                let bits = if let Recipients::Some(bits) = recipients { bits } else { MemberBits::MAX };
                 let members = shard.members.borrow();
-                let chosen =
-                    |member: &Rc<Member<P>>| member.role.get().gets_writes() && member.bit & bits != 0;
-                for (index, member) in members.iter().enumerate().filter(|(_, member)| chosen(member)) {
+                let is_recipient =
+                    |member: &Rc<Member<P>>| member.role.get().receives_writes() && member.bit & bits != 0;
+                for (index, member) in members.iter().enumerate().filter(|(_, member)| is_recipient(member)) {
                     send(index, member);
                 }
             }
         }
-        place.starts(shard.world.now());
-        shard.watch();
-        Self(Some(Parts { shard: Rc::clone(shard), place, job, version, sends, orphan: false }))
+        lock.start_wait(shard.world.now());
+        shard.start_watchdog();
+        Self(Some(FanoutState { shard: Rc::clone(shard), lock, job, version, requests, is_detached: false }))
     }
 }
 
-fn sending<W: World, P: Peer<W>>(
-    shard: &Rc<Inner<W, P>>,
+fn send_job<W: World, P: Peer<W>>(
+    shard: &Rc<ShardState<W, P>>,
     member: &Rc<Member<P>>,
     job: &Job<DataOf<W>>,
-    pause: Option<Duration>,
-) -> Sending {
-    let sent = member.sending();
-    let to = Rc::clone(member);
+    backoff: Option<Duration>,
+) -> RequestFuture {
+    let guard = member.track_update();
+    let recipient = Rc::clone(member);
     let job = job.clone();
     let (world, shard, replica) = (shard.world.clone(), shard.id, member.replica.0.as_u128());
     Box::pin(async move {
-        // Counted until the future ends, whoever still waits for it.
-        let _sent = sent;
-        if let Some(pause) = pause {
-            world.sleep(pause).await;
+        // Count the update as in flight until this future ends, even if the shard stops waiting for it.
+        let _guard = guard;
+        if let Some(backoff) = backoff {
+            world.sleep(backoff).await;
         }
-        if to.role.get() == Role::Out {
-            // It may have been reached anew, and get newer changes there.
-            return Err(PeerError::Gone);
+        if recipient.role.get() == Role::Out {
+            // The replica may have been reattached through a new peer and be receiving newer updates.
+            return Err(PeerError::Detached);
         }
-        let peer = Rc::clone(&to.peer);
+        let peer = Rc::clone(&recipient.peer);
         match job {
             Job::Update(update) => {
-                let followed = Followed::begin(&world, shard, &update);
+                let traced = Traced::begin(&world, shard, &update);
                 let applied = peer.apply(&update).await;
-                if let Some(followed) = followed {
-                    followed.end(&world, Stage::Replica(replica));
+                if let Some(traced) = traced {
+                    traced.end(&world, Stage::Replica(replica));
                 }
                 applied
             }
@@ -165,52 +165,54 @@ fn sending<W: World, P: Peer<W>>(
     })
 }
 
-impl<P> Send<P> {
-    /// Goes as far as it can. The member's bit while it must be waited for.
+impl<P> ReplicaRequest<P> {
+    /// Polls the request. Returns the member's bit if the fanout must keep waiting for it, or 0.
     fn poll<W: World>(
         &mut self,
-        parts: (&Rc<Inner<W, P>>, &Job<DataOf<W>>),
+        shard_and_job: (&Rc<ShardState<W, P>>, &Job<DataOf<W>>),
         context: &mut Context<'_>,
     ) -> MemberBits
     where
         P: Peer<W>,
     {
-        let (shard, job) = parts;
-        while let State::Waiting(future) = &mut self.state {
-            let Poll::Ready(answer) = future.as_mut().poll(context) else { break };
-            self.state = match answer {
-                Ok(()) => State::Accepted,
-                Err(PeerError::NoSpace { .. }) if self.member.role.get().counts() => State::NoSpace,
+        let (shard, job) = shard_and_job;
+        while let RequestState::Waiting(future) = &mut self.state {
+            let Poll::Ready(result) = future.as_mut().poll(context) else { break };
+            self.state = match result {
+                Ok(()) => RequestState::Accepted,
+                Err(PeerError::NoSpace { .. }) if self.member.role.get().is_required() => {
+                    RequestState::NoSpace
+                }
                 Err(error)
-                    if error.passes()
-                        && self.attempts < ATTEMPT_PAUSES.len()
+                    if error.is_transient()
+                        && self.attempts < RETRY_BACKOFF.len()
                         && self.member.role.get() != Role::Out =>
                 {
-                    let pause = ATTEMPT_PAUSES[self.attempts];
+                    let backoff = RETRY_BACKOFF[self.attempts];
                     self.attempts += 1;
-                    State::Waiting(sending(shard, &self.member, job, Some(pause)))
+                    RequestState::Waiting(send_job(shard, &self.member, job, Some(backoff)))
                 }
                 Err(error) => {
                     shard.member_failed(&self.member, error.clone());
-                    State::Failed(error)
+                    RequestState::Failed(error)
                 }
             };
         }
-        let gone = self.member.role.get() == Role::Out || shard.deposed.get().is_some();
+        let is_abandoned = self.member.role.get() == Role::Out || shard.demoted_by.get().is_some();
         match &self.state {
-            State::Waiting(_) | State::Failed(_) if gone => {
-                self.let_go(shard);
+            RequestState::Waiting(_) | RequestState::Failed(_) if is_abandoned => {
+                self.abandon(shard);
                 0
             }
-            State::Failed(_) if self.member.must_stay.get() => 0,
-            State::Waiting(_) | State::Failed(_) => self.member.bit,
-            State::Accepted | State::NoSpace | State::Gone => 0,
+            RequestState::Failed(_) if self.member.is_unremovable.get() => 0,
+            RequestState::Waiting(_) | RequestState::Failed(_) => self.member.bit,
+            RequestState::Accepted | RequestState::NoSpace | RequestState::Abandoned => 0,
         }
     }
 
-    /// Nobody waits for it any more; it ends by itself, because memory and place on the device are its own until then.
-    fn let_go<W: World>(&mut self, shard: &Inner<W, P>) {
-        if let State::Waiting(future) = std::mem::replace(&mut self.state, State::Gone) {
+    /// Stops waiting for the request. It finishes in the background, because it still owns its buffer and device range.
+    fn abandon<W: World>(&mut self, shard: &ShardState<W, P>) {
+        if let RequestState::Waiting(future) = std::mem::replace(&mut self.state, RequestState::Abandoned) {
             shard.world.spawn(async move {
                 let _late = future.await;
             });
@@ -218,60 +220,63 @@ impl<P> Send<P> {
     }
 }
 
-impl<W: World, P: Peer<W>> Parts<W, P> {
+impl<W: World, P: Peer<W>> FanoutState<W, P> {
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Outcome> {
-        let mut waits: MemberBits = 0;
-        for send in self.sends.iter_mut().flatten() {
-            waits |= send.poll((&self.shard, &self.job), context);
+        let mut pending: MemberBits = 0;
+        for request in self.requests.iter_mut().flatten() {
+            pending |= request.poll((&self.shard, &self.job), context);
         }
-        let accepted = || self.sends.iter().flatten().any(|send| matches!(send.state, State::Accepted));
-        if waits != 0 && self.shard.world.bug(Bug::AcknowledgeBeforeAll) && accepted() {
+        let accepted =
+            || self.requests.iter().flatten().any(|request| matches!(request.state, RequestState::Accepted));
+        if pending != 0 && self.shard.world.bug(Bug::AcknowledgeBeforeAll) && accepted() {
             let shard = Rc::clone(&self.shard);
-            self.sends.iter_mut().flatten().for_each(|send| {
-                if matches!(send.state, State::Waiting(_)) {
-                    send.let_go(&shard);
+            self.requests.iter_mut().flatten().for_each(|request| {
+                if matches!(request.state, RequestState::Waiting(_)) {
+                    request.abandon(&shard);
                 }
             });
-            waits = 0;
+            pending = 0;
         }
-        if waits != 0 {
-            self.place.waits_for(waits, context);
+        if pending != 0 {
+            self.lock.set_pending(pending, context);
             return Poll::Pending;
         }
-        self.place.waits_for_nobody();
-        if let Some(epoch) = self.shard.deposed.get() {
-            // Whoever has accepted it: the others may never.
+        self.lock.clear_pending();
+        if let Some(epoch) = self.shard.demoted_by.get() {
+            // Fail even if some replicas accepted the update, because the others may never do so.
             return Poll::Ready(Outcome::Failed(PeerError::Fenced { epoch }));
         }
         let mut without_space: MemberBits = 0;
         let mut failed = None;
         let mut accepted = false;
-        for send in self.sends.iter().flatten() {
-            match &send.state {
-                State::Accepted => accepted = true,
-                State::NoSpace => without_space |= send.member.bit,
-                State::Failed(error) => failed = Some(error.clone()),
-                State::Waiting(_) | State::Gone => {}
+        for request in self.requests.iter().flatten() {
+            match &request.state {
+                RequestState::Accepted => accepted = true,
+                RequestState::NoSpace => without_space |= request.member.bit,
+                RequestState::Failed(error) => failed = Some(error.clone()),
+                RequestState::Waiting(_) | RequestState::Abandoned => {}
             }
         }
         Poll::Ready(match failed {
             _ if without_space != 0 => Outcome::NoSpace(without_space),
             Some(error) => Outcome::Failed(error),
             None if accepted => Outcome::Accepted,
-            None => Outcome::Failed(PeerError::Gone),
+            None => Outcome::Failed(PeerError::Detached),
         })
     }
 
-    /// What follows from the answers.
-    fn conclude(self, outcome: Outcome) -> (Option<Place>, Result<(), ShardError>) {
-        let Self { shard, place, job, version, sends, .. } = self;
+    /// Completes the request, or starts a rollback if a replicated update failed.
+    fn finish(self, outcome: Outcome) -> (Option<RangeLock>, Result<(), ShardError>) {
+        let Self { shard, lock, job, version, requests, .. } = self;
         let id = shard.id;
-        let is_full = |send: &&Send<P>| matches!(send.state, State::Failed(PeerError::Full { .. }));
+        let is_full = |request: &&ReplicaRequest<P>| {
+            matches!(request.state, RequestState::Failed(PeerError::Full { .. }))
+        };
         let without_space = match outcome {
             Outcome::NoSpace(bits) => bits,
-            // Nothing has happened there, as without space.
+            // Like `NoSpace`, `Full` means that the update had no effect on that replica.
             Outcome::Failed(_) => {
-                sends.iter().flatten().filter(is_full).fold(0, |bits, send| bits | send.member.bit)
+                requests.iter().flatten().filter(is_full).fold(0, |bits, request| bits | request.member.bit)
             }
             Outcome::Accepted => 0,
         };
@@ -280,54 +285,55 @@ impl<W: World, P: Peer<W>> Parts<W, P> {
                 if let Some(version) = version {
                     shard.finish(version);
                 }
-                return (Some(place), Ok(()));
+                return (Some(lock), Ok(()));
             }
             Outcome::NoSpace(_) => None,
             Outcome::Failed(cause) => Some(cause),
         };
-        if let Err(deposed) = shard.check() {
-            // Nothing is taken back, and nobody reads it here.
-            return (Some(place), Err(deposed));
+        if let Err(demoted) = shard.check_primary() {
+            // A demoted primary serves no reads, so the new primary can resolve the update instead of a rollback here.
+            return (Some(lock), Err(demoted));
         }
         if without_space == 0 && version.is_some() {
-            // What the last replica refused some have that catch up. They begin anew, before they could be told that it
-            // is everywhere. Who has everything already may be needed soon.
-            let is_ahead = |send: &&Send<P>| {
-                matches!(send.state, State::Accepted) && send.member.role.get() == Role::Attached
+            // Resyncing replicas may have accepted an update that the last in-sync replica rejected. Restart their
+            // resync before the watermark passes the update. Joining replicas are kept, because they may be needed
+            // soon.
+            let is_ahead = |request: &&ReplicaRequest<P>| {
+                matches!(request.state, RequestState::Accepted) && request.member.role.get() == Role::Attached
             };
-            for send in sends.iter().flatten().filter(is_ahead) {
-                shard.member_failed(&send.member, PeerError::Gone);
+            for request in requests.iter().flatten().filter(is_ahead) {
+                shard.member_failed(&request.member, PeerError::Detached);
             }
         }
         let error = |extent| match cause {
             Some(cause) => ShardError::Failed { shard: id, cause },
             None => ShardError::NoSpace { shard: id, extent },
         };
-        let Job::Update(update) = job else { return (Some(place), Err(error(0))) };
+        let Job::Update(update) = job else { return (Some(lock), Err(error(0))) };
         let error = error(update.extent);
-        let Some(version) = version else { return (Some(place), Err(error)) };
-        shard.undone();
-        if matches!(update.kind, Kind::Empty) {
-            // There is nothing less to ask for. The number is done with: nobody has more than another.
+        let Some(version) = version else { return (Some(lock), Err(error)) };
+        shard.record_rollback();
+        if matches!(update.kind, UpdateKind::Empty) {
+            // A failed no-op needs no rollback, because the replicas have not diverged.
             shard.finish(version);
-            return (Some(place), Err(error));
+            return (Some(lock), Err(error));
         }
-        let task = Rc::clone(&shard).undo(place, update, version, without_space);
+        let task = Rc::clone(&shard).roll_back(lock, update, version, without_space);
         shard.world.spawn(task);
         (None, Err(error))
     }
 }
 
 impl<W: World, P: Peer<W>> Future for Fanout<W, P> {
-    /// The place comes back unless a change failed: then it is held until its blocks are equal again.
-    type Output = (Option<Place>, Result<(), ShardError>);
+    /// The lock is `None` after a failed update, because the rollback task holds it until the replicas match again.
+    type Output = (Option<RangeLock>, Result<(), ShardError>);
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
-        let Some(parts) = &mut this.0 else { return Poll::Pending };
-        let Poll::Ready(outcome) = parts.poll(context) else { return Poll::Pending };
+        let Some(state) = &mut this.0 else { return Poll::Pending };
+        let Poll::Ready(outcome) = state.poll(context) else { return Poll::Pending };
         match this.0.take() {
-            Some(parts) => Poll::Ready(parts.conclude(outcome)),
+            Some(state) => Poll::Ready(state.finish(outcome)),
             None => Poll::Pending,
         }
     }
@@ -335,12 +341,12 @@ impl<W: World, P: Peer<W>> Future for Fanout<W, P> {
 
 impl<W: World, P: Peer<W>> Drop for Fanout<W, P> {
     fn drop(&mut self) {
-        let Some(mut parts) = self.0.take().filter(|parts| !parts.orphan) else { return };
-        parts.orphan = true;
-        let world = parts.shard.world.clone();
-        let rest = Fanout(Some(parts));
+        let Some(mut state) = self.0.take().filter(|state| !state.is_detached) else { return };
+        state.is_detached = true;
+        let world = state.shard.world.clone();
+        let detached = Fanout(Some(state));
         world.spawn(async move {
-            let (_place, _outcome) = rest.await;
+            let (_lock, _outcome) = detached.await;
         });
     }
 }

@@ -1,4 +1,4 @@
-//! Volatile caches: what is complete becomes committed by a flush (PROTOCOL S1, S6).
+//! Flushes volatile write caches, which turns complete updates into committed ones (PROTOCOL S1, S6).
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -8,34 +8,35 @@ use ashlar_io::World;
 use ashlar_store::Blocks;
 
 use crate::peer::Peer;
-use crate::ranges::Want;
-use crate::shard::{Fanout, Inner, Job, Shard, ShardError, Targets};
+use crate::range_lock::LockMode;
+use crate::shard::{Fanout, Job, Recipients, Shard, ShardError, ShardState};
 
-/// Longest time for which something is complete and not durable (PROTOCOL S1).
-const FLUSH_AT_LEAST_EVERY: Duration = Duration::from_secs(1);
+/// Interval between background flushes while there are unflushed updates (PROTOCOL S1).
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The flusher's state.
+/// Flush state of a shard.
 #[derive(Debug, Default)]
-pub(super) struct Flush {
+pub(super) struct FlushState {
     running: Cell<bool>,
-    /// A flush failed on the last member: what it should have covered may be lost, and no later flush brings it back.
+    /// Set after a flush fails on the last replica. Never cleared, because a later flush cannot recover the lost
+    /// writes.
     failed: Cell<bool>,
-    /// Changes so far that no sequence number counts, or that a read waits for.
+    /// Number of repair, resync and arbitration writes so far.
     repairs: Cell<u64>,
-    /// So many of them are durable.
+    /// The value of `repairs` covered by the last successful flush.
     durable_repairs: Cell<u64>,
 }
 
-impl<W: World, P: Peer<W>> Inner<W, P> {
-    /// Something is complete that no flush covers yet.
-    pub(super) fn flush_by_and_by(self: &Rc<Self>) {
+impl<W: World, P: Peer<W>> ShardState<W, P> {
+    /// Starts the background flush task if it is not running.
+    pub(super) fn schedule_flush(self: &Rc<Self>) {
         if self.flush.running.replace(true) {
             return;
         }
         let shard = Rc::clone(self);
         self.world.spawn(async move {
             loop {
-                shard.world.sleep(FLUSH_AT_LEAST_EVERY).await;
+                shard.world.sleep(FLUSH_INTERVAL).await;
                 if shard.flush().await.is_err() || shard.committed.get() >= shard.sequence.borrow().complete()
                 {
                     break;
@@ -45,8 +46,8 @@ impl<W: World, P: Peer<W>> Inner<W, P> {
         });
     }
 
-    /// A copy was repaired or chosen: a flush that follows must not think that it has nothing to do.
-    pub(super) fn repaired(&self) {
+    /// Records a repair or arbitration write, so that the next flush is not skipped.
+    pub(super) fn record_repair(&self) {
         self.flush.repairs.set(self.flush.repairs.get() + 1);
     }
 
@@ -56,44 +57,44 @@ impl<W: World, P: Peer<W>> Inner<W, P> {
         if is_durable || !self.volatile() { Ok(()) } else { self.flush().await }
     }
 
-    /// Makes everything that is complete now durable on all members.
+    /// Makes all complete updates durable on all replicas.
     pub(crate) async fn flush(self: &Rc<Self>) -> Result<(), ShardError> {
         let complete = self.sequence.borrow().complete();
         if !self.volatile() {
             self.commit(complete);
             return Ok(());
         }
-        // Also what is complete out of turn is covered: acknowledged, it counts.
+        // Updates that completed out of order, above the watermark, were acknowledged and must be flushed too.
         let repairs = self.flush.repairs.get();
         let is_durable = complete <= self.committed.get() && self.sequence.borrow().newest() <= complete;
         if is_durable && self.flush.durable_repairs.get() == repairs {
-            // Nobody was asked: another target may have something that is to be flushed.
-            return self.entitled().await;
+            // No replica is contacted, so check the leases: a newer primary may have unflushed writes.
+            return self.ensure_leases().await;
         }
-        // Who was deposed says so each time: the next target has what is to be flushed.
-        self.check()?;
+        // Report demotion in preference to an earlier failure, so that the host retries on the new primary.
+        self.check_primary()?;
         if self.flush.failed.get() {
             return Err(ShardError::Failed {
                 shard: self.id,
                 cause: crate::peer::PeerError::Stopped { cause: "an earlier flush failed".to_owned() },
             });
         }
-        let place = self.place(0, Blocks::ALL, Want::Glance).await;
-        let (_place, outcome) = Fanout::start(self, place, Job::Flush, Targets::All, None).await;
+        let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+        let (_lock, outcome) = Fanout::start(self, lock, Job::Flush, Recipients::All, None).await;
         match outcome {
             Ok(()) => {
                 self.commit(complete);
                 self.flush.durable_repairs.set(repairs.max(self.flush.durable_repairs.get()));
             }
-            Err(_) => self.flush.failed.set(self.check().is_ok()),
+            Err(_) => self.flush.failed.set(self.check_primary().is_ok()),
         }
         outcome
     }
 }
 
 impl<W: World, P: Peer<W>> Shard<W, P> {
-    /// Makes every write that completed before durable on all in-sync replicas. Costs nothing where caches are not
-    /// volatile. Once it has failed, it fails until the volume is opened again.
+    /// Makes all completed writes durable on all in-sync replicas. Performs no I/O without volatile write caches. After
+    /// one failure, flushes keep failing until the volume is reopened.
     pub async fn flush(&self) -> Result<(), ShardError> {
         self.0.flush().await
     }

@@ -1,24 +1,23 @@
-//! A shard: the extents of a segment whose index has the same remainder, and the order of all that happens to them.
+//! A shard, the unit of I/O ordering: the extents of a segment with the same index modulo the shard count.
 //!
-//! **A change** takes its place in line for its blocks (`ranges`), gets a version, and goes to every member at the same
-//! time (`fanout`). It is complete when all have accepted it, or when those who have not are no members any more,
-//! which only the membership decides. Nothing that was given a version is ever dropped half-way: if whoever asked
-//! loses interest, it ends by itself.
+//! **A write** locks its blocks (`range_lock`), is assigned a version, and is sent to all replicas in parallel
+//! (`fanout`). It completes when each replica has either accepted it or been removed by a committed membership change.
+//! Once it has a version, it runs to completion even if the caller is dropped.
 //!
-//! **A read** that finds nobody changing its blocks goes to the least busy member. Otherwise it stands in line. A bad
-//! copy is repaired from a good one, alone in line (`repair`).
+//! **A read** goes to the least busy in-sync replica, after any overlapping writes. Corrupt blocks are repaired from
+//! another replica under an exclusive lock (`repair`).
 //!
-//! **Marks**: everything up to *complete* is accepted by all members, everything up to *committed* is durable on
-//! them. On devices without volatile caches that is the same (PROTOCOL S1).
+//! **Watermarks**: updates up to *complete* are accepted by all replicas, and updates up to *committed* are durable on
+//! all replicas. The two differ only with volatile write caches (PROTOCOL S1).
 
 mod fanout;
 mod flush;
-mod mode;
+mod lease;
 mod read;
 mod repair;
+mod single_replica;
 mod suspects;
-mod tenure;
-mod watch;
+mod watchdog;
 mod write;
 
 use std::cell::{Cell, RefCell};
@@ -28,91 +27,91 @@ use std::time::Duration;
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, World};
 use ashlar_store::lane::Order;
-use ashlar_store::{Blocks, ExtentId, ShardId, Summer, Version};
+use ashlar_store::{Blocks, Checksummer, ExtentId, ShardId, Version};
 
-pub(crate) use fanout::{Fanout, Job, Targets};
-pub use write::Part;
+pub(crate) use fanout::{Fanout, Job, Recipients};
+pub use write::ByteRange;
 
-use crate::load::Load;
+use crate::host_load::HostLoad;
+use crate::in_sync_set::{FailureSink, SetListener};
 use crate::member::{Member, Role};
-use crate::members::{Failures, Shards};
 use crate::membership::{InSyncSet, ReplicaId};
 use crate::peer::{Peer, PeerError};
-use crate::ranges::{Place, Ranges, Want};
+use crate::range_lock::{LockMode, RangeLock, RangeLockTable};
 use crate::sequence::Sequence;
 use crate::status::Counters;
 
-/// How long things may take.
+/// Shard timeouts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// A member that lets a request wait for this long has failed.
-    pub hang: Duration,
+    /// A replica that does not respond within this time is considered failed.
+    pub replica_timeout: Duration,
 }
 
 impl Default for Limits {
-    /// A hung device must be noticed within 5 s: 4 s leave time to tell everybody.
+    /// Uses 4 s, which leaves time to remove a hung replica within 5 s.
     fn default() -> Self {
-        Self { hang: Duration::from_secs(4) }
+        Self { replica_timeout: Duration::from_secs(4) }
     }
 }
 
-/// A shard could not do it.
+/// Failure of a shard request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ShardError {
-    /// A replica has no room for the extent. Its blocks read as before.
+    /// A replica has no space for the extent. The blocks are unchanged.
     #[error("no space for extent {extent} of shard {shard}")]
     NoSpace {
         /// The shard.
         shard: ShardId,
-        /// The extent, as an index of the segment.
+        /// Index of the extent in the segment.
         extent: u32,
     },
-    /// No replica has good bytes for these blocks (design D4).
+    /// No replica has valid data for these blocks (design D4).
     #[error("blocks {blocks:?} of extent {extent} of shard {shard} are lost")]
     Unrecovered {
         /// The shard.
         shard: ShardId,
-        /// The extent, as an index of the segment.
+        /// Index of the extent in the segment.
         extent: u32,
-        /// Exactly the blocks that are lost.
+        /// Indices of the lost blocks in the extent.
         blocks: Vec<u32>,
     },
-    /// The last replica refused.
+    /// The last in-sync replica failed the request.
     #[error("the last replica of shard {shard} failed: {cause}")]
     Failed {
         /// The shard.
         shard: ShardId,
-        /// What it said.
+        /// The replica's error.
         cause: PeerError,
     },
-    /// The compared bytes differ from this block on.
-    #[error("block {block} of extent {extent} differs from what was expected")]
-    Differs {
-        /// The extent, as an index of the segment.
+    /// The comparison of a compare-and-write failed.
+    #[error("miscompare at block {block} of extent {extent}")]
+    Miscompare {
+        /// Index of the extent in the segment.
         extent: u32,
         /// The first block that differs.
         block: u32,
     },
-    /// Another node serves the volume by now. What was under way has happened or not.
-    #[error("shard {shard} is served under target epoch {epoch} by now")]
-    Deposed {
+    /// Another primary has taken over. In-flight writes may or may not have been applied.
+    #[error("no longer the primary of shard {shard}: the volume is now at primary epoch {epoch}")]
+    Demoted {
         /// The shard.
         shard: ShardId,
-        /// The present target epoch.
+        /// The current primary epoch.
         epoch: u32,
     },
-    /// More bytes than a buffer holds.
-    #[error("{blocks} blocks are more than one request can carry")]
+    /// The request does not fit in one buffer.
+    #[error("request of {blocks} blocks exceeds the maximum buffer size")]
     TooLarge {
-        /// How many were asked for.
+        /// Number of blocks requested.
         blocks: u32,
     },
 }
 
-/// An open shard. Clones are the same shard.
+/// A reference-counted handle to an open shard.
 #[derive(Debug)]
-pub struct Shard<W: World, P>(pub(crate) Rc<Inner<W, P>>);
+pub struct Shard<W: World, P>(pub(crate) Rc<ShardState<W, P>>);
 
 impl<W: World, P> Clone for Shard<W, P> {
     fn clone(&self) -> Self {
@@ -120,49 +119,49 @@ impl<W: World, P> Clone for Shard<W, P> {
     }
 }
 
-/// See [`Shard`].
-pub(crate) struct Inner<W: World, P> {
+/// State shared by all handles to a [`Shard`].
+pub(crate) struct ShardState<W: World, P> {
     pub(crate) world: W,
     pub(crate) id: ShardId,
     /// Computes checksums in the segment.
-    pub(crate) summer: Summer,
-    /// Shards of the segment: what lies between two extents of this one.
+    pub(crate) checksummer: Checksummer,
+    /// The segment's shard count, which is the index distance between consecutive extents of this shard.
     pub(crate) stride: u32,
     pub(crate) limits: Limits,
     pub(crate) members: RefCell<Vec<Rc<Member<P>>>>,
-    pub(crate) failures: Rc<dyn Failures>,
-    pub(crate) ranges: Rc<Ranges>,
+    pub(crate) failures: Rc<dyn FailureSink>,
+    pub(crate) locks: Rc<RangeLockTable>,
     pub(crate) sequence: RefCell<Sequence>,
-    /// The last sequence number of older epochs that anybody in sync knew of when the shard opened.
-    pub(crate) opened_at: Cell<u64>,
-    /// The target epoch by which another target has taken over, once that is known.
-    deposed: Cell<Option<u32>>,
-    /// *Complete* moved.
+    /// Highest sequence number on any in-sync replica when the shard opened.
+    pub(crate) sequence_at_open: Cell<u64>,
+    /// The epoch of the primary that replaced this one, once known.
+    demoted_by: Cell<Option<u32>>,
+    /// Notified when the *complete* watermark advances.
     pub(crate) completed: Notify,
     pub(crate) committed: Cell<Version>,
-    /// The last change that made what a crash left equal; unknown until that is done. Before everything up to here is
-    /// durable, nothing counts as committed: the watermark would pass what is still in doubt (PROTOCOL R8).
-    pub(crate) equal_from: Cell<Option<Version>>,
+    /// Version of the last equalizing write, or `None` during recovery. The commit watermark must not advance until
+    /// this version is durable, or it would pass blocks that are still in doubt (PROTOCOL R8).
+    pub(crate) recovery_end: Cell<Option<Version>>,
     pub(crate) order: Cell<Order>,
-    mode: mode::Mode,
-    flush: flush::Flush,
-    pub(crate) load: Rc<Load>,
-    /// Extents that members have, by their number within the shard.
+    mode: single_replica::ModeState,
+    flush: flush::FlushState,
+    pub(crate) load: Rc<HostLoad>,
+    /// Allocation flag of each extent, indexed by its position in the shard.
     pub(crate) present: RefCell<Vec<bool>>,
     pub(crate) counters: Counters,
-    /// Changes that members had begun and that were taken back.
-    undone: Cell<u64>,
-    watching: Cell<bool>,
+    /// Number of updates that were rolled back.
+    rollbacks: Cell<u64>,
+    watchdog_running: Cell<bool>,
     next_reader: Cell<usize>,
-    /// Blocks that a crash may have left different (PROTOCOL S2).
+    /// Blocks that may differ between replicas after a crash (PROTOCOL S2).
     pub(crate) suspects: suspects::Suspects,
     /// Extents whose checksums are being restored on some member.
     restoring: RefCell<Vec<u32>>,
-    /// The ear of this shard in its segment, which would not keep it alive.
-    ear: RefCell<Option<Rc<dyn Shards>>>,
+    /// Keeps the listener alive, because the segment holds only a weak reference.
+    listener: RefCell<Option<Rc<dyn SetListener>>>,
 }
 
-impl<W: World, P> std::fmt::Debug for Inner<W, P> {
+impl<W: World, P> std::fmt::Debug for ShardState<W, P> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Shard")
             .field("id", &self.id)
@@ -172,73 +171,72 @@ impl<W: World, P> std::fmt::Debug for Inner<W, P> {
     }
 }
 
-impl<W: World, P: Peer<W>> Inner<W, P> {
-    /// A shard that has not been made equal yet (see [`crate::opening`]).
+impl<W: World, P: Peer<W>> ShardState<W, P> {
+    /// Creates a shard that has not been recovered yet (see [`crate::recovery`]).
     pub(crate) fn new(
         world: W,
         (id, stride): (ShardId, u32),
-        (limits, load): (Limits, Rc<Load>),
-        failures: Rc<dyn Failures>,
+        (limits, load): (Limits, Rc<HostLoad>),
+        failures: Rc<dyn FailureSink>,
         sequence: Sequence,
     ) -> Rc<Self> {
         Rc::new(Self {
             world,
             id,
-            summer: Summer::new(ExtentId { segment: id.segment, index: 0 }),
+            checksummer: Checksummer::new(ExtentId { segment: id.segment, index: 0 }),
             stride: stride.max(1),
             limits,
             members: RefCell::default(),
             failures,
-            ranges: Rc::default(),
+            locks: Rc::default(),
             sequence: RefCell::new(sequence),
-            opened_at: Cell::new(0),
-            deposed: Cell::new(None),
+            sequence_at_open: Cell::new(0),
+            demoted_by: Cell::new(None),
             completed: Notify::new(),
             committed: Cell::new(Version::ZERO),
-            equal_from: Cell::new(None),
-            // The safe order, until the marks of all members are known.
+            recovery_end: Cell::new(None),
+            // Use the safe order until every replica's single-replica marker is known.
             order: Cell::new(Order::RecordFirst),
-            mode: mode::Mode::default(),
-            flush: flush::Flush::default(),
+            mode: single_replica::ModeState::default(),
+            flush: flush::FlushState::default(),
             load,
             present: RefCell::default(),
             counters: Counters::default(),
-            undone: Cell::new(0),
-            watching: Cell::new(false),
+            rollbacks: Cell::new(0),
+            watchdog_running: Cell::new(false),
             next_reader: Cell::new(0),
             suspects: suspects::Suspects::default(),
             restoring: RefCell::default(),
-            ear: RefCell::default(),
+            listener: RefCell::default(),
         })
     }
 
-    /// Keeps the listener that the segment tells.
-    pub(crate) fn keep(&self, listener: Rc<dyn Shards>) {
-        *self.ear.borrow_mut() = Some(listener);
+    /// Stores the shard's in-sync set listener.
+    pub(crate) fn set_listener(&self, listener: Rc<dyn SetListener>) {
+        *self.listener.borrow_mut() = Some(listener);
     }
 
-    /// Takes a place in line.
-    pub(crate) async fn place(self: &Rc<Self>, extent: u32, blocks: Blocks, want: Want) -> Place {
-        let place = self.ranges.line_up(self.line(extent), blocks, want);
-        if want != Want::Glance {
-            place.granted().await;
+    /// Acquires a range lock.
+    pub(crate) async fn lock(self: &Rc<Self>, extent: u32, blocks: Blocks, mode: LockMode) -> RangeLock {
+        let lock = self.locks.enqueue(self.extent_slot(extent), blocks, mode);
+        if mode != LockMode::Optimistic {
+            lock.granted().await;
         }
-        place
+        lock
     }
 
-    /// The number of an extent within the shard.
-    pub(crate) fn line(&self, extent: u32) -> usize {
+    /// Returns the position of an extent within the shard.
+    pub(crate) fn extent_slot(&self, extent: u32) -> usize {
         (extent / self.stride) as usize
     }
 
-    /// Makes `replica` a member, in the slot that it had before if it had one. `None` if all slots are taken by
-    /// members that get writes.
-    pub(crate) fn enlist(&self, replica: ReplicaId, peer: Rc<P>, role: Role) -> Option<Rc<Member<P>>> {
+    /// Adds `replica` as a member, reusing its previous slot if it has one. Returns `None` if all slots are in use.
+    pub(crate) fn add_member(&self, replica: ReplicaId, peer: Rc<P>, role: Role) -> Option<Rc<Member<P>>> {
         let mut members = self.members.borrow_mut();
-        let same = members.iter().position(|member| member.replica == replica);
-        let mut bits = (0..crate::member::MEMBERS_MAX).map(|at| 1 << at);
+        let existing = members.iter().position(|member| member.replica == replica);
+        let mut bits = (0..crate::member::MEMBERS_MAX).map(|index| 1 << index);
         let free = bits.find(|bit| members.iter().all(|member| member.bit != *bit));
-        let (index, bit) = match (same, free) {
+        let (index, bit) = match (existing, free) {
             (None, Some(bit)) => (members.len(), bit),
             (Some(index), _) => (index, members[index].bit),
             (None, None) => {
@@ -254,12 +252,12 @@ impl<W: World, P: Peer<W>> Inner<W, P> {
         Some(member)
     }
 
-    /// Lets go of a replica that is no member any more: what was sent to it ends by itself, nothing else refers to it.
-    pub(crate) fn dismiss(&self, replica: ReplicaId) {
+    /// Drops a replica that has left the in-sync set. Its in-flight updates finish in the background.
+    pub(crate) fn detach(&self, replica: ReplicaId) {
         let Some(member) = self.member(replica) else { return };
         member.role.set(Role::Out);
-        self.members.borrow_mut().retain(|one| !Rc::ptr_eq(one, &member));
-        self.ranges.wake_all();
+        self.members.borrow_mut().retain(|other| !Rc::ptr_eq(other, &member));
+        self.locks.wake_all();
     }
 
     pub(crate) fn member(&self, replica: ReplicaId) -> Option<Rc<Member<P>>> {
@@ -271,136 +269,144 @@ impl<W: World, P: Peer<W>> Inner<W, P> {
         members.iter().filter(|member| member.role.get() == Role::InSync).cloned().collect()
     }
 
-    /// Something in the shard may be lost with the power until a flush.
+    /// Returns whether any replica that receives writes has a volatile write cache.
     pub(crate) fn volatile(&self) -> bool {
         let members = self.members.borrow();
-        members.iter().any(|member| member.role.get().gets_writes() && member.peer.volatile())
+        members.iter().any(|member| member.role.get().receives_writes() && member.peer.volatile())
     }
 
-    /// A member refused or did not answer.
+    /// Handles an error or timeout from a replica.
     pub(crate) fn member_failed(&self, member: &Member<P>, error: PeerError) {
         if let PeerError::Fenced { epoch } = error {
-            // That is no failure of the member.
-            return self.depose(epoch);
+            // The replica is healthy; this primary is stale.
+            return self.demote(epoch);
         }
-        let why = error.to_string();
+        let reason = error.to_string();
         *member.failure.borrow_mut() = Some(error);
         match member.role.get() {
             Role::InSync | Role::Joining => {
-                if self.world.bug(Bug::LeaveUndecided) {
+                if self.world.bug(Bug::DropReplicaBeforeCommit) {
                     member.role.set(Role::Out);
-                    self.ranges.wake_all();
+                    self.locks.wake_all();
                 }
-                self.failures.failed(member.replica, why);
+                self.failures.report_failure(member.replica, reason);
             }
             Role::Attached | Role::Returning => {
-                tracing::debug!(shard = %self.id, replica = %member.replica, why, "a replica falls behind again");
+                tracing::debug!(
+                    shard = %self.id, replica = %member.replica, reason,
+                    "detaching out-of-sync replica after failure"
+                );
                 member.role.set(Role::Out);
-                self.ranges.wake_all();
+                self.locks.wake_all();
             }
             Role::Out => {}
         }
     }
 
-    /// `version` is complete, or given up for good.
+    /// Marks `version` as complete or permanently abandoned.
     pub(crate) fn finish(self: &Rc<Self>, version: Version) {
-        let moved = self.sequence.borrow_mut().finish(version);
-        let Some(complete) = moved else { return };
+        let advanced = self.sequence.borrow_mut().finish(version);
+        let Some(complete) = advanced else { return };
         self.completed.notify_all();
         if self.volatile() {
-            self.flush_by_and_by();
+            self.schedule_flush();
         } else {
             self.commit(complete);
         }
     }
 
-    /// Everything up to `version` is durable everywhere.
+    /// Advances the commit watermark. All updates up to `version` must be durable on all replicas.
     pub(crate) fn commit(&self, version: Version) {
-        let equal = self.equal_from.get().is_some_and(|from| from <= version);
-        if version <= self.committed.get() || !(equal || self.world.bug(Bug::CommitBeforeEqual)) {
+        let is_recovered = self.recovery_end.get().is_some_and(|from| from <= version);
+        if version <= self.committed.get() || !(is_recovered || self.world.bug(Bug::CommitBeforeEqual)) {
             return;
         }
         self.committed.set(version);
-        for member in self.members.borrow().iter().filter(|member| member.role.get().gets_writes()) {
-            member.peer.committed(version);
+        for member in self.members.borrow().iter().filter(|member| member.role.get().receives_writes()) {
+            member.peer.set_committed(version);
         }
     }
 
-    /// Waits until everything that was given a version before this call is complete.
-    pub(crate) async fn settled(&self) {
+    /// Waits until all updates that already have a version are complete, or the shard is demoted.
+    pub(crate) async fn wait_complete(&self) {
         let newest = self.sequence.borrow().newest();
-        while self.sequence.borrow().complete() < newest && self.deposed.get().is_none() {
+        while self.sequence.borrow().complete() < newest && self.demoted_by.get().is_none() {
             self.completed.notified().await;
         }
     }
 }
 
 impl<W: World, P: Peer<W>> Shard<W, P> {
-    /// Which one it is.
+    /// Returns the shard's ID.
     pub fn id(&self) -> ShardId {
         self.0.id
     }
 
-    /// Waits until everything that was begun is complete.
+    /// Waits until all started updates are complete.
     pub async fn quiesce(&self) {
-        self.0.settled().await;
+        self.0.wait_complete().await;
     }
 
-    /// What happened to it since it opened.
+    /// Returns the counters accumulated since the shard opened.
     pub fn counters(&self) -> &Counters {
         &self.0.counters
     }
 
-    /// Everything up to here is durable on all members.
+    /// Returns the version up to which all updates are durable on all in-sync replicas.
     pub fn committed(&self) -> Version {
         self.0.committed.get()
     }
 }
 
-/// What the segment tells, with the strong reference that tasks need.
+/// Forwards in-sync set changes to a shard. Holds a weak reference, which is upgraded to spawn tasks.
 #[derive(Debug)]
-pub(crate) struct Listener<W: World, P>(pub(crate) std::rc::Weak<Inner<W, P>>);
+pub(crate) struct Listener<W: World, P>(pub(crate) std::rc::Weak<ShardState<W, P>>);
 
-impl<W: World, P: Peer<W>> Shards for Listener<W, P> {
-    fn adopt(&self, set: &InSyncSet) {
+impl<W: World, P: Peer<W>> SetListener for Listener<W, P> {
+    fn apply_set(&self, set: &InSyncSet) {
         let Some(shard) = self.0.upgrade() else { return };
         let members = shard.members.borrow().clone();
         for replica in &set.members {
             if members.iter().all(|member| member.replica != *replica) {
-                shard.failures.failed(*replica, format!("shard {} does not write to it", shard.id));
+                shard
+                    .failures
+                    .report_failure(*replica, format!("replica is not attached to shard {}", shard.id));
             }
         }
         for member in members {
-            member.must_stay.set(false);
+            member.is_unremovable.set(false);
             let role = match (set.contains(member.replica), member.role.get()) {
                 (true, Role::InSync | Role::Joining) => Role::InSync,
                 (true, role) => {
-                    // Never take for good what this shard did not bring into step itself.
-                    shard.failures.failed(member.replica, format!("shard {} is not in step", shard.id));
+                    // Never trust a replica that this shard has not resynced.
+                    shard.failures.report_failure(
+                        member.replica,
+                        format!("replica is not resynced for shard {}", shard.id),
+                    );
                     role
                 }
-                // It failed elsewhere: what is intact here goes on receiving writes (PROTOCOL R4).
+                // The replica failed on another shard. This shard is intact and keeps writing to it (PROTOCOL R4).
                 (false, Role::InSync | Role::Joining) if member.failure.borrow().is_none() => Role::Attached,
                 (false, Role::InSync | Role::Joining) => Role::Out,
                 (false, role) => role,
             };
             member.role.set(role);
         }
-        shard.ranges.wake_all();
-        shard.follow_mode();
+        shard.locks.wake_all();
+        shard.update_mode();
     }
 
-    fn depose(&self, epoch: u32) {
+    fn demote(&self, epoch: u32) {
         if let Some(shard) = self.0.upgrade() {
-            shard.depose(epoch);
+            shard.demote(epoch);
         }
     }
 
-    fn must_stay(&self, replica: ReplicaId) {
+    fn removal_rejected(&self, replica: ReplicaId) {
         let Some(shard) = self.0.upgrade() else { return };
         if let Some(member) = shard.member(replica) {
-            member.must_stay.set(true);
-            shard.ranges.wake_all();
+            member.is_unremovable.set(true);
+            shard.locks.wake_all();
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Reads: from any member in sync, never bytes that are on their way (PROTOCOL R11, S8).
+//! The read path. Any in-sync replica can serve a read, but incomplete writes are never visible (PROTOCOL R11, S8).
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -8,109 +8,111 @@ use std::task::Poll;
 
 use ashlar_io::{Bug, World};
 use ashlar_store::Blocks;
-use ashlar_store::lane::{Memory, ReadData};
+use ashlar_store::lane::{BufferSource, ReadData};
 
 use crate::member::{Member, Role};
 use crate::peer::{Peer, PeerError};
-use crate::ranges::{Place, Want};
-use crate::shard::{Inner, Shard, ShardError};
+use crate::range_lock::{LockMode, RangeLock};
+use crate::shard::{Shard, ShardError, ShardState};
 
-/// A read in flight, for the choice of the least busy member.
-struct Reading<'a>(&'a Cell<u32>);
+/// Counts a read as in flight, for load balancing.
+struct ReadGuard<'a>(&'a Cell<u32>);
 
-impl<'a> Reading<'a> {
+impl<'a> ReadGuard<'a> {
     fn new(reads: &'a Cell<u32>) -> Self {
         reads.set(reads.get() + 1);
         Self(reads)
     }
 }
 
-impl Drop for Reading<'_> {
+impl Drop for ReadGuard<'_> {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
 }
 
-impl<W: World, P: Peer<W>> Inner<W, P> {
-    /// The least busy member in sync; those equally busy take turns.
-    fn reader(&self) -> Option<Rc<Member<P>>> {
+impl<W: World, P: Peer<W>> ShardState<W, P> {
+    /// Selects the in-sync replica with the fewest reads in flight, breaking ties round-robin.
+    fn select_reader(&self) -> Option<Rc<Member<P>>> {
         let members = self.members.borrow();
-        let turn = self.next_reader.get();
-        self.next_reader.set(turn.wrapping_add(1));
+        let start = self.next_reader.get();
+        self.next_reader.set(start.wrapping_add(1));
         let stale = self.world.bug(Bug::ReadStaleReplica);
         (0..members.len())
-            .map(|step| &members[(turn + step) % members.len()])
+            .map(|step| &members[(start + step) % members.len()])
             .filter(|member| stale || member.role.get() == Role::InSync)
             .min_by_key(|member| member.reads.get())
             .cloned()
     }
 
-    /// Waits for what a member answers, but not longer than it is what it was.
-    pub(crate) async fn ask<T>(
+    /// Awaits a replica request under the watchdog. Fails early if the shard is demoted or the replica's role changes
+    /// to anything but in sync.
+    pub(crate) async fn call<T>(
         self: &Rc<Self>,
         member: &Member<P>,
-        place: &Place,
-        question: impl Future<Output = Result<T, PeerError>>,
+        lock: &RangeLock,
+        request: impl Future<Output = Result<T, PeerError>>,
     ) -> Result<T, PeerError> {
-        let _reading = Reading::new(&member.reads);
+        let _guard = ReadGuard::new(&member.reads);
         let role = member.role.get();
         if role == Role::Out {
-            // Nobody watches over it any more.
-            return Err(PeerError::Gone);
+            // A request to a detached replica would never time out.
+            return Err(PeerError::Detached);
         }
-        place.starts(self.world.now());
-        self.watch();
-        let mut question = pin!(question);
-        let answer = poll_fn(|context| match question.as_mut().poll(context) {
-            Poll::Ready(answer) => Poll::Ready(answer),
+        lock.start_wait(self.world.now());
+        self.start_watchdog();
+        let mut request = pin!(request);
+        let response = poll_fn(|context| match request.as_mut().poll(context) {
+            Poll::Ready(response) => Poll::Ready(response),
             Poll::Pending => {
-                if let Some(epoch) = self.deposed.get() {
+                if let Some(epoch) = self.demoted_by.get() {
                     return Poll::Ready(Err(PeerError::Fenced { epoch }));
                 }
-                let now = member.role.get();
-                if now != role && now != Role::InSync {
-                    return Poll::Ready(Err(PeerError::Gone));
+                let current_role = member.role.get();
+                if current_role != role && current_role != Role::InSync {
+                    return Poll::Ready(Err(PeerError::Detached));
                 }
-                place.waits_for(member.bit, context);
+                lock.set_pending(member.bit, context);
                 Poll::Pending
             }
         })
         .await;
-        place.waits_for_nobody();
-        // What somebody says who has just been given up counts for nothing.
-        if member.role.get() == Role::Out { Err(PeerError::Gone) } else { answer }
+        lock.clear_pending();
+        // Discard the response if the replica was detached in the meantime.
+        if member.role.get() == Role::Out { Err(PeerError::Detached) } else { response }
     }
 
-    /// Reads at a place in line. Those who stand behind it may have all the buffers, so it does not wait for one.
+    /// Reads from `member` under `lock`. Uses spare memory to avoid deadlock, because requests queued behind the lock
+    /// may hold all pool buffers.
     pub(crate) async fn read_from(
         self: &Rc<Self>,
         member: &Member<P>,
-        place: &Place,
+        lock: &RangeLock,
         extent: u32,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
-        self.ask(member, place, member.peer.read(extent, blocks, Memory::Spare)).await
+        self.call(member, lock, member.peer.read(extent, blocks, BufferSource::Spare)).await
     }
 
     async fn read(self: &Rc<Self>, extent: u32, blocks: Blocks) -> Result<ReadData<W::Buffer>, ShardError> {
-        self.decide(extent, blocks).await;
+        self.resolve_suspects(extent, blocks).await;
         let in_flight = self.world.bug(Bug::ReadInFlight);
         let mut failed = None;
-        if in_flight || !self.ranges.changing(self.line(extent), blocks) {
-            let glance = self.place(extent, blocks, Want::Glance).await;
-            let undone = self.undone.get();
-            // Nobody waits for a glance, so it waits for its buffer like everybody: before a member is asked, which
-            // would count as hung otherwise.
+        if in_flight || !self.locks.has_writer(self.extent_slot(extent), blocks) {
+            let optimistic = self.lock(extent, blocks, LockMode::Optimistic).await;
+            let rollbacks = self.rollbacks.get();
+            // An optimistic lock blocks no other request, so waiting for a pool buffer is safe. Do so before calling
+            // the replica, so that the wait does not count toward its timeout.
             let buffer = self.world.buffer(blocks.count() as usize).await;
-            if let Some(member) = self.reader() {
-                let read = member.peer.read(extent, blocks, Memory::Given(buffer));
-                match self.ask(&member, &glance, read).await {
-                    Ok(data) if in_flight || !glance.overtaken() => return Ok(data),
+            if let Some(member) = self.select_reader() {
+                let read = member.peer.read(extent, blocks, BufferSource::Provided(buffer));
+                match self.call(&member, &optimistic, read).await {
+                    Ok(data) if in_flight || !optimistic.is_invalidated() => return Ok(data),
                     Ok(data) => {
-                        // The bytes may be those of a change that is not everywhere yet: it must be first.
-                        drop(glance);
-                        let _place = self.place(extent, blocks, Want::Read).await;
-                        if undone == self.undone.get() {
+                        // The data may come from a write that has not reached all replicas. Wait for that write.
+                        drop(optimistic);
+                        let _lock = self.lock(extent, blocks, LockMode::Shared).await;
+                        if rollbacks == self.rollbacks.get() {
                             return Ok(data);
                         }
                     }
@@ -119,29 +121,29 @@ impl<W: World, P: Peer<W>> Inner<W, P> {
             }
         }
         if failed.is_none() {
-            let place = self.place(extent, blocks, Want::Read).await;
-            if let Some(member) = self.reader() {
-                match self.read_from(&member, &place, extent, blocks).await {
+            let lock = self.lock(extent, blocks, LockMode::Shared).await;
+            if let Some(member) = self.select_reader() {
+                match self.read_from(&member, &lock, extent, blocks).await {
                     Ok(data) => return Ok(data),
                     Err(error) => failed = Some((member, error)),
                 }
             }
         }
         let first = failed.map(|(member, _)| member);
-        let place = self.place(extent, blocks, Want::Change).await;
-        let (_place, data) = self.read_alone(place, extent, blocks, first).await;
+        let lock = self.lock(extent, blocks, LockMode::Exclusive).await;
+        let (_lock, data) = self.read_and_repair(lock, extent, blocks, first).await;
         data
     }
 }
 
 impl<W: World, P: Peer<W>> Shard<W, P> {
-    /// Reads whole blocks of one of its extents, at most [`World::MAX_BUFFER_BLOCKS`].
+    /// Reads up to [`World::MAX_BUFFER_BLOCKS`] whole blocks from one of the shard's extents.
     pub async fn read(&self, extent: u32, blocks: Blocks) -> Result<ReadData<W::Buffer>, ShardError> {
-        self.0.fits(blocks)?;
-        let began = self.0.world.now();
+        self.0.check_size(blocks)?;
+        let started = self.0.world.now();
         let data = self.0.read(extent, blocks).await;
-        self.0.entitled().await?;
-        self.0.load.served(began, self.0.world.now());
+        self.0.ensure_leases().await?;
+        self.0.load.record_request(started, self.0.world.now());
         data
     }
 }

@@ -1,7 +1,7 @@
-//! Reads that find bad copies: each block comes from wherever it is good, and the bad copies are rewritten (design D4).
+//! Read repair: reads each block from a replica where it is valid, and rewrites it where it is corrupt (design D4).
 //!
-//! All of it happens alone in line for the blocks, after a confirming reread (PROTOCOL S8), so that a mismatch is one
-//! and not a write in flight.
+//! Repair runs under an exclusive lock and only after a confirming reread (PROTOCOL S8), so an in-flight write is never
+//! mistaken for corruption.
 
 use std::rc::Rc;
 
@@ -9,47 +9,51 @@ use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, EXTENT_BLOCKS};
 
-use crate::digest::alike;
+use crate::digest::group_runs;
 use crate::member::{Member, Role};
-use crate::peer::{Kind, Peer, PeerError};
-use crate::ranges::{Place, Want};
-use crate::shard::{Inner, ShardError};
-use crate::status::BlockPlace;
+use crate::peer::{Peer, PeerError, UpdateKind};
+use crate::range_lock::{LockMode, RangeLock};
+use crate::shard::{ShardError, ShardState};
+use crate::status::BlockAddress;
 
-/// What each block of a range is worth, once all members were asked.
+/// Outcome for one block after all replicas were tried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Block {
-    Good,
-    /// No copy has its checksum, but a crash explains it: one was chosen (PROTOCOL S2).
-    Chosen,
+enum BlockOutcome {
+    Valid,
+    /// The checksum fails on every replica, but a crash explains it, so one replica's data was selected (PROTOCOL S2).
+    Arbitrated,
     Lost,
 }
 
-/// What a good copy of a block has.
+/// Content to write to a corrupt block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Good {
+enum RepairContent {
     Zeroes,
     Bytes,
 }
 
-/// A member that could not read these blocks.
-struct Bad<P> {
+/// A replica and the blocks that it failed to read.
+struct FailedRead<P> {
     member: Rc<Member<P>>,
     blocks: Vec<u32>,
 }
 
-impl<W: World, P: Peer<W>> Inner<W, P> {
-    pub(crate) fn fits(&self, blocks: Blocks) -> Result<(), ShardError> {
+impl<W: World, P: Peer<W>> ShardState<W, P> {
+    pub(crate) fn check_size(&self, blocks: Blocks) -> Result<(), ShardError> {
         let fits = blocks.count() as usize <= W::MAX_BUFFER_BLOCKS;
         if fits { Ok(()) } else { Err(ShardError::TooLarge { blocks: blocks.count() }) }
     }
 
-    /// The bytes in a buffer of one's own.
-    pub(crate) fn owned(&self, blocks: Blocks, data: ReadData<W::Buffer>) -> Result<W::Buffer, ShardError> {
+    /// Converts read data into a mutable buffer.
+    pub(crate) fn buffer_from(
+        &self,
+        blocks: Blocks,
+        data: ReadData<W::Buffer>,
+    ) -> Result<W::Buffer, ShardError> {
         match data {
             ReadData::Buffer(buffer) => Ok(buffer),
             ReadData::Zeroes => {
-                self.fits(blocks)?;
+                self.check_size(blocks)?;
                 let mut buffer = self.world.spare_buffer(blocks.count() as usize);
                 buffer.fill(0);
                 Ok(buffer)
@@ -62,32 +66,32 @@ impl<W: World, P: Peer<W>> Inner<W, P> {
         members.iter().filter(|member| member.role.get() == Role::Joining).cloned().collect()
     }
 
-    /// Reads blocks of a place that is alone on them, `first` being asked first, and repairs what it finds bad.
-    pub(crate) async fn read_alone(
+    /// Reads blocks under an exclusive lock, trying `first` before other replicas, and repairs any corruption found.
+    pub(crate) async fn read_and_repair(
         self: &Rc<Self>,
-        place: Place,
+        lock: RangeLock,
         extent: u32,
         blocks: Blocks,
         first: Option<Rc<Member<P>>>,
-    ) -> (Place, Result<ReadData<W::Buffer>, ShardError>) {
-        if let Err(error) = self.fits(blocks) {
-            return (place, Err(error));
+    ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
+        if let Err(error) = self.check_size(blocks) {
+            return (lock, Err(error));
         }
         let mut members = self.in_sync();
         if let Some(first) = &first {
             members.sort_by_key(|member| !Rc::ptr_eq(member, first));
         }
-        // One that is in step, and may have been added without this core knowing it yet (PROTOCOL R2), is asked last:
-        // the others may rely on it already and fail.
+        // Try joining replicas last. Their addition may have committed without this core knowing (PROTOCOL R2), in
+        // which case the others may already have been removed.
         members.extend(self.joining());
-        let mut bad = Vec::new();
-        let mut cause = PeerError::Gone;
+        let mut failed_reads = Vec::new();
+        let mut cause = PeerError::Detached;
         for member in &members {
-            match self.read_twice(member, &place, extent, blocks).await {
-                Ok(data) => return self.mend(place, (extent, blocks), data, bad).await,
+            match self.read_with_retry(member, &lock, extent, blocks).await {
+                Ok(data) => return self.repair(lock, (extent, blocks), data, failed_reads).await,
                 Err(error) => {
                     match error.bad_blocks(blocks) {
-                        Some(blocks) => bad.push(Bad { member: Rc::clone(member), blocks }),
+                        Some(blocks) => failed_reads.push(FailedRead { member: Rc::clone(member), blocks }),
                         None => self.member_failed(member, error.clone()),
                     }
                     if matches!(error, PeerError::BadPage { .. }) {
@@ -97,175 +101,180 @@ impl<W: World, P: Peer<W>> Inner<W, P> {
                 }
             }
         }
-        if bad.is_empty() {
-            return (place, self.check().and(Err(ShardError::Failed { shard: self.id, cause })));
+        if failed_reads.is_empty() {
+            return (lock, self.check_primary().and(Err(ShardError::Failed { shard: self.id, cause })));
         }
-        self.piece_together(place, (extent, blocks), bad).await
+        self.read_per_block(lock, (extent, blocks), failed_reads).await
     }
 
-    /// Reads, and once more if that fails: what passes is not corruption.
-    async fn read_twice(
+    /// Reads blocks and retries once, so that a transient error is not treated as corruption.
+    async fn read_with_retry(
         self: &Rc<Self>,
         member: &Member<P>,
-        place: &Place,
+        lock: &RangeLock,
         extent: u32,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
-        match self.read_from(member, place, extent, blocks).await {
+        match self.read_from(member, lock, extent, blocks).await {
             Err(error) if error.bad_blocks(blocks).is_some() && !self.world.bug(Bug::RepairWithoutReread) => {
-                self.read_from(member, place, extent, blocks).await
+                self.read_from(member, lock, extent, blocks).await
             }
-            answer => answer,
+            result => result,
         }
     }
 
-    /// No member has all of the range: block by block, from whoever has it.
-    async fn piece_together(
+    /// Assembles a range block by block when no single replica can read all of it.
+    async fn read_per_block(
         self: &Rc<Self>,
-        mut place: Place,
+        mut lock: RangeLock,
         (extent, blocks): (u32, Blocks),
-        bad: Vec<Bad<P>>,
-    ) -> (Place, Result<ReadData<W::Buffer>, ShardError>) {
+        failed_reads: Vec<FailedRead<P>>,
+    ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
         let mut buffer = self.world.spare_buffer(blocks.count() as usize);
-        let mut worth = Vec::new();
+        let mut outcomes = Vec::new();
         for (block, bytes) in (blocks.first()..blocks.end()).zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
-            worth.push(self.find_block(&place, extent, block, &bad, bytes).await);
+            outcomes.push(self.recover_block(&lock, extent, block, &failed_reads, bytes).await);
         }
-        let worth_of =
-            |block: u32| worth.get((block - blocks.first()) as usize).copied().unwrap_or(Block::Lost);
-        for (chosen, _) in
-            alike(blocks, EXTENT_BLOCKS, worth_of).into_iter().filter(|(_, is)| *is == Block::Chosen)
+        let outcome_of = |block: u32| {
+            outcomes.get((block - blocks.first()) as usize).copied().unwrap_or(BlockOutcome::Lost)
+        };
+        for (arbitrated, _) in group_runs(blocks, EXTENT_BLOCKS, outcome_of)
+            .into_iter()
+            .filter(|(_, outcome)| *outcome == BlockOutcome::Arbitrated)
         {
-            tracing::debug!(shard = %self.id, extent, blocks = %chosen, "no copy matches after a crash: chose one");
-            self.counters.chosen.add(u64::from(chosen.count()));
-            let kind = self.writing(extent, chosen, self.copied(blocks, &buffer, chosen));
-            let outcome = self.change(place, extent, kind).await;
-            self.repaired();
+            tracing::debug!(
+                shard = %self.id, extent, blocks = %arbitrated,
+                "checksum mismatch on all replicas after a crash; selected one replica's data"
+            );
+            self.counters.arbitrated.add(u64::from(arbitrated.count()));
+            let kind = self.write_update(extent, arbitrated, self.copy_range(blocks, &buffer, arbitrated));
+            let outcome = self.replicate(lock, extent, kind).await;
+            self.record_repair();
             match outcome {
-                Ok(changed) => place = changed.place,
-                Err(error) => return (self.place(extent, blocks, Want::Change).await, Err(error)),
+                Ok(changed) => lock = changed.lock,
+                Err(error) => return (self.lock(extent, blocks, LockMode::Exclusive).await, Err(error)),
             }
         }
         let lost: Vec<u32> =
-            (blocks.first()..blocks.end()).filter(|&block| worth_of(block) == Block::Lost).collect();
-        let mendable = bad.into_iter().map(|mut bad| {
-            bad.blocks.retain(|&block| worth_of(block) == Block::Good);
-            bad
+            (blocks.first()..blocks.end()).filter(|&block| outcome_of(block) == BlockOutcome::Lost).collect();
+        let repairable = failed_reads.into_iter().map(|mut failed| {
+            failed.blocks.retain(|&block| outcome_of(block) == BlockOutcome::Valid);
+            failed
         });
-        let (place, data) =
-            self.mend(place, (extent, blocks), ReadData::Buffer(buffer), mendable.collect()).await;
-        let Some(&block) = lost.first() else { return (place, data) };
+        let (lock, data) =
+            self.repair(lock, (extent, blocks), ReadData::Buffer(buffer), repairable.collect()).await;
+        let Some(&block) = lost.first() else { return (lock, data) };
         self.counters.lost.add(lost.len() as u64);
-        let lost_at = BlockPlace { segment: self.id.segment.index, extent, block };
+        let lost_at = BlockAddress { segment: self.id.segment.index, extent, block };
         self.counters.lost_at.set(Some(lost_at));
-        tracing::debug!(shard = %self.id, extent, blocks = ?lost, "no good copy is left");
-        (place, Err(ShardError::Unrecovered { shard: self.id, extent, blocks: lost }))
+        tracing::debug!(shard = %self.id, extent, blocks = ?lost, "blocks are corrupt on all replicas");
+        (lock, Err(ShardError::Unrecovered { shard: self.id, extent, blocks: lost }))
     }
 
-    async fn find_block(
+    async fn recover_block(
         self: &Rc<Self>,
-        place: &Place,
+        lock: &RangeLock,
         extent: u32,
         block: u32,
-        candidates: &[Bad<P>],
+        candidates: &[FailedRead<P>],
         bytes: &mut [u8],
-    ) -> Block {
-        let Some(one) = Blocks::new(block, 1) else { return Block::Lost };
-        let (mut doubtful, mut explained) = (Vec::new(), false);
-        for Bad { member, .. } in candidates {
-            match self.read_from(member, place, extent, one).await {
+    ) -> BlockOutcome {
+        let Some(range) = Blocks::new(block, 1) else { return BlockOutcome::Lost };
+        let (mut mismatched, mut any_suspect) = (Vec::new(), false);
+        for FailedRead { member, .. } in candidates {
+            match self.read_from(member, lock, extent, range).await {
                 Ok(ReadData::Zeroes) => {
                     bytes.fill(0);
-                    return Block::Good;
+                    return BlockOutcome::Valid;
                 }
-                Ok(ReadData::Buffer(found)) => {
-                    bytes.copy_from_slice(&found);
-                    return Block::Good;
+                Ok(ReadData::Buffer(data)) => {
+                    bytes.copy_from_slice(&data);
+                    return BlockOutcome::Valid;
                 }
                 Err(PeerError::Mismatch { suspect, .. }) => {
-                    explained |= suspect;
-                    doubtful.push((member, suspect));
+                    any_suspect |= suspect;
+                    mismatched.push((member, suspect));
                 }
                 Err(_) => {}
             }
         }
-        if !explained {
-            return Block::Lost;
+        if !any_suspect {
+            return BlockOutcome::Lost;
         }
-        let mut copies = Vec::new();
-        for (member, suspect) in doubtful {
-            let copy = self.ask(member, place, member.peer.read_unverified(extent, one)).await;
-            copies.extend(copy.ok().map(|(found, sums)| (suspect, found, sums)));
+        let mut versions = Vec::new();
+        for (member, suspect) in mismatched {
+            let unverified = self.call(member, lock, member.peer.read_unverified(extent, range)).await;
+            versions.extend(unverified.ok().map(|(data, sums)| (suspect, data, sums)));
         }
-        // Where the record was lost there may be the bytes, and elsewhere the record without them.
-        let is_known = |found: &W::Buffer| {
-            let sum = self.summer.of(extent).sum(block, found);
-            copies.iter().any(|(_, _, sums)| sums.contains(&sum))
+        // Prefer data that matches any replica's checksum: one replica may have only the data, another only the record.
+        let is_known = |data: &W::Buffer| {
+            let sum = self.checksummer.for_extent(extent).checksum(block, data);
+            versions.iter().any(|(_, _, sums)| sums.contains(&sum))
         };
-        let known = copies.iter().find(|(_, found, _)| is_known(found));
-        match known.or_else(|| copies.iter().find(|(suspect, ..)| *suspect)) {
-            Some((_, found, _)) => {
-                bytes.copy_from_slice(found);
-                Block::Chosen
+        let known = versions.iter().find(|(_, data, _)| is_known(data));
+        match known.or_else(|| versions.iter().find(|(suspect, ..)| *suspect)) {
+            Some((_, data, _)) => {
+                bytes.copy_from_slice(data);
+                BlockOutcome::Arbitrated
             }
-            None => Block::Lost,
+            None => BlockOutcome::Lost,
         }
     }
 
-    /// Rewrites bad copies with the good `data`, which is answered.
-    async fn mend(
+    /// Rewrites corrupt blocks from the valid `data`, and returns `data`.
+    async fn repair(
         self: &Rc<Self>,
-        mut place: Place,
+        mut lock: RangeLock,
         (extent, whole): (u32, Blocks),
         data: ReadData<W::Buffer>,
-        bad: Vec<Bad<P>>,
-    ) -> (Place, Result<ReadData<W::Buffer>, ShardError>) {
-        for Bad { member, blocks } in bad {
+        failed_reads: Vec<FailedRead<P>>,
+    ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
+        for FailedRead { member, blocks } in failed_reads {
             self.counters.corrupted.add(blocks.len() as u64);
-            // What reads as zeroes needs no bytes.
-            let good = |block: u32| match &data {
+            // All-zero blocks are repaired without a data write.
+            let content = |block: u32| match &data {
                 _ if !blocks.contains(&block) => None,
-                ReadData::Zeroes => Some(Good::Zeroes),
+                ReadData::Zeroes => Some(RepairContent::Zeroes),
                 ReadData::Buffer(buffer) => {
                     let first = (block - whole.first()) as usize * BLOCK_BYTES;
                     let has_bytes = buffer[first..first + BLOCK_BYTES].iter().any(|byte| *byte != 0);
-                    Some(if has_bytes { Good::Bytes } else { Good::Zeroes })
+                    Some(if has_bytes { RepairContent::Bytes } else { RepairContent::Zeroes })
                 }
             };
-            for (part, good) in alike(whole, EXTENT_BLOCKS, good) {
-                let kind = match (good, &data) {
+            for (range, content) in group_runs(whole, EXTENT_BLOCKS, content) {
+                let kind = match (content, &data) {
                     (None, _) => continue,
-                    (Some(Good::Bytes), ReadData::Buffer(buffer)) => {
-                        self.writing(extent, part, self.copied(whole, buffer, part))
+                    (Some(RepairContent::Bytes), ReadData::Buffer(buffer)) => {
+                        self.write_update(extent, range, self.copy_range(whole, buffer, range))
                     }
-                    (Some(_), _) => Kind::Zero(part),
+                    (Some(_), _) => UpdateKind::Zero(range),
                 };
-                let (back, outcome) = self.change_one(place, &member, extent, kind).await;
-                place = match back {
-                    Some(place) => place,
-                    None => self.place(extent, whole, Want::Change).await,
+                let (returned_lock, outcome) = self.apply_to_one(lock, &member, extent, kind).await;
+                lock = match returned_lock {
+                    Some(lock) => lock,
+                    None => self.lock(extent, whole, LockMode::Exclusive).await,
                 };
                 if outcome.is_ok() {
-                    self.counters.repaired.add(u64::from(part.count()));
+                    self.counters.repaired.add(u64::from(range.count()));
                     tracing::debug!(
-                        shard = %self.id, extent, blocks = %part, replica = %member.replica, "repaired a bad copy"
+                        shard = %self.id, extent, blocks = %range, replica = %member.replica, "repaired corrupt blocks"
                     );
                 }
             }
         }
-        (place, Ok(data))
+        (lock, Ok(data))
     }
 
-    /// A copy of the bytes of `part` of `whole`, to be written.
-    fn copied(&self, whole: Blocks, bytes: &[u8], part: Blocks) -> <W::Buffer as Buffer>::Data {
-        let mut buffer = self.world.spare_buffer(part.count() as usize);
-        let first = (part.first() - whole.first()) as usize * BLOCK_BYTES;
-        let len = part.count() as usize * BLOCK_BYTES;
+    /// Copies `range` out of `bytes`, which holds the blocks of `whole`, into a new write buffer.
+    fn copy_range(&self, whole: Blocks, bytes: &[u8], range: Blocks) -> <W::Buffer as Buffer>::Data {
+        let mut buffer = self.world.spare_buffer(range.count() as usize);
+        let first = (range.first() - whole.first()) as usize * BLOCK_BYTES;
+        let len = range.count() as usize * BLOCK_BYTES;
         buffer.copy_from_slice(&bytes[first..first + len]);
         buffer.freeze()
     }
 
-    /// A member lost the checksums of an extent: writes all of it there again, in the background (PROTOCOL S4).
+    /// Repairs a whole extent in the background after a replica lost its checksum page (PROTOCOL S4).
     fn restore_extent(self: &Rc<Self>, extent: u32) {
         if self.restoring.borrow().contains(&extent) {
             return;
@@ -279,23 +288,23 @@ impl<W: World, P: Peer<W>> Inner<W, P> {
         });
     }
 
-    /// Reads one copy of some blocks and repairs what is bad. Returns how many of them failed at first, and the error
-    /// if some have no good copy anywhere.
-    pub(crate) async fn verify_copy(
+    /// Verifies blocks on one replica and repairs them if needed. Returns the number of blocks that failed the first
+    /// read, and an error if any could not be recovered.
+    pub(crate) async fn verify_replica(
         self: &Rc<Self>,
         member: Rc<Member<P>>,
         extent: u32,
-        part: Blocks,
+        range: Blocks,
     ) -> (u64, Result<(), ShardError>) {
-        let place = self.place(extent, part, Want::Read).await;
-        let failed = match self.read_from(&member, &place, extent, part).await {
+        let lock = self.lock(extent, range, LockMode::Shared).await;
+        let failed = match self.read_from(&member, &lock, extent, range).await {
             Ok(_) => return (0, Ok(())),
-            Err(error) => error.bad_blocks(part).map_or(0, |bad| bad.len() as u64),
+            Err(error) => error.bad_blocks(range).map_or(0, |blocks| blocks.len() as u64),
         };
-        drop(place);
-        // A write may be what was seen: only what is read again, alone, is bad (PROTOCOL S8).
-        let place = self.place(extent, part, Want::Change).await;
-        let (_place, found) = self.read_alone(place, extent, part, Some(member)).await;
-        (failed, found.map(drop))
+        drop(lock);
+        // Confirm the failure under an exclusive lock to rule out a concurrent write (PROTOCOL S8).
+        let lock = self.lock(extent, range, LockMode::Exclusive).await;
+        let (_lock, data) = self.read_and_repair(lock, extent, range, Some(member)).await;
+        (failed, data.map(drop))
     }
 }

@@ -1,202 +1,210 @@
-//! Changes of a shard's bytes (PROTOCOL S3).
+//! The write path, including zeroing, deallocation and rollback (PROTOCOL S3).
 
 use std::rc::Rc;
 
-use ashlar_io::follow::Stage;
+use ashlar_io::trace::Stage;
 use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::{Origin, ReadData};
 use ashlar_store::{Blocks, Version};
 
-use crate::follow::Followed;
 use crate::member::Member;
-use crate::peer::{Checksums, DataOf, Kind, Peer, PeerError, Update};
-use crate::ranges::{MemberBits, Place, Want};
-use crate::shard::{Fanout, Inner, Job, Shard, ShardError, Targets};
+use crate::peer::{Checksums, DataOf, Peer, PeerError, Update, UpdateKind};
+use crate::range_lock::{LockMode, MemberBits, RangeLock};
+use crate::shard::{Fanout, Job, Recipients, Shard, ShardError, ShardState};
+use crate::trace::Traced;
 
-/// Some bytes of an extent, not at block boundaries. Not empty, within the extent.
+/// A nonempty byte range within an extent, not necessarily block-aligned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Part {
-    /// The blocks that it touches.
+pub struct ByteRange {
+    /// The blocks that the range touches.
     pub blocks: Blocks,
-    /// Bytes before it in the first of them.
+    /// Byte offset of the range within its first block.
     pub skip: usize,
-    /// Its length in bytes.
+    /// Length in bytes.
     pub len: usize,
 }
 
-/// A change that all members have.
-pub(crate) struct Changed {
-    pub(crate) place: Place,
-    /// Of what follows from it, for whoever follows it.
-    pub(crate) followed: Option<Followed>,
+/// An update that all replicas have accepted.
+pub(crate) struct CompletedUpdate {
+    pub(crate) lock: RangeLock,
+    /// Trace state, if the update is sampled.
+    pub(crate) traced: Option<Traced>,
 }
 
-impl<W: World, P: Peer<W>> Inner<W, P> {
-    /// Does `kind` on all members, as the next version. The place is alone on its blocks.
+impl<W: World, P: Peer<W>> ShardState<W, P> {
+    /// Applies `kind` to all replicas under the next version. `lock` must be exclusive.
     ///
-    /// From the version on until the first await nothing else runs: versions go out in their order.
-    pub(crate) async fn change(
+    /// There is no await between assigning the version and sending, so updates are sent in version order.
+    pub(crate) async fn replicate(
         self: &Rc<Self>,
-        place: Place,
+        lock: RangeLock,
         extent: u32,
-        kind: Kind<DataOf<W>>,
-    ) -> Result<Changed, ShardError> {
-        self.check()?;
-        let frees = matches!(kind, Kind::Free);
-        if matches!(kind, Kind::Write { .. }) {
+        kind: UpdateKind<DataOf<W>>,
+    ) -> Result<CompletedUpdate, ShardError> {
+        self.check_primary()?;
+        let frees = matches!(kind, UpdateKind::Free);
+        if matches!(kind, UpdateKind::Write { .. }) {
             self.set_present(extent, true);
         }
-        let version = self.sequence.borrow_mut().give();
-        place.overtakes();
+        let version = self.sequence.borrow_mut().assign();
+        lock.invalidate_readers();
         let update = Update { extent, version, origin: Origin::Shard, order: self.order.get(), kind };
-        let followed = Followed::begin(&self.world, self.id, &update);
+        let traced = Traced::begin(&self.world, self.id, &update);
         let job = Job::Update(Rc::new(update));
-        let blocks = place.blocks();
-        let (place, outcome) = Fanout::start(self, place, job, Targets::All, Some(version)).await;
-        if place.is_none() {
-            // It is being taken back: whoever is refused finds the blocks as they were.
-            let _undone = self.place(extent, blocks, Want::Read).await;
-            // Who is deposed cannot take anything back.
-            self.check()?;
+        let blocks = lock.blocks();
+        let (lock, outcome) = Fanout::start(self, lock, job, Recipients::All, Some(version)).await;
+        if lock.is_none() {
+            // Wait for the rollback, so that the blocks are restored before the caller sees the error.
+            let _rolled_back = self.lock(extent, blocks, LockMode::Shared).await;
+            // A demoted primary cannot roll back, so the outcome is unknown.
+            self.check_primary()?;
         }
         outcome?;
         if frees {
             self.set_present(extent, false);
         }
-        if let Some(followed) = followed {
-            followed.end(&self.world, Stage::Shard);
+        if let Some(traced) = traced {
+            traced.end(&self.world, Stage::Shard);
         }
-        // Without a failure the place is there.
-        let place = place.ok_or(ShardError::Failed { shard: self.id, cause: PeerError::Gone })?;
-        Ok(Changed { place, followed })
+        // A successful fanout always returns the lock.
+        let lock = lock.ok_or(ShardError::Failed { shard: self.id, cause: PeerError::Detached })?;
+        Ok(CompletedUpdate { lock, traced })
     }
 
-    /// Does `kind` on one member, which thereby gets what the others have. Under the newest version that was given,
-    /// whose number it does not use (PROTOCOL S3).
-    pub(crate) async fn change_one(
+    /// Applies a repair or resync update to one replica. Reuses the newest version instead of consuming a sequence
+    /// number (PROTOCOL S3).
+    pub(crate) async fn apply_to_one(
         self: &Rc<Self>,
-        place: Place,
+        lock: RangeLock,
         member: &Rc<Member<P>>,
         extent: u32,
-        kind: Kind<DataOf<W>>,
-    ) -> (Option<Place>, Result<(), ShardError>) {
+        kind: UpdateKind<DataOf<W>>,
+    ) -> (Option<RangeLock>, Result<(), ShardError>) {
         let newest = self.sequence.borrow().newest();
         let version = if self.world.bug(Bug::AdoptWithoutVersion) { Version::ZERO } else { newest };
         let update = Update { extent, version, origin: Origin::Copy, order: self.order.get(), kind };
         let job = Job::Update(Rc::new(update));
-        let answer = Fanout::start(self, place, job, Targets::One(Rc::clone(member)), None).await;
-        self.repaired();
-        answer
+        let result = Fanout::start(self, lock, job, Recipients::One(Rc::clone(member)), None).await;
+        self.record_repair();
+        result
     }
 
-    /// A write of these bytes, with their checksums.
-    pub(crate) fn writing(&self, extent: u32, blocks: Blocks, data: DataOf<W>) -> Kind<DataOf<W>> {
-        let checksums: Checksums = self.summer.of(extent).sums(blocks.first(), &data).collect();
-        Kind::Write { blocks, checksums, data }
+    /// Builds a write update, computing its checksums.
+    pub(crate) fn write_update(&self, extent: u32, blocks: Blocks, data: DataOf<W>) -> UpdateKind<DataOf<W>> {
+        let checksums: Checksums =
+            self.checksummer.for_extent(extent).checksums(blocks.first(), &data).collect();
+        UpdateKind::Write { blocks, checksums, data }
     }
 
-    /// After a change that not all could accept: fills its number where it is missing, then makes the blocks equal.
+    /// Rolls back a failed update: fills its sequence number with a no-op where it is missing, then restores the
+    /// blocks.
     ///
-    /// Who has no room for an extent has none of it, so its blocks were zero before, everywhere: zero is what they
-    /// become again.
-    pub(super) async fn undo(
+    /// A replica runs out of space only for an unallocated extent, so the blocks previously read as zeroes on all
+    /// replicas and can be restored by zeroing.
+    pub(super) async fn roll_back(
         self: Rc<Self>,
-        place: Place,
+        lock: RangeLock,
         update: Rc<Update<DataOf<W>>>,
         version: Version,
         without_space: MemberBits,
     ) {
         let extent = update.extent;
-        let place = if self.world.bug(Bug::LeaveSequenceUnfilled) {
+        let lock = if self.world.bug(Bug::LeaveSequenceUnfilled) {
             self.finish(version);
-            place
+            lock
         } else {
-            let empty =
-                Update { extent, version, origin: Origin::Shard, order: update.order, kind: Kind::Empty };
-            let targets = if without_space == 0 { Targets::All } else { Targets::Some(without_space) };
+            let empty = Update {
+                extent,
+                version,
+                origin: Origin::Shard,
+                order: update.order,
+                kind: UpdateKind::Empty,
+            };
+            let recipients =
+                if without_space == 0 { Recipients::All } else { Recipients::Some(without_space) };
             let job = Job::Update(Rc::new(empty));
-            match Fanout::start(&self, place, job, targets, Some(version)).await {
-                (Some(place), Ok(())) => place,
-                // Whoever had no room may have left meanwhile: the others have what must be taken back.
-                (Some(place), Err(_)) if without_space != 0 => place,
-                // The last member refuses even this.
+            match Fanout::start(&self, lock, job, recipients, Some(version)).await {
+                (Some(lock), Ok(())) => lock,
+                // The full replica may have been removed. The others still need the rollback.
+                (Some(lock), Err(_)) if without_space != 0 => lock,
+                // The last replica failed even the no-op.
                 _ => return,
             }
         };
-        let Kind::Write { blocks, .. } = &update.kind else { return };
-        // A failure has been dealt with on its way.
-        if without_space != 0 && self.change(place, extent, Kind::Zero(*blocks)).await.is_ok() {
+        let UpdateKind::Write { blocks, .. } = &update.kind else { return };
+        // `replicate` handles its own failures.
+        if without_space != 0 && self.replicate(lock, extent, UpdateKind::Zero(*blocks)).await.is_ok() {
             self.free_if_zero(extent).await;
         }
     }
 
-    /// Gives back an extent that a refused write took where there was room.
+    /// Frees an extent that contains no data after a rollback.
     async fn free_if_zero(self: &Rc<Self>, extent: u32) {
-        let place = self.place(extent, Blocks::ALL, Want::Change).await;
+        let lock = self.lock(extent, Blocks::ALL, LockMode::Exclusive).await;
         for member in self.in_sync() {
-            let sums = self.ask(&member, &place, member.peer.checksums(extent)).await;
+            let sums = self.call(&member, &lock, member.peer.checksums(extent)).await;
             let is_zero = sums.is_ok_and(|sums| !sums.iter().any(|sum| sum.has_data()));
             if is_zero && self.is_present(extent) {
-                let _freed_or_dealt_with = self.change(place, extent, Kind::Free).await;
+                let _best_effort = self.replicate(lock, extent, UpdateKind::Free).await;
                 return;
             }
         }
     }
 
-    /// A change was begun and taken back: who read meanwhile reads again.
-    pub(super) fn undone(&self) {
-        self.undone.set(self.undone.get() + 1);
+    /// Records a rollback, which makes concurrent optimistic reads retry.
+    pub(super) fn record_rollback(&self) {
+        self.rollbacks.set(self.rollbacks.get() + 1);
     }
 
-    pub(crate) fn set_present(&self, extent: u32, is: bool) {
-        let line = self.line(extent);
+    pub(crate) fn set_present(&self, extent: u32, is_present: bool) {
+        let slot = self.extent_slot(extent);
         let mut present = self.present.borrow_mut();
-        if present.len() <= line {
-            present.resize(line + 1, false);
+        if present.len() <= slot {
+            present.resize(slot + 1, false);
         }
-        present[line] = is;
+        present[slot] = is_present;
     }
 
     pub(crate) fn is_present(&self, extent: u32) -> bool {
-        self.present.borrow().get(self.line(extent)).copied().unwrap_or(false)
+        self.present.borrow().get(self.extent_slot(extent)).copied().unwrap_or(false)
     }
 }
 
 impl<W: World, P: Peer<W>> Shard<W, P> {
-    /// Writes whole blocks. Complete at return: on all in-sync replicas, as durable as their devices promise.
+    /// Writes whole blocks. On return the data is on all in-sync replicas, possibly in a volatile write cache.
     ///
-    /// `extent` is one of the shard's, as an index of the segment; `data` has the length of `blocks`.
+    /// `extent` is an index in the segment and must belong to this shard. `data` must have the length of `blocks`.
     pub async fn write(
         &self,
         extent: u32,
         blocks: Blocks,
         data: DataOf<W>,
-    ) -> Result<Option<Followed>, ShardError> {
-        let began = self.0.world.now();
-        let place = self.0.place(extent, blocks, Want::Change).await;
-        let kind = self.0.writing(extent, blocks, data);
-        let outcome = self.0.change(place, extent, kind).await.map(|changed| changed.followed);
-        self.0.load.served(began, self.0.world.now());
+    ) -> Result<Option<Traced>, ShardError> {
+        let started = self.0.world.now();
+        let lock = self.0.lock(extent, blocks, LockMode::Exclusive).await;
+        let kind = self.0.write_update(extent, blocks, data);
+        let outcome = self.0.replicate(lock, extent, kind).await.map(|completed| completed.traced);
+        self.0.load.record_request(started, self.0.world.now());
         outcome
     }
 
-    /// Writes bytes that do not fill their blocks: each block gets them as a whole or not at all.
-    pub async fn write_part(
+    /// Writes an unaligned range by read-modify-write. Each block is updated atomically.
+    pub async fn write_unaligned(
         &self,
         extent: u32,
-        part: Part,
+        range: ByteRange,
         bytes: &[u8],
-    ) -> Result<Option<Followed>, ShardError> {
-        let place = self.0.place(extent, part.blocks, Want::Change).await;
-        let (place, found) = self.0.read_alone(place, extent, part.blocks, None).await;
-        let mut buffer = self.0.owned(part.blocks, found?)?;
-        let bytes = &bytes[..part.len.min(bytes.len())];
-        buffer[part.skip..part.skip + bytes.len()].copy_from_slice(bytes);
-        let kind = self.0.writing(extent, part.blocks, ashlar_io::Buffer::freeze(buffer));
-        self.0.change(place, extent, kind).await.map(|changed| changed.followed)
+    ) -> Result<Option<Traced>, ShardError> {
+        let lock = self.0.lock(extent, range.blocks, LockMode::Exclusive).await;
+        let (lock, current) = self.0.read_and_repair(lock, extent, range.blocks, None).await;
+        let mut buffer = self.0.buffer_from(range.blocks, current?)?;
+        let bytes = &bytes[..range.len.min(bytes.len())];
+        buffer[range.skip..range.skip + bytes.len()].copy_from_slice(bytes);
+        let kind = self.0.write_update(extent, range.blocks, ashlar_io::Buffer::freeze(buffer));
+        self.0.replicate(lock, extent, kind).await.map(|completed| completed.traced)
     }
 
-    /// Writes `data` if the blocks hold `expected`, with nothing in between (NVMe's fused compare and write).
+    /// Atomically writes `data` if the blocks contain `expected`.
     pub async fn compare_and_write(
         &self,
         extent: u32,
@@ -204,36 +212,36 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         expected: &[u8],
         data: DataOf<W>,
     ) -> Result<(), ShardError> {
-        // The answer says what the blocks hold.
-        self.0.decide(extent, blocks).await;
-        let place = self.0.place(extent, blocks, Want::Change).await;
-        let (place, found) = self.0.read_alone(place, extent, blocks, None).await;
-        let differs = match found? {
+        // The result reveals the blocks' content, so treat the comparison as a read.
+        self.0.resolve_suspects(extent, blocks).await;
+        let lock = self.0.lock(extent, blocks, LockMode::Exclusive).await;
+        let (lock, current) = self.0.read_and_repair(lock, extent, blocks, None).await;
+        let mismatch = match current? {
             ReadData::Zeroes => {
                 expected.chunks(BLOCK_BYTES).position(|block| block.iter().any(|&byte| byte != 0))
             }
-            ReadData::Buffer(found) => found
+            ReadData::Buffer(current) => current
                 .chunks(BLOCK_BYTES)
                 .zip(expected.chunks(BLOCK_BYTES))
-                .position(|(found, expected)| found != expected),
+                .position(|(current, expected)| current != expected),
         };
-        if let Some(index) = differs {
-            self.0.entitled().await?;
+        if let Some(index) = mismatch {
+            self.0.ensure_leases().await?;
             let block = blocks.first() + u32::try_from(index).unwrap_or(0);
-            return Err(ShardError::Differs { extent, block });
+            return Err(ShardError::Miscompare { extent, block });
         }
-        let kind = self.0.writing(extent, blocks, data);
-        self.0.change(place, extent, kind).await.map(drop)
+        let kind = self.0.write_update(extent, blocks, data);
+        self.0.replicate(lock, extent, kind).await.map(drop)
     }
 
-    /// Makes blocks read as zeroes, and frees the extent if that is all of it.
+    /// Zeroes blocks, or frees the extent if the range covers all of it.
     pub async fn clear(&self, extent: u32, blocks: Blocks) -> Result<(), ShardError> {
-        let place = self.0.place(extent, blocks, Want::Change).await;
+        let lock = self.0.lock(extent, blocks, LockMode::Exclusive).await;
         if !self.0.is_present(extent) {
-            // Nobody has it: it is zero already, unless another target has written there since.
-            return self.0.entitled().await;
+            // An unallocated extent already reads as zeroes, unless a newer primary has written to it.
+            return self.0.ensure_leases().await;
         }
-        let kind = if blocks == Blocks::ALL { Kind::Free } else { Kind::Zero(blocks) };
-        self.0.change(place, extent, kind).await.map(drop)
+        let kind = if blocks == Blocks::ALL { UpdateKind::Free } else { UpdateKind::Zero(blocks) };
+        self.0.replicate(lock, extent, kind).await.map(drop)
     }
 }

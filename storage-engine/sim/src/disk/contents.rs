@@ -1,5 +1,5 @@
-//! What stands on a device, and what of it a power loss can take: blocks that were never written cost nothing, and
-//! equal writes to several devices share their bytes.
+//! Sparse block storage with an optional volatile cache. Unwritten blocks use no memory, and a buffer written to
+//! several devices is shared.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -9,7 +9,7 @@ use ashlar_io::{BLOCK_BYTES, Tearing};
 
 use crate::random::{Random, mix};
 
-/// The part of a block that no device tears (its sector of old).
+/// The unit that every device writes atomically.
 const SECTOR_BYTES: usize = 512;
 
 /// The content of a block.
@@ -27,16 +27,16 @@ impl Content {
         Self(Some((bytes, offset)))
     }
 
-    /// A block's bytes.
+    /// Creates block content from `bytes`.
     ///
     /// # Panics
-    /// If they are not [`BLOCK_BYTES`].
+    /// Panics if the length is not [`BLOCK_BYTES`].
     pub fn new(bytes: Vec<u8>) -> Self {
         assert_eq!(bytes.len(), BLOCK_BYTES);
         Self::shared(Arc::new(bytes), 0)
     }
 
-    /// The bytes; `None` if all are zero.
+    /// Returns the bytes, or `None` if all are zero.
     pub fn bytes(&self) -> Option<&[u8]> {
         self.0.as_ref().map(|(bytes, offset)| &bytes[*offset..*offset + BLOCK_BYTES])
     }
@@ -52,25 +52,25 @@ impl Content {
         self.bytes().map_or_else(|| vec![0; BLOCK_BYTES], <[u8]>::to_vec)
     }
 
-    /// Junk that no one wrote.
+    /// Returns random content.
     pub(crate) fn junk(random: &mut Random) -> Self {
         let words = (0..BLOCK_BYTES / 8).flat_map(|_| random.bits().to_le_bytes());
         Self::new(words.collect())
     }
 
-    /// With some bits flipped.
-    pub(crate) fn rotten(&self, random: &mut Random) -> Self {
+    /// Returns a copy with random bits flipped.
+    pub(crate) fn corrupted(&self, random: &mut Random) -> Self {
         let mut bytes = self.to_vec();
         for _ in 0..random.between(1, 16) {
             let bit = random.index(BLOCK_BYTES * 8);
             bytes[bit / 8] ^= 1 << (bit % 8);
         }
-        // An even number of flips of one bit is none.
+        // Change one more byte, in case the flips above canceled out.
         bytes[random.index(BLOCK_BYTES)] ^= 0x5a;
         Self::new(bytes)
     }
 
-    /// Some sectors of each.
+    /// Returns a random mix of sectors from `self` and `newer`.
     fn torn(&self, newer: &Self, random: &mut Random) -> Self {
         let mut bytes = self.to_vec();
         let new = newer.to_vec();
@@ -108,10 +108,9 @@ impl PartialEq for Content {
 #[derive(Debug)]
 pub(crate) struct Contents {
     volatile: bool,
-    /// What a power loss leaves. Looked up only, never iterated in its own order.
+    /// Durable blocks. Results must not depend on the map's iteration order.
     stable: HashMap<u64, Content>,
-    /// What it may take: the writes of each block since the last flush, oldest first, each with its place in the
-    /// order of all.
+    /// Unflushed writes of each block, oldest first, with their device-wide sequence numbers.
     cached: BTreeMap<u64, Vec<(u64, Content)>>,
     sequence: u64,
 }
@@ -135,7 +134,7 @@ impl Contents {
         }
     }
 
-    /// Changes the medium itself, whatever the cache holds.
+    /// Writes directly to the medium, bypassing the cache.
     pub(crate) fn set_stable(&mut self, block: u64, content: Content) {
         if content.bytes().is_some() {
             self.stable.insert(block, content);
@@ -144,12 +143,12 @@ impl Contents {
         }
     }
 
-    /// The place of the last write in the order of all.
+    /// Returns the sequence number of the latest write.
     pub(crate) fn sequence(&self) -> u64 {
         self.sequence
     }
 
-    /// Everything up to a place in the order is on the medium now.
+    /// Makes all writes up to sequence number `through` durable.
     pub(crate) fn flush(&mut self, through: u64) {
         let cached = std::mem::take(&mut self.cached);
         for (block, mut versions) in cached {
@@ -163,7 +162,7 @@ impl Contents {
         }
     }
 
-    /// Of each block that is not flushed, any of its versions stays.
+    /// Drops the cache, keeping a random version of each unflushed block.
     pub(crate) fn lose_power(&mut self, tearing: Tearing, random: &mut Random) {
         for (block, versions) in std::mem::take(&mut self.cached) {
             let kept = random.index(versions.len() + 1);
@@ -171,31 +170,35 @@ impl Contents {
                 continue;
             };
             let old = self.stable.get(&block).cloned().unwrap_or(Content::ZERO);
-            self.set_stable(block, resolve(&old, content, tearing, random));
+            self.set_stable(block, interrupted_write(&old, content, tearing, random));
         }
     }
 
-    /// Forgets everything from `blocks` on.
+    /// Discards all blocks at or above address `blocks`.
     pub(crate) fn truncate(&mut self, blocks: u64) {
         self.cached.split_off(&blocks);
         self.stable.retain(|block, _| *block < blocks);
     }
 
-    /// The same for the same contents, as good as never for others.
+    /// Returns a hash of the durable and cached contents.
     pub(crate) fn fingerprint(&self) -> u64 {
-        let of = |block: u64, content: &Content| mix(mix(block) ^ content.fingerprint());
+        let hash_block = |block: u64, content: &Content| mix(mix(block) ^ content.fingerprint());
         // A sum, so that the order of the map does not matter.
-        let stable = self.stable.iter().map(|(block, content)| of(*block, content));
-        let cached = self
-            .cached
-            .iter()
-            .flat_map(|(block, versions)| versions.iter().map(move |(_, content)| !of(*block, content)));
+        let stable = self.stable.iter().map(|(block, content)| hash_block(*block, content));
+        let cached = self.cached.iter().flat_map(|(block, versions)| {
+            versions.iter().map(move |(_, content)| !hash_block(*block, content))
+        });
         stable.chain(cached).fold(0, u64::wrapping_add)
     }
 }
 
-/// What a write that was cut short leaves of a block that it did reach.
-pub(crate) fn resolve(old: &Content, new: &Content, tearing: Tearing, random: &mut Random) -> Content {
+/// Returns the content of a block after an interrupted write reached it: new, or possibly torn.
+pub(crate) fn interrupted_write(
+    old: &Content,
+    new: &Content,
+    tearing: Tearing,
+    random: &mut Random,
+) -> Content {
     match tearing {
         Tearing::Torn if random.one_in(3) => old.torn(new, random),
         _ => new.clone(),

@@ -1,34 +1,33 @@
-//! A device: what stands on it, what it works on, and what goes wrong with it.
+//! A simulated device: operation scheduling and the fault injection API.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 
-use ashlar_io::Full;
+use ashlar_io::DiskFull;
 
 use super::contents::{Content, Contents};
 use super::fault::Faults;
-use super::flight::{Answer, Flight, Request, Wait};
 use super::handle::SimDisk;
-use super::settings::{Count, DeviceSettings};
+use super::operation::{Completion, CompletionFuture, Operation, Request};
+use super::settings::{DeviceSettings, IoCounts};
 use super::state::{Health, State, error};
-use crate::atlas::Zone;
-use crate::executor::{Due, Simulation, nanos};
+use crate::executor::{Simulation, TimerAction, nanos};
+use crate::fault_matrix::Zone;
 use crate::process::ProcessId;
 use crate::trace::Event;
 use crate::world::SimWorld;
 
-/// Says in which zone a block lies.
+/// Maps a block address to its zone.
 pub type Zones = Rc<dyn Fn(u64) -> Zone>;
 
-/// A device cannot be opened now: another process has it, or operations of one that died are in flight (PROTOCOL
-/// S18).
+/// The device is open in another process or still has I/O in flight from a dead one (PROTOCOL S18).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the device is busy")]
 pub struct Busy;
 
-/// A device. Clones are the same device.
+/// A shared handle to a simulated device.
 #[derive(Clone)]
 pub struct Device {
     inner: Rc<Inner>,
@@ -49,15 +48,15 @@ impl fmt::Debug for Device {
 }
 
 impl Device {
-    /// A blank device of a run. `zones` says what lies where, for faults and counts.
+    /// Creates a blank device. `zones` is used for fault injection and I/O statistics.
     pub fn new(simulation: &Simulation, name: &str, settings: DeviceSettings, zones: Zones) -> Self {
         let state = State {
             geometry: settings.geometry,
             contents: Contents::new(settings.geometry.volatile_cache),
-            health: Health::Working,
+            health: Health::Healthy,
             owner: None,
-            flights: BTreeMap::new(),
-            next: 0,
+            in_flight: BTreeMap::new(),
+            next_id: 0,
             channels: vec![0; settings.channels.max(1)],
             unreadable: BTreeSet::new(),
             faults: Faults::NONE,
@@ -78,152 +77,156 @@ impl Device {
         this
     }
 
-    /// Its name in the trace.
+    /// Returns the name shown in the trace.
     pub fn name(&self) -> Rc<str> {
         Rc::clone(&self.inner.name)
     }
 
-    fn fault(&self, what: impl Into<String>) {
-        self.inner.simulation.trace(Event::Fault { device: self.name(), what: what.into() });
+    fn trace_fault(&self, message: impl Into<String>) {
+        self.inner.simulation.trace(Event::Fault { device: self.name(), message: message.into() });
     }
 
-    /// Opens it for a process that has no other process, living or dead, beside it.
+    /// Opens the device exclusively for the process of `world`.
     pub fn open(&self, world: &SimWorld) -> Result<SimDisk, Busy> {
         let mut state = self.inner.state.borrow_mut();
         let held = state.owner.is_some_and(|owner| self.inner.simulation.process(owner).is_alive());
-        if held || !state.flights.is_empty() {
+        if held || !state.in_flight.is_empty() {
             return Err(Busy);
         }
         state.owner = Some(world.process());
         Ok(SimDisk::new(self.clone(), world.process(), state.geometry))
     }
 
-    /// Opens it whatever is still in flight, as PROTOCOL S18 forbids.
+    /// Opens the device despite in-flight I/O, in violation of PROTOCOL S18.
     pub fn open_busy(&self, world: &SimWorld) -> SimDisk {
         let mut state = self.inner.state.borrow_mut();
         state.owner = Some(world.process());
         SimDisk::new(self.clone(), world.process(), state.geometry)
     }
 
-    /// What may go wrong from now on.
+    /// Replaces the fault injection settings.
     pub fn set_faults(&self, faults: Faults) {
         self.inner.state.borrow_mut().faults = faults;
     }
 
-    /// I/O so far, by zone.
-    pub fn counts(&self) -> BTreeMap<Zone, Count> {
+    /// Returns I/O statistics by zone.
+    pub fn counts(&self) -> BTreeMap<Zone, IoCounts> {
         self.inner.state.borrow().counts.clone()
     }
 
-    /// Flushes so far.
+    /// Returns the number of flushes submitted.
     pub fn flushes(&self) -> u64 {
         self.inner.state.borrow().flushes
     }
 
-    /// Operations in flight.
+    /// Returns the number of operations in flight.
     pub fn in_flight(&self) -> usize {
-        self.inner.state.borrow().flights.len()
+        self.inner.state.borrow().in_flight.len()
     }
 
-    /// The content of a block, as a read would bring it.
+    /// Returns the current content of a block without simulating I/O.
     pub fn peek(&self, block: u64) -> Content {
         self.inner.state.borrow().contents.get(block)
     }
 
-    /// Puts a content in place, on the medium itself.
+    /// Writes a block directly to the medium, bypassing the cache.
     pub fn poke(&self, block: u64, content: Content) {
         self.inner.state.borrow_mut().contents.set_stable(block, content);
     }
 
-    /// Has another content in place of what the host wrote last.
-    pub fn misplace(&self, block: u64, content: Content) {
-        self.fault(format!("other content at block {block}"));
+    /// Silently replaces a block's latest content.
+    pub fn overwrite(&self, block: u64, content: Content) {
+        self.trace_fault(format!("block {block} overwritten"));
         self.inner.state.borrow_mut().contents.set(block, content);
     }
 
     /// Flips bits of a block.
-    pub fn rot(&self, block: u64) {
-        self.fault(format!("rot at block {block}"));
-        self.inner.state.borrow_mut().rot(block);
+    pub fn corrupt(&self, block: u64) {
+        self.trace_fault(format!("bit rot at block {block}"));
+        self.inner.state.borrow_mut().corrupt(block);
     }
 
-    /// A block cannot be read until it is written again.
-    pub fn wear_out(&self, block: u64) {
-        self.fault(format!("block {block} cannot be read"));
+    /// Makes a block unreadable until it is rewritten.
+    pub fn make_unreadable(&self, block: u64) {
+        self.trace_fault(format!("block {block} cannot be read"));
         self.inner.state.borrow_mut().unreadable.insert(block);
     }
 
-    /// The same for the same contents.
+    /// Returns a hash of the device's contents.
     pub fn fingerprint(&self) -> u64 {
         self.inner.state.borrow().contents.fingerprint()
     }
 
-    /// It stops answering; what it works on stays in flight.
+    /// Stops completing operations, which stay in flight.
     pub fn hang(&self) {
-        self.fault("hangs");
+        self.trace_fault("hangs");
         self.inner.state.borrow_mut().health = Health::Hung;
     }
 
-    /// It dies: what it works on fails, having landed in part; everything else fails from now on.
-    pub fn die(&self) {
-        self.fault("dies");
+    /// Fails all in-flight and future operations. In-flight writes may be partially stored.
+    pub fn fail(&self) {
+        self.trace_fault("dies");
         let mut state = self.inner.state.borrow_mut();
         state.health = Health::Dead;
-        let failed = state.cut_short(|_| true);
+        let failed = state.interrupt(|_| true);
         drop(state);
-        for flight in failed {
-            flight.answer.give(Err(error(&flight.request, "the device is gone")));
+        for operation in failed {
+            operation.completion.complete(Err(error(&operation.request, "device has failed")));
         }
     }
 
-    /// It works again, with the content that it had.
-    pub fn return_to_work(&self) {
-        self.fault("works again");
-        let was = std::mem::replace(&mut self.inner.state.borrow_mut().health, Health::Working);
-        if was == Health::Hung {
+    /// Recovers from a hang or failure with contents intact.
+    pub fn recover(&self) {
+        self.trace_fault("recovers");
+        let previous = std::mem::replace(&mut self.inner.state.borrow_mut().health, Health::Healthy);
+        if previous == Health::Hung {
             let now = self.inner.simulation.now_ns();
-            let ids: Vec<_> = self.inner.state.borrow().flights.keys().copied().collect();
+            let ids: Vec<_> = self.inner.state.borrow().in_flight.keys().copied().collect();
             ids.into_iter().for_each(|id| self.reschedule(id, now));
         }
     }
 
-    /// From now on there is no space for what is sparse, or there is again.
+    /// Sets whether the file system that backs a sparse device is full.
     pub fn set_full(&self, full: bool) {
-        self.fault(if full { "has no space below it" } else { "has space below it" });
+        self.trace_fault(if full {
+            "backing file system is full"
+        } else {
+            "backing file system has free space"
+        });
         self.inner.state.borrow_mut().full = full;
     }
 
-    pub(super) fn reserve(&self) -> Result<(), Full> {
+    pub(super) fn reserve(&self) -> Result<(), DiskFull> {
         let state = self.inner.state.borrow();
         let fails = state.geometry.sparse && state.full;
-        if fails { Err(Full("there is no space below the device".to_owned())) } else { Ok(()) }
+        if fails { Err(DiskFull("backing file system is full".to_owned())) } else { Ok(()) }
     }
 
-    /// It becomes smaller; what lay beyond is gone.
+    /// Shrinks the device to `blocks`, discarding the rest.
     pub fn shrink(&self, blocks: u64) {
-        self.fault(format!("shrinks to {blocks} blocks"));
+        self.trace_fault(format!("shrinks to {blocks} blocks"));
         let mut state = self.inner.state.borrow_mut();
         state.geometry.blocks = blocks;
         state.contents.truncate(blocks);
     }
 
-    /// The power goes: see [`Simulation::power_loss`], which takes it from processes at the same moment.
+    /// Cuts power to the device only. See [`Simulation::power_loss`] to include processes.
     pub fn lose_power(&self) {
-        self.fault("loses power");
+        self.trace_fault("loses power");
         let mut state = self.inner.state.borrow_mut();
-        let gone = state.cut_short(|_| true);
+        let dropped = state.interrupt(|_| true);
         let tearing = state.geometry.tearing;
         let State { contents, random, .. } = &mut *state;
         contents.lose_power(tearing, random);
         state.owner = None;
         if state.health == Health::Hung {
-            state.health = Health::Working;
+            state.health = Health::Healthy;
         }
         drop(state);
-        drop(gone);
+        drop(dropped);
     }
 
-    /// A process died: its operations are the device's alone now.
+    /// Randomly completes, interrupts or delays each in-flight operation of a dead process.
     pub(crate) fn process_ended(&self, process: ProcessId) {
         let mut state = self.inner.state.borrow_mut();
         if state.owner == Some(process) {
@@ -231,37 +234,41 @@ impl Device {
         }
         let now = self.inner.simulation.now_ns();
         let late_max = nanos(self.inner.settings.late_max);
-        let ids: Vec<_> =
-            state.flights.iter().filter(|(_, flight)| flight.process == process).map(|(id, _)| *id).collect();
+        let ids: Vec<_> = state
+            .in_flight
+            .iter()
+            .filter(|(_, operation)| operation.process == process)
+            .map(|(id, _)| *id)
+            .collect();
         let mut late = Vec::new();
-        let mut cut = Vec::new();
+        let mut interrupted = Vec::new();
         for id in ids {
             match state.random.below(8) {
                 0..=3 => {}
-                4..=5 => cut.push(id),
+                4..=5 => interrupted.push(id),
                 _ => late.push((id, now + state.random.below(late_max + 1))),
             }
         }
-        let gone = state.cut_short(|id| cut.contains(&id));
+        let dropped = state.interrupt(|id| interrupted.contains(&id));
         drop(state);
-        drop(gone);
+        drop(dropped);
         late.into_iter().for_each(|(id, due)| self.reschedule(id, due));
     }
 
-    /// The run is over.
-    pub(crate) fn forget_operations(&self) {
-        let flights = std::mem::take(&mut self.inner.state.borrow_mut().flights);
-        drop(flights);
+    /// Drops all in-flight operations at the end of a run.
+    pub(crate) fn drop_operations(&self) {
+        let in_flight = std::mem::take(&mut self.inner.state.borrow_mut().in_flight);
+        drop(in_flight);
     }
 
-    pub(super) fn ask(&self, process: ProcessId, mut request: Request) -> Wait {
-        let answer = Rc::<Answer>::default();
+    pub(super) fn submit(&self, process: ProcessId, mut request: Request) -> CompletionFuture {
+        let completion = Rc::<Completion>::default();
         let now = self.inner.simulation.now_ns();
         let mut state = self.inner.state.borrow_mut();
-        let id = state.next;
-        state.next += 1;
+        let id = state.next_id;
+        state.next_id += 1;
         let blocks = request.blocks();
-        self.inner.simulation.trace(Event::Asked {
+        self.inner.simulation.trace(Event::Submitted {
             device: self.name(),
             id,
             operation: request.operation(),
@@ -269,58 +276,63 @@ impl Device {
             blocks: blocks.end - blocks.start,
         });
         state.count(&request, &self.inner.zones);
-        let refused = if blocks.end > state.geometry.blocks {
+        let rejection = if blocks.end > state.geometry.blocks {
             Some("beyond the end of the device".to_owned())
         } else if state.health == Health::Dead {
-            Some("the device is gone".to_owned())
+            Some("device has failed".to_owned())
         } else {
             None
         };
-        let (error, faults) = match refused {
-            Some(refused) => {
-                // Nothing of it happens.
+        let (error, faults) = match rejection {
+            Some(rejection) => {
+                // Replace the request with a no-op.
                 request = Request::Discard { blocks: blocks.start..blocks.start };
-                (Some(refused), Vec::new())
+                (Some(rejection), Vec::new())
             }
-            None => state.strike(&mut request, &self.inner.zones),
+            None => state.inject_fault(&mut request, &self.inner.zones),
         };
         if let Request::Flush { through } = &mut request {
             *through = state.contents.sequence();
         }
-        let service = state.service(&request, &self.inner.settings);
+        let service = state.service_time(&request, &self.inner.settings);
         let due_ns = state.start(now, service);
         let early = state.early(&mut request).then(|| now + state.random.below(due_ns - now));
-        state.flights.insert(id, Flight { process, request, due_ns, error, answer: Rc::clone(&answer) });
+        state
+            .in_flight
+            .insert(id, Operation { process, request, due_ns, error, completion: Rc::clone(&completion) });
         drop(state);
-        faults.into_iter().for_each(|fault| self.fault(format!("#{id} {fault}")));
+        faults.into_iter().for_each(|fault| self.trace_fault(format!("#{id} {fault}")));
         self.schedule(id, due_ns);
         if let Some(early) = early {
             let this = self.clone();
-            self.inner.simulation.at(early, Due::Call(Box::new(move || this.land_early(id))));
+            self.inner.simulation.schedule(early, TimerAction::Call(Box::new(move || this.land_early(id))));
         }
-        Wait(answer)
+        CompletionFuture(completion)
     }
 
     fn schedule(&self, id: u64, due_ns: u64) {
         let this = self.clone();
-        self.inner.simulation.at(due_ns, Due::Call(Box::new(move || this.complete(id, due_ns))));
+        self.inner
+            .simulation
+            .schedule(due_ns, TimerAction::Call(Box::new(move || this.complete(id, due_ns))));
     }
 
     fn reschedule(&self, id: u64, due_ns: u64) {
-        let known = self.inner.state.borrow_mut().flights.get_mut(&id).map(|flight| flight.due_ns = due_ns);
+        let known =
+            self.inner.state.borrow_mut().in_flight.get_mut(&id).map(|operation| operation.due_ns = due_ns);
         if known.is_some() {
             self.schedule(id, due_ns);
         }
     }
 
-    /// Some blocks of a write reach the medium before the others.
+    /// Stores a random subset of a write's blocks before the write completes.
     fn land_early(&self, id: u64) {
         let mut state = self.inner.state.borrow_mut();
-        let State { flights, random, health, .. } = &mut *state;
-        let Some(Flight { request: Request::Write { pieces, .. }, .. }) = flights.get_mut(&id) else {
+        let State { in_flight, random, health, .. } = &mut *state;
+        let Some(Operation { request: Request::Write { pieces, .. }, .. }) = in_flight.get_mut(&id) else {
             return;
         };
-        if *health == Health::Working {
+        if *health == Health::Healthy {
             let (landing, later) = std::mem::take(pieces).into_iter().partition(|_| random.coin());
             *pieces = later;
             state.land(landing);
@@ -329,16 +341,17 @@ impl Device {
 
     fn complete(&self, id: u64, due_ns: u64) {
         let mut state = self.inner.state.borrow_mut();
-        if state.health == Health::Hung || state.flights.get(&id).is_none_or(|flight| flight.due_ns != due_ns)
+        if state.health == Health::Hung
+            || state.in_flight.get(&id).is_none_or(|operation| operation.due_ns != due_ns)
         {
             return;
         }
-        let Some(flight) = state.flights.remove(&id) else { return };
-        let answer = Rc::clone(&flight.answer);
-        let result = state.finish(flight);
+        let Some(operation) = state.in_flight.remove(&id) else { return };
+        let completion = Rc::clone(&operation.completion);
+        let result = state.finish(operation);
         drop(state);
         let success = result.is_ok();
-        self.inner.simulation.trace(Event::Answered { device: self.name(), id, success });
-        answer.give(result);
+        self.inner.simulation.trace(Event::Completed { device: self.name(), id, success });
+        completion.complete(result);
     }
 }

@@ -1,84 +1,85 @@
-//! Faults of a device: which are drawn, at which rate, within what the atlas allows.
+//! Random and scripted fault injection for a device.
 
 use ashlar_io::DiskOperation;
 
-use crate::atlas::{Fault, Owed, Replicas, Zone, owed};
+use crate::fault_matrix::{Fault, Guarantee, Replicas, Zone, guarantee};
 use crate::random::Random;
 
-/// What may be drawn.
+/// Settings for random fault injection.
 #[derive(Debug, Clone, Copy)]
 pub struct Injector {
-    /// Where.
+    /// Zones in which to inject faults.
     pub zones: &'static [Zone],
-    /// Which kinds.
+    /// Fault types to inject.
     pub faults: &'static [Fault],
-    /// How many replicas there are; all injected faults must be on one of them.
+    /// Replica count of the scenario. All faults must be injected on the same replica.
     pub replicas: Replicas,
-    /// The worst that the scenario can judge.
-    pub worst: Owed,
-    /// How many operations in a million suffer one, per kind of fault.
+    /// The most severe outcome that the scenario tolerates.
+    pub worst: Guarantee,
+    /// Rate of each fault type, per million operations.
     pub per_million: u32,
-    /// Operations between two faults, at least: what is tried again shall succeed in the end.
-    pub apart: u32,
+    /// Minimum number of operations between faults, so that retries eventually succeed.
+    pub min_gap: u32,
 }
 
-/// The faults of one device.
+/// Fault injection state of one device.
 #[derive(Debug, Clone, Default)]
 pub struct Faults {
     injector: Option<Injector>,
-    /// Operations that suffer none.
-    calm: u32,
+    /// Operations remaining before the next fault may be injected.
+    cooldown: u32,
     planned: Vec<(Zone, Fault)>,
 }
 
 impl Faults {
-    /// None, ever.
-    pub const NONE: Self = Self { injector: None, calm: 0, planned: Vec::new() };
+    /// No faults.
+    pub const NONE: Self = Self { injector: None, cooldown: 0, planned: Vec::new() };
 
-    /// Drawn by an injector.
-    pub fn drawn(injector: Injector) -> Self {
-        Self { injector: Some(injector), calm: 0, planned: Vec::new() }
+    /// Injects random faults according to `injector`.
+    pub fn random(injector: Injector) -> Self {
+        Self { injector: Some(injector), cooldown: 0, planned: Vec::new() }
     }
 
-    /// The next operation that `fault` can strike in `zone` suffers it.
+    /// Schedules `fault` for the next applicable operation in `zone`.
     #[must_use]
     pub fn then(mut self, zone: Zone, fault: Fault) -> Self {
         self.planned.push((zone, fault));
         self
     }
 
-    /// The fault that an operation suffers, if any.
+    /// Returns the fault to inject into an operation, if any.
     pub(crate) fn draw(
         &mut self,
         zone: Zone,
         operation: DiskOperation,
         random: &mut Random,
     ) -> Option<Fault> {
-        let planned = |(at, fault): &(Zone, Fault)| *at == zone && strikes(*fault) == operation;
+        let planned =
+            |(planned_zone, fault): &(Zone, Fault)| *planned_zone == zone && trigger(*fault) == operation;
         if let Some(index) = self.planned.iter().position(planned) {
             return Some(self.planned.remove(index).1);
         }
         let injector = self.injector.filter(|injector| injector.zones.contains(&zone))?;
-        if let Some(calm) = self.calm.checked_sub(1) {
-            self.calm = calm;
+        if let Some(cooldown) = self.cooldown.checked_sub(1) {
+            self.cooldown = cooldown;
             return None;
         }
         let drawn = injector.faults.iter().copied().find(|fault| {
-            strikes(*fault) == operation
-                && owed(zone, *fault, injector.replicas) <= injector.worst
+            trigger(*fault) == operation
+                && guarantee(zone, *fault, injector.replicas) <= injector.worst
                 && random.per_million(injector.per_million)
         });
         if drawn.is_some() {
-            self.calm = injector.apart;
+            self.cooldown = injector.min_gap;
         }
         drawn
     }
 }
 
-/// The operation that a fault befalls. Rot is found by a read, so that is when it sets in.
-fn strikes(fault: Fault) -> DiskOperation {
+/// Returns the operation type that triggers `fault`. Bit rot is injected on reads, where it becomes visible.
+fn trigger(fault: Fault) -> DiskOperation {
     match fault {
-        Fault::ReadErrorOnce | Fault::ReadErrorUntilWritten | Fault::Rot => DiskOperation::Read,
+        Fault::ReadErrorOnce | Fault::ReadErrorUntilWritten | Fault::BitRot => DiskOperation::Read,
         Fault::WriteErrorOnce | Fault::MisdirectedWrite | Fault::LostWrite => DiskOperation::Write,
     }
 }

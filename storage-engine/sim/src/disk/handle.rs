@@ -1,13 +1,13 @@
-//! A device as the process sees it that has it open.
+//! The [`Disk`] implementation for an open simulated device.
 
 use std::fmt;
 use std::ops::Range;
 
-use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskGeometry, Full};
+use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskFull, DiskGeometry};
 
 use super::contents::Content;
 use super::device::Device;
-use super::flight::Request;
+use super::operation::Request;
 use crate::buffer::{SimBuffer, SimData};
 use crate::process::ProcessId;
 
@@ -30,7 +30,7 @@ impl SimDisk {
         Self { device, process, geometry }
     }
 
-    /// The device.
+    /// Returns the underlying device.
     pub fn device(&self) -> &Device {
         &self.device
     }
@@ -46,7 +46,7 @@ impl Disk for SimDisk {
     async fn read(&self, block: u64, mut buffer: SimBuffer) -> (Result<(), DiskError>, SimBuffer) {
         let count = buffer.len() / BLOCK_BYTES;
         let request = Request::Read { blocks: block..block + count as u64, early: vec![None; count] };
-        match self.device.ask(self.process, request).await {
+        match self.device.submit(self.process, request).await {
             Ok(contents) => {
                 for (target, content) in buffer.chunks_exact_mut(BLOCK_BYTES).zip(contents) {
                     content.copy_to(target);
@@ -54,7 +54,7 @@ impl Disk for SimDisk {
                 (Ok(()), buffer)
             }
             Err(error) => {
-                // What is in it now is arbitrary.
+                // The buffer's content is undefined after a failed read.
                 buffer.fill(0xee);
                 (Err(error), buffer)
             }
@@ -70,18 +70,18 @@ impl Disk for SimDisk {
         };
         let pieces = (0..count).map(piece).collect();
         let request = Request::Write { blocks: block..block + count as u64, pieces };
-        self.device.ask(self.process, request).await.map(drop)
+        self.device.submit(self.process, request).await.map(drop)
     }
 
     async fn flush(&self) -> Result<(), DiskError> {
-        self.device.ask(self.process, Request::Flush { through: 0 }).await.map(drop)
+        self.device.submit(self.process, Request::Flush { through: 0 }).await.map(drop)
     }
 
-    async fn reserve(&self, _: Range<u64>) -> Result<(), Full> {
+    async fn reserve(&self, _: Range<u64>) -> Result<(), DiskFull> {
         self.device.reserve()
     }
 
     async fn discard(&self, blocks: Range<u64>) -> Result<(), DiskError> {
-        self.device.ask(self.process, Request::Discard { blocks }).await.map(drop)
+        self.device.submit(self.process, Request::Discard { blocks }).await.map(drop)
     }
 }

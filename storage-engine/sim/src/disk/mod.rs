@@ -1,15 +1,14 @@
-//! Disks of a run: devices that outlive processes, and what a process sees of one that it has open.
+//! Simulated block devices, which outlive processes, and the handles through which processes access them.
 //!
-//! A device takes operations, each with a latency from the seed, and does them in the order of their completions.
-//! What it has completed stays, unless its cache is volatile and the power goes. What it has not completed when its
-//! process dies lands whole, in part, late, or never; what it has not completed when the power goes lands in any
-//! subset of its blocks (torn ones, if it tears).
+//! Operations have random latency and can complete out of order. Completed writes persist unless a power loss clears a
+//! volatile cache. When a process dies, each in-flight write completes fully, partially, late or not at all. On power
+//! loss, any subset of its blocks may be stored, and blocks may be torn if the device is not atomic.
 
 mod contents;
 mod device;
 mod fault;
-mod flight;
 mod handle;
+mod operation;
 mod settings;
 mod state;
 
@@ -17,4 +16,4 @@ pub use contents::Content;
 pub use device::{Busy, Device, Zones};
 pub use fault::{Faults, Injector};
 pub use handle::SimDisk;
-pub use settings::{Count, DeviceSettings, Latency};
+pub use settings::{DeviceSettings, IoCounts, Latency};

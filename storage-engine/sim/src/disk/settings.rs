@@ -1,4 +1,4 @@
-//! What kind of device it is, and what it counts.
+//! Device settings and I/O statistics.
 
 use std::time::Duration;
 
@@ -6,54 +6,54 @@ use ashlar_io::{DiskGeometry, Tearing};
 
 use crate::random::Random;
 
-/// How long an operation takes: at least, plus up to a spread; one in 50 takes ten times, one in 1000 a hundred
-/// times the spread, as real devices do while they collect garbage.
+/// A latency distribution: a minimum plus uniform jitter. The jitter is 10 times larger for 2% of operations and 100
+/// times larger for 0.1%, to model SSD garbage collection.
 #[derive(Debug, Clone, Copy)]
 pub struct Latency {
-    /// The least.
-    pub least: Duration,
-    /// The spread.
-    pub spread: Duration,
+    /// Minimum latency.
+    pub min: Duration,
+    /// Maximum normal jitter.
+    pub jitter: Duration,
 }
 
 impl Latency {
-    /// From `least` to `least + spread`, in microseconds, mostly.
-    pub const fn micros(least: u64, spread: u64) -> Self {
-        Self { least: Duration::from_micros(least), spread: Duration::from_micros(spread) }
+    /// Creates a distribution from values in microseconds.
+    pub const fn micros(min: u64, jitter: u64) -> Self {
+        Self { min: Duration::from_micros(min), jitter: Duration::from_micros(jitter) }
     }
 
-    pub(crate) fn draw(&self, random: &mut Random) -> u64 {
-        let times = match random.below(1000) {
+    pub(crate) fn sample(&self, random: &mut Random) -> u64 {
+        let factor = match random.below(1000) {
             0 => 100,
             1..=20 => 10,
             _ => 1,
         };
-        self.least.as_nanos() as u64 + random.below(self.spread.as_nanos() as u64 * times + 1)
+        self.min.as_nanos() as u64 + random.below(self.jitter.as_nanos() as u64 * factor + 1)
     }
 }
 
-/// A kind of device.
+/// Characteristics of a simulated device.
 #[derive(Debug, Clone)]
 pub struct DeviceSettings {
-    /// Size and promises.
+    /// Size and capabilities.
     pub geometry: DiskGeometry,
-    /// Of reads.
+    /// Read latency.
     pub read: Latency,
-    /// Of writes.
+    /// Write latency.
     pub write: Latency,
-    /// Of flushes.
+    /// Flush latency.
     pub flush: Latency,
-    /// Of discards.
+    /// Discard latency.
     pub discard: Latency,
-    /// Operations that it works on at a time; further ones queue inside it.
+    /// Number of operations processed in parallel. Further operations are queued.
     pub channels: usize,
-    /// How long after its process died an operation may still land.
+    /// Maximum time for which an operation can stay in flight after its process dies.
     pub late_max: Duration,
 }
 
 impl DeviceSettings {
-    /// A fast device of `blocks` blocks without a volatile cache, which writes blocks atomically.
-    pub fn solid(blocks: u64) -> Self {
+    /// Returns settings for a fast device with atomic block writes and no volatile cache.
+    pub fn durable(blocks: u64) -> Self {
         Self {
             geometry: DiskGeometry {
                 blocks,
@@ -71,25 +71,25 @@ impl DeviceSettings {
         }
     }
 
-    /// The same in a file that takes its space as it needs it.
+    /// Returns settings for a device backed by a sparse file.
     pub fn sparse(blocks: u64) -> Self {
-        let mut this = Self::solid(blocks);
+        let mut this = Self::durable(blocks);
         this.geometry.sparse = true;
         this
     }
 
-    /// The same with a volatile cache, whose flush takes long.
+    /// Returns settings for a device with a volatile cache and slow flushes.
     pub fn volatile(blocks: u64) -> Self {
-        let mut this = Self::solid(blocks);
+        let mut this = Self::durable(blocks);
         this.geometry.volatile_cache = true;
         this.flush = Latency::micros(500, 2000);
         this
     }
 }
 
-/// I/O in a zone.
+/// I/O statistics of one zone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Count {
+pub struct IoCounts {
     /// Read operations.
     pub reads: u64,
     /// Write operations.

@@ -1,26 +1,26 @@
-//! What a device does with its operations: contents, faults, latencies.
+//! Device state and the execution of operations, including faults and latency.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use ashlar_io::{DiskError, DiskGeometry, DiskOperation};
 
-use super::contents::{Content, Contents, resolve};
+use super::contents::{Content, Contents, interrupted_write};
 use super::device::Zones;
 use super::fault::Faults;
-use super::flight::{Answered, Flight, Request};
-use super::settings::{Count, DeviceSettings, Latency};
-use crate::atlas::{Fault, Zone};
+use super::operation::{IoResult, Operation, Request};
+use super::settings::{DeviceSettings, IoCounts, Latency};
+use crate::fault_matrix::{Fault, Zone};
 use crate::process::ProcessId;
 use crate::random::Random;
 
-/// How it is.
+/// Device health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Health {
-    Working,
-    /// Answers nothing.
+    Healthy,
+    /// Completes no operations.
     Hung,
-    /// Answers everything with an error.
+    /// Fails all operations.
     Dead,
 }
 
@@ -29,18 +29,18 @@ pub(super) struct State {
     pub(super) geometry: DiskGeometry,
     pub(super) contents: Contents,
     pub(super) health: Health,
-    /// The process that has it open.
+    /// The process that has the device open.
     pub(super) owner: Option<ProcessId>,
-    pub(super) flights: BTreeMap<u64, Flight>,
-    pub(super) next: u64,
-    /// When each of its channels is free.
+    pub(super) in_flight: BTreeMap<u64, Operation>,
+    pub(super) next_id: u64,
+    /// The time at which each channel becomes free.
     pub(super) channels: Vec<u64>,
     /// Blocks that cannot be read until they are written.
     pub(super) unreadable: BTreeSet<u64>,
     pub(super) faults: Faults,
-    pub(super) counts: BTreeMap<Zone, Count>,
+    pub(super) counts: BTreeMap<Zone, IoCounts>,
     pub(super) flushes: u64,
-    /// A sparse device finds no space.
+    /// Whether space reservations on a sparse device fail.
     pub(super) full: bool,
     pub(super) random: Random,
 }
@@ -59,7 +59,7 @@ impl State {
         if !matches!(operation, DiskOperation::Read | DiskOperation::Write) {
             return;
         }
-        // An operation that spans zones counts where it starts.
+        // An operation that spans zones is counted in the first.
         let count = self.counts.entry(zones(blocks.start)).or_default();
         let length = blocks.end - blocks.start;
         match operation {
@@ -70,14 +70,18 @@ impl State {
         }
     }
 
-    /// Lets a fault strike a request; the error that it ends with, and what to say about it.
-    pub(super) fn strike(&mut self, request: &mut Request, zones: &Zones) -> (Option<String>, Vec<String>) {
+    /// Possibly injects a fault into `request`. Returns the error to complete it with and messages for the trace.
+    pub(super) fn inject_fault(
+        &mut self,
+        request: &mut Request,
+        zones: &Zones,
+    ) -> (Option<String>, Vec<String>) {
         let blocks = request.blocks();
         let (operation, zone) = (request.operation(), zones(blocks.start));
-        let mut said = Vec::new();
+        let mut messages = Vec::new();
         let mut error = None;
         if blocks.is_empty() {
-            return (error, said);
+            return (error, messages);
         }
         let fault = self.faults.draw(zone, operation, &mut self.random);
         let victim = blocks.start + self.random.below(blocks.end - blocks.start);
@@ -89,7 +93,7 @@ impl State {
                 pieces.retain(|_| random.coin());
             }
             (Some(Fault::ReadErrorUntilWritten), _) => drop(self.unreadable.insert(victim)),
-            (Some(Fault::Rot), _) => self.rot(victim),
+            (Some(Fault::BitRot), _) => self.corrupt(victim),
             (Some(Fault::LostWrite), Request::Write { pieces, .. }) => pieces.clear(),
             (Some(Fault::MisdirectedWrite), Request::Write { pieces, .. }) => {
                 self.misdirect(pieces, blocks.clone(), zone, zones);
@@ -97,15 +101,15 @@ impl State {
             _ => {}
         }
         if let Some(fault) = fault {
-            said.push(format!("{fault} at block {victim} in the {zone}"));
+            messages.push(format!("{fault} at block {victim} in the {zone}"));
         }
         if operation == DiskOperation::Read && self.unreadable.range(blocks).next().is_some() {
             error = Some("unrecovered read error".to_owned());
         }
-        (error, said)
+        (error, messages)
     }
 
-    /// Moves a write elsewhere in its zone; it is lost if there is no place.
+    /// Redirects a write to another address in its zone, or drops it if none is found.
     pub(super) fn misdirect(
         &mut self,
         pieces: &mut Vec<(u64, Content)>,
@@ -132,36 +136,36 @@ impl State {
         pieces.clear();
     }
 
-    pub(super) fn rot(&mut self, block: u64) {
-        let content = self.contents.get(block).rotten(&mut self.random);
-        // Whatever a flush may still bring, this is what reads bring from now on.
+    pub(super) fn corrupt(&mut self, block: u64) {
+        let content = self.contents.get(block).corrupted(&mut self.random);
+        // Write through the cache, so that an unflushed version cannot hide the corruption.
         self.contents.set(block, content);
     }
 
-    pub(super) fn service(&mut self, request: &Request, settings: &DeviceSettings) -> u64 {
+    pub(super) fn service_time(&mut self, request: &Request, settings: &DeviceSettings) -> u64 {
         let latency: Latency = match request {
             Request::Read { .. } => settings.read,
             Request::Write { .. } => settings.write,
             Request::Flush { .. } => settings.flush,
             Request::Discard { .. } => settings.discard,
         };
-        latency.draw(&mut self.random).max(1)
+        latency.sample(&mut self.random).max(1)
     }
 
-    /// Takes the channel that is free first; when it will be done.
-    pub(super) fn start(&mut self, now: u64, service: u64) -> u64 {
+    /// Queues an operation on the earliest free channel and returns its completion time.
+    pub(super) fn start(&mut self, now: u64, service_time: u64) -> u64 {
         let mut free = 0;
         for channel in 1..self.channels.len() {
             if self.channels[channel] < self.channels[free] {
                 free = channel;
             }
         }
-        let done = self.channels[free].max(now) + service;
+        let done = self.channels[free].max(now) + service_time;
         self.channels[free] = done;
         done
     }
 
-    /// Reads some blocks at once; whether some blocks of a write shall land before the others.
+    /// Samples some blocks of a read immediately. For a write, returns whether to store some blocks before completion.
     pub(super) fn early(&mut self, request: &mut Request) -> bool {
         match request {
             Request::Read { blocks, early } => {
@@ -177,15 +181,15 @@ impl State {
         }
     }
 
-    pub(super) fn finish(&mut self, flight: Flight) -> Answered {
-        let failed = flight.error.as_deref().map(|cause| error(&flight.request, cause));
-        let mut brought = Vec::new();
-        match flight.request {
+    pub(super) fn finish(&mut self, operation: Operation) -> IoResult {
+        let failed = operation.error.as_deref().map(|cause| error(&operation.request, cause));
+        let mut data = Vec::new();
+        match operation.request {
             Request::Read { blocks, early } => {
                 let content = |(block, early): (u64, Option<Content>)| {
                     early.unwrap_or_else(|| self.contents.get(block))
                 };
-                brought = blocks.zip(early).map(content).collect();
+                data = blocks.zip(early).map(content).collect();
             }
             Request::Write { pieces, .. } => self.land(pieces),
             Request::Flush { through } if failed.is_none() => self.contents.flush(through),
@@ -196,7 +200,7 @@ impl State {
                 }
             }
         }
-        failed.map_or(Ok(brought), Err)
+        failed.map_or(Ok(data), Err)
     }
 
     pub(super) fn land(&mut self, pieces: Vec<(u64, Content)>) {
@@ -206,7 +210,7 @@ impl State {
         }
     }
 
-    /// What a discarded block reads as is arbitrary.
+    /// Discards a block, leaving garbage, zeroes or the old data.
     pub(super) fn discard(&mut self, block: u64) {
         match self.random.below(16) {
             0 => {
@@ -218,18 +222,19 @@ impl State {
         }
     }
 
-    /// Ends operations at once: of each write any subset of its blocks lands.
-    pub(super) fn cut_short(&mut self, which: impl Fn(u64) -> bool) -> Vec<Flight> {
-        let ids: Vec<_> = self.flights.keys().copied().filter(|id| which(*id)).collect();
-        let cut: Vec<_> = ids.iter().filter_map(|id| self.flights.remove(id)).collect();
-        for flight in &cut {
-            match &flight.request {
+    /// Aborts the matching operations. A random subset of each write's blocks is stored.
+    pub(super) fn interrupt(&mut self, matches: impl Fn(u64) -> bool) -> Vec<Operation> {
+        let ids: Vec<_> = self.in_flight.keys().copied().filter(|id| matches(*id)).collect();
+        let interrupted: Vec<_> = ids.iter().filter_map(|id| self.in_flight.remove(id)).collect();
+        for operation in &interrupted {
+            match &operation.request {
                 Request::Write { pieces, .. } => {
                     for (block, content) in pieces {
                         if self.random.coin() {
                             let old = self.contents.get(*block);
-                            let left = resolve(&old, content, self.geometry.tearing, &mut self.random);
-                            self.land(vec![(*block, left)]);
+                            let stored =
+                                interrupted_write(&old, content, self.geometry.tearing, &mut self.random);
+                            self.land(vec![(*block, stored)]);
                         }
                     }
                 }
@@ -243,6 +248,6 @@ impl State {
                 Request::Read { .. } | Request::Flush { .. } => {}
             }
         }
-        cut
+        interrupted
     }
 }

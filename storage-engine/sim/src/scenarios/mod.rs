@@ -1,10 +1,10 @@
-//! What is run.
+//! The simulation scenarios.
 
-mod bay;
 mod lane;
 mod mirror;
 pub mod nodes;
-mod small;
+mod replica_device;
+mod tiny_layout;
 mod toy;
 
 use crate::scenario::Scenario;
@@ -16,13 +16,13 @@ pub const ALL: &[&dyn Scenario] = &[
     &mirror::Mirror,
     &nodes::Nodes,
     &nodes::Case::LateWrites,
-    &nodes::Case::LongAway,
+    &nodes::Case::StaleReplica,
     &nodes::Case::EqualEpochs,
     &nodes::Case::ThirdParty,
-    &nodes::Case::CrashInCatchUp,
+    &nodes::Case::CrashInResync,
     &nodes::Case::Flapping,
     &nodes::Case::SecondFailure,
     &nodes::Case::Unflushed,
-    &nodes::Case::LateDecisions,
+    &nodes::Case::LateAddition,
     &nodes::Case::Deleted,
 ];

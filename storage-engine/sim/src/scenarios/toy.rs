@@ -1,16 +1,15 @@
-//! A store too simple to be wrong, to test the simulator itself: one block, one write in place.
+//! Self-test of the simulator, using a trivial store that writes blocks in place.
 //!
-//! Each block of the scenario is a block of the device. What the device promises about power loss is then all that
-//! the model may see: a failure here is the simulator's.
+//! Model blocks map directly to device blocks, so any failure is a bug in the simulated disk or the model.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Disk, World};
 
-use crate::atlas::Zone;
 use crate::disk::{Device, DeviceSettings, SimDisk};
-use crate::executor::{Simulation, Stop};
+use crate::executor::{RunError, Simulation};
+use crate::fault_matrix::Zone;
 use crate::model::{Durability, Model};
 use crate::process::ProcessSettings;
 use crate::random::Random;
@@ -18,14 +17,14 @@ use crate::scenario::Scenario;
 use crate::value::Value;
 use crate::world::SimWorld;
 
-/// Blocks that are written: few, so that they are written often.
+/// Number of blocks used. Kept small so that they are often overwritten.
 const BLOCKS: u64 = 24;
-/// The largest write.
+/// Maximum request size in blocks.
 const WRITE_BLOCKS_MAX: u64 = 4;
-/// Crashes of a run.
-const LIVES: u64 = 12;
+/// Number of crashes per run.
+const CRASHES: u64 = 12;
 
-/// See the module.
+/// The `toy` scenario.
 #[derive(Debug)]
 pub(super) struct Toy;
 
@@ -34,25 +33,25 @@ impl Scenario for Toy {
         "toy"
     }
 
-    fn about(&self) -> &'static str {
+    fn description(&self) -> &'static str {
         "blocks written in place on one device, with crashes and power losses: tests the simulator itself"
     }
 
-    fn play(&self, simulation: &Simulation) -> Result<(), Stop> {
+    fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
         let mut random = simulation.random();
         let volatile = random.coin();
-        let settings = if volatile { DeviceSettings::volatile } else { DeviceSettings::solid };
+        let settings = if volatile { DeviceSettings::volatile } else { DeviceSettings::durable };
         let durability = if volatile { Durability::Flushed } else { Durability::Acknowledged };
-        // Large, so that its size is seen to cost nothing.
+        // A very large device checks that unwritten blocks use no memory.
         let device = Device::new(simulation, "disk", settings(1 << 31), Rc::new(|_| Zone::Data));
         let model = Rc::new(RefCell::new(Model::new(durability)));
         let simulation = simulation.clone();
         simulation.clone().run(async move {
-            for life in 0..LIVES {
-                let world = simulation.start(ProcessSettings::named(&format!("life {life}")));
+            for round in 0..CRASHES {
+                let world = simulation.start(ProcessSettings::named(&format!("process {round}")));
                 let disk = open(&simulation, &device, &world).await;
                 let store =
-                    Store { world: world.clone(), disk, model: Rc::clone(&model), taken: Rc::default() };
+                    Store { world: world.clone(), disk, model: Rc::clone(&model), busy: Rc::default() };
                 for _ in 0..random.between(1, 4) {
                     let (store, random) = (store.clone(), random.fork());
                     world.spawn(async move { store.work(random).await });
@@ -70,7 +69,7 @@ impl Scenario for Toy {
     }
 }
 
-/// Waits until nothing of a predecessor is in flight (PROTOCOL S18).
+/// Opens the device once the previous process has no I/O in flight (PROTOCOL S18).
 async fn open(simulation: &Simulation, device: &Device, world: &SimWorld) -> SimDisk {
     if simulation.bugs().contains(Bug::OpenBusyDevice) {
         return device.open_busy(world);
@@ -88,8 +87,8 @@ struct Store {
     world: SimWorld,
     disk: SimDisk,
     model: Rc<RefCell<Model>>,
-    /// Blocks that a task is busy with: overlapping operations are the caller's to order.
-    taken: Rc<Cell<u64>>,
+    /// Bit mask of blocks with I/O in flight. The disk does not order overlapping operations.
+    busy: Rc<Cell<u64>>,
 }
 
 impl Store {
@@ -98,17 +97,17 @@ impl Store {
             let count = random.between(1, WRITE_BLOCKS_MAX);
             let first = random.below(BLOCKS - count + 1);
             let mask = ((1 << count) - 1) << first;
-            if self.taken.get() & mask != 0 {
+            if self.busy.get() & mask != 0 {
                 self.world.sleep(std::time::Duration::from_micros(10)).await;
                 continue;
             }
-            self.taken.set(self.taken.get() | mask);
+            self.busy.set(self.busy.get() | mask);
             match random.below(8) {
                 0..=3 => self.write(first, count, &mut random).await,
                 4 => self.flush().await,
                 _ => self.read(first, count).await,
             }
-            self.taken.set(self.taken.get() & !mask);
+            self.busy.set(self.busy.get() & !mask);
         }
     }
 
@@ -140,7 +139,7 @@ impl Store {
         if let Err(error) = result {
             self.world.simulation().fail(error.to_string());
         }
-        if let Err(violation) = self.model.borrow_mut().returned(read, &buffer) {
+        if let Err(violation) = self.model.borrow_mut().check_read(read, &buffer) {
             self.world.simulation().fail(violation.to_string());
         }
     }
@@ -150,19 +149,19 @@ impl Store {
 mod tests {
     use super::*;
     use crate::bugs::Bugs;
-    use crate::run::{Plan, play};
+    use crate::runner::{Plan, run_seeds};
     use crate::scenario::run;
 
     #[test]
-    fn device_keeps_its_promises_through_crashes_and_power_losses() {
-        let summary = play(&Toy, &Plan::new(1, 100));
+    fn device_matches_model_across_crashes_and_power_loss() {
+        let summary = run_seeds(&Toy, &Plan::new(1, 100));
         if let Some(failure) = summary.failures.first() {
             panic!("{}seed {}: {:?}", failure.trace, failure.seed, failure.failure);
         }
     }
 
     #[test]
-    fn one_seed_is_one_run() {
+    fn runs_are_deterministic() {
         for seed in 0..10 {
             let (first, second) = (run(&Toy, seed, Bugs::NONE, 0), run(&Toy, seed, Bugs::NONE, 0));
             assert_eq!((first.trace_hash, first.steps), (second.trace_hash, second.steps));
@@ -171,9 +170,9 @@ mod tests {
     }
 
     #[test]
-    fn late_writes_of_a_dead_process_are_noticed() {
+    fn late_writes_of_dead_process_are_detected() {
         let mut plan = Plan::new(1, 400);
         plan.bugs = Bugs::NONE.with(Bug::OpenBusyDevice);
-        assert!(!play(&Toy, &plan).failures.is_empty());
+        assert!(!run_seeds(&Toy, &plan).failures.is_empty());
     }
 }

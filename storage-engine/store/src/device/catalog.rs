@@ -1,18 +1,18 @@
-//! Reads and writes what replication keeps on a device (PROTOCOL R4, R10).
+//! Reads and writes the catalog: replication metadata stored on each device (PROTOCOL R4, R10).
 
 use ashlar_io::{DiskError, World};
 
-use super::blocks::Blocks;
+use super::block_io::BlockIo;
 use crate::format::catalog::CatalogTooLarge;
 use crate::format::{BadBlock, CatalogHeader, CatalogImage, Slot, Superblock};
 use crate::lane::retry;
 
-/// What replication keeps on a device.
+/// Replication metadata stored on a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Catalog {
-    /// Rises with each writing.
+    /// Incremented on each write.
     pub generation: u64,
-    /// Bytes that the store does not read.
+    /// Payload, opaque to the store.
     pub bytes: Vec<u8>,
 }
 
@@ -20,35 +20,35 @@ pub struct Catalog {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CatalogError {
-    /// Both slots are bad.
+    /// Both slots are corrupt.
     #[error(
-        "both slots of its catalog are bad ({even}; {odd}); they hold a copy of what its node remembers, and the node \
-         writes them again"
+        "both catalog slots are corrupt ({even}; {odd}); the catalog is a copy of node metadata and the \
+         node will rewrite it"
     )]
     BothBad {
-        /// What is wrong with the one.
+        /// Error for the even slot.
         even: BadBlock,
-        /// What is wrong with the other.
+        /// Error for the odd slot.
         odd: BadBlock,
     },
-    /// It does not fit.
+    /// The catalog exceeds the slot size.
     #[error(transparent)]
     TooLarge(#[from] CatalogTooLarge),
-    /// The disk failed.
-    #[error("the catalog: {0}")]
+    /// Disk I/O failed.
+    #[error("catalog I/O error: {0}")]
     Disk(#[from] DiskError),
 }
 
-/// Reads the newest catalog that is good.
+/// Reads the newest valid catalog.
 ///
 /// # Errors
-/// There is none, or a read failed.
+/// Fails if both slots are corrupt or unreadable.
 pub async fn read_catalog<W: World>(
     world: &W,
     disk: &W::Disk,
     superblock: &Superblock,
 ) -> Result<Catalog, CatalogError> {
-    let blocks = Blocks::new(world, disk);
+    let blocks = BlockIo::new(world, disk);
     let even = read_slot(&blocks, superblock, Slot::Even).await;
     let odd = read_slot(&blocks, superblock, Slot::Odd).await;
     match retry::either_slot(even, odd)?.into() {
@@ -60,7 +60,7 @@ pub async fn read_catalog<W: World>(
 
 /// Reads one slot.
 pub(super) async fn read_slot<W: World>(
-    blocks: &Blocks<'_, W>,
+    blocks: &BlockIo<'_, W>,
     superblock: &Superblock,
     slot: Slot,
 ) -> Result<Result<Catalog, BadBlock>, DiskError> {
@@ -75,10 +75,10 @@ pub(super) async fn read_slot<W: World>(
     Ok(header.open_body(&body).map(|bytes| Catalog { generation: header.generation, bytes: bytes.to_vec() }))
 }
 
-/// Replaces the catalog of `generation` by `bytes`. It is durable when this returns; until then the old one holds.
+/// Atomically and durably replaces the catalog at `generation` with `bytes`.
 ///
 /// # Errors
-/// It does not fit, or the disk failed.
+/// Fails if `bytes` exceeds the slot size, or on an I/O error.
 pub async fn write_catalog<W: World>(
     world: &W,
     disk: &W::Disk,
@@ -86,7 +86,7 @@ pub async fn write_catalog<W: World>(
     generation: u64,
     bytes: &[u8],
 ) -> Result<Catalog, CatalogError> {
-    let blocks = Blocks::new(world, disk);
+    let blocks = BlockIo::new(world, disk);
     let generation = generation.saturating_add(1);
     let image = CatalogImage::new(&superblock.layout, superblock.device, generation, bytes)?;
     if !image.body.is_empty() {

@@ -1,40 +1,41 @@
-//! Verifies every structure and every checksum of a device, offline, changing nothing.
+//! Offline, read-only consistency check of all metadata and checksums on a device.
 //!
-//! What a crash explains is no error: a block of an extent that was open may hold old or new bytes until the lane is
-//! opened again (PROTOCOL S1, S2). It is told all the same.
+//! Mismatches that a crash can explain are reported as warnings: a block in an open extent may contain old or new data
+//! until the lane is recovered (PROTOCOL S1, S2).
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use ashlar_io::{BLOCK_BYTES, DiskError, World};
 
-use super::blocks::Blocks;
+use super::block_io::BlockIo;
 use super::catalog;
 use super::lane_view::{self, LaneView, Slots, newest};
 use super::open::{OpenDevice, OpenError, open};
-use crate::checksum::{Stored, Summer};
+use crate::checksum::{Checksum, Checksummer};
 use crate::format::{
-    BadBlock, Entry, Extent, Held, PageRef, Place, Slab, SlabHeader, Slot, Superblock, checksum_page,
+    Allocation, BadBlock, BlockLocation, Entry, Extent, PageRef, Slab, SlabHeader, Slot, Superblock,
+    checksum_page,
 };
 use crate::ids::{EXTENT_BLOCKS, ExtentId};
 
-/// How much is verified.
+/// Scope of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Depth {
-    /// All structures, not the data.
-    Structures,
-    /// The data too: everything that is in use is read.
+    /// Verify metadata only.
+    Metadata,
+    /// Also read and verify all allocated data.
     Data,
 }
 
-/// How bad it is.
+/// Severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Severity {
-    /// Worth knowing; nothing is wrong.
+    /// Informational.
     Note,
-    /// Nothing is lost, but a second copy of something is, or a crash left it to be settled.
+    /// No data is lost, but a redundant metadata copy is damaged or crash recovery is pending.
     Warning,
-    /// Something is lost here, and must come from another replica.
+    /// Data or metadata is lost on this device and must be restored from another replica.
     Error,
 }
 
@@ -48,14 +49,14 @@ impl fmt::Display for Severity {
     }
 }
 
-/// What a finding is about.
+/// The on-disk structure that a finding refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Part {
+pub enum Component {
     /// The device as a whole.
     Device,
     /// A copy of the superblock.
     Superblock {
-        /// Which one, from 0.
+        /// Zero-based index of the copy.
         copy: usize,
     },
     /// The catalog.
@@ -82,84 +83,86 @@ pub enum Part {
         /// The page.
         page: u32,
     },
-    /// The table's entry of an extent.
+    /// An extent table entry.
     Entry {
-        /// Where the extent is.
+        /// Physical extent.
         extent: Extent,
-        /// What it holds.
-        holds: ExtentId,
+        /// Logical extent stored in it.
+        extent_id: ExtentId,
     },
     /// The checksum page of an extent.
     ChecksumPage {
-        /// Where the extent is.
+        /// Physical extent.
         extent: Extent,
-        /// What it holds.
-        holds: ExtentId,
+        /// Logical extent stored in it.
+        extent_id: ExtentId,
     },
     /// Blocks of an extent.
     Data {
-        /// Where the extent is.
+        /// Physical extent.
         extent: Extent,
-        /// What it holds.
-        holds: ExtentId,
-        /// Which blocks of it.
+        /// Logical extent stored in it.
+        extent_id: ExtentId,
+        /// Affected blocks within the extent.
         blocks: Vec<u32>,
     },
 }
 
-impl fmt::Display for Part {
+impl fmt::Display for Component {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Part::Device => f.write_str("device"),
-            Part::Superblock { copy } => write!(f, "superblock copy {copy}"),
-            Part::Catalog => f.write_str("catalog"),
-            Part::Root { lane } => write!(f, "root of lane {lane}"),
-            Part::Journal { lane } => write!(f, "journal of lane {lane}"),
-            Part::SlabHeader { slab } => write!(f, "header of slab {slab}"),
-            Part::TablePage { slab, page } => write!(f, "table page {page} of slab {slab}"),
-            Part::Entry { extent, holds } => write!(f, "extent {extent} ({holds})"),
-            Part::ChecksumPage { extent, holds } => write!(f, "checksum page of extent {extent} ({holds})"),
-            Part::Data { extent, holds, blocks } => match blocks.as_slice() {
-                [block] => write!(f, "block {block} of extent {extent} ({holds})"),
+            Component::Device => f.write_str("device"),
+            Component::Superblock { copy } => write!(f, "superblock copy {copy}"),
+            Component::Catalog => f.write_str("catalog"),
+            Component::Root { lane } => write!(f, "root of lane {lane}"),
+            Component::Journal { lane } => write!(f, "journal of lane {lane}"),
+            Component::SlabHeader { slab } => write!(f, "header of slab {slab}"),
+            Component::TablePage { slab, page } => write!(f, "table page {page} of slab {slab}"),
+            Component::Entry { extent, extent_id } => write!(f, "extent {extent} ({extent_id})"),
+            Component::ChecksumPage { extent, extent_id } => {
+                write!(f, "checksum page of extent {extent} ({extent_id})")
+            }
+            Component::Data { extent, extent_id, blocks } => match blocks.as_slice() {
+                [block] => write!(f, "block {block} of extent {extent} ({extent_id})"),
                 [first, .., last] => {
                     let count = blocks.len();
-                    write!(f, "{count} blocks from {first} to {last} of extent {extent} ({holds})")
+                    write!(f, "{count} blocks from {first} to {last} of extent {extent} ({extent_id})")
                 }
-                [] => write!(f, "extent {extent} ({holds})"),
+                [] => write!(f, "extent {extent} ({extent_id})"),
             },
         }
     }
 }
 
-/// Something that was found.
+/// A problem or observation reported by a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// How bad it is.
+    /// Severity of the finding.
     pub severity: Severity,
-    /// What it is about.
-    pub part: Part,
-    /// Where that is, as a block of the device, if it is in one place.
+    /// The affected structure.
+    pub component: Component,
+    /// Device block address, if the finding has a single location.
     pub address: Option<u64>,
-    /// What is wrong.
-    pub what: String,
+    /// Human-readable description.
+    pub message: String,
 }
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.severity, self.part)?;
+        write!(f, "{}: {}", self.severity, self.component)?;
         if let Some(address) = self.address {
             write!(f, " at block {address}")?;
         }
-        write!(f, ": {}", self.what)
+        write!(f, ": {}", self.message)
     }
 }
 
-/// What was verified.
+/// Number of items verified, by type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counts {
     /// Journal blocks between tail and end.
     pub journal_blocks: u64,
-    /// Extents that hold something.
+    /// Allocated extents.
     pub extents: u64,
     /// Checksum pages.
     pub checksum_pages: u64,
@@ -172,20 +175,20 @@ pub struct Counts {
 pub struct CheckReport {
     /// The device.
     pub device: OpenDevice,
-    /// Everything that was found, in the order in which it was.
+    /// Findings in order of discovery.
     pub findings: Vec<Finding>,
-    /// What was verified.
+    /// Number of items verified.
     pub counts: Counts,
 }
 
 impl CheckReport {
-    /// The worst that was found.
+    /// Returns the highest severity among the findings.
     pub fn worst(&self) -> Option<Severity> {
         self.findings.iter().map(|finding| finding.severity).max()
     }
 }
 
-/// How far a check has come.
+/// Progress of a running check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
     /// Extents verified.
@@ -197,7 +200,7 @@ pub struct Progress {
 /// Verifies a device.
 ///
 /// # Errors
-/// It cannot be opened, or a read failed. Everything else is a finding.
+/// Fails if the device cannot be opened or read. All other problems are reported as findings.
 pub async fn check<W: World>(
     world: &W,
     disk: &W::Disk,
@@ -205,76 +208,87 @@ pub async fn check<W: World>(
     mut progress: impl FnMut(Progress),
 ) -> Result<CheckReport, OpenError> {
     let device = open(world, disk).await?;
-    let mut check = Check {
-        blocks: Blocks::new(world, disk),
+    let mut check = Checker {
+        blocks: BlockIo::new(world, disk),
         superblock: device.superblock.clone(),
         findings: Vec::new(),
         counts: Counts::default(),
     };
-    check.superblocks(&device);
-    check.catalog().await?;
+    check.check_superblocks(&device);
+    check.check_catalog().await?;
     let headers = lane_view::slab_headers(&check.blocks, &check.superblock).await?;
     let mut lanes = Vec::new();
     for lane in 0..check.superblock.layout.lanes() {
         let view = LaneView::read(&check.blocks, &check.superblock, &headers, lane).await?;
-        check.lane(&view);
+        check.check_lane(&view);
         lanes.push(view);
     }
-    check.owners(&headers, &lanes);
+    check.check_owners(&headers, &lanes);
     let extents = check.superblock.layout.extents_per_slab();
-    let total = lanes.iter().map(|lane| lane.held(extents).count() as u64).sum();
+    let total = lanes.iter().map(|lane| lane.allocations(extents).count() as u64).sum();
     for view in &lanes {
-        for (extent, entry, held) in view.held(extents) {
-            check.extent(view, (extent, entry, held), depth).await?;
+        for (extent, entry, allocation) in view.allocations(extents) {
+            check.check_extent(view, (extent, entry, allocation), depth).await?;
             progress(Progress { done: check.counts.extents, total });
         }
     }
     Ok(CheckReport { device, findings: check.findings, counts: check.counts })
 }
 
-struct Check<'a, W: World> {
-    blocks: Blocks<'a, W>,
+struct Checker<'a, W: World> {
+    blocks: BlockIo<'a, W>,
     superblock: Superblock,
     findings: Vec<Finding>,
     counts: Counts,
 }
 
-impl<W: World> Check<'_, W> {
-    fn find(&mut self, severity: Severity, part: Part, address: Option<u64>, what: impl Into<String>) {
-        self.findings.push(Finding { severity, part, address, what: what.into() });
+impl<W: World> Checker<'_, W> {
+    fn add_finding(
+        &mut self,
+        severity: Severity,
+        component: Component,
+        address: Option<u64>,
+        message: impl Into<String>,
+    ) {
+        self.findings.push(Finding { severity, component, address, message: message.into() });
     }
 
-    fn superblocks(&mut self, device: &OpenDevice) {
+    fn check_superblocks(&mut self, device: &OpenDevice) {
         let newest = device.superblock.generation;
         for (number, copy) in device.copies.iter().enumerate() {
-            let what = match copy.state {
+            let message = match copy.state {
                 Ok(generation) if newest - generation <= 1 => continue,
-                Ok(generation) => format!("it is left behind at generation {generation} of {newest}"),
-                Err(bad) => format!("{bad}; it is written again when the device is opened"),
+                Ok(generation) => format!("stale generation {generation}, newest is {newest}"),
+                Err(bad) => format!("{bad}; will be rewritten when the device is opened"),
             };
-            self.find(Severity::Warning, Part::Superblock { copy: number }, Some(copy.address), what);
+            self.add_finding(
+                Severity::Warning,
+                Component::Superblock { copy: number },
+                Some(copy.address),
+                message,
+            );
         }
         if device.grown_by > 0 {
-            let what = format!("the disk has {} blocks more than the device uses", device.grown_by);
-            self.find(Severity::Note, Part::Device, None, what);
+            let message = format!("the disk is {} blocks larger than its formatted size", device.grown_by);
+            self.add_finding(Severity::Note, Component::Device, None, message);
         }
     }
 
-    async fn catalog(&mut self) -> Result<(), DiskError> {
+    async fn check_catalog(&mut self) -> Result<(), DiskError> {
         let even = catalog::read_slot(&self.blocks, &self.superblock, Slot::Even).await?;
         let odd = catalog::read_slot(&self.blocks, &self.superblock, Slot::Odd).await?;
         let address = |slot| self.superblock.layout.catalog(slot).first;
         let slots = [(Slot::Even, even), (Slot::Odd, odd)];
         let addresses = Slot::BOTH.map(address);
-        self.slots(&slots, Part::Catalog, addresses, |catalog| catalog.generation);
+        self.check_slots(&slots, Component::Catalog, addresses, |catalog| catalog.generation);
         Ok(())
     }
 
-    /// Two slots of which one must be good; the other is bad only until it was written once.
-    fn slots<T>(
+    /// Checks a pair of alternating slots. One must be valid; the other may be invalid only if it was never written.
+    fn check_slots<T>(
         &mut self,
         slots: &Slots<T>,
-        part: Part,
+        component: Component,
         addresses: [u64; 2],
         generation: impl Fn(&T) -> u64,
     ) {
@@ -282,198 +296,213 @@ impl<W: World> Check<'_, W> {
         for ((_, slot), address) in slots.iter().zip(addresses) {
             let Err(bad) = slot else { continue };
             match good {
-                // The first generation stands alone.
+                // At generation 1 the other slot has not been written yet.
                 Some(1) if matches!(bad, BadBlock::Magic { .. } | BadBlock::Device { .. }) => {}
                 Some(generation) => {
-                    let what = format!("{bad}; generation {generation} in the other slot holds");
-                    self.find(Severity::Warning, part.clone(), Some(address), what);
+                    let message = format!("{bad}; using generation {generation} from the other slot");
+                    self.add_finding(Severity::Warning, component.clone(), Some(address), message);
                 }
-                None => self.find(Severity::Error, part.clone(), Some(address), bad.to_string()),
+                None => self.add_finding(Severity::Error, component.clone(), Some(address), bad.to_string()),
             }
         }
     }
 
-    fn lane(&mut self, view: &LaneView) {
+    fn check_lane(&mut self, view: &LaneView) {
         let lane = view.lane;
         let addresses = Slot::BOTH.map(|slot| self.superblock.layout.root(lane, slot).first);
-        self.slots(&view.roots, Part::Root { lane }, addresses, |root| root.generation);
+        self.check_slots(&view.roots, Component::Root { lane }, addresses, |root| root.generation);
         for bad in &view.bad_pages {
-            let part = Part::TablePage { slab: bad.slab, page: bad.page };
-            self.find(Severity::Error, part, Some(bad.address), bad.cause.to_string());
+            let component = Component::TablePage { slab: bad.slab, page: bad.page };
+            self.add_finding(Severity::Error, component, Some(bad.address), bad.cause.to_string());
         }
         if let Some(journal) = &view.journal {
             self.counts.journal_blocks += journal.end - journal.tail;
             if let Some(missing) = journal.gap {
                 let address = self.superblock.layout.journal_block(lane, missing);
-                let what = format!("block {missing} was durable and is not there: what it recorded is lost");
-                self.find(Severity::Error, Part::Journal { lane }, Some(address), what);
+                let message = format!("durable journal block {missing} is missing; its records are lost");
+                self.add_finding(Severity::Error, Component::Journal { lane }, Some(address), message);
             }
         }
-        self.entries(view);
+        self.check_entries(view);
     }
 
-    /// Each extent of a segment is in one place, and belongs to a shard that the lane knows.
-    fn entries(&mut self, view: &LaneView) {
+    /// Checks that each logical extent is stored once and belongs to a shard of this lane.
+    fn check_entries(&mut self, view: &LaneView) {
         let extents = self.superblock.layout.extents_per_slab();
         let mut seen: BTreeMap<ExtentId, Extent> = BTreeMap::new();
-        for (extent, _, held) in view.held(extents) {
-            let part = Part::Entry { extent, holds: held.extent };
-            if let Some(other) = seen.insert(held.extent, extent) {
-                self.find(Severity::Error, part.clone(), None, format!("extent {other} holds the same"));
+        for (extent, _, allocation) in view.allocations(extents) {
+            let component = Component::Entry { extent, extent_id: allocation.extent };
+            if let Some(other) = seen.insert(allocation.extent, extent) {
+                self.add_finding(
+                    Severity::Error,
+                    component.clone(),
+                    None,
+                    format!("duplicate of extent {other}"),
+                );
             }
-            match view.shards.get(&held.shard) {
-                Some(shard) if shard.shard.segment == held.extent.segment => {}
+            match view.shards.get(&allocation.shard) {
+                Some(shard) if shard.shard.segment == allocation.extent.segment => {}
                 Some(shard) => {
-                    let what = format!("its shard is one of another segment, {}", shard.shard);
-                    self.find(Severity::Error, part, None, what);
+                    let message =
+                        format!("references shard {}, which belongs to another segment", shard.shard);
+                    self.add_finding(Severity::Error, component, None, message);
                 }
                 None => {
-                    let what = format!("its shard, slot {}, is unknown to lane {}", held.shard.0, view.lane);
-                    self.find(Severity::Error, part, None, what);
+                    let message = format!(
+                        "references shard slot {}, which does not exist in lane {}",
+                        allocation.shard.0, view.lane
+                    );
+                    self.add_finding(Severity::Error, component, None, message);
                 }
             }
         }
     }
 
-    /// Slabs have one owner, and their headers say the same as the roots (PROTOCOL S7).
-    fn owners(&mut self, headers: &[Slots<SlabHeader>], lanes: &[LaneView]) {
+    /// Checks that each slab has one owner and that slab headers agree with the roots (PROTOCOL S7).
+    fn check_owners(&mut self, headers: &[Slots<SlabHeader>], lanes: &[LaneView]) {
         let mut owners: BTreeMap<Slab, u32> = BTreeMap::new();
         for view in lanes {
             for (slab, owned) in &view.slabs {
-                let part = Part::SlabHeader { slab: *slab };
+                let component = Component::SlabHeader { slab: *slab };
                 if let Some(other) = owners.insert(*slab, view.lane) {
-                    let what = format!("lanes {other} and {} both own it", view.lane);
-                    self.find(Severity::Error, part.clone(), None, what);
+                    let message = format!("owned by both lane {other} and lane {}", view.lane);
+                    self.add_finding(Severity::Error, component.clone(), None, message);
                 }
                 let header =
                     headers.get(slab.0 as usize).and_then(|slots| newest(slots, |slot| slot.generation));
                 if header.is_none_or(|header| header.generation < owned.generation) {
                     let address = self.superblock.layout.slab(*slab).header(Slot::of(owned.generation));
-                    let what = format!(
-                        "it is bad or older than generation {}, in which the root of lane {} has it; it is written \
-                         again when the device is opened",
+                    let message = format!(
+                        "corrupt or older than generation {} in the root of lane {}; will be rewritten \
+                         when the device is opened",
                         owned.generation, view.lane
                     );
-                    self.find(Severity::Warning, part, Some(address), what);
+                    self.add_finding(Severity::Warning, component, Some(address), message);
                 }
             }
         }
     }
 
-    /// The checksum page of an extent, and its data.
-    async fn extent(
+    /// Checks an extent's checksum page and, depending on `depth`, its data.
+    async fn check_extent(
         &mut self,
         view: &LaneView,
-        (extent, entry, held): (Extent, &Entry, &Held),
+        (extent, entry, allocation): (Extent, &Entry, &Allocation),
         depth: Depth,
     ) -> Result<(), DiskError> {
         self.counts.extents += 1;
-        let sums = match entry.page() {
-            None => Box::new([Stored::NEVER; checksum_page::SUMS]),
-            Some(page) => match self.checksums(extent, held, page).await? {
-                Some(sums) => sums,
-                // Without it nothing can be said about the data.
+        let checksums = match entry.page() {
+            None => Box::new([Checksum::UNWRITTEN; checksum_page::PAGE_CHECKSUMS]),
+            Some(page) => match self.read_checksums(extent, allocation, page).await? {
+                Some(checksums) => checksums,
+                // The data cannot be verified without its checksum page.
                 None => return Ok(()),
             },
         };
-        if depth == Depth::Structures {
+        if depth == Depth::Metadata {
             return Ok(());
         }
-        let bad = self.data(view, extent, held, &sums).await?;
+        let bad = self.check_data(view, extent, allocation, &checksums).await?;
         if bad.is_empty() {
             return Ok(());
         }
-        let single = view.shards.get(&held.shard).is_some_and(|shard| shard.single);
-        // PROTOCOL S2: data may have landed whose record did not, but with records first.
-        let explained = held.suspect || held.open && !single;
-        let (severity, what) = match explained {
+        let single = view.shards.get(&allocation.shard).is_some_and(|shard| shard.single);
+        // PROTOCOL S2: data can reach the disk without its record, except in single-replica mode.
+        let explained = allocation.suspect || allocation.open && !single;
+        let (severity, message) = match explained {
             true => (
                 Severity::Warning,
-                "the bytes are none that were recorded: the extent was open at a crash, and data landed whose record did \
-                 not; it is settled with the other replicas",
+                "checksum mismatch in an extent that was open during a crash (data was written without \
+                 its journal record); will be reconciled with the other replicas",
             ),
-            false => (Severity::Error, "the bytes do not have the checksum that is stored for them"),
+            false => (Severity::Error, "checksum mismatch"),
         };
         let first = bad.first().map(|block| self.superblock.layout.extent_block(extent, *block));
-        self.find(severity, Part::Data { extent, holds: held.extent, blocks: bad }, first, what);
+        self.add_finding(
+            severity,
+            Component::Data { extent, extent_id: allocation.extent, blocks: bad },
+            first,
+            message,
+        );
         Ok(())
     }
 
-    async fn checksums(
+    async fn read_checksums(
         &mut self,
         extent: Extent,
-        held: &Held,
+        allocation: &Allocation,
         page: PageRef,
-    ) -> Result<Option<Box<[Stored; checksum_page::SUMS]>>, DiskError> {
+    ) -> Result<Option<Box<[Checksum; checksum_page::PAGE_CHECKSUMS]>>, DiskError> {
         let address = self.superblock.layout.checksum_page(extent, Slot::of(page.generation));
-        let place = Place { device: self.superblock.device, address };
+        let location = BlockLocation { device: self.superblock.device, address };
         let block = self.blocks.read_one(address).await?;
         self.counts.checksum_pages += 1;
-        match checksum_page::decode(&block, place, page) {
-            Ok(sums) => Ok(Some(sums)),
+        match checksum_page::decode(&block, location, page) {
+            Ok(checksums) => Ok(Some(checksums)),
             Err(bad) => {
-                let part = Part::ChecksumPage { extent, holds: held.extent };
-                self.find(Severity::Error, part, Some(address), bad.to_string());
+                let component = Component::ChecksumPage { extent, extent_id: allocation.extent };
+                self.add_finding(Severity::Error, component, Some(address), bad.to_string());
                 Ok(None)
             }
         }
     }
 
-    /// Blocks whose bytes are none that they may be.
-    async fn data(
+    /// Returns the blocks whose data matches none of their valid checksums.
+    async fn check_data(
         &mut self,
         view: &LaneView,
         extent: Extent,
-        held: &Held,
-        sums: &[Stored; checksum_page::SUMS],
+        allocation: &Allocation,
+        checksums: &[Checksum; checksum_page::PAGE_CHECKSUMS],
     ) -> Result<Vec<u32>, DiskError> {
         let chains = view.chains.get(&extent);
-        let summer = Summer::new(held.extent);
+        let checksummer = Checksummer::new(allocation.extent);
         let mut bad = Vec::new();
-        let part = W::MAX_BUFFER_BLOCKS.min(EXTENT_BLOCKS as usize);
-        for first in (0..EXTENT_BLOCKS).step_by(part) {
-            let last = (first + part as u32).min(EXTENT_BLOCKS);
-            let states: Vec<States<'_>> =
-                (first..last).map(|block| States::of(sums[block as usize], chains, block)).collect();
-            if !states.iter().any(States::has_data) {
+        let chunk_blocks = W::MAX_BUFFER_BLOCKS.min(EXTENT_BLOCKS as usize);
+        for first in (0..EXTENT_BLOCKS).step_by(chunk_blocks) {
+            let last = (first + chunk_blocks as u32).min(EXTENT_BLOCKS);
+            let valid: Vec<ValidChecksums<'_>> = (first..last)
+                .map(|block| ValidChecksums::new(checksums[block as usize], chains, block))
+                .collect();
+            if !valid.iter().any(ValidChecksums::has_data) {
                 continue;
             }
             let address = self.superblock.layout.extent_block(extent, first);
-            let buffer = self.blocks.read_part(address, states.len()).await?;
-            for ((block, bytes), states) in (first..).zip(buffer.chunks_exact(BLOCK_BYTES)).zip(states) {
-                if states.has_data() {
+            let buffer = self.blocks.read_chunk(address, valid.len()).await?;
+            for ((block, bytes), valid) in (first..).zip(buffer.chunks_exact(BLOCK_BYTES)).zip(valid) {
+                if valid.has_data() {
                     self.counts.data_blocks += 1;
-                    if !states.allow(summer.sum(block, bytes)) {
+                    if !valid.accepts(checksummer.checksum(block, bytes)) {
                         bad.push(block);
                     }
                 }
             }
-            self.blocks.world.next_turn().await;
+            self.blocks.world.yield_now().await;
         }
         Ok(bad)
     }
 }
 
-/// What a block may hold.
-struct States<'a> {
-    floor: Stored,
-    candidates: &'a [Stored],
+/// The checksums that a block may legitimately have.
+struct ValidChecksums<'a> {
+    floor: Checksum,
+    candidates: &'a [Checksum],
 }
 
-impl<'a> States<'a> {
-    fn of(page: Stored, chains: Option<&'a BTreeMap<u32, lane_view::Chain>>, block: u32) -> Self {
+impl<'a> ValidChecksums<'a> {
+    fn new(page: Checksum, chains: Option<&'a BTreeMap<u32, lane_view::Chain>>, block: u32) -> Self {
         let chain = chains.and_then(|chains| chains.get(&block));
         let floor = chain.and_then(|chain| chain.floor).unwrap_or(page);
         Self { floor, candidates: chain.map_or(&[], |chain| &chain.candidates) }
     }
 
-    /// Some bytes must be right.
+    /// Returns whether the block has data to verify.
     fn has_data(&self) -> bool {
-        // A floor without bytes needs none, whatever else may have been written.
+        // If the last landed state reads as zeroes, any on-disk content is acceptable.
         self.floor.has_data()
     }
 
-    fn allow(&self, found: Stored) -> bool {
+    fn accepts(&self, found: Checksum) -> bool {
         self.floor == found || self.candidates.contains(&found)
     }
 }

@@ -1,130 +1,130 @@
-//! Makes a device of a disk.
+//! Formats a disk as an Ashlar device.
 //!
-//! A kill at any moment leaves either a disk without a superblock, which can be formatted again without force, or a
-//! complete device. First what was there before is wiped and that made durable; then everything that a device must
-//! have; its superblock comes last. All fields of a superblock are in the block's first sector, and the block was
-//! zero: so even a disk that tears blocks writes it as a whole.
+//! Formatting is crash-safe: it leaves either a complete device or a disk without a superblock, which can be formatted
+//! again without `--force`. Existing signatures are wiped and flushed first, then the initial metadata is written, and
+//! the superblock last. All superblock fields lie in the first sector of a previously zeroed block, so that write is
+//! atomic even on a disk that tears blocks.
 
 use std::collections::BTreeSet;
 
 use ashlar_io::{BLOCK_BYTES, Bug, DiskError, Tearing, World};
 use uuid::Uuid;
 
-use super::blocks::Blocks;
-use super::signature::{self, Found};
+use super::block_io::BlockIo;
+use super::signature::{self, SignatureMatch};
 use crate::format::catalog::CatalogTooLarge;
 use crate::format::root::RootTooLarge;
 use crate::format::{CatalogImage, DeviceId, Label, Layout, LayoutError, Root, Superblock};
 
-/// What to do with what a disk carries already.
+/// Policy for a disk that already contains data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Existing {
-    /// Leave the disk as it is.
+pub enum ExistingData {
+    /// Fail without modifying the disk.
     Refuse,
-    /// It is lost.
+    /// Destroy the existing data.
     Overwrite,
 }
 
-/// Whether the device may tear blocks (PROTOCOL S9).
+/// Policy for a disk without atomic 4 KiB writes (PROTOCOL S9).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TornBlocks {
-    /// A disk that does, or is not known not to, is refused.
+    /// Reject the disk unless its writes are known to be atomic.
     Refuse,
-    /// Writes are logged, so that it does not matter.
-    Log,
+    /// Stage a copy of each write so that recovery can repair torn blocks.
+    Stage,
 }
 
-/// What a new device shall be.
+/// Parameters for formatting a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FormatOptions {
     /// A new id, never used before.
     pub device: DeviceId,
-    /// The cluster; `None` on a node that belongs to none.
+    /// Cluster ID, or `None` on a standalone node.
     pub cluster: Option<Uuid>,
     /// The node.
     pub node: Uuid,
     /// The pool.
     pub pool: Uuid,
-    /// Lanes, 1 to 16 (design §6).
+    /// Number of lanes, 1 to 16 (design §6).
     pub lanes: u32,
-    /// What people call it.
+    /// Human-readable label.
     pub label: Label,
-    /// Now, in seconds since 1970.
+    /// Current Unix time in seconds.
     pub formatted_at: u64,
-    /// What to do if it may tear blocks.
+    /// Policy if the disk lacks atomic 4 KiB writes.
     pub torn: TornBlocks,
-    /// What to do if it carries something.
-    pub existing: Existing,
+    /// Policy if the disk already contains data.
+    pub existing: ExistingData,
 }
 
-/// A disk was not formatted.
+/// Error from formatting a disk.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FormatError {
-    /// It carries something.
+    /// The disk contains a recognized signature.
     #[error(
-        "it carries {list}; if that may be lost, format it with --force",
+        "disk is not empty: found {list}; use --force to overwrite it",
         list = signature::list(.found)
     )]
-    Carries {
-        /// What, and where.
-        found: Vec<Found>,
+    NotEmpty {
+        /// The detected signatures.
+        found: Vec<SignatureMatch>,
     },
-    /// It may tear blocks.
+    /// The disk may tear blocks.
     #[error(
-        "it does not promise to write aligned 4 KiB as a whole when power fails; give it sectors of 4 KiB (nvme format), or \
-         take it with --torn-prone: each block is then written twice"
+        "disk does not guarantee atomic 4 KiB writes on power failure; switch it to 4 KiB sectors (nvme \
+         format) or use --non-atomic-writes, which writes each block twice"
     )]
-    Tears,
-    /// It cannot be laid out.
+    NonAtomicWrites,
+    /// The disk size or lane count is unsupported.
     #[error(transparent)]
     Layout(#[from] LayoutError),
-    /// A root has no room.
+    /// A lane root exceeds its slot.
     #[error(transparent)]
     Root(#[from] RootTooLarge),
-    /// A sparse file finds no space.
+    /// The file system backing a sparse file is full.
     #[error(transparent)]
-    Full(#[from] ashlar_io::Full),
-    /// A catalog has no room.
+    Full(#[from] ashlar_io::DiskFull),
+    /// The catalog exceeds its slot.
     #[error(transparent)]
     Catalog(#[from] CatalogTooLarge),
-    /// The disk failed.
-    #[error("{doing}: {cause}")]
+    /// Disk I/O failed.
+    #[error("failed to {operation}: {cause}")]
     Disk {
-        /// What was being done.
-        doing: &'static str,
-        /// What the disk said.
+        /// The step that failed.
+        operation: &'static str,
+        /// The underlying I/O error.
         #[source]
         cause: DiskError,
     },
 }
 
-fn while_doing(doing: &'static str) -> impl Fn(DiskError) -> FormatError {
-    move |cause| FormatError::Disk { doing, cause }
+fn disk_error(operation: &'static str) -> impl Fn(DiskError) -> FormatError {
+    move |cause| FormatError::Disk { operation, cause }
 }
 
-/// Makes a device of a disk, and says what it is.
+/// Formats a disk and returns its superblock.
 ///
 /// # Errors
-/// Why it did not. The disk is untouched if it carries something, tears or cannot be laid out; otherwise it may be
-/// left without a superblock.
+/// The disk is unmodified if it is rejected for existing data, non-atomic writes or an unsupported layout. After any
+/// other error it may have no superblock.
 pub async fn format<W: World>(
     world: &W,
     disk: &W::Disk,
     options: &FormatOptions,
 ) -> Result<Superblock, FormatError> {
-    let blocks = Blocks::new(world, disk);
+    let blocks = BlockIo::new(world, disk);
     let geometry = ashlar_io::Disk::geometry(disk);
     if geometry.tearing != Tearing::Atomic
         && options.torn == TornBlocks::Refuse
-        && !world.bug(Bug::PlaceTornProne)
+        && !world.bug(Bug::SkipStaging)
     {
-        return Err(FormatError::Tears);
+        return Err(FormatError::NonAtomicWrites);
     }
     let layout = Layout::plan(geometry.blocks, options.lanes)?;
-    let found = signature::find(world, disk).await.map_err(while_doing("looking at what it carries"))?;
-    if !found.is_empty() && options.existing == Existing::Refuse {
-        return Err(FormatError::Carries { found });
+    let found = signature::find(world, disk).await.map_err(disk_error("scan for existing signatures"))?;
+    if !found.is_empty() && options.existing == ExistingData::Refuse {
+        return Err(FormatError::NotEmpty { found });
     }
     let mut superblock = Superblock {
         generation: 1,
@@ -134,25 +134,29 @@ pub async fn format<W: World>(
         pool: options.pool,
         layout,
         formatted_at: options.formatted_at,
-        torn_prone: options.torn == TornBlocks::Log,
+        non_atomic_writes: options.torn == TornBlocks::Stage,
         label: options.label.clone(),
     };
-    for area in layout.fixed() {
-        // What every device writes must never want for space.
+    for area in layout.fixed_areas() {
+        // Preallocate the fixed metadata areas so that writing them never runs out of space.
         ashlar_io::Disk::reserve(disk, area).await?;
     }
-    wipe(&blocks, &layout, &found).await.map_err(while_doing("wiping what it carried"))?;
+    wipe(&blocks, &layout, &found).await.map_err(disk_error("wipe existing signatures"))?;
     write_contents(&blocks, &superblock).await?;
-    let doing = "writing the superblock";
-    write_copies(&blocks, &superblock).await.map_err(while_doing(doing))?;
+    let operation = "write superblock";
+    write_copies(&blocks, &superblock).await.map_err(disk_error(operation))?;
     superblock.generation += 1;
-    write_copies(&blocks, &superblock).await.map_err(while_doing(doing))?;
+    write_copies(&blocks, &superblock).await.map_err(disk_error(operation))?;
     Ok(superblock)
 }
 
-/// Wipes what was found, and where superblocks will be. From the back to the front: an earlier device is one until its
-/// last superblock has gone.
-async fn wipe<W: World>(blocks: &Blocks<'_, W>, layout: &Layout, found: &[Found]) -> Result<(), DiskError> {
+/// Zeroes the detected signatures and the superblock locations. Proceeds back to front, so a previous Ashlar device
+/// remains valid until its last superblock is wiped.
+async fn wipe<W: World>(
+    blocks: &BlockIo<'_, W>,
+    layout: &Layout,
+    found: &[SignatureMatch],
+) -> Result<(), DiskError> {
     let mut wiped: BTreeSet<u64> = signature::blocks(found);
     wiped.extend(layout.superblocks());
     for block in wiped.into_iter().rev() {
@@ -161,25 +165,25 @@ async fn wipe<W: World>(blocks: &Blocks<'_, W>, layout: &Layout, found: &[Found]
     blocks.flush().await
 }
 
-/// What must be there when a superblock is: the roots of the lanes, which own nothing yet, and an empty catalog.
-/// Everything else is recognised by the new device's id, and nothing has that yet.
+/// Writes the metadata that must exist before the superblock: empty lane roots and an empty catalog. Other areas need
+/// no initialization because leftover blocks do not carry the new device ID.
 async fn write_contents<W: World>(
-    blocks: &Blocks<'_, W>,
+    blocks: &BlockIo<'_, W>,
     superblock: &Superblock,
 ) -> Result<(), FormatError> {
     let (layout, device) = (&superblock.layout, superblock.device);
     for lane in 0..layout.lanes() {
         let image = Root::empty(lane).encode(layout, device)?;
-        blocks.write(image.slot.first, &image.first).await.map_err(while_doing("writing a lane's root"))?;
+        blocks.write(image.slot.first, &image.first).await.map_err(disk_error("write lane root"))?;
     }
     let image = CatalogImage::new(layout, device, 1, &[])?;
-    blocks.write(image.slot.first, &image.first).await.map_err(while_doing("writing the catalog"))?;
-    blocks.flush().await.map_err(while_doing("flushing"))
+    blocks.write(image.slot.first, &image.first).await.map_err(disk_error("write catalog"))?;
+    blocks.flush().await.map_err(disk_error("flush metadata"))
 }
 
 /// Writes the two copies that hold the superblock's generation, and makes them durable.
 pub(super) async fn write_copies<W: World>(
-    blocks: &Blocks<'_, W>,
+    blocks: &BlockIo<'_, W>,
     superblock: &Superblock,
 ) -> Result<(), DiskError> {
     for copy in superblock.copies() {
@@ -190,7 +194,7 @@ pub(super) async fn write_copies<W: World>(
 
 /// Writes one copy.
 pub(super) async fn write_copy<W: World>(
-    blocks: &Blocks<'_, W>,
+    blocks: &BlockIo<'_, W>,
     superblock: &Superblock,
     copy: usize,
 ) -> Result<(), DiskError> {

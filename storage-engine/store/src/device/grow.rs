@@ -1,46 +1,46 @@
-//! Takes in what a disk has grown by, and writes superblock copies again (PROTOCOL S17).
+//! Extends a device after its disk was enlarged, and repairs superblock copies (PROTOCOL S17).
 
 use ashlar_io::{BLOCK_BYTES, Bug, Disk, DiskError, World};
 
-use super::blocks::Blocks;
+use super::block_io::BlockIo;
 use super::format::{write_copies, write_copy};
 use crate::format::{LayoutError, Superblock};
 
-/// A device did not grow.
+/// Error from growing a device.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum GrowError {
-    /// The disk is smaller than the device.
+    /// The disk is smaller than the formatted size.
     #[error(transparent)]
     Layout(#[from] LayoutError),
-    /// There is no space for what it has grown by: it stays as it was.
+    /// The backing storage is full. The device is unchanged.
     #[error(transparent)]
-    Full(#[from] ashlar_io::Full),
-    /// The disk failed.
-    #[error("writing its superblock: {0}")]
+    Full(#[from] ashlar_io::DiskFull),
+    /// Disk I/O failed.
+    #[error("failed to write superblock: {0}")]
     Disk(#[from] DiskError),
 }
 
-/// Gives a device the whole of its disk: adds slabs, and moves the back copies of the superblock to the new end. The
-/// lanes are not open meanwhile: slabs may lie where the old copies were.
+/// Extends a device to fill its disk by adding slabs and moving the back superblock copies to the new end. Lanes must
+/// be closed, because new slabs may overlap the old copies.
 ///
-/// A kill at any moment leaves a device of the old or of the new size.
+/// A crash at any point leaves a valid device of the old or the new size.
 ///
 /// # Errors
-/// Why it did not. After a failed write the size may be either.
+/// See [`GrowError`]. After a failed write the device may have either size.
 pub async fn grow<W: World>(
     world: &W,
     disk: &W::Disk,
     superblock: &Superblock,
 ) -> Result<Superblock, GrowError> {
-    let blocks = Blocks::new(world, disk);
+    let blocks = BlockIo::new(world, disk);
     let layout = superblock.layout.grown(disk.geometry().blocks)?;
     if layout == superblock.layout {
         return Ok(superblock.clone());
     }
     let [.., first, last] = layout.superblocks();
     disk.reserve(first..last + 1).await?;
-    // Two generations: both pairs of copies say the new size.
+    // Write two generations so that both pairs of copies record the new size.
     let next = |step| Superblock {
         generation: superblock.generation.saturating_add(step),
         layout,
@@ -66,16 +66,16 @@ pub async fn grow<W: World>(
     Ok(second)
 }
 
-/// Writes all copies again: after one was found bad, or growing was interrupted.
+/// Rewrites all superblock copies after corruption or an interrupted grow.
 ///
 /// # Errors
-/// The disk failed.
+/// Fails on an I/O error.
 pub async fn restore<W: World>(
     world: &W,
     disk: &W::Disk,
     superblock: &Superblock,
 ) -> Result<Superblock, DiskError> {
-    let blocks = Blocks::new(world, disk);
+    let blocks = BlockIo::new(world, disk);
     let mut superblock = superblock.clone();
     for _ in 0..2 {
         superblock.generation = superblock.generation.saturating_add(1);

@@ -1,104 +1,104 @@
-//! What is on a device, for people: read offline, changing nothing.
+//! Offline, read-only reports of device contents for diagnostics.
 
 use ashlar_io::{BLOCK_BYTES, DiskError, World};
 
-use super::blocks::Blocks;
+use super::block_io::BlockIo;
 use super::catalog;
 use super::journal_scan;
 pub use super::journal_scan::JournalSummary;
 use super::lane_view::{self, LaneView, newest};
 use super::open::{OpenDevice, OpenError, open};
-use crate::checksum::{Stored, Summer};
+use crate::checksum::{Checksum, Checksummer};
 use crate::format::{
-    BadBlock, Extent, Place, Record, ShardEntry, Slab, Slot, Subject, Superblock, checksum_page,
+    BadBlock, BlockLocation, ChangeSubject, Extent, Record, ShardEntry, Slab, Slot, Superblock, checksum_page,
 };
 use crate::ids::{Blocks as BlockRange, ExtentId, Version};
 use crate::lane::{Origin, ShardSlot};
 
-/// A device.
+/// Summary of a device's contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceReport {
-    /// Its superblock and the copies of that.
+    /// The superblock and the state of its copies.
     pub device: OpenDevice,
-    /// Generation and length in bytes of its catalog; `None` if both slots are bad.
+    /// Catalog generation and size in bytes; `None` if both slots are corrupt.
     pub catalog: Option<(u64, u64)>,
-    /// Slabs that nobody owns.
+    /// Number of slabs not owned by any lane.
     pub slabs_unowned: u32,
-    /// Its lanes.
+    /// Per-lane reports.
     pub lanes: Vec<LaneReport>,
 }
 
-/// A lane.
+/// Summary of a lane's contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LaneReport {
-    /// Its number.
+    /// Lane index.
     pub lane: u32,
-    /// Its root slots, even and odd.
+    /// The even and odd root slots.
     pub roots: [Result<RootReport, BadBlock>; 2],
-    /// Its journal from the tail on; `None` without a good root.
+    /// The live part of the journal; `None` without a valid root.
     pub journal: Option<JournalSummary>,
-    /// Its shards.
+    /// Shards stored in the lane.
     pub shards: Vec<ShardEntry>,
-    /// Its slabs.
+    /// Slabs owned by the lane.
     pub slabs: Vec<SlabReport>,
-    /// Its extents that hold something.
+    /// Allocated extents.
     pub extents: Vec<ExtentDetail>,
 }
 
 /// The root of a lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RootReport {
-    /// Rises with each checkpoint.
+    /// Incremented at each checkpoint.
     pub generation: u64,
-    /// Of the journal when it was written.
+    /// Journal incarnation recorded by the checkpoint.
     pub incarnation: u32,
     /// Oldest journal block that recovery needs.
     pub tail: u64,
-    /// Slabs that it names.
+    /// Number of slab entries.
     pub slabs: usize,
-    /// Shards that it names.
+    /// Number of shard entries.
     pub shards: usize,
 }
 
-/// A slab.
+/// Usage of a slab.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlabReport {
-    /// Its number.
+    /// Slab index.
     pub slab: Slab,
-    /// Generation of its owner.
+    /// Owner generation.
     pub generation: u64,
-    /// Extents that hold something.
+    /// Allocated extents.
     pub used: u32,
     /// Free extents.
     pub free: u32,
 }
 
-/// An extent that holds something.
+/// An allocated extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExtentDetail {
-    /// Where it is.
+    /// Physical extent.
     pub extent: Extent,
-    /// What it holds.
-    pub holds: ExtentId,
+    /// Logical extent stored in it.
+    pub extent_id: ExtentId,
     /// The shard.
     pub shard: ShardSlot,
     /// Version of its last change.
     pub last: Version,
-    /// It is open.
+    /// Whether the extent is open for writing.
     pub open: bool,
-    /// It was open at a crash and not verified since.
+    /// Whether the extent was open during a crash and has not been verified since.
     pub suspect: bool,
     /// Generation of its checksum page, if it has one.
     pub checksum_page: Option<u64>,
 }
 
-/// Looks at a device.
+/// Reads a device's metadata and summarizes it.
 ///
 /// # Errors
-/// It cannot be opened, or a read failed.
+/// Fails if the device cannot be opened or read.
 pub async fn inspect<W: World>(world: &W, disk: &W::Disk) -> Result<DeviceReport, OpenError> {
     let device = open(world, disk).await?;
-    let blocks = Blocks::new(world, disk);
+    let blocks = BlockIo::new(world, disk);
     let superblock = &device.superblock;
     let even = catalog::read_slot(&blocks, superblock, Slot::Even).await?;
     let odd = catalog::read_slot(&blocks, superblock, Slot::Odd).await?;
@@ -129,17 +129,17 @@ fn lane_report(view: &LaneView, extents_per_slab: u32) -> LaneReport {
         Err(bad) => Err(*bad),
     });
     let slabs = view.slabs.iter().map(|(slab, state)| {
-        let used = state.entries.iter().filter(|entry| entry.held.is_some()).count() as u32;
+        let used = state.entries.iter().filter(|entry| entry.allocation.is_some()).count() as u32;
         let free = state.entries.len() as u32 - used;
         SlabReport { slab: *slab, generation: state.generation, used, free }
     });
-    let extents = view.held(extents_per_slab).map(|(extent, entry, held)| ExtentDetail {
+    let extents = view.allocations(extents_per_slab).map(|(extent, entry, allocation)| ExtentDetail {
         extent,
-        holds: held.extent,
-        shard: held.shard,
-        last: held.last,
-        open: held.open,
-        suspect: held.suspect,
+        extent_id: allocation.extent,
+        shard: allocation.shard,
+        last: allocation.last,
+        open: allocation.open,
+        suspect: allocation.suspect,
         checksum_page: entry.page().map(|page| page.generation),
     });
     LaneReport {
@@ -152,62 +152,62 @@ fn lane_report(view: &LaneView, extents_per_slab: u32) -> LaneReport {
     }
 }
 
-/// What the device knows about one block.
+/// Stored state and journal history of one block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockHistory {
-    /// The lane that has it.
+    /// The lane that stores the block.
     pub lane: u32,
-    /// Where its extent is now.
+    /// Current physical extent.
     pub extent: Extent,
-    /// Where the block is.
+    /// Device block address.
     pub address: u64,
-    /// What its checksum page says, or what is wrong with the page. A page that does not exist says: never written.
-    pub page: Result<Stored, BadBlock>,
-    /// What the journal says, oldest first.
+    /// The block's entry in the checksum page ([`Checksum::UNWRITTEN`] if there is no page), or the decoding error.
+    pub page: Result<Checksum, BadBlock>,
+    /// Journal records that affect the block, oldest first.
     pub events: Vec<BlockEvent>,
-    /// Checksum of the bytes that are there.
-    pub found: Stored,
+    /// Checksum of the data currently on disk.
+    pub found: Checksum,
 }
 
-/// Something that the journal says about a block.
+/// A journal record that affects a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlockEvent {
     /// Sequence of the journal block.
     pub sequence: u64,
     /// Number of the record.
     pub record: u64,
-    /// Its data is durable.
+    /// Whether the record's data is known to be durable.
     pub landed: bool,
-    /// Where the extent was then.
+    /// Physical extent at the time of the record.
     pub extent: Extent,
-    /// The version given.
+    /// Version of the change.
     pub version: Version,
-    /// Why.
+    /// Origin of the change.
     pub origin: Origin,
-    /// It was carried forward from the tail.
+    /// Whether the record was carried forward from the journal tail.
     pub carried: bool,
-    /// What it did.
+    /// Effect on the block.
     pub kind: EventKind,
 }
 
-/// What a record did to a block.
+/// Effect of a journal record on a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventKind {
-    /// Wrote it; its checksum.
-    Written(Stored),
-    /// Zeroed it.
+    /// The block was written with this checksum.
+    Written(Checksum),
+    /// The block was zeroed.
     Zeroed,
-    /// Gave its extent a place.
+    /// The block's extent was allocated.
     Allocated,
-    /// Freed its extent.
+    /// The block's extent was freed.
     Freed,
 }
 
-/// Looks at one block of an extent of a segment: one entry per lane that holds it, which is at most one unless
-/// something is wrong.
+/// Returns the history of one block, with one entry per lane that stores its extent. More than one entry indicates
+/// corruption.
 ///
 /// # Errors
-/// The device cannot be opened, or a read failed.
+/// Fails if the device cannot be opened or read.
 pub async fn history<W: World>(
     world: &W,
     disk: &W::Disk,
@@ -216,27 +216,29 @@ pub async fn history<W: World>(
 ) -> Result<Vec<BlockHistory>, OpenError> {
     let Some(range) = BlockRange::new(block, 1) else { return Ok(Vec::new()) };
     let device = open(world, disk).await?;
-    let blocks = Blocks::new(world, disk);
+    let blocks = BlockIo::new(world, disk);
     let superblock = &device.superblock;
     let headers = lane_view::slab_headers(&blocks, superblock).await?;
     let mut histories = Vec::new();
     for lane in 0..superblock.layout.lanes() {
         let view = LaneView::read(&blocks, superblock, &headers, lane).await?;
         let extents = superblock.layout.extents_per_slab();
-        let held = view.held(extents).find(|(_, _, held)| held.extent == id);
-        let (Some((extent, entry, held)), Some(journal)) = (held, &view.journal) else {
+        let allocation = view.allocations(extents).find(|(_, _, allocation)| allocation.extent == id);
+        let (Some((extent, entry, allocation)), Some(journal)) = (allocation, &view.journal) else {
             continue;
         };
         let mut events = Vec::new();
-        journal_scan::replay(&blocks, superblock, lane, journal, |found| {
-            for (record, content) in found.records() {
-                let about = |subject: &Subject| subject.shard == held.shard && subject.index == id.index;
-                let Some((subject, kind)) = event(&content, range).filter(|(subject, _)| about(subject))
+        journal_scan::replay(&blocks, superblock, lane, journal, |journal_block| {
+            for (record, content) in journal_block.records() {
+                let is_same_extent =
+                    |subject: &ChangeSubject| subject.shard == allocation.shard && subject.index == id.index;
+                let Some((subject, kind)) =
+                    event(&content, range).filter(|(subject, _)| is_same_extent(subject))
                 else {
                     continue;
                 };
                 events.push(BlockEvent {
-                    sequence: found.header.sequence,
+                    sequence: journal_block.header.sequence,
                     record,
                     landed: record < journal.landed,
                     extent: subject.extent,
@@ -249,37 +251,37 @@ pub async fn history<W: World>(
         })
         .await?;
         let page = match entry.page() {
-            None => Ok(Stored::NEVER),
+            None => Ok(Checksum::UNWRITTEN),
             Some(page) => {
                 let address = superblock.layout.checksum_page(extent, Slot::of(page.generation));
                 let bytes = blocks.read_one(address).await?;
-                let place = Place { device: superblock.device, address };
-                checksum_page::decode(&bytes, place, page).map(|sums| sums[block as usize])
+                let location = BlockLocation { device: superblock.device, address };
+                checksum_page::decode(&bytes, location, page).map(|checksums| checksums[block as usize])
             }
         };
         let address = superblock.layout.extent_block(extent, block);
-        let found = read_sum(&blocks, address, id, block).await?;
+        let found = read_checksum(&blocks, address, id, block).await?;
         histories.push(BlockHistory { lane, extent, address, page, events, found });
     }
     Ok(histories)
 }
 
-async fn read_sum<W: World>(
-    blocks: &Blocks<'_, W>,
+async fn read_checksum<W: World>(
+    blocks: &BlockIo<'_, W>,
     address: u64,
     id: ExtentId,
     block: u32,
-) -> Result<Stored, DiskError> {
+) -> Result<Checksum, DiskError> {
     let bytes = blocks.read_one(address).await?;
-    Ok(Summer::new(id).sum(block, &bytes[..BLOCK_BYTES]))
+    Ok(Checksummer::new(id).checksum(block, &bytes[..BLOCK_BYTES]))
 }
 
-/// What a record did to a block, if it is about it.
-fn event(record: &Record<'_>, block: BlockRange) -> Option<(Subject, EventKind)> {
+/// Returns the effect of `record` on `block`, if any.
+fn event(record: &Record<'_>, block: BlockRange) -> Option<(ChangeSubject, EventKind)> {
     match record {
-        Record::Write { subject, blocks, sums } if blocks.contains(block) => {
+        Record::Write { subject, blocks, checksums } if blocks.contains(block) => {
             let index = block.first() - blocks.first();
-            Some((*subject, EventKind::Written(sums.iter().nth(index as usize)?)))
+            Some((*subject, EventKind::Written(checksums.iter().nth(index as usize)?)))
         }
         Record::Zero { subject, blocks } if blocks.contains(block) => Some((*subject, EventKind::Zeroed)),
         Record::Allocate { subject, .. } => Some((*subject, EventKind::Allocated)),
@@ -288,16 +290,15 @@ fn event(record: &Record<'_>, block: BlockRange) -> Option<(Subject, EventKind)>
     }
 }
 
-/// Says which of a device's superblocks names which device: also when they contradict each other and it cannot be
-/// opened.
+/// Decodes each superblock copy independently. Works even if the copies conflict and the device cannot be opened.
 ///
 /// # Errors
-/// A read failed.
+/// Fails on a read error.
 pub async fn superblocks<W: World>(
     world: &W,
     disk: &W::Disk,
 ) -> Result<Vec<(u64, Result<Superblock, crate::format::BadSuperblock>)>, DiskError> {
-    let blocks = Blocks::new(world, disk);
+    let blocks = BlockIo::new(world, disk);
     let count = blocks.count();
     let mut found = Vec::new();
     for address in [0, 1, count.saturating_sub(2), count.saturating_sub(1)] {

@@ -1,16 +1,16 @@
-//! Reads a lane's journal offline, from the tail of its root on (PROTOCOL S5).
+//! Offline scan of a lane's journal, starting at the tail recorded in the root (PROTOCOL S5).
 
 use ashlar_io::{BLOCK_BYTES, DiskError, World};
 
-use super::blocks::{Blocks, parts};
+use super::block_io::{BlockIo, chunks};
 use crate::format::{Area, JournalBlock, Root, Superblock};
 
-/// What a journal holds from its tail on.
+/// Bounds and watermarks of the live part of a journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JournalSummary {
     /// Sequence of the oldest block that recovery needs.
     pub tail: u64,
-    /// Sequence of the first block behind the tail that is not there: the journal's end.
+    /// Sequence number after the last valid block.
     pub end: u64,
     /// Incarnation of the last block, or of the root if there is none.
     pub incarnation: u32,
@@ -20,13 +20,13 @@ pub struct JournalSummary {
     pub next_record: u64,
     /// The data of all records below this number is durable (PROTOCOL S1).
     pub landed: u64,
-    /// A later block says that the block at the end was durable, and it is not there: what it recorded is lost.
+    /// Sequence number of a block that is known to have been durable but is missing. Its records are lost.
     pub gap: Option<u64>,
 }
 
-/// Reads the whole ring and finds out where the journal ends.
+/// Scans the entire ring to find the end of the journal.
 pub(super) async fn scan<W: World>(
-    blocks: &Blocks<'_, W>,
+    blocks: &BlockIo<'_, W>,
     superblock: &Superblock,
     root: &Root,
 ) -> Result<JournalSummary, DiskError> {
@@ -44,7 +44,7 @@ pub(super) async fn scan<W: World>(
     let mut ended = false;
     let mut expected = root.tail;
     for (first, count) in ring::<W>(layout.journal(lane), root.tail) {
-        let buffer = blocks.read_part(first, count).await?;
+        let buffer = blocks.read_chunk(first, count).await?;
         for (address, bytes) in (first..).zip(buffer.chunks_exact(BLOCK_BYTES)) {
             let sequence = expected;
             expected = expected.saturating_add(1);
@@ -54,7 +54,7 @@ pub(super) async fn scan<W: World>(
                 continue;
             };
             let header = block.header;
-            // The predecessor of the tail block may be gone.
+            // The tail block's predecessor may have been overwritten.
             let continues = last_crc.is_none_or(|crc| header.predecessor == crc)
                 && header.first_record == summary.next_record
                 && header.incarnation >= summary.incarnation;
@@ -71,45 +71,45 @@ pub(super) async fn scan<W: World>(
             summary.landed = summary.landed.max(header.landed);
             last_crc = Some(block.crc);
         }
-        blocks.world.next_turn().await;
+        blocks.world.yield_now().await;
     }
-    // A root names a tail that was durable, but the first of all, and an end.
+    // Every root except the initial one guarantees that the blocks from its tail to `acked_through` were durable.
     if last_crc.is_none() && root.incarnation > 0 || summary.end <= root.acked_through {
         summary.gap = Some(summary.end);
     }
     Ok(summary)
 }
 
-/// Hands on each block from the tail to the end that [`scan`] found.
+/// Calls `visit` for each block from the tail to the end found by [`scan`].
 pub(super) async fn replay<W: World>(
-    blocks: &Blocks<'_, W>,
+    blocks: &BlockIo<'_, W>,
     superblock: &Superblock,
     lane: u32,
     journal: &JournalSummary,
-    mut each: impl FnMut(&JournalBlock<'_>),
+    mut visit: impl FnMut(&JournalBlock<'_>),
 ) -> Result<(), DiskError> {
     let layout = &superblock.layout;
-    let mut left = journal.end - journal.tail;
+    let mut remaining = journal.end - journal.tail;
     for (first, count) in ring::<W>(layout.journal(lane), journal.tail) {
-        let count = count.min(usize::try_from(left).unwrap_or(usize::MAX));
+        let count = count.min(usize::try_from(remaining).unwrap_or(usize::MAX));
         if count == 0 {
             break;
         }
-        left -= count as u64;
-        let buffer = blocks.read_part(first, count).await?;
+        remaining -= count as u64;
+        let buffer = blocks.read_chunk(first, count).await?;
         for (address, bytes) in (first..).zip(buffer.chunks_exact(BLOCK_BYTES)) {
-            // Good a moment ago.
+            // `scan` has already validated this block.
             if let Ok(block) = JournalBlock::open(bytes, layout, superblock.device, lane, address) {
-                each(&block);
+                visit(&block);
             }
         }
-        blocks.world.next_turn().await;
+        blocks.world.yield_now().await;
     }
     Ok(())
 }
 
-/// The ring from the block of `tail` to its end, then from its beginning, in parts that fit a buffer.
+/// Splits the ring into buffer-sized chunks, starting at `tail` and wrapping around.
 fn ring<W: World>(ring: Area, tail: u64) -> impl Iterator<Item = (u64, usize)> {
     let start = tail % ring.blocks;
-    parts::<W>(ring.first + start, ring.blocks - start).chain(parts::<W>(ring.first, start))
+    chunks::<W>(ring.first + start, ring.blocks - start).chain(chunks::<W>(ring.first, start))
 }

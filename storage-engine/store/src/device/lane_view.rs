@@ -1,26 +1,25 @@
-//! What a lane holds, as its root and its journal say: read offline, changing nothing.
+//! Offline, read-only reconstruction of a lane's state from its root and journal.
 //!
-//! This is recovery without its decisions: where a block may hold one of several contents, all of them are kept
-//! (PROTOCOL S1), and nothing is judged.
+//! Unlike recovery, this does not resolve in-doubt blocks: it keeps every checksum that a block may have (PROTOCOL S1).
 
 use std::collections::BTreeMap;
 
 use ashlar_io::{BLOCK_BYTES, DiskError, World};
 
-use super::blocks::Blocks;
+use super::block_io::BlockIo;
 use super::journal_scan::{self, JournalSummary};
-use crate::checksum::Stored;
+use crate::checksum::Checksum;
 use crate::format::{
-    BadBlock, Entry, Extent, Held, PageRef, Place, Record, Root, RootHeader, ShardEntry, Slab, SlabEntry,
-    SlabHeader, Slot, Subject, Superblock, table,
+    Allocation, BadBlock, BlockLocation, ChangeSubject, Entry, Extent, PageRef, Record, Root, RootHeader,
+    ShardEntry, Slab, SlabEntry, SlabHeader, Slot, Superblock, table,
 };
 use crate::ids::Blocks as BlockRange;
 use crate::lane::ShardSlot;
 
-/// Both slots of something.
+/// Decoding results for a pair of alternating slots.
 pub(super) type Slots<T> = [(Slot, Result<T, BadBlock>); 2];
 
-/// The good one of the higher generation.
+/// Returns the valid slot with the highest generation.
 pub(super) fn newest<T>(slots: &Slots<T>, generation: impl Fn(&T) -> u64) -> Option<&T> {
     slots.iter().filter_map(|(_, slot)| slot.as_ref().ok()).max_by_key(|slot| generation(slot))
 }
@@ -29,7 +28,7 @@ pub(super) fn newest<T>(slots: &Slots<T>, generation: impl Fn(&T) -> u64) -> Opt
 #[derive(Debug)]
 pub(super) struct SlabView {
     pub(super) generation: u64,
-    /// One per extent, as the table and the journal have them.
+    /// One entry per extent, after journal replay.
     pub(super) entries: Vec<Entry>,
 }
 
@@ -42,44 +41,44 @@ pub(super) struct BadPage {
     pub(super) cause: BadBlock,
 }
 
-/// What a block may hold instead of what its checksum page says.
+/// Journaled checksums of a block, which override its checksum page.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Chain {
-    /// The newest state whose data is durable, if the journal knows it.
-    pub(super) floor: Option<Stored>,
-    /// States of records whose data may have landed, oldest first.
-    pub(super) candidates: Vec<Stored>,
+    /// Checksum of the newest landed write, if it is in the journal.
+    pub(super) floor: Option<Checksum>,
+    /// Checksums of writes that may have landed, oldest first.
+    pub(super) candidates: Vec<Checksum>,
 }
 
-/// A lane.
+/// Reconstructed state of a lane.
 #[derive(Debug)]
 pub(super) struct LaneView {
     pub(super) lane: u32,
     pub(super) roots: Slots<Root>,
-    /// The journal from the tail on; `None` without a good root.
+    /// The live part of the journal; `None` without a valid root.
     pub(super) journal: Option<JournalSummary>,
     pub(super) slabs: BTreeMap<Slab, SlabView>,
     pub(super) shards: BTreeMap<ShardSlot, ShardEntry>,
     pub(super) bad_pages: Vec<BadPage>,
-    /// Blocks that the journal has records about.
+    /// Journaled checksums, by extent and block.
     pub(super) chains: BTreeMap<Extent, BTreeMap<u32, Chain>>,
 }
 
-/// Headers of all slabs, by slab.
+/// Reads all slab headers, indexed by slab.
 pub(super) async fn slab_headers<W: World>(
-    blocks: &Blocks<'_, W>,
+    blocks: &BlockIo<'_, W>,
     superblock: &Superblock,
 ) -> Result<Vec<Slots<SlabHeader>>, DiskError> {
     let layout = &superblock.layout;
     let mut headers = Vec::new();
     for slab in (0..layout.slabs()).map(Slab) {
         let first = layout.slab(slab).header(Slot::Even);
-        let both = blocks.read_part(first, 2).await?;
+        let both = blocks.read_chunk(first, 2).await?;
         let [even, odd] = Slot::BOTH.map(|slot| {
             let address = layout.slab(slab).header(slot);
-            let at = (address - first) as usize * BLOCK_BYTES;
-            let place = Place { device: superblock.device, address };
-            (slot, SlabHeader::decode(&both[at..at + BLOCK_BYTES], place, layout, slab))
+            let offset = (address - first) as usize * BLOCK_BYTES;
+            let location = BlockLocation { device: superblock.device, address };
+            (slot, SlabHeader::decode(&both[offset..offset + BLOCK_BYTES], location, layout, slab))
         });
         headers.push([even, odd]);
     }
@@ -87,14 +86,14 @@ pub(super) async fn slab_headers<W: World>(
 }
 
 impl LaneView {
-    /// The root that holds.
+    /// Returns the newest valid root.
     pub(super) fn root(&self) -> Option<&Root> {
         newest(&self.roots, |root| root.generation)
     }
 
-    /// Reads everything about a lane but checksum pages and data.
+    /// Reads all lane metadata except checksum pages.
     pub(super) async fn read<W: World>(
-        blocks: &Blocks<'_, W>,
+        blocks: &BlockIo<'_, W>,
         superblock: &Superblock,
         headers: &[Slots<SlabHeader>],
         lane: u32,
@@ -113,7 +112,7 @@ impl LaneView {
         let Some(root) = view.root().cloned() else { return Ok(view) };
         view.read_slabs(blocks, superblock, headers, &root).await?;
         view.shards = root.shards.iter().map(|shard| (shard.slot, *shard)).collect();
-        // The marks of later blocks settle records of earlier ones, so the ring is read twice.
+        // Watermarks in later blocks apply to records in earlier ones, so the ring is read twice.
         let journal = journal_scan::scan(blocks, superblock, &root).await?;
         let layout = superblock.layout;
         journal_scan::replay(blocks, superblock, lane, &journal, |block| {
@@ -127,11 +126,11 @@ impl LaneView {
         Ok(view)
     }
 
-    /// Slabs that are the lane's: those of the root, but for those that have another owner by now, and those taken
-    /// since (PROTOCOL S7).
+    /// Loads the lane's slabs: those in the root, minus any released and plus any acquired since the checkpoint
+    /// (PROTOCOL S7).
     async fn read_slabs<W: World>(
         &mut self,
-        blocks: &Blocks<'_, W>,
+        blocks: &BlockIo<'_, W>,
         superblock: &Superblock,
         headers: &[Slots<SlabHeader>],
         root: &Root,
@@ -140,10 +139,10 @@ impl LaneView {
             root.slabs.iter().map(|entry| (entry.slab, entry)).collect();
         for (slab, header) in (0..).map(Slab).zip(headers) {
             let header = newest(header, |header| header.generation);
-            let named = in_root.get(&slab);
-            let generation = match (header, named) {
+            let root_entry = in_root.get(&slab);
+            let generation = match (header, root_entry) {
                 (Some(header), _) if header.owner == Some(self.lane) => header.generation,
-                // Without a good header, or with an older one, the root is believed: the header is what was lost.
+                // If the header is invalid or older than the root entry, the current header was lost: trust the root.
                 (header, Some(entry))
                     if header.is_none_or(|header| header.generation < entry.owner_generation) =>
                 {
@@ -151,7 +150,8 @@ impl LaneView {
                 }
                 _ => continue,
             };
-            let pages = named.filter(|entry| entry.owner_generation == generation).map(|entry| &entry.pages);
+            let pages =
+                root_entry.filter(|entry| entry.owner_generation == generation).map(|entry| &entry.pages);
             let entries = match pages {
                 Some(pages) => self.read_pages(blocks, superblock, slab, pages).await?,
                 None => vec![Entry::default(); superblock.layout.extents_per_slab() as usize],
@@ -163,7 +163,7 @@ impl LaneView {
 
     async fn read_pages<W: World>(
         &mut self,
-        blocks: &Blocks<'_, W>,
+        blocks: &BlockIo<'_, W>,
         superblock: &Superblock,
         slab: Slab,
         pages: &[Option<PageRef>],
@@ -177,9 +177,9 @@ impl LaneView {
                 continue;
             };
             let address = layout.table_page(page, Slot::of(expected.generation));
-            let place = Place { device: superblock.device, address };
+            let location = BlockLocation { device: superblock.device, address };
             let block = blocks.read_one(address).await?;
-            match table::decode_page(&block, place, *expected, &superblock.layout, (slab, page)) {
+            match table::decode_page(&block, location, *expected, &superblock.layout, (slab, page)) {
                 Ok(read) => entries.extend(read),
                 Err(cause) => {
                     self.bad_pages.push(BadPage { slab, page, address, cause });
@@ -190,20 +190,22 @@ impl LaneView {
         Ok(entries)
     }
 
-    /// Every extent that holds something.
-    pub(super) fn held(&self, extents_per_slab: u32) -> impl Iterator<Item = (Extent, &Entry, &Held)> {
+    /// Iterates over all allocated extents.
+    pub(super) fn allocations(
+        &self,
+        extents_per_slab: u32,
+    ) -> impl Iterator<Item = (Extent, &Entry, &Allocation)> {
         self.slabs.iter().flat_map(move |(slab, view)| {
             let first = slab.0 * extents_per_slab;
-            (first..)
-                .map(Extent)
-                .zip(&view.entries)
-                .filter_map(|(extent, entry)| entry.held.as_ref().map(|held| (extent, entry, held)))
+            (first..).map(Extent).zip(&view.entries).filter_map(|(extent, entry)| {
+                entry.allocation.as_ref().map(|allocation| (extent, entry, allocation))
+            })
         })
     }
 }
 
 async fn read_root<W: World>(
-    blocks: &Blocks<'_, W>,
+    blocks: &BlockIo<'_, W>,
     superblock: &Superblock,
     lane: u32,
     slot: Slot,
@@ -231,38 +233,38 @@ impl Replay<'_> {
     fn record(&mut self, record: &Record<'_>) {
         match record {
             Record::Write { subject, .. } | Record::Zero { subject, .. } | Record::Free { subject }
-                // It was there before; it is here for replication only.
+                // A carried record is already checkpointed and is kept only for replication.
                 if subject.carried => {}
-            Record::Write { subject, blocks, sums } => {
-                self.change(subject, *blocks, sums.iter());
+            Record::Write { subject, blocks, checksums } => {
+                self.change(subject, *blocks, checksums.iter());
             }
             Record::Zero { subject, blocks } => {
-                // It has no data that could be missing.
+                // A zero record has no data write, so it counts as landed.
                 self.landed = true;
-                self.change(subject, *blocks, std::iter::repeat(Stored::ZERO));
+                self.change(subject, *blocks, std::iter::repeat(Checksum::ZERO));
             }
-            Record::Allocate { subject, holds } => {
+            Record::Allocate { subject, extent_id } => {
                 self.view.chains.remove(&subject.extent);
                 if let Some(entry) = self.entry(subject.extent) {
-                    entry.held = Some(Held {
-                        extent: *holds,
+                    entry.allocation = Some(Allocation {
+                        extent: *extent_id,
                         shard: subject.shard,
                         last: subject.version,
                         open: false,
                         suspect: false,
-                        checksums: None,
+                        page_crc: None,
                     });
                 }
             }
             Record::Free { subject } => {
                 self.view.chains.remove(&subject.extent);
                 if let Some(entry) = self.entry(subject.extent) {
-                    entry.held = None;
+                    entry.allocation = None;
                 }
             }
-            Record::Open { extent } => self.mark(*extent, |held| held.open = true),
-            Record::Close { extent } => self.mark(*extent, |held| held.open = false),
-            Record::Verified { extent } => self.mark(*extent, |held| held.suspect = false),
+            Record::Open { extent } => self.mark(*extent, |allocation| allocation.open = true),
+            Record::Close { extent } => self.mark(*extent, |allocation| allocation.open = false),
+            Record::Verified { extent } => self.mark(*extent, |allocation| allocation.suspect = false),
             Record::Committed { shard, version } => {
                 if let Some(shard) = self.view.shards.get_mut(shard) {
                     shard.committed = shard.committed.max(*version);
@@ -273,7 +275,7 @@ impl Replay<'_> {
                 let committed = known.map_or(entry.committed, |known| known.committed.max(entry.committed));
                 self.view.shards.insert(entry.slot, ShardEntry { committed, ..*entry });
             }
-            Record::ShardForgotten { shard } => {
+            Record::ShardRemoved { shard } => {
                 self.view.shards.remove(shard);
             }
             Record::SlabReleased { slab, generation } => {
@@ -285,36 +287,44 @@ impl Replay<'_> {
                     }
                 }
             }
-            // A slab's header says who owns it, and was written before the record; the others change nothing.
-            Record::SlabTaken { .. } | Record::Empty { .. } | Record::Staged { .. } => {}
+            // Slab ownership comes from the header, which is written before the record. The other kinds change no
+            // state.
+            Record::SlabAcquired { .. } | Record::Empty { .. } | Record::Staged { .. } => {}
         }
     }
 
-    /// The entry of an extent, if its slab is the lane's.
+    /// Returns an extent's entry if this lane owns its slab.
     fn entry(&mut self, extent: Extent) -> Option<&mut Entry> {
         let slab = Slab(extent.0 / self.extents);
         let index = (extent.0 % self.extents) as usize;
         self.view.slabs.get_mut(&slab)?.entries.get_mut(index)
     }
 
-    fn mark(&mut self, extent: Extent, mark: impl FnOnce(&mut Held)) {
-        if let Some(held) = self.entry(extent).and_then(|entry| entry.held.as_mut()) {
-            mark(held);
+    fn mark(&mut self, extent: Extent, mark: impl FnOnce(&mut Allocation)) {
+        if let Some(allocation) = self.entry(extent).and_then(|entry| entry.allocation.as_mut()) {
+            mark(allocation);
         }
     }
 
-    fn change(&mut self, subject: &Subject, blocks: BlockRange, sums: impl Iterator<Item = Stored>) {
+    fn change(
+        &mut self,
+        subject: &ChangeSubject,
+        blocks: BlockRange,
+        checksums: impl Iterator<Item = Checksum>,
+    ) {
         let landed = self.landed;
-        let Some(held) = self.entry(subject.extent).and_then(|entry| entry.held.as_mut()) else { return };
-        held.last = held.last.max(subject.version);
+        let Some(allocation) = self.entry(subject.extent).and_then(|entry| entry.allocation.as_mut()) else {
+            return;
+        };
+        allocation.last = allocation.last.max(subject.version);
         let chains = self.view.chains.entry(subject.extent).or_default();
-        for (block, sum) in (blocks.first()..blocks.end()).zip(sums) {
+        for (block, checksum) in (blocks.first()..blocks.end()).zip(checksums) {
             let chain = chains.entry(block).or_default();
             if landed {
-                chain.floor = Some(sum);
+                chain.floor = Some(checksum);
                 chain.candidates.clear();
             } else {
-                chain.candidates.push(sum);
+                chain.candidates.push(checksum);
             }
         }
     }

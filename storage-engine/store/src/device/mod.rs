@@ -1,16 +1,16 @@
-//! A device as a whole: making one, opening it, growing it, and looking at it offline.
+//! Whole-device operations: format, open, grow and offline inspection.
 //!
-//! | module | what |
+//! | module | purpose |
 //! |---|---|
-//! | [`signature`] | what a device carries that is not to be overwritten |
-//! | [`mod@format`] | makes a device of a disk |
-//! | [`open`] | finds the superblock, whatever is left of it |
-//! | [`grow`] | takes in what a disk has grown by |
-//! | [`catalog`] | reads and writes what replication keeps here |
-//! | [`mod@inspect`] | what is on a device, for people |
-//! | [`mod@check`] | verifies every structure and checksum |
+//! | [`signature`] | detects existing data that must not be overwritten |
+//! | [`mod@format`] | formats a disk |
+//! | [`open`] | finds the newest valid superblock |
+//! | [`grow`] | extends a device after its disk was enlarged |
+//! | [`catalog`] | reads and writes replication metadata |
+//! | [`mod@inspect`] | reports device contents for diagnostics |
+//! | [`mod@check`] | verifies all metadata and checksums |
 
-mod blocks;
+mod block_io;
 pub mod catalog;
 pub mod check;
 pub mod format;
@@ -22,9 +22,9 @@ pub mod open;
 pub mod signature;
 
 pub use catalog::{Catalog, CatalogError, read_catalog, write_catalog};
-pub use check::{CheckReport, Depth, Finding, Part, Severity, check};
-pub use format::{Existing, FormatError, FormatOptions, TornBlocks, format};
+pub use check::{CheckReport, Component, Depth, Finding, Severity, check};
+pub use format::{ExistingData, FormatError, FormatOptions, TornBlocks, format};
 pub use grow::{GrowError, grow, restore};
 pub use inspect::{DeviceReport, history, inspect};
 pub use open::{CopyState, OpenDevice, OpenError, open};
-pub use signature::{Found, Signature};
+pub use signature::{Signature, SignatureMatch};

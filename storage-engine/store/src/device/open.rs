@@ -1,39 +1,39 @@
-//! Finds the superblock of a device, whatever is left of its copies.
+//! Finds the newest valid superblock of a device.
 //!
-//! The front copies say where the back ones are. If both are bad, the last two blocks of the disk are looked at; they
-//! are looked at in any case, because growing writes the new back copies first (PROTOCOL S17). The highest generation
-//! holds.
+//! The front copies record the location of the back copies. The last two blocks of the disk are always read as well,
+//! because both front copies may be corrupt and because growing writes the new back copies first (PROTOCOL S17). The
+//! highest generation wins.
 
 use ashlar_io::{DiskError, World};
 
-use super::blocks::Blocks;
-use super::signature::{self, Found};
+use super::block_io::BlockIo;
+use super::signature::{self, SignatureMatch};
 use crate::format::{BadBlock, BadSuperblock, DeviceId, Superblock};
 
-/// A copy of the superblock, as it was found.
+/// State of one superblock copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CopyState {
-    /// Where.
+    /// Device block address.
     pub address: u64,
-    /// Its generation, or what is wrong with it.
+    /// Generation of the copy, or the reason it is invalid.
     pub state: Result<u64, BadSuperblock>,
 }
 
-/// A device that was found.
+/// Result of opening a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenDevice {
-    /// What it is.
+    /// The newest valid superblock.
     pub superblock: Superblock,
-    /// Its copies, in the order of their numbers.
+    /// State of each superblock copy, by index.
     pub copies: [CopyState; 4],
-    /// Blocks that the disk has beyond those of the device: see [`super::grow`].
+    /// Number of disk blocks beyond the formatted size; see [`super::grow`].
     pub grown_by: u64,
 }
 
 impl OpenDevice {
-    /// Some copy is bad or left behind: before anything is written, [`super::restore`] shall write them again.
+    /// Returns whether a copy is corrupt or stale. If so, call [`super::restore`] before writing to the device.
     pub fn needs_restoring(&self) -> bool {
-        // Generations go to two copies, those of the one before stay in the others.
+        // Each generation is written to two copies; the other two keep the previous generation.
         let newest = self.superblock.generation;
         !self.copies.iter().all(|copy| copy.state.is_ok_and(|generation| newest - generation <= 1))
     }
@@ -43,91 +43,94 @@ impl OpenDevice {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// No good copy could be read.
-    #[error("reading its superblock: {0}")]
+    /// A read failed and no valid copy was found.
+    #[error("failed to read superblock: {0}")]
     Disk(#[from] DiskError),
     /// There is no superblock.
-    #[error("it is not an Ashlar device: {}; `ashlar device format` makes it one", carried(.found))]
-    NotADevice {
-        /// What it carries instead.
-        found: Vec<Found>,
+    #[error("not an Ashlar device: found {}; run `ashlar device format` to format it", describe_contents(.found))]
+    NotFormatted {
+        /// Other signatures detected on the disk.
+        found: Vec<SignatureMatch>,
     },
-    /// All superblocks are bad.
+    /// All superblock copies are corrupt.
     #[error(
-        "all copies of its superblock are bad (the first: {first}); what it held must be rebuilt from other replicas, \
-         after `ashlar device format --force`"
+        "all superblock copies are corrupt (first error: {first}); run `ashlar device format --force` and \
+         rebuild the data from other replicas"
     )]
     AllBad {
-        /// What is wrong with the first that once was one.
+        /// Error for the first copy that has the superblock magic number.
         first: BadSuperblock,
     },
-    /// It is of a version that this program does not know.
-    #[error("{0}; a newer version of this program opens it")]
-    Newer(BadSuperblock),
+    /// The format version or a required feature is unsupported.
+    #[error("{0}; use a newer version of Ashlar to open this device")]
+    UnsupportedFormat(BadSuperblock),
     /// The device predates version 0.3.
     #[error(
-        "the device was formatted by Ashlar 0.2 or earlier (format version 1) and was left unchanged; use that version to copy the volumes, as described in CHANGELOG.md"
+        "the device was formatted by Ashlar 0.2 or earlier (format version 1) and was left unchanged; use \
+         that version to copy the volumes, as described in CHANGELOG.md"
     )]
     Obsolete,
-    /// It has become smaller.
+    /// The disk is smaller than the formatted size.
     #[error(
-        "it has {found} blocks and had {expected} when it was formatted: give it its size back, or, if the end is lost, \
-         `ashlar device format --force` and let it be rebuilt from other replicas"
+        "disk has {found} blocks but was formatted with {expected}; restore its size or, if the truncated \
+         data is lost, run `ashlar device format --force` and rebuild from other replicas"
     )]
     Shrunk {
-        /// Blocks that it had.
+        /// Formatted size in blocks.
         expected: u64,
-        /// Blocks that it has.
+        /// Current size in blocks.
         found: u64,
     },
-    /// Its front copies belong to different devices.
+    /// The two front copies have different device IDs.
     #[error(
-        "its first superblock is that of device {first}, its second that of device {second}: something else was \
-         written over it; `ashlar device inspect` shows both"
+        "superblock copies belong to different devices ({first} and {second}): the disk was partially \
+         overwritten; run `ashlar device inspect` to see both"
     )]
-    TwoDevices {
-        /// What the first says.
+    ConflictingSuperblocks {
+        /// Device ID in the first copy.
         first: DeviceId,
-        /// What the second says.
+        /// Device ID in the second copy.
         second: DeviceId,
     },
 }
 
-fn carried(found: &[Found]) -> String {
-    if found.is_empty() { "it carries nothing that is known".to_owned() } else { signature::list(found) }
+fn describe_contents(found: &[SignatureMatch]) -> String {
+    if found.is_empty() { "no known signature".to_owned() } else { signature::list(found) }
 }
 
-/// A copy, decoded.
-type Copy = (u64, Result<Superblock, BadSuperblock>);
+/// Address and decoding result of a superblock copy.
+type DecodedCopy = (u64, Result<Superblock, BadSuperblock>);
 
-/// Finds out what device a disk is. Nothing is written.
+/// Reads and validates the superblock without writing to the disk.
 ///
 /// # Errors
-/// It is none, or not one that can be used; the message says which command helps.
+/// Fails if the disk is not a usable Ashlar device. The message includes the remedy.
 pub async fn open<W: World>(world: &W, disk: &W::Disk) -> Result<OpenDevice, OpenError> {
-    let blocks = Blocks::new(world, disk);
+    let blocks = BlockIo::new(world, disk);
     let count = blocks.count();
     if count < 2 {
-        return Err(OpenError::NotADevice { found: Vec::new() });
+        return Err(OpenError::NotFormatted { found: Vec::new() });
     }
     let ends = [0, 1, count.saturating_sub(2), count.saturating_sub(1)];
-    let mut copies: Vec<Copy> = Vec::new();
-    let mut failed = None;
+    let mut copies: Vec<DecodedCopy> = Vec::new();
+    let mut first_io_error = None;
     for address in ends {
-        copies.push(read_copy(&blocks, address, &mut failed).await);
+        copies.push(read_copy(&blocks, address, &mut first_io_error).await);
     }
     let front: Vec<&Superblock> = copies[..2].iter().filter_map(|(_, copy)| copy.as_ref().ok()).collect();
     if let [first, second] = front.as_slice()
         && first.device != second.device
     {
-        return Err(OpenError::TwoDevices { first: first.device, second: second.device });
+        return Err(OpenError::ConflictingSuperblocks { first: first.device, second: second.device });
     }
-    // What another device left at the end of the disk does not count.
+    // Ignore back copies left by a previous format.
     let front = front.into_iter().max_by_key(|copy| copy.generation).cloned();
     if let Some(front) = &front {
-        for address in front.layout.superblocks().into_iter().skip(2).filter(|at| !ends.contains(at)) {
+        for address in
+            front.layout.superblocks().into_iter().skip(2).filter(|copy_address| !ends.contains(copy_address))
+        {
             if address < count {
-                copies.push(read_copy(&blocks, address, &mut failed).await);
+                copies.push(read_copy(&blocks, address, &mut first_io_error).await);
             }
         }
     }
@@ -136,13 +139,13 @@ pub async fn open<W: World>(world: &W, disk: &W::Disk) -> Result<OpenDevice, Ope
             return Err(OpenError::Obsolete);
         }
         if let Err(newer @ (BadSuperblock::Version { .. } | BadSuperblock::Features { .. })) = copy {
-            return Err(OpenError::Newer(*newer));
+            return Err(OpenError::UnsupportedFormat(*newer));
         }
     }
-    let ours = |copy: &&Superblock| front.as_ref().is_none_or(|front| front.device == copy.device);
-    let good = copies.iter().filter_map(|(_, copy)| copy.as_ref().ok()).filter(ours);
+    let same_device = |copy: &&Superblock| front.as_ref().is_none_or(|front| front.device == copy.device);
+    let good = copies.iter().filter_map(|(_, copy)| copy.as_ref().ok()).filter(same_device);
     let Some(superblock) = good.max_by_key(|copy| copy.generation).cloned() else {
-        return Err(match failed {
+        return Err(match first_io_error {
             Some(error) => OpenError::Disk(error),
             None => no_superblock(world, disk, &copies).await?,
         });
@@ -152,12 +155,14 @@ pub async fn open<W: World>(world: &W, disk: &W::Disk) -> Result<OpenDevice, Ope
         return Err(OpenError::Shrunk { expected, found: count });
     }
     let state = |address| {
-        let state = copies.iter().find(|(at, _)| *at == address).map(|(_, copy)| match copy {
-            Ok(copy) if copy.device == superblock.device => Ok(copy.generation),
-            Ok(copy) => Err(BadBlock::Device { found: copy.device }.into()),
-            Err(bad) => Err(*bad),
-        });
-        // Every copy that the superblock names was read: its own back copies are at the end, or where the front says.
+        let state =
+            copies.iter().find(|(copy_address, _)| *copy_address == address).map(|(_, copy)| match copy {
+                Ok(copy) if copy.device == superblock.device => Ok(copy.generation),
+                Ok(copy) => Err(BadBlock::Device { found: copy.device }.into()),
+                Err(bad) => Err(*bad),
+            });
+        // Not expected to be used: the back copies were read from the end of the disk or from where the front copy
+        // points.
         let unread = Err(BadBlock::Length(0).into());
         CopyState { address, state: state.unwrap_or(unread) }
     };
@@ -165,26 +170,34 @@ pub async fn open<W: World>(world: &W, disk: &W::Disk) -> Result<OpenDevice, Ope
     Ok(OpenDevice { copies, grown_by: count - expected, superblock })
 }
 
-/// Reads a copy. One that cannot be read is a bad one: what the disk said is kept for when there is no other.
-async fn read_copy<W: World>(blocks: &Blocks<'_, W>, address: u64, failed: &mut Option<DiskError>) -> Copy {
+/// Reads one copy. An unreadable copy is treated as corrupt, and the I/O error is saved in case no copy is valid.
+async fn read_copy<W: World>(
+    blocks: &BlockIo<'_, W>,
+    address: u64,
+    first_io_error: &mut Option<DiskError>,
+) -> DecodedCopy {
     let copy = match blocks.read_one(address).await {
         Ok(block) => Superblock::decode(&block, address),
         Err(error) => {
-            failed.get_or_insert(error);
+            first_io_error.get_or_insert(error);
             Err(BadBlock::Unreadable.into())
         }
     };
     (address, copy)
 }
 
-/// Says why there is no good superblock.
-async fn no_superblock<W: World>(world: &W, disk: &W::Disk, copies: &[Copy]) -> Result<OpenError, DiskError> {
-    let once = copies.iter().find_map(|(_, copy)| match copy {
+/// Builds the error for a disk without a valid superblock.
+async fn no_superblock<W: World>(
+    world: &W,
+    disk: &W::Disk,
+    copies: &[DecodedCopy],
+) -> Result<OpenError, DiskError> {
+    let first_error = copies.iter().find_map(|(_, copy)| match copy {
         Err(BadSuperblock::Block(BadBlock::Magic { .. })) | Ok(_) => None,
         Err(bad) => Some(*bad),
     });
-    Ok(match once {
+    Ok(match first_error {
         Some(first) => OpenError::AllBad { first },
-        None => OpenError::NotADevice { found: signature::find(world, disk).await? },
+        None => OpenError::NotFormatted { found: signature::find(world, disk).await? },
     })
 }

@@ -1,26 +1,26 @@
-//! What a disk carries already: file systems, partition tables, parts of arrays, other devices of ours. Whatever is
-//! found here is overwritten only when an operator insists.
+//! Detects existing data on a disk: file systems, partition tables, RAID members and Ashlar devices. A disk with a
+//! signature is formatted only with `--force`.
 //!
-//! The places and magic numbers are facts of those formats, as far as `wipefs` and `blkid` know them.
+//! The offsets and magic numbers are defined by the respective formats and match what `wipefs` and `blkid` detect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use ashlar_io::{BLOCK_BYTES, DiskError, World};
 
-use super::blocks::Blocks;
+use super::block_io::BlockIo;
 use crate::format::{BlockKind, DeviceId, Superblock};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;
 
-/// What can be found on a disk.
+/// A recognized on-disk format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Signature {
-    /// A device of ours.
+    /// An Ashlar device.
     Ashlar(DeviceId),
-    /// A superblock of ours that is damaged, or of a version that this program does not know.
+    /// An Ashlar superblock that is corrupt or has an unsupported version.
     AshlarUnreadable,
     /// GUID partition table.
     Gpt,
@@ -99,35 +99,35 @@ impl fmt::Display for Signature {
     }
 }
 
-/// A signature, and where it is.
+/// A signature and its location.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Found {
-    /// What it is.
+pub struct SignatureMatch {
+    /// The detected format.
     pub signature: Signature,
-    /// Where its magic number stands, in bytes from the beginning of the disk.
-    pub at: u64,
+    /// Byte offset of the magic number on the disk.
+    pub offset: u64,
 }
 
-/// Says what was found and where, each kind once.
-pub(super) fn list(found: &[Found]) -> String {
-    let mut places: BTreeMap<Signature, Vec<u64>> = BTreeMap::new();
-    for one in found {
-        places.entry(one.signature).or_default().push(one.at);
+/// Formats signatures and their offsets for display, grouped by type.
+pub(super) fn list(found: &[SignatureMatch]) -> String {
+    let mut by_signature: BTreeMap<Signature, Vec<u64>> = BTreeMap::new();
+    for hit in found {
+        by_signature.entry(hit.signature).or_default().push(hit.offset);
     }
-    let described = places.iter().map(|(signature, at)| match at.as_slice() {
+    let described = by_signature.iter().map(|(signature, offsets)| match offsets.as_slice() {
         [first] => format!("{signature} (at byte {first})"),
-        [first, rest @ ..] => format!("{signature} (at byte {first} and {} other places)", rest.len()),
+        [first, rest @ ..] => format!("{signature} (at byte {first} and {} other offsets)", rest.len()),
         [] => signature.to_string(),
     });
     described.collect::<Vec<_>>().join(", ")
 }
 
-/// Blocks that carry what was found: with these wiped, nothing is found any more.
-pub(super) fn blocks(found: &[Found]) -> BTreeSet<u64> {
-    found.iter().map(|found| found.at / BLOCK).collect()
+/// Returns the blocks to wipe in order to erase the signatures.
+pub(super) fn blocks(found: &[SignatureMatch]) -> BTreeSet<u64> {
+    found.iter().map(|found| found.offset / BLOCK).collect()
 }
 
-/// Signatures that are a magic number in one place.
+/// Signatures that consist of a magic number at a fixed offset.
 const MAGICS: &[(Signature, u64, &[u8])] = &[
     (Signature::Gpt, 512, b"EFI PART"),
     (Signature::Gpt, 4096, b"EFI PART"),
@@ -159,11 +159,11 @@ const MAGICS: &[(Signature, u64, &[u8])] = &[
 /// 0xa92b4efc, little-endian.
 const MD_MAGIC: &[u8] = &[0xfc, 0x4e, 0x2b, 0xa9];
 
-/// Parts of the disk that were read.
+/// The disk regions read so far and the signatures detected in them.
 struct Probe {
     windows: Vec<(u64, Vec<u8>)>,
     disk_blocks: u64,
-    found: BTreeSet<Found>,
+    found: BTreeSet<SignatureMatch>,
 }
 
 /// Blocks read at the front: LUKS2 keeps its second header within 4 MiB, ZFS two labels within 512 KiB.
@@ -171,12 +171,12 @@ const FRONT_BLOCKS: u64 = 4 * MIB / BLOCK + 1;
 /// Blocks read at the back: ZFS keeps two labels within 768 KiB.
 const BACK_BLOCKS: u64 = MIB / BLOCK;
 
-/// Looks for everything that is known.
+/// Scans a disk for all known signatures.
 ///
 /// # Errors
-/// A read failed.
-pub async fn find<W: World>(world: &W, disk: &W::Disk) -> Result<Vec<Found>, DiskError> {
-    let blocks = Blocks::new(world, disk);
+/// Fails on a read error.
+pub async fn find<W: World>(world: &W, disk: &W::Disk) -> Result<Vec<SignatureMatch>, DiskError> {
+    let blocks = BlockIo::new(world, disk);
     let count = blocks.count();
     let mut windows = Vec::new();
     for (first, length) in
@@ -187,7 +187,7 @@ pub async fn find<W: World>(world: &W, disk: &W::Disk) -> Result<Vec<Found>, Dis
     }
     let mut probe = Probe { windows, disk_blocks: count, found: BTreeSet::new() };
     probe.magics();
-    probe.ours();
+    probe.ashlar();
     probe.partitions();
     probe.ext();
     probe.swap();
@@ -199,54 +199,53 @@ pub async fn find<W: World>(world: &W, disk: &W::Disk) -> Result<Vec<Found>, Dis
 }
 
 impl Probe {
-    /// Bytes of the disk; none if they were not read.
-    fn bytes(&self, at: u64, length: usize) -> &[u8] {
+    /// Returns the bytes at `offset`, or an empty slice if that region was not read.
+    fn bytes(&self, offset: u64, length: usize) -> &[u8] {
         let read = self.windows.iter().find_map(|(first, bytes)| {
-            let from = usize::try_from(at.checked_sub(*first)?).ok()?;
+            let from = usize::try_from(offset.checked_sub(*first)?).ok()?;
             bytes.get(from..from.checked_add(length)?)
         });
         read.unwrap_or_default()
     }
 
-    fn u16(&self, at: u64) -> u16 {
-        self.bytes(at, 2).try_into().map_or(0, u16::from_le_bytes)
+    fn u16(&self, offset: u64) -> u16 {
+        self.bytes(offset, 2).try_into().map_or(0, u16::from_le_bytes)
     }
 
-    fn u32(&self, at: u64) -> u32 {
-        self.bytes(at, 4).try_into().map_or(0, u32::from_le_bytes)
+    fn u32(&self, offset: u64) -> u32 {
+        self.bytes(offset, 4).try_into().map_or(0, u32::from_le_bytes)
     }
 
-    fn has(&self, at: u64, magic: &[u8]) -> bool {
-        self.bytes(at, magic.len()) == magic
+    fn has(&self, offset: u64, magic: &[u8]) -> bool {
+        self.bytes(offset, magic.len()) == magic
     }
 
-    fn add(&mut self, signature: Signature, at: u64) {
-        self.found.insert(Found { signature, at });
+    fn add(&mut self, signature: Signature, offset: u64) {
+        self.found.insert(SignatureMatch { signature, offset });
     }
 
     fn magics(&mut self) {
-        for (signature, at, magic) in MAGICS {
-            if self.has(*at, magic) {
-                self.add(*signature, *at);
+        for (signature, offset, magic) in MAGICS {
+            if self.has(*offset, magic) {
+                self.add(*signature, *offset);
             }
         }
     }
 
-    fn ours(&mut self) {
+    fn ashlar(&mut self) {
         let ends = [0, 1, self.disk_blocks.saturating_sub(2), self.disk_blocks.saturating_sub(1)];
         for block in ends {
-            let at = block * BLOCK;
-            if self.has(at, &BlockKind::Superblock.magic()) {
-                let superblock = Superblock::decode(self.bytes(at, BLOCK_BYTES), block);
+            let offset = block * BLOCK;
+            if self.has(offset, &BlockKind::Superblock.magic()) {
+                let superblock = Superblock::decode(self.bytes(offset, BLOCK_BYTES), block);
                 let signature = superblock
                     .map_or(Signature::AshlarUnreadable, |superblock| Signature::Ashlar(superblock.device));
-                self.add(signature, at);
+                self.add(signature, offset);
             }
         }
     }
 
-    /// A boot sector is that of a FAT file system, or has a partition table; the backup of a GUID partition table is
-    /// in the last sector, whatever its size.
+    /// Detects a FAT or MBR boot sector, and a backup GPT header in the last sector for any sector size.
     fn partitions(&mut self) {
         if self.has(510, &[0x55, 0xaa]) {
             let fat = self.has(54, b"FAT12   ") || self.has(54, b"FAT16   ") || self.has(82, b"FAT32   ");
@@ -259,9 +258,9 @@ impl Probe {
             }
         }
         let last = self.disk_blocks.saturating_sub(1) * BLOCK;
-        for at in (last..last + BLOCK).step_by(512) {
-            if self.has(at, b"EFI PART") {
-                self.add(Signature::Gpt, at);
+        for offset in (last..last + BLOCK).step_by(512) {
+            if self.has(offset, b"EFI PART") {
+                self.add(Signature::Gpt, offset);
             }
         }
     }
@@ -289,56 +288,59 @@ impl Probe {
         self.add(signature, MAGIC);
     }
 
-    /// The magic number ends the first page, whatever the page size of the machine that wrote it.
+    /// Detects swap space. The magic number is at the end of the first page, for any page size.
     fn swap(&mut self) {
         for page in [4 * KIB, 8 * KIB, 16 * KIB, 32 * KIB, 64 * KIB] {
-            let at = page - 10;
+            let offset = page - 10;
             let magics: [&[u8]; 4] = [b"SWAPSPACE2", b"SWAP-SPACE", b"S1SUSPEND", b"LINHIB0001"];
-            if magics.iter().any(|magic| self.has(at, magic)) {
-                self.add(Signature::Swap, at);
+            if magics.iter().any(|magic| self.has(offset, magic)) {
+                self.add(Signature::Swap, offset);
             }
         }
     }
 
-    /// The label is in one of the first four sectors.
+    /// Detects an LVM label in one of the first four sectors.
     fn lvm(&mut self) {
-        for at in (0..4 * 512).step_by(512) {
-            if self.has(at, b"LABELONE") && self.has(at + 24, b"LVM2 001") {
-                self.add(Signature::Lvm, at);
+        for offset in (0..4 * 512).step_by(512) {
+            if self.has(offset, b"LABELONE") && self.has(offset + 24, b"LVM2 001") {
+                self.add(Signature::Lvm, offset);
             }
         }
     }
 
-    /// Those at the end: 1.0 at least 8 KiB before it, 0.90 in the last whole 64 KiB, in either byte order.
+    /// Detects md superblocks at the end of the disk: version 1.0 at least 8 KiB before the end, and version 0.90
+    /// (either byte order) in the last aligned 64 KiB.
     fn md(&mut self) {
-        let at = self.disk_blocks.saturating_sub(2) * BLOCK;
-        if self.has(at, MD_MAGIC) && self.u32(at + 4) == 1 {
-            self.add(Signature::Md("1.0"), at);
+        let offset = self.disk_blocks.saturating_sub(2) * BLOCK;
+        if self.has(offset, MD_MAGIC) && self.u32(offset + 4) == 1 {
+            self.add(Signature::Md("1.0"), offset);
         }
-        let at = (self.disk_blocks * BLOCK / (64 * KIB)).saturating_sub(1) * 64 * KIB;
-        if self.has(at, MD_MAGIC) && self.u32(at + 4) == 0 || self.has(at, &[0xa9, 0x2b, 0x4e, 0xfc]) {
-            self.add(Signature::Md("0.90"), at);
+        let offset = (self.disk_blocks * BLOCK / (64 * KIB)).saturating_sub(1) * 64 * KIB;
+        if self.has(offset, MD_MAGIC) && self.u32(offset + 4) == 0
+            || self.has(offset, &[0xa9, 0x2b, 0x4e, 0xfc])
+        {
+            self.add(Signature::Md("0.90"), offset);
         }
     }
 
-    /// The second header of LUKS2.
+    /// Detects the secondary LUKS2 header.
     fn luks(&mut self) {
-        for at in (0..9).map(|shift| (16 * KIB) << shift) {
-            if self.has(at, b"SKUL\xba\xbe") {
-                self.add(Signature::Luks, at);
+        for offset in (0..9).map(|shift| (16 * KIB) << shift) {
+            if self.has(offset, b"SKUL\xba\xbe") {
+                self.add(Signature::Luks, offset);
             }
         }
     }
 
-    /// Uberblocks in the second half of each of four labels, in either byte order.
+    /// Detects ZFS uberblocks, in either byte order, in the second half of each of the four labels.
     fn zfs(&mut self) {
         const LABEL: u64 = 256 * KIB;
         const MAGIC: u64 = 0x00ba_b10c;
         let end = self.disk_blocks * BLOCK / LABEL * LABEL;
         for label in [0, LABEL, end.saturating_sub(2 * LABEL), end.saturating_sub(LABEL)] {
-            for at in (label + LABEL / 2..label + LABEL).step_by(KIB as usize) {
-                if self.has(at, &MAGIC.to_le_bytes()) || self.has(at, &MAGIC.to_be_bytes()) {
-                    self.add(Signature::Zfs, at);
+            for offset in (label + LABEL / 2..label + LABEL).step_by(KIB as usize) {
+                if self.has(offset, &MAGIC.to_le_bytes()) || self.has(offset, &MAGIC.to_be_bytes()) {
+                    self.add(Signature::Zfs, offset);
                 }
             }
         }

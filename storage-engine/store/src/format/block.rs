@@ -1,4 +1,4 @@
-//! The header that metadata blocks share: what kind of block it is, whose, where it belongs, and that it is whole.
+//! Common header of metadata blocks: magic number, CRC, device ID, address and generation.
 
 use std::fmt;
 
@@ -7,14 +7,13 @@ use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Bytes of the common header: a block's own fields follow.
+/// Size of the common header in bytes. Type-specific fields follow it.
 pub const HEADER_BYTES: usize = size_of::<RawHeader>();
 
-/// Where the CRC stands in the block.
+/// Byte range of the CRC field.
 const CRC_BYTES: std::ops::Range<usize> = 4..8;
 
-/// A device, for as long as it keeps this format: formatting again gives another id, so that blocks of the earlier
-/// format never verify.
+/// Identifies a formatted device. Reformatting assigns a new ID, so leftover blocks fail verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeviceId(pub Uuid);
 
@@ -42,7 +41,7 @@ pub enum BlockKind {
 }
 
 impl BlockKind {
-    /// The four bytes with which such a block begins.
+    /// Returns the magic number for this block type.
     pub const fn magic(self) -> [u8; 4] {
         match self {
             BlockKind::Superblock => *b"ASLS",
@@ -68,81 +67,81 @@ impl fmt::Display for BlockKind {
     }
 }
 
-/// Where a block belongs. A block of another device or address never verifies (PROTOCOL S4).
+/// Expected location of a block. A block written for another device or address fails verification (PROTOCOL S4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Place {
+pub struct BlockLocation {
     /// The device.
     pub device: DeviceId,
-    /// The block's number on it.
+    /// Block address on the device.
     pub address: u64,
 }
 
-/// A version of a page in two slots: enough to find it and to know that it is the right one.
+/// Locates and verifies one version of a page that alternates between two slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct PageRef {
-    /// Its generation, from 1; the slot is its remainder (see [`super::Slot::of`]).
+    /// Page generation, starting at 1. Its parity selects the slot (see [`super::Slot::of`]).
     pub generation: u64,
-    /// Its CRC.
+    /// CRC of the page.
     pub crc: u32,
 }
 
-/// What the header of a good block says beside what was expected of it.
+/// Header fields of a verified block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// Rises with each writing of this kind of block.
+    /// Incremented each time the structure is written.
     pub generation: u64,
     /// CRC of the block.
     pub crc: u32,
 }
 
-/// What is wrong with a block.
+/// Reason a metadata block failed verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BadBlock {
-    /// It is not 4096 bytes.
-    #[error("it has {0} bytes instead of {BLOCK_BYTES}")]
+    /// The buffer has the wrong length.
+    #[error("invalid block length: {0} bytes, expected {BLOCK_BYTES}")]
     Length(usize),
-    /// The device cannot read it.
-    #[error("it cannot be read")]
+    /// The device returned a read error.
+    #[error("block is unreadable")]
     Unreadable,
-    /// It is of another kind, or nothing that the store wrote.
-    #[error("it does not begin as a {expected} does")]
+    /// The magic number does not match the expected block type.
+    #[error("bad magic number for a {expected}")]
     Magic {
-        /// What it should be.
+        /// The expected block type.
         expected: BlockKind,
     },
-    /// Its bytes changed after it was sealed.
-    #[error("its CRC is {computed:#010x} instead of {stored:#010x}")]
+    /// The CRC does not match the contents.
+    #[error("CRC mismatch: computed {computed:#010x}, stored {stored:#010x}")]
     Crc {
-        /// What stands in it or, for checksum pages, in the table.
+        /// CRC stored in the block or in the structure that references it.
         stored: u32,
-        /// That of its bytes.
+        /// CRC computed from the contents.
         computed: u32,
     },
-    /// It was written for another device.
-    #[error("it belongs to device {found}")]
+    /// The block was written for another device.
+    #[error("block belongs to device {found}")]
     Device {
-        /// That device.
+        /// Device ID in the header.
         found: DeviceId,
     },
-    /// It was written for another place.
-    #[error("it belongs to block {found} instead of {expected}")]
+    /// The block was written for another address.
+    #[error("misdirected block: header has address {found}, expected {expected}")]
     Address {
-        /// Where it was read.
+        /// Address the block was read from.
         expected: u64,
-        /// Where it belongs.
+        /// Address in the header.
         found: u64,
     },
-    /// It is whole, but a field has a value that it must not have.
-    #[error("its {field} is {value}")]
+    /// The CRC matches, but a field is invalid.
+    #[error("invalid {field}: {value}")]
     Field {
-        /// The field.
+        /// Field name.
         field: &'static str,
-        /// Its value.
+        /// The invalid value.
         value: u64,
     },
 }
 
-/// A field has a value that it must not have.
+/// Creates a [`BadBlock::Field`] error.
 pub(crate) fn bad_field(field: &'static str, value: impl Into<u64>) -> BadBlock {
     BadBlock::Field { field, value: value.into() }
 }
@@ -157,24 +156,24 @@ struct RawHeader {
     generation: U64,
 }
 
-/// CRC of a block whose CRC field counts as zero.
+/// Computes a block's CRC with the CRC field treated as zero.
 fn crc(block: &[u8]) -> u32 {
     let head = crc32c::crc32c(&block[..CRC_BYTES.start]);
     let head = crc32c::crc32c_append(head, &[0; 4]);
     crc32c::crc32c_append(head, &block[CRC_BYTES.end..])
 }
 
-/// Completes a block whose fields behind the header are filled in, and says its CRC.
+/// Writes the header of a block whose body is complete, and returns the CRC.
 ///
 /// # Panics
 /// If `block` is not 4096 bytes.
-pub fn seal(block: &mut [u8], kind: BlockKind, place: Place, generation: u64) -> u32 {
+pub fn seal(block: &mut [u8], kind: BlockKind, location: BlockLocation, generation: u64) -> u32 {
     assert_eq!(block.len(), BLOCK_BYTES, "a {kind} is one block");
     let mut header = RawHeader {
         magic: kind.magic(),
         crc: U32::ZERO,
-        device: *place.device.0.as_bytes(),
-        address: place.address.into(),
+        device: *location.device.0.as_bytes(),
+        address: location.address.into(),
         generation: generation.into(),
     };
     block[..HEADER_BYTES].copy_from_slice(header.as_bytes());
@@ -183,27 +182,23 @@ pub fn seal(block: &mut [u8], kind: BlockKind, place: Place, generation: u64) ->
     header.crc.get()
 }
 
-/// Checks a block of `kind` that was read from `place`.
+/// Verifies a block of `kind` that was read from `location`.
 ///
 /// # Errors
-/// What is wrong with it, the first of: length, magic, CRC, device, address.
-pub fn open(block: &[u8], kind: BlockKind, place: Place) -> Result<Header, BadBlock> {
-    let (device, header) = open_of_any_device(block, kind, place.address)?;
-    if device != place.device {
+/// Returns the first failed check, in this order: length, magic, CRC, address, device.
+pub fn open(block: &[u8], kind: BlockKind, location: BlockLocation) -> Result<Header, BadBlock> {
+    let (device, header) = open_any_device(block, kind, location.address)?;
+    if device != location.device {
         return Err(BadBlock::Device { found: device });
     }
     Ok(header)
 }
 
-/// The same for a block that says itself which device this is.
+/// Like [`open`], but returns the device ID instead of checking it.
 ///
 /// # Errors
 /// See [`open`].
-pub fn open_of_any_device(
-    block: &[u8],
-    kind: BlockKind,
-    address: u64,
-) -> Result<(DeviceId, Header), BadBlock> {
+pub fn open_any_device(block: &[u8], kind: BlockKind, address: u64) -> Result<(DeviceId, Header), BadBlock> {
     if block.len() != BLOCK_BYTES {
         return Err(BadBlock::Length(block.len()));
     }
@@ -224,11 +219,11 @@ pub fn open_of_any_device(
     Ok((device, Header { generation: header.generation.get(), crc: computed }))
 }
 
-/// The structure that stands at `at`: the caller's block has been opened, so it is long enough.
-pub(crate) fn fields<T>(block: &[u8], at: usize) -> Result<&T, BadBlock>
+/// Interprets the bytes at `offset` of a verified block as a `T`.
+pub(crate) fn fields<T>(block: &[u8], offset: usize) -> Result<&T, BadBlock>
 where
     T: FromBytes + KnownLayout + Immutable + Unaligned,
 {
-    let bytes = block.get(at..).unwrap_or_default();
+    let bytes = block.get(offset..).unwrap_or_default();
     T::ref_from_prefix(bytes).map(|(fields, _)| fields).map_err(|_| BadBlock::Length(block.len()))
 }

@@ -1,4 +1,4 @@
-//! Blocks of a lane's journal: a ring, in which each block names its predecessor (PROTOCOL S5).
+//! Journal block encoding. The journal is a ring of blocks, each chained to its predecessor by CRC (PROTOCOL S5).
 
 use std::ops::DerefMut;
 
@@ -6,27 +6,28 @@ use ashlar_io::BLOCK_BYTES;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::block::{self, BadBlock, BlockKind, DeviceId, HEADER_BYTES, Place, bad_field};
+use super::block::{self, BadBlock, BlockKind, BlockLocation, DeviceId, HEADER_BYTES, bad_field};
 use super::layout::Layout;
 use super::record::{BadRecord, Record, WRITE_BYTES};
 
-/// Where the records begin.
-const RECORDS_AT: usize = HEADER_BYTES + size_of::<Raw>();
-/// Bytes of records of a block.
-pub const RECORD_BYTES: usize = BLOCK_BYTES - RECORDS_AT;
-/// Most blocks that one record of a write can have: with more it does not fit a journal block.
+/// Byte offset of the first record.
+const RECORDS_OFFSET: usize = HEADER_BYTES + size_of::<Raw>();
+/// Bytes available for records in one block.
+pub const RECORD_BYTES: usize = BLOCK_BYTES - RECORDS_OFFSET;
+/// Largest write, in blocks, whose record fits in one journal block.
 pub const MAX_WRITE_BLOCKS: u32 = ((RECORD_BYTES - WRITE_BYTES) / size_of::<U32>()) as u32;
 
-const _: () = assert!(RECORD_BYTES == 4016 && MAX_WRITE_BLOCKS == 996, "as documented");
+const _: () =
+    assert!(RECORD_BYTES == 4016 && MAX_WRITE_BLOCKS == 996, "sizes must match the on-disk format reference");
 
-/// What a journal block says beside its records.
+/// Header of a journal block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JournalHeader {
-    /// Which block of the journal, from 1 on; it stands at the remainder by the journal's length.
+    /// Block sequence number, starting at 1. The ring position is this number modulo the journal length.
     pub sequence: u64,
-    /// Raised at each open of the lane.
+    /// Incremented each time the lane is opened.
     pub incarnation: u32,
-    /// CRC of the block before; 0 in the first block of all.
+    /// CRC of the previous block, or 0 in the very first block.
     pub predecessor: u32,
     /// Number of its first record. Records are numbered without gaps over the life of a lane.
     pub first_record: u64,
@@ -58,7 +59,7 @@ pub struct JournalBuilder<B> {
 }
 
 impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
-    /// Begins with no record in `block`.
+    /// Starts an empty journal block in `block`.
     ///
     /// # Panics
     /// If `block` is not 4096 bytes.
@@ -67,36 +68,36 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
         Self { block, used: 0, records: 0 }
     }
 
-    /// Appends a record and says its index in the block; `None` if it does not fit any more.
+    /// Appends a record and returns its index in the block, or `None` if it does not fit.
     pub fn push(&mut self, record: &Record<'_>) -> Option<u32> {
-        self.used += record.encode(&mut self.block[RECORDS_AT + self.used..])?;
+        self.used += record.encode(&mut self.block[RECORDS_OFFSET + self.used..])?;
         self.records += 1;
         Some(self.records - 1)
     }
 
-    /// Bytes that are left (see [`Record::encoded_bytes`]).
-    pub const fn room(&self) -> usize {
+    /// Returns the free space in bytes (see [`Record::encoded_bytes`]).
+    pub const fn remaining(&self) -> usize {
         RECORD_BYTES - self.used
     }
 
-    /// Records so far.
+    /// Returns the number of records.
     pub const fn records(&self) -> u32 {
         self.records
     }
 
-    /// There is no record yet.
+    /// Returns whether the block has no records.
     pub const fn is_empty(&self) -> bool {
         self.records == 0
     }
 
-    /// Completes the block, and says its CRC, which the next one names.
+    /// Finalizes the block and returns it with its CRC, which the next block must reference.
     ///
     /// # Panics
     /// If the device has no such lane.
     pub fn seal(mut self, header: &JournalHeader, layout: &Layout, device: DeviceId, lane: u32) -> (B, u32) {
         let raw = Raw {
             incarnation: header.incarnation.into(),
-            // At most 16 lanes, and at most 4016 bytes.
+            // The casts are lossless: at most 16 lanes and 4016 bytes.
             lane: (lane as u16).into(),
             record_bytes: (self.used as u16).into(),
             predecessor: header.predecessor.into(),
@@ -106,48 +107,52 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
             landed: header.landed.into(),
         };
         let address = layout.journal_block(lane, header.sequence);
-        self.block[HEADER_BYTES..RECORDS_AT].copy_from_slice(raw.as_bytes());
-        self.block[RECORDS_AT + self.used..].fill(0);
-        let crc =
-            block::seal(&mut self.block, BlockKind::Journal, Place { device, address }, header.sequence);
+        self.block[HEADER_BYTES..RECORDS_OFFSET].copy_from_slice(raw.as_bytes());
+        self.block[RECORDS_OFFSET + self.used..].fill(0);
+        let crc = block::seal(
+            &mut self.block,
+            BlockKind::Journal,
+            BlockLocation { device, address },
+            header.sequence,
+        );
         (self.block, crc)
     }
 }
 
-/// Why a block of the journal cannot be used.
+/// Reason a journal block is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BadJournal {
-    /// The block is bad.
+    /// The block failed verification.
     #[error(transparent)]
     Block(#[from] BadBlock),
-    /// The block is whole, but one of its records is not possible: it was written so.
-    #[error("its record {index} is bad: {cause}")]
+    /// The CRC matches, but a record is malformed.
+    #[error("invalid record {index}: {cause}")]
     Record {
         /// Index of the record in the block.
         index: u32,
-        /// What is wrong with it.
+        /// The decoding error.
         cause: BadRecord,
     },
 }
 
-/// A good journal block: its records have been checked.
+/// A journal block whose header and records have been validated.
 #[derive(Debug, Clone, Copy)]
 pub struct JournalBlock<'a> {
-    /// What it says of itself.
+    /// Block header.
     pub header: JournalHeader,
-    /// Its CRC, which the next block names.
+    /// CRC of this block, referenced by the next one.
     pub crc: u32,
-    /// How many records it has.
+    /// Number of records.
     pub records: u32,
     bytes: &'a [u8],
     layout: &'a Layout,
 }
 
 impl<'a> JournalBlock<'a> {
-    /// Checks a block that was read from `address`, within the journal of `lane`.
+    /// Validates a block read from `address` in the journal of `lane`.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if the block is corrupt or contains an invalid field or record.
     ///
     /// # Panics
     /// If the device has no such lane.
@@ -158,7 +163,7 @@ impl<'a> JournalBlock<'a> {
         lane: u32,
         address: u64,
     ) -> Result<Self, BadJournal> {
-        let found = block::open(block, BlockKind::Journal, Place { device, address })?;
+        let found = block::open(block, BlockKind::Journal, BlockLocation { device, address })?;
         let raw: &Raw = block::fields(block, HEADER_BYTES)?;
         let sequence = found.generation;
         if sequence == 0 || layout.journal_block(lane, sequence) != address {
@@ -169,7 +174,7 @@ impl<'a> JournalBlock<'a> {
         }
         let used = usize::from(raw.record_bytes.get());
         let bytes = block
-            .get(RECORDS_AT..RECORDS_AT + used)
+            .get(RECORDS_OFFSET..RECORDS_OFFSET + used)
             .ok_or_else(|| bad_field("length of records", raw.record_bytes.get()))?;
         if raw.acked_through.get() >= sequence {
             return Err(bad_field("acked-through", raw.acked_through.get()).into());
@@ -182,11 +187,11 @@ impl<'a> JournalBlock<'a> {
             acked_through: raw.acked_through.get(),
             landed: raw.landed.get(),
         };
-        let (mut left, mut records) = (bytes, 0);
-        while !left.is_empty() {
+        let (mut rest, mut records) = (bytes, 0);
+        while !rest.is_empty() {
             let (_, length) =
-                Record::decode(left, layout).map_err(|cause| BadJournal::Record { index: records, cause })?;
-            left = &left[length..];
+                Record::decode(rest, layout).map_err(|cause| BadJournal::Record { index: records, cause })?;
+            rest = &rest[length..];
             records += 1;
         }
         if header.first_record.checked_add(u64::from(records)).is_none() {
@@ -195,13 +200,13 @@ impl<'a> JournalBlock<'a> {
         Ok(Self { header, crc: found.crc, records, bytes, layout })
     }
 
-    /// Its records with their numbers.
+    /// Iterates over the records and their record numbers.
     pub fn records(&self) -> impl Iterator<Item = (u64, Record<'a>)> + use<'a> {
-        let (mut left, layout) = (self.bytes, self.layout);
+        let (mut rest, layout) = (self.bytes, self.layout);
         let records = std::iter::from_fn(move || {
-            // Checked when the block was opened: the end is the end of the bytes.
-            let (record, length) = Record::decode(left, layout).ok()?;
-            left = &left[length..];
+            // `open` validated every record, so decoding fails only at the end of the input.
+            let (record, length) = Record::decode(rest, layout).ok()?;
+            rest = &rest[length..];
             Some(record)
         });
         (self.header.first_record..).zip(records)

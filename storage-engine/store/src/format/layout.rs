@@ -1,43 +1,43 @@
-//! Where things are on a device (`docs/on-disk-format.md`, "Where things are").
+//! Addresses and sizes of the areas on a device (`docs/reference/on-disk-format.md`, "Layout").
 
 use std::fmt;
 use std::ops::Range;
 
 use crate::ids::EXTENT_BLOCKS;
 
-/// Blocks of the smallest device: 1 GiB. Below that the journals would take a large part of it.
+/// Minimum device size in blocks (1 GiB). On smaller devices the journals would use too much of the space.
 pub const MIN_DEVICE_BLOCKS: u64 = 1 << 18;
-/// Blocks of the largest device: 64 TiB, four times the largest that is sold, and extents still fit 32 bits.
+/// Maximum device size in blocks (64 TiB). Extent numbers fit in 32 bits.
 pub const MAX_DEVICE_BLOCKS: u64 = 1 << 34;
-/// Most lanes of a device (design §6).
+/// Maximum number of lanes per device (design §6).
 pub const MAX_LANES: u32 = 16;
-/// Table entries of a table page.
+/// Number of entries per table page.
 pub const ENTRIES_PER_PAGE: u32 = 63;
-/// Most extents of a slab: four full table pages.
+/// Maximum number of extents per slab: four full table pages.
 pub const MAX_EXTENTS_PER_SLAB: u32 = 4 * ENTRIES_PER_PAGE;
-/// Fewest blocks of a lane's journal.
+/// Minimum journal size per lane, in blocks.
 pub const MIN_JOURNAL_BLOCKS: u64 = 256;
-/// Most blocks of a lane's journal: 1 GiB, which recovery reads in about a second.
+/// Maximum journal size per lane, in blocks (1 GiB). Bounds recovery time.
 pub const MAX_JOURNAL_BLOCKS: u64 = 1 << 18;
 /// Copies of the superblock: two at the front, two at the back.
 pub const SUPERBLOCK_COPIES: u32 = 4;
 
-/// A slab holds at most this part of the device (PROTOCOL S16).
-const SLAB_PART: u64 = 256;
-/// The journals take this part of the device (PROTOCOL S10).
-const JOURNAL_PART: u64 = 500;
-/// A catalog slot takes this part of the device, within the bounds below.
-const CATALOG_PART: u64 = 4096;
+/// A slab is at most 1/256 of the device (PROTOCOL S16).
+const SLAB_DIVISOR: u64 = 256;
+/// The journals together use 1/500 of the device (PROTOCOL S10).
+const JOURNAL_DIVISOR: u64 = 500;
+/// A catalog slot uses 1/4096 of the device, clamped to the bounds below.
+const CATALOG_DIVISOR: u64 = 4096;
 const MIN_CATALOG_BLOCKS: u64 = 16;
 const MAX_CATALOG_BLOCKS: u64 = 4096;
-/// A root has room for a device that grows by this factor (PROTOCOL S17).
+/// Root slots are sized for the device to grow by this factor (PROTOCOL S17).
 const ROOT_GROWTH: u64 = 64;
-/// Largest root slot, so that lengths of its body fit 32 bits.
+/// Maximum root slot size in blocks, so that the body length fits in 32 bits.
 const MAX_ROOT_BLOCKS: u64 = 1 << 19;
-/// Superblock copies at one end.
+/// Number of superblock copies at each end of the device.
 const END_COPIES: u64 = 2;
 
-/// A slab, by its number on the device.
+/// Index of a slab on the device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slab(pub u32);
 
@@ -47,7 +47,7 @@ impl fmt::Display for Slab {
     }
 }
 
-/// Space for an extent: slab · extents per slab + index in the slab.
+/// Physical extent number: slab × extents per slab + index within the slab.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Extent(pub u32);
 
@@ -57,7 +57,7 @@ impl fmt::Display for Extent {
     }
 }
 
-/// One of two places that are written alternately (PROTOCOL S4).
+/// One of two locations that are written alternately (PROTOCOL S4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Slot {
     /// For even generations.
@@ -67,10 +67,10 @@ pub enum Slot {
 }
 
 impl Slot {
-    /// Both.
+    /// Both slots.
     pub const BOTH: [Slot; 2] = [Slot::Even, Slot::Odd];
 
-    /// Where `generation` is written.
+    /// Returns the slot that stores `generation`.
     pub const fn of(generation: u64) -> Self {
         if generation.is_multiple_of(2) { Slot::Even } else { Slot::Odd }
     }
@@ -83,95 +83,95 @@ impl Slot {
     }
 }
 
-/// Consecutive blocks.
+/// A contiguous range of device blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Area {
-    /// The first.
+    /// First block.
     pub first: u64,
-    /// How many.
+    /// Length in blocks.
     pub blocks: u64,
 }
 
 impl Area {
-    /// First block behind it.
+    /// Returns the exclusive end address.
     pub const fn end(self) -> u64 {
         self.first + self.blocks
     }
 
-    /// Its blocks.
+    /// Returns the range of block addresses.
     pub const fn range(self) -> Range<u64> {
         self.first..self.end()
     }
 }
 
-/// Areas of equal size, one behind the other.
+/// A contiguous array of equally sized areas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Row {
-    /// First block of the first.
+pub struct AreaArray {
+    /// First block of the first area.
     pub first: u64,
-    /// Blocks of each.
+    /// Size of each area in blocks.
     pub blocks: u64,
 }
 
-/// The numbers of a layout, as the superblock has them: not yet trusted.
+/// Unvalidated layout parameters, as stored in the superblock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Geometry {
-    /// Blocks of the device.
+    /// Device size in blocks.
     pub device_blocks: u64,
-    /// Extents of each slab.
+    /// Number of extents per slab.
     pub extents_per_slab: u32,
-    /// Lanes.
+    /// Number of lanes.
     pub lanes: u32,
     /// Two catalog slots.
-    pub catalog: Row,
+    pub catalog: AreaArray,
     /// Two root slots per lane.
-    pub roots: Row,
+    pub roots: AreaArray,
     /// A journal per lane.
-    pub journals: Row,
+    pub journals: AreaArray,
     /// First block of the slabs.
     pub slabs_first: u64,
-    /// How many slabs.
+    /// Number of slabs.
     pub slabs: u64,
 }
 
-/// A device cannot be laid out so.
+/// Reason a layout is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LayoutError {
     /// The device is too small.
-    #[error("a device of {} MiB is too small: 1 GiB is needed", blocks / 256)]
+    #[error("device is too small: {} MiB, minimum is 1 GiB", blocks / 256)]
     TooSmall {
-        /// Its blocks.
+        /// Device size in blocks.
         blocks: u64,
     },
     /// The device is too large.
-    #[error("a device of {} GiB is too large: 64 TiB can be used", blocks >> 18)]
+    #[error("device is too large: {} GiB, maximum is 64 TiB", blocks >> 18)]
     TooLarge {
-        /// Its blocks.
+        /// Device size in blocks.
         blocks: u64,
     },
-    /// There cannot be so many lanes.
-    #[error("{lanes} lanes are not possible: 1 to {MAX_LANES} are")]
+    /// The lane count is out of range.
+    #[error("invalid lane count {lanes}: must be 1 to {MAX_LANES}")]
     Lanes {
-        /// How many.
+        /// The requested lane count.
         lanes: u32,
     },
-    /// A field has a value that leads out of its place.
-    #[error("its {field} cannot be {value}")]
+    /// A field is out of range or makes areas overlap.
+    #[error("invalid {field}: {value}")]
     Field {
-        /// The field.
+        /// Field name.
         field: &'static str,
-        /// Its value.
+        /// The invalid value.
         value: u64,
     },
 }
 
-/// Where things are on a device. Only layouts exist in which everything is within the device and nothing overlaps.
+/// A validated device layout: all areas lie within the device and none overlap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Layout {
     geometry: Geometry,
 }
 
-/// Blocks of a slab's parts.
+/// Returns the number of table pages per slab.
 const fn table_pages(extents_per_slab: u32) -> u32 {
     extents_per_slab.div_ceil(ENTRIES_PER_PAGE)
 }
@@ -182,34 +182,34 @@ const fn slab_blocks(extents_per_slab: u32) -> u64 {
     2 + 2 * pages + 2 * extents + extents * EXTENT_BLOCKS as u64
 }
 
-/// Bytes of a slab's entry in a root.
+/// Returns the size in bytes of a slab entry in a root.
 const fn slab_entry_bytes(extents_per_slab: u32) -> u64 {
     16 + 16 * table_pages(extents_per_slab) as u64
 }
 
 impl Layout {
-    /// The layout that a new device gets.
+    /// Computes the layout for a new device.
     ///
     /// # Errors
-    /// The device or the number of lanes is out of bounds.
+    /// Fails if the device size or lane count is out of range.
     pub fn plan(device_blocks: u64, lanes: u32) -> Result<Layout, LayoutError> {
         check_size(device_blocks, lanes)?;
-        let extents_per_slab = (device_blocks / SLAB_PART / u64::from(EXTENT_BLOCKS))
+        let extents_per_slab = (device_blocks / SLAB_DIVISOR / u64::from(EXTENT_BLOCKS))
             .clamp(1, u64::from(MAX_EXTENTS_PER_SLAB)) as u32;
         let slab_blocks = slab_blocks(extents_per_slab);
-        let catalog = Row {
+        let catalog = AreaArray {
             first: END_COPIES,
-            blocks: (device_blocks / CATALOG_PART).clamp(MIN_CATALOG_BLOCKS, MAX_CATALOG_BLOCKS),
+            blocks: (device_blocks / CATALOG_DIVISOR).clamp(MIN_CATALOG_BLOCKS, MAX_CATALOG_BLOCKS),
         };
-        let most_slabs = device_blocks / slab_blocks;
-        let entries = most_slabs * ROOT_GROWTH * slab_entry_bytes(extents_per_slab);
-        let roots = Row {
+        let max_slabs = device_blocks / slab_blocks;
+        let entries = max_slabs * ROOT_GROWTH * slab_entry_bytes(extents_per_slab);
+        let roots = AreaArray {
             first: catalog.first + 2 * catalog.blocks,
             blocks: 1 + 2 * entries.div_ceil(ashlar_io::BLOCK_BYTES as u64),
         };
-        let journals = Row {
+        let journals = AreaArray {
             first: roots.first + 2 * u64::from(lanes) * roots.blocks,
-            blocks: (device_blocks / JOURNAL_PART / u64::from(lanes))
+            blocks: (device_blocks / JOURNAL_DIVISOR / u64::from(lanes))
                 .clamp(MIN_JOURNAL_BLOCKS, MAX_JOURNAL_BLOCKS),
         };
         let slabs_first = journals.first + u64::from(lanes) * journals.blocks;
@@ -219,29 +219,29 @@ impl Layout {
         Self::check(geometry)
     }
 
-    /// The same with the slabs that fit a device that has become larger, as far as the roots have room for them
-    /// (PROTOCOL S17).
+    /// Returns the layout for an enlarged device, with as many slabs as fit on the device and in the roots (PROTOCOL
+    /// S17).
     ///
     /// # Errors
-    /// The device has become smaller.
+    /// Fails if `device_blocks` is less than the current size.
     pub fn grown(self, device_blocks: u64) -> Result<Layout, LayoutError> {
         let geometry = self.geometry;
-        // What lies beyond is not used.
+        // Space beyond the maximum size is left unused.
         let device_blocks = device_blocks.min(MAX_DEVICE_BLOCKS);
         if device_blocks < geometry.device_blocks {
             return Err(LayoutError::Field { field: "grown size in blocks", value: device_blocks });
         }
         check_size(device_blocks, geometry.lanes)?;
-        let room = (geometry.roots.blocks - 1) * ashlar_io::BLOCK_BYTES as u64 / 2;
-        let most = (room / slab_entry_bytes(geometry.extents_per_slab)).max(geometry.slabs);
+        let root_capacity = (geometry.roots.blocks - 1) * ashlar_io::BLOCK_BYTES as u64 / 2;
+        let max_slabs = (root_capacity / slab_entry_bytes(geometry.extents_per_slab)).max(geometry.slabs);
         let slabs = (device_blocks - END_COPIES - geometry.slabs_first) / self.slab_blocks();
-        Self::check(Geometry { device_blocks, slabs: slabs.min(most), ..geometry })
+        Self::check(Geometry { device_blocks, slabs: slabs.min(max_slabs), ..geometry })
     }
 
-    /// Checks numbers that came from a superblock.
+    /// Validates layout parameters read from a superblock.
     ///
     /// # Errors
-    /// The first number that leads out of the device, or into another part of it.
+    /// Returns the first field that is out of range or makes areas overlap.
     pub fn check(geometry: Geometry) -> Result<Layout, LayoutError> {
         let Geometry { device_blocks, extents_per_slab, lanes, catalog, roots, journals, slabs_first, slabs } =
             geometry;
@@ -251,126 +251,127 @@ impl Layout {
             return Err(LayoutError::Field { field: "number of extents per slab", value });
         }
         let end = device_blocks - END_COPIES;
-        let behind = |row: Row, count: u64, least: u64, after: u64, names: [&'static str; 2]| {
-            if row.first < after || row.first > end {
-                return Err(LayoutError::Field { field: names[0], value: row.first });
-            }
-            match row.blocks.checked_mul(count).and_then(|blocks| blocks.checked_add(row.first)) {
-                Some(behind) if row.blocks >= least && behind <= end => Ok(behind),
-                _ => Err(LayoutError::Field { field: names[1], value: row.blocks }),
-            }
-        };
+        let check_areas =
+            |areas: AreaArray, count: u64, min_blocks: u64, after: u64, names: [&'static str; 2]| {
+                if areas.first < after || areas.first > end {
+                    return Err(LayoutError::Field { field: names[0], value: areas.first });
+                }
+                match areas.blocks.checked_mul(count).and_then(|blocks| blocks.checked_add(areas.first)) {
+                    Some(areas_end) if areas.blocks >= min_blocks && areas_end <= end => Ok(areas_end),
+                    _ => Err(LayoutError::Field { field: names[1], value: areas.blocks }),
+                }
+            };
         let lanes = u64::from(lanes);
-        let after = behind(catalog, 2, 2, END_COPIES, ["catalog's first block", "catalog's size"])?;
-        let after = behind(roots, 2 * lanes, 2, after, ["roots' first block", "size of a root"])?;
-        let after = behind(journals, lanes, 2, after, ["journals' first block", "size of a journal"])?;
-        let row = Row { first: slabs_first, blocks: slab_blocks(extents_per_slab) };
-        let names = ["slabs' first block", "size of a slab"];
-        // The roots must have room for every slab in one lane.
-        let room = (roots.blocks - 1) * ashlar_io::BLOCK_BYTES as u64;
+        let after = check_areas(catalog, 2, 2, END_COPIES, ["catalog address", "catalog size"])?;
+        let after = check_areas(roots, 2 * lanes, 2, after, ["root address", "root size"])?;
+        let after = check_areas(journals, lanes, 2, after, ["journal address", "journal size"])?;
+        let areas = AreaArray { first: slabs_first, blocks: slab_blocks(extents_per_slab) };
+        let names = ["slab address", "slab size"];
+        // A root must be large enough for one lane to own every slab.
+        let root_capacity = (roots.blocks - 1) * ashlar_io::BLOCK_BYTES as u64;
         let entries = slabs.checked_mul(slab_entry_bytes(extents_per_slab));
         if slabs == 0
-            || entries.is_none_or(|entries| entries > room)
-            || behind(row, slabs, 1, after, names).is_err()
+            || entries.is_none_or(|entries| entries > root_capacity)
+            || check_areas(areas, slabs, 1, after, names).is_err()
         {
             return Err(LayoutError::Field { field: "number of slabs", value: slabs });
         }
         if roots.blocks > MAX_ROOT_BLOCKS {
-            return Err(LayoutError::Field { field: "size of a root", value: roots.blocks });
+            return Err(LayoutError::Field { field: "root size", value: roots.blocks });
         }
         Ok(Layout { geometry })
     }
 
-    /// Its numbers.
+    /// Returns the layout parameters.
     pub const fn geometry(&self) -> Geometry {
         self.geometry
     }
 
-    /// Blocks of the device.
+    /// Returns the device size in blocks.
     pub const fn device_blocks(&self) -> u64 {
         self.geometry.device_blocks
     }
 
-    /// Lanes of the device.
+    /// Returns the number of lanes.
     pub const fn lanes(&self) -> u32 {
         self.geometry.lanes
     }
 
-    /// Slabs of the device.
+    /// Returns the number of slabs.
     pub const fn slabs(&self) -> u32 {
-        // Checked: they are fewer than the blocks of the largest device divided by those of the smallest slab.
+        // Lossless: `check` bounds the count by the maximum device size divided by the minimum slab size.
         self.geometry.slabs as u32
     }
 
-    /// Extents of each slab.
+    /// Returns the number of extents per slab.
     pub const fn extents_per_slab(&self) -> u32 {
         self.geometry.extents_per_slab
     }
 
-    /// Extents of the device.
+    /// Returns the total number of extents.
     pub const fn extents(&self) -> u32 {
         self.slabs() * self.extents_per_slab()
     }
 
-    /// Table pages of each slab.
+    /// Returns the number of table pages per slab.
     pub const fn table_pages(&self) -> u32 {
         table_pages(self.geometry.extents_per_slab)
     }
 
-    /// Blocks of each slab.
+    /// Returns the slab size in blocks.
     pub const fn slab_blocks(&self) -> u64 {
         slab_blocks(self.geometry.extents_per_slab)
     }
 
-    /// The device has this slab.
+    /// Returns whether `slab` exists on the device.
     pub const fn has_slab(&self, slab: Slab) -> bool {
         slab.0 < self.slabs()
     }
 
-    /// The device has this extent.
+    /// Returns whether `extent` exists on the device.
     pub const fn has_extent(&self, extent: Extent) -> bool {
         extent.0 < self.extents()
     }
 
-    /// What every device has, whatever it holds: all but the slabs.
-    pub const fn fixed(&self) -> [Range<u64>; 2] {
+    /// Returns the fixed metadata areas before and after the slabs.
+    pub const fn fixed_areas(&self) -> [Range<u64>; 2] {
         let blocks = self.geometry.device_blocks;
         [0..self.geometry.slabs_first, blocks - END_COPIES..blocks]
     }
 
-    /// Where superblock copies stand, in the order of their numbers.
+    /// Returns the addresses of the superblock copies, by index.
     pub const fn superblocks(&self) -> [u64; SUPERBLOCK_COPIES as usize] {
         let blocks = self.geometry.device_blocks;
         [0, 1, blocks - 2, blocks - 1]
     }
 
-    /// A catalog slot.
+    /// Returns the area of a catalog slot.
     pub const fn catalog(&self, slot: Slot) -> Area {
-        let Row { first, blocks } = self.geometry.catalog;
+        let AreaArray { first, blocks } = self.geometry.catalog;
         Area { first: first + slot.index() * blocks, blocks }
     }
 
-    /// A root slot of a lane.
+    /// Returns the area of a lane's root slot.
     ///
     /// # Panics
     /// If the device has no such lane.
     pub const fn root(&self, lane: u32, slot: Slot) -> Area {
-        assert!(lane < self.geometry.lanes, "the device has this lane");
-        let Row { first, blocks } = self.geometry.roots;
+        assert!(lane < self.geometry.lanes, "lane out of range");
+        let AreaArray { first, blocks } = self.geometry.roots;
         Area { first: first + (2 * lane as u64 + slot.index()) * blocks, blocks }
     }
 
-    /// The journal of a lane.
+    /// Returns the area of a lane's journal.
     ///
     /// # Panics
     /// If the device has no such lane.
     pub const fn journal(&self, lane: u32) -> Area {
-        assert!(lane < self.geometry.lanes, "the device has this lane");
-        let Row { first, blocks } = self.geometry.journals;
+        assert!(lane < self.geometry.lanes, "lane out of range");
+        let AreaArray { first, blocks } = self.geometry.journals;
         Area { first: first + lane as u64 * blocks, blocks }
     }
 
-    /// Where journal block `sequence` of a lane stands.
+    /// Returns the address of journal block `sequence` of a lane.
     ///
     /// # Panics
     /// If the device has no such lane.
@@ -379,46 +380,45 @@ impl Layout {
         journal.first + sequence % journal.blocks
     }
 
-    /// The parts of a slab.
+    /// Returns the layout of a slab.
     ///
     /// # Panics
-    /// If the device has no such slab: whatever is decoded from the device has been checked with
-    /// [`Layout::has_slab`].
+    /// If the device has no such slab. Decoders validate slab numbers with [`Layout::has_slab`].
     pub const fn slab(&self, slab: Slab) -> SlabLayout {
-        assert!(self.has_slab(slab), "the device has this slab");
+        assert!(self.has_slab(slab), "slab out of range");
         SlabLayout {
             first: self.geometry.slabs_first + slab.0 as u64 * self.slab_blocks(),
             extents: self.geometry.extents_per_slab,
         }
     }
 
-    /// The slab of an extent, and the extent's index there.
+    /// Returns the slab that contains `extent` and the extent's index within it.
     pub const fn slab_of(&self, extent: Extent) -> (Slab, u32) {
         let extents = self.geometry.extents_per_slab;
         (Slab(extent.0 / extents), extent.0 % extents)
     }
 
-    /// An extent of a slab.
+    /// Returns the extent at `index` within `slab`.
     pub const fn extent(&self, slab: Slab, index: u32) -> Extent {
         Extent(slab.0 * self.geometry.extents_per_slab + index)
     }
 
-    /// Extents of a slab.
+    /// Iterates over the extents of a slab.
     pub fn extents_of(&self, slab: Slab) -> impl Iterator<Item = Extent> + use<> {
         let first = self.extent(slab, 0).0;
         (first..first + self.geometry.extents_per_slab).map(Extent)
     }
 
-    /// Where a block of an extent stands.
+    /// Returns the device address of a block of an extent.
     ///
     /// # Panics
-    /// If the device has no such extent, or the extent no such block.
+    /// If `extent` or `block` is out of range.
     pub const fn extent_block(&self, extent: Extent, block: u32) -> u64 {
         let (slab, index) = self.slab_of(extent);
         self.slab(slab).extent_block(index, block)
     }
 
-    /// Where a checksum page of an extent stands.
+    /// Returns the address of an extent's checksum page slot.
     ///
     /// # Panics
     /// If the device has no such extent.
@@ -441,7 +441,7 @@ fn check_size(device_blocks: u64, lanes: u32) -> Result<(), LayoutError> {
     Ok(())
 }
 
-/// Where the parts of one slab are.
+/// Addresses of the structures within one slab.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SlabLayout {
     first: u64,
@@ -449,55 +449,55 @@ pub struct SlabLayout {
 }
 
 impl SlabLayout {
-    /// What is not extents: header, table pages, checksum pages.
+    /// Returns the metadata area: headers, table pages and checksum pages.
     pub const fn metadata(&self) -> Range<u64> {
         self.first..self.extent_block(0, 0)
     }
 
-    /// A slot of its header.
+    /// Returns the address of a header slot.
     pub const fn header(&self, slot: Slot) -> u64 {
         self.first + slot.index()
     }
 
-    /// Its table pages.
+    /// Returns the number of table pages.
     pub const fn table_pages(&self) -> u32 {
         table_pages(self.extents)
     }
 
-    /// Table entries of one of its table pages: 63 but in the last.
+    /// Returns the number of entries in a table page: 63, or fewer in the last page.
     pub const fn entries(&self, page: u32) -> u32 {
-        let before = page * ENTRIES_PER_PAGE;
-        let left = self.extents.saturating_sub(before);
-        if left < ENTRIES_PER_PAGE { left } else { ENTRIES_PER_PAGE }
+        let offset = page * ENTRIES_PER_PAGE;
+        let remaining = self.extents.saturating_sub(offset);
+        if remaining < ENTRIES_PER_PAGE { remaining } else { ENTRIES_PER_PAGE }
     }
 
-    /// A slot of a table page. Pages of a slot are adjacent (PROTOCOL S10).
+    /// Returns the address of a table page slot. Pages with the same slot are adjacent (PROTOCOL S10).
     ///
     /// # Panics
     /// If the slab has no such page.
     pub const fn table_page(&self, page: u32, slot: Slot) -> u64 {
         let pages = self.table_pages();
-        assert!(page < pages, "the slab has this page");
+        assert!(page < pages, "table page out of range");
         self.first + 2 + slot.index() * pages as u64 + page as u64
     }
 
-    /// A slot of the checksum page of its extent `index`.
+    /// Returns the address of a checksum page slot of extent `index`.
     ///
     /// # Panics
     /// If the slab has no such extent.
     pub const fn checksum_page(&self, index: u32, slot: Slot) -> u64 {
-        assert!(index < self.extents, "the slab has this extent");
-        let before = 2 + 2 * self.table_pages() as u64;
-        self.first + before + slot.index() * self.extents as u64 + index as u64
+        assert!(index < self.extents, "extent index out of range");
+        let offset = 2 + 2 * self.table_pages() as u64;
+        self.first + offset + slot.index() * self.extents as u64 + index as u64
     }
 
-    /// A block of its extent `index`.
+    /// Returns the address of `block` in extent `index`.
     ///
     /// # Panics
-    /// If the slab has no such extent, or the extent no such block.
+    /// If `index` or `block` is out of range.
     pub const fn extent_block(&self, index: u32, block: u32) -> u64 {
-        assert!(index < self.extents && block < EXTENT_BLOCKS, "the slab has this block");
-        let before = 2 + 2 * self.table_pages() as u64 + 2 * self.extents as u64;
-        self.first + before + index as u64 * EXTENT_BLOCKS as u64 + block as u64
+        assert!(index < self.extents && block < EXTENT_BLOCKS, "extent index or block out of range");
+        let offset = 2 + 2 * self.table_pages() as u64 + 2 * self.extents as u64;
+        self.first + offset + index as u64 * EXTENT_BLOCKS as u64 + block as u64
     }
 }

@@ -1,20 +1,20 @@
-//! What stands on a device, byte by byte: `docs/on-disk-format.md` in code. No I/O.
+//! Encoding and decoding of the structures in `docs/reference/on-disk-format.md`. Performs no I/O.
 //!
-//! Whatever is decoded here came from a disk and is not trusted: every function that opens a block checks all of it,
-//! lengths and numbers against the [`Layout`], and answers with a [`BadBlock`] instead of a panic.
+//! Data read from disk is untrusted. Every decoder validates the whole block, checks lengths and indices against the
+//! [`Layout`], and returns a [`BadBlock`] instead of panicking.
 //!
-//! | module | what |
+//! | module | contents |
 //! |---|---|
-//! | [`block`] | the header that metadata blocks share |
-//! | [`layout`] | where things are |
-//! | [`superblock`] | what a device is |
-//! | [`catalog`] | bytes that replication keeps here |
-//! | [`root`] | the root of a lane's checkpoint |
-//! | [`slab_header`] | who owns a slab |
-//! | [`table`] | what each extent holds |
-//! | [`checksum_page`] | stored checksums of an extent |
-//! | [`journal`] | blocks of a lane's journal |
-//! | [`record`] | what they say |
+//! | [`block`] | common metadata block header |
+//! | [`layout`] | addresses and sizes of all areas |
+//! | [`superblock`] | device identity and geometry |
+//! | [`catalog`] | opaque replication metadata |
+//! | [`root`] | checkpoint root of a lane |
+//! | [`slab_header`] | slab ownership |
+//! | [`table`] | extent table |
+//! | [`checksum_page`] | block checksums of an extent |
+//! | [`journal`] | journal blocks |
+//! | [`record`] | journal records |
 
 pub mod block;
 pub mod catalog;
@@ -27,12 +27,12 @@ pub mod slab_header;
 pub mod superblock;
 pub mod table;
 
-pub use block::{BadBlock, BlockKind, DeviceId, Header, PageRef, Place};
+pub use block::{BadBlock, BlockKind, BlockLocation, DeviceId, Header, PageRef};
 pub use catalog::{CatalogHeader, CatalogImage};
 pub use journal::{JournalBlock, JournalBuilder, JournalHeader};
 pub use layout::{Area, Extent, Layout, LayoutError, Slab, SlabLayout, Slot};
-pub use record::{Record, Subject, Sums};
+pub use record::{ChangeSubject, Record, RecordChecksums};
 pub use root::{Root, RootHeader, RootImage, ShardEntry, SlabEntry};
 pub use slab_header::SlabHeader;
 pub use superblock::{BadSuperblock, Label, Superblock};
-pub use table::{Entry, Held};
+pub use table::{Allocation, Entry};

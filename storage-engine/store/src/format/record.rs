@@ -1,4 +1,4 @@
-//! Records of the journal: what happened to a lane, in the order in which it became durable.
+//! Encoding and decoding of journal records.
 
 use uuid::Uuid;
 use zerocopy::little_endian::{U16, U32, U64};
@@ -6,128 +6,128 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::layout::{Extent, Layout, Slab};
 use super::root::{FLAG_SINGLE, ShardEntry};
-use crate::checksum::Stored;
+use crate::checksum::Checksum;
 use crate::ids::{Blocks, ExtentId, SegmentId, ShardId, Version};
 use crate::lane::{Origin, ShardSlot};
 
-/// Bit of a record's flags: a change of one replica (PROTOCOL S3).
+/// Record flag: the change applies to this replica only (PROTOCOL S3).
 const FLAG_COPY: u8 = 1 << 0;
-/// Bit of a record's flags: carried forward from the tail (PROTOCOL S1).
+/// Record flag: carried forward from the journal tail (PROTOCOL S1).
 const FLAG_CARRIED: u8 = 1 << 1;
 
-/// Bytes before a record's body.
+/// Size of the record header in bytes.
 const HEAD_BYTES: usize = size_of::<RawHead>();
 
-/// What a change is about.
+/// Fields common to all records that change an extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Subject {
-    /// Where its extent is.
+pub struct ChangeSubject {
+    /// Physical extent.
     pub extent: Extent,
     /// The shard.
     pub shard: ShardSlot,
-    /// Which extent of the segment that is: it stands here too, because the place may hold another by the time at
-    /// which the record is read.
+    /// Logical extent index within the segment. Recorded because the physical extent may be reused before the record is
+    /// replayed.
     pub index: u32,
-    /// The version given.
+    /// Version of the change.
     pub version: Version,
-    /// A copy or repair is outside R5's contiguity.
+    /// Origin of the change. Resync copies and repairs are exempt from sequence contiguity (PROTOCOL R5).
     pub origin: Origin,
-    /// Not new: it was appended again before the tail passed it (PROTOCOL S1).
+    /// Whether this is a copy of an older record, appended again so that the tail could advance (PROTOCOL S1).
     pub carried: bool,
 }
 
-impl Subject {
-    /// Of a record that changed nothing: shard and version alone mean something.
-    pub const fn of_nothing(shard: ShardSlot, version: Version) -> Self {
+impl ChangeSubject {
+    /// Creates the subject of an empty record. Only `shard` and `version` are meaningful.
+    pub const fn empty(shard: ShardSlot, version: Version) -> Self {
         Self { extent: Extent(0), shard, index: 0, version, origin: Origin::Shard, carried: false }
     }
 }
 
-/// Stored checksums of a write, one per block: given by the writer, or as they stand in a block.
+/// Per-block checksums of a write record, borrowed from the caller or from an encoded journal block.
 #[derive(Debug, Clone, Copy)]
-pub struct Sums<'a>(Of<'a>);
+pub struct RecordChecksums<'a>(ChecksumSlice<'a>);
 
 #[derive(Debug, Clone, Copy)]
-enum Of<'a> {
-    Given(&'a [Stored]),
-    Read(&'a [U32]),
+enum ChecksumSlice<'a> {
+    Native(&'a [Checksum]),
+    Encoded(&'a [U32]),
 }
 
-impl<'a> Sums<'a> {
-    /// How many.
+impl<'a> RecordChecksums<'a> {
+    /// Returns the number of checksums.
     pub const fn len(&self) -> usize {
         match self.0 {
-            Of::Given(sums) => sums.len(),
-            Of::Read(sums) => sums.len(),
+            ChecksumSlice::Native(checksums) => checksums.len(),
+            ChecksumSlice::Encoded(checksums) => checksums.len(),
         }
     }
 
-    /// There are none.
+    /// Returns whether there are no checksums.
     pub const fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// In the order of the blocks.
-    pub fn iter(&self) -> impl Iterator<Item = Stored> + use<'a> {
-        let (given, read): (&[Stored], &[U32]) = match self.0 {
-            Of::Given(sums) => (sums, &[]),
-            Of::Read(sums) => (&[], sums),
+    /// Iterates over the checksums in block order.
+    pub fn iter(&self) -> impl Iterator<Item = Checksum> + use<'a> {
+        let (native, encoded): (&[Checksum], &[U32]) = match self.0 {
+            ChecksumSlice::Native(checksums) => (checksums, &[]),
+            ChecksumSlice::Encoded(checksums) => (&[], checksums),
         };
-        given.iter().copied().chain(read.iter().map(|sum| Stored(sum.get())))
+        native.iter().copied().chain(encoded.iter().map(|checksum| Checksum(checksum.get())))
     }
 }
 
-impl<'a> From<&'a [Stored]> for Sums<'a> {
-    fn from(sums: &'a [Stored]) -> Self {
-        Self(Of::Given(sums))
+impl<'a> From<&'a [Checksum]> for RecordChecksums<'a> {
+    fn from(checksums: &'a [Checksum]) -> Self {
+        Self(ChecksumSlice::Native(checksums))
     }
 }
 
-impl PartialEq for Sums<'_> {
+impl PartialEq for RecordChecksums<'_> {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
 }
 
-impl Eq for Sums<'_> {}
+impl Eq for RecordChecksums<'_> {}
 
-/// A record.
+/// A journal record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Record<'a> {
     /// Blocks were written.
     Write {
-        /// What was changed.
-        subject: Subject,
-        /// Which blocks.
+        /// Extent and version of the change.
+        subject: ChangeSubject,
+        /// The written range.
         blocks: Blocks,
-        /// Their checksums, as many as blocks.
-        sums: Sums<'a>,
+        /// One checksum per block.
+        checksums: RecordChecksums<'a>,
     },
     /// Blocks were zeroed or deallocated.
     Zero {
-        /// What was changed.
-        subject: Subject,
-        /// Which blocks.
+        /// Extent and version of the change.
+        subject: ChangeSubject,
+        /// The zeroed range.
         blocks: Blocks,
     },
-    /// A free extent was taken; no block of it was ever written.
+    /// An extent was allocated. All its blocks start out unwritten.
     Allocate {
-        /// What was changed.
-        subject: Subject,
-        /// What it holds from now on.
-        holds: ExtentId,
+        /// Extent and version of the change.
+        subject: ChangeSubject,
+        /// The logical extent it now stores.
+        extent_id: ExtentId,
     },
-    /// An extent was given back.
+    /// An extent was freed.
     Free {
-        /// What was changed.
-        subject: Subject,
+        /// Extent and version of the change.
+        subject: ChangeSubject,
     },
-    /// The extent may be written.
+    /// An extent was opened for writing.
     Open {
         /// The extent.
         extent: Extent,
     },
-    /// All that was written to the extent is durable, and no more will be.
+    /// An extent was closed. It receives no more writes until it is reopened.
     Close {
         /// The extent.
         extent: Extent,
@@ -146,90 +146,90 @@ pub enum Record<'a> {
     },
     /// A shard was added, or its mode or base changed.
     Shard(ShardEntry),
-    /// The lane has nothing of a shard any more.
-    ShardForgotten {
+    /// A shard was removed from the lane.
+    ShardRemoved {
         /// The shard.
         shard: ShardSlot,
     },
-    /// The lane took a slab (PROTOCOL S7).
-    SlabTaken {
+    /// The lane acquired a slab (PROTOCOL S7).
+    SlabAcquired {
         /// The slab.
         slab: Slab,
-        /// Its owner generation.
+        /// The new owner generation.
         generation: u64,
     },
-    /// The lane gave a slab back (PROTOCOL S7).
+    /// The lane released a slab (PROTOCOL S7).
     SlabReleased {
         /// The slab.
         slab: Slab,
-        /// Its owner generation until then.
+        /// Owner generation before the release.
         generation: u64,
     },
-    /// A sequence number that was given and not used (PROTOCOL S3).
+    /// Placeholder for an assigned but unused sequence number (PROTOCOL S3).
     Empty {
         /// The shard.
         shard: ShardSlot,
-        /// The version given.
+        /// The unused version.
         version: Version,
-        /// See [`Subject::carried`].
+        /// See [`ChangeSubject::carried`].
         carried: bool,
     },
-    /// Blocks that are about to be written stand elsewhere, too: the device may tear them (PROTOCOL S9).
+    /// Location of the staged copy of the next write, used to repair torn blocks (PROTOCOL S9).
     Staged {
-        /// The extent that they belong to.
+        /// Destination extent.
         extent: Extent,
-        /// Which blocks of it.
+        /// Destination range.
         blocks: Blocks,
-        /// Where the copy of the first stands; the others follow it.
-        at: u64,
+        /// Device address of the contiguous staged copy.
+        address: u64,
     },
 }
 
-/// What is wrong with a record.
+/// Reason a journal record is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BadRecord {
-    /// It goes beyond the bytes of its block.
-    #[error("it ends after {length} bytes, and {left} are left in its block")]
+    /// The record does not fit in the rest of its block.
+    #[error("invalid record length {length} with {remaining} bytes remaining in the block")]
     Length {
-        /// Its length.
+        /// Record length in bytes.
         length: usize,
-        /// What is left.
-        left: usize,
+        /// Bytes remaining in the block.
+        remaining: usize,
     },
-    /// Nobody knows its kind.
-    #[error("its kind is {0}")]
+    /// The record kind is unknown.
+    #[error("unknown record kind {0}")]
     Kind(u8),
-    /// It has flags that its kind does not.
-    #[error("its flags are {0:#04x}")]
+    /// The flags are not valid for the record kind.
+    #[error("invalid record flags {0:#04x}")]
     Flags(u8),
-    /// Its length is not that of its kind.
-    #[error("a record of kind {kind} is not {length} bytes long")]
+    /// The length is wrong for the record kind.
+    #[error("invalid length {length} for record kind {kind}")]
     Size {
-        /// Its kind.
+        /// Record kind.
         kind: u8,
-        /// Its length.
+        /// Record length in bytes.
         length: usize,
     },
-    /// It names an extent that the device does not have.
-    #[error("the device has no extent {0}")]
+    /// The extent does not exist on the device.
+    #[error("extent {0} is out of range")]
     Extent(Extent),
-    /// It names a slab that the device does not have.
-    #[error("the device has no slab {0}")]
+    /// The slab does not exist on the device.
+    #[error("slab {0} is out of range")]
     Slab(Slab),
-    /// It names blocks that the device does not have.
-    #[error("the device has no {count} blocks from {at} on")]
+    /// The block range exceeds the device.
+    #[error("block range {address}+{count} exceeds the device")]
     Address {
-        /// The first.
-        at: u64,
-        /// How many.
+        /// First block.
+        address: u64,
+        /// Number of blocks.
         count: u32,
     },
-    /// It names blocks that an extent does not have.
-    #[error("an extent has no {count} blocks from {first} on")]
+    /// The block range is empty or exceeds the extent.
+    #[error("block range {first}+{count} is empty or exceeds the extent")]
     Blocks {
-        /// The first.
+        /// First block.
         first: u16,
-        /// How many.
+        /// Number of blocks.
         count: u16,
     },
 }
@@ -312,10 +312,10 @@ struct RawStaged {
     extent: U32,
     first: U16,
     count: U16,
-    at: U64,
+    address: U64,
 }
 
-/// Kinds, as they stand in records.
+/// On-disk values of the record kinds.
 mod kind {
     pub(super) const WRITE: u8 = 1;
     pub(super) const ZERO: u8 = 2;
@@ -326,14 +326,14 @@ mod kind {
     pub(super) const VERIFIED: u8 = 7;
     pub(super) const COMMITTED: u8 = 8;
     pub(super) const SHARD: u8 = 9;
-    pub(super) const SHARD_FORGOTTEN: u8 = 10;
-    pub(super) const SLAB_TAKEN: u8 = 11;
+    pub(super) const SHARD_REMOVED: u8 = 10;
+    pub(super) const SLAB_ACQUIRED: u8 = 11;
     pub(super) const SLAB_RELEASED: u8 = 12;
     pub(super) const EMPTY: u8 = 13;
     pub(super) const STAGED: u8 = 14;
 }
 
-/// Bytes of a write's record without its checksums.
+/// Size of a write record in bytes, excluding checksums.
 pub const WRITE_BYTES: usize = HEAD_BYTES + size_of::<RawBlocks>();
 
 impl From<Version> for RawVersion {
@@ -349,61 +349,63 @@ impl RawVersion {
 }
 
 impl<'a> Record<'a> {
-    /// Bytes that it takes.
+    /// Returns the encoded size in bytes.
     pub fn encoded_bytes(&self) -> usize {
         HEAD_BYTES
             + match self {
-                Record::Write { sums, .. } => size_of::<RawBlocks>() + sums.len() * size_of::<U32>(),
+                Record::Write { checksums, .. } => {
+                    size_of::<RawBlocks>() + checksums.len() * size_of::<U32>()
+                }
                 Record::Zero { .. } => size_of::<RawBlocks>(),
                 Record::Allocate { .. } => size_of::<RawAllocate>(),
                 Record::Free { .. } => size_of::<RawFree>(),
                 Record::Open { .. }
                 | Record::Close { .. }
                 | Record::Verified { .. }
-                | Record::ShardForgotten { .. } => size_of::<U32>(),
+                | Record::ShardRemoved { .. } => size_of::<U32>(),
                 Record::Committed { .. } | Record::Empty { .. } => size_of::<RawMark>(),
                 Record::Shard(_) => size_of::<RawShard>(),
-                Record::SlabTaken { .. } | Record::SlabReleased { .. } => size_of::<RawSlab>(),
+                Record::SlabAcquired { .. } | Record::SlabReleased { .. } => size_of::<RawSlab>(),
                 Record::Staged { .. } => size_of::<RawStaged>(),
             }
     }
 
-    /// Writes it to the beginning of `to`, and says how many bytes it takes; `None`, and nothing is written, if it
-    /// does not fit. A write has as many checksums as blocks.
-    pub fn encode(&self, to: &mut [u8]) -> Option<usize> {
+    /// Encodes the record at the start of `out` and returns its length. Returns `None`, leaving `out` unchanged, if it
+    /// does not fit. A write must have one checksum per block.
+    pub fn encode(&self, out: &mut [u8]) -> Option<usize> {
         let length = self.encoded_bytes();
-        let to = to.get_mut(..length)?;
+        let out = out.get_mut(..length)?;
         let head =
             RawHead { kind: self.kind(), flags: self.flags(), length: u16::try_from(length).ok()?.into() };
-        let (raw, body) = to.split_at_mut(HEAD_BYTES);
+        let (raw, body) = out.split_at_mut(HEAD_BYTES);
         raw.copy_from_slice(head.as_bytes());
         self.encode_body(body);
         Some(length)
     }
 
-    fn encode_body(&self, to: &mut [u8]) {
+    fn encode_body(&self, out: &mut [u8]) {
         match self {
-            Record::Write { subject, blocks, sums } => {
-                debug_assert_eq!(sums.len(), blocks.count() as usize, "a checksum per block");
-                let (raw, rest) = to.split_at_mut(size_of::<RawBlocks>());
+            Record::Write { subject, blocks, checksums } => {
+                debug_assert_eq!(checksums.len(), blocks.count() as usize, "a checksum per block");
+                let (raw, rest) = out.split_at_mut(size_of::<RawBlocks>());
                 raw.copy_from_slice(raw_blocks(subject, *blocks).as_bytes());
-                for (to, sum) in rest.chunks_exact_mut(size_of::<U32>()).zip(sums.iter()) {
-                    to.copy_from_slice(&sum.0.to_le_bytes());
+                for (out, checksum) in rest.chunks_exact_mut(size_of::<U32>()).zip(checksums.iter()) {
+                    out.copy_from_slice(&checksum.0.to_le_bytes());
                 }
             }
             Record::Zero { subject, blocks } => {
-                to.copy_from_slice(raw_blocks(subject, *blocks).as_bytes());
+                out.copy_from_slice(raw_blocks(subject, *blocks).as_bytes());
             }
-            Record::Allocate { subject, holds } => {
+            Record::Allocate { subject, extent_id } => {
                 let raw = RawAllocate {
                     extent: subject.extent.0.into(),
-                    volume: holds.segment.volume.into_bytes(),
-                    segment: holds.segment.index.into(),
-                    index: holds.index.into(),
+                    volume: extent_id.segment.volume.into_bytes(),
+                    segment: extent_id.segment.index.into(),
+                    index: extent_id.index.into(),
                     shard: subject.shard.0.into(),
                     version: subject.version.into(),
                 };
-                to.copy_from_slice(raw.as_bytes());
+                out.copy_from_slice(raw.as_bytes());
             }
             Record::Free { subject } => {
                 let raw = RawFree {
@@ -412,29 +414,29 @@ impl<'a> Record<'a> {
                     index: subject.index.into(),
                     version: subject.version.into(),
                 };
-                to.copy_from_slice(raw.as_bytes());
+                out.copy_from_slice(raw.as_bytes());
             }
             Record::Open { extent } | Record::Close { extent } | Record::Verified { extent } => {
-                to.copy_from_slice(&extent.0.to_le_bytes());
+                out.copy_from_slice(&extent.0.to_le_bytes());
             }
-            Record::ShardForgotten { shard } => to.copy_from_slice(&shard.0.to_le_bytes()),
+            Record::ShardRemoved { shard } => out.copy_from_slice(&shard.0.to_le_bytes()),
             Record::Committed { shard, version } | Record::Empty { shard, version, .. } => {
                 let raw = RawMark { shard: shard.0.into(), version: (*version).into() };
-                to.copy_from_slice(raw.as_bytes());
+                out.copy_from_slice(raw.as_bytes());
             }
-            Record::Shard(entry) => to.copy_from_slice(raw_shard(entry).as_bytes()),
-            Record::SlabTaken { slab, generation } | Record::SlabReleased { slab, generation } => {
+            Record::Shard(entry) => out.copy_from_slice(raw_shard(entry).as_bytes()),
+            Record::SlabAcquired { slab, generation } | Record::SlabReleased { slab, generation } => {
                 let raw = RawSlab { slab: slab.0.into(), generation: (*generation).into() };
-                to.copy_from_slice(raw.as_bytes());
+                out.copy_from_slice(raw.as_bytes());
             }
-            Record::Staged { extent, blocks, at } => {
+            Record::Staged { extent, blocks, address } => {
                 let raw = RawStaged {
                     extent: extent.0.into(),
                     first: (blocks.first() as u16).into(),
                     count: (blocks.count() as u16).into(),
-                    at: (*at).into(),
+                    address: (*address).into(),
                 };
-                to.copy_from_slice(raw.as_bytes());
+                out.copy_from_slice(raw.as_bytes());
             }
         }
     }
@@ -450,8 +452,8 @@ impl<'a> Record<'a> {
             Record::Verified { .. } => kind::VERIFIED,
             Record::Committed { .. } => kind::COMMITTED,
             Record::Shard(_) => kind::SHARD,
-            Record::ShardForgotten { .. } => kind::SHARD_FORGOTTEN,
-            Record::SlabTaken { .. } => kind::SLAB_TAKEN,
+            Record::ShardRemoved { .. } => kind::SHARD_REMOVED,
+            Record::SlabAcquired { .. } => kind::SLAB_ACQUIRED,
             Record::SlabReleased { .. } => kind::SLAB_RELEASED,
             Record::Empty { .. } => kind::EMPTY,
             Record::Staged { .. } => kind::STAGED,
@@ -472,23 +474,23 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// Reads the record at the beginning of `from`, which is not empty, and says how many bytes it takes.
+    /// Decodes the record at the start of `input` and returns it with its encoded length.
     ///
     /// # Errors
-    /// What is wrong with it.
-    pub fn decode(from: &'a [u8], layout: &Layout) -> Result<(Self, usize), BadRecord> {
-        let Ok((head, _)) = RawHead::ref_from_prefix(from) else {
-            return Err(BadRecord::Length { length: HEAD_BYTES, left: from.len() });
+    /// Fails if the record is malformed or refers to a location outside the device.
+    pub fn decode(input: &'a [u8], layout: &Layout) -> Result<(Self, usize), BadRecord> {
+        let Ok((head, _)) = RawHead::ref_from_prefix(input) else {
+            return Err(BadRecord::Length { length: HEAD_BYTES, remaining: input.len() });
         };
         let length = usize::from(head.length.get());
-        let Some(body) = from.get(HEAD_BYTES..length) else {
-            return Err(BadRecord::Length { length, left: from.len() });
+        let Some(body) = input.get(HEAD_BYTES..length) else {
+            return Err(BadRecord::Length { length, remaining: input.len() });
         };
         Ok((Body { kind: head.kind, flags: head.flags, bytes: body, layout }.decode()?, length))
     }
 }
 
-fn raw_blocks(subject: &Subject, blocks: Blocks) -> RawBlocks {
+fn raw_blocks(subject: &ChangeSubject, blocks: Blocks) -> RawBlocks {
     RawBlocks {
         extent: subject.extent.0.into(),
         shard: subject.shard.0.into(),
@@ -511,7 +513,7 @@ fn raw_shard(entry: &ShardEntry) -> RawShard {
     }
 }
 
-/// A record that is to be decoded.
+/// Decoder for one record body.
 struct Body<'a, 'l> {
     kind: u8,
     flags: u8,
@@ -532,41 +534,41 @@ impl<'a> Body<'a, '_> {
         Ok(match self.kind {
             kind::WRITE => self.write()?,
             kind::ZERO => {
-                let (subject, blocks) = self.blocks(self.whole()?)?;
+                let (subject, blocks) = self.blocks(self.exact()?)?;
                 Record::Zero { subject, blocks }
             }
             kind::ALLOCATE => {
-                let raw: &RawAllocate = self.whole()?;
+                let raw: &RawAllocate = self.exact()?;
                 let segment = SegmentId { volume: Uuid::from_bytes(raw.volume), index: raw.segment.get() };
                 let subject = self.subject((raw.extent, raw.shard, raw.index), raw.version)?;
-                Record::Allocate { subject, holds: ExtentId { segment, index: raw.index.get() } }
+                Record::Allocate { subject, extent_id: ExtentId { segment, index: raw.index.get() } }
             }
             kind::FREE => {
-                let raw: &RawFree = self.whole()?;
+                let raw: &RawFree = self.exact()?;
                 Record::Free { subject: self.subject((raw.extent, raw.shard, raw.index), raw.version)? }
             }
-            kind::OPEN => Record::Open { extent: self.extent(*self.whole()?)? },
-            kind::CLOSE => Record::Close { extent: self.extent(*self.whole()?)? },
-            kind::VERIFIED => Record::Verified { extent: self.extent(*self.whole()?)? },
+            kind::OPEN => Record::Open { extent: self.extent(*self.exact()?)? },
+            kind::CLOSE => Record::Close { extent: self.extent(*self.exact()?)? },
+            kind::VERIFIED => Record::Verified { extent: self.extent(*self.exact()?)? },
             kind::COMMITTED => {
-                let raw: &RawMark = self.whole()?;
+                let raw: &RawMark = self.exact()?;
                 Record::Committed { shard: ShardSlot(raw.shard.get()), version: raw.version.get() }
             }
             kind::SHARD => self.shard()?,
-            kind::SHARD_FORGOTTEN => {
-                let raw: &U32 = self.whole()?;
-                Record::ShardForgotten { shard: ShardSlot(raw.get()) }
+            kind::SHARD_REMOVED => {
+                let raw: &U32 = self.exact()?;
+                Record::ShardRemoved { shard: ShardSlot(raw.get()) }
             }
-            kind::SLAB_TAKEN => {
+            kind::SLAB_ACQUIRED => {
                 let (slab, generation) = self.slab()?;
-                Record::SlabTaken { slab, generation }
+                Record::SlabAcquired { slab, generation }
             }
             kind::SLAB_RELEASED => {
                 let (slab, generation) = self.slab()?;
                 Record::SlabReleased { slab, generation }
             }
             kind::EMPTY => {
-                let raw: &RawMark = self.whole()?;
+                let raw: &RawMark = self.exact()?;
                 Record::Empty {
                     shard: ShardSlot(raw.shard.get()),
                     version: raw.version.get(),
@@ -582,8 +584,8 @@ impl<'a> Body<'a, '_> {
         BadRecord::Size { kind: self.kind, length: HEAD_BYTES + self.bytes.len() }
     }
 
-    /// The body, if it is exactly this structure.
-    fn whole<T: FromBytes + KnownLayout + Immutable + Unaligned>(&self) -> Result<&'a T, BadRecord> {
+    /// Interprets the body as a `T`, requiring an exact size match.
+    fn exact<T: FromBytes + KnownLayout + Immutable + Unaligned>(&self) -> Result<&'a T, BadRecord> {
         T::ref_from_bytes(self.bytes).map_err(|_| self.bad_size())
     }
 
@@ -596,8 +598,8 @@ impl<'a> Body<'a, '_> {
         &self,
         (extent, shard, index): (U32, U32, U32),
         version: RawVersion,
-    ) -> Result<Subject, BadRecord> {
-        Ok(Subject {
+    ) -> Result<ChangeSubject, BadRecord> {
+        Ok(ChangeSubject {
             extent: self.extent(extent)?,
             shard: ShardSlot(shard.get()),
             index: index.get(),
@@ -607,33 +609,34 @@ impl<'a> Body<'a, '_> {
         })
     }
 
-    fn blocks(&self, raw: &RawBlocks) -> Result<(Subject, Blocks), BadRecord> {
+    fn blocks(&self, raw: &RawBlocks) -> Result<(ChangeSubject, Blocks), BadRecord> {
         let (first, count) = (raw.first.get(), raw.count.get());
         let blocks = Blocks::new(first.into(), count.into()).ok_or(BadRecord::Blocks { first, count })?;
         Ok((self.subject((raw.extent, raw.shard, raw.index), raw.version)?, blocks))
     }
 
     fn staged(&self) -> Result<Record<'a>, BadRecord> {
-        let raw: &RawStaged = self.whole()?;
-        let (first, count, at) = (raw.first.get(), raw.count.get(), raw.at.get());
+        let raw: &RawStaged = self.exact()?;
+        let (first, count, address) = (raw.first.get(), raw.count.get(), raw.address.get());
         let blocks = Blocks::new(first.into(), count.into()).ok_or(BadRecord::Blocks { first, count })?;
-        let there = at.checked_add(count.into()).is_some_and(|end| end <= self.layout.device_blocks());
-        if !there {
-            return Err(BadRecord::Address { at, count: count.into() });
+        let in_bounds =
+            address.checked_add(count.into()).is_some_and(|end| end <= self.layout.device_blocks());
+        if !in_bounds {
+            return Err(BadRecord::Address { address, count: count.into() });
         }
-        Ok(Record::Staged { extent: self.extent(raw.extent)?, blocks, at })
+        Ok(Record::Staged { extent: self.extent(raw.extent)?, blocks, address })
     }
 
     fn write(&self) -> Result<Record<'a>, BadRecord> {
         let (raw, rest) = RawBlocks::ref_from_prefix(self.bytes).map_err(|_| self.bad_size())?;
         let (subject, blocks) = self.blocks(raw)?;
-        let sums =
+        let checksums =
             <[U32]>::ref_from_bytes_with_elems(rest, blocks.count() as usize).map_err(|_| self.bad_size())?;
-        Ok(Record::Write { subject, blocks, sums: Sums(Of::Read(sums)) })
+        Ok(Record::Write { subject, blocks, checksums: RecordChecksums(ChecksumSlice::Encoded(checksums)) })
     }
 
     fn shard(&self) -> Result<Record<'a>, BadRecord> {
-        let raw: &RawShard = self.whole()?;
+        let raw: &RawShard = self.exact()?;
         let flags = raw.flags.get();
         if flags & !FLAG_SINGLE != 0 {
             return Err(BadRecord::Flags(flags as u8));
@@ -649,7 +652,7 @@ impl<'a> Body<'a, '_> {
     }
 
     fn slab(&self) -> Result<(Slab, u64), BadRecord> {
-        let raw: &RawSlab = self.whole()?;
+        let raw: &RawSlab = self.exact()?;
         let slab = Slab(raw.slab.get());
         if !self.layout.has_slab(slab) {
             return Err(BadRecord::Slab(slab));

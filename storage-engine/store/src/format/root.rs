@@ -1,38 +1,38 @@
-//! The root of a lane: written last in each checkpoint, it says which table pages hold and from where on the journal
-//! must be replayed (PROTOCOL S4).
+//! Lane roots. The root is written last in each checkpoint; it references the current table pages and records where
+//! journal replay starts (PROTOCOL S4).
 
 use ashlar_io::BLOCK_BYTES;
 use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::block::{self, BadBlock, BlockKind, DeviceId, HEADER_BYTES, PageRef, Place, bad_field};
+use super::block::{self, BadBlock, BlockKind, BlockLocation, DeviceId, HEADER_BYTES, PageRef, bad_field};
 use super::layout::{Area, Layout, Slab, Slot};
 use crate::ids::{SegmentId, ShardId, Version};
 use crate::lane::ShardSlot;
 
-/// Bit of a shard's flags: single-replica mode (PROTOCOL S2).
+/// Shard flag: single-replica mode (PROTOCOL S2).
 pub(crate) const FLAG_SINGLE: u32 = 1 << 0;
 
-/// What a checkpoint says of a lane.
+/// Checkpointed state of a lane.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Root {
-    /// Rises with each checkpoint; its remainder is the slot.
+    /// Incremented at each checkpoint. Its parity selects the slot.
     pub generation: u64,
     /// The lane.
     pub lane: u32,
-    /// No journal block from the tail on is of an older one (PROTOCOL S5).
+    /// Minimum incarnation of the journal blocks at or after the tail (PROTOCOL S5).
     pub incarnation: u32,
     /// Sequence of the oldest journal block that recovery needs.
     pub tail: u64,
     /// Number of the first record of the tail block.
     pub first_record: u64,
-    /// Sequence up to which all journal blocks are durable when this is (PROTOCOL S5): records of before the tail are
-    /// among them. 0: not known.
+    /// All journal blocks up to this sequence number, including those with carried-forward records, are durable before
+    /// this root is (PROTOCOL S5). 0 means unknown.
     pub acked_through: u64,
     /// Slabs that the lane owns.
     pub slabs: Vec<SlabEntry>,
-    /// Shards that it knows.
+    /// Shards stored in the lane.
     pub shards: Vec<ShardEntry>,
 }
 
@@ -41,48 +41,48 @@ pub struct Root {
 pub struct SlabEntry {
     /// The slab.
     pub slab: Slab,
-    /// Generation of its owner entry (PROTOCOL S7).
+    /// Owner generation (PROTOCOL S7).
     pub owner_generation: u64,
-    /// Its table pages, as many as slabs have; `None`: never written, all of its extents are free.
+    /// One reference per table page. `None` means the page was never written and all its extents are free.
     pub pages: Vec<Option<PageRef>>,
 }
 
 /// A shard of a lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardEntry {
-    /// What journal records call it.
+    /// Compact identifier used in journal records.
     pub slot: ShardSlot,
     /// The shard.
     pub shard: ShardId,
     /// Single-replica mode is on (PROTOCOL S2).
     pub single: bool,
-    /// Durable on every in-sync replica (PROTOCOL S1).
+    /// Commit watermark: the version up to which changes are durable on every in-sync replica (PROTOCOL S1).
     pub committed: Version,
-    /// Base (PROTOCOL R5).
+    /// Base version for resync (PROTOCOL R5).
     pub base: Version,
 }
 
-/// What is written for a root: the body, a flush, the first block, a flush.
+/// An encoded root. Write order: body, flush, first block, flush.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RootImage {
-    /// Where it is written.
+    /// Destination slot.
     pub slot: Area,
     /// The slot's first block.
     pub first: Vec<u8>,
-    /// What stands behind it, whole blocks; maybe none.
+    /// The remaining blocks, zero-padded; may be empty.
     pub body: Vec<u8>,
 }
 
-/// A lane has more slabs and shards than its roots have room for.
+/// A lane has more slab and shard entries than fit in a root slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the root of lane {lane} needs {bytes} bytes, and there is room for {room}")]
+#[error("root of lane {lane} needs {bytes} bytes, exceeding the slot capacity of {capacity} bytes")]
 pub struct RootTooLarge {
     /// The lane.
     pub lane: u32,
-    /// Bytes of the body.
+    /// Body size in bytes.
     pub bytes: u64,
-    /// Bytes that fit.
-    pub room: u64,
+    /// Slot capacity in bytes.
+    pub capacity: u64,
 }
 
 /// The first block of a root slot.
@@ -159,7 +159,10 @@ struct RawShard {
 const SLAB_BYTES: usize = size_of::<RawSlab>();
 const PAGE_BYTES: usize = size_of::<RawPageRef>();
 const SHARD_BYTES: usize = size_of::<RawShard>();
-const _: () = assert!(SLAB_BYTES == 16 && PAGE_BYTES == 16 && SHARD_BYTES == 64, "as documented");
+const _: () = assert!(
+    SLAB_BYTES == 16 && PAGE_BYTES == 16 && SHARD_BYTES == 64,
+    "sizes must match the on-disk format reference"
+);
 
 impl From<Version> for RawVersion {
     fn from(version: Version) -> Self {
@@ -174,7 +177,7 @@ impl RawVersion {
 }
 
 impl Root {
-    /// The first root of a lane: it owns nothing, its journal has no block yet, and it was never open.
+    /// Returns the initial root of a newly formatted lane: no slabs, no shards and an empty journal.
     pub const fn empty(lane: u32) -> Self {
         Self {
             generation: 1,
@@ -188,38 +191,39 @@ impl Root {
         }
     }
 
-    /// Bytes of a body with so many entries.
+    /// Returns the body size in bytes for the given entry counts.
     pub fn body_bytes(layout: &Layout, slabs: usize, shards: usize) -> u64 {
         let slab = SLAB_BYTES + PAGE_BYTES * layout.table_pages() as usize;
         slabs as u64 * slab as u64 + shards as u64 * SHARD_BYTES as u64
     }
 
-    /// Bytes that a body can have.
-    pub fn room(layout: &Layout) -> u64 {
+    /// Returns the maximum body size in bytes.
+    pub fn capacity(layout: &Layout) -> u64 {
         (layout.root(0, Slot::Even).blocks - 1) * BLOCK_BYTES as u64
     }
 
-    /// Shards that a lane can have: there is room for them, even if it gets all slabs of the device.
+    /// Returns the maximum number of shards per lane. They fit in the root even if the lane owns every slab.
     pub fn shards_max(layout: &Layout) -> u64 {
-        let room = Self::room(layout);
-        let rest = room.saturating_sub(Self::body_bytes(layout, layout.slabs() as usize, 0));
-        // Half of it is for slabs that come when the device grows.
-        rest.min(room / 2) / SHARD_BYTES as u64
+        let capacity = Self::capacity(layout);
+        let rest = capacity.saturating_sub(Self::body_bytes(layout, layout.slabs() as usize, 0));
+        // Reserve half of the capacity for slabs added when the device grows.
+        rest.min(capacity / 2) / SHARD_BYTES as u64
     }
 
-    /// Puts it into the slot of its generation. Each slab has as many pages as slabs of the layout have.
+    /// Encodes the root for the slot selected by its generation. Each slab entry must have [`Layout::table_pages`] page
+    /// references.
     ///
     /// # Errors
-    /// It does not fit.
+    /// Fails if the body exceeds the slot capacity.
     ///
     /// # Panics
     /// If the device has no such lane.
     pub fn encode(&self, layout: &Layout, device: DeviceId) -> Result<RootImage, RootTooLarge> {
         let slot = layout.root(self.lane, Slot::of(self.generation));
         let bytes = Self::body_bytes(layout, self.slabs.len(), self.shards.len());
-        let room = Self::room(layout);
-        if bytes > room {
-            return Err(RootTooLarge { lane: self.lane, bytes, room });
+        let capacity = Self::capacity(layout);
+        if bytes > capacity {
+            return Err(RootTooLarge { lane: self.lane, bytes, capacity });
         }
         let mut body = Vec::with_capacity((bytes as usize).next_multiple_of(BLOCK_BYTES));
         self.slabs.iter().for_each(|slab| push_slab(&mut body, slab, layout.table_pages()));
@@ -238,13 +242,23 @@ impl Root {
         body.resize(body.len().next_multiple_of(BLOCK_BYTES), 0);
         let mut first = vec![0; BLOCK_BYTES];
         first[HEADER_BYTES..HEADER_BYTES + size_of::<Raw>()].copy_from_slice(raw.as_bytes());
-        block::seal(&mut first, BlockKind::Root, Place { device, address: slot.first }, self.generation);
+        block::seal(
+            &mut first,
+            BlockKind::Root,
+            BlockLocation { device, address: slot.first },
+            self.generation,
+        );
         Ok(RootImage { slot, first, body })
     }
 }
 
 fn push_slab(body: &mut Vec<u8>, entry: &SlabEntry, pages: u32) {
-    debug_assert_eq!(entry.pages.len(), pages as usize, "slab {} has as many pages as all", entry.slab);
+    debug_assert_eq!(
+        entry.pages.len(),
+        pages as usize,
+        "wrong number of table pages for slab {}",
+        entry.slab
+    );
     let raw = RawSlab {
         slab: entry.slab.0.into(),
         reserved: U32::ZERO,
@@ -273,10 +287,10 @@ fn push_shard(body: &mut Vec<u8>, entry: &ShardEntry) {
 }
 
 impl RootHeader {
-    /// Reads the first block of a root slot of `lane`.
+    /// Decodes the first block of a root slot of `lane`.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if the block is corrupt or has an invalid field.
     ///
     /// # Panics
     /// If the device has no such lane.
@@ -288,7 +302,7 @@ impl RootHeader {
         slot: Slot,
     ) -> Result<Self, BadBlock> {
         let area = layout.root(lane, slot);
-        let header = block::open(block, BlockKind::Root, Place { device, address: area.first })?;
+        let header = block::open(block, BlockKind::Root, BlockLocation { device, address: area.first })?;
         let raw: &Raw = block::fields(block, HEADER_BYTES)?;
         if Slot::of(header.generation) != slot {
             return Err(bad_field("generation", header.generation));
@@ -303,7 +317,7 @@ impl RootHeader {
         if Root::body_bytes(layout, slabs as usize, shards as usize) != u64::from(bytes) {
             return Err(bad_field("number of shards", shards));
         }
-        if u64::from(bytes) > Root::room(layout) {
+        if u64::from(bytes) > Root::capacity(layout) {
             return Err(bad_field("body length", bytes));
         }
         Ok(Self {
@@ -320,15 +334,15 @@ impl RootHeader {
         })
     }
 
-    /// Blocks of the body, which follow the first.
+    /// Returns the number of body blocks that follow the header.
     pub const fn body_blocks(&self) -> u64 {
         (self.body_bytes as u64).div_ceil(BLOCK_BYTES as u64)
     }
 
-    /// Takes the root from the body's blocks.
+    /// Verifies and decodes the body.
     ///
     /// # Errors
-    /// They are not those that were written, or name what the device does not have.
+    /// Fails if the body is truncated, has a CRC mismatch or contains an invalid entry.
     pub fn decode_body(&self, body: &[u8], layout: &Layout) -> Result<Root, BadBlock> {
         let bytes = body.get(..self.body_bytes as usize).ok_or(BadBlock::Length(body.len()))?;
         let computed = crc32c::crc32c(bytes);
@@ -374,7 +388,7 @@ fn shard_entry(bytes: &[u8]) -> Result<ShardEntry, BadBlock> {
     let raw: &RawShard = block::fields(bytes, 0)?;
     let flags = raw.flags.get();
     if flags & !FLAG_SINGLE != 0 {
-        return Err(bad_field("shard's flags", flags));
+        return Err(bad_field("shard flags", flags));
     }
     let segment = SegmentId { volume: Uuid::from_bytes(raw.volume), index: raw.segment.get() };
     Ok(ShardEntry {

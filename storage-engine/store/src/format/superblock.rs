@@ -1,4 +1,4 @@
-//! The superblock: what a device is, whose, and how it is laid out.
+//! The superblock: identity, ownership and layout of a device.
 
 use std::fmt;
 
@@ -6,29 +6,29 @@ use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::block::{self, BadBlock, BlockKind, DeviceId, HEADER_BYTES, Place};
-use super::layout::{Geometry, Layout, LayoutError, Row};
+use super::block::{self, BadBlock, BlockKind, BlockLocation, DeviceId, HEADER_BYTES};
+use super::layout::{AreaArray, Geometry, Layout, LayoutError};
 
 /// The version of the format that this code writes.
 pub const FORMAT_VERSION: u32 = 2;
-/// Longest label, in bytes of UTF-8.
+/// Maximum label length in bytes.
 pub const LABEL_BYTES: usize = 64;
 
-/// Bit of the flags: the device may tear blocks (PROTOCOL S9).
-const FLAG_TORN_PRONE: u32 = 1 << 0;
+/// Superblock flag: the device may tear blocks (PROTOCOL S9).
+const FLAG_NON_ATOMIC_WRITES: u32 = 1 << 0;
 
-/// What a device is called by people: at most 64 bytes of UTF-8 without control characters.
+/// Human-readable device label: at most 64 bytes of UTF-8 without control characters.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Label(String);
 
 impl Label {
-    /// `None` if it is too long or has control characters.
+    /// Creates a label. Returns `None` if it is too long or contains control characters.
     pub fn new(label: impl Into<String>) -> Option<Self> {
         let label = label.into();
         (label.len() <= LABEL_BYTES && !label.chars().any(char::is_control)).then_some(Self(label))
     }
 
-    /// The label.
+    /// Returns the label text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -40,52 +40,52 @@ impl fmt::Display for Label {
     }
 }
 
-/// What a device is.
+/// Identity and layout of a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Superblock {
-    /// Rises with each change.
+    /// Incremented on each update.
     pub generation: u64,
     /// The device.
     pub device: DeviceId,
-    /// The cluster; `None` on a node that belongs to none.
+    /// Cluster ID, or `None` on a standalone node.
     pub cluster: Option<Uuid>,
     /// The node.
     pub node: Uuid,
     /// The pool.
     pub pool: Uuid,
-    /// Where things are.
+    /// Device layout.
     pub layout: Layout,
-    /// When it was formatted, in seconds since 1970.
+    /// Unix time of formatting, in seconds.
     pub formatted_at: u64,
-    /// It may tear blocks: writes are logged (PROTOCOL S9).
-    pub torn_prone: bool,
-    /// What people call it.
+    /// Whether the device may tear blocks, so that writes must be staged (PROTOCOL S9).
+    pub non_atomic_writes: bool,
+    /// Human-readable label.
     pub label: Label,
 }
 
-/// Why a superblock copy cannot be used.
+/// Reason a superblock copy is unusable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BadSuperblock {
-    /// The block is bad.
+    /// The block failed verification.
     #[error(transparent)]
     Block(#[from] BadBlock),
-    /// It has another format.
-    #[error("it has format version {found}, and this program knows {FORMAT_VERSION}")]
+    /// The format version is unsupported.
+    #[error("unsupported format version {found} (this build supports version {FORMAT_VERSION})")]
     Version {
-        /// Which one.
+        /// Version stored on the device.
         found: u32,
     },
-    /// It needs features that this code does not know.
-    #[error("it needs features that this program does not know (bits {bits:#x})")]
+    /// Unknown incompatible-feature bits are set.
+    #[error("unsupported format features (bits {bits:#x})")]
     Features {
-        /// Their bits.
+        /// The unknown feature bits.
         bits: u32,
     },
-    /// Its layout is impossible.
-    #[error("its layout is impossible: {0}")]
+    /// The layout is invalid.
+    #[error("invalid layout: {0}")]
     Layout(#[from] LayoutError),
-    /// Its label is no text.
-    #[error("its label is not UTF-8, or has control characters")]
+    /// The label is invalid.
+    #[error("label is not valid UTF-8 or contains control characters")]
     Label,
 }
 
@@ -113,21 +113,21 @@ struct Raw {
 const _: () = assert!(HEADER_BYTES + size_of::<Raw>() == 256, "the label ends at byte 256");
 
 impl Superblock {
-    /// The copies that hold this generation: one at the front, one at the back (see [`Layout::superblocks`]). Those
-    /// of the generation before stay until this one is durable.
+    /// Returns the indices of the front and back copies that store this generation (see [`Layout::superblocks`]). The
+    /// other two keep the previous generation.
     pub const fn copies(&self) -> [usize; 2] {
         let odd = (self.generation % 2) as usize;
         [odd, 2 + odd]
     }
 
-    /// Writes it as the copy at `address`.
+    /// Encodes the copy for `address`.
     ///
     /// # Panics
     /// If `block` is not 4096 bytes.
     pub fn encode(&self, block: &mut [u8], address: u64) {
         let Geometry { device_blocks, extents_per_slab, lanes, catalog, roots, journals, slabs_first, slabs } =
             self.layout.geometry();
-        let row = |row: Row| [row.first.into(), row.blocks.into()];
+        let areas = |areas: AreaArray| [areas.first.into(), areas.blocks.into()];
         let mut label = [0; LABEL_BYTES];
         label[..self.label.0.len()].copy_from_slice(self.label.0.as_bytes());
         let raw = Raw {
@@ -139,42 +139,47 @@ impl Superblock {
             device_blocks: device_blocks.into(),
             extents_per_slab: extents_per_slab.into(),
             lanes: lanes.into(),
-            catalog: row(catalog),
-            roots: row(roots),
-            journals: row(journals),
+            catalog: areas(catalog),
+            roots: areas(roots),
+            journals: areas(journals),
             slabs: [slabs_first.into(), slabs.into()],
             formatted_at: self.formatted_at.into(),
-            flags: if self.torn_prone { FLAG_TORN_PRONE } else { 0 }.into(),
+            flags: if self.non_atomic_writes { FLAG_NON_ATOMIC_WRITES } else { 0 }.into(),
             reserved: U32::ZERO,
             label,
         };
         block.fill(0);
         block[HEADER_BYTES..HEADER_BYTES + size_of::<Raw>()].copy_from_slice(raw.as_bytes());
-        block::seal(block, BlockKind::Superblock, Place { device: self.device, address }, self.generation);
+        block::seal(
+            block,
+            BlockKind::Superblock,
+            BlockLocation { device: self.device, address },
+            self.generation,
+        );
     }
 
-    /// Reads the copy at `address`, which must be one of its places.
+    /// Decodes the copy read from `address`.
     ///
     /// # Errors
-    /// Why it cannot be used.
+    /// Fails if the copy is corrupt, misplaced or in an unsupported format.
     pub fn decode(block: &[u8], address: u64) -> Result<Self, BadSuperblock> {
-        let (device, header) = block::open_of_any_device(block, BlockKind::Superblock, address)?;
+        let (device, header) = block::open_any_device(block, BlockKind::Superblock, address)?;
         let raw: &Raw = block::fields(block, HEADER_BYTES)?;
-        // Before anything else: the rest may mean something else in another version.
+        // Check the version first: other versions may define the remaining fields differently.
         if raw.version.get() != FORMAT_VERSION {
             return Err(BadSuperblock::Version { found: raw.version.get() });
         }
         if raw.incompatible.get() != 0 {
             return Err(BadSuperblock::Features { bits: raw.incompatible.get() });
         }
-        let row = |row: [U64; 2]| Row { first: row[0].get(), blocks: row[1].get() };
+        let areas = |areas: [U64; 2]| AreaArray { first: areas[0].get(), blocks: areas[1].get() };
         let layout = Layout::check(Geometry {
             device_blocks: raw.device_blocks.get(),
             extents_per_slab: raw.extents_per_slab.get(),
             lanes: raw.lanes.get(),
-            catalog: row(raw.catalog),
-            roots: row(raw.roots),
-            journals: row(raw.journals),
+            catalog: areas(raw.catalog),
+            roots: areas(raw.roots),
+            journals: areas(raw.journals),
             slabs_first: raw.slabs[0].get(),
             slabs: raw.slabs[1].get(),
         })?;
@@ -193,7 +198,7 @@ impl Superblock {
             pool: Uuid::from_bytes(raw.pool),
             layout,
             formatted_at: raw.formatted_at.get(),
-            torn_prone: raw.flags.get() & FLAG_TORN_PRONE != 0,
+            non_atomic_writes: raw.flags.get() & FLAG_NON_ATOMIC_WRITES != 0,
             label: Label::new(label).ok_or(BadSuperblock::Label)?,
         })
     }

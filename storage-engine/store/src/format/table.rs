@@ -1,19 +1,19 @@
-//! Table pages: what each extent of a slab holds.
+//! Extent table pages, which map a slab's physical extents to logical extents.
 
 use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::block::{self, BadBlock, BlockKind, HEADER_BYTES, PageRef, Place, bad_field};
+use super::block::{self, BadBlock, BlockKind, BlockLocation, HEADER_BYTES, PageRef, bad_field};
 use super::layout::{ENTRIES_PER_PAGE, Layout, Slab};
 use crate::ids::{ExtentId, SegmentId, Version};
 use crate::lane::ShardSlot;
 
-/// Bytes of an entry.
+/// Size of an entry in bytes.
 pub const ENTRY_BYTES: usize = size_of::<RawEntry>();
 
-/// Where the entries begin.
-const ENTRIES_AT: usize = 64;
+/// Byte offset of the first entry.
+const ENTRIES_OFFSET: usize = 64;
 
 const STATE_FREE: u8 = 0;
 const STATE_ALLOCATED: u8 = 1;
@@ -23,37 +23,37 @@ const FLAG_SUSPECT: u8 = 1 << 1;
 const FLAG_CHECKSUMS: u8 = 1 << 2;
 const FLAGS: u8 = FLAG_OPEN | FLAG_SUSPECT | FLAG_CHECKSUMS;
 
-/// What a table says about an extent.
+/// Table entry for one physical extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Entry {
-    /// Generation of the newest checksum page ever written for the extent, 0 if none was. It stays when the extent
-    /// is freed, so that no generation is used twice.
+    /// Generation of the newest checksum page written for this extent, or 0 if none. Preserved when the extent is
+    /// freed, so that generations are never reused.
     pub page_generation: u64,
-    /// What it holds; `None` if it is free.
-    pub held: Option<Held>,
+    /// The current allocation, or `None` if the extent is free.
+    pub allocation: Option<Allocation>,
 }
 
-/// What an extent holds.
+/// State of an allocated extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Held {
-    /// The extent of a segment.
+pub struct Allocation {
+    /// The logical extent stored here.
     pub extent: ExtentId,
-    /// The shard that it belongs to, by its slot in the root.
+    /// Slot of the owning shard.
     pub shard: ShardSlot,
     /// Version of its last change.
     pub last: Version,
-    /// It may be written without a further record (design §6).
+    /// Whether the extent can be overwritten without first journaling an open record (design §6).
     pub open: bool,
-    /// It was open at a crash and not verified since (PROTOCOL S2).
+    /// Whether the extent was open during a crash and has not been verified since (PROTOCOL S2).
     pub suspect: bool,
-    /// CRC of its checksum page, that of [`Entry::page_generation`]; `None`: no block was ever written.
-    pub checksums: Option<u32>,
+    /// CRC of the checksum page at [`Entry::page_generation`], or `None` if this allocation has no page yet.
+    pub page_crc: Option<u32>,
 }
 
 impl Entry {
-    /// Its checksum page.
+    /// Returns the reference to the extent's checksum page, if it has one.
     pub fn page(&self) -> Option<PageRef> {
-        let crc = self.held?.checksums?;
+        let crc = self.allocation?.page_crc?;
         Some(PageRef { generation: self.page_generation, crc })
     }
 }
@@ -88,18 +88,18 @@ impl From<&Entry> for RawEntry {
     fn from(entry: &Entry) -> Self {
         let mut raw = RawEntry::new_zeroed();
         raw.page_generation = entry.page_generation.into();
-        if let Some(held) = &entry.held {
-            raw.volume = held.extent.segment.volume.into_bytes();
-            raw.segment = held.extent.segment.index.into();
-            raw.index = held.extent.index.into();
-            raw.shard = held.shard.0.into();
-            raw.epoch = held.last.epoch.into();
-            raw.sequence = held.last.sequence.into();
+        if let Some(allocation) = &entry.allocation {
+            raw.volume = allocation.extent.segment.volume.into_bytes();
+            raw.segment = allocation.extent.segment.index.into();
+            raw.index = allocation.extent.index.into();
+            raw.shard = allocation.shard.0.into();
+            raw.epoch = allocation.last.epoch.into();
+            raw.sequence = allocation.last.sequence.into();
             raw.state = STATE_ALLOCATED;
-            raw.flags = if held.open { FLAG_OPEN } else { 0 }
-                | if held.suspect { FLAG_SUSPECT } else { 0 }
-                | if held.checksums.is_some() { FLAG_CHECKSUMS } else { 0 };
-            raw.page_crc = held.checksums.unwrap_or(0).into();
+            raw.flags = if allocation.open { FLAG_OPEN } else { 0 }
+                | if allocation.suspect { FLAG_SUSPECT } else { 0 }
+                | if allocation.page_crc.is_some() { FLAG_CHECKSUMS } else { 0 };
+            raw.page_crc = allocation.page_crc.unwrap_or(0).into();
         }
         raw
     }
@@ -108,40 +108,40 @@ impl From<&Entry> for RawEntry {
 impl RawEntry {
     fn decode(&self) -> Result<Entry, BadBlock> {
         let page_generation = self.page_generation.get();
-        let held = match self.state {
+        let allocation = match self.state {
             STATE_FREE => None,
             STATE_ALLOCATED => {
                 if self.flags & !FLAGS != 0 {
-                    return Err(bad_field("entry's flags", self.flags));
+                    return Err(bad_field("entry flags", self.flags));
                 }
-                let checksums = (self.flags & FLAG_CHECKSUMS != 0).then_some(self.page_crc.get());
-                if checksums.is_some() && page_generation == 0 {
-                    return Err(bad_field("entry's checksum page generation", page_generation));
+                let page_crc = (self.flags & FLAG_CHECKSUMS != 0).then_some(self.page_crc.get());
+                if page_crc.is_some() && page_generation == 0 {
+                    return Err(bad_field("entry checksum page generation", page_generation));
                 }
                 let segment = SegmentId { volume: Uuid::from_bytes(self.volume), index: self.segment.get() };
-                Some(Held {
+                Some(Allocation {
                     extent: ExtentId { segment, index: self.index.get() },
                     shard: ShardSlot(self.shard.get()),
                     last: Version { epoch: self.epoch.get(), sequence: self.sequence.get() },
                     open: self.flags & FLAG_OPEN != 0,
                     suspect: self.flags & FLAG_SUSPECT != 0,
-                    checksums,
+                    page_crc,
                 })
             }
-            state => return Err(bad_field("entry's state", state)),
+            state => return Err(bad_field("entry state", state)),
         };
-        Ok(Entry { page_generation, held })
+        Ok(Entry { page_generation, allocation })
     }
 }
 
-/// Writes page `page` of `slab` for `place`, and says what the root must say of it. `entries` are all of the page, in
-/// order.
+/// Encodes table page `page` of `slab` for `location` and returns the reference to store in the root. `entries` must
+/// yield all entries of the page in order.
 ///
 /// # Panics
-/// If `block` is not 4096 bytes or `entries` are too many.
+/// If `block` is not 4096 bytes or the entries do not fit.
 pub fn encode_page<'a>(
     block: &mut [u8],
-    place: Place,
+    location: BlockLocation,
     generation: u64,
     (slab, page): (Slab, u32),
     entries: impl IntoIterator<Item = &'a Entry>,
@@ -149,28 +149,27 @@ pub fn encode_page<'a>(
     block.fill(0);
     let raw = RawPage { slab: slab.0.into(), first: (page * ENTRIES_PER_PAGE).into() };
     block[HEADER_BYTES..HEADER_BYTES + size_of::<RawPage>()].copy_from_slice(raw.as_bytes());
-    let mut at = ENTRIES_AT;
+    let mut offset = ENTRIES_OFFSET;
     for entry in entries {
-        block[at..at + ENTRY_BYTES].copy_from_slice(RawEntry::from(entry).as_bytes());
-        at += ENTRY_BYTES;
+        block[offset..offset + ENTRY_BYTES].copy_from_slice(RawEntry::from(entry).as_bytes());
+        offset += ENTRY_BYTES;
     }
-    let crc = block::seal(block, BlockKind::TablePage, place, generation);
+    let crc = block::seal(block, BlockKind::TablePage, location, generation);
     PageRef { generation, crc }
 }
 
-/// Reads page `page` of `slab`, which stands at `place` and is the one that the root means: as many entries as the
-/// page has.
+/// Verifies table page `page` of `slab` against the root's reference and returns its entries.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the page is corrupt, stale or has an invalid field.
 pub fn decode_page(
     block: &[u8],
-    place: Place,
+    location: BlockLocation,
     expected: PageRef,
     layout: &Layout,
     (slab, page): (Slab, u32),
 ) -> Result<Vec<Entry>, BadBlock> {
-    let header = block::open(block, BlockKind::TablePage, place)?;
+    let header = block::open(block, BlockKind::TablePage, location)?;
     if header.generation != expected.generation {
         return Err(bad_field("generation", header.generation));
     }
@@ -187,6 +186,6 @@ pub fn decode_page(
     }
     let entries = layout.extents_per_slab().saturating_sub(first).min(ENTRIES_PER_PAGE);
     (0..entries as usize)
-        .map(|index| block::fields::<RawEntry>(block, ENTRIES_AT + index * ENTRY_BYTES)?.decode())
+        .map(|index| block::fields::<RawEntry>(block, ENTRIES_OFFSET + index * ENTRY_BYTES)?.decode())
         .collect()
 }

@@ -1,42 +1,48 @@
-//! Checkpoints: what is known in memory goes to the tables, then the journal's tail moves (PROTOCOL S4, S10, S15).
+//! Checkpoints write dirty metadata so that the journal tail can advance (PROTOCOL S4, S10, S15).
 //!
-//! In this order: images of changed checksum pages; images of changed table pages; records that are not committed
-//! everywhere once more at the journal's head (S1); a flush, which makes all of it durable and the data that it tells
-//! of; the root, which names it all; a flush; the tail. At no time does the device hold fewer than one complete set.
+//! 1. Write dirty checksum pages, then dirty table pages.
+//! 2. Carry uncommitted records forward to the journal head (S1).
+//! 3. Flush, making this metadata and the data it describes durable.
+//! 4. Write the root and flush again.
+//! 5. Advance the tail.
+//!
+//! Pages and roots alternate between two slots, so the device always has one complete checkpoint.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Disk, World};
 
-use super::journal::Room;
-use super::tables::{Openness, Uncommitted, UncommittedKind};
+use super::journal::SpaceClass;
+use super::tables::{OpenState, Uncommitted, UncommittedKind};
 use super::types::{LaneError, ShardSlot};
-use super::{Inner, many, retry};
+use super::{Inner, retry, try_for_each_concurrent};
 use crate::format::layout::ENTRIES_PER_PAGE;
-use crate::format::{Entry, Extent, Place, Record, Root, Slab, SlabEntry, Slot, Subject, table};
+use crate::format::{
+    BlockLocation, ChangeSubject, Entry, Extent, Record, Root, Slab, SlabEntry, Slot, table,
+};
 
-/// Metadata I/Os in flight at a time: a bound on memory, deep enough for a device.
+/// Maximum concurrent metadata I/Os: bounds memory use while keeping the device busy.
 pub(super) const PAGES_IN_FLIGHT: usize = 16;
 
-/// Before a checkpoint follows one that gave up nothing.
-const PAUSE: Duration = Duration::from_millis(10);
+/// Delay after a checkpoint that did not advance the tail.
+const BACKOFF: Duration = Duration::from_millis(10);
 
-/// Checkpoints that an extent stays open without a write (lazily closed, design §6).
+/// Number of checkpoints for which an idle extent stays open (design §6).
 const OPEN_CHECKPOINTS: u64 = 2;
 
-/// Which extents a checkpoint closes.
+/// Selects the extents that a checkpoint closes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Close {
-    /// Those that were not written for some checkpoints, and as many more as are open beyond the limit.
+pub(super) enum CloseExtents {
+    /// Extents that have been idle long enough, plus the oldest ones if too many are open.
     Idle,
-    /// All: the lane ends.
+    /// All idle extents, at shutdown.
     All,
 }
 
 impl<W: World> Inner<W> {
     /// Writes checkpoints as they become due, until the lane closes or stops.
-    pub(super) async fn checkpoints(self: Rc<Self>) {
+    pub(super) async fn checkpoint_loop(self: Rc<Self>) {
         loop {
             while !self.closing.get() && self.journal.check().is_ok() && !self.is_checkpoint_due() {
                 self.journal.checkpoint_due.notified().await;
@@ -45,13 +51,13 @@ impl<W: World> Inner<W> {
                 return;
             }
             let before = self.journal.tail();
-            if let Err(error) = self.checkpoint(Close::Idle).await {
+            if let Err(error) = self.checkpoint(CloseExtents::Idle).await {
                 self.journal.stop(&error.to_string());
                 return;
             }
             if self.is_checkpoint_due() && self.journal.tail() == before {
-                // Nothing could be given up: what holds the tail is in flight or not committed, extents are suspect.
-                self.world.sleep(PAUSE).await;
+                // No progress: in-flight or uncommitted records pin the tail, or suspect extents cannot be closed.
+                self.world.sleep(BACKOFF).await;
             }
         }
     }
@@ -62,8 +68,8 @@ impl<W: World> Inner<W> {
             || self.tables.borrow().open.len() > self.config.open_extents
     }
 
-    /// Writes one.
-    pub(super) async fn checkpoint(self: &Rc<Self>, close: Close) -> Result<(), LaneError> {
+    /// Writes one checkpoint.
+    pub(super) async fn checkpoint(self: &Rc<Self>, close: CloseExtents) -> Result<(), LaneError> {
         let target = self.journal.next_tail();
         self.write_checksum_pages().await?;
         self.close_extents(close);
@@ -86,41 +92,37 @@ impl<W: World> Inner<W> {
         Ok(retry::write(&self.world, &self.disk, address, &buffer.freeze()).await?)
     }
 
-    /// Closes extents on which nothing is on its way: those that nobody wrote for some checkpoints, and the longest
-    /// idle ones beyond the limit. Their data is flushed before a root names a table that says so (PROTOCOL S6); in the
-    /// journal this stands behind the records of all their writes.
-    fn close_extents(&self, close: Close) {
+    /// Closes the idle extents selected by `close`. Their data is flushed before the root references a table that marks
+    /// them closed (PROTOCOL S6), and each close record follows all of the extent's write records.
+    fn close_extents(&self, close: CloseExtents) {
         for extent in self.extents_to_close(close) {
-            // Who frees space must not wait for it: another checkpoint will close the rest.
-            if !self.journal.has_room(Room::Reserve) {
+            // A checkpoint must not wait for journal space, which only it can free. A later one closes the rest.
+            if !self.journal.has_space(SpaceClass::Reserve) {
                 return;
             }
             {
                 let mut tables = self.tables.borrow_mut();
-                tables.change(extent).open = Openness::Closed;
+                tables.modify(extent).open = OpenState::Closed;
                 tables.open.remove(&extent);
             }
             self.journal.append(&Record::Close { extent }).done();
         }
     }
 
-    fn extents_to_close(&self, close: Close) -> Vec<Extent> {
+    fn extents_to_close(&self, close: CloseExtents) -> Vec<Extent> {
         let tables = self.tables.borrow();
-        let idle = tables.open.iter().map(|extent| (tables.place(*extent), *extent));
-        let mut idle: Vec<(u64, Extent)> = idle
-            .filter(|(place, _)| place.is_idle())
-            .map(|(place, extent)| (place.touched, extent))
-            .collect();
+        let idle = tables.open.iter().map(|extent| (tables.info(*extent), *extent));
+        let mut idle: Vec<(u64, Extent)> =
+            idle.filter(|(info, _)| info.is_idle()).map(|(info, extent)| (info.last_write, extent)).collect();
         idle.sort_unstable();
-        let beyond = match tables.open.len() > self.config.open_extents {
+        let excess = match tables.open.len() > self.config.open_extents {
             true => tables.open.len() - self.config.open_extents / 2,
             false => 0,
         };
-        let is_old = |touched: u64| touched + OPEN_CHECKPOINTS <= self.checkpoints.get();
-        let due = idle
-            .into_iter()
-            .enumerate()
-            .filter(|(at, (touched, _))| close == Close::All || *at < beyond || is_old(*touched));
+        let is_old = |last_write: u64| last_write + OPEN_CHECKPOINTS <= self.checkpoints.get();
+        let due = idle.into_iter().enumerate().filter(|(index, (last_write, _))| {
+            close == CloseExtents::All || *index < excess || is_old(*last_write)
+        });
         due.map(|(_, (_, extent))| extent).collect()
     }
 
@@ -133,7 +135,7 @@ impl<W: World> Inner<W> {
             });
             pages.collect()
         };
-        many(&dirty, PAGES_IN_FLIGHT, async |(slab, page): &(Slab, u32)| {
+        try_for_each_concurrent(&dirty, PAGES_IN_FLIGHT, async |(slab, page): &(Slab, u32)| {
             self.write_table_page(*slab, *page).await
         })
         .await
@@ -149,13 +151,13 @@ impl<W: World> Inner<W> {
             let generation = state.pages[page as usize].map_or(0, |old| old.generation) + 1;
             let address = self.site.layout.slab(slab).table_page(page, Slot::of(generation));
             let entries: Vec<_> = state
-                .places
+                .extents
                 .chunks(ENTRIES_PER_PAGE as usize)
                 .nth(page as usize)
-                .map(|places| places.iter().map(|place| self.entry(place)).collect())
+                .map(|infos| infos.iter().map(|info| self.entry(info)).collect())
                 .unwrap_or_default();
-            let place = Place { device: self.site.device, address };
-            (address, table::encode_page(&mut buffer, place, generation, (slab, page), &entries))
+            let location = BlockLocation { device: self.site.device, address };
+            (address, table::encode_page(&mut buffer, location, generation, (slab, page), &entries))
         };
         self.write_metadata(address, buffer).await?;
         if let Some(state) = self.tables.borrow_mut().slabs.get_mut(slab) {
@@ -165,19 +167,20 @@ impl<W: World> Inner<W> {
         Ok(())
     }
 
-    /// What a table page says of an extent: also that it is open, for the tail will pass the record (PROTOCOL S15).
-    fn entry(&self, place: &super::tables::Place) -> Entry {
-        let mut entry = place.entry();
+    /// Builds an extent's table entry. It includes the open flag because the tail will pass the open record (PROTOCOL
+    /// S15).
+    fn entry(&self, info: &super::tables::ExtentInfo) -> Entry {
+        let mut entry = info.entry();
         if self.world.bug(Bug::DropOpenWithTail)
-            && let Some(held) = &mut entry.held
+            && let Some(allocation) = &mut entry.allocation
         {
-            held.open = false;
+            allocation.open = false;
         }
         entry
     }
 
-    /// PROTOCOL S1: the tail passes an uncommitted record only after a copy of it was appended at the head. Goes as far
-    /// towards `target` as the journal has room for the copies, and says how far.
+    /// Re-appends uncommitted records at the journal head so that the tail can pass them (PROTOCOL S1). Returns the new
+    /// tail and its first record number, as close to `target` as journal space allows.
     async fn carry_forward(&self, target: (u64, u64)) -> Result<(u64, u64), LaneError> {
         let slots: Vec<_> = self.tables.borrow().shards.keys().copied().collect();
         let mut sizes: Vec<(u64, usize)> = {
@@ -188,34 +191,34 @@ impl<W: World> Inner<W> {
                 .collect()
         };
         sizes.sort_unstable();
-        let (tail, first_record) = self.journal.carriable(target, &sizes);
+        let (tail, first_record) = self.journal.reachable_tail(target, &sizes);
         let mut newest = None;
         for slot in slots {
-            // Without a pause: the room that was counted is there, and none of them goes away.
-            let mut at = 0;
-            while let Some(old) = self.uncommitted(slot, at) {
+            // No await in this loop, so the free space and the set of records stay as computed above.
+            let mut index = 0;
+            while let Some(old) = self.uncommitted(slot, index) {
                 if old.record < first_record {
                     let ticket = self.journal.append(&carried(&old));
                     ticket.done();
                     let mut tables = self.tables.borrow_mut();
                     let shard = tables.shards.get_mut(&slot);
-                    if let Some(old) = shard.and_then(|shard| shard.uncommitted.get_mut(at)) {
+                    if let Some(old) = shard.and_then(|shard| shard.uncommitted.get_mut(index)) {
                         old.record = ticket.record;
                     }
                     newest = Some(ticket);
                 }
-                at += 1;
+                index += 1;
             }
         }
         if let Some(ticket) = newest {
-            self.journal.durable(&ticket).await?;
+            self.journal.wait_durable(&ticket).await?;
         }
         Ok((tail, first_record))
     }
 
-    /// One of the uncommitted records of a shard.
-    fn uncommitted(&self, slot: ShardSlot, at: usize) -> Option<Uncommitted> {
-        self.tables.borrow().shards.get(&slot)?.uncommitted.get(at).cloned()
+    /// Returns a shard's uncommitted record at `index`.
+    fn uncommitted(&self, slot: ShardSlot, index: usize) -> Option<Uncommitted> {
+        self.tables.borrow().shards.get(&slot)?.uncommitted.get(index).cloned()
     }
 
     async fn write_root(&self, tail: u64, first_record: u64) -> Result<(), LaneError> {
@@ -240,9 +243,9 @@ impl<W: World> Inner<W> {
                 shards: shards.collect(),
             }
         };
-        let image = root.encode(&self.site.layout, self.site.device).map_err(|error| {
-            LaneError::Stopped(format!("its root has no room for what it must name: {error}"))
-        })?;
+        let image = root
+            .encode(&self.site.layout, self.site.device)
+            .map_err(|error| LaneError::Stopped(format!("failed to encode root: {error}")))?;
         let chunk = W::MAX_BUFFER_BLOCKS * BLOCK_BYTES;
         let parts: Vec<(u64, &[u8])> = image
             .body
@@ -250,15 +253,14 @@ impl<W: World> Inner<W> {
             .enumerate()
             .map(|(index, part)| (image.slot.first + 1 + (index * W::MAX_BUFFER_BLOCKS) as u64, part))
             .collect();
-        many(&parts, PAGES_IN_FLIGHT, async |(address, part): &(u64, &[u8])| {
+        try_for_each_concurrent(&parts, PAGES_IN_FLIGHT, async |(address, part): &(u64, &[u8])| {
             let mut buffer = self.world.spare_buffer(part.len().div_ceil(BLOCK_BYTES));
             buffer[..part.len()].copy_from_slice(part);
             buffer[part.len()..].fill(0);
             self.write_metadata(*address, buffer).await
         })
         .await?;
-        // PROTOCOL S4, S6: the root must not be durable before the pages that it names, the data that they tell of, and
-        // the records that were carried forward.
+        // PROTOCOL S4, S6: the referenced pages, their data and the carried records must be durable before the root.
         if !self.world.bug(Bug::CloseBeforeDataDurable) {
             self.disk.flush().await?;
         }
@@ -271,12 +273,12 @@ impl<W: World> Inner<W> {
     }
 }
 
-/// The copy of a record that goes to the journal's head.
+/// Builds the carried-forward copy of a record.
 fn carried(old: &Uncommitted) -> Record<'_> {
-    let subject = Subject { carried: true, ..old.subject };
+    let subject = ChangeSubject { carried: true, ..old.subject };
     match &old.kind {
-        UncommittedKind::Write { blocks, sums } => {
-            Record::Write { subject, blocks: *blocks, sums: sums[..].into() }
+        UncommittedKind::Write { blocks, checksums } => {
+            Record::Write { subject, blocks: *blocks, checksums: checksums[..].into() }
         }
         UncommittedKind::Zero { blocks } => Record::Zero { subject, blocks: *blocks },
         UncommittedKind::Free => Record::Free { subject },

@@ -1,4 +1,4 @@
-//! One flush of a volatile cache serves everybody who waits for one (PROTOCOL S6).
+//! Flush coalescing: one device cache flush serves all waiting callers (PROTOCOL S6).
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -9,19 +9,19 @@ use ashlar_io::{Disk, World};
 use super::journal::Journal;
 use super::types::LaneError;
 
-/// See the module.
+/// Runs at most one device flush at a time.
 #[derive(Default)]
-pub(super) struct Flushes {
+pub(super) struct FlushCoalescer {
     running: Cell<bool>,
-    begun: Cell<u64>,
+    started: Cell<u64>,
     done: Cell<u64>,
-    ended: Notify,
+    finished: Notify,
     failed: RefCell<Option<LaneError>>,
 }
 
-impl Flushes {
-    /// Makes everything that completed before durable. On a device without a volatile cache it is already. A failure
-    /// is never followed by a success that would cover the same writes: it stops the lane.
+impl FlushCoalescer {
+    /// Makes all completed writes durable. Performs no I/O without a volatile cache. A failed flush stops the lane,
+    /// because a later success would not cover the writes that may have been lost.
     pub(super) async fn flush<W: World>(
         self: &Rc<Self>,
         world: &W,
@@ -31,9 +31,9 @@ impl Flushes {
         if !disk.geometry().volatile_cache {
             return journal.check();
         }
-        // One that runs now began too early.
-        let wanted = self.begun.get() + 1;
-        while self.done.get() < wanted {
+        // A flush already in progress may not cover this caller's writes.
+        let required = self.started.get() + 1;
+        while self.done.get() < required {
             journal.check()?;
             if let Some(error) = &*self.failed.borrow() {
                 return Err(error.clone());
@@ -41,29 +41,29 @@ impl Flushes {
             if !self.running.replace(true) {
                 self.begin(world, disk, journal);
             }
-            self.ended.notified().await;
+            self.finished.notified().await;
         }
         Ok(())
     }
 
-    /// The flush is a task of its own, so that nobody who leaves takes it along.
+    /// Starts a flush in its own task, so that canceling a caller does not cancel it.
     fn begin<W: World>(self: &Rc<Self>, world: &W, disk: &W::Disk, journal: &Rc<Journal<W>>) {
-        self.begun.set(self.begun.get() + 1);
+        self.started.set(self.started.get() + 1);
         let (flushes, disk, journal) = (Rc::clone(self), disk.clone(), Rc::clone(journal));
         world.spawn(async move {
             let before = journal.before_flush();
             match disk.flush().await {
                 Ok(()) => {
                     journal.after_flush(before);
-                    flushes.done.set(flushes.begun.get());
+                    flushes.done.set(flushes.started.get());
                 }
                 Err(error) => {
-                    journal.stop(&format!("its cache cannot be flushed: {error}"));
+                    journal.stop(&format!("failed to flush device cache: {error}"));
                     *flushes.failed.borrow_mut() = Some(error.into());
                 }
             }
             flushes.running.set(false);
-            flushes.ended.notify_all();
+            flushes.finished.notify_all();
         });
     }
 }

@@ -1,9 +1,9 @@
-//! The journal of a lane: group commit, marks, and space (PROTOCOL S1, S5, S10, S15).
+//! Journal writer: group commit, watermarks and space accounting (PROTOCOL S1, S5, S10, S15).
 //!
-//! Records collect in a block while the blocks before it are being written; a block goes out when little is in
-//! flight, or when it is full. Every record has a number. Each block counts how many of its records have *completed*
-//! (their data is on the device) and how many are *applied* (visible in the tables as well): whose block is not done
-//! holds up the landed mark and the journal's tail.
+//! Records accumulate in a block while earlier blocks are being written. A block is submitted when no other is in
+//! flight or when it is full enough. Each block counts its *completed* records (data written) and its *applied* records
+//! (also visible in the tables). The oldest block with incomplete records holds back the landed watermark, and the
+//! oldest with unapplied records holds back the tail.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -13,31 +13,31 @@ use ashlar_io::sync::{Event, Notify};
 use ashlar_io::{Buffer, Bug, Disk, World};
 
 use super::DataOf;
-use super::types::{LaneError, LaneSite};
+use super::types::{LaneError, LaneLocation};
 use crate::format::journal::RECORD_BYTES;
 use crate::format::{JournalBuilder, JournalHeader, Record};
 
-/// Journal blocks in flight at once. More would thin out group commit (S10), fewer would idle a deep device.
+/// Maximum concurrent journal writes. More would shrink group commit batches (S10); fewer would underuse the device.
 const BLOCKS_IN_FLIGHT: usize = 4;
 
-/// Bytes of a block kept for commit marks.
+/// Bytes per block reserved for commit watermark records.
 const MARK_BYTES: usize = 512;
 
-/// Share of the journal from which on a checkpoint is due (S15).
+/// Journal usage that triggers a checkpoint (S15).
 const CHECKPOINT_PERCENT: u64 = 50;
 
 /// Share of the journal that ordinary records leave free (S15).
 const RESERVE_PERCENT: u64 = 10;
 
-/// Share that everybody leaves to checkpoints, whose own records wait for nobody: else who frees space waits for space.
+/// Share of the journal reserved for checkpoints, which would deadlock if they had to wait for space.
 const CHECKPOINT_RESERVE_PERCENT: u64 = 5;
 
-/// Blocks that a checkpoint does not use: one that collects, and one that an opening begins with.
-const KEPT_BLOCKS: u64 = 2;
+/// Blocks that even a checkpoint leaves free: one being filled, and one to start the next incarnation.
+const SPARE_BLOCKS: u64 = 2;
 
-/// From where a journal goes on, as recovery found it.
+/// Journal position determined by recovery.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Resume {
+pub(super) struct ResumePoint {
     /// Sequence of the next block.
     pub(super) sequence: u64,
     /// Oldest block that recovery needs.
@@ -46,24 +46,24 @@ pub(super) struct Resume {
     pub(super) record: u64,
     /// The first record whose data is not known to have landed.
     pub(super) landed: u64,
-    /// The incarnation of this opening.
+    /// The new incarnation.
     pub(super) incarnation: u32,
-    /// No block from the tail on is of an older one.
+    /// Minimum incarnation of the blocks at or after the tail.
     pub(super) oldest_incarnation: u32,
-    /// CRC of the block before.
+    /// CRC of the previous block.
     pub(super) previous_crc: u32,
 }
 
-/// Whether ordinary records may use the reserve (S15).
+/// Determines how much of the journal a record may use (S15).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Room {
-    /// Only if 10% stay free.
+pub(super) enum SpaceClass {
+    /// Must leave 10% free.
     Ordinary,
-    /// Marks, closes, frees.
+    /// May use half of that reserve: watermark, close and free records.
     Reserve,
 }
 
-/// A block, from its first record until all of them are applied.
+/// Progress of a journal block until all its records are applied.
 #[derive(Debug)]
 struct BlockState {
     /// Number of its first record.
@@ -72,18 +72,18 @@ struct BlockState {
     completed: Cell<u32>,
     applied: Cell<u32>,
     durable: Cell<bool>,
-    /// It is durable, or the lane stopped.
-    decided: Event,
+    /// Set when the block is durable or the lane stops.
+    resolved: Event,
 }
 
 impl BlockState {
     fn new(first_record: u64) -> Self {
         let (records, completed, applied) = (Cell::new(0), Cell::new(0), Cell::new(0));
-        Self { first_record, records, completed, applied, durable: Cell::new(false), decided: Event::new() }
+        Self { first_record, records, completed, applied, durable: Cell::new(false), resolved: Event::new() }
     }
 }
 
-/// A record in the journal, durable or on its way.
+/// Handle to an appended record, which may not be durable yet.
 #[derive(Debug, Clone)]
 pub(super) struct Ticket {
     /// Number of the record.
@@ -92,40 +92,40 @@ pub(super) struct Ticket {
 }
 
 impl Ticket {
-    /// The record's data is on the device. Once for each record.
-    pub(super) fn completed(&self) {
+    /// Marks the record's data as written. Call exactly once.
+    pub(super) fn mark_completed(&self) {
         self.block.completed.set(self.block.completed.get() + 1);
     }
 
-    /// The record's effect is visible. Once for each record.
-    pub(super) fn applied(&self) {
+    /// Marks the record as applied to the tables. Call exactly once.
+    pub(super) fn mark_applied(&self) {
         self.block.applied.set(self.block.applied.get() + 1);
     }
 
-    /// A record without data is visible.
+    /// Marks a record that has no data as both completed and applied.
     pub(super) fn done(&self) {
-        self.completed();
-        self.applied();
+        self.mark_completed();
+        self.mark_applied();
     }
 }
 
-/// Records that collect for a block.
-struct Collected<B> {
+/// A journal block that has not been submitted yet.
+struct PendingBlock<B> {
     builder: JournalBuilder<B>,
     state: Rc<BlockState>,
 }
 
 /// A block that is being written.
-struct Sent {
+struct InFlightBlock {
     state: Rc<BlockState>,
     written: bool,
-    /// Its landed mark.
+    /// Landed watermark in the block's header.
     landed: u64,
 }
 
-/// Which records have their data on the device and are visible.
+/// Tracks the completed and applied watermarks.
 struct Progress {
-    /// Blocks with records that are not applied yet, and all behind them.
+    /// The oldest block with unapplied records, and all later blocks.
     blocks: VecDeque<Rc<BlockState>>,
     /// Number of the next record.
     next: u64,
@@ -142,16 +142,15 @@ impl Progress {
         state
     }
 
-    /// Numbers a record of the newest block.
+    /// Assigns the next record number to a record in the newest block.
     fn push(&mut self, block: &BlockState) -> u64 {
         block.records.set(block.records.get() + 1);
         self.next += 1;
         self.next - 1
     }
 
-    /// Follows what was completed and applied since. Records are numbered through the blocks, so a block that is not
-    /// done yet counts as far as its first record, or as what was known of it before.
-    fn follow(&mut self) {
+    /// Advances each watermark to the first record of the oldest unfinished block. Watermarks never move backward.
+    fn advance(&mut self) {
         let is_applied = |block: &Rc<BlockState>| block.applied.get() == block.records.get();
         while self.blocks.len() > 1 && self.blocks.front().is_some_and(is_applied) {
             self.blocks.pop_front();
@@ -166,72 +165,72 @@ impl Progress {
     }
 }
 
-struct State<B> {
+struct JournalState<B> {
     next_sequence: u64,
     tail: u64,
     incarnation: u32,
-    /// The first block of this incarnation, and an incarnation that none before it is older than.
-    begun: (u64, u32),
+    /// First block of this incarnation, and the minimum incarnation of the blocks before it.
+    incarnation_start: (u64, u32),
     previous_crc: u32,
-    /// First records of the blocks from the tail to the newest sealed one.
-    firsts: VecDeque<u64>,
-    /// Full blocks, oldest first, then the one that collects.
-    queue: VecDeque<Collected<B>>,
-    in_flight: VecDeque<Sent>,
+    /// First record number of each block from the tail to the newest sealed block.
+    first_records: VecDeque<u64>,
+    /// Full blocks, oldest first, followed by the block being filled.
+    queue: VecDeque<PendingBlock<B>>,
+    in_flight: VecDeque<InFlightBlock>,
     /// All blocks below are written.
     written: u64,
-    /// Of a volatile device: all blocks below are flushed (S5, S6).
+    /// With a volatile cache: all blocks below are flushed (S5, S6).
     flushed: u64,
     progress: Progress,
     /// All records below have landed: completed and, on a volatile device, flushed.
     landed: u64,
-    /// Records before those of this opening are in doubt until the tail has passed them, and a root names what recovery
-    /// decided: until then nothing further counts as landed, or the next recovery would take them at their word.
+    /// Whether in-doubt records from an earlier incarnation are still in the journal. The landed watermark is held
+    /// until a checkpoint moves the tail past them; otherwise the next recovery would trust them without verification.
     in_doubt: bool,
-    /// The landed mark of the newest block.
+    /// Landed watermark in the newest submitted block.
     landed_sent: u64,
-    /// The newest landed mark that is written.
+    /// Landed watermark in the newest written block.
     landed_written: u64,
-    /// The newest that is durable.
+    /// Landed watermark in the newest durable block.
     landed_durable: u64,
 }
 
-impl<B: Buffer> State<B> {
+impl<B: Buffer> JournalState<B> {
     /// Begins a block in `buffer`.
-    fn collect(&mut self, buffer: B) {
+    fn start_block(&mut self, buffer: B) {
         let state = self.progress.begin_block();
-        self.queue.push_back(Collected { builder: JournalBuilder::new(buffer), state });
+        self.queue.push_back(PendingBlock { builder: JournalBuilder::new(buffer), state });
     }
 }
 
-/// What the lane adds to a block before it is sealed: marks of shards (S1).
-pub(super) trait Marks<B> {
-    /// Appends records as long as they fit; says how many.
+/// Supplies commit watermark records for a block that is about to be sealed (S1).
+pub(super) trait MarkSource<B> {
+    /// Appends as many records as fit and returns the count.
     fn append(&self, block: &mut JournalBuilder<B>) -> u32;
 
-    /// There is one to append.
+    /// Returns whether any record is waiting to be appended.
     fn pending(&self) -> bool;
 }
 
-/// See the module.
+/// Write-side state of a lane's journal.
 pub(super) struct Journal<W: World> {
     world: W,
     disk: W::Disk,
-    site: LaneSite,
-    /// Blocks of the ring.
+    site: LaneLocation,
+    /// Ring size in blocks.
     blocks: u64,
     volatile: bool,
     /// See [`super::LaneConfig::early_bytes`].
     early_bytes: usize,
-    state: RefCell<State<W::Buffer>>,
-    marks: RefCell<Option<Weak<dyn Marks<W::Buffer>>>>,
-    pumping: Cell<bool>,
-    /// Told when the tail moved.
+    state: RefCell<JournalState<W::Buffer>>,
+    marks: RefCell<Option<Weak<dyn MarkSource<W::Buffer>>>>,
+    write_scheduled: Cell<bool>,
+    /// Notified when the tail advances.
     pub(super) freed: Notify,
-    /// Told when a checkpoint is due.
+    /// Notified when a checkpoint is due.
     pub(super) checkpoint_due: Notify,
     stopped: RefCell<Option<String>>,
-    /// Told when the lane stops.
+    /// Notified when the lane stops.
     pub(super) on_stop: Notify,
     /// Blocks written since opening.
     pub(super) blocks_written: Cell<u64>,
@@ -241,17 +240,17 @@ impl<W: World> Journal<W> {
     pub(super) fn new(
         world: W,
         disk: W::Disk,
-        (site, early_bytes): (LaneSite, usize),
-        resume: Resume,
+        (site, early_bytes): (LaneLocation, usize),
+        resume: ResumePoint,
     ) -> Rc<Self> {
         let volatile = disk.geometry().volatile_cache;
-        let state = State {
+        let state = JournalState {
             next_sequence: resume.sequence,
             tail: resume.tail,
             incarnation: resume.incarnation,
-            begun: (resume.sequence, resume.oldest_incarnation),
+            incarnation_start: (resume.sequence, resume.oldest_incarnation),
             previous_crc: resume.previous_crc,
-            firsts: VecDeque::new(),
+            first_records: VecDeque::new(),
             queue: VecDeque::new(),
             in_flight: VecDeque::new(),
             written: resume.sequence,
@@ -277,7 +276,7 @@ impl<W: World> Journal<W> {
             early_bytes,
             state: RefCell::new(state),
             marks: RefCell::new(None),
-            pumping: Cell::new(false),
+            write_scheduled: Cell::new(false),
             freed: Notify::new(),
             checkpoint_due: Notify::new(),
             stopped: RefCell::new(None),
@@ -286,58 +285,58 @@ impl<W: World> Journal<W> {
         })
     }
 
-    /// Who adds marks to blocks.
-    pub(super) fn set_marks(&self, marks: &Rc<dyn Marks<W::Buffer>>) {
+    /// Sets the source of commit watermark records.
+    pub(super) fn set_marks(&self, marks: &Rc<dyn MarkSource<W::Buffer>>) {
         *self.marks.borrow_mut() = Some(Rc::downgrade(marks));
     }
 
-    fn marks(&self) -> Option<Rc<dyn Marks<W::Buffer>>> {
+    fn marks(&self) -> Option<Rc<dyn MarkSource<W::Buffer>>> {
         self.marks.borrow().as_ref()?.upgrade()
     }
 
-    /// First records of the blocks that recovery accepted, from the tail on.
-    pub(super) fn set_firsts(&self, firsts: VecDeque<u64>) {
-        self.state.borrow_mut().firsts = firsts;
+    /// Sets the first record number of each recovered block, starting at the tail.
+    pub(super) fn set_first_records(&self, first_records: VecDeque<u64>) {
+        self.state.borrow_mut().first_records = first_records;
     }
 
-    /// Blocks between the tail and the newest, counting those that still collect.
+    /// Returns the number of blocks in use, including those not yet submitted.
     fn used(&self) -> u64 {
         let state = self.state.borrow();
         state.next_sequence + state.queue.len() as u64 - state.tail
     }
 
-    /// A checkpoint is due (S15).
+    /// Returns whether journal usage requires a checkpoint (S15).
     pub(super) fn is_checkpoint_due(&self) -> bool {
         self.used() * 100 >= self.blocks * CHECKPOINT_PERCENT
     }
 
-    /// Records of this kind may be appended.
-    pub(super) fn has_room(&self, room: Room) -> bool {
-        let reserve = match room {
-            Room::Ordinary if self.world.bug(Bug::FillJournalReserve) => 0,
-            Room::Ordinary => RESERVE_PERCENT,
-            Room::Reserve => CHECKPOINT_RESERVE_PERCENT,
+    /// Returns whether records of this class may be appended.
+    pub(super) fn has_space(&self, class: SpaceClass) -> bool {
+        let reserve = match class {
+            SpaceClass::Ordinary if self.world.bug(Bug::FillJournalReserve) => 0,
+            SpaceClass::Ordinary => RESERVE_PERCENT,
+            SpaceClass::Reserve => CHECKPOINT_RESERVE_PERCENT,
         };
         self.used() < self.blocks * (100 - reserve) / 100
     }
 
-    /// How far the tail can move towards `target` if records of these numbers and sizes, in order, are appended once
-    /// more: the block, and its first record.
-    pub(super) fn carriable(&self, target: (u64, u64), records: &[(u64, usize)]) -> (u64, u64) {
-        let most = self.blocks.saturating_sub(self.used() + KEPT_BLOCKS);
+    /// Returns the furthest tail up to `target`, as (block, first record), for which there is space to carry forward
+    /// the passed records. `records` holds their numbers and sizes in ascending order.
+    pub(super) fn reachable_tail(&self, target: (u64, u64), records: &[(u64, usize)]) -> (u64, u64) {
+        let available = self.blocks.saturating_sub(self.used() + SPARE_BLOCKS);
         let state = self.state.borrow();
         let mut records = records.iter().peekable();
-        let (mut blocks, mut room) = (0, 0);
-        let mut reached = (state.tail, state.firsts.front().copied().unwrap_or(target.1));
-        for (block, first) in (state.tail..=target.0).zip(&state.firsts) {
+        let (mut blocks, mut remaining) = (0, 0);
+        let mut reached = (state.tail, state.first_records.front().copied().unwrap_or(target.1));
+        for (block, first) in (state.tail..=target.0).zip(&state.first_records) {
             while let Some((_, bytes)) = records.next_if(|(record, _)| record < first) {
-                if *bytes > room {
+                if *bytes > remaining {
                     blocks += 1;
-                    room = RECORD_BYTES - MARK_BYTES;
+                    remaining = RECORD_BYTES - MARK_BYTES;
                 }
-                room = room.saturating_sub(*bytes);
+                remaining = remaining.saturating_sub(*bytes);
             }
-            if blocks > most {
+            if blocks > available {
                 break;
             }
             reached = (block, *first);
@@ -345,11 +344,11 @@ impl<W: World> Journal<W> {
         reached
     }
 
-    /// Waits until records of this kind may be appended.
-    pub(super) async fn room(&self, room: Room) -> Result<(), LaneError> {
+    /// Waits until records of this class may be appended.
+    pub(super) async fn wait_for_space(&self, wait_for_space: SpaceClass) -> Result<(), LaneError> {
         loop {
             self.check()?;
-            if self.has_room(room) {
+            if self.has_space(wait_for_space) {
                 return Ok(());
             }
             self.checkpoint_due.notify_one();
@@ -357,7 +356,7 @@ impl<W: World> Journal<W> {
         }
     }
 
-    /// The lane goes on.
+    /// Returns an error if the lane has stopped.
     pub(super) fn check(&self) -> Result<(), LaneError> {
         match &*self.stopped.borrow() {
             Some(cause) => Err(LaneError::Stopped(cause.clone())),
@@ -365,7 +364,7 @@ impl<W: World> Journal<W> {
         }
     }
 
-    /// Stops the lane: nothing will be acknowledged any more.
+    /// Stops the lane and fails all waiters.
     pub(super) fn stop(&self, cause: &str) {
         let mut stopped = self.stopped.borrow_mut();
         if stopped.is_some() {
@@ -378,36 +377,36 @@ impl<W: World> Journal<W> {
             let queued = state.queue.iter().map(|block| Rc::clone(&block.state));
             state.in_flight.iter().map(|sent| Rc::clone(&sent.state)).chain(queued).collect()
         };
-        waiting.iter().for_each(|block| block.decided.happen());
+        waiting.iter().for_each(|block| block.resolved.set());
         self.freed.notify_all();
         self.checkpoint_due.notify_all();
         self.on_stop.notify_all();
     }
 
-    /// Adds a record to the block that collects. Callers that may have to wait call [`Journal::room`] first.
+    /// Appends a record without checking for space. Callers that can block call [`Journal::wait_for_space`] first.
     pub(super) fn append(self: &Rc<Self>, record: &Record<'_>) -> Ticket {
         let ticket = {
             let mut state = self.state.borrow_mut();
-            let need = record.encoded_bytes();
-            let fits = state.queue.back().is_some_and(|block| need + MARK_BYTES <= block.builder.room());
-            if !fits || self.world.bug(Bug::JournalRecordsSingly) {
-                self.close_collecting(&mut state);
-                state.collect(self.world.spare_buffer(1));
+            let size = record.encoded_bytes();
+            let fits = state.queue.back().is_some_and(|block| size + MARK_BYTES <= block.builder.remaining());
+            if !fits || self.world.bug(Bug::DisableGroupCommit) {
+                self.append_marks(&mut state);
+                state.start_block(self.world.spare_buffer(1));
             }
-            let State { queue, progress, .. } = &mut *state;
-            let block = queue.back_mut().expect("one was pushed if none was there");
+            let JournalState { queue, progress, .. } = &mut *state;
+            let block = queue.back_mut().expect("queue has a current block");
             let fitted = block.builder.push(record);
             debug_assert!(fitted.is_some(), "a record fits into an empty block");
             Ticket { record: progress.push(&block.state), block: Rc::clone(&block.state) }
         };
-        self.pump();
+        self.schedule_write();
         ticket
     }
 
-    /// Adds the marks to the block that collects: the next record goes into another one.
-    fn close_collecting(&self, state: &mut State<W::Buffer>) {
+    /// Appends pending commit watermarks as the last records of the current block.
+    fn append_marks(&self, state: &mut JournalState<W::Buffer>) {
         let Some(marks) = self.marks() else { return };
-        let State { queue, progress, .. } = state;
+        let JournalState { queue, progress, .. } = state;
         let Some(block) = queue.back_mut() else { return };
         for _ in 0..marks.append(&mut block.builder) {
             let record = progress.push(&block.state);
@@ -415,78 +414,79 @@ impl<W: World> Journal<W> {
         }
     }
 
-    /// Writes a block with marks alone if there is something to mark that no block has said yet (S1).
+    /// Writes a watermark-only block if the journal is idle and a watermark has advanced (S1).
     pub(super) fn mark_idle(self: &Rc<Self>) {
         let pending = self.marks().is_some_and(|marks| marks.pending());
         {
             let mut state = self.state.borrow_mut();
-            self.follow(&mut state);
+            self.update_watermarks(&mut state);
             let landed = state.landed > state.landed_sent;
             if !(pending || landed) || !state.queue.is_empty() {
                 return;
             }
         }
-        if !self.has_room(Room::Reserve) {
+        if !self.has_space(SpaceClass::Reserve) {
             return;
         }
-        self.state.borrow_mut().collect(self.world.spare_buffer(1));
-        self.pump();
+        self.state.borrow_mut().start_block(self.world.spare_buffer(1));
+        self.schedule_write();
     }
 
-    /// A block that says nothing: when it is durable, so is everything before, and this incarnation has begun (S5).
+    /// Forces a block write without adding a record. Once the ticket is durable, so are all earlier blocks and the
+    /// current incarnation (S5).
     pub(super) fn barrier(self: &Rc<Self>) -> Ticket {
         let ticket = {
             let mut state = self.state.borrow_mut();
             if state.queue.is_empty() {
-                state.collect(self.world.spare_buffer(1));
+                state.start_block(self.world.spare_buffer(1));
             }
             let record = state.progress.next;
-            let block = state.queue.back().expect("one was pushed if none was there");
+            let block = state.queue.back().expect("queue has a current block");
             Ticket { record, block: Rc::clone(&block.state) }
         };
-        self.pump();
+        self.schedule_write();
         ticket
     }
 
     /// Waits until a record and all before it are on the device (S5).
-    pub(super) async fn durable(&self, ticket: &Ticket) -> Result<(), LaneError> {
+    pub(super) async fn wait_durable(&self, ticket: &Ticket) -> Result<(), LaneError> {
         if !ticket.block.durable.get() {
             self.check()?;
-            ticket.block.decided.happened().await;
+            ticket.block.resolved.wait().await;
         }
         if ticket.block.durable.get() { Ok(()) } else { self.check() }
     }
 
-    /// Brings the marks up to date.
-    fn follow(&self, state: &mut State<W::Buffer>) {
-        state.progress.follow();
+    /// Updates the completed, applied and landed watermarks.
+    fn update_watermarks(&self, state: &mut JournalState<W::Buffer>) {
+        state.progress.advance();
         if (!self.volatile && !state.in_doubt) || self.world.bug(Bug::MarkLandedEarly) {
             state.landed = state.progress.completed;
         }
     }
 
-    /// Writes a block if it is time for one. The task that does it comes behind everything that is ready now, so that
-    /// records of one turn go out together.
-    fn pump(self: &Rc<Self>) {
-        if self.pumping.get() || !self.wants_to_write() {
+    /// Schedules a block write if one is due. The task runs after all currently ready tasks, so records from one
+    /// reactor iteration share a block.
+    fn schedule_write(self: &Rc<Self>) {
+        if self.write_scheduled.get() || !self.should_write() {
             return;
         }
-        self.pumping.set(true);
+        self.write_scheduled.set(true);
         let journal = Rc::clone(self);
         self.world.spawn(async move {
-            journal.pumping.set(false);
+            journal.write_scheduled.set(false);
             let Some((sequence, data)) = journal.seal() else { return };
-            // The next one may be due as well.
-            journal.pump();
+            // The next block may be due as well.
+            journal.schedule_write();
             let address = journal.site.layout.journal_block(journal.site.lane, sequence);
             match super::retry::write(&journal.world, &journal.disk, address, &data).await {
                 Ok(()) => journal.block_written(sequence),
-                Err(error) => journal.stop(&format!("its journal cannot be written: {error}")),
+                Err(error) => journal.stop(&format!("failed to write journal: {error}")),
             }
         });
     }
 
-    fn wants_to_write(&self) -> bool {
+    fn should_write(&self) -> bool {
         let state = self.state.borrow();
         let Some(block) = state.queue.front() else { return false };
         if self.stopped.borrow().is_some() || state.next_sequence - state.tail >= self.blocks {
@@ -495,20 +495,20 @@ impl<W: World> Journal<W> {
         match state.in_flight.len() {
             0 => true,
             BLOCKS_IN_FLIGHT.. => false,
-            _ => state.queue.len() > 1 || RECORD_BYTES - block.builder.room() >= self.early_bytes,
+            _ => state.queue.len() > 1 || RECORD_BYTES - block.builder.remaining() >= self.early_bytes,
         }
     }
 
-    /// Completes the oldest collected block, if it is still time for it.
+    /// Seals the oldest pending block if a write is still due.
     fn seal(&self) -> Option<(u64, DataOf<W>)> {
-        if !self.wants_to_write() {
+        if !self.should_write() {
             return None;
         }
         let mut state = self.state.borrow_mut();
         if state.queue.len() == 1 {
-            self.close_collecting(&mut state);
+            self.append_marks(&mut state);
         }
-        self.follow(&mut state);
+        self.update_watermarks(&mut state);
         let block = state.queue.pop_front()?;
         let sequence = state.next_sequence;
         state.next_sequence += 1;
@@ -524,9 +524,9 @@ impl<W: World> Journal<W> {
             landed,
         };
         state.landed_sent = landed;
-        state.firsts.push_back(block.state.first_record);
-        state.in_flight.push_back(Sent { state: block.state, written: false, landed });
-        let LaneSite { device, layout, lane } = &self.site;
+        state.first_records.push_back(block.state.first_record);
+        state.in_flight.push_back(InFlightBlock { state: block.state, written: false, landed });
+        let LaneLocation { device, layout, lane } = &self.site;
         let (buffer, crc) = block.builder.seal(&header, layout, *device, *lane);
         state.previous_crc = crc;
         drop(state);
@@ -537,16 +537,16 @@ impl<W: World> Journal<W> {
         Some((sequence, buffer.freeze()))
     }
 
-    /// A block is on the device: it and its followers are durable once all before them are (S5).
+    /// Handles a completed block write. Blocks are acknowledged in sequence order (S5).
     fn block_written(self: &Rc<Self>, sequence: u64) {
         let durable: Vec<_> = {
             let mut state = self.state.borrow_mut();
-            let at = (sequence - state.written) as usize;
-            if let Some(sent) = state.in_flight.get_mut(at) {
+            let index = (sequence - state.written) as usize;
+            if let Some(sent) = state.in_flight.get_mut(index) {
                 sent.written = true;
                 if self.world.bug(Bug::AcknowledgeOutOfOrder) {
                     sent.state.durable.set(true);
-                    sent.state.decided.happen();
+                    sent.state.resolved.set();
                 }
             }
             let mut durable = Vec::new();
@@ -563,19 +563,20 @@ impl<W: World> Journal<W> {
         };
         for block in durable {
             block.durable.set(true);
-            block.decided.happen();
+            block.resolved.set();
         }
-        self.pump();
+        self.schedule_write();
     }
 
-    /// What a device flush that starts now makes durable: blocks, their landed mark, and records.
+    /// Returns the positions that a flush starting now covers: written blocks, their landed watermark and completed
+    /// records.
     pub(super) fn before_flush(&self) -> (u64, u64, u64) {
         let mut state = self.state.borrow_mut();
-        self.follow(&mut state);
+        self.update_watermarks(&mut state);
         (state.written, state.landed_written, state.progress.completed)
     }
 
-    /// The flush that began at `before` succeeded.
+    /// Records a successful flush, given the positions from [`Journal::before_flush`].
     pub(super) fn after_flush(&self, (written, landed, completed): (u64, u64, u64)) {
         let mut state = self.state.borrow_mut();
         state.flushed = state.flushed.max(written);
@@ -585,70 +586,69 @@ impl<W: World> Journal<W> {
         }
     }
 
-    /// Records below this are durably known to have landed.
+    /// Returns the durable landed watermark.
     pub(super) fn landed_durable(&self) -> u64 {
         self.state.borrow().landed_durable
     }
 
-    /// Completed records that no flush has made durable yet.
+    /// Returns whether any completed record is still unflushed.
     pub(super) fn is_flush_due(&self) -> bool {
         let mut state = self.state.borrow_mut();
-        self.follow(&mut state);
+        self.update_watermarks(&mut state);
         self.volatile && state.landed < state.progress.completed
     }
 
-    /// The oldest block that recovery would need after a checkpoint of what is applied now, and the number of its
-    /// first record.
+    /// Returns the tail block and its first record number for a checkpoint of the currently applied records.
     pub(super) fn next_tail(&self) -> (u64, u64) {
         let mut state = self.state.borrow_mut();
-        self.follow(&mut state);
+        self.update_watermarks(&mut state);
         let applied = match self.world.bug(Bug::CheckpointUnlanded) {
             true => state.progress.next,
             false => state.progress.applied,
         };
         let written = (state.written - state.tail) as usize;
-        // The newest written block whose first record is not beyond what is applied: it can be needed in part.
-        let blocks = state.firsts.iter().take(written).take_while(|&&first| first <= applied).count();
+        // Keep the newest written block that starts at or below the applied watermark: it may be only partly applied.
+        let blocks = state.first_records.iter().take(written).take_while(|&&first| first <= applied).count();
         match blocks.checked_sub(1) {
-            None => (state.tail, state.firsts.front().copied().unwrap_or(applied)),
-            Some(last) => (state.tail + last as u64, state.firsts[last]),
+            None => (state.tail, state.first_records.front().copied().unwrap_or(applied)),
+            Some(last) => (state.tail + last as u64, state.first_records[last]),
         }
     }
 
-    /// A checkpoint is complete: blocks before `tail` are free.
+    /// Frees the blocks before `tail` after a checkpoint.
     pub(super) fn move_tail(self: &Rc<Self>, tail: u64) {
         {
             let mut state = self.state.borrow_mut();
             let freed = (tail - state.tail) as usize;
-            state.firsts.drain(..freed);
+            state.first_records.drain(..freed);
             state.tail = tail;
-            state.in_doubt &= tail < state.begun.0;
-            self.follow(&mut state);
+            state.in_doubt &= tail < state.incarnation_start.0;
+            self.update_watermarks(&mut state);
         }
         self.freed.notify_all();
-        self.pump();
+        self.schedule_write();
     }
 
-    /// The oldest block that is kept.
+    /// Returns the sequence number of the oldest live block.
     pub(super) fn tail(&self) -> u64 {
         self.state.borrow().tail
     }
 
-    /// The last block that is written, as are all before it.
+    /// Returns the sequence number up to which all blocks are written.
     pub(super) fn written_through(&self) -> u64 {
         self.state.borrow().written - 1
     }
 
-    /// The tail has passed everything that was there before this opening.
-    pub(super) fn is_renewed(&self) -> bool {
+    /// Returns whether the tail has passed all blocks of earlier incarnations.
+    pub(super) fn tail_in_current_incarnation(&self) -> bool {
         let state = self.state.borrow();
-        state.tail >= state.begun.0
+        state.tail >= state.incarnation_start.0
     }
 
-    /// An incarnation that no block from `tail` on is older than (PROTOCOL S5).
+    /// Returns a lower bound on the incarnation of the blocks at or after `tail` (PROTOCOL S5).
     pub(super) fn incarnation_from(&self, tail: u64) -> u32 {
         let state = self.state.borrow();
-        if tail >= state.begun.0 { state.incarnation } else { state.begun.1 }
+        if tail >= state.incarnation_start.0 { state.incarnation } else { state.incarnation_start.1 }
     }
 }
 
@@ -657,7 +657,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_with_an_unfinished_record_holds_up_the_marks() {
+    fn unfinished_record_holds_back_watermarks() {
         let mut progress = Progress { blocks: VecDeque::new(), next: 10, completed: 10, applied: 10 };
         let mut append =
             |block: &Rc<BlockState>| Ticket { record: progress.push(block), block: Rc::clone(block) };
@@ -667,29 +667,29 @@ mod tests {
         let last = append(&second);
         progress.blocks.extend([first, second]);
         let marks = |progress: &mut Progress| {
-            progress.follow();
+            progress.advance();
             (progress.completed, progress.applied)
         };
         records[1].done();
-        last.completed();
+        last.mark_completed();
         assert_eq!(marks(&mut progress), (10, 10));
-        records[0].completed();
+        records[0].mark_completed();
         assert_eq!(marks(&mut progress), (13, 10));
-        records[0].applied();
+        records[0].mark_applied();
         assert_eq!(marks(&mut progress), (13, 12));
-        last.applied();
+        last.mark_applied();
         assert_eq!(marks(&mut progress), (13, 13));
     }
 
     #[test]
-    fn a_mark_never_goes_back_when_its_block_goes_on_collecting() {
+    fn watermarks_do_not_regress_when_block_gains_records() {
         let mut progress = Progress { blocks: VecDeque::new(), next: 1, completed: 1, applied: 1 };
         let block = progress.begin_block();
         Ticket { record: progress.push(&block), block: Rc::clone(&block) }.done();
-        progress.follow();
+        progress.advance();
         assert_eq!((progress.completed, progress.applied), (2, 2));
         progress.push(&block);
-        progress.follow();
+        progress.advance();
         assert_eq!((progress.completed, progress.applied), (2, 2));
     }
 }

@@ -1,4 +1,4 @@
-//! Disk operations with another try: a transient error ends nothing, a lasting one ends the lane.
+//! Disk I/O with retries, so that transient errors do not stop a lane.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use futures_util::future::join_all;
 use super::DataOf;
 use crate::format::BadBlock;
 
-/// Waits before the second and later tries. Together far below the 5 s in which a dead device is noticed.
-const WAITS: [Duration; 3] =
+/// Delay before each retry. The total is well below the 5 s allowed for detecting a dead device.
+const BACKOFFS: [Duration; 3] =
     [Duration::from_millis(10), Duration::from_millis(100), Duration::from_millis(500)];
 
-/// Writes, several times if need be.
+/// Writes `data`, retrying on error.
 pub(super) async fn write<W: World>(
     world: &W,
     disk: &W::Disk,
@@ -22,35 +22,35 @@ pub(super) async fn write<W: World>(
 ) -> Result<(), DiskError> {
     match disk.write(block, data.clone()).await {
         Ok(()) => Ok(()),
-        // Seldom, so that writes have no memory for it.
-        Err(error) => Box::pin(write_again::<W>(world, disk, block, data, error)).await,
+        // Box the slow path to keep the future small.
+        Err(error) => Box::pin(retry_write::<W>(world, disk, block, data, error)).await,
     }
 }
 
-async fn write_again<W: World>(
+async fn retry_write<W: World>(
     world: &W,
     disk: &W::Disk,
     block: u64,
     data: &DataOf<W>,
     mut error: DiskError,
 ) -> Result<(), DiskError> {
-    for wait in WAITS {
-        tracing::debug!(%error, "a write will be tried again");
-        world.sleep(wait).await;
+    for backoff in BACKOFFS {
+        tracing::debug!(%error, "retrying failed write");
+        world.sleep(backoff).await;
         match disk.write(block, data.clone()).await {
             Ok(()) => return Ok(()),
-            Err(another) => error = another,
+            Err(next_error) => error = next_error,
         }
     }
     Err(error)
 }
 
-/// Reads blocks of which each may be missed alone. One that cannot be read comes as zeroes, which no metadata is;
-/// `false` says that there are such.
+/// Reads metadata blocks, tolerating bad sectors. Unreadable blocks are zero-filled, which never decodes as valid
+/// metadata. The returned flag is true if all blocks were read.
 ///
 /// # Errors
-/// There are several, and none can be read: that is no worn-out sector.
-pub(super) async fn read_each<W: World>(
+/// Fails if every block of a multi-block read is unreadable, which indicates a device failure.
+pub(super) async fn read_lossy<W: World>(
     world: &W,
     disk: &W::Disk,
     first: u64,
@@ -59,16 +59,16 @@ pub(super) async fn read_each<W: World>(
     let (result, mut buffer) = read(world, disk, first, buffer).await;
     let Err(error) = result else { return Ok((buffer, true)) };
     let count = buffer.len() / BLOCK_BYTES;
-    let alone = (first..).take(count).map(|block| read(world, disk, block, world.spare_buffer(1)));
+    let single_reads = (first..).take(count).map(|block| read(world, disk, block, world.spare_buffer(1)));
     let mut readable = 0;
-    for (bytes, (result, one)) in buffer.chunks_exact_mut(BLOCK_BYTES).zip(join_all(alone).await) {
+    for (bytes, (result, single)) in buffer.chunks_exact_mut(BLOCK_BYTES).zip(join_all(single_reads).await) {
         match result {
             Ok(()) => {
-                bytes.copy_from_slice(&one);
+                bytes.copy_from_slice(&single);
                 readable += 1;
             }
             Err(error) => {
-                tracing::warn!(%error, "a block cannot be read; others may tell the same");
+                tracing::warn!(%error, "skipping unreadable metadata block");
                 bytes.fill(0);
             }
         }
@@ -76,7 +76,7 @@ pub(super) async fn read_each<W: World>(
     if readable == 0 && count > 1 { Err(error) } else { Ok((buffer, readable == count)) }
 }
 
-/// Reads, several times if need be.
+/// Reads into `buffer`, retrying on error.
 pub(crate) async fn read<W: World>(
     world: &W,
     disk: &W::Disk,
@@ -85,32 +85,32 @@ pub(crate) async fn read<W: World>(
 ) -> (Result<(), DiskError>, W::Buffer) {
     match disk.read(block, buffer).await {
         (Ok(()), buffer) => (Ok(()), buffer),
-        (Err(error), buffer) => Box::pin(read_again(world, disk, block, buffer, error)).await,
+        (Err(error), buffer) => Box::pin(retry_read(world, disk, block, buffer, error)).await,
     }
 }
 
-async fn read_again<W: World>(
+async fn retry_read<W: World>(
     world: &W,
     disk: &W::Disk,
     block: u64,
     mut buffer: W::Buffer,
     mut error: DiskError,
 ) -> (Result<(), DiskError>, W::Buffer) {
-    for wait in WAITS {
-        tracing::debug!(%error, "a read will be tried again");
-        world.sleep(wait).await;
+    for backoff in BACKOFFS {
+        tracing::debug!(%error, "retrying failed read");
+        world.sleep(backoff).await;
         match disk.read(block, buffer).await {
-            (Ok(()), back) => return (Ok(()), back),
-            (Err(another), back) => (error, buffer) = (another, back),
+            (Ok(()), returned) => return (Ok(()), returned),
+            (Err(next_error), returned) => (error, buffer) = (next_error, returned),
         }
     }
     (Err(error), buffer)
 }
 
-/// One of two slots that cannot be read is a bad one.
+/// Combines the results for two slots, treating a single unreadable slot as corrupt.
 ///
 /// # Errors
-/// Neither can be read.
+/// Fails if both slots are unreadable.
 pub(crate) fn either_slot<T>(
     even: Result<Result<T, BadBlock>, DiskError>,
     odd: Result<Result<T, BadBlock>, DiskError>,

@@ -1,18 +1,17 @@
-//! Writes to a device that may tear blocks when the power fails (PROTOCOL S9).
+//! Double-write buffer for devices that may tear blocks on power failure (PROTOCOL S9).
 //!
-//! A block that is half old and half new is neither, and what it held before was promised. So data is written twice:
-//! first to a place of its own, beside a record that says where that is; when both are durable, it goes where it
-//! belongs. What recovery finds torn it takes from the copy.
+//! A torn block destroys previously acknowledged data, so each write first goes to a staging area, with a journal
+//! record of its address. It is written in place only when both are durable. Recovery repairs torn blocks from the
+//! staged copy.
 //!
-//! The copies stand in extents that are free as far as the tables know: nobody else takes them while the lane is open,
-//! and after a crash nobody does before recovery has looked. They are filled in turn; one is filled again when
-//! everything that was copied to it is durably known to have landed.
+//! Staging extents are marked free on disk but reserved in memory, and recovery reads them before anything is
+//! allocated. They are filled round-robin; one is reused when all writes staged in it are durably marked as landed.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use ashlar_io::sync::Line;
+use ashlar_io::sync::FifoMutex;
 use ashlar_io::{Bug, World};
 use futures_util::future::join;
 
@@ -22,32 +21,32 @@ use super::{DataOf, Inner, retry};
 use crate::format::{Extent, Record};
 use crate::ids::{Blocks, EXTENT_BLOCKS};
 
-/// Extents that a lane fills in turn: while one is filled, what was copied to another lands, and a third waits.
-const EXTENTS: usize = 3;
+/// Staging extents per lane: one being filled, one draining and one spare.
+const STAGING_EXTENTS: usize = 3;
 
-/// Pause before it is looked again whether an extent can be filled anew.
-const LOOK_AGAIN: Duration = Duration::from_millis(1);
+/// Poll interval while waiting for a staging extent to become reusable.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// See the module.
+/// The staging extents of a lane.
 #[derive(Default)]
 pub(super) struct Staging {
-    /// The first is being filled.
-    extents: RefCell<VecDeque<Copies>>,
-    waiting: Line,
+    /// The front extent is being filled.
+    extents: RefCell<VecDeque<StagingExtent>>,
+    mutex: FifoMutex,
 }
 
-struct Copies {
+struct StagingExtent {
     extent: Extent,
-    /// Blocks that are taken.
+    /// Blocks used.
     used: u32,
-    /// Record of the newest write that was copied there.
+    /// Record number of the newest write staged here.
     newest: u64,
 }
 
 impl Staging {
-    /// Takes room for so many blocks, if there is some now. Extents whose copies are of no use any more are filled
-    /// anew: those of records below `landed`.
-    fn take(&self, count: u32, landed: u64) -> Option<(Extent, u32)> {
+    /// Allocates `count` staging blocks, or returns `None` if there is no space. An extent is reusable when all its
+    /// records are below `landed`.
+    fn allocate(&self, count: u32, landed: u64) -> Option<(Extent, u32)> {
         let mut extents = self.extents.borrow_mut();
         if extents.front()?.used + count > EXTENT_BLOCKS {
             if extents.get(1)?.newest >= landed {
@@ -57,13 +56,13 @@ impl Staging {
             extents.front_mut()?.used = 0;
         }
         let first = extents.front_mut()?;
-        let at = first.used;
+        let offset = first.used;
         first.used += count;
-        Some((first.extent, at))
+        Some((first.extent, offset))
     }
 
-    /// What was taken last is for this record.
-    fn note(&self, record: u64) {
+    /// Associates the latest allocation with `record`.
+    fn set_newest_record(&self, record: u64) {
         if let Some(first) = self.extents.borrow_mut().front_mut() {
             first.newest = record;
         }
@@ -71,14 +70,14 @@ impl Staging {
 }
 
 impl<W: World> Inner<W> {
-    /// Takes the extents for copies, as far as there are any: before anybody fills the device.
-    pub(super) async fn reserve_copies(&self) -> Result<(), LaneError> {
-        while self.staging.extents.borrow().len() < EXTENTS {
-            let taken = self.tables.borrow_mut().take_for_copies();
-            match taken {
+    /// Reserves staging extents at open, before data can fill the device. Reserves fewer if space is short.
+    pub(super) async fn reserve_staging_extents(&self) -> Result<(), LaneError> {
+        while self.staging.extents.borrow().len() < STAGING_EXTENTS {
+            let reserved = self.tables.borrow_mut().reserve_for_staging();
+            match reserved {
                 Some(extent) => {
-                    let copies = Copies { extent, used: 0, newest: 0 };
-                    self.staging.extents.borrow_mut().push_back(copies);
+                    let staging_extent = StagingExtent { extent, used: 0, newest: 0 };
+                    self.staging.extents.borrow_mut().push_back(staging_extent);
                 }
                 None if self.slabs.unowned() > 0 => drop(self.claim_slab().await?),
                 None => break,
@@ -87,44 +86,49 @@ impl<W: World> Inner<W> {
         Ok(())
     }
 
-    /// Room for the copies of a write, as a block of the device.
-    async fn room_for_copies(&self, change: Change, count: u32) -> Result<u64, LaneError> {
-        let _turn = self.staging.waiting.turn().await;
+    /// Waits for `count` staging blocks and returns their device address.
+    async fn allocate_staging(&self, change: Change, count: u32) -> Result<u64, LaneError> {
+        let _guard = self.staging.mutex.lock().await;
         loop {
             self.journal.check()?;
             if self.staging.extents.borrow().len() < 2 {
                 return Err(LaneError::NoSpace { extent: change.extent });
             }
-            if let Some((extent, block)) = self.staging.take(count, self.journal.landed_durable()) {
+            if let Some((extent, block)) = self.staging.allocate(count, self.journal.landed_durable()) {
                 return Ok(self.site.layout.extent_block(extent, block));
             }
-            // What was written has to be marked as landed, durably.
+            // Advance the durable landed watermark to free a staging extent.
             self.flush().await?;
             self.journal.mark_idle();
-            self.world.sleep(LOOK_AGAIN).await;
+            self.world.sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Takes room for a copy of these blocks, whose write comes next, and records where it is.
-    pub(super) async fn begin_copy(
+    /// Allocates staging space for the next write and journals its address.
+    pub(super) async fn begin_staging(
         &self,
         change: Change,
         extent: Extent,
         blocks: Blocks,
-    ) -> Result<Copy, LaneError> {
-        let at = self.room_for_copies(change, blocks.count()).await?;
-        let record = self.journal.append(&Record::Staged { extent, blocks, at });
-        Ok(Copy { at, record })
+    ) -> Result<StagedWrite, LaneError> {
+        let address = self.allocate_staging(change, blocks.count()).await?;
+        let record = self.journal.append(&Record::Staged { extent, blocks, address });
+        Ok(StagedWrite { address, record })
     }
 
-    /// Makes the copy. At return it and the write's record are durable: the blocks may go where they belong.
-    pub(super) async fn copy(&self, copy: &Copy, data: &DataOf<W>, write: &Ticket) -> Result<(), LaneError> {
-        self.staging.note(write.record);
-        if self.world.bug(Bug::PlaceTornProne) {
+    /// Writes the staged copy. On return the copy and the write record are durable, so the in-place write may start.
+    pub(super) async fn copy(
+        &self,
+        copy: &StagedWrite,
+        data: &DataOf<W>,
+        write: &Ticket,
+    ) -> Result<(), LaneError> {
+        self.staging.set_newest_record(write.record);
+        if self.world.bug(Bug::SkipStaging) {
             return Ok(());
         }
-        let copying = retry::write(&self.world, &self.disk, copy.at, data);
-        let (copied, durable) = join(copying, self.journal.durable(write)).await;
+        let copying = retry::write(&self.world, &self.disk, copy.address, data);
+        let (copied, durable) = join(copying, self.journal.wait_durable(write)).await;
         if let Err(error) = copied {
             self.journal.stop(&error.to_string());
             return Err(error.into());
@@ -134,9 +138,9 @@ impl<W: World> Inner<W> {
     }
 }
 
-/// Where a copy is, and the record that says so: recovery needs it for as long as it needs the write.
-pub(super) struct Copy {
-    at: u64,
+/// Address and journal record of a staged copy. The record must stay in the journal as long as the write record.
+pub(super) struct StagedWrite {
+    address: u64,
     pub(super) record: Ticket,
 }
 
@@ -146,21 +150,21 @@ mod tests {
 
     fn staging(extents: u32) -> Staging {
         let staging = Staging::default();
-        let copies = |extent| Copies { extent: Extent(extent), used: 0, newest: 0 };
-        staging.extents.borrow_mut().extend((0..extents).map(copies));
+        let staging_extent = |extent| StagingExtent { extent: Extent(extent), used: 0, newest: 0 };
+        staging.extents.borrow_mut().extend((0..extents).map(staging_extent));
         staging
     }
 
     #[test]
-    fn an_extent_is_filled_anew_when_all_that_was_copied_to_it_has_landed() {
+    fn extent_is_reused_once_its_writes_have_landed() {
         let staging = staging(2);
-        assert_eq!(staging.take(1000, 1), Some((Extent(0), 0)));
-        staging.note(7);
-        assert_eq!(staging.take(24, 1), Some((Extent(0), 1000)));
-        staging.note(8);
-        assert_eq!(staging.take(1, 1), Some((Extent(1), 0)));
-        staging.note(9);
-        assert_eq!(staging.take(1024, 8), None);
-        assert_eq!(staging.take(1024, 9), Some((Extent(0), 0)));
+        assert_eq!(staging.allocate(1000, 1), Some((Extent(0), 0)));
+        staging.set_newest_record(7);
+        assert_eq!(staging.allocate(24, 1), Some((Extent(0), 1000)));
+        staging.set_newest_record(8);
+        assert_eq!(staging.allocate(1, 1), Some((Extent(1), 0)));
+        staging.set_newest_record(9);
+        assert_eq!(staging.allocate(1024, 8), None);
+        assert_eq!(staging.allocate(1024, 9), Some((Extent(0), 0)));
     }
 }

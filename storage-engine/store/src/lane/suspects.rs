@@ -14,18 +14,18 @@ pub(super) struct Suspects {
 }
 
 impl Suspects {
-    /// No block of the extent is verified.
+    /// Marks all blocks of an extent as suspect.
     pub(super) fn add(&mut self, extent: Extent) {
         self.extents.insert(extent, Box::new([u64::MAX; WORDS]));
     }
 
-    /// The block was not verified since.
+    /// Returns whether a block is still suspect.
     pub(super) fn contains(&self, extent: Extent, block: u32) -> bool {
         self.extents.get(&extent).is_some_and(|words| words[block as usize / 64] >> (block % 64) & 1 == 1)
     }
 
-    /// The blocks are what their checksums say. True if that was the last of the extent.
-    pub(super) fn verified(&mut self, extent: Extent, blocks: Blocks) -> bool {
+    /// Marks blocks as verified. Returns true if this cleared the extent's last suspect block.
+    pub(super) fn mark_verified(&mut self, extent: Extent, blocks: Blocks) -> bool {
         let Some(words) = self.extents.get_mut(&extent) else { return false };
         for block in blocks.indices() {
             words[block / 64] &= !(1 << (block % 64));
@@ -37,12 +37,12 @@ impl Suspects {
         true
     }
 
-    /// The extent has another life.
-    pub(super) fn forget(&mut self, extent: Extent) {
+    /// Stops tracking a freed extent.
+    pub(super) fn remove(&mut self, extent: Extent) {
         self.extents.remove(&extent);
     }
 
-    /// Extents with unverified blocks.
+    /// Returns the extents with unverified blocks.
     pub(super) fn extents(&self) -> Vec<Extent> {
         self.extents.keys().copied().collect()
     }

@@ -1,7 +1,6 @@
-//! What a lane knows in memory: its slabs, what each extent holds, and its shards.
+//! In-memory state of a lane: slabs, extents and shards.
 //!
-//! Changes are shown here before, with, or after their record is durable; what a checkpoint may write of them is what
-//! [`Place::entry`] says, which never runs ahead of the journal.
+//! This state may be ahead of the durable journal. Checkpoints write only [`ExtentInfo::entry`], which never is.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -9,101 +8,109 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::types::{ShardSlot, TailKind, TailRecord, Verdict};
-use crate::checksum::Stored;
-use crate::format::{Entry, Extent, Held, Layout, PageRef, ShardEntry, Slab, Subject};
+use crate::checksum::Checksum;
+use crate::format::{Allocation, ChangeSubject, Entry, Extent, Layout, PageRef, ShardEntry, Slab};
 use crate::ids::{Blocks, ExtentId, ShardId, Version};
 
-/// Where an extent stands between free and held.
+/// Allocation state of a physical extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Life {
-    /// It can be taken.
+pub(super) enum ExtentState {
+    /// Available for allocation.
     Free,
-    /// Taken for copies of what may be torn (PROTOCOL S9). On the device it is free.
-    Copies,
-    /// Taken; the record is not durable yet. On the device it is free.
+    /// Reserved for staged writes (PROTOCOL S9). Checkpointed as free.
+    Staging,
+    /// Allocated, but the record is not durable yet. Checkpointed as free.
     Allocating,
-    /// Taken.
-    Held,
-    /// Given up; the record is not durable yet. On the device it is held (PROTOCOL S7).
+    /// In use.
+    Allocated,
+    /// Freed, but the record is not durable yet. Checkpointed as allocated (PROTOCOL S7).
     Freeing,
-    /// Given up; I/O on it is in flight, so it cannot be taken yet (PROTOCOL S7).
+    /// Freed, but not reusable until in-flight I/O completes (PROTOCOL S7).
     Draining,
 }
 
-/// Whether an extent may be written without a further record.
+/// Whether an extent is open for overwrites.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Openness {
-    /// No.
+pub(super) enum OpenState {
+    /// An open record must be journaled first.
     Closed,
-    /// The open record is on its way.
+    /// The open record is being written.
     Opening,
-    /// Yes.
+    /// Overwrites may proceed.
     Open,
 }
 
-/// Space for an extent and what it holds.
+/// In-memory state of a physical extent.
 #[derive(Debug, Clone)]
-pub(super) struct Place {
-    pub(super) life: Life,
+pub(super) struct ExtentInfo {
+    pub(super) state: ExtentState,
     pub(super) id: ExtentId,
     pub(super) shard: ShardSlot,
     pub(super) last: Version,
-    pub(super) open: Openness,
+    pub(super) open: OpenState,
     /// Open at a crash and not verified since (PROTOCOL S2).
     pub(super) suspect: bool,
-    /// Newest generation of its checksum page, and the CRC if the present holder has one.
+    /// Newest checksum page generation. `page_crc` is set if the current allocation has a page.
     pub(super) page_generation: u64,
     pub(super) page_crc: Option<u32>,
-    /// I/O in flight on it.
-    pub(super) busy: u32,
-    /// Number of the checkpoint after which it was written last.
-    pub(super) touched: u64,
+    /// Number of I/Os in flight.
+    pub(super) in_flight: u32,
+    /// Checkpoint counter at the last write.
+    pub(super) last_write: u64,
 }
 
-impl Place {
+impl ExtentInfo {
     fn from_entry(entry: &Entry) -> Self {
-        let nobody =
+        let nil_id =
             ExtentId { segment: crate::ids::SegmentId { volume: uuid::Uuid::nil(), index: 0 }, index: 0 };
-        let held = entry.held;
+        let allocation = entry.allocation;
         Self {
-            life: if held.is_some() { Life::Held } else { Life::Free },
-            id: held.map_or(nobody, |held| held.extent),
-            shard: held.map_or(ShardSlot(0), |held| held.shard),
-            last: held.map_or(Version::ZERO, |held| held.last),
-            open: if held.is_some_and(|held| held.open) { Openness::Open } else { Openness::Closed },
-            suspect: held.is_some_and(|held| held.suspect),
+            state: if allocation.is_some() { ExtentState::Allocated } else { ExtentState::Free },
+            id: allocation.map_or(nil_id, |allocation| allocation.extent),
+            shard: allocation.map_or(ShardSlot(0), |allocation| allocation.shard),
+            last: allocation.map_or(Version::ZERO, |allocation| allocation.last),
+            open: if allocation.is_some_and(|allocation| allocation.open) {
+                OpenState::Open
+            } else {
+                OpenState::Closed
+            },
+            suspect: allocation.is_some_and(|allocation| allocation.suspect),
             page_generation: entry.page_generation,
-            page_crc: held.and_then(|held| held.checksums),
-            busy: 0,
-            touched: 0,
+            page_crc: allocation.and_then(|allocation| allocation.page_crc),
+            in_flight: 0,
+            last_write: 0,
         }
     }
 
-    /// What a table page may say of it now: only what durable records say.
+    /// Returns the table entry to checkpoint. Allocations and frees appear only once their records are durable.
     pub(super) fn entry(&self) -> Entry {
-        let held = matches!(self.life, Life::Held | Life::Freeing).then_some(Held {
-            extent: self.id,
-            shard: self.shard,
-            last: self.last,
-            open: self.open != Openness::Closed,
-            suspect: self.suspect,
-            checksums: self.page_crc,
-        });
-        Entry { page_generation: self.page_generation, held }
+        let allocation =
+            matches!(self.state, ExtentState::Allocated | ExtentState::Freeing).then_some(Allocation {
+                extent: self.id,
+                shard: self.shard,
+                last: self.last,
+                open: self.open != OpenState::Closed,
+                suspect: self.suspect,
+                page_crc: self.page_crc,
+            });
+        Entry { page_generation: self.page_generation, allocation }
     }
 
-    /// The checksum page on the device, if it has one.
+    /// Returns the reference to the on-disk checksum page, if any.
     pub(super) fn page(&self) -> Option<PageRef> {
         Some(PageRef { generation: self.page_generation, crc: self.page_crc? })
     }
 
-    /// Open, with nothing on its way and nothing in doubt.
+    /// Returns whether the extent can be closed: open, not suspect and without I/O in flight.
     pub(super) fn is_idle(&self) -> bool {
-        self.open == Openness::Open && self.busy == 0 && !self.suspect && self.life == Life::Held
+        self.open == OpenState::Open
+            && self.in_flight == 0
+            && !self.suspect
+            && self.state == ExtentState::Allocated
     }
 
     fn clear(&mut self) {
-        self.open = Openness::Closed;
+        self.open = OpenState::Closed;
         self.suspect = false;
         self.page_crc = None;
         self.last = Version::ZERO;
@@ -115,16 +122,16 @@ impl Place {
 pub(super) struct SlabState {
     /// Owner generation (PROTOCOL S7).
     pub(super) generation: u64,
-    pub(super) places: Vec<Place>,
-    /// Its table pages as the root knows them.
+    pub(super) extents: Vec<ExtentInfo>,
+    /// Table page references for the root.
     pub(super) pages: Vec<Option<PageRef>>,
-    /// Pages that changed since.
+    /// Dirty flag of each table page.
     pub(super) dirty: Vec<bool>,
-    /// Pages that are being written.
+    /// Number of table page writes in flight.
     pub(super) writing: u32,
 }
 
-/// The slabs of a lane. Each write looks several times, so they are found by their number.
+/// The slabs of a lane, indexed by slab number because each write does several lookups.
 #[derive(Debug, Default)]
 pub(super) struct Slabs(Vec<Option<SlabState>>);
 
@@ -137,13 +144,13 @@ impl Slabs {
         self.0.get_mut(slab.0 as usize)?.as_mut()
     }
 
-    /// Takes one in or, with `None`, out.
+    /// Inserts a slab, or removes it if `state` is `None`.
     fn set(&mut self, slab: Slab, state: Option<SlabState>) {
-        let at = slab.0 as usize;
-        if self.0.len() <= at {
-            self.0.resize_with(at + 1, || None);
+        let index = slab.0 as usize;
+        if self.0.len() <= index {
+            self.0.resize_with(index + 1, || None);
         }
-        self.0[at] = state;
+        self.0[index] = state;
     }
 
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (Slab, &SlabState)> {
@@ -152,48 +159,48 @@ impl Slabs {
     }
 }
 
-/// What an uncommitted record did.
+/// Operation of an uncommitted record.
 #[derive(Debug, Clone)]
 pub(super) enum UncommittedKind {
     Write {
         blocks: Blocks,
-        sums: SmallVec<[Stored; 4]>,
+        checksums: SmallVec<[Checksum; 4]>,
     },
     Zero {
         blocks: Blocks,
     },
     Free,
-    /// Nothing; of its subject only shard and version mean something.
+    /// An unused sequence number. Only the subject's shard and version are meaningful.
     Empty,
 }
 
-/// A record of a shard's write that is not known to be committed everywhere (PROTOCOL S1).
+/// A record above its shard's commit watermark (PROTOCOL S1).
 #[derive(Debug, Clone)]
 pub(super) struct Uncommitted {
-    /// Number of the record, or of its newest copy.
+    /// Record number, updated when the record is carried forward.
     pub(super) record: u64,
-    pub(super) subject: Subject,
+    pub(super) subject: ChangeSubject,
     pub(super) kind: UncommittedKind,
 }
 
 impl Uncommitted {
-    /// As replication gets it, its data being there.
+    /// Converts to a [`TailRecord`] with all blocks marked valid.
     pub(super) fn report(&self) -> TailRecord {
         let kind = match &self.kind {
-            UncommittedKind::Write { blocks, sums } => {
-                let sums = sums.iter().map(|sum| (*sum, Verdict::Valid)).collect();
-                TailKind::Write { blocks: *blocks, sums }
+            UncommittedKind::Write { blocks, checksums } => {
+                let checksums = checksums.iter().map(|checksum| (*checksum, Verdict::Valid)).collect();
+                TailKind::Write { blocks: *blocks, checksums }
             }
             UncommittedKind::Zero { blocks } => TailKind::Zero { blocks: *blocks },
             UncommittedKind::Free => TailKind::Free,
             UncommittedKind::Empty => TailKind::Empty,
         };
-        let Subject { index, version, origin, .. } = self.subject;
+        let ChangeSubject { index, version, origin, .. } = self.subject;
         TailRecord { extent: index, version, origin, kind }
     }
 }
 
-/// A shard that has something on the lane.
+/// Per-shard state of a lane.
 #[derive(Debug)]
 pub(super) struct ShardState {
     pub(super) id: ShardId,
@@ -201,8 +208,8 @@ pub(super) struct ShardState {
     pub(super) base: Version,
     pub(super) single: bool,
     pub(super) uncommitted: VecDeque<Uncommitted>,
-    /// It is among [`Tables::to_mark`].
-    pub(super) is_to_mark: bool,
+    /// Whether the shard is queued in [`Tables::pending_marks`].
+    pub(super) mark_pending: bool,
 }
 
 impl ShardState {
@@ -213,11 +220,11 @@ impl ShardState {
             base: Version::ZERO,
             single: false,
             uncommitted: VecDeque::new(),
-            is_to_mark: false,
+            mark_pending: false,
         }
     }
 
-    /// As a root or record has it.
+    /// Restores a shard from a root entry or journal record.
     pub(super) fn from_entry(entry: &ShardEntry) -> Self {
         Self {
             id: entry.shard,
@@ -225,16 +232,16 @@ impl ShardState {
             base: entry.base,
             single: entry.single,
             uncommitted: VecDeque::new(),
-            is_to_mark: false,
+            mark_pending: false,
         }
     }
 
-    /// As the root has it.
+    /// Returns the shard's on-disk entry.
     pub(super) fn entry(&self, slot: ShardSlot) -> ShardEntry {
         ShardEntry { shard: self.id, slot, single: self.single, committed: self.committed, base: self.base }
     }
 
-    /// Everything up to `version` is committed. True if that is news.
+    /// Advances the commit watermark to `version`. Returns whether it moved.
     pub(super) fn commit(&mut self, version: Version) -> bool {
         if version <= self.committed {
             return false;
@@ -246,9 +253,9 @@ impl ShardState {
         true
     }
 
-    /// Keeps a record until its version is committed. Most come in the order of their versions; one whose extent had to
-    /// be made ready first comes later.
-    pub(super) fn remember(&mut self, record: Uncommitted) {
+    /// Retains a record, sorted by version, until it is committed. Records usually arrive in order, except those that
+    /// waited for an extent to be allocated or opened.
+    pub(super) fn track_uncommitted(&mut self, record: Uncommitted) {
         let version = record.subject.version;
         if version <= self.committed {
             return;
@@ -261,21 +268,21 @@ impl ShardState {
     }
 }
 
-/// Where extents of segments are, and how many each shard has.
+/// Maps logical to physical extents and counts the extents of each shard.
 #[derive(Debug, Default)]
-struct Index {
+struct ExtentIndex {
     by_id: FxHashMap<ExtentId, Extent>,
     counts: FxHashMap<ShardSlot, u64>,
 }
 
-impl Index {
+impl ExtentIndex {
     fn insert(&mut self, id: ExtentId, shard: ShardSlot, extent: Extent) {
         if self.by_id.insert(id, extent).is_none() {
             *self.counts.entry(shard).or_default() += 1;
         }
     }
 
-    /// Forgets where `id` is, unless it is elsewhere by now.
+    /// Removes the mapping for `id` if it still points to `extent`.
     fn remove(&mut self, id: ExtentId, shard: ShardSlot, extent: Extent) {
         if self.by_id.get(&id) == Some(&extent) {
             self.by_id.remove(&id);
@@ -284,21 +291,21 @@ impl Index {
     }
 }
 
-/// All of it.
+/// All in-memory tables of a lane.
 #[derive(Debug)]
 pub(super) struct Tables {
     pub(super) layout: Layout,
     pub(super) slabs: Slabs,
-    index: Index,
+    index: ExtentIndex,
     free: BTreeSet<Extent>,
     pub(super) shards: BTreeMap<ShardSlot, ShardState>,
     by_shard: FxHashMap<ShardId, ShardSlot>,
-    /// Shards whose watermark no durable mark has yet.
-    pub(super) to_mark: VecDeque<ShardSlot>,
-    /// Extents that are open, to close the oldest.
+    /// Shards whose commit watermark has yet to be journaled.
+    pub(super) pending_marks: VecDeque<ShardSlot>,
+    /// Open extents.
     pub(super) open: BTreeSet<Extent>,
-    /// Extents that hold copies of what may be torn.
-    copies: u64,
+    /// Number of extents reserved for staging.
+    staging_extents: u64,
 }
 
 impl Tables {
@@ -306,17 +313,17 @@ impl Tables {
         Self {
             layout,
             slabs: Slabs::default(),
-            index: Index::default(),
+            index: ExtentIndex::default(),
             free: BTreeSet::new(),
             shards: BTreeMap::new(),
             by_shard: FxHashMap::default(),
-            to_mark: VecDeque::new(),
+            pending_marks: VecDeque::new(),
             open: BTreeSet::new(),
-            copies: 0,
+            staging_extents: 0,
         }
     }
 
-    /// Adds a slab with what its pages say; a new one has none.
+    /// Adds a slab with its table entries. Missing entries are free.
     pub(super) fn add_slab(
         &mut self,
         slab: Slab,
@@ -326,26 +333,26 @@ impl Tables {
     ) {
         let count = self.layout.extents_per_slab() as usize;
         let free = Entry::default();
-        let places: Vec<_> =
-            (0..count).map(|index| Place::from_entry(entries.get(index).unwrap_or(&free))).collect();
-        for (extent, place) in self.layout.extents_of(slab).zip(&places) {
-            match place.life {
-                Life::Free => {
+        let extents: Vec<_> =
+            (0..count).map(|index| ExtentInfo::from_entry(entries.get(index).unwrap_or(&free))).collect();
+        for (extent, info) in self.layout.extents_of(slab).zip(&extents) {
+            match info.state {
+                ExtentState::Free => {
                     self.free.insert(extent);
                 }
                 _ => {
-                    self.index.insert(place.id, place.shard, extent);
-                    if place.open != Openness::Closed {
+                    self.index.insert(info.id, info.shard, extent);
+                    if info.open != OpenState::Closed {
                         self.open.insert(extent);
                     }
                 }
             }
         }
         let dirty = vec![false; self.layout.table_pages() as usize];
-        self.slabs.set(slab, Some(SlabState { generation, places, pages, dirty, writing: 0 }));
+        self.slabs.set(slab, Some(SlabState { generation, extents, pages, dirty, writing: 0 }));
     }
 
-    /// Takes a slab out, which must be all free.
+    /// Removes a slab. All its extents must be free.
     pub(super) fn remove_slab(&mut self, slab: Slab) {
         for extent in self.layout.extents_of(slab) {
             self.free.remove(&extent);
@@ -353,152 +360,153 @@ impl Tables {
         self.slabs.set(slab, None);
     }
 
-    /// The lane owns the slab of this extent.
+    /// Returns whether the lane owns the slab that contains `extent`.
     pub(super) fn owns(&self, extent: Extent) -> bool {
         self.layout.has_extent(extent) && self.slabs.get(self.layout.slab_of(extent).0).is_some()
     }
 
-    /// Where an extent of a segment is.
+    /// Returns the physical extent that stores `id`.
     pub(super) fn find(&self, id: ExtentId) -> Option<Extent> {
         self.index.by_id.get(&id).copied()
     }
 
-    /// What an owned extent holds.
+    /// Returns the state of an extent.
     ///
     /// # Panics
-    /// If the lane does not own its slab: callers got the number from these tables.
-    pub(super) fn place(&self, extent: Extent) -> &Place {
+    /// If the lane does not own the extent's slab.
+    pub(super) fn info(&self, extent: Extent) -> &ExtentInfo {
         let (slab, index) = self.layout.slab_of(extent);
-        let state = self.slabs.get(slab).expect("callers got the extent from these tables");
-        &state.places[index as usize]
+        let state = self.slabs.get(slab).expect("extent belongs to a slab of this lane");
+        &state.extents[index as usize]
     }
 
-    /// The same, to change it; its table page becomes dirty.
+    /// Returns the mutable state of an extent and marks its table page dirty.
     ///
     /// # Panics
-    /// As [`Tables::place`].
-    pub(super) fn change(&mut self, extent: Extent) -> &mut Place {
+    /// See [`Tables::info`].
+    pub(super) fn modify(&mut self, extent: Extent) -> &mut ExtentInfo {
         let (slab, index) = self.layout.slab_of(extent);
-        let state = self.slabs.get_mut(slab).expect("callers got the extent from these tables");
+        let state = self.slabs.get_mut(slab).expect("extent belongs to a slab of this lane");
         state.dirty[(index / crate::format::layout::ENTRIES_PER_PAGE) as usize] = true;
-        &mut state.places[index as usize]
+        &mut state.extents[index as usize]
     }
 
-    /// The same for what no table page says: I/O in flight.
+    /// Like [`Tables::modify`], but leaves the page clean. For changes that are not persisted.
     ///
     /// # Panics
-    /// As [`Tables::place`].
-    pub(super) fn touch(&mut self, extent: Extent) -> &mut Place {
+    /// See [`Tables::info`].
+    pub(super) fn info_mut(&mut self, extent: Extent) -> &mut ExtentInfo {
         let (slab, index) = self.layout.slab_of(extent);
-        let state = self.slabs.get_mut(slab).expect("callers got the extent from these tables");
-        &mut state.places[index as usize]
+        let state = self.slabs.get_mut(slab).expect("extent belongs to a slab of this lane");
+        &mut state.extents[index as usize]
     }
 
-    /// The free extent that is taken next.
+    /// Returns the extent that will be allocated next.
     pub(super) fn next_free(&self) -> Option<Extent> {
         self.free.first().copied()
     }
 
-    /// Takes a free extent for `id`. It is on the device once [`Tables::allocated`] was called.
+    /// Allocates a free extent for `id`. Checkpoints include it after [`Tables::finish_allocation`].
     pub(super) fn allocate(&mut self, id: ExtentId, shard: ShardSlot) -> Option<Extent> {
         let extent = self.free.pop_first()?;
-        self.hold(extent, id, shard, Life::Allocating);
+        self.assign(extent, id, shard, ExtentState::Allocating);
         Some(extent)
     }
 
-    /// Takes a free extent for copies, until the lane closes (PROTOCOL S9).
-    pub(super) fn take_for_copies(&mut self) -> Option<Extent> {
+    /// Reserves a free extent for staging until the lane closes (PROTOCOL S9).
+    pub(super) fn reserve_for_staging(&mut self) -> Option<Extent> {
         let extent = self.free.pop_first()?;
-        self.touch(extent).life = Life::Copies;
-        self.copies += 1;
+        self.info_mut(extent).state = ExtentState::Staging;
+        self.staging_extents += 1;
         Some(extent)
     }
 
-    /// Lets an extent hold `id`, with no block written.
-    pub(super) fn hold(&mut self, extent: Extent, id: ExtentId, shard: ShardSlot, life: Life) {
+    /// Assigns `extent` to `id`, with all blocks unwritten.
+    pub(super) fn assign(&mut self, extent: Extent, id: ExtentId, shard: ShardSlot, state: ExtentState) {
         self.free.remove(&extent);
         self.open.remove(&extent);
-        let &Place { life: before, id: old, shard: of, .. } = self.place(extent);
-        if matches!(before, Life::Held | Life::Allocating) {
-            self.index.remove(old, of, extent);
+        let &ExtentInfo { state: before, id: old, shard: old_shard, .. } = self.info(extent);
+        if matches!(before, ExtentState::Allocated | ExtentState::Allocating) {
+            self.index.remove(old, old_shard, extent);
         }
-        let place = self.change(extent);
-        place.clear();
-        place.life = life;
-        place.id = id;
-        place.shard = shard;
+        let info = self.modify(extent);
+        info.clear();
+        info.state = state;
+        info.id = id;
+        info.shard = shard;
         self.index.insert(id, shard, extent);
     }
 
-    /// The allocation is durable.
-    pub(super) fn allocated(&mut self, extent: Extent) {
-        let place = self.change(extent);
-        if place.life == Life::Allocating {
-            place.life = Life::Held;
+    /// Completes an allocation once its record is durable.
+    pub(super) fn finish_allocation(&mut self, extent: Extent) {
+        let info = self.modify(extent);
+        if info.state == ExtentState::Allocating {
+            info.state = ExtentState::Allocated;
         }
     }
 
-    /// The extent is given up: nobody finds it any more.
-    pub(super) fn freeing(&mut self, extent: Extent) {
-        let &Place { id, shard, .. } = self.place(extent);
+    /// Starts freeing an extent by removing it from the index.
+    pub(super) fn begin_free(&mut self, extent: Extent) {
+        let &ExtentInfo { id, shard, .. } = self.info(extent);
         self.index.remove(id, shard, extent);
         self.open.remove(&extent);
-        self.touch(extent).life = Life::Freeing;
+        self.info_mut(extent).state = ExtentState::Freeing;
     }
 
-    /// The free record is durable (PROTOCOL S7). The extent can be taken once nothing is in flight on it.
-    pub(super) fn freed(&mut self, extent: Extent) {
-        let &Place { id, shard, .. } = self.place(extent);
+    /// Completes a free once its record is durable (PROTOCOL S7). The extent is reusable when its in-flight I/O
+    /// finishes.
+    pub(super) fn finish_free(&mut self, extent: Extent) {
+        let &ExtentInfo { id, shard, .. } = self.info(extent);
         self.index.remove(id, shard, extent);
         self.open.remove(&extent);
-        let place = self.change(extent);
-        place.clear();
-        place.life = if place.busy == 0 { Life::Free } else { Life::Draining };
-        if place.life == Life::Free {
+        let info = self.modify(extent);
+        info.clear();
+        info.state = if info.in_flight == 0 { ExtentState::Free } else { ExtentState::Draining };
+        if info.state == ExtentState::Free {
             self.free.insert(extent);
         }
     }
 
-    /// One more I/O on the extent.
-    pub(super) fn begin(&mut self, extent: Extent) {
-        self.touch(extent).busy += 1;
+    /// Counts an I/O as in flight on the extent.
+    pub(super) fn begin_io(&mut self, extent: Extent) {
+        self.info_mut(extent).in_flight += 1;
     }
 
-    /// Blocks of the extent were changed by `version`, after so many checkpoints. True if the extent is suspect.
-    pub(super) fn written(&mut self, extent: Extent, version: Version, checkpoints: u64) -> bool {
-        let place = self.change(extent);
-        place.last = place.last.max(version);
-        place.touched = checkpoints;
-        place.suspect
+    /// Records a write at `version` and the current checkpoint counter. Returns whether the extent is suspect.
+    pub(super) fn record_write(&mut self, extent: Extent, version: Version, checkpoints: u64) -> bool {
+        let info = self.modify(extent);
+        info.last = info.last.max(version);
+        info.last_write = checkpoints;
+        info.suspect
     }
 
-    /// An I/O on the extent has ended.
-    pub(super) fn end(&mut self, extent: Extent) {
-        let place = self.touch(extent);
-        place.busy -= 1;
-        if place.busy == 0 && place.life == Life::Draining {
-            place.life = Life::Free;
+    /// Counts an I/O on the extent as finished.
+    pub(super) fn end_io(&mut self, extent: Extent) {
+        let info = self.info_mut(extent);
+        info.in_flight -= 1;
+        if info.in_flight == 0 && info.state == ExtentState::Draining {
+            info.state = ExtentState::Free;
             self.free.insert(extent);
         }
     }
 
-    /// Extents that hold something, and free ones.
+    /// Returns the numbers of used and free extents.
     pub(super) fn counts(&self) -> (u64, u64) {
         let all = self.slabs.iter().count() as u64 * u64::from(self.layout.extents_per_slab());
         let free = self.free.len() as u64;
-        (all - free - self.copies, free)
+        (all - free - self.staging_extents, free)
     }
 
-    /// A slab with nothing in it, for another lane to take, and its owner generation. What is on its way there would
-    /// land in the other's.
-    pub(super) fn spare_slab(&self) -> Option<(Slab, u64)> {
+    /// Returns an empty slab that can be released, with its owner generation. Skips slabs with table writes in flight,
+    /// which could overwrite the next owner's pages.
+    pub(super) fn empty_slab(&self) -> Option<(Slab, u64)> {
         let idle = |state: &SlabState| {
-            state.writing == 0 && state.places.iter().all(|place| place.life == Life::Free)
+            state.writing == 0 && state.extents.iter().all(|info| info.state == ExtentState::Free)
         };
         self.slabs.iter().rev().find(|(_, state)| idle(state)).map(|(slab, state)| (slab, state.generation))
     }
 
-    /// The slot of a shard.
+    /// Returns the slot of a shard.
     pub(super) fn slot(&self, shard: ShardId) -> Option<ShardSlot> {
         self.by_shard.get(&shard).copied()
     }
@@ -509,7 +517,7 @@ impl Tables {
         self.shards.insert(slot, state);
     }
 
-    /// The lowest unused slot.
+    /// Returns the lowest unused shard slot.
     pub(super) fn unused_slot(&self) -> ShardSlot {
         let mut slot = 0;
         for used in self.shards.keys() {
@@ -521,33 +529,35 @@ impl Tables {
         ShardSlot(slot)
     }
 
-    /// Forgets a shard.
+    /// Removes a shard.
     pub(super) fn remove_shard(&mut self, slot: ShardSlot) {
         if let Some(state) = self.shards.remove(&slot) {
             self.by_shard.remove(&state.id);
         }
     }
 
-    /// Everything of a shard up to `version` is committed.
-    pub(super) fn committed(&mut self, slot: ShardSlot, version: Version) {
+    /// Advances a shard's commit watermark and queues it for journaling.
+    pub(super) fn mark_committed(&mut self, slot: ShardSlot, version: Version) {
         let Some(shard) = self.shards.get_mut(&slot) else { return };
-        if shard.commit(version) && !std::mem::replace(&mut shard.is_to_mark, true) {
-            self.to_mark.push_back(slot);
+        if shard.commit(version) && !std::mem::replace(&mut shard.mark_pending, true) {
+            self.pending_marks.push_back(slot);
         }
     }
 
-    /// How many extents a shard has.
-    pub(super) fn count_of(&self, slot: ShardSlot) -> u64 {
+    /// Returns the number of extents allocated to a shard.
+    pub(super) fn extent_count(&self, slot: ShardSlot) -> u64 {
         self.index.counts.get(&slot).copied().unwrap_or(0)
     }
 
-    /// Extents of a shard, by their index in the segment.
+    /// Returns a shard's extents, keyed by index within the segment.
     pub(super) fn extents_of(&self, slot: ShardSlot) -> BTreeMap<u32, Extent> {
         let mut found = BTreeMap::new();
         for (slab, state) in self.slabs.iter() {
-            for (extent, place) in self.layout.extents_of(slab).zip(&state.places) {
-                if matches!(place.life, Life::Held | Life::Allocating) && place.shard == slot {
-                    found.insert(place.id.index, extent);
+            for (extent, info) in self.layout.extents_of(slab).zip(&state.extents) {
+                if matches!(info.state, ExtentState::Allocated | ExtentState::Allocating)
+                    && info.shard == slot
+                {
+                    found.insert(info.id.index, extent);
                 }
             }
         }
@@ -563,22 +573,22 @@ mod tests {
     use crate::ids::SegmentId;
 
     #[test]
-    fn a_slab_whose_page_is_being_written_is_given_to_nobody() {
-        let mut tables = Tables::new(Layout::plan(1 << 18, 1).expect("it can be laid out"));
+    fn slab_with_page_write_in_flight_is_not_released() {
+        let mut tables = Tables::new(Layout::plan(1 << 18, 1).expect("plan layout"));
         tables.add_slab(Slab(0), 1, vec![None], &[]);
-        assert_eq!(tables.spare_slab(), Some((Slab(0), 1)));
-        tables.slabs.get_mut(Slab(0)).expect("it was added").writing = 1;
-        assert_eq!(tables.spare_slab(), None);
+        assert_eq!(tables.empty_slab(), Some((Slab(0), 1)));
+        tables.slabs.get_mut(Slab(0)).expect("slab exists").writing = 1;
+        assert_eq!(tables.empty_slab(), None);
     }
 
     #[test]
-    fn records_are_kept_until_their_version_is_committed_in_whatever_order_they_came() {
+    fn out_of_order_records_are_kept_until_committed() {
         let segment = SegmentId { volume: Uuid::nil(), index: 0 };
         let mut shard = ShardState::new(ShardId { segment, index: 0 });
         let version = |sequence| Version { epoch: 1, sequence };
         for sequence in [1, 3, 4, 2] {
-            let subject = Subject::of_nothing(ShardSlot(0), version(sequence));
-            shard.remember(Uncommitted { record: 0, subject, kind: UncommittedKind::Empty });
+            let subject = ChangeSubject::empty(ShardSlot(0), version(sequence));
+            shard.track_uncommitted(Uncommitted { record: 0, subject, kind: UncommittedKind::Empty });
         }
         assert!(shard.commit(version(2)) && !shard.commit(version(2)));
         let left: Vec<_> = shard.uncommitted.iter().map(|record| record.subject.version.sequence).collect();

@@ -1,194 +1,193 @@
-//! What goes into a lane and what comes out.
+//! Request, result and configuration types of a lane.
 
-use ashlar_io::{DiskError, Full};
+use ashlar_io::{DiskError, DiskFull};
 
-use crate::checksum::Stored;
+use crate::checksum::Checksum;
 use crate::format::{DeviceId, Layout};
 use crate::ids::{Blocks, ExtentId, ShardId, Version};
 
-/// What the journal calls a shard: its slot in the lane's table.
+/// Index of a shard in the lane's shard table, used as its identifier in journal records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardSlot(pub u32);
 
-/// Why bytes change (PROTOCOL S3).
+/// Origin of a change (PROTOCOL S3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// A write of the shard, sent to all in-sync replicas under a sequence number of its own.
+    /// A replicated change, sent to all in-sync replicas with its own sequence number.
     Shard,
-    /// A copy or repair of this replica alone; its version is the newest that the shard had given.
+    /// A resync copy or repair of this replica only. It reuses the shard's newest assigned version.
     Copy,
 }
 
-/// What must be durable before what (PROTOCOL S2).
+/// Ordering between a write's journal record and its data (PROTOCOL S2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
     /// Data and record are written at the same time.
     Parallel,
-    /// The record is durable first: the segment has a single in-sync replica.
+    /// The record is durable before the data is written. Used when the segment has a single in-sync replica.
     RecordFirst,
 }
 
-/// What a change is about: a shard's extent, at a version.
+/// Shard, extent and version of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Change {
-    /// The shard, as [`super::Lane::shard`] named it.
+    /// Slot returned by [`super::Lane::shard`].
     pub shard: ShardSlot,
     /// The extent, which belongs to the shard.
     pub extent: ExtentId,
-    /// The version given.
+    /// Version assigned by the shard.
     pub version: Version,
-    /// Why.
+    /// Whether the change is replicated or local to this replica.
     pub origin: Origin,
 }
 
-/// A write of some blocks of one extent. The caller orders overlapping changes (design §5): of those that overlap
-/// only one is in the lane at a time.
+/// A write within one extent. The caller must serialize overlapping changes (design §5).
 #[derive(Debug, Clone)]
 pub struct Write<'a, D> {
-    /// Where and which.
+    /// Destination and version.
     pub change: Change,
-    /// The blocks.
+    /// Block range within the extent.
     pub blocks: Blocks,
-    /// Their checksums, one each (see [`crate::Summer`]).
-    pub checksums: &'a [Stored],
-    /// Their bytes.
+    /// One checksum per block (see [`crate::Checksummer`]).
+    pub checksums: &'a [Checksum],
+    /// Data to write.
     pub data: &'a D,
-    /// Record first, or both at once.
+    /// Ordering of the record and the data.
     pub order: Order,
 }
 
-/// What a read brings.
+/// Result of a read.
 #[derive(Debug)]
 pub enum ReadData<B> {
-    /// Every block of the range reads as zeroes; nothing was touched.
+    /// The entire range reads as zeroes.
     Zeroes,
-    /// The bytes, verified.
+    /// Verified data.
     Buffer(B),
 }
 
-/// Where a read takes its memory from.
+/// Source of the buffer for a read.
 #[derive(Debug)]
-pub enum Memory<B> {
-    /// Waits until a buffer is free.
-    Shared,
-    /// Does not wait: those who have the buffers wait for whoever reads.
+pub enum BufferSource<B> {
+    /// Wait for a pooled buffer.
+    Pool,
+    /// Allocate without waiting. For reads that holders of pooled buffers depend on.
     Spare,
-    /// This one, which has as many blocks as are read.
-    Given(B),
+    /// Use this buffer, which must match the length of the read.
+    Provided(B),
 }
 
-/// A lane could not do it.
+/// Error from a lane operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LaneError {
     /// No extent is free on the device.
-    #[error("no extent is free for {extent}")]
+    #[error("no space on device to allocate extent {extent}")]
     NoSpace {
-        /// The extent that needed one.
+        /// The extent that could not be allocated.
         extent: ExtentId,
     },
-    /// The device is sparse, and finds no space for a new extent: nothing has happened.
+    /// The backing storage of a sparse device is full. The change was not applied.
     #[error(transparent)]
-    Full(#[from] Full),
-    /// The device failed.
+    Full(#[from] DiskFull),
+    /// Disk I/O failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// Bytes do not have the checksums that are stored for them (design D4).
-    #[error("blocks {blocks:?} of extent {extent} do not have their checksums")]
+    /// Data failed checksum verification (design D4).
+    #[error("checksum mismatch in blocks {blocks:?} of extent {extent}")]
     Mismatch {
         /// The extent.
         extent: ExtentId,
         /// Indices of the blocks in the extent.
         blocks: Vec<u32>,
-        /// The extent was open at a crash and these blocks were not verified since: data may have landed whose
-        /// record did not (PROTOCOL S2).
+        /// Whether a crash can explain the mismatch: the blocks are suspect, so data may have been written without its
+        /// record (PROTOCOL S2).
         suspect: bool,
     },
-    /// The lane's root has no room to name another shard: nothing has happened.
-    #[error("the device has no room for more volumes: each lane has {most} shards of them at most")]
-    Crowded {
-        /// Shards that a lane of this device can have.
-        most: u64,
+    /// The lane's root cannot hold another shard. The shard was not added.
+    #[error("device cannot hold more volumes: reached the limit of {max} shards per lane")]
+    TooManyShards {
+        /// Maximum number of shards per lane on this device.
+        max: u64,
     },
-    /// An earlier failure of the journal stopped the lane.
-    #[error("the lane stopped: {0}")]
+    /// An earlier failure stopped the lane.
+    #[error("lane stopped: {0}")]
     Stopped(String),
 }
 
-/// What recovery found out about one block of a record above the committed mark (PROTOCOL S1).
+/// Recovery result for one block of an uncommitted write (PROTOCOL S1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// The bytes are those of this record, or it needs none.
+    /// The block's data matches this record.
     Valid,
-    /// The bytes are those of an older record or of the floor: this record's data did not land.
+    /// The block holds another valid version: this write did not land or was superseded.
     NotLanded,
-    /// The bytes are nobody's.
-    Bad,
+    /// The block's data matches no known checksum.
+    Corrupt,
 }
 
-/// What a record of the tail did.
+/// Operation of an uncommitted record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TailKind {
-    /// Wrote blocks; checksum and verdict of each.
+    /// Wrote blocks.
     Write {
-        /// Which blocks.
+        /// The written range.
         blocks: Blocks,
         /// Checksum and verdict, one per block.
-        sums: Vec<(Stored, Verdict)>,
+        checksums: Vec<(Checksum, Verdict)>,
     },
     /// Zeroed blocks.
     Zero {
-        /// Which blocks.
+        /// The zeroed range.
         blocks: Blocks,
     },
     /// Freed the extent.
     Free,
-    /// Nothing: a sequence that was given and not used.
+    /// An assigned but unused sequence number.
     Empty,
 }
 
-/// A record above the committed mark of its shard, found at recovery (PROTOCOL S1, R5).
+/// A record above its shard's commit watermark (PROTOCOL S1, R5).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TailRecord {
-    /// The extent, as an index of its segment. For [`TailKind::Empty`] it means nothing.
+    /// Extent index within the segment. Meaningless for [`TailKind::Empty`].
     pub extent: u32,
-    /// Its version.
+    /// Version of the change.
     pub version: Version,
-    /// A copy or repair of this replica alone.
+    /// Whether the change is replicated or local to this replica.
     pub origin: Origin,
-    /// What it did.
+    /// The operation.
     pub kind: TailKind,
 }
 
-/// What a lane holds of a shard, as recovery found it.
+/// State of a shard after recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardReport {
     /// The shard.
     pub shard: ShardId,
-    /// Its slot.
+    /// Slot of the shard in the lane.
     pub slot: ShardSlot,
     /// Journaled commit watermark (S1).
     pub committed: Version,
-    /// Base (R5): durable, advances only when catch-up has finished.
+    /// Base version (R5). Advances only when a resync completes.
     pub base: Version,
     /// Single-replica mode was on (S2).
     pub single: bool,
-    /// Everything above `committed`, in journal order.
+    /// Records above `committed`, in journal order.
     pub tail: Vec<TailRecord>,
 }
 
-/// What a shard's marks say at the moment.
+/// Current watermarks and mode of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardMarks {
     /// Commit watermark (S1).
     pub committed: Version,
-    /// Base (R5), as it was set.
+    /// Base version (R5).
     pub base: Version,
     /// Single-replica mode is on (S2).
     pub single: bool,
 }
 
-/// An extent that a shard has on a lane.
+/// An extent allocated to a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExtentReport {
     /// Index in the segment.
@@ -204,38 +203,37 @@ pub struct ExtentReport {
 pub struct Space {
     /// Extents that hold data.
     pub used: u64,
-    /// Extents that can be taken now: of own slabs and of slabs that nobody owns.
+    /// Extents available for allocation, including those in unowned slabs.
     pub free: u64,
 }
 
-/// How a lane uses memory.
+/// Lane tuning parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LaneConfig {
     /// Checksum pages kept in memory, 4 KiB each (S11).
     pub cache_pages: usize,
-    /// Extents that may be open at a time: what a scan after a crash has to verify (S2).
+    /// Soft limit on open extents, which bounds the verification scan after a crash (S2).
     pub open_extents: usize,
-    /// Bytes of records from which a journal block goes out although others are in flight (S10: a second block starts
-    /// early only if many records wait).
+    /// Fill level in bytes at which a journal block is submitted even though others are in flight (S10).
     pub early_bytes: usize,
-    /// The device may tear blocks although it does not say so: they are copied before they are written (S9).
-    pub torn_prone: bool,
+    /// Stage writes even if the disk does not report that it tears blocks (S9).
+    pub non_atomic_writes: bool,
 }
 
 impl Default for LaneConfig {
-    /// 16 MiB of checksums, those of 16 GiB of data; 128 GiB open.
+    /// Caches 16 MiB of checksums, covering 16 GiB of data, and allows 128 GiB of open extents.
     fn default() -> Self {
-        Self { cache_pages: 4096, open_extents: 32_768, early_bytes: 2048, torn_prone: false }
+        Self { cache_pages: 4096, open_extents: 32_768, early_bytes: 2048, non_atomic_writes: false }
     }
 }
 
-/// Which lane of which device.
+/// Identifies a lane and its position on a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LaneSite {
+pub struct LaneLocation {
     /// The device.
     pub device: DeviceId,
-    /// Where things are on it.
+    /// Device layout.
     pub layout: Layout,
-    /// The lane.
+    /// Lane index.
     pub lane: u32,
 }

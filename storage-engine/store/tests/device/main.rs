@@ -1,12 +1,12 @@
-//! A device as a whole: made, opened, grown and looked at, also when everything stops in the middle.
+//! Tests for formatting, opening, growing and inspecting devices, including interrupted operations.
 
 mod catalog;
-mod checking;
-mod contents;
-mod formatting;
-mod growing;
-mod inspecting;
-mod lanes;
-mod memory;
-mod opening;
+mod check;
+mod crashed_lanes;
+mod fixture;
+mod format;
+mod grow;
+mod inspect;
+mod memory_disk;
+mod open;
 mod signatures;

@@ -1,14 +1,14 @@
-//! Everything that others put on disks is recognised, named, and gone after formatting by force.
+//! Tests that foreign signatures are detected, reported and wiped by a forced format.
 
 use ashlar_io::BLOCK_BYTES;
 use ashlar_store::device::{FormatError, Signature, signature};
 
-use crate::formatting::{BLOCKS, format, options, overwriting};
-use crate::memory::{Memory, MemoryDisk, run};
+use crate::format::{BLOCKS, format, options, overwriting};
+use crate::memory_disk::{MemoryDisk, MemoryWorld, run};
 
 const BYTES: u64 = BLOCKS * BLOCK_BYTES as u64;
 
-/// What stands where, and what that is.
+/// The expected signature and the (offset, bytes) pairs that produce it.
 type Case = (Signature, &'static [(u64, &'static [u8])]);
 
 const CASES: &[Case] = &[
@@ -45,44 +45,45 @@ const CASES: &[Case] = &[
 ];
 
 #[test]
-fn what_others_wrote_is_refused_by_name_and_overwritten_only_by_force() {
+fn foreign_signatures_are_reported_and_overwritten_only_by_force() {
     for (expected, bytes) in CASES {
         let disk = MemoryDisk::new(BLOCKS);
-        bytes.iter().for_each(|(at, bytes)| disk.poke(*at, bytes));
+        bytes.iter().for_each(|(offset, bytes)| disk.poke(*offset, bytes));
         let before = disk.content();
-        let error = format(&disk, &options(1)).expect_err("it carries something");
-        let FormatError::Carries { found } = &error else { panic!("{expected}: {error}") };
+        let error = format(&disk, &options(1)).expect_err("disk is not empty");
+        let FormatError::NotEmpty { found } = &error else { panic!("{expected}: {error}") };
         assert!(found.iter().all(|found| found.signature == *expected), "{expected}: {found:?}");
         assert!(!found.is_empty());
         assert!(error.to_string().contains(&expected.to_string()), "{error}");
-        assert!(error.to_string().contains(&found[0].at.to_string()), "{error}");
+        assert!(error.to_string().contains(&found[0].offset.to_string()), "{error}");
         assert_eq!(disk.content(), before, "{expected}: nothing was written");
 
-        let superblock = format(&disk, &overwriting(1)).expect("forced");
-        let found = run(signature::find(&Memory, &disk)).expect("the disk works");
+        let superblock = format(&disk, &overwriting(1)).expect("format with overwrite");
+        let found = run(signature::find(&MemoryWorld, &disk)).expect("disk I/O succeeds");
         let ours = Signature::Ashlar(superblock.device);
         assert!(found.iter().all(|found| found.signature == ours), "{expected} is gone: {found:?}");
     }
 }
 
 #[test]
-fn a_partition_table_in_front_of_a_file_system_is_named_with_it() {
+fn multiple_signatures_are_all_reported() {
     let disk = MemoryDisk::new(BLOCKS);
     disk.poke(1080, &[0x53, 0xef]);
     disk.poke(510, &[0x55, 0xaa]);
     disk.poke(450, &[0xee]);
     disk.poke(512, b"EFI PART");
-    let found = run(signature::find(&Memory, &disk)).expect("the disk works");
+    let found = run(signature::find(&MemoryWorld, &disk)).expect("disk I/O succeeds");
     let found: Vec<_> = found.iter().map(|found| found.signature).collect();
     assert_eq!(found, [Signature::Gpt, Signature::Mbr, Signature::Ext2]);
 }
 
 #[test]
-fn other_bytes_are_nothing() {
+fn arbitrary_data_has_no_signature() {
     let disk = MemoryDisk::new(BLOCKS);
     for block in (0..1100).chain(BLOCKS - 300..BLOCKS) {
-        let bytes: Vec<u8> = (0..4096_u64).map(|at| (block * 7 + at * 13 + at / 256) as u8).collect();
+        let bytes: Vec<u8> =
+            (0..4096_u64).map(|offset| (block * 7 + offset * 13 + offset / 256) as u8).collect();
         disk.poke(block * 4096, &bytes);
     }
-    assert_eq!(run(signature::find(&Memory, &disk)).expect("the disk works"), []);
+    assert_eq!(run(signature::find(&MemoryWorld, &disk)).expect("disk I/O succeeds"), []);
 }

@@ -1,15 +1,15 @@
-//! What this version writes is compared with what the first one wrote, and both are opened.
+//! Golden-file tests: the current code must decode and exactly reproduce the committed sample blocks.
 //!
-//! The files hold hexadecimal lines of 32 bytes behind their offset; lines of zeroes are left out. With
-//! `ASHLAR_WRITE_GOLDEN=1` they are written anew: only for a block that no release has written yet.
+//! Each file is a hex dump with 32 bytes per line and all-zero lines omitted. `ASHLAR_WRITE_GOLDEN=1` regenerates the
+//! files; use it only for structures that have not been released.
 
 use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
 
-use crate::samples::{self, Opened};
+use crate::samples::{self, Decoded};
 
-/// Bytes of a line of a golden file.
+/// Bytes per line in a golden file.
 const LINE_BYTES: usize = 32;
 
 fn path(name: &str) -> PathBuf {
@@ -20,8 +20,8 @@ fn to_text(bytes: &[u8]) -> String {
     let mut text = format!("{} bytes\n", bytes.len());
     for (index, line) in bytes.chunks(LINE_BYTES).enumerate().filter(|(_, line)| line.iter().any(|b| *b != 0))
     {
-        write!(text, "{:05x}:", index * LINE_BYTES).expect("a string takes everything");
-        line.iter().for_each(|byte| write!(text, " {byte:02x}").expect("a string takes everything"));
+        write!(text, "{:05x}:", index * LINE_BYTES).expect("write to string");
+        line.iter().for_each(|byte| write!(text, " {byte:02x}").expect("write to string"));
         text.push('\n');
     }
     text
@@ -30,7 +30,7 @@ fn to_text(bytes: &[u8]) -> String {
 fn from_text(text: &str) -> Vec<u8> {
     let mut lines = text.lines();
     let length =
-        lines.next().and_then(|line| line.strip_suffix(" bytes")).expect("the first line says the length");
+        lines.next().and_then(|line| line.strip_suffix(" bytes")).expect("first line contains the length");
     let mut bytes = vec![0; length.parse().expect("the length is a number")];
     for line in lines {
         let (offset, line) = line.split_once(':').expect("a line begins with its offset");
@@ -43,17 +43,17 @@ fn from_text(text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn blocks_of_the_first_version_still_open() {
+fn golden_blocks_round_trip() {
     let write = std::env::var_os("ASHLAR_WRITE_GOLDEN").is_some();
     for sample in samples::all() {
         let path = path(sample.name);
         if write {
-            fs::write(&path, to_text(&sample.bytes)).expect("the golden folder can be written");
+            fs::write(&path, to_text(&sample.bytes)).expect("write golden file");
         }
         let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         let golden = from_text(&text);
-        assert_eq!((sample.open)(&golden), Opened::Same, "the golden {} opens", sample.name);
-        // As text: a difference shows where.
-        assert_eq!(to_text(&sample.bytes), text, "{} is written as ever", sample.name);
+        assert_eq!((sample.open)(&golden), Decoded::Same, "the golden {} opens", sample.name);
+        // Compare as text so that a failure shows the offset.
+        assert_eq!(to_text(&sample.bytes), text, "encoding of {} changed", sample.name);
     }
 }

@@ -1,7 +1,7 @@
-//! The on-disk format: it reads back what it wrote, in this and in every later version, and refuses everything else.
+//! On-disk format tests: round trips, stability across versions and rejection of corrupt input.
 
+mod corruption;
 mod golden;
 mod layout;
-mod mutated;
 mod records;
 mod samples;

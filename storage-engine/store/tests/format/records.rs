@@ -1,12 +1,13 @@
-//! Records of the journal: each reads back, and bytes that are none are refused.
+//! Tests for journal record round trips and rejection of malformed records.
 
 use ashlar_store::format::journal::{MAX_WRITE_BLOCKS, RECORD_BYTES};
 use ashlar_store::format::record::BadRecord;
 use ashlar_store::format::{
-    Extent, JournalBlock, JournalBuilder, JournalHeader, Record, ShardEntry, Slab, Subject, Sums,
+    ChangeSubject, Extent, JournalBlock, JournalBuilder, JournalHeader, Record, RecordChecksums, ShardEntry,
+    Slab,
 };
 use ashlar_store::lane::{Origin, ShardSlot};
-use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Stored, Version};
+use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};
 use proptest::prelude::*;
 use uuid::Uuid;
 
@@ -14,16 +15,16 @@ use crate::samples;
 
 /// A record that owns its checksums.
 #[derive(Debug, Clone)]
-struct Owned {
+struct OwnedRecord {
     record: Record<'static>,
-    sums: Vec<Stored>,
+    checksums: Vec<Checksum>,
 }
 
-impl Owned {
+impl OwnedRecord {
     fn get(&self) -> Record<'_> {
         match self.record {
             Record::Write { subject, blocks, .. } => {
-                Record::Write { subject, blocks, sums: Sums::from(self.sums.as_slice()) }
+                Record::Write { subject, blocks, checksums: RecordChecksums::from(self.checksums.as_slice()) }
             }
             record => record,
         }
@@ -47,9 +48,9 @@ fn segment() -> impl Strategy<Value = SegmentId> {
         .prop_map(|(volume, index)| SegmentId { volume: Uuid::from_u128(volume), index })
 }
 
-fn subject() -> impl Strategy<Value = Subject> {
+fn subject() -> impl Strategy<Value = ChangeSubject> {
     (extent(), any::<u32>(), any::<u32>(), version(), any::<bool>(), any::<bool>()).prop_map(
-        |(extent, shard, index, version, copy, carried)| Subject {
+        |(extent, shard, index, version, copy, carried)| ChangeSubject {
             extent,
             shard: ShardSlot(shard),
             index,
@@ -60,10 +61,10 @@ fn subject() -> impl Strategy<Value = Subject> {
     )
 }
 
-fn blocks(most: u32) -> impl Strategy<Value = Blocks> {
+fn blocks(max_count: u32) -> impl Strategy<Value = Blocks> {
     (0..EXTENT_BLOCKS).prop_flat_map(move |first| {
-        (1..=(EXTENT_BLOCKS - first).min(most))
-            .prop_map(move |count| Blocks::new(first, count).expect("it ends within the extent"))
+        (1..=(EXTENT_BLOCKS - first).min(max_count))
+            .prop_map(move |count| Blocks::new(first, count).expect("valid block range"))
     })
 }
 
@@ -79,12 +80,12 @@ fn shard() -> impl Strategy<Value = ShardEntry> {
     )
 }
 
-fn record() -> impl Strategy<Value = Owned> {
-    let plain = |record| Owned { record, sums: Vec::new() };
+fn record() -> impl Strategy<Value = OwnedRecord> {
+    let plain = |record| OwnedRecord { record, checksums: Vec::new() };
     let write =
-        (subject(), blocks(MAX_WRITE_BLOCKS), any::<u32>()).prop_map(|(subject, blocks, seed)| Owned {
-            record: Record::Write { subject, blocks, sums: Sums::from(&[][..]) },
-            sums: (0..blocks.count()).map(|block| Stored(seed.wrapping_mul(block + 1))).collect(),
+        (subject(), blocks(MAX_WRITE_BLOCKS), any::<u32>()).prop_map(|(subject, blocks, seed)| OwnedRecord {
+            record: Record::Write { subject, blocks, checksums: RecordChecksums::from(&[][..]) },
+            checksums: (0..blocks.count()).map(|block| Checksum(seed.wrapping_mul(block + 1))).collect(),
         });
     let mark = || (any::<u32>().prop_map(ShardSlot), version(), any::<bool>());
     prop_oneof![
@@ -92,11 +93,12 @@ fn record() -> impl Strategy<Value = Owned> {
         1 => (subject(), blocks(EXTENT_BLOCKS))
             .prop_map(move |(subject, blocks)| plain(Record::Zero { subject, blocks })),
         1 => (subject(), segment(), any::<u32>()).prop_map(move |(subject, segment, index)| {
-            plain(Record::Allocate { subject: Subject { index, ..subject }, holds: ExtentId { segment, index } })
+            let subject = ChangeSubject { index, ..subject };
+            plain(Record::Allocate { subject, extent_id: ExtentId { segment, index } })
         }),
         1 => subject().prop_map(move |subject| plain(Record::Free { subject })),
         1 => (extent(), blocks(EXTENT_BLOCKS)).prop_map(move |(extent, blocks)| {
-            plain(Record::Staged { extent, blocks, at: u64::from(extent.0) * 7 })
+            plain(Record::Staged { extent, blocks, address: u64::from(extent.0) * 7 })
         }),
         1 => extent().prop_map(move |extent| plain(Record::Open { extent })),
         1 => extent().prop_map(move |extent| plain(Record::Close { extent })),
@@ -105,15 +107,15 @@ fn record() -> impl Strategy<Value = Owned> {
         1 => mark()
             .prop_map(move |(shard, version, carried)| plain(Record::Empty { shard, version, carried })),
         1 => shard().prop_map(move |entry| plain(Record::Shard(entry))),
-        1 => mark().prop_map(move |(shard, _, _)| plain(Record::ShardForgotten { shard })),
+        1 => mark().prop_map(move |(shard, _, _)| plain(Record::ShardRemoved { shard })),
         1 => (slab(), any::<u64>())
-            .prop_map(move |(slab, generation)| plain(Record::SlabTaken { slab, generation })),
+            .prop_map(move |(slab, generation)| plain(Record::SlabAcquired { slab, generation })),
         1 => (slab(), any::<u64>())
             .prop_map(move |(slab, generation)| plain(Record::SlabReleased { slab, generation })),
     ]
 }
 
-/// Encodes into a buffer of exactly its size.
+/// Encodes a record into an exactly sized buffer.
 fn encoded(record: &Record<'_>) -> Vec<u8> {
     let mut bytes = vec![0; record.encoded_bytes()];
     assert_eq!(record.encode(&mut bytes), Some(bytes.len()));
@@ -127,51 +129,55 @@ fn every_kind_has_its_documented_length() {
 }
 
 #[test]
-fn a_record_that_names_what_the_device_lacks_is_refused() {
+fn out_of_range_extent_or_slab_is_rejected() {
     let layout = samples::layout();
     let extent = Extent(layout.extents());
     let bytes = encoded(&Record::Open { extent });
     assert_eq!(Record::decode(&bytes, &layout), Err(BadRecord::Extent(extent)));
     let slab = Slab(layout.slabs());
-    let bytes = encoded(&Record::SlabTaken { slab, generation: 1 });
+    let bytes = encoded(&Record::SlabAcquired { slab, generation: 1 });
     assert_eq!(Record::decode(&bytes, &layout), Err(BadRecord::Slab(slab)));
 }
 
 #[test]
-fn a_record_of_an_unknown_kind_or_flag_is_refused() {
+fn unknown_kind_or_flag_is_rejected() {
     let layout = samples::layout();
     let mut bytes = encoded(&Record::Open { extent: Extent(0) });
     bytes[0] = 99;
     assert_eq!(Record::decode(&bytes, &layout), Err(BadRecord::Kind(99)));
     bytes[0] = 5;
     bytes[1] = 2;
-    assert_eq!(Record::decode(&bytes, &layout), Err(BadRecord::Flags(2)), "an open is not carried forward");
+    assert_eq!(
+        Record::decode(&bytes, &layout),
+        Err(BadRecord::Flags(2)),
+        "open records cannot have the carried flag"
+    );
 }
 
 #[test]
-fn a_record_of_no_length_does_not_stop_the_reader() {
+fn zero_length_record_is_rejected() {
     let layout = samples::layout();
     let bytes = [5, 0, 0, 0, 0, 0, 0, 0];
-    assert_eq!(Record::decode(&bytes, &layout), Err(BadRecord::Length { length: 0, left: 8 }));
+    assert_eq!(Record::decode(&bytes, &layout), Err(BadRecord::Length { length: 0, remaining: 8 }));
 }
 
 #[test]
-fn a_write_of_as_many_blocks_as_fit_fills_a_journal_block() {
-    let sums = vec![Stored(7); MAX_WRITE_BLOCKS as usize];
+fn largest_write_record_fills_a_journal_block() {
+    let checksums = vec![Checksum(7); MAX_WRITE_BLOCKS as usize];
     let Record::Write { subject, .. } = samples::records()[0] else { panic!("the first sample is a write") };
-    let blocks = Blocks::new(0, MAX_WRITE_BLOCKS).expect("an extent has more");
-    let record = Record::Write { subject, blocks, sums: Sums::from(sums.as_slice()) };
+    let blocks = Blocks::new(0, MAX_WRITE_BLOCKS).expect("valid block range");
+    let record = Record::Write { subject, blocks, checksums: RecordChecksums::from(checksums.as_slice()) };
     assert_eq!(record.encoded_bytes(), RECORD_BYTES);
     let mut builder = JournalBuilder::new(vec![0; 4096]);
     assert_eq!(builder.push(&record), Some(0));
-    assert_eq!(builder.room(), 0);
-    assert_eq!(builder.push(&Record::Open { extent: Extent(0) }), None, "nothing fits behind it");
+    assert_eq!(builder.remaining(), 0);
+    assert_eq!(builder.push(&Record::Open { extent: Extent(0) }), None, "the block is full");
     assert_eq!(builder.records(), 1);
 }
 
 proptest! {
     #[test]
-    fn a_record_reads_back(record in record(), behind in prop::collection::vec(any::<u8>(), 0..16)) {
+    fn record_round_trips(record in record(), behind in prop::collection::vec(any::<u8>(), 0..16)) {
         let mut bytes = encoded(&record.get());
         let length = bytes.len();
         bytes.extend(behind);
@@ -179,7 +185,7 @@ proptest! {
     }
 
     #[test]
-    fn a_record_does_not_go_beyond_its_room(record in record(), missing in 1_usize..64) {
+    fn short_buffer_fails_encode_and_decode(record in record(), missing in 1_usize..64) {
         let mut bytes = vec![0xee; record.get().encoded_bytes().saturating_sub(missing)];
         prop_assert_eq!(record.get().encode(&mut bytes), None);
         prop_assert!(bytes.iter().all(|byte| *byte == 0xee), "nothing was written");
@@ -195,17 +201,17 @@ proptest! {
         if let Some(first) = bytes.first_mut() {
             *first = kind;
         }
-        let length = u16::try_from(bytes.len()).expect("it is short");
+        let length = u16::try_from(bytes.len()).expect("length fits in u16");
         if let Some(field) = bytes.get_mut(2..4) {
             field.copy_from_slice(&length.to_le_bytes());
         }
         if let Ok((record, length)) = Record::decode(&bytes, &layout) {
-            prop_assert_eq!(encoded(&record).len(), length, "what was understood is written as long");
+            prop_assert_eq!(encoded(&record).len(), length, "re-encoding preserves the length");
         }
     }
 
     #[test]
-    fn a_journal_block_gives_back_what_was_put_in(
+    fn journal_block_round_trips(
         records in prop::collection::vec(record(), 0..40),
         sequence in 1_u64..u64::MAX,
         first_record in 0..u64::MAX / 2,
@@ -225,12 +231,12 @@ proptest! {
         let address = layout.journal_block(3, sequence);
         let block = JournalBlock::open(&bytes, &layout, device, 3, address);
         prop_assert!(block.is_ok(), "{:?}", block.err());
-        let block = block.expect("just checked");
+        let block = block.expect("checked above");
         prop_assert_eq!(block.header, header);
         prop_assert_eq!(block.crc, crc);
         let numbered = (first_record..).zip(put.iter().map(|record| record.get()));
         prop_assert!(block.records().eq(numbered));
-        // Not in another lane's journal, nor elsewhere in this one.
+        // The block is invalid in another lane or at another address.
         prop_assert!(JournalBlock::open(&bytes, &layout, device, 2, address).is_err());
         prop_assert!(JournalBlock::open(&bytes, &layout, device, 3, address + 1).is_err());
     }

@@ -1,19 +1,19 @@
-//! One block, or run of blocks, of every kind with every field in use.
+//! A fully populated sample of each on-disk structure.
 
 use ashlar_store::format::layout::ENTRIES_PER_PAGE;
 use ashlar_store::format::superblock::Superblock;
 use ashlar_store::format::{
-    BadBlock, CatalogHeader, CatalogImage, DeviceId, Entry, Extent, Held, JournalBlock, JournalBuilder,
-    JournalHeader, Label, Layout, PageRef, Place, Record, Root, RootHeader, ShardEntry, Slab, SlabEntry,
-    SlabHeader, Slot, Subject, Sums, checksum_page, table,
+    Allocation, BadBlock, BlockLocation, CatalogHeader, CatalogImage, ChangeSubject, DeviceId, Entry, Extent,
+    JournalBlock, JournalBuilder, JournalHeader, Label, Layout, PageRef, Record, RecordChecksums, Root,
+    RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, checksum_page, table,
 };
 use ashlar_store::lane::{Origin, ShardSlot};
-use ashlar_store::{Blocks, ExtentId, SegmentId, ShardId, Stored, Version};
+use ashlar_store::{Blocks, Checksum, ExtentId, SegmentId, ShardId, Version};
 use uuid::Uuid;
 
 /// A device of 64 GiB: 64 extents in a slab, so that there is a second table page with one entry.
 pub(crate) fn layout() -> Layout {
-    Layout::plan(1 << 24, 4).expect("64 GiB can be laid out")
+    Layout::plan(1 << 24, 4).expect("plan 64 GiB layout")
 }
 
 pub(crate) const DEVICE: DeviceId = DeviceId(Uuid::from_u128(0x0102_0304_0506_4708_890a_0b0c_0d0e_0f10));
@@ -25,26 +25,26 @@ fn block() -> Vec<u8> {
     vec![0xa5; 4096]
 }
 
-/// A sample, with the function that says whether bytes are still exactly this sample.
+/// An encoded sample and a function that decodes bytes and compares them with it.
 pub(crate) struct Sample {
     pub(crate) name: &'static str,
     pub(crate) bytes: Vec<u8>,
-    pub(crate) open: fn(&[u8]) -> Opened,
+    pub(crate) open: fn(&[u8]) -> Decoded,
 }
 
-/// What opening bytes gave.
+/// Result of decoding bytes and comparing them with the sample.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Opened {
+pub(crate) enum Decoded {
     Same,
     Different,
-    Refused,
+    Rejected,
 }
 
-fn compare<T: PartialEq, E>(opened: Result<T, E>, expected: &T) -> Opened {
+fn compare<T: PartialEq, E>(opened: Result<T, E>, expected: &T) -> Decoded {
     match opened {
-        Ok(value) if value == *expected => Opened::Same,
-        Ok(_) => Opened::Different,
-        Err(_) => Opened::Refused,
+        Ok(value) if value == *expected => Decoded::Same,
+        Ok(_) => Decoded::Different,
+        Err(_) => Decoded::Rejected,
     }
 }
 
@@ -69,8 +69,8 @@ fn superblock() -> Superblock {
         pool: Uuid::from_u128(0x23),
         layout: layout(),
         formatted_at: 1_800_000_000,
-        torn_prone: true,
-        label: Label::new("rack 4, bay 2 – größer").expect("it is short enough"),
+        non_atomic_writes: true,
+        label: Label::new("rack 4, bay 2 – größer").expect("valid label"),
     }
 }
 
@@ -80,18 +80,18 @@ fn superblock_bytes() -> Vec<u8> {
     bytes
 }
 
-fn open_superblock(bytes: &[u8]) -> Opened {
+fn open_superblock(bytes: &[u8]) -> Decoded {
     compare(Superblock::decode(bytes, 1), &superblock())
 }
 
 const CATALOG: &[u8] = b"what replication keeps about its replicas";
 
 fn catalog_bytes() -> Vec<u8> {
-    let image = CatalogImage::new(&layout(), DEVICE, 8, CATALOG).expect("it fits");
+    let image = CatalogImage::new(&layout(), DEVICE, 8, CATALOG).expect("data fits in the slot or block");
     [image.first, image.body].concat()
 }
 
-fn open_catalog(bytes: &[u8]) -> Opened {
+fn open_catalog(bytes: &[u8]) -> Decoded {
     let (first, body) = bytes.split_at(4096.min(bytes.len()));
     let bytes = CatalogHeader::decode(first, &layout(), DEVICE, Slot::Even)
         .and_then(|header| Ok((header.generation, header.open_body(body)?)));
@@ -126,11 +126,11 @@ fn root() -> Root {
 }
 
 fn root_bytes() -> Vec<u8> {
-    let image = root().encode(&layout(), DEVICE).expect("it fits");
+    let image = root().encode(&layout(), DEVICE).expect("data fits in the slot or block");
     [image.first, image.body].concat()
 }
 
-fn open_root(bytes: &[u8]) -> Opened {
+fn open_root(bytes: &[u8]) -> Decoded {
     let (first, body) = bytes.split_at(4096.min(bytes.len()));
     let layout = layout();
     let opened = RootHeader::decode(first, &layout, DEVICE, LANE, Slot::Odd)
@@ -142,77 +142,77 @@ fn slab_header() -> SlabHeader {
     SlabHeader { slab: Slab(11), owner: Some(LANE), generation: 12 }
 }
 
-fn slab_header_place() -> Place {
-    Place { device: DEVICE, address: layout().slab(Slab(11)).header(Slot::Even) }
+fn slab_header_location() -> BlockLocation {
+    BlockLocation { device: DEVICE, address: layout().slab(Slab(11)).header(Slot::Even) }
 }
 
 fn slab_header_bytes() -> Vec<u8> {
     let mut bytes = block();
-    slab_header().encode(&mut bytes, slab_header_place());
+    slab_header().encode(&mut bytes, slab_header_location());
     bytes
 }
 
-fn open_slab_header(bytes: &[u8]) -> Opened {
-    compare(SlabHeader::decode(bytes, slab_header_place(), &layout(), Slab(11)), &slab_header())
+fn open_slab_header(bytes: &[u8]) -> Decoded {
+    compare(SlabHeader::decode(bytes, slab_header_location(), &layout(), Slab(11)), &slab_header())
 }
 
 const TABLE_PAGE: (Slab, u32) = (Slab(5), 0);
 
-fn table_place() -> Place {
-    Place { device: DEVICE, address: layout().slab(TABLE_PAGE.0).table_page(TABLE_PAGE.1, Slot::Odd) }
+fn table_location() -> BlockLocation {
+    BlockLocation { device: DEVICE, address: layout().slab(TABLE_PAGE.0).table_page(TABLE_PAGE.1, Slot::Odd) }
 }
 
 fn entries() -> Vec<Entry> {
-    let held = |index: u32| Held {
+    let allocation = |index: u32| Allocation {
         extent: ExtentId { segment: SEGMENT, index },
         shard: ShardSlot(index % 32),
         last: Version { epoch: 4, sequence: 0x1_0000_0000 + u64::from(index) },
         open: index.is_multiple_of(2),
         suspect: index.is_multiple_of(3),
-        checksums: (!index.is_multiple_of(5)).then_some(0xdead_0000 | index),
+        page_crc: (!index.is_multiple_of(5)).then_some(0xdead_0000 | index),
     };
     (0..ENTRIES_PER_PAGE)
         .map(|index| Entry {
             page_generation: u64::from(index),
-            held: (!index.is_multiple_of(7)).then(|| held(index)),
+            allocation: (!index.is_multiple_of(7)).then(|| allocation(index)),
         })
         .collect()
 }
 
 fn table_page_bytes() -> (Vec<u8>, PageRef) {
     let mut bytes = block();
-    let page = table::encode_page(&mut bytes, table_place(), 21, TABLE_PAGE, &entries());
+    let page = table::encode_page(&mut bytes, table_location(), 21, TABLE_PAGE, &entries());
     (bytes, page)
 }
 
-fn open_table_page(bytes: &[u8]) -> Opened {
-    // A resealed page is followed by the table that means it, so that what stands in it is judged too.
+fn open_table_page(bytes: &[u8]) -> Decoded {
+    // Take the expected CRC from the page itself, so that mutated and resealed pages reach entry validation.
     let crc = bytes.get(4..8).and_then(|crc| crc.try_into().ok()).map_or(0, u32::from_le_bytes);
     let expected = PageRef { generation: 21, crc };
-    compare(table::decode_page(bytes, table_place(), expected, &layout(), TABLE_PAGE), &entries())
+    compare(table::decode_page(bytes, table_location(), expected, &layout(), TABLE_PAGE), &entries())
 }
 
-fn checksum_place() -> Place {
-    Place { device: DEVICE, address: layout().checksum_page(Extent(70), Slot::Even) }
+fn checksum_location() -> BlockLocation {
+    BlockLocation { device: DEVICE, address: layout().checksum_page(Extent(70), Slot::Even) }
 }
 
-fn sums() -> [Stored; checksum_page::SUMS] {
-    std::array::from_fn(|block| Stored((block as u32).wrapping_mul(0x9e37_79b9) % 0xffff_fff0))
+fn checksums() -> [Checksum; checksum_page::PAGE_CHECKSUMS] {
+    std::array::from_fn(|block| Checksum((block as u32).wrapping_mul(0x9e37_79b9) % 0xffff_fff0))
 }
 
 fn checksum_page_bytes() -> (Vec<u8>, PageRef) {
     let mut bytes = block();
-    let page = checksum_page::encode(&mut bytes, checksum_place(), 4, &sums());
+    let page = checksum_page::encode(&mut bytes, checksum_location(), 4, &checksums());
     (bytes, page)
 }
 
-fn open_checksum_page(bytes: &[u8]) -> Opened {
+fn open_checksum_page(bytes: &[u8]) -> Decoded {
     let (_, page) = checksum_page_bytes();
-    compare(checksum_page::decode(bytes, checksum_place(), page).map(|sums| *sums), &sums())
+    compare(checksum_page::decode(bytes, checksum_location(), page).map(|checksums| *checksums), &checksums())
 }
 
-fn subject(origin: Origin, carried: bool) -> Subject {
-    Subject {
+fn subject(origin: Origin, carried: bool) -> ChangeSubject {
+    ChangeSubject {
         extent: Extent(70),
         shard: ShardSlot(3),
         index: 8000,
@@ -222,24 +222,24 @@ fn subject(origin: Origin, carried: bool) -> Subject {
     }
 }
 
-const SUMS: [Stored; 3] = [Stored(2), Stored(0xffff_ffff), Stored(0x8000_0001)];
+const CHECKSUMS: [Checksum; 3] = [Checksum(2), Checksum(0xffff_ffff), Checksum(0x8000_0001)];
 
-/// One of each kind.
+/// Returns sample records of all kinds except `Staged`.
 pub(crate) fn records() -> Vec<Record<'static>> {
     let extent = Extent(70);
     let shard = ShardSlot(3);
     let version = Version { epoch: 4, sequence: 0x1_0000_0001 };
-    let blocks = |first, count| Blocks::new(first, count).expect("they are in the extent");
+    let blocks = |first, count| Blocks::new(first, count).expect("valid block range");
     vec![
         Record::Write {
             subject: subject(Origin::Shard, false),
             blocks: blocks(1021, 3),
-            sums: Sums::from(&SUMS[..]),
+            checksums: RecordChecksums::from(&CHECKSUMS[..]),
         },
         Record::Zero { subject: subject(Origin::Copy, false), blocks: Blocks::ALL },
         Record::Allocate {
             subject: subject(Origin::Shard, true),
-            holds: ExtentId { segment: SEGMENT, index: 8000 },
+            extent_id: ExtentId { segment: SEGMENT, index: 8000 },
         },
         Record::Free { subject: subject(Origin::Copy, true) },
         Record::Open { extent },
@@ -247,8 +247,8 @@ pub(crate) fn records() -> Vec<Record<'static>> {
         Record::Verified { extent },
         Record::Committed { shard, version },
         Record::Shard(shard_entry(3)),
-        Record::ShardForgotten { shard },
-        Record::SlabTaken { slab: Slab(9), generation: 2 },
+        Record::ShardRemoved { shard },
+        Record::SlabAcquired { slab: Slab(9), generation: 2 },
         Record::SlabReleased { slab: Slab(9), generation: 3 },
         Record::Empty { shard, version, carried: false },
         Record::Empty { shard, version, carried: true },
@@ -269,32 +269,32 @@ fn journal_header() -> JournalHeader {
 fn journal_bytes() -> Vec<u8> {
     let mut builder = JournalBuilder::new(block());
     for record in records() {
-        builder.push(&record).expect("they fit one block");
+        builder.push(&record).expect("records fit in one block");
     }
     builder.seal(&journal_header(), &layout(), DEVICE, LANE).0
 }
 
-fn open_journal(bytes: &[u8]) -> Opened {
+fn open_journal(bytes: &[u8]) -> Decoded {
     let layout = layout();
     let address = layout.journal_block(LANE, journal_header().sequence);
     match JournalBlock::open(bytes, &layout, DEVICE, LANE, address) {
-        Err(_) => Opened::Refused,
+        Err(_) => Decoded::Rejected,
         Ok(block) => {
             let numbered = block.records().collect::<Vec<_>>();
-            assert_eq!(numbered.len(), block.records as usize, "every record that was checked comes out");
+            assert_eq!(numbered.len(), block.records as usize, "iteration yields every validated record");
             let expected = (journal_header().first_record..).zip(records());
             let same = block.header == journal_header() && numbered.into_iter().eq(expected);
-            if same { Opened::Same } else { Opened::Different }
+            if same { Decoded::Same } else { Decoded::Different }
         }
     }
 }
 
-/// What is wrong with a slab header that was read as the one of `place`.
-pub(crate) fn misread_slab_header(place: Place) -> Option<BadBlock> {
-    SlabHeader::decode(&slab_header_bytes(), place, &layout(), Slab(11)).err()
+/// Returns the error, if any, from decoding the sample slab header as if read from `location`.
+pub(crate) fn misread_slab_header(location: BlockLocation) -> Option<BadBlock> {
+    SlabHeader::decode(&slab_header_bytes(), location, &layout(), Slab(11)).err()
 }
 
-/// The place of the sample slab header.
-pub(crate) fn slab_header_home() -> Place {
-    slab_header_place()
+/// Returns the correct location of the sample slab header.
+pub(crate) fn expected_slab_header_location() -> BlockLocation {
+    slab_header_location()
 }

@@ -1,9 +1,8 @@
-//! How a request reaches the core that keeps its blocks, and how the answer comes back.
+//! Cross-core requests and responses of the in-memory backend.
 //!
-//! One mailbox per core takes requests from all other cores and answers to its own. Data travels in I/O
-//! buffers, whose memory is copied once, by the core that keeps the blocks. Nothing is allocated per request:
-//! a request waits in one of a fixed number of slots of its core, which also bounds every mailbox so that it
-//! is never full.
+//! Each core has one mailbox for both incoming requests and responses. Data travels in I/O buffers and is copied once,
+//! by the owning core. Requests do not allocate: each waits in one of a fixed number of per-core slots, which also
+//! guarantees that no mailbox overflows.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -15,73 +14,72 @@ use ashlar_reactor::{IoBuf, Notify};
 
 use crate::backend::{BackendError, ByteRange};
 
-/// What another core is asked to do. Buffers come back with the answer.
+/// An operation to run on the owning core. Buffers are returned with the response.
 #[derive(Debug)]
-pub(super) enum Work {
-    /// Fill `len` bytes of the buffer, from `at` on, with what is at `offset` of the owner's shard.
-    Read { buffer: IoBuf, at: usize, len: usize, offset: u64 },
-    /// Store these bytes there.
-    Write { buffer: IoBuf, at: usize, len: usize, offset: u64 },
-    /// Clear what the owner keeps of this range of the namespace.
+pub(super) enum Operation {
+    /// Reads `len` bytes at `offset` of the owner's shard into the buffer at `buffer_offset`.
+    Read { buffer: IoBuf, buffer_offset: usize, len: usize, offset: u64 },
+    /// Writes `len` bytes from the buffer at `buffer_offset` to `offset` of the owner's shard.
+    Write { buffer: IoBuf, buffer_offset: usize, len: usize, offset: u64 },
+    /// Clears the owner's portion of this namespace range.
     Clear { range: ByteRange },
 }
 
-/// How it went.
+/// Result of an operation.
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) buffer: Option<IoBuf>,
-    pub(super) result: Result<Found, BackendError>,
+    pub(super) result: Result<RangeContents, BackendError>,
 }
 
-/// What a read found.
+/// Whether a read range contained written data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Found {
-    /// Bytes that were written at some time; or the work was no read.
+pub(super) enum RangeContents {
+    /// At least one block has been written. Also used for operations other than reads.
     Data,
-    /// Nothing but unwritten blocks.
+    /// All blocks are unwritten.
     Unwritten,
 }
 
-/// What travels between cores.
+/// A message between cores.
 #[derive(Debug)]
 pub(super) enum Message {
-    /// Core `from` wants something done, and waits in `slot`.
-    Request { from: usize, slot: usize, work: Work },
-    /// The answer for `slot`.
-    Answer { slot: usize, outcome: Outcome },
+    /// A request from core `from`, which awaits the response in `slot`.
+    Request { from: usize, slot: usize, operation: Operation },
+    /// The response for `slot`.
+    Response { slot: usize, outcome: Outcome },
     /// The last handle was closed.
-    End,
+    Shutdown,
 }
 
 enum Slot {
     Free,
     Waiting(Option<Waker>),
     Done(Outcome),
-    /// Nobody waits any more; the answer frees it.
+    /// The caller was dropped; the slot is freed when the response arrives.
     Abandoned,
 }
 
-/// Requests that one core may have at others: so deep a queue hides the way there and back, and with many
-/// cores the mailboxes stay small.
+/// Returns the limit on outstanding cross-core requests per core: enough to hide the round trip, while keeping
+/// mailboxes small with many cores.
 pub(super) fn slots_per_core(cores: usize) -> usize {
     (4096 / cores.max(1)).clamp(64, 1024)
 }
 
-/// Messages that a core's mailbox can have to hold: every core's requests, the answers to its own, and
-/// endings.
+/// Returns the worst-case mailbox occupancy: requests from all cores, responses, and shutdown messages.
 pub(super) fn mailbox_capacity(cores: usize) -> usize {
-    const ENDINGS: usize = 64;
-    (cores + 1) * slots_per_core(cores) + ENDINGS
+    const SHUTDOWN_MESSAGES: usize = 64;
+    (cores + 1) * slots_per_core(cores) + SHUTDOWN_MESSAGES
 }
 
-/// One core's side of all ways to others.
+/// One core's endpoint for messaging all other cores.
 pub(super) struct Link {
     core: usize,
     senders: Box<[Sender<Message>]>,
     slots: RefCell<Vec<Slot>>,
     free: RefCell<Vec<usize>>,
-    room: Notify,
-    waiting_for_room: Cell<usize>,
+    slot_freed: Notify,
+    slot_waiters: Cell<usize>,
 }
 
 impl Link {
@@ -92,39 +90,39 @@ impl Link {
             senders,
             slots: RefCell::new((0..count).map(|_| Slot::Free).collect()),
             free: RefCell::new((0..count).rev().collect()),
-            room: Notify::new(),
-            waiting_for_room: Cell::new(0),
+            slot_freed: Notify::new(),
+            slot_waiters: Cell::new(0),
         }
     }
 
-    /// Has `work` done by core `owner`.
-    pub(super) async fn ask(&self, owner: usize, work: Work) -> Outcome {
+    /// Runs `operation` on core `owner` and waits for the result.
+    pub(super) async fn call(&self, owner: usize, operation: Operation) -> Outcome {
         let slot = loop {
             if let Some(slot) = self.free.borrow_mut().pop() {
                 break slot;
             }
-            self.waiting_for_room.set(self.waiting_for_room.get() + 1);
-            self.room.notified().await;
+            self.slot_waiters.set(self.slot_waiters.get() + 1);
+            self.slot_freed.notified().await;
         };
         self.slots.borrow_mut()[slot] = Slot::Waiting(None);
-        let request = Message::Request { from: self.core, slot, work };
+        let request = Message::Request { from: self.core, slot, operation };
         if self.senders[owner].try_send(request).is_err() {
             self.release(slot);
             return Outcome { buffer: None, result: Err(BackendError::NotReady) };
         }
-        Answered { link: self, slot }.await
+        ResponseFuture { link: self, slot }.await
     }
 
-    /// Sends the answer to a request.
-    pub(super) fn answer(&self, to: usize, slot: usize, outcome: Outcome) {
-        // There is room, see `mailbox_capacity`; and a core whose receiver is gone has nobody who waits.
-        let _ = self.senders[to].try_send(Message::Answer { slot, outcome });
+    /// Sends the response to a request.
+    pub(super) fn respond(&self, to: usize, slot: usize, outcome: Outcome) {
+        // The mailbox cannot be full (see `mailbox_capacity`), and a closed mailbox means that no caller is waiting.
+        let _ = self.senders[to].try_send(Message::Response { slot, outcome });
     }
 
-    /// Takes an answer in.
-    pub(super) fn answered(&self, slot: usize, outcome: Outcome) {
-        let before = std::mem::replace(&mut self.slots.borrow_mut()[slot], Slot::Done(outcome));
-        match before {
+    /// Delivers a response to the caller waiting in `slot`.
+    pub(super) fn handle_response(&self, slot: usize, outcome: Outcome) {
+        let previous = std::mem::replace(&mut self.slots.borrow_mut()[slot], Slot::Done(outcome));
+        match previous {
             Slot::Waiting(Some(waker)) => waker.wake(),
             Slot::Waiting(None) => {}
             Slot::Abandoned | Slot::Free | Slot::Done(_) => self.release(slot),
@@ -132,22 +130,22 @@ impl Link {
     }
 
     fn release(&self, slot: usize) {
-        let before = std::mem::replace(&mut self.slots.borrow_mut()[slot], Slot::Free);
-        drop(before);
+        let previous = std::mem::replace(&mut self.slots.borrow_mut()[slot], Slot::Free);
+        drop(previous);
         self.free.borrow_mut().push(slot);
-        if self.waiting_for_room.get() > 0 {
-            self.waiting_for_room.set(self.waiting_for_room.get() - 1);
-            self.room.notify_one();
+        if self.slot_waiters.get() > 0 {
+            self.slot_waiters.set(self.slot_waiters.get() - 1);
+            self.slot_freed.notify_one();
         }
     }
 }
 
-struct Answered<'a> {
+struct ResponseFuture<'a> {
     link: &'a Link,
     slot: usize,
 }
 
-impl Future for Answered<'_> {
+impl Future for ResponseFuture<'_> {
     type Output = Outcome;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
@@ -169,7 +167,7 @@ impl Future for Answered<'_> {
     }
 }
 
-impl Drop for Answered<'_> {
+impl Drop for ResponseFuture<'_> {
     fn drop(&mut self) {
         let waiting = {
             let mut slots = self.link.slots.borrow_mut();

@@ -1,15 +1,15 @@
-//! The blocks that one core keeps: chunks of memory found through a table of two levels.
+//! Per-core block storage: memory chunks indexed by a two-level table.
 //!
-//! Offsets are the shard's own, dense from zero. Memory is taken in chunks of 64 KiB when a block in them is
-//! first written, and given back when none of a chunk's blocks is written any more; so a sparse namespace of
-//! many TiB takes what was written to it. Bytes of blocks that are not written are always zero.
+//! Offsets are shard-relative and dense. A 64 KiB chunk is allocated on first write and freed when its last written
+//! block is cleared, so a sparse multi-TiB namespace uses memory only for written data. Unwritten blocks always contain
+//! zeroes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::backend::BackendError;
 
-/// Unit of "written or not": a store block.
+/// Granularity at which writes are tracked: one store block.
 const BLOCK_BYTES: usize = 4096;
 
 /// Unit of allocation: large enough that a 128 KiB slice is two or three copies, small enough for sparse use.
@@ -18,33 +18,33 @@ pub(super) const CHUNK_BYTES: usize = 64 * 1024;
 /// Chunks of one leaf of the table: 256 MiB of namespace in 16 KiB.
 const LEAF_CHUNKS: usize = 4096;
 
-/// Chunks and leaves that one step of clearing looks at: about 20 µs of freeing or zeroing (NVME N10).
+/// Chunks and leaves visited per clearing step: about 20 µs of freeing or zeroing (NVME N10).
 const STEP_CHUNKS: usize = 16;
 const STEP_LEAVES: usize = 1024;
 
-/// How much memory a namespace takes, all cores together.
+/// Memory usage and limit of a namespace, shared by all cores.
 #[derive(Debug)]
 pub(super) struct Budget {
     used: AtomicU64,
-    most: u64,
+    limit: u64,
 }
 
 impl Budget {
-    pub(super) fn new(most: u64) -> Arc<Self> {
-        Arc::new(Self { used: AtomicU64::new(0), most })
+    pub(super) fn new(limit: u64) -> Arc<Self> {
+        Arc::new(Self { used: AtomicU64::new(0), limit })
     }
 
-    fn take(&self) -> bool {
+    fn try_reserve(&self) -> bool {
         let bytes = CHUNK_BYTES as u64;
         let before = self.used.fetch_add(bytes, Ordering::Relaxed);
-        let fits = before.saturating_add(bytes) <= self.most;
+        let fits = before.saturating_add(bytes) <= self.limit;
         if !fits {
             self.used.fetch_sub(bytes, Ordering::Relaxed);
         }
         fits
     }
 
-    fn give_back(&self) {
+    fn release(&self) {
         self.used.fetch_sub(CHUNK_BYTES as u64, Ordering::Relaxed);
     }
 
@@ -61,58 +61,58 @@ struct Chunk {
     written: u16,
 }
 
-/// Place of a chunk in [`Shard::chunks`], plus one; zero for none.
-type Place = u32;
+/// One-based index into [`Shard::chunks`]; zero means unallocated.
+type ChunkSlot = u32;
 
-/// See the head of this file.
+/// The blocks owned by one core.
 #[derive(Debug)]
 pub(super) struct Shard {
-    table: Vec<Option<Box<[Place]>>>,
+    table: Vec<Option<Box<[ChunkSlot]>>>,
     chunks: Vec<Chunk>,
-    free: Vec<Place>,
+    free: Vec<ChunkSlot>,
     budget: Arc<Budget>,
 }
 
 /// The part of a range that lies in one chunk.
-struct Part {
+struct ChunkSpan {
     chunk: usize,
     /// Offset in the chunk.
-    at: usize,
+    start: usize,
     len: usize,
 }
 
-/// Splits a range at chunks' borders.
-fn parts(offset: u64, len: usize) -> impl Iterator<Item = Part> {
+/// Splits a range at chunk boundaries.
+fn spans(offset: u64, len: usize) -> impl Iterator<Item = ChunkSpan> {
     let mut done = 0;
     std::iter::from_fn(move || {
         if done == len {
             return None;
         }
         let position = offset + done as u64;
-        let at = (position % CHUNK_BYTES as u64) as usize;
-        let part = Part {
+        let start = (position % CHUNK_BYTES as u64) as usize;
+        let span = ChunkSpan {
             chunk: (position / CHUNK_BYTES as u64) as usize,
-            at,
-            len: (CHUNK_BYTES - at).min(len - done),
+            start,
+            len: (CHUNK_BYTES - start).min(len - done),
         };
-        done += part.len;
-        Some(part)
+        done += span.len;
+        Some(span)
     })
 }
 
-/// Bits of the blocks that a part touches.
-fn touched(at: usize, len: usize) -> u16 {
-    let (first, last) = (at / BLOCK_BYTES, (at + len - 1) / BLOCK_BYTES);
+/// Returns the bitmask of blocks that a span overlaps.
+fn touched(start: usize, len: usize) -> u16 {
+    let (first, last) = (start / BLOCK_BYTES, (start + len - 1) / BLOCK_BYTES);
     bits(first, last + 1)
 }
 
-/// Bits of the blocks that a part covers as a whole.
-fn covered(at: usize, len: usize) -> u16 {
-    let (first, end) = (at.div_ceil(BLOCK_BYTES), (at + len) / BLOCK_BYTES);
+/// Returns the bitmask of blocks that a span covers completely.
+fn covered(start: usize, len: usize) -> u16 {
+    let (first, end) = (start.div_ceil(BLOCK_BYTES), (start + len) / BLOCK_BYTES);
     if first < end { bits(first, end) } else { 0 }
 }
 
-/// Bits `from..to`, at most 16.
+/// Returns a mask with bits `from..to` set; `to` is at most 16.
 fn bits(from: usize, to: usize) -> u16 {
     (((1u32 << to) - 1) & !((1u32 << from) - 1)) as u16
 }
@@ -126,47 +126,49 @@ impl Shard {
         Arc::clone(&self.budget)
     }
 
-    fn place(&self, chunk: usize) -> Option<usize> {
+    fn slot(&self, chunk: usize) -> Option<usize> {
         let leaf = self.table.get(chunk / LEAF_CHUNKS)?.as_deref()?;
         match leaf[chunk % LEAF_CHUNKS] {
             0 => None,
-            place => Some(place as usize - 1),
+            slot => Some(slot as usize - 1),
         }
     }
 
-    /// No byte of the range was written.
+    /// Returns whether all blocks in the range are unwritten.
     pub(super) fn is_unwritten(&self, offset: u64, len: usize) -> bool {
-        parts(offset, len).all(|part| {
-            self.place(part.chunk)
-                .is_none_or(|place| self.chunks[place].written & touched(part.at, part.len) == 0)
+        spans(offset, len).all(|span| {
+            self.slot(span.chunk)
+                .is_none_or(|slot| self.chunks[slot].written & touched(span.start, span.len) == 0)
         })
     }
 
-    /// Copies the range out.
+    /// Reads the bytes at `offset` into `out`.
     pub(super) fn read(&self, offset: u64, out: &mut [u8]) {
         let mut done = 0;
-        for part in parts(offset, out.len()) {
-            let into = &mut out[done..done + part.len];
-            match self.place(part.chunk) {
-                Some(place) => into.copy_from_slice(&self.chunks[place].bytes[part.at..part.at + part.len]),
+        for span in spans(offset, out.len()) {
+            let into = &mut out[done..done + span.len];
+            match self.slot(span.chunk) {
+                Some(slot) => {
+                    into.copy_from_slice(&self.chunks[slot].bytes[span.start..span.start + span.len])
+                }
                 None => into.fill(0),
             }
-            done += part.len;
+            done += span.len;
         }
     }
 
-    /// Copies the range in. If there is no memory for a part of it, what comes before that part is written.
+    /// Writes `data` at `offset`. If memory runs out, a prefix may have been written.
     pub(super) fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut done = 0;
-        for part in parts(offset, data.len()) {
-            let place = match self.place(part.chunk) {
-                Some(place) => place,
-                None => self.allocate(part.chunk).ok_or(BackendError::CapacityExceeded)?,
+        for span in spans(offset, data.len()) {
+            let slot = match self.slot(span.chunk) {
+                Some(slot) => slot,
+                None => self.allocate(span.chunk).ok_or(BackendError::CapacityExceeded)?,
             };
-            let chunk = &mut self.chunks[place];
-            chunk.bytes[part.at..part.at + part.len].copy_from_slice(&data[done..done + part.len]);
-            chunk.written |= touched(part.at, part.len);
-            done += part.len;
+            let chunk = &mut self.chunks[slot];
+            chunk.bytes[span.start..span.start + span.len].copy_from_slice(&data[done..done + span.len]);
+            chunk.written |= touched(span.start, span.len);
+            done += span.len;
         }
         Ok(())
     }
@@ -177,32 +179,32 @@ impl Shard {
             self.table.try_reserve(leaf_index + 1 - self.table.len()).ok()?;
             self.table.resize_with(leaf_index + 1, || None);
         }
-        if !self.budget.take() {
+        if !self.budget.try_reserve() {
             return None;
         }
         let mut bytes = Vec::new();
-        if bytes.try_reserve_exact(CHUNK_BYTES).is_err() || self.chunks.len() >= Place::MAX as usize - 1 {
-            self.budget.give_back();
+        if bytes.try_reserve_exact(CHUNK_BYTES).is_err() || self.chunks.len() >= ChunkSlot::MAX as usize - 1 {
+            self.budget.release();
             return None;
         }
         bytes.resize(CHUNK_BYTES, 0);
         let new = Chunk { bytes: bytes.into_boxed_slice(), written: 0 };
-        let place = match self.free.pop() {
-            Some(place) => {
-                self.chunks[place as usize - 1] = new;
-                place
+        let slot = match self.free.pop() {
+            Some(slot) => {
+                self.chunks[slot as usize - 1] = new;
+                slot
             }
             None => {
                 self.chunks.push(new);
-                self.chunks.len() as Place
+                self.chunks.len() as ChunkSlot
             }
         };
         let leaf = self.table[leaf_index].get_or_insert_with(|| vec![0; LEAF_CHUNKS].into_boxed_slice());
-        leaf[chunk % LEAF_CHUNKS] = place;
-        Some(place as usize - 1)
+        leaf[chunk % LEAF_CHUNKS] = slot;
+        Some(slot as usize - 1)
     }
 
-    /// Clears from `from` on towards `end`, as much as is done in one go; returns how far it came.
+    /// Clears a bounded prefix of `from..end` and returns the position reached.
     pub(super) fn clear_step(&mut self, from: u64, end: u64) -> u64 {
         let mut position = from;
         let leaf_bytes = (LEAF_CHUNKS * CHUNK_BYTES) as u64;
@@ -218,12 +220,12 @@ impl Shard {
                 leaves += 1;
                 continue;
             }
-            // Looking at places is cheap: a leaf's worth of empty ones counts as a chunk.
+            // Scanning empty entries is cheap, so a whole leaf of them counts as one chunk.
             let stop = leaf_end.min(end);
             while position < stop && chunks < STEP_CHUNKS {
                 let next = (position / CHUNK_BYTES as u64 + 1) * CHUNK_BYTES as u64;
                 let until = next.min(stop);
-                if self.clear_part(position, (until - position) as usize) {
+                if self.clear_span(position, (until - position) as usize) {
                     chunks += 1;
                 }
                 position = until;
@@ -233,23 +235,24 @@ impl Shard {
         position
     }
 
-    /// Clears a part of one chunk; tells whether there was one.
-    fn clear_part(&mut self, offset: u64, len: usize) -> bool {
-        let (number, at) = ((offset / CHUNK_BYTES as u64) as usize, (offset % CHUNK_BYTES as u64) as usize);
-        let Some(place) = self.place(number) else { return false };
-        let chunk = &mut self.chunks[place];
-        chunk.written &= !covered(at, len);
+    /// Clears a span within one chunk. Returns whether the chunk was allocated.
+    fn clear_span(&mut self, offset: u64, len: usize) -> bool {
+        let (number, start) =
+            ((offset / CHUNK_BYTES as u64) as usize, (offset % CHUNK_BYTES as u64) as usize);
+        let Some(slot) = self.slot(number) else { return false };
+        let chunk = &mut self.chunks[slot];
+        chunk.written &= !covered(start, len);
         if chunk.written != 0 {
-            chunk.bytes[at..at + len].fill(0);
+            chunk.bytes[start..start + len].fill(0);
             return true;
         }
         chunk.bytes = Box::default();
         if let Some(leaf) = self.table[number / LEAF_CHUNKS].as_deref_mut() {
             leaf[number % LEAF_CHUNKS] = 0;
         }
-        // Places have 32 bits, as `allocate` made sure.
-        self.free.push(place as Place + 1);
-        self.budget.give_back();
+        // `allocate` guarantees that the index fits in 32 bits.
+        self.free.push(slot as ChunkSlot + 1);
+        self.budget.release();
         true
     }
 }
@@ -257,7 +260,7 @@ impl Shard {
 impl Drop for Shard {
     fn drop(&mut self) {
         for _ in self.free.len()..self.chunks.len() {
-            self.budget.give_back();
+            self.budget.release();
         }
     }
 }
@@ -278,10 +281,10 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_given_back_with_the_last_written_block() {
+    fn chunk_is_freed_with_its_last_written_block() {
         let budget = Budget::new(u64::MAX);
         let mut shard = Shard::new(Arc::clone(&budget));
-        shard.write(CHUNK_BYTES as u64 - 512, &[1; 1024]).expect("there is memory");
+        shard.write(CHUNK_BYTES as u64 - 512, &[1; 1024]).expect("write to shard");
         assert_eq!(budget.used(), 2 * CHUNK_BYTES as u64);
         clear(&mut shard, 0, CHUNK_BYTES as u64);
         assert_eq!(budget.used(), CHUNK_BYTES as u64);
@@ -292,9 +295,9 @@ mod tests {
     }
 
     #[test]
-    fn clearing_half_a_block_spares_the_other_half() {
+    fn partial_block_clear_preserves_adjacent_data() {
         let mut shard = Shard::new(Budget::new(u64::MAX));
-        shard.write(0, &[7; 8192]).expect("there is memory");
+        shard.write(0, &[7; 8192]).expect("write to shard");
         clear(&mut shard, 512, 4096 + 512);
         let mut out = [9; 8192];
         shard.read(0, &mut out);
@@ -304,21 +307,21 @@ mod tests {
     }
 
     #[test]
-    fn a_full_budget_refuses_new_chunks_and_no_old_ones() {
+    fn exhausted_budget_rejects_only_new_chunks() {
         let mut shard = Shard::new(Budget::new(CHUNK_BYTES as u64));
-        shard.write(0, &[1; 4096]).expect("the first fits");
-        let refused = shard.write(CHUNK_BYTES as u64, &[1; 4096]);
-        assert!(matches!(refused, Err(BackendError::CapacityExceeded)));
-        shard.write(4096, &[2; 4096]).expect("the chunk is there already");
+        shard.write(0, &[1; 4096]).expect("write first chunk");
+        let result = shard.write(CHUNK_BYTES as u64, &[1; 4096]);
+        assert!(matches!(result, Err(BackendError::CapacityExceeded)));
+        shard.write(4096, &[2; 4096]).expect("write to allocated chunk");
         clear(&mut shard, 0, CHUNK_BYTES as u64);
-        shard.write(CHUNK_BYTES as u64, &[1; 4096]).expect("its memory came back");
+        shard.write(CHUNK_BYTES as u64, &[1; 4096]).expect("write after freeing a chunk");
     }
 
     #[test]
     fn clearing_a_huge_sparse_range_takes_few_steps() {
         let mut shard = Shard::new(Budget::new(u64::MAX));
         let end = 16u64 << 40;
-        shard.write(end - 4096, &[1; 4096]).expect("there is memory");
+        shard.write(end - 4096, &[1; 4096]).expect("write to shard");
         let steps = clear(&mut shard, 0, end);
         assert!(steps < 100, "{steps} steps");
         assert!(shard.is_unwritten(end - 4096, 4096));

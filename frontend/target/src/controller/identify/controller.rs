@@ -14,7 +14,7 @@ use super::super::property::VERSION;
 use super::super::{Controller, ControllerKind, ReportedCache};
 use crate::limits;
 
-/// FR, and the revision in the firmware log.
+/// Returns the firmware revision for the FR field and the firmware log.
 pub(in super::super) fn firmware_revision() -> [u8; 8] {
     ascii_field(env!("CARGO_PKG_VERSION"))
 }
@@ -23,8 +23,8 @@ pub(in super::super) fn firmware_revision() -> [u8; 8] {
 const DISCOVERY_SERIAL: &str = "ASHLAR-DISCOVERY";
 const DISCOVERY_MODEL: &str = "Ashlar discovery";
 
-// Linux cuts the length of Write Zeroes to 16 bits: at 512 bytes that is 32 MiB, and a namespace with such
-// blocks may be added to any subsystem later (NVME N9).
+// Linux truncates the Write Zeroes block count to 16 bits, which is 32 MiB with 512-byte blocks. Such a namespace can
+// be added to any subsystem later (NVME N9).
 const _: () = assert!(4096_u64 << limits::WZSL == limits::WRITE_ZEROES_BYTES_MAX);
 const _: () = assert!(limits::WRITE_ZEROES_BYTES_MAX <= 65_536 * 512);
 
@@ -38,15 +38,15 @@ const COMPLETION_ENTRY_SIZES: u8 = 0x44;
 /// FRMW: one slot, read-only.
 const FIRMWARE_SLOTS: u8 = 0b11;
 
-/// DCTYPE: a discovery controller of its own, not a central one.
+/// DCTYPE: direct (not centralized) discovery controller.
 const DCTYPE_DIRECT: u8 = 1;
 
-/// Bytes of a submission entry, in front of in-capsule data.
+/// Size of the submission entry that precedes in-capsule data.
 const CAPSULE_ENTRY_BYTES: u32 = 64;
 
 impl Controller {
     pub(super) fn identify_controller(&self) -> IdentifyController {
-        let mut id = self.identify_any();
+        let mut id = self.identify_base();
         match self.shared.kind {
             ControllerKind::Io => self.identify_io(&mut id),
             ControllerKind::Discovery => identify_discovery(&mut id),
@@ -54,8 +54,8 @@ impl Controller {
         id
     }
 
-    /// What both kinds say.
-    fn identify_any(&self) -> IdentifyController {
+    /// Fills in the fields shared by I/O and discovery controllers.
+    fn identify_base(&self) -> IdentifyController {
         let mut id = IdentifyController::zeroed();
         id.fr = firmware_revision();
         id.mdts = limits::MDTS;
@@ -100,8 +100,8 @@ impl Controller {
                 ReportedCache::Present => vwc::PRESENT,
                 ReportedCache::Absent => 0,
             };
-        // AWUN, AWUPF and ACWU stay one block, which is atomic in every format (NVME N8); namespaces say
-        // more.
+        // AWUN, AWUPF and ACWU stay at one block, which is atomic in every LBA format (NVME N8). Namespaces may report
+        // larger values.
         id.ioccsz = U32::new((CAPSULE_ENTRY_BYTES + limits::IN_CAPSULE_BYTES) / 16);
         id.iorcsz = U32::new(1);
         id.msdbd = 1;
@@ -116,7 +116,7 @@ fn identify_discovery(id: &mut IdentifyController) {
     id.dctype = DCTYPE_DIRECT;
 }
 
-/// Limits of NVM commands. Dataset Management and Verify have none of their own (NVME N10).
+/// Returns the NVM command set limits. Dataset Management and Verify report none (NVME N10).
 pub(super) fn identify_nvm_controller() -> IdentifyNvmController {
     let mut id = IdentifyNvmController::zeroed();
     id.wzsl = limits::WZSL;

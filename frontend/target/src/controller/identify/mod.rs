@@ -1,4 +1,4 @@
-//! Identify: which structure answers which CNS (NVMe Base 2.0 §5.17).
+//! The Identify command, dispatched by CNS (NVMe Base 2.0 §5.17).
 
 mod controller;
 mod namespace;
@@ -10,13 +10,13 @@ use ashlar_nvme::opcode::Csi;
 use ashlar_nvme::{Sqe, Status, Wire};
 
 use super::Controller;
-use super::execute::{Answer, expect_length};
+use super::execute::{CommandOutput, expect_length};
 use crate::limits;
 
 pub(super) use controller::firmware_revision;
 
 impl Controller {
-    pub(super) fn identify(&self, sqe: &Sqe) -> Result<Answer, Status> {
+    pub(super) fn identify(&self, sqe: &Sqe) -> Result<CommandOutput, Status> {
         let command = IdentifyCommand::from_sqe(sqe);
         let cns = Cns::try_from(command.cns).map_err(|_| Status::INVALID_FIELD)?;
         // A discovery controller has no namespaces and no command set.
@@ -25,7 +25,7 @@ impl Controller {
         }
         let data = self.structure(cns, &command, sqe.namespace())?;
         expect_length(sqe, IDENTIFY_SIZE as u64)?;
-        Ok(Answer::data(data))
+        Ok(CommandOutput::data(data))
     }
 
     fn structure(&self, cns: Cns, command: &IdentifyCommand, nsid: Nsid) -> Result<Vec<u8>, Status> {
@@ -54,8 +54,8 @@ impl Controller {
                 }
                 _ => Err(Status::INVALID_FIELD),
             },
-            // No NVM sets, endurance groups, domains, virtualization, namespace management, extended formats,
-            // or UUIDs of vendors.
+            // Unsupported: NVM sets, endurance groups, domains, virtualization, namespace management, extended formats
+            // and vendor UUIDs.
             Cns::NvmSets
             | Cns::NamespaceFormat
             | Cns::CsiNamespaceFormat
@@ -70,7 +70,7 @@ impl Controller {
         }
     }
 
-    /// The first 1024 namespaces with a larger id than `nsid`.
+    /// Lists up to 1024 namespaces with an ID greater than `nsid`.
     fn namespaces_after(&self, nsid: Nsid) -> Result<Vec<u8>, Status> {
         if nsid.0 >= 0xFFFF_FFFE {
             return Err(Status::INVALID_NAMESPACE_OR_FORMAT);
@@ -86,7 +86,7 @@ fn nvm_only(command: &IdentifyCommand) -> Result<(), Status> {
     if command.csi == Csi::Nvm.code() { Ok(()) } else { Err(Status::INVALID_IO_COMMAND_SET) }
 }
 
-/// An NSID that some namespace could have: 1 to NN.
+/// Returns whether `nsid` is in the range 1 to NN.
 fn is_within_nn(nsid: Nsid) -> bool {
     nsid.is_valid() && nsid.0 <= limits::NAMESPACES_MAX
 }

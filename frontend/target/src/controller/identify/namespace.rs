@@ -18,15 +18,15 @@ use crate::inventory::{LbaSize, Namespace};
 use crate::io::ATOMIC_BYTES;
 use crate::limits;
 
-/// Bytes that are written as a whole, and the unit in which space is given back: one store block (NVME N8).
+/// Unit of atomic writes and of deallocation: one store block (NVME N8).
 const STORE_BLOCK_BYTES: u32 = 4096;
-// That is also what a fused Compare and Write really does (NACWU).
+// NACWU must match the unit that fused Compare and Write implements.
 const _: () = assert!(ATOMIC_BYTES == STORE_BLOCK_BYTES as u64);
 
 /// VWCNP in the independent structure's NSFEAT: this namespace has no volatile write cache.
 const NSFEAT_NO_WRITE_CACHE: u8 = 1 << 5;
 
-/// A number of bytes as a 0-based number of blocks.
+/// Converts a byte count to a 0-based block count.
 fn blocks_0based(lba: LbaSize, bytes: u32) -> U16 {
     U16::new((bytes / lba.bytes() - 1) as u16)
 }
@@ -58,20 +58,19 @@ fn describe(namespace: &Namespace) -> IdentifyNamespace {
 }
 
 impl Controller {
-    /// CNS 00h: all zero for an NSID that is not in use. Without Namespace Management FFFFFFFFh names
-    /// nothing.
+    /// CNS 00h: all zeroes for an inactive NSID. FFFFFFFFh is invalid without Namespace Management.
     pub(super) fn identify_namespace(&self, nsid: Nsid) -> Result<Vec<u8>, Status> {
-        self.described(nsid, describe)
+        self.namespace_structure(nsid, describe)
     }
 
     /// CNS 05h: no protection information, no extended formats.
     pub(super) fn identify_nvm_namespace(&self, nsid: Nsid) -> Result<Vec<u8>, Status> {
-        self.described(nsid, |_| IdentifyNvmNamespace::zeroed())
+        self.namespace_structure(nsid, |_| IdentifyNvmNamespace::zeroed())
     }
 
     /// CNS 08h.
     pub(super) fn identify_independent(&self, nsid: Nsid) -> Result<Vec<u8>, Status> {
-        self.described(nsid, |namespace| {
+        self.namespace_structure(nsid, |namespace| {
             let mut id = IdentifyIndependentNamespace::zeroed();
             id.nsfeat = if namespace.backend.volatile_cache { 0 } else { NSFEAT_NO_WRITE_CACHE };
             id.nmic = NMIC_SHARED;
@@ -81,7 +80,7 @@ impl Controller {
         })
     }
 
-    fn described<T: Wire>(
+    fn namespace_structure<T: Wire>(
         &self,
         nsid: Nsid,
         describe: impl FnOnce(&Namespace) -> T,

@@ -10,10 +10,10 @@ use ashlar_nvme::log::{AnaGroupDescriptor, AnaLogHeader, AnaState};
 use super::super::Controller;
 use crate::{inventory, limits};
 
-/// The largest log. Hosts read that much, in one piece (Linux) or in many (nvme-cli), whatever there is to say.
+/// Maximum log size. Hosts always read this much, with one command (Linux) or several (nvme-cli).
 pub(super) const LOG_BYTES: u64 = ana_log_bytes(limits::NAMESPACES_MAX as u64, limits::NAMESPACES_MAX as u64);
 
-// Linux turns ANA off without a word if the largest log exceeds MDTS.
+// Linux silently disables ANA if the maximum log size exceeds MDTS.
 const _: () = assert!(LOG_BYTES <= limits::MAX_TRANSFER_BYTES as u64);
 
 fn state(state: inventory::AnaState) -> AnaState {

@@ -17,9 +17,10 @@ const ADMIN: &[AdminOpcode] = &[
     AdminOpcode::Fabrics,
 ];
 
-const READING: &[NvmOpcode] = &[NvmOpcode::Flush, NvmOpcode::Read, NvmOpcode::Compare, NvmOpcode::Verify];
+const NON_MODIFYING: &[NvmOpcode] =
+    &[NvmOpcode::Flush, NvmOpcode::Read, NvmOpcode::Compare, NvmOpcode::Verify];
 
-const WRITING: &[NvmOpcode] = &[NvmOpcode::Write, NvmOpcode::WriteZeroes, NvmOpcode::DatasetManagement];
+const MODIFYING: &[NvmOpcode] = &[NvmOpcode::Write, NvmOpcode::WriteZeroes, NvmOpcode::DatasetManagement];
 
 pub(super) fn commands(kind: ControllerKind) -> CommandsEffectsLog {
     let supported = CommandEffects(0).with_csupp(true);
@@ -28,10 +29,10 @@ pub(super) fn commands(kind: ControllerKind) -> CommandsEffectsLog {
         log.set_admin(opcode.code(), supported);
     }
     if kind == ControllerKind::Io {
-        for opcode in READING {
+        for opcode in NON_MODIFYING {
             log.set_io(opcode.code(), supported);
         }
-        for opcode in WRITING {
+        for opcode in MODIFYING {
             log.set_io(opcode.code(), supported.with_lbcc(true));
         }
     }

@@ -1,4 +1,4 @@
-//! The error log: the newest errors of a controller, newest first (NVMe Base 2.0 §5.16.1.2).
+//! The Error Information log: a controller's recent errors, newest first (NVMe Base 2.0 §5.16.1.2).
 
 use std::collections::VecDeque;
 
@@ -11,31 +11,31 @@ use ashlar_nvme::{Sqe, Status, Wire};
 
 use crate::limits;
 
-/// LOCATION of an error that is not about a field.
+/// Parameter Error Location of an error that is not specific to a field.
 const NO_LOCATION: u16 = 0xFFFF;
 
 /// A command that failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CommandError {
-    /// Its queue.
+    /// Queue ID.
     pub qid: Qid,
-    /// The command.
+    /// Command ID.
     pub command: CommandId,
-    /// Why.
+    /// Completion status.
     pub status: Status,
-    /// First block concerned, if it is about blocks.
+    /// First affected LBA, if applicable.
     pub lba: Lba,
-    /// Its namespace.
+    /// Namespace ID.
     pub nsid: Nsid,
 }
 
 impl CommandError {
-    pub(in super::super) fn of_admin(sqe: &Sqe, status: Status) -> Self {
+    pub(in super::super) fn from_admin_command(sqe: &Sqe, status: Status) -> Self {
         Self { qid: Qid::ADMIN, command: sqe.command_id(), status, lba: Lba(0), nsid: sqe.namespace() }
     }
 }
 
-/// The newest errors, and how many there were.
+/// Recent errors and the total error count.
 #[derive(Debug, Default)]
 pub(in super::super) struct ErrorLog {
     newest: VecDeque<ErrorEntry>,
@@ -58,12 +58,12 @@ impl ErrorLog {
         self.newest.push_front(entry);
     }
 
-    /// Errors over the controller's life.
+    /// Returns the number of errors since the controller was created.
     pub(super) fn count(&self) -> u64 {
         self.count
     }
 
-    /// The whole log page: always as many entries as ELPE says.
+    /// Encodes the log page, padded to ELPE + 1 entries.
     pub(super) fn log(&self) -> Vec<u8> {
         let mut log: Vec<u8> = self.newest.iter().flat_map(|entry| entry.bytes().iter().copied()).collect();
         log.resize(limits::ERROR_LOG_ENTRIES * ErrorEntry::SIZE, 0);

@@ -1,4 +1,4 @@
-//! Get Log Page: which page answers which LID, and any part of it (NVMe Base 2.0 §5.16).
+//! The Get Log Page command, dispatched by LID (NVMe Base 2.0 §5.16).
 
 mod ana;
 mod effects;
@@ -11,7 +11,7 @@ use ashlar_nvme::log::{FirmwareSlotLog, LogId, SupportedLogPages};
 use ashlar_nvme::wire::U128;
 use ashlar_nvme::{Sqe, Status, Wire};
 
-use super::execute::{Answer, expect_length};
+use super::execute::{CommandOutput, expect_length};
 use super::{Controller, ControllerKind, identify};
 use crate::limits;
 
@@ -34,7 +34,7 @@ const DISCOVERY_LOGS: &[LogId] = &[
     LogId::Discovery,
 ];
 
-/// Bytes that one data unit of the SMART log stands for.
+/// Size of a SMART log data unit in bytes.
 const DATA_UNIT_BYTES: u64 = 512 * 1000;
 
 impl Controller {
@@ -45,18 +45,18 @@ impl Controller {
         }
     }
 
-    pub(super) fn get_log_page(&self, sqe: &Sqe) -> Result<Answer, Status> {
+    pub(super) fn get_log_page(&self, sqe: &Sqe) -> Result<CommandOutput, Status> {
         let command = GetLogPageCommand::from_sqe(sqe);
         let lid = LogId::try_from(command.lid)
             .ok()
             .filter(|lid| self.log_pages().contains(lid))
             .ok_or(Status::INVALID_LOG_PAGE)?;
-        // All pages are about the controller or the subsystem (LPA bit 0 is 0).
+        // No page is namespace specific (LPA bit 0 is 0).
         let nsid = sqe.namespace();
         if nsid != Nsid::NONE && nsid != Nsid::BROADCAST {
             return Err(Status::INVALID_FIELD);
         }
-        // No page has an index (IOS is 0); offsets are in dwords.
+        // Index offsets are unsupported (IOS is 0), and byte offsets must be dword aligned.
         if command.ot == OffsetType::Index || !command.lpo.is_multiple_of(4) {
             return Err(Status::INVALID_FIELD);
         }
@@ -65,18 +65,19 @@ impl Controller {
         }
         expect_length(sqe, command.len)?;
         let page = self.log_page(lid, command.lsp);
-        // Who reads on in a log that has become shorter finds that out by its generation (NVME N13).
-        let is_shorter = lid == LogId::Discovery && command.lpo > page.len() as u64;
-        let offset = if is_shorter { page.len() as u64 } else { command.lpo };
-        let part = part(&page, offset, command.len)?;
+        // If the discovery log shrank during a multi-part read, return zeroes. The host detects the change by GENCTR
+        // (NVME N13).
+        let has_shrunk = lid == LogId::Discovery && command.lpo > page.len() as u64;
+        let offset = if has_shrunk { page.len() as u64 } else { command.lpo };
+        let data = read_range(&page, offset, command.len)?;
         if lid == LogId::Ana && command.lpo == 0 {
-            self.ana.borrow_mut().has_been_read();
+            self.ana.borrow_mut().mark_read();
         }
         if lid == LogId::ChangedNamespaces && command.rae == RetainEvent::Clear {
             self.changed.borrow_mut().clear();
         }
         self.events.log_read(lid, command.rae);
-        Ok(Answer::data(part))
+        Ok(CommandOutput::data(data))
     }
 
     fn log_page(&self, lid: LogId, lsp: u8) -> Vec<u8> {
@@ -107,12 +108,12 @@ impl Controller {
             }
             LogId::FeatureEffects => self.feature_effects().bytes().to_vec(),
             LogId::Discovery => self.discovery.borrow().log(),
-            // None of the two tables names another.
+            // Unreachable: `IO_LOGS` and `DISCOVERY_LOGS` contain no other page.
             _ => Vec::new(),
         }
     }
 
-    /// There is no temperature and no wear to report; a temperature of 0 K says so.
+    /// Builds the SMART log. Temperature and wear do not apply and are reported as zero.
     fn smart(&self) -> SmartLog {
         let counters = self.health.health();
         let units = |bytes: u64| U128::new(u128::from(bytes.div_ceil(DATA_UNIT_BYTES)));
@@ -129,15 +130,15 @@ impl Controller {
     }
 }
 
-/// `len` bytes of a page from `offset` on, with zeroes behind its end (NVME N11). An offset beyond the end is
-/// an Invalid Field, the end itself is not (NVMe Base 2.0 §5.16).
-fn part(page: &[u8], offset: u64, len: u64) -> Result<Vec<u8>, Status> {
+/// Returns `len` bytes of `page` at `offset`, zero-filled past its end (NVME N11). An offset equal to the page length
+/// is valid; a larger one is Invalid Field (NVMe Base 2.0 §5.16).
+fn read_range(page: &[u8], offset: u64, len: u64) -> Result<Vec<u8>, Status> {
     let rest =
         usize::try_from(offset).ok().and_then(|offset| page.get(offset..)).ok_or(Status::INVALID_FIELD)?;
     let len = usize::try_from(len).map_err(|_| Status::INVALID_FIELD)?;
-    let mut part = vec![0; len];
-    for (to, from) in part.iter_mut().zip(rest) {
+    let mut data = vec![0; len];
+    for (to, from) in data.iter_mut().zip(rest) {
         *to = *from;
     }
-    Ok(part)
+    Ok(data)
 }

@@ -1,4 +1,4 @@
-//! Get and Set Features: values, selectors, refusals (NVME N7, N11).
+//! Get and Set Features: values, selectors and errors (NVME N7, N11).
 
 use ashlar_nvme::sgl::SglDescriptor;
 
@@ -8,11 +8,13 @@ use crate::limits;
 const OK: Status = Status::SUCCESS;
 
 fn set_for(fixture: &Fixture, nsid: u32, fid: FeatureId, cdw11: u32) -> Status {
-    fixture.ask(&SetFeaturesCommand::build(CommandId(1), Nsid(nsid), fid, cdw11, DataPointer::None)).status
+    fixture
+        .execute(&SetFeaturesCommand::build(CommandId(1), Nsid(nsid), fid, cdw11, DataPointer::None))
+        .status
 }
 
 #[test]
-fn what_is_set_is_got_and_the_default_stays() {
+fn set_features_changes_current_value_but_not_default() {
     let fixture = Fixture::io();
     for (fid, value, default) in [
         (FeatureId::Arbitration, 3, 7),
@@ -29,7 +31,7 @@ fn what_is_set_is_got_and_the_default_stays() {
         for select in [Select::Default, Select::Saved] {
             assert_eq!(fixture.get(fid, select).dw0, default, "{fid:?} {select:?}");
         }
-        // Changeable, not saveable, not of a namespace.
+        // Changeable, not saveable, not namespace specific.
         assert_eq!(fixture.get(fid, Select::SupportedCapabilities).dw0, 0b100, "{fid:?}");
     }
 }
@@ -39,41 +41,41 @@ fn features_that_do_not_exist_are_invalid_fields() {
     let supported_io = [0x01, 0x02, 0x04, 0x05, 0x06, 0x07, 0x0A, 0x0B, 0x0F, 0x16, 0x81];
     let discovery = Fixture::discovery(inventory([], 1));
     for (fixture, supported) in [(Fixture::io(), supported_io.as_slice()), (discovery, &[0x0B, 0x0F, 0x81])] {
-        let effects = fixture.log(LogId::FeatureEffects, 0, 1024).data.expect("data");
+        let effects = fixture.log(LogId::FeatureEffects, 0, 1024).data.expect("response has data");
         for fid in 0..=0xFF_u8 {
             let mut sqe = Sqe::new(0x0A, CommandId(1), Nsid(1));
             sqe.cdw10 = (u32::from(fid) | 3 << 8).into();
             let exists = supported.contains(&fid);
-            let want = if exists { OK } else { Status::INVALID_FIELD };
-            assert_eq!(fixture.ask(&sqe).status, want, "get {fid:#04x}");
+            let expected = if exists { OK } else { Status::INVALID_FIELD };
+            assert_eq!(fixture.execute(&sqe).status, expected, "get {fid:#04x}");
             assert_eq!(effects[usize::from(fid) * 4] & 1 == 1, exists, "effects of {fid:#04x}");
             if !exists {
                 sqe.opcode = 0x09;
                 sqe.cdw10 = u32::from(fid).into();
-                assert_eq!(fixture.ask(&sqe).status, Status::INVALID_FIELD, "set {fid:#04x}");
+                assert_eq!(fixture.execute(&sqe).status, Status::INVALID_FIELD, "set {fid:#04x}");
             }
         }
     }
 }
 
 #[test]
-fn reserved_selectors_saving_and_wrong_scopes_have_their_statuses() {
+fn reserved_selector_save_and_wrong_scope_are_rejected() {
     let fixture = Fixture::io();
     let mut sqe = Sqe::new(0x0A, CommandId(1), Nsid::NONE);
     for sel in 4..8_u32 {
         sqe.cdw10 = (0x01 | sel << 8).into();
-        assert_eq!(fixture.ask(&sqe).status, Status::INVALID_FIELD);
+        assert_eq!(fixture.execute(&sqe).status, Status::INVALID_FIELD);
     }
     let mut save = Sqe::new(0x09, CommandId(1), Nsid::NONE);
     save.cdw10 = (0x01 | 1 << 31).into();
-    assert_eq!(fixture.ask(&save).status, Status::FEATURE_NOT_SAVEABLE);
+    assert_eq!(fixture.execute(&save).status, Status::FEATURE_NOT_SAVEABLE);
     let status = set_for(&fixture, 1, FeatureId::Arbitration, 0);
     assert_eq!(status, Status::FEATURE_NOT_NAMESPACE_SPECIFIC);
     assert_eq!(set_for(&fixture, u32::MAX, FeatureId::Arbitration, 0), OK);
 }
 
 #[test]
-fn values_that_make_no_sense_are_invalid_fields() {
+fn invalid_feature_values_are_rejected() {
     let fixture = Fixture::io();
     for (fid, value) in [
         (FeatureId::PowerManagement, 1),
@@ -87,17 +89,17 @@ fn values_that_make_no_sense_are_invalid_fields() {
         assert_eq!(fixture.set(fid, value).status, Status::INVALID_FIELD, "{fid:?} {value:#x}");
     }
     let discovery = Fixture::discovery(inventory([], 1));
-    for (value, want) in [(1 << 31, OK), (1 << 8, Status::INVALID_FIELD), (1, Status::INVALID_FIELD)] {
-        assert_eq!(discovery.set(FeatureId::AsyncEventConfiguration, value).status, want);
+    for (value, expected) in [(1 << 31, OK), (1 << 8, Status::INVALID_FIELD), (1, Status::INVALID_FIELD)] {
+        assert_eq!(discovery.set(FeatureId::AsyncEventConfiguration, value).status, expected);
     }
 }
 
 #[test]
-fn queues_are_granted_up_to_the_limit_and_before_the_first_connects() {
+fn queue_count_is_capped_and_fixed_after_first_connect() {
     let fixture = Fixture::io();
     assert_eq!(fixture.set(FeatureId::NumberOfQueues, 0xFFFE_FFFE).dw0, 0x007F_007F);
     assert_eq!(fixture.set(FeatureId::NumberOfQueues, 0x0001_0002).dw0, 0x0001_0002);
-    fixture.connect_queue(2).expect("admitted");
+    fixture.connect_queue(2).expect("admit queue");
     assert!(fixture.connect_queue(3).is_err());
     let status = fixture.set(FeatureId::NumberOfQueues, 0x0001_0002).status;
     assert_eq!(status, Status::COMMAND_SEQUENCE_ERROR);
@@ -113,10 +115,10 @@ fn switching_the_cache_off_is_seen_by_all_cores() {
 }
 
 #[test]
-fn without_a_cache_there_is_no_switch_for_it() {
+fn write_cache_feature_is_unsupported_without_cache() {
     let mut write_through = namespace(1);
     write_through.backend.volatile_cache = false;
-    let fixture = Fixture::of_namespaces([write_through]);
+    let fixture = Fixture::with_namespaces([write_through]);
     assert_eq!(fixture.get(FeatureId::VolatileWriteCache, Select::Current).status, Status::INVALID_FIELD);
     assert_eq!(fixture.set(FeatureId::VolatileWriteCache, 1).status, Status::INVALID_FIELD);
 }
@@ -128,7 +130,7 @@ fn error_recovery_belongs_to_a_namespace() {
         let fid = FeatureId::ErrorRecovery;
         let sqe =
             GetFeaturesCommand::build(CommandId(1), Nsid(nsid), fid, Select::Current, DataPointer::None);
-        fixture.ask(&sqe)
+        fixture.execute(&sqe)
     };
     assert_eq!(set_for(&fixture, 1, FeatureId::ErrorRecovery, 5), OK);
     assert_eq!((get(1).dw0, get(2).dw0), (5, 0));
@@ -150,29 +152,29 @@ fn the_host_identifier_is_read_and_cannot_be_set() {
     let data = DataPointer::Transport { len: 16 };
     let fid = FeatureId::HostIdentifier;
     let mut get = GetFeaturesCommand::build(CommandId(1), Nsid::NONE, fid, Select::Current, data);
-    assert_eq!(fixture.ask(&get).status, Status::INVALID_FIELD);
+    assert_eq!(fixture.execute(&get).status, Status::INVALID_FIELD);
     get.cdw11 = 1.into();
     assert_eq!(fixture.data(&get), HOST_ID.0);
     get.dptr = SglDescriptor::transport(8);
-    assert_eq!(fixture.ask(&get).status, Status::DATA_SGL_LENGTH_INVALID);
+    assert_eq!(fixture.execute(&get).status, Status::DATA_SGL_LENGTH_INVALID);
     let set = SetFeaturesCommand::build(CommandId(1), Nsid::NONE, fid, 1, data);
-    assert_eq!(fixture.ask_with(&set, &[9; 16]).status, Status::COMMAND_SEQUENCE_ERROR);
+    assert_eq!(fixture.execute_with_data(&set, &[9; 16]).status, Status::COMMAND_SEQUENCE_ERROR);
     assert_eq!(fixture.get(fid, Select::SupportedCapabilities).dw0, 0);
 }
 
 #[test]
-fn host_behaviour_is_kept() {
+fn host_behavior_support_round_trips() {
     let fixture = Fixture::io();
     let pointer = DataPointer::Transport { len: 512 };
     let fid = FeatureId::HostBehaviorSupport;
     let set = SetFeaturesCommand::build(CommandId(1), Nsid::NONE, fid, 0, pointer);
-    let mut behaviour = vec![0; 512];
-    behaviour[0] = 1;
-    assert_eq!(fixture.ask_with(&set, &behaviour).status, OK);
+    let mut behavior = vec![0; 512];
+    behavior[0] = 1;
+    assert_eq!(fixture.execute_with_data(&set, &behavior).status, OK);
     let get = GetFeaturesCommand::build(CommandId(1), Nsid::NONE, fid, Select::Current, pointer);
-    assert_eq!(fixture.data(&get), behaviour);
-    behaviour[2] = 2;
-    assert_eq!(fixture.ask_with(&set, &behaviour).status, Status::INVALID_FIELD);
-    assert_eq!(fixture.ask_with(&set, &behaviour[..511]).status, Status::DATA_SGL_LENGTH_INVALID);
+    assert_eq!(fixture.data(&get), behavior);
+    behavior[2] = 2;
+    assert_eq!(fixture.execute_with_data(&set, &behavior).status, Status::INVALID_FIELD);
+    assert_eq!(fixture.execute_with_data(&set, &behavior[..511]).status, Status::DATA_SGL_LENGTH_INVALID);
     assert_eq!(fixture.set(fid, 0).status, Status::DATA_SGL_LENGTH_INVALID);
 }

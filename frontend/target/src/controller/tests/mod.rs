@@ -1,6 +1,6 @@
-//! A controller without a network: what its tests share.
+//! Fixtures for testing a controller without a network.
 
-mod any_bytes;
+mod arbitrary_input;
 mod connect;
 mod discovery;
 mod events;
@@ -34,7 +34,7 @@ use uuid::Uuid;
 
 use super::*;
 use crate::backend::{BackendInfo, Deallocated};
-use crate::controller::connect::{ConnectRefusal, IoQueueAdmission};
+use crate::controller::connect::{ConnectRejection, IoQueueAdmission};
 use crate::inventory::{AnaState, HostAccess, Inventory, LbaSize, Namespace, Portal, Subsystem};
 
 pub(super) const SUBSYSTEM: &str = "nqn.2026-01.example:one";
@@ -58,10 +58,10 @@ pub(super) fn advance(by: Duration) {
 }
 
 pub(super) fn nqn(text: &str) -> Nqn {
-    Nqn::parse(text).expect("a valid NQN")
+    Nqn::parse(text).expect("parse NQN")
 }
 
-/// Namespace `nsid` with 512-byte blocks if it is odd, else with 4096.
+/// Returns a namespace with 512-byte blocks if `nsid` is odd, and 4096-byte blocks otherwise.
 pub(super) fn namespace(nsid: u32) -> Namespace {
     Namespace {
         nsid: Nsid(nsid),
@@ -91,7 +91,12 @@ pub(super) fn subsystem(name: &str, namespaces: impl IntoIterator<Item = Namespa
 }
 
 pub(super) fn portal(listen: &str) -> Portal {
-    Portal { listen: listen.parse().expect("an address"), advertise: None, port_id: 1, discovery_only: false }
+    Portal {
+        listen: listen.parse().expect("parse address"),
+        advertise: None,
+        port_id: 1,
+        discovery_only: false,
+    }
 }
 
 pub(super) fn inventory(subsystems: impl IntoIterator<Item = Subsystem>, revision: u64) -> Arc<Inventory> {
@@ -104,11 +109,11 @@ pub(super) fn inventory(subsystems: impl IntoIterator<Item = Subsystem>, revisio
     })
 }
 
-/// Queues that note what they are to abort; the I/O queues abort it.
+/// Fake queues that record abort requests. Aborts succeed on I/O queues only.
 #[derive(Default)]
-pub(super) struct NotedAborts(pub(super) RefCell<Vec<(Qid, CommandId)>>);
+pub(super) struct FakeQueues(pub(super) RefCell<Vec<(Qid, CommandId)>>);
 
-impl Queues for NotedAborts {
+impl Queues for FakeQueues {
     fn abort(&self, queue: Qid, command: CommandId) -> AbortFuture {
         self.0.borrow_mut().push((queue, command));
         Box::pin(std::future::ready(if queue.is_admin() { Aborted::No } else { Aborted::Yes }))
@@ -130,21 +135,21 @@ impl HealthSource for FixedHealth {
     }
 }
 
-/// A controller and how to ask it.
+/// A controller under test, with methods for sending commands.
 pub(super) struct Fixture {
     pub(super) controller: Rc<Controller>,
-    pub(super) queues: Rc<NotedAborts>,
+    pub(super) queues: Rc<FakeQueues>,
 }
 
 impl Fixture {
     pub(super) fn new(kind: ControllerKind, inventory: Arc<Inventory>, kato_ms: u32) -> Fixture {
-        let queues = Rc::new(NotedAborts::default());
+        let queues = Rc::new(FakeQueues::default());
         let subsystem = match kind {
             ControllerKind::Io => nqn(SUBSYSTEM),
             ControllerKind::Discovery => Nqn::discovery(),
         };
         let shared = ControllerShared::new(CNTLID, kind, (nqn(HOST), HOST_ID), subsystem, CoreId(0), 2);
-        let local: SocketAddr = "192.0.2.7:4420".parse().expect("an address");
+        let local: SocketAddr = "192.0.2.7:4420".parse().expect("parse address");
         let controller = Controller::new(
             Arc::new(shared),
             ControllerSettings {
@@ -161,11 +166,11 @@ impl Fixture {
 
     /// An enabled I/O controller of a subsystem with namespaces 1 and 2.
     pub(super) fn io() -> Fixture {
-        Fixture::of_namespaces([namespace(1), namespace(2)])
+        Fixture::with_namespaces([namespace(1), namespace(2)])
     }
 
     /// An enabled I/O controller of a subsystem with these namespaces.
-    pub(super) fn of_namespaces(namespaces: impl IntoIterator<Item = Namespace>) -> Fixture {
+    pub(super) fn with_namespaces(namespaces: impl IntoIterator<Item = Namespace>) -> Fixture {
         let fixture =
             Fixture::new(ControllerKind::Io, inventory([subsystem(SUBSYSTEM, namespaces)], 1), 5000);
         fixture.enable();
@@ -191,52 +196,52 @@ impl Fixture {
         assert_eq!(self.set_cc(CC_ENABLE), Ok(PropertyEffect::Enabled));
     }
 
-    /// The answer to a command that does not wait.
-    pub(super) fn ask_with(&self, sqe: &Sqe, data: &[u8]) -> AdminReply {
+    /// Executes a command that must complete immediately.
+    pub(super) fn execute_with_data(&self, sqe: &Sqe, data: &[u8]) -> AdminReply {
         match poll_once(pin!(self.controller.execute(sqe, data))) {
             Poll::Ready(reply) => reply,
-            Poll::Pending => panic!("opcode {:#04x} waits", sqe.opcode),
+            Poll::Pending => panic!("opcode {:#04x} did not complete immediately", sqe.opcode),
         }
     }
 
-    pub(super) fn ask(&self, sqe: &Sqe) -> AdminReply {
-        self.ask_with(sqe, &[])
+    pub(super) fn execute(&self, sqe: &Sqe) -> AdminReply {
+        self.execute_with_data(sqe, &[])
     }
 
     pub(super) fn data(&self, sqe: &Sqe) -> Vec<u8> {
-        let reply = self.ask(sqe);
+        let reply = self.execute(sqe);
         assert_eq!(reply.status, Status::SUCCESS);
-        reply.data.expect("data")
+        reply.data.expect("response has data")
     }
 
     pub(super) fn identify(&self, cns: Cns, nsid: u32) -> AdminReply {
-        self.ask(&IdentifyCommand::new(cns).to_sqe(CommandId(1), Nsid(nsid)))
+        self.execute(&IdentifyCommand::new(cns).to_sqe(CommandId(1), Nsid(nsid)))
     }
 
     pub(super) fn log(&self, lid: LogId, offset: u64, len: u32) -> AdminReply {
-        self.ask(&GetLogPageCommand::new(lid, offset, len).to_sqe(CommandId(2), Nsid::BROADCAST))
+        self.execute(&GetLogPageCommand::new(lid, offset, len).to_sqe(CommandId(2), Nsid::BROADCAST))
     }
 
     pub(super) fn get(&self, fid: FeatureId, select: Select) -> AdminReply {
-        self.ask(&GetFeaturesCommand::build(CommandId(3), Nsid::NONE, fid, select, DataPointer::None))
+        self.execute(&GetFeaturesCommand::build(CommandId(3), Nsid::NONE, fid, select, DataPointer::None))
     }
 
     pub(super) fn set(&self, fid: FeatureId, cdw11: u32) -> AdminReply {
-        self.ask(&SetFeaturesCommand::build(CommandId(4), Nsid::NONE, fid, cdw11, DataPointer::None))
+        self.execute(&SetFeaturesCommand::build(CommandId(4), Nsid::NONE, fid, cdw11, DataPointer::None))
     }
 
     /// Connects an I/O queue as this controller's host would.
-    pub(super) fn connect_queue(&self, qid: u16) -> Result<IoQueueAdmission, ConnectRefusal> {
+    pub(super) fn connect_queue(&self, qid: u16) -> Result<IoQueueAdmission, ConnectRejection> {
         let (command, data) = io_connect(qid);
         self.controller.admit_io_queue(&command, &data)
     }
 
-    pub(super) fn change(&self, inventory: &Arc<Inventory>) {
-        assert_eq!(self.controller.inventory_changed(inventory), Access::Kept);
+    pub(super) fn set_inventory(&self, inventory: &Arc<Inventory>) {
+        assert_eq!(self.controller.inventory_changed(inventory), Access::Granted);
     }
 }
 
-/// An I/O Connect that is in order.
+/// Returns a valid I/O Connect.
 pub(super) fn io_connect(qid: u16) -> (ConnectCommand, ConnectData) {
     (
         ConnectCommand::new(CommandId(0), Qid(qid), 127, ConnectAttributes(0), 0),

@@ -5,8 +5,8 @@ use super::*;
 use crate::backend::Deallocated;
 
 #[test]
-fn every_byte_of_a_namespace_with_512_byte_blocks() {
-    let want = page(&[
+fn namespace_with_512_byte_blocks_matches_golden_bytes() {
+    let expected = page(&[
         (0, "00 00 01 00"),                                       // NSZE
         (8, "00 00 01 00"),                                       // NCAP
         (16, "00 00 01 00"),                                      // NUSE
@@ -22,12 +22,12 @@ fn every_byte_of_a_namespace_with_512_byte_blocks() {
         (104, "b0 b1 b2 b3 b4 b5 b6 b7 b8 b9 ba bb bc bd 00 01"), // NGUID
         (128, "00 00 09 00"),                                     // LBAF0: 512
     ]);
-    assert_same(&Fixture::io().identify(Cns::Namespace, 1).data.expect("data"), &want);
+    assert_same(&Fixture::io().identify(Cns::Namespace, 1).data.expect("response has data"), &expected);
 }
 
 #[test]
-fn every_byte_of_a_namespace_with_4096_byte_blocks() {
-    let want = page(&[
+fn namespace_with_4096_byte_blocks_matches_golden_bytes() {
+    let expected = page(&[
         (0, "00 00 01 00"),
         (8, "00 00 01 00"),
         (16, "00 00 01 00"),
@@ -41,30 +41,32 @@ fn every_byte_of_a_namespace_with_4096_byte_blocks() {
         (128, "00 00 0c 00"), // LBAF0: 4096
     ]);
     let fixture = Fixture::io();
-    assert_same(&fixture.identify(Cns::Namespace, 2).data.expect("data"), &want);
-    assert_same(&fixture.identify(Cns::AllocatedNamespace, 2).data.expect("data"), &want);
+    assert_same(&fixture.identify(Cns::Namespace, 2).data.expect("response has data"), &expected);
+    assert_same(&fixture.identify(Cns::AllocatedNamespace, 2).data.expect("response has data"), &expected);
 }
 
 #[test]
-fn zeroes_are_promised_only_where_the_backend_returns_them() {
-    let mut unsure = namespace(1);
-    unsure.backend.deallocated = Deallocated::Unspecified;
-    let data = Fixture::of_namespaces([unsure]).identify(Cns::Namespace, 1).data.expect("data");
+fn dlfeat_reports_zeroes_only_if_backend_guarantees_them() {
+    let mut unspecified = namespace(1);
+    unspecified.backend.deallocated = Deallocated::Unspecified;
+    let data =
+        Fixture::with_namespaces([unspecified]).identify(Cns::Namespace, 1).data.expect("response has data");
     assert_eq!(data[33], 0);
 }
 
 #[test]
-fn the_independent_structure_says_ready_and_where_there_is_no_cache() {
+fn independent_structure_reports_readiness_and_write_cache() {
     let mut write_through = namespace(2);
     write_through.backend.volatile_cache = false;
-    let fixture = Fixture::of_namespaces([namespace(1), write_through]);
-    let independent = |nsid| fixture.identify(Cns::IndependentNamespace, nsid).data.expect("data");
+    let fixture = Fixture::with_namespaces([namespace(1), write_through]);
+    let independent =
+        |nsid| fixture.identify(Cns::IndependentNamespace, nsid).data.expect("response has data");
     assert_same(&independent(1), &page(&[(0, "00 01"), (4, "01"), (14, "01")]));
     assert_same(&independent(2), &page(&[(0, "20 01"), (4, "02"), (14, "01")]));
 }
 
 #[test]
-fn an_unused_nsid_is_all_zero_and_an_impossible_one_is_refused() {
+fn inactive_nsid_returns_zeroes_and_invalid_nsid_is_rejected() {
     let fixture = Fixture::io();
     for cns in [Cns::Namespace, Cns::CsiNamespace, Cns::IndependentNamespace, Cns::AllocatedNamespace] {
         for nsid in [3, 4096] {

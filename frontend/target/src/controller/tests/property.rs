@@ -1,4 +1,4 @@
-//! Properties, and what enabling, disabling and shutting down mean (NVME N3, N6).
+//! Properties and the enable, disable and shutdown transitions (NVME N3, N6).
 
 use ashlar_nvme::admin::keep_alive;
 use ashlar_nvme::registers::{CSS_NVM, Cap, Crto};
@@ -35,7 +35,7 @@ fn capabilities_agree_with_the_limits_and_the_version() {
 }
 
 #[test]
-fn a_property_has_one_size_and_the_others_do_not_exist() {
+fn property_access_requires_valid_offset_and_size() {
     let controller = fresh().controller;
     for offset in 0..0x100 {
         for size in [PropertySize::Four, PropertySize::Eight] {
@@ -50,7 +50,7 @@ fn a_property_has_one_size_and_the_others_do_not_exist() {
 }
 
 #[test]
-fn only_what_cap_offers_can_be_configured() {
+fn cc_rejects_settings_not_advertised_in_cap() {
     let fixture = fresh();
     // CSS 110b and 111b, MPS 1, AMS 1, reserved SHN, CRIME.
     for bad in [6 << 4, 7 << 4, 1 << 7, 1 << 11, 3 << 14, 1 << 24] {
@@ -63,15 +63,15 @@ fn only_what_cap_offers_can_be_configured() {
 fn before_ready_only_fabrics_commands_are_executed() {
     let fixture = fresh();
     assert_eq!(fixture.identify(Cns::Controller, 0).status, Status::COMMAND_SEQUENCE_ERROR);
-    assert_eq!(fixture.ask(&keep_alive(CommandId(1))).status, Status::COMMAND_SEQUENCE_ERROR);
+    assert_eq!(fixture.execute(&keep_alive(CommandId(1))).status, Status::COMMAND_SEQUENCE_ERROR);
     fixture.enable();
     assert_eq!(fixture.csts(), RDY);
     assert_eq!(fixture.controller.shared().state(), ControllerState::Ready);
-    assert_eq!(fixture.ask(&keep_alive(CommandId(1))).status, Status::SUCCESS);
+    assert_eq!(fixture.execute(&keep_alive(CommandId(1))).status, Status::SUCCESS);
 }
 
 #[test]
-fn linux_writes_its_configuration_before_it_enables() {
+fn cc_can_be_written_before_enable() {
     let fixture = fresh();
     assert_eq!(fixture.set_cc(CC_ENABLE & !1), Ok(PropertyEffect::None));
     assert_eq!(fixture.controller.property_get(CC, PropertySize::Four), Ok(CC_ENABLE & !1));
@@ -81,10 +81,10 @@ fn linux_writes_its_configuration_before_it_enables() {
 }
 
 #[test]
-fn disabling_is_over_when_the_last_io_queue_is_released() {
+fn disable_completes_when_last_io_queue_is_released() {
     let fixture = Fixture::io();
-    fixture.connect_queue(1).expect("admitted");
-    fixture.connect_queue(2).expect("admitted");
+    fixture.connect_queue(1).expect("admit queue");
+    fixture.connect_queue(2).expect("admit queue");
     assert_eq!(fixture.set_cc(DISABLE), Ok(PropertyEffect::Disabled));
     assert_eq!(fixture.controller.shared().state(), ControllerState::Disabled);
     fixture.controller.release_io_queue(Qid(1));
@@ -93,14 +93,14 @@ fn disabling_is_over_when_the_last_io_queue_is_released() {
     fixture.controller.release_io_queue(Qid(2));
     assert_eq!(fixture.csts(), 0);
     fixture.enable();
-    fixture.connect_queue(1).expect("the same queue again");
+    fixture.connect_queue(1).expect("reconnect queue");
 }
 
 #[test]
 fn shutdown_ends_with_shst_complete_and_a_reset_clears_it() {
     for shn in [SHN_NORMAL, SHN_ABRUPT] {
         let fixture = Fixture::io();
-        fixture.connect_queue(1).expect("admitted");
+        fixture.connect_queue(1).expect("admit queue");
         assert_eq!(fixture.set_cc(CC_ENABLE | shn), Ok(PropertyEffect::ShutDown));
         assert_eq!(fixture.controller.shared().state(), ControllerState::Disabled);
         assert_eq!(fixture.csts(), RDY | SHST_OCCURRING);
@@ -125,7 +125,7 @@ fn shutdown_of_a_controller_that_was_never_enabled_completes_at_once() {
 }
 
 #[test]
-fn a_reset_sets_features_back_but_not_the_keep_alive_timeout() {
+fn reset_restores_feature_defaults_except_kato() {
     let fixture = Fixture::io();
     assert_eq!(fixture.set(FeatureId::AsyncEventConfiguration, 1 << 8).status, Status::SUCCESS);
     assert_eq!(fixture.set(FeatureId::VolatileWriteCache, 0).status, Status::SUCCESS);
@@ -138,7 +138,7 @@ fn a_reset_sets_features_back_but_not_the_keep_alive_timeout() {
 }
 
 #[test]
-fn an_ended_controller_does_nothing_any_more() {
+fn ended_controller_rejects_all_commands() {
     let fixture = Fixture::io();
     fixture.controller.end();
     fixture.controller.end();

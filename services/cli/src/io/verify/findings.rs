@@ -1,27 +1,27 @@
-//! What a check found: how many blocks of each kind, and which ones are wrong and how.
+//! Results of a check: block counts by verdict, and the ranges that failed.
 
 use serde::Serialize;
 
-use super::pattern::{BLOCK_BYTES, Verdict, Wrong};
+use super::pattern::{BLOCK_BYTES, Mismatch, Verdict};
 use crate::output::{self, Column};
-use crate::units::{show_bytes, show_count};
+use crate::units::{format_bytes, format_count};
 
-/// Ranges of wrong blocks that are kept. More would only say again that the data is gone.
+/// Maximum number of failed blocks recorded individually, to bound memory use.
 const RANGES_MAX: usize = 10_000;
 
-/// Ranges that the table shows.
+/// Maximum number of ranges in table output.
 const RANGES_SHOWN: usize = 20;
 
-/// Neighbouring blocks that are wrong in the same way.
+/// Adjacent blocks with the same mismatch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 struct Range {
-    /// First byte in the namespace.
+    /// Byte offset in the namespace.
     offset: u64,
-    /// Blocks.
+    /// Number of blocks.
     blocks: u64,
-    /// Kind.
+    /// Kind of mismatch.
     kind: &'static str,
-    /// What is there and what should be.
+    /// Description of the mismatch.
     detail: String,
 }
 
@@ -40,85 +40,85 @@ struct Counts {
     unreadable: u64,
 }
 
-/// What a check found. This is the JSON document of `ashlar io verify --phase check`.
+/// Results of a check. Serialized as `check` in the output of `ashlar io verify`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Findings {
     counts: Counts,
-    /// In the order in which they were found.
-    wrong: Vec<(u64, Wrong)>,
-    not_kept: u64,
+    /// Offsets of failed blocks and their mismatches, in order of detection.
+    mismatches: Vec<(u64, Mismatch)>,
+    omitted: u64,
 }
 
-fn kind(wrong: Wrong) -> &'static str {
-    match wrong {
-        Wrong::Stale { .. } => "stale",
-        Wrong::Lost => "lost",
-        Wrong::Misplaced { .. } => "misplaced",
-        Wrong::Torn => "torn",
-        Wrong::Corrupt => "corrupt",
-        Wrong::Foreign => "foreign",
-        Wrong::Unreadable => "unreadable",
+fn kind(mismatch: Mismatch) -> &'static str {
+    match mismatch {
+        Mismatch::Stale { .. } => "stale",
+        Mismatch::Lost => "lost",
+        Mismatch::Misplaced { .. } => "misplaced",
+        Mismatch::Torn => "torn",
+        Mismatch::Corrupt => "corrupt",
+        Mismatch::Foreign => "foreign",
+        Mismatch::Unreadable => "unreadable",
     }
 }
 
-fn detail(wrong: Wrong) -> String {
-    match wrong {
-        Wrong::Stale { found, acknowledged } => {
-            format!("generation {} is there, {} was acknowledged", found.0, acknowledged.0)
+fn detail(mismatch: Mismatch) -> String {
+    match mismatch {
+        Mismatch::Stale { found, acknowledged } => {
+            format!("found generation {}, expected {}", found.0, acknowledged.0)
         }
-        Wrong::Lost => "zeroes are there, a write was acknowledged".to_owned(),
-        Wrong::Misplaced { belongs } => format!("what is there belongs to offset {belongs}"),
-        Wrong::Torn => "parts of different writes are there".to_owned(),
-        Wrong::Corrupt => "its checksum is wrong".to_owned(),
-        Wrong::Foreign => "what is there was never written by this run".to_owned(),
-        Wrong::Unreadable => "the target failed to read it".to_owned(),
+        Mismatch::Lost => "found zeros, expected an acknowledged write".to_owned(),
+        Mismatch::Misplaced { written_for } => format!("found the data for offset {written_for}"),
+        Mismatch::Torn => "sectors come from different writes".to_owned(),
+        Mismatch::Corrupt => "checksum mismatch".to_owned(),
+        Mismatch::Foreign => "data was not written by this run".to_owned(),
+        Mismatch::Unreadable => "read error".to_owned(),
     }
 }
 
 impl Findings {
-    /// Notes the verdict on the block at `offset`.
+    /// Records the verdict for the block at `offset`.
     pub(crate) fn add(&mut self, offset: u64, verdict: Verdict) {
         let counts = &mut self.counts;
-        let wrong = match verdict {
+        let mismatch = match verdict {
             Verdict::Good(_) => return counts.good += 1,
             Verdict::Unacknowledged(_) => return counts.unacknowledged += 1,
             Verdict::Untouched => return counts.untouched += 1,
-            Verdict::Wrong(wrong) => wrong,
+            Verdict::Mismatch(mismatch) => mismatch,
         };
-        *match wrong {
-            Wrong::Stale { .. } => &mut counts.stale,
-            Wrong::Lost => &mut counts.lost,
-            Wrong::Misplaced { .. } => &mut counts.misplaced,
-            Wrong::Torn => &mut counts.torn,
-            Wrong::Corrupt => &mut counts.corrupt,
-            Wrong::Foreign => &mut counts.foreign,
-            Wrong::Unreadable => &mut counts.unreadable,
+        *match mismatch {
+            Mismatch::Stale { .. } => &mut counts.stale,
+            Mismatch::Lost => &mut counts.lost,
+            Mismatch::Misplaced { .. } => &mut counts.misplaced,
+            Mismatch::Torn => &mut counts.torn,
+            Mismatch::Corrupt => &mut counts.corrupt,
+            Mismatch::Foreign => &mut counts.foreign,
+            Mismatch::Unreadable => &mut counts.unreadable,
         } += 1;
-        if self.wrong.len() < RANGES_MAX {
-            self.wrong.push((offset, wrong));
+        if self.mismatches.len() < RANGES_MAX {
+            self.mismatches.push((offset, mismatch));
         } else {
-            self.not_kept += 1;
+            self.omitted += 1;
         }
     }
 
-    /// Number of wrong blocks.
-    pub(crate) fn wrong(&self) -> u64 {
+    /// Returns the number of blocks that failed verification.
+    pub(crate) fn failed_blocks(&self) -> u64 {
         let c = &self.counts;
         c.stale + c.lost + c.misplaced + c.torn + c.corrupt + c.foreign + c.unreadable
     }
 
-    /// Blocks that hold what was acknowledged.
+    /// Returns the number of blocks that match the acknowledged write.
     pub(crate) fn good(&self) -> u64 {
         self.counts.good
     }
 
     fn ranges(&self) -> Vec<Range> {
-        let mut wrong = self.wrong.clone();
-        wrong.sort_unstable();
+        let mut mismatches = self.mismatches.clone();
+        mismatches.sort_unstable();
         let block = BLOCK_BYTES as u64;
         let mut ranges: Vec<Range> = Vec::new();
-        for (offset, wrong) in wrong {
-            let detail = detail(wrong);
+        for (offset, mismatch) in mismatches {
+            let detail = detail(mismatch);
             if let Some(last) = ranges.last_mut()
                 && last.detail == detail
                 && last.offset + last.blocks * block == offset
@@ -126,29 +126,29 @@ impl Findings {
                 last.blocks += 1;
                 continue;
             }
-            ranges.push(Range { offset, blocks: 1, kind: kind(wrong), detail });
+            ranges.push(Range { offset, blocks: 1, kind: kind(mismatch), detail });
         }
         ranges
     }
 
-    /// The counts in words, then the wrong blocks.
-    pub(crate) fn table(&self) -> String {
+    /// Renders the counts, followed by the failed ranges.
+    pub(crate) fn render(&self) -> String {
         let c = &self.counts;
         let mut text = String::new();
-        for (count, what) in [
-            (c.good, "hold what was acknowledged"),
+        for (count, description) in [
+            (c.good, "match the acknowledged write"),
             (c.unacknowledged, "hold a write that was sent but never acknowledged"),
-            (c.untouched, "were never acknowledged, and hold nothing of this run"),
-            (c.stale, "are STALE: an older write than the acknowledged one"),
-            (c.lost, "are LOST: zeroes where a write was acknowledged"),
-            (c.misplaced, "are MISPLACED: they hold a block that belongs elsewhere"),
-            (c.torn, "are TORN: parts of different writes"),
-            (c.corrupt, "are CORRUPT: the pattern with a wrong checksum"),
-            (c.foreign, "are FOREIGN: something that this run never wrote"),
-            (c.unreadable, "are UNREADABLE: the target failed to read them"),
+            (c.untouched, "are untouched: no write was acknowledged"),
+            (c.stale, "are STALE: older than the acknowledged write"),
+            (c.lost, "are LOST: zeros instead of an acknowledged write"),
+            (c.misplaced, "are MISPLACED: data written for another offset"),
+            (c.torn, "are TORN: sectors from different writes"),
+            (c.corrupt, "are CORRUPT: checksum mismatch"),
+            (c.foreign, "are FOREIGN: data not written by this run"),
+            (c.unreadable, "are UNREADABLE: the target returned a read error"),
         ] {
             if count > 0 {
-                text.push_str(&format!("{:>12} blocks {what}\n", show_count(count)));
+                text.push_str(&format!("{:>12} blocks {description}\n", format_count(count)));
             }
         }
         let ranges = self.ranges();
@@ -158,20 +158,20 @@ impl Findings {
         let mut table = output::table(&[
             Column::Number("offset"),
             Column::Number("bytes"),
-            Column::Text("wrong"),
-            Column::Text("how"),
+            Column::Text("error"),
+            Column::Text("detail"),
         ]);
         for range in ranges.iter().take(RANGES_SHOWN) {
             let bytes = range.blocks * BLOCK_BYTES as u64;
             table.add_row([
                 range.offset.to_string(),
-                show_bytes(bytes),
+                format_bytes(bytes),
                 range.kind.to_owned(),
                 range.detail.clone(),
             ]);
         }
         text.push('\n');
-        text.push_str(&output::lines(&table));
+        text.push_str(&output::render_table(&table));
         if ranges.len() > RANGES_SHOWN {
             text.push_str(&format!("and {} more ranges; -o json lists them\n", ranges.len() - RANGES_SHOWN));
         }
@@ -192,9 +192,9 @@ impl Serialize for Findings {
         let document = Document {
             block_bytes: BLOCK_BYTES,
             blocks: &self.counts,
-            wrong_blocks: self.wrong(),
+            wrong_blocks: self.failed_blocks(),
             wrong: self.ranges(),
-            wrong_not_listed: self.not_kept,
+            wrong_not_listed: self.omitted,
         };
         document.serialize(serializer)
     }
@@ -206,27 +206,27 @@ mod tests {
     use super::*;
 
     fn stale(found: u32) -> Verdict {
-        Verdict::Wrong(Wrong::Stale { found: Generation(found), acknowledged: Generation(5) })
+        Verdict::Mismatch(Mismatch::Stale { found: Generation(found), acknowledged: Generation(5) })
     }
 
     #[test]
-    fn neighbours_that_are_wrong_in_the_same_way_are_one_range() {
+    fn adjacent_blocks_with_same_mismatch_are_merged() {
         let mut findings = Findings::default();
-        // Found in any order.
+        // Blocks can be reported out of order.
         for (offset, verdict) in [
             (8192, stale(4)),
             (0, Verdict::Good(Generation(5))),
             (4096, stale(4)),
             (12288, stale(3)),
             (40960, stale(4)),
-            (45056, Verdict::Wrong(Wrong::Lost)),
+            (45056, Verdict::Mismatch(Mismatch::Lost)),
         ] {
             findings.add(offset, verdict);
         }
-        let json = serde_json::to_value(&findings).expect("serializes");
+        let json = serde_json::to_value(&findings).expect("serialize findings");
         let ranges: Vec<_> = json["wrong"]
             .as_array()
-            .expect("a list")
+            .expect("ranges are an array")
             .iter()
             .map(|range| (range["offset"].as_u64(), range["blocks"].as_u64()))
             .collect();
@@ -234,29 +234,29 @@ mod tests {
             ranges,
             [(Some(4096), Some(2)), (Some(12288), Some(1)), (Some(40960), Some(1)), (Some(45056), Some(1))]
         );
-        assert_eq!(json["wrong"][0]["detail"], "generation 4 is there, 5 was acknowledged");
+        assert_eq!(json["wrong"][0]["detail"], "found generation 4, expected 5");
         assert_eq!(json["blocks"]["stale"], 4);
         assert_eq!(json["wrong_blocks"], 5);
     }
 
     #[test]
-    fn the_table_says_how_each_block_is_wrong_and_fits() {
+    fn table_lists_mismatches_within_80_columns() {
         let mut findings = Findings::default();
         for block in 0..100_u64 {
-            findings.add(block * 8192, Verdict::Wrong(Wrong::Misplaced { belongs: u64::MAX }));
+            findings.add(block * 8192, Verdict::Mismatch(Mismatch::Misplaced { written_for: u64::MAX }));
         }
-        let text = findings.table();
+        let text = findings.render();
         assert!(text.contains("100 blocks are MISPLACED") && text.contains("and 80 more ranges"), "{text}");
         assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
     }
 
     #[test]
-    fn a_wholly_wrong_namespace_does_not_fill_the_memory() {
+    fn recorded_mismatches_are_bounded() {
         let mut findings = Findings::default();
         for block in 0..RANGES_MAX as u64 + 5 {
-            findings.add(block * 8192, Verdict::Wrong(Wrong::Foreign));
+            findings.add(block * 8192, Verdict::Mismatch(Mismatch::Foreign));
         }
-        assert_eq!((findings.wrong.len(), findings.not_kept), (RANGES_MAX, 5));
-        assert_eq!(findings.wrong(), RANGES_MAX as u64 + 5);
+        assert_eq!((findings.mismatches.len(), findings.omitted), (RANGES_MAX, 5));
+        assert_eq!(findings.failed_blocks(), RANGES_MAX as u64 + 5);
     }
 }

@@ -1,17 +1,17 @@
-//! `ashlar io verify`: writes a pattern that says of itself what it is, remembers what was acknowledged, and
-//! checks it at once or later: after a restart of the target, after a failover, after a power loss.
+//! `ashlar io verify`: writes a self-describing pattern, records acknowledged writes, and verifies them immediately or
+//! after a restart, failover or power loss.
 //!
-//! - [`pattern`]: the block, and the verdict on one
-//! - [`order`]: sequential and random passes
-//! - [`state`]: what was acknowledged, in a file
-//! - [`board`]: the passes, on the core
+//! - [`pattern`]: block format and classification
+//! - [`order`]: sequential and random access order
+//! - [`state`]: the state file of acknowledged writes
+//! - [`worker`]: write and check passes on the data core
 //! - [`findings`]: the report
 
-mod board;
 mod findings;
 mod order;
 mod pattern;
 mod state;
+mod worker;
 
 use std::num::NonZeroU32;
 use std::path::PathBuf;
@@ -26,34 +26,34 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 use uuid::Uuid;
 
-use self::board::{CountAfter, Field, Knowledge, Pass};
 use self::findings::Findings;
-use self::order::{Order, Visits};
+use self::order::{Order, PassOrder};
 use self::pattern::{BLOCK_BYTES, Generation};
 use self::state::{Identity, State, StateFile};
-use super::progress::{Done, Progress, REDRAW};
-use super::session::{Attached, Losses, SessionArgs, current};
-use crate::connect::{Doing, core_gone};
+use self::worker::{CheckMode, CountAfter, PassResult, WorkerConfig};
+use super::progress::{ByteCounter, Progress, REDRAW_INTERVAL};
+use super::session::{PathStats, SessionArgs, SessionHandle, current};
+use crate::connect::{ErrorContext, core_failure};
 use crate::exit::{Exit, Failure, Outcome};
 use crate::output::{self, Format};
-use crate::units::{parse_duration, show_bytes, show_count, show_ns};
+use crate::units::{format_bytes, format_count, format_ns, parse_duration};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// Where file systems and partition tables say that they are there.
-const FRONT_BYTES: u64 = 128 * 1024;
+/// Bytes at the start of the range that are probed for existing data, such as file system signatures.
+const PROBE_BYTES: u64 = 128 * 1024;
 
-/// How often acknowledged writes are put into the state file.
-const SAVE: Duration = Duration::from_secs(1);
+/// Interval between state file updates.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a run does.
+/// Phases to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Phase {
     /// Write the pattern.
     Write,
-    /// Check what an earlier run wrote.
+    /// Verify the pattern from an earlier run.
     Check,
-    /// Write it and check it at once.
+    /// Write the pattern, then verify it.
     Both,
 }
 
@@ -62,61 +62,61 @@ enum Phase {
 pub(crate) struct VerifyArgs {
     #[command(flatten)]
     session: SessionArgs,
-    /// What to do; write and both destroy what is in the namespace
+    /// Phase to run. The write and both phases destroy existing data
     #[arg(long, value_enum, default_value = "both")]
     phase: Phase,
-    /// File that remembers which blocks were acknowledged with which generation, for a later check
+    /// State file that records acknowledged writes for a later check
     #[arg(long, value_name = "FILE")]
     state: Option<PathBuf>,
-    /// Seed of the pattern; that of the state file, else a new one, if not given
+    /// Pattern seed. Defaults to the seed in the state file, or a random one
     #[arg(long, conflicts_with = "tag")]
     seed: Option<u64>,
-    /// Any text instead of a seed
+    /// Derive the seed from this string
     #[arg(long)]
     tag: Option<String>,
-    /// Order of the blocks
+    /// Access order
     #[arg(long, value_enum, default_value = "sequential")]
     order: Order,
-    /// Times to write everything, each with a new generation
+    /// Number of write passes over the range
     #[arg(long, default_value_t = 1)]
     passes: u32,
-    /// Write pass after pass for this time instead
+    /// Repeat write passes for this duration
     #[arg(long, value_name = "TIME", value_parser = parse_duration, conflicts_with = "passes")]
     time: Option<Duration>,
-    /// Commands per second; as many as possible if not given
+    /// Rate limit in commands per second. Unlimited by default
     #[arg(long, value_name = "IOPS")]
     rate: Option<NonZeroU32>,
     /// When a write counts as acknowledged
     #[arg(long, value_enum, default_value = "write")]
     count_after: CountAfter,
-    /// Force unit access: every write is on the medium when it completes
+    /// Set Force Unit Access (FUA), so that each write is durable on completion
     #[arg(long)]
     fua: bool,
-    /// Write also where something else seems to be: it is lost
+    /// Overwrite the range even if it appears to contain other data
     #[arg(long)]
     yes: bool,
 }
 
-/// What was written.
+/// Statistics of the write phase.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-struct Written {
+struct WriteStats {
     bytes: u64,
     seconds: f64,
     newest_generation: u32,
     #[serde(flatten)]
-    losses: Losses,
+    path_stats: PathStats,
 }
 
 /// The JSON document of `ashlar io verify`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-struct Document {
+struct VerifyReport {
     seed: u64,
     offset: u64,
     length: u64,
-    /// Longest time without a command that ended, while some were under way.
+    /// Longest time without a completion while commands were in flight.
     longest_pause_seconds: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    write: Option<Written>,
+    write: Option<WriteStats>,
     #[serde(skip_serializing_if = "Option::is_none")]
     check: Option<Findings>,
 }
@@ -124,39 +124,39 @@ struct Document {
 /// Runs `ashlar io verify`.
 pub(crate) fn run(args: &VerifyArgs, format: Format) -> Outcome {
     let seed = args.seed()?;
-    let attached = Attached::open(&args.session)?;
+    let attached = SessionHandle::open(&args.session)?;
     let name = attached.name.clone();
-    let document = verify(args, &attached, seed);
-    // What is on the core goes before the session that it uses.
+    let report = verify(args, &attached, seed);
+    // Drop the worker before the session that it uses.
     let _ = attached.run(|| async {
-        board::remove();
+        worker::remove();
         Ok(())
     });
     attached.close();
-    let document = document?;
+    let report = report?;
     match format {
-        Format::Table => output::print(&document.table())?,
-        Format::Json => output::print_json(&document)?,
+        Format::Table => output::print(&report.render())?,
+        Format::Structured => output::print_document(&report)?,
     }
-    match document.check.as_ref().map(Findings::wrong) {
+    match report.check.as_ref().map(Findings::failed_blocks) {
         None | Some(0) => Ok(()),
         Some(wrong) => {
-            let why = format!("{} blocks are not what was acknowledged", show_count(wrong));
-            Err(Failure::new(Exit::Failed, format!("verifying {name}"), why))
+            let reason = format!("{} blocks failed verification", format_count(wrong));
+            Err(Failure::new(Exit::Failed, format!("verifying {name}"), reason))
         }
     }
 }
 
 impl VerifyArgs {
-    /// What the state file was made for, if there is one.
-    fn kept(&self) -> Outcome<Option<Identity>> {
-        Ok(self.state.as_deref().map(State::identity_of).transpose()?.flatten())
+    /// Returns the identity recorded in the state file, if the file exists.
+    fn saved_identity(&self) -> Outcome<Option<Identity>> {
+        Ok(self.state.as_deref().map(State::read_identity).transpose()?.flatten())
     }
 
     fn seed(&self) -> Outcome<u64> {
-        let doing = "choosing the seed";
+        let action = "determining the seed";
         if self.passes == 0 {
-            return Err(Failure::usage("reading --passes", "at least one is needed"));
+            return Err(Failure::usage("parsing --passes", "must be at least 1"));
         }
         if let Some(seed) = self.seed {
             return Ok(seed);
@@ -164,68 +164,69 @@ impl VerifyArgs {
         if let Some(tag) = &self.tag {
             return Ok(Uuid::new_v5(&Uuid::NAMESPACE_OID, tag.as_bytes()).as_u64_pair().0);
         }
-        match (self.kept()?.map(|kept| kept.seed), self.phase, &self.state) {
+        match (self.saved_identity()?.map(|saved| saved.seed), self.phase, &self.state) {
             (Some(seed), _, _) => Ok(seed),
             (None, Phase::Check, Some(path)) => {
-                Err(Failure::new(Exit::NotFound, doing, format!("there is no state file {}", path.display()))
-                    .next("run --phase write with this --state first"))
+                Err(Failure::new(Exit::NotFound, action, format!("state file {} not found", path.display()))
+                    .hint("run --phase write with this --state first"))
             }
-            (None, Phase::Check, None) => {
-                Err(Failure::usage(doing, "a check needs --state, or the --seed or --tag that was written"))
-            }
-            // A new seed each time, so that what an earlier run left behind is not taken for this one's.
+            (None, Phase::Check, None) => Err(Failure::usage(
+                action,
+                "--phase check requires --state, or the --seed or --tag used for writing",
+            )),
+            // A fresh seed keeps data from an earlier run from passing the check.
             (None, Phase::Write | Phase::Both, _) => Ok(Uuid::new_v4().as_u64_pair().0),
         }
     }
 
-    fn field(&self, attached: &Attached, seed: u64) -> Outcome<Field> {
-        let doing = || format!("laying out the pattern on {}", attached.name);
-        let lba_bytes = attached.seen.block_bytes.max(1);
+    fn worker_config(&self, attached: &SessionHandle, seed: u64) -> Outcome<WorkerConfig> {
+        let action = || format!("preparing to verify {}", attached.name);
+        let lba_bytes = attached.info.block_bytes.max(1);
         if !BLOCK.is_multiple_of(lba_bytes) {
-            let why = format!("its blocks of {lba_bytes} bytes are larger than the pattern's of {BLOCK}");
-            return Err(Failure::new(Exit::Precondition, doing(), why));
+            let reason = format!("logical block size {lba_bytes} exceeds the pattern's block size {BLOCK}");
+            return Err(Failure::new(Exit::Precondition, action(), reason));
         }
-        // The namespace may have grown since.
-        let asked = self.session.length.or(self.kept()?.map(|kept| kept.length));
-        let (offset, length) = attached.range(&self.session, asked)?;
-        let length = match asked {
-            // What does not fill a block at the end is left alone if it was not asked for.
+        // Default to the state file's length, because the namespace may have grown.
+        let requested = self.session.length.or(self.saved_identity()?.map(|saved| saved.length));
+        let (offset, length) = attached.range(&self.session, requested)?;
+        let length = match requested {
+            // Without an explicit length, skip a trailing partial block.
             None => length - length % BLOCK,
             Some(length) => length,
         };
         if !offset.is_multiple_of(BLOCK) || !length.is_multiple_of(BLOCK) || length == 0 {
-            return Err(Failure::usage(doing(), format!("offset and length must be multiples of {BLOCK}")));
+            return Err(Failure::usage(action(), format!("offset and length must be multiples of {BLOCK}")));
         }
         if !attached.size.is_multiple_of(BLOCK) {
-            return Err(Failure::usage(doing(), format!("--size must be a multiple of {BLOCK}")));
+            return Err(Failure::usage(action(), format!("--size must be a multiple of {BLOCK}")));
         }
-        let knowledge = match (self.phase, &self.state) {
-            (Phase::Check, None) => Knowledge::Seed,
-            _ => Knowledge::Floors,
+        let check_mode = match (self.phase, &self.state) {
+            (Phase::Check, None) => CheckMode::Seed,
+            _ => CheckMode::Floors,
         };
-        Ok(Field {
+        Ok(WorkerConfig {
             name: attached.name.clone(),
             lba_bytes,
             offset,
             length,
             unit: attached.size,
             depth: attached.depth,
-            pace: self.rate.map_or(Duration::ZERO, |rate| Duration::from_secs(1) / rate.get()),
+            submit_interval: self.rate.map_or(Duration::ZERO, |rate| Duration::from_secs(1) / rate.get()),
             seed,
             count_after: self.count_after,
             fua: if self.fua { Fua::Yes } else { Fua::No },
-            knowledge,
+            check_mode,
         })
     }
 
-    fn open_state(&self, attached: &Attached, field: &Field) -> Outcome<State> {
+    fn open_state(&self, attached: &SessionHandle, config: &WorkerConfig) -> Outcome<State> {
         let identity = Identity {
             subsystem: attached.target.subsystem.to_string(),
             nsid: attached.target.nsid.0,
-            nguid: attached.seen.nguid.iter().map(|byte| format!("{byte:02x}")).collect(),
-            seed: field.seed,
-            offset: field.offset,
-            length: field.length,
+            nguid: attached.info.nguid.iter().map(|byte| format!("{byte:02x}")).collect(),
+            seed: config.seed,
+            offset: config.offset,
+            length: config.length,
         };
         match (&self.state, self.phase) {
             (None, _) => Ok(State::in_memory(&identity)),
@@ -235,17 +236,17 @@ impl VerifyArgs {
     }
 }
 
-fn verify(args: &VerifyArgs, attached: &Attached, seed: u64) -> Outcome<Document> {
-    let field = args.field(attached, seed)?;
-    let state = args.open_state(attached, &field)?;
-    let done = Done::default();
-    let (board_field, floors, newest, board_done) =
-        (field.clone(), state.floors, state.newest_sent, done.clone());
+fn verify(args: &VerifyArgs, attached: &SessionHandle, seed: u64) -> Outcome<VerifyReport> {
+    let config = args.worker_config(attached, seed)?;
+    let state = args.open_state(attached, &config)?;
+    let done = ByteCounter::default();
+    let (worker_config, floors, newest, worker_done) =
+        (config.clone(), state.floors, state.newest_sent, done.clone());
     attached.run(move || async move {
-        board::install(board_field, floors, newest, board_done);
+        worker::install(worker_config, floors, newest, worker_done);
         Ok(())
     })?;
-    let mut run = Run { args, attached, field, done, file: state.file, newest };
+    let mut run = Run { args, attached, config, done, file: state.file, newest };
     let write = match args.phase {
         Phase::Write | Phase::Both => {
             run.check_unused()?;
@@ -257,109 +258,113 @@ fn verify(args: &VerifyArgs, attached: &Attached, seed: u64) -> Outcome<Document
         Phase::Check | Phase::Both => Some(run.check()?),
         Phase::Write => None,
     };
-    let longest_pause_seconds = attached.run(|| async { board::longest_pause() })?.as_secs_f64();
-    let (offset, length) = (run.field.offset, run.field.length);
-    Ok(Document { seed, offset, length, longest_pause_seconds, write, check })
+    let longest_pause_seconds = attached.run(|| async { worker::longest_pause() })?.as_secs_f64();
+    let (offset, length) = (run.config.offset, run.config.length);
+    Ok(VerifyReport { seed, offset, length, longest_pause_seconds, write, check })
 }
 
-/// A run as the main thread sees it.
+/// Main-thread state of a run.
 struct Run<'a> {
     args: &'a VerifyArgs,
-    attached: &'a Attached,
-    field: Field,
-    done: Done,
+    attached: &'a SessionHandle,
+    config: WorkerConfig,
+    done: ByteCounter,
     file: Option<StateFile>,
     newest: Generation,
 }
 
 impl Run<'_> {
-    fn visits(&self, generation: Generation) -> Visits {
-        let units = self.field.length.div_ceil(self.field.unit);
-        Visits::new(self.args.order, units, self.field.seed ^ u64::from(generation.0))
+    fn pass_order(&self, generation: Generation) -> PassOrder {
+        let units = self.config.length.div_ceil(self.config.unit);
+        PassOrder::new(self.args.order, units, self.config.seed ^ u64::from(generation.0))
     }
 
-    /// Nothing seems to be there that the pattern would destroy: file systems and partition tables begin in front.
+    /// Fails if the start of the range holds anything but zeros or a verify pattern, unless `--yes` is set.
     fn check_unused(&self) -> Outcome {
         if self.args.yes {
             return Ok(());
         }
-        let name = &self.field.name;
-        let (doing, lba) =
-            (Doing::new(format!("looking at {name}")), Lba(self.field.offset / self.field.lba_bytes));
-        let (length, most) = (self.field.length.min(FRONT_BYTES), self.attached.seen.transfer_max.max(BLOCK));
-        let lba_bytes = self.field.lba_bytes;
-        let front = self.attached.run(move || async move {
+        let name = &self.config.name;
+        let (action, lba) = (
+            ErrorContext::new(format!("probing {name} for existing data")),
+            Lba(self.config.offset / self.config.lba_bytes),
+        );
+        let (length, transfer_max) =
+            (self.config.length.min(PROBE_BYTES), self.attached.info.transfer_max.max(BLOCK));
+        let lba_bytes = self.config.lba_bytes;
+        let is_unused = self.attached.run(move || async move {
             let mut at = 0;
             while at < length {
-                let bytes = most.min(length - at);
+                let bytes = transfer_max.min(length - at);
                 let read = current()?.read(Lba(lba.0 + at / lba_bytes), bytes as u32).await;
-                if !pattern::is_unused(&read.map_err(|error| doing.failed(&error))?) {
+                if !pattern::is_unused(&read.map_err(|error| action.failed(&error))?) {
                     return Ok(false);
                 }
                 at += bytes;
             }
             Ok(true)
         })?;
-        match front {
+        match is_unused {
             true => Ok(()),
             false => Err(Failure::new(
                 Exit::Precondition,
                 format!("writing a pattern to {name}"),
-                "something else is there, and would be lost",
+                "the range contains other data, which would be destroyed",
             )
-            .next("check what an earlier run wrote with `--phase check`, or give --yes if nobody needs it")),
+            .hint("use --yes to overwrite it, or `--phase check` to verify an earlier run")),
         }
     }
 
-    fn write(&mut self) -> Outcome<Written> {
-        let since = Instant::now();
+    fn write(&mut self) -> Outcome<WriteStats> {
+        let start = Instant::now();
         let end = self.args.time.map(|time| ashlar_reactor::clock::read() + time);
         let before = self.done.bytes();
         let total = match self.args.time {
-            None => Some(self.field.length.saturating_mul(u64::from(self.args.passes))),
+            None => Some(self.config.length.saturating_mul(u64::from(self.args.passes))),
             Some(_) => None,
         };
         let mut passes = 0;
         while self.args.time.is_some() || passes < self.args.passes {
             let next = self.newest.0.checked_add(1).map(Generation).ok_or_else(|| {
-                Failure::new(Exit::Precondition, "writing another pass", "there are no generations left")
-                    .next("start over with a new state file")
+                Failure::new(Exit::Precondition, "writing another pass", "generation counter overflow")
+                    .hint("start over with a new state file")
             })?;
-            // Before the first write of the pass: a check must know of everything that may be there.
+            // Persist the generation before writing it, so that a check knows every generation that may be present.
             if let Some(file) = &mut self.file {
-                file.write_head(next)?;
+                file.write_header(next)?;
             }
             self.newest = next;
-            let visits = self.visits(next);
-            let pass =
-                self.watched("writing", total, before, move || board::write_pass(visits, next, end))?;
-            if pass == Pass::OutOfTime {
+            let order = self.pass_order(next);
+            let pass = self
+                .run_with_progress("writing", total, before, move || worker::write_pass(order, next, end))?;
+            if pass == PassResult::OutOfTime {
                 break;
             }
             passes += 1;
         }
         self.attached.flush()?;
         save(&self.attached.cores(), self.file.as_mut())?;
-        Ok(Written {
+        Ok(WriteStats {
             bytes: self.done.bytes() - before,
-            seconds: since.elapsed().as_secs_f64(),
+            seconds: start.elapsed().as_secs_f64(),
             newest_generation: self.newest.0,
-            losses: self.attached.losses(),
+            path_stats: self.attached.path_stats(),
         })
     }
 
     fn check(&mut self) -> Outcome<Findings> {
-        let (visits, before) = (self.visits(self.newest), self.done.bytes());
-        let total = Some(self.field.length);
-        let findings = self.watched("checking", total, before, move || board::check_pass(visits))?;
+        let (order, before) = (self.pass_order(self.newest), self.done.bytes());
+        let total = Some(self.config.length);
+        let findings =
+            self.run_with_progress("checking", total, before, move || worker::check_pass(order))?;
         save(&self.attached.cores(), self.file.as_mut())?;
         Ok(findings)
     }
 
-    /// Runs a pass on the core. Meanwhile another thread draws the bar and keeps the state file up to date.
-    fn watched<T, Work, Fut>(
+    /// Runs a pass on the core while a background thread draws progress and updates the state file.
+    fn run_with_progress<T, Work, Fut>(
         &mut self,
-        what: &'static str,
+        label: &'static str,
         total: Option<u64>,
         before: u64,
         work: Work,
@@ -374,15 +379,15 @@ impl Run<'_> {
             let (ended, done, cores) = (Arc::clone(&ended), self.done.clone(), self.attached.cores());
             let mut file = self.file.take();
             std::thread::spawn(move || {
-                let progress = Progress::new(what, total);
+                let progress = Progress::new(label, total);
                 let (mut saved, mut result) = (Instant::now(), Ok(()));
                 while !ended.load(Ordering::Acquire) {
                     progress.set(done.bytes() - before);
-                    if saved.elapsed() >= SAVE && result.is_ok() {
+                    if saved.elapsed() >= SAVE_INTERVAL && result.is_ok() {
                         result = save(&cores, file.as_mut());
                         saved = Instant::now();
                     }
-                    std::thread::park_timeout(REDRAW);
+                    std::thread::park_timeout(REDRAW_INTERVAL);
                 }
                 (file, result)
             })
@@ -390,14 +395,14 @@ impl Run<'_> {
         let result = self.attached.start(work).wait();
         ended.store(true, Ordering::Release);
         watcher.thread().unpark();
-        let (file, saved) = watcher
-            .join()
-            .map_err(|_| Failure::new(Exit::Failed, "keeping the state file", "its thread panicked"))?;
+        let (file, saved) = watcher.join().map_err(|_| {
+            Failure::new(Exit::Failed, "updating the state file", "background thread panicked")
+        })?;
         self.file = file;
-        let result = result.map_err(core_gone)?;
+        let result = result.map_err(core_failure)?;
         if result.is_err() {
-            // What was acknowledged before the failure is what a later check is for; the failure itself
-            // counts more than one of writing it down.
+            // Save the writes acknowledged before the failure for a later check. The I/O error takes precedence over a
+            // save error.
             let _ = save(&self.attached.cores(), self.file.as_mut());
         }
         let value = result?;
@@ -406,9 +411,9 @@ impl Run<'_> {
     }
 }
 
-/// Puts new floors into the state file.
+/// Writes changed floors to the state file.
 fn save(cores: &CoresHandle, file: Option<&mut StateFile>) -> Outcome {
-    let chunks = cores.run_on(CoreId(0), board::settle).wait().map_err(core_gone)??;
+    let chunks = cores.run_on(CoreId(0), worker::take_dirty_floors).wait().map_err(core_failure)??;
     let Some(file) = file else { return Ok(()) };
     if chunks.is_empty() {
         return Ok(());
@@ -419,26 +424,26 @@ fn save(cores: &CoresHandle, file: Option<&mut StateFile>) -> Outcome {
     file.sync()
 }
 
-impl Document {
-    fn table(&self) -> String {
-        let mut text = format!("longest pause {}\n", show_ns(self.longest_pause_seconds * 1e9));
+impl VerifyReport {
+    fn render(&self) -> String {
+        let mut text = format!("longest pause {}\n", format_ns(self.longest_pause_seconds * 1e9));
         if let Some(written) = &self.write {
             let speed = written.bytes as f64 / written.seconds.max(1e-9);
             text.push_str(&format!(
                 "wrote {} up to generation {} in {:.1} s, {}/s{}, flushed\nseed {}\n",
-                show_bytes(written.bytes),
+                format_bytes(written.bytes),
                 written.newest_generation,
                 written.seconds,
-                show_bytes(speed as u64),
-                written.losses,
+                format_bytes(speed as u64),
+                written.path_stats,
                 self.seed
             ));
         }
         if let Some(findings) = &self.check {
-            text.push_str(&format!("checked {} from offset {}\n", show_bytes(self.length), self.offset));
-            text.push_str(&findings.table());
-            text.push_str(match (findings.wrong(), findings.good()) {
-                (0, 0) => "nothing was acknowledged before, so nothing could be verified\n",
+            text.push_str(&format!("checked {} from offset {}\n", format_bytes(self.length), self.offset));
+            text.push_str(&findings.render());
+            text.push_str(match (findings.failed_blocks(), findings.good()) {
+                (0, 0) => "nothing to verify: no writes were acknowledged\n",
                 (0, _) => "verified\n",
                 _ => "",
             });

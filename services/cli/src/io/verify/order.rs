@@ -1,4 +1,4 @@
-//! The order in which a pass visits its units: one after the other, or each exactly once at random.
+//! Access order of a pass: sequential, or a random permutation of its I/O units.
 
 use clap::ValueEnum;
 use rand::{RngCore, SeedableRng};
@@ -7,25 +7,25 @@ use rand_xoshiro::SplitMix64;
 /// Order of a pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Order {
-    /// From the first to the last.
+    /// Ascending offsets.
     Sequential,
-    /// Each exactly once, in an order that the seed decides.
+    /// A random permutation derived from the seed.
     Random,
 }
 
-/// Rounds of the permutation; four make its order look random.
+/// Number of Feistel rounds. Four give a random-looking order.
 const ROUNDS: usize = 4;
 
-/// A pass over `units` units.
+/// Maps each step of a pass to a unit.
 #[derive(Debug, Clone)]
-pub(crate) struct Visits {
+pub(crate) struct PassOrder {
     units: u64,
     keys: Option<[u64; ROUNDS]>,
     half_bits: u32,
 }
 
-impl Visits {
-    /// `seed` decides the order if it is random.
+impl PassOrder {
+    /// Creates an order over `units` units. `seed` selects the permutation for [`Order::Random`].
     pub(crate) fn new(order: Order, units: u64, seed: u64) -> Self {
         let mut random = SplitMix64::seed_from_u64(seed);
         let bits = u64::BITS - units.saturating_sub(1).leading_zeros();
@@ -36,15 +36,15 @@ impl Visits {
         }
     }
 
-    /// The unit that is visited as the `turn`-th, from 0.
-    pub(crate) fn unit(&self, turn: u64) -> Option<u64> {
-        if turn >= self.units {
+    /// Returns the unit for the zero-based `step`, or `None` past the end.
+    pub(crate) fn unit(&self, step: u64) -> Option<u64> {
+        if step >= self.units {
             return None;
         }
-        let Some(keys) = &self.keys else { return Some(turn) };
-        // A Feistel network permutes a power of four; numbers beyond the units are sent through it again
-        // until they are not, which keeps it a permutation of the units. Fewer than four steps on average.
-        let mut unit = turn;
+        let Some(keys) = &self.keys else { return Some(step) };
+        // Cycle walking: the Feistel network permutes a power-of-four range, so reapply it until the result is a valid
+        // unit. This takes fewer than four iterations on average.
+        let mut unit = step;
         loop {
             unit = self.permute(unit, keys);
             if unit < self.units {
@@ -73,8 +73,8 @@ mod tests {
     #[test]
     fn a_random_pass_visits_every_unit_once() {
         for units in [1, 2, 3, 5, 64, 1000, 4097] {
-            let visits = Visits::new(Order::Random, units, 7);
-            let seen: BTreeSet<u64> = (0..units).filter_map(|turn| visits.unit(turn)).collect();
+            let visits = PassOrder::new(Order::Random, units, 7);
+            let seen: BTreeSet<u64> = (0..units).filter_map(|step| visits.unit(step)).collect();
             assert_eq!(seen.len() as u64, units, "{units} units");
             assert_eq!(seen.last(), Some(&(units - 1)));
             assert_eq!(visits.unit(units), None);
@@ -82,10 +82,10 @@ mod tests {
     }
 
     #[test]
-    fn a_random_pass_is_not_in_order_and_its_seed_decides() {
+    fn random_order_is_shuffled_and_determined_by_seed() {
         let order = |seed| {
-            let visits = Visits::new(Order::Random, 1000, seed);
-            (0..1000).filter_map(|turn| visits.unit(turn)).collect::<Vec<_>>()
+            let visits = PassOrder::new(Order::Random, 1000, seed);
+            (0..1000).filter_map(|step| visits.unit(step)).collect::<Vec<_>>()
         };
         let rising = order(1).windows(2).filter(|pair| pair[0] < pair[1]).count();
         assert!((300..700).contains(&rising), "{rising} of 999 steps rise");
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn a_sequential_pass_is_in_order() {
-        let visits = Visits::new(Order::Sequential, 3, 7);
+        let visits = PassOrder::new(Order::Sequential, 3, 7);
         assert_eq!(
             [visits.unit(0), visits.unit(1), visits.unit(2), visits.unit(3)],
             [Some(0), Some(1), Some(2), None]
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_to_visit_is_no_visit() {
-        assert_eq!(Visits::new(Order::Random, 0, 1).unit(0), None);
+    fn empty_pass_has_no_units() {
+        assert_eq!(PassOrder::new(Order::Random, 0, 1).unit(0), None);
     }
 }

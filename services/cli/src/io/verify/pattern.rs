@@ -1,100 +1,100 @@
-//! A block that says of itself what it is. Every 512 bytes of it carry their place, the generation of the
-//! write and a checksum, so that a check can tell what happened to a block that is not what it should be.
+//! The self-describing test pattern. Each 512-byte sector holds its offset, write generation and checksum, so that a
+//! check can classify any mismatch.
 
 use ashlar_nvme::digest::crc32c;
 use rand::{RngCore, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
-/// A block of the pattern: the atomic unit of the store (NVME N8). A namespace with smaller blocks holds it
-/// in several of them, and must not tear it either.
+/// Pattern block size: the store's atomic write unit (NVME N8). It must not be torn even if the namespace has smaller
+/// logical blocks.
 pub(crate) const BLOCK_BYTES: usize = 4096;
 
-/// What is told apart within a block: the smallest logical block.
+/// Granularity of pattern headers: the smallest logical block size.
 const SECTOR_BYTES: usize = 512;
 
 const MAGIC: [u8; 8] = *b"ASHLARv2";
 
-/// Offsets of the fields in a sector, all little-endian: magic, seed, byte offset in the namespace,
-/// generation, CRC-32C of the sector with this field zero; noise from there on.
+/// Offsets of the little-endian sector fields: magic, seed, byte offset in the namespace, generation, and CRC-32C of
+/// the sector with the CRC field zeroed. Pseudorandom bytes fill the rest.
 const SEED: usize = 8;
 const OFFSET: usize = 16;
 const GENERATION: usize = 24;
 const CRC: usize = 28;
 const NOISE: usize = 32;
 
-/// Which write of a block it was: the number of the pass, from 1. 0 is before the first.
+/// Number of the pass that wrote a block, starting at 1. Zero means never written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Generation(pub(crate) u32);
 
-/// What a check knows of a block beforehand.
+/// Generations that a block may hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Expect {
-    /// By the state file: at least `floor` was acknowledged (or read), at most `ceiling` was ever sent.
+    /// A range: `floor` was acknowledged or read, and nothing newer than `ceiling` was sent.
     Between {
-        /// Oldest generation that may be there.
+        /// Oldest valid generation.
         floor: Generation,
-        /// Newest generation that may be there.
+        /// Newest valid generation.
         ceiling: Generation,
     },
-    /// Nothing is known but that the pattern was written.
+    /// Any generation of the pattern.
     Any,
 }
 
-/// What is wrong with a block.
+/// Reason that a block failed verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Wrong {
-    /// An older write than the one that was acknowledged.
+pub(crate) enum Mismatch {
+    /// The block is older than the acknowledged write.
     Stale {
-        /// What is there.
+        /// Generation that was read.
         found: Generation,
-        /// What was acknowledged.
+        /// Generation that was acknowledged.
         acknowledged: Generation,
     },
-    /// Zeroes, although a write was acknowledged.
+    /// The block is all zeros although a write was acknowledged.
     Lost,
-    /// Intact, but it belongs elsewhere.
+    /// The block is intact but was written for another offset.
     Misplaced {
-        /// Byte offset where it belongs.
-        belongs: u64,
+        /// Byte offset recorded in the block.
+        written_for: u64,
     },
-    /// Parts of different writes, or of a write and something else.
+    /// The block mixes sectors from different writes, or pattern sectors with other data.
     Torn,
-    /// Ours by its head, but its checksum is wrong.
+    /// A sector has the pattern's magic but a bad checksum.
     Corrupt,
-    /// Not ours: no pattern, another seed, or a generation that was never sent.
+    /// The block has no pattern, a different seed, or a generation that was never sent.
     Foreign,
-    /// The target could not read it.
+    /// The target returned a read error.
     Unreadable,
 }
 
-/// What a block turned out to be.
+/// Result of verifying one block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// What was acknowledged.
+    /// The block holds the acknowledged write.
     Good(Generation),
-    /// A write that was sent but never acknowledged. It may be there, and from now on it must stay.
+    /// The block holds a write that was sent but not acknowledged. This is valid, but it must not revert once read.
     Unacknowledged(Generation),
-    /// Never written by us as far as was acknowledged, and nothing of ours is there.
+    /// No write was acknowledged, and the block holds no data from this run.
     Untouched,
-    /// Not what it may be.
-    Wrong(Wrong),
+    /// The block failed verification.
+    Mismatch(Mismatch),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Sector {
-    Ours { belongs: u64, generation: Generation },
+    Pattern { written_for: u64, generation: Generation },
     Zero,
     Corrupt,
     Foreign,
 }
 
-/// Whether there are only zeroes, or what any run has written.
+/// Returns whether every sector is all zeros or holds the pattern of any run.
 pub(crate) fn is_unused(bytes: &[u8]) -> bool {
     let mut sectors = bytes.chunks(SECTOR_BYTES);
     sectors.all(|sector| sector.starts_with(&MAGIC) || sector.iter().all(|byte| *byte == 0))
 }
 
-/// Fills a block.
+/// Fills `block` with the pattern for `offset` and `generation`.
 pub(crate) fn fill(block: &mut [u8], seed: u64, offset: u64, generation: Generation) {
     for (index, sector) in block.chunks_exact_mut(SECTOR_BYTES).enumerate() {
         let at = offset + (index * SECTOR_BYTES) as u64;
@@ -122,7 +122,7 @@ fn get<const N: usize>(sector: &[u8], at: usize) -> [u8; N] {
     sector.get(at..at + N).and_then(|bytes| bytes.try_into().ok()).unwrap_or([0; N])
 }
 
-fn look(sector: &[u8], seed: u64) -> Sector {
+fn parse_sector(sector: &[u8], seed: u64) -> Sector {
     if get::<8>(sector, 0) != MAGIC {
         return if sector.iter().all(|&byte| byte == 0) { Sector::Zero } else { Sector::Foreign };
     }
@@ -135,54 +135,60 @@ fn look(sector: &[u8], seed: u64) -> Sector {
     if u64::from_le_bytes(get(sector, SEED)) != seed {
         return Sector::Foreign;
     }
-    Sector::Ours {
-        belongs: u64::from_le_bytes(get(sector, OFFSET)),
+    Sector::Pattern {
+        written_for: u64::from_le_bytes(get(sector, OFFSET)),
         generation: Generation(u32::from_le_bytes(get(sector, GENERATION))),
     }
 }
 
-/// Judges the block that was read from `offset`.
-pub(crate) fn judge(block: &[u8], seed: u64, offset: u64, expect: Expect) -> Verdict {
-    let sectors = || block.chunks_exact(SECTOR_BYTES).map(|sector| look(sector, seed));
-    let Some(first) = sectors().next() else { return Verdict::Wrong(Wrong::Unreadable) };
-    let alike = |index: usize, sector: Sector| match (first, sector) {
-        (Sector::Ours { belongs, generation }, Sector::Ours { belongs: here, generation: its }) => {
-            generation == its && belongs.checked_add((index * SECTOR_BYTES) as u64) == Some(here)
+/// Classifies a block that was read from `offset`.
+pub(crate) fn classify(block: &[u8], seed: u64, offset: u64, expect: Expect) -> Verdict {
+    let sectors = || block.chunks_exact(SECTOR_BYTES).map(|sector| parse_sector(sector, seed));
+    let Some(first) = sectors().next() else { return Verdict::Mismatch(Mismatch::Unreadable) };
+    let matches_first = |index: usize, sector: Sector| match (first, sector) {
+        (
+            Sector::Pattern { written_for, generation },
+            Sector::Pattern { written_for: sector_offset, generation: sector_generation },
+        ) => {
+            generation == sector_generation
+                && written_for.checked_add((index * SECTOR_BYTES) as u64) == Some(sector_offset)
         }
         (first, sector) => first == sector,
     };
     if sectors().any(|sector| sector == Sector::Corrupt) {
-        return Verdict::Wrong(Wrong::Corrupt);
+        return Verdict::Mismatch(Mismatch::Corrupt);
     }
-    let whole = sectors().enumerate().all(|(index, sector)| alike(index, sector));
+    let is_uniform = sectors().enumerate().all(|(index, sector)| matches_first(index, sector));
     let nothing_expected = matches!(expect, Expect::Between { floor: Generation(0), .. });
-    if !whole {
-        // Foreign bytes may hold zeroes; only a part of ours beside them is a torn write.
-        let ours = sectors().any(|sector| matches!(sector, Sector::Ours { .. }));
-        return match (ours, nothing_expected) {
-            (true, _) => Verdict::Wrong(Wrong::Torn),
+    if !is_uniform {
+        // Foreign data can contain zero sectors, so a mixed block is torn only if it has a pattern sector.
+        let has_pattern = sectors().any(|sector| matches!(sector, Sector::Pattern { .. }));
+        return match (has_pattern, nothing_expected) {
+            (true, _) => Verdict::Mismatch(Mismatch::Torn),
             (false, true) => Verdict::Untouched,
-            (false, false) => Verdict::Wrong(Wrong::Foreign),
+            (false, false) => Verdict::Mismatch(Mismatch::Foreign),
         };
     }
     match first {
-        Sector::Ours { belongs, .. } if belongs != offset => Verdict::Wrong(Wrong::Misplaced { belongs }),
-        Sector::Ours { generation, .. } => judge_generation(generation, expect),
+        Sector::Pattern { written_for, .. } if written_for != offset => {
+            Verdict::Mismatch(Mismatch::Misplaced { written_for })
+        }
+        Sector::Pattern { generation, .. } => classify_generation(generation, expect),
         _ if nothing_expected => Verdict::Untouched,
-        Sector::Zero => Verdict::Wrong(Wrong::Lost),
-        Sector::Corrupt | Sector::Foreign => Verdict::Wrong(Wrong::Foreign),
+        Sector::Zero => Verdict::Mismatch(Mismatch::Lost),
+        Sector::Corrupt | Sector::Foreign => Verdict::Mismatch(Mismatch::Foreign),
     }
 }
 
-fn judge_generation(found: Generation, expect: Expect) -> Verdict {
+fn classify_generation(found: Generation, expect: Expect) -> Verdict {
     match expect {
         Expect::Any => Verdict::Good(found),
         Expect::Between { floor, .. } if found < floor => {
-            Verdict::Wrong(Wrong::Stale { found, acknowledged: floor })
+            Verdict::Mismatch(Mismatch::Stale { found, acknowledged: floor })
         }
-        // An earlier run with the same seed; where nothing was acknowledged it may have left something.
+        // Left over from an earlier run with the same seed, which is valid if this run had no write acknowledged.
         Expect::Between { floor: Generation(0), ceiling } if found > ceiling => Verdict::Untouched,
-        Expect::Between { ceiling, .. } if found > ceiling => Verdict::Wrong(Wrong::Foreign),
+        Expect::Between { ceiling, .. } if found > ceiling => Verdict::Mismatch(Mismatch::Foreign),
         Expect::Between { floor, .. } if found > floor => Verdict::Unacknowledged(found),
         Expect::Between { .. } => Verdict::Good(found),
     }
@@ -205,49 +211,49 @@ mod tests {
         Expect::Between { floor: Generation(floor), ceiling: Generation(ceiling) }
     }
 
-    fn judged(block: &[u8], expect: Expect) -> Verdict {
-        judge(block, SEED, AT, expect)
+    fn verdict_for(block: &[u8], expect: Expect) -> Verdict {
+        classify(block, SEED, AT, expect)
     }
 
     #[test]
-    fn what_was_acknowledged_is_good() {
-        assert_eq!(judged(&block(AT, 3), between(3, 3)), Verdict::Good(Generation(3)));
-        assert_eq!(judged(&block(AT, 3), Expect::Any), Verdict::Good(Generation(3)));
+    fn acknowledged_write_is_good() {
+        assert_eq!(verdict_for(&block(AT, 3), between(3, 3)), Verdict::Good(Generation(3)));
+        assert_eq!(verdict_for(&block(AT, 3), Expect::Any), Verdict::Good(Generation(3)));
     }
 
     #[test]
-    fn an_older_write_than_the_acknowledged_is_stale() {
-        let stale = Wrong::Stale { found: Generation(2), acknowledged: Generation(3) };
-        assert_eq!(judged(&block(AT, 2), between(3, 4)), Verdict::Wrong(stale));
+    fn older_generation_is_stale() {
+        let stale = Mismatch::Stale { found: Generation(2), acknowledged: Generation(3) };
+        assert_eq!(verdict_for(&block(AT, 2), between(3, 4)), Verdict::Mismatch(stale));
     }
 
     #[test]
-    fn a_write_that_was_never_acknowledged_may_be_there() {
-        assert_eq!(judged(&block(AT, 4), between(3, 4)), Verdict::Unacknowledged(Generation(4)));
-        assert_eq!(judged(&block(AT, 1), between(0, 1)), Verdict::Unacknowledged(Generation(1)));
+    fn unacknowledged_write_is_allowed() {
+        assert_eq!(verdict_for(&block(AT, 4), between(3, 4)), Verdict::Unacknowledged(Generation(4)));
+        assert_eq!(verdict_for(&block(AT, 1), between(0, 1)), Verdict::Unacknowledged(Generation(1)));
     }
 
     #[test]
     fn a_generation_that_was_never_sent_is_foreign() {
-        assert_eq!(judged(&block(AT, 5), between(3, 4)), Verdict::Wrong(Wrong::Foreign));
-        assert_eq!(judged(&block(AT, 5), between(0, 4)), Verdict::Untouched);
+        assert_eq!(verdict_for(&block(AT, 5), between(3, 4)), Verdict::Mismatch(Mismatch::Foreign));
+        assert_eq!(verdict_for(&block(AT, 5), between(0, 4)), Verdict::Untouched);
     }
 
     #[test]
-    fn a_block_from_elsewhere_is_misplaced() {
-        let misplaced = Wrong::Misplaced { belongs: AT + 4096 };
-        assert_eq!(judged(&block(AT + 4096, 3), between(3, 3)), Verdict::Wrong(misplaced));
-        assert_eq!(judged(&block(AT + 4096, 3), between(0, 3)), Verdict::Wrong(misplaced));
+    fn block_for_another_offset_is_misplaced() {
+        let misplaced = Mismatch::Misplaced { written_for: AT + 4096 };
+        assert_eq!(verdict_for(&block(AT + 4096, 3), between(3, 3)), Verdict::Mismatch(misplaced));
+        assert_eq!(verdict_for(&block(AT + 4096, 3), between(0, 3)), Verdict::Mismatch(misplaced));
     }
 
     #[test]
-    fn parts_of_two_writes_are_torn() {
+    fn mixed_sectors_are_torn() {
         let mut torn = block(AT, 3);
         torn[2048..].copy_from_slice(&block(AT, 4)[2048..]);
-        assert_eq!(judged(&torn, between(3, 4)), Verdict::Wrong(Wrong::Torn));
+        assert_eq!(verdict_for(&torn, between(3, 4)), Verdict::Mismatch(Mismatch::Torn));
         let mut half = block(AT, 1);
         half[512..].fill(0);
-        assert_eq!(judged(&half, between(0, 1)), Verdict::Wrong(Wrong::Torn));
+        assert_eq!(verdict_for(&half, between(0, 1)), Verdict::Mismatch(Mismatch::Torn));
     }
 
     #[test]
@@ -255,37 +261,41 @@ mod tests {
         for at in [BLOCK_BYTES - 1, 512 + 20, 40] {
             let mut flipped = block(AT, 3);
             flipped[at] ^= 0x10;
-            assert_eq!(judged(&flipped, between(3, 3)), Verdict::Wrong(Wrong::Corrupt), "byte {at}");
+            assert_eq!(
+                verdict_for(&flipped, between(3, 3)),
+                Verdict::Mismatch(Mismatch::Corrupt),
+                "byte {at}"
+            );
         }
     }
 
     #[test]
     fn zeroes_are_a_lost_write_only_if_one_was_acknowledged() {
         let zeroes = vec![0; BLOCK_BYTES];
-        assert_eq!(judged(&zeroes, between(3, 3)), Verdict::Wrong(Wrong::Lost));
-        assert_eq!(judged(&zeroes, Expect::Any), Verdict::Wrong(Wrong::Lost));
-        assert_eq!(judged(&zeroes, between(0, 3)), Verdict::Untouched);
+        assert_eq!(verdict_for(&zeroes, between(3, 3)), Verdict::Mismatch(Mismatch::Lost));
+        assert_eq!(verdict_for(&zeroes, Expect::Any), Verdict::Mismatch(Mismatch::Lost));
+        assert_eq!(verdict_for(&zeroes, between(0, 3)), Verdict::Untouched);
     }
 
     #[test]
-    fn other_data_is_foreign_only_where_ours_was_acknowledged() {
+    fn other_data_is_foreign_only_after_an_acknowledged_write() {
         let mut other = vec![0; BLOCK_BYTES];
         fill(&mut other, SEED + 1, AT, Generation(3));
         let text = b"text and zeroes".iter().copied().chain(std::iter::repeat(0));
         let text: Vec<u8> = text.take(BLOCK_BYTES).collect();
         for foreign in [other, vec![0xA5; BLOCK_BYTES], text] {
-            assert_eq!(judged(&foreign, between(3, 3)), Verdict::Wrong(Wrong::Foreign));
-            assert_eq!(judged(&foreign, between(0, 3)), Verdict::Untouched);
+            assert_eq!(verdict_for(&foreign, between(3, 3)), Verdict::Mismatch(Mismatch::Foreign));
+            assert_eq!(verdict_for(&foreign, between(0, 3)), Verdict::Untouched);
         }
     }
 
     proptest::proptest! {
         #[test]
-        fn any_bytes_are_judged(
+        fn arbitrary_bytes_never_verify(
             bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..=BLOCK_BYTES),
             floor in 0_u32..3,
         ) {
-            let verdict = judged(&bytes, between(floor, 3));
+            let verdict = verdict_for(&bytes, between(floor, 3));
             proptest::prop_assert!(!matches!(verdict, Verdict::Good(_) | Verdict::Unacknowledged(_)));
         }
     }

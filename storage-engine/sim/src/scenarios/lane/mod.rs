@@ -1,11 +1,11 @@
-//! Lanes of one small device with a tiny journal: random changes and reads, crashes at any step, power losses, and a
-//! model that must agree after each (PROTOCOL S1–S8, S12, S15, S16, S18).
+//! Store scenario: random I/O on the lanes of one small device, with crashes and power loss at any step, checked
+//! against the model (PROTOCOL S1–S8, S12, S15, S16, S18).
 //!
-//! The scenario takes the place of the shard: it gives versions, orders what overlaps, tells what is committed, and
-//! settles what recovery reports, as replication with one replica would.
+//! The scenario stands in for the replication layer: it assigns versions, orders overlapping requests, advances the
+//! commit watermark and processes recovery reports.
 
-mod medium;
-mod settle;
+mod media_faults;
+mod recovery;
 mod shard;
 mod worker;
 
@@ -18,32 +18,32 @@ use std::time::Duration;
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, Tearing, World};
 use ashlar_store::ExtentId;
-use ashlar_store::lane::{Lane, LaneConfig, LaneSite, OpenError, SlabMap};
+use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, OpenError, SlabMap};
 
-use self::medium::{Lost, Medium};
+use self::media_faults::{Damage, Medium};
 use self::shard::Shard;
 use self::worker::Worker;
 use crate::disk::{Device, DeviceSettings, Latency, SimDisk};
-use crate::executor::{Simulation, Stop};
+use crate::executor::{RunError, Simulation};
 use crate::model::{Durability, Model};
 use crate::process::ProcessSettings;
 use crate::random::Random;
 use crate::scenario::Scenario;
-use crate::scenarios::small::{self, Room};
+use crate::scenarios::tiny_layout::{self, Capacity};
 use crate::world::SimWorld;
 
 /// Extents that the workload writes.
 const EXTENTS: u32 = 6;
-/// Extents that lanes take for copies on a device that tears blocks: three each.
-const COPIES: u32 = 6;
-/// Blocks that it uses of each: few, so that they meet often.
+/// Staging extents needed on a non-atomic device: three for each of up to two lanes.
+const STAGING_EXTENTS: u32 = 6;
+/// Blocks used in each extent. Kept small so that requests often overlap.
 const BLOCKS: u32 = 24;
-/// Shards, each in one of the lanes.
+/// Number of shards, distributed over the lanes.
 const SHARDS: u32 = 2;
-/// How long an operation may take in virtual time: far beyond the slowest device operations and retries.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Operation timeout in virtual time, far above the slowest device operation with retries.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// See the module.
+/// The `lane` scenario.
 #[derive(Debug)]
 pub(super) struct Lanes;
 
@@ -52,32 +52,32 @@ impl Scenario for Lanes {
         "lane"
     }
 
-    fn about(&self) -> &'static str {
+    fn description(&self) -> &'static str {
         "lanes of a small device with a tiny journal, crashes and power losses: S1-S8, S12, S15, S16, S18"
     }
 
-    fn play(&self, simulation: &Simulation) -> Result<(), Stop> {
+    fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
         let mut random = simulation.random();
         let engine = Engine::new(simulation, &mut random);
         let simulation = simulation.clone();
         simulation.clone().run(async move {
-            for life in 0..random.between(3, 10) {
-                engine.live(life as u32, &mut random).await;
+            for round in 0..random.between(3, 10) {
+                engine.run_process(round as u32, &mut random).await;
             }
             match engine.medium {
-                Medium::Loses(lost) => engine.lose(lost, &mut random).await,
+                Medium::Damaged(damage) => engine.verify_damage(damage, &mut random).await,
                 _ => engine.verify(&mut random).await,
             }
         })
     }
 }
 
-/// What outlives the process.
+/// Scenario state that persists across process restarts.
 #[derive(Clone)]
 struct Engine {
     simulation: Simulation,
     device: Device,
-    sites: Rc<Vec<LaneSite>>,
+    sites: Rc<Vec<LaneLocation>>,
     config: LaneConfig,
     volatile: bool,
     medium: Medium,
@@ -87,32 +87,32 @@ struct Engine {
 struct State {
     model: Model,
     shards: Vec<Shard>,
-    /// Something that was durable is gone.
+    /// Whether durable data was deliberately damaged.
     damaged: bool,
     /// Blocks that could not be read.
     lost: BTreeSet<(ExtentId, u32)>,
-    /// Blocks whose next write shall have a checksum that is a code's (PROTOCOL S4). Each once: after a crash, equal
-    /// checksums are equal bytes.
+    /// Blocks whose next write is forged to have a reserved checksum value (PROTOCOL S4). Each is forged only once,
+    /// because recovery treats equal checksums as equal data.
     to_forge: BTreeSet<u64>,
 }
 
 impl State {
-    /// Whether a write forges this block.
-    fn forges(&mut self, address: u64) -> bool {
+    /// Returns whether to forge this write of `address`, at most once per block.
+    fn should_forge(&mut self, address: u64) -> bool {
         self.to_forge.remove(&address)
     }
 }
 
-/// What a process tells the scenario.
+/// State shared between one process and the scenario.
 #[derive(Default)]
-struct Life {
-    /// The workload shall end, and the lanes be closed.
+struct ProcessState {
+    /// Set to stop the workload and close the lanes.
     closing: Cell<bool>,
-    /// Told when something was acknowledged.
+    /// Notified on each acknowledged update.
     acknowledged: Notify,
-    /// Workers that have not ended.
+    /// Number of running workers.
     workers: Cell<u32>,
-    /// Told when something of this changed.
+    /// Notified when `workers` or `closed` changes.
     changed: Notify,
     closed: Cell<bool>,
 }
@@ -120,34 +120,34 @@ struct Life {
 impl Engine {
     fn new(simulation: &Simulation, random: &mut Random) -> Self {
         let torn = random.one_in(4);
-        // Copies need extents of their own (PROTOCOL S9).
-        let used = if torn { EXTENTS + COPIES } else { EXTENTS };
-        let room = if !torn && random.one_in(3) { Room::Short } else { Room::Enough };
-        let layout = small::tiny(used, room, random);
-        let id = small::device_id(random);
+        // Staged writes need extra extents (PROTOCOL S9).
+        let used = if torn { EXTENTS + STAGING_EXTENTS } else { EXTENTS };
+        let capacity = if !torn && random.one_in(3) { Capacity::Insufficient } else { Capacity::Sufficient };
+        let layout = tiny_layout::generate(used, capacity, random);
+        let id = tiny_layout::device_id(random);
         let volatile = random.one_in(3);
-        let settings = if volatile { DeviceSettings::volatile } else { DeviceSettings::solid };
+        let settings = if volatile { DeviceSettings::volatile } else { DeviceSettings::durable };
         let mut settings = settings(layout.device_blocks());
         if torn {
             settings.geometry.tearing = Tearing::Torn;
         }
-        // Much happens between the first and the last of several writes that are slow.
+        // High write jitter increases reordering between concurrent writes.
         settings.write = Latency::micros(10, *random.pick(&[20, 1000]));
-        let zones = Rc::new(move |block| small::zone(&layout, block));
+        let zones = Rc::new(move |block| tiny_layout::zone(&layout, block));
         let device = Device::new(simulation, "disk", settings, zones);
-        small::write_roots(&device, &layout, id);
+        tiny_layout::write_roots(&device, &layout, id);
         let durability = if volatile { Durability::Flushed } else { Durability::Acknowledged };
         let lanes = layout.lanes();
-        let site = |lane| LaneSite { device: id, layout, lane };
-        let medium = if torn { Medium::Sound } else { Medium::draw(random) };
+        let site = |lane| LaneLocation { device: id, layout, lane };
+        let medium = if torn { Medium::Healthy } else { Medium::draw(random) };
         device.set_faults(medium.faults(random));
         let shards = (0..SHARDS).map(|index| Shard::new(index, lanes, medium, random)).collect();
         let config = LaneConfig {
             cache_pages: random.between(1, 16) as usize,
             open_extents: random.between(1, u64::from(EXTENTS)) as usize,
-            // As it is by default, or so that several journal blocks are in flight at any load.
+            // Use the default, or a small value that keeps several journal blocks in flight at any load.
             early_bytes: if random.coin() { 2048 } else { random.between(1, 200) as usize },
-            torn_prone: false,
+            non_atomic_writes: false,
         };
         let blocks =
             (0..EXTENTS).flat_map(|extent| (0..BLOCKS).map(move |block| shard::address(extent, block)));
@@ -173,18 +173,19 @@ impl Engine {
         }
     }
 
-    /// One process: opens, works, and dies.
-    async fn live(&self, epoch: u32, random: &mut Random) {
-        let world = self.simulation.start(ProcessSettings::named(&format!("life {epoch}")));
-        let life = Rc::<Life>::default();
-        let (engine, own, task, mut fork) = (self.clone(), world.clone(), Rc::clone(&life), random.fork());
+    /// Runs one process: opens the lanes, runs the workload, then crashes.
+    async fn run_process(&self, epoch: u32, random: &mut Random) {
+        let world = self.simulation.start(ProcessSettings::named(&format!("process {epoch}")));
+        let process_state = Rc::<ProcessState>::default();
+        let (engine, task_world, task, mut fork) =
+            (self.clone(), world.clone(), Rc::clone(&process_state), random.fork());
         world.spawn(async move {
-            let Some(lanes) = engine.open(&own, epoch).await else { return };
+            let Some(lanes) = engine.open(&task_world, epoch).await else { return };
             let workers = fork.between(1, 12) as u32;
             task.workers.set(workers);
             for _ in 0..workers {
-                let worker = Worker::new(&engine, &own, &lanes, &task, fork.fork());
-                own.spawn(worker.work());
+                let worker = Worker::new(&engine, &task_world, &lanes, &task, fork.fork());
+                task_world.spawn(worker.work());
             }
             while task.workers.get() > 0 {
                 task.changed.notified().await;
@@ -197,16 +198,16 @@ impl Engine {
         let steps = random.between(1, limit);
         self.simulation.after_steps(steps).await;
         if random.coin() {
-            // What was said just before a crash is what may have been said too early.
-            life.acknowledged.notified().await;
+            // Crash right after an acknowledgment to catch premature ones.
+            process_state.acknowledged.notified().await;
         }
         if random.one_in(6) {
-            life.closing.set(true);
-            while !life.closed.get() {
-                life.changed.notified().await;
+            process_state.closing.set(true);
+            while !process_state.closed.get() {
+                process_state.changed.notified().await;
             }
         }
-        self.check_patience();
+        self.check_timeouts();
         self.crash(&world, random);
     }
 
@@ -221,32 +222,32 @@ impl Engine {
             self.simulation.kill(world.process());
             state.model.crash();
         }
-        let lost = power && self.volatile;
-        state.shards.iter_mut().for_each(|shard| shard.crash(lost));
+        let cache_lost = power && self.volatile;
+        state.shards.iter_mut().for_each(|shard| shard.crash(cache_lost));
     }
 
-    /// Nothing was kept waiting for long.
-    fn check_patience(&self) {
+    /// Fails the run if an operation has exceeded its timeout.
+    fn check_timeouts(&self) {
         let now = self.simulation.now_ns();
         for shard in &self.state.borrow().shards {
-            if let Some((since, what)) = shard.oldest()
-                && now - since > PATIENCE.as_nanos() as u64
+            if let Some((since, operation)) = shard.oldest()
+                && now - since > OPERATION_TIMEOUT.as_nanos() as u64
             {
-                self.simulation.fail(format!("{what} was not done within {PATIENCE:?}"));
+                self.simulation.fail(format!("{operation} timed out after {OPERATION_TIMEOUT:?}"));
             }
         }
     }
 
-    /// Opens the device and its lanes; none if that failed, which ends the run.
+    /// Opens the device and its lanes. On error, fails the run and returns `None`.
     async fn open(&self, world: &SimWorld, epoch: u32) -> Option<Vec<Lane<SimWorld>>> {
         match self.open_lanes(world).await {
             Ok(lanes) => {
                 self.simulation.note("lanes are open");
-                self.settle(&lanes, epoch).await;
+                self.recover_shards(&lanes, epoch).await;
                 Some(lanes)
             }
             Err(error) => {
-                self.simulation.fail(format!("a lane cannot be opened: {error}"));
+                self.simulation.fail(format!("failed to open lane: {error}"));
                 None
             }
         }
@@ -264,7 +265,7 @@ impl Engine {
         Ok(lanes)
     }
 
-    /// PROTOCOL S18: waits until nothing of a predecessor is in flight.
+    /// Opens the device once the previous process has no I/O in flight (PROTOCOL S18).
     async fn open_device(&self, world: &SimWorld) -> SimDisk {
         if self.simulation.bugs().contains(Bug::OpenBusyDevice) {
             return self.device.open_busy(world);
@@ -280,16 +281,16 @@ impl Engine {
     async fn close(&self, lanes: &[Lane<SimWorld>]) {
         for lane in lanes {
             if let Err(error) = lane.close().await {
-                self.simulation.fail(format!("a lane cannot be closed: {error}"));
+                self.simulation.fail(format!("failed to close lane: {error}"));
             }
         }
         self.simulation.note("lanes are closed");
     }
 
-    /// Opens once more and reads everything that was ever written.
+    /// Reopens the lanes and checks every block against the model.
     async fn verify(&self, random: &mut Random) {
         let (engine, fork) = (self.clone(), random.fork());
-        self.last_life(async move |world| {
+        self.run_verifier(async move |world| {
             if let Some(lanes) = engine.open(&world, u32::MAX).await {
                 engine.read_all(&world, &lanes, fork).await;
             }
@@ -297,52 +298,52 @@ impl Engine {
         .await;
     }
 
-    /// Loses something while nothing runs, and opens once more: what is missing is noticed.
-    async fn lose(&self, lost: Lost, random: &mut Random) {
+    /// Damages the idle device and checks that the damage is detected.
+    async fn verify_damage(&self, damage: Damage, random: &mut Random) {
         let (engine, mut fork) = (self.clone(), random.fork());
-        self.last_life(async move |world| {
-            // Nothing of a predecessor lands any more.
+        self.run_verifier(async move |world| {
+            // Wait for the previous process's I/O to finish.
             while engine.device.in_flight() > 0 {
                 world.sleep(Duration::from_millis(100)).await;
             }
             let site = *fork.pick(&engine.sites);
-            let owed = lost != Lost::Data && engine.damage(lost, &site, &mut fork);
-            match (engine.open_lanes(&world).await, lost) {
-                (Err(OpenError::Gap { .. }), _) if owed => {}
-                (Err(_), Lost::Root) if owed => {}
-                (Ok(_), Lost::JournalBlock) if owed => {
-                    engine.simulation.fail("a lane opened without a journal block that was durable (S5)");
+            let is_damaged = damage != Damage::Data && engine.damage(damage, &site, &mut fork);
+            match (engine.open_lanes(&world).await, damage) {
+                (Err(OpenError::Gap { .. }), _) if is_damaged => {}
+                (Err(_), Damage::Root) if is_damaged => {}
+                (Ok(_), Damage::JournalBlock) if is_damaged => {
+                    engine.simulation.fail("lane opened despite a missing durable journal block (S5)");
                 }
                 (Ok(lanes), _) => {
-                    engine.settle(&lanes, u32::MAX).await;
+                    engine.recover_shards(&lanes, u32::MAX).await;
                     engine.read_all(&world, &lanes, fork.fork()).await;
-                    if lost == Lost::Data {
-                        // Now that no crash explains it any more.
-                        engine.damage(lost, &site, &mut fork);
+                    if damage == Damage::Data {
+                        // Corrupt data only now that no extent is suspect.
+                        engine.damage(damage, &site, &mut fork);
                         engine.read_all(&world, &lanes, fork).await;
                     }
                 }
-                (Err(error), _) => engine.simulation.fail(format!("a lane cannot be opened: {error}")),
+                (Err(error), _) => engine.simulation.fail(format!("failed to open lane: {error}")),
             }
         })
         .await;
     }
 
-    /// False if there was nothing that would be missed.
-    fn damage(&self, lost: Lost, site: &LaneSite, random: &mut Random) -> bool {
-        let damaged = lost.lose(&self.device, site, random);
+    /// Applies `damage`. Returns `false` if there was nothing to damage.
+    fn damage(&self, damage: Damage, site: &LaneLocation, random: &mut Random) -> bool {
+        let damaged = damage.apply(&self.device, site, random);
         self.state.borrow_mut().damaged = damaged;
         damaged
     }
 
-    /// One more process, which ends with its work.
-    async fn last_life(&self, work: impl AsyncFnOnce(SimWorld) + 'static) {
+    /// Runs `work` to completion in a new process.
+    async fn run_verifier(&self, work: impl AsyncFnOnce(SimWorld) + 'static) {
         let world = self.simulation.start(ProcessSettings::named("verifier"));
         let done = Rc::new(Notify::new());
-        let (own, told) = (world.clone(), Rc::clone(&done));
+        let (task_world, finished) = (world.clone(), Rc::clone(&done));
         world.spawn(async move {
-            work(own).await;
-            told.notify_one();
+            work(task_world).await;
+            finished.notify_one();
         });
         done.notified().await;
     }
@@ -352,13 +353,13 @@ impl Engine {
         self.check_space(lanes);
     }
 
-    /// Each used extent is one that a shard has.
+    /// Checks that no extents have leaked.
     fn check_space(&self, lanes: &[Lane<SimWorld>]) {
         for lane in lanes {
             let known: usize = lane.shards().keys().map(|shard| lane.extents(*shard).len()).sum();
             let used = lane.space().used;
             if used != known as u64 {
-                self.simulation.fail(format!("{used} extents are used, and shards have {known} (S7)"));
+                self.simulation.fail(format!("{used} extents are allocated, but shards own {known} (S7)"));
             }
         }
     }
@@ -368,18 +369,18 @@ impl Engine {
 mod tests {
     use super::*;
     use crate::bugs::Bugs;
-    use crate::run::{Plan, play};
+    use crate::runner::{Plan, run_seeds};
     use crate::scenario::run;
 
     #[test]
     fn acknowledged_writes_survive_crashes_and_power_losses() {
-        if let Some(failure) = play(&Lanes, &Plan::new(1, 60)).failures.first() {
+        if let Some(failure) = run_seeds(&Lanes, &Plan::new(1, 60)).failures.first() {
             panic!("{}seed {}: {:?}", failure.trace, failure.seed, failure.failure);
         }
     }
 
     #[test]
-    fn one_seed_is_one_run() {
+    fn runs_are_deterministic() {
         for seed in 0..5 {
             let (first, second) = (run(&Lanes, seed, Bugs::NONE, 0), run(&Lanes, seed, Bugs::NONE, 0));
             assert_eq!((first.trace_hash, first.steps), (second.trace_hash, second.steps));

@@ -1,37 +1,37 @@
-//! What hosts do, one after the other, each checked against the model.
+//! A worker that issues random requests one at a time and checks them against the model.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
-use ashlar_store::Summer;
-use ashlar_store::checksum::Stored;
+use ashlar_store::Checksummer;
+use ashlar_store::checksum::Checksum;
 use ashlar_store::ids::{Blocks, Version};
 use ashlar_store::lane::{Change, Lane, LaneError, Order, Origin, ReadData, Write};
 
-use super::medium::{Lost, Medium};
+use super::media_faults::{Damage, Medium};
 use super::shard::{Acknowledged, Shard, address, addresses};
-use super::{BLOCKS, EXTENTS, Engine, Life, State};
+use super::{BLOCKS, EXTENTS, Engine, ProcessState, State};
 use crate::forge::forge;
 use crate::model::Violation;
 use crate::random::Random;
 use crate::value::Value;
 use crate::world::SimWorld;
 
-/// The largest write or read.
+/// Maximum request size in blocks.
 const RANGE_MAX: u64 = 6;
 
-/// What a forged checksum says before it is remapped (PROTOCOL S4).
-fn code(block: u32) -> Stored {
-    Stored(block % (Stored::LOST.0 + 1))
+/// Returns the reserved checksum value to forge for `block`, before remapping (PROTOCOL S4).
+fn reserved_checksum(block: u32) -> Checksum {
+    Checksum(block % (Checksum::LOST.0 + 1))
 }
 
 pub(super) struct Worker {
     engine: Engine,
     world: SimWorld,
     lanes: Vec<Lane<SimWorld>>,
-    life: Rc<Life>,
+    process_state: Rc<ProcessState>,
     random: RefCell<Random>,
 }
 
@@ -40,14 +40,14 @@ impl Worker {
         engine: &Engine,
         world: &SimWorld,
         lanes: &[Lane<SimWorld>],
-        life: &Rc<Life>,
+        process_state: &Rc<ProcessState>,
         random: Random,
     ) -> Self {
         Self {
             engine: engine.clone(),
             world: world.clone(),
             lanes: lanes.to_vec(),
-            life: Rc::clone(life),
+            process_state: Rc::clone(process_state),
             random: RefCell::new(random),
         }
     }
@@ -60,8 +60,8 @@ impl Worker {
         self.engine.state.borrow_mut()
     }
 
-    fn fail(&self, what: impl Into<String>) {
-        self.world.simulation().fail(what);
+    fn fail(&self, message: impl Into<String>) {
+        self.world.simulation().fail(message);
     }
 
     fn check(&self, result: Result<(), Violation>) {
@@ -71,7 +71,7 @@ impl Worker {
     }
 
     fn lane(&self, extent: u32) -> &Lane<SimWorld> {
-        &self.lanes[self.engine.state.borrow().shards[Shard::of(extent)].lane]
+        &self.lanes[self.engine.state.borrow().shards[Shard::index_of(extent)].lane]
     }
 
     fn range(&self) -> (u32, Blocks) {
@@ -79,12 +79,12 @@ impl Worker {
         let extent = random.below(u64::from(EXTENTS)) as u32;
         let count = random.between(1, RANGE_MAX) as u32;
         let first = random.below(u64::from(BLOCKS - count + 1)) as u32;
-        (extent, Blocks::new(first, count).expect("within the extent"))
+        (extent, Blocks::new(first, count).expect("block range fits in an extent"))
     }
 
-    /// Works until the process dies or the life ends.
+    /// Issues requests until the process dies or the workload is stopped.
     pub(super) async fn work(self) {
-        while !self.life.closing.get() {
+        while !self.process_state.closing.get() {
             let (extent, blocks) = self.range();
             match self.below(100) {
                 0..55 => self.write(extent, blocks).await,
@@ -96,16 +96,16 @@ impl Worker {
                 _ => self.world.sleep(Duration::from_millis(self.below(700))).await,
             }
         }
-        self.life.workers.set(self.life.workers.get() - 1);
-        self.life.changed.notify_all();
+        self.process_state.workers.set(self.process_state.workers.get() - 1);
+        self.process_state.changed.notify_all();
     }
 
-    /// Waits for what overlaps, then gives a version.
+    /// Waits for overlapping updates, then assigns a version.
     async fn start(&self, extent: u32, blocks: Blocks) -> (Change, Order) {
         loop {
             let ended = {
                 let mut state = self.state();
-                let shard = &mut state.shards[Shard::of(extent)];
+                let shard = &mut state.shards[Shard::index_of(extent)];
                 if !shard.is_busy(extent, blocks) {
                     let version = shard.start(extent, blocks, self.world.simulation().now_ns());
                     let (shard, order) = (shard.slot, shard.order);
@@ -119,27 +119,27 @@ impl Worker {
     }
 
     fn end(&self, extent: u32, version: Version, wrote: Option<Blocks>) {
-        self.life.acknowledged.notify_all();
+        self.process_state.acknowledged.notify_all();
         let durable = !self.engine.volatile;
         let acknowledged = Acknowledged { extent, wrote, durable };
-        self.state().shards[Shard::of(extent)].end(version, Some(acknowledged));
+        self.state().shards[Shard::index_of(extent)].end(version, Some(acknowledged));
     }
 
     async fn write(&self, extent: u32, blocks: Blocks) {
         let mut buffer = self.world.buffer(blocks.count() as usize).await;
         let (change, order) = self.start(extent, blocks).await;
-        let forges = addresses(extent, blocks).all(|address| self.state().forges(address));
+        let forges = addresses(extent, blocks).all(|address| self.state().should_forge(address));
         let value = if forges { Value::forged } else { Value::new }(&mut self.random.borrow_mut());
-        let summer = Summer::new(change.extent);
+        let checksummer = Checksummer::new(change.extent);
         for (block, bytes) in (blocks.first()..).zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
             value.fill(address(extent, block), bytes);
             if forges {
-                forge(change.extent, block, bytes, code(block).0);
+                forge(change.extent, block, bytes, reserved_checksum(block).0);
             }
         }
-        let checksums: Vec<Stored> = match forges && self.world.bug(Bug::ChecksumCodeNotRemapped) {
-            true => (blocks.first()..blocks.end()).map(code).collect(),
-            false => summer.sums(blocks.first(), &buffer).collect(),
+        let checksums: Vec<Checksum> = match forges && self.world.bug(Bug::ChecksumCodeNotRemapped) {
+            true => (blocks.first()..blocks.end()).map(reserved_checksum).collect(),
+            false => checksummer.checksums(blocks.first(), &buffer).collect(),
         };
         let write = self.state().model.write(addresses(extent, blocks).map(|address| (address, value)));
         let data = buffer.freeze();
@@ -151,20 +151,20 @@ impl Worker {
                 self.end(extent, change.version, Some(blocks));
             }
             Err(LaneError::NoSpace { .. }) => {
-                self.state().model.refuse(write);
-                // PROTOCOL S3: the sequence was given.
+                self.state().model.reject(write);
+                // Fill the assigned sequence number (PROTOCOL S3).
                 if let Err(error) = self.lane(extent).empty(change.shard, change.version).await {
-                    self.fail(format!("an unused sequence cannot be recorded: {error}"));
+                    self.fail(format!("failed to record unused sequence number: {error}"));
                 }
                 self.end(extent, change.version, None);
             }
-            Err(error) => self.fail(format!("a write failed: {error}")),
+            Err(error) => self.fail(format!("write failed: {error}")),
         }
     }
 
-    fn note(&self, change: &Change, blocks: Blocks, what: &str) {
+    fn note(&self, change: &Change, blocks: Blocks, message: &str) {
         let Change { extent, version, .. } = change;
-        self.world.simulation().note(format!("{what} {version} extent {} blocks {blocks}", extent.index));
+        self.world.simulation().note(format!("{message} {version} extent {} blocks {blocks}", extent.index));
     }
 
     async fn zero(&self, extent: u32, blocks: Blocks) {
@@ -200,7 +200,7 @@ impl Worker {
             self.state().shards.iter().map(|shard| shard.acknowledged.keys().copied().collect()).collect();
         for lane in &self.lanes {
             if let Err(error) = lane.flush().await {
-                return self.fail(format!("a flush failed: {error}"));
+                return self.fail(format!("flush failed: {error}"));
             }
         }
         let mut state = self.state();
@@ -210,14 +210,14 @@ impl Worker {
         }
     }
 
-    /// Says what is committed: at most what is complete, and durable.
+    /// Advances the commit watermark over updates that are complete and durable.
     fn commit(&self, extent: u32) {
         let mut state = self.state();
-        let shard = &mut state.shards[Shard::of(extent)];
+        let shard = &mut state.shards[Shard::index_of(extent)];
         let complete = shard.complete();
         let volatile = shard.acknowledged.iter().find(|(_, acknowledged)| !acknowledged.durable);
         let durable = match volatile {
-            Some((first, _)) => shard.given.range(..first).next_back().copied().unwrap_or(Version::ZERO),
+            Some((first, _)) => shard.assigned.range(..first).next_back().copied().unwrap_or(Version::ZERO),
             None => complete,
         };
         let version = complete.min(durable);
@@ -225,60 +225,60 @@ impl Worker {
             shard.committed = version;
             let slot = shard.slot;
             drop(state);
-            self.lane(extent).committed(slot, version);
+            self.lane(extent).mark_committed(slot, version);
         }
     }
 
-    /// Reads, as a shard does: behind what is on its way, and again if a change overtook it and nothing matched
+    /// Reads like a shard: waits for overlapping updates, and retries a mismatch if an update started concurrently
     /// (PROTOCOL R11, S8).
     pub(super) async fn read(&self, extent: u32, blocks: Blocks) {
-        self.idle(extent, blocks).await;
+        self.wait_idle(extent, blocks).await;
         let read = self.state().model.read(addresses(extent, blocks));
         loop {
             let next = {
-                let newest = self.state().shards[Shard::of(extent)].newest();
+                let newest = self.state().shards[Shard::index_of(extent)].newest();
                 Version { sequence: newest.sequence + 1, ..newest }
             };
             let result = self.lane(extent).read(Shard::extent(extent), blocks).await;
-            let overtaken = self.state().shards[Shard::of(extent)].newest() >= next;
-            if overtaken {
-                // What it saw of a change must not be told before that is complete.
-                self.idle(extent, blocks).await;
+            let raced = self.state().shards[Shard::index_of(extent)].newest() >= next;
+            if raced {
+                // Do not expose an update before it is complete.
+                self.wait_idle(extent, blocks).await;
             }
             match result {
                 Ok(ReadData::Zeroes) => {
                     self.world.simulation().note(format!("read extent {extent} blocks {blocks}: zeroes"));
-                    let result = self.state().model.returned_zeroes(read);
+                    let result = self.state().model.check_zero_read(read);
                     return self.check(result);
                 }
                 Ok(ReadData::Buffer(bytes)) => {
                     let found = addresses(extent, blocks).zip(bytes.chunks_exact(BLOCK_BYTES));
-                    let found: Vec<_> = found.map(|(address, bytes)| Value::of(address, bytes)).collect();
+                    let found: Vec<_> = found.map(|(address, bytes)| Value::decode(address, bytes)).collect();
                     self.world.simulation().note(format!("read extent {extent} blocks {blocks}: {found:x?}"));
-                    let result = self.state().model.returned(read, &bytes);
+                    let result = self.state().model.check_read(read, &bytes);
                     return self.check(result);
                 }
-                Err(LaneError::Mismatch { .. }) if overtaken => {}
+                Err(LaneError::Mismatch { .. }) if raced => {}
                 Err(LaneError::Mismatch { blocks: bad, suspect: true, .. }) if !self.root_is_lost() => {
-                    if self.engine.state.borrow().shards[Shard::of(extent)].always_alone {
+                    if self.engine.state.borrow().shards[Shard::index_of(extent)].always_single {
                         self.state().model.read_failed(read);
                         return self.fail(format!(
                             "blocks {bad:?} of extent {extent} are suspect in single mode (S2)"
                         ));
                     }
                     for block in bad {
-                        self.choose(extent, block).await;
+                        self.arbitrate(extent, block).await;
                     }
-                    // Others wrote meanwhile.
-                    self.idle(extent, blocks).await;
+                    // Other workers may have started writes during arbitration.
+                    self.wait_idle(extent, blocks).await;
                 }
-                Err(LaneError::Disk(_)) if self.engine.medium == Medium::Stumbles => {}
+                Err(LaneError::Disk(_)) if self.engine.medium == Medium::TransientErrors => {}
                 Err(error) => {
                     self.state().model.read_failed(read);
-                    let what = format!("a read of extent {extent} blocks {blocks} failed: {error}");
-                    match self.engine.medium.explains(&error, &mut self.state()) {
-                        true => self.world.simulation().note(what),
-                        false => self.fail(what),
+                    let message = format!("read of extent {extent} blocks {blocks} failed: {error}");
+                    match self.engine.medium.permits(&error, &mut self.state()) {
+                        true => self.world.simulation().note(message),
+                        false => self.fail(message),
                     }
                     return;
                 }
@@ -286,16 +286,17 @@ impl Worker {
         }
     }
 
-    /// With it, what the last recovery decided: what remains may be nobody's bytes, and is not to be chosen.
+    /// Returns whether the newest root was destroyed. Suspect blocks may then contain garbage and must not be
+    /// arbitrated.
     fn root_is_lost(&self) -> bool {
-        self.engine.medium == Medium::Loses(Lost::Root) && self.state().damaged
+        self.engine.medium == Medium::Damaged(Damage::Root) && self.state().damaged
     }
 
-    async fn idle(&self, extent: u32, blocks: Blocks) {
+    async fn wait_idle(&self, extent: u32, blocks: Blocks) {
         loop {
             let ended = {
                 let state = self.state();
-                let shard = &state.shards[Shard::of(extent)];
+                let shard = &state.shards[Shard::index_of(extent)];
                 if !shard.is_busy(extent, blocks) {
                     return;
                 }
@@ -305,43 +306,45 @@ impl Worker {
         }
     }
 
-    /// PROTOCOL S2: a suspect block that matches nowhere: what is there is chosen, as a change like any other.
-    async fn choose(&self, extent: u32, block: u32) {
-        let blocks = Blocks::new(block, 1).expect("it was within the extent");
+    /// Accepts the stored data of a suspect block that fails its checksum, as an ordered update (PROTOCOL S2).
+    async fn arbitrate(&self, extent: u32, block: u32) {
+        let blocks = Blocks::new(block, 1).expect("block is within the extent");
         let (change, _) = self.start(extent, blocks).await;
         let id = Shard::extent(extent);
         match self.lane(extent).read_unverified(id, blocks).await {
-            Ok(Some(found)) if found.sums.iter().all(|sum| sum.has_data()) => {
-                let sum = Summer::new(id).sum(block, &found.buffer);
-                let at = address(extent, block);
-                let value = Value::of(at, &found.buffer);
-                let possible = self.state().model.possible(at);
-                self.note(&change, blocks, "choose");
+            Ok(Some(found)) if found.checksums.iter().all(|sum| sum.has_data()) => {
+                let sum = Checksummer::new(id).checksum(block, &found.buffer);
+                let model_address = address(extent, block);
+                let value = Value::decode(model_address, &found.buffer);
+                let possible = self.state().model.possible(model_address);
+                self.note(&change, blocks, "arbitrate");
                 if value.is_none_or(|value| !possible.contains(&value)) {
-                    self.fail(format!("suspect block {at} holds {value:?}, and may hold {possible:?}"));
+                    self.fail(format!(
+                        "suspect block {model_address} holds {value:?}, expected one of {possible:?}"
+                    ));
                 }
-                self.state().shards[Shard::of(extent)].chosen.insert((extent, block));
+                self.state().shards[Shard::index_of(extent)].arbitrated.insert((extent, block));
                 let copy = Change { origin: Origin::Copy, ..change };
                 if let Err(error) = self.lane(extent).accept(copy, block, sum).await {
-                    self.fail(format!("a suspect block cannot be accepted: {error}"));
+                    self.fail(format!("failed to accept suspect block: {error}"));
                 }
             }
             // Overwritten or freed meanwhile.
             Ok(_) => {}
-            Err(error) => self.fail(format!("a suspect block cannot be read: {error}")),
+            Err(error) => self.fail(format!("failed to read suspect block: {error}")),
         }
-        // The version itself was not used.
+        // Arbitration does not consume the sequence number, so fill it.
         if let Err(error) = self.lane(extent).empty(change.shard, change.version).await {
-            self.fail(format!("an unused sequence cannot be recorded: {error}"));
+            self.fail(format!("failed to record unused sequence number: {error}"));
         }
         self.end(extent, change.version, None);
     }
 
-    /// Reads everything.
+    /// Reads and checks every block that the workload uses.
     pub(super) async fn read_all(&self) {
         for extent in 0..EXTENTS {
             for first in (0..BLOCKS).step_by(RANGE_MAX as usize) {
-                let blocks = Blocks::new(first, RANGE_MAX as u32).expect("within the extent");
+                let blocks = Blocks::new(first, RANGE_MAX as u32).expect("block range fits in an extent");
                 self.read(extent, blocks).await;
             }
         }

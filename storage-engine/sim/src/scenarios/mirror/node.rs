@@ -1,4 +1,4 @@
-//! A process: opens what is there, brings back what was away.
+//! The mirror scenario's node process: opens the available devices and resyncs replicas that return.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,49 +12,49 @@ use ashlar_replication::{Limits, LocalPeer, OpenSegment, ReplicaId, Volume};
 use ashlar_store::lane::Lane;
 use futures_util::future::{Either, select};
 
-use super::Mirrored;
-use super::decisions::Decisions;
+use super::MirrorState;
+use super::membership::SimMembership;
 use super::worker::Worker;
 use crate::random::Random;
-use crate::scenarios::bay::{self, Health, Opened, SEGMENT, SHARDS, volume_layout};
+use crate::scenarios::replica_device::{self, Health, OpenDevice, SEGMENT, SHARDS, volume_layout};
 use crate::world::SimWorld;
 
 type Peer = LocalPeer<SimWorld>;
-pub(super) type MirrorVolume = Volume<SimWorld, Peer, Decisions>;
+pub(super) type MirrorVolume = Volume<SimWorld, Peer, SimMembership>;
 
-/// How long a device may take to answer.
-const ANSWER_MAX: Duration = Duration::from_secs(4);
+/// Time after which a hung device is marked failed.
+const DEVICE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A replica that is open in this process.
-pub(super) struct Open {
+pub(super) struct OpenReplica {
     pub(super) replica: ReplicaId,
     pub(super) lanes: Vec<Lane<SimWorld>>,
     pub(super) peers: Vec<Rc<Peer>>,
 }
 
-/// A process, and what it tells the scenario.
+/// A node process and the state that it shares with the scenario.
 #[derive(Clone)]
 pub(super) struct Node(Rc<Inner>);
 
 pub(super) struct Inner {
-    pub(super) mirror: Mirrored,
+    pub(super) mirror: MirrorState,
     pub(super) world: SimWorld,
-    /// By slot.
-    open: RefCell<[Option<Rc<Open>>; 2]>,
+    /// Open replicas, by slot.
+    open: RefCell<[Option<Rc<OpenReplica>>; 2]>,
     volume: RefCell<Option<Rc<MirrorVolume>>>,
-    /// Lanes of all devices that are there are open, or cannot be.
+    /// Set once the process has tried to open every available device.
     pub(super) lanes_open: Cell<bool>,
-    /// The workload shall end.
+    /// Set to stop the workload.
     pub(super) closing: Cell<bool>,
-    /// How often the volume was closed while the process went on.
+    /// Number of times that this process has closed the volume.
     closed: Cell<u32>,
-    /// By slot: its device was opened later than the volume, or that was tried.
+    /// For each slot, whether this process has tried to hot-add its device.
     tried: Cell<[bool; 2]>,
-    /// Workers that have not ended.
+    /// Number of running workers.
     pub(super) workers: Cell<u32>,
-    /// Something of this changed.
+    /// Notified when a worker exits, a resync ends or the volume closes.
     pub(super) changed: Notify,
-    /// Requests on their way: when each began, and what it is.
+    /// Start time and description of each in-flight request.
     requests: RefCell<BTreeMap<u64, (u64, String)>>,
     next: Cell<u64>,
 }
@@ -68,7 +68,7 @@ impl std::ops::Deref for Node {
 }
 
 impl Node {
-    pub(super) fn new(mirror: &Mirrored, world: SimWorld) -> Self {
+    pub(super) fn new(mirror: &MirrorState, world: SimWorld) -> Self {
         Self(Rc::new(Inner {
             mirror: mirror.clone(),
             world,
@@ -85,12 +85,12 @@ impl Node {
         }))
     }
 
-    pub(super) fn fail(&self, what: impl Into<String>) {
-        self.world.simulation().fail(what);
+    pub(super) fn fail(&self, message: impl Into<String>) {
+        self.world.simulation().fail(message);
     }
 
-    /// The replica in a slot, if it is open.
-    pub(super) fn replica(&self, slot: usize) -> Option<Rc<Open>> {
+    /// Returns the replica in `slot` if it is open.
+    pub(super) fn replica(&self, slot: usize) -> Option<Rc<OpenReplica>> {
         self.open.borrow()[slot].clone()
     }
 
@@ -98,22 +98,22 @@ impl Node {
         self.volume.borrow().clone()
     }
 
-    /// A request begins; it ends when the guard is dropped.
-    pub(super) fn request(&self, what: String) -> Request {
+    /// Tracks a request as in flight until the guard is dropped.
+    pub(super) fn track_request(&self, description: String) -> RequestGuard {
         let id = self.next.replace(self.next.get() + 1);
-        self.requests.borrow_mut().insert(id, (self.world.simulation().now_ns(), what));
-        Request(self.clone(), id)
+        self.requests.borrow_mut().insert(id, (self.world.simulation().now_ns(), description));
+        RequestGuard(self.clone(), id)
     }
 
-    /// The request that is on its way for longest.
+    /// Returns the oldest in-flight request.
     pub(super) fn oldest(&self) -> Option<(u64, String)> {
         self.requests.borrow().values().min_by_key(|(since, _)| *since).cloned()
     }
 
-    /// Opens the devices that are there, and the volume on them. Nothing if it failed, which ends the run.
+    /// Opens the available devices and the volume. On error, fails the run and returns `None`.
     pub(super) async fn start(&self) -> Option<Rc<MirrorVolume>> {
         for slot in 0..2 {
-            if self.mirror.bay(slot).health == Health::Working {
+            if self.mirror.disk(slot).health == Health::Healthy {
                 self.open(slot).await;
             }
         }
@@ -121,29 +121,29 @@ impl Node {
         self.open_volume().await
     }
 
-    /// The volume will be closed: its workers have ended, and its other tasks end now.
-    pub(super) fn leave(&self) -> Option<Rc<MirrorVolume>> {
+    /// Stops the volume's background tasks and returns it for closing. The workers must have exited.
+    pub(super) fn take_volume(&self) -> Option<Rc<MirrorVolume>> {
         self.closed.set(self.closed.get() + 1);
         self.changed.notify_all();
         self.volume.take()
     }
 
-    /// Closes a volume that was left and opens it anew on the lanes as they are, as when it grows. Nothing if it
-    /// failed, which ends the run.
-    pub(super) async fn start_anew(&self, volume: Rc<MirrorVolume>) -> Option<Rc<MirrorVolume>> {
-        match select(pin!(self.close_and_open(volume)), pin!(self.attend())).await {
+    /// Closes `volume` and reopens it on the running lanes, as a resize does. On error, fails the run and returns
+    /// `None`.
+    pub(super) async fn reopen(&self, volume: Rc<MirrorVolume>) -> Option<Rc<MirrorVolume>> {
+        match select(pin!(self.close_and_open(volume)), pin!(self.monitor_devices())).await {
             Either::Left((volume, _)) => volume,
             Either::Right(((), _)) => None,
         }
     }
 
-    /// Lets go of devices that do not answer, as a node does.
-    async fn attend(&self) {
+    /// Fails hung devices, like the real node's device monitor.
+    async fn monitor_devices(&self) {
         loop {
-            self.world.sleep(ANSWER_MAX).await;
-            for slot in (0..2).filter(|slot| self.mirror.bay(*slot).health == Health::Hung) {
+            self.world.sleep(DEVICE_TIMEOUT).await;
+            for slot in (0..2).filter(|slot| self.mirror.disk(*slot).health == Health::Hung) {
                 let open = self.replica(slot);
-                open.iter().flat_map(|open| &open.lanes).for_each(|lane| lane.give_up("it does not answer"));
+                open.iter().flat_map(|open| &open.lanes).for_each(|lane| lane.stop("device timed out"));
             }
         }
     }
@@ -155,23 +155,23 @@ impl Node {
         volume.drained(async |peer| drop(peer.lane().failure().await)).await;
         drop(volume);
         for slot in 0..2 {
-            let Some(open) = self.replica(slot).filter(|open| open.works()) else { continue };
-            match bay::peers(&self.world, &open.lanes).await {
+            let Some(open) = self.replica(slot).filter(|open| open.is_healthy()) else { continue };
+            match replica_device::peers(&self.world, &open.lanes).await {
                 Ok(peers) => {
-                    let open = Open { replica: open.replica, lanes: open.lanes.clone(), peers };
+                    let open = OpenReplica { replica: open.replica, lanes: open.lanes.clone(), peers };
                     self.open.borrow_mut()[slot] = Some(Rc::new(open));
                 }
-                // It stopped just now.
-                Err(why) => self.world.simulation().note(format!("slot {slot} is not there: {why}")),
+                // The lane stopped after the check above.
+                Err(reason) => self.world.simulation().note(format!("slot {slot} is unavailable: {reason}")),
             }
         }
         self.open_volume().await
     }
 
-    /// Brings replicas back, and lets hosts work.
+    /// Starts the resync tasks and the workload.
     pub(super) fn serve(&self, volume: &Rc<MirrorVolume>, random: &mut Random) {
         for slot in 0..2 {
-            self.world.spawn(self.clone().keep(slot, random.fork()));
+            self.world.spawn(self.clone().resync_loop(slot, random.fork()));
         }
         let workers = random.between(1, 10) as u32;
         self.workers.set(workers);
@@ -181,18 +181,18 @@ impl Node {
     }
 
     async fn open_volume(&self) -> Option<Rc<MirrorVolume>> {
-        let of = |shard: u32| {
+        let shard_peers = |shard: u32| {
             let open = self.open.borrow();
-            let peers = open.iter().flatten().filter(|open| open.works());
+            let peers = open.iter().flatten().filter(|open| open.is_healthy());
             (shard, peers.map(|open| (open.replica, Rc::clone(&open.peers[shard as usize]))).collect())
         };
-        let shards = (0..SHARDS).map(of).collect();
-        let segment = OpenSegment { index: 0, set: self.mirror.decisions.set(), shards };
+        let shards = (0..SHARDS).map(shard_peers).collect();
+        let segment = OpenSegment { index: 0, set: self.mirror.membership.set(), shards };
         let layout = volume_layout();
-        let how = (self.mirror.next_epoch(), Limits::default());
-        let membership = Rc::new(self.mirror.decisions.clone());
+        let options = (self.mirror.next_epoch(), Limits::default());
+        let membership = Rc::new(self.mirror.membership.clone());
         let world = self.world.clone();
-        match Volume::open(world, (SEGMENT.volume, layout), how, &membership, vec![segment]).await {
+        match Volume::open(world, (SEGMENT.volume, layout), options, &membership, vec![segment]).await {
             Ok(volume) => {
                 self.world.simulation().note("the volume is open");
                 let volume = Rc::new(volume);
@@ -200,47 +200,47 @@ impl Node {
                 Some(volume)
             }
             Err(error) => {
-                self.fail(format!("the volume does not open: {error}"));
+                self.fail(format!("failed to open volume: {error}"));
                 None
             }
         }
     }
 
-    /// Opens the device in a slot. One whose medium fails may refuse: then it is absent.
+    /// Opens the device in `slot`. A faulty device may fail to open and is then treated as missing.
     async fn open(&self, slot: usize) {
-        let bay = self.mirror.bay(slot);
-        match bay.open(&self.world).await {
-            Ok(Some(Opened { lanes, peers })) => {
-                let open = Open { replica: bay.replica, lanes, peers };
-                self.mirror.bay_mut(slot).refusals = 0;
+        let disk = self.mirror.disk(slot);
+        match disk.open(&self.world).await {
+            Ok(Some(OpenDevice { lanes, peers })) => {
+                let open = OpenReplica { replica: disk.replica, lanes, peers };
+                self.mirror.disk_mut(slot).open_failures = 0;
                 self.open.borrow_mut()[slot] = Some(Rc::new(open));
             }
-            Ok(None) => self.world.simulation().note(format!("slot {slot} is busy and counts as absent")),
-            Err(why) if bay.faulty => {
-                self.world.simulation().note(format!("slot {slot} does not open: {why}"));
-                self.mirror.bay_mut(slot).refusals += 1;
+            Ok(None) => self.world.simulation().note(format!("slot {slot} is busy; treating it as missing")),
+            Err(reason) if disk.faulty => {
+                self.world.simulation().note(format!("failed to open slot {slot}: {reason}"));
+                self.mirror.disk_mut(slot).open_failures += 1;
             }
-            Err(why) if self.mirror.bay(slot).failures > bay.failures => {
-                self.world.simulation().note(format!("slot {slot} failed while it was opened: {why}"));
+            Err(reason) if self.mirror.disk(slot).failures > disk.failures => {
+                self.world.simulation().note(format!("slot {slot} failed while opening: {reason}"));
             }
-            Err(why) => self.fail(format!("slot {slot}, which has no fault, does not open: {why}")),
+            Err(reason) => self.fail(format!("failed to open healthy slot {slot}: {reason}")),
         }
     }
 
-    /// The volume is being closed, which was closed so often before.
-    async fn left(&self, closed: u32) {
+    /// Waits until the close count differs from `closed`.
+    async fn wait_closed(&self, closed: u32) {
         while self.closed.get() == closed {
             self.changed.notified().await;
         }
     }
 
-    /// Brings the replica in a slot back whenever it is there and out of sync.
-    pub(super) async fn keep(self, slot: usize, mut random: Random) {
+    /// Resyncs the replica in `slot` whenever it is available and out of sync.
+    pub(super) async fn resync_loop(self, slot: usize, mut random: Random) {
         let closed = self.closed.get();
         while self.closed.get() == closed {
             self.world.sleep(Duration::from_micros(random.below(20_000))).await;
-            let bay = self.mirror.bay(slot);
-            if self.mirror.decisions.contains(bay.replica) || bay.health != Health::Working {
+            let disk = self.mirror.disk(slot);
+            if self.mirror.membership.contains(disk.replica) || disk.health != Health::Healthy {
                 continue;
             }
             let mut tried = self.tried.get();
@@ -251,29 +251,31 @@ impl Node {
                 continue;
             }
             let (Some(open), Some(volume)) = (self.replica(slot), self.volume()) else { continue };
-            if !open.works() {
+            if !open.is_healthy() {
                 continue;
             }
             let peers = (0..).zip(open.peers.iter().map(Rc::clone)).collect();
-            let catch_up = pin!(volume.catch_up(0, open.replica, peers));
-            let Either::Left((outcome, _)) = select(catch_up, pin!(self.left(closed))).await else { return };
-            self.world.simulation().note(format!("slot {slot} caught up: {outcome:?}"));
+            let resync = pin!(volume.resync(0, open.replica, peers));
+            let Either::Left((outcome, _)) = select(resync, pin!(self.wait_closed(closed))).await else {
+                return;
+            };
+            self.world.simulation().note(format!("resync of slot {slot} finished: {outcome:?}"));
             self.changed.notify_all();
         }
     }
 }
 
-impl Open {
-    /// None of its lanes has stopped.
-    fn works(&self) -> bool {
+impl OpenReplica {
+    /// Returns whether all lanes are running.
+    fn is_healthy(&self) -> bool {
         self.lanes.iter().all(|lane| lane.stopped().is_none())
     }
 }
 
-/// See [`Node::request`].
-pub(super) struct Request(Node, u64);
+/// Guard returned by [`Node::track_request`].
+pub(super) struct RequestGuard(Node, u64);
 
-impl Drop for Request {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
         self.0.requests.borrow_mut().remove(&self.1);
     }

@@ -1,19 +1,19 @@
-//! Fixed seeds of the mirror.
+//! Runs the mirror scenario with fixed seeds.
 
 use super::*;
 use crate::bugs::Bugs;
-use crate::run::{Plan, play};
+use crate::runner::{Plan, run_seeds};
 use crate::scenario::run;
 
 #[test]
-fn what_was_acknowledged_is_read_and_both_replicas_are_equal_at_rest() {
-    if let Some(failure) = play(&Mirror, &Plan::new(1, 8)).failures.first() {
+fn acknowledged_writes_survive_and_replicas_match() {
+    if let Some(failure) = run_seeds(&Mirror, &Plan::new(1, 8)).failures.first() {
         panic!("{}seed {}: {:?}", failure.trace, failure.seed, failure.failure);
     }
 }
 
 #[test]
-fn one_seed_is_one_run() {
+fn runs_are_deterministic() {
     let (first, second) = (run(&Mirror, 8, Bugs::NONE, 0), run(&Mirror, 8, Bugs::NONE, 0));
     assert_eq!((first.trace_hash, first.steps), (second.trace_hash, second.steps));
 }

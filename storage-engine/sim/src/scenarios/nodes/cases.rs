@@ -1,74 +1,74 @@
-//! Cases that other systems got wrong, each with a script of its own on the same three machines (design §7). When each
-//! thing happens is drawn; hosts work all the time.
+//! Scripted three-node scenarios for known replication pitfalls (design §7). The order of events is fixed and their
+//! timing is random. The workload runs throughout.
 
 use std::time::Duration;
 
 use ashlar_io::World;
 
-use super::simple::Simple;
-use super::{Cluster, Found, MACHINES, some_steps};
-use crate::executor::{Simulation, Stop};
+use super::fake_control_plane::FakeControlPlane;
+use super::{Cluster, ControlPlaneFactory, MACHINES, run_steps};
+use crate::executor::{RunError, Simulation};
 use crate::random::Random;
 use crate::scenario::Scenario;
 
-/// How long a script waits for what must come.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// See [`super::Inner::rest_us`].
-const REST_US: u64 = 6_000;
+/// Timeout for each condition that a script waits for.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// See [`super::Inner::think_time_us`].
+const THINK_TIME_US: u64 = 6_000;
 
-/// See the module.
+/// A scripted failure scenario.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Case {
-    /// Writes that wait on the old path arrive after failover, five times in a row.
+    /// Delayed writes of the old primary arrive after failover, five times in a row.
     LateWrites,
-    /// A replica returns long after the others went on without it, first alone and then with them.
-    LongAway,
-    /// All lose their power in the middle of writes, again and again: equal epochs, unequal data.
+    /// Stale replicas return while the only up-to-date replica is down, and must not serve.
+    StaleReplica,
+    /// All nodes repeatedly crash during writes, leaving different data under the same epoch.
     EqualEpochs,
-    /// A write reached one of two; the old target comes back and is brought into step while they change places.
+    /// A write reaches only one of two backups. The old primary resyncs during a second failover between them.
     ThirdParty,
-    /// Whoever is part of a catch-up dies at some step of it.
-    CrashInCatchUp,
-    /// A replica dies again at each step of its return.
+    /// The source or destination of a resync crashes at a random step.
+    CrashInResync,
+    /// A replica repeatedly crashes at later and later steps of its resync.
     Flapping,
-    /// Who takes over dies while it does.
+    /// The new primary crashes during its takeover.
     SecondFailure,
-    /// Blocks are overwritten several times before a flush, machines lose power, and the first to return is alone.
+    /// Nodes lose power with unflushed overwrites, and only one returns at first.
     Unflushed,
-    /// An addition is decided long after it was withdrawn, and whoever was added is the only one left.
-    LateDecisions,
-    /// The volume is deleted while a machine is away, which then returns.
+    /// A canceled addition reaches the control plane late, and the added replica is then the only survivor.
+    LateAddition,
+    /// The volume is deleted while a node is offline, and the node then returns.
     Deleted,
 }
 
 impl Case {
-    /// All of them.
+    /// All cases.
     pub const ALL: [Self; 10] = [
         Self::LateWrites,
-        Self::LongAway,
+        Self::StaleReplica,
         Self::EqualEpochs,
         Self::ThirdParty,
-        Self::CrashInCatchUp,
+        Self::CrashInResync,
         Self::Flapping,
         Self::SecondFailure,
         Self::Unflushed,
-        Self::LateDecisions,
+        Self::LateAddition,
         Self::Deleted,
     ];
 
-    /// Plays it with another decider.
+    /// Runs the case with the control plane created by `factory`.
     ///
     /// # Errors
-    /// Something did not hold.
-    pub fn play_with(self, simulation: &Simulation, found: Found<'_>) -> Result<(), Stop> {
+    /// Fails if a check fails or the run does not finish.
+    pub fn run_with(self, simulation: &Simulation, factory: ControlPlaneFactory<'_>) -> Result<(), RunError> {
         let mut random = simulation.random();
         let is_volatile = self == Case::Unflushed || random.one_in(3);
-        let cluster = Cluster::new(simulation, is_volatile, found, &mut random);
-        // A script takes long: what matters is when things happen, not how much.
-        cluster.rest_us.set(REST_US);
-        cluster.clone().play(async move {
+        let cluster = Cluster::new(simulation, is_volatile, factory, &mut random);
+        // Scripts run for a long time and depend on timing rather than load, so slow down the workload.
+        cluster.think_time_us.set(THINK_TIME_US);
+        cluster.clone().run(async move {
             (0..MACHINES).for_each(|machine| cluster.start(machine, &mut random));
-            cluster.appoint(&mut random);
+            cluster.promote_random(&mut random);
             let mut script = Script { cluster: &cluster, random: &mut random };
             script.all_in_sync().await;
             script.run(self).await;
@@ -83,37 +83,35 @@ impl Scenario for Case {
     fn name(&self) -> &'static str {
         match self {
             Self::LateWrites => "late-writes",
-            Self::LongAway => "long-away",
+            Self::StaleReplica => "stale-replica",
             Self::EqualEpochs => "equal-epochs",
             Self::ThirdParty => "third-party",
-            Self::CrashInCatchUp => "half-caught-up",
+            Self::CrashInResync => "resync-crash",
             Self::Flapping => "flapping",
             Self::SecondFailure => "second-failure",
             Self::Unflushed => "unflushed",
-            Self::LateDecisions => "late-decisions",
+            Self::LateAddition => "late-addition",
             Self::Deleted => "deleted",
         }
     }
 
-    fn about(&self) -> &'static str {
+    fn description(&self) -> &'static str {
         match self {
-            Self::LateWrites => "writes of an old target arrive after failover, five times in a row",
-            Self::LongAway => "a replica that was away for long is there first, and must not serve",
-            Self::EqualEpochs => "all machines lose power in mid-write: equal epochs, unequal data",
-            Self::ThirdParty => "an old target is brought into step while two that differed change places",
-            Self::CrashInCatchUp => "source, replica or both die in the middle of a catch-up",
-            Self::Flapping => "a replica dies at every step of its return",
-            Self::SecondFailure => "who takes over dies while it does",
-            Self::Unflushed => {
-                "volatile caches: overwritten before a flush, power lost, first back alone: R3"
-            }
-            Self::LateDecisions => "an addition is decided long after it was withdrawn: R2, R15",
-            Self::Deleted => "a replica of a deleted volume comes back, and is freed: R10",
+            Self::LateWrites => "writes of an old primary arrive after failover, five times in a row",
+            Self::StaleReplica => "stale replicas return before the up-to-date one and must not serve",
+            Self::EqualEpochs => "all nodes crash during writes, leaving different data under the same epoch",
+            Self::ThirdParty => "an old primary resyncs during a failover between two replicas that differed",
+            Self::CrashInResync => "the source, the destination or both crash during a resync",
+            Self::Flapping => "a replica crashes at every step of its resync",
+            Self::SecondFailure => "the new primary crashes during its takeover",
+            Self::Unflushed => "power loss with unflushed overwrites; only one node returns at first: R3",
+            Self::LateAddition => "a canceled in-sync set addition reaches the control plane late: R2, R15",
+            Self::Deleted => "a replica of a deleted volume returns and is freed: R10",
         }
     }
 
-    fn play(&self, simulation: &Simulation) -> Result<(), Stop> {
-        self.play_with(simulation, &Simple::found)
+    fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
+        self.run_with(simulation, &FakeControlPlane::create)
     }
 }
 
@@ -126,61 +124,62 @@ impl Script<'_> {
     async fn run(&mut self, case: Case) {
         match case {
             Case::LateWrites => self.late_writes().await,
-            Case::LongAway => self.long_away().await,
+            Case::StaleReplica => self.stale_replica().await,
             Case::EqualEpochs => self.equal_epochs().await,
             Case::ThirdParty => self.third_party().await,
-            Case::CrashInCatchUp => self.crash_in_catch_up().await,
+            Case::CrashInResync => self.crash_in_resync().await,
             Case::Flapping => self.flapping().await,
             Case::SecondFailure => self.second_failure().await,
             Case::Unflushed => self.unflushed().await,
-            Case::LateDecisions => self.late_decisions().await,
+            Case::LateAddition => self.late_addition().await,
             Case::Deleted => self.deleted().await,
         }
     }
 
     async fn late_writes(&mut self) {
         for _ in 0..5 {
-            let old = self.target().await;
+            let old = self.primary().await;
             self.steps(2_000).await;
-            let shall_leave = self.random.coin();
-            if let Some(target) = self.cluster.target().filter(|_| shall_leave) {
-                target.shall_leave.set(true);
+            let is_switchover = self.random.coin();
+            if let Some(primary) = self.cluster.primary().filter(|_| is_switchover) {
+                primary.switchover_requested.set(true);
                 self.pause(70).await;
             }
-            self.cluster.set_apart(old, self.random);
+            self.cluster.isolate(old, self.random);
             if self.random.coin() {
-                self.cluster.decider.cut(old);
+                self.cluster.control_plane.partition(old);
             }
-            if !shall_leave {
+            if !is_switchover {
                 self.steps(500).await;
             }
-            self.cluster.appoint_machine(other_than(old, self.random));
-            self.target_is_not(old).await;
+            self.cluster.promote(other_than(old, self.random));
+            self.wait_for_new_primary(old).await;
             self.steps(2_000).await;
             self.cluster.network.heal();
-            self.cluster.decider.heal();
+            self.cluster.control_plane.heal();
             self.steps(2_000).await;
             self.all_in_sync().await;
         }
     }
 
-    async fn long_away(&mut self) {
-        let last = self.target().await;
+    async fn stale_replica(&mut self) {
+        let last = self.primary().await;
         let others: Vec<usize> = (0..MACHINES).filter(|machine| *machine != last).collect();
         others.iter().for_each(|machine| self.cluster.kill(*machine, self.random));
-        self.wait("the last one serves alone", |cluster| cluster.decider.now().members.len() == 1).await;
+        self.wait("only one replica is in sync", |cluster| cluster.control_plane.config().members.len() == 1)
+            .await;
         self.cluster.simulation.world().sleep(Duration::from_millis(self.random.between(100, 5_000))).await;
         self.cluster.kill(last, self.random);
         others.iter().for_each(|machine| self.cluster.start(*machine, self.random));
         for _ in 0..5 {
-            self.cluster.appoint(self.random);
+            self.cluster.promote_random(self.random);
             self.steps(2_000).await;
-            if self.cluster.newest().is_some() {
-                self.cluster.fail("somebody serves who has not got everything");
+            if self.cluster.newest_primary().is_some() {
+                self.cluster.fail("a stale replica is serving the volume");
             }
         }
         self.cluster.start(last, self.random);
-        self.cluster.appoint(self.random);
+        self.cluster.promote_random(self.random);
         self.steps(3_000).await;
     }
 
@@ -189,48 +188,48 @@ impl Script<'_> {
             self.steps(3_000).await;
             (0..MACHINES).for_each(|machine| self.cluster.kill(machine, self.random));
             (0..MACHINES).for_each(|machine| self.cluster.start(machine, self.random));
-            self.cluster.appoint(self.random);
+            self.cluster.promote_random(self.random);
         }
     }
 
     async fn third_party(&mut self) {
-        let old = self.target().await;
+        let old = self.primary().await;
         let (reached, missed) = two_others(old, self.random);
         self.steps(2_000).await;
-        self.cluster.network.cut(old, missed);
+        self.cluster.network.partition(old, missed);
         self.steps(500).await;
         self.cluster.kill(old, self.random);
         self.cluster.network.heal();
-        self.cluster.appoint_machine(missed);
-        self.target_is_not(old).await;
+        self.cluster.promote(missed);
+        self.wait_for_new_primary(old).await;
         self.cluster.start(old, self.random);
         self.steps(6_000).await;
         self.cluster.kill(missed, self.random);
-        self.cluster.appoint_machine(reached);
+        self.cluster.promote(reached);
         self.steps(3_000).await;
         self.cluster.start(missed, self.random);
         self.steps(3_000).await;
     }
 
-    async fn crash_in_catch_up(&mut self) {
+    async fn crash_in_resync(&mut self) {
         for _ in 0..self.random.between(1, 4) {
-            let source = self.target().await;
-            let (returns, third) = two_others(source, self.random);
-            self.cluster.kill(returns, self.random);
-            self.wait("it is out of sync", |cluster| !cluster.is_in_sync(returns)).await;
+            let source = self.primary().await;
+            let (returning, third) = two_others(source, self.random);
+            self.cluster.kill(returning, self.random);
+            self.wait("the replica is out of sync", |cluster| !cluster.is_in_sync(returning)).await;
             self.steps(5_000).await;
-            self.cluster.start(returns, self.random);
+            self.cluster.start(returning, self.random);
             self.steps(8_000).await;
             match self.random.below(3) {
-                0 => self.cluster.kill(returns, self.random),
+                0 => self.cluster.kill(returning, self.random),
                 1 => self.cluster.kill(source, self.random),
                 _ => {
                     self.cluster.kill(source, self.random);
-                    self.cluster.kill(returns, self.random);
+                    self.cluster.kill(returning, self.random);
                 }
             }
             if self.cluster.is_in_sync(third) {
-                self.cluster.appoint_machine(third);
+                self.cluster.promote(third);
             }
             self.steps(3_000).await;
             (0..MACHINES).for_each(|machine| self.cluster.start(machine, self.random));
@@ -239,7 +238,7 @@ impl Script<'_> {
     }
 
     async fn flapping(&mut self) {
-        let source = self.target().await;
+        let source = self.primary().await;
         let flaps = other_than(source, self.random);
         let mut steps = 0;
         for _ in 0..25 {
@@ -253,15 +252,15 @@ impl Script<'_> {
 
     async fn second_failure(&mut self) {
         for _ in 0..self.random.between(1, 5) {
-            let first = self.target().await;
+            let first = self.primary().await;
             let (second, third) = two_others(first, self.random);
             self.steps(2_000).await;
             self.cluster.kill(first, self.random);
-            self.cluster.appoint_machine(second);
+            self.cluster.promote(second);
             self.steps(3_000).await;
             self.cluster.kill(second, self.random);
             if self.cluster.is_in_sync(third) {
-                self.cluster.appoint_machine(third);
+                self.cluster.promote(third);
             }
             self.steps(3_000).await;
             (0..MACHINES).for_each(|machine| self.cluster.start(machine, self.random));
@@ -271,18 +270,18 @@ impl Script<'_> {
 
     async fn unflushed(&mut self) {
         for _ in 0..2 {
-            let target = self.target().await;
-            let (first, other) = two_others(target, self.random);
+            let primary = self.primary().await;
+            let (first, other) = two_others(primary, self.random);
             self.steps(3_000).await;
             self.cluster.kill(first, self.random);
             self.cluster.start(first, self.random);
             self.cluster.kill(other, self.random);
             if self.random.coin() {
-                self.cluster.kill(target, self.random);
+                self.cluster.kill(primary, self.random);
             } else {
-                self.cluster.set_apart(target, self.random);
+                self.cluster.isolate(primary, self.random);
             }
-            self.cluster.appoint_machine(first);
+            self.cluster.promote(first);
             self.steps(3_000).await;
             self.cluster.network.heal();
             (0..MACHINES).for_each(|machine| self.cluster.start(machine, self.random));
@@ -290,82 +289,83 @@ impl Script<'_> {
         }
     }
 
-    async fn late_decisions(&mut self) {
-        let target = self.target().await;
-        let (returns, third) = two_others(target, self.random);
-        self.cluster.kill(returns, self.random);
-        self.wait("it is out of sync", |cluster| !cluster.is_in_sync(returns)).await;
-        self.cluster.decider.cut(target);
-        self.cluster.start(returns, self.random);
-        let before = self.cluster.decider.late();
-        self.wait("its addition is asked for, in vain", |cluster| cluster.decider.late() > before).await;
+    async fn late_addition(&mut self) {
+        let primary = self.primary().await;
+        let (returning, third) = two_others(primary, self.random);
+        self.cluster.kill(returning, self.random);
+        self.wait("the replica is out of sync", |cluster| !cluster.is_in_sync(returning)).await;
+        self.cluster.control_plane.partition(primary);
+        self.cluster.start(returning, self.random);
+        let before = self.cluster.control_plane.delayed_count();
+        self.wait("an addition request is delayed", |cluster| cluster.control_plane.delayed_count() > before)
+            .await;
         self.pause(500).await;
-        self.cluster.decider.heal();
+        self.cluster.control_plane.heal();
         self.pause(500).await;
-        self.cluster.kill(returns, self.random);
-        self.wait("it is out of sync again", |cluster| !cluster.is_in_sync(returns)).await;
+        self.cluster.kill(returning, self.random);
+        self.wait("the replica is out of sync again", |cluster| !cluster.is_in_sync(returning)).await;
         self.pause(5_000).await;
-        self.cluster.kill(target, self.random);
+        self.cluster.kill(primary, self.random);
         self.cluster.kill(third, self.random);
-        self.cluster.start(returns, self.random);
-        self.cluster.appoint(self.random);
-        if self.cluster.target().is_some() && !self.cluster.is_volatile {
-            // Then it has everything. With volatile caches another one may have something that it has lost.
-            self.target().await;
+        self.cluster.start(returning, self.random);
+        self.cluster.promote_random(self.random);
+        if self.cluster.primary().is_some() && !self.cluster.is_volatile {
+            // A promoted replica must have all data. With volatile caches it would wait for the others instead.
+            self.primary().await;
             self.steps(3_000).await;
         }
     }
 
     async fn deleted(&mut self) {
         self.steps(5_000).await;
-        let away = self.random.index(MACHINES);
-        self.cluster.kill(away, self.random);
+        let offline = self.random.index(MACHINES);
+        self.cluster.kill(offline, self.random);
         self.steps(5_000).await;
-        self.cluster.decider.delete();
-        self.wait("those that are there have freed it", |cluster| {
-            (0..MACHINES).all(|machine| machine == away || cluster.is_free(machine))
+        self.cluster.control_plane.delete();
+        self.wait("running nodes have freed the volume", |cluster| {
+            (0..MACHINES).all(|machine| machine == offline || cluster.is_free(machine))
         })
         .await;
-        self.cluster.start(away, self.random);
-        self.wait("the one that was away has freed it", |cluster| cluster.is_free(away)).await;
+        self.cluster.start(offline, self.random);
+        self.wait("the returning node has freed the volume", |cluster| cluster.is_free(offline)).await;
     }
 
-    /// Up to so many milliseconds.
-    async fn pause(&mut self, most: u64) {
-        self.cluster.simulation.world().sleep(Duration::from_millis(self.random.below(most))).await;
+    /// Sleeps for up to `limit` milliseconds.
+    async fn pause(&mut self, limit: u64) {
+        self.cluster.simulation.world().sleep(Duration::from_millis(self.random.below(limit))).await;
     }
 
-    /// Up to so many steps.
-    async fn steps(&mut self, most: u64) {
-        some_steps(self.cluster, most, self.random).await;
+    /// Waits for up to `limit` steps.
+    async fn steps(&mut self, limit: u64) {
+        run_steps(self.cluster, limit, self.random).await;
     }
 
-    /// The machine that serves.
-    async fn target(&mut self) -> usize {
-        self.wait("somebody serves", |cluster| cluster.serving().is_some()).await;
-        self.cluster.decider.now().target.map_or(0, |target| target.machine)
+    /// Waits until the volume is served and returns the primary's machine.
+    async fn primary(&mut self) -> usize {
+        self.wait("the volume is served", |cluster| cluster.serving().is_some()).await;
+        self.cluster.control_plane.config().primary.map_or(0, |primary| primary.machine)
     }
 
-    async fn target_is_not(&mut self, old: usize) {
-        let passed = |cluster: &Cluster| {
-            let target = cluster.decider.now().target;
-            cluster.serving().is_some() && target.is_some_and(|target| target.machine != old)
+    async fn wait_for_new_primary(&mut self, old: usize) {
+        let has_moved = |cluster: &Cluster| {
+            let primary = cluster.control_plane.config().primary;
+            cluster.serving().is_some() && primary.is_some_and(|primary| primary.machine != old)
         };
-        self.wait("another one serves", passed).await;
+        self.wait("a different primary serves the volume", has_moved).await;
     }
 
     async fn all_in_sync(&mut self) {
-        self.wait("all are in sync", |cluster| cluster.at_rest().is_some()).await;
+        self.wait("all replicas are in sync", |cluster| cluster.converged().is_some()).await;
     }
 
-    async fn wait(&mut self, what: &str, is_so: impl Fn(&Cluster) -> bool) {
+    async fn wait(&mut self, description: &str, condition: impl Fn(&Cluster) -> bool) {
         let world = self.cluster.simulation.world();
-        let until = world.now() + PATIENCE;
-        while !is_so(self.cluster) {
+        let until = world.now() + WAIT_TIMEOUT;
+        while !condition(self.cluster) {
             if world.now() > until {
-                return self.cluster.fail(format!("waited in vain: {what}"));
+                return self.cluster.fail(format!("timed out waiting until {description}"));
             }
-            self.cluster.appoint_if_nobody_is(self.random);
+            self.cluster.ensure_primary(self.random);
             world.sleep(Duration::from_millis(5)).await;
         }
     }

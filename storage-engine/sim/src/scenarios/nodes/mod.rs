@@ -1,13 +1,12 @@
-//! A volume on three machines: targets are appointed and deposed at any moment, processes and machines die, stop and
-//! return, the network is cut one way or both, connections break, the control plane is out. A model checks every read,
-//! whoever serves it (PROTOCOL R1-R3, R6, R8-R10, R12-R17).
+//! Three-node scenario: random failovers, crashes, process stalls, partitions, connection resets and control plane
+//! outages. Every read from any primary is checked against the model (PROTOCOL R1-R3, R6, R8-R10, R12-R17).
 //!
-//! All devices are sound. In some runs they have volatile caches.
+//! There are no media faults. Some runs use volatile write caches.
 
 mod cases;
-mod decider;
+mod control_plane;
+mod fake_control_plane;
 mod machine;
-mod simple;
 mod worker;
 
 use std::cell::{Cell, RefCell};
@@ -24,46 +23,54 @@ use futures_util::future::select;
 use uuid::Uuid;
 
 pub use self::cases::Case;
-pub use self::decider::{Asker, Cast, Change, Decided, Decider, Found, Target};
-use self::machine::{Memory, Process, Serving};
-use self::simple::Simple;
+pub use self::control_plane::{
+    ConfigChange, ControlPlane, ControlPlaneFactory, ControlPlaneSetup, NodeInstance, Requester, VolumeConfig,
+};
+use self::fake_control_plane::FakeControlPlane;
+use self::machine::{DurableState, Process, ServedVolume};
 use self::worker::addresses;
-use crate::executor::{Simulation, Stop};
+use crate::executor::{RunError, Simulation};
 use crate::model::{Durability, Model};
 use crate::network::Network;
 use crate::process::ProcessSettings;
 use crate::random::Random;
 use crate::scenario::Scenario;
-use crate::scenarios::bay::{BLOCKS, Bay, EXTENTS, Kind, Opened, SEGMENT, SHARDS};
+use crate::scenarios::replica_device::{
+    BLOCKS, DeviceProfile, EXTENTS, OpenDevice, ReplicaDevice, SEGMENT, SHARDS,
+};
 use crate::value::Value;
 
-/// Machines, each with a replica.
+/// Number of machines, each with one replica.
 pub const MACHINES: usize = 3;
-/// How long it may take until everybody is in sync, once nothing disturbs them.
-const HEALING: Duration = Duration::from_secs(120);
+/// Time allowed for all replicas to be in sync after faults stop.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The clocks of two machines differ by up to 1%.
 const DRIFT_PPM: u64 = 5_000;
 
-/// See the module.
+/// The `nodes` scenario.
 #[derive(Debug)]
 pub struct Nodes;
 
 impl Nodes {
-    /// Runs it with another decider.
+    /// Runs the scenario with the control plane created by `factory`.
     ///
     /// # Errors
-    /// Something did not hold.
-    pub fn play_with(&self, simulation: &Simulation, found: Found<'_>) -> Result<(), Stop> {
+    /// Fails if a check fails or the run does not finish.
+    pub fn run_with(
+        &self,
+        simulation: &Simulation,
+        factory: ControlPlaneFactory<'_>,
+    ) -> Result<(), RunError> {
         let mut random = simulation.random();
         let is_volatile = random.one_in(3);
-        let cluster = Cluster::new(simulation, is_volatile, found, &mut random);
-        cluster.clone().play(async move {
+        let cluster = Cluster::new(simulation, is_volatile, factory, &mut random);
+        cluster.clone().run(async move {
             (0..MACHINES).for_each(|machine| cluster.start(machine, &mut random));
-            cluster.appoint(&mut random);
+            cluster.promote_random(&mut random);
             for _ in 0..random.between(3, 25) {
                 let limit = *random.pick(&[200, 2_000, 10_000]);
-                some_steps(&cluster, limit, &mut random).await;
-                cluster.disturb(&mut random);
+                run_steps(&cluster, limit, &mut random).await;
+                cluster.inject_fault(&mut random);
             }
             cluster.heal(&mut random).await;
         })
@@ -75,41 +82,41 @@ impl Scenario for Nodes {
         "nodes"
     }
 
-    fn about(&self) -> &'static str {
+    fn description(&self) -> &'static str {
         "three replicas on three machines, takeovers, partitions, crashes: R1-R3, R6, R8-R10, R12-R17"
     }
 
-    fn play(&self, simulation: &Simulation) -> Result<(), Stop> {
-        self.play_with(simulation, &Simple::found)
+    fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
+        self.run_with(simulation, &FakeControlPlane::create)
     }
 }
 
-/// Until so many things have happened, or for a while where nothing does.
-async fn some_steps(cluster: &Cluster, limit: u64, random: &mut Random) {
+/// Waits for a random number of steps up to `limit`, or a random timeout if the cluster is idle.
+async fn run_steps(cluster: &Cluster, limit: u64, random: &mut Random) {
     let steps = pin!(cluster.simulation.after_steps(random.between(1, limit)));
     let world = cluster.simulation.world();
     select(steps, pin!(world.sleep(Duration::from_millis(random.between(1, 3_000))))).await;
 }
 
-/// Everything. Clones are the same.
+/// A shared handle to the simulated cluster.
 #[derive(Clone)]
 struct Cluster(Rc<Inner>);
 
 struct Inner {
     simulation: Simulation,
     network: Network,
-    decider: Rc<dyn Decider>,
+    control_plane: Rc<dyn ControlPlane>,
     model: RefCell<Model>,
-    bays: Vec<Bay>,
-    memories: Vec<Memory>,
+    disks: Vec<ReplicaDevice>,
+    durable_states: Vec<DurableState>,
     processes: RefCell<Vec<Option<Process>>>,
-    /// Devices may lose with the power what was not flushed.
+    /// Whether devices have volatile write caches.
     is_volatile: bool,
-    /// Replicas whose device lost its power, as the processes that were in sync.
-    powerless: RefCell<BTreeSet<(ReplicaId, Uuid)>>,
-    /// Hosts rest for up to so many microseconds after each request.
-    rest_us: Cell<u64>,
-    /// Hosts shall end.
+    /// In-sync replica instances whose device has lost power.
+    lost_power: RefCell<BTreeSet<(ReplicaId, Uuid)>>,
+    /// Maximum delay between a host's requests, in microseconds.
+    think_time_us: Cell<u64>,
+    /// Set to stop the workload.
     closing: Cell<bool>,
 }
 
@@ -122,60 +129,65 @@ impl std::ops::Deref for Cluster {
 }
 
 impl Cluster {
-    fn new(simulation: &Simulation, is_volatile: bool, found: Found<'_>, random: &mut Random) -> Self {
-        let kind = Kind { volatile: is_volatile, per_million: 0 };
+    fn new(
+        simulation: &Simulation,
+        is_volatile: bool,
+        factory: ControlPlaneFactory<'_>,
+        random: &mut Random,
+    ) -> Self {
+        let profile = DeviceProfile { volatile: is_volatile, per_million: 0 };
         let durability = if is_volatile { Durability::Flushed } else { Durability::Acknowledged };
-        let bay = |number| Bay::new(simulation, number, kind, false, random);
-        let bays: Vec<Bay> = (0..MACHINES as u32).map(bay).collect();
+        let disk = |number| ReplicaDevice::new(simulation, number, profile, false, random);
+        let disks: Vec<ReplicaDevice> = (0..MACHINES as u32).map(disk).collect();
         let network = Network::new(simulation);
-        let decider = found(Cast {
+        let control_plane = factory(ControlPlaneSetup {
             simulation: simulation.clone(),
             network: network.clone(),
-            replicas: bays.iter().map(|bay| bay.replica).collect(),
+            replicas: disks.iter().map(|disk| disk.replica).collect(),
             is_volatile,
             random: random.fork(),
         });
         Self(Rc::new(Inner {
             simulation: simulation.clone(),
             network,
-            decider,
+            control_plane,
             model: RefCell::new(Model::new(durability)),
-            bays,
-            memories: (0..MACHINES).map(|_| Memory::default()).collect(),
+            disks,
+            durable_states: (0..MACHINES).map(|_| DurableState::default()).collect(),
             processes: RefCell::new((0..MACHINES).map(|_| None).collect()),
             is_volatile,
-            powerless: RefCell::default(),
-            rest_us: Cell::new(0),
+            lost_power: RefCell::default(),
+            think_time_us: Cell::new(0),
             closing: Cell::new(false),
         }))
     }
 
     /// Runs a scenario to its end.
-    fn play(&self, scenario: impl Future<Output = ()> + 'static) -> Result<(), Stop> {
+    fn run(&self, scenario: impl Future<Output = ()> + 'static) -> Result<(), RunError> {
         let outcome = self.simulation.run(scenario);
-        // They have the cluster, and it has them: neither would ever go.
+        // Break the reference cycle between the cluster and its processes.
         self.processes.take();
         outcome
     }
 
-    fn fail(&self, what: impl Into<String>) {
-        self.simulation.fail(what);
+    fn fail(&self, message: impl Into<String>) {
+        self.simulation.fail(message);
     }
 
-    fn bay(&self, machine: usize) -> Bay {
-        self.bays[machine].clone()
+    fn disk(&self, machine: usize) -> ReplicaDevice {
+        self.disks[machine].clone()
     }
 
-    fn memory(&self, machine: usize) -> Memory {
-        self.memories[machine].clone()
+    fn durable_state(&self, machine: usize) -> DurableState {
+        self.durable_states[machine].clone()
     }
 
     fn replicas(&self) -> Vec<ReplicaId> {
-        self.bays.iter().map(|bay| bay.replica).collect()
+        self.disks.iter().map(|disk| disk.replica).collect()
     }
 
     fn machine_of(&self, replica: ReplicaId) -> usize {
-        self.bays.iter().position(|bay| bay.replica == replica).expect("each replica is on a machine")
+        self.disks.iter().position(|disk| disk.replica == replica).expect("each replica is on a machine")
     }
 
     fn process(&self, machine: usize) -> Option<Process> {
@@ -190,243 +202,252 @@ impl Cluster {
         let name = format!("machine {machine}");
         let world = self.simulation.start(ProcessSettings { drift_ppm, ..ProcessSettings::named(&name) });
         let process = Process::start(self, machine, world, random.fork());
-        self.decider.started(Target { machine, instance: process.instance });
+        self.control_plane.started(NodeInstance { machine, instance: process.instance });
         self.processes.borrow_mut()[machine] = Some(process);
     }
 
-    /// The process ends, and perhaps the power with it.
+    /// Kills a machine's process, with a power loss half of the time.
     fn kill(&self, machine: usize, random: &mut Random) {
         let Some(process) = self.processes.borrow_mut()[machine].take() else { return };
         let id = process.world.process();
         let loses_power = random.coin();
         if loses_power {
-            self.simulation.power_loss(&[id], &[self.bays[machine].device.clone()]);
+            self.simulation.power_loss(&[id], &[self.disks[machine].device.clone()]);
         } else {
             self.simulation.kill(id);
         }
         self.network.process_ended();
-        self.decider.ended(machine, loses_power);
-        let (writes, reads) = process.flights.take();
+        self.control_plane.ended(machine, loses_power);
+        let (writes, reads) = process.in_flight.take();
         let mut model = self.model.borrow_mut();
-        writes.into_iter().for_each(|write| model.doubt(write));
+        writes.into_iter().for_each(|write| model.mark_in_doubt(write));
         reads.into_iter().for_each(|read| model.read_failed(read));
-        if loses_power && self.is_volatile && self.nobody_has_power_since(machine) {
-            // What was not flushed may be lost (PROTOCOL R19).
+        if loses_power && self.is_volatile && self.record_power_loss(machine) {
+            // Unflushed writes may be lost (PROTOCOL R19).
             model.power_loss();
         }
     }
 
-    /// A machine loses its power, and with it the last replica in sync that had all of its own since it came to be so.
-    fn nobody_has_power_since(&self, machine: usize) -> bool {
-        let (members, replica) = (self.decider.now().members, self.bays[machine].replica);
-        let mut powerless = self.powerless.borrow_mut();
-        powerless.extend(members.get(&replica).map(|instance| (replica, *instance)));
-        members.into_iter().all(|member| powerless.contains(&member))
+    /// Records a power loss on `machine`. Returns whether every in-sync replica instance has now lost power.
+    fn record_power_loss(&self, machine: usize) -> bool {
+        let (members, replica) = (self.control_plane.config().members, self.disks[machine].replica);
+        let mut lost_power = self.lost_power.borrow_mut();
+        lost_power.extend(members.get(&replica).map(|instance| (replica, *instance)));
+        members.into_iter().all(|member| lost_power.contains(&member))
     }
 
-    /// Where the volume is served under the newest epoch, as far as hosts can see.
-    fn newest(&self) -> Option<(Process, Rc<Serving>)> {
+    /// Returns the serving process with the highest epoch, which hosts would use.
+    fn newest_primary(&self) -> Option<(Process, Rc<ServedVolume>)> {
         let serves = |machine| {
             let process: Process = self.process(machine)?;
-            let serving = process.serving.borrow().clone().filter(|one| !one.ends.has_happened())?;
+            let serving = process.serving.borrow().clone().filter(|serving| !serving.stopped.is_set())?;
             Some((process, serving))
         };
         (0..MACHINES).filter_map(serves).max_by_key(|(_, serving)| serving.epoch)
     }
 
-    /// Somebody who runs and is in sync shall serve. Whoever does so now need not know.
-    fn appoint(&self, random: &mut Random) {
-        let members = self.decider.now().members;
-        let runs = |machine: &usize| {
-            self.process(*machine).is_some() && members.contains_key(&self.bays[*machine].replica)
+    /// Promotes a random running in-sync machine, without notifying the current primary.
+    fn promote_random(&self, random: &mut Random) {
+        let members = self.control_plane.config().members;
+        let is_eligible = |machine: &usize| {
+            self.process(*machine).is_some() && members.contains_key(&self.disks[*machine].replica)
         };
-        let there: Vec<usize> = (0..MACHINES).filter(runs).collect();
-        if there.is_empty() {
+        let candidates: Vec<usize> = (0..MACHINES).filter(is_eligible).collect();
+        if candidates.is_empty() {
             return;
         }
-        self.appoint_machine(*random.pick(&there));
+        self.promote(*random.pick(&candidates));
     }
 
-    fn appoint_machine(&self, machine: usize) {
+    fn promote(&self, machine: usize) {
         if let Some(process) = self.process(machine) {
-            self.decider.appoint(Target { machine, instance: process.instance });
+            self.control_plane.promote(NodeInstance { machine, instance: process.instance });
         }
     }
 
-    /// The machine runs, and has nothing of the volume.
+    /// Returns whether the machine is running and has freed all extents of the volume.
     fn is_free(&self, machine: usize) -> bool {
         let opened = self.process(machine).and_then(|process| process.opened.borrow().clone());
-        let has = |opened: &Opened, index| {
+        let has = |opened: &OpenDevice, index| {
             let id = ExtentId { segment: SEGMENT, index };
-            opened.lanes.iter().any(|lane| lane.has(id))
+            opened.lanes.iter().any(|lane| lane.contains(id))
         };
         opened.is_some_and(|opened| !(0..EXTENTS).any(|extent| has(&opened, extent)))
     }
 
-    fn appoint_if_nobody_is(&self, random: &mut Random) {
-        if self.target().is_none() {
-            self.appoint(random);
+    fn ensure_primary(&self, random: &mut Random) {
+        if self.primary().is_none() {
+            self.promote_random(random);
         }
     }
 
-    /// The process that is to serve, if it lives.
-    fn target(&self) -> Option<Process> {
-        let target = self.decider.now().target?;
-        self.process(target.machine).filter(|process| process.instance == target.instance)
+    /// Returns the assigned primary process, if it is running.
+    fn primary(&self) -> Option<Process> {
+        let primary = self.control_plane.config().primary?;
+        self.process(primary.machine).filter(|process| process.instance == primary.instance)
     }
 
-    /// The volume, where it is to be served, if it is.
-    fn serving(&self) -> Option<Rc<Serving>> {
-        let serving = self.target()?.serving.borrow().clone()?;
-        (serving.epoch == self.decider.now().epoch).then_some(serving)
+    /// Returns the volume if the assigned primary is serving it under the current epoch.
+    fn serving(&self) -> Option<Rc<ServedVolume>> {
+        let serving = self.primary()?.serving.borrow().clone()?;
+        (serving.epoch == self.control_plane.config().epoch).then_some(serving)
     }
 
     fn is_in_sync(&self, machine: usize) -> bool {
-        self.decider.now().members.contains_key(&self.bays[machine].replica)
+        self.control_plane.config().members.contains_key(&self.disks[machine].replica)
     }
 
-    /// The same, if all replicas are in sync.
-    fn at_rest(&self) -> Option<Rc<Serving>> {
-        let members = self.decider.now().members;
-        let same = |(replica, instance): (&ReplicaId, &Uuid)| {
+    /// Returns the served volume if all replicas are in sync.
+    fn converged(&self) -> Option<Rc<ServedVolume>> {
+        let members = self.control_plane.config().members;
+        let is_running = |(replica, instance): (&ReplicaId, &Uuid)| {
             self.process(self.machine_of(*replica)).is_some_and(|process| process.instance == *instance)
         };
-        let all = members.len() == MACHINES && members.iter().all(same);
+        let all = members.len() == MACHINES && members.iter().all(is_running);
         self.serving().filter(|_| all)
     }
 
-    /// A machine is not heard any more, or hears nobody, or both.
-    fn set_apart(&self, machine: usize, random: &mut Random) {
-        let (heard, hears) = *random.pick(&[(false, false), (false, true), (true, false)]);
+    /// Blocks a machine's outgoing traffic, incoming traffic, or both.
+    fn isolate(&self, machine: usize, random: &mut Random) {
+        let (can_send, can_receive) = *random.pick(&[(false, false), (false, true), (true, false)]);
         for other in (0..MACHINES).filter(|other| *other != machine) {
-            if !heard {
-                self.network.cut(machine, other);
+            if !can_send {
+                self.network.partition(machine, other);
             }
-            if !hears {
-                self.network.cut(other, machine);
+            if !can_receive {
+                self.network.partition(other, machine);
             }
         }
     }
 
-    fn disturb(&self, random: &mut Random) {
+    fn inject_fault(&self, random: &mut Random) {
         let machine = random.index(MACHINES);
         let other = (machine + random.between(1, MACHINES as u64 - 1) as usize) % MACHINES;
         match random.below(18) {
             0 | 1 => self.kill(machine, random),
             2 => (0..MACHINES).for_each(|machine| self.kill(machine, random)),
             3..=5 => (0..MACHINES).for_each(|machine| self.start(machine, random)),
-            6 => self.network.cut(machine, other),
-            7 => self.set_apart(machine, random),
+            6 => self.network.partition(machine, other),
+            7 => self.isolate(machine, random),
             13 => {
-                // Whoever serves does not hear that somebody else does.
-                if let Some(target) = self.decider.now().target {
-                    self.set_apart(target.machine, random);
+                // Fail over while the old primary is isolated.
+                if let Some(primary) = self.control_plane.config().primary {
+                    self.isolate(primary.machine, random);
                     if random.coin() {
-                        self.decider.cut(target.machine);
+                        self.control_plane.partition(primary.machine);
                     }
-                    self.appoint(random);
+                    self.promote_random(random);
                 }
             }
             8 | 9 => {
                 self.network.heal();
-                self.decider.heal();
+                self.control_plane.heal();
             }
-            10 => self.network.break_some(),
+            10 => self.network.reset_random_connections(),
             11 => {
                 let pause = Duration::from_millis(random.below(3_000));
                 if let Some(process) = self.process(machine) {
                     self.simulation.suspend(process.world.process(), pause);
                 }
             }
-            12 => self.decider.set_out(random.coin()),
-            14 => self.disturb_decider(machine, random),
+            12 => self.control_plane.set_outage(random.coin()),
+            14 => self.inject_control_plane_fault(machine, random),
             15 => {
-                if let Some((process, _)) = self.newest() {
-                    process.shall_leave.set(true);
+                if let Some((process, _)) = self.newest_primary() {
+                    process.switchover_requested.set(true);
                     if random.coin() {
-                        self.appoint(random);
+                        self.promote_random(random);
                     }
                 }
             }
-            _ => self.appoint(random),
+            _ => self.promote_random(random),
         }
     }
 
-    fn disturb_decider(&self, machine: usize, random: &mut Random) {
+    fn inject_control_plane_fault(&self, machine: usize, random: &mut Random) {
         match random.one_in(3) {
-            true => self.decider.cut(machine),
-            false => self.decider.disturb(self.memories.iter().filter_map(Memory::decided).collect(), random),
+            true => self.control_plane.partition(machine),
+            false => self
+                .control_plane
+                .inject_fault(self.durable_states.iter().filter_map(DurableState::config).collect(), random),
         }
     }
 
-    /// Nothing disturbs them any more: all must come into sync, and be equal.
+    /// Clears all faults, then checks that all replicas resync and are identical.
     async fn heal(&self, random: &mut Random) {
-        self.simulation.note("everything works again");
+        self.simulation.note("all faults cleared");
         self.network.heal();
-        self.decider.heal();
+        self.control_plane.heal();
         (0..MACHINES).for_each(|machine| self.start(machine, random));
-        let began = self.simulation.now_ns();
+        let started = self.simulation.now_ns();
         let world = self.simulation.world();
         loop {
-            self.appoint_if_nobody_is(random);
-            if let Some(serving) = self.at_rest() {
-                self.end_hosts(&serving).await;
-                // A machine that is suspended still may have left meanwhile.
-                if self.at_rest().is_some_and(|now| Rc::ptr_eq(&now, &serving)) {
+            self.ensure_primary(random);
+            if let Some(serving) = self.converged() {
+                self.stop_hosts(&serving).await;
+                // A machine that is still suspended may have been removed in the meantime.
+                if self.converged().is_some_and(|now| Rc::ptr_eq(&now, &serving)) {
                     return self.compare(&serving).await;
                 }
             }
-            if self.simulation.now_ns() - began > HEALING.as_nanos() as u64 {
-                return self.fail(format!("after {HEALING:?} there is only {:?}", self.decider.now()));
+            if self.simulation.now_ns() - started > CONVERGENCE_TIMEOUT.as_nanos() as u64 {
+                return self.fail(format!(
+                    "cluster did not converge within {CONVERGENCE_TIMEOUT:?}: {:?}",
+                    self.control_plane.config()
+                ));
             }
             world.sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// Lets hosts end, and what they asked for.
-    async fn end_hosts(&self, volume: &Serving) {
+    /// Stops the workload and waits for its requests to complete.
+    async fn stop_hosts(&self, volume: &ServedVolume) {
         self.closing.set(true);
         while volume.hosts.get() > 0 {
             self.simulation.world().sleep(Duration::from_millis(1)).await;
         }
         for shard in 0..SHARDS {
-            volume.shard(0, shard).expect("all shards are open here").quiesce().await;
+            volume.shard(0, shard).expect("all shards are open").quiesce().await;
         }
     }
 
-    /// Every block is the same on all machines, and what it may be.
-    async fn compare(&self, volume: &Serving) {
+    /// Checks that every block is identical on all machines and matches the model.
+    async fn compare(&self, volume: &ServedVolume) {
         for extent in 0..EXTENTS {
             let id = ExtentId { segment: SEGMENT, index: extent };
-            let shard = volume.shard(0, extent % SHARDS).expect("all shards are open here");
+            let shard = volume.shard(0, extent % SHARDS).expect("all shards are open");
             if let Err(error) = shard.verify(extent).await {
-                return self.fail(format!("extent {extent} cannot be verified: {error}"));
+                return self.fail(format!("failed to verify extent {extent}: {error}"));
             }
             for block in 0..BLOCKS {
-                let one = Blocks::new(block, 1).expect("within the extent");
-                let at = addresses(extent, one).next().expect("one block");
+                let range = Blocks::new(block, 1).expect("block range fits in an extent");
+                let address = addresses(extent, range).next().expect("one block");
                 let mut values = Vec::new();
                 for machine in 0..MACHINES {
                     let opened = self.process(machine).and_then(|process| process.opened.borrow().clone());
-                    let opened = opened.expect("all are in sync");
+                    let opened = opened.expect("in-sync device is open");
                     let lane = opened.peers[(extent % SHARDS) as usize].lane().clone();
-                    values.push(match lane.read(id, one).await {
+                    values.push(match lane.read(id, range).await {
                         Ok(ReadData::Zeroes) => Some(Value::Zero),
-                        Ok(ReadData::Buffer(bytes)) => Value::of(at, &bytes[..BLOCK_BYTES]),
-                        Err(error) => return self.fail(format!("machine {machine} at rest: {error}")),
+                        Ok(ReadData::Buffer(bytes)) => Value::decode(address, &bytes[..BLOCK_BYTES]),
+                        Err(error) => {
+                            return self.fail(format!("failed to read from idle machine {machine}: {error}"));
+                        }
                     });
                 }
                 let model = self.model.borrow();
-                if let Err(violation) = model.at_rest(at, &values) {
+                if let Err(violation) = model.check_replicas(address, &values) {
                     return self.fail(violation.to_string());
                 }
-                let possible = model.possible(at);
+                let possible = model.possible(address);
                 if values[0].is_none_or(|value| !possible.contains(&value)) {
-                    return self.fail(format!("block {at} holds {values:?}, and may hold {possible:?} (D1)"));
+                    return self.fail(format!(
+                        "block {address} holds {values:?}, expected one of {possible:?} (D1)"
+                    ));
                 }
             }
         }
-        self.simulation.note("everything is equal");
+        self.simulation.note("all replicas match");
     }
 }
 

@@ -1,20 +1,20 @@
-//! Fixed seeds of the nodes.
+//! Runs the three-node scenarios with fixed seeds.
 
 use super::*;
-use crate::run::{Plan, play};
+use crate::runner::{Plan, run_seeds};
 
-fn holds(scenario: &dyn Scenario, seeds: u64) {
-    if let Some(failure) = play(scenario, &Plan::new(1, seeds)).failures.first() {
+fn assert_passes(scenario: &dyn Scenario, seeds: u64) {
+    if let Some(failure) = run_seeds(scenario, &Plan::new(1, seeds)).failures.first() {
         panic!("{}{}, seed {}: {:?}", failure.trace, scenario.name(), failure.seed, failure.failure);
     }
 }
 
 #[test]
-fn whoever_serves_reads_what_was_acknowledged() {
-    holds(&Nodes, 8);
+fn acknowledged_writes_survive_failovers() {
+    assert_passes(&Nodes, 8);
 }
 
 #[test]
-fn cases_that_others_got_wrong_are_right() {
-    Case::ALL.iter().for_each(|case| holds(case, 2));
+fn scripted_failure_cases_pass() {
+    Case::ALL.iter().for_each(|case| assert_passes(case, 2));
 }

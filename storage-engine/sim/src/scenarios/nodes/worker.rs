@@ -1,4 +1,4 @@
-//! A host of the volume, where it is served: writes, clears and reads, until somebody else serves.
+//! A simulated host that issues random I/O to one primary until that primary is demoted.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -11,56 +11,60 @@ use ashlar_store::ids::{Blocks, EXTENT_BLOCKS};
 use ashlar_store::lane::ReadData;
 
 use super::Cluster;
-use super::machine::{Process, Serving};
+use super::machine::{Process, ServedVolume};
 use crate::model::{ReadId, WriteId};
 use crate::random::Random;
-use crate::scenarios::bay::{BLOCKS, EXTENTS, SHARDS};
+use crate::scenarios::replica_device::{BLOCKS, EXTENTS, SHARDS};
 use crate::value::Value;
 
-/// Blocks of a request, at most.
+/// Maximum request size in blocks.
 const RANGE_MAX: u64 = 6;
-/// One write in so many is stuck on its way to the target, until its host has long written it on another path.
+/// One in this many writes is delayed on its way to the target and retried by the host on another path.
 const STUCK_ONE_IN: u64 = 30;
-/// After how many microseconds it arrives in the end, at most.
+/// Maximum delay of such a write, in microseconds.
 const STUCK_MAX_US: u64 = 5_000_000;
 
-/// What hosts of a process wait for.
+/// The host requests in flight on one process.
 #[derive(Clone, Default)]
-pub(super) struct Flights(Rc<RefCell<(BTreeSet<WriteId>, BTreeSet<ReadId>)>>);
+pub(super) struct InFlight(Rc<RefCell<(BTreeSet<WriteId>, BTreeSet<ReadId>)>>);
 
-impl Flights {
-    /// The process has ended: nobody will hear what became of them.
+impl InFlight {
+    /// Removes and returns all requests after the process has died.
     pub(super) fn take(&self) -> (BTreeSet<WriteId>, BTreeSet<ReadId>) {
         self.0.take()
     }
 }
 
-/// The model's addresses of some blocks.
+/// Returns the model addresses of a block range.
 pub(super) fn addresses(extent: u32, blocks: Blocks) -> impl Iterator<Item = u64> {
     let first = u64::from(extent) * u64::from(EXTENT_BLOCKS);
     first + u64::from(blocks.first())..first + u64::from(blocks.end())
 }
 
-/// What a host writes, and waits for on whichever path it finds.
+/// A host write, which may be retried on another path.
 #[derive(Debug, Clone, Copy)]
-struct Order {
+struct HostWrite {
     write: WriteId,
     extent: u32,
     blocks: Blocks,
     value: Value,
 }
 
-impl Order {
+impl HostWrite {
     fn new(cluster: &Cluster, extent: u32, blocks: Blocks, value: Value) -> Self {
-        let used = if blocks == Blocks::ALL { Blocks::new(0, BLOCKS).expect("not empty") } else { blocks };
-        let write = cluster.model.borrow_mut().write(addresses(extent, used).map(|at| (at, value)));
+        let used = if blocks == Blocks::ALL {
+            Blocks::new(0, BLOCKS).expect("block range is nonempty")
+        } else {
+            blocks
+        };
+        let write = cluster.model.borrow_mut().write(addresses(extent, used).map(|address| (address, value)));
         Self { write, extent, blocks, value }
     }
 
-    /// Does it here, without a word to the model.
-    async fn execute(self, process: &Process, serving: &Serving) -> Result<(), ShardError> {
+    /// Executes the write without updating the model.
+    async fn execute(self, process: &Process, serving: &ServedVolume) -> Result<(), ShardError> {
         let Self { extent, blocks, value, .. } = self;
-        let shard = serving.shard(0, extent % SHARDS).expect("all shards are open here");
+        let shard = serving.shard(0, extent % SHARDS).expect("all shards are open");
         if value == Value::Zero {
             return shard.clear(extent, blocks).await;
         }
@@ -71,63 +75,63 @@ impl Order {
         shard.write(extent, blocks, buffer.freeze()).await.map(drop)
     }
 
-    /// Does it here. An error if it may have happened or not.
-    async fn carry_out(self, process: &Process, serving: &Serving) -> Result<(), ShardError> {
-        let (cluster, flights) = (&process.cluster, &process.flights.0);
+    /// Executes the write and updates the model. An error means that the outcome is unknown.
+    async fn execute_tracked(self, process: &Process, serving: &ServedVolume) -> Result<(), ShardError> {
+        let (cluster, in_flight) = (&process.cluster, &process.in_flight.0);
         let Self { write, extent, blocks, value } = self;
-        let what = format!("machine {}: {value:x?} extent {extent} blocks {blocks}", process.machine);
-        cluster.simulation.note(what);
-        flights.borrow_mut().0.insert(write);
+        let message = format!("machine {}: {value:x?} extent {extent} blocks {blocks}", process.machine);
+        cluster.simulation.note(message);
+        in_flight.borrow_mut().0.insert(write);
         let outcome = self.execute(process, serving).await;
-        flights.borrow_mut().0.remove(&write);
+        in_flight.borrow_mut().0.remove(&write);
         let mut model = cluster.model.borrow_mut();
         match outcome {
             Ok(()) => model.acknowledge(write),
             Err(ShardError::NoSpace { .. }) => {
-                model.refuse(write);
+                model.reject(write);
                 return Ok(());
             }
-            Err(_) => model.doubt(write),
+            Err(_) => model.mark_in_doubt(write),
         }
         outcome
     }
 
-    /// Does it here, or has the host try once more.
-    async fn send(self, process: &Process, serving: &Serving) -> Result<(), ShardError> {
-        let outcome = self.carry_out(process, serving).await;
+    /// Executes the write, and on failure retries it once on the newest primary.
+    async fn send(self, process: &Process, serving: &ServedVolume) -> Result<(), ShardError> {
+        let outcome = self.execute_tracked(process, serving).await;
         if outcome.is_err() {
-            // Others may have written there since: it is another write of the same.
+            // Other writes may have intervened, so the model treats the retry as a new write.
             let Self { extent, blocks, value, .. } = self;
-            Self::new(&process.cluster, extent, blocks, value).send_elsewhere(&process.cluster);
+            Self::new(&process.cluster, extent, blocks, value).send_to_newest(&process.cluster);
         }
         outcome
     }
 
-    /// On the best of the host's paths.
-    fn send_elsewhere(self, cluster: &Cluster) {
-        let Some((process, serving)) = cluster.newest() else {
-            return cluster.model.borrow_mut().doubt(self.write);
+    /// Sends the write to the newest primary.
+    fn send_to_newest(self, cluster: &Cluster) {
+        let Some((process, serving)) = cluster.newest_primary() else {
+            return cluster.model.borrow_mut().mark_in_doubt(self.write);
         };
-        // Counted from now on: it is under way.
-        process.flights.0.borrow_mut().0.insert(self.write);
+        // Track the write before spawning, in case the process dies first.
+        process.in_flight.0.borrow_mut().0.insert(self.write);
         serving.hosts.set(serving.hosts.get() + 1);
         let world = process.world.clone();
         world.spawn(async move {
-            let _host_gives_up = self.carry_out(&process, &serving).await;
+            let _no_further_retry = self.execute_tracked(&process, &serving).await;
             serving.hosts.set(serving.hosts.get() - 1);
         });
     }
 
-    /// It gets stuck. The host gives its connection up, and with it ends the controller: nothing that arrives later is
-    /// begun, whatever serves here then (PROTOCOL R9).
-    fn gets_stuck(self, process: &Process, pause: Duration) {
-        self.send_elsewhere(&process.cluster);
-        let own = process.clone();
+    /// Simulates a write stuck in the network. The host disconnects and retries elsewhere, which ends the controller,
+    /// so the original must not execute when it arrives (PROTOCOL R9).
+    fn send_delayed(self, process: &Process, delay: Duration) {
+        self.send_to_newest(&process.cluster);
+        let task = process.clone();
         process.world.spawn(async move {
-            own.world.sleep(pause).await;
-            let serving = own.serving.borrow().clone();
-            if let Some(serving) = serving.filter(|_| own.world.bug(Bug::StartLateCommand)) {
-                let _nobody_hears = self.execute(&own, &serving).await;
+            task.world.sleep(delay).await;
+            let serving = task.serving.borrow().clone();
+            if let Some(serving) = serving.filter(|_| task.world.bug(Bug::StartLateCommand)) {
+                let _discarded = self.execute(&task, &serving).await;
             }
         });
     }
@@ -135,47 +139,47 @@ impl Order {
 
 pub(super) struct Worker {
     process: Process,
-    serving: Rc<Serving>,
-    /// It only reads, now and then: where writes wait, old bytes would show.
+    serving: Rc<ServedVolume>,
+    /// Whether this host only reads. It exposes stale reads from a primary whose writes are blocked.
     is_reader: bool,
     random: Random,
 }
 
 impl Worker {
-    pub(super) fn new(process: &Process, serving: &Rc<Serving>, mut random: Random) -> Self {
+    pub(super) fn new(process: &Process, serving: &Rc<ServedVolume>, mut random: Random) -> Self {
         let is_reader = random.one_in(3);
         Self { process: process.clone(), serving: Rc::clone(serving), is_reader, random }
     }
 
-    /// Works until the process ends, another one serves, or the workload ends.
+    /// Issues requests until the process dies, the primary is demoted or the workload is stopped.
     pub(super) async fn work(mut self) {
-        let hosts = Rc::clone(&self.serving);
-        hosts.hosts.set(hosts.hosts.get() + 1);
+        let serving = Rc::clone(&self.serving);
+        serving.hosts.set(serving.hosts.get() + 1);
         self.requests().await;
-        hosts.hosts.set(hosts.hosts.get() - 1);
+        serving.hosts.set(serving.hosts.get() - 1);
     }
 
     async fn requests(&mut self) {
-        while !self.process.cluster.closing.get() && !self.serving.ends.has_happened() {
+        while !self.process.cluster.closing.get() && !self.serving.stopped.is_set() {
             let extent = self.random.below(u64::from(EXTENTS)) as u32;
             let count = self.random.between(1, RANGE_MAX) as u32;
             let first = self.random.below(u64::from(BLOCKS - count + 1)) as u32;
-            let blocks = Blocks::new(first, count).expect("within the extent");
+            let blocks = Blocks::new(first, count).expect("block range fits in an extent");
             if self.is_reader {
                 self.process.world.sleep(Duration::from_micros(self.random.below(40_000))).await;
             }
-            let rest = self.process.cluster.rest_us.get();
-            if rest > 0 {
-                self.process.world.sleep(Duration::from_micros(self.random.below(rest))).await;
+            let think_time = self.process.cluster.think_time_us.get();
+            if think_time > 0 {
+                self.process.world.sleep(Duration::from_micros(self.random.below(think_time))).await;
             }
-            let what = if self.is_reader { 60 } else { self.random.below(100) };
-            let outcome = match what {
+            let choice = if self.is_reader { 60 } else { self.random.below(100) };
+            let outcome = match choice {
                 0..50 => {
                     let value = Value::new(&mut self.random);
-                    self.change(extent, blocks, value).await
+                    self.write(extent, blocks, value).await
                 }
-                50..58 => self.change(extent, blocks, Value::Zero).await,
-                58..60 => self.change(extent, Blocks::ALL, Value::Zero).await,
+                50..58 => self.write(extent, blocks, Value::Zero).await,
+                58..60 => self.write(extent, Blocks::ALL, Value::Zero).await,
                 60..96 => self.read(extent, blocks).await,
                 96..98 => self.flush().await,
                 _ => {
@@ -185,24 +189,25 @@ impl Worker {
             };
             match outcome {
                 Ok(()) => {}
-                Err(ShardError::Deposed { .. }) => return,
-                // The last replica in sync was elsewhere and has gone: only another opening finds its successor.
+                Err(ShardError::Demoted { .. }) => return,
+                // The last in-sync replica was remote and has failed. Only a new takeover can admit its restarted
+                // instance.
                 Err(ShardError::Failed {
-                    cause: PeerError::Stopped { .. } | PeerError::Hung | PeerError::Gone,
+                    cause: PeerError::Stopped { .. } | PeerError::TimedOut | PeerError::Detached,
                     ..
-                }) => return self.process.has_lost_all.set(true),
-                Err(error) => return self.process.cluster.fail(format!("a request failed: {error}")),
+                }) => return self.process.needs_takeover.set(true),
+                Err(error) => return self.process.cluster.fail(format!("request failed: {error}")),
             }
         }
     }
 
-    async fn change(&mut self, extent: u32, blocks: Blocks, value: Value) -> Result<(), ShardError> {
-        let order = Order::new(&self.process.cluster, extent, blocks, value);
+    async fn write(&mut self, extent: u32, blocks: Blocks, value: Value) -> Result<(), ShardError> {
+        let write = HostWrite::new(&self.process.cluster, extent, blocks, value);
         if self.random.one_in(STUCK_ONE_IN) {
-            order.gets_stuck(&self.process, Duration::from_micros(self.random.below(STUCK_MAX_US)));
+            write.send_delayed(&self.process, Duration::from_micros(self.random.below(STUCK_MAX_US)));
             return Ok(());
         }
-        order.send(&self.process, &self.serving).await
+        write.send(&self.process, &self.serving).await
     }
 
     async fn flush(&self) -> Result<(), ShardError> {
@@ -215,17 +220,17 @@ impl Worker {
     }
 
     async fn read(&self, extent: u32, blocks: Blocks) -> Result<(), ShardError> {
-        let (cluster, flights) = (&self.process.cluster, &self.process.flights.0);
+        let (cluster, in_flight) = (&self.process.cluster, &self.process.in_flight.0);
         let read = cluster.model.borrow_mut().read(addresses(extent, blocks));
-        flights.borrow_mut().1.insert(read);
-        let shard = self.serving.shard(0, extent % SHARDS).expect("all shards are open here");
+        in_flight.borrow_mut().1.insert(read);
+        let shard = self.serving.shard(0, extent % SHARDS).expect("all shards are open");
         let outcome = shard.read(extent, blocks).await;
-        flights.borrow_mut().1.remove(&read);
+        in_flight.borrow_mut().1.remove(&read);
         let mut model = cluster.model.borrow_mut();
         let found: Vec<_> = match &outcome {
             Ok(ReadData::Buffer(bytes)) => {
                 let blocks = addresses(extent, blocks).zip(bytes.chunks_exact(BLOCK_BYTES));
-                blocks.map(|(address, bytes)| Value::of(address, bytes)).collect()
+                blocks.map(|(address, bytes)| Value::decode(address, bytes)).collect()
             }
             _ => Vec::new(),
         };
@@ -234,8 +239,8 @@ impl Worker {
             .simulation
             .note(format!("machine {machine}: read extent {extent} blocks {blocks}: {found:x?}"));
         let checked = match outcome {
-            Ok(ReadData::Zeroes) => model.returned_zeroes(read),
-            Ok(ReadData::Buffer(bytes)) => model.returned(read, &bytes),
+            Ok(ReadData::Zeroes) => model.check_zero_read(read),
+            Ok(ReadData::Buffer(bytes)) => model.check_read(read, &bytes),
             Err(error) => {
                 model.read_failed(read);
                 return Err(error);

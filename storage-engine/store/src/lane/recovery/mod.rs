@@ -1,132 +1,137 @@
-//! Opening a lane: what a crash left is made sense of (design §6; PROTOCOL S1, S2, S5, S7).
+//! Crash recovery, which runs each time a lane is opened (design §6; PROTOCOL S1, S2, S5, S7).
 //!
-//! The newest root names the tables as the last checkpoint left them. The journal from its tail on says what happened
-//! since: records whose data has landed are taken at their word, the others are judged by the bytes on the device. The
-//! journal goes on under a new incarnation, and a checkpoint makes it all durable before anyone is served.
+//! Recovery loads the tables from the newest root and replays the journal from its tail. Records below the landed
+//! watermark are trusted; the rest are verified against the data on disk. It then starts a new journal incarnation and
+//! checkpoints the result before serving I/O.
 
-mod judge;
 mod replay;
 mod scan;
+mod verify;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_io::sync::{Line, Notify};
+use ashlar_io::sync::{FifoMutex, Notify};
 use ashlar_io::{BLOCK_BYTES, Bug, Disk, DiskError, Tearing, World};
 
 use self::replay::Replay;
-use super::cache::Cache;
-use super::checkpoint::Close;
-use super::flush::Flushes;
-use super::journal::{Journal, Resume};
+use super::checkpoint::CloseExtents;
+use super::checksum_cache::ChecksumCache;
+use super::flush::FlushCoalescer;
+use super::journal::{Journal, ResumePoint};
 use super::slabs::{Claim, Owner, SlabMap};
 use super::staging::Staging;
 use super::suspects::Suspects;
 use super::tables::{ShardState, Tables};
-use super::types::{LaneConfig, LaneError, LaneSite};
-use super::{Inner, Lane, many, retry};
-use crate::format::{BadBlock, Entry, PageRef, Place, Root, RootHeader, Slab, SlabEntry, Slot, table};
+use super::types::{LaneConfig, LaneError, LaneLocation};
+use super::{Inner, Lane, retry, try_for_each_concurrent};
+use crate::format::{
+    BadBlock, BlockLocation, Entry, PageRef, Root, RootHeader, Slab, SlabEntry, Slot, table,
+};
 
-/// Table pages that are read at a time.
+/// Maximum concurrent table page reads.
 const PAGES_IN_FLIGHT: usize = 32;
 
-/// A lane cannot be opened as it is.
+/// Error from recovering a lane.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The device failed.
+    /// Disk I/O failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// Both roots are bad.
+    /// Both root slots are corrupt.
     #[error(
-        "both roots of lane {lane} are bad: {even}; {odd}. `ashlar device check` says what else is; what the device held must be rebuilt from other replicas"
+        "both roots of lane {lane} are corrupt ({even}; {odd}); run `ashlar device check` for details; \
+         the device must be rebuilt from other replicas"
     )]
     NoRoot {
         /// The lane.
         lane: u32,
-        /// What is wrong with the one.
+        /// Error for the even slot.
         even: BadBlock,
-        /// What is wrong with the other.
+        /// Error for the odd slot.
         odd: BadBlock,
     },
-    /// A table page is bad.
+    /// A table page is corrupt.
     #[error(
-        "table page {page} of slab {slab} is bad: {cause}. What the device held must be rebuilt from other replicas"
+        "table page {page} of slab {slab} is corrupt: {cause}; the device must be rebuilt from other replicas"
     )]
     BadTable {
         /// The slab.
         slab: u32,
         /// The page.
         page: u32,
-        /// What is wrong.
+        /// The decoding error.
         cause: BadBlock,
     },
-    /// Two lanes have the same slab: what the one or the other has there was overwritten.
+    /// Two lanes own the same slab and may have overwritten each other's data.
     #[error(
-        "slab {slab} belongs to lane {lane} and to lane {other}. What the device held must be rebuilt from other replicas"
+        "slab {slab} is owned by both lane {lane} and lane {other}; the device must be rebuilt from other replicas"
     )]
-    TwoOwners {
+    SlabConflict {
         /// The slab.
         slab: u32,
-        /// The lane that is opened.
+        /// The lane being opened.
         lane: u32,
-        /// The lane that its header names.
+        /// The lane named in the slab header.
         other: u32,
     },
-    /// The journal lacks a block that was acknowledged (PROTOCOL S5): what it recorded is lost here.
+    /// An acknowledged journal block is missing, so its records are lost (PROTOCOL S5).
     #[error(
-        "journal block {missing} of lane {lane} is missing although it was durable: this replica is stale and must be rebuilt from other replicas"
+        "durable journal block {missing} of lane {lane} is missing; this replica is stale and must be \
+         rebuilt from other replicas"
     )]
     Gap {
         /// The lane.
         lane: u32,
-        /// The block.
+        /// Sequence number of the missing block.
         missing: u64,
     },
-    /// The journal is full from the only root that is left: the newer one, which gave up a part of it, was lost.
+    /// The newest root was lost, and the journal is full as measured from the older root's tail.
     #[error(
-        "the journal of lane {lane} has no room because a root was lost: this replica must be rebuilt from other replicas"
+        "journal of lane {lane} is full because its newest root was lost; this replica must be rebuilt \
+         from other replicas"
     )]
-    NoRoom {
+    JournalFull {
         /// The lane.
         lane: u32,
     },
-    /// What was recovered could not be made durable.
-    #[error("what was recovered could not be written: {0}")]
+    /// The recovered state could not be made durable.
+    #[error("failed to persist recovered state: {0}")]
     Lane(#[from] LaneError),
 }
 
 impl<W: World> Lane<W> {
-    /// Opens a lane after whatever happened to it. When this returns everything that was found is durable, and
-    /// [`Lane::reports`] says what replication has to settle.
+    /// Opens and recovers a lane. On return the recovered state is durable, and [`Lane::reports`] lists the records
+    /// that replication must reconcile.
     ///
     /// # Errors
-    /// What cannot be made sense of, and what helps.
+    /// Fails on an I/O error or unrecoverable metadata corruption.
     pub async fn open(
         world: W,
         disk: W::Disk,
-        site: LaneSite,
+        site: LaneLocation,
         slabs: Arc<SlabMap>,
         config: LaneConfig,
     ) -> Result<Self, OpenError> {
-        // What a process that was killed left in a volatile cache is read here, and the first new journal block calls
-        // it durable (PROTOCOL S5, S6).
+        // A killed process may have left unflushed writes in the device cache. Recovery reads them and the first new
+        // journal block declares them durable, so flush first (PROTOCOL S5, S6).
         if disk.geometry().volatile_cache {
             disk.flush().await?;
         }
         let root = read_root(&world, &disk, &site).await?;
-        let (mut tables, lost) = read_tables(&world, &disk, &site, &slabs, &root).await?;
+        let (mut tables, lost_headers) = read_tables(&world, &disk, &site, &slabs, &root).await?;
         for entry in &root.shards {
             tables.add_shard(entry.slot, ShardState::from_entry(entry));
         }
-        let cache = Cache::new(config.cache_pages);
-        let mut replay = Replay::new(tables, cache, site.lane, Arc::clone(&slabs), lost);
+        let cache = ChecksumCache::new(config.cache_pages);
+        let mut replay = Replay::new(tables, cache, site.lane, Arc::clone(&slabs), lost_headers);
         let end = scan::journal(&world, &disk, &site, &root, &mut replay).await?;
         if end.sequence - root.tail >= site.layout.journal(site.lane).blocks {
-            return Err(OpenError::NoRoom { lane: site.lane });
+            return Err(OpenError::JournalFull { lane: site.lane });
         }
-        let resume = Resume {
+        let resume = ResumePoint {
             sequence: end.sequence,
             tail: root.tail,
             record: end.next_record,
@@ -139,12 +144,12 @@ impl<W: World> Lane<W> {
             previous_crc: end.crc,
         };
         let journal = Journal::new(world.clone(), disk.clone(), (site, config.early_bytes), resume);
-        journal.set_firsts(end.firsts);
-        let Replay { tables, cache, window, tails, released, lost, disputed, .. } = replay;
+        journal.set_first_records(end.first_records);
+        let Replay { tables, cache, window, tails, released, lost_headers, conflict: disputed, .. } = replay;
         if let Some((slab, other)) = disputed {
-            return Err(OpenError::TwoOwners { slab: slab.0, lane: site.lane, other });
+            return Err(OpenError::SlabConflict { slab: slab.0, lane: site.lane, other });
         }
-        let tears = config.torn_prone || disk.geometry().tearing == Tearing::Torn;
+        let stage_writes = config.non_atomic_writes || disk.geometry().tearing == Tearing::Torn;
         let mut inner = Inner {
             world: world.clone(),
             disk,
@@ -154,44 +159,44 @@ impl<W: World> Lane<W> {
             journal,
             tables: RefCell::new(tables),
             cache: RefCell::new(cache),
-            flushes: Rc::new(Flushes::default()),
+            flushes: Rc::new(FlushCoalescer::default()),
             suspects: RefCell::new(Suspects::default()),
-            fresh: RefCell::default(),
-            tears,
+            first_writes: RefCell::default(),
+            stage_writes,
             staging: Staging::default(),
             reports: Vec::new(),
             changed: Notify::new(),
-            claims: Line::new(),
-            // Extents that nobody wrote since opening have idled for two checkpoints at the third.
+            allocation_lock: FifoMutex::new(),
+            // Recovered extents have `last_write` 0, so they already count as idle for one checkpoint.
             checkpoints: Cell::new(1),
             root_generation: Cell::new(root.generation),
             closing: Cell::new(false),
-            ended: Notify::new(),
+            task_finished: Notify::new(),
             tasks: Cell::new(0),
             metadata_writes: Cell::new(0),
             lost_pages: Cell::new(0),
         };
-        let bad = inner.judge(window).await?;
+        let bad = inner.resolve_in_doubt(window).await?;
         inner.reports = inner.report(tails, &bad).await?;
-        inner.suspect_open_extents();
+        inner.mark_open_extents_suspect();
         let inner = Rc::new(inner);
-        let marks: Rc<dyn super::journal::Marks<W::Buffer>> = Rc::clone(&inner) as _;
+        let marks: Rc<dyn super::journal::MarkSource<W::Buffer>> = Rc::clone(&inner) as _;
         inner.journal.set_marks(&marks);
-        inner.restore_headers(lost).await?;
+        inner.restore_headers(lost_headers).await?;
         inner.begin_incarnation(released).await?;
-        if tears {
-            inner.reserve_copies().await?;
+        if stage_writes {
+            inner.reserve_staging_extents().await?;
         }
-        inner.background(Rc::clone(&inner).checkpoints());
-        inner.background(Rc::clone(&inner).tick());
+        inner.spawn_background(Rc::clone(&inner).checkpoint_loop());
+        inner.spawn_background(Rc::clone(&inner).tick());
         Ok(Self(inner))
     }
 }
 
 impl<W: World> Inner<W> {
-    /// PROTOCOL S2: in extents that were open, data may have landed whose record did not. In single-replica mode
-    /// records are durable first, so there it cannot.
-    fn suspect_open_extents(&self) {
+    /// Marks open extents as suspect, because data may have been written without its record (PROTOCOL S2). This cannot
+    /// happen in single-replica mode, where records are written first.
+    fn mark_open_extents_suspect(&self) {
         if self.world.bug(Bug::ForgetSuspect) {
             return;
         }
@@ -199,21 +204,21 @@ impl<W: World> Inner<W> {
         let mut suspects = self.suspects.borrow_mut();
         let open: Vec<_> = tables.open.iter().copied().collect();
         for extent in open {
-            let place = tables.place(extent);
-            let single = tables.shards.get(&place.shard).is_some_and(|shard| shard.single);
-            let suspect = place.suspect && !self.world.bug(Bug::SuspectInMemoryOnly);
+            let info = tables.info(extent);
+            let single = tables.shards.get(&info.shard).is_some_and(|shard| shard.single);
+            let suspect = info.suspect && !self.world.bug(Bug::SuspectInMemoryOnly);
             if single && !suspect {
                 continue;
             }
-            tables.change(extent).suspect = true;
+            tables.modify(extent).suspect = true;
             suspects.add(extent);
         }
     }
 
-    /// Writes headers of slabs again that the lane has by its root or journal, and that were bad (PROTOCOL S7).
-    async fn restore_headers(&self, lost: Vec<(Slab, u64)>) -> Result<(), OpenError> {
+    /// Rewrites lost headers of slabs that the lane owns according to its root or journal (PROTOCOL S7).
+    async fn restore_headers(&self, lost_headers: Vec<(Slab, u64)>) -> Result<(), OpenError> {
         let mut restored = 0;
-        for (slab, generation) in lost {
+        for (slab, generation) in lost_headers {
             let kept = self.tables.borrow().slabs.get(slab).is_some_and(|kept| kept.generation == generation);
             if kept {
                 let owner = Owner { lane: Some(self.site.lane), generation };
@@ -222,28 +227,28 @@ impl<W: World> Inner<W> {
             }
         }
         if restored > 0 {
-            let LaneSite { device, lane, .. } = self.site;
-            tracing::warn!(%device, lane, slabs = restored, "bad headers of slabs were written again");
+            let LaneLocation { device, lane, .. } = self.site;
+            tracing::warn!(%device, lane, slabs = restored, "repaired corrupt slab headers");
         }
         Ok(())
     }
 
-    /// PROTOCOL S5: before anything else a block of a new incarnation; then checkpoints until everything that was
-    /// recovered is durable, and the tail behind it.
+    /// Writes the first block of a new incarnation (PROTOCOL S5), then checkpoints until the tail has passed the
+    /// recovered blocks.
     async fn begin_incarnation(self: &Rc<Self>, released: Vec<(Slab, u64)>) -> Result<(), OpenError> {
         let barrier = self.journal.barrier();
-        self.journal.durable(&barrier).await?;
+        self.journal.wait_durable(&barrier).await?;
         self.flush().await?;
         loop {
             let before = self.journal.tail();
-            self.checkpoint(Close::Idle).await?;
-            // A full journal has no room for copies of all records that are not committed: they go in parts. One that
-            // has room for none gets it when some of them are.
-            if self.journal.is_renewed() || self.journal.tail() == before {
+            self.checkpoint(CloseExtents::Idle).await?;
+            // A nearly full journal needs several checkpoints to carry all uncommitted records forward. If none fit,
+            // stop: space becomes available as records are committed.
+            if self.journal.tail_in_current_incarnation() || self.journal.tail() == before {
                 break;
             }
         }
-        // Releases that were durable and not told the others yet (S7).
+        // Finish releases that were journaled but not yet written to the slab header (S7).
         for (slab, generation) in released {
             let owner = Owner { lane: None, generation: generation + 1 };
             self.slabs.write_header(&self.world, &self.disk, slab, owner).await?;
@@ -253,8 +258,8 @@ impl<W: World> Inner<W> {
     }
 }
 
-/// Reads the newer of the two roots that is good throughout.
-async fn read_root<W: World>(world: &W, disk: &W::Disk, site: &LaneSite) -> Result<Root, OpenError> {
+/// Reads the newest valid root.
+async fn read_root<W: World>(world: &W, disk: &W::Disk, site: &LaneLocation) -> Result<Root, OpenError> {
     let even = read_root_slot(world, disk, site, Slot::Even).await;
     let odd = read_root_slot(world, disk, site, Slot::Odd).await;
     match retry::either_slot(even, odd)?.into() {
@@ -267,7 +272,7 @@ async fn read_root<W: World>(world: &W, disk: &W::Disk, site: &LaneSite) -> Resu
 async fn read_root_slot<W: World>(
     world: &W,
     disk: &W::Disk,
-    site: &LaneSite,
+    site: &LaneLocation,
     slot: Slot,
 ) -> Result<Result<Root, BadBlock>, DiskError> {
     let area = site.layout.root(site.lane, slot);
@@ -279,88 +284,90 @@ async fn read_root_slot<W: World>(
     };
     let blocks = header.body_blocks();
     let mut body = Vec::with_capacity(blocks as usize * BLOCK_BYTES);
-    let mut at = 0;
-    while at < blocks {
-        let count = (blocks - at).min(W::MAX_BUFFER_BLOCKS as u64);
+    let mut offset = 0;
+    while offset < blocks {
+        let count = (blocks - offset).min(W::MAX_BUFFER_BLOCKS as u64);
         let buffer = world.spare_buffer(count as usize);
-        let (result, buffer) = retry::read(world, disk, area.first + 1 + at, buffer).await;
+        let (result, buffer) = retry::read(world, disk, area.first + 1 + offset, buffer).await;
         result?;
         body.extend_from_slice(&buffer);
-        at += count;
+        offset += count;
     }
     Ok(header.decode_body(&body, &site.layout))
 }
 
-/// Reads what the root names of the slabs that the lane owns, and says which of their headers are bad. Slabs that it
-/// took since are empty as far as tables are concerned (S7).
+/// Loads the tables of the lane's slabs, and returns them with the slabs whose headers were lost. Slabs acquired after
+/// the checkpoint start out empty (S7).
 async fn read_tables<W: World>(
     world: &W,
     disk: &W::Disk,
-    site: &LaneSite,
+    site: &LaneLocation,
     slabs: &SlabMap,
     root: &Root,
 ) -> Result<(Tables, Vec<(Slab, u64)>), OpenError> {
     let tables = RefCell::new(Tables::new(site.layout));
     let mut entries = Vec::new();
-    let mut lost = Vec::new();
+    let mut lost_headers = Vec::new();
     for entry in &root.slabs {
         match slabs.claim(entry.slab, site.lane, entry.owner_generation) {
-            Claim::Agreed => entries.push(entry),
-            Claim::Lost => {
+            Claim::Confirmed => entries.push(entry),
+            Claim::HeaderLost => {
                 entries.push(entry);
-                lost.push((entry.slab, entry.owner_generation));
+                lost_headers.push((entry.slab, entry.owner_generation));
             }
-            // PROTOCOL S7: what an older owner had is not ours any more.
+            // PROTOCOL S7: entries from an older owner generation must be ignored.
             _ if world.bug(Bug::ReplayOldOwner) => entries.push(entry),
             Claim::Outdated => {}
-            Claim::Disputed(other) => {
-                return Err(OpenError::TwoOwners { slab: entry.slab.0, lane: site.lane, other });
+            Claim::Conflict(other) => {
+                return Err(OpenError::SlabConflict { slab: entry.slab.0, lane: site.lane, other });
             }
         }
     }
-    many(&entries, PAGES_IN_FLIGHT, async |entry: &&SlabEntry| {
-        let held = read_slab(world, disk, site, entry).await?;
-        tables.borrow_mut().add_slab(entry.slab, entry.owner_generation, entry.pages.clone(), &held);
+    try_for_each_concurrent(&entries, PAGES_IN_FLIGHT, async |entry: &&SlabEntry| {
+        let table_entries = read_slab(world, disk, site, entry).await?;
+        tables.borrow_mut().add_slab(entry.slab, entry.owner_generation, entry.pages.clone(), &table_entries);
         Ok::<_, OpenError>(())
     })
     .await?;
     let mut tables = tables.into_inner();
-    for (slab, generation) in slabs.of(site.lane) {
+    for (slab, generation) in slabs.owned_by(site.lane) {
         if tables.slabs.get(slab).is_none() {
             tables.add_slab(slab, generation, vec![None; site.layout.table_pages() as usize], &[]);
         }
     }
-    Ok((tables, lost))
+    Ok((tables, lost_headers))
 }
 
 async fn read_slab<W: World>(
     world: &W,
     disk: &W::Disk,
-    site: &LaneSite,
+    site: &LaneLocation,
     entry: &SlabEntry,
 ) -> Result<Vec<Entry>, OpenError> {
-    let mut held = Vec::new();
+    let mut entries = Vec::new();
     let layout = site.layout.slab(entry.slab);
     for (page, expected) in (0u32..).zip(&entry.pages) {
         match expected {
-            None => held.resize(held.len() + layout.entries(page) as usize, Entry::default()),
-            Some(expected) => held.extend(read_page(world, disk, site, (entry.slab, page), *expected).await?),
+            None => entries.resize(entries.len() + layout.entries(page) as usize, Entry::default()),
+            Some(expected) => {
+                entries.extend(read_page(world, disk, site, (entry.slab, page), *expected).await?)
+            }
         }
     }
-    Ok(held)
+    Ok(entries)
 }
 
 async fn read_page<W: World>(
     world: &W,
     disk: &W::Disk,
-    site: &LaneSite,
+    site: &LaneLocation,
     (slab, page): (Slab, u32),
     expected: PageRef,
 ) -> Result<Vec<Entry>, OpenError> {
     let address = site.layout.slab(slab).table_page(page, Slot::of(expected.generation));
     let (result, buffer) = retry::read(world, disk, address, world.spare_buffer(1)).await;
     result?;
-    let place = Place { device: site.device, address };
-    table::decode_page(&buffer, place, expected, &site.layout, (slab, page))
+    let location = BlockLocation { device: site.device, address };
+    table::decode_page(&buffer, location, expected, &site.layout, (slab, page))
         .map_err(|cause| OpenError::BadTable { slab: slab.0, page, cause })
 }

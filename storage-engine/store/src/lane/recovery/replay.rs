@@ -1,65 +1,65 @@
-//! Applies journal records to the tables, those whose data is known to have landed at once (PROTOCOL S1).
+//! Journal replay. Records are applied to the tables as soon as the landed watermark covers them (PROTOCOL S1).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use super::super::cache::Cache;
+use super::super::checksum_cache::ChecksumCache;
 use super::super::slabs::{Claim, SlabMap};
-use super::super::tables::{Life, Openness, ShardState, Tables, Uncommitted, UncommittedKind};
+use super::super::tables::{ExtentState, OpenState, ShardState, Tables, Uncommitted, UncommittedKind};
 use super::super::types::ShardSlot;
-use crate::checksum::Stored;
-use crate::format::{Extent, JournalBlock, Record, Slab, Subject};
+use crate::checksum::Checksum;
+use crate::format::{ChangeSubject, Extent, JournalBlock, Record, Slab};
 use crate::ids::{Blocks, ExtentId, Version};
 
-/// A record about an extent, kept in order until it is known whether the data of those before landed.
-pub(super) enum Doubtful {
+/// An extent record, queued in journal order until the landed watermark passes it.
+pub(super) enum PendingRecord {
     Write {
-        subject: Subject,
+        subject: ChangeSubject,
         blocks: Blocks,
-        sums: SmallVec<[Stored; 4]>,
+        checksums: SmallVec<[Checksum; 4]>,
     },
     Zero {
-        subject: Subject,
+        subject: ChangeSubject,
         blocks: Blocks,
     },
     Allocate {
-        subject: Subject,
-        holds: ExtentId,
+        subject: ChangeSubject,
+        extent_id: ExtentId,
     },
     Free {
-        subject: Subject,
+        subject: ChangeSubject,
     },
     SetOpen {
         extent: Extent,
-        open: Openness,
+        open: OpenState,
     },
     Verified {
         extent: Extent,
     },
-    /// Copies of blocks that may be torn (PROTOCOL S9).
+    /// Staged copy of blocks that may be torn (PROTOCOL S9).
     Staged {
         extent: Extent,
         blocks: Blocks,
-        at: u64,
+        address: u64,
     },
 }
 
-/// See the module.
+/// State accumulated during journal replay.
 pub(super) struct Replay {
     pub(super) tables: Tables,
-    pub(super) cache: Cache,
+    pub(super) cache: ChecksumCache,
     /// Records whose data is not known to have landed, with their numbers.
-    pub(super) window: VecDeque<(u64, Doubtful)>,
-    /// By shard, what is above its commit watermark.
+    pub(super) window: VecDeque<(u64, PendingRecord)>,
+    /// Records above the commit watermark, by shard.
     pub(super) tails: BTreeMap<ShardSlot, Vec<Uncommitted>>,
-    /// Slabs whose release is durable here, and their generations until then.
+    /// Slabs with a journaled release, and their generations before it.
     pub(super) released: Vec<(Slab, u64)>,
-    /// Slabs of the lane whose headers are bad, and their generations.
-    pub(super) lost: Vec<(Slab, u64)>,
-    /// A slab of the lane that another lane has, too.
-    pub(super) disputed: Option<(Slab, u32)>,
+    /// Owned slabs whose headers were lost, and their generations.
+    pub(super) lost_headers: Vec<(Slab, u64)>,
+    /// A slab that is also owned by another lane, and that lane.
+    pub(super) conflict: Option<(Slab, u32)>,
     lane: u32,
     slabs: Arc<SlabMap>,
 }
@@ -67,10 +67,10 @@ pub(super) struct Replay {
 impl Replay {
     pub(super) fn new(
         tables: Tables,
-        cache: Cache,
+        cache: ChecksumCache,
         lane: u32,
         slabs: Arc<SlabMap>,
-        lost: Vec<(Slab, u64)>,
+        lost_headers: Vec<(Slab, u64)>,
     ) -> Self {
         Self {
             tables,
@@ -78,75 +78,83 @@ impl Replay {
             window: VecDeque::new(),
             tails: BTreeMap::new(),
             released: Vec::new(),
-            lost,
-            disputed: None,
+            lost_headers,
+            conflict: None,
             lane,
             slabs,
         }
     }
 
-    /// Takes a block in. Its landed mark settles records of blocks before, and its own: they waited for their turn to
-    /// go out while their data landed.
+    /// Replays one block. Its landed watermark may also cover its own records, whose data can complete while the block
+    /// waits to be submitted.
     pub(super) fn block(&mut self, block: &JournalBlock<'_>) {
-        self.settle(block.header.landed);
+        self.apply_landed(block.header.landed);
         for (number, record) in block.records() {
-            self.record(number, &record);
+            self.replay_record(number, &record);
         }
-        self.settle(block.header.landed);
+        self.apply_landed(block.header.landed);
     }
 
-    fn settle(&mut self, landed: u64) {
+    fn apply_landed(&mut self, landed: u64) {
         while let Some((number, _)) = self.window.front() {
             if *number >= landed {
                 break;
             }
             if let Some((_, record)) = self.window.pop_front() {
-                apply(&mut self.tables, &mut self.cache, &record, Sums::AllLanded);
+                apply(&mut self.tables, &mut self.cache, &record, WriteState::Landed);
             }
         }
     }
 
-    fn record(&mut self, number: u64, record: &Record<'_>) {
-        match record {
-            Record::Write { subject, blocks, sums } => {
-                let sums: SmallVec<[Stored; 4]> = sums.iter().collect();
-                let kind = UncommittedKind::Write { blocks: *blocks, sums: sums.clone() };
-                self.tail(number, *subject, kind);
+    fn replay_record(&mut self, number: u64, replay_record: &Record<'_>) {
+        match replay_record {
+            Record::Write { subject, blocks, checksums } => {
+                let checksums: SmallVec<[Checksum; 4]> = checksums.iter().collect();
+                let kind = UncommittedKind::Write { blocks: *blocks, checksums: checksums.clone() };
+                self.track_uncommitted(number, *subject, kind);
                 if !subject.carried {
                     let blocks = *blocks;
-                    self.window.push_back((number, Doubtful::Write { subject: *subject, blocks, sums }));
+                    self.window
+                        .push_back((number, PendingRecord::Write { subject: *subject, blocks, checksums }));
                 }
             }
             Record::Zero { subject, blocks } => {
                 let kind = UncommittedKind::Zero { blocks: *blocks };
-                self.tail(number, *subject, kind);
+                self.track_uncommitted(number, *subject, kind);
                 if !subject.carried {
                     let blocks = *blocks;
-                    self.window.push_back((number, Doubtful::Zero { subject: *subject, blocks }));
+                    self.window.push_back((number, PendingRecord::Zero { subject: *subject, blocks }));
                 }
             }
-            Record::Allocate { subject, holds } => {
-                self.window.push_back((number, Doubtful::Allocate { subject: *subject, holds: *holds }));
+            Record::Allocate { subject, extent_id } => {
+                self.window.push_back((
+                    number,
+                    PendingRecord::Allocate { subject: *subject, extent_id: *extent_id },
+                ));
             }
             Record::Free { subject } => {
-                self.tail(number, *subject, UncommittedKind::Free);
+                self.track_uncommitted(number, *subject, UncommittedKind::Free);
                 if !subject.carried {
-                    self.window.push_back((number, Doubtful::Free { subject: *subject }));
+                    self.window.push_back((number, PendingRecord::Free { subject: *subject }));
                 }
             }
             Record::Empty { shard, version, .. } => {
-                self.tail(number, Subject::of_nothing(*shard, *version), UncommittedKind::Empty);
+                self.track_uncommitted(
+                    number,
+                    ChangeSubject::empty(*shard, *version),
+                    UncommittedKind::Empty,
+                );
             }
-            Record::Open { extent } => self.set_open(number, *extent, Openness::Open),
-            Record::Close { extent } => self.set_open(number, *extent, Openness::Closed),
+            Record::Open { extent } => self.set_open(number, *extent, OpenState::Open),
+            Record::Close { extent } => self.set_open(number, *extent, OpenState::Closed),
             Record::Verified { extent } => {
-                self.window.push_back((number, Doubtful::Verified { extent: *extent }));
+                self.window.push_back((number, PendingRecord::Verified { extent: *extent }));
             }
-            Record::Staged { extent, blocks, at } => {
-                let staged = Doubtful::Staged { extent: *extent, blocks: *blocks, at: *at };
+            Record::Staged { extent, blocks, address } => {
+                let staged = PendingRecord::Staged { extent: *extent, blocks: *blocks, address: *address };
                 self.window.push_back((number, staged));
             }
-            Record::Committed { shard, version } => self.committed(*shard, *version),
+            Record::Committed { shard, version } => self.mark_committed(*shard, *version),
             Record::Shard(entry) => {
                 let mut state = ShardState::from_entry(entry);
                 if let Some(known) = self.tables.shards.get(&entry.slot).filter(|known| known.id == state.id)
@@ -154,17 +162,17 @@ impl Replay {
                     state.commit(known.committed);
                 }
                 self.tables.add_shard(entry.slot, state);
-                self.committed(entry.slot, entry.committed);
+                self.mark_committed(entry.slot, entry.committed);
             }
-            Record::ShardForgotten { shard } => {
+            Record::ShardRemoved { shard } => {
                 self.tables.remove_shard(*shard);
                 self.tails.remove(shard);
             }
-            Record::SlabTaken { slab, generation } => self.slab_taken(*slab, *generation),
+            Record::SlabAcquired { slab, generation } => self.slab_acquired(*slab, *generation),
             Record::SlabReleased { slab, generation } => {
-                let ours = self.tables.slabs.get(*slab).is_some_and(|state| state.generation == *generation);
-                if ours {
-                    self.settle_slab(*slab);
+                let owned = self.tables.slabs.get(*slab).is_some_and(|state| state.generation == *generation);
+                if owned {
+                    self.clear_slab(*slab);
                     self.tables.remove_slab(*slab);
                     self.released.push((*slab, *generation));
                 }
@@ -172,40 +180,41 @@ impl Replay {
         }
     }
 
-    /// The slab's header says who owns it, and was written before the record: if it does not, it is bad.
-    fn slab_taken(&mut self, slab: Slab, generation: u64) {
+    /// Replays a slab acquisition. The header is written before the record, so an older header means that the current
+    /// one was lost.
+    fn slab_acquired(&mut self, slab: Slab, generation: u64) {
         if self.tables.slabs.get(slab).is_some() {
             return;
         }
         match self.slabs.claim(slab, self.lane, generation) {
-            Claim::Lost => {
+            Claim::HeaderLost => {
                 let pages = vec![None; self.tables.layout.table_pages() as usize];
                 self.tables.add_slab(slab, generation, pages, &[]);
-                self.lost.push((slab, generation));
+                self.lost_headers.push((slab, generation));
             }
-            Claim::Disputed(other) => self.disputed = Some((slab, other)),
-            Claim::Agreed | Claim::Outdated => {}
+            Claim::Conflict(other) => self.conflict = Some((slab, other)),
+            Claim::Confirmed | Claim::Outdated => {}
         }
     }
 
-    /// A slab is released with nothing in it: its records are settled, whatever landed. Those that free its extents may
-    /// be among them.
-    fn settle_slab(&mut self, slab: Slab) {
+    /// Drops the pending records of a released slab and frees its extents. Only empty slabs are released, but the free
+    /// records may still be pending.
+    fn clear_slab(&mut self, slab: Slab) {
         let layout = self.tables.layout;
         self.window.retain(|(_, record)| layout.slab_of(record.extent()).0 != slab);
         for extent in layout.extents_of(slab) {
-            self.cache.forget(extent);
-            if self.tables.place(extent).life != Life::Free {
-                self.tables.freed(extent);
+            self.cache.remove(extent);
+            if self.tables.info(extent).state != ExtentState::Free {
+                self.tables.finish_free(extent);
             }
         }
     }
 
-    fn set_open(&mut self, number: u64, extent: Extent, open: Openness) {
-        self.window.push_back((number, Doubtful::SetOpen { extent, open }));
+    fn set_open(&mut self, number: u64, extent: Extent, open: OpenState) {
+        self.window.push_back((number, PendingRecord::SetOpen { extent, open }));
     }
 
-    fn committed(&mut self, shard: ShardSlot, version: Version) {
+    fn mark_committed(&mut self, shard: ShardSlot, version: Version) {
         if let Some(state) = self.tables.shards.get_mut(&shard) {
             state.commit(version);
         }
@@ -214,15 +223,16 @@ impl Replay {
         }
     }
 
-    fn tail(&mut self, record: u64, subject: Subject, kind: UncommittedKind) {
+    fn track_uncommitted(&mut self, record: u64, subject: ChangeSubject, kind: UncommittedKind) {
         let Some(state) = self.tables.shards.get(&subject.shard) else { return };
         if subject.version <= state.committed {
             return;
         }
         let tail = self.tails.entry(subject.shard).or_default();
-        // Carried forward, and the checkpoint did not come to its end: it is here twice.
+        // A record appears twice if it was carried forward by an interrupted checkpoint.
         if subject.carried || matches!(kind, UncommittedKind::Empty) {
-            let is_same = |old: &Subject| (old.version, old.origin) == (subject.version, subject.origin);
+            let is_same =
+                |old: &ChangeSubject| (old.version, old.origin) == (subject.version, subject.origin);
             if let Some(old) = tail.iter_mut().find(|old| is_same(&old.subject)) {
                 old.record = record;
                 return;
@@ -232,77 +242,82 @@ impl Replay {
     }
 }
 
-impl Doubtful {
+impl PendingRecord {
     pub(super) fn extent(&self) -> Extent {
         match self {
-            Doubtful::Write { subject, .. }
-            | Doubtful::Zero { subject, .. }
-            | Doubtful::Allocate { subject, .. }
-            | Doubtful::Free { subject } => subject.extent,
-            Doubtful::SetOpen { extent, .. }
-            | Doubtful::Verified { extent }
-            | Doubtful::Staged { extent, .. } => *extent,
+            PendingRecord::Write { subject, .. }
+            | PendingRecord::Zero { subject, .. }
+            | PendingRecord::Allocate { subject, .. }
+            | PendingRecord::Free { subject } => subject.extent,
+            PendingRecord::SetOpen { extent, .. }
+            | PendingRecord::Verified { extent }
+            | PendingRecord::Staged { extent, .. } => *extent,
         }
     }
 }
 
-/// Whether a write's checksums are taken at their word.
+/// Whether a write record's checksums can be trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sums {
+pub(super) enum WriteState {
     /// The data has landed.
-    AllLanded,
-    /// Bytes decide: see `judge`.
-    Judged,
+    Landed,
+    /// The data on disk must be checked; see the `verify` module.
+    InDoubt,
 }
 
 /// Applies one record to the tables.
-pub(super) fn apply(tables: &mut Tables, cache: &mut Cache, record: &Doubtful, sums_are: Sums) {
+pub(super) fn apply(
+    tables: &mut Tables,
+    cache: &mut ChecksumCache,
+    record: &PendingRecord,
+    write_state: WriteState,
+) {
     let extent = record.extent();
     if !tables.owns(extent) {
         return;
     }
-    if let Doubtful::Allocate { holds, subject } = record {
-        cache.forget(extent);
-        tables.hold(extent, *holds, subject.shard, Life::Held);
-        tables.change(extent).last = subject.version;
+    if let PendingRecord::Allocate { extent_id, subject } = record {
+        cache.remove(extent);
+        tables.assign(extent, *extent_id, subject.shard, ExtentState::Allocated);
+        tables.modify(extent).last = subject.version;
         return;
     }
-    // The table is newer than this record: what it was about has gone.
-    if tables.place(extent).life != Life::Held {
+    // The table is newer than this record and the extent has since been freed.
+    if tables.info(extent).state != ExtentState::Allocated {
         return;
     }
     match record {
-        Doubtful::Allocate { .. } | Doubtful::Staged { .. } => {}
-        Doubtful::Free { .. } => {
-            cache.forget(extent);
-            tables.freed(extent);
+        PendingRecord::Allocate { .. } | PendingRecord::Staged { .. } => {}
+        PendingRecord::Free { .. } => {
+            cache.remove(extent);
+            tables.finish_free(extent);
         }
-        Doubtful::SetOpen { open, .. } => {
-            let place = tables.change(extent);
-            place.open = *open;
-            // Only what is verified is closed.
-            place.suspect &= *open != Openness::Closed;
+        PendingRecord::SetOpen { open, .. } => {
+            let info = tables.modify(extent);
+            info.open = *open;
+            // An extent is closed only after it has been verified.
+            info.suspect &= *open != OpenState::Closed;
             match open {
-                Openness::Open => tables.open.insert(extent),
+                OpenState::Open => tables.open.insert(extent),
                 _ => tables.open.remove(&extent),
             };
         }
-        Doubtful::Verified { .. } => tables.change(extent).suspect = false,
-        Doubtful::Write { subject, blocks, sums } => {
-            if sums_are == Sums::AllLanded {
-                for (block, sum) in (blocks.first()..).zip(sums) {
-                    cache.set(extent, block, *sum);
+        PendingRecord::Verified { .. } => tables.modify(extent).suspect = false,
+        PendingRecord::Write { subject, blocks, checksums } => {
+            if write_state == WriteState::Landed {
+                for (block, checksum) in (blocks.first()..).zip(checksums) {
+                    cache.set(extent, block, *checksum);
                 }
             }
-            let place = tables.change(extent);
-            place.last = place.last.max(subject.version);
+            let info = tables.modify(extent);
+            info.last = info.last.max(subject.version);
         }
-        Doubtful::Zero { subject, blocks } => {
+        PendingRecord::Zero { subject, blocks } => {
             for block in blocks.first()..blocks.end() {
-                cache.set(extent, block, Stored::ZERO);
+                cache.set(extent, block, Checksum::ZERO);
             }
-            let place = tables.change(extent);
-            place.last = place.last.max(subject.version);
+            let info = tables.modify(extent);
+            info.last = info.last.max(subject.version);
         }
     }
 }

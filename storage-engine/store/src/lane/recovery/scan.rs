@@ -1,4 +1,4 @@
-//! Reads the ring from the tail on (PROTOCOL S5).
+//! Scans the journal ring from its tail during recovery (PROTOCOL S5).
 
 use std::collections::VecDeque;
 
@@ -6,64 +6,65 @@ use ashlar_io::{BLOCK_BYTES, Bug, DiskError, World};
 use futures_util::stream::{self, StreamExt};
 
 use super::super::retry;
-use super::super::types::LaneSite;
+use super::super::types::LaneLocation;
 use super::OpenError;
 use super::replay::Replay;
 use crate::format::{JournalBlock, Root};
 
-/// Reads in flight.
-const READS: usize = 8;
+/// Maximum concurrent journal reads.
+const READS_IN_FLIGHT: usize = 8;
 
-/// Where the journal ends.
-pub(super) struct End {
-    /// Sequence of the first block that is not there.
+/// Position after the last valid journal block.
+pub(super) struct JournalEnd {
+    /// Sequence number of the next block.
     pub(super) sequence: u64,
-    /// Incarnation of the last block that is.
+    /// Incarnation of the last valid block.
     pub(super) incarnation: u32,
-    /// Its CRC.
+    /// CRC of the last valid block.
     pub(super) crc: u32,
     /// Number of the next record.
     pub(super) next_record: u64,
-    /// First records of all blocks from the tail on.
-    pub(super) firsts: VecDeque<u64>,
+    /// First record number of each block, starting at the tail.
+    pub(super) first_records: VecDeque<u64>,
 }
 
-/// Some consecutive blocks of the ring.
+/// Result of reading consecutive journal blocks.
 struct Chunk<B> {
     sequence: u64,
     address: u64,
     read: Result<B, DiskError>,
 }
 
-/// Replays all blocks that continue each other, and looks at the rest of the ring for a sign that more were durable.
+/// Replays the chain of valid blocks, then scans the rest of the ring for evidence that a durable block is missing.
 pub(super) async fn journal<W: World>(
     world: &W,
     disk: &W::Disk,
-    site: &LaneSite,
+    site: &LaneLocation,
     root: &Root,
     replay: &mut Replay,
-) -> Result<End, OpenError> {
+) -> Result<JournalEnd, OpenError> {
     let ring = site.layout.journal(site.lane).blocks;
-    let mut end = End {
+    let mut end = JournalEnd {
         sequence: root.tail,
         incarnation: root.incarnation,
         crc: 0,
         next_record: root.first_record,
-        firsts: VecDeque::new(),
+        first_records: VecDeque::new(),
     };
     let mut ended = false;
     let chunks = chunks(site, root.tail, ring, W::MAX_BUFFER_BLOCKS as u64);
     let reads = chunks.map(|(sequence, address, blocks)| async move {
         let buffer = world.spare_buffer(blocks as usize);
-        let read = retry::read_each(world, disk, address, buffer).await;
+        let read = retry::read_lossy(world, disk, address, buffer).await;
         Chunk { sequence, address, read: read.map(|(buffer, _)| buffer) }
     });
-    let mut reads = stream::iter(reads).buffered(READS);
+    let mut reads = stream::iter(reads).buffered(READS_IN_FLIGHT);
     while let Some(chunk) = reads.next().await {
         let buffer = chunk.read?;
-        for (at, bytes) in (0u64..).zip(buffer.chunks_exact(BLOCK_BYTES)) {
-            let expected = chunk.sequence + at;
-            let block = JournalBlock::open(bytes, &site.layout, site.device, site.lane, chunk.address + at);
+        for (offset, bytes) in (0u64..).zip(buffer.chunks_exact(BLOCK_BYTES)) {
+            let expected = chunk.sequence + offset;
+            let block =
+                JournalBlock::open(bytes, &site.layout, site.device, site.lane, chunk.address + offset);
             let Ok(block) = block else {
                 ended = true;
                 continue;
@@ -73,9 +74,9 @@ pub(super) async fn journal<W: World>(
                 ended = true;
                 continue;
             }
-            // The tail block's predecessor may be gone; all others continue the one before, never under an older
-            // incarnation.
-            let continues = end.firsts.is_empty()
+            // The tail block's predecessor may have been overwritten. Every other block must chain to the previous one,
+            // and incarnations must not decrease.
+            let continues = end.first_records.is_empty()
                 || header.predecessor == end.crc && header.first_record == end.next_record
                 || world.bug(Bug::IgnoreBrokenChain);
             if !ended && continues && header.incarnation >= end.incarnation {
@@ -83,7 +84,7 @@ pub(super) async fn journal<W: World>(
                 end.incarnation = header.incarnation;
                 end.crc = block.crc;
                 end.next_record = header.first_record + u64::from(block.records);
-                end.firsts.push_back(header.first_record);
+                end.first_records.push_back(header.first_record);
                 replay.block(&block);
                 continue;
             }
@@ -92,27 +93,33 @@ pub(super) async fn journal<W: World>(
                 return Err(OpenError::Gap { lane: site.lane, missing: end.sequence });
             }
         }
-        world.next_turn().await;
+        world.yield_now().await;
     }
-    // A checkpoint names a tail that was durable, and an end: there are copies of what the tail has passed.
-    let lacks_tail = end.firsts.is_empty() && root.incarnation > 0;
-    let lacks_end = end.sequence <= root.acked_through && !world.bug(Bug::IgnoreGapBelowAcked);
-    if lacks_tail || lacks_end {
+    // The root guarantees that the blocks from its tail to `acked_through`, which include carried records, were
+    // durable.
+    let tail_missing = end.first_records.is_empty() && root.incarnation > 0;
+    let end_missing = end.sequence <= root.acked_through && !world.bug(Bug::IgnoreGapBelowAcked);
+    if tail_missing || end_missing {
         return Err(OpenError::Gap { lane: site.lane, missing: end.sequence });
     }
     Ok(end)
 }
 
-/// The ring in order from `tail` on, as reads that do not go across its end: sequence, address and number of blocks.
-fn chunks(site: &LaneSite, tail: u64, ring: u64, most: u64) -> impl Iterator<Item = (u64, u64, u64)> {
+/// Splits the ring, starting at `tail`, into reads that do not wrap around. Yields (sequence, address, block count).
+fn chunks(
+    site: &LaneLocation,
+    tail: u64,
+    ring: u64,
+    max_blocks: u64,
+) -> impl Iterator<Item = (u64, u64, u64)> {
     let (layout, lane) = (site.layout, site.lane);
     let mut sequence = tail;
     std::iter::from_fn(move || {
-        let left = tail + ring - sequence;
-        if left == 0 {
+        let remaining = tail + ring - sequence;
+        if remaining == 0 {
             return None;
         }
-        let blocks = most.min(left).min(ring - sequence % ring);
+        let blocks = max_blocks.min(remaining).min(ring - sequence % ring);
         let chunk = (sequence, layout.journal_block(lane, sequence), blocks);
         sequence += blocks;
         Some(chunk)

@@ -1,0 +1,92 @@
+//! Per-core watchdog: detects core stalls, keep-alive expiry and connections that make no progress. It uses one timer
+//! per core, none per command, and runs only while hosts are connected.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_reactor::{Instant, first, sleep_until};
+
+use crate::backend::OpenBackend;
+use crate::limits::Limits;
+use crate::target::core_state::CoreState;
+use crate::transport::queue::CloseReason;
+
+/// Interval between stall checks. Commands delayed by more than [`Limits::stall_max`] plus this are never executed. 40
+/// wake-ups per second cost an idle core about 0.1%.
+const PERIOD: Duration = Duration::from_millis(25);
+
+/// Number of ticks between timeout checks (200 ms).
+const TIMEOUT_CHECK_TICKS: u32 = 8;
+
+/// Delay that lets the reactor dispatch input that has already arrived.
+const INPUT_DISPATCH_DELAY: Duration = Duration::from_millis(1);
+
+/// Runs the watchdog until the target or the core stops.
+pub(crate) async fn run_watchdog<F: OpenBackend>(state: Rc<CoreState<F>>) {
+    let mut ticks = 0;
+    while !state.is_stopped() {
+        if ashlar_reactor::is_stopping() {
+            // The cores are stopping without `Target::stop` having been called, so clean up here.
+            state.stop().await;
+            return;
+        }
+        if state.is_empty() {
+            // Either event triggers another check.
+            let _ = first(state.changed.notified(), ashlar_reactor::stop_requested()).await;
+            continue;
+        }
+        state.sleep_and_check_stall(PERIOD).await;
+        ticks += 1;
+        if ticks >= TIMEOUT_CHECK_TICKS {
+            ticks = 0;
+            state.check_queue_timeouts(ashlar_reactor::now());
+            // Process pending input before checking keep-alive (NVME N7).
+            state.sleep_and_check_stall(INPUT_DISPATCH_DELAY).await;
+            state.check_keep_alive(ashlar_reactor::now());
+        }
+    }
+}
+
+impl<F: OpenBackend> CoreState<F> {
+    /// Sleeps, then checks for a stall. The reactor fires timers before it handles input in the same iteration, so
+    /// commands that arrived during a stall have not started yet (PROTOCOL R9).
+    async fn sleep_and_check_stall(&self, time: Duration) {
+        let due = ashlar_reactor::now() + time;
+        sleep_until(due).await;
+        self.check_stall(due);
+    }
+
+    /// Closes the connections of hosts with I/O queues if more than [`Limits::stall_max`] has passed since `due`.
+    pub(crate) fn check_stall(&self, due: Instant) {
+        let late = ashlar_reactor::clock::read().since(due);
+        if late > self.shared.limits.stall_max {
+            let late_ms = late.as_millis();
+            tracing::warn!(core = %self.id, late_ms, "core stalled; closing its host connections");
+            self.close_queues_with_io(CloseReason::CoreStalled);
+        }
+    }
+
+    fn check_queue_timeouts(&self, now: Instant) {
+        let Limits { receive_progress, send_progress, .. } = self.shared.limits;
+        let queues: Vec<_> = self.queues.borrow().clone();
+        for queue in queues.iter().filter(|queue| !queue.is_closed()) {
+            let older = |since: Option<Instant>, limit| since.is_some_and(|since| now.since(since) > limit);
+            let received = queue.partial_since.get();
+            let r2t_stalled_since = queue.transfers.stalled_since(receive_progress);
+            if older(received, receive_progress) || older(r2t_stalled_since, receive_progress) {
+                queue.close(CloseReason::ReceiveStalled);
+            } else if older(queue.outbox.stalled_since(), send_progress) {
+                queue.close(CloseReason::SendStalled);
+            }
+        }
+    }
+
+    fn check_keep_alive(&self, now: Instant) {
+        let associations: Vec<_> = self.associations.borrow().values().cloned().collect();
+        for association in associations {
+            if association.controller.expires_at().is_some_and(|expiry| expiry <= now) {
+                association.end(CloseReason::KeepAlive);
+            }
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! Queue placement: validates a Connect and moves the connection, with any bytes already received, to the core with the
+//! fewest queues (NVME N6, N14).
+
+use std::marker::PhantomData;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ashlar_nvme::fabrics::ConnectResponse;
+use ashlar_nvme::ids::Cntlid;
+use ashlar_nvme::status::StatusField;
+use ashlar_nvme::{Cqe, Qid, Status, redact_host_nqn};
+use ashlar_reactor::net::Stream;
+
+use crate::backend::OpenBackend;
+use crate::controller::connect::{self, AdminAdmission, ConnectRejection, IoQueueAdmission};
+use crate::controller::{Access, Controller, ControllerSettings, ControllerShared, ControllerState};
+use crate::inventory::Portal;
+use crate::limits::CONNECT_GRACE_PERIOD;
+use crate::target::association::{Association, IoQueueCores, RemoteQueues, SubsystemHealth};
+use crate::target::core_state::{CoreState, Lifecycle};
+use crate::target::shared::QueueKind;
+use crate::transport::accept::ConnectionSlot;
+use crate::transport::handshake::{self, Connect, HandshakeError};
+use crate::transport::queue::{ConnectionParams, Queue, QueueParts, QueueRole};
+use crate::transport::tasks;
+
+/// A connection that has sent Connect and awaits placement.
+pub(crate) struct PendingConnection<F: OpenBackend> {
+    pub(crate) stream: Stream,
+    pub(crate) params: ConnectionParams,
+    pub(crate) connect: Connect,
+    pub(crate) surplus: Vec<u8>,
+    pub(crate) portal: Portal,
+    pub(crate) local: SocketAddr,
+    pub(crate) slot: ConnectionSlot<F>,
+}
+
+/// The connection state sent to the destination core.
+struct Handoff {
+    fd: std::os::fd::OwnedFd,
+    params: ConnectionParams,
+    connect: Connect,
+    surplus: Vec<u8>,
+    local: SocketAddr,
+}
+
+/// A connection that the destination core rejected and handed back.
+struct RejectedConnection {
+    fd: std::os::fd::OwnedFd,
+    rejection: ConnectRejection,
+}
+
+/// Turns the connection into a queue, or rejects it.
+pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, pending: PendingConnection<F>) {
+    let PendingConnection { stream, params, connect, surplus, portal, local, slot } = pending;
+    let cid = connect.cid;
+    let rejected = |rejection: ConnectRejection| {
+        let field = StatusField::new(rejection.status, rejection.retry());
+        let cqe = Cqe::with_field(cid, 0, field).with_dw0(rejection.dw0);
+        HandshakeError::Rejected(params.framing, cqe)
+    };
+    let fd = match stream.into_fd() {
+        Ok(fd) => fd,
+        // Not expected: this fails only if the stream has I/O in flight.
+        Err(stream) => return handshake::reject(&stream, rejected(ConnectRejection::BUSY)).await,
+    };
+    let admin = Qid(connect.command.qid.get()).is_admin();
+    let (host, subsystem) = (connect.data.host(), connect.data.subsystem());
+    let handoff = Handoff { fd, params, connect, surplus, local };
+    let outcome = if admin {
+        place_admin(state, handoff, &portal).await
+    } else if portal.discovery_only {
+        Err((Some(handoff.fd), ConnectRejection::UNKNOWN_CONTROLLER))
+    } else {
+        place_io(state, handoff).await
+    };
+    match outcome {
+        Ok(()) => slot.keep(),
+        Err((fd, rejection)) => {
+            let host = host.map_or_else(|_| "?".to_owned(), |host| redact_host_nqn(host.as_str()));
+            let subsystem = subsystem.map_or_else(|_| "?".to_owned(), |subsystem| subsystem.to_string());
+            let reason = rejection.status.fabrics_name().unwrap_or("unknown status");
+            if let Some(suppressed) = state.acceptors.rejection_log.allow(ashlar_reactor::now()) {
+                tracing::info!(host, subsystem, reason, suppressed, "host connect rejected");
+            }
+            if let Some(fd) = fd {
+                handshake::reject(&Stream::from_fd(fd), rejected(rejection)).await;
+            }
+        }
+    }
+}
+
+/// Result of placement. The error has no descriptor if the connection was lost on the way to another core.
+type PlacementResult = Result<(), (Option<std::os::fd::OwnedFd>, ConnectRejection)>;
+
+async fn place_admin<F: OpenBackend>(
+    state: &Rc<CoreState<F>>,
+    handoff: Handoff,
+    portal: &Portal,
+) -> PlacementResult {
+    let check = || {
+        let inventory = Arc::clone(&state.inventory.borrow());
+        connect::check_admin(&handoff.connect.command, &handoff.connect.data, &inventory, portal)
+    };
+    let mut checked = check();
+    let unknown = [Status::CONNECT_INVALID_HOST, Status::CONNECT_INVALID_PARAMETERS];
+    if checked.as_ref().is_err_and(|rejection| unknown.contains(&rejection.status)) {
+        ashlar_reactor::sleep(CONNECT_GRACE_PERIOD).await;
+        checked = check();
+    }
+    let admission = match checked {
+        Ok(admission) => admission,
+        Err(rejection) => return Err((Some(handoff.fd), rejection)),
+    };
+    let host = admission.host_nqn.clone();
+    if !state.acquire_host_slot(&host, state.shared.limits.controllers_per_host) {
+        return Err((Some(handoff.fd), ConnectRejection::BUSY));
+    }
+    let counts = &state.shared.connection_counts;
+    let core = counts.assign_core(QueueKind::Admin);
+    let open =
+        move |remote_state: Rc<CoreState<F>>| async move { open_admin(&remote_state, handoff, admission) };
+    let outcome = match state.shared.run_on(core, open).await {
+        Ok(Some(outcome)) => outcome,
+        Ok(None) | Err(_) => Err(None),
+    };
+    match outcome {
+        Ok(()) => Ok(()),
+        Err(returned) => {
+            counts.unassign(QueueKind::Admin, core);
+            state.release_host_slot(&host);
+            Err(returned
+                .map_or((None, ConnectRejection::BUSY), |returned| (Some(returned.fd), returned.rejection)))
+        }
+    }
+}
+
+fn open_admin<F: OpenBackend>(
+    state: &Rc<CoreState<F>>,
+    handoff: Handoff,
+    admission: AdminAdmission,
+) -> Result<(), Option<RejectedConnection>> {
+    let Handoff { fd, params, connect, surplus, local } = handoff;
+    let busy = |fd| Err(Some(RejectedConnection { fd, rejection: ConnectRejection::BUSY }));
+    let AdminAdmission { kind, host_nqn, host_id, subsystem, kato_ms, entries, flow_control } = admission;
+    if state.lifecycle.get() == Lifecycle::Stopping {
+        return busy(fd);
+    }
+    let Some(cntlid) = state.next_cntlid() else { return busy(fd) };
+    let Some(namespaces) = state.subsystem(&subsystem) else { return busy(fd) };
+    let cores = state.shared.cores.count();
+    let health = SubsystemHealth { state: Rc::downgrade(state), subsystem: subsystem.clone() };
+    let host = (host_nqn, host_id);
+    let shared = Arc::new(ControllerShared::new(cntlid, kind, host, subsystem, state.id, cores));
+    let queue_cores = Rc::new(IoQueueCores::default());
+    let queues = RemoteQueues::<F> {
+        shared: Arc::clone(&state.shared),
+        controller: Arc::clone(&shared),
+        queue_cores: Rc::clone(&queue_cores),
+        opener: PhantomData,
+    };
+    let controller = Controller::new(
+        Arc::clone(&shared),
+        ControllerSettings {
+            inventory: Arc::clone(&state.inventory.borrow()),
+            kato_ms,
+            local_address: local,
+            queues: Rc::new(queues),
+            health: Rc::new(health),
+            now: ashlar_reactor::now,
+        },
+    );
+    // The accepting core may have validated the Connect before the host's access was revoked.
+    if controller.access() == Access::Revoked {
+        let rejection = ConnectRejection::status(Status::CONNECT_INVALID_HOST);
+        return Err(Some(RejectedConnection { fd, rejection }));
+    }
+    let queue = Queue::new(QueueParts {
+        core: Rc::clone(state),
+        controller: Arc::clone(&shared),
+        subsystem: namespaces,
+        role: QueueRole::Admin(Rc::clone(&controller)),
+        qid: Qid::ADMIN,
+        entries,
+        flow_control,
+        params,
+        stream: Stream::from_fd(fd),
+    });
+    let (host, subsystem) = (redact_host_nqn(shared.host_nqn.as_str()), &shared.subsystem);
+    tracing::info!(controller = %cntlid, host, %subsystem, "host connected");
+    let association = Association::new(controller, Rc::clone(&queue), queue_cores);
+    state.associations.borrow_mut().insert(cntlid, Rc::clone(&association));
+    start(state, &queue, &connect, surplus);
+    Ok(())
+}
+
+async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) -> PlacementResult {
+    let (command, data) = (handoff.connect.command, handoff.connect.data.clone());
+    let (cntlid, qid) = (data.controller(), Qid(command.qid.get()));
+    let owner = state.shared.owner_of(cntlid);
+    let admit = move |remote_state: Rc<CoreState<F>>| async move {
+        match remote_state.association(cntlid) {
+            Some(association) => association.admit(&command, &data),
+            None => Err(ConnectRejection::UNKNOWN_CONTROLLER),
+        }
+    };
+    let admitted = match state.shared.run_on(owner, admit).await {
+        Ok(Some(admitted)) => admitted,
+        Ok(None) | Err(_) => Err(ConnectRejection::BUSY),
+    };
+    let (controller, admission) = match admitted {
+        Ok(admitted) => admitted,
+        Err(rejection) => return Err((Some(handoff.fd), rejection)),
+    };
+    let counts = &state.shared.connection_counts;
+    let core = counts.assign_core(QueueKind::Io);
+    let open = move |remote_state: Rc<CoreState<F>>| async move {
+        open_io(&remote_state, handoff, controller, admission)
+    };
+    let outcome = match state.shared.run_on(core, open).await {
+        Ok(Some(outcome)) => outcome,
+        Ok(None) | Err(_) => Err(None),
+    };
+    let placed_on = outcome.is_ok().then_some(core);
+    let finish = move |remote_state: Rc<CoreState<F>>| async move {
+        if let Some(association) = remote_state.association(cntlid) {
+            association.finish_placement(qid, placed_on);
+        }
+    };
+    state.shared.run_on_with_retry(owner, finish).await;
+    match outcome {
+        Ok(()) => Ok(()),
+        Err(returned) => {
+            counts.unassign(QueueKind::Io, core);
+            Err(returned
+                .map_or((None, ConnectRejection::BUSY), |returned| (Some(returned.fd), returned.rejection)))
+        }
+    }
+}
+
+fn open_io<F: OpenBackend>(
+    state: &Rc<CoreState<F>>,
+    handoff: Handoff,
+    controller: Arc<ControllerShared>,
+    admission: IoQueueAdmission,
+) -> Result<(), Option<RejectedConnection>> {
+    let Handoff { fd, params, connect, surplus, .. } = handoff;
+    let namespaces = state.subsystem(&controller.subsystem);
+    // The association may have ended while the connection was being moved.
+    let Some(namespaces) = namespaces.filter(|_| {
+        state.lifecycle.get() == Lifecycle::Running && controller.state() == ControllerState::Ready
+    }) else {
+        return Err(Some(RejectedConnection { fd, rejection: ConnectRejection::UNKNOWN_CONTROLLER }));
+    };
+    let IoQueueAdmission { qid, entries, flow_control } = admission;
+    let queue = Queue::new(QueueParts {
+        core: Rc::clone(state),
+        controller,
+        subsystem: namespaces,
+        role: QueueRole::Io,
+        qid,
+        entries,
+        flow_control,
+        params,
+        stream: Stream::from_fd(fd),
+    });
+    start(state, &queue, &connect, surplus);
+    Ok(())
+}
+
+fn start<F: OpenBackend>(
+    state: &Rc<CoreState<F>>,
+    queue: &Rc<Queue<F>>,
+    connect: &Connect,
+    surplus: Vec<u8>,
+) {
+    state.add_queue(queue);
+    queue.record_traffic();
+    let granted = ConnectResponse::default().with_cntlid(queue.controller.cntlid.0);
+    let sqhd = queue.advance_sqhd();
+    // Cannot fail: the outbox is new and empty.
+    let _ = queue.outbox.response(Cqe::new(connect.cid, sqhd, Status::SUCCESS).with_dw0(granted.0));
+    tasks::start(queue, surplus);
+}
+
+impl<F: OpenBackend> CoreState<F> {
+    fn association(&self, cntlid: Cntlid) -> Option<Rc<Association<F>>> {
+        self.associations.borrow().get(&cntlid).cloned()
+    }
+}

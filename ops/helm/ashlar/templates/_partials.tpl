@@ -1,0 +1,51 @@
+{{- /* Labels for all objects. Argument: (list . "component") */}}
+{{- define "ashlar.labels" -}}
+{{- $root := first . -}}
+{{ include "ashlar.selector" (last .) }}
+app.kubernetes.io/instance: {{ $root.Release.Name }}
+app.kubernetes.io/managed-by: {{ $root.Release.Service }}
+app.kubernetes.io/version: {{ $root.Chart.AppVersion | quote }}
+helm.sh/chart: {{ $root.Chart.Name }}-{{ $root.Chart.Version }}
+{{- end }}
+
+{{- /* Pod selector labels, which must not change between chart versions. Argument: "component" */}}
+{{- define "ashlar.selector" -}}
+app.kubernetes.io/name: ashlar
+app.kubernetes.io/component: {{ . }}
+{{- end }}
+
+{{- define "ashlar.image" -}}
+{{ required "image is required: set it to your ashlar-csi image, such as registry.example/ashlar-csi:0.3.0-a1" .Values.image }}
+{{- end }}
+
+{{- /* Restricted security context for all containers except the node plugin */}}
+{{- define "ashlar.restrictedSecurityContext" -}}
+allowPrivilegeEscalation: false
+readOnlyRootFilesystem: true
+capabilities: { drop: [ALL] }
+{{- end }}
+
+{{- /*
+Probes for ashlar-csi, served by the livenessprobe sidecar. Argument: (dict "host" "port").
+Readiness requires that the plugin can reach the Ashlar cluster. Liveness only requires that the plugin responds,
+because restarting it would not fix a cluster outage.
+*/}}
+{{- define "ashlar.probes" -}}
+readinessProbe:
+  httpGet: { path: /healthz, port: {{ .port }}{{ with .host }}, host: {{ . }}{{ end }} }
+  # Give the plugin time to create its socket.
+  initialDelaySeconds: 5
+  periodSeconds: 30
+  timeoutSeconds: 10
+livenessProbe:
+  exec:
+    command:
+      - bash
+      - -c
+      - |
+        exec 3<> /dev/tcp/127.0.0.1/{{ .port }}
+        printf 'GET /healthz HTTP/1.0\r\n\r\n' >&3
+        grep -E '^ok|responded but is not ready' <&3
+  periodSeconds: 60
+  timeoutSeconds: 40
+{{- end }}

@@ -1,0 +1,595 @@
+---
+# Source: ashlar/templates/rbac.yaml
+# Minimal permissions for the controller's sidecars. The node plugin does not use the Kubernetes API.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: ashlar-csi-node
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0-a1"
+    helm.sh/chart: ashlar-0.3.0-a1
+---
+# Source: ashlar/templates/rbac.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: ashlar-csi-controller
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0-a1"
+    helm.sh/chart: ashlar-0.3.0-a1
+---
+# Source: ashlar/templates/storageclasses.yaml
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: "scratch"
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: storage
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0-a1"
+    helm.sh/chart: ashlar-0.3.0-a1
+  annotations:
+    storageclass.kubernetes.io/is-default-class: "true"
+provisioner: csi.ashlar.io
+allowVolumeExpansion: true
+reclaimPolicy: Delete
+volumeBindingMode: Immediate
+mountOptions:
+  - noatime
+  - discard
+parameters:
+  blockSize: "512"
+  csi.storage.k8s.io/fstype: "xfs"
+  nr-io-queues: "8"
+  read_ahead_kb: "1048576"
+  replicas: "1"
+---
+# Source: ashlar/templates/storageclasses.yaml
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: "precious"
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: storage
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0-a1"
+    helm.sh/chart: ashlar-0.3.0-a1
+  annotations:
+    storageclass.kubernetes.io/is-default-class: "false"
+provisioner: csi.ashlar.io
+allowVolumeExpansion: true
+reclaimPolicy: Retain
+volumeBindingMode: WaitForFirstConsumer
+parameters:
+  failureDomain: "zone"
+  replicas: "3"
+---
+# Source: ashlar/templates/storageclasses.yaml
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: "1"
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: storage
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0-a1"
+    helm.sh/chart: ashlar-0.3.0-a1
+  annotations:
+    storageclass.kubernetes.io/is-default-class: "false"
+provisioner: csi.ashlar.io
+allowVolumeExpansion: true
+reclaimPolicy: Delete
+volumeBindingMode: WaitForFirstConsumer
+
+---
+# Source: ashlar/templates/rbac.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: ashlar-csi-controller
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0-a1"
+    helm.sh/chart: ashlar-0.3.0-a1
+rules:
+  # The provisioner creates and deletes PersistentVolumes; the attacher and resizer patch them.
+  - apiGroups: ['']
+    resources: [persistentvolumes]
+    verbs: [get, list, watch, create, patch, delete]
+  # The provisioner updates a claim to trigger rescheduling when capacity is insufficient.
+  - apiGroups: ['']
+    resources: [persistentvolumeclaims]
+    verbs: [get, list, watch, update]
+  - apiGroups: ['']
+    resources: [persistentvolumeclaims/status]
+    verbs: [patch]
+  - apiGroups: ['']
+    resources: [events]
+    verbs: [create, patch]
+  - apiGroups: ['']
+    resources: [nodes]
+    verbs: [get, list, watch]
+  - apiGroups: [storage.k8s.io]
+    resources: [csinodes, storageclasses]
+    verbs: [get, list, watch]
+  - apiGroups: [storage.k8s.io]
+    resources: [volumeattachments]
+    verbs: [get, list, watch, patch]
+  - apiGroups: [storage.k8s.io]
+    resources: [volumeattachments/status]
+    verbs: [patch]
+  - apiGroups: ['']
+    resources: [events, pods]
+    verbs: [get, list, watch]
+---
+# Source: ashlar/templates/rbac.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: ashlar-csi-controller
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0-a1"
+    helm.sh/chart: ashlar-0.3.0-a1
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ashlar-csi-controller }
+subjects:
+  - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: ashlar }
+---
+# Source: ashlar/templates/rbac.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: ashlar-csi-controller
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0-a1"
+    helm.sh/chart: ashlar-0.3.0-a1
+rules:
+  # Leader election.
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    verbs: [get, create, update]
+  # Capacity tracking, including looking up the owner of the capacity objects.
+  - apiGroups: [storage.k8s.io]
+    resources: [csistoragecapacities]
+    verbs: [get, list, watch, create, update, delete]
+  - apiGroups: ['']
+    resources: [pods]
+    verbs: [get]
+  - apiGroups: [apps]
+    resources: [replicasets]
+    verbs: [get]
+---
+# Source: ashlar/templates/rbac.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: ashlar-csi-controller
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0-a1"
+    helm.sh/chart: ashlar-0.3.0-a1
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: ashlar-csi-controller }
+subjects:
+  - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: ashlar }
+
+---
+# Source: ashlar/templates/node.yaml
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: ashlar-csi-node
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0-a1"
+    helm.sh/chart: ashlar-0.3.0-a1
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: ashlar
+      app.kubernetes.io/component: node
+  updateStrategy:
+    # A restart delays mounts and unmounts but does not affect running pods.
+    rollingUpdate: { maxUnavailable: 10% }
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: ashlar
+        app.kubernetes.io/component: node
+    spec:
+      serviceAccountName: ashlar-csi-node
+      # The node plugin does not use the Kubernetes API.
+      automountServiceAccountToken: false
+      priorityClassName: system-node-critical
+      # The kernel's NVMe/TCP connections use the host network.
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      # The plugin runs as root and owns the CSI socket, so the sidecars must run as root too.
+      securityContext:
+        runAsUser: 0
+        seccompProfile: { type: RuntimeDefault }
+      imagePullSecrets:
+        - name: registry
+      nodeSelector:
+        storage: "true"
+      containers:
+        - name: ashlar-csi
+          image: registry.example/ashlar-csi:0.3.0-a1@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --node=$(NODE_NAME), '--topology=topology.kubernetes.io/region=$(REGION)', '--topology=topology.kubernetes.io/zone=$(ZONE)']
+          env:
+            - name: NODE_NAME
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+            - name: REGION
+              valueFrom: { fieldRef: { fieldPath: 'metadata.labels[''topology.kubernetes.io/region'']' } }
+            - name: ZONE
+              valueFrom: { fieldRef: { fieldPath: 'metadata.labels[''topology.kubernetes.io/zone'']' } }
+          readinessProbe:
+            httpGet: { path: /healthz, port: 19822, host: 127.0.0.1 }
+            # Give the plugin time to create its socket.
+            initialDelaySeconds: 5
+            periodSeconds: 30
+            timeoutSeconds: 10
+          livenessProbe:
+            exec:
+              command:
+                - bash
+                - -c
+                - |
+                  exec 3<> /dev/tcp/127.0.0.1/19822
+                  printf 'GET /healthz HTTP/1.0\r\n\r\n' >&3
+                  grep -E '^ok|responded but is not ready' <&3
+            periodSeconds: 60
+            timeoutSeconds: 40
+          # Required to connect, format and mount volumes.
+          securityContext: { privileged: true }
+          resources:
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts:
+            - { name: socket, mountPath: /csi }
+            - { name: credential, mountPath: /etc/ashlar, readOnly: true }
+            # Propagate mounts to the kubelet and to pods.
+            - { name: kubelet, mountPath: /var/snap/kubelet, mountPropagation: Bidirectional }
+            - { name: dev, mountPath: /dev }
+            - { name: sys, mountPath: /sys }
+        - name: csi-node-driver-registrar
+          image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.18.0@sha256:b7fefd08651f00ac4df1a196ed4c621c2451fbb899297fe9fad9e36c667af0c0
+          args:
+            - --csi-address=/csi/csi.sock
+            - --kubelet-registration-path=/var/snap/kubelet/plugins/csi.ashlar.io/csi.sock
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          resources:
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts:
+            - { name: socket, mountPath: /csi }
+            - { name: registration, mountPath: /registration }
+        - name: livenessprobe
+          image: registry.k8s.io/sig-storage/livenessprobe:v2.19.0@sha256:06da0d5b8908072f2e4522692aee8dc119fba7247a9658497e1153992cd777e9
+          args: [--csi-address=/csi/csi.sock, '--http-endpoint=127.0.0.1:19822', --probe-timeout=30s]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          resources:
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts: [{ name: socket, mountPath: /csi }]
+      volumes:
+        - name: socket
+          hostPath: { path: /var/snap/kubelet/plugins/csi.ashlar.io, type: DirectoryOrCreate }
+        - name: registration
+          hostPath: { path: /var/snap/kubelet/plugins_registry, type: Directory }
+        - name: kubelet
+          hostPath: { path: /var/snap/kubelet, type: Directory }
+        - name: dev
+          hostPath: { path: /dev }
+        - name: sys
+          hostPath: { path: /sys }
+        - name: credential
+          secret: { secretName: node-credential }
+
+---
+# Source: ashlar/templates/controller.yaml
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: ashlar-csi-controller
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0-a1"
+    helm.sh/chart: ashlar-0.3.0-a1
+spec:
+  replicas: 3
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: ashlar
+      app.kubernetes.io/component: controller
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: ashlar
+        app.kubernetes.io/component: controller
+    spec:
+      serviceAccountName: ashlar-csi-controller
+      priorityClassName: system-cluster-critical
+      imagePullSecrets:
+        - name: registry
+      # All containers run as the same user, because only its owner can use the CSI socket.
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        seccompProfile: { type: RuntimeDefault }
+      nodeSelector:
+        node-role.kubernetes.io/control-plane: ""
+      tolerations:
+        - effect: NoSchedule
+          key: node-role.kubernetes.io/control-plane
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: ashlar
+              app.kubernetes.io/component: controller
+      containers:
+        - name: ashlar-csi
+          image: registry.example/ashlar-csi:0.3.0-a1@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --preferred-topology]
+          readinessProbe:
+            httpGet: { path: /healthz, port: 9808 }
+            # Give the plugin time to create its socket.
+            initialDelaySeconds: 5
+            periodSeconds: 30
+            timeoutSeconds: 10
+          livenessProbe:
+            exec:
+              command:
+                - bash
+                - -c
+                - |
+                  exec 3<> /dev/tcp/127.0.0.1/9808
+                  printf 'GET /healthz HTTP/1.0\r\n\r\n' >&3
+                  grep -E '^ok|responded but is not ready' <&3
+            periodSeconds: 60
+            timeoutSeconds: 40
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts:
+            - { name: socket, mountPath: /csi }
+            - { name: credential, mountPath: /etc/ashlar, readOnly: true }
+        - name: csi-provisioner
+          image: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0@sha256:a4b0b1a37605b7b04a293e136edf7006ec1786a8eb3f4e5a945f81d667dcc371
+          args:
+            - --csi-address=/csi/csi.sock
+            - --http-endpoint=:8080
+            - --leader-election
+            - --timeout=60s
+            # Cap the backoff so that provisioning resumes soon after an outage.
+            - --retry-interval-max=30s
+            - --default-fstype=ext4
+            - --enable-capacity
+            # Make this Deployment the owner of the CSIStorageCapacity objects.
+            - --capacity-ownerref-level=2
+            # Volumes have no mutable parameters.
+            - --feature-gates=VolumeAttributesClass=false
+            # With immediate binding there is no pod yet, so pass no topology preference.
+            - --immediate-topology=false
+          env:
+            - name: NAMESPACE
+              valueFrom: { fieldRef: { fieldPath: metadata.namespace } }
+            - name: POD_NAME
+              valueFrom: { fieldRef: { fieldPath: metadata.name } }
+          ports: [{ name: provisioner, containerPort: 8080 }]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts: [{ name: socket, mountPath: /csi }]
+        - name: csi-attacher
+          image: registry.k8s.io/sig-storage/csi-attacher:v4.13.0@sha256:d1a26170efed45491074ca4545c81844eee2b9043fb885ac01fb4aed6f8b72d2
+          args:
+            - --csi-address=/csi/csi.sock
+            - --http-endpoint=:8081
+            - --leader-election
+            - --timeout=60s
+            - --retry-interval-max=30s
+          ports: [{ name: attacher, containerPort: 8081 }]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts: [{ name: socket, mountPath: /csi }]
+        - name: csi-resizer
+          image: registry.k8s.io/sig-storage/csi-resizer:v2.2.1@sha256:ea1d25e23479000c7e8eeb92d827df66258df4e482ca054c5e7ce3fc0f5c41a5
+          args:
+            - --csi-address=/csi/csi.sock
+            - --http-endpoint=:8082
+            - --leader-election
+            - --timeout=60s
+            - --retry-interval-max=30s
+            # Expansion is online, so the resizer does not need to watch pods.
+            - --handle-volume-inuse-error=false
+            - --feature-gates=VolumeAttributesClass=false
+          ports: [{ name: resizer, containerPort: 8082 }]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts: [{ name: socket, mountPath: /csi }]
+        - name: csi-health-monitor
+          image: registry.k8s.io/sig-storage/csi-external-health-monitor-controller:v0.18.0@sha256:430c1f2267152ce6e4547ebbad225a2b399d03e5894f2f39ba233a38e4750a47
+          args: [--csi-address=/csi/csi.sock, --leader-election, --timeout=60s]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts: [{ name: socket, mountPath: /csi }]
+        - name: livenessprobe
+          image: registry.k8s.io/sig-storage/livenessprobe:v2.19.0@sha256:06da0d5b8908072f2e4522692aee8dc119fba7247a9658497e1153992cd777e9
+          args: [--csi-address=/csi/csi.sock, '--http-endpoint=:9808', --probe-timeout=30s]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts: [{ name: socket, mountPath: /csi }]
+      volumes:
+        - name: socket
+          emptyDir: {}
+        - name: credential
+          secret: { secretName: controller-credential }
+
+---
+# Source: ashlar/templates/csidriver.yaml
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata:
+  name: csi.ashlar.io
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: driver
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0-a1"
+    helm.sh/chart: ashlar-0.3.0-a1
+spec:
+  # Attaching grants a node access to the volume; detaching fences the node.
+  attachRequired: true
+  podInfoOnMount: false
+  fsGroupPolicy: File
+  # Let the scheduler use the capacity that the provisioner reports.
+  storageCapacity: true
+  volumeLifecycleModes: [Persistent]
+
+---
+# Source: ashlar/templates/monitoring.yaml
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: ashlar-csi-controller
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: monitoring
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0-a1"
+    helm.sh/chart: ashlar-0.3.0-a1
+    release: kube-prometheus-stack
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: ashlar
+      app.kubernetes.io/component: controller
+  podMetricsEndpoints:
+    - port: provisioner
+    - port: attacher
+    - port: resizer
+---
+# Source: ashlar/templates/monitoring.yaml
+# Rules and dashboards depend on the `job` and `cluster` labels.
+apiVersion: monitoring.coreos.com/v1alpha1
+kind: ScrapeConfig
+metadata:
+  name: ashlar
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: monitoring
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0-a1"
+    helm.sh/chart: ashlar-0.3.0-a1
+    release: kube-prometheus-stack
+spec:
+  jobName: ashlar
+  staticConfigs:
+    - targets:
+        - 192.0.2.1:9420
+        - '[2001:db8::1]:9420'
+      labels: { cluster: "1" }

@@ -1,0 +1,37 @@
+# Enables the optional resources and overrides most defaults.
+image: registry.example/ashlar-csi:0.3.0-a1@sha256:0000000000000000000000000000000000000000000000000000000000000000
+imagePullSecrets: [registry]
+controller:
+  replicas: 3
+  secret: controller-credential
+  healthMonitor: true
+  resources: { limits: { memory: 128Mi } }
+  nodeSelector: { node-role.kubernetes.io/control-plane: '' }
+  tolerations: [{ key: node-role.kubernetes.io/control-plane, effect: NoSchedule }]
+node:
+  secret: node-credential
+  kubeletDirectory: /var/snap/kubelet
+  healthPort: 19822
+  resources: {}
+  nodeSelector: { storage: 'true' }
+  tolerations: []
+topology: [region, zone]
+storageClasses:
+  - name: scratch
+    default: true
+    volumeBindingMode: Immediate
+    mountOptions: [noatime, discard]
+    parameters: { replicas: 1, blockSize: 512, nr-io-queues: 8, read_ahead_kb: 1048576, csi.storage.k8s.io/fstype: xfs }
+  - name: precious
+    reclaimPolicy: Retain
+    parameters: { replicas: 3, failureDomain: zone }
+  - name: '1'
+monitoring:
+  labels: { release: kube-prometheus-stack }
+  rules: true
+  runbooks: https://wiki.example/ashlar/
+  dashboards: true
+  dashboardLabels: { grafana_dashboard: 'yes' }
+  storageNodes: ['192.0.2.1:9420', '[2001:db8::1]:9420']
+  cluster: '1'
+  sidecars: true

@@ -1,2 +1,0 @@
-# What must be said, and nothing else.
-image: registry.example/ashlar-csi:0.2.0

@@ -1,0 +1,238 @@
+//! `ashlar device list|show|add|remove|replace`: manages the devices of running nodes through the API.
+
+use std::path::{Path, PathBuf};
+
+use ashlar_proto::v1::device_service_client::DeviceServiceClient;
+use ashlar_proto::v1::{
+    AddDeviceRequest, Device, DeviceHealth, ListDevicesRequest, ListDevicesResponse, RemoveDeviceRequest,
+};
+use clap::Args;
+use comfy_table::Table;
+
+use crate::api::ApiArgs;
+use crate::exit::{Exit, Failure, Outcome};
+use crate::operation;
+use crate::output::{self, Column, Format, render_table, table};
+use crate::units::format_bytes;
+use crate::watch::{ListArgs, WatchArgs};
+
+/// Options of `ashlar device show`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ShowArgs {
+    /// Device UUID
+    device: String,
+    #[command(flatten)]
+    watch: WatchArgs,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Options of `ashlar device add`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct AddArgs {
+    /// Path of a device formatted with `ashlar device format`
+    path: PathBuf,
+    /// Pool to add the device to
+    #[arg(long)]
+    pool: String,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Options of `ashlar device replace`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ReplaceArgs {
+    /// UUID of the device to replace
+    old: String,
+    /// Path of the new device, formatted with `ashlar device format`
+    new: PathBuf,
+    /// Return without waiting for the old device to drain
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Options of `ashlar device remove`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RemoveArgs {
+    /// Device UUID
+    device: String,
+    /// Return without waiting for the device to drain
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+fn fetch_all(node: &ApiArgs, action: &str, local_only: bool) -> Outcome<ListDevicesResponse> {
+    let response = node.call(action, async |channel| {
+        DeviceServiceClient::new(channel).list_devices(ListDevicesRequest { local_only }).await
+    })?;
+    Ok(response.into_inner())
+}
+
+/// Runs `ashlar device list`.
+pub(super) fn list(args: &ListArgs, format: Format) -> Outcome {
+    let action = "listing devices";
+    args.watch.show(|| {
+        let response = fetch_all(&args.node, action, false)?;
+        match format {
+            Format::Table => Ok(render_table(&device_table(&response.devices))),
+            Format::Structured => {
+                output::document(&output::message(action, "ashlar.v1.ListDevicesResponse", &response)?)
+            }
+        }
+    })
+}
+
+/// Runs `ashlar device show`.
+pub(super) fn show(args: &ShowArgs, format: Format) -> Outcome {
+    let action = format!("getting device {}", args.device);
+    args.watch.show(|| {
+        let mut devices = fetch_all(&args.node, &action, false)?.devices.into_iter();
+        let device = devices.find(|device| device.uid == args.device).ok_or_else(|| {
+            Failure::new(Exit::NotFound, &action, "device not found")
+                .hint("run `ashlar device list` to see all devices")
+        })?;
+        match format {
+            Format::Table => Ok(render_table(&details(&device))),
+            Format::Structured => output::document(&output::message(&action, "ashlar.v1.Device", &device)?),
+        }
+    })
+}
+
+/// Runs `ashlar device add`.
+pub(super) fn add(args: &AddArgs) -> Outcome {
+    let device = add_to_pool(&args.path, &args.pool, &args.node)?;
+    let action = format!("adding device {}", args.path.display());
+    output::print_updated(&action, "ashlar.v1.Device", &device, &added_message(&device))
+}
+
+fn added_message(device: &Device) -> String {
+    format!("device {} added to pool {}", device.uid, device.pool)
+}
+
+fn add_to_pool(path: &Path, pool: &str, node: &ApiArgs) -> Outcome<Device> {
+    let action = format!("adding device {}", path.display());
+    let absolute = std::path::absolute(path).map_err(|error| Failure::file(&action, &error))?;
+    let request = AddDeviceRequest { path: absolute.display().to_string(), pool: pool.to_owned() };
+    let response =
+        node.call(&action, async |channel| DeviceServiceClient::new(channel).add_device(request).await)?;
+    Ok(response.into_inner().device.unwrap_or_default())
+}
+
+/// Runs `ashlar device remove`.
+pub(super) fn remove(args: &RemoveArgs) -> Outcome {
+    begin_removal(&args.device, &args.node)?;
+    output::print_success(&wait_for_removal(&args.device, args.no_wait, &args.node)?)
+}
+
+/// Runs `ashlar device replace`.
+pub(super) fn replace(args: &ReplaceArgs) -> Outcome {
+    let action = format!("replacing device {}", args.old);
+    let local = fetch_all(&args.node, &action, true)?.devices;
+    let old = local.iter().find(|device| device.uid == args.old).ok_or_else(|| {
+        Failure::new(Exit::NotFound, &action, "device not found on this node")
+            .hint("find its node with `ashlar device list` and run the command there")
+    })?;
+    let new = add_to_pool(&args.new, &old.pool, &args.node)?;
+    if let Err(failure) = begin_removal(&args.old, &args.node) {
+        let was_in_pool = local.iter().any(|device| device.uid == new.uid);
+        // Do not roll back if the response was lost: the removal may have started.
+        let keep_new = was_in_pool || failure.exit() == Exit::Unavailable;
+        return Err(match keep_new || begin_removal(&new.uid, &args.node).is_err() {
+            true => failure.hint(format!("device {} remains in pool {}", new.uid, new.pool)),
+            false => failure.hint("the replacement was rolled back"),
+        });
+    }
+    let removed = wait_for_removal(&args.old, args.no_wait, &args.node)?;
+    output::print_success(&format!("{}\n{removed}", added_message(&new)))
+}
+
+/// Starts removing a device from its pool.
+fn begin_removal(device: &str, node: &ApiArgs) -> Outcome {
+    let action = format!("removing device {device}");
+    let request = RemoveDeviceRequest { name: format!("devices/{device}") };
+    node.call(&action, async |channel| DeviceServiceClient::new(channel).remove_device(request).await)
+        .map(drop)
+}
+
+/// Waits for a device removal to complete, unless `no_wait` is set. Returns the message to print.
+fn wait_for_removal(device: &str, no_wait: bool, node: &ApiArgs) -> Outcome<String> {
+    let action = format!("removing device {device}");
+    if no_wait {
+        return Ok(format!("removal of device {device} started"));
+    }
+    let moved = operation::wait(node, &action, "draining", |operation| operation.device_uid == device)?;
+    if fetch_all(node, &action, false)?.devices.iter().any(|other| other.uid == device) {
+        return Err(Failure::new(Exit::Conflict, &action, "the removal was canceled"));
+    }
+    Ok(format!("device {device} removed ({} moved)", format_bytes(moved)))
+}
+
+/// Returns the device's pool name, as `NODE/POOL` in a cluster.
+fn pool_name(device: &Device) -> String {
+    if device.node.is_empty() { device.pool.clone() } else { format!("{}/{}", device.node, device.pool) }
+}
+
+fn details(device: &Device) -> Table {
+    let mut details = table(&[Column::Text("field"), Column::Text("value")]);
+    details.add_row(["device", &device.uid]);
+    details.add_row(["pool", &pool_name(device)]);
+    details.add_row(["path", &device.path]);
+    let health = match device.health() {
+        DeviceHealth::Unspecified => "unknown",
+        DeviceHealth::Healthy => "healthy",
+        DeviceHealth::Damaged => "damaged",
+        DeviceHealth::Missing => "missing",
+    };
+    details.add_row(["health", health]);
+    if !device.reason.is_empty() {
+        details.add_row(["reason", &device.reason]);
+    }
+    if let Some(since) = &device.missing_since {
+        details.add_row(["missing since", &since.to_string()]);
+    }
+    if let Some(removal) = &device.removal {
+        details.add_row(["draining", &format!("{} left", format_bytes(removal.replica_bytes))]);
+    }
+    details.add_row(["used", &format_usage(device, device.used_bytes)]);
+    details.add_row(["free", &format_usage(device, device.free_bytes)]);
+    details
+}
+
+/// Formats `bytes`, or returns "-" if the device's usage is unknown.
+fn format_usage(device: &Device, bytes: u64) -> String {
+    let is_known = device.used_bytes + device.free_bytes > 0;
+    match device.health() {
+        DeviceHealth::Unspecified | DeviceHealth::Missing if !is_known => "-".to_owned(),
+        _ => format_bytes(bytes),
+    }
+}
+
+/// Builds a table with one row per device.
+pub(crate) fn device_table(devices: &[Device]) -> Table {
+    let mut rows = table(&[
+        Column::Id("device"),
+        Column::Text("pool"),
+        Column::Number("used"),
+        Column::Number("free"),
+        Column::Text("path"),
+    ]);
+    for device in devices {
+        let path = match device.reason.as_str() {
+            "" if device.removal.is_some() => format!("{} (draining)", device.path),
+            "" => device.path.clone(),
+            reason => format!("{} ({reason})", device.path),
+        };
+        rows.add_row([
+            device.uid.clone(),
+            pool_name(device),
+            format_usage(device, device.used_bytes),
+            format_usage(device, device.free_bytes),
+            path,
+        ]);
+    }
+    rows
+}

@@ -1,0 +1,219 @@
+//! Collectors for the files of a support bundle. Each runs independently and reports its own failure.
+
+use std::fs::{self, File};
+use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
+use std::net::{TcpStream, ToSocketAddrs as _};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
+use ashlar_proto::v1::device_service_client::DeviceServiceClient;
+use ashlar_proto::v1::node_service_client::NodeServiceClient;
+use ashlar_proto::v1::operation_service_client::OperationServiceClient;
+use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
+use ashlar_proto::v1::{
+    CheckMembersRequest, GetClusterRequest, ListDevicesRequest, ListNodesRequest, ListOperationsRequest,
+    ListVolumesResponse,
+};
+use serde_json::Value;
+
+use super::SupportArgs;
+use crate::events::fetch_recent;
+use crate::exit::Outcome;
+use crate::output::message;
+use crate::volume::list::all_volumes;
+
+/// Maximum number of bytes read from one source.
+const READ_MAX: u64 = 64 << 20;
+
+/// Number of recent events to include: a few days' worth for a large cluster.
+const EVENTS: usize = 5000;
+
+/// Number of recent journal lines to include.
+const JOURNAL_LINES: &str = "20000";
+
+/// System information files to include.
+const SYSTEM_FILES: &[&str] = &[
+    "/etc/os-release",
+    "/proc/version",
+    "/proc/uptime",
+    "/proc/loadavg",
+    "/proc/meminfo",
+    "/proc/pressure/cpu",
+    "/proc/pressure/io",
+    "/proc/pressure/memory",
+    "/proc/partitions",
+    "/proc/diskstats",
+    "/proc/cpuinfo",
+];
+
+/// File contents, or the reason that collection failed.
+type CollectResult = Result<String, String>;
+
+/// Produces the contents of one file.
+pub(super) type Collector = Box<dyn FnOnce() -> CollectResult + Send>;
+
+/// Returns all collectors with their file names.
+pub(super) fn all(args: &SupportArgs) -> Vec<(String, Collector)> {
+    let mut parts = api_collectors(args);
+    let mut add = |file: &str, collect: Collector| parts.push((file.to_owned(), collect));
+    add("machine.txt", Box::new(|| Ok(system_info())));
+    let config = args.config.clone();
+    add("ashlard.toml", Box::new(move || tail(&config)));
+    let (config, metrics, timeout) = (args.config.clone(), args.metrics.clone(), args.node.timeout());
+    add(
+        "metrics.txt",
+        Box::new(move || scrape(&metrics.unwrap_or_else(|| metrics_address(&config)), timeout)),
+    );
+    if args.logs.is_empty() {
+        let status = ["status", "--full", "--no-pager", "ashlard"];
+        add("service.txt", Box::new(move || run("systemctl", &status)));
+        let journal = ["--unit", "ashlard", "--no-pager", "--lines", JOURNAL_LINES];
+        add("log.txt", Box::new(move || run("journalctl", &journal)));
+    }
+    for (number, log) in (1..).zip(args.logs.clone()) {
+        add(&format!("log-{number}.txt"), Box::new(move || tail(&log)));
+    }
+    parts
+}
+
+fn document(value: Outcome<Value>) -> CollectResult {
+    let text = value.map(|value| serde_json::to_string_pretty(&value));
+    text.map_err(|failure| failure.reason().to_owned())?.map_err(|error| error.to_string())
+}
+
+/// Returns the collectors that query the management API.
+fn api_collectors(args: &SupportArgs) -> Vec<(String, Collector)> {
+    /// Builds a collector for one API call.
+    macro_rules! api_collector {
+        ($action:literal, $type:literal, $channel:ident => $call:expr) => {{
+            let node = args.node.clone();
+            let collect = move || {
+                let response = node.call($action, async |$channel| $call);
+                document(
+                    response.and_then(|response| message($action, concat!("ashlar.v1.", $type), &response)),
+                )
+            };
+            Box::new(collect) as Collector
+        }};
+    }
+    let parts = [
+        (
+            "cluster.json",
+            api_collector!("getting cluster status", "GetClusterResponse", channel => {
+                Ok(ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await?.into_inner())
+            }),
+        ),
+        (
+            "versions.json",
+            api_collector!("getting member versions", "CheckMembersResponse", channel => {
+                Ok(ClusterServiceClient::new(channel).check_members(CheckMembersRequest {}).await?.into_inner())
+            }),
+        ),
+        (
+            "nodes.json",
+            api_collector!("listing nodes", "ListNodesResponse", channel => {
+                Ok(NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner())
+            }),
+        ),
+        (
+            "volumes.json",
+            api_collector!("listing volumes", "ListVolumesResponse", channel => {
+                let volumes = all_volumes(&mut VolumeServiceClient::new(channel)).await?;
+                Ok(ListVolumesResponse { volumes, ..ListVolumesResponse::default() })
+            }),
+        ),
+        (
+            "devices.json",
+            api_collector!("listing devices", "ListDevicesResponse", channel => {
+                let mut client = DeviceServiceClient::new(channel);
+                // Without a quorum, fall back to the node's local devices.
+                let response = match client.list_devices(ListDevicesRequest { local_only: false }).await {
+                    Err(_) => client.list_devices(ListDevicesRequest { local_only: true }).await,
+                    all => all,
+                };
+                Ok(response?.into_inner())
+            }),
+        ),
+        (
+            "operations.json",
+            api_collector!("listing operations", "ListOperationsResponse", channel => {
+                let request = ListOperationsRequest::default();
+                Ok(OperationServiceClient::new(channel).list_operations(request).await?.into_inner())
+            }),
+        ),
+        (
+            "events.json",
+            api_collector!("listing events", "ListEventsResponse", channel => fetch_recent(channel, EVENTS).await),
+        ),
+    ];
+    parts.map(|(file, collect)| (file.to_owned(), collect)).into()
+}
+
+fn system_info() -> String {
+    let read = |path: &&str| {
+        let text = fs::read_to_string(path).unwrap_or_else(|error| format!("{error}\n"));
+        format!("== {path}\n{text}\n")
+    };
+    SYSTEM_FILES.iter().map(read).collect()
+}
+
+/// Reads up to [`READ_MAX`] bytes from the end of a file.
+fn tail(path: &Path) -> CollectResult {
+    let read = || {
+        let mut file = File::open(path)?;
+        let length = file.metadata()?.len();
+        file.seek(SeekFrom::Start(length.saturating_sub(READ_MAX)))?;
+        let mut bytes = Vec::new();
+        file.take(READ_MAX).read_to_end(&mut bytes)?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    };
+    read().map_err(|error: std::io::Error| format!("failed to read {}: {error}", path.display()))
+}
+
+/// Runs a command and returns its stdout. Closing the pipe at the read limit terminates the command.
+fn run(program: &str, args: &[&str]) -> CollectResult {
+    let read = || {
+        let mut command = Command::new(program);
+        command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut child = command.spawn()?;
+        let mut bytes = Vec::new();
+        if let Some(output) = child.stdout.take() {
+            output.take(READ_MAX).read_to_end(&mut bytes)?;
+        }
+        child.wait()?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    };
+    let text = read().map_err(|error: std::io::Error| format!("failed to run {program}: {error}"))?;
+    if text.is_empty() {
+        Err(format!("{program} produced no output; specify log files with --log FILE"))
+    } else {
+        Ok(text)
+    }
+}
+
+/// Returns the metrics address from the node's configuration, or the default.
+fn metrics_address(config: &Path) -> String {
+    let table = fs::read_to_string(config).ok().and_then(|text| text.parse::<toml::Table>().ok());
+    let listen = table.as_ref().and_then(|table| table.get("metrics")?.get("listen")?.as_str());
+    listen.unwrap_or(super::DEFAULT_METRICS_ADDRESS).to_owned()
+}
+
+/// Fetches `/metrics`. HTTP/1.0 avoids the need for an HTTP client library.
+fn scrape(address: &str, timeout: Duration) -> CollectResult {
+    let read = || {
+        let socket_address = address.to_socket_addrs()?.next().ok_or(std::io::ErrorKind::AddrNotAvailable)?;
+        let mut stream = TcpStream::connect_timeout(&socket_address, timeout)?;
+        stream.set_read_timeout(Some(timeout))?;
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
+        let mut bytes = Vec::new();
+        stream.take(READ_MAX).read_to_end(&mut bytes)?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    };
+    let response = read()
+        .map_err(|error: std::io::Error| format!("failed to scrape metrics from {address}: {error}"))?;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
+    let status = head.lines().next().unwrap_or_default();
+    if status.contains(" 200") { Ok(body.to_owned()) } else { Err(format!("{address} returned {status:?}")) }
+}

@@ -1,0 +1,232 @@
+//! `ashlar volume set|resize|grant|revoke|move|recover`: updates to a cluster volume.
+
+use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
+use ashlar_proto::v1::{
+    GetVolumeRequest, GrantHostRequest, MoveVolumeRequest, RecoverVolumeRequest, RevokeHostRequest,
+    UpdateVolumeRequest, Volume,
+};
+use clap::Args;
+use prost_types::FieldMask;
+
+use crate::api::ApiArgs;
+use crate::exit::{Exit, Failure, Outcome};
+use crate::output;
+use crate::units::{format_bytes, parse_size};
+
+/// Options of `ashlar volume resize`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ResizeArgs {
+    /// Volume name or ID
+    name: String,
+    /// New size. Volumes cannot shrink
+    #[arg(value_parser = parse_size)]
+    size: u64,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Options of `ashlar volume set`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct SetArgs {
+    /// Volume name or ID
+    name: String,
+    #[command(flatten)]
+    settings: VolumeSettings,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Settings for `ashlar volume set`. At least one is required.
+#[derive(Debug, Clone, Args)]
+#[group(required = true, multiple = true)]
+struct VolumeSettings {
+    /// Number of replicas
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=3))]
+    replicas: Option<u32>,
+    /// Pool class to move the replicas to, or `any`
+    #[arg(long)]
+    class: Option<String>,
+    /// Maximum resync rate per second. With 0, resync is throttled only by host I/O
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    resync_limit: Option<u64>,
+}
+
+/// Options of `ashlar volume grant`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct GrantArgs {
+    #[command(flatten)]
+    access: HostArgs,
+    /// Revoke access from all other hosts and turn off --allow-any-host
+    #[arg(long)]
+    only: bool,
+}
+
+/// Options of `ashlar volume revoke`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct HostArgs {
+    /// Volume name or ID
+    name: String,
+    /// Host NQN (on Linux, see /etc/nvme/hostnqn)
+    host: String,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Options of `ashlar volume move`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct MoveArgs {
+    /// Volume name or ID
+    name: String,
+    /// Node to become the primary. It must have an in-sync replica
+    to: String,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Options of `ashlar volume recover`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RecoverArgs {
+    /// Volume name or ID
+    name: String,
+    /// Node whose stale replica becomes authoritative
+    #[arg(long, value_name = "NODE")]
+    from: String,
+    /// Confirm that recent writes will be lost. No node with newer data may still be serving hosts
+    #[arg(long)]
+    accept_data_loss: bool,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Calls UpdateVolume with `fields` as the update mask.
+fn update(node: &ApiArgs, action: &str, desired: Volume, fields: &[&str]) -> Outcome<Volume> {
+    let update_mask = Some(FieldMask { paths: fields.iter().map(|field| (*field).to_owned()).collect() });
+    let request = UpdateVolumeRequest { volume: Some(desired), update_mask };
+    let changed = node.call(action, async |channel| {
+        Ok(VolumeServiceClient::new(channel).update_volume(request).await?.into_inner().volume)
+    })?;
+    Ok(changed.unwrap_or_default())
+}
+
+/// Runs `ashlar volume resize`.
+pub(super) fn resize(args: &ResizeArgs) -> Outcome {
+    let action = format!("resizing volume {}", args.name);
+    let name = format!("volumes/{}", args.name);
+    let desired = Volume { name, size_bytes: args.size, ..Volume::default() };
+    let volume = update(&args.node, &action, desired, &["size_bytes"])?;
+    let summary = format!("volume {} resized to {}", args.name, format_bytes(volume.size_bytes));
+    output::print_updated(&action, "ashlar.v1.Volume", &volume, &summary)
+}
+
+/// Value of `--class` that matches any pool.
+const ANY_CLASS: &str = "any";
+
+/// Runs `ashlar volume set`.
+pub(super) fn set(args: &SetArgs) -> Outcome {
+    let SetArgs { name, settings: VolumeSettings { replicas, class, resync_limit }, node } = args;
+    let action = format!("updating volume {name}");
+    let desired = Volume {
+        name: format!("volumes/{name}"),
+        replica_count: replicas.unwrap_or_default(),
+        class: class.clone().filter(|class| class != ANY_CLASS).unwrap_or_default(),
+        resync_limit: resync_limit.unwrap_or_default(),
+        ..Volume::default()
+    };
+    let fields = [
+        replicas.map(|_| "replica_count"),
+        class.as_ref().map(|_| "class"),
+        resync_limit.map(|_| "resync_limit"),
+    ];
+    let fields: Vec<&str> = fields.into_iter().flatten().collect();
+    let volume = update(node, &action, desired, &fields)?;
+    let replicas = if volume.replica_count == 1 {
+        "1 replica".to_owned()
+    } else {
+        format!("{} replicas", volume.replica_count)
+    };
+    let class = if volume.class.is_empty() { ANY_CLASS } else { &volume.class };
+    let limit = match volume.resync_limit {
+        0 => "no resync limit".to_owned(),
+        limit => format!("resync limit {}/s", format_bytes(limit)),
+    };
+    let summary = format!(
+        "volume {name} updated: {replicas}, class {class}, {limit}; run `ashlar replica list {name}` to see progress"
+    );
+    output::print_updated(&action, "ashlar.v1.Volume", &volume, &summary)
+}
+
+/// Prints a volume's allowed hosts after an access change.
+fn print_allowed_hosts(action: &str, name: &str, volume: &Volume) -> Outcome {
+    let hosts = if volume.host_nqns.is_empty() { "none".to_owned() } else { volume.host_nqns.join(", ") };
+    output::print_updated(
+        action,
+        "ashlar.v1.Volume",
+        volume,
+        &format!("volume {name} updated; allowed hosts: {hosts}"),
+    )
+}
+
+/// Runs `ashlar volume grant`. Concurrent access changes are preserved unless `--only` is set.
+pub(super) fn grant(args: &GrantArgs) -> Outcome {
+    let GrantArgs { access: HostArgs { name, host, node }, only } = args;
+    let action = format!("granting {host} access to volume {name}");
+    let (resource, host_nqn) = (format!("volumes/{name}"), host.clone());
+    if *only {
+        let desired = Volume { name: resource, host_nqns: vec![host_nqn], ..Volume::default() };
+        let volume = update(node, &action, desired, &["host_nqns", "allow_any_host"])?;
+        return print_allowed_hosts(&action, name, &volume);
+    }
+    let volume = node.call(&action, async |channel| {
+        let request = GrantHostRequest { name: resource, host_nqn, exclusive: false };
+        Ok(VolumeServiceClient::new(channel).grant_host(request).await?.into_inner().volume)
+    })?;
+    print_allowed_hosts(&action, name, &volume.unwrap_or_default())
+}
+
+/// Runs `ashlar volume revoke`. Fails if the host had no access, so that a mistyped NQN does not look like success.
+pub(super) fn revoke(args: &HostArgs) -> Outcome {
+    let HostArgs { name, host, node } = args;
+    let action = format!("revoking {host} access to volume {name}");
+    let (resource, host_nqn) = (format!("volumes/{name}"), host.clone());
+    let (had_access, volume) = node.call(&action, async |channel| {
+        let mut client = VolumeServiceClient::new(channel);
+        let request = GetVolumeRequest { name: resource.clone(), ..GetVolumeRequest::default() };
+        let before = client.get_volume(request).await?.into_inner().volume.unwrap_or_default();
+        let had_access = before.host_nqns.contains(host) || before.revoking_host_nqns.contains(host);
+        let request = RevokeHostRequest { name: resource, host_nqn };
+        let volume = client.revoke_host(request).await?.into_inner().volume;
+        Ok((had_access, volume.unwrap_or_default()))
+    })?;
+    if !had_access {
+        return Err(Failure::new(Exit::NotFound, action, "host does not have access")
+            .hint("run `ashlar host list` to see the allowed hosts"));
+    }
+    print_allowed_hosts(&action, name, &volume)
+}
+
+/// Runs `ashlar volume move`.
+pub(super) fn move_primary(args: &MoveArgs) -> Outcome {
+    let action = format!("moving volume {} to {}", args.name, args.to);
+    let request =
+        MoveVolumeRequest { name: format!("volumes/{}", args.name), node: format!("nodes/{}", args.to) };
+    args.node.call(&action, async |channel| VolumeServiceClient::new(channel).move_volume(request).await)?;
+    output::print_success(&format!("node {} is now the primary of volume {}", args.to, args.name))
+}
+
+/// Runs `ashlar volume recover`.
+pub(super) fn recover(args: &RecoverArgs) -> Outcome {
+    let RecoverArgs { name, from, accept_data_loss, node } = args;
+    let action = format!("recovering volume {name} from node {from}");
+    if !accept_data_loss {
+        return Err(Failure::usage(action, "recent writes would be lost").hint(
+            "use --accept-data-loss if the nodes listed by `ashlar volume show` are permanently lost",
+        ));
+    }
+    let request = RecoverVolumeRequest {
+        name: format!("volumes/{name}"),
+        node: format!("nodes/{from}"),
+        accept_data_loss: *accept_data_loss,
+    };
+    node.call(&action, async |channel| VolumeServiceClient::new(channel).recover_volume(request).await)?;
+    output::print_success(&format!("volume {name} recovered from node {from}"))
+}

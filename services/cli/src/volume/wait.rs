@@ -1,0 +1,100 @@
+//! `ashlar volume wait`: blocks until a volume reaches a health state.
+
+use ashlar_proto::readiness::Readiness;
+use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
+use ashlar_proto::v1::{GetVolumeRequest, Replica, Volume, VolumeHealth};
+use clap::{Args, ValueEnum};
+
+use super::health;
+use crate::exit::Outcome;
+use crate::output;
+use crate::wait::WaitArgs;
+
+/// Options of `ashlar volume wait`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct VolumeWaitArgs {
+    /// Volume name or ID
+    name: String,
+    /// Condition to wait for
+    #[arg(long = "for", value_enum, default_value = "healthy")]
+    condition: Condition,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// A volume state to wait for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Condition {
+    /// All requested replicas are in sync.
+    Healthy,
+    /// A primary is serving the volume.
+    Available,
+    /// A primary is serving the volume, but a replica is missing, offline or resyncing.
+    Degraded,
+}
+
+impl Condition {
+    fn holds(self, volume: &Volume) -> bool {
+        let is_degraded = matches!(volume.health(), VolumeHealth::Degraded | VolumeHealth::Resyncing);
+        let is_healthy = volume.health() == VolumeHealth::Healthy;
+        match self {
+            // A primary reports healthy until it learns of a replica that was just added.
+            Self::Healthy => is_healthy && in_sync(volume) >= volume.replica_count as usize,
+            Self::Available => is_healthy || is_degraded,
+            Self::Degraded => is_degraded,
+        }
+    }
+}
+
+/// Returns the number of pools whose replicas are all in sync.
+fn in_sync(volume: &Volume) -> usize {
+    let is_in_sync = |replica: &&Replica| replica.segments_offline + replica.segments_resyncing == 0;
+    volume.replicas.iter().filter(is_in_sync).count()
+}
+
+fn describe(volume: &Volume) -> String {
+    let total = volume.replicas.len().max(volume.replica_count as usize);
+    let detail = match volume.reason.as_str() {
+        "" => format!("{} of {total} replicas in sync", in_sync(volume)),
+        reason => reason.to_owned(),
+    };
+    format!("volume {} is {} ({detail})", volume.display_name, health(volume.health()))
+}
+
+/// Runs `ashlar volume wait`.
+pub(super) fn run(args: &VolumeWaitArgs) -> Outcome {
+    let action = format!("waiting for volume {}", args.name);
+    let volume = args.wait.start().poll(&action, async |channel| {
+        let request = GetVolumeRequest { name: format!("volumes/{}", args.name), ..Default::default() };
+        let response = VolumeServiceClient::new(channel).get_volume(request).await?;
+        let volume = response.into_inner().volume.unwrap_or_default();
+        Ok(match args.condition.holds(&volume) {
+            true => Readiness::Ready(volume),
+            false => Readiness::Pending(describe(&volume)),
+        })
+    })?;
+    output::print_updated(&action, "ashlar.v1.Volume", &volume, &describe(&volume))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn conditions_depend_on_health_and_requested_replicas() {
+        use Condition::{Available, Degraded, Healthy};
+        for (health, replica_count, expected) in [
+            (VolumeHealth::Healthy, 2, &[Healthy, Available][..]),
+            (VolumeHealth::Healthy, 3, &[Available]),
+            (VolumeHealth::Resyncing, 2, &[Available, Degraded]),
+            (VolumeHealth::Degraded, 2, &[Available, Degraded]),
+            (VolumeHealth::Unavailable, 2, &[]),
+        ] {
+            let replicas = vec![Replica::default(); 2];
+            let volume = Volume { health: health.into(), replica_count, replicas, ..Volume::default() };
+            let all = Condition::value_variants().iter().copied();
+            let met: Vec<_> = all.filter(|condition| condition.holds(&volume)).collect();
+            assert_eq!(met, expected, "{health:?} with {replica_count} requested");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Polls the management API until a condition holds or `--timeout` expires.
+
+use std::time::{Duration, Instant};
+
+use ashlar_proto::credential::Channel;
+use ashlar_proto::readiness::Readiness;
+use clap::Args;
+use tonic::Status;
+
+use crate::api::EndpointArgs;
+use crate::exit::{Exit, Failure, Outcome};
+use crate::units::parse_duration;
+
+/// Interval between checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Minimum timeout of one call, so that a call close to the deadline can still report the current state.
+const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+
+/// Interval between progress messages on stderr.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Options of commands that wait for a condition.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct WaitArgs {
+    #[command(flatten)]
+    endpoint: EndpointArgs,
+    /// Maximum time to wait
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
+    timeout: Duration,
+}
+
+impl WaitArgs {
+    /// Starts the timeout.
+    pub(crate) fn start(&self) -> Waiter<'_> {
+        Waiter { args: self, start: Instant::now() }
+    }
+}
+
+/// Makes API calls that share one deadline.
+#[derive(Debug)]
+pub(crate) struct Waiter<'a> {
+    args: &'a WaitArgs,
+    start: Instant,
+}
+
+impl Waiter<'_> {
+    fn remaining(&self) -> Duration {
+        self.args.timeout.saturating_sub(self.start.elapsed())
+    }
+
+    fn call_timeout(&self) -> Duration {
+        self.remaining().max(CALL_TIMEOUT_MIN)
+    }
+
+    /// Waits until the API accepts connections, then runs `work` once, so `work` need not be idempotent.
+    pub(crate) fn call<T>(
+        &self,
+        action: &str,
+        work: impl AsyncFnOnce(Channel) -> Result<T, Status>,
+    ) -> Outcome<T> {
+        self.poll(action, async |_| Ok(Readiness::Ready(())))?;
+        self.args.endpoint.call(self.call_timeout(), action, work)
+    }
+
+    /// Repeats `check` until it reports readiness. An unavailable API counts as pending; other errors are returned.
+    pub(crate) fn poll<T>(
+        &self,
+        action: &str,
+        check: impl AsyncFn(Channel) -> Result<Readiness<T>, Status>,
+    ) -> Outcome<T> {
+        let mut last_progress = Instant::now();
+        loop {
+            let state = match self.args.endpoint.call(self.call_timeout(), action, &check) {
+                Ok(Readiness::Ready(value)) => return Ok(value),
+                Ok(Readiness::Pending(state)) => state,
+                Err(failure) if failure.exit() == Exit::Unavailable => {
+                    format!("API unavailable: {}", failure.reason())
+                }
+                Err(failure) => return Err(failure),
+            };
+            if self.remaining().is_zero() {
+                let reason = format!("timed out after {:?}: {state}", self.args.timeout);
+                return Err(Failure::new(Exit::Unavailable, action, reason));
+            }
+            if last_progress.elapsed() >= PROGRESS_INTERVAL {
+                eprintln!("ashlar: still {action}: {state}");
+                last_progress = Instant::now();
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}

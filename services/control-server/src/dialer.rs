@@ -1,0 +1,105 @@
+//! Outgoing TLS connections to other members.
+
+use std::fmt;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use ashlar_proto::SERVER_NAME;
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::ClientConfig;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tonic::codegen::{Service, http::Uri};
+use tonic::transport::{Channel, Endpoint, Error};
+
+use crate::pki::{self, Pki};
+
+/// Timeout for connecting and for HTTP/2 keepalive pings.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Supplies the node's current TLS client configuration.
+type TlsConfigSource = Arc<dyn Fn() -> Option<Arc<ClientConfig>> + Send + Sync>;
+
+/// A tonic connector that authenticates peers against the cluster CA.
+#[derive(Clone)]
+pub(crate) struct Dialer {
+    tls_config: TlsConfigSource,
+}
+
+impl fmt::Debug for Dialer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Dialer").finish_non_exhaustive()
+    }
+}
+
+/// Builds a gRPC endpoint for a member's address.
+pub(crate) fn endpoint(address: &str) -> Result<Endpoint, Error> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
+    Ok(endpoint
+        .connect_timeout(PEER_TIMEOUT)
+        .http2_keep_alive_interval(PEER_TIMEOUT)
+        .keep_alive_timeout(PEER_TIMEOUT)
+        .keep_alive_while_idle(true))
+}
+
+/// Connects as a joining node, which has no certificate yet and verifies the cluster by its CA fingerprint.
+///
+/// # Errors
+/// Fails if the peer is unreachable or not a member of that cluster.
+pub async fn connect_to_join(
+    address: &str,
+    ca_fingerprint: &str,
+) -> Result<Channel, Box<dyn std::error::Error>> {
+    let config = Arc::new(pki::join_config(ca_fingerprint)?);
+    let dialer = Dialer { tls_config: Arc::new(move || Some(Arc::clone(&config))) };
+    Ok(dialer.connect(address).await?)
+}
+
+impl Dialer {
+    /// Creates a dialer that presents this node's certificate.
+    pub(crate) fn member(pki: Arc<Pki>) -> Self {
+        Self { tls_config: Arc::new(move || pki.client()) }
+    }
+
+    /// Returns a channel that connects on first use and reconnects after a failure.
+    pub(crate) fn connect_lazy(&self, address: &str) -> Result<Channel, Error> {
+        Ok(endpoint(address)?.connect_with_connector_lazy(self.clone()))
+    }
+
+    /// Connects immediately.
+    pub(crate) async fn connect(&self, address: &str) -> Result<Channel, Error> {
+        endpoint(address)?.connect_with_connector(self.clone()).await
+    }
+
+    async fn dial(self, address: String) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
+        let config = (self.tls_config)()
+            .ok_or_else(|| io::Error::other("this node does not have the cluster CA yet"))?;
+        let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
+        let stream = TcpStream::connect(&address).await?;
+        stream.set_nodelay(true)?;
+        let handshake = TlsConnector::from(config).connect(name, stream).await;
+        handshake.map(TokioIo::new).map_err(|error| {
+            io::Error::other(format!("failed to authenticate the peer as a cluster member: {error}"))
+        })
+    }
+}
+
+impl Service<Uri> for Dialer {
+    type Response = TokioIo<TlsStream<TcpStream>>;
+    type Error = io::Error;
+    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let address = uri.authority().map(ToString::to_string).unwrap_or_default();
+        Box::pin(self.clone().dial(address))
+    }
+}

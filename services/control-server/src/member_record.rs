@@ -1,0 +1,134 @@
+//! The member record, `member.json`: the node's identity and whether its databases were initialized. A member that
+//! finds initialized databases empty has lost its votes and log, and must not start (CONTROL C7).
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use ashlar_control::ids::{DiskId, MemberId};
+use ashlar_control::raft::Identity;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+const FILE: &str = "member.json";
+
+/// Temporary file for atomic replacement.
+const NEW_FILE: &str = "member.json.new";
+
+/// Format version of the member's directory. Version 1 had no version field.
+const VERSION: u64 = 2;
+
+/// Contents of the file.
+#[derive(Serialize, Deserialize)]
+struct Versioned<T> {
+    version: Option<u64>,
+    #[serde(default)]
+    member: T,
+}
+
+/// The contents of `member.json`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MemberRecord {
+    /// Generated on the first bootstrap or join. Identifies the node when a join is retried.
+    pub(crate) disk: DiskId,
+    /// The membership, once the node has created or joined a cluster.
+    pub(crate) membership: Option<ClusterMembership>,
+}
+
+/// A node's membership in a cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ClusterMembership {
+    pub(crate) identity: Identity,
+    /// The node created the cluster, so it writes the initial state instead of receiving a snapshot.
+    pub(crate) is_first_member: bool,
+    /// The databases have been initialized.
+    pub(crate) is_initialized: bool,
+    /// Peer addresses at join time, needed to reply before the first snapshot arrives.
+    pub(crate) seed_peers: BTreeMap<MemberId, String>,
+}
+
+/// The record could not be read or written.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to {operation} {}: {source}", path.display())]
+pub struct RecordError {
+    operation: &'static str,
+    path: PathBuf,
+    source: io::Error,
+}
+
+fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RecordError {
+    let path = path.to_owned();
+    move |source| RecordError { operation, path, source }
+}
+
+impl MemberRecord {
+    /// Creates a record with a random disk ID and no membership.
+    pub(crate) fn new() -> Self {
+        Self { disk: DiskId(Uuid::new_v4()), membership: None }
+    }
+
+    /// Creates the record for a node that leaves its cluster to join another. The disk ID is derived deterministically,
+    /// so that a retry is recognized without persisting it first.
+    pub(crate) fn for_rejoin(previous_disk: DiskId, address: &str, secret: &str) -> Self {
+        // The address distinguishes nodes whose directories were copied from each other.
+        let name = format!("{address} {secret}");
+        Self { disk: DiskId(Uuid::new_v5(&previous_disk.0, name.as_bytes())), membership: None }
+    }
+
+    /// Loads the record, or returns `None` if the file does not exist.
+    pub(crate) fn load(directory: &Path) -> Result<Option<Self>, RecordError> {
+        let path = directory.join(FILE);
+        match fs::read(&path) {
+            Ok(bytes) => Self::decode(&bytes).map(Some).map_err(failed("read", &path)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(failed("read", &path)(error)),
+        }
+    }
+
+    fn decode(bytes: &[u8]) -> io::Result<Self> {
+        let file: Versioned<serde_json::Value> = serde_json::from_slice(bytes)?;
+        let reason = match file.version {
+            Some(VERSION) => return Ok(serde_json::from_value(file.member)?),
+            Some(version) => {
+                format!("unsupported format version {version}, expected {VERSION}; upgrade Ashlar")
+            }
+            None => "written by Ashlar 0.2 or earlier (format version 1); use that version to copy the \
+                 volumes, as described in CHANGELOG.md"
+                .to_owned(),
+        };
+        Err(io::Error::new(io::ErrorKind::InvalidData, reason))
+    }
+
+    /// Writes the record atomically and durably.
+    pub(crate) fn save(&self, directory: &Path) -> Result<(), RecordError> {
+        let (new, path) = (directory.join(NEW_FILE), directory.join(FILE));
+        let bytes = serde_json::to_vec_pretty(&Versioned { version: Some(VERSION), member: self })
+            .map_err(|error| failed("write", &path)(error.into()))?;
+        fs::create_dir_all(directory).map_err(failed("create", directory))?;
+        let write = || {
+            let mut file = File::create(&new)?;
+            file.write_all(&bytes)?;
+            file.sync_all()?;
+            fs::rename(&new, &path)?;
+            File::open(directory)?.sync_all()
+        };
+        write().map_err(failed("write", &path))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_format_versions_are_rejected_by_name() {
+        for (file, expected) in [(r#"{"disk": ""}"#, "Ashlar 0.2"), (r#"{"version": 3}"#, "format version 3")]
+        {
+            let error = MemberRecord::decode(file.as_bytes()).expect_err("unsupported version").to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Raft member metrics.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use ashlar_control::ids::MemberId;
+use ashlar_control::raft::storage::{LogWrite, StorageContents};
+use ashlar_control::raft::{Role, SnapshotCounts, Storage, StorageFailure};
+use ashlar_control::state::{Changes, Row};
+use ashlar_io::latency::Histogram;
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::api::tolerated_failures;
+use crate::plane::{ControlPlane, DynStorage, MemberUnavailable};
+use crate::raft_driver::LocalMember;
+
+/// A thread-safe latency histogram.
+#[derive(Debug, Default)]
+pub(crate) struct LatencyRecorder(Mutex<Histogram>);
+
+impl LatencyRecorder {
+    fn lock(&self) -> MutexGuard<'_, Histogram> {
+        self.0.lock()
+    }
+
+    pub(crate) fn record(&self, elapsed: Duration) {
+        self.lock().record(elapsed);
+    }
+}
+
+/// Process-wide counters, which persist if the node rejoins as a new member.
+#[derive(Debug, Default)]
+pub(crate) struct RaftCounters {
+    pub(crate) commits: LatencyRecorder,
+    pub(crate) fsyncs: LatencyRecorder,
+    /// Number of Raft terms started.
+    pub(crate) elections: AtomicU64,
+}
+
+/// A storage wrapper that measures log write latency.
+pub(crate) struct TimedStorage {
+    pub(crate) disk: DynStorage,
+    pub(crate) counters: Arc<RaftCounters>,
+}
+
+impl Storage for TimedStorage {
+    fn load(&mut self) -> Result<StorageContents, StorageFailure> {
+        self.disk.load()
+    }
+
+    fn write_log(&mut self, write: &LogWrite) -> Result<(), StorageFailure> {
+        let start = Instant::now();
+        self.disk.write_log(write)?;
+        self.counters.fsyncs.record(start.elapsed());
+        Ok(())
+    }
+
+    fn write_state(&mut self, changes: &Changes) -> Result<(), StorageFailure> {
+        self.disk.write_state(changes)
+    }
+
+    fn sync_state(&mut self) -> Result<(), StorageFailure> {
+        self.disk.sync_state()
+    }
+
+    fn replace_state(&mut self, rows: &[Row]) -> Result<(), StorageFailure> {
+        self.disk.replace_state(rows)
+    }
+}
+
+/// The state of a node's member, for metrics export.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MemberMetrics {
+    /// The member has halted.
+    Failed,
+    /// The member is running.
+    Running(Box<RaftMetrics>),
+}
+
+/// Metrics of a running member.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RaftMetrics {
+    /// Whether this member is the leader.
+    pub is_leader: bool,
+    /// Whether this member knows a leader.
+    pub has_leader: bool,
+    /// The current Raft term.
+    pub term: u64,
+    /// Number of terms started since the process started.
+    pub elections: u64,
+    /// Number of voters.
+    pub voters: u64,
+    /// Number of learners.
+    pub learners: u64,
+    /// Number of further voters that can fail without losing quorum. Leader only.
+    pub tolerated_failures: Option<u64>,
+    /// Replication lag of each peer, in entries. Leader only.
+    pub lags: BTreeMap<MemberId, u64>,
+    /// Index of the last applied entry.
+    pub applied_index: u64,
+    /// Number of local log entries not yet applied.
+    pub lag_entries: u64,
+    /// Number of retained log entries.
+    pub log_entries: u64,
+    /// Size of the retained log.
+    pub log_bytes: u64,
+    /// Snapshots sent and received.
+    pub snapshots: SnapshotCounts,
+    /// Latency from proposal to completion.
+    pub commits: Histogram,
+    /// Latency of synced log writes.
+    pub fsyncs: Histogram,
+}
+
+impl ControlPlane {
+    /// Returns the member's metrics, or `None` if the node has no member or it does not respond.
+    pub async fn metrics(&self) -> Option<MemberMetrics> {
+        let raft = match self.raft() {
+            Ok(raft) => raft,
+            Err(MemberUnavailable::Unjoined | MemberUnavailable::Stopping) => return None,
+            Err(MemberUnavailable::Failed(_)) => return Some(MemberMetrics::Failed),
+        };
+        let mut metrics = raft.read_local(collect_metrics).await.ok()?;
+        metrics.elections = self.counters.elections.load(Ordering::Relaxed);
+        (metrics.commits, metrics.fsyncs) = (*self.counters.commits.lock(), *self.counters.fsyncs.lock());
+        Some(MemberMetrics::Running(Box::new(metrics)))
+    }
+}
+
+fn collect_metrics(member: &LocalMember) -> RaftMetrics {
+    let (raft_status, voters, log) = (member.status(), member.voters().len() as u64, member.log_size());
+    let (is_leader, followers) = (raft_status.role == Role::Leader, member.followers());
+    let applied_index = member.applied().index;
+    RaftMetrics {
+        is_leader,
+        has_leader: raft_status.leader.is_some(),
+        term: raft_status.term,
+        voters,
+        learners: (member.state().members.len() as u64).saturating_sub(voters),
+        tolerated_failures: is_leader.then(|| tolerated_failures(member).into()),
+        lags: followers.into_iter().map(|(id, follower)| (id, follower.lag_entries)).collect(),
+        applied_index,
+        lag_entries: member.last_index().saturating_sub(applied_index),
+        log_entries: log.entries,
+        log_bytes: log.bytes,
+        snapshots: member.snapshot_counts(),
+        ..RaftMetrics::default()
+    }
+}

@@ -1,0 +1,406 @@
+//! The Raft driver: a thread that owns the member, feeds it ticks and messages, and dispatches its output (CONTROL C4).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use ashlar_control::Entry;
+use ashlar_control::apply::{Outcome, Rejection};
+use ashlar_control::ids::MemberId;
+use ashlar_control::raft::{
+    Completion, Envelope, FatalError, Member, MemberChange, MemberChangeError, MessageError, Output,
+    ProposeError, RaftStatus, Ticket,
+};
+use parking_lot::Mutex;
+use tokio::sync::{oneshot, watch};
+
+use crate::clock::now_ms;
+use crate::dialer::Dialer;
+use crate::metrics::RaftCounters;
+use crate::peers::{PeerEvent, Peers};
+use crate::plane::DynStorage;
+use crate::rollback_guard::RollbackGuard;
+
+/// Tick interval. Heartbeats are sent every 2 ticks, and the election timeout is 10 to 19 ticks.
+const TICK: Duration = Duration::from_millis(100);
+
+/// Capacity of the driver's request queue: about 256 MiB if filled with full-size messages.
+const QUEUE_MAX: usize = 256;
+
+/// A member with type-erased storage.
+pub(crate) type LocalMember = Member<DynStorage>;
+
+/// A read callback. Receives `None` if a linearizable read timed out.
+type ReadCallback = Box<dyn FnOnce(Option<&LocalMember>) + Send>;
+
+type Reply<T> = oneshot::Sender<Result<T, RaftError>>;
+
+enum DriverRequest {
+    Message(Envelope),
+    Peer(PeerEvent),
+    TransferLeadership(MemberId),
+    Propose(Box<Entry>, Reply<Completion>),
+    ChangeMembers(MemberChange, Reply<Completion>),
+    Read(ReadCallback),
+    ReadLocal(ReadCallback),
+}
+
+/// A request to the Raft driver failed or has an unknown outcome.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RaftError {
+    /// The request requires the leader.
+    #[error("this member is not the control plane leader")]
+    NotLeader {
+        /// The leader, if known.
+        leader: Option<MemberId>,
+    },
+    /// The membership change was rejected.
+    #[error(transparent)]
+    MemberChange(MemberChangeError),
+    /// The request had no effect and can be retried.
+    #[error("{0}")]
+    Busy(String),
+    /// The request timed out or the leader changed. It may still take effect.
+    #[error(
+        "outcome unknown: the request timed out or the control plane leader changed; check the current \
+         state before retrying"
+    )]
+    OutcomeUnknown,
+    /// The member has stopped.
+    #[error("this node's control plane member has stopped")]
+    Stopped,
+}
+
+/// The reason the driver thread exited on its own.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ExitReason {
+    #[error(transparent)]
+    Failed(#[from] FatalError),
+    #[error("the member was removed from the cluster")]
+    Removed,
+}
+
+/// A handle for sending requests to the driver thread.
+pub(crate) struct RaftHandle {
+    requests: SyncSender<DriverRequest>,
+    raft_status: watch::Receiver<RaftStatus>,
+    revision: watch::Receiver<u64>,
+    is_stopping: Arc<AtomicBool>,
+    thread: Mutex<Option<thread::JoinHandle<()>>>,
+}
+
+impl Drop for RaftHandle {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl RaftHandle {
+    /// Stops the driver, even if the handle is still shared. The databases are closed on return.
+    pub(crate) fn stop(&self) {
+        self.is_stopping.store(true, Ordering::Release);
+        // The driver checks the flag on every tick. It may drop the last handle itself and must not join its own
+        // thread.
+        let thread = self.thread.lock().take();
+        let thread = thread.filter(|thread| thread.thread().id() != thread::current().id());
+        if let Some(thread) = thread {
+            // A panic has already been reported.
+            let _ = thread.join();
+        }
+    }
+}
+
+struct RaftDriver {
+    member: LocalMember,
+    requests: Receiver<DriverRequest>,
+    peers: Peers,
+    /// Peer addresses at join time, used until the state arrives.
+    seed_peers: BTreeMap<MemberId, String>,
+    rollback_guard: RollbackGuard,
+    counters: Arc<RaftCounters>,
+    /// Pending proposals and their start times.
+    proposals: BTreeMap<Ticket, (Reply<Completion>, Instant)>,
+    reads: BTreeMap<Ticket, ReadCallback>,
+    raft_status: watch::Sender<RaftStatus>,
+    /// Revision of the state.
+    revision: watch::Sender<u64>,
+    is_stopping: Arc<AtomicBool>,
+}
+
+impl RaftHandle {
+    /// Spawns the driver thread. `on_exit` is called if the member fails or is removed.
+    pub(crate) fn start(
+        member: LocalMember,
+        (runtime, dialer): (tokio::runtime::Handle, Dialer),
+        (seed_peers, rollback_guard, counters): (
+            BTreeMap<MemberId, String>,
+            RollbackGuard,
+            Arc<RaftCounters>,
+        ),
+        on_exit: impl FnOnce(ExitReason) + Send + 'static,
+    ) -> std::io::Result<Self> {
+        let (requests, receiver) = mpsc::sync_channel(QUEUE_MAX);
+        let (raft_status, status_receiver) = watch::channel(member.status());
+        let (revision, revisions) = watch::channel(member.state().revision);
+        let is_stopping = Arc::new(AtomicBool::new(false));
+        let sender = requests.clone();
+        // Dropping an event on a full queue is safe: the condition will be detected again.
+        let peers =
+            Peers::new((runtime, dialer), move |event| drop(sender.try_send(DriverRequest::Peer(event))));
+        let (proposals, reads) = (BTreeMap::new(), BTreeMap::new());
+        let stop_flag = Arc::clone(&is_stopping);
+        let driver = RaftDriver {
+            member,
+            requests: receiver,
+            peers,
+            seed_peers,
+            rollback_guard,
+            counters,
+            proposals,
+            reads,
+            raft_status,
+            revision,
+            is_stopping: stop_flag,
+        };
+        let thread = thread::Builder::new().name("control".to_owned()).spawn(move || {
+            if let Err(reason) = driver.run() {
+                on_exit(reason);
+            }
+        })?;
+        Ok(Self {
+            requests,
+            raft_status: status_receiver,
+            revision: revisions,
+            is_stopping,
+            thread: Mutex::new(Some(thread)),
+        })
+    }
+
+    fn submit(&self, submit: DriverRequest) -> Result<(), RaftError> {
+        self.requests.try_send(submit).map_err(|error| match error {
+            mpsc::TrySendError::Full(_) => {
+                RaftError::Busy("the control plane is overloaded; try again".to_owned())
+            }
+            mpsc::TrySendError::Disconnected(_) => RaftError::Stopped,
+        })
+    }
+
+    /// Queues a peer message. If the queue is full, the message is dropped and the peer retransmits.
+    pub(crate) fn receive(&self, envelope: Envelope) {
+        let _ = self.submit(DriverRequest::Message(envelope));
+    }
+
+    /// Returns a reachable voter to transfer leadership to, if this member is the leader.
+    pub(crate) async fn transfer_candidate(&self) -> Result<Option<MemberId>, RaftError> {
+        let next = self.read_local(|member| {
+            let (voters, local) = (member.voters(), member.identity().id);
+            let reachable = member.followers().into_iter().filter(|(_, follower)| follower.is_reachable);
+            reachable.map(|(id, _)| id).find(|id| *id != local && voters.contains(id))
+        });
+        next.await
+    }
+
+    /// Requests a leadership transfer.
+    pub(crate) fn transfer_leadership(&self, to: MemberId) {
+        // Best effort: callers poll the status and retry.
+        let _ = self.submit(DriverRequest::TransferLeadership(to));
+    }
+
+    /// Subscribes to the state's revision.
+    pub(crate) fn revisions(&self) -> watch::Receiver<u64> {
+        self.revision.clone()
+    }
+
+    /// Waits for a leader. Returns `None` if the deadline passes.
+    pub(crate) async fn leader(&self, deadline: tokio::time::Instant) -> Result<Option<MemberId>, RaftError> {
+        let mut raft_status = self.raft_status.clone();
+        let known = async {
+            let raft_status = raft_status.wait_for(|raft_status| raft_status.leader.is_some()).await;
+            raft_status.map(|raft_status| raft_status.leader)
+        };
+        match tokio::time::timeout_at(deadline, known).await {
+            Ok(known) => known.map_err(|_| RaftError::Stopped),
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// Waits until `leader` is no longer the known leader.
+    pub(crate) async fn wait_for_leader_change(&self, leader: MemberId) {
+        if self.raft_status.clone().wait_for(|raft_status| raft_status.leader != Some(leader)).await.is_err()
+        {
+            // This member stopped, possibly because the forwarded request removed it. Let that request finish.
+            std::future::pending().await
+        }
+    }
+
+    /// Proposes an entry and waits for its result.
+    pub(crate) async fn propose(&self, entry: Entry) -> Result<Result<Outcome, Rejection>, RaftError> {
+        // Refresh the timestamp: the caller's may be old or from an unsynchronized clock (CONTROL C8).
+        let entry = Entry { now_ms: now_ms(), ..entry };
+        let (reply, response) = oneshot::channel();
+        self.submit(DriverRequest::Propose(Box::new(entry), reply))?;
+        match response.await.unwrap_or(Err(RaftError::Stopped))? {
+            Completion::Applied(outcome) => Ok(outcome),
+            Completion::Dropped => {
+                Err(RaftError::Busy("the control plane leader has changed; try again".to_owned()))
+            }
+            _ => Err(RaftError::OutcomeUnknown),
+        }
+    }
+
+    /// Commits a membership change and returns the IDs of added members.
+    pub(crate) async fn change(&self, change: MemberChange) -> Result<Vec<MemberId>, RaftError> {
+        let (reply, response) = oneshot::channel();
+        self.submit(DriverRequest::ChangeMembers(change, reply))?;
+        match response.await.unwrap_or(Err(RaftError::Stopped))? {
+            Completion::MembersChanged(new) => Ok(new),
+            Completion::Dropped => {
+                Err(RaftError::Busy("conflicting membership change; try again".to_owned()))
+            }
+            _ => Err(RaftError::OutcomeUnknown),
+        }
+    }
+
+    /// Performs a linearizable read.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&LocalMember) -> T + Send + 'static,
+    ) -> Result<T, RaftError> {
+        let (reply, response) = oneshot::channel();
+        self.submit(DriverRequest::Read(Box::new(move |member| drop(reply.send(member.map(query))))))?;
+        let result = response.await.map_err(|_| RaftError::Stopped)?;
+        result.ok_or_else(|| {
+            RaftError::Busy(
+                "the control plane has no quorum; run `ashlar cluster status` to see which members are unreachable"
+                    .to_owned(),
+            )
+        })
+    }
+
+    /// Reads the local member, whose state may be stale.
+    pub(crate) async fn read_local<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&LocalMember) -> T + Send + 'static,
+    ) -> Result<T, RaftError> {
+        let (reply, response) = oneshot::channel();
+        self.submit(DriverRequest::ReadLocal(Box::new(move |member| drop(reply.send(member.map(query))))))?;
+        response.await.ok().flatten().ok_or(RaftError::Stopped)
+    }
+}
+
+/// Returns the error for a control directory that was replaced by an older copy.
+pub(crate) fn rollback_error() -> FatalError {
+    FatalError::DataLoss("the control directory was rolled back to an older copy")
+}
+
+impl RaftDriver {
+    fn run(mut self) -> Result<(), ExitReason> {
+        let mut next_tick = Instant::now() + TICK;
+        while !self.is_stopping.load(Ordering::Acquire) {
+            let first = match self.requests.recv_timeout(next_tick.saturating_duration_since(Instant::now()))
+            {
+                Ok(request) => Some(request),
+                Err(RecvTimeoutError::Timeout) => None,
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
+            };
+            // Batch queued requests so that they share one sync.
+            let batch: Vec<DriverRequest> =
+                first.into_iter().chain(self.requests.try_iter().take(QUEUE_MAX)).collect();
+            batch.into_iter().try_for_each(|request| self.handle(request))?;
+            let now = Instant::now();
+            if now >= next_tick {
+                // Skip missed ticks (CONTROL C1).
+                next_tick = now + TICK;
+                self.member.tick();
+            }
+            let output = self.member.process()?;
+            if self.member.is_removed() {
+                return Err(ExitReason::Removed);
+            }
+            self.rollback_guard.record(self.member.applied().index);
+            self.dispatch(output);
+        }
+        Ok(())
+    }
+
+    fn handle(&mut self, request: DriverRequest) -> Result<(), ExitReason> {
+        match request {
+            DriverRequest::Message(envelope) => {
+                let from = envelope.from;
+                match self.member.receive(envelope) {
+                    Ok(()) => {}
+                    Err(MessageError::LogRegressed { .. }) => return Err(rollback_error().into()),
+                    Err(rejection) => tracing::debug!(%from, %rejection, "rejected Raft message"),
+                }
+            }
+            DriverRequest::Peer(PeerEvent::Unreachable(member)) => self.member.report_unreachable(member),
+            DriverRequest::Peer(PeerEvent::Removed) => return Err(ExitReason::Removed),
+            DriverRequest::TransferLeadership(member) => self.member.transfer_leadership(member),
+            DriverRequest::Propose(entry, reply) => match self.member.propose(&entry) {
+                Ok(ticket) => self.track_proposal(ticket, reply),
+                Err(error) => drop(reply.send(Err(match error {
+                    ProposeError::NotLeader { leader } => RaftError::NotLeader { leader },
+                    other => RaftError::Busy(other.to_string()),
+                }))),
+            },
+            DriverRequest::ChangeMembers(change, reply) => match self.member.change_members(&change) {
+                Ok(ticket) => self.track_proposal(ticket, reply),
+                Err(error) => drop(reply.send(Err(match error {
+                    MemberChangeError::NotLeader { leader } => RaftError::NotLeader { leader },
+                    MemberChangeError::Busy => RaftError::Busy(error.to_string()),
+                    other => RaftError::MemberChange(other),
+                }))),
+            },
+            DriverRequest::Read(query) => drop(self.reads.insert(self.member.read(), query)),
+            DriverRequest::ReadLocal(query) => query(Some(&self.member)),
+        }
+        Ok(())
+    }
+
+    fn track_proposal(&mut self, ticket: Ticket, reply: Reply<Completion>) {
+        self.proposals.insert(ticket, (reply, Instant::now()));
+    }
+
+    fn dispatch(&mut self, output: Output) {
+        let members = &self.member.state().members;
+        let local = self.member.identity().id;
+        self.peers.set_addresses(match members.is_empty() {
+            true => self.seed_peers.clone(),
+            false => {
+                let others = members.iter().filter(|(id, _)| **id != local);
+                others.map(|(id, member)| (*id, member.address.clone())).collect()
+            }
+        });
+        for message in output.messages {
+            let to = message.envelope.to;
+            if !self.peers.send(message) {
+                self.member.report_unreachable(to);
+            }
+        }
+        for (ticket, completion) in output.completions {
+            if let Some((reply, since)) = self.proposals.remove(&ticket) {
+                if matches!(completion, Completion::Applied(_) | Completion::MembersChanged(_)) {
+                    self.counters.commits.record(since.elapsed());
+                }
+                // The caller may have been canceled.
+                let _ = reply.send(Ok(completion));
+            } else if let Some(query) = self.reads.remove(&ticket) {
+                query((completion == Completion::ReadReady).then_some(&self.member));
+            }
+        }
+        let revision = self.member.state().revision;
+        self.revision.send_if_modified(|before| std::mem::replace(before, revision) != revision);
+        if let Some(raft_status) = output.status {
+            let RaftStatus { role, leader, term } = raft_status;
+            let new_terms = term.saturating_sub(self.raft_status.borrow().term);
+            self.counters.elections.fetch_add(new_terms, Ordering::Relaxed);
+            let leader = leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string());
+            tracing::info!(?role, leader, term, "control plane leadership changed");
+            self.raft_status.send_replace(raft_status);
+        }
+    }
+}

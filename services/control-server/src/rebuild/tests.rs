@@ -1,0 +1,438 @@
+//! Tests of the replica reconciler's planning.
+
+use ashlar_control::apply;
+use ashlar_control::command::{InSyncChange, PrimaryChange, PrimaryChangeCause};
+use ashlar_control::ids::{DeviceId, Instance};
+use ashlar_control::state::{Primary, SchedulingState};
+
+use super::*;
+use crate::failover::tests::{apply_ok, cluster, id, reconcile_at};
+
+fn set_primary(state: &mut State, volume: u128, node: u128) {
+    let primary = Primary { node: NodeId(id(node)), instance: Instance(id(node)) };
+    let volume = VolumeId(id(volume));
+    let epoch = state.volumes[&volume].primary_epoch;
+    let change =
+        PrimaryChange { volume, epoch, primary: Some(primary), cause: PrimaryChangeCause::Requested };
+    apply_ok(state, Command::ChangePrimaries { moves: vec![change] });
+}
+
+/// Removes a replica from the in-sync set, or adds it with the given instance number.
+fn change(state: &mut State, volume: u128, replica: ReplicaId, joins: Option<u128>) {
+    let segment = SegmentId { volume: VolumeId(id(volume)), index: 0 };
+    let volume = &state.volumes[&segment.volume];
+    let (epoch, primary_epoch) = (volume.segments[0].membership_epoch, volume.primary_epoch);
+    let joins = joins.map(|instance| Instance(id(instance)));
+    let primary = volume.primary.expect("volume has a primary");
+    let change = InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false };
+    apply_ok(state, Command::ChangeInSyncSets { primary, changes: vec![change] });
+}
+
+fn nodes<const N: usize>(numbers: [u128; N]) -> BTreeSet<NodeId> {
+    numbers.map(|node| NodeId(id(node))).into()
+}
+
+/// Plans one pass with all nodes live.
+fn steps(state: &State) -> Vec<Command> {
+    let (live_nodes, expired) = (nodes([1, 2, 3]), ExpiredOutages::default());
+    ClusterView::new(state, &live_nodes, &expired).plan(&BTreeSet::new()).1
+}
+
+/// Returns the pools of the first volume's only segment.
+fn pools(state: &State) -> BTreeSet<u128> {
+    let segment = &state.volumes[&VolumeId(id(1))].segments[0];
+    segment.replicas.values().map(|replica| replica.pool.0.as_u128()).collect()
+}
+
+fn set_scheduling(state: &mut State, node: u128, scheduling: SchedulingState) {
+    apply_ok(state, Command::SetScheduling { node: NodeId(id(node)), scheduling });
+}
+
+#[test]
+fn replicas_of_lost_node_are_rebuilt_with_limited_concurrency() {
+    let mut state = cluster(20);
+    for volume in 1..=20 {
+        set_primary(&mut state, volume, 1);
+        change(&mut state, volume, ReplicaId(id(volume * 10 + 2)), None);
+    }
+    let (live_nodes, expired) =
+        (nodes([1, 3]), ExpiredOutages { nodes: nodes([2]), ..ExpiredOutages::default() });
+    let plan = |state: &State, started: &BTreeSet<ReplicaId>| {
+        ClusterView::new(state, &live_nodes, &expired).plan(started)
+    };
+    let (in_progress, commands) = plan(&state, &BTreeSet::new());
+    assert_eq!((in_progress.len(), commands.len()), (0, REBUILDS_MAX));
+    let mut started = BTreeSet::new();
+    for command in commands {
+        match &command {
+            Command::PlaceReplica { new, old: Some(_), .. } if new.pool == PoolId(id(3)) => {
+                started.insert(new.replica);
+            }
+            other => panic!("{other:?}"),
+        }
+        apply(&mut state, &Entry { now_ms: 0, request: None, command }).expect("place replica");
+    }
+    assert_eq!(plan(&state, &started), (started.clone(), Vec::new()), "no rebuild starts while at the limit");
+    assert_eq!(state.check_invariants(), Ok(()));
+}
+
+#[test]
+fn rebuilds_without_source_do_not_block_others() {
+    let mut state = cluster(REBUILDS_MAX as u128 + 1);
+    for volume in 1..=REBUILDS_MAX as u128 + 1 {
+        set_primary(&mut state, volume, 1);
+        change(&mut state, volume, ReplicaId(id(volume * 10 + 2)), None);
+    }
+    let expired = ExpiredOutages { nodes: nodes([2]), ..ExpiredOutages::default() };
+    let all = nodes([1, 3]);
+    let first = ClusterView::new(&state, &all, &expired).plan(&BTreeSet::new()).1;
+    let mut started = BTreeSet::new();
+    for command in first {
+        if let Command::PlaceReplica { new, .. } = &command {
+            started.insert(new.replica);
+        }
+        apply_ok(&mut state, command);
+    }
+    assert_eq!(started.len(), REBUILDS_MAX);
+    // The source of all running rebuilds goes down, and another volume loses a replica.
+    let volume = u128::MAX / 100;
+    let placement =
+        |pool: u128| Placement { replica: ReplicaId(id(volume * 10 + pool)), pool: PoolId(id(pool)) };
+    let Some(template) = state.volumes.values().next().cloned() else { panic!("fixture has no volumes") };
+    let create = Command::CreateVolume {
+        volume: VolumeId(id(volume)),
+        name: "other".to_owned(),
+        bytes: template.bytes,
+        segment_bytes: template.bytes,
+        shards: 1,
+        replica_count: 2,
+        domain: template.domain,
+        class: None,
+        block_size: template.block_size,
+        preferred_topology: BTreeMap::new(),
+        hosts: BTreeSet::new(),
+        segments: vec![vec![placement(2), placement(3)]],
+    };
+    apply_ok(&mut state, create);
+    set_primary(&mut state, volume, 3);
+    change(&mut state, volume, ReplicaId(id(volume * 10 + 2)), None);
+    let live_nodes = nodes([3, 4]);
+    let node = Command::RegisterNode {
+        node: NodeId(id(4)),
+        name: "n4".to_owned(),
+        instance: Instance(id(4)),
+        member: ashlar_control::ids::MemberId(4),
+        addresses: Vec::new(),
+        topology: BTreeMap::new(),
+    };
+    apply_ok(&mut state, node);
+    let (pool, node, capacity_bytes) = (PoolId(id(4)), NodeId(id(4)), 1 << 40);
+    let (name, class) = ("fast".to_owned(), "nvme".to_owned());
+    apply_ok(&mut state, Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false });
+    let (in_progress, steps) = ClusterView::new(&state, &live_nodes, &expired).plan(&started);
+    assert_eq!(in_progress, started, "stalled rebuilds are still tracked");
+    let [Command::PlaceReplica { segment, .. }] = steps[..] else { panic!("{steps:?}") };
+    assert_eq!(segment.volume, VolumeId(id(volume)));
+}
+
+#[test]
+fn last_in_sync_replica_on_missing_device_is_kept() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    change(&mut state, 1, ReplicaId(id(11)), None);
+    let (device, pool, path) = (DeviceId(id(5)), PoolId(id(2)), "/dev/x".to_owned());
+    apply_ok(&mut state, Command::SetDevice { device, pool, path, is_missing: true });
+    apply_ok(&mut state, Command::DrainDevice { device, replicas: Some([ReplicaId(id(12))].into()) });
+    let (live_nodes, expired) = (nodes([1, 2, 3]), ExpiredOutages::default());
+    assert_eq!(ClusterView::new(&state, &live_nodes, &expired).plan(&BTreeSet::new()).1, []);
+}
+
+#[test]
+fn replicas_in_undersized_pool_move_to_another_node() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    let live_nodes = nodes([1, 2, 3]);
+    let expired = ExpiredOutages { pools: [PoolId(id(2))].into(), ..ExpiredOutages::default() };
+    let plan = |state: &State| ClusterView::new(state, &live_nodes, &expired).plan(&BTreeSet::new()).1;
+    assert_eq!(plan(&state), [], "in-sync replicas are left alone");
+    change(&mut state, 1, ReplicaId(id(12)), None);
+    let pool = Command::SetPool {
+        pool: PoolId(id(2)),
+        node: NodeId(id(2)),
+        name: "fast".to_owned(),
+        class: "nvme".to_owned(),
+        capacity_bytes: 0,
+        is_volatile: false,
+    };
+    apply_ok(&mut state, pool);
+    plan(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    assert_eq!((plan(&state), pools(&state)), (Vec::new(), [1, 3].into()));
+}
+
+#[test]
+fn drained_replica_is_kept_until_replacement_is_in_sync() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    assert_eq!(steps(&state), []);
+    set_scheduling(&mut state, 2, SchedulingState::Draining);
+    let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
+    let Command::PlaceReplica { new, old: None, .. } = command else { panic!("{command:?}") };
+    apply_ok(&mut state, command);
+    assert_eq!(
+        (steps(&state), pools(&state)),
+        (Vec::new(), [1, 2, 3].into()),
+        "the new replica is not in sync yet"
+    );
+    change(&mut state, 1, new.replica, Some(3));
+    let commands = steps(&state);
+    assert!(
+        matches!(commands[..], [Command::RemoveReplica { replica: ReplicaId(old), .. }] if old == id(12))
+    );
+    commands.into_iter().for_each(|command| apply_ok(&mut state, command));
+    assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1, 3].into()));
+    assert_eq!(state.check_invariants(), Ok(()));
+}
+
+#[test]
+fn lost_replica_on_primary_is_removed_after_switchover() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 3 });
+    let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
+    let Command::PlaceReplica { new, .. } = command else { panic!("{command:?}") };
+    apply_ok(&mut state, command);
+    change(&mut state, 1, new.replica, Some(3));
+    change(&mut state, 1, ReplicaId(id(11)), None);
+    let (live_nodes, expired) =
+        (nodes([1, 2, 3]), ExpiredOutages { pools: [PoolId(id(1))].into(), ..ExpiredOutages::default() });
+    apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 2 });
+    // Use a time at which all host paths are established.
+    assert_ne!(reconcile_at(&mut state, u64::MAX / 2, &[]), [] as [u128; 0]);
+    let commands = ClusterView::new(&state, &live_nodes, &expired).plan(&BTreeSet::new()).1;
+    commands.into_iter().for_each(|command| apply_ok(&mut state, command));
+    assert_eq!(pools(&state), [2, 3].into());
+    assert_eq!(ClusterView::new(&state, &live_nodes, &expired).plan(&BTreeSet::new()).1, []);
+}
+
+/// A primary writes to at most four replicas.
+#[test]
+fn concurrent_drains_respect_replica_limit() {
+    let mut state = cluster(1);
+    for number in 4..=5 {
+        let node = NodeId(id(number));
+        let (name, instance, member) =
+            (format!("n{number}"), Instance(id(number)), ashlar_control::ids::MemberId(9));
+        let (addresses, topology) = (Vec::new(), BTreeMap::new());
+        apply_ok(&mut state, Command::RegisterNode { node, name, instance, member, addresses, topology });
+        let (pool, capacity_bytes) = (PoolId(id(number)), 1 << 40);
+        let (name, class) = ("fast".to_owned(), "nvme".to_owned());
+        apply_ok(
+            &mut state,
+            Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false },
+        );
+    }
+    set_primary(&mut state, 1, 1);
+    let (live_nodes, expired) = (nodes([1, 2, 3, 4, 5]), ExpiredOutages::default());
+    apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 3 });
+    let mut placements = Vec::new();
+    for pass in 0..12 {
+        if pass == 2 {
+            placements.push(pools(&state));
+            pools(&state).into_iter().filter(|node| *node != 1).for_each(|node| {
+                set_scheduling(&mut state, node, SchedulingState::Draining);
+            });
+        }
+        for command in ClusterView::new(&state, &live_nodes, &expired).plan(&BTreeSet::new()).1 {
+            let new = match &command {
+                Command::PlaceReplica { new, .. } => Some(new.replica),
+                _ => None,
+            };
+            apply_ok(&mut state, command);
+            assert!(pools(&state).len() <= 4, "{:?}", pools(&state));
+            if let Some(replica) = new {
+                let instance = replica_node(&state, replica);
+                change(&mut state, 1, replica, Some(instance));
+            }
+        }
+    }
+    placements.push(pools(&state));
+    let [before, after] = &placements[..] else { panic!("{placements:?}") };
+    assert_eq!((before.len(), after.len()), (3, 3));
+    assert_eq!(before.intersection(after).collect::<Vec<_>>(), [&1]);
+}
+
+#[test]
+fn replica_on_primary_is_not_removed() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    set_scheduling(&mut state, 1, SchedulingState::Draining);
+    let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
+    let Command::PlaceReplica { new, .. } = command else { panic!("{command:?}") };
+    apply_ok(&mut state, command);
+    change(&mut state, 1, new.replica, Some(3));
+    assert_eq!(steps(&state), []);
+    let remove = Command::RemoveReplica {
+        segment: SegmentId { volume: VolumeId(id(1)), index: 0 },
+        epoch: state.volumes[&VolumeId(id(1))].segments[0].membership_epoch,
+        replica: ReplicaId(id(11)),
+    };
+    assert!(apply(&mut state, &Entry { now_ms: 0, request: None, command: remove }).is_err());
+    set_primary(&mut state, 1, 2);
+    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    assert_eq!(pools(&state), [2, 3].into());
+}
+
+#[test]
+fn device_drain_moves_replicas() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    let (device, pool) = (DeviceId(id(7)), PoolId(id(2)));
+    let set_device = |is_missing| Command::SetDevice { device, pool, path: "x".to_owned(), is_missing };
+    apply_ok(&mut state, set_device(false));
+    let replicas = Some(BTreeSet::from([ReplicaId(id(12))]));
+    apply_ok(&mut state, Command::DrainDevice { device, replicas });
+    let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
+    let Command::PlaceReplica { new, old: None, .. } = command else { panic!("{command:?}") };
+    assert_eq!(new.pool, PoolId(id(3)), "the replacement must be in another pool");
+    // The device fails before the drain completes.
+    change(&mut state, 1, ReplicaId(id(12)), None);
+    apply_ok(&mut state, set_device(true));
+    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1, 3].into()));
+}
+
+#[test]
+fn canceled_drain_restores_replica_count() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    set_scheduling(&mut state, 2, SchedulingState::Draining);
+    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    set_scheduling(&mut state, 2, SchedulingState::Ready);
+    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1, 2].into()), "the blank replica is removed");
+    assert_eq!(state.volumes[&VolumeId(id(1))].segments[0].in_sync().count(), 2);
+}
+
+#[test]
+fn replica_count_changes_are_reconciled() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    let volume = VolumeId(id(1));
+    let live_nodes = nodes([1, 2, 3]);
+    let desired = Volume { replica_count: 3, ..state.volumes[&volume].clone() };
+    assert_eq!(check_volume_capacity(&state, &live_nodes, (volume, &desired)), Ok(()));
+    let rejection =
+        check_volume_capacity(&state, &nodes([1, 2]), (volume, &desired)).expect_err("node 3 is unreachable");
+    assert!(rejection.to_string().contains("need 3 nodes"), "{rejection}");
+    apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 3 });
+    let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
+    apply_ok(&mut state, command);
+    assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1, 2, 3].into()));
+    apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 2 });
+    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1, 2].into()), "the blank replica is removed");
+    apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 1 });
+    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1].into()), "the primary's replica is kept");
+    assert_eq!(state.check_invariants(), Ok(()));
+}
+
+#[test]
+fn class_change_migrates_replicas() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    let (volume, live_nodes) = (VolumeId(id(1)), nodes([1, 2, 3]));
+    let class = Some("archive".to_owned());
+    let desired = Volume { class: class.clone(), ..state.volumes[&volume].clone() };
+    let rejection = check_volume_capacity(&state, &live_nodes, (volume, &desired))
+        .expect_err("no pool has the class")
+        .to_string();
+    assert!(rejection.contains("class archive"), "{rejection}");
+    // Add archive pools on the primary node and on node 3.
+    for (pool, node) in [(11, 1), (13, 3)] {
+        let (pool, node) = (PoolId(id(pool)), NodeId(id(node)));
+        let (name, class, capacity_bytes) = ("slow".to_owned(), "archive".to_owned(), 1 << 40);
+        apply_ok(
+            &mut state,
+            Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false },
+        );
+    }
+    assert_eq!(check_volume_capacity(&state, &live_nodes, (volume, &desired)), Ok(()));
+    apply_ok(&mut state, Command::SetClass { volume, class });
+    let step = |state: &mut State| {
+        for command in steps(state) {
+            let new = match &command {
+                Command::PlaceReplica { new, .. } => Some(new.replica),
+                _ => None,
+            };
+            apply_ok(state, command);
+            new.into_iter().for_each(|replica| change(state, 1, replica, Some(replica_node(state, replica))));
+        }
+        pools(state)
+    };
+    let seen = [(); 5].map(|()| step(&mut state));
+    assert_eq!(
+        seen.last(),
+        Some(&[1, 11, 13].into()),
+        "the primary's old replica stays until switchover: {seen:?}"
+    );
+    set_primary(&mut state, 1, 3);
+    assert_eq!(step(&mut state), [11, 13].into());
+    assert_eq!((steps(&state), state.check_invariants()), (Vec::new(), Ok(())));
+}
+
+#[test]
+fn sole_replica_on_primary_moves_to_another_node() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    let volume = VolumeId(id(1));
+    apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 1 });
+    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    assert_eq!(pools(&state), [1].into());
+    for (pool, node) in [(11, 1), (13, 3)] {
+        let (pool, node) = (PoolId(id(pool)), NodeId(id(node)));
+        let (name, class) = ("slow".to_owned(), "archive".to_owned());
+        // The pool on the primary node has the most capacity.
+        let capacity_bytes = if pool == PoolId(id(11)) { 1 << 50 } else { 1 << 40 };
+        let set = Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false };
+        apply_ok(&mut state, set);
+    }
+    apply_ok(&mut state, Command::SetClass { volume, class: Some("archive".to_owned()) });
+    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    assert_eq!(pools(&state), [1, 13].into());
+}
+
+#[test]
+fn sole_remote_replica_can_move_to_primary_node() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 1 });
+    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    // A primary without a local replica, as in a volume with several segments.
+    set_primary(&mut state, 1, 3);
+    set_scheduling(&mut state, 2, SchedulingState::Cordoned);
+    set_scheduling(&mut state, 1, SchedulingState::Draining);
+    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    assert_eq!(pools(&state), [1, 3].into());
+}
+
+/// Returns the node that holds a replica of the first volume.
+fn replica_node(state: &State, replica: ReplicaId) -> u128 {
+    let pool = state.volumes[&VolumeId(id(1))].segments[0].replicas[&replica].pool;
+    state.node_of(pool).expect("pool exists").0.as_u128()
+}
+
+#[test]
+fn drain_requires_capacity_elsewhere() {
+    let mut state = cluster(1);
+    let check = |state: &State, live_nodes: &BTreeSet<NodeId>, node| {
+        check_drain_capacity(state, live_nodes, &DrainSet::node(NodeId(id(node))))
+            .map_err(|error| error.to_string())
+    };
+    assert_eq!([1, 2, 3].map(|node| check(&state, &nodes([1, 2, 3]), node)), [const { Ok(()) }; 3]);
+    let rejection = check(&state, &nodes([1, 2]), 1).expect_err("node 3 is unreachable");
+    assert!(rejection.contains("volume v1") && rejection.contains("need 2 nodes"), "{rejection}");
+    set_scheduling(&mut state, 3, SchedulingState::Cordoned);
+    assert!(check(&state, &nodes([1, 2, 3]), 1).is_err());
+    assert_eq!(check(&state, &nodes([1, 2, 3]), 3), Ok(()), "node 3 holds no replicas");
+}

@@ -1,0 +1,159 @@
+//! The log and state databases of a member.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use ashlar_control::raft::storage::{LogEntry, LogWrite, StorageContents};
+use ashlar_control::raft::{Storage, StorageFailure};
+use ashlar_control::state::{Changes, Row};
+use rocksdb::{
+    DB, DBCompressionType, DBRecoveryMode, IteratorMode, LogLevel, Options, WriteBatch, WriteOptions,
+};
+
+/// Member storage backed by RocksDB. RocksDB's lock file keeps other processes from opening it.
+pub struct RocksStorage {
+    directory: PathBuf,
+    log: DB,
+    state: DB,
+}
+
+/// Key of the log header.
+const HEADER_KEY: &[u8] = b"head";
+
+/// Prefix of log entry keys. A big-endian index follows, so keys sort in log order.
+const ENTRY_PREFIX: u8 = b'e';
+
+/// An upper bound for all keys in either database.
+const END_KEY: &[u8] = &[0xff];
+
+/// Memtable size. It can be small because the log is small and the state is held in memory.
+const BUFFER_BYTES: usize = 16 << 20;
+
+/// Maximum size of a RocksDB info log file.
+const INFO_LOG_BYTES: usize = 1 << 20;
+
+fn entry_key(index: u64) -> [u8; 9] {
+    let mut key = [ENTRY_PREFIX; 9];
+    key[1..].copy_from_slice(&index.to_be_bytes());
+    key
+}
+
+fn options() -> Options {
+    let mut options = Options::default();
+    options.create_if_missing(true);
+    // A torn WAL tail was never acknowledged. Corruption before the tail fails startup (CONTROL C4).
+    options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+    options.set_compression_type(DBCompressionType::None);
+    options.set_write_buffer_size(BUFFER_BYTES);
+    options.set_log_level(LogLevel::Warn);
+    options.set_max_log_file_size(INFO_LOG_BYTES);
+    options.set_keep_log_file_num(2);
+    options
+}
+
+fn synced() -> WriteOptions {
+    let mut options = WriteOptions::default();
+    options.set_sync(true);
+    options
+}
+
+impl RocksStorage {
+    /// Opens the databases in `directory`, creating them if necessary.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be created or read, or another process has it open.
+    pub fn open(directory: &Path) -> Result<Self, StorageFailure> {
+        let io_error = |source: std::io::Error| StorageFailure {
+            operation: format!("create directory {}", directory.display()),
+            source: source.into(),
+        };
+        std::fs::create_dir_all(directory).map_err(io_error)?;
+        let open = |name: &str| {
+            let path = directory.join(name);
+            DB::open(&options(), &path)
+                .map_err(|error| failure(format!("open database {}", path.display()), error))
+        };
+        let disk = Self { directory: directory.to_owned(), log: open("log")?, state: open("state")? };
+        // RocksDB syncs the contents of its directories, but not their entries in the parent directory.
+        for directory in [Some(directory), directory.parent()].into_iter().flatten() {
+            let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
+            File::open(directory).and_then(|directory| directory.sync_all()).map_err(io_error)?;
+        }
+        Ok(disk)
+    }
+
+    fn error_context(&self, operation: &str) -> impl FnOnce(rocksdb::Error) -> StorageFailure {
+        let operation = format!("{operation} in {}", self.directory.display());
+        move |error| failure(operation, error)
+    }
+}
+
+fn failure(operation: String, source: rocksdb::Error) -> StorageFailure {
+    StorageFailure { operation, source: source.into() }
+}
+
+impl Storage for RocksStorage {
+    fn load(&mut self) -> Result<StorageContents, StorageFailure> {
+        let mut stored = StorageContents::default();
+        for item in self.log.iterator(IteratorMode::Start) {
+            let (key, value) = item.map_err(self.error_context("read the log"))?;
+            match key.strip_prefix(&[ENTRY_PREFIX]).and_then(|index| <[u8; 8]>::try_from(index).ok()) {
+                Some(index) => {
+                    let entry = LogEntry { index: u64::from_be_bytes(index), bytes: value.into() };
+                    stored.entries.push(entry);
+                }
+                None => stored.header = Some(value.into()),
+            }
+        }
+        for item in self.state.iterator(IteratorMode::Start) {
+            let (key, value) = item.map_err(self.error_context("read the state"))?;
+            stored.rows.push(Row { key: key.into(), value: value.into() });
+        }
+        Ok(stored)
+    }
+
+    fn write_log(&mut self, write: &LogWrite) -> Result<(), StorageFailure> {
+        let mut batch = WriteBatch::default();
+        if let Some(before) = write.drop_before {
+            batch.delete_range(entry_key(0), entry_key(before));
+        }
+        if let Some(from) = write.drop_from {
+            batch.delete_range(entry_key(from), entry_key(u64::MAX));
+        }
+        for entry in &write.entries {
+            batch.put(entry_key(entry.index), &entry.bytes);
+        }
+        batch.put(HEADER_KEY, &write.header);
+        self.log.write_opt(batch, &synced()).map_err(self.error_context("write the log"))
+    }
+
+    fn write_state(&mut self, changes: &Changes) -> Result<(), StorageFailure> {
+        let mut batch = WriteBatch::default();
+        for prefix in &changes.delete_prefixes {
+            let mut end = prefix.clone();
+            // Prefixes end in an ASCII character, so the increment cannot saturate.
+            end.last_mut().into_iter().for_each(|last| *last = last.saturating_add(1));
+            batch.delete_range(prefix, &end);
+        }
+        for key in &changes.delete {
+            batch.delete(key);
+        }
+        for row in &changes.put {
+            batch.put(&row.key, &row.value);
+        }
+        self.state.write_opt(batch, &WriteOptions::default()).map_err(self.error_context("write the state"))
+    }
+
+    fn sync_state(&mut self) -> Result<(), StorageFailure> {
+        self.state.flush_wal(true).map_err(self.error_context("sync the state"))
+    }
+
+    fn replace_state(&mut self, rows: &[Row]) -> Result<(), StorageFailure> {
+        let mut batch = WriteBatch::default();
+        batch.delete_range(&[][..], END_KEY);
+        for row in rows {
+            batch.put(&row.key, &row.value);
+        }
+        self.state.write_opt(batch, &synced()).map_err(self.error_context("replace the state"))
+    }
+}

@@ -1,0 +1,196 @@
+//! Rebuilds volume state from node reports after a control plane restore or recovery (PROTOCOL R10).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Rejection;
+use super::volumes::add_tombstone;
+use crate::command::VolumeReport;
+use crate::ids::{NodeId, PoolId, ReplicaId, VolumeId};
+use crate::state::{
+    Adoption, EventKind, List, ReplicaChange, ReportStatus, Segment, State, Volume, VolumeChange,
+    VolumeRecord, VolumeRef,
+};
+
+/// Merges one batch of a node's volume reports. `is_last` marks the final batch.
+pub(super) fn report_volumes(
+    state: &mut State,
+    node: NodeId,
+    reports: &[VolumeReport],
+    is_last: bool,
+) -> Result<(), Rejection> {
+    if !state.nodes.contains_key(&node) {
+        return Err(Rejection::NotFound(format!("node {node}")));
+    }
+    if !state.awaits_report(node) {
+        return Err(Rejection::Invalid(format!("no volume report is expected from node {node}")));
+    }
+    for report in reports {
+        merge_report(state, report);
+    }
+    if is_last {
+        set_report_status(state, node, ReportStatus::Reported);
+    }
+    state.recompute_provisioned();
+    Ok(())
+}
+
+/// Marks a node as permanently lost, so that adoption proceeds without its report.
+pub(super) fn mark_lost(state: &mut State, node: NodeId) -> Result<(), Rejection> {
+    let involves_node = |adoption: &Adoption| {
+        adoption.newest.volume.pools().into_iter().any(|pool| state.reporter_of(pool) == node)
+    };
+    let may_be_unknown = state.adoptions.values().any(involves_node);
+    if !state.nodes.contains_key(&node) && !may_be_unknown {
+        return Err(Rejection::NotFound(format!("node {node}")));
+    }
+    if !state.awaits_report(node) {
+        return Err(Rejection::Invalid(format!(
+            "recovery is not waiting for node {}",
+            state.node_name(node)
+        )));
+    }
+    set_report_status(state, node, ReportStatus::Lost);
+    state.recompute_provisioned();
+    Ok(())
+}
+
+/// Deletes a volume that cannot be adopted because no complete replica remains. Reported replicas get tombstones.
+pub(super) fn delete_pending(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
+    let Some(Adoption { newest: VolumeRecord { volume, .. }, stored_replicas, .. }) =
+        state.adoptions.get(&id).cloned()
+    else {
+        return Err(Rejection::NotFound(format!("volume {id}")));
+    };
+    let is_pending = |pool| state.awaits_report(state.reporter_of(pool));
+    let others_pending = !state.extra_pending_nodes_for(&volume).is_empty();
+    if others_pending || volume.pools().into_iter().any(is_pending) {
+        return Err(Rejection::InUse(format!(
+            "volume {} is still waiting for nodes to report their replicas",
+            volume.name
+        )));
+    }
+    state.adoptions.remove(&id);
+    for (index, segment) in (0..).zip(&volume.segments) {
+        for (replica, info) in
+            segment.replicas.iter().filter(|(replica, _)| stored_replicas.contains(replica))
+        {
+            add_tombstone(state, info.pool, *replica, volume.segment_space(index));
+        }
+    }
+    state.recompute_provisioned();
+    let volume = VolumeRef { id, name: volume.name };
+    state.record_event(EventKind::Volume { volume, change: VolumeChange::Deleted });
+    Ok(())
+}
+
+fn merge_report(state: &mut State, report: &VolumeReport) {
+    let VolumeReport { volume, epoch, record, stored_replicas } = report;
+    // The state of an already adopted volume takes precedence over reports.
+    if state.volumes.contains_key(volume) {
+        return;
+    }
+    let known = state.adoptions.get(volume).cloned();
+    let adoption = match (known, record) {
+        (None, None) => return,
+        (None, Some(record)) => {
+            let has_tombstone =
+                |id: &ReplicaId| state.tombstones.values().any(|tombstones| tombstones.contains_key(id));
+            // The volume was deleted, and the node has not freed its replicas yet.
+            if stored_replicas.iter().any(has_tombstone) {
+                return;
+            }
+            // Keep the report even if the node has no replica left: it may be the only record of where the replica
+            // moved, without which a stale replica would be taken for the newest.
+            Adoption { newest: record.clone(), epoch: 0, stored_replicas: BTreeSet::new() }
+        }
+        (Some(known), Some(record)) if record.as_of > known.newest.as_of => {
+            Adoption { newest: record.clone(), ..known }
+        }
+        (Some(known), _) => known,
+    };
+    let epoch = adoption.epoch.max(*epoch).max(adoption.newest.volume.primary_epoch);
+    let stored_replicas = adoption.stored_replicas.union(stored_replicas).copied().collect();
+    state.adoptions.insert(*volume, Adoption { epoch, stored_replicas, ..adoption });
+}
+
+fn set_report_status(state: &mut State, node: NodeId, status: ReportStatus) {
+    state.node_reports.get_or_insert_default().insert(node, status);
+    adopt_ready(state);
+}
+
+/// Adopts every volume whose required reports have all arrived.
+pub(super) fn adopt_ready(state: &mut State) {
+    let volumes: Vec<VolumeId> = state.adoptions.keys().copied().collect();
+    for id in volumes {
+        if let Some(resolved) = state.adoptions.get(&id).and_then(|adoption| resolve(state, adoption)) {
+            state.adoptions.remove(&id);
+            adopt(state, id, resolved);
+        }
+    }
+}
+
+/// A volume that is ready for adoption, and the replicas to discard.
+struct ResolvedVolume {
+    volume: Volume,
+    discarded: Vec<(PoolId, ReplicaId, u64)>,
+}
+
+/// Computes a volume's adopted state. Returns `None` if reports are pending or a segment has no in-sync replica.
+fn resolve(state: &State, adoption: &Adoption) -> Option<ResolvedVolume> {
+    let Adoption { newest: VolumeRecord { volume, .. }, epoch, stored_replicas } = adoption;
+    let node_reports = state.node_reports.as_ref()?;
+    let mut status_by_pool = BTreeMap::new();
+    for pool in volume.pools() {
+        status_by_pool.insert(pool, *node_reports.get(&state.reporter_of(pool))?);
+    }
+    // A lost node may have known that the replicas moved, so wait for all other nodes.
+    if !state.extra_pending_nodes_for(volume).is_empty() {
+        return None;
+    }
+    let mut resolved = ResolvedVolume { volume: volume.clone(), discarded: Vec::new() };
+    resolved.volume.segments = List::default();
+    resolved.volume.blocked_nodes.clear();
+    for (index, segment) in (0..).zip(&volume.segments) {
+        let is_lost = |pool: &PoolId| status_by_pool.get(pool) == Some(&ReportStatus::Lost);
+        let has_in_sync = segment.in_sync().any(|id| stored_replicas.contains(&id));
+        let mut retained = segment.replicas.clone();
+        // An unreported replica was never created or is already freed. If no in-sync replica was reported, keep those
+        // on lost nodes in case the nodes return (PROTOCOL R15).
+        retained
+            .retain(|id, replica| stored_replicas.contains(id) || (!has_in_sync && is_lost(&replica.pool)));
+        if !retained.values().any(|replica| replica.in_sync.is_some()) {
+            return None;
+        }
+        let gone = segment
+            .replicas
+            .iter()
+            .filter(|(id, replica)| !retained.contains_key(id) && is_lost(&replica.pool));
+        // Replicas in an unknown pool are dealt with once that pool registers.
+        let known = gone.filter(|(_, replica)| state.pools.contains_key(&replica.pool));
+        let bytes = volume.segment_space(index);
+        resolved.discarded.extend(known.map(|(id, replica)| (replica.pool, *id, bytes)));
+        let membership_epoch = segment.membership_epoch + u64::from(retained.len() < segment.replicas.len());
+        resolved.volume.segments.push(Segment { membership_epoch, replicas: retained });
+    }
+    // Keep a primary that is still running. Had another been promoted, a node would have reported a higher epoch.
+    let live_primary = volume.primary.filter(|primary| {
+        let instance = state.nodes.get(&primary.node).map(|node| node.instance);
+        instance == Some(primary.instance) && *epoch == volume.primary_epoch
+    });
+    resolved.volume.primary = live_primary;
+    resolved.volume.primary_epoch = if live_primary.is_some() { *epoch } else { epoch + 1 };
+    Some(resolved)
+}
+
+fn adopt(state: &mut State, id: VolumeId, resolved: ResolvedVolume) {
+    let ResolvedVolume { mut volume, discarded } = resolved;
+    if state.volume(&volume.name).is_some() {
+        // The name has been taken by another volume.
+        volume.name = format!("{}-{id}", volume.name);
+    }
+    state.volumes.insert(id, volume);
+    for (pool, replica, bytes) in discarded {
+        add_tombstone(state, pool, replica, bytes);
+        state.record_replica_event(id, pool, ReplicaChange::Removed);
+    }
+}

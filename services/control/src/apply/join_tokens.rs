@@ -1,0 +1,76 @@
+//! Commands for join tokens and member addresses (CONTROL C13).
+
+use super::Rejection;
+use crate::ids::{DiskId, MemberId};
+use crate::state::{JoinToken, State};
+
+/// Maximum number of unexpired join tokens.
+const TOKENS_MAX: usize = 1000;
+
+pub(super) fn add(state: &mut State, hash: &str, expires_at_ms: u64) -> Result<(), Rejection> {
+    let now_ms = state.now_ms;
+    state.tokens.retain(|_, token| token.expires_at_ms > now_ms);
+    if state.tokens.len() >= TOKENS_MAX {
+        return Err(Rejection::Invalid(format!(
+            "limit of {TOKENS_MAX} join tokens reached; wait for some to expire"
+        )));
+    }
+    if state.tokens.contains_key(hash) {
+        return Err(Rejection::AlreadyExists("join token".to_owned()));
+    }
+    state.tokens.insert(hash.to_owned(), JoinToken { expires_at_ms, disk: None });
+    Ok(())
+}
+
+/// Redeems a token. The same disk may redeem it again, because the response may have been lost.
+pub(super) fn redeem(state: &mut State, hash: &str, disk: DiskId) -> Result<(), Rejection> {
+    let now_ms = state.now_ms;
+    let token = state.tokens.get_mut(&hash.to_owned()).filter(|token| token.expires_at_ms > now_ms);
+    match token {
+        Some(token) if token.disk.is_none_or(|used_by| used_by == disk) => {
+            token.disk = Some(disk);
+            Ok(())
+        }
+        _ => Err(Rejection::InvalidToken),
+    }
+}
+
+/// Updates a member's address.
+pub(super) fn set_address(
+    state: &mut State,
+    id: MemberId,
+    disk: DiskId,
+    address: &str,
+) -> Result<(), Rejection> {
+    match state.members.get_mut(&id).filter(|member| member.disk == disk) {
+        Some(member) => address.clone_into(&mut member.address),
+        None => return Err(Rejection::NotFound(format!("member {id}"))),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::{Command, Entry, apply};
+
+    #[test]
+    fn token_admits_one_disk_until_expiry() {
+        let mut state = State::new(Uuid::nil());
+        let [first, other] = [1, 2].map(|number| DiskId(Uuid::from_u128(number)));
+        let mut submit = |now_ms, command| apply(&mut state, &Entry { now_ms, request: None, command }).err();
+        let redeem = |disk| Command::UseToken { hash: "h".to_owned(), disk };
+        assert_eq!(submit(5, redeem(first)), Some(Rejection::InvalidToken));
+        assert_eq!(submit(5, Command::AddToken { hash: "h".to_owned(), expires_at_ms: 10 }), None);
+        assert_eq!(
+            [submit(6, redeem(first)), submit(6, redeem(other))],
+            [None, Some(Rejection::InvalidToken)]
+        );
+        assert_eq!(
+            [submit(9, redeem(first)), submit(10, redeem(first))],
+            [None, Some(Rejection::InvalidToken)]
+        );
+    }
+}

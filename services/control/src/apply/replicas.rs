@@ -1,0 +1,248 @@
+//! Commands that change primaries, replicas and in-sync sets (PROTOCOL R1–R3, R15).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Rejection;
+use super::volumes::{self, CapacityDemand, add_tombstone};
+use crate::command::{InSyncChange, Placement, PrimaryChange, PrimaryChangeCause};
+use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
+use crate::state::{EventKind, Primary, Replica, ReplicaChange, Segment, State, VolumeChange};
+
+/// Checks that `instance` is the node's current instance.
+fn check_instance(state: &State, node: NodeId, instance: Instance) -> Result<(), Rejection> {
+    match state.nodes.get(&node) {
+        None => Err(Rejection::NotFound(format!("node {node}"))),
+        Some(known) if known.instance != instance => Err(Rejection::StaleInstance),
+        Some(_) => Ok(()),
+    }
+}
+
+/// Returns the segment if its membership epoch is still `epoch`.
+fn segment_at_epoch(state: &mut State, id: SegmentId, epoch: u64) -> Result<&mut Segment, Rejection> {
+    let volume = volumes::find(state, id.volume)?;
+    let segment = volume.segments.get_mut(id.index as usize);
+    let segment = segment.ok_or_else(|| Rejection::NotFound(format!("segment {id}")))?;
+    match segment.membership_epoch {
+        current if current == epoch => Ok(segment),
+        epoch => Err(Rejection::StaleEpoch { epoch }),
+    }
+}
+
+/// Sets or clears a volume's primary. Always raises the epoch, even if the primary stays the same.
+pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Result<u32, Rejection> {
+    if let Some(Primary { node, instance }) = request.primary {
+        check_instance(state, node, instance)?;
+    }
+    let volume = volumes::find(state, request.volume)?;
+    if volume.primary_epoch != request.epoch {
+        return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.into() });
+    }
+    let before = std::mem::replace(&mut volume.primary, request.primary);
+    volume.primary_epoch += 1;
+    let epoch = volume.primary_epoch;
+    let [from, to] = [before, request.primary].map(|primary| primary.map(|primary| primary.node));
+    // Block the node only if the device is still missing; it may have recovered since the proposal.
+    if let (PrimaryChangeCause::DeviceMissing, Some(node), Some(volume)) =
+        (request.cause, from, state.volumes.get(&request.volume))
+        && state.is_blocked_by_missing_device(volume)
+    {
+        volumes::find(state, request.volume)?.blocked_nodes.insert(node);
+    }
+    // Clearing the primary on request is the first step of deletion and needs no event.
+    if from != to
+        && (to.is_some() || request.cause != PrimaryChangeCause::Requested)
+        && let Some(volume) = state.volume_ref(request.volume)
+    {
+        let [from, to] = [from, to].map(|node| node.map(|node| state.node_name(node)));
+        state.record_event(EventKind::Primary { volume, from, to, cause: request.cause });
+    }
+    Ok(epoch)
+}
+
+/// Returns whether any in-sync replica may hold the only copy of a write (PROTOCOL R3).
+fn needs_all_replicas(state: &State, id: SegmentId) -> bool {
+    let segments = state.volumes.get(&id.volume).map(|volume| &volume.segments);
+    let segment = segments.and_then(|segments| segments.get(id.index as usize));
+    segment.is_some_and(|segment| state.latest_data(segment).needs_all)
+}
+
+/// Adds a replica to the in-sync set or removes it. Removal raises the epoch even if the replica is not in the set,
+/// which cancels an addition whose outcome is unknown (PROTOCOL R2).
+pub(super) fn change_in_sync(
+    state: &mut State,
+    primary: Primary,
+    request: &InSyncChange,
+) -> Result<u64, Rejection> {
+    let id = request.segment;
+    let volume = volumes::find(state, id.volume)?;
+    if volume.primary != Some(primary) || volume.primary_epoch != request.primary_epoch {
+        return Err(Rejection::NotPrimary(id.volume));
+    }
+    let segment = segment_at_epoch(state, id, request.epoch)?;
+    let Some(replica) = segment.replicas.get(&request.replica).copied() else {
+        if request.joins.is_some() {
+            return Err(Rejection::NotFound(format!("replica {}", request.replica)));
+        }
+        // The replica has been replaced, so it is already out of the set.
+        segment.membership_epoch += 1;
+        return Ok(segment.membership_epoch);
+    };
+    if let Some(instance) = request.joins {
+        let node = state.node_of(replica.pool);
+        check_instance(
+            state,
+            node.ok_or_else(|| Rejection::NotFound(format!("pool {}", replica.pool)))?,
+            instance,
+        )?;
+    }
+    let segment = segment_at_epoch(state, id, request.epoch)?;
+    if request.joins.is_none() && segment.in_sync().eq([request.replica]) {
+        return Err(Rejection::LastInSyncReplica);
+    }
+    let leaves = replica.in_sync.is_some() && request.joins.is_none() && !request.is_incomplete;
+    if leaves && needs_all_replicas(state, id) {
+        return Err(Rejection::LastInSyncReplica);
+    }
+    let segment = segment_at_epoch(state, id, request.epoch)?;
+    let is_blank = replica.is_blank && request.joins.is_none();
+    segment.replicas.insert(request.replica, Replica { in_sync: request.joins, is_blank, ..replica });
+    segment.membership_epoch += 1;
+    let epoch = segment.membership_epoch;
+    match (replica.in_sync, request.joins) {
+        (None, Some(_)) => state.record_replica_event(id.volume, replica.pool, ReplicaChange::InSync),
+        (Some(_), None) => state.record_replica_event(id.volume, replica.pool, ReplicaChange::OutOfSync),
+        _ => {}
+    }
+    Ok(epoch)
+}
+
+/// Adds a blank replica to a segment, optionally replacing an out-of-sync one.
+pub(super) fn place(
+    state: &mut State,
+    id: SegmentId,
+    epoch: u64,
+    new: Placement,
+    old: Option<ReplicaId>,
+) -> Result<(), Rejection> {
+    let bytes = volumes::find(state, id.volume)?.segment_space(id.index.into());
+    let segment = segment_at_epoch(state, id, epoch)?;
+    let replaced = match old {
+        None => None,
+        Some(old) => match segment.replicas.get(&old) {
+            None => return Err(Rejection::NotFound(format!("replica {old}"))),
+            Some(replica) if replica.in_sync.is_some() => {
+                return Err(Rejection::InUse(format!("replica {old} is in sync")));
+            }
+            Some(replica) => Some((old, replica.pool)),
+        },
+    };
+    let retained = segment.replicas.iter().filter(|(replica, _)| Some(**replica) != old);
+    if retained.into_iter().any(|(_, existing)| existing.pool == new.pool) {
+        return Err(Rejection::AlreadyExists(format!("a replica of segment {id} in pool {}", new.pool)));
+    }
+    volumes::check_new(state, &BTreeSet::from([new.replica]))?;
+    let mut demand = CapacityDemand::default();
+    demand.add(new.pool, bytes);
+    demand.provision(state)?;
+    let paths = state.volumes.get(&id.volume).map(|volume| state.paths_since_ms(volume)).unwrap_or_default();
+    let known = state.node_of(new.pool).and_then(|node| paths.get(&node).copied());
+    let since_ms = known.unwrap_or(state.now_ms);
+    let segment = segment_at_epoch(state, id, epoch)?;
+    segment.replicas.insert(new.replica, Replica { pool: new.pool, in_sync: None, is_blank: true, since_ms });
+    segment.membership_epoch += 1;
+    if let Some((old, pool)) = replaced {
+        segment.replicas.remove(&old);
+        add_tombstone(state, pool, old, bytes);
+        state.record_replica_event(id.volume, pool, ReplicaChange::Removed);
+    }
+    state.record_replica_event(id.volume, new.pool, ReplicaChange::Placed);
+    Ok(())
+}
+
+/// Removes a surplus replica. Never reduces the number of in-sync replicas below the desired count.
+pub(super) fn remove(
+    state: &mut State,
+    id: SegmentId,
+    epoch: u64,
+    replica: ReplicaId,
+) -> Result<(), Rejection> {
+    let volume = volumes::find(state, id.volume)?;
+    let (desired, bytes, primary) =
+        (volume.replica_count as usize, volume.segment_space(id.index.into()), volume.primary);
+    let known = segment_at_epoch(state, id, epoch)?.replicas.get(&replica).copied();
+    let Some(known) = known else { return Err(Rejection::NotFound(format!("replica {replica}"))) };
+    if known.in_sync.is_some() && needs_all_replicas(state, id) {
+        return Err(Rejection::LastInSyncReplica);
+    }
+    let segment = segment_at_epoch(state, id, epoch)?;
+    let others = segment.replicas.iter().filter(|(other, _)| **other != replica);
+    let remaining = match known.in_sync {
+        Some(_) => others.filter(|(_, other)| other.in_sync.is_some()).count(),
+        None => others.count(),
+    };
+    if remaining < desired {
+        let text = format!(
+            "segment {id} would have only {remaining} of {desired} replicas without replica {replica}"
+        );
+        return Err(Rejection::InUse(text));
+    }
+    // The primary uses its local replica until it closes the volume.
+    if primary.is_some_and(|primary| state.node_of(known.pool) == Some(primary.node)) {
+        return Err(Rejection::InUse(format!("replica {replica} is on the volume's primary node")));
+    }
+    let segment = segment_at_epoch(state, id, epoch)?;
+    segment.replicas.remove(&replica);
+    segment.membership_epoch += 1;
+    add_tombstone(state, known.pool, replica, bytes);
+    state.record_replica_event(id.volume, known.pool, ReplicaChange::Removed);
+    Ok(())
+}
+
+/// Makes one node's stale replicas authoritative for the segments whose latest data is lost. The other replicas of
+/// those segments are discarded, because their history diverges from the new one (PROTOCOL R5).
+pub(super) fn accept_data_loss(
+    state: &mut State,
+    id: VolumeId,
+    (epoch, from): (u32, NodeId),
+    lost: &BTreeSet<NodeId>,
+) -> Result<(), Rejection> {
+    let mut volume = volumes::find(state, id)?.clone();
+    if volume.primary_epoch != epoch {
+        return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.into() });
+    }
+    let known = state.nodes.get(&from).filter(|_| !lost.contains(&from));
+    let instance = known
+        .ok_or_else(|| Rejection::NotFound(format!("reachable node {}", state.node_name(from))))?
+        .instance;
+    let mut discarded = Vec::new();
+    for index in 0..volume.segments.len() {
+        let bytes = volume.segment_space(index as u64);
+        let Some(segment) = volume.segments.get_mut(index) else { continue };
+        if state.latest_data(segment).is_available(|node| !lost.contains(&node)) {
+            continue;
+        }
+        let is_source = |replica: &Replica| !replica.is_blank && state.node_of(replica.pool) == Some(from);
+        let kept = segment.replicas.iter().find(|(_, replica)| is_source(replica));
+        let Some((&kept, &replica)) = kept else {
+            let name = state.node_name(from);
+            return Err(Rejection::Invalid(format!(
+                "node {name} has no complete replica of segment {index}"
+            )));
+        };
+        let others = segment.replicas.iter().filter(|(other, _)| **other != kept);
+        discarded.extend(others.map(|(other, replica)| (replica.pool, *other, bytes)));
+        segment.replicas = BTreeMap::from([(kept, Replica { in_sync: Some(instance), ..replica })]);
+        segment.membership_epoch += 1;
+    }
+    if discarded.is_empty() {
+        return Err(Rejection::InUse("the latest data is still available on reachable nodes".to_owned()));
+    }
+    (volume.primary, volume.primary_epoch) = (None, volume.primary_epoch + 1);
+    state.volumes.insert(id, volume);
+    state.record_volume_event(id, VolumeChange::Recovered);
+    for (pool, replica, bytes) in discarded {
+        add_tombstone(state, pool, replica, bytes);
+        state.record_replica_event(id, pool, ReplicaChange::Removed);
+    }
+    Ok(())
+}

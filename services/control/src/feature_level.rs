@@ -1,0 +1,94 @@
+//! Feature levels: the commands and stored formats that every member supports (CONTROL C8).
+//!
+//! A member proposes only commands of the cluster's current level. Two consecutive versions can therefore run side by
+//! side, and an upgrade can be rolled back, until `ashlar cluster finalize-upgrade` raises the level. After that,
+//! members of the older version stop with an error.
+//!
+//! | level | version | adds |
+//! |---|---|---|
+//! | 3 | 0.3 | baseline; lower levels are not supported |
+
+use serde::{Deserialize, Serialize};
+
+use crate::command::Command;
+
+/// Identifies the set of commands and state fields that every member supports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct FeatureLevel(pub u32);
+
+impl FeatureLevel {
+    /// Lowest level that this version supports.
+    pub const FIRST: Self = Self(3);
+
+    /// The highest level that this version supports.
+    pub const NEWEST: Self = Self(3);
+}
+
+impl std::fmt::Display for FeatureLevel {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The cluster's feature level is higher than this version supports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the cluster was upgraded to a newer version of Ashlar (feature level {0}; this binary supports up to \
+     {newest}); install that version on this node",
+    newest = FeatureLevel::NEWEST
+)]
+pub struct UnsupportedFeatureLevel(pub FeatureLevel);
+
+impl FeatureLevel {
+    /// Checks that this version supports the level.
+    ///
+    /// # Errors
+    /// Fails if the level is above [`Self::NEWEST`].
+    pub fn check(self) -> Result<(), UnsupportedFeatureLevel> {
+        if self <= Self::NEWEST { Ok(()) } else { Err(UnsupportedFeatureLevel(self)) }
+    }
+}
+
+impl Command {
+    /// Returns the lowest feature level at which the command may be proposed.
+    pub fn required_level(&self) -> FeatureLevel {
+        match self {
+            Self::SetClass { .. }
+            | Self::SetResyncLimit { .. }
+            | Self::SetFeatureLevel { .. }
+            | Self::AddToken { .. }
+            | Self::UseToken { .. }
+            | Self::SetAddress { .. }
+            | Self::RegisterNode { .. }
+            | Self::SetPool { .. }
+            | Self::SetDevice { .. }
+            | Self::DrainDevice { .. }
+            | Self::RemoveDevice { .. }
+            | Self::InvalidateReplicas { .. }
+            | Self::SetScheduling { .. }
+            | Self::SetNodeDown { .. }
+            | Self::RemoveNode { .. }
+            | Self::CreateVolume { .. }
+            | Self::GrowVolume { .. }
+            | Self::SetCa { .. }
+            | Self::AddCredential { .. }
+            | Self::RemoveCredential { .. }
+            | Self::SetReplicaCount { .. }
+            | Self::SetHosts { .. }
+            | Self::GrantHost { .. }
+            | Self::RevokeHost { .. }
+            | Self::CompleteRevocation { .. }
+            | Self::RecordFormat { .. }
+            | Self::DeleteVolume { .. }
+            | Self::ChangePrimaries { .. }
+            | Self::ChangeInSyncSets { .. }
+            | Self::PlaceReplica { .. }
+            | Self::RemoveReplica { .. }
+            | Self::AcceptDataLoss { .. }
+            | Self::ReportVolumes { .. }
+            | Self::MarkNodeLost { .. }
+            | Self::ClearTombstones { .. } => FeatureLevel::FIRST,
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Failure detector. Timeouts are counted in local ticks, so a stall of this member does not make peers look dead
+//! (CONTROL C1).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raft::eraftpb::{Message, MessageType};
+
+use super::member::{Member, Role};
+use super::storage::Storage;
+use crate::ids::MemberId;
+
+/// The leader's view of another member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FollowerStatus {
+    /// Number of log entries that the member is behind.
+    pub lag_entries: u64,
+    /// Whether there was two-way contact within the election timeout.
+    pub is_reachable: bool,
+    /// Whether the member's last compared state checksum differed from the leader's.
+    pub diverged: bool,
+}
+
+impl<S: Storage> Member<S> {
+    /// Advances every member's time since last contact by one tick.
+    pub(super) fn tick_failure_detector(&mut self) {
+        let previous_ticks = std::mem::take(&mut self.ticks_since_contact);
+        let members = self.state.members.keys();
+        self.ticks_since_contact =
+            members.map(|id| (*id, previous_ticks.get(id).map_or(0, |ticks| ticks + 1))).collect();
+    }
+
+    /// Resets the timers after winning an election, since followers do not monitor each other. Timers of the previous
+    /// leader and of nodes known to be down keep running, so that failover does not wait for a second timeout.
+    pub(super) fn reset_failure_detector(&mut self) {
+        let previous_leader = self.previous_leader.take();
+        let down = self.state.nodes.values().filter(|node| node.is_down).map(|node| node.member);
+        let known: BTreeSet<MemberId> = down.chain(previous_leader).collect();
+        self.ticks_since_contact.retain(|member, _| known.contains(member));
+        self.digest.diverged.clear();
+    }
+
+    /// Restores a peer's timer to `previous_ticks` if it requests a vote while this member leads. Such a peer cannot
+    /// receive from the leader (a one-way partition), so the request does not count as contact.
+    pub(super) fn discount_vote_request(&mut self, message: &Message, previous_ticks: Option<usize>) {
+        let kind = MessageType::from_i32(message.msg_type);
+        let is_vote_request =
+            matches!(kind, Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote));
+        if is_vote_request && self.status().role == Role::Leader {
+            self.ticks_since_contact.insert(MemberId(message.from), previous_ticks.unwrap_or(0));
+        }
+    }
+
+    fn idle_ticks(&self, member: MemberId) -> usize {
+        self.ticks_since_contact.get(&member).copied().unwrap_or(0)
+    }
+
+    /// Returns whether `member` sent a message recently. Without a leader, peers send only election messages, so the
+    /// timeout is twice the longest election interval.
+    pub(super) fn has_recent_contact(&self, member: MemberId) -> bool {
+        member == self.identity.id || self.idle_ticks(member) < self.settings.election_ticks * 4
+    }
+
+    /// Returns the status of the other members. Empty unless this member is the leader.
+    pub fn followers(&self) -> BTreeMap<MemberId, FollowerStatus> {
+        if self.status().role != Role::Leader {
+            return BTreeMap::new();
+        }
+        let last = self.last_index();
+        let others = self.node.raft.prs().iter().filter(|(id, _)| **id != self.identity.id.0);
+        let follower = |(id, progress): (&u64, &raft::Progress)| {
+            let follower = FollowerStatus {
+                lag_entries: last.saturating_sub(progress.matched),
+                is_reachable: self.idle_ticks(MemberId(*id)) < self.settings.election_ticks,
+                diverged: self.digest.diverged.contains(&MemberId(*id)),
+            };
+            (MemberId(*id), follower)
+        };
+        others.map(follower).collect()
+    }
+}

@@ -1,0 +1,52 @@
+//! A sans-I/O Raft member built on raft-rs. It uses no clock, thread, file or socket (CONTROL C5).
+//!
+//! A single driver owns each [`Member`]. It feeds in ticks ([`Member::tick`]), peer messages ([`Member::receive`]) and
+//! requests ([`Member::propose`], [`Member::read`], [`Member::change_members`]). It then calls [`Member::process`],
+//! which persists state and returns outgoing messages and completed requests.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`settings`] | member identity and tuning |
+//! | [`storage`] | the persistent storage interface |
+//! | [`envelope`] | messages between members |
+//! | `member` | the member and its public interface |
+//! | `ready` | the Ready loop: persist, send, apply |
+//! | `log` | the in-memory Raft log |
+//! | `startup` | cluster bootstrap and member restart |
+//! | `validation` | checks on incoming messages |
+//! | `membership` | configuration changes |
+//! | `snapshot` | chunked snapshot transfer |
+//! | `pending` | in-flight proposals and reads |
+//! | `failure_detector` | peer reachability |
+//! | `digest` | state divergence detection |
+//! | `salvage` | offline state extraction after quorum loss |
+
+pub mod envelope;
+pub mod settings;
+pub mod storage;
+
+mod digest;
+mod failure_detector;
+mod log;
+mod member;
+mod membership;
+mod pending;
+mod ready;
+mod salvage;
+mod snapshot;
+mod startup;
+mod validation;
+
+pub use envelope::{Body, Envelope, Outgoing, Priority};
+pub use failure_detector::FollowerStatus;
+pub use log::Position;
+pub use member::{LogSize, Member, ProposeError, RaftStatus, Role};
+pub use membership::{MemberChange, MemberChangeError};
+pub use pending::{Completion, Ticket};
+pub use ready::Output;
+pub use salvage::{SalvagedState, salvage};
+pub use settings::{Identity, Settings};
+pub use snapshot::SnapshotCounts;
+pub use startup::{FatalError, bootstrap, bootstrap_from_state};
+pub use storage::{Storage, StorageFailure};
+pub use validation::MessageError;

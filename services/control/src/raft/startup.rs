@@ -1,0 +1,239 @@
+//! Cluster bootstrap and member startup from storage.
+
+use std::collections::BTreeMap;
+
+use raft::RawNode;
+use raft::eraftpb::ConfState;
+use serde::{Deserialize, Serialize};
+
+use super::digest::Digest;
+use super::log::{self, Log, LogHeader, Position};
+use super::member::Member;
+use super::settings::{Identity, Settings};
+use super::storage::{LogWrite, Storage, StorageContents, StorageFailure};
+use crate::command::UnknownCommand;
+use crate::ids::MemberId;
+use crate::state::{ControlMember, Row, RowError, State};
+
+/// An error that halts the member. It must not be retried without a process restart (CONTROL C4).
+#[derive(Debug, thiserror::Error)]
+pub enum FatalError {
+    /// The disk failed.
+    #[error(transparent)]
+    Storage(#[from] StorageFailure),
+    /// The stored state cannot be read.
+    #[error("failed to load stored state: {0}")]
+    State(#[from] RowError),
+    /// The cluster runs a later version than this member.
+    #[error(transparent)]
+    Command(#[from] UnknownCommand),
+    /// The member's own metadata cannot be encoded or decoded.
+    #[error("failed to encode or decode Raft metadata: {0}")]
+    Metadata(#[from] serde_json::Error),
+    /// raft-rs returned an error, which indicates disk corruption or a bug.
+    #[error("fatal Raft error: {0}")]
+    Raft(#[from] raft::Error),
+    /// The disk belongs to another member.
+    #[error("storage belongs to a different member (member {} of cluster {})", .0.id, .0.cluster)]
+    IdentityMismatch(Identity),
+    /// The log and state are inconsistent or incomplete. Votes or acknowledged entries may be missing, so the node must
+    /// rejoin as a new member (CONTROL C7).
+    #[error(
+        "member storage has lost data: {0}; remove the member and rejoin with an empty control directory"
+    )]
+    DataLoss(&'static str),
+    /// An earlier fatal error halted the member.
+    #[error("member is halted after an earlier fatal error")]
+    Halted,
+}
+
+/// The applied position and the Raft configuration at that position, written atomically with the state (CONTROL C4).
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct AppliedState {
+    pub(super) position: Position,
+    voters: Vec<u64>,
+    learners: Vec<u64>,
+    voters_outgoing: Vec<u64>,
+    learners_next: Vec<u64>,
+    auto_leave: bool,
+}
+
+/// Row key of the [`AppliedState`].
+const APPLIED_KEY: &[u8] = b"applied";
+
+impl AppliedState {
+    /// Stores a configuration. The lists are sorted because raft-rs returns them in hash order.
+    pub(super) fn set_conf(&mut self, conf: ConfState) {
+        let sorted = |mut ids: Vec<u64>| {
+            ids.sort_unstable();
+            ids
+        };
+        self.voters = sorted(conf.voters);
+        self.learners = sorted(conf.learners);
+        self.voters_outgoing = sorted(conf.voters_outgoing);
+        self.learners_next = sorted(conf.learners_next);
+        self.auto_leave = conf.auto_leave;
+    }
+
+    pub(super) fn conf(&self) -> ConfState {
+        ConfState {
+            voters: self.voters.clone(),
+            learners: self.learners.clone(),
+            voters_outgoing: self.voters_outgoing.clone(),
+            learners_next: self.learners_next.clone(),
+            auto_leave: self.auto_leave,
+        }
+    }
+
+    pub(super) fn row(&self) -> Result<Row, serde_json::Error> {
+        Ok(Row { key: APPLIED_KEY.to_vec(), value: serde_json::to_vec(self)? })
+    }
+}
+
+/// The initial log position of a new cluster. A blank member is behind it and therefore receives a snapshot, which
+/// includes the membership.
+const BOOTSTRAP_POSITION: Position = Position { index: 1, term: 1 };
+
+/// Bootstraps a cluster on blank storage. All initial members must use the same member list. Idempotent.
+///
+/// # Errors
+/// Fails on a storage error or if the storage belongs to another member.
+pub fn bootstrap<S: Storage>(
+    storage: &mut S,
+    identity: Identity,
+    members: &BTreeMap<MemberId, ControlMember>,
+) -> Result<(), FatalError> {
+    let mut state = State::new(identity.cluster);
+    for (id, member) in members {
+        state.last_member = state.last_member.max(*id);
+        state.members.insert(*id, member.clone());
+    }
+    bootstrap_from_state(storage, identity, &state)
+}
+
+/// Bootstraps a cluster from an existing state. The state's members become the initial voters.
+///
+/// # Errors
+/// Same as [`bootstrap`].
+pub fn bootstrap_from_state<S: Storage>(
+    storage: &mut S,
+    identity: Identity,
+    state: &State,
+) -> Result<(), FatalError> {
+    let stored = storage.load()?;
+    let fresh = LogHeader {
+        identity,
+        starts: 0,
+        term: BOOTSTRAP_POSITION.term,
+        vote: 0,
+        commit: BOOTSTRAP_POSITION.index,
+        compacted: BOOTSTRAP_POSITION,
+    };
+    if let Some(header) = &stored.header {
+        let header: LogHeader = serde_json::from_slice(header)?;
+        if header.identity != identity {
+            return Err(FatalError::IdentityMismatch(header.identity));
+        }
+        if !stored.rows.is_empty() {
+            return Ok(());
+        }
+        if header != fresh || !stored.entries.is_empty() {
+            return Err(FatalError::DataLoss("the log exists but the state is missing"));
+        }
+    }
+    // Write the log first: state without a log is treated as data loss.
+    storage.write_log(&LogWrite { header: serde_json::to_vec(&fresh)?, ..LogWrite::default() })?;
+    let mut applied = AppliedState { position: BOOTSTRAP_POSITION, ..AppliedState::default() };
+    applied.set_conf(ConfState {
+        voters: state.members.keys().map(|id| id.0).collect(),
+        ..ConfState::default()
+    });
+    let mut rows = state.rows()?;
+    rows.push(applied.row()?);
+    Ok(storage.replace_state(&rows)?)
+}
+
+/// Member state loaded from storage.
+pub(super) struct LoadedMember {
+    pub(super) header: LogHeader,
+    pub(super) log: Log,
+    pub(super) state: State,
+    pub(super) applied: AppliedState,
+    pub(super) digest: Digest,
+    /// Whether the stored log must be truncated as well.
+    is_reset: bool,
+}
+
+pub(super) fn restore(stored: &StorageContents, identity: Identity) -> Result<LoadedMember, FatalError> {
+    let is_applied = |row: &&Row| row.key == APPLIED_KEY;
+    let applied: AppliedState = match stored.rows.iter().find(is_applied) {
+        Some(row) => serde_json::from_slice(&row.value)?,
+        None if stored.rows.is_empty() => AppliedState::default(),
+        None => return Err(FatalError::DataLoss("the applied index is missing")),
+    };
+    let mut rows = stored.rows.clone();
+    rows.retain(|row| !is_applied(&row));
+    let digest = Digest::new(&rows, applied.position);
+    let state = match rows.is_empty() {
+        true => State::new(identity.cluster),
+        false => State::from_rows(&rows)?,
+    };
+    let mut header = match &stored.header {
+        Some(header) => serde_json::from_slice(header)?,
+        None if stored.rows.is_empty() => {
+            LogHeader { identity, starts: 0, term: 0, vote: 0, commit: 0, compacted: Position::default() }
+        }
+        None => return Err(FatalError::DataLoss("the state exists but the log is missing")),
+    };
+    if header.identity != identity {
+        return Err(FatalError::IdentityMismatch(header.identity));
+    }
+    if applied.position.index < header.compacted.index {
+        return Err(FatalError::DataLoss("the state is older than the log"));
+    }
+    if (header.compacted.index + 1..).zip(&stored.entries).any(|(index, entry)| index != entry.index) {
+        return Err(FatalError::DataLoss("the log has gaps"));
+    }
+    let entries = log::decode(&stored.entries)?;
+    let mut log = Log::new(header.compacted, entries, applied.conf());
+    // Detect a crash between installing a snapshot and resetting the log (CONTROL C3).
+    let is_reset = log.term_of(applied.position.index) != Some(applied.position.term);
+    if is_reset {
+        log.reset(applied.position);
+        header.compacted = applied.position;
+        header.commit = applied.position.index;
+        if header.term < applied.position.term {
+            (header.term, header.vote) = (applied.position.term, 0);
+        }
+    }
+    if header.commit > log.last() {
+        return Err(FatalError::DataLoss("the log ends before the commit index"));
+    }
+    header.commit = header.commit.max(applied.position.index);
+    log.set_hard_state(header.hard_state());
+    Ok(LoadedMember { header, log, state, applied, digest, is_reset })
+}
+
+impl<S: Storage> Member<S> {
+    /// Starts a member from storage. Blank storage means a newly added member; initial members call [`bootstrap`]
+    /// first.
+    ///
+    /// # Errors
+    /// Fails if the storage is unreadable, belongs to another member or has lost data.
+    pub fn start(identity: Identity, mut storage: S, settings: Settings) -> Result<Self, FatalError> {
+        let LoadedMember { mut header, log, state, applied, digest, is_reset } =
+            restore(&storage.load()?, identity)?;
+        header.starts += 1;
+        let drop_from = is_reset.then_some(0);
+        storage.write_log(&LogWrite {
+            header: serde_json::to_vec(&header)?,
+            drop_from,
+            ..LogWrite::default()
+        })?;
+        // Discard raft-rs log output. The driver logs role changes, terms and rejections.
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let node = RawNode::new(&settings.raft_config(identity.id, applied.position.index), log, &logger)?;
+        Ok(Self::new(identity, settings, (node, header.starts), storage, (state, applied, digest)))
+    }
+}

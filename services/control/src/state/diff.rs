@@ -1,0 +1,71 @@
+//! Diffs two versions of the state. Structural sharing makes the cost proportional to the size of the change.
+
+use std::collections::BTreeSet;
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+
+use super::State;
+use crate::ids::VolumeId;
+
+fn changed<V: PartialEq>(before: &OrdMap<VolumeId, V>, after: &OrdMap<VolumeId, V>) -> BTreeSet<VolumeId> {
+    let changed = before.diff(after).map(|item| match item {
+        DiffItem::Add(id, _) | DiffItem::Remove(id, _) | DiffItem::Update { new: (id, _), .. } => *id,
+    });
+    changed.collect()
+}
+
+impl State {
+    /// Returns the volumes that were added, modified or removed since `before`.
+    pub fn changed_volumes(&self, before: &State) -> BTreeSet<VolumeId> {
+        let mut volumes = changed(&before.volumes, &self.volumes);
+        volumes.extend(changed(&before.adoptions, &self.adoptions));
+        volumes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use uuid::Uuid;
+
+    use super::super::{Adoption, BlockSize, FailureDomain, List, Revision, Volume, VolumeRecord};
+    use super::*;
+
+    #[test]
+    fn diff_reports_added_modified_and_removed_volumes() {
+        let volume = Volume {
+            name: "db".to_owned(),
+            bytes: 1,
+            segment_bytes: 1,
+            shards: 1,
+            replica_count: 1,
+            domain: FailureDomain::Node,
+            class: None,
+            block_size: BlockSize::default(),
+            preferred_topology: BTreeMap::new(),
+            resync_limit: None,
+            hosts: BTreeSet::new(),
+            revoking_hosts: BTreeSet::new(),
+            format: None,
+            primary_epoch: 1,
+            primary: None,
+            blocked_nodes: BTreeSet::new(),
+            segments: List::default(),
+        };
+        let id = |number| VolumeId(Uuid::from_u128(number));
+        let mut before = State::new(Uuid::nil());
+        (1..=100).for_each(|number| drop(before.volumes.insert(id(number), volume.clone())));
+        let mut after = before.clone();
+        after.volumes.remove(&id(7));
+        after.volumes.get_mut(&id(30)).expect("volume exists").primary_epoch = 2;
+        assert!(after.volumes.get_mut(&id(31)).is_some(), "mutable access alone is not a change");
+        after.volumes.remove(&id(50));
+        let newest = VolumeRecord { as_of: Revision::default(), volume: volume.clone() };
+        after.adoptions.insert(id(50), Adoption { newest, epoch: 1, stored_replicas: BTreeSet::new() });
+        after.volumes.insert(id(200), volume);
+        assert_eq!(after.changed_volumes(&before), BTreeSet::from([7, 30, 50, 200].map(id)));
+        assert_eq!(after.changed_volumes(&after.clone()), BTreeSet::new());
+    }
+}

@@ -1,0 +1,42 @@
+//! Determines which nodes hold a segment's latest data (PROTOCOL R3).
+
+use std::collections::BTreeSet;
+
+use super::{Segment, State};
+use crate::ids::NodeId;
+
+/// The location of a segment's latest data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LatestData {
+    /// The nodes that hold the data.
+    pub nodes: BTreeSet<NodeId>,
+    /// All of the nodes are required, because each may hold writes that the others lost in a power failure.
+    pub needs_all: bool,
+}
+
+impl LatestData {
+    /// Returns whether the live nodes have all of the latest data.
+    pub fn is_available(&self, is_live: impl Fn(NodeId) -> bool) -> bool {
+        let mut nodes = self.nodes.iter().copied();
+        if self.needs_all { nodes.all(is_live) } else { nodes.any(is_live) }
+    }
+}
+
+impl State {
+    /// Locates a segment's latest data. Any in-sync replica that has not restarted has all of it. If all have
+    /// restarted, each still has it unless their devices have volatile write caches.
+    pub fn latest_data(&self, segment: &Segment) -> LatestData {
+        let members = segment.replicas.values().filter_map(|replica| {
+            let (instance, pool) = (replica.in_sync?, self.pools.get(&replica.pool)?);
+            let same_instance = self.nodes.get(&pool.node)?.instance == instance;
+            Some((pool.node, same_instance, pool.is_volatile))
+        });
+        let any_unrestarted = members.clone().any(|(_, same_instance, _)| same_instance);
+        let needs_all = !any_unrestarted && members.clone().any(|(_, _, is_volatile)| is_volatile);
+        let nodes = members
+            .filter(|(_, same_instance, _)| *same_instance || !any_unrestarted)
+            .map(|(node, ..)| node)
+            .collect();
+        LatestData { nodes, needs_all }
+    }
+}

@@ -1,0 +1,97 @@
+//! In-sync set changes that a new primary commits while taking over a volume (PROTOCOL R3).
+//!
+//! 1. [`begin`] removes replicas that are unreachable or have restarted since they joined the set.
+//! 2. The primary opens the volume, which makes the remaining replicas identical.
+//! 3. If all replicas had restarted, [`confirm`] records their new instances.
+//!
+//! Confirming earlier would allow the removal of a replica that holds the only copy of a write.
+
+use std::collections::BTreeMap;
+
+use crate::command::InSyncChange;
+use crate::ids::{Instance, ReplicaId, SegmentId, VolumeId};
+use crate::state::{Segment, State, Volume};
+
+/// The instance of each replica reached during takeover, keyed by segment index and replica ID.
+pub type ReachedReplicas = BTreeMap<(u32, ReplicaId), Instance>;
+
+/// The reachable replicas are not sufficient to open the volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum TakeoverBlocked {
+    /// The segment has no reachable in-sync replica.
+    #[error("no in-sync replica of segment {0} is reachable")]
+    NoInSyncReplica(u32),
+    /// An unreachable replica may hold the only copy of some writes.
+    #[error(
+        "replica {replica} of segment {segment} is unreachable and may hold writes that the other \
+         replicas lost in a power failure"
+    )]
+    RequiredReplicaUnreachable {
+        /// Index of the segment.
+        segment: u32,
+        /// The replica.
+        replica: ReplicaId,
+    },
+}
+
+fn change(
+    id: VolumeId,
+    volume: &Volume,
+    index: u32,
+    epoch: u64,
+    update: (ReplicaId, Option<Instance>),
+) -> InSyncChange {
+    let (segment, (replica, joins)) = (SegmentId { volume: id, index }, update);
+    InSyncChange { segment, epoch, primary_epoch: volume.primary_epoch, replica, joins, is_incomplete: false }
+}
+
+/// Returns the removals to commit before opening the volume.
+///
+/// # Errors
+/// Fails if the reachable replicas may not have all acknowledged writes.
+pub fn begin(
+    state: &State,
+    id: VolumeId,
+    volume: &Volume,
+    reached: &ReachedReplicas,
+) -> Result<Vec<InSyncChange>, TakeoverBlocked> {
+    let mut changes = Vec::new();
+    for (index, segment) in (0..).zip(&volume.segments) {
+        let instance = |replica: &ReplicaId| reached.get(&(index, *replica)).copied();
+        let members = || segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some());
+        let any_unrestarted = members().any(|(id, replica)| replica.in_sync == instance(id));
+        let must_leave = |id: &ReplicaId, recorded| {
+            if any_unrestarted { recorded != instance(id) } else { instance(id).is_none() }
+        };
+        let leaving: Vec<ReplicaId> =
+            members().filter(|(id, replica)| must_leave(id, replica.in_sync)).map(|(id, _)| *id).collect();
+        if leaving.len() == members().count() {
+            return Err(TakeoverBlocked::NoInSyncReplica(index));
+        }
+        if let Some(&replica) = leaving.first()
+            && !any_unrestarted
+            && state.latest_data(segment).needs_all
+        {
+            return Err(TakeoverBlocked::RequiredReplicaUnreachable { segment: index, replica });
+        }
+        let leave = |(epoch, replica)| change(id, volume, index, epoch, (replica, None));
+        changes.extend((segment.membership_epoch..).zip(leaving).map(leave));
+    }
+    Ok(changes)
+}
+
+/// Returns the instance updates, if any, to commit after opening the volume and before serving I/O.
+pub fn confirm(id: VolumeId, volume: &Volume, reached: &ReachedReplicas) -> Vec<InSyncChange> {
+    let segment_changes = |(index, segment): (u32, &Segment)| {
+        let restarted = segment.replicas.iter().filter_map(|(id, replica)| {
+            let instance = reached.get(&(index, *id)).copied()?;
+            (replica.in_sync? != instance).then_some((*id, Some(instance)))
+        });
+        let restarted: Vec<_> = (segment.membership_epoch..).zip(restarted).collect();
+        restarted
+            .into_iter()
+            .map(|(epoch, update)| change(id, volume, index, epoch, update))
+            .collect::<Vec<_>>()
+    };
+    (0..).zip(&volume.segments).flat_map(segment_changes).collect()
+}

@@ -1,0 +1,90 @@
+//! Safety invariants, checked after every simulation step.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_control::State;
+use ashlar_control::ids::MemberId;
+use ashlar_control::raft::{Member, Role};
+
+use crate::disk::Disk;
+
+/// The observed history against which the invariants are checked.
+#[derive(Debug, Default)]
+pub(crate) struct Invariants {
+    leaders: BTreeMap<u64, MemberId>,
+    /// The state checksum at each index, and the first member that reached it.
+    states: BTreeMap<u64, (u32, MemberId)>,
+    /// The last checked index of each member.
+    checked: BTreeMap<MemberId, u64>,
+    /// Numbers of the acknowledged commands.
+    pub(crate) acknowledged: BTreeSet<usize>,
+    /// The newest revision that a read has seen.
+    pub(crate) revision: u64,
+}
+
+/// The minimum that a read must observe: everything acknowledged before it started.
+#[derive(Debug, Clone)]
+pub(crate) struct ReadFloor {
+    acknowledged: BTreeSet<usize>,
+    revision: u64,
+}
+
+/// Returns the name of the node that command `number` registers.
+pub(crate) fn name(number: usize) -> String {
+    format!("n{number}")
+}
+
+fn check_contains(state: &State, numbers: &BTreeSet<usize>) -> Result<(), String> {
+    let names: BTreeSet<&str> = state.nodes.values().map(|node| node.name.as_str()).collect();
+    match numbers.iter().find(|number| !names.contains(name(**number).as_str())) {
+        Some(number) => Err(format!("acknowledged command {number} was lost")),
+        None => Ok(()),
+    }
+}
+
+impl Invariants {
+    pub(crate) fn check(&mut self, id: MemberId, member: &Member<Disk>) -> Result<(), String> {
+        let status = member.status();
+        if status.role == Role::Leader {
+            let leader = *self.leaders.entry(status.term).or_insert(id);
+            if leader != id {
+                return Err(format!("members {leader} and {id} both lead in term {}", status.term));
+            }
+        }
+        let index = member.applied().index;
+        if self.checked.insert(id, index) == Some(index) {
+            return Ok(());
+        }
+        member.state().check_invariants()?;
+        let hash = crc32c::crc32c(&serde_json::to_vec(member.state()).expect("serialize value"));
+        let (first, first_member) = *self.states.entry(index).or_insert((hash, id));
+        if first != hash {
+            return Err(format!("members {first_member} and {id} diverged at index {index}"));
+        }
+        Ok(())
+    }
+
+    /// Returns the number of terms that had a leader.
+    pub(crate) fn elections(&self) -> u64 {
+        self.leaders.len() as u64
+    }
+
+    pub(crate) fn floor(&self) -> ReadFloor {
+        ReadFloor { acknowledged: self.acknowledged.clone(), revision: self.revision }
+    }
+
+    /// Checks that a completed read is linearizable.
+    pub(crate) fn check_read(&mut self, member: &Member<Disk>, floor: &ReadFloor) -> Result<(), String> {
+        let revision = member.state().revision;
+        if revision < floor.revision {
+            return Err(format!("read saw revision {revision}, but an earlier read saw {}", floor.revision));
+        }
+        self.revision = self.revision.max(revision);
+        check_contains(member.state(), &floor.acknowledged).map_err(|lost| format!("stale read: {lost}"))
+    }
+
+    /// Checks that the final state contains every acknowledged command.
+    pub(crate) fn check_end(&self, state: &State) -> Result<(), String> {
+        check_contains(state, &self.acknowledged)
+    }
+}

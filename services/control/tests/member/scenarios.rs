@@ -1,0 +1,294 @@
+//! Scripted scenarios that random simulation rarely produces.
+
+use std::collections::BTreeMap;
+
+use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId};
+use ashlar_control::raft::{
+    Completion, Envelope, Identity, Member, MemberChange, MessageError, Role, Settings, Ticket, bootstrap,
+};
+use ashlar_control::state::ControlMember;
+use ashlar_control::{Command, Entry};
+use uuid::Uuid;
+
+use crate::disk::{Bug, Disk};
+use crate::rng::Rng;
+
+fn identity(id: u64, disk: u128) -> Identity {
+    let disk = DiskId(Uuid::from_u128(disk));
+    Identity { cluster: Uuid::from_u128(1), incarnation: 1, id: MemberId(id), disk }
+}
+
+/// Three members whose message delivery is controlled by the test.
+struct Fixture {
+    members: BTreeMap<MemberId, Member<Disk>>,
+    disks: BTreeMap<MemberId, Disk>,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let initial_member = |id: u64| {
+            let disk = identity(id, id.into()).disk;
+            (MemberId(id), ControlMember { disk, address: format!("m{id}:1") })
+        };
+        let initial_members = (1..=3).map(initial_member).collect();
+        let mut fixture = Self { members: BTreeMap::new(), disks: BTreeMap::new() };
+        for id in 1..=3 {
+            let mut disk = Disk::new(Bug::None);
+            bootstrap(&mut disk, identity(id, id.into()), &initial_members).expect("bootstrap cluster");
+            fixture.disks.insert(MemberId(id), disk);
+            fixture.start(id);
+        }
+        fixture
+    }
+
+    fn start(&mut self, id: u64) {
+        let disk = self.disks[&MemberId(id)].clone();
+        // A small log limit forces lagging members to use a snapshot.
+        let settings = Settings { log_bytes_max: 2_000, chunk_bytes: 1_000, ..Settings::default() };
+        let member = Member::start(identity(id, id.into()), disk, settings);
+        self.members.insert(MemberId(id), member.expect("start member"));
+    }
+
+    fn member(&mut self, id: u64) -> &mut Member<Disk> {
+        self.members.get_mut(&MemberId(id)).expect("member exists")
+    }
+
+    /// Processes a member's pending work and returns its messages and completions.
+    fn process(&mut self, id: u64) -> (Vec<Envelope>, Vec<(Ticket, Completion)>) {
+        let Ok(output) = self.member(id).process() else {
+            // The power has failed.
+            self.disks[&MemberId(id)].crash(&mut Rng::new(1));
+            self.start(id);
+            return (Vec::new(), Vec::new());
+        };
+        (output.messages.into_iter().map(|message| message.envelope).collect(), output.completions)
+    }
+
+    /// Delivers messages among the given members until none is left.
+    fn exchange(&mut self, among: &[u64]) {
+        loop {
+            let sent: Vec<Envelope> = among.iter().flat_map(|id| self.process(*id).0).collect();
+            let delivered = sent.into_iter().filter(|envelope| among.contains(&envelope.to.0));
+            let delivered = delivered.map(|envelope| self.member(envelope.to.0).receive(envelope)).count();
+            if delivered == 0 {
+                return;
+            }
+        }
+    }
+
+    /// Ticks the given members until member `id` is the leader.
+    fn elect(&mut self, id: u64, among: &[u64]) {
+        for _ in 0..200 {
+            // Tick all members: they do not vote until the old leader has timed out.
+            among.iter().for_each(|other| self.member(*other).tick());
+            self.exchange(among);
+            if self.member(id).status().role == Role::Leader {
+                return;
+            }
+            let leader =
+                among.iter().copied().find(|other| self.member(*other).status().role == Role::Leader);
+            if let Some(leader) = leader {
+                self.member(leader).transfer_leadership(MemberId(id));
+                self.exchange(among);
+            }
+        }
+        panic!("member {id} did not become leader");
+    }
+}
+
+#[test]
+fn leader_removed_by_predecessor_steps_down() {
+    let mut fixture = Fixture::new();
+    fixture.elect(1, &[1, 2, 3]);
+    let removal = MemberChange::Remove([MemberId(2)].into());
+    fixture.member(1).change_members(&removal).expect("propose membership change");
+    // All followers receive the entry, but member 1 is cut off before it gets their responses.
+    for envelope in fixture.process(1).0 {
+        fixture.member(envelope.to.0).receive(envelope).expect("deliver message");
+    }
+    fixture.process(2);
+    fixture.process(3);
+    // Member 2 is elected and applies its own removal when its first entry commits, with more entries pending.
+    let command = Command::RemoveNode { node: NodeId(Uuid::nil()) };
+    let entry = Entry { now_ms: 0, request: None, command };
+    let mut is_elected = false;
+    for _ in 0..60 {
+        fixture.member(2).tick();
+        fixture.member(3).tick();
+        for _ in 0..4 {
+            // Reconnect member 1, which is needed for further commits.
+            is_elected |= fixture.member(2).propose(&entry).is_ok();
+            let connected: &[u64] = if is_elected { &[1, 2, 3] } else { &[2, 3] };
+            let sent: Vec<Envelope> = connected.iter().flat_map(|id| fixture.process(*id).0).collect();
+            let delivered = sent.into_iter().filter(|envelope| connected.contains(&envelope.to.0));
+            delivered.for_each(|envelope| drop(fixture.member(envelope.to.0).receive(envelope)));
+        }
+    }
+    assert!(is_elected);
+    assert!(!fixture.member(2).state().members.contains_key(&MemberId(2)));
+    assert_eq!(fixture.member(2).status().role, Role::Follower);
+}
+
+/// CONTROL C8.
+#[test]
+fn diverged_member_is_detected() {
+    let mut fixture = Fixture::new();
+    fixture.elect(1, &[1, 2, 3]);
+    let register = |fixture: &mut Fixture, number: u128| {
+        let entry = Entry {
+            now_ms: 0,
+            request: None,
+            command: Command::RegisterNode {
+                member: MemberId(1),
+                node: NodeId(Uuid::from_u128(number)),
+                name: format!("node-{number}"),
+                instance: Instance(Uuid::nil()),
+                addresses: Vec::new(),
+                topology: BTreeMap::new(),
+            },
+        };
+        fixture.member(1).propose(&entry).expect("member is the leader");
+        fixture.exchange(&[1, 2, 3]);
+        (1..=3).for_each(|id| fixture.member(id).tick());
+        fixture.exchange(&[1, 2, 3]);
+        let followers = fixture.member(1).followers();
+        followers
+            .into_iter()
+            .filter(|(_, follower)| follower.diverged)
+            .map(|(id, _)| id.0)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(register(&mut fixture, 1), [0; 0]);
+    fixture.disks[&MemberId(3)].corrupt("node-1", "node-7");
+    fixture.start(3);
+    assert_eq!(register(&mut fixture, 2), [3]);
+}
+
+#[test]
+fn member_with_wiped_disk_is_rejected() {
+    let mut fixture = Fixture::new();
+    fixture.elect(1, &[1, 2, 3]);
+    // Start member 3 on a blank disk, without its votes and log.
+    let blank = Member::start(identity(3, 99), Disk::new(Bug::None), Settings::default());
+    fixture.members.insert(MemberId(3), blank.expect("start member on blank disk"));
+    fixture.member(1).tick();
+    let mut sent = Vec::new();
+    for _ in 0..4 {
+        fixture.member(1).tick();
+        for envelope in fixture.process(1).0.into_iter().filter(|envelope| envelope.to.0 == 3) {
+            // A blank member knows no peers yet and accepts any sender.
+            let _ = fixture.member(3).receive(envelope);
+        }
+        sent.extend(fixture.process(3).0);
+    }
+    for envelope in sent {
+        assert_eq!(fixture.member(1).receive(envelope), Err(MessageError::DiskMismatch(MemberId(3))));
+    }
+    // With its old identity but no log, the member detects the loss itself.
+    let wiped = Member::start(identity(3, 3), Disk::new(Bug::None), Settings::default());
+    fixture.members.insert(MemberId(3), wiped.expect("start member on blank disk"));
+    let mut detected = false;
+    for _ in 0..4 {
+        fixture.member(1).tick();
+        for envelope in fixture.process(1).0.into_iter().filter(|envelope| envelope.to.0 == 3) {
+            detected |= matches!(fixture.member(3).receive(envelope), Err(MessageError::LogRegressed { .. }));
+        }
+    }
+    assert!(detected);
+}
+
+#[test]
+fn new_leader_immediately_reports_failed_leader_unreachable() {
+    let mut fixture = Fixture::new();
+    fixture.elect(1, &[1, 2, 3]);
+    let reachable = |fixture: &mut Fixture, id| {
+        let followers = fixture.member(id).followers();
+        [1, 2, 3].map(|id| followers.get(&MemberId(id)).is_some_and(|follower| follower.is_reachable))
+    };
+    fixture.elect(2, &[2, 3]);
+    assert_eq!(reachable(&mut fixture, 2), [false, false, true]);
+    fixture.elect(2, &[1, 2, 3]);
+    fixture.elect(3, &[1, 2, 3]);
+    assert_eq!(
+        reachable(&mut fixture, 3),
+        [true, true, false],
+        "the previous leader stays reachable after a transfer"
+    );
+}
+
+#[test]
+fn one_way_partition_counts_as_unreachable() {
+    let mut fixture = Fixture::new();
+    fixture.elect(1, &[1, 2, 3]);
+    let reachable = |fixture: &mut Fixture| {
+        let followers = fixture.member(1).followers();
+        [2, 3].map(|id| followers.get(&MemberId(id)).is_some_and(|follower| follower.is_reachable))
+    };
+    assert_eq!(reachable(&mut fixture), [true, true]);
+    // Member 3 receives nothing, but its vote requests are delivered.
+    for _ in 0..100 {
+        (1..=3).for_each(|id| fixture.member(id).tick());
+        for _ in 0..4 {
+            let sent: Vec<Envelope> = (1..=3).flat_map(|id| fixture.process(id).0).collect();
+            for envelope in sent.into_iter().filter(|envelope| envelope.to.0 != 3) {
+                fixture.member(envelope.to.0).receive(envelope).expect("deliver message");
+            }
+        }
+    }
+    assert_eq!(reachable(&mut fixture), [true, false]);
+}
+
+#[test]
+fn member_ids_are_never_reused() {
+    let mut fixture = Fixture::new();
+    fixture.elect(1, &[1, 2, 3]);
+    let removal = MemberChange::Remove([MemberId(3)].into());
+    fixture.member(1).change_members(&removal).expect("propose membership change");
+    fixture.exchange(&[1, 2]);
+    let disk = DiskId(Uuid::from_u128(4));
+    let newcomer = MemberChange::Add(vec![ControlMember { disk, address: "m4:1".to_owned() }]);
+    let ticket = fixture.member(1).change_members(&newcomer).expect("propose membership change");
+    let mut completions = Vec::new();
+    for _ in 0..4 {
+        for from in [1, 2] {
+            let (sent, completed) = fixture.process(from);
+            completions.extend(completed);
+            for envelope in sent.into_iter().filter(|envelope| envelope.to.0 < 3) {
+                fixture.member(envelope.to.0).receive(envelope).expect("deliver message");
+            }
+        }
+    }
+    assert_eq!(completions, [(ticket, Completion::MembersChanged(vec![MemberId(4)]))]);
+}
+
+#[test]
+fn a_snapshot_survives_a_power_loss_at_every_write() {
+    for (writes, last_write_lands) in (0..8).flat_map(|writes| [(writes, false), (writes, true)]) {
+        let mut fixture = Fixture::new();
+        fixture.elect(1, &[1, 2, 3]);
+        for number in 0..40 {
+            let command = Command::RegisterNode {
+                member: MemberId(1),
+                node: NodeId(Uuid::from_u128(number)),
+                name: format!("n{number}"),
+                instance: Instance(Uuid::nil()),
+                addresses: Vec::new(),
+                topology: BTreeMap::new(),
+            };
+            let entry = Entry { now_ms: 0, request: None, command };
+            fixture.member(1).propose(&entry).expect("member is the leader");
+            fixture.exchange(&[1, 2]);
+        }
+        fixture.disks[&MemberId(3)].fail_power_after(writes, last_write_lands);
+        for _ in 0..100 {
+            (1..=3).for_each(|id| fixture.member(id).tick());
+            fixture.exchange(&[1, 2, 3]);
+        }
+        let expected = fixture.member(1).state().clone();
+        assert_eq!(
+            fixture.member(3).state(),
+            &expected,
+            "power lost at write {writes}, done: {last_write_lands}"
+        );
+    }
+}

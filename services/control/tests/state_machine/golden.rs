@@ -1,0 +1,77 @@
+//! Golden samples of the Raft log and the resulting state. Members of different versions must encode and apply the
+//! same log identically (CONTROL C8).
+//!
+//! `golden/level-3.log` contains every command of feature level 3, and `level-3.rows` the resulting state.
+//! `ASHLAR_WRITE_GOLDEN=1` regenerates the rows, which is allowed only while the level is unreleased.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::fs;
+use std::path::PathBuf;
+
+use ashlar_control::command::{Entry, UnknownCommand};
+use ashlar_control::ids::{DiskId, MemberId};
+use ashlar_control::state::{ControlMember, Row};
+use ashlar_control::{Command, FeatureLevel, State, apply};
+use uuid::Uuid;
+
+fn path(name: &str) -> PathBuf {
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/state_machine/golden").join(name)
+}
+
+fn log() -> Vec<String> {
+    let text = fs::read_to_string(path("level-3.log")).expect("read golden file");
+    text.lines().map(str::to_owned).collect()
+}
+
+/// Returns all command names, extracted from serde's unknown-variant error.
+fn commands() -> BTreeSet<String> {
+    let rejected =
+        serde_json::from_str::<Command>(r#"{"nothing":{}}"#).expect_err("there is no such command");
+    rejected.to_string().split('`').skip(3).step_by(2).map(str::to_owned).collect()
+}
+
+#[test]
+fn golden_log_covers_all_commands_and_round_trips() {
+    let mut seen = BTreeSet::new();
+    for line in log() {
+        let entry =
+            Entry::decode(line.as_bytes()).unwrap_or_else(|error: UnknownCommand| panic!("{line}: {error}"));
+        assert_eq!(entry.command.required_level(), FeatureLevel::FIRST, "{line}");
+        let text = String::from_utf8(entry.encode().expect("serialize value")).expect("valid UTF-8");
+        assert_eq!(text, line);
+        let name = text.split("\"command\":{\"").nth(1).and_then(|rest| rest.split('"').next());
+        seen.extend(name.map(str::to_owned));
+    }
+    let all = commands();
+    assert!(all.len() > 30, "{all:?}");
+    assert_eq!(all.difference(&seen).collect::<Vec<_>>(), Vec::<&String>::new());
+}
+
+#[test]
+fn golden_log_produces_golden_state() {
+    let mut state = State { feature_level: FeatureLevel::FIRST, ..State::new(Uuid::from_u128(1)) };
+    let member = ControlMember { disk: DiskId(Uuid::from_u128(0x701)), address: "10.0.0.1:1".to_owned() };
+    state.members.insert(MemberId(1), member);
+    let mut text = String::new();
+    for line in log() {
+        let entry = Entry::decode(line.as_bytes()).expect("decode log entry");
+        if let Err(rejection) = apply(&mut state, &entry) {
+            writeln!(text, "# {rejection}").expect("write to string");
+        }
+    }
+    for Row { key, value } in state.rows().expect("serialize rows") {
+        let (key, value) = (String::from_utf8_lossy(&key), String::from_utf8_lossy(&value));
+        writeln!(text, "{key}\t{value}").expect("write to string");
+    }
+    let path = path("level-3.rows");
+    if std::env::var_os("ASHLAR_WRITE_GOLDEN").is_some() {
+        fs::write(&path, &text).expect("write golden file");
+    }
+    let golden = fs::read_to_string(&path).expect("read golden file");
+    let rows = golden.lines().filter_map(|line| line.split_once('\t'));
+    let rows = rows.map(|(key, value)| Row { key: key.into(), value: value.into() });
+    assert_eq!(State::from_rows(&rows.collect::<Vec<_>>()).expect("load golden rows"), state);
+    // Compare as text for a readable diff.
+    assert_eq!(text, golden);
+}

@@ -1,0 +1,332 @@
+//! Tests that a restored control plane adopts the newer state held by its nodes (PROTOCOL R10, CONTROL C13).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_control::backup::{Backup, BackupError};
+use ashlar_control::command::VolumeReport;
+use ashlar_control::feature_level::FeatureLevel;
+use ashlar_control::ids::DiskId;
+use ashlar_control::state::{
+    ClusterChange, ControlMember, List, Node, Pool, Replica, Revision, Segment, Volume, VolumeRecord,
+};
+
+use super::*;
+
+/// A model of the volume records and replicas that nodes persist.
+#[derive(Debug, Default)]
+struct NodeModel {
+    records: BTreeMap<(NodeId, VolumeId), VolumeRecord>,
+    stored_replicas: BTreeMap<(NodeId, VolumeId), BTreeSet<ReplicaId>>,
+    /// IDs of deleted volumes. Unlike a real cluster, the command generator reuses them.
+    deleted: BTreeSet<VolumeId>,
+}
+
+/// An injected bug that the tests must detect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Bug {
+    None,
+    /// The restored control plane ignores the nodes' newer records.
+    LowerEpochAtRestore,
+}
+
+impl NodeModel {
+    /// Updates the model after a command.
+    fn observe(&mut self, before: &State, state: &State, command: &Command) {
+        if let Command::ClearTombstones { pool, replicas } = command
+            && let Some(tombstones) = before.tombstones.get(pool)
+        {
+            let freed = |id: &ReplicaId| replicas.contains(id) && tombstones.contains_key(id);
+            self.stored_replicas
+                .values_mut()
+                .for_each(|stored_replicas| stored_replicas.retain(|id| !freed(id)));
+        }
+        self.deleted.extend(before.volumes.keys().filter(|id| !state.volumes.contains_key(*id)));
+        let as_of = Revision { incarnation: 1, revision: state.revision };
+        for (id, volume) in &state.volumes {
+            for (replica, info) in volume.segments.iter().flat_map(|segment| &segment.replicas) {
+                let node = state.node_of(info.pool).expect("pool exists");
+                self.stored_replicas.entry((node, *id)).or_default().insert(*replica);
+            }
+            let affected = self
+                .stored_replicas
+                .iter()
+                .filter(|((_, volume_id), stored_replicas)| volume_id == id && !stored_replicas.is_empty());
+            let affected: Vec<NodeId> = affected.map(|((node, _), _)| *node).collect();
+            for node in affected {
+                self.records.insert((node, *id), VolumeRecord { as_of, volume: volume.clone() });
+            }
+        }
+    }
+
+    fn reports(&self, node: NodeId, bug: Bug) -> Vec<VolumeReport> {
+        let own = self.stored_replicas.iter().filter(|((owner, _), _)| *owner == node);
+        let report = |((_, volume), stored_replicas): (&(NodeId, VolumeId), &BTreeSet<ReplicaId>)| {
+            let record = self.records.get(&(node, *volume)).filter(|_| bug == Bug::None).cloned();
+            let epoch = record.as_ref().map_or(0, |record| record.volume.primary_epoch);
+            VolumeReport { volume: *volume, epoch, record, stored_replicas: stored_replicas.clone() }
+        };
+        own.map(report).collect()
+    }
+}
+
+/// Restores a backup, then has all surviving nodes rejoin and report.
+fn restored(backup: &State, last: &State, nodes: &NodeModel, bug: Bug) -> State {
+    let bytes = Backup { incarnation: 1, state: backup.clone() }.encode().expect("serialize value");
+    let Backup { incarnation, mut state } = Backup::decode(&bytes).expect("decode backup");
+    let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
+    state.reset_for_recovery(incarnation, (MemberId(9), initial_member), ClusterChange::Restored);
+    let mut apply_ok = |command| {
+        let result = apply(&mut state, &entry(command));
+        assert_eq!((result, state.check_invariants()), (Ok(Outcome::Done), Ok(())));
+    };
+    for (&node, Node { name, instance, .. }) in &last.nodes {
+        let (name, instance, member) = (name.clone(), *instance, MemberId(10));
+        let (addresses, topology) = (Vec::new(), BTreeMap::new());
+        apply_ok(Command::RegisterNode { node, name, instance, member, addresses, topology });
+    }
+    for (&pool, Pool { node, name, class, capacity_bytes, .. }) in &last.pools {
+        let (name, class) = (name.clone(), class.clone());
+        apply_ok(Command::SetPool {
+            pool,
+            node: *node,
+            name,
+            class,
+            capacity_bytes: *capacity_bytes,
+            is_volatile: false,
+        });
+    }
+    for &node in last.nodes.keys() {
+        apply_ok(Command::ReportVolumes { node, volumes: nodes.reports(node, bug), is_last: true });
+    }
+    state
+}
+
+/// Checks that no volume or in-sync set was lost and that no epoch was reused.
+fn check(last: &State, restored: &State, except: &BTreeSet<VolumeId>) -> Result<(), String> {
+    let (before, after) = (epochs(last), epochs(restored));
+    for (key, epoch) in before.iter().filter(|((id, _), _)| !except.contains(id)) {
+        match after.get(key) {
+            None => return Err(format!("{key:?} is lost")),
+            Some(now) if now < epoch => {
+                return Err(format!("the epoch of {key:?} fell from {epoch} to {now}"));
+            }
+            Some(_) => {}
+        }
+    }
+    for (id, old) in last.volumes.iter().filter(|(id, _)| !except.contains(id)) {
+        let new = &restored.volumes[id];
+        if old.primary_epoch == new.primary_epoch && old.primary != new.primary {
+            return Err(format!("volume {id} has two primaries in epoch {}", old.primary_epoch));
+        }
+        for (old, new) in old.segments.iter().zip(&new.segments) {
+            if !old.in_sync().eq(new.in_sync()) {
+                return Err(format!("in-sync set of volume {id} changed"));
+            }
+        }
+    }
+    Ok(())
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
+
+    #[test]
+    fn restored_control_plane_adopts_node_state(
+        commands in prop::collection::vec(command(), 1..120), backed_up in 0..120usize,
+    ) {
+        let (mut state, mut nodes) = (State::new(Uuid::nil()), NodeModel::default());
+        let mut backup = state.clone();
+        for (number, command) in commands.into_iter().enumerate() {
+            let before = state.clone();
+            // Only the effect matters, so rejections are ignored.
+            let _ = apply(&mut state, &entry(command.clone()));
+            nodes.observe(&before, &state, &command);
+            if number == backed_up {
+                backup = state.clone();
+            }
+        }
+        // The generator can move a pool to another node, which is impossible in a real cluster.
+        let stays = |(id, old): (&PoolId, &Pool)| state.pools.get(id).is_none_or(|new| new.node == old.node);
+        prop_assume!(backup.pools.iter().all(stays));
+        let restored = restored(&backup, &state, &nodes, Bug::None);
+        prop_assert_eq!(check(&state, &restored, &nodes.deleted), Ok(()));
+    }
+}
+
+/// Builds a backup that predates a primary epoch change and a replica falling out of sync.
+fn stale_backup() -> (State, State, NodeModel, VolumeId) {
+    let (mut state, volume, [_, second], primary) = fixture();
+    let (backup, mut nodes) = (state.clone(), NodeModel::default());
+    assert_eq!(change(&mut state, primary, (volume, 1), second, None), Ok(2));
+    let moves = vec![PrimaryChange {
+        volume,
+        epoch: 1,
+        primary: Some(primary),
+        cause: PrimaryChangeCause::Requested,
+    }];
+    let command = Command::ChangePrimaries { moves };
+    apply(&mut state, &entry(command.clone())).expect("volume exists");
+    nodes.observe(&backup, &state, &command);
+    (backup, state, nodes, volume)
+}
+
+#[test]
+fn ignoring_node_records_is_detected() {
+    let (backup, last, nodes, _) = stale_backup();
+    let none = BTreeSet::new();
+    assert_eq!(check(&last, &restored(&backup, &last, &nodes, Bug::None), &none), Ok(()));
+    let violation = check(&last, &restored(&backup, &last, &nodes, Bug::LowerEpochAtRestore), &none);
+    println!("{violation:?}");
+    assert!(violation.is_err());
+}
+
+#[test]
+fn adoption_waits_until_nodes_report_or_are_marked_lost() {
+    let (backup, last, nodes, volume) = stale_backup();
+    let mut state = backup;
+    let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
+    state.reset_for_recovery(1, (MemberId(9), initial_member), ClusterChange::Recovered);
+    let [first, second] = [0, 1].map(|number| NodeId(uuid(1, number)));
+    assert_eq!(state.pending_nodes(), ["n0".to_owned(), "n1".to_owned()].into());
+    let report =
+        |node| Command::ReportVolumes { node, volumes: nodes.reports(node, Bug::None), is_last: true };
+    assert_eq!(apply(&mut state, &entry(report(first))), Ok(Outcome::Done));
+    assert!(state.volumes.is_empty() && state.adoptions.contains_key(&volume));
+    let delete = apply(&mut state, &entry(Command::DeleteVolume { volume }));
+    assert!(matches!(delete, Err(Rejection::InUse(_))), "{delete:?}");
+    assert_eq!(apply(&mut state, &entry(Command::MarkNodeLost { node: second })), Ok(Outcome::Done));
+    assert_eq!(state.check_invariants(), Ok(()));
+    let (old, new) = (&last.volumes[&volume], &state.volumes[&volume]);
+    assert!(
+        new.primary_epoch > old.primary_epoch && new.primary.is_none(),
+        "the previous primary has not registered yet"
+    );
+    assert_eq!(new.segments[0].replicas.len(), 1, "the lost node's replica is discarded");
+    assert_eq!(state.tombstones.len(), 1, "a tombstone remains in case the node returns");
+    let late = apply(&mut state, &entry(report(second)));
+    assert!(matches!(late, Err(Rejection::Invalid(_))), "{late:?}");
+}
+
+/// One replica moved off a drained node and the other off a dead node, which returns with stale data. Only the drained
+/// node knows the new locations.
+#[test]
+fn stale_replica_is_not_adopted_while_reports_are_pending() {
+    let (old, volume, [first, second], _) = fixture();
+    let mut state = State { feature_level: FeatureLevel::NEWEST, ..State::new(Uuid::nil()) };
+    let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
+    state.reset_for_recovery(1, (MemberId(9), initial_member), ClusterChange::Restored);
+    let [drained, dead, third, fourth] = [0, 1, 2, 3].map(|number| NodeId(uuid(1, number)));
+    let register = |state: &mut State, node, number| {
+        let (name, instance, member) = (format!("n{number}"), Instance(uuid(5, number)), MemberId(10));
+        let (addresses, topology) = (Vec::new(), BTreeMap::new());
+        let register = Command::RegisterNode { node, name, instance, member, addresses, topology };
+        let (pool, capacity_bytes) = (PoolId(uuid(2, number)), 4 * SEGMENT_BYTES);
+        let (name, class) = ("fast".to_owned(), "nvme".to_owned());
+        let pool = Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false };
+        for command in [register, pool] {
+            assert_eq!(apply(state, &entry(command)), Ok(Outcome::Done));
+        }
+    };
+    let older = old.volumes[&volume].clone();
+    let mut newer = Volume { segments: List::default(), ..older.clone() };
+    let [newest, other] = [2, 3].map(|number| ReplicaId(uuid(4, number)));
+    for segment in &older.segments {
+        let template = &segment.replicas[&first];
+        let replica_in = |id, number| (id, Replica { pool: PoolId(uuid(2, number)), ..*template });
+        let replicas = [replica_in(newest, 2), replica_in(other, 3)].into();
+        newer.segments.push(Segment { membership_epoch: segment.membership_epoch + 4, replicas });
+    }
+    let report =
+        |state: &mut State, node, (revision, known): (u64, &Volume), stored_replicas: Option<ReplicaId>| {
+            let record = VolumeRecord { as_of: Revision { incarnation: 0, revision }, volume: known.clone() };
+            let (epoch, stored_replicas) = (known.primary_epoch, stored_replicas.into_iter().collect());
+            let volumes = vec![VolumeReport { volume, epoch, record: Some(record), stored_replicas }];
+            assert_eq!(
+                apply(state, &entry(Command::ReportVolumes { node, volumes, is_last: true })),
+                Ok(Outcome::Done)
+            );
+        };
+    register(&mut state, drained, 0);
+    register(&mut state, dead, 1);
+    let mut without = state.clone();
+    report(&mut state, drained, (20, &newer), None);
+    report(&mut state, dead, (10, &older), Some(second));
+    assert!(state.volumes.is_empty(), "{:?}", state.volumes);
+    register(&mut state, third, 2);
+    register(&mut state, fourth, 3);
+    report(&mut state, third, (20, &newer), Some(newest));
+    report(&mut state, fourth, (20, &newer), Some(other));
+    assert!(state.volumes[&volume].segments[0].replicas.keys().eq([&newest, &other]));
+
+    // Repeat with the drained node lost as well.
+    register(&mut without, third, 2);
+    report(&mut without, dead, (10, &older), Some(second));
+    assert_eq!(apply(&mut without, &entry(Command::MarkNodeLost { node: drained })), Ok(Outcome::Done));
+    assert_eq!((without.volumes.len(), without.pending_nodes()), (0, ["n2".to_owned()].into()));
+}
+
+#[test]
+fn node_missing_from_backup_is_marked_lost_by_pool_id() {
+    let (_, last, nodes, volume) = stale_backup();
+    let mut state = State::new(Uuid::nil());
+    state.feature_level = FeatureLevel::NEWEST;
+    let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
+    state.reset_for_recovery(1, (MemberId(9), initial_member), ClusterChange::Restored);
+    let [survivor, lost] = [0, 1].map(|number| NodeId(uuid(1, number)));
+    let pool_of = |node| last.pools.iter().find(|(_, pool)| pool.node == node).expect("node has a pool");
+    let Node { name, instance, .. } = last.nodes[&survivor].clone();
+    let (addresses, topology, member) = (Vec::new(), BTreeMap::new(), MemberId(10));
+    let (pool, Pool { name: pool_name, class, capacity_bytes, .. }) = pool_of(survivor);
+    let (pool_name, class, capacity_bytes) = (pool_name.clone(), class.clone(), *capacity_bytes);
+    let set_pool = Command::SetPool {
+        pool: *pool,
+        node: survivor,
+        name: pool_name,
+        class,
+        capacity_bytes,
+        is_volatile: false,
+    };
+    for command in [
+        Command::RegisterNode { node: survivor, name, instance, member, addresses, topology },
+        set_pool,
+        Command::ReportVolumes { node: survivor, volumes: nodes.reports(survivor, Bug::None), is_last: true },
+    ] {
+        assert_eq!(apply(&mut state, &entry(command)), Ok(Outcome::Done));
+    }
+    let lost_pool = pool_of(lost).0.0;
+    assert_eq!((state.volumes.len(), state.pending_nodes()), (0, [lost_pool.to_string()].into()));
+    let unknown = apply(&mut state, &entry(Command::MarkNodeLost { node: lost }));
+    assert!(matches!(unknown, Err(Rejection::NotFound(_))), "{unknown:?}");
+    let marked_lost = apply(&mut state, &entry(Command::MarkNodeLost { node: NodeId(lost_pool) }));
+    assert_eq!((marked_lost, state.check_invariants()), (Ok(Outcome::Done), Ok(())));
+    assert_eq!(state.volumes[&volume].segments[0].replicas.len(), 1, "the lost node's replica is discarded");
+}
+
+#[test]
+fn volume_without_replicas_is_not_recreated() {
+    let (backup, last, _, volume) = stale_backup();
+    let mut state = restored(&backup, &last, &NodeModel::default(), Bug::None);
+    assert!(state.volumes.is_empty() && state.pending_nodes().is_empty());
+    assert_eq!(apply(&mut state, &entry(Command::DeleteVolume { volume })), Ok(Outcome::Done));
+    assert_eq!((state.adoptions.len(), state.check_invariants()), (0, Ok(())));
+}
+
+#[test]
+fn corrupt_backup_is_rejected() {
+    let (state, ..) = fixture();
+    let bytes = Backup { incarnation: 3, state: state.clone() }.encode().expect("serialize value");
+    assert_eq!(Backup::decode(&bytes).expect("decode backup"), Backup { incarnation: 3, state });
+    let end = bytes.iter().position(|byte| *byte == b'\n').expect("backup has a header line");
+    for offset in [end + 1, bytes.len() / 2, bytes.len() - 2] {
+        let mut damaged = bytes.clone();
+        damaged[offset] ^= 1;
+        assert!(matches!(Backup::decode(&damaged), Err(BackupError::Corrupt)), "byte {offset}");
+    }
+    assert!(matches!(Backup::decode(&bytes[..bytes.len() - 9]), Err(BackupError::Corrupt)));
+    assert!(matches!(Backup::decode(b"hello\n"), Err(BackupError::Format)));
+    let text = String::from_utf8(bytes).expect("backup is UTF-8");
+    let decode =
+        |version| Backup::decode(text.replace("\"version\":2", &format!("\"version\":{version}")).as_bytes());
+    assert!(matches!(decode(3), Err(BackupError::Version(3))));
+    assert!(matches!(decode(1), Err(BackupError::Obsolete)));
+}

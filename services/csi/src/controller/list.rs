@@ -1,0 +1,92 @@
+//! `ListVolumes`, `ControllerGetVolume` and `GetCapacity`.
+
+use ashlar_proto::v1::{self, Volume, VolumeHealth};
+use tonic::{Code, Status};
+
+use super::volumes::to_csi_volume;
+use super::{Controller, required};
+use crate::access;
+use crate::attachment::active_attachments;
+use crate::capacity::SIZE_MAX;
+use crate::parameters::VolumeParameters;
+use ashlar_csi::v1::list_volumes_response::Entry;
+use ashlar_csi::v1::volume_capability::access_mode::Mode;
+use ashlar_csi::v1::{
+    ControllerGetVolumeResponse, GetCapacityRequest, GetCapacityResponse, ListVolumesRequest,
+    ListVolumesResponse, VolumeCapability, VolumeCondition, VolumeStatus,
+};
+
+/// Converts a volume's health to a CSI volume condition.
+fn condition(volume: &Volume) -> VolumeCondition {
+    let (abnormal, message) = match volume.health() {
+        VolumeHealth::Healthy => (false, "all replicas are in sync".to_owned()),
+        VolumeHealth::Resyncing => (false, "a replica is resyncing".to_owned()),
+        VolumeHealth::Degraded if !volume.reason.is_empty() => (true, volume.reason.clone()),
+        VolumeHealth::Degraded => {
+            (true, "a replica is offline; another failure may make the volume unavailable".to_owned())
+        }
+        VolumeHealth::Unavailable | VolumeHealth::Unspecified => {
+            (true, format!("volume is unavailable: {}", volume.reason))
+        }
+    };
+    VolumeCondition { abnormal, message }
+}
+
+/// Returns the nodes that a volume is published to, and its condition.
+fn status(volume: &Volume) -> VolumeStatus {
+    VolumeStatus {
+        published_node_ids: active_attachments(volume)
+            .into_iter()
+            .map(|attachment| attachment.node)
+            .collect(),
+        volume_condition: Some(condition(volume)),
+    }
+}
+
+impl Controller {
+    pub(super) async fn list(&self, request: ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
+        let Ok(page_size) = u32::try_from(request.max_entries) else {
+            return Err(Status::invalid_argument("max_entries: must not be negative"));
+        };
+        let page_request = v1::ListVolumesRequest { page_size, page_token: request.starting_token };
+        let page = self.cluster.list_volumes(page_request).await.map_err(|status| match status.code() {
+            // Only the token can be invalid. ABORTED makes the caller restart the listing.
+            Code::InvalidArgument => Status::aborted(format!("starting_token: {}", status.message())),
+            _ => status,
+        })?;
+        let cluster_volumes = page.volumes.iter().filter(|volume| !volume.subsystem_nqn.is_empty());
+        let entries = cluster_volumes
+            .map(|volume| Entry { volume: Some(to_csi_volume(volume)), status: Some(status(volume)) });
+        Ok(ListVolumesResponse { entries: entries.collect(), next_token: page.next_page_token })
+    }
+
+    pub(super) async fn get(&self, id: &str) -> Result<ControllerGetVolumeResponse, Status> {
+        let volume = self.cluster.volume(required("volume_id", id)?).await?;
+        Ok(ControllerGetVolumeResponse {
+            volume: Some(to_csi_volume(&volume)),
+            status: Some(status(&volume)),
+        })
+    }
+
+    pub(super) async fn capacity(&self, request: GetCapacityRequest) -> Result<GetCapacityResponse, Status> {
+        let settings = VolumeParameters::parse(&request.parameters)?;
+        // Capacity queries for a StorageClass leave the access mode unspecified.
+        let has_mode = |capability: &&VolumeCapability| {
+            capability.access_mode.is_some_and(|mode| mode.mode() != Mode::Unknown)
+        };
+        let mut with_mode = request.volume_capabilities.iter().filter(has_mode);
+        let is_supported = with_mode.all(|capability| access::sharing(capability).is_ok());
+        let bytes = if is_supported {
+            let VolumeParameters { replicas, failure_domain, class, .. } = &settings;
+            ashlar_proto::max_volume_size(&self.cluster.nodes().await?, *replicas, failure_domain, class)
+        } else {
+            0
+        };
+        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+        Ok(GetCapacityResponse {
+            available_capacity: bytes,
+            maximum_volume_size: Some(bytes.min(SIZE_MAX as i64)),
+            minimum_volume_size: None,
+        })
+    }
+}

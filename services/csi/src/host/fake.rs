@@ -1,0 +1,326 @@
+//! A fake host and a fake single-volume cluster, which can simulate a plugin crash after any side effect.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_proto::v1::Volume;
+use parking_lot::{Mutex, MutexGuard};
+use tonic::Status;
+use uuid::Uuid;
+
+use super::{CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind};
+use crate::attachment::SUBSYSTEM_NQN_PREFIX;
+use crate::node::Cluster;
+
+/// The complete state of the fake host and cluster.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct FakeState {
+    /// The cluster's record of the volume.
+    pub(crate) volume: Volume,
+    pub(crate) controllers: Vec<Controller>,
+    pub(crate) mounts: Vec<Mount>,
+    pub(crate) mount_points: BTreeSet<PathBuf>,
+    /// The file system on the disk, and whether formatting completed.
+    pub(crate) content: Option<(String, bool)>,
+    /// The size of the file system.
+    pub(crate) filesystem_bytes: u64,
+    /// The file system has been mounted, so reformatting would lose data.
+    pub(crate) has_files: bool,
+    /// All of the volume's addresses are unreachable.
+    pub(crate) is_unreachable: bool,
+    /// Native NVMe multipath is disabled.
+    pub(crate) multipath_disabled: bool,
+    /// Number of upcoming flushes that will time out.
+    pub(crate) flush_timeouts: usize,
+    /// Total simulated time spent in operations that timed out.
+    pub(crate) waited: Duration,
+    /// Number of side effects before the simulated crash.
+    pub(crate) effects_left: usize,
+}
+
+/// Implements both [`Host`] and [`Cluster`] on shared state.
+#[derive(Debug, Clone)]
+pub(crate) struct FakeHost(Arc<Mutex<FakeState>>);
+
+pub(crate) const HOST_NQN: &str = "nqn.2026-01.io.ashlar:csi.here.00000000-0000-0000-0000-000000000007";
+
+/// A controller that cannot be disconnected.
+pub(crate) const STUCK: &str = "nvme-stuck";
+
+/// Disk content that `blkid` and `wipefs` do not recognize.
+pub(crate) const UNKNOWN: &str = "unknown";
+
+impl FakeState {
+    /// Simulates an operation that times out after `limit`.
+    fn time_out(&mut self, limit: Duration) -> io::Result<()> {
+        self.waited += limit;
+        Err(io::ErrorKind::TimedOut.into())
+    }
+}
+
+impl FakeHost {
+    /// Creates a fake with an unstaged volume that is published to [`HOST_NQN`].
+    pub(crate) fn new(id: Uuid) -> Self {
+        let volume = Volume {
+            uid: id.to_string(),
+            subsystem_nqn: format!("{SUBSYSTEM_NQN_PREFIX}{id}"),
+            size_bytes: 1 << 30,
+            host_nqns: vec![HOST_NQN.to_owned()],
+            addresses: vec!["10.0.0.1:4420".to_owned(), "[fd00::2]:4420".to_owned()],
+            ..Volume::default()
+        };
+        Self::from(FakeState {
+            volume,
+            controllers: Vec::new(),
+            mounts: Vec::new(),
+            mount_points: BTreeSet::new(),
+            content: None,
+            filesystem_bytes: 0,
+            has_files: false,
+            is_unreachable: false,
+            multipath_disabled: false,
+            flush_timeouts: 0,
+            waited: Duration::ZERO,
+            effects_left: usize::MAX,
+        })
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, FakeState> {
+        self.0.lock()
+    }
+
+    fn apply_effect<T>(&self, change: impl FnOnce(&mut FakeState) -> T) -> io::Result<T> {
+        let mut state = self.state();
+        state.effects_left = state.effects_left.checked_sub(1).ok_or_else(|| {
+            // Every later side effect fails too.
+            io::Error::other("the plugin was killed")
+        })?;
+        Ok(change(&mut state))
+    }
+
+    fn current_disk(&self) -> Disk {
+        Disk { name: "nvme0n1".to_owned(), number: "259:0".to_owned(), bytes: self.state().volume.size_bytes }
+    }
+
+    fn mount(&self, arguments: &[&str]) -> io::Result<()> {
+        let disk = self.current_disk();
+        let mount_at = |target: &str| Mount {
+            mount_point: target.into(),
+            device: disk.number.clone(),
+            root: "/".to_owned(),
+            filesystem: String::new(),
+            is_read_only: false,
+            is_filesystem_read_only: false,
+        };
+        match arguments {
+            ["-t", filesystem, "-o", _, _, target] => self.apply_effect(|state| {
+                assert_eq!(
+                    state.content,
+                    Some(((*filesystem).to_owned(), true)),
+                    "mounted an incomplete file system"
+                );
+                state.has_files = true;
+                state.mounts.push(Mount { filesystem: (*filesystem).to_owned(), ..mount_at(target) });
+            }),
+            ["-o", "bind", from, target] if *from == disk.path() => self.apply_effect(|state| {
+                let (device, root) = ("0:5".to_owned(), format!("/{}", disk.name));
+                state.mounts.push(Mount {
+                    device,
+                    root,
+                    filesystem: "devtmpfs".to_owned(),
+                    ..mount_at(target)
+                });
+            }),
+            ["-o", "bind", from, target] => self.apply_effect(|state| {
+                let mount = state
+                    .mounts
+                    .iter()
+                    .find(|mount| mount.mount_point == Path::new(from))
+                    .expect("find mount");
+                let mount = Mount { mount_point: target.into(), ..mount.clone() };
+                state.mounts.push(mount);
+            }),
+            ["-o", "remount,bind,ro", target] => self.apply_effect(|state| {
+                let mount = state.mounts.iter_mut().find(|mount| mount.mount_point == Path::new(target));
+                mount.expect("find mount").is_read_only = true;
+            }),
+            other => panic!("unexpected mount arguments: {other:?}"),
+        }
+    }
+
+    fn format(&self, name: &str) -> io::Result<()> {
+        self.apply_effect(|state| {
+            assert!(!state.has_files, "formatted a file system that contains data");
+            state.content = Some((name.to_owned(), false));
+        })?;
+        self.apply_effect(|state| {
+            state.content = Some((name.to_owned(), true));
+            state.filesystem_bytes = state.volume.size_bytes;
+        })
+    }
+}
+
+impl From<FakeState> for FakeHost {
+    fn from(state: FakeState) -> Self {
+        Self(Arc::new(Mutex::new(state)))
+    }
+}
+
+impl Host for FakeHost {
+    fn controllers(&self) -> io::Result<Vec<Controller>> {
+        let FakeState { controllers, is_unreachable, .. } = &*self.state();
+        let current = controllers.iter().map(|path| Controller { is_live: !is_unreachable, ..path.clone() });
+        Ok(current.collect())
+    }
+
+    fn has_multipath(&self) -> bool {
+        !self.state().multipath_disabled
+    }
+
+    fn disk(&self, volume: Uuid) -> io::Result<Option<Disk>> {
+        let is_connected = {
+            let state = self.state();
+            state.volume.uid == volume.to_string() && !state.controllers.is_empty()
+        };
+        Ok(is_connected.then(|| self.current_disk()))
+    }
+
+    fn has_disk(&self, number: &str) -> bool {
+        number == self.current_disk().number && !self.state().controllers.is_empty()
+    }
+
+    fn mounts(&self) -> io::Result<Vec<Mount>> {
+        Ok(self.state().mounts.clone())
+    }
+
+    fn resolve(&self, path: &Path) -> PathBuf {
+        path.to_owned()
+    }
+
+    async fn connect(&self, params: &ConnectParams) -> io::Result<()> {
+        let ConnectParams { address, subsystem, host: (host_nqn, _), io_queues } = params.clone();
+        self.apply_effect(|state| {
+            let name = format!("nvme-{address}");
+            assert!(state.controllers.iter().all(|path| path.name != name), "connected the same path twice");
+            let address = Some(address);
+            state.controllers.push(Controller {
+                name,
+                subsystem,
+                host_nqn,
+                address,
+                io_queues,
+                is_live: true,
+                reconnects_forever: true,
+            });
+            state.controllers.sort_by(|path, other| path.name.cmp(&other.name));
+        })
+    }
+
+    fn disable_loss_timeout(&self, controller: &str) -> io::Result<()> {
+        self.apply_effect(|state| {
+            let matching = state.controllers.iter_mut().filter(|path| path.name == controller);
+            matching.for_each(|path| path.reconnects_forever = true);
+        })
+    }
+
+    async fn disconnect(&self, controller: &str) -> io::Result<()> {
+        if controller == STUCK {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        self.apply_effect(|state| state.controllers.retain(|path| path.name != controller))
+    }
+
+    async fn is_blank(&self, _: &Disk) -> io::Result<bool> {
+        let state = self.state();
+        if state.is_unreachable { Err(io::ErrorKind::TimedOut.into()) } else { Ok(state.content.is_none()) }
+    }
+
+    async fn flush(&self, _: &Path, limit: Duration) -> io::Result<()> {
+        let mut state = self.state();
+        if state.is_unreachable && !state.controllers.is_empty() {
+            return state.time_out(limit);
+        }
+        if let Some(left) = state.flush_timeouts.checked_sub(1) {
+            state.flush_timeouts = left;
+            return state.time_out(limit);
+        }
+        Ok(())
+    }
+
+    async fn run(&self, program: &str, arguments: &[&str], limit: Duration) -> io::Result<CommandOutput> {
+        let mut output = CommandOutput::default();
+        match program {
+            "blkid" => match &self.state().content {
+                Some((name, _)) if name != UNKNOWN => {
+                    output.stdout = format!("DEVNAME=/dev/nvme0n1\nTYPE={name}\nUSAGE=filesystem")
+                }
+                _ => output.code = 2,
+            },
+            "wipefs" => {}
+            "mkfs.ext4" => self.format("ext4")?,
+            "mkfs.xfs" => self.format("xfs")?,
+            "e2fsck" => self.apply_effect(|_| ())?,
+            "mount" => self.mount(arguments)?,
+            "umount" if self.state().is_unreachable && !self.state().controllers.is_empty() => {
+                self.state().time_out(limit)?;
+            }
+            "umount" => self.apply_effect(|state| {
+                let last =
+                    state.mounts.iter().rposition(|mount| arguments == [mount.mount_point.to_string_lossy()]);
+                last.map(|last| state.mounts.remove(last)).expect("find mount");
+            })?,
+            "resize2fs" | "xfs_growfs" => {
+                self.apply_effect(|state| state.filesystem_bytes = state.volume.size_bytes)?
+            }
+            other => panic!("unexpected command: {other}"),
+        }
+        Ok(output)
+    }
+
+    fn create_mount_point(&self, mount_point: &Path, _: MountPointKind) -> io::Result<()> {
+        self.apply_effect(|state| {
+            state.mount_points.insert(mount_point.to_owned());
+        })
+    }
+
+    fn remove_mount_point(&self, mount_point: &Path) -> io::Result<()> {
+        self.apply_effect(|state| {
+            assert!(
+                state.mounts.iter().all(|mount| mount.mount_point != mount_point),
+                "removed a mount point that is in use"
+            );
+            state.mount_points.remove(mount_point);
+        })
+    }
+
+    async fn usage(&self, _: &Path) -> io::Result<FilesystemUsage> {
+        let bytes = self.state().filesystem_bytes;
+        Ok(FilesystemUsage { bytes: (bytes, bytes / 4), inodes: (100, 99) })
+    }
+}
+
+impl Cluster for FakeHost {
+    async fn attached_volume(&self, id: Uuid, host_nqn: &str) -> Result<Volume, Status> {
+        let volume = self.state().volume.clone();
+        if volume.uid == id.to_string() && volume.host_nqns.iter().any(|allowed| allowed == host_nqn) {
+            return Ok(volume);
+        }
+        Err(Status::not_found("volume not found or not published to this host"))
+    }
+
+    async fn record_format(&self, _: Uuid, _: &str, filesystem: &str, is_done: bool) -> Result<(), Status> {
+        let recorded = self.apply_effect(|state| {
+            (state.volume.filesystem, state.volume.formatting) = (filesystem.to_owned(), !is_done);
+        });
+        recorded.map_err(|error| Status::unavailable(error.to_string()))
+    }
+}
+
+/// Returns the addresses of all controllers.
+pub(crate) fn addresses(state: &FakeState) -> Vec<SocketAddr> {
+    state.controllers.iter().filter_map(|path| path.address).collect()
+}

@@ -1,0 +1,320 @@
+//! The Linux implementation of [`Host`]. Uses sysfs and `/dev/nvme-fabrics` directly, without udev or nvme-cli.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use rustix::fs::{statvfs, syncfs};
+use uuid::Uuid;
+
+use super::mountinfo;
+use super::{CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind};
+use crate::attachment::SUBSYSTEM_NQN_PREFIX;
+use crate::locks::OperationLocks;
+
+/// The control device for creating NVMe-oF connections.
+const FABRICS: &str = "/dev/nvme-fabrics";
+
+/// Module parameters of the NVMe driver, including `multipath`.
+const PARAMETERS: &str = "/sys/module/nvme_core/parameters";
+
+/// Binaries that must be in `PATH`.
+const REQUIRED_BINARIES: [&str; 10] = [
+    "mount",
+    "umount",
+    "blkid",
+    "wipefs",
+    "blockdev",
+    "mkfs.ext4",
+    "e2fsck",
+    "resize2fs",
+    "mkfs.xfs",
+    "xfs_growfs",
+];
+
+/// Timeout for blocking system calls. The kernel abandons a connection attempt to a dead node after 3 s.
+const SYSCALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Bytes checked at each end of a disk, where file systems and partition tables keep their signatures.
+const SIGNATURE_AREA_BYTES: u64 = 1 << 20;
+
+/// The local Linux host.
+#[derive(Debug, Default)]
+pub(crate) struct Linux {
+    /// Connection attempts in progress; at most one per subsystem and address.
+    connecting: OperationLocks,
+}
+
+/// Runs blocking work that can hang on an unreachable volume. On timeout, its thread is abandoned.
+async fn run_blocking<T: Send + 'static>(
+    limit: Duration,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    match tokio::time::timeout(limit, tokio::task::spawn_blocking(work)).await {
+        Ok(done) => done.unwrap_or_else(|error| Err(io::Error::other(error))),
+        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {limit:?}"))),
+    }
+}
+
+fn has_binary(name: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|directory| directory.join(name).is_file())
+}
+
+/// Reads a sysfs attribute. Returns `None` if the device was just removed or has no such attribute.
+fn attribute(directory: &Path, name: &str) -> Option<String> {
+    fs::read_to_string(directory.join(name)).ok().map(|text| text.trim().to_owned())
+}
+
+/// Writes a controller's sysfs attribute. Succeeds if the controller has already been removed.
+fn write_controller_attribute(controller: &str, name: &str, value: &str) -> io::Result<()> {
+    let file = Path::new("/sys/class/nvme").join(controller).join(name);
+    match OpenOptions::new().write(true).open(file) {
+        Ok(mut file) => file.write_all(value.as_bytes()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+fn directories(path: &str) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.map(|entry| entry.map(|entry| entry.path())).collect(),
+        // The directory does not exist until the driver is loaded.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
+}
+
+fn name_of(directory: &Path) -> String {
+    directory.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
+}
+
+/// Parses `traddr=10.0.0.1,trsvcid=4420`, ignoring other fields.
+fn parse_address(text: &str) -> Option<std::net::SocketAddr> {
+    let field = |name: &str| text.split(',').find_map(|field| field.strip_prefix(name)?.strip_prefix('='));
+    Some(std::net::SocketAddr::new(field("traddr")?.parse().ok()?, field("trsvcid")?.parse().ok()?))
+}
+
+fn read_controller(directory: &Path) -> Option<Controller> {
+    let subsystem = attribute(directory, "subsysnqn").filter(|nqn| nqn.starts_with(SUBSYSTEM_NQN_PREFIX))?;
+    let queues: u32 = attribute(directory, "queue_count")?.parse().ok()?;
+    Some(Controller {
+        name: name_of(directory),
+        subsystem,
+        host_nqn: attribute(directory, "hostnqn").unwrap_or_default(),
+        address: attribute(directory, "address").and_then(|text| parse_address(&text)),
+        // `queue_count` includes the admin queue.
+        io_queues: queues.saturating_sub(1),
+        is_live: attribute(directory, "state").as_deref() == Some("live"),
+        reconnects_forever: attribute(directory, "ctrl_loss_tmo").as_deref() == Some("off"),
+    })
+}
+
+/// Returns a message listing all missing prerequisites, so that they can be fixed with one restart.
+fn missing_prerequisites(has_binary: impl Fn(&str) -> bool, has_fabrics: bool) -> Option<String> {
+    let binaries = REQUIRED_BINARIES.into_iter().filter(|name| !has_binary(name)).map(str::to_owned);
+    let fabrics = (!has_fabrics).then(|| format!("{FABRICS} (`modprobe nvme-tcp`)"));
+    let missing: Vec<String> = binaries.chain(fabrics).collect();
+    (!missing.is_empty()).then(|| format!("missing host prerequisites: {}", missing.join(", ")))
+}
+
+/// Returns whether both ends of a disk contain only zeroes.
+fn is_blank(disk: &File, bytes: u64) -> io::Result<bool> {
+    let mut buffer = vec![0; SIGNATURE_AREA_BYTES.min(bytes) as usize];
+    for offset in [0, bytes.saturating_sub(SIGNATURE_AREA_BYTES)] {
+        disk.read_exact_at(&mut buffer, offset)?;
+        if buffer.iter().any(|byte| *byte != 0) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+impl Linux {
+    /// Checks the host's prerequisites. The error lists any that are missing.
+    pub(crate) fn new() -> Result<Self, String> {
+        missing_prerequisites(has_binary, Path::new(FABRICS).exists())
+            .map_or_else(|| Ok(Self::default()), Err)
+    }
+}
+
+impl Host for Linux {
+    fn controllers(&self) -> io::Result<Vec<Controller>> {
+        Ok(directories("/sys/class/nvme")?
+            .iter()
+            .filter_map(|directory| read_controller(directory))
+            .collect())
+    }
+
+    fn has_multipath(&self) -> bool {
+        // The parameter is absent if the kernel was built without multipath support.
+        attribute(Path::new(PARAMETERS), "multipath").as_deref() == Some("Y")
+    }
+
+    fn disk(&self, volume: Uuid) -> io::Result<Option<Disk>> {
+        let disk = |directory: &PathBuf| {
+            // Skip the hidden per-path devices.
+            if attribute(directory, "hidden").as_deref() == Some("1") {
+                return None;
+            }
+            let uuid = Uuid::parse_str(&attribute(directory, "uuid")?).ok()?;
+            let sectors: u64 = attribute(directory, "size")?.parse().ok()?;
+            (uuid == volume).then_some(Disk {
+                name: name_of(directory),
+                number: attribute(directory, "dev")?,
+                // sysfs uses 512-byte units regardless of the block size.
+                bytes: sectors * 512,
+            })
+        };
+        Ok(directories("/sys/block")?.iter().find_map(disk))
+    }
+
+    fn has_disk(&self, number: &str) -> bool {
+        Path::new("/sys/dev/block").join(number).exists()
+    }
+
+    fn mounts(&self) -> io::Result<Vec<Mount>> {
+        Ok(mountinfo::parse(&fs::read_to_string("/proc/self/mountinfo")?))
+    }
+
+    fn resolve(&self, path: &Path) -> PathBuf {
+        let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else { return path.to_owned() };
+        fs::canonicalize(directory).map_or_else(|_| path.to_owned(), |directory| directory.join(name))
+    }
+
+    async fn connect(&self, params: &ConnectParams) -> io::Result<()> {
+        let ConnectParams { address, subsystem, host: (nqn, id), io_queues } = params;
+        // Same options as `ashlar volume connect`: reconnect for as long as the volume is attached.
+        let options = format!(
+            "transport=tcp,traddr={},trsvcid={},nqn={subsystem},hostnqn={nqn},hostid={id},nr_io_queues={io_queues},\
+             keep_alive_tmo=1,reconnect_delay=1,ctrl_loss_tmo=-1",
+            address.ip(),
+            address.port()
+        );
+        let guard = self.connecting.try_acquire(&format!("{subsystem} at {address}"));
+        let guard = guard.map_err(|_| io::Error::from(io::ErrorKind::AlreadyExists))?;
+        run_blocking(SYSCALL_TIMEOUT, move || {
+            let _guard = guard;
+            // No need to read the response: the new controller is discovered through sysfs.
+            OpenOptions::new().read(true).write(true).open(FABRICS)?.write_all(options.as_bytes())
+        })
+        .await
+    }
+
+    fn disable_loss_timeout(&self, controller: &str) -> io::Result<()> {
+        write_controller_attribute(controller, "ctrl_loss_tmo", "-1")
+    }
+
+    async fn disconnect(&self, controller: &str) -> io::Result<()> {
+        let controller = controller.to_owned();
+        run_blocking(SYSCALL_TIMEOUT, move || {
+            write_controller_attribute(&controller, "delete_controller", "1")
+        })
+        .await
+    }
+
+    async fn is_blank(&self, disk: &Disk) -> io::Result<bool> {
+        let (path, bytes) = (disk.path(), disk.bytes);
+        run_blocking(SYSCALL_TIMEOUT, move || is_blank(&File::open(path)?, bytes)).await
+    }
+
+    async fn flush(&self, mount_point: &Path, limit: Duration) -> io::Result<()> {
+        let mount_point = mount_point.to_owned();
+        run_blocking(limit, move || Ok(syncfs(File::open(mount_point)?)?)).await
+    }
+
+    async fn run(&self, program: &str, arguments: &[&str], limit: Duration) -> io::Result<CommandOutput> {
+        let mut command = Command::new(program);
+        command.args(arguments).stdin(Stdio::null());
+        let output = run_blocking(limit, move || command.output()).await?;
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+        Ok(CommandOutput {
+            code: output.status.code().unwrap_or(-1),
+            stdout: text(&output.stdout),
+            stderr: text(&output.stderr),
+        })
+    }
+
+    fn create_mount_point(&self, mount_point: &Path, kind: MountPointKind) -> io::Result<()> {
+        let result = match kind {
+            MountPointKind::Directory => fs::create_dir(mount_point),
+            MountPointKind::File => {
+                OpenOptions::new().write(true).create_new(true).open(mount_point).map(drop)
+            }
+        };
+        match result {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            result => result,
+        }
+    }
+
+    fn remove_mount_point(&self, mount_point: &Path) -> io::Result<()> {
+        let removed = match fs::symlink_metadata(mount_point) {
+            Ok(metadata) if metadata.is_dir() => fs::remove_dir(mount_point),
+            Ok(metadata) if metadata.is_file() && metadata.len() == 0 => fs::remove_file(mount_point),
+            Ok(_) => Err(io::Error::other("not a directory or an empty file")),
+            Err(error) => Err(error),
+        };
+        match removed {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+
+    async fn usage(&self, mount_point: &Path) -> io::Result<FilesystemUsage> {
+        let mount_point = mount_point.to_owned();
+        run_blocking(SYSCALL_TIMEOUT, move || {
+            let stats = statvfs(&mount_point)?;
+            let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+            Ok(FilesystemUsage {
+                bytes: (bytes(stats.f_blocks), bytes(stats.f_bavail)),
+                inodes: (stats.f_files, stats.f_ffree),
+            })
+        })
+        .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_missing_prerequisites_are_reported_together() {
+        assert_eq!(missing_prerequisites(|_| true, true), None);
+        let message = missing_prerequisites(|name| !name.ends_with("xfs"), false);
+        assert_eq!(
+            message.as_deref(),
+            Some("missing host prerequisites: mkfs.xfs, /dev/nvme-fabrics (`modprobe nvme-tcp`)")
+        );
+    }
+
+    #[test]
+    fn disk_is_blank_only_if_both_ends_are_zero() {
+        let path = std::env::temp_dir().join(format!("ashlar-csi-{}", Uuid::new_v4()));
+        let disk =
+            File::options().read(true).write(true).create_new(true).open(&path).expect("create temp file");
+        fs::remove_file(&path).expect("unlink temp file");
+        for bytes in [4096, 3 * SIGNATURE_AREA_BYTES] {
+            disk.set_len(0).and_then(|()| disk.set_len(bytes)).expect("resize file");
+            assert!(is_blank(&disk, bytes).expect("read file"));
+            for byte in [0, bytes - 1] {
+                disk.write_all_at(&[1], byte).expect("write file");
+                assert!(!is_blank(&disk, bytes).expect("read file"), "{byte} of {bytes}");
+                disk.write_all_at(&[0], byte).expect("write file");
+            }
+        }
+    }
+
+    #[test]
+    fn parses_sysfs_controller_addresses() {
+        let parse = |text| parse_address(text).map(|address| address.to_string());
+        assert_eq!(parse("traddr=10.0.0.1,trsvcid=4420").as_deref(), Some("10.0.0.1:4420"));
+        let newer = "traddr=fd00::1,trsvcid=4421,host_traddr=fd00::2,src_addr=fd00::2";
+        assert_eq!(parse(newer).as_deref(), Some("[fd00::1]:4421"));
+        assert_eq!(parse("0000:00:04.0"), None);
+    }
+}

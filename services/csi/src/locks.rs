@@ -1,0 +1,50 @@
+//! Per-volume operation locks. A concurrent call fails with `ABORTED` and is retried by the caller.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tonic::Status;
+
+/// The names or IDs of volumes that have an operation in progress.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct OperationLocks(Arc<Mutex<BTreeSet<String>>>);
+
+/// Releases the lock taken by [`OperationLocks::try_acquire`] when dropped.
+#[derive(Debug)]
+pub(crate) struct OperationGuard(OperationLocks, String);
+
+impl OperationLocks {
+    /// Locks a volume until the guard is dropped. Fails with `ABORTED` if it is already locked.
+    pub(crate) fn try_acquire(&self, volume: &str) -> Result<OperationGuard, Status> {
+        let acquired = self.0.lock().insert(volume.to_owned());
+        if acquired {
+            return Ok(OperationGuard(self.clone(), volume.to_owned()));
+        }
+        Err(Status::aborted(format!("an operation on volume {volume} is already in progress; retry later")))
+    }
+}
+
+impl Drop for OperationGuard {
+    fn drop(&mut self) {
+        let Self(locks, volume) = self;
+        locks.0.lock().remove(volume);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    #[test]
+    fn lock_is_exclusive_per_volume() {
+        let locks = OperationLocks::default();
+        let first = locks.try_acquire("a").expect("acquire lock");
+        assert_eq!(locks.try_acquire("a").map(drop).map_err(|status| status.code()), Err(Code::Aborted));
+        assert!(locks.try_acquire("b").is_ok());
+        drop(first);
+        assert!(locks.try_acquire("a").is_ok());
+    }
+}

@@ -1,0 +1,93 @@
+//! `NodeGetVolumeStats` and `NodeExpandVolume`.
+
+use std::time::Instant;
+
+use tonic::Status;
+use uuid::Uuid;
+
+use super::{Cluster, Node, POLL_INTERVAL, SHORT_TIMEOUT, find_mount, io_error, volume_id};
+use crate::attachment::SUBSYSTEM_NQN_PREFIX;
+use crate::capacity::bounds;
+use crate::host::{Disk, FilesystemUsage, Host, Mount};
+use ashlar_csi::v1::volume_usage::Unit;
+use ashlar_csi::v1::{
+    NodeExpandVolumeRequest, NodeExpandVolumeResponse, NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse,
+    VolumeCondition, VolumeUsage,
+};
+
+fn usage((total, available): (u64, u64), unit: Unit) -> VolumeUsage {
+    let to_i64 = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
+    let used = to_i64(total.saturating_sub(available));
+    VolumeUsage { available: to_i64(available), total: to_i64(total), used, unit: unit.into() }
+}
+
+impl<M: Host, C: Cluster> Node<M, C> {
+    /// Returns the disk and mount of the volume mounted at `path`.
+    fn mounted_volume(&self, id: Uuid, path: &str) -> Result<(Disk, Mount), Status> {
+        let mount_point = self.resolve_path("volume_path", path)?;
+        let not_found = || Status::not_found(format!("volume {id} is not mounted at {path}"));
+        let disk = self.disk(id)?.ok_or_else(not_found)?;
+        let mounts = self.mounts()?;
+        let mount =
+            find_mount(&mounts, &mount_point).filter(|mount| mount.uses_disk(&disk)).ok_or_else(not_found)?;
+        Ok((disk, mount.clone()))
+    }
+
+    pub(super) async fn stats(
+        &self,
+        request: NodeGetVolumeStatsRequest,
+    ) -> Result<NodeGetVolumeStatsResponse, Status> {
+        let id = volume_id(&request.volume_id)?;
+        let (disk, mount) = self.mounted_volume(id, &request.volume_path)?;
+        let usage = if mount.is_raw(&disk) {
+            vec![usage((disk.bytes, 0), Unit::Bytes)]
+        } else {
+            let FilesystemUsage { bytes, inodes } = self
+                .host
+                .usage(&mount.mount_point)
+                .await
+                .map_err(io_error(format!("get file system usage of {}", request.volume_path)))?;
+            vec![usage(bytes, Unit::Bytes), usage(inodes, Unit::Inodes)]
+        };
+        let subsystem = format!("{SUBSYSTEM_NQN_PREFIX}{id}");
+        let mut paths = self.controllers()?;
+        paths.retain(|controller| controller.subsystem == subsystem);
+        let live = paths.iter().filter(|controller| controller.is_live).count();
+        let (abnormal, message) = match () {
+            () if live == 0 => (true, "no live path to the volume; I/O is blocked".to_owned()),
+            () if mount.is_filesystem_read_only => (true, "the file system is read-only".to_owned()),
+            () => (false, format!("{live} of {} paths are live", paths.len())),
+        };
+        Ok(NodeGetVolumeStatsResponse {
+            usage,
+            volume_condition: Some(VolumeCondition { abnormal, message }),
+        })
+    }
+
+    pub(super) async fn expand(
+        &self,
+        request: NodeExpandVolumeRequest,
+    ) -> Result<NodeExpandVolumeResponse, Status> {
+        let id = volume_id(&request.volume_id)?;
+        let (min, _) = bounds(request.capacity_range)?;
+        let _guard = self.locks.try_acquire(&id.to_string())?;
+        let (mut disk, mount) = self.mounted_volume(id, &request.volume_path)?;
+        let start = Instant::now();
+        // The kernel picks up the new size from an asynchronous event.
+        while disk.bytes < min.unwrap_or(0) {
+            if start.elapsed() > SHORT_TIMEOUT {
+                let reason = format!(
+                    "timed out waiting for the block device to grow; its size is still {} bytes",
+                    disk.bytes
+                );
+                return Err(Status::unavailable(reason));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+            disk = self.mounted_volume(id, &request.volume_path)?.0;
+        }
+        if !mount.is_raw(&disk) {
+            self.grow_filesystem(&disk, &mount.mount_point, &mount.filesystem).await?;
+        }
+        Ok(NodeExpandVolumeResponse { capacity_bytes: i64::try_from(disk.bytes).unwrap_or(i64::MAX) })
+    }
+}

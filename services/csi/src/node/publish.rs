@@ -1,0 +1,113 @@
+//! `NodePublishVolume` and `NodeUnpublishVolume`: bind-mounting a staged volume for a workload.
+
+use std::path::Path;
+
+use tonic::Status;
+
+use super::{Cluster, Node, SHORT_TIMEOUT, find_mount, invalid, io_error, volume_id};
+use crate::access;
+use crate::attachment::Attachment;
+use crate::host::{Host, Mount, MountPointKind};
+use ashlar_csi::v1::volume_capability::AccessType;
+use ashlar_csi::v1::volume_capability::access_mode::Mode;
+use ashlar_csi::v1::{NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest};
+
+/// Returns whether this is one of the kubelet's own bind mounts of a published volume, for `subPath` or a raw device
+/// (kubernetes/kubernetes, pkg/volume/util/subpath and pkg/volume/csi/csi_block.go). These do not count as other users,
+/// and may be left over when the volume is published again.
+fn is_kubelet_mount(mount_point: &Path) -> bool {
+    let components: Vec<&str> = mount_point.iter().filter_map(|component| component.to_str()).collect();
+    let raw = components.iter().position(|component| *component == "volumeDevices");
+    components.contains(&"volume-subpaths")
+        || raw.is_some_and(|raw| components.get(raw + 1) != Some(&"publish"))
+}
+
+impl<M: Host, C: Cluster> Node<M, C> {
+    pub(super) async fn publish(&self, request: NodePublishVolumeRequest) -> Result<(), Status> {
+        let id = volume_id(&request.volume_id)?;
+        let staged = self.resolve_path("staging_target_path", &request.staging_target_path)?;
+        let target = self.resolve_path("target_path", &request.target_path)?;
+        let Some(capability) = request.volume_capability else {
+            return Err(invalid("volume_capability", "required field is missing"));
+        };
+        access::sharing(&capability)?;
+        let mode = capability.access_mode.map(|mode| mode.mode());
+        let is_read_only = request.readonly || mode == Some(Mode::SingleNodeReaderOnly);
+        let _guard = self.locks.try_acquire(&id.to_string())?;
+        if let Ok(attachment) = Attachment::from_context(&request.publish_context)
+            && !self.has_path(id, &attachment)?
+        {
+            // The volume was force-detached while in use and has been attached again. The kubelet does not restage a
+            // volume that it never unstaged (kubernetes/kubernetes, pkg/volume/util/operationexecutor), and the old
+            // paths are fenced, so stage it here.
+            let stage = NodeStageVolumeRequest {
+                volume_id: request.volume_id.clone(),
+                publish_context: request.publish_context.clone(),
+                staging_target_path: request.staging_target_path.clone(),
+                volume_capability: Some(capability.clone()),
+                volume_context: request.volume_context.clone(),
+            };
+            self.stage_locked(id, stage).await?;
+        }
+        let not_staged = || Status::failed_precondition(format!("volume {id} is not staged"));
+        let disk = self.disk(id)?.ok_or_else(not_staged)?;
+        self.remove_stale_mount(&target).await?;
+        let mounts = self.mounts()?;
+        let is_raw = matches!(capability.access_type, Some(AccessType::Block(_)));
+        let source = if is_raw {
+            disk.path()
+        } else {
+            let mount = find_mount(&mounts, &staged).filter(|mount| mount.device == disk.number);
+            mount.ok_or_else(not_staged)?;
+            staged.to_string_lossy().into_owned()
+        };
+        let is_this_volume =
+            |mount: &Mount| if is_raw { mount.is_raw(&disk) } else { mount.device == disk.number };
+        let existing = find_mount(&mounts, &target);
+        if mode == Some(Mode::SingleNodeSingleWriter) && existing.is_none() {
+            let mut users = mounts
+                .iter()
+                .filter(|mount| mount.mount_point != staged && !is_kubelet_mount(&mount.mount_point));
+            if let Some(other) = users.find(|mount| is_this_volume(mount)) {
+                let other = other.mount_point.display();
+                let reason = format!("single-writer volume is already published at {other}");
+                return Err(Status::failed_precondition(reason));
+            }
+        }
+        match existing {
+            Some(mount) if !is_this_volume(mount) => {
+                let reason = format!("a different device is already mounted at {}", target.display());
+                return Err(Status::failed_precondition(reason));
+            }
+            Some(mount) if mount.is_read_only && !is_read_only => {
+                return Err(Status::already_exists("volume is already published read-only at this path"));
+            }
+            Some(_) => {}
+            None => {
+                let kind = if is_raw { MountPointKind::File } else { MountPointKind::Directory };
+                self.host
+                    .create_mount_point(&target, kind)
+                    .map_err(io_error(format!("create mount point {}", target.display())))?;
+                self.run("mount", &["-o", "bind", &source, &target.to_string_lossy()], SHORT_TIMEOUT).await?;
+            }
+        }
+        // A bind mount can only be made read-only by remounting it.
+        if is_read_only && !existing.is_some_and(|mount| mount.is_read_only) {
+            self.run("mount", &["-o", "remount,bind,ro", &target.to_string_lossy()], SHORT_TIMEOUT).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn unpublish(&self, request: NodeUnpublishVolumeRequest) -> Result<(), Status> {
+        let target = self.resolve_path("target_path", &request.target_path)?;
+        let id = match volume_id(&request.volume_id) {
+            Err(status) if crate::cluster::is_not_found(&status) => return Ok(()),
+            id => id?,
+        };
+        let _guard = self.locks.try_acquire(&id.to_string())?;
+        self.unmount_all(&target).await?;
+        self.host
+            .remove_mount_point(&target)
+            .map_err(io_error(format!("remove mount point {}", target.display())))
+    }
+}

@@ -1,0 +1,158 @@
+//! `NodeStageVolume` and `NodeUnstageVolume`: connecting a volume and mounting it at the staging path.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use tonic::Status;
+use uuid::Uuid;
+
+use super::{
+    Cluster, MultipathPolicy, Node, POLL_INTERVAL, SHORT_TIMEOUT, find_mount, invalid, io_error, volume_id,
+};
+use crate::access;
+use crate::attachment::{Attachment, SUBSYSTEM_NQN_PREFIX};
+use crate::host::{Controller, Host, MountPointKind};
+use crate::parameters::ConnectionParameters;
+use ashlar_csi::v1::volume_capability::AccessType;
+use ashlar_csi::v1::{NodeStageVolumeRequest, NodeUnstageVolumeRequest};
+
+/// Timeout for flushing dirty data before unmounting. Together with up to 10 s for disconnecting and
+/// [`UNMOUNT_TIMEOUT`], this bounds unstaging an unreachable volume to 30 s.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(14);
+
+/// Timeout for unmounting a file system whose disk has been removed.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl<M: Host, C: Cluster> Node<M, C> {
+    pub(super) async fn stage(&self, request: NodeStageVolumeRequest) -> Result<(), Status> {
+        let id = volume_id(&request.volume_id)?;
+        let _guard = self.locks.try_acquire(&id.to_string())?;
+        self.stage_locked(id, request).await
+    }
+
+    /// Stages a volume. The caller must hold the volume's operation lock.
+    pub(super) async fn stage_locked(&self, id: Uuid, request: NodeStageVolumeRequest) -> Result<(), Status> {
+        let mount_point = self.resolve_path("staging_target_path", &request.staging_target_path)?;
+        let Some(capability) = request.volume_capability else {
+            return Err(invalid("volume_capability", "required field is missing"));
+        };
+        access::sharing(&capability)?;
+        let attachment = Attachment::from_context(&request.publish_context)?;
+        let connection = ConnectionParameters::from_context(&request.volume_context)?;
+        let volume = self.cluster.attached_volume(id, &attachment.host_nqn()).await?;
+        if volume.replica_count > 1
+            && !self.host.has_multipath()
+            && self.multipath_policy == MultipathPolicy::Required
+        {
+            return Err(Status::failed_precondition(format!(
+                "volume {id} has {} replicas, but this host cannot fail over because native NVMe \
+                 multipath is disabled; boot with nvme_core.multipath=Y (requires CONFIG_NVME_MULTIPATH), \
+                 or start the plugin with --allow-single-path",
+                volume.replica_count
+            )));
+        }
+        let disk = self.connect_volume((id, &attachment), &volume, connection).await?;
+        if let Some(kib) = connection.read_ahead_kib {
+            // Sectors of 512 bytes.
+            self.run("blockdev", &["--setra", &(kib * 2).to_string(), &disk.path()], SHORT_TIMEOUT).await?;
+        }
+        let Some(AccessType::Mount(mount)) = capability.access_type else {
+            // A raw block volume needs no staging mount.
+            return Ok(());
+        };
+        let (filesystem, _) = access::filesystem(&mount)?;
+        self.remove_stale_mount(&mount_point).await?;
+        match find_mount(&self.mounts()?, &mount_point) {
+            Some(mount) if mount.device != disk.number => {
+                let reason = format!("a different device is already mounted at {}", mount_point.display());
+                return Err(Status::failed_precondition(reason));
+            }
+            Some(mount) if mount.filesystem != filesystem => {
+                let reason = format!("volume is already staged with file system {}", mount.filesystem);
+                return Err(Status::already_exists(reason));
+            }
+            Some(_) => {}
+            None => {
+                self.prepare_filesystem((id, &attachment.host_nqn()), &volume, &disk, filesystem).await?;
+                let created = self.host.create_mount_point(&mount_point, MountPointKind::Directory);
+                created.map_err(io_error(format!("create mount point {}", mount_point.display())))?;
+                let (path, target) = (disk.path(), mount_point.to_string_lossy());
+                let options = [&["defaults".to_owned()], &mount.mount_flags[..]].concat().join(",");
+                self.run("mount", &["-t", filesystem, "-o", &options, &path, &target], SHORT_TIMEOUT * 6)
+                    .await?;
+            }
+        }
+        self.grow_filesystem(&disk, &mount_point, filesystem).await
+    }
+
+    /// Unstages a volume. Does not contact the cluster, and completes even if all replica nodes are unreachable.
+    pub(super) async fn unstage(&self, request: NodeUnstageVolumeRequest) -> Result<(), Status> {
+        let mount_point = self.resolve_path("staging_target_path", &request.staging_target_path)?;
+        let id = match volume_id(&request.volume_id) {
+            Err(status) if crate::cluster::is_not_found(&status) => return Ok(()),
+            id => id?,
+        };
+        let _guard = self.locks.try_acquire(&id.to_string())?;
+        let subsystem = format!("{SUBSYSTEM_NQN_PREFIX}{id}");
+        let paths = || {
+            let all = self.controllers()?.into_iter();
+            Ok::<Vec<Controller>, Status>(
+                all.filter(|controller| controller.subsystem == subsystem).collect(),
+            )
+        };
+        if let Some(disk) = self.disk(id)? {
+            let mounts = self.mounts()?;
+            let others =
+                mounts.iter().filter(|mount| mount.mount_point != mount_point && mount.uses_disk(&disk));
+            if let Some(other) = others.map(|mount| mount.mount_point.display()).next() {
+                return Err(Status::failed_precondition(format!("volume is still published at {other}")));
+            }
+        }
+        if find_mount(&self.mounts()?, &mount_point).is_some() {
+            // Flush first: once the mount is detached, a retry could not tell that writeback is still in progress.
+            if let Err(error) = self.host.flush(&mount_point, FLUSH_TIMEOUT).await {
+                let is_live = paths()?.iter().any(|controller| controller.is_live);
+                if is_live && error.kind() == ErrorKind::TimedOut {
+                    let reason = format!("volume {id} is still flushing dirty data; retry later");
+                    return Err(Status::unavailable(reason));
+                }
+                tracing::warn!(%id, %error, "flush failed; unstaging volume and discarding unwritten data");
+                if !is_live {
+                    // Fail the pending I/O so that the unmount does not hang.
+                    self.disconnect(&paths()?).await?;
+                }
+                self.unmount_with_retry(&mount_point).await?;
+            }
+            self.unmount_all(&mount_point).await?;
+        }
+        self.disconnect(&paths()?).await
+    }
+
+    /// Unmounts `mount_point` if its device no longer exists. This happens when a volume is force-detached and attached
+    /// again before the host has cleaned up.
+    pub(super) async fn remove_stale_mount(&self, mount_point: &Path) -> Result<(), Status> {
+        match find_mount(&self.mounts()?, mount_point) {
+            Some(mount) if mount.is_deleted_device() => self.unmount_with_retry(mount_point).await,
+            Some(mount) if mount.is_on_disk() && !self.host.has_disk(&mount.device) => {
+                self.unmount_with_retry(mount_point).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Unmounts with retries while the file system's pending I/O fails.
+    async fn unmount_with_retry(&self, mount_point: &Path) -> Result<(), Status> {
+        let start = Instant::now();
+        while find_mount(&self.mounts()?, mount_point).is_some() {
+            let remaining = UNMOUNT_TIMEOUT.saturating_sub(start.elapsed());
+            let result = self.unmount(mount_point, remaining).await;
+            // Stop if too little time remains for another attempt.
+            if start.elapsed() * 2 > UNMOUNT_TIMEOUT {
+                return result;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}

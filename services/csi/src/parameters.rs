@@ -1,0 +1,212 @@
+//! StorageClass parameters.
+
+use std::collections::HashMap;
+use std::ops::RangeInclusive;
+
+use ashlar_proto::v1::Volume;
+use tonic::Status;
+
+/// Prefix of the informational parameters that the CSI sidecars add. They are ignored.
+const RESERVED_PREFIX: &str = "csi.storage.k8s.io/";
+
+/// Host-side connection settings. They reach the node plugin through the volume context and are not stored in the
+/// cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ConnectionParameters {
+    /// `nr-io-queues`: 1 to 64. The kernel caps this at the number of CPUs.
+    pub(crate) io_queues: u32,
+    /// `read_ahead_kb`. `None` keeps the kernel's default.
+    pub(crate) read_ahead_kib: Option<u32>,
+}
+
+const IO_QUEUES: &str = "nr-io-queues";
+const READ_AHEAD: &str = "read_ahead_kb";
+
+/// All supported parameter names.
+const PARAMETERS: [&str; 6] = ["replicas", "failureDomain", "class", "blockSize", IO_QUEUES, READ_AHEAD];
+
+impl Default for ConnectionParameters {
+    fn default() -> Self {
+        Self { io_queues: 4, read_ahead_kib: None }
+    }
+}
+
+impl ConnectionParameters {
+    /// Applies a parameter. Returns false if `key` is not a connection parameter.
+    fn apply(&mut self, key: &str, value: &str) -> Result<bool, Status> {
+        let number = |range: RangeInclusive<u32>| {
+            let number = value.parse().ok().filter(|number| range.contains(number));
+            let reason = || {
+                format!(
+                    "parameters: invalid {key} {value:?}; allowed values are {} to {}",
+                    range.start(),
+                    range.end()
+                )
+            };
+            number.ok_or_else(|| Status::invalid_argument(reason()))
+        };
+        match key {
+            IO_QUEUES => self.io_queues = number(1..=64)?,
+            READ_AHEAD => self.read_ahead_kib = Some(number(0..=1 << 20)?),
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    /// Parses a volume context created by [`ConnectionParameters::context`], ignoring keys added by other components.
+    pub(crate) fn from_context(context: &HashMap<String, String>) -> Result<Self, Status> {
+        let mut connection = Self::default();
+        context.iter().try_for_each(|(key, value)| connection.apply(key, value).map(drop))?;
+        Ok(connection)
+    }
+
+    pub(crate) fn context(&self) -> HashMap<String, String> {
+        let read_ahead = self.read_ahead_kib.map(|kib| (READ_AHEAD.to_owned(), kib.to_string()));
+        [(IO_QUEUES.to_owned(), self.io_queues.to_string())].into_iter().chain(read_ahead).collect()
+    }
+}
+
+/// Parsed StorageClass parameters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct VolumeParameters {
+    /// `replicas`: the replica count, 1 to 3.
+    pub(crate) replicas: u32,
+    /// `failureDomain`: the failure domain for replica placement.
+    pub(crate) failure_domain: String,
+    /// `class`: the pool class for replicas. Empty means any class.
+    pub(crate) class: String,
+    /// `blockSize`: the logical block size in bytes, 4096 or 512.
+    pub(crate) block_size: u32,
+    /// Host-side connection settings.
+    pub(crate) connection: ConnectionParameters,
+}
+
+/// The default logical block size in bytes.
+const DEFAULT_BLOCK_SIZE: u32 = 4096;
+
+impl Default for VolumeParameters {
+    fn default() -> Self {
+        Self {
+            replicas: 2,
+            failure_domain: "node".to_owned(),
+            class: String::new(),
+            block_size: DEFAULT_BLOCK_SIZE,
+            connection: ConnectionParameters::default(),
+        }
+    }
+}
+
+impl VolumeParameters {
+    /// Parses and validates the parameters of a StorageClass.
+    pub(crate) fn parse(parameters: &HashMap<String, String>) -> Result<Self, Status> {
+        let mut settings = Self::default();
+        for (key, value) in parameters.iter().filter(|(key, _)| !key.starts_with(RESERVED_PREFIX)) {
+            match key.as_str() {
+                "replicas" => {
+                    let replicas = value.parse().ok().filter(|replicas| (1..=3).contains(replicas));
+                    settings.replicas = replicas.ok_or_else(|| {
+                        Status::invalid_argument(format!(
+                            "parameters: invalid replicas {value:?}; allowed values are 1, 2 and 3"
+                        ))
+                    })?;
+                }
+                "failureDomain" if !value.is_empty() => settings.failure_domain.clone_from(value),
+                "class" if !value.is_empty() => settings.class.clone_from(value),
+                "blockSize" => {
+                    let bytes = value.parse().ok().filter(|bytes| [4096, 512].contains(bytes));
+                    settings.block_size = bytes.ok_or_else(|| {
+                        let reason = format!(
+                            "parameters: invalid blockSize {value:?}; allowed values are 4096 and 512"
+                        );
+                        Status::invalid_argument(reason)
+                    })?;
+                }
+                key if settings.connection.apply(key, value)? => {}
+                _ => {
+                    return Err(Status::invalid_argument(format!(
+                        "parameters: {key} is unknown or empty; allowed parameters are {}",
+                        PARAMETERS.join(", ")
+                    )));
+                }
+            }
+        }
+        Ok(settings)
+    }
+
+    /// Returns whether a volume has these parameters. Connection settings are not stored, so they are not compared.
+    pub(crate) fn matches(&self, volume: &Volume) -> bool {
+        let Self { replicas, failure_domain, class, block_size, connection: _ } = self;
+        (replicas, failure_domain, class, *block_size)
+            == (&volume.replica_count, &volume.failure_domain, &volume.class, volume.block_size)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(parameters: &[(&str, &str)]) -> Result<VolumeParameters, String> {
+        let parameters = parameters.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
+        VolumeParameters::parse(&parameters.collect()).map_err(|status| status.message().to_owned())
+    }
+
+    #[test]
+    fn volume_matches_only_if_all_parameters_match() {
+        let mut volume = Volume {
+            replica_count: 2,
+            failure_domain: "node".to_owned(),
+            class: "ssd".to_owned(),
+            block_size: DEFAULT_BLOCK_SIZE,
+            ..Volume::default()
+        };
+        let settings = parse(&[("class", "ssd")]).expect("parse parameters");
+        assert!(settings.matches(&volume));
+        assert!(
+            !parse(&[("class", "ssd"), ("blockSize", "512")]).expect("parse parameters").matches(&volume)
+        );
+        volume.class = "disks".to_owned();
+        assert!(!settings.matches(&volume) && !VolumeParameters::default().matches(&volume));
+    }
+
+    #[test]
+    fn parameters_are_validated() {
+        assert_eq!(parse(&[]), Ok(VolumeParameters::default()));
+        assert_eq!(parse(&[("csi.storage.k8s.io/pvc/name", "db")]), Ok(VolumeParameters::default()));
+        let zones = VolumeParameters {
+            replicas: 3,
+            failure_domain: "zone".to_owned(),
+            ..VolumeParameters::default()
+        };
+        assert_eq!(parse(&[("replicas", "3"), ("failureDomain", "zone")]), Ok(zones));
+        let connection = ConnectionParameters { io_queues: 8, read_ahead_kib: Some(4096) };
+        let parsed = parse(&[(IO_QUEUES, "8"), (READ_AHEAD, "4096")]).expect("parse parameters");
+        assert_eq!(parsed.connection, connection);
+        assert_eq!(
+            ConnectionParameters::from_context(&connection.context()).ok(),
+            Some(connection),
+            "the volume context must round-trip"
+        );
+        for (key, value) in [
+            ("replicas", "4"),
+            ("replicas", "two"),
+            ("Replicas", "2"),
+            ("failureDomain", ""),
+            ("blockSize", "1024"),
+            (IO_QUEUES, "0"),
+        ] {
+            assert!(parse(&[(key, value)]).is_err_and(|reason| reason.contains("allowed")), "{key}={value}");
+        }
+    }
+
+    #[test]
+    fn all_parameters_are_in_chart_schema_and_documentation() {
+        let schema = include_str!("../../../ops/helm/ashlar/values.schema.json");
+        let (_, schema) = schema.split_once("\"parameters\": {").expect("find parameters in schema");
+        let (schema, _) = schema.split_once("\n            }\n").expect("find end of parameters");
+        for key in PARAMETERS {
+            assert!(schema.contains(&format!("\"{key}\": {{")), "{key} is missing from the chart schema");
+            let document = include_str!("../../../docs/reference/csi.md");
+            assert!(document.contains(&format!("| `{key}` |")), "{key} is not documented");
+        }
+    }
+}

@@ -1,0 +1,357 @@
+//! Handles `VolumeService` requests for cluster volumes through the control plane.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_control::apply::REPLICAS_MAX;
+use ashlar_control::ids::{PoolId, VolumeId};
+use ashlar_control::scheduler::FailureDomain;
+use ashlar_control::state::{self, Adoption, BlockSize, Format, State};
+use ashlar_control_server::ControlPlane;
+use ashlar_control_server::volume_update::VolumeUpdate;
+use ashlar_control_server::volumes::{
+    ANY_HOST, Access, NewVolume, describe_required_nodes, find_volume, subsystem,
+};
+use ashlar_nvme::ids::Nqn;
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::{CreateVolumeRequest, RecordFormatRequest, Replica, Volume, VolumeHealth};
+use tonic::Status;
+
+use super::Api;
+use crate::cluster::discovery::exporters;
+use crate::config::{Name, check_topology};
+use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
+
+/// How long a read with `allow_stale` waits for a quorum before using local state.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Replica count used when the request specifies none.
+const DEFAULT_REPLICA_COUNT: u32 = 2;
+
+impl Api {
+    pub(super) fn plane(&self) -> Result<&Arc<ControlPlane>, Status> {
+        self.plane.as_ref().ok_or_else(|| {
+            Reason::NotInCluster
+                .status("this node is not in a cluster: its configuration has no [cluster] section")
+        })
+    }
+
+    /// Returns the control plane if the node has joined a cluster.
+    fn joined_plane(&self) -> Option<&Arc<ControlPlane>> {
+        self.plane.as_ref().filter(|plane| !plane.is_unjoined())
+    }
+
+    /// Lists cluster volumes from local, possibly stale state. The list is empty outside a cluster.
+    pub(super) async fn list_cluster_volumes(&self) -> Result<Vec<Volume>, Status> {
+        let Some(plane) = self.joined_plane() else { return Ok(Vec::new()) };
+        let all = |state: &State| {
+            let ids = state.volumes.keys().chain(state.adoptions.keys());
+            ids.filter_map(|id| find(state, *id)).collect::<Vec<_>>()
+        };
+        plane.read_local(all).await
+    }
+
+    async fn resolve(&self, name_or_id: &str) -> Result<VolumeId, Status> {
+        let Some(plane) = self.joined_plane() else { return Err(volume_not_found(name_or_id)) };
+        if let Some(id) = plane.volume(name_or_id).await? {
+            return Ok(id);
+        }
+        // Callers treat "not found" as proof that no host can write to the volume, so it must not be returned while
+        // recovery could still find the volume.
+        let pending_nodes = plane.read_local(State::unreported_nodes).await?;
+        if pending_nodes.is_empty() {
+            return Err(volume_not_found(name_or_id));
+        }
+        let names = Vec::from_iter(pending_nodes).join(", ");
+        Err(Reason::NotReady.status(format!(
+            "cannot look up volume {name_or_id} yet: control plane recovery is waiting for nodes {names}. \
+             Run `ashlar node mark-lost` for any that are permanently lost"
+        )))
+    }
+
+    /// Resolves a volume name or ID, failing if the volume is pending control plane recovery.
+    pub(super) async fn resolve_mutable(&self, name_or_id: &str) -> Result<VolumeId, Status> {
+        let id = self.resolve(name_or_id).await?;
+        let pending =
+            move |state: &State| state.adoptions.get(&id).map(|adoption| blocked_reason(state, id, adoption));
+        match self.plane()?.read_local(pending).await? {
+            Some(reason) => {
+                Err(Reason::NotReady.status(format!("volume {name_or_id} cannot be changed yet: {reason}")))
+            }
+            None => Ok(id),
+        }
+    }
+
+    pub(super) async fn get(&self, id: VolumeId) -> Result<Volume, Status> {
+        let volume = self.plane()?.read(move |state| find(state, id)).await?;
+        Ok(self.with_live_status(volume.ok_or_else(|| volume_not_found(&id.to_string()))?).await)
+    }
+
+    /// Returns `volume` with the status reported by its primary.
+    async fn with_live_status(&self, mut volume: Volume) -> Volume {
+        self.add_live_status(std::slice::from_mut(&mut volume)).await;
+        volume
+    }
+
+    /// Returns a cluster volume. With `allow_stale`, falls back to local state when there is no quorum, so that hosts
+    /// can still locate the volume. Local state is never used to report that a volume does not exist.
+    pub(super) async fn get_cluster_volume(
+        &self,
+        name_or_id: &str,
+        allow_stale: bool,
+    ) -> Result<Volume, Status> {
+        let request = async { self.get(self.resolve(name_or_id).await?).await };
+        if !allow_stale {
+            return request.await;
+        }
+        let timed_out = |_| Err(Reason::NoLeader.status("timed out waiting for control plane quorum"));
+        let response = tokio::time::timeout(QUORUM_TIMEOUT, request).await.unwrap_or_else(timed_out);
+        let Err(error) = response else { return response };
+        if Reason::from_status(&error) != Some(Reason::NoLeader) {
+            return Err(error);
+        }
+        let key = name_or_id.to_owned();
+        let cached = self.plane()?.read_local(move |state| find(state, find_volume(state, &key)?)).await?;
+        Ok(self.with_live_status(cached.ok_or(error)?).await)
+    }
+
+    pub(super) async fn delete_cluster_volume(&self, name_or_id: &str) -> Result<(), Status> {
+        let id = self.resolve(name_or_id).await?;
+        self.plane()?.delete_volume(id).await
+    }
+
+    pub(super) async fn create_cluster_volume(&self, request: CreateVolumeRequest) -> Result<Volume, Status> {
+        let plane = self.plane()?;
+        self.get(plane.create_volume(&validate_create(request)?).await?).await
+    }
+
+    pub(super) async fn check_cluster_volume(&self, request: CreateVolumeRequest) -> Result<Volume, Status> {
+        let volume = self.plane()?.dry_run_create(validate_create(request)?, find).await?.unwrap_or_default();
+        let (name, uid, subsystem_nqn, reason) = Default::default();
+        Ok(Volume { name, uid, subsystem_nqn, reason, ..volume })
+    }
+
+    pub(super) async fn update_cluster_volume(
+        &self,
+        name_or_id: &str,
+        desired: &Volume,
+        mask: &[String],
+    ) -> Result<Volume, Status> {
+        let (plane, id) = (self.plane()?, self.resolve_mutable(name_or_id).await?);
+        let before = self.get(id).await?;
+        let (mut nqns, mut any, mut changes) =
+            (&before.host_nqns, before.allow_any_host, VolumeUpdate::default());
+        for path in mask {
+            match path.as_str() {
+                "size_bytes" if desired.size_bytes == before.size_bytes => {}
+                "size_bytes" => changes.bytes = Some(desired.size_bytes),
+                "replica_count" => changes.replica_count = Some(desired.replica_count),
+                "class" => changes.class = Some(parse_class(&desired.class)?),
+                "resync_limit" => changes.resync_limit = Some(NonZeroU64::new(desired.resync_limit)),
+                "host_nqns" => nqns = &desired.host_nqns,
+                "allow_any_host" => any = desired.allow_any_host,
+                other => return Err(invalid(format!("update_mask: {other} cannot be changed"))),
+            }
+        }
+        if (nqns, any) != (&before.host_nqns, before.allow_any_host) {
+            changes.hosts = Some(parse_hosts(nqns, any)?);
+        }
+        plane.update_volume(id, changes).await?;
+        if mask.iter().any(|path| ["host_nqns", "allow_any_host"].contains(&path.as_str())) && !any {
+            self.wait_for_all_revocations(id, before.allow_any_host).await?;
+        }
+        self.get(id).await
+    }
+
+    pub(super) async fn recover_cluster_volume(&self, name_or_id: &str, node: &str) -> Result<(), Status> {
+        self.plane()?.recover_volume(self.resolve(name_or_id).await?, node).await
+    }
+
+    pub(super) async fn change_host(
+        &self,
+        name_or_id: &str,
+        nqn: &str,
+        access: Access,
+    ) -> Result<Volume, Status> {
+        Nqn::parse(nqn).map_err(|error| invalid(format!("host_nqn: {nqn:?}: {error}")))?;
+        let id = self.resolve_mutable(name_or_id).await?;
+        let (api, nqn) = (self.clone(), nqn.to_owned());
+        // Continue if the client disconnects, because nothing else would complete the revocation.
+        let changed = ashlar_telemetry::grpc::run_to_completion(async move {
+            api.plane()?.change_host(id, nqn.clone(), access).await?;
+            if access == Access::Revoked {
+                api.wait_for_revocation(id, &nqn).await?;
+                api.plane()?.complete_revocation(id, nqn).await?;
+            }
+            api.get(id).await
+        });
+        changed.await?
+    }
+
+    pub(super) async fn record_cluster_volume_format(
+        &self,
+        name_or_id: &str,
+        request: RecordFormatRequest,
+    ) -> Result<(), Status> {
+        let format = Format { filesystem: request.filesystem, is_done: request.done };
+        self.plane()?.record_format(self.resolve_mutable(name_or_id).await?, request.host_nqn, format).await
+    }
+
+    pub(super) async fn move_cluster_volume(&self, name_or_id: &str, node: &str) -> Result<(), Status> {
+        self.plane()?.move_volume(self.resolve_mutable(name_or_id).await?, node).await
+    }
+}
+
+pub(super) fn volume_not_found(name_or_id: &str) -> Status {
+    Reason::NoSuchResource.status(format!("volume {name_or_id} not found"))
+}
+
+/// Validates a create request and applies defaults.
+fn validate_create(request: CreateVolumeRequest) -> Result<NewVolume, Status> {
+    let name =
+        Name::parse(&request.display_name).map_err(|error| invalid(format!("display_name: {error}")))?;
+    if request.replica_count > REPLICAS_MAX {
+        return Err(invalid(format!(
+            "invalid replica_count {}: expected 1 to {REPLICAS_MAX}",
+            request.replica_count
+        )));
+    }
+    Ok(NewVolume {
+        name: name.to_string(),
+        bytes: request.size_bytes,
+        segment_bytes: SEGMENT_BYTES,
+        shards: SHARDS_PER_SEGMENT,
+        replica_count: if request.replica_count == 0 { DEFAULT_REPLICA_COUNT } else { request.replica_count },
+        domain: match request.failure_domain.as_str() {
+            "" | "node" => FailureDomain::Node,
+            "device" => FailureDomain::Device,
+            key => FailureDomain::Topology(key.to_owned()),
+        },
+        class: parse_class(&request.class)?,
+        block_size: parse_block_size(request.block_size)?,
+        preferred_topology: parse_topology(request.preferred_topology)?,
+        hosts: parse_hosts(&request.host_nqns, request.allow_any_host)?,
+    })
+}
+
+/// Parses a pool class. An empty string means any class.
+fn parse_class(text: &str) -> Result<Option<String>, Status> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let name = Name::parse(text).map_err(|error| invalid(format!("class: {error}")))?;
+    Ok(Some(name.to_string()))
+}
+
+fn parse_block_size(bytes: u32) -> Result<BlockSize, Status> {
+    let size = if bytes == 0 { Some(BlockSize::default()) } else { BlockSize::from_bytes(bytes) };
+    size.ok_or_else(|| invalid(format!("invalid block_size {bytes}: expected 4096 or 512")))
+}
+
+/// Validates preferred topology labels by the same rules as `cluster.topology`.
+fn parse_topology(labels: HashMap<String, String>) -> Result<BTreeMap<String, String>, Status> {
+    for (key, value) in &labels {
+        check_topology(labels.len(), [key, value])
+            .map_err(|reason| invalid(format!("preferred_topology: {reason}")))?;
+    }
+    Ok(labels.into_iter().collect())
+}
+
+fn invalid(text: String) -> Status {
+    Reason::InvalidField.status(text)
+}
+
+/// Validates host NQNs and builds the volume's allow list.
+fn parse_hosts(nqns: &[String], any: bool) -> Result<BTreeSet<String>, Status> {
+    for nqn in nqns {
+        Nqn::parse(nqn).map_err(|error| invalid(format!("host_nqns: {nqn:?}: {error}")))?;
+    }
+    Ok(nqns.iter().cloned().chain(any.then(|| ANY_HOST.to_owned())).collect())
+}
+
+fn find(state: &State, id: VolumeId) -> Option<Volume> {
+    let pending = || {
+        let adoption = state.adoptions.get(&id)?;
+        Some(Volume {
+            reason: blocked_reason(state, id, adoption),
+            ..to_proto(state, id, &adoption.newest.volume)
+        })
+    };
+    state.volumes.get(&id).map(|volume| to_proto(state, id, volume)).or_else(pending)
+}
+
+/// Explains why a volume is still pending after a control plane recovery or restore.
+fn blocked_reason(state: &State, id: VolumeId, adoption: &Adoption) -> String {
+    let pending_nodes = state.pending_nodes_for(&adoption.newest.volume);
+    if pending_nodes.is_empty() {
+        // Suggest the ID, because another volume may have taken the name.
+        return format!(
+            "no complete replica was found: the volume was deleted after the backup, or is lost. Remove \
+             it with `ashlar volume delete {id}`"
+        );
+    }
+    let names = Vec::from_iter(pending_nodes).join(", ");
+    format!(
+        "control plane recovery is waiting for nodes {names}. Run `ashlar node mark-lost` for any that \
+         are permanently lost"
+    )
+}
+
+/// Converts a control plane volume to its API form. Health is unavailable until live status is added.
+fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
+    let mut replicas = BTreeMap::<PoolId, Replica>::new();
+    for replica in volume.segments.iter().flat_map(|segment| segment.replicas.values()) {
+        let summary = replicas.entry(replica.pool).or_default();
+        match replica.in_sync {
+            Some(_) => summary.segments_in_sync += 1,
+            None => summary.segments_offline += 1,
+        }
+    }
+    for (id, replica) in &mut replicas {
+        replica.pool = state.pool_name(*id);
+    }
+    let primary = volume.primary.and_then(|primary| state.nodes.get(&primary.node));
+    let exporters = exporters(state, volume).into_iter().filter_map(|node| state.nodes.get(&node));
+    let addresses: BTreeSet<String> = exporters.flat_map(|node| node.addresses.clone()).collect();
+    Volume {
+        name: format!("volumes/{id}"),
+        uid: id.to_string(),
+        display_name: volume.name.clone(),
+        size_bytes: volume.bytes,
+        health: VolumeHealth::Unavailable.into(),
+        primary_epoch: volume.primary_epoch,
+        replicas: replicas.into_values().collect(),
+        subsystem_nqn: subsystem(id),
+        primary_node: primary.map(|node| node.name.clone()).unwrap_or_default(),
+        addresses: addresses.into_iter().collect(),
+        host_nqns: volume.hosts.iter().filter(|host| *host != ANY_HOST).cloned().collect(),
+        revoking_host_nqns: volume.revoking_hosts.iter().cloned().collect(),
+        allow_any_host: volume.hosts.contains(ANY_HOST),
+        replica_count: volume.replica_count,
+        class: volume.class.clone().unwrap_or_default(),
+        block_size: volume.block_size.bytes(),
+        preferred_topology: volume.preferred_topology.clone().into_iter().collect(),
+        resync_limit: volume.resync_limit.map_or(0, NonZeroU64::get),
+        failure_domain: volume.domain.to_string(),
+        filesystem: volume.format.as_ref().map(|format| format.filesystem.clone()).unwrap_or_default(),
+        formatting: volume.format.as_ref().is_some_and(|format| !format.is_done),
+        reason: format!(
+            "the latest data is on node {}{}",
+            describe_required_nodes(state, volume),
+            missing_device_suffix(state, volume)
+        ),
+        ..Volume::default()
+    }
+}
+
+/// Returns a message suffix naming the nodes that cannot become primary because a device is missing.
+fn missing_device_suffix(state: &State, volume: &state::Volume) -> String {
+    let nodes: Vec<String> = volume.blocked_nodes.iter().map(|node| state.node_name(*node)).collect();
+    if nodes.is_empty() {
+        String::new()
+    } else {
+        format!("; a required device is missing on {}", nodes.join(", "))
+    }
+}

@@ -1,0 +1,86 @@
+//! Waits for host revocation to take effect.
+//!
+//! Revocation is complete only when the host has no writes in flight. Otherwise a late write could change the volume
+//! under the next host (PROTOCOL R9, R12).
+
+use std::time::Duration;
+
+use ashlar_control::ids::VolumeId;
+use ashlar_proto::control::v1::ConfirmRevokedRequest;
+use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
+use ashlar_proto::reason::Reason;
+use tonic::Status;
+
+use super::Api;
+
+/// Timeout for confirming a revocation; the caller can retry. Longer than a takeover and shorter than the CLI's request
+/// timeout.
+const REVOCATION_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// A host NQN that is on no allow list. Once the primary confirms that it rejects this host, it has applied the removal
+/// of `allow_any_host`.
+const PROBE_HOST_NQN: &str = "nqn.2026-01.io.ashlar:stranger";
+
+/// Delay between confirmation attempts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Api {
+    /// Waits until the volume's primary confirms that `host` is disconnected and has no writes in flight.
+    pub(super) async fn wait_for_revocation(&self, volume: VolumeId, host: &str) -> Result<(), Status> {
+        let mut reason = "the volume has no primary".to_owned();
+        let confirmed = async {
+            while let Some(pending_reason) = self.pending_reason(volume, host).await? {
+                reason = pending_reason;
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+            Ok(())
+        };
+        let result = tokio::time::timeout(REVOCATION_TIMEOUT, confirmed).await;
+        result.unwrap_or_else(|_| {
+            Err(Reason::HostRemains.status(format!(
+                "access for host {host} is revoked, but its writes may still be in flight: {reason}. Retry the request"
+            )))
+        })
+    }
+
+    /// Waits for the revocation of all hosts that are no longer allowed. `allowed_any_host` is the setting before the
+    /// update.
+    pub(super) async fn wait_for_all_revocations(
+        &self,
+        id: VolumeId,
+        allowed_any_host: bool,
+    ) -> Result<(), Status> {
+        if allowed_any_host {
+            self.wait_for_revocation(id, PROBE_HOST_NQN).await?;
+        }
+        let volume = self.get(id).await?;
+        for host in &volume.revoking_host_nqns {
+            self.wait_for_revocation(id, host).await?;
+            self.plane()?.complete_revocation(id, host.clone()).await?;
+        }
+        let is_revoked = |host: &&String| !volume.host_nqns.contains(host);
+        for host in volume.connected_host_nqns.iter().filter(is_revoked) {
+            self.wait_for_revocation(id, host).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns why a revocation is not yet confirmed, or `None` if it is.
+    async fn pending_reason(&self, volume: VolumeId, host: &str) -> Result<Option<String>, Status> {
+        let plane = self.plane()?;
+        let primary = plane.read(move |state| {
+            let record = state.volumes.get(&volume)?;
+            let address = record.primary.and_then(|primary| state.address(primary.node));
+            Some((record.primary_epoch, address))
+        });
+        // Late writes to a deleted volume are harmless.
+        let Some((primary_epoch, address)) = primary.await? else { return Ok(None) };
+        let Some(channel) = address.and_then(|address| plane.channel(&address)) else {
+            return Ok(Some("the volume has no primary".to_owned()));
+        };
+        let request =
+            ConfirmRevokedRequest { volume: volume.to_string(), primary_epoch, host_nqn: host.to_owned() };
+        let result = ReplicaServiceClient::new(channel).confirm_revoked(plane.peer_request(request)).await;
+        Ok(result.err().map(|status| status.message().to_owned()))
+    }
+}

@@ -1,0 +1,109 @@
+//! `ReplicaService`: requests from other nodes to open replicas, report volume status and confirm revocations.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock};
+
+use ashlar_control::ids::VolumeId;
+use ashlar_control_server::ControlPlane;
+use ashlar_control_server::volumes::subsystem;
+use ashlar_nvme::ids::Nqn;
+use ashlar_proto::control::v1::replica_service_server::ReplicaService;
+use ashlar_proto::control::v1::{
+    ConfirmRevokedRequest, ConfirmRevokedResponse, DescribeRequest, DescribeResponse, OpenReplicasRequest,
+    OpenReplicasResponse, ShardLocation,
+};
+use ashlar_proto::reason::Reason;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Response, Status};
+use uuid::Uuid;
+
+use super::reconciler::PrimaryEpochs;
+use crate::api;
+use crate::storage::Storage;
+use crate::volumes::ClusterVolumes;
+
+/// Implementation of `ReplicaService`.
+#[derive(Clone)]
+pub(super) struct ReplicaApi {
+    pub(super) plane: Arc<ControlPlane>,
+    pub(super) cluster_volumes: ClusterVolumes,
+    pub(super) primaries: Arc<PrimaryEpochs>,
+    /// The NVMe-oF target, set when the reconciler starts.
+    pub(super) target: Arc<OnceLock<ashlar_target::Target<Storage>>>,
+}
+
+impl ReplicaApi {
+    async fn authorize(&self, metadata: &MetadataMap) -> Result<(), Status> {
+        match self.plane.is_from_member(metadata).await {
+            true => Ok(()),
+            false => Err(Reason::OtherCluster.status("only cluster members can call this method")),
+        }
+    }
+
+    /// Returns why a revoked host might still write to the volume, or `None` if it cannot.
+    async fn revocation_pending_reason(
+        &self,
+        volume: VolumeId,
+        epoch: u32,
+        host: &Nqn,
+    ) -> Option<&'static str> {
+        if self.primaries.epoch(volume) != Some(epoch) {
+            return Some("the primary has not opened the volume yet");
+        }
+        let (Some(target), Ok(exported)) = (self.target.get(), Nqn::parse(&subsystem(volume))) else {
+            return Some("the node is starting");
+        };
+        let inventory = target.inventory();
+        if inventory.subsystems.get(&exported).is_none_or(|exported| exported.hosts.allows(host)) {
+            return Some("the primary has not applied the revocation yet");
+        }
+        let has_host = target.has_host(&exported, host).await.unwrap_or(true);
+        has_host.then_some("the primary is still draining the host's commands")
+    }
+}
+
+#[tonic::async_trait]
+impl ReplicaService for ReplicaApi {
+    async fn open_replicas(
+        &self,
+        request: Request<OpenReplicasRequest>,
+    ) -> Result<Response<OpenReplicasResponse>, Status> {
+        self.authorize(request.metadata()).await?;
+        let volume = Uuid::parse_str(&request.get_ref().volume);
+        let volume = volume.map_err(|_| Reason::InvalidField.status("invalid volume: expected a UUID"))?;
+        let locations = self.cluster_volumes.open_replicas(volume).await;
+        let locations = locations.map_err(|error| Reason::NotReady.status(error.to_string()))?;
+        let shard = |((segment, replica, shard), core): ((u32, ashlar_replication::ReplicaId, u32), u16)| {
+            ShardLocation { segment, replica: replica.to_string(), shard, core: core.into() }
+        };
+        Ok(Response::new(OpenReplicasResponse { shards: locations.into_iter().map(shard).collect() }))
+    }
+
+    async fn describe(
+        &self,
+        request: Request<DescribeRequest>,
+    ) -> Result<Response<DescribeResponse>, Status> {
+        self.authorize(request.metadata()).await?;
+        let requested: BTreeSet<String> = request.into_inner().volumes.into_iter().collect();
+        let volumes = self.cluster_volumes.volumes().await;
+        let volumes = volumes.map_err(|error| Reason::NotReady.status(error.to_string()))?;
+        let volumes = volumes.into_iter().filter(|volume| requested.contains(&volume.id)).collect();
+        let target = self.target.get().ok_or_else(|| Reason::NotReady.status("the node is starting"))?;
+        Ok(Response::new(DescribeResponse { volumes: api::with_usage(volumes, target).await }))
+    }
+
+    async fn confirm_revoked(
+        &self,
+        request: Request<ConfirmRevokedRequest>,
+    ) -> Result<Response<ConfirmRevokedResponse>, Status> {
+        self.authorize(request.metadata()).await?;
+        let ConfirmRevokedRequest { volume, primary_epoch, host_nqn } = request.get_ref();
+        let volume = Uuid::parse_str(volume).map(VolumeId);
+        let volume = volume.map_err(|_| Reason::InvalidField.status("invalid volume: expected a UUID"))?;
+        let host = Nqn::parse(host_nqn).map_err(|_| Reason::InvalidField.status("invalid host_nqn"))?;
+        match self.revocation_pending_reason(volume, *primary_epoch, &host).await {
+            Some(reason) => Err(Reason::HostRemains.status(reason)),
+            None => Ok(Response::new(ConfirmRevokedResponse {})),
+        }
+    }
+}

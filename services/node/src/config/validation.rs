@@ -1,0 +1,140 @@
+//! Converts the parsed TOML into a [`Config`], collecting all validation errors.
+
+use std::net::SocketAddr;
+use std::ops::{Range, RangeInclusive};
+
+use toml::Spanned;
+
+use super::document::{Document, PortalTable};
+use super::source_map::SourceMap;
+use super::{
+    Config, LogSettings, METRICS_LISTEN, Machine, Problem, cluster, cores, pools, portals, scrub, subsystems,
+    volumes,
+};
+
+/// Parses and validates configuration text.
+pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Problem>> {
+    let source = SourceMap::new(text);
+    if let Some(problem) = source.repeated_table(&[
+        "cores", "buffers", "log", "metrics", "traces", "state", "scrub", "rebuild", "cluster",
+    ]) {
+        return Err(vec![problem]);
+    }
+    let document: Document = toml::from_str(text).map_err(|error| vec![source.parse_problem(&error)])?;
+    let mut validator = Validator { source, problems: Vec::new() };
+    let pools = pools::settings(&mut validator, &document.pool, &document.device);
+    let (volumes, exports) = volumes::settings(&mut validator, &document.volume, &pools);
+    let config = Config {
+        cores: cores::settings(&mut validator, &document.cores, &document.buffers, machine),
+        log: LogSettings { level: document.log.level, format: document.log.format },
+        metrics: metrics(&mut validator, &document),
+        traces: super::traces::settings(&mut validator, &document.traces),
+        portals: portals::settings(&mut validator, &document.portal),
+        subsystems: subsystems::settings(&mut validator, &document.subsystem, exports),
+        state_directory: pools::state_directory(&mut validator, &document.state),
+        cluster: cluster::settings(&mut validator, document.cluster.as_ref(), &document.portal),
+        pools,
+        classes: pools::classes(&mut validator, &document.pool),
+        volumes,
+        scrub: scrub::settings(&mut validator, &document.scrub),
+        rebuild_after: pools::rebuild_after(&mut validator, &document.rebuild),
+    };
+    let mut problems = validator.problems;
+    if problems.is_empty() {
+        return Ok(config);
+    }
+    problems.sort();
+    Err(problems)
+}
+
+/// Collects validation errors. Validation continues after an error, using a placeholder value.
+pub(super) struct Validator<'a> {
+    source: SourceMap<'a>,
+    problems: Vec<Problem>,
+}
+
+impl Validator<'_> {
+    /// Records an error at `span`.
+    pub(super) fn reject(&mut self, span: Range<usize>, message: impl Into<String>) {
+        self.problems.push(self.source.problem(span, message));
+    }
+
+    /// Records an error that applies to the whole file.
+    pub(super) fn reject_file(&mut self, message: impl Into<String>) {
+        self.problems.push(Problem { line: 1, key: String::new(), message: message.into() });
+    }
+
+    /// Records an error if `listen` conflicts with a portal's address.
+    pub(super) fn reject_portal_conflict(
+        &mut self,
+        span: Range<usize>,
+        listen: SocketAddr,
+        portals: &[Spanned<PortalTable>],
+        purpose: &str,
+    ) {
+        let conflict = portals.iter().find(|portal| portals::listens_on(portal.get_ref(), listen));
+        if let Some(portal) = conflict {
+            let line = self.line(portal.get_ref().listen.span());
+            self.reject(
+                span,
+                format!(
+                    "{listen} is already used by a portal (line {line}); choose another port for {purpose}"
+                ),
+            );
+        }
+    }
+
+    /// Returns the number of errors so far.
+    pub(super) fn problem_count(&self) -> usize {
+        self.problems.len()
+    }
+
+    /// Returns the line number of `span`.
+    pub(super) fn line(&self, span: Range<usize>) -> usize {
+        self.source.line(span.start)
+    }
+
+    /// Validates an optional integer against a range, returning `default` if it is absent.
+    pub(super) fn integer(
+        &mut self,
+        value: Option<&Spanned<i64>>,
+        allowed: RangeInclusive<u32>,
+        default: u32,
+    ) -> u32 {
+        value.map_or(default, |value| self.required_integer(value, allowed))
+    }
+
+    /// Validates an integer against a range, returning the lower bound as a placeholder on error.
+    pub(super) fn required_integer(&mut self, value: &Spanned<i64>, allowed: RangeInclusive<u32>) -> u32 {
+        let fallback = *allowed.start();
+        self.integer_in(value, allowed).unwrap_or(fallback)
+    }
+
+    /// Validates an integer against a range, returning `None` on error.
+    pub(super) fn integer_in(&mut self, value: &Spanned<i64>, allowed: RangeInclusive<u32>) -> Option<u32> {
+        let number = *value.get_ref();
+        let valid = u32::try_from(number).ok().filter(|valid| allowed.contains(valid));
+        if valid.is_none() {
+            let (from, to) = (allowed.start(), allowed.end());
+            self.reject(value.span(), format!("{number} is invalid; expected {from} to {to}"));
+        }
+        valid
+    }
+
+    /// Returns the value of `result`, or records its error at `span`.
+    pub(super) fn accept<T, E: ToString>(&mut self, span: Range<usize>, result: Result<T, E>) -> Option<T> {
+        result.map_err(|error| self.reject(span, error.to_string())).ok()
+    }
+}
+
+fn metrics(validator: &mut Validator<'_>, document: &Document) -> Option<SocketAddr> {
+    let table = &document.metrics;
+    let enabled = table.enabled.as_ref().is_none_or(|enabled| *enabled.get_ref());
+    let (span, text) = match &table.listen {
+        Some(listen) => (listen.span(), listen.get_ref().as_str()),
+        None => (0..0, METRICS_LISTEN),
+    };
+    let listen = validator.accept(span.clone(), portals::address(text, None)).filter(|_| enabled)?;
+    validator.reject_portal_conflict(span, listen, &document.portal, "metrics");
+    Some(listen)
+}

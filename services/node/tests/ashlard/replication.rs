@@ -1,0 +1,478 @@
+//! Volumes replicated across nodes: failover, switchover, resize, rebuild and drain.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use ashlar_initiator::{Fua, IoQueue, Payload};
+use ashlar_nvme::ids::Lba;
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::node_service_client::NodeServiceClient;
+use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
+use ashlar_proto::v1::{
+    CreateVolumeRequest, DeleteVolumeRequest, DrainNodeRequest, GetVolumeRequest, MoveVolumeRequest, Node,
+    RecoverVolumeRequest, UncordonNodeRequest, UpdateVolumeRequest, Volume, VolumeHealth,
+};
+use ashlar_reactor::IoBuf;
+use prost_types::FieldMask;
+use tonic::{Code, Status};
+
+use crate::cluster::{Member, TIMEOUT, three_voters_with};
+use crate::devices::api;
+use crate::volumes::{
+    BLOCKS, NSID, as_host_of, can_connect, content, device, rejection_dnr, temp_dir, write_steadily,
+};
+
+/// Starts a three-node cluster with one pool per node.
+pub(crate) fn cluster(dir: &Path, extra: &str) -> [Member; 3] {
+    cluster_of(dir, extra, &["disk"])
+}
+
+/// Like `cluster`, with the given devices in each pool. Files are named `NODE.DEVICE`.
+pub(crate) fn cluster_of(dir: &Path, extra: &str, devices: &[&str]) -> [Member; 3] {
+    let members = three_voters_with(dir, |name| {
+        let device = |which: &&str| {
+            let path = device(dir, &format!("{name}.{which}"));
+            format!("[[device]]\npath = \"{}\"\npool = \"fast\"\n", path.display())
+        };
+        let devices: String = devices.iter().map(device).collect();
+        format!("{extra}[[pool]]\nname = \"fast\"\n{devices}")
+    });
+    let all_have_pools =
+        |nodes: &Vec<Node>| nodes.len() == 3 && nodes.iter().all(|node| !node.pools.is_empty());
+    eventually(
+        "all pools are registered",
+        || members[0].nodes(),
+        |nodes| nodes.as_ref().is_ok_and(all_have_pools),
+    );
+    members
+}
+
+/// Creates the volume `db` and waits until it is healthy.
+pub(crate) fn create(member: &Member, replica_count: u32) -> Result<Volume, Status> {
+    let created = create_named(member, "db", replica_count)?;
+    eventually("all replicas are in sync", || volume(member), is_healthy);
+    Ok(created)
+}
+
+pub(crate) fn create_named(member: &Member, name: &str, replica_count: u32) -> Result<Volume, Status> {
+    let request = CreateVolumeRequest {
+        display_name: name.to_owned(),
+        size_bytes: 200 << 20,
+        replica_count,
+        allow_any_host: true,
+        ..CreateVolumeRequest::default()
+    };
+    api(&member.dir, async |channel| {
+        let response = VolumeServiceClient::new(channel).create_volume(request).await?;
+        Ok(response.into_inner().volume.unwrap_or_default())
+    })
+}
+
+pub(crate) fn volume(member: &Member) -> Result<Volume, Status> {
+    volume_named(member, "db")
+}
+
+pub(crate) fn volume_named(member: &Member, name: &str) -> Result<Volume, Status> {
+    let request = GetVolumeRequest { name: format!("volumes/{name}"), ..Default::default() };
+    api(&member.dir, async |channel| {
+        let response = VolumeServiceClient::new(channel).get_volume(request).await?;
+        Ok(response.into_inner().volume.unwrap_or_default())
+    })
+}
+
+pub(crate) fn update(member: &Member, desired: Volume, field: &str) -> Result<Volume, Status> {
+    let volume = Volume { name: "volumes/db".to_owned(), ..desired };
+    let update_mask = Some(FieldMask { paths: vec![field.to_owned()] });
+    let request = UpdateVolumeRequest { volume: Some(volume), update_mask };
+    api(&member.dir, async |channel| {
+        let response = VolumeServiceClient::new(channel).update_volume(request).await?;
+        Ok(response.into_inner().volume.unwrap_or_default())
+    })
+}
+
+/// Switches the primary to `node`, retrying until hosts have had time to connect to it.
+pub(crate) fn move_to(member: &Member, node: &str) -> Result<(), Status> {
+    let request = MoveVolumeRequest { name: "volumes/db".to_owned(), node: format!("nodes/{node}") };
+    let attempt = || {
+        let request = request.clone();
+        api(&member.dir, async |channel| VolumeServiceClient::new(channel).move_volume(request).await)
+    };
+    let is_too_early = |response: &Result<_, _>| {
+        response.as_ref().err().and_then(Reason::from_status) == Some(Reason::PathTooNew)
+    };
+    let start_time = Instant::now();
+    loop {
+        let response = attempt();
+        if !is_too_early(&response) || start_time.elapsed() >= TIMEOUT {
+            return response.map(drop);
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// Polls until `predicate` accepts the result.
+pub(crate) fn eventually<T: std::fmt::Debug>(
+    description: &str,
+    poll: impl Fn() -> T,
+    predicate: impl Fn(&T) -> bool,
+) {
+    let start_time = Instant::now();
+    loop {
+        let seen = poll();
+        if predicate(&seen) {
+            return;
+        }
+        assert!(start_time.elapsed() < TIMEOUT, "{description}: {seen:#?}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Verifies generation `before` (unless 0) and writes generation `after`. Returns false if the path fails, in which
+/// case the caller retries on another.
+async fn verify_and_overwrite(queue: &IoQueue, (before, after): (u8, u8)) -> bool {
+    for block in BLOCKS {
+        let Ok(read) = queue.read(NSID, Lba(block), 1, IoBuf::heap(4096)).await else { return false };
+        let is_expected =
+            before == 0 || [before, after].iter().any(|generation| read[..] == content(block, *generation));
+        assert!(is_expected, "block {block} is neither generation {before} nor {after}");
+    }
+    for block in BLOCKS {
+        let data = Payload::copy_of(&content(block, after));
+        if queue.write(NSID, Lba(block), 1, data, Fua::No).await.is_err() {
+            return false;
+        }
+    }
+    queue.flush(NSID).await.is_ok()
+}
+
+/// Runs `verify_and_overwrite` over each path until one works, like a multipath host. Returns the primary's index.
+pub(crate) fn use_volume(members: &[Member], subsystem: &str, generations: (u8, u8)) -> usize {
+    let start_time = Instant::now();
+    loop {
+        for (index, member) in members.iter().enumerate() {
+            let Some(daemon) = &member.daemon else { continue };
+            let used = as_host_of(subsystem, daemon.portals()[0], move |queue| async move {
+                verify_and_overwrite(&queue, generations).await
+            });
+            if used == Some(true) {
+                return index;
+            }
+        }
+        assert!(start_time.elapsed() < TIMEOUT, "no path to the volume works: {:#?}", volume(&members[0]));
+    }
+}
+
+fn health(volume: &Result<Volume, Status>) -> VolumeHealth {
+    volume.as_ref().map_or(VolumeHealth::Unspecified, Volume::health)
+}
+
+pub(crate) fn is_healthy(volume: &Result<Volume, Status>) -> bool {
+    health(volume) == VolumeHealth::Healthy
+}
+
+#[test]
+fn volume_survives_repeated_primary_failures() {
+    let dir = temp_dir();
+    let mut members = cluster(dir.path(), "");
+    let rejection = create(&members[1], 4).expect_err("at most three replicas are supported");
+    assert_eq!(rejection.code(), Code::InvalidArgument, "{rejection}");
+    // Use three replicas, so that any node can take over.
+    let created = create(&members[1], 3).expect("create volume");
+    let rejection = create(&members[2], 2).expect_err("the name is taken");
+    assert_eq!(Reason::from_status(&rejection), Some(Reason::NameTaken), "{rejection}");
+    let mut generation = 0;
+    for _ in 0..3 {
+        let subsystem = &created.subsystem_nqn;
+        let primary = use_volume(&members, subsystem, (generation, generation + 1));
+        members[primary].kill();
+        let next = use_volume(&members, subsystem, (generation + 1, generation + 2));
+        assert_ne!(next, primary);
+        generation += 2;
+        members[primary].restart();
+        let portal =
+            members[primary].daemon.as_ref().map(|daemon| daemon.portals()[0]).expect("daemon is running");
+        // Linux stops reconnecting if the subsystem is reported as unknown.
+        assert!(
+            can_connect("nqn.2026-01.io.x:any", subsystem, portal),
+            "the subsystem must exist as soon as the node is ready"
+        );
+        eventually("all replicas are in sync", || volume(&members[primary]), is_healthy);
+    }
+    let request = DeleteVolumeRequest { name: "volumes/db".to_owned() };
+    api(&members[0].dir, async |channel| {
+        VolumeServiceClient::new(channel).delete_volume(request).await.map(drop)
+    })
+    .expect("delete volume");
+    eventually(
+        "the space is released",
+        || members[2].nodes(),
+        |nodes| {
+            let mut pools = nodes.iter().flatten().flat_map(|node| &node.pools);
+            pools.all(|pool| pool.provisioned_bytes == 0)
+        },
+    );
+    assert_eq!(volume(&members[1]).expect_err("the volume was deleted").code(), Code::NotFound);
+}
+
+/// Linux stops reconnecting to a portal that reports an unknown subsystem with DNR set (NVME N12).
+#[test]
+fn connect_is_retryable_on_a_node_without_raft_state() {
+    let dir = temp_dir();
+    let mut members = cluster(dir.path(), "");
+    let created = create(&members[0], 3).expect("create volume");
+    eventually("all replicas are in sync", || volume(&members[0]), is_healthy);
+    let current = members[1].dir.join("state/control/log/CURRENT");
+    let intact = std::fs::read(&current).expect("read file");
+    for damage in ["damaged", "gone"] {
+        members[1].kill();
+        let control = members[1].dir.join("state/control");
+        match damage {
+            "damaged" => std::fs::write(&current, "xx").expect("write file"),
+            _ => std::fs::remove_dir_all(&control).expect("remove directory"),
+        }
+        members[1].restart();
+        let portal = members[1].daemon.as_ref().map(|daemon| daemon.portals()[0]).expect("daemon is running");
+        assert_eq!(
+            rejection_dnr("nqn.2026-01.io.x:any", &created.subsystem_nqn, portal),
+            Some(false),
+            "{damage}"
+        );
+        if damage == "damaged" {
+            let shown = volume(&members[1]).expect_err("the node has no control plane state");
+            assert_ne!(shown.code(), Code::NotFound, "{shown}");
+            members[1].kill();
+            std::fs::write(&current, &intact).expect("write file");
+        }
+    }
+}
+
+#[test]
+fn graceful_shutdown_switches_volumes_over() {
+    let dir = temp_dir();
+    let mut members = cluster(dir.path(), "");
+    let created = create(&members[1], 3).expect("create volume");
+    let subsystem = &created.subsystem_nqn;
+    let mut primary = use_volume(&members, subsystem, (0, 1));
+    for generation in 1..6 {
+        let mut daemon = members[primary].daemon.take().expect("daemon is running");
+        let (portal, written) = (daemon.portals()[0], Arc::<AtomicU64>::default());
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| write_steadily(subsystem, portal, Arc::clone(&written)));
+            eventually("a host writes", || written.load(Ordering::Relaxed), |count| *count > 100);
+            assert!(daemon.stop().success());
+            writer.join().expect("join writer");
+        });
+        let next = use_volume(&members, subsystem, (generation, generation + 1));
+        assert_ne!(next, primary);
+        members[primary].restart();
+        eventually("all replicas are in sync", || volume(&members[next]), is_healthy);
+        primary = next;
+    }
+}
+
+/// Creates a two-replica volume and leaves only the stale replica online. Returns the subsystem NQN and the nodes with
+/// the newest data, stale data and no data.
+fn lose_newest(members: &mut [Member; 3]) -> (String, [usize; 3]) {
+    let created = create(&members[0], 2).expect("create volume");
+    let subsystem = created.subsystem_nqn.clone();
+    let newest = use_volume(members, &subsystem, (0, 1));
+    let older = replica_nodes(&created)
+        .into_iter()
+        .find(|owner| *owner != newest)
+        .expect("find the other replica node");
+    let nodes = [newest, older, 3 - newest - older];
+    members[older].kill();
+    let is_degraded = |volume: &Result<Volume, Status>| health(volume) == VolumeHealth::Degraded;
+    eventually("the volume is degraded", || volume(&members[newest]), is_degraded);
+    assert_eq!(use_volume(members, &subsystem, (1, 2)), newest);
+    members[newest].kill();
+    members[older].restart();
+    let waits = format!("latest data is on node {}", ["a", "b", "c"][newest]);
+    for contacted in &nodes[1..] {
+        let reports_reason = |volume: &Result<Volume, Status>| {
+            health(volume) == VolumeHealth::Unavailable
+                && volume.as_ref().is_ok_and(|volume| volume.reason.ends_with(&waits))
+        };
+        eventually(
+            "the status names the node with the newest data",
+            || volume(&members[*contacted]),
+            reports_reason,
+        );
+    }
+    (subsystem, nodes)
+}
+
+#[test]
+fn volume_waits_for_the_node_with_the_newest_data() {
+    let dir = temp_dir();
+    let mut members = cluster(dir.path(), "");
+    let (subsystem, [newest, _, third]) = lose_newest(&mut members);
+    members[newest].restart();
+    eventually("both replicas are in sync", || volume(&members[third]), is_healthy);
+    use_volume(&members, &subsystem, (2, 3));
+}
+
+#[test]
+fn recovery_from_a_stale_replica_requires_accepting_data_loss() {
+    let dir = temp_dir();
+    let mut members = cluster(dir.path(), "");
+    let (subsystem, [newest, older, third]) = lose_newest(&mut members);
+    let recover = |from: usize, accept_data_loss| {
+        let node = format!("nodes/{}", ["a", "b", "c"][from]);
+        let request = RecoverVolumeRequest { name: "volumes/db".to_owned(), node, accept_data_loss };
+        api(&members[third].dir, async |channel| {
+            VolumeServiceClient::new(channel).recover_volume(request).await.map(drop)
+        })
+    };
+    let is_unreachable =
+        |nodes: &Result<Vec<Node>, Status>| nodes.iter().flatten().any(|node| node.unreachable);
+    eventually("the node with the newest data is unreachable", || members[third].nodes(), is_unreachable);
+    assert_eq!(recover(older, false).expect_err("data loss was not accepted").code(), Code::InvalidArgument);
+    assert_eq!(recover(third, true).expect_err("the node has no replica").code(), Code::InvalidArgument);
+    recover(older, true).expect("recover from the stale replica");
+    let rejection = recover(older, true).expect_err("the volume is already recovered");
+    assert_eq!(Reason::from_status(&rejection), Some(Reason::VolumeInUse), "{rejection}");
+    assert_eq!(use_volume(&members, &subsystem, (1, 3)), older);
+    members[newest].restart();
+    eventually("both replicas are in sync", || volume(&members[third]), is_healthy);
+    use_volume(&members, &subsystem, (3, 4));
+}
+
+/// Returns the indices of the nodes that store a replica.
+pub(crate) fn replica_nodes(volume: &Volume) -> Vec<usize> {
+    let nodes = volume.replicas.iter().filter_map(|replica| replica.pool.split('/').next());
+    nodes.filter_map(|node| ["a", "b", "c"].iter().position(|name| *name == node)).collect()
+}
+
+#[test]
+fn a_volume_grows_moves_and_is_rebuilt_elsewhere() {
+    const MIB: u64 = 1 << 20;
+    let dir = temp_dir();
+    let mut members = cluster(dir.path(), "[rebuild]\nafter_min = 0\n");
+    let created = create(&members[0], 2).expect("create volume");
+    let subsystem = &created.subsystem_nqn;
+    let primary = use_volume(&members, subsystem, (0, 1));
+    let replica_nodes = replica_nodes(&created);
+    let (other, third) = match replica_nodes[..] {
+        [one, two] => (one + two - primary, 3 - one - two),
+        _ => panic!("expected two replicas: {created:#?}"),
+    };
+
+    let smaller = Volume { size_bytes: 100 * MIB, ..Volume::default() };
+    assert_eq!(
+        update(&members[1], smaller, "size_bytes").expect_err("volumes cannot shrink").code(),
+        Code::InvalidArgument
+    );
+    let larger = Volume { size_bytes: 400 * MIB, ..Volume::default() };
+    assert_eq!(update(&members[1], larger, "size_bytes").expect("resize volume").size_bytes, 400 * MIB);
+    let last = Lba(400 * MIB / 4096 - 1);
+    let portal = |index: usize| members[index].daemon.as_ref().map(|daemon| daemon.portals()[0]);
+    let reads = |portal| {
+        as_host_of(subsystem, portal, move |queue| async move {
+            queue.read(NSID, last, 1, IoBuf::heap(4096)).await.map(drop).map_err(|error| error.to_string())
+        })
+    };
+    eventually(
+        "hosts see the new size",
+        || portal(primary).map(reads),
+        |read| matches!(read, Some(Some(Ok(())))),
+    );
+
+    eventually("all replicas are in sync", || volume(&members[0]), is_healthy);
+    let rejection = move_to(&members[0], ["a", "b", "c"][third]).expect_err("the node has no replica");
+    assert_eq!(Reason::from_status(&rejection), Some(Reason::NotInSync), "{rejection}");
+    move_to(&members[0], ["a", "b", "c"][other]).expect("switch over");
+    // The old primary may briefly keep serving.
+    eventually("the primary has moved", || use_volume(&members, subsystem, (1, 2)), |node| *node == other);
+
+    let named = "nqn.2026-01.io.x:named";
+    let hosts = Volume { host_nqns: vec![named.to_owned()], ..Volume::default() };
+    update(&members[2], hosts, "host_nqns").expect("update volume");
+    let restricted = update(&members[2], Volume::default(), "allow_any_host").expect("update volume");
+    assert_eq!((restricted.host_nqns, restricted.allow_any_host), (vec![named.to_owned()], false));
+    let accepts = |host| portal(other).is_some_and(|portal| can_connect(host, subsystem, portal));
+    eventually(
+        "unlisted hosts are rejected",
+        || accepts("nqn.2026-01.io.x:stranger"),
+        |connected| !connected,
+    );
+    assert!(accepts(named));
+    let unrestricted = Volume { allow_any_host: true, ..Volume::default() };
+    update(&members[2], unrestricted, "allow_any_host").expect("update volume");
+    eventually("any host is accepted", || accepts("nqn.2026-01.io.x:stranger"), |connected| *connected);
+
+    members[primary].kill();
+    let is_rebuilt = |volume: &Result<Volume, Status>| {
+        is_healthy(volume)
+            && volume.as_ref().is_ok_and(|volume| !self::replica_nodes(volume).contains(&primary))
+    };
+    eventually("the replica is rebuilt on the third node", || volume(&members[other]), is_rebuilt);
+    move_to(&members[other], ["a", "b", "c"][third]).expect("switch over");
+    eventually("the primary has moved", || use_volume(&members, subsystem, (2, 3)), |node| *node == third);
+    members[primary].restart();
+    let frees = |nodes: &Result<Vec<Node>, Status>| {
+        let pools = nodes.iter().flatten().flat_map(|node| &node.pools);
+        pools.filter(|pool| pool.provisioned_bytes == 0).count() == 1
+    };
+    eventually("the stale replica is freed", || members[other].nodes(), frees);
+}
+
+pub(crate) fn drain(member: &Member, node: usize) -> Result<(), Status> {
+    let request = DrainNodeRequest { name: format!("nodes/{}", ["a", "b", "c"][node]) };
+    api(&member.dir, async |channel| NodeServiceClient::new(channel).drain_node(request).await.map(drop))
+}
+
+/// Waits until a node is drained and the volume is healthy on other nodes.
+fn wait_until_drained(contacted: &Member, node: usize) {
+    let is_done = |nodes: &Result<Vec<Node>, Status>| {
+        let node = nodes.iter().flatten().find(|entry| entry.display_name == ["a", "b", "c"][node]);
+        node.and_then(|node| node.drain.as_ref()).is_some_and(|drain| drain.done)
+    };
+    eventually("the node is drained", || contacted.nodes(), is_done);
+    wait_until_moved_off(contacted, node);
+}
+
+/// Waits until the volume is healthy without a replica on `node`. A new primary may still be taking over.
+pub(crate) fn wait_until_moved_off(contacted: &Member, node: usize) {
+    let is_elsewhere = |now: &Result<Volume, Status>| {
+        is_healthy(now) && now.as_ref().is_ok_and(|now| !replica_nodes(now).contains(&node))
+    };
+    eventually("all replicas are on other nodes", || volume(contacted), is_elsewhere);
+}
+
+#[test]
+fn drain_completes_under_io_and_across_leader_changes() {
+    let dir = temp_dir();
+    let mut members = cluster(dir.path(), "[rebuild]\nenabled = false\n");
+    let created = create(&members[0], 2).expect("create volume");
+    let subsystem = &created.subsystem_nqn;
+    let primary = use_volume(&members, subsystem, (0, 1));
+    let portal = members[primary].daemon.as_ref().expect("daemon is running").portals()[0];
+    let written = Arc::<AtomicU64>::default();
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| write_steadily(subsystem, portal, Arc::clone(&written)));
+        eventually("a host writes", || written.load(Ordering::Relaxed), |count| *count > 100);
+        drain(&members[2], primary).expect("drain node");
+        writer.join().expect("the writer stops at the switchover");
+    });
+    wait_until_drained(&members[primary], primary);
+    let next = use_volume(&members, subsystem, (1, 2));
+    assert_ne!(next, primary);
+    let rejection = drain(&members[0], next).expect_err("only one node is left");
+    assert_eq!(Reason::from_status(&rejection), Some(Reason::NoSpace), "{rejection}");
+    let rejection = move_to(&members[0], ["a", "b", "c"][primary]).expect_err("the node is draining");
+    assert_eq!(Reason::from_status(&rejection), Some(Reason::NodeDraining), "{rejection}");
+
+    let request = UncordonNodeRequest { name: format!("nodes/{}", ["a", "b", "c"][primary]) };
+    api(&members[0].dir, async |channel| NodeServiceClient::new(channel).uncordon_node(request).await)
+        .expect("uncordon node");
+    drain(&members[0], next).expect("drain node");
+    // The next leader resumes the drain.
+    let leader = members[0].leader();
+    members[leader].kill();
+    members[leader].restart();
+    wait_until_drained(&members[next], next);
+    assert_ne!(use_volume(&members, subsystem, (2, 3)), next);
+}

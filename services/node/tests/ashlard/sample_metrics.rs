@@ -1,0 +1,221 @@
+//! Sample data for the metrics tests.
+
+use std::collections::BTreeMap;
+
+use ashlar_control::ids::{MemberId, NodeId, PoolId};
+use ashlar_control::raft::SnapshotCounts;
+use ashlar_control::state::Pool;
+use ashlar_control_server::metrics::{MemberMetrics, RaftMetrics};
+use ashlar_io::DiskOperation;
+use ashlar_node::api::RequestCounts;
+use ashlar_node::metrics::{CoreSnapshot, LastReload, NodeCounts, Snapshot};
+use ashlar_node::volumes::{
+    ClusterStatus, DeviceStatus, Health, NodeCount, ReplicaStatus, ScrubProgress, ScrubStage, VolumeStatus,
+};
+use ashlar_nvme::Status;
+use ashlar_nvme::ids::{Nqn, Nsid};
+use ashlar_reactor::CoreCounters;
+use ashlar_reactor::latency::{BUCKETS, Histogram};
+use ashlar_reactor::stages::{Direction, Size, Stage, Stages};
+use ashlar_reactor::world::DiskCounts;
+use ashlar_target::target::{CoreMetrics, CoreQueues, Counts, Metrics, NamespaceMetrics};
+use uuid::Uuid;
+
+/// An NQN that needs escaping in a label.
+pub(crate) fn nqn() -> Nqn {
+    Nqn::parse("nqn.2026-01.io.x:a\"b\\c").expect("valid NQN")
+}
+
+/// Returns per-core counters, scaled by `factor`.
+fn counts(factor: u64) -> Counts {
+    let mut buckets = [0; BUCKETS];
+    buckets[1] = 2 * factor;
+    buckets[BUCKETS - 1] = factor;
+    Counts {
+        operations: [1, 2, 3, 4, 5, 6, 7].map(|count| count * factor),
+        bytes: [10, 20, 30, 40, 50, 60, 70].map(|count| count * factor),
+        read_latency: Histogram { buckets, sum_ns: 100_000_000 * factor },
+        write_latency: Histogram::default(),
+        errors: vec![(Status::LBA_OUT_OF_RANGE, 3 * factor), (Status::COMPARE_FAILURE, factor)],
+        in_flight: 9 * factor,
+    }
+}
+
+/// Returns counters as large as those of a volume after years of use.
+pub(crate) fn busy() -> Counts {
+    let latency = Histogram { buckets: [98_765_432_109; BUCKETS], sum_ns: 123_456_789_012_345_678 };
+    Counts {
+        operations: [987_654_321_098; 7],
+        bytes: [98_765_432_109_876; 7],
+        read_latency: latency,
+        write_latency: latency,
+        errors: Vec::new(),
+        in_flight: 128,
+    }
+}
+
+/// The volume's id.
+pub(crate) const VOLUME: Uuid = Uuid::from_u128(3);
+
+/// ID of the volume's pool.
+const POOL: Uuid = Uuid::from_u128(2);
+
+pub(crate) fn volume() -> VolumeStatus {
+    let replica = ReplicaStatus {
+        pool: "b".to_owned(),
+        in_sync: 3,
+        resyncing: 1,
+        offline: 0,
+        done_bytes: 10,
+        total_bytes: 40,
+        bytes_per_s: 5.0,
+        eta_s: Some(6.0),
+        reason: None,
+        degraded_s: Some(90.0),
+    };
+    VolumeStatus {
+        name: "db".to_owned(),
+        id: VOLUME.to_string(),
+        health: Health::Resyncing,
+        provisioned_bytes: 1 << 30,
+        used_bytes: 1 << 22,
+        primary_epoch: 4,
+        replica_count: 2,
+        replicas_in_sync: 1,
+        replicas: vec![replica],
+        corrupted_blocks: 7,
+        repaired_blocks: 6,
+        lost_blocks: 1,
+        arbitrated_blocks: 0,
+        copied_blocks: 0,
+        scrub: ScrubProgress {
+            stage: ScrubStage::Running,
+            done_bytes: 1 << 20,
+            verified_bytes: 1 << 21,
+            bad_blocks: 3,
+            lost_blocks: 2,
+            unread_blocks: 0,
+            started_s: Some(1000),
+            ended_s: Some(900),
+        },
+    }
+}
+
+fn device() -> DeviceStatus {
+    let mut latency = Histogram::default();
+    latency.buckets[0] = 5;
+    DeviceStatus {
+        missing_since_s: None,
+        id: "d".to_owned(),
+        path: "/dev/x".to_owned(),
+        pool: "b".to_owned(),
+        pool_id: POOL,
+        used_bytes: 4096,
+        free_bytes: 8192,
+        journal_writes: 11,
+        metadata_writes: 12,
+        operations: vec![DiskCounts { operation: DiskOperation::Write, latency, failed: 2 }],
+        failure: Some("I/O timed out".to_owned()),
+    }
+}
+
+/// Returns the metrics of a namespace, optionally backed by a volume.
+pub(crate) fn namespace(nsid: u32, volume: Option<Uuid>) -> NamespaceMetrics {
+    let mut sum = counts(1);
+    sum += &counts(10);
+    NamespaceMetrics {
+        subsystem: nqn(),
+        nsid: Nsid(nsid),
+        uuid: Uuid::from_u128(u128::from(nsid)),
+        bytes: 1 << 20,
+        volume,
+        counts: sum,
+    }
+}
+
+fn cluster() -> ClusterStatus {
+    let pool = Pool {
+        node: NodeId(Uuid::from_u128(8)),
+        name: "b".to_owned(),
+        class: "any".to_owned(),
+        capacity_bytes: 100,
+        is_volatile: false,
+        provisioned_bytes: 60,
+    };
+    ClusterStatus {
+        node: Uuid::from_u128(8),
+        name: "left".to_owned(),
+        nodes: NodeCount { ready: 2, unreachable: 1, ..NodeCount::default() },
+        available: 5,
+        unavailable: 1,
+        failovers: 3,
+        pools: BTreeMap::from([(PoolId(POOL), pool)]),
+        credentials: BTreeMap::from([("csi".to_owned(), 1_800_000_000)]),
+    }
+}
+
+/// Returns the Raft metrics of a leader.
+fn raft_metrics() -> RaftMetrics {
+    let mut commits = Histogram { sum_ns: 3_000_000_000, ..Histogram::default() };
+    commits.buckets[3] = 2;
+    RaftMetrics {
+        is_leader: true,
+        term: 4,
+        voters: 3,
+        tolerated_failures: Some(1),
+        lags: BTreeMap::from([(MemberId(2), 5)]),
+        snapshots: SnapshotCounts { sent: 1, received: 2 },
+        commits,
+        ..RaftMetrics::default()
+    }
+}
+
+fn stages(latency: Histogram) -> Stages {
+    let mut stages = Stages::default();
+    *stages.get_mut(Stage::CrossCore, Direction::Write, Size::Medium) = latency;
+    stages
+}
+
+pub(crate) fn snapshot() -> Snapshot {
+    let core = CoreCounters {
+        iterations: 10,
+        enters: 11,
+        submissions: 12,
+        completions: 13,
+        polls: 14,
+        spin_ns: 1_000_000_000,
+        sleep_ns: 2_500_000_000,
+        tasks: 3,
+    };
+    let latency = Histogram { buckets: [1; BUCKETS], sum_ns: 4_000_000 };
+    Snapshot {
+        stages: stages(latency),
+        exemplars: BTreeMap::new(),
+        calls: RequestCounts { calls: [(("VolumeService/CreateVolume", "OK"), 3)].into(), latency },
+        cores: vec![CoreSnapshot { counters: core, busy_ns: 500_000_000 }, CoreSnapshot::default()],
+        target: Metrics {
+            // A memory namespace, the local volume, and a volume whose primary is another node.
+            namespaces: vec![
+                namespace(7, None),
+                namespace(8, Some(VOLUME)),
+                namespace(9, Some(Uuid::from_u128(4))),
+            ],
+            cores: vec![
+                CoreMetrics { queues: CoreQueues { io: 4, admin: 1 }, counts: counts(1) },
+                CoreMetrics { queues: CoreQueues { io: 3, admin: 2 }, counts: counts(10) },
+            ],
+            connections: 11,
+            refused: 5,
+        },
+        volumes: vec![volume()],
+        devices: vec![device()],
+        cluster: Some(cluster()),
+        member: Some(MemberMetrics::Running(Box::new(raft_metrics()))),
+        node: NodeCounts {
+            start_s: 1_700_000_000,
+            reloads_applied: 2,
+            reloads_failed: 1,
+            last_reload: LastReload::Failed,
+        },
+    }
+}

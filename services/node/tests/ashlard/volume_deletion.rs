@@ -1,0 +1,62 @@
+//! Garbage collection of node state for deleted volumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_node::state::{State, StateDirectory};
+use ashlar_proto::v1::DeleteVolumeRequest;
+use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
+use tonic::Status;
+use uuid::Uuid;
+
+use crate::cluster::Member;
+use crate::devices::api;
+use crate::replication::{cluster, create_named, eventually};
+use crate::volumes::temp_dir;
+
+/// Number of volumes that are deleted right after creation.
+const SHORT_LIVED: u32 = 16;
+
+fn delete(member: &Member, name: &str) -> Result<(), Status> {
+    let request = DeleteVolumeRequest { name: format!("volumes/{name}") };
+    api(&member.dir, async |channel| VolumeServiceClient::new(channel).delete_volume(request).await.map(drop))
+}
+
+/// Loads a copy of a running node's state. Returns `None` if the files changed during the copy.
+fn load_state(member: &Member) -> Option<State> {
+    let (state_dir, copy) = (member.dir.join("state"), temp_dir());
+    for file in ["state.changes", "state"] {
+        std::fs::copy(state_dir.join(file), copy.path().join(file)).ok()?;
+    }
+    StateDirectory::lock(copy.path()).and_then(|copy| copy.load()).ok()?
+}
+
+/// Returns the volumes referenced by each non-empty table of the node state.
+fn volumes(state: &State) -> BTreeMap<&'static str, BTreeSet<Uuid>> {
+    let all: [(_, BTreeSet<Uuid>); _] = [
+        ("held", state.cluster_replicas.keys().copied().collect()),
+        ("remembered", state.volume_records.keys().copied().collect()),
+        ("taken", state.takeovers.keys().copied().collect()),
+        ("scrubbed", state.scrubs.keys().copied().collect()),
+        ("to be freed", state.deleted.keys().copied().collect()),
+    ];
+    all.into_iter().filter(|(_, volumes)| !volumes.is_empty()).collect()
+}
+
+#[test]
+fn short_lived_volumes_leave_no_node_state() {
+    let dir = temp_dir();
+    let members = cluster(dir.path(), "");
+    for number in 0..SHORT_LIVED {
+        let name = format!("short-{number}");
+        // Earlier volumes may not have released their space yet.
+        eventually("capacity is available", || create_named(&members[0], &name, 3), Result::is_ok);
+        std::thread::sleep(std::time::Duration::from_millis(u64::from(number) * 10));
+        delete(&members[0], &name).expect("delete volume");
+    }
+    for member in &members {
+        let remaining = || load_state(member).map(|state| volumes(&state));
+        eventually("no volume is referenced", remaining, |remaining| {
+            remaining.as_ref().is_some_and(BTreeMap::is_empty)
+        });
+    }
+}

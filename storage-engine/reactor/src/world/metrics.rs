@@ -1,0 +1,73 @@
+//! Per-core disk latency and error counters.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use ashlar_io::{DiskError, DiskOperation, Instant};
+
+use crate::latency::{Histogram, Latencies};
+use crate::stages::{self, Direction, Stage};
+
+/// Operation types that have separate counters.
+const OPERATIONS: [DiskOperation; 4] =
+    [DiskOperation::Read, DiskOperation::Write, DiskOperation::Flush, DiskOperation::Discard];
+
+#[derive(Debug, Default)]
+struct OperationCounters {
+    latency: Latencies,
+    failed: Cell<u64>,
+}
+
+/// Counters of a disk on one core. Clones share the counters.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Counters(Rc<[OperationCounters; OPERATIONS.len()]>);
+
+/// Metrics for one type of disk operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DiskCounts {
+    /// The operation type.
+    pub operation: DiskOperation,
+    /// Time from submission to completion, including failed operations.
+    pub latency: Histogram,
+    /// Number of failed operations.
+    pub failed: u64,
+}
+
+/// Times one in-flight operation. Canceled operations are not recorded.
+pub(super) struct OperationTimer {
+    counters: Counters,
+    operation: DiskOperation,
+    bytes: usize,
+    start: Instant,
+}
+
+impl Counters {
+    pub(super) fn begin(&self, operation: DiskOperation, bytes: usize) -> OperationTimer {
+        OperationTimer { counters: self.clone(), operation, bytes, start: crate::now() }
+    }
+
+    pub(super) fn counts(&self) -> Vec<DiskCounts> {
+        let operations = OPERATIONS.into_iter().zip(self.0.iter());
+        let counts = operations.map(|(operation, counters)| DiskCounts {
+            operation,
+            latency: counters.latency.snapshot(),
+            failed: counters.failed.get(),
+        });
+        counts.collect()
+    }
+}
+
+impl OperationTimer {
+    pub(super) fn end(self, result: &Result<(), DiskError>) {
+        let elapsed = crate::now().since(self.start);
+        match self.operation {
+            DiskOperation::Read => stages::record(Stage::Device, Direction::Read, self.bytes, elapsed),
+            DiskOperation::Write => stages::record(Stage::Device, Direction::Write, self.bytes, elapsed),
+            _ => {}
+        }
+        if let Some(counters) = self.counters.0.get(self.operation as usize) {
+            counters.latency.record(elapsed);
+            counters.failed.set(counters.failed.get() + u64::from(result.is_err()));
+        }
+    }
+}

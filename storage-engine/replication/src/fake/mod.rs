@@ -1,0 +1,207 @@
+//! Fakes for unit tests: a virtual-time world, in-memory replicas and an in-memory membership service.
+
+pub(crate) mod peer;
+pub(crate) mod world;
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
+use ashlar_store::lane::ReadData;
+use ashlar_store::{Blocks, SegmentId};
+use uuid::Uuid;
+
+pub(crate) use peer::{Behavior, MemoryPeer};
+pub(crate) use world::{Bytes, SharedBytes, TestWorld};
+
+use crate::layout::Layout;
+use crate::membership::{InSyncSet, Membership, MembershipEpoch, MembershipError, RemovalReason, ReplicaId};
+use crate::recovery::OpenError;
+use crate::shard::{Limits, Shard};
+use crate::volume::{OpenSegment, Volume};
+
+pub(crate) struct MemoryMembership {
+    world: TestWorld,
+    pub(crate) set: RefCell<InSyncSet>,
+    /// Latency of each request.
+    pub(crate) delay: Cell<Duration>,
+    /// Number of upcoming requests that fail as unavailable.
+    pub(crate) outages: Cell<u32>,
+    /// Number of upcoming requests that commit but lose their response.
+    pub(crate) lost_replies: Cell<u32>,
+}
+
+impl MemoryMembership {
+    async fn compare_and_set(
+        &self,
+        expected_epoch: MembershipEpoch,
+        change: impl FnOnce(&mut Vec<ReplicaId>) -> Result<(), MembershipError>,
+    ) -> Result<InSyncSet, MembershipError> {
+        self.world.sleep(self.delay.get()).await;
+        if self.outages.get() > 0 {
+            self.outages.set(self.outages.get() - 1);
+            return Err(MembershipError::Unavailable("injected fault".to_owned()));
+        }
+        let mut set = self.set.borrow_mut();
+        if set.epoch != expected_epoch {
+            return Err(MembershipError::Stale(set.clone()));
+        }
+        change(&mut set.members)?;
+        set.epoch.0 += 1;
+        if self.lost_replies.get() > 0 {
+            self.lost_replies.set(self.lost_replies.get() - 1);
+            return Err(MembershipError::Unavailable("the reply was lost".to_owned()));
+        }
+        Ok(set.clone())
+    }
+}
+
+impl Membership for MemoryMembership {
+    async fn remove(
+        &self,
+        _segment: SegmentId,
+        expected_epoch: MembershipEpoch,
+        replica: ReplicaId,
+        _fault: &RemovalReason,
+    ) -> Result<InSyncSet, MembershipError> {
+        self.compare_and_set(expected_epoch, |members| {
+            if members[..] == [replica] {
+                return Err(MembershipError::LastMember(replica));
+            }
+            members.retain(|member| *member != replica);
+            Ok(())
+        })
+        .await
+    }
+
+    async fn add(
+        &self,
+        _segment: SegmentId,
+        expected_epoch: MembershipEpoch,
+        replica: ReplicaId,
+    ) -> Result<InSyncSet, MembershipError> {
+        self.compare_and_set(expected_epoch, |members| {
+            if !members.contains(&replica) {
+                members.push(replica);
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+pub(crate) type TestVolume = Volume<TestWorld, MemoryPeer, MemoryMembership>;
+
+/// A volume of one segment with one shard, and its replicas.
+pub(crate) struct Mirror {
+    pub(crate) world: TestWorld,
+    pub(crate) membership: Rc<MemoryMembership>,
+    pub(crate) peers: Vec<Rc<MemoryPeer>>,
+    pub(crate) epoch: Cell<u32>,
+}
+
+pub(crate) fn replica(index: usize) -> ReplicaId {
+    ReplicaId(Uuid::from_u128(index as u128 + 1))
+}
+
+pub(crate) fn segment() -> SegmentId {
+    SegmentId { volume: Uuid::from_u128(77), index: 0 }
+}
+
+pub(crate) fn blocks(first: u32, count: u32) -> Blocks {
+    Blocks::new(first, count).expect("block range fits in an extent")
+}
+
+impl Mirror {
+    pub(crate) fn new(world: &TestWorld, replicas: usize) -> Self {
+        let members = (0..replicas).map(replica).collect();
+        Self {
+            world: world.clone(),
+            membership: Rc::new(MemoryMembership {
+                world: world.clone(),
+                set: RefCell::new(InSyncSet { epoch: MembershipEpoch(1), members }),
+                delay: Cell::new(Duration::from_millis(1)),
+                outages: Cell::new(0),
+                lost_replies: Cell::new(0),
+            }),
+            peers: (0..replicas).map(|_| MemoryPeer::new(world, segment())).collect(),
+            epoch: Cell::new(0),
+        }
+    }
+
+    /// Opens the volume under the next epoch with only the `available` replicas.
+    pub(crate) async fn open_with(&self, available: &[usize]) -> Result<TestVolume, OpenError> {
+        self.epoch.set(self.epoch.get() + 1);
+        let peers = available.iter().map(|&index| (replica(index), Rc::clone(&self.peers[index]))).collect();
+        let open =
+            OpenSegment { index: 0, set: self.membership.set.borrow().clone(), shards: vec![(0, peers)] };
+        let layout = Layout::new(64 << 20, 64 << 20, 1).expect("valid layout");
+        let volume = (segment().volume, layout);
+        let options = (self.epoch.get(), Limits::default());
+        Volume::open(self.world.clone(), volume, options, &self.membership, vec![open]).await
+    }
+
+    pub(crate) async fn open(&self) -> TestVolume {
+        let all: Vec<usize> = (0..self.peers.len()).collect();
+        self.open_with(&all).await.expect("open volume")
+    }
+
+    pub(crate) fn members(&self) -> Vec<ReplicaId> {
+        self.membership.set.borrow().members.clone()
+    }
+
+    pub(crate) async fn resync(&self, volume: &TestVolume, index: usize) {
+        let peers = vec![(0, Rc::clone(&self.peers[index]))];
+        volume.resync(0, replica(index), peers).await.expect("resync replica");
+    }
+
+    /// Asserts that all in-sync replicas agree on the first byte of a block, and returns that byte.
+    pub(crate) fn agreed_byte(&self, extent: u32, block: u32) -> u8 {
+        let bytes: Vec<u8> = self
+            .members()
+            .into_iter()
+            .map(|member| {
+                let index = (0..self.peers.len()).find(|&index| replica(index) == member);
+                self.peers[index.expect("a known replica")].first_byte(extent, block)
+            })
+            .collect();
+        assert!(bytes.windows(2).all(|pair| pair[0] == pair[1]), "block {block} of {extent}: {bytes:?}");
+        bytes[0]
+    }
+}
+
+pub(crate) type TestShard = Shard<TestWorld, MemoryPeer>;
+
+pub(crate) fn shard(volume: &TestVolume) -> TestShard {
+    volume.shard(0, 0).expect("shard is open").clone()
+}
+
+pub(crate) async fn data(world: &TestWorld, count: u32, fill: u8) -> SharedBytes {
+    let mut buffer = world.buffer(count as usize).await;
+    buffer.fill(fill);
+    buffer.freeze()
+}
+
+pub(crate) async fn write(world: &TestWorld, shard: &TestShard, extent: u32, range: Blocks, fill: u8) {
+    let data = data(world, range.count(), fill).await;
+    shard.write(extent, range, data).await.expect("write blocks");
+}
+
+pub(crate) fn first_byte(data: ReadData<Bytes>) -> u8 {
+    match data {
+        ReadData::Zeroes => 0,
+        ReadData::Buffer(buffer) => {
+            assert!(buffer.chunks(BLOCK_BYTES).all(|block| block[0] == block[BLOCK_BYTES - 1]));
+            buffer[0]
+        }
+    }
+}
+
+/// Asserts that a property holds normally and is violated when `bug` is injected.
+pub(crate) fn assert_detects(bug: Bug, property: impl AsyncFn(&TestWorld) -> bool) {
+    let world = TestWorld::default();
+    assert!(world.run(property(&world)), "property is violated without an injected bug");
+    let world = TestWorld::with_bug(bug);
+    assert!(!world.run(property(&world)), "injected bug {bug} was not detected");
+}

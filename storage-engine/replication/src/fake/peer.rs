@@ -1,0 +1,373 @@
+//! An in-memory replica with injectable errors, hangs, latency and corruption.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::sync::Notify;
+use ashlar_io::{BLOCK_BYTES, Instant, World};
+use ashlar_store::lane::{BufferSource, ExtentReport, Origin, ReadData, TailKind, TailRecord, Verdict};
+use ashlar_store::{Blocks, Checksum, Checksummer, EXTENT_BLOCKS, ExtentId, SegmentId, Version};
+
+use super::world::{Bytes, SharedBytes, TestWorld};
+use crate::digest::{self, Digest};
+use crate::peer::{Condition, Peer, PeerError, ReplicaReport, Update, UpdateKind};
+
+/// How the fake responds to requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Behavior {
+    Healthy,
+    /// Fails this many requests with a transient error.
+    TransientErrors(u32),
+    Stopped,
+    Hangs,
+}
+
+struct Extent {
+    sums: Box<[Checksum; EXTENT_BLOCKS as usize]>,
+    bytes: BTreeMap<u32, Vec<u8>>,
+    last: Version,
+}
+
+pub(crate) struct MemoryPeer {
+    world: TestWorld,
+    segment: SegmentId,
+    extents: RefCell<BTreeMap<u32, Extent>>,
+    tail: RefCell<Vec<TailRecord>>,
+    pub(crate) committed: Cell<Version>,
+    pub(crate) base: Cell<Option<Version>>,
+    pub(crate) single: Cell<bool>,
+    pub(crate) condition: Cell<Condition>,
+    pub(crate) behavior: Cell<Behavior>,
+    pub(crate) delay: Cell<Duration>,
+    pub(crate) capacity: Cell<usize>,
+    /// Whether running out of capacity is reported as a full file system.
+    pub(crate) is_sparse: Cell<bool>,
+    pub(crate) suspect: Cell<bool>,
+    pub(crate) is_volatile: Cell<bool>,
+    /// Whether the lease has expired. Cleared by a successful renewal.
+    pub(crate) lease_expired: Cell<bool>,
+    pub(crate) flushes: Cell<u32>,
+    pub(crate) reads: Cell<u32>,
+    /// Number of upcoming reads that report a spurious checksum mismatch.
+    pub(crate) misreads: Cell<u32>,
+    /// Notified when the behavior changes.
+    changed: Notify,
+    /// Ranges with updates in flight, used to assert that they never overlap.
+    in_flight: RefCell<Vec<(u32, Blocks)>>,
+    sequences: RefCell<BTreeSet<u64>>,
+}
+
+impl MemoryPeer {
+    pub(crate) fn new(world: &TestWorld, segment: SegmentId) -> Rc<Self> {
+        Rc::new(Self {
+            world: world.clone(),
+            segment,
+            extents: RefCell::default(),
+            tail: RefCell::default(),
+            committed: Cell::default(),
+            base: Cell::default(),
+            single: Cell::default(),
+            condition: Cell::new(Condition::Intact),
+            behavior: Cell::new(Behavior::Healthy),
+            delay: Cell::default(),
+            capacity: Cell::new(usize::MAX),
+            is_sparse: Cell::default(),
+            suspect: Cell::default(),
+            is_volatile: Cell::default(),
+            lease_expired: Cell::default(),
+            flushes: Cell::default(),
+            reads: Cell::default(),
+            misreads: Cell::default(),
+            changed: Notify::new(),
+            in_flight: RefCell::default(),
+            sequences: RefCell::default(),
+        })
+    }
+
+    pub(crate) fn set_behavior(&self, behavior: Behavior) {
+        self.behavior.set(behavior);
+        self.changed.notify_all();
+    }
+
+    /// Silently flips one bit in a block.
+    pub(crate) fn corrupt(&self, extent: u32, block: u32) {
+        let mut extents = self.extents.borrow_mut();
+        let bytes = extents.get_mut(&extent).and_then(|extent| extent.bytes.get_mut(&block));
+        bytes.expect("block has data")[17] ^= 0x40;
+    }
+
+    /// Overwrites a block without a journal record or checksum update.
+    pub(crate) fn write_unjournaled(&self, extent: u32, block: u32, fill: u8) {
+        let mut extents = self.extents.borrow_mut();
+        let stored = extents.get_mut(&extent).expect("extent is allocated");
+        stored.bytes.insert(block, vec![fill; BLOCK_BYTES]);
+    }
+
+    /// Simulates a lost journal record by giving the block a stale checksum.
+    pub(crate) fn lose_record(&self, extent: u32, block: u32) {
+        let mut extents = self.extents.borrow_mut();
+        let stored = extents.get_mut(&extent).expect("extent is allocated");
+        stored.sums[block as usize] = Checksum(77);
+    }
+
+    /// Marks the block's checksum as lost.
+    pub(crate) fn lose_checksum(&self, extent: u32, block: u32) {
+        let mut extents = self.extents.borrow_mut();
+        let stored = extents.get_mut(&extent).expect("extent is allocated");
+        stored.sums[block as usize] = Checksum::LOST;
+    }
+
+    /// Returns the first byte of a block without verifying it.
+    pub(crate) fn first_byte(&self, extent: u32, block: u32) -> u8 {
+        let extents = self.extents.borrow();
+        let Some(stored) = extents.get(&extent) else { return 0 };
+        if !stored.sums[block as usize].has_data() {
+            return 0;
+        }
+        stored.bytes.get(&block).map_or(0, |bytes| bytes[0])
+    }
+
+    pub(crate) fn has_extent(&self, extent: u32) -> bool {
+        self.extents.borrow().contains_key(&extent)
+    }
+
+    /// Returns the sequence numbers applied so far.
+    pub(crate) fn sequences(&self) -> Vec<u64> {
+        self.sequences.borrow().iter().copied().collect()
+    }
+
+    async fn inject_faults(&self) -> Result<(), PeerError> {
+        if !self.delay.get().is_zero() {
+            self.world.sleep(self.delay.get()).await;
+        }
+        loop {
+            match self.behavior.get() {
+                Behavior::Healthy => return Ok(()),
+                Behavior::TransientErrors(0) => {
+                    self.behavior.set(Behavior::Healthy);
+                }
+                Behavior::TransientErrors(remaining) => {
+                    self.behavior.set(Behavior::TransientErrors(remaining - 1));
+                    return Err(PeerError::Device { cause: "injected transient error".to_owned() });
+                }
+                Behavior::Stopped => return Err(PeerError::Stopped { cause: "injected fault".to_owned() }),
+                Behavior::Hangs => self.changed.notified().await,
+            }
+        }
+    }
+
+    fn sums(&self, extent: u32) -> Box<[Checksum; EXTENT_BLOCKS as usize]> {
+        let extents = self.extents.borrow();
+        let stored = extents.get(&extent).map(|extent| extent.sums.clone());
+        stored.unwrap_or_else(|| Box::new([Checksum::UNWRITTEN; EXTENT_BLOCKS as usize]))
+    }
+
+    fn identity(&self, extent: u32) -> ExtentId {
+        ExtentId { segment: self.segment, index: extent }
+    }
+
+    fn apply_now(&self, update: &Update<SharedBytes>) -> Result<(), PeerError> {
+        let mut extents = self.extents.borrow_mut();
+        let full = extents.len() >= self.capacity.get();
+        let kind = match &update.kind {
+            UpdateKind::Write { blocks, checksums, data } => {
+                if full && !extents.contains_key(&update.extent) {
+                    return Err(match self.is_sparse.get() {
+                        true => PeerError::Full { cause: "injected fault".to_owned() },
+                        false => PeerError::NoSpace { extent: update.extent },
+                    });
+                }
+                let extent = extents.entry(update.extent).or_insert_with(|| Extent {
+                    sums: Box::new([Checksum::UNWRITTEN; EXTENT_BLOCKS as usize]),
+                    bytes: BTreeMap::new(),
+                    last: update.version,
+                });
+                extent.last = extent.last.max(update.version);
+                let content = data.chunks(BLOCK_BYTES).zip(checksums);
+                for (block, (bytes, sum)) in (blocks.first()..).zip(content) {
+                    extent.sums[block as usize] = *sum;
+                    extent.bytes.insert(block, bytes.to_vec());
+                }
+                let sums = checksums.iter().map(|sum| (*sum, Verdict::Valid)).collect();
+                TailKind::Write { blocks: *blocks, checksums: sums }
+            }
+            UpdateKind::Zero(blocks) => {
+                if let Some(extent) = extents.get_mut(&update.extent) {
+                    extent.last = extent.last.max(update.version);
+                    extent.sums[blocks.indices()].fill(Checksum::ZERO);
+                }
+                TailKind::Zero { blocks: *blocks }
+            }
+            UpdateKind::Free => {
+                extents.remove(&update.extent);
+                TailKind::Free
+            }
+            UpdateKind::Empty => TailKind::Empty,
+        };
+        if update.origin == Origin::Shard {
+            assert!(
+                self.sequences.borrow_mut().insert(update.version.sequence),
+                "sequence number applied twice"
+            );
+            self.tail.borrow_mut().push(TailRecord {
+                extent: update.extent,
+                version: update.version,
+                origin: update.origin,
+                kind,
+            });
+        }
+        Ok(())
+    }
+}
+
+impl Peer<TestWorld> for MemoryPeer {
+    async fn report(&self) -> Result<ReplicaReport, PeerError> {
+        let committed = self.committed.get();
+        let extents = self.extents.borrow();
+        let report = |(&index, extent): (&u32, &Extent)| ExtentReport {
+            index,
+            last: extent.last,
+            suspect: self.suspect.get(),
+        };
+        let tail = self.tail.borrow();
+        Ok(ReplicaReport {
+            condition: self.condition.get(),
+            committed,
+            base: self.base.get(),
+            single: self.single.get(),
+            tail: tail.iter().filter(|record| record.version > committed).cloned().collect(),
+            extents: extents.iter().map(report).collect(),
+        })
+    }
+
+    async fn apply(&self, update: &Update<SharedBytes>) -> Result<(), PeerError> {
+        let blocks = match &update.kind {
+            UpdateKind::Write { blocks, .. } | UpdateKind::Zero(blocks) => Some(*blocks),
+            UpdateKind::Free => Some(Blocks::ALL),
+            UpdateKind::Empty => None,
+        };
+        if let Some(blocks) = blocks {
+            let mut in_flight = self.in_flight.borrow_mut();
+            let overlaps =
+                in_flight.iter().any(|(extent, other)| *extent == update.extent && other.overlaps(blocks));
+            assert!(!overlaps, "overlapping updates are in flight");
+            in_flight.push((update.extent, blocks));
+        }
+        let ready = self.inject_faults().await;
+        if let Some(blocks) = blocks {
+            let mut in_flight = self.in_flight.borrow_mut();
+            let index = in_flight.iter().position(|flight| *flight == (update.extent, blocks));
+            in_flight.swap_remove(index.expect("update is in flight"));
+        }
+        ready?;
+        self.apply_now(update)
+    }
+
+    async fn read(
+        &self,
+        extent: u32,
+        blocks: Blocks,
+        memory: BufferSource<Bytes>,
+    ) -> Result<ReadData<Bytes>, PeerError> {
+        self.reads.set(self.reads.get() + 1);
+        if let BufferSource::Pool = memory {
+            drop(self.world.buffer(1).await);
+        }
+        self.inject_faults().await?;
+        if let Some(remaining) = self.misreads.get().checked_sub(1) {
+            self.misreads.set(remaining);
+            return Err(PeerError::Mismatch {
+                extent,
+                blocks: blocks.indices().map(|index| index as u32).collect(),
+                suspect: false,
+            });
+        }
+        let sums = self.sums(extent);
+        if sums[blocks.indices()].iter().all(|sum| !sum.has_data()) {
+            return Ok(ReadData::Zeroes);
+        }
+        let (buffer, sums) = self.read_unverified(extent, blocks).await?;
+        let checksummer = Checksummer::new(self.identity(extent));
+        let found = checksummer.checksums(blocks.first(), &buffer);
+        let bad: Vec<u32> = (blocks.first()..)
+            .zip(found.zip(&sums))
+            .filter(|(_, (found, sum))| sum.has_data() && found != *sum)
+            .map(|(block, _)| block)
+            .collect();
+        if bad.is_empty() {
+            return Ok(ReadData::Buffer(buffer));
+        }
+        Err(PeerError::Mismatch { extent, blocks: bad, suspect: self.suspect.get() })
+    }
+
+    async fn read_unverified(
+        &self,
+        extent: u32,
+        blocks: Blocks,
+    ) -> Result<(Bytes, Vec<Checksum>), PeerError> {
+        let mut buffer = self.world.buffer(blocks.count() as usize).await;
+        buffer.fill(0);
+        let sums = self.sums(extent);
+        if let Some(stored) = self.extents.borrow().get(&extent) {
+            for (block, bytes) in (blocks.first()..).zip(buffer.chunks_mut(BLOCK_BYTES)) {
+                if let (true, Some(found)) = (sums[block as usize].has_data(), stored.bytes.get(&block)) {
+                    bytes.copy_from_slice(found);
+                }
+            }
+        }
+        Ok((buffer, sums[blocks.indices()].to_vec()))
+    }
+
+    async fn checksums(&self, extent: u32) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
+        self.inject_faults().await?;
+        Ok(self.sums(extent))
+    }
+
+    async fn digest(&self, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
+        digest::compute(self, extent, blocks).await
+    }
+
+    fn set_committed(&self, version: Version) {
+        self.committed.set(version.max(self.committed.get()));
+    }
+
+    async fn set_base(&self, base: Option<Version>) -> Result<(), PeerError> {
+        self.inject_faults().await?;
+        self.base.set(base);
+        Ok(())
+    }
+
+    async fn set_single(&self, single: bool) -> Result<(), PeerError> {
+        self.inject_faults().await?;
+        self.single.set(single);
+        Ok(())
+    }
+
+    async fn flush(&self) -> Result<(), PeerError> {
+        self.inject_faults().await?;
+        self.flushes.set(self.flushes.get() + 1);
+        Ok(())
+    }
+
+    async fn delete(&self) -> Result<(), PeerError> {
+        self.extents.borrow_mut().clear();
+        self.tail.borrow_mut().clear();
+        Ok(())
+    }
+
+    fn volatile(&self) -> bool {
+        self.is_volatile.get()
+    }
+
+    fn has_lease(&self, _now: Instant) -> bool {
+        !self.lease_expired.get()
+    }
+
+    async fn renew_lease(&self) -> Result<(), PeerError> {
+        self.inject_faults().await?;
+        self.lease_expired.set(false);
+        Ok(())
+    }
+}

@@ -1,0 +1,200 @@
+//! Pure functions that find a shard's in-doubt blocks and the replica with the newest data for each.
+//!
+//! A block's version on a replica is that of its newest uncommitted record with valid data, or else the replica's
+//! commit watermark. The highest version wins (PROTOCOL S1, R8). An acknowledged write is never discarded, because on
+//! every replica it is either a valid uncommitted record or below the watermark.
+
+use std::collections::BTreeMap;
+
+use ashlar_store::lane::{Origin, TailKind, Verdict};
+use ashlar_store::{Blocks, EXTENT_BLOCKS, Version};
+
+use crate::peer::ReplicaReport;
+
+/// The blocks of an extent that are in doubt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct InDoubtBlocks(Box<[bool; EXTENT_BLOCKS as usize]>);
+
+impl InDoubtBlocks {
+    fn new() -> Self {
+        Self(Box::new([false; EXTENT_BLOCKS as usize]))
+    }
+
+    fn add(&mut self, blocks: Blocks) {
+        self.0[blocks.indices()].fill(true);
+    }
+
+    pub(crate) fn contains(&self, block: u32) -> bool {
+        self.0.get(block as usize).copied().unwrap_or(false)
+    }
+
+    pub(crate) fn is_all(&self) -> bool {
+        self.0.iter().all(|&in_doubt| in_doubt)
+    }
+}
+
+/// The kinds of records that put a block in doubt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// All uncommitted records.
+    All,
+    /// Writes only. Used by an injected bug.
+    WritesOnly,
+}
+
+/// Returns the in-doubt blocks of a shard, by extent.
+pub(crate) fn find_blocks<'a>(
+    reports: impl IntoIterator<Item = &'a ReplicaReport>,
+    scope: Scope,
+) -> BTreeMap<u32, InDoubtBlocks> {
+    let mut extents = BTreeMap::new();
+    for record in reports.into_iter().flat_map(|report| &report.tail) {
+        let blocks = match &record.kind {
+            TailKind::Write { blocks, .. } => *blocks,
+            TailKind::Zero { blocks } if scope == Scope::All => *blocks,
+            TailKind::Free if scope == Scope::All => Blocks::ALL,
+            _ => continue,
+        };
+        extents.entry(record.extent).or_insert_with(InDoubtBlocks::new).add(blocks);
+    }
+    extents
+}
+
+/// The version of each block of an extent on one replica, or `None` if the data is corrupt.
+pub(crate) type BlockVersions = Vec<Option<Version>>;
+
+/// Returns the block versions of `extent` according to `report`.
+pub(crate) fn block_versions(report: &ReplicaReport, extent: u32) -> BlockVersions {
+    let mut versions = vec![Some(report.committed); EXTENT_BLOCKS as usize];
+    let mut records: Vec<_> = report.tail.iter().filter(|record| record.extent == extent).collect();
+    records.sort_by_key(|record| record.version);
+    for record in records {
+        match &record.kind {
+            TailKind::Write { blocks, checksums: sums } => {
+                for (block, (_, verdict)) in versions[blocks.indices()].iter_mut().zip(sums) {
+                    match verdict {
+                        Verdict::Valid => *block = Some(record.version),
+                        Verdict::NotLanded => {}
+                        Verdict::Corrupt => *block = None,
+                    }
+                }
+            }
+            TailKind::Zero { blocks } => versions[blocks.indices()].fill(Some(record.version)),
+            TailKind::Free => versions.fill(Some(record.version)),
+            TailKind::Empty => {}
+        }
+    }
+    versions
+}
+
+/// Returns the indices of the replicas that have valid data for `block`, newest first.
+pub(crate) fn rank_replicas(versions: &[BlockVersions], block: u32) -> Vec<usize> {
+    let version_on = |index: usize| versions[index].get(block as usize).copied().flatten();
+    let mut order: Vec<usize> = (0..versions.len()).filter(|&index| version_on(index).is_some()).collect();
+    order.sort_by_key(|&index| (std::cmp::Reverse(version_on(index)), index));
+    order
+}
+
+/// Returns the highest sequence number up to which a replica has every update.
+///
+/// Numbers skipped at an epoch change are not gaps (PROTOCOL R15): a replica with a record of the new epoch took part
+/// in that epoch's recovery and has all its earlier records.
+pub(crate) fn contiguous_end(report: &ReplicaReport) -> u64 {
+    let records = report.tail.iter().filter(|record| record.origin == Origin::Shard);
+    let mut versions: Vec<Version> = records.map(|record| record.version).collect();
+    versions.sort_unstable();
+    let continues = |end: Version, next: Version| next.epoch > end.epoch || next.sequence == end.sequence + 1;
+    versions
+        .into_iter()
+        .fold(report.committed, |end, next| if continues(end, next) { next } else { end })
+        .sequence
+}
+
+/// Returns the highest epoch and sequence number that appear anywhere in `report`.
+pub(crate) fn highest_version(report: &ReplicaReport) -> Version {
+    let tail = report.tail.iter().map(|record| record.version);
+    let extents = report.extents.iter().map(|extent| extent.last);
+    tail.chain(extents).chain(report.base).fold(report.committed, |highest, version| Version {
+        epoch: highest.epoch.max(version.epoch),
+        sequence: highest.sequence.max(version.sequence),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_store::Checksum;
+    use ashlar_store::lane::TailRecord;
+
+    use super::*;
+
+    fn version(sequence: u64) -> Version {
+        Version { epoch: 1, sequence }
+    }
+
+    fn write(sequence: u64, block: u32, verdict: Verdict) -> TailRecord {
+        let blocks = Blocks::new(block, 1).expect("block range fits in an extent");
+        let kind = TailKind::Write { blocks, checksums: vec![(Checksum(7), verdict)] };
+        TailRecord { extent: 0, version: version(sequence), origin: Origin::Shard, kind }
+    }
+
+    fn report(committed: u64, tail: Vec<TailRecord>) -> ReplicaReport {
+        ReplicaReport { committed: version(committed), tail, ..ReplicaReport::blank() }
+    }
+
+    fn newest(reports: &[ReplicaReport], block: u32) -> Option<usize> {
+        let versions: Vec<_> = reports.iter().map(|report| block_versions(report, 0)).collect();
+        rank_replicas(&versions, block).first().copied()
+    }
+
+    #[test]
+    fn the_newest_version_with_valid_data_wins() {
+        let behind = report(4, vec![write(5, 3, Verdict::Valid)]);
+        let ahead = report(4, vec![write(5, 3, Verdict::NotLanded), write(6, 3, Verdict::Valid)]);
+        assert_eq!(newest(&[behind.clone(), ahead], 3), Some(1));
+        let torn = report(4, vec![write(5, 3, Verdict::Corrupt), write(6, 3, Verdict::Corrupt)]);
+        assert_eq!(newest(&[torn, behind], 3), Some(1));
+    }
+
+    #[test]
+    fn watermark_covers_older_versions() {
+        let missing_write = report(4, vec![write(5, 3, Verdict::NotLanded)]);
+        let committed = report(6, vec![]);
+        assert_eq!(newest(&[missing_write, committed], 3), Some(1));
+    }
+
+    #[test]
+    fn zeroes_count_like_writes() {
+        let zero = TailRecord {
+            extent: 0,
+            version: version(6),
+            origin: Origin::Shard,
+            kind: TailKind::Zero { blocks: Blocks::ALL },
+        };
+        let zeroed = report(4, vec![zero, write(7, 0, Verdict::NotLanded)]);
+        let older = report(4, vec![write(5, 0, Verdict::Valid)]);
+        let reports = [older, zeroed];
+        assert_eq!(newest(&reports, 0), Some(1));
+        assert!(find_blocks(&reports, Scope::All)[&0].is_all());
+        assert!(!find_blocks(&reports, Scope::WritesOnly)[&0].contains(1));
+    }
+
+    #[test]
+    fn carried_forward_record_does_not_hide_newer_one() {
+        let carried = TailRecord {
+            extent: 0,
+            version: version(5),
+            origin: Origin::Shard,
+            kind: TailKind::Zero { blocks: Blocks::ALL },
+        };
+        let kept = report(4, vec![write(7, 3, Verdict::Valid), carried.clone()]);
+        let missing_write = report(4, vec![carried, write(6, 3, Verdict::Valid)]);
+        assert_eq!(newest(&[missing_write, kept], 3), Some(1));
+    }
+
+    #[test]
+    fn contiguous_end_stops_at_first_gap() {
+        let with_gap = report(4, vec![write(5, 0, Verdict::Valid), write(7, 0, Verdict::Valid)]);
+        assert_eq!(contiguous_end(&with_gap), 5);
+        assert_eq!(highest_version(&with_gap).sequence, 7);
+    }
+}

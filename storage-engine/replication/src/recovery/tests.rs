@@ -1,0 +1,276 @@
+//! Tests of shard recovery after a crash.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{Buffer, Bug, World};
+use ashlar_store::lane::{Order, Origin};
+use ashlar_store::{Blocks, Checksummer, ExtentId, Version};
+
+use crate::fake::{
+    Behavior, Mirror, TestWorld, assert_detects, blocks, first_byte, replica, segment, shard, write,
+};
+use crate::peer::{Condition, Peer, Update, UpdateKind};
+use crate::recovery::OpenError;
+
+const MS: Duration = Duration::from_millis(1);
+
+/// Simulates an update that reached only one replica before a crash.
+async fn apply_to_one(
+    mirror: &Mirror,
+    index: usize,
+    sequence: u64,
+    kind: UpdateKind<crate::fake::SharedBytes>,
+) {
+    let version = Version { epoch: mirror.epoch.get(), sequence };
+    let update = Update { extent: 0, version, origin: Origin::Shard, order: Order::Parallel, kind };
+    mirror.peers[index].apply(&update).await.expect("apply update");
+}
+
+async fn write_update(world: &TestWorld, range: Blocks, fill: u8) -> UpdateKind<crate::fake::SharedBytes> {
+    let mut buffer = world.buffer(range.count() as usize).await;
+    buffer.fill(fill);
+    let checksummer = Checksummer::new(ExtentId { segment: segment(), index: 0 });
+    let checksums = checksummer.checksums(range.first(), &buffer).collect();
+    UpdateKind::Write { blocks: range, checksums, data: buffer.freeze() }
+}
+
+#[test]
+fn partially_replicated_writes_are_equalized_on_open() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 3);
+        let volume = mirror.open().await;
+        write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
+        drop(volume);
+        apply_to_one(&mirror, 1, 2, write_update(&world, blocks(2, 3), 2).await).await;
+        apply_to_one(&mirror, 2, 3, UpdateKind::Zero(blocks(6, 1))).await;
+        let volume = mirror.open().await;
+        let found: Vec<u8> = (0..8).map(|block| mirror.agreed_byte(0, block)).collect();
+        assert_eq!(found, [1, 1, 2, 2, 2, 1, 0, 1]);
+        assert_eq!(shard(&volume).counters().equalized.get(), 4);
+        let committed = shard(&volume).committed();
+        assert!(committed.epoch == 2 && committed.sequence > 3, "sequence continues in the new epoch");
+    });
+}
+
+#[test]
+fn clean_shard_opens_without_writing() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        let volume = mirror.open().await;
+        write(&world, &shard(&volume), 0, blocks(0, 1), 1).await;
+        shard(&volume).flush().await.expect("flush");
+        drop(volume);
+        let epochs = || mirror.peers.iter().map(|peer| peer.committed.get().epoch).collect::<Vec<_>>();
+        drop(mirror.open().await);
+        assert_eq!(epochs(), [1, 1]);
+        apply_to_one(&mirror, 1, 2, write_update(&world, blocks(2, 1), 2).await).await;
+        drop(mirror.open().await);
+        assert_eq!(epochs(), [3, 3], "in-doubt write forces a commit in the new epoch");
+    });
+}
+
+#[test]
+fn watermark_does_not_advance_until_equalization_completes() {
+    assert_detects(Bug::CommitBeforeEqual, async |world| {
+        let mirror = Rc::new(Mirror::new(world, 2));
+        drop(mirror.open().await);
+        apply_to_one(&mirror, 0, 1, write_update(world, blocks(2, 1), 2).await).await;
+        apply_to_one(&mirror, 0, 2, write_update(world, blocks(8, 1), 3).await).await;
+        mirror.peers.iter().for_each(|peer| peer.delay.set(MS));
+        let (opening, opened) = (Rc::clone(&mirror), Rc::new(Cell::new(false)));
+        let done = Rc::clone(&opened);
+        world.spawn(async move {
+            let _volume = opening.open().await;
+            done.set(true);
+        });
+        let mut in_doubt = true;
+        while !opened.get() {
+            world.sleep(MS / 2).await;
+            let equal = mirror.peers[1].first_byte(0, 8) == 3;
+            let committed = mirror.peers.iter().any(|peer| peer.committed.get().sequence >= 2);
+            in_doubt &= equal || !committed;
+        }
+        assert_eq!((mirror.agreed_byte(0, 2), mirror.agreed_byte(0, 8)), (2, 3));
+        in_doubt
+    });
+}
+
+#[test]
+fn open_tolerates_hang_during_checksum_request() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        drop(mirror.open().await);
+        apply_to_one(&mirror, 0, 1, write_update(&world, blocks(2, 1), 2).await).await;
+        mirror.peers[0].delay.set(MS);
+        let peer = Rc::clone(&mirror.peers[0]);
+        let task = world.clone();
+        world.spawn(async move {
+            task.sleep(MS / 2).await;
+            peer.set_behavior(Behavior::Hangs);
+        });
+        let _volume = mirror.open().await;
+        assert_eq!(mirror.members(), [replica(1)]);
+    });
+}
+
+#[test]
+fn a_free_that_reached_one_replica_frees_all() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        let volume = mirror.open().await;
+        write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
+        drop(volume);
+        apply_to_one(&mirror, 1, 2, UpdateKind::Free).await;
+        let _volume = mirror.open().await;
+        assert!(mirror.peers.iter().all(|peer| !peer.has_extent(0)));
+    });
+}
+
+#[test]
+fn injected_bug_skips_equalizing_zeroed_blocks() {
+    let world = TestWorld::with_bug(Bug::ReconcileWritesOnly);
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        let volume = mirror.open().await;
+        write(&world, &shard(&volume), 0, blocks(0, 1), 1).await;
+        drop(volume);
+        apply_to_one(&mirror, 1, 2, UpdateKind::Zero(blocks(0, 1))).await;
+        let _volume = mirror.open().await;
+        assert_eq!([mirror.peers[0].first_byte(0, 0), mirror.peers[1].first_byte(0, 0)], [1, 0]);
+    });
+}
+
+#[test]
+fn corrupt_newest_version_falls_back_to_older_one() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        let volume = mirror.open().await;
+        write(&world, &shard(&volume), 0, blocks(0, 2), 1).await;
+        drop(volume);
+        apply_to_one(&mirror, 1, 2, write_update(&world, blocks(0, 2), 2).await).await;
+        mirror.peers[1].corrupt(0, 0);
+        let volume = mirror.open().await;
+        assert_eq!([mirror.agreed_byte(0, 0), mirror.agreed_byte(0, 1)], [1, 2]);
+        shard(&volume).verify(0).await.expect("all replicas verify");
+    });
+}
+
+#[test]
+fn replica_with_truncated_journal_is_removed() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        let volume = mirror.open().await;
+        write(&world, &shard(&volume), 0, blocks(0, 2), 1).await;
+        drop(volume);
+        let lost = crate::fake::MemoryPeer::new(&world, segment());
+        let mirror = Mirror { peers: vec![Rc::clone(&mirror.peers[0]), lost], ..mirror };
+        let volume = mirror.open().await;
+        assert_eq!(mirror.members(), [replica(0)]);
+        assert_eq!(first_byte(shard(&volume).read(0, blocks(0, 2)).await.expect("read blocks")), 1);
+    });
+}
+
+#[test]
+fn incomplete_replica_is_removed_unless_last() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        mirror.peers[0].condition.set(Condition::Incomplete);
+        let _volume = mirror.open().await;
+        assert_eq!(mirror.members(), [replica(1)]);
+        mirror.peers[1].condition.set(Condition::Damaged);
+        let error = mirror.open_with(&[0, 1]).await.err();
+        assert!(matches!(error, Some(OpenError::NoCompleteReplica { .. })), "{error:?}");
+        assert_eq!(mirror.members(), [replica(1)]);
+    });
+}
+
+#[test]
+fn missing_replica_is_removed_unless_last() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        let _volume = mirror.open_with(&[1]).await.expect("open with one replica");
+        assert_eq!(mirror.members(), [replica(1)]);
+        let error = mirror.open_with(&[0]).await.err();
+        assert!(matches!(error, Some(OpenError::NoCompleteReplica { .. })), "{error:?}");
+        assert_eq!(mirror.members(), [replica(1)]);
+    });
+}
+
+#[test]
+fn no_replica_is_removed_when_all_are_unusable() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        write(&world, &shard(&mirror.open().await), 0, blocks(0, 2), 1).await;
+        for available in [&[][..], &[0, 1]] {
+            mirror.peers.iter().for_each(|peer| peer.condition.set(Condition::Incomplete));
+            let error = mirror.open_with(available).await.err();
+            assert!(matches!(error, Some(OpenError::NoCompleteReplica { .. })), "{error:?}");
+            assert_eq!(mirror.members().len(), 2);
+        }
+        // Both replicas are still in sync, so either one is enough.
+        mirror.peers[1].condition.set(Condition::Intact);
+        let volume = mirror.open_with(&[1]).await.expect("open with the recovered replica");
+        assert_eq!(first_byte(shard(&volume).read(0, blocks(0, 1)).await.expect("read blocks")), 1);
+    });
+}
+
+#[test]
+fn epoch_cannot_be_reused() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        let volume = mirror.open().await;
+        write(&world, &shard(&volume), 0, blocks(0, 2), 1).await;
+        drop(volume);
+        mirror.epoch.set(0);
+        let rejected = mirror.open_with(&[0, 1]).await.err();
+        assert!(matches!(rejected, Some(OpenError::StaleEpoch { epoch: 1, seen: 1, .. })), "{rejected:?}");
+    });
+}
+
+#[test]
+fn replica_failing_during_open_is_removed() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        let volume = mirror.open().await;
+        write(&world, &shard(&volume), 0, blocks(0, 2), 1).await;
+        drop(volume);
+        apply_to_one(&mirror, 0, 2, write_update(&world, blocks(0, 1), 2).await).await;
+        mirror.peers[1].delay.set(Duration::from_millis(1));
+        mirror.peers[1].set_behavior(Behavior::Hangs);
+        let volume = mirror.open().await;
+        assert_eq!(mirror.members(), [replica(0)]);
+        assert_eq!(first_byte(shard(&volume).read(0, blocks(0, 1)).await.expect("read blocks")), 2);
+    });
+}
+
+#[test]
+fn abandoned_sequence_numbers_are_not_gaps() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        let volume = mirror.open().await;
+        write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
+        drop(volume);
+        let before = mirror.peers[1].committed.get();
+        apply_to_one(&mirror, 0, before.sequence + 1, write_update(&world, blocks(2, 1), 2).await).await;
+        drop(mirror.open().await);
+        assert!(mirror.peers[0].committed.get() > before);
+        // Replica 1 crashed before persisting its watermark, and never received the abandoned sequence number.
+        mirror.peers[1].committed.set(before);
+        let _volume = mirror.open().await;
+        assert_eq!(mirror.members().len(), 2);
+    });
+}

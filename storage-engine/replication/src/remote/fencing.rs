@@ -1,0 +1,304 @@
+//! Replica-side fencing and leases: a core accepts requests for a volume only from the newest primary epoch it has seen
+//! (PROTOCOL R1, R6, R13).
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::sync::Notify;
+use ashlar_io::{Bug, Instant, World};
+use futures_util::future::select;
+use uuid::Uuid;
+
+use crate::peer::PeerError;
+
+/// Lease duration, during which a replica lets no other primary complete a takeover. Reads can continue this long after
+/// a replica becomes unreachable, and a failover can be delayed by as much.
+pub const LEASE: Duration = Duration::from_secs(1);
+/// How long the replica honors a lease, including a 1% margin for clock drift (PROTOCOL R12).
+const REPLICA_LEASE: Duration = LEASE.saturating_mul(101).checked_div(100).expect("divisor is nonzero");
+/// How long the primary relies on a lease, less a 1% margin for clock drift.
+pub(super) const PRIMARY_LEASE: Duration =
+    LEASE.saturating_mul(99).checked_div(100).expect("divisor is nonzero");
+
+/// The most recent takeover of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TakeoverRecord {
+    /// The primary epoch.
+    pub epoch: u32,
+    /// The primary's node ID.
+    pub node: Uuid,
+}
+
+/// Persists takeovers, so that fences survive a restart.
+pub trait TakeoverLedger: 'static {
+    /// Returns the latest durable takeover of `volume`.
+    fn last(&self, volume: Uuid) -> Option<TakeoverRecord>;
+
+    /// Durably records a takeover. Ignores one that is older than the latest.
+    fn record(&self, volume: Uuid, takeover: TakeoverRecord) -> impl Future<Output = Result<(), PeerError>>;
+}
+
+/// Replica-side state for one primary process. A single lease covers all volumes that the process has taken over.
+#[derive(Debug)]
+pub(super) struct LeaseHolder {
+    pub(super) node: Uuid,
+    pub(super) instance: Uuid,
+    /// Expiry of the lease. No other primary can complete a takeover before then.
+    lease_expiry: Cell<Instant>,
+    /// Volumes that this process took over, with their epochs. Includes those that it has since lost.
+    volumes: RefCell<BTreeMap<Uuid, u32>>,
+    /// Volumes lost to another primary, with the new epochs. Renewals list only these, because a primary can have
+    /// thousands of volumes and loses few.
+    fenced: RefCell<BTreeMap<Uuid, u32>>,
+    /// Session state for each core of the primary.
+    clients: RefCell<BTreeMap<u16, Rc<ClientCore>>>,
+}
+
+/// Session state for one core of a primary process.
+#[derive(Debug, Default)]
+pub(super) struct ClientCore {
+    /// Number of the core's newest session.
+    session: Cell<u64>,
+    /// Requests in flight across all of the core's sessions.
+    requests: Cell<u32>,
+    ended: Notify,
+}
+
+impl LeaseHolder {
+    /// Returns the expiry time of the lease.
+    pub(super) fn lease_expiry(&self) -> Instant {
+        self.lease_expiry.get()
+    }
+
+    pub(super) fn new(node: Uuid, instance: Uuid) -> Rc<Self> {
+        Rc::new(Self {
+            node,
+            instance,
+            lease_expiry: Cell::default(),
+            volumes: RefCell::default(),
+            fenced: RefCell::default(),
+            clients: RefCell::default(),
+        })
+    }
+
+    /// Starts a session for `core` once all requests of its earlier sessions have finished (PROTOCOL R6). Returns
+    /// `None` if a newer session started during the wait.
+    pub(super) async fn begin_session(&self, core: u16) -> Option<(Rc<ClientCore>, u64)> {
+        let client = Rc::clone(self.clients.borrow_mut().entry(core).or_default());
+        let session = client.session.get() + 1;
+        client.session.set(session);
+        client.wait_below(1).await;
+        client.is_newest(session).then_some((client, session))
+    }
+
+    /// Extends the lease from `now`. Returns the volumes that the lease excludes, with the epochs that fenced them.
+    pub(super) fn grant_lease(&self, now: Instant) -> Vec<(Uuid, u32)> {
+        self.lease_expiry.set(now + REPLICA_LEASE);
+        self.fenced.borrow().iter().map(|(volume, epoch)| (*volume, *epoch)).collect()
+    }
+
+    /// Records that this process took over `volume`.
+    fn add_volume(&self, volume: Uuid, epoch: u32) {
+        self.volumes.borrow_mut().insert(volume, epoch);
+        self.fenced.borrow_mut().remove(&volume);
+    }
+
+    /// Excludes `volume` from future renewals after a takeover by another primary. Returns `false` if this process has
+    /// already released the volume.
+    fn exclude_volume(&self, volume: Uuid, epoch: u32) -> bool {
+        let is_leased = self.volumes.borrow().contains_key(&volume);
+        if is_leased {
+            self.fenced.borrow_mut().insert(volume, epoch);
+        }
+        is_leased
+    }
+
+    /// Releases the lease on `volume`. Returns `false` unless `epoch` is this process's latest takeover of it.
+    fn release_volume(&self, volume: Uuid, epoch: u32) -> bool {
+        let mut volumes = self.volumes.borrow_mut();
+        let is_last = volumes.get(&volume) == Some(&epoch);
+        if is_last {
+            volumes.remove(&volume);
+            self.fenced.borrow_mut().remove(&volume);
+        }
+        is_last
+    }
+}
+
+impl ClientCore {
+    pub(super) fn is_newest(&self, session: u64) -> bool {
+        self.session.get() == session
+    }
+
+    /// Waits until fewer than `limit` requests are in flight.
+    pub(super) async fn wait_below(&self, limit: u32) {
+        while self.requests.get() >= limit {
+            self.ended.notified().await;
+        }
+    }
+
+    pub(super) fn track_request(self: &Rc<Self>) -> RequestGuard {
+        self.requests.set(self.requests.get() + 1);
+        RequestGuard(Rc::clone(self))
+    }
+}
+
+/// Guard returned by [`ClientCore::track_request`].
+pub(super) struct RequestGuard(Rc<ClientCore>);
+
+impl Drop for RequestGuard {
+    fn drop(&mut self) {
+        self.0.requests.set(self.0.requests.get() - 1);
+        self.0.ended.notify_all();
+    }
+}
+
+/// Fencing state of one volume on one core.
+#[derive(Debug)]
+pub(super) struct Fence {
+    volume: Uuid,
+    epoch: Cell<u32>,
+    lease_holder: RefCell<Option<Rc<LeaseHolder>>>,
+    /// Lease expiry times of previous primaries, by node.
+    previous_leases: RefCell<BTreeMap<Uuid, Instant>>,
+    /// Requests in flight under the current epoch.
+    current_requests: Cell<u32>,
+    /// Requests in flight under older epochs.
+    stale_requests: Cell<u32>,
+    changed: Notify,
+    /// Injected bug: accept requests from stale epochs.
+    accepts_stale: bool,
+}
+
+impl Fence {
+    /// Restores the fence after a process start. Leases are not persisted, so the last primary is assumed to hold one
+    /// from `started`. A takeover by that same node does not wait for it.
+    pub(super) fn new(
+        volume: Uuid,
+        last: Option<TakeoverRecord>,
+        started: Instant,
+        accepts_stale: bool,
+    ) -> Rc<Self> {
+        let previous_leases = last.map(|takeover| (takeover.node, started + REPLICA_LEASE));
+        Rc::new(Self {
+            volume,
+            epoch: Cell::new(last.map_or(0, |takeover| takeover.epoch)),
+            lease_holder: RefCell::default(),
+            previous_leases: RefCell::new(previous_leases.into_iter().collect()),
+            current_requests: Cell::default(),
+            stale_requests: Cell::default(),
+            changed: Notify::new(),
+            accepts_stale,
+        })
+    }
+
+    /// Returns the newest primary epoch seen.
+    pub(super) fn epoch(&self) -> u32 {
+        self.epoch.get()
+    }
+
+    fn fenced(&self) -> PeerError {
+        PeerError::Fenced { epoch: self.epoch.get() }
+    }
+
+    /// Admits a request from the primary of `epoch`. Takeovers wait until the permit is dropped.
+    pub(super) fn admit(self: &Rc<Self>, epoch: u32) -> Result<RequestPermit, PeerError> {
+        let current = self.epoch.get();
+        if epoch < current && !self.accepts_stale {
+            return Err(self.fenced());
+        }
+        // After a restart the primary must repeat its takeover, because this process has not granted it a lease.
+        if epoch > current || self.lease_holder.borrow().is_none() {
+            return Err(PeerError::Stopped {
+                cause: format!("node has not seen a takeover for primary epoch {epoch}"),
+            });
+        }
+        let count = self.request_count(epoch);
+        count.set(count.get() + 1);
+        Ok(RequestPermit { fence: Rc::clone(self), epoch })
+    }
+
+    /// Makes `lease_holder` the primary under `epoch`. On return, all requests of older epochs have finished and the
+    /// leases of previous primaries have expired.
+    pub(super) async fn take_over<W: World, L: TakeoverLedger>(
+        &self,
+        world: &W,
+        ledger: &L,
+        epoch: u32,
+        lease_holder: &Rc<LeaseHolder>,
+    ) -> Result<(), PeerError> {
+        if world.bug(Bug::ObjectToTakeover) && self.is_leased_to_other(lease_holder, world.now()) {
+            return Err(PeerError::Stopped { cause: "previous primary is still reachable".to_owned() });
+        }
+        let is_known = epoch == self.epoch.get() && self.lease_holder.borrow().is_some();
+        if epoch >= self.epoch.get() && !is_known {
+            self.epoch.set(epoch);
+            self.stale_requests.set(self.stale_requests.get() + self.current_requests.take());
+            let previous = self.lease_holder.replace(Some(Rc::clone(lease_holder)));
+            let previous = previous.filter(|previous| previous.instance != lease_holder.instance);
+            if let Some(previous) = previous.filter(|previous| previous.exclude_volume(self.volume, epoch)) {
+                self.previous_leases.borrow_mut().insert(previous.node, previous.lease_expiry.get());
+            }
+            // A lease of the same node belongs to this process or to one that has exited, so there is no need to wait.
+            self.previous_leases.borrow_mut().remove(&lease_holder.node);
+            lease_holder.add_volume(self.volume, epoch);
+        }
+        if epoch < self.epoch.get() {
+            return Err(self.fenced());
+        }
+        ledger.record(self.volume, TakeoverRecord { epoch, node: lease_holder.node }).await?;
+        while self.stale_requests.get() > 0 && !world.bug(Bug::FenceWithRequestsInFlight) {
+            self.changed.notified().await;
+        }
+        while self.previous_lease_expiry() > world.now() && !world.bug(Bug::FenceBeforeLeaseEnds) {
+            let remaining = self.previous_lease_expiry().since(world.now());
+            select(pin!(world.sleep(remaining)), pin!(self.changed.notified())).await;
+        }
+        if self.epoch.get() == epoch { Ok(()) } else { Err(self.fenced()) }
+    }
+
+    /// Returns whether a node other than that of `lease_holder` is the primary and has a valid lease.
+    fn is_leased_to_other(&self, lease_holder: &LeaseHolder, now: Instant) -> bool {
+        let current = self.lease_holder.borrow();
+        current
+            .as_ref()
+            .is_some_and(|holder| holder.node != lease_holder.node && holder.lease_expiry.get() > now)
+    }
+
+    /// Returns the time at which the last lease of a previous primary expires.
+    fn previous_lease_expiry(&self) -> Instant {
+        self.previous_leases.borrow().values().max().copied().unwrap_or_default()
+    }
+
+    /// Returns the in-flight counter for requests of `epoch`.
+    fn request_count(&self, epoch: u32) -> &Cell<u32> {
+        if epoch == self.epoch.get() { &self.current_requests } else { &self.stale_requests }
+    }
+
+    /// Ends the lease on this volume early, because `lease_holder` has stopped serving under `epoch`.
+    pub(super) fn release(&self, lease_holder: &LeaseHolder, epoch: u32) {
+        if lease_holder.release_volume(self.volume, epoch) {
+            self.previous_leases.borrow_mut().remove(&lease_holder.node);
+            self.changed.notify_all();
+        }
+    }
+}
+
+/// Permit returned by [`Fence::admit`].
+#[derive(Debug)]
+pub(super) struct RequestPermit {
+    fence: Rc<Fence>,
+    epoch: u32,
+}
+
+impl Drop for RequestPermit {
+    fn drop(&mut self) {
+        let fence = &self.fence;
+        let count = fence.request_count(self.epoch);
+        count.set(count.get() - 1);
+        fence.changed.notify_all();
+    }
+}

@@ -1,0 +1,233 @@
+//! Resyncs a returning replica of a shard, or rebuilds a new one (PROTOCOL R5, R7, S13).
+//!
+//! 1. Drain earlier requests to the replica (R6) and fetch its report. Its *base* is the version up to which it is
+//!    known to have every update. Durably freeze the base before modifying the replica.
+//! 2. Attach the replica so that it receives all new writes. Wait for earlier writes to complete, so that the source
+//!    contains everything the replica missed.
+//! 3. Compare every extent modified above the base on either side (`compare`). Copy blocks that differ, free extents
+//!    that the source no longer has, and confirm matching checksums with a digest.
+//! 4. Mark the replica as joining, after which only a membership change can drop it. Once all shards of the segment are
+//!    done, add it to the in-sync set and durably unfreeze the base.
+//!
+//! Each run of blocks is locked exclusively while it is compared and copied, so a copy never overwrites a newer write
+//! (R7). Host writes wait for the attached replica like for any other, which bounds its backlog.
+//!
+//! After a failure the base stays frozen and the replica out of sync. The next attempt starts at step 1.
+
+mod compare;
+pub(crate) mod progress;
+pub(crate) mod throttle;
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use ashlar_io::{BLOCK_BYTES, Bug, World};
+use ashlar_store::lane::TailKind;
+use ashlar_store::{Blocks, EXTENT_BLOCKS, Version};
+
+use crate::member::{Member, Role};
+use crate::membership::MembershipError;
+use crate::peer::{Condition, Peer, PeerError, ReplicaReport};
+use crate::range_lock::LockMode;
+use crate::shard::{ShardError, ShardState};
+use progress::Progress;
+use throttle::Throttle;
+
+/// Extent size in bytes.
+pub(crate) const EXTENT_BYTES: u64 = EXTENT_BLOCKS as u64 * BLOCK_BYTES as u64;
+
+/// A base below every real version, which forces a full comparison.
+const FULL_RESYNC_BASE: Version = Version { epoch: 0, sequence: 0 };
+
+/// Failure of a resync.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ResyncError {
+    /// The replica being resynced failed.
+    #[error("resync destination failed: {0}")]
+    Replica(PeerError),
+    /// The returning replica has committed writes that the in-sync replicas are missing, so those must have been rolled
+    /// back. Neither side is modified; an operator must choose which to keep.
+    #[error(
+        "replica has committed writes up to {replica_version}, but the in-sync replicas end at sequence \
+         {source_sequence}: their devices were restored from an older image"
+    )]
+    SourceRolledBack {
+        /// Commit watermark of the returning replica.
+        replica_version: Version,
+        /// Highest sequence number on the in-sync replicas when the volume opened.
+        source_sequence: u64,
+    },
+    /// The shard has no slot for another replica.
+    #[error("shard already has the maximum number of attached replicas")]
+    TooManyReplicas,
+    /// No in-sync replica could provide the data.
+    #[error("resync source failed: {0}")]
+    Source(ShardError),
+    /// The replica could not be added to the in-sync set.
+    #[error("failed to add replica to the in-sync set: {0}")]
+    Membership(MembershipError),
+}
+
+impl ResyncError {
+    /// Returns whether a retry may succeed without intervention.
+    pub(crate) fn is_transient(&self) -> bool {
+        !matches!(
+            self,
+            ResyncError::Replica(PeerError::Stopped { .. } | PeerError::Fenced { .. })
+                | ResyncError::SourceRolledBack { .. }
+                | ResyncError::Source(ShardError::Demoted { .. })
+                | ResyncError::Membership(MembershipError::NotPrimary { .. })
+        )
+    }
+}
+
+/// Returns the version up to which a replica is known to have every update (PROTOCOL R5).
+fn base<W: World>(world: &W, report: &ReplicaReport) -> Version {
+    if world.bug(Bug::HoleInBase) {
+        return report.tail.iter().map(|record| record.version).fold(report.committed, Version::max);
+    }
+    match report.condition {
+        // There are no gaps below the watermark, because it is sent only to replicas that received those updates.
+        Condition::Intact => report.base.unwrap_or(report.committed).min(report.committed),
+        // Compare all extents (PROTOCOL R4).
+        Condition::Incomplete | Condition::Damaged => FULL_RESYNC_BASE,
+    }
+}
+
+/// Returns the extents that may differ between source and destination.
+fn changed_extents<W: World>(
+    world: &W,
+    base: Version,
+    source: &ReplicaReport,
+    destination: &ReplicaReport,
+) -> BTreeSet<u32> {
+    let above = |report: &ReplicaReport| {
+        report
+            .extents
+            .iter()
+            .filter(|extent| extent.last > base)
+            .map(|extent| extent.index)
+            .collect::<Vec<_>>()
+    };
+    let mut changed: BTreeSet<u32> = above(source).into_iter().collect();
+    if world.bug(Bug::CompareOneSide) {
+        return changed;
+    }
+    changed.extend(above(destination));
+    let uncommitted = destination.tail.iter().filter(|record| record.kind != TailKind::Empty);
+    changed.extend(uncommitted.map(|record| record.extent));
+    // A suspect extent may contain a write that no journal recorded (PROTOCOL S2).
+    changed.extend(destination.extents.iter().filter(|extent| extent.suspect).map(|extent| extent.index));
+    let indices = |report: &ReplicaReport| -> BTreeSet<u32> {
+        report.extents.iter().map(|extent| extent.index).collect()
+    };
+    let (on_source, on_destination) = (indices(source), indices(destination));
+    if world.bug(Bug::KeepFreedExtents) {
+        changed.retain(|extent| on_source.contains(extent));
+        changed.extend(on_source.difference(&on_destination));
+    } else {
+        changed.extend(on_source.symmetric_difference(&on_destination));
+    }
+    changed
+}
+
+/// Resyncs `member` for one shard. On success its role is `Joining`.
+pub(crate) async fn resync<W: World, P: Peer<W>>(
+    shard: &Rc<ShardState<W, P>>,
+    member: &Rc<Member<P>>,
+    throttle: &Throttle<W>,
+    progress: &Progress,
+) -> Result<(), ResyncError> {
+    let replica_error = ResyncError::Replica;
+    if member.role.get() == Role::Out {
+        // Drain only a detached replica. One that stayed attached has no stale requests and may never be idle.
+        member.drained().await;
+        member.role.set(Role::Returning);
+    }
+    *member.failure.borrow_mut() = None;
+    let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+    let destination = shard.call(member, &lock, member.peer.report()).await.map_err(replica_error)?;
+    let (committed, source_sequence) = (destination.committed, shard.sequence_at_open.get());
+    if committed.epoch < shard.sequence.borrow().newest().epoch && committed.sequence > source_sequence {
+        return Err(ResyncError::SourceRolledBack { replica_version: committed, source_sequence });
+    }
+    let base = base(&shard.world, &destination);
+    if !shard.world.bug(Bug::BaseDuringResync) {
+        shard.call(member, &lock, member.peer.set_base(Some(base))).await.map_err(replica_error)?;
+    }
+    if destination.single {
+        shard.call(member, &lock, member.peer.set_single(false)).await.map_err(replica_error)?;
+    }
+    if member.role.get() == Role::Returning {
+        member.role.set(Role::Attached);
+    }
+    shard.wait_complete().await;
+    if !shard.world.bug(Bug::TrustReturnedInstance) {
+        let source = source_report(shard).await?;
+        let changed = changed_extents(&shard.world, base, &source, &destination);
+        progress.add_shard(changed.len() as u64 * EXTENT_BYTES);
+        tracing::debug!(
+            shard = %shard.id, replica = %member.replica, %base, extents = changed.len(), "starting resync"
+        );
+        // Free extents first, because the copies may need the space.
+        let (kept, freed): (Vec<u32>, Vec<u32>) =
+            changed.into_iter().partition(|&extent| shard.is_present(extent));
+        for extent in freed.into_iter().chain(kept) {
+            compare::resync_extent(shard, member, extent, throttle, progress).await?;
+        }
+    }
+    join(shard, member, base).await
+}
+
+async fn source_report<W: World, P: Peer<W>>(
+    shard: &Rc<ShardState<W, P>>,
+) -> Result<ReplicaReport, ResyncError> {
+    let mut last_error = PeerError::Detached;
+    for source in shard.in_sync() {
+        let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+        match shard.call(&source, &lock, source.peer.report()).await {
+            Ok(report) => return Ok(report),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(ResyncError::Source(ShardError::Failed { shard: shard.id, cause: last_error }))
+}
+
+/// Marks a resynced replica as joining, after which only a membership change can drop it (PROTOCOL R2).
+async fn join<W: World, P: Peer<W>>(
+    shard: &Rc<ShardState<W, P>>,
+    member: &Rc<Member<P>>,
+    base: Version,
+) -> Result<(), ResyncError> {
+    check_attached(member)?;
+    member.role.set(Role::Joining);
+    // Make all updates so far durable, so that a crash after the addition leaves no gap in the replica's history.
+    shard.wait_complete().await;
+    shard.flush().await.map_err(ResyncError::Source)?;
+    member.peer.set_committed(shard.committed.get());
+    let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+    let base = (!shard.world.bug(Bug::BaseDuringResync)).then_some(base);
+    shard.call(member, &lock, member.peer.set_base(base)).await.map_err(ResyncError::Replica)
+}
+
+/// Makes the base track the commit watermark again, after the replica was added to the in-sync set (PROTOCOL R5).
+pub(crate) async fn unfreeze_base<W: World, P: Peer<W>>(
+    shard: &Rc<ShardState<W, P>>,
+    member: &Rc<Member<P>>,
+) -> Result<(), ResyncError> {
+    member.peer.set_committed(shard.committed.get());
+    let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+    shard.call(member, &lock, member.peer.set_base(None)).await.map_err(ResyncError::Replica)
+}
+
+/// Returns the replica's last error if it has been detached.
+fn check_attached<P>(member: &Member<P>) -> Result<(), ResyncError> {
+    if member.role.get().receives_writes() {
+        return Ok(());
+    }
+    Err(ResyncError::Replica(member.failure.borrow().clone().unwrap_or(PeerError::Detached)))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,523 @@
+//! Tests of resync and rebuild.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{Bug, World};
+use ashlar_store::Blocks;
+
+use crate::fake::{
+    Behavior, MemoryPeer, Mirror, TestVolume, TestWorld, assert_detects, blocks, data, replica, segment,
+    shard, write,
+};
+use crate::membership::{InSyncSet, MembershipEpoch, MembershipError};
+use crate::resync::ResyncError;
+use crate::status::ReplicaState;
+
+const MS: Duration = Duration::from_millis(1);
+
+/// Returns a mirror with three written extents whose second replica is out of sync.
+async fn degraded(world: &TestWorld) -> (Mirror, TestVolume) {
+    let mirror = Mirror::new(world, 2);
+    let volume = mirror.open().await;
+    let shard = shard(&volume);
+    for extent in 0..3 {
+        write(world, &shard, extent, blocks(0, 8), 1).await;
+    }
+    mirror.peers[1].set_behavior(Behavior::Stopped);
+    write(world, &shard, 0, blocks(0, 1), 2).await;
+    assert_eq!(mirror.members(), [replica(0)]);
+    (mirror, volume)
+}
+
+fn assert_replicas_equal(mirror: &Mirror) {
+    for extent in 0..6 {
+        for block in 0..16 {
+            mirror.agreed_byte(extent, block);
+        }
+        let has: Vec<bool> = mirror.peers.iter().map(|peer| peer.has_extent(extent)).collect();
+        assert_eq!(has[0], has[1], "extent {extent}");
+    }
+}
+
+fn content(peer: &MemoryPeer) -> Vec<u8> {
+    let blocks = (0..3).flat_map(|extent| (0..8).map(move |block| (extent, block)));
+    blocks.map(|(extent, block)| peer.first_byte(extent, block)).collect()
+}
+
+#[test]
+fn resync_applies_missed_writes_zeroes_and_frees() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        let shard = shard(&volume);
+        write(&world, &shard, 0, blocks(4, 2), 3).await;
+        shard.clear(1, Blocks::ALL).await.expect("free extent");
+        shard.clear(2, blocks(2, 3)).await.expect("zero blocks");
+        write(&world, &shard, 4, blocks(9, 1), 4).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.resync(&volume, 1).await;
+        assert_eq!(mirror.members().len(), 2);
+        assert_replicas_equal(&mirror);
+        assert_eq!(mirror.peers[1].base.get(), None, "the base follows the watermark again");
+        assert_eq!([mirror.agreed_byte(0, 4), mirror.agreed_byte(2, 2), mirror.agreed_byte(4, 9)], [3, 0, 4]);
+        assert!(!mirror.peers[1].has_extent(1), "extent is freed on the resynced replica");
+    });
+}
+
+#[test]
+fn full_replica_reports_failure_until_space_is_available() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        write(&world, &shard(&volume), 3, blocks(0, 1), 3).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.peers[1].is_sparse.set(true);
+        mirror.peers[1].capacity.set(3);
+        let watch = async {
+            world.sleep(60_000 * MS).await;
+            match &volume.status().segments[0].replicas[&replica(1)] {
+                ReplicaState::OutOfSync(Some(failure)) => {
+                    assert!(failure.reason.contains("injected fault"), "{failure:?}")
+                }
+                other => panic!("expected an out-of-sync replica, got {other:?}"),
+            }
+            mirror.peers[1].capacity.set(4);
+        };
+        futures_util::future::join(mirror.resync(&volume, 1), watch).await;
+        assert_eq!(mirror.members().len(), 2);
+        assert_replicas_equal(&mirror);
+    });
+}
+
+#[test]
+fn the_base_is_frozen_until_the_replica_is_in_sync() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.peers[1].delay.set(5 * MS);
+        mirror.membership.delay.set(50 * MS);
+        let resync = async {
+            mirror.resync(&volume, 1).await;
+            true
+        };
+        let watch = async {
+            world.sleep(12 * MS).await;
+            write(&world, &shard(&volume), 5, blocks(0, 1), 9).await;
+            while mirror.members().len() == 1 {
+                assert_eq!(mirror.peers[1].base.get().map(|base| base.sequence), Some(3));
+                world.sleep(MS).await;
+            }
+        };
+        futures_util::future::join(resync, watch).await;
+        assert_eq!(mirror.agreed_byte(5, 0), 9, "resyncing replica receives new writes");
+        assert_replicas_equal(&mirror);
+    });
+}
+
+#[test]
+fn extents_are_freed_before_copying() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        let volume = mirror.open().await;
+        let shard = shard(&volume);
+        for extent in 4..6 {
+            write(&world, &shard, extent, blocks(0, 8), 1).await;
+        }
+        mirror.peers[1].set_behavior(Behavior::Stopped);
+        shard.clear(5, Blocks::ALL).await.expect("free extent");
+        write(&world, &shard, 0, blocks(0, 1), 7).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.peers[1].capacity.set(2);
+        let started = world.now();
+        mirror.resync(&volume, 1).await;
+        assert!(world.now().since(started) < 100 * MS, "resync succeeds on the first attempt");
+        assert_replicas_equal(&mirror);
+    });
+}
+
+#[test]
+fn addition_survives_lost_response() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.membership.lost_replies.set(1);
+        mirror.resync(&volume, 1).await;
+        assert_eq!(mirror.members(), [replica(0), replica(1)]);
+        assert_eq!(mirror.membership.set.borrow().epoch.0, 3, "one removal, one addition");
+    });
+}
+
+#[test]
+fn new_replica_is_fully_rebuilt() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        let fresh = MemoryPeer::new(&world, segment());
+        let mirror = Mirror { peers: vec![Rc::clone(&mirror.peers[0]), fresh], ..mirror };
+        mirror.resync(&volume, 1).await;
+        assert_replicas_equal(&mirror);
+        assert_eq!(mirror.agreed_byte(2, 7), 1);
+    });
+}
+
+#[test]
+fn detached_replica_is_released_and_can_be_replaced() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        let volume = mirror.open().await;
+        write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
+        // With no I/O in flight, only the explicit detach can remove the replica.
+        volume.detach(0, replica(1), &[0], "a test").await.expect("another replica is in sync");
+        assert_eq!(mirror.members(), [replica(0)]);
+        world.sleep(5000 * MS).await;
+        assert_eq!(Rc::strong_count(&mirror.peers[1]), 1, "volume no longer references the peer");
+        let last = volume.detach(0, replica(0), &[0], "a test").await;
+        assert_eq!(last, Err(MembershipError::LastMember(replica(0))));
+        write(&world, &shard(&volume), 1, blocks(0, 8), 2).await;
+        let fresh = MemoryPeer::new(&world, segment());
+        let mirror = Mirror { peers: vec![Rc::clone(&mirror.peers[0]), fresh], ..mirror };
+        mirror.resync(&volume, 1).await;
+        assert_replicas_equal(&mirror);
+        assert_eq!([mirror.agreed_byte(0, 7), mirror.agreed_byte(1, 0)], [1, 2]);
+    });
+}
+
+#[test]
+fn resync_racing_with_removal_does_not_diverge() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        let volume = mirror.open().await;
+        write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
+        mirror.membership.delay.set(1000 * MS);
+        let detach = async {
+            volume.detach(0, replica(1), &[0], "a test").await.expect("another replica is in sync");
+        };
+        let resync = async {
+            world.sleep(MS).await;
+            // Another core commits the removal first.
+            let set = InSyncSet { epoch: MembershipEpoch(2), members: vec![replica(0)] };
+            mirror.membership.set.replace(set.clone());
+            volume.apply_set(0, set);
+            mirror.resync(&volume, 1).await;
+        };
+        futures_util::future::join(detach, resync).await;
+        write(&world, &shard(&volume), 0, blocks(0, 8), 2).await;
+        shard(&volume).quiesce().await;
+        if mirror.members().len() == 2 {
+            assert_replicas_equal(&mirror);
+        }
+    });
+}
+
+#[test]
+fn reverted_write_is_resynced_from_source_that_missed_it() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 3);
+        let volume = mirror.open().await;
+        let shard = shard(&volume);
+        write(&world, &shard, 0, blocks(0, 1), 1).await;
+        mirror.peers[1].set_behavior(Behavior::Stopped);
+        write(&world, &shard, 0, blocks(0, 1), 2).await;
+        mirror.peers[2].set_behavior(Behavior::Stopped);
+        write(&world, &shard, 0, blocks(0, 1), 1).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.resync(&volume, 1).await;
+        // Replica 1 becomes the only resync source.
+        mirror.peers[0].set_behavior(Behavior::Stopped);
+        write(&world, &shard, 3, blocks(0, 1), 3).await;
+        mirror.peers[2].set_behavior(Behavior::Healthy);
+        mirror.resync(&volume, 2).await;
+        assert_eq!(mirror.members(), [replica(1), replica(2)]);
+        assert_eq!([1, 2].map(|index| mirror.peers[index].first_byte(0, 0)), [1, 1]);
+    });
+}
+
+#[test]
+fn copies_never_overtake_writes() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        let shard = shard(&volume);
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.peers[1].delay.set(3 * MS);
+        let writes = async {
+            for round in 0..60_u8 {
+                let block = u32::from(round) % 8;
+                write(&world, &shard, u32::from(round) % 3, blocks(block, 1), round + 50).await;
+                if round % 20 == 7 {
+                    shard.clear(1, Blocks::ALL).await.expect("free extent");
+                }
+            }
+        };
+        futures_util::future::join(mirror.resync(&volume, 1), writes).await;
+        shard.quiesce().await;
+        assert_replicas_equal(&mirror);
+    });
+}
+
+#[test]
+fn frees_never_overtake_writes() {
+    assert_detects(Bug::FreeRacingWrite, async |world| {
+        let (mirror, volume) = degraded(world).await;
+        let shard = shard(&volume);
+        shard.clear(0, Blocks::ALL).await.expect("free extent");
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        let writes = async {
+            world.sleep(3 * MS).await;
+            write(world, &shard, 0, blocks(0, 1), 9).await;
+        };
+        futures_util::future::join(mirror.resync(&volume, 1), writes).await;
+        shard.quiesce().await;
+        content(&mirror.peers[0]) == content(&mirror.peers[1])
+    });
+}
+
+#[test]
+fn digest_detects_checksum_collision() {
+    for (bug, detected) in [(None, true), (Some(Bug::SkipHashProof), false)] {
+        let world = bug.map_or_else(TestWorld::default, TestWorld::with_bug);
+        world.run(async {
+            let (mirror, volume) = degraded(&world).await;
+            mirror.peers[1].set_behavior(Behavior::Healthy);
+            // Simulate different data with the same CRC.
+            mirror.peers[1].corrupt(0, 5);
+            mirror.resync(&volume, 1).await;
+            let shard = shard(&volume);
+            shard.verify(0).await.expect("one replica is intact");
+            assert_eq!(shard.counters().corrupted.get() == 0, detected);
+        });
+    }
+}
+
+#[test]
+fn resync_retries_after_replica_failure() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.peers[1].delay.set(2 * MS);
+        let flap = async {
+            for _ in 0..3 {
+                world.sleep(30 * MS).await;
+                mirror.peers[1].set_behavior(Behavior::TransientErrors(8));
+            }
+        };
+        futures_util::future::join(mirror.resync(&volume, 1), flap).await;
+        assert_replicas_equal(&mirror);
+        assert_eq!(mirror.members().len(), 2);
+    });
+}
+
+#[test]
+fn hang_during_resync_delays_writes_without_failing_them() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.peers[1].delay.set(MS);
+        let hangs = async {
+            world.sleep(5 * MS).await;
+            mirror.peers[1].set_behavior(Behavior::Hangs);
+            for fill in 0..4 {
+                write(&world, &shard(&volume), 0, blocks(0, 64), 100 + fill).await;
+            }
+            assert!(world.now().as_ns() < 10_000_000_000);
+            mirror.peers[1].set_behavior(Behavior::Healthy);
+        };
+        futures_util::future::join(mirror.resync(&volume, 1), hangs).await;
+        assert_replicas_equal(&mirror);
+    });
+}
+
+#[test]
+fn addition_is_retried_during_membership_outage() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.membership.outages.set(3);
+        mirror.resync(&volume, 1).await;
+        assert_eq!(mirror.members().len(), 2);
+        assert_replicas_equal(&mirror);
+    });
+}
+
+#[test]
+fn corrupt_source_block_is_repaired_from_returning_replica() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.peers[0].corrupt(0, 5);
+        mirror.resync(&volume, 1).await;
+        shard(&volume).verify(0).await.expect("all replicas verify");
+        assert_eq!(mirror.agreed_byte(0, 5), 1);
+    });
+}
+
+#[test]
+fn lost_checksums_of_the_source_are_restored_from_the_returning_replica() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        // Block 5 has data, and block 9 was never written.
+        mirror.peers[0].lose_checksum(0, 5);
+        mirror.peers[0].lose_checksum(0, 9);
+        mirror.resync(&volume, 1).await;
+        shard(&volume).verify(0).await.expect("all replicas verify");
+        assert_eq!([mirror.agreed_byte(0, 5), mirror.agreed_byte(0, 9)], [1, 0]);
+    });
+}
+
+#[test]
+fn write_rejected_by_last_replica_is_rolled_back_on_resyncing_replica() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.peers[1].delay.set(5 * MS);
+        mirror.peers[0].is_sparse.set(true);
+        mirror.peers[0].capacity.set(3);
+        let rejected_write = async {
+            world.sleep(12 * MS).await;
+            let bytes = data(&world, 1, 9).await;
+            shard(&volume).write(5, blocks(0, 1), bytes).await.expect_err("in-sync replica is full");
+            assert!(mirror.peers[1].has_extent(5), "resyncing replica accepted the write");
+        };
+        futures_util::future::join(mirror.resync(&volume, 1), rejected_write).await;
+        assert_eq!(mirror.members().len(), 2);
+        assert_replicas_equal(&mirror);
+    });
+}
+
+#[test]
+fn lost_block_does_not_revert_to_stale_data() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        // This block was written while replica 1 was offline, so replica 1 has an older version.
+        mirror.peers[0].corrupt(0, 0);
+        mirror.resync(&volume, 1).await;
+        for _ in 0..4 {
+            shard(&volume).read(0, blocks(0, 1)).await.expect_err("block is lost on both replicas");
+        }
+        assert_eq!(mirror.members().len(), 2);
+    });
+}
+
+#[test]
+fn resync_overwrites_unjournaled_data() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        let volume = mirror.open().await;
+        write(&world, &shard(&volume), 0, blocks(0, 1), 7).await;
+        drop(volume);
+        mirror.peers[1].write_unjournaled(0, 0, 5);
+        mirror.peers[1].suspect.set(true);
+        let volume = mirror.open_with(&[0]).await.expect("open with one replica");
+        mirror.resync(&volume, 1).await;
+        assert_eq!((mirror.members().len(), mirror.agreed_byte(0, 0)), (2, 7));
+    });
+}
+
+#[test]
+fn rolled_back_source_does_not_overwrite_newer_replica() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mut mirror = Mirror::new(&world, 2);
+        let volume = mirror.open().await;
+        for fill in 1..4 {
+            write(&world, &shard(&volume), 0, blocks(0, 1), fill).await;
+        }
+        drop(volume);
+        // Roll the first device back to its initial state while the second is offline.
+        mirror.peers[0] = MemoryPeer::new(&world, segment());
+        let volume = mirror.open_with(&[0]).await.expect("open with one replica");
+        write(&world, &shard(&volume), 1, blocks(0, 1), 9).await;
+        let peers = vec![(0, Rc::clone(&mirror.peers[1]))];
+        let rejected = volume.resync(0, replica(1), peers).await;
+        assert!(matches!(rejected, Err(ResyncError::SourceRolledBack { .. })), "{rejected:?}");
+        assert_eq!((mirror.members(), mirror.peers[1].first_byte(0, 0)), (vec![replica(0)], 3));
+    });
+}
+
+#[test]
+fn status_reports_out_of_sync_and_resyncing_replicas() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        let state = |volume: &TestVolume| volume.status().segments[0].replicas[&replica(1)].clone();
+        assert!(matches!(
+            state(&volume),
+            ReplicaState::OutOfSync(Some(failure)) if failure.reason.contains("injected fault")
+        ));
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.peers[1].delay.set(2 * MS);
+        let watch = async {
+            world.sleep(20 * MS).await;
+            let ReplicaState::Resyncing { progress, failure } = state(&volume) else {
+                panic!("expected a resyncing replica")
+            };
+            assert!(progress.percent() > 0.0 && progress.percent() < 100.0 && progress.eta.is_some());
+            assert!(
+                failure.is_some_and(|failure| failure.reason.contains("injected fault")),
+                "failure is reported until the replica is in sync"
+            );
+        };
+        futures_util::future::join(mirror.resync(&volume, 1), watch).await;
+        assert_eq!(state(&volume), ReplicaState::InSync);
+    });
+}
+
+#[test]
+fn resync_respects_rate_limit() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        volume.throttle().set_limit(Some(1 << 20));
+        let before = world.now().as_ns();
+        mirror.resync(&volume, 1).await;
+        assert!(world.now().as_ns() - before > 3_000_000_000, "4 MiB at 1 MiB/s");
+    });
+}
+
+#[test]
+fn injected_resync_bugs_cause_divergence() {
+    let bugs = [Bug::KeepFreedExtents, Bug::ForgetDeallocations, Bug::TrustReturnedInstance, Bug::HoleInBase];
+    for bug in bugs {
+        let world = TestWorld::with_bug(bug);
+        let equal = world.run(async {
+            let (mirror, volume) = degraded(&world).await;
+            let shard = shard(&volume);
+            shard.clear(1, Blocks::ALL).await.expect("free extent");
+            shard.clear(2, blocks(2, 3)).await.expect("zero blocks");
+            mirror.peers[1].set_behavior(Behavior::Healthy);
+            if bug == Bug::HoleInBase {
+                // Apply a later sequence number without the earlier ones.
+                let version = shard.committed();
+                let update = crate::peer::Update {
+                    extent: 5,
+                    version,
+                    origin: ashlar_store::lane::Origin::Shard,
+                    order: ashlar_store::lane::Order::Parallel,
+                    kind: crate::peer::UpdateKind::Empty,
+                };
+                crate::peer::Peer::apply(&*mirror.peers[1], &update).await.expect("apply update");
+            }
+            mirror.resync(&volume, 1).await;
+            content(&mirror.peers[0]) == content(&mirror.peers[1])
+        });
+        assert!(!equal, "injected bug {bug} was not detected");
+    }
+}

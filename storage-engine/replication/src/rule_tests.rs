@@ -1,0 +1,98 @@
+//! Targeted tests for rules of docs/design/protocol.md that the randomized simulator scenarios rarely exercise.
+
+use ashlar_io::Bug;
+use ashlar_store::Version;
+
+use crate::fake::{Behavior, Mirror, TestWorld, assert_detects, blocks, data, first_byte, shard, write};
+use crate::peer::{Condition, Peer};
+
+#[test]
+fn resync_writes_carry_shard_version() {
+    assert_detects(Bug::AdoptWithoutVersion, async |world| {
+        let mirror = Mirror::new(world, 2);
+        let volume = mirror.open().await;
+        mirror.peers[1].set_behavior(Behavior::Stopped);
+        write(world, &shard(&volume), 0, blocks(0, 8), 1).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.resync(&volume, 1).await;
+        // Without a version, the next resync would skip the extent.
+        let report = mirror.peers[1].report().await.expect("get replica report");
+        report.extents.iter().all(|extent| extent.last > Version::ZERO)
+    });
+}
+
+#[test]
+fn unused_sequence_numbers_are_filled() {
+    assert_detects(Bug::LeaveSequenceUnfilled, async |world| {
+        let mirror = Mirror::new(world, 2);
+        let volume = mirror.open().await;
+        mirror.peers[1].capacity.set(0);
+        let rejected = shard(&volume).write(0, blocks(0, 1), data(world, 1, 6).await).await;
+        rejected.expect_err("one replica is full");
+        shard(&volume).quiesce().await;
+        mirror.peers[0].sequences() == mirror.peers[1].sequences()
+    });
+}
+
+#[test]
+fn incomplete_replica_is_removed_on_open() {
+    assert_detects(Bug::ServeIncomplete, async |world| {
+        let mirror = Mirror::new(world, 2);
+        mirror.peers[0].condition.set(Condition::Incomplete);
+        let _volume = mirror.open().await;
+        mirror.members().len() == 1
+    });
+}
+
+#[test]
+fn transient_mismatch_is_not_repaired() {
+    assert_detects(Bug::RepairWithoutReread, async |world| {
+        let mirror = Mirror::new(world, 2);
+        let volume = mirror.open().await;
+        let shard = shard(&volume);
+        write(world, &shard, 0, blocks(0, 1), 5).await;
+        // Fail the initial read and the first read under the exclusive lock.
+        mirror.peers.iter().for_each(|peer| peer.misreads.set(2));
+        shard.read(0, blocks(0, 1)).await.expect("both replicas are intact");
+        shard.counters().repaired.get() == 0
+    });
+}
+
+#[test]
+fn arbitration_prefers_data_matching_another_replicas_checksum() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        let volume = mirror.open().await;
+        let shard = shard(&volume);
+        write(&world, &shard, 0, blocks(0, 1), 7).await;
+        // Replica 0 has the new record and old data. Replica 1 has the new data and the old record.
+        mirror.peers[0].write_unjournaled(0, 0, 5);
+        mirror.peers[1].lose_record(0, 0);
+        mirror.peers.iter().for_each(|peer| peer.suspect.set(true));
+        assert_eq!(first_byte(shard.read(0, blocks(0, 1)).await.expect("read arbitrated block")), 7);
+        assert_eq!((mirror.agreed_byte(0, 0), shard.counters().arbitrated.get()), (7, 1));
+    });
+}
+
+#[test]
+fn suspect_block_is_stable_after_first_read() {
+    assert_detects(Bug::ReadSuspectFromOneReplica, async |world| {
+        let mirror = Mirror::new(world, 2);
+        let volume = mirror.open().await;
+        write(world, &shard(&volume), 0, blocks(0, 1), 7).await;
+        drop(volume);
+        // A later write reached this replica's device, but no journal recorded it.
+        mirror.peers[1].write_unjournaled(0, 0, 5);
+        mirror.peers.iter().for_each(|peer| peer.suspect.set(true));
+        mirror.peers.iter().for_each(|peer| peer.is_volatile.set(true));
+        let volume = mirror.open().await;
+        let before = mirror.peers[1].flushes.get();
+        let read = first_byte(shard(&volume).read(0, blocks(0, 1)).await.expect("read from replica 0"));
+        assert_eq!(read, 7, "replica 0 is read first and is intact");
+        let is_durable = mirror.peers[1].flushes.get() > before;
+        mirror.peers[0].set_behavior(Behavior::Stopped);
+        let again = first_byte(shard(&volume).read(0, blocks(0, 1)).await.expect("read from replica 1"));
+        is_durable && again == read
+    });
+}

@@ -1,0 +1,74 @@
+//! Primary-side lease checks and demotion (design D5, PROTOCOL R1, R12).
+//!
+//! A replaced primary cannot complete any I/O: writes fail because a replica has fenced it, and reads fail because it
+//! cannot renew every lease.
+
+use std::rc::Rc;
+
+use ashlar_io::{Bug, World};
+use ashlar_store::Blocks;
+
+use crate::in_sync_set::RETRY_DELAY;
+use crate::peer::Peer;
+use crate::range_lock::LockMode;
+use crate::shard::{Shard, ShardError, ShardState};
+
+impl<W: World, P: Peer<W>> ShardState<W, P> {
+    /// Records that another primary took over under `epoch`, and wakes all pending requests so that they fail.
+    pub(crate) fn demote(&self, epoch: u32) {
+        if self.demoted_by.get().is_none_or(|known| known < epoch) {
+            tracing::debug!(shard = %self.id, epoch, "demoted by a newer primary");
+            self.demoted_by.set(Some(epoch));
+        }
+        self.locks.wake_all();
+        self.completed.notify_all();
+    }
+
+    /// Fails if another primary has taken over.
+    pub(super) fn check_primary(&self) -> Result<(), ShardError> {
+        match self.demoted_by.get() {
+            Some(epoch) => Err(ShardError::Demoted { shard: self.id, epoch }),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until the leases of all in-sync and joining replicas are valid, renewing them as needed. A read must call
+    /// this after its data arrives and before it completes.
+    pub(super) async fn ensure_leases(self: &Rc<Self>) -> Result<(), ShardError> {
+        loop {
+            self.check_primary()?;
+            let now = self.world.now();
+            let expired = {
+                let members = self.members.borrow();
+                let mut required = members.iter().filter(|member| member.role.get().is_required());
+                if self.world.bug(Bug::CoverByLocalReplica)
+                    && required.clone().any(|member| member.peer.has_lease(now))
+                {
+                    return Ok(());
+                }
+                required.find(|member| !member.peer.has_lease(now)).cloned()
+            };
+            let Some(member) = expired else { return Ok(()) };
+            let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+            match self.call(&member, &lock, member.peer.renew_lease()).await {
+                Ok(()) => self.world.yield_now().await,
+                // The last replica has failed. Only a new takeover can admit its restarted instance.
+                Err(cause) if member.is_unremovable.get() => {
+                    return Err(ShardError::Failed { shard: self.id, cause });
+                }
+                Err(error) => {
+                    self.member_failed(&member, error);
+                    self.check_primary()?;
+                    self.world.sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+}
+
+impl<W: World, P> Shard<W, P> {
+    /// Returns the epoch of the primary that replaced this one, if known.
+    pub fn demoted_by(&self) -> Option<u32> {
+        self.0.demoted_by.get()
+    }
+}

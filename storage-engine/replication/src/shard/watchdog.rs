@@ -1,0 +1,62 @@
+//! Detects replica timeouts (design §7).
+//!
+//! While requests are in flight, one task per shard checks the age of the oldest. This avoids a timer per request.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{Instant, World};
+
+use crate::peer::{Peer, PeerError};
+use crate::shard::ShardState;
+
+impl<W: World, P: Peer<W>> ShardState<W, P> {
+    /// Starts the watchdog task if it is not running.
+    pub(super) fn start_watchdog(self: &Rc<Self>) {
+        if self.watchdog_running.replace(true) {
+            return;
+        }
+        let weak = Rc::downgrade(self);
+        let (world, timeout) = (self.world.clone(), self.limits.replica_timeout);
+        // The maximum interval lets the task exit soon after the last request. A timeout is reported repeatedly at the
+        // minimum interval, because a report can be ignored while another membership change is pending.
+        let (interval_min, interval_max) = (timeout / 8, timeout / 4);
+        let task = async move {
+            let mut interval = interval_max;
+            // Time during which this core was stalled (process stopped, machine suspended) does not count toward the
+            // timeout.
+            let mut resumed_at = Instant::from_ns(0);
+            loop {
+                let due = world.now() + interval;
+                world.sleep(interval).await;
+                if world.now().since(due) > interval_min {
+                    resumed_at = world.now();
+                }
+                let Some(shard) = weak.upgrade() else { return };
+                let Some(oldest) = shard.locks.oldest_wait() else {
+                    shard.watchdog_running.set(false);
+                    return;
+                };
+                let now = world.now();
+                let waited = now.since(oldest.max(resumed_at));
+                interval = if waited >= timeout {
+                    shard.report_timeouts(now, timeout);
+                    interval_min
+                } else {
+                    (timeout - waited).clamp(interval_min, interval_max)
+                };
+            }
+        };
+        self.world.spawn(task);
+    }
+
+    /// Reports every replica with a request outstanding for at least `timeout`.
+    fn report_timeouts(&self, now: Instant, timeout: Duration) {
+        let timeout_ns = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);
+        let late = self.locks.pending_since(Instant::from_ns(now.as_ns().saturating_sub(timeout_ns)));
+        let members = self.members.borrow().clone();
+        for member in members.iter().filter(|member| member.bit & late != 0) {
+            self.member_failed(member, PeerError::TimedOut);
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Records trace spans for sampled writes (docs/how-to/tracing.md).
+
+use ashlar_io::trace::{ChangeId, Stage, Step};
+use ashlar_io::{BLOCK_BYTES, Instant, World};
+use ashlar_store::lane::Origin;
+use ashlar_store::{ShardId, Version};
+
+use crate::peer::{Update, UpdateKind};
+
+/// Returns the ID that identifies an update on every node.
+fn id(shard: ShardId, version: Version) -> ChangeId {
+    ChangeId {
+        volume: shard.segment.volume.as_u128(),
+        segment: shard.segment.index,
+        shard: shard.index,
+        epoch: version.epoch,
+        sequence: version.sequence,
+    }
+}
+
+fn bytes<D>(update: &Update<D>) -> u32 {
+    match &update.kind {
+        UpdateKind::Write { blocks, .. } => blocks.count() * BLOCK_BYTES as u32,
+        _ => 0,
+    }
+}
+
+/// A stage of a sampled update that has started. The span is recorded when the stage ends.
+#[derive(Debug, Clone, Copy)]
+pub struct Traced {
+    change: ChangeId,
+    started: Instant,
+    bytes: u32,
+}
+
+impl Traced {
+    /// Starts a stage, or returns `None` if the update is not sampled.
+    #[inline]
+    pub(crate) fn begin<W: World, D>(world: &W, shard: ShardId, update: &Update<D>) -> Option<Self> {
+        // Repair and resync writes reuse the version of another update, so they are never traced.
+        let is_sampled = world.is_traced(update.version.sequence) && update.origin == Origin::Shard;
+        is_sampled.then(|| Self {
+            change: id(shard, update.version),
+            started: world.now(),
+            bytes: bytes(update),
+        })
+    }
+
+    /// Records the span as `stage`.
+    pub(crate) fn end<W: World>(self, world: &W, stage: Stage) {
+        let Self { change, started, bytes } = self;
+        world.record_step(Step { change, stage, began: started, ended: world.now(), bytes });
+    }
+
+    /// Records the span of the host request that caused the update.
+    pub fn end_host_request<W: World>(self, world: &W, started: Instant) {
+        Self { started, ..self }.end(world, Stage::Host);
+    }
+}

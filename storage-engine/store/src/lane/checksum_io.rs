@@ -1,0 +1,235 @@
+//! Loads and writes checksum pages, merging adjacent pages into one I/O (PROTOCOL S4, S10).
+
+use ashlar_io::{BLOCK_BYTES, Bug, DiskError, World};
+
+use super::checkpoint::PAGES_IN_FLIGHT;
+use super::tables::ExtentState;
+use super::types::LaneError;
+use super::{Inner, retry, try_for_each_concurrent};
+use crate::checksum::Checksum;
+use crate::format::checksum_page::{self, PAGE_CHECKSUMS};
+use crate::format::{BlockLocation, Extent, PageRef, Slot};
+use crate::ids::ExtentId;
+
+/// Pages that a checkpoint loads and writes per batch. Bounds memory use beyond the cache limit.
+const BATCH_PAGES: usize = 1024;
+
+/// A pending read or write of one checksum page.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct PageIo {
+    extent: Extent,
+    address: u64,
+    /// The expected page for a read, or the new generation for a write.
+    page: PageRef,
+    id: ExtentId,
+    /// Cache stamp of the image being written.
+    stamp: u64,
+}
+
+impl<W: World> Inner<W> {
+    /// Loads an extent's checksum page into the cache. The caller must have an I/O counted as in flight on the extent.
+    pub(super) async fn load_page(&self, extent: Extent) -> Result<(), LaneError> {
+        while !self.cache.borrow().has_full_page(extent) {
+            match self.page_to_load(extent) {
+                None => {
+                    self.cache.borrow_mut().install(extent, Box::new([Checksum::UNWRITTEN; PAGE_CHECKSUMS]))
+                }
+                Some(io) => self.load_run(&[io]).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the read for an extent's on-disk page, if it has one.
+    fn page_to_load(&self, extent: Extent) -> Option<PageIo> {
+        let tables = self.tables.borrow();
+        let info = tables.info(extent);
+        let page = info.page()?;
+        let address = self.site.layout.checksum_page(extent, Slot::of(page.generation));
+        Some(PageIo { extent, address, page, id: info.id, stamp: 0 })
+    }
+
+    /// Reads a run of adjacent pages into the cache.
+    async fn load_run(&self, run: &[PageIo]) -> Result<(), LaneError> {
+        let Some(first) = run.first() else { return Ok(()) };
+        self.metadata_writes.set(self.metadata_writes.get() + 1);
+        let buffer = self.world.spare_buffer(run.len());
+        let (result, buffer): (Result<(), DiskError>, _) =
+            retry::read(&self.world, &self.disk, first.address, buffer).await;
+        if let Err(error) = result {
+            return self.handle_read_error(run, error).await;
+        }
+        for (io, bytes) in run.iter().zip(buffer.chunks_exact(BLOCK_BYTES)) {
+            if !self.is_current(io) {
+                continue;
+            }
+            let location = BlockLocation { device: self.site.device, address: io.address };
+            let mut cache = self.cache.borrow_mut();
+            match checksum_page::decode(bytes, location, io.page) {
+                Ok(checksums) => cache.install(io.extent, checksums),
+                Err(_) if self.world.bug(Bug::AcceptStaleChecksumPage) => {
+                    cache.install(io.extent, decode_unverified(bytes));
+                }
+                Err(error) => {
+                    drop(cache);
+                    self.mark_page_lost(io, error);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns false if the page was superseded or its extent reallocated during the read.
+    fn is_current(&self, io: &PageIo) -> bool {
+        let tables = self.tables.borrow();
+        let info = tables.info(io.extent);
+        info.page() == Some(io.page) && info.id == io.id
+    }
+
+    /// Retries a failed run page by page and marks unreadable pages as lost. Fails only if the whole device has failed.
+    async fn handle_read_error(&self, run: &[PageIo], error: DiskError) -> Result<(), LaneError> {
+        if let [io] = run {
+            if let stopped @ LaneError::Stopped(_) = self.read_failed(error.clone()).await {
+                return Err(stopped);
+            }
+            if self.is_current(io) {
+                self.mark_page_lost(io, error);
+            }
+            return Ok(());
+        }
+        for io in run.chunks(1) {
+            Box::pin(self.load_run(io)).await?;
+        }
+        Ok(())
+    }
+
+    /// Marks a page's checksums as lost, so that reads repair its blocks from other replicas (PROTOCOL S4).
+    fn mark_page_lost(&self, io: &PageIo, cause: impl std::fmt::Display) {
+        tracing::debug!(extent = %io.id, address = io.address, error = %cause, "failed to load checksum page");
+        self.lost_pages.set(self.lost_pages.get() + 1);
+        self.cache.borrow_mut().install_lost(io.extent);
+    }
+
+    /// Writes all dirty pages in disk order.
+    pub(super) async fn write_checksum_pages(&self) -> Result<(), LaneError> {
+        let dirty = self.cache.borrow().dirty();
+        for batch in dirty.chunks(BATCH_PAGES) {
+            let mut pinned = Vec::with_capacity(batch.len());
+            {
+                let mut tables = self.tables.borrow_mut();
+                for extent in batch {
+                    // The extent may have been freed, and its slab released, since the list was built.
+                    if tables.owns(*extent) && has_page(tables.info(*extent).state) {
+                        tables.begin_io(*extent);
+                        pinned.push(*extent);
+                    }
+                }
+            }
+            let result = self.write_batch(&pinned).await;
+            let mut tables = self.tables.borrow_mut();
+            for extent in pinned {
+                tables.end_io(extent);
+            }
+            result?;
+        }
+        Ok(())
+    }
+
+    async fn write_batch(&self, extents: &[Extent]) -> Result<(), LaneError> {
+        let absent: Vec<PageIo> = extents
+            .iter()
+            .filter(|extent| !self.cache.borrow().has_full_page(**extent))
+            .filter_map(|extent| self.page_to_load(*extent))
+            .collect();
+        let runs = adjacent_runs::<W>(absent);
+        try_for_each_concurrent(&runs, PAGES_IN_FLIGHT, async |run: &Vec<PageIo>| self.load_run(run).await)
+            .await?;
+        let mut images = Vec::with_capacity(extents.len());
+        for extent in extents {
+            // Covers pages that the batch skipped: reallocated extents and those without an on-disk page.
+            self.load_page(*extent).await?;
+            let Some(stamp) = self.cache.borrow().stamp(*extent) else { continue };
+            let (id, old) = {
+                let tables = self.tables.borrow();
+                let info = tables.info(*extent);
+                (info.id, info.page_generation)
+            };
+            let generation = match self.world.bug(Bug::OneSlotPages) {
+                true => old.max(1).next_multiple_of(2),
+                false => old + 1,
+            };
+            let address = self.site.layout.checksum_page(*extent, Slot::of(generation));
+            let page = PageRef { generation, crc: 0 };
+            images.push(PageIo { extent: *extent, address, page, id, stamp });
+        }
+        let runs = adjacent_runs::<W>(images);
+        try_for_each_concurrent(&runs, PAGES_IN_FLIGHT, async |run: &Vec<PageIo>| self.write_run(run).await)
+            .await
+    }
+
+    /// Writes the cached contents of a run of adjacent pages.
+    async fn write_run(&self, run: &[PageIo]) -> Result<(), LaneError> {
+        let Some(first) = run.first() else { return Ok(()) };
+        let mut buffer = self.world.spare_buffer(run.len());
+        let mut written = Vec::with_capacity(run.len());
+        {
+            let cache = self.cache.borrow();
+            for (io, bytes) in run.iter().zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
+                // The extent was freed in the meantime, so the page contents are irrelevant.
+                let Some((checksums, stamp)) = cache.image(io.extent) else {
+                    bytes.fill(0);
+                    continue;
+                };
+                let location = BlockLocation { device: self.site.device, address: io.address };
+                let page = checksum_page::encode(bytes, location, io.page.generation, &checksums);
+                written.push(PageIo { page, stamp, ..*io });
+            }
+        }
+        self.write_metadata(first.address, buffer).await?;
+        let mut tables = self.tables.borrow_mut();
+        let mut cache = self.cache.borrow_mut();
+        for io in written {
+            let info = tables.modify(io.extent);
+            // The generation is consumed even if the extent was reallocated.
+            info.page_generation = io.page.generation;
+            if info.id == io.id && has_page(info.state) {
+                info.page_crc = Some(io.page.crc);
+                cache.mark_written(io.extent, io.stamp);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether an extent in this state needs its checksum page. `Freeing` does, because a crash before the free
+/// record is durable restores the extent (PROTOCOL S7).
+fn has_page(state: ExtentState) -> bool {
+    matches!(state, ExtentState::Allocated | ExtentState::Allocating | ExtentState::Freeing)
+}
+
+/// Groups pages into runs of adjacent addresses that each fit in one buffer.
+fn adjacent_runs<W: World>(mut pages: Vec<PageIo>) -> Vec<Vec<PageIo>> {
+    pages.sort_unstable_by_key(|io| io.address);
+    let mut runs: Vec<Vec<PageIo>> = Vec::new();
+    for io in pages {
+        match runs.last_mut() {
+            Some(run)
+                if run.len() < W::MAX_BUFFER_BLOCKS
+                    && run.last().is_some_and(|last| last.address + 1 == io.address) =>
+            {
+                run.push(io);
+            }
+            _ => runs.push(vec![io]),
+        }
+    }
+    runs
+}
+
+/// Decodes a page without verifying it. Used only by [`Bug::AcceptStaleChecksumPage`].
+fn decode_unverified(page: &[u8]) -> Box<[Checksum; PAGE_CHECKSUMS]> {
+    let mut checksums = Box::new([Checksum::UNWRITTEN; PAGE_CHECKSUMS]);
+    for (checksum, bytes) in checksums.iter_mut().zip(page.as_chunks::<4>().0) {
+        *checksum = Checksum(u32::from_le_bytes(*bytes));
+    }
+    checksums
+}

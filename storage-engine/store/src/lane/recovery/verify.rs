@@ -1,0 +1,247 @@
+//! Resolves in-doubt writes by comparing each block's data with all of its journaled checksums (PROTOCOL S1).
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
+use smallvec::SmallVec;
+
+use super::super::tables::{ExtentState, Uncommitted, UncommittedKind};
+use super::super::types::{LaneError, Origin, ShardReport, ShardSlot, TailKind, TailRecord, Verdict};
+use super::super::{Inner, retry, try_for_each_concurrent};
+use super::replay::{PendingRecord, WriteState, apply};
+use crate::checksum::{Checksum, Checksummer};
+use crate::format::{ChangeSubject, Extent};
+use crate::ids::ExtentId;
+
+/// Maximum concurrent block reads.
+const READS_IN_FLIGHT: usize = 32;
+
+/// A physical extent and a block index within it.
+type BlockKey = (Extent, u32);
+
+/// The checksums that an in-doubt block may have: a floor (the oldest acceptable state) and newer candidates, oldest
+/// first.
+#[derive(Default)]
+struct Chain {
+    /// Checksum of the newest committed write, if it is among the in-doubt records (PROTOCOL S1).
+    floor: Option<Checksum>,
+    candidates: SmallVec<[Checksum; 4]>,
+    /// Addresses of staged copies, oldest first (PROTOCOL S9).
+    staged: SmallVec<[u64; 1]>,
+}
+
+/// Blocks whose data matches no known checksum.
+pub(super) type CorruptBlocks = BTreeSet<BlockKey>;
+
+impl<W: World> Inner<W> {
+    /// Applies the in-doubt records, choosing for each block the checksum that matches its data. A block that matches
+    /// none gets the newest checksum, so that reads report a mismatch.
+    pub(super) async fn resolve_in_doubt(
+        &self,
+        window: VecDeque<(u64, PendingRecord)>,
+    ) -> Result<CorruptBlocks, LaneError> {
+        let mut chains: BTreeMap<BlockKey, Chain> = BTreeMap::new();
+        {
+            let mut tables = self.tables.borrow_mut();
+            let mut cache = self.cache.borrow_mut();
+            for (_, record) in &window {
+                let extent = record.extent();
+                let allocated = tables.owns(extent) && tables.info(extent).state == ExtentState::Allocated;
+                match record {
+                    PendingRecord::Write { subject, blocks, checksums } if allocated => {
+                        let shard = tables.shards.get(&subject.shard);
+                        let committed = subject.origin == Origin::Shard
+                            && shard.is_some_and(|shard| subject.version <= shard.committed);
+                        for (block, checksum) in (blocks.first()..).zip(checksums) {
+                            let chain = chains.entry((extent, block)).or_default();
+                            if committed {
+                                *chain = Chain { floor: Some(*checksum), ..Chain::default() };
+                            } else {
+                                chain.candidates.push(*checksum);
+                            }
+                        }
+                    }
+                    PendingRecord::Staged { blocks, address, .. } if allocated => {
+                        for (block, address) in (blocks.first()..blocks.end()).zip(*address..) {
+                            chains.entry((extent, block)).or_default().staged.push(address);
+                        }
+                    }
+                    // A zero record has no data that could be missing, so it becomes the new floor.
+                    PendingRecord::Zero { blocks, .. } => {
+                        for block in blocks.first()..blocks.end() {
+                            chains.remove(&(extent, block));
+                        }
+                    }
+                    PendingRecord::Allocate { .. } | PendingRecord::Free { .. } => {
+                        let old: Vec<BlockKey> =
+                            chains.range((extent, 0)..=(extent, u32::MAX)).map(|(key, _)| *key).collect();
+                        for key in old {
+                            chains.remove(&key);
+                        }
+                    }
+                    _ => {}
+                }
+                apply(&mut tables, &mut cache, record, WriteState::InDoubt);
+            }
+        }
+        let corrupt = std::cell::RefCell::new(CorruptBlocks::new());
+        let chains: Vec<(BlockKey, Chain)> = chains.into_iter().collect();
+        try_for_each_concurrent(&chains, READS_IN_FLIGHT, async |(key, chain): &(BlockKey, Chain)| {
+            if !self.resolve_block(*key, chain).await? {
+                corrupt.borrow_mut().insert(*key);
+            }
+            Ok::<_, LaneError>(())
+        })
+        .await?;
+        Ok(corrupt.into_inner())
+    }
+
+    /// Determines the checksum of one block. Returns false if the block is corrupt.
+    async fn resolve_block(&self, (extent, block): BlockKey, chain: &Chain) -> Result<bool, LaneError> {
+        let cached = self.cache.borrow_mut().get(extent, block);
+        if cached.is_none() {
+            self.load_page(extent).await?;
+        }
+        let cached = self.cache.borrow_mut().get(extent, block).unwrap_or(Checksum::UNWRITTEN);
+        let floor = chain.floor.unwrap_or(cached);
+        let id = self.tables.borrow().info(extent).id;
+        let address = self.site.layout.extent_block(extent, block);
+        let (result, buffer) =
+            retry::read(&self.world, &self.disk, address, self.world.spare_buffer(1)).await;
+        let newest = chain.candidates.last().copied().unwrap_or(floor);
+        if let Err(error) = result {
+            // A bad sector must not prevent the lane from opening; only a device failure does.
+            if let stopped @ LaneError::Stopped(_) = self.read_failed(error).await {
+                return Err(stopped);
+            }
+            // A power failure during the write can leave the sector unreadable.
+            let repaired = self.repair_torn(address, (id, block), chain).await?;
+            self.cache.borrow_mut().set(extent, block, repaired.unwrap_or(newest));
+            return Ok(repaired.is_some());
+        }
+        let found = Checksummer::new(id).checksum(block, &buffer[..BLOCK_BYTES]);
+        let matching = || chain.candidates.iter().rev().copied().find(|checksum| *checksum == found);
+        let chosen = match self.world.bug(Bug::CheckNewestRecordOnly) {
+            true => (found == newest).then_some(newest),
+            false => match matching().or_else(|| (floor == found).then_some(floor)) {
+                Some(checksum) => Some(checksum),
+                // If the floor reads as zeroes, any on-disk content is acceptable.
+                None => self
+                    .repair_torn(address, (id, block), chain)
+                    .await?
+                    .or_else(|| (!floor.has_data()).then_some(floor)),
+            },
+        };
+        // If the previous checksum was lost, keep it so: the mismatch must not be attributed to the crash.
+        let fallback = if floor == Checksum::LOST { floor } else { newest };
+        self.cache.borrow_mut().set(extent, block, chosen.unwrap_or(fallback));
+        Ok(chosen.is_some())
+    }
+
+    /// Restores a torn block from its newest intact staged copy, if any, and returns the checksum (PROTOCOL S9).
+    async fn repair_torn(
+        &self,
+        address: u64,
+        (id, block): (ExtentId, u32),
+        chain: &Chain,
+    ) -> Result<Option<Checksum>, LaneError> {
+        for copy in chain.staged.iter().rev() {
+            let (read, buffer) =
+                retry::read(&self.world, &self.disk, *copy, self.world.spare_buffer(1)).await;
+            if let Err(error) = read {
+                if let stopped @ LaneError::Stopped(_) = self.read_failed(error).await {
+                    return Err(stopped);
+                }
+                continue;
+            }
+            let checksum = Checksummer::new(id).checksum(block, &buffer[..BLOCK_BYTES]);
+            if chain.candidates.contains(&checksum) {
+                retry::write(&self.world, &self.disk, address, &buffer.freeze()).await?;
+                return Ok(Some(checksum));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Builds the per-shard reports of uncommitted records for replication (PROTOCOL S1). The records stay in the
+    /// journal until they are committed.
+    pub(super) async fn report(
+        &self,
+        tails: BTreeMap<ShardSlot, Vec<Uncommitted>>,
+        corrupt: &CorruptBlocks,
+    ) -> Result<Vec<ShardReport>, LaneError> {
+        let mut tails = tails;
+        let slots: Vec<ShardSlot> = self.tables.borrow().shards.keys().copied().collect();
+        let mut reports = Vec::with_capacity(slots.len());
+        for slot in slots {
+            let tail = tails.remove(&slot).unwrap_or_default();
+            let mut records = Vec::with_capacity(tail.len());
+            for record in &tail {
+                let (ChangeSubject { index, version, origin, .. }, kind) =
+                    (record.subject, self.tail_kind(record, corrupt).await?);
+                records.push(TailRecord { extent: index, version, origin, kind });
+            }
+            let mut tables = self.tables.borrow_mut();
+            let Some(shard) = tables.shards.get_mut(&slot) else { continue };
+            if self.world.bug(Bug::HideInvalidTail) {
+                records.retain(|record| match &record.kind {
+                    TailKind::Write { checksums, .. } => {
+                        checksums.iter().all(|(_, verdict)| *verdict == Verdict::Valid)
+                    }
+                    _ => true,
+                });
+            }
+            reports.push(ShardReport {
+                shard: shard.id,
+                slot,
+                committed: shard.committed,
+                base: shard.base,
+                single: shard.single,
+                tail: records,
+            });
+            // Resync copies and repairs have no sequence number of their own; the next resync compares them anyway
+            // (R5).
+            tail.into_iter()
+                .filter(|record| record.subject.origin == Origin::Shard)
+                .for_each(|record| shard.track_uncommitted(record));
+        }
+        Ok(reports)
+    }
+
+    async fn tail_kind(&self, record: &Uncommitted, corrupt: &CorruptBlocks) -> Result<TailKind, LaneError> {
+        let UncommittedKind::Write { blocks, checksums } = &record.kind else {
+            return Ok(record.report().kind);
+        };
+        let subject = &record.subject;
+        // If the physical extent was freed or reused, a later record superseded this one.
+        let still_allocated = {
+            let tables = self.tables.borrow();
+            tables.owns(subject.extent) && {
+                let info = tables.info(subject.extent);
+                info.state == ExtentState::Allocated
+                    && info.shard == subject.shard
+                    && info.id.index == subject.index
+            }
+        };
+        let mut verdicts = Vec::with_capacity(checksums.len());
+        for (block, checksum) in (blocks.first()..).zip(checksums) {
+            let verdict = match still_allocated {
+                false => Verdict::NotLanded,
+                true if corrupt.contains(&(subject.extent, block)) => Verdict::Corrupt,
+                true => {
+                    let cached = self.cache.borrow_mut().get(subject.extent, block);
+                    let stored = match cached {
+                        Some(stored) => stored,
+                        None => {
+                            self.load_page(subject.extent).await?;
+                            self.cache.borrow_mut().get(subject.extent, block).unwrap_or(Checksum::UNWRITTEN)
+                        }
+                    };
+                    if stored == *checksum { Verdict::Valid } else { Verdict::NotLanded }
+                }
+            };
+            verdicts.push((*checksum, verdict));
+        }
+        Ok(TailKind::Write { blocks: *blocks, checksums: verdicts })
+    }
+}

@@ -1,0 +1,501 @@
+//! Write path of a lane: writing, zeroing and freeing blocks, and allocating extents and slabs.
+
+use std::rc::Rc;
+
+use ashlar_io::{Bug, Disk, World};
+use smallvec::SmallVec;
+
+use super::journal::{SpaceClass, Ticket};
+use super::slabs::Owner;
+use super::tables::{ExtentState, OpenState, Uncommitted, UncommittedKind};
+use super::types::{Change, LaneError, Order, Origin, ShardSlot, Write};
+use super::{DataOf, Inner, Lane, retry};
+use crate::checksum::Checksum;
+use crate::format::checksum_page::PAGE_CHECKSUMS;
+use crate::format::{ChangeSubject, Extent, Record, Slab};
+use crate::ids::{Blocks, EXTENT_BLOCKS, ExtentId, Version};
+
+/// Number of times a full lane waits for another lane to release a slab before reporting no space (S16).
+const SLAB_CLAIM_ATTEMPTS: u32 = 4;
+
+/// Checksums of blocks that read as zeroes.
+const ZEROES: &[Checksum] = &[Checksum::ZERO; PAGE_CHECKSUMS];
+
+/// An extent that is ready for a write and has the write counted as in flight, with its allocation record if it is new.
+struct WritableExtent {
+    extent: Extent,
+    allocation: Option<Ticket>,
+}
+
+impl<W: World> Lane<W> {
+    /// Writes blocks in place and journals their checksums. Completes when the data, the record and all earlier journal
+    /// blocks are written (PROTOCOL S1, S5). With a volatile cache, durability also requires [`Lane::flush`].
+    ///
+    /// # Errors
+    /// Fails if the device is full, the write fails or the lane has stopped.
+    pub async fn write(&self, write: &Write<'_, DataOf<W>>) -> Result<(), LaneError> {
+        let inner = &self.0;
+        let WritableExtent { extent, allocation } = match inner.try_begin_write(write.change, write.blocks) {
+            Some(extent) => WritableExtent { extent, allocation: None },
+            // Box the slow path to keep the future small.
+            None => Box::pin(inner.begin_write(write.change, write.blocks)).await?,
+        };
+        let result = inner.write_to_extent(write, extent).await;
+        let mut tables = inner.tables.borrow_mut();
+        if let Some(allocation) = allocation {
+            tables.finish_allocation(extent);
+            allocation.mark_applied();
+        }
+        tables.end_io(extent);
+        result
+    }
+
+    /// Marks blocks as zero without writing them. Completes when the record is written.
+    ///
+    /// # Errors
+    /// Fails if the lane has stopped.
+    pub async fn zero(&self, change: Change, blocks: Blocks) -> Result<(), LaneError> {
+        let inner = &self.0;
+        inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
+        let Some(extent) = inner.tables.borrow().find(change.extent) else {
+            return self.empty(change.shard, change.version).await;
+        };
+        let subject = subject(change, extent);
+        let ticket = inner.journal.append(&Record::Zero { subject, blocks });
+        inner.track_uncommitted(&ticket, subject, UncommittedKind::Zero { blocks });
+        ticket.mark_completed();
+        inner.journal.wait_durable(&ticket).await?;
+        inner.publish(extent, change.version, blocks, &ZEROES[..blocks.count() as usize]);
+        ticket.mark_applied();
+        Ok(())
+    }
+
+    /// Frees an extent, which then reads as zeroes. Completes when the record is written. The space is reusable once
+    /// the record is durable and no I/O is in flight on the extent (PROTOCOL S7).
+    ///
+    /// # Errors
+    /// Fails if the lane has stopped.
+    pub async fn free(&self, change: Change) -> Result<(), LaneError> {
+        let inner = &self.0;
+        inner.journal.wait_for_space(SpaceClass::Reserve).await?;
+        let Some(extent) = inner.tables.borrow().find(change.extent) else {
+            return self.empty(change.shard, change.version).await;
+        };
+        inner.tables.borrow_mut().begin_free(extent);
+        inner.suspects.borrow_mut().remove(extent);
+        let subject = subject(change, extent);
+        let ticket = inner.journal.append(&Record::Free { subject });
+        inner.track_uncommitted(&ticket, subject, UncommittedKind::Free);
+        ticket.mark_completed();
+        if inner.world.bug(Bug::ReuseBeforeFreeDurable) {
+            inner.cache.borrow_mut().remove(extent);
+            inner.tables.borrow_mut().finish_free(extent);
+            ticket.mark_applied();
+            return inner.journal.wait_durable(&ticket).await;
+        }
+        inner.journal.wait_durable(&ticket).await?;
+        let freeing = Rc::clone(inner);
+        inner.spawn_background(async move {
+            // The free record must be durable before the extent is reused. If the flush fails, the lane stops and it
+            // never is.
+            if freeing.flush().await.is_ok() {
+                freeing.cache.borrow_mut().remove(extent);
+                if freeing.world.bug(Bug::ReuseWhileBusy) {
+                    let discarding = Rc::clone(&freeing);
+                    freeing.world.spawn(async move { discarding.discard(extent).await });
+                } else {
+                    freeing.discard(extent).await;
+                }
+                freeing.tables.borrow_mut().finish_free(extent);
+                ticket.mark_applied();
+                freeing.changed.notify_all();
+            }
+        });
+        Ok(())
+    }
+
+    /// Journals a placeholder for an assigned but unused sequence number (PROTOCOL S3).
+    ///
+    /// # Errors
+    /// Fails if the lane has stopped.
+    pub async fn empty(&self, shard: ShardSlot, version: Version) -> Result<(), LaneError> {
+        let inner = &self.0;
+        inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
+        let ticket = inner.journal.append(&Record::Empty { shard, version, carried: false });
+        inner.track_uncommitted(&ticket, ChangeSubject::empty(shard, version), UncommittedKind::Empty);
+        ticket.done();
+        inner.journal.wait_durable(&ticket).await
+    }
+
+    /// Accepts the on-disk contents of a suspect block by journaling their checksum (PROTOCOL S2, the only exception to
+    /// D4). The caller must count and log the event.
+    ///
+    /// # Errors
+    /// Fails if the lane has stopped.
+    pub async fn accept(&self, change: Change, block: u32, checksum: Checksum) -> Result<(), LaneError> {
+        let inner = &self.0;
+        inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
+        let (Some(extent), Some(blocks)) = (inner.tables.borrow().find(change.extent), Blocks::new(block, 1))
+        else {
+            return Ok(());
+        };
+        let subject = subject(change, extent);
+        let checksums = [checksum];
+        let ticket =
+            inner.journal.append(&Record::Write { subject, blocks, checksums: checksums[..].into() });
+        ticket.mark_completed();
+        inner.journal.wait_durable(&ticket).await?;
+        inner.publish(extent, change.version, blocks, &checksums);
+        ticket.mark_applied();
+        Ok(())
+    }
+}
+
+fn subject(change: Change, extent: Extent) -> ChangeSubject {
+    ChangeSubject {
+        extent,
+        shard: change.shard,
+        index: change.extent.index,
+        version: change.version,
+        origin: change.origin,
+        carried: false,
+    }
+}
+
+impl<W: World> Inner<W> {
+    async fn write_to_extent(&self, write: &Write<'_, DataOf<W>>, extent: Extent) -> Result<(), LaneError> {
+        let (blocks, checksums) = (write.blocks, write.checksums);
+        if self.world.bug(Bug::ReadPageOnOverwrite) {
+            self.load_page(extent).await?;
+        }
+        // Call unconditionally: this also prunes first writes that have landed.
+        let overlaps_first_write = self.overlaps_first_write(extent, blocks);
+        let record_first = match write.order {
+            // PROTOCOL S2: with a single in-sync replica an unrecorded mismatch must be corruption.
+            Order::RecordFirst if !self.world.bug(Bug::RecordAfterDataWhenSingle) => true,
+            _ => overlaps_first_write,
+        };
+        let staged = match self.stage_writes {
+            true => Some(Box::pin(self.begin_staging(write.change, extent, write.blocks)).await?),
+            false => None,
+        };
+        let subject = subject(write.change, extent);
+        let ticket = self.journal.append(&Record::Write { subject, blocks, checksums: checksums.into() });
+        let checksums = SmallVec::from_slice(checksums);
+        self.track_uncommitted(&ticket, subject, UncommittedKind::Write { blocks, checksums });
+        if let Some(staged) = &staged {
+            Box::pin(self.copy(staged, write.data, &ticket)).await?;
+        } else if record_first {
+            self.journal.wait_durable(&ticket).await?;
+            self.flush().await?;
+        }
+        if self.world.bug(Bug::ShowChecksumEarly) {
+            self.publish_write(write, extent, &ticket);
+        }
+        let address = self.site.layout.extent_block(extent, blocks.first());
+        // The journal write was already started by `append`.
+        let written = retry::write(&self.world, &self.disk, address, write.data).await;
+        if let Err(error) = &written {
+            // The block contents are now undefined, so the lane cannot continue.
+            self.journal.stop(&error.to_string());
+        }
+        ticket.mark_completed();
+        if let Some(staged) = &staged {
+            staged.record.done();
+        }
+        written?;
+        self.journal.wait_durable(&ticket).await?;
+        self.publish_write(write, extent, &ticket);
+        ticket.mark_applied();
+        Ok(())
+    }
+
+    /// Returns whether `blocks` overlaps a first write that is not yet durably marked as landed (PROTOCOL S12). The
+    /// overwrite's record must then be flushed before its data is written, because the first write may be reported
+    /// durable to the host in the meantime.
+    fn overlaps_first_write(&self, extent: Extent, blocks: Blocks) -> bool {
+        let mut first_writes = self.first_writes.borrow_mut();
+        if first_writes.is_empty() {
+            return false;
+        }
+        first_writes.prune(self.journal.landed_durable());
+        first_writes.overlaps(extent, blocks) && !self.world.bug(Bug::OverwriteFreshUnrecorded)
+    }
+
+    /// Publishes the checksums of a write and tracks the blocks that previously read as zeroes.
+    fn publish_write(&self, write: &Write<'_, DataOf<W>>, extent: Extent, ticket: &Ticket) {
+        let first = write.blocks.first();
+        self.cache.borrow_mut().set_all(extent, first, write.checksums, |block, before| {
+            // If the previous checksum is not cached, assume that the block was zero.
+            if before.is_none_or(|before| !before.has_data()) {
+                self.first_writes.borrow_mut().add(extent, block, ticket.record);
+            }
+        });
+        self.after_publish(extent, write.change.version, write.blocks);
+    }
+
+    /// Makes new checksums visible (PROTOCOL S8: at completion).
+    fn publish(&self, extent: Extent, version: Version, blocks: Blocks, checksums: &[Checksum]) {
+        self.cache.borrow_mut().set_all(extent, blocks.first(), checksums, |_, _| {});
+        self.after_publish(extent, version, blocks);
+    }
+
+    fn after_publish(&self, extent: Extent, version: Version, blocks: Blocks) {
+        if self.cache.borrow().is_checkpoint_due() {
+            self.journal.checkpoint_due.notify_one();
+        }
+        let suspect = self.tables.borrow_mut().record_write(extent, version, self.checkpoints.get());
+        if suspect {
+            self.mark_verified(extent, blocks);
+        }
+    }
+
+    /// Retains a record so that it can be carried forward until it is committed (PROTOCOL S1).
+    fn track_uncommitted(&self, ticket: &Ticket, subject: ChangeSubject, kind: UncommittedKind) {
+        // Resync copies and repairs have no sequence number of their own; the next resync compares them anyway (R5).
+        if subject.origin == Origin::Copy {
+            return;
+        }
+        if let Some(shard) = self.tables.borrow_mut().shards.get_mut(&subject.shard) {
+            shard.track_uncommitted(Uncommitted { record: ticket.record, subject, kind });
+        }
+    }
+
+    /// Fast path: if the extent is allocated and writable, counts an I/O as in flight on it and returns it.
+    fn try_begin_write(&self, change: Change, blocks: Blocks) -> Option<Extent> {
+        if !self.journal.has_space(SpaceClass::Ordinary) || self.journal.check().is_err() {
+            return None;
+        }
+        let mut tables = self.tables.borrow_mut();
+        let extent = tables.find(change.extent)?;
+        let info = tables.info_mut(extent);
+        let ready = match info.open {
+            OpenState::Open => true,
+            OpenState::Closed => {
+                self.world.bug(Bug::SkipOpenRecord) || self.were_never_written(extent, blocks)
+            }
+            OpenState::Opening => false,
+        };
+        info.in_flight += u32::from(ready);
+        ready.then_some(extent)
+    }
+
+    /// Slow path: allocates or opens the extent as needed, then counts an I/O as in flight on it (design §6).
+    async fn begin_write(
+        self: &Rc<Self>,
+        change: Change,
+        blocks: Blocks,
+    ) -> Result<WritableExtent, LaneError> {
+        loop {
+            self.journal.wait_for_space(SpaceClass::Ordinary).await?;
+            if let Some(extent) = self.try_begin_write(change, blocks) {
+                return Ok(WritableExtent { extent, allocation: None });
+            }
+            let found = {
+                let tables = self.tables.borrow();
+                tables.find(change.extent).map(|extent| (extent, tables.info(extent).open))
+            };
+            match found {
+                None => {
+                    if let Some(ready) = self.allocate(change).await? {
+                        return Ok(ready);
+                    }
+                }
+                Some((extent, OpenState::Closed)) => self.open_extent(extent).await?,
+                Some((_, OpenState::Opening)) => self.changed.notified().await,
+                // The lane has stopped; the next iteration returns the error.
+                Some((_, OpenState::Open)) => {}
+            }
+        }
+    }
+
+    /// Returns whether all `blocks` are known to be unwritten. Such blocks need no open record, because their data is
+    /// invisible without its write record (PROTOCOL S12).
+    fn were_never_written(&self, extent: Extent, blocks: Blocks) -> bool {
+        let (mut unwritten, blocks) = (true, blocks.first()..blocks.end());
+        self.cache
+            .borrow_mut()
+            .for_each(extent, blocks, |_, checksum| unwritten &= checksum == Some(Checksum::UNWRITTEN));
+        unwritten
+    }
+
+    async fn open_extent(&self, extent: Extent) -> Result<(), LaneError> {
+        {
+            let mut tables = self.tables.borrow_mut();
+            tables.modify(extent).open = OpenState::Opening;
+            tables.open.insert(extent);
+            if tables.open.len() > self.config.open_extents {
+                self.journal.checkpoint_due.notify_one();
+            }
+            // Keep a checkpoint from closing the extent before the pending write starts.
+            tables.info_mut(extent).last_write = self.checkpoints.get();
+        }
+        let ticket = self.journal.append(&Record::Open { extent });
+        ticket.done();
+        let result = self.journal.wait_durable(&ticket).await;
+        // PROTOCOL S6: flush the open record before writing data.
+        let result = match result {
+            Ok(()) if !self.world.bug(Bug::OpenNotFlushed) => self.flush().await,
+            other => other,
+        };
+        let mut tables = self.tables.borrow_mut();
+        let info = tables.info_mut(extent);
+        if info.open == OpenState::Opening {
+            info.open = if result.is_ok() { OpenState::Open } else { OpenState::Closed };
+        }
+        drop(tables);
+        self.changed.notify_all();
+        result
+    }
+
+    /// Allocates an extent, acquiring a slab if necessary. Returns `None` if another task allocated it concurrently.
+    async fn allocate(self: &Rc<Self>, change: Change) -> Result<Option<WritableExtent>, LaneError> {
+        let mut failed_attempts = 0;
+        while failed_attempts < SLAB_CLAIM_ATTEMPTS {
+            self.reserve_next(change.extent).await?;
+            if self.tables.borrow().find(change.extent).is_some() {
+                return Ok(None);
+            }
+            let allocated = self.tables.borrow_mut().allocate(change.extent, change.shard);
+            if let Some(extent) = allocated {
+                let mut tables = self.tables.borrow_mut();
+                tables.begin_io(extent);
+                // Set the version immediately: a resyncing replica may still have an earlier allocation of this extent
+                // (R5).
+                tables.modify(extent).last = change.version;
+                drop(tables);
+                let record = Record::Allocate { subject: subject(change, extent), extent_id: change.extent };
+                let ticket = self.journal.append(&record);
+                // Shared with the first write's journal block (S12).
+                ticket.mark_completed();
+                let mut cache = self.cache.borrow_mut();
+                if !self.world.bug(Bug::KeepChecksumsAtAllocation) {
+                    cache.remove(extent);
+                }
+                cache.install(extent, Box::new([Checksum::UNWRITTEN; PAGE_CHECKSUMS]));
+                return Ok(Some(WritableExtent { extent, allocation: Some(ticket) }));
+            }
+            if self.world.bug(Bug::CapacityBeforeHandover) && self.slabs.unowned() == 0 {
+                break;
+            }
+            // Losing a free extent to a concurrent writer does not mean that the device is full, so it is not counted.
+            failed_attempts += u32::from(!self.claim_slab().await?);
+            if self.tables.borrow().find(change.extent).is_some() {
+                return Ok(None);
+            }
+        }
+        self.slabs.stop_waiting(self.site.lane);
+        Err(LaneError::NoSpace { extent: change.extent })
+    }
+
+    /// Preallocates the next free extent on a sparse device, because running out of space mid-write would leave blocks
+    /// undefined. The caller gets that extent if it allocates before its next await.
+    async fn reserve_next(&self, id: ExtentId) -> Result<(), LaneError> {
+        if !self.disk.geometry().sparse {
+            return Ok(());
+        }
+        let _guard = self.allocation_lock.lock().await;
+        loop {
+            let next = self.tables.borrow().next_free();
+            let Some(next) = next.filter(|_| self.tables.borrow().find(id).is_none()) else {
+                return Ok(());
+            };
+            let first = self.site.layout.extent_block(next, 0);
+            self.disk.reserve(first..first + u64::from(EXTENT_BLOCKS)).await?;
+            // A lower-numbered extent may have been freed in the meantime.
+            if self.tables.borrow().next_free() == Some(next) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Acquires an unowned slab unless the lane has free extents (PROTOCOL S7). If none is available, waits one tick
+    /// for another lane to release one and returns false.
+    pub(super) async fn claim_slab(&self) -> Result<bool, LaneError> {
+        let guard = self.allocation_lock.lock().await;
+        if self.tables.borrow().counts().1 > 0 {
+            return Ok(true);
+        }
+        let Some((slab, generation)) = self.slabs.acquire(self.site.lane) else {
+            drop(guard);
+            self.world.sleep(super::TICK).await;
+            return Ok(false);
+        };
+        if let Err(full) = self.disk.reserve(self.site.layout.slab(slab).metadata()).await {
+            self.slabs.release(slab, generation);
+            return Err(full.into());
+        }
+        if !self.world.bug(Bug::TakeSlabBeforeReleaseDurable) {
+            self.write_owner(slab, Owner { lane: Some(self.site.lane), generation }).await?;
+        }
+        let ticket = self.journal.append(&Record::SlabAcquired { slab, generation });
+        ticket.done();
+        let pages = vec![None; self.site.layout.table_pages() as usize];
+        self.tables.borrow_mut().add_slab(slab, generation, pages, &[]);
+        Ok(true)
+    }
+
+    /// Releases an empty slab. The release is durable before another lane can acquire it (PROTOCOL S7).
+    pub(super) async fn release_slab(&self) -> Result<(), LaneError> {
+        let guard = self.allocation_lock.lock().await;
+        // Retry on a later tick. Waiting for journal space here would deadlock a closing lane.
+        if !self.journal.has_space(SpaceClass::Reserve) {
+            return Ok(());
+        }
+        let spare = {
+            let mut tables = self.tables.borrow_mut();
+            let spare = tables.empty_slab();
+            if let Some((slab, _)) = spare {
+                tables.remove_slab(slab);
+            }
+            spare
+        };
+        let Some((slab, generation)) = spare else { return Ok(()) };
+        let ticket = self.journal.append(&Record::SlabReleased { slab, generation });
+        ticket.done();
+        if !self.world.bug(Bug::TakeSlabBeforeReleaseDurable) {
+            self.journal.wait_durable(&ticket).await?;
+            self.flush().await?;
+            self.write_owner(slab, Owner { lane: None, generation: generation + 1 }).await?;
+        }
+        self.slabs.release(slab, generation + 1);
+        drop(guard);
+        Ok(())
+    }
+
+    async fn write_owner(&self, slab: Slab, owner: Owner) -> Result<(), LaneError> {
+        let written = self.slabs.write_header(&self.world, &self.disk, slab, owner).await;
+        if let Err(error) = &written {
+            // Ownership is now unknown. Stop the lane, or each further write would leak another slab.
+            self.journal.stop(&format!("failed to write slab header: {error}"));
+        }
+        written
+    }
+
+    /// Discards a freed extent. Best effort: errors are only logged.
+    async fn discard(&self, extent: Extent) {
+        if !self.disk.geometry().discard {
+            return;
+        }
+        let first = self.site.layout.extent_block(extent, 0);
+        let blocks = first..first + u64::from(EXTENT_BLOCKS);
+        if let Err(error) = self.disk.discard(blocks).await {
+            tracing::debug!(%error, "failed to discard freed extent");
+        }
+    }
+
+    /// Marks blocks of a suspect extent as verified, and clears the suspect flag once all are.
+    pub(super) fn mark_verified(&self, extent: Extent, blocks: Blocks) {
+        if !self.suspects.borrow_mut().mark_verified(extent, blocks) {
+            return;
+        }
+        {
+            let mut tables = self.tables.borrow_mut();
+            if tables.info(extent).state != ExtentState::Allocated {
+                return;
+            }
+            tables.modify(extent).suspect = false;
+        }
+        self.changed.notify_all();
+    }
+}

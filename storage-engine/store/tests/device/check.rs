@@ -1,0 +1,259 @@
+//! Tests that the offline check reports each kind of damage with the right location and severity, and no false
+//! positives.
+
+use ashlar_io::BLOCK_BYTES;
+use ashlar_store::device::check::{Counts, Progress};
+use ashlar_store::device::{self, CheckReport, Component, Depth, Finding, Severity};
+use ashlar_store::format::{Extent, Slot};
+use proptest::prelude::*;
+
+use crate::fixture::{Fixture, JOURNAL, LANE, SLAB, id};
+use crate::format::formatted;
+use crate::memory_disk::{MemoryDisk, MemoryWorld, run};
+
+fn check(disk: &MemoryDisk, depth: Depth) -> CheckReport {
+    run(device::check(&MemoryWorld, disk, depth, |_| ())).expect("the device opens")
+}
+
+/// Returns the findings of a full check.
+fn findings(fixture: &Fixture) -> Vec<Finding> {
+    check(&fixture.disk, Depth::Data).findings
+}
+
+/// Asserts that there is exactly one finding and returns it.
+fn single_finding(fixture: &Fixture) -> (Severity, Component, Option<u64>) {
+    let findings = findings(fixture);
+    let [finding] = findings.as_slice() else { panic!("expected exactly one finding: {findings:?}") };
+    (finding.severity, finding.component.clone(), finding.address)
+}
+
+#[test]
+fn a_new_device_has_no_findings() {
+    let (disk, superblock) = formatted();
+    let report = check(&disk, Depth::Data);
+    assert_eq!(report.findings, []);
+    assert_eq!(report.device.superblock, superblock);
+    assert_eq!(report.counts, Counts::default());
+}
+
+#[test]
+fn crashed_device_has_no_findings() {
+    let fixture = Fixture::new();
+    let writes = fixture.disk.writes();
+    let mut progress = Vec::new();
+    let report = run(device::check(&MemoryWorld, &fixture.disk, Depth::Data, |update| progress.push(update)));
+    let report = report.expect("open device");
+    assert_eq!(report.findings, []);
+    assert_eq!(report.worst(), None);
+    // Eight blocks in the closed extent, seven in the open one (the eighth was zeroed) and one in the new one.
+    let counts = Counts { journal_blocks: 4, extents: 3, checksum_pages: 2, data_blocks: 8 + 7 + 1 };
+    assert_eq!(report.counts, counts);
+    assert_eq!(progress.last(), Some(&Progress { done: 3, total: 3 }));
+    assert_eq!(fixture.disk.writes(), writes, "a check writes nothing");
+}
+
+#[test]
+fn a_bad_superblock_copy_is_a_warning() {
+    let fixture = Fixture::new();
+    let address = fixture.superblock.layout.superblocks()[3];
+    fixture.corrupt(address);
+    assert_eq!(
+        single_finding(&fixture),
+        (Severity::Warning, Component::Superblock { copy: 3 }, Some(address))
+    );
+}
+
+#[test]
+fn a_lost_catalog_is_an_error() {
+    let fixture = Fixture::new();
+    let address = fixture.superblock.layout.catalog(Slot::Odd).first;
+    fixture.corrupt(address);
+    let findings = findings(&fixture);
+    assert_eq!(findings.len(), 2, "both slots are bad: {findings:?}");
+    assert!(
+        findings
+            .iter()
+            .all(|finding| finding.severity == Severity::Error && finding.component == Component::Catalog)
+    );
+}
+
+#[test]
+fn a_bad_older_root_is_a_warning_and_a_bad_newest_root_an_error() {
+    let fixture = Fixture::new();
+    let address = fixture.superblock.layout.root(LANE, Slot::Odd).first;
+    fixture.corrupt(address);
+    assert_eq!(single_finding(&fixture), (Severity::Warning, Component::Root { lane: LANE }, Some(address)));
+
+    let fixture = Fixture::new();
+    fixture.corrupt(fixture.superblock.layout.root(LANE, Slot::Even).first);
+    let findings = findings(&fixture);
+    let lost = findings.iter().find(|finding| finding.severity == Severity::Error);
+    let lost = lost.expect("journal blocks needed by the older root are missing");
+    assert_eq!(lost.component, Component::Journal { lane: LANE });
+}
+
+#[test]
+fn corrupt_root_body_is_detected() {
+    let fixture = Fixture::new();
+    fixture.corrupt(fixture.superblock.layout.root(LANE, Slot::Even).first + 1);
+    assert_eq!(check(&fixture.disk, Depth::Metadata).worst(), Some(Severity::Error));
+}
+
+#[test]
+fn a_lane_without_a_root_is_an_error() {
+    let fixture = Fixture::new();
+    for slot in Slot::BOTH {
+        fixture.corrupt(fixture.superblock.layout.root(LANE, slot).first);
+    }
+    let findings = findings(&fixture);
+    assert_eq!(findings.len(), 2, "{findings:?}");
+    assert!(findings.iter().all(|finding| finding.severity == Severity::Error));
+}
+
+#[test]
+fn journal_gap_is_an_error_but_torn_last_block_is_not() {
+    let fixture = Fixture::new();
+    let address = |sequence| fixture.superblock.layout.journal_block(LANE, sequence);
+    fixture.corrupt(address(*JOURNAL.end()));
+    assert_eq!(findings(&fixture), [], "the last block was never recorded as durable");
+
+    let fixture = Fixture::new();
+    let missing = JOURNAL.start() + 1;
+    fixture.corrupt(address(missing));
+    let findings = findings(&fixture);
+    let hole = findings.iter().find(|finding| finding.component == Component::Journal { lane: LANE });
+    let hole = hole.expect("gap below acked-through is reported");
+    assert_eq!((hole.severity, hole.address), (Severity::Error, Some(address(missing))));
+    assert!(hole.message.contains(&missing.to_string()), "{hole}");
+}
+
+#[test]
+fn corrupt_slab_header_is_a_warning() {
+    let fixture = Fixture::new();
+    let address = fixture.superblock.layout.slab(SLAB).header(Slot::Odd);
+    fixture.corrupt(address);
+    assert_eq!(
+        single_finding(&fixture),
+        (Severity::Warning, Component::SlabHeader { slab: SLAB }, Some(address))
+    );
+}
+
+#[test]
+fn stale_slab_header_is_a_warning_and_newer_header_wins() {
+    let fixture = Fixture::new();
+    fixture.corrupt(fixture.superblock.layout.slab(SLAB).header(Slot::Odd));
+    fixture.slab_header(None, 0);
+    assert_eq!(single_finding(&fixture).0, Severity::Warning);
+
+    let fixture = Fixture::new();
+    fixture.slab_header(Some(0), 2);
+    let report = check(&fixture.disk, Depth::Data);
+    assert_eq!(report.findings, []);
+    assert_eq!(report.counts.extents, 0, "extents of the previous owner are ignored");
+}
+
+#[test]
+fn unrecorded_data_is_an_error_in_single_replica_mode() {
+    let fixture = Fixture::new();
+    fixture.enable_single_replica_mode();
+    assert_eq!(findings(&fixture), []);
+    fixture.data(fixture.open, 32, 6, 3);
+    assert_eq!(single_finding(&fixture).0, Severity::Error);
+}
+
+#[test]
+fn a_bad_table_page_is_an_error() {
+    let fixture = Fixture::new();
+    let address = fixture.superblock.layout.slab(SLAB).table_page(1, Slot::Even);
+    fixture.corrupt(address);
+    assert_eq!(
+        single_finding(&fixture),
+        (Severity::Error, Component::TablePage { slab: SLAB, page: 1 }, Some(address))
+    );
+}
+
+#[test]
+fn a_bad_checksum_page_is_an_error() {
+    let fixture = Fixture::new();
+    let extent = fixture.closed;
+    let address = fixture.superblock.layout.checksum_page(extent, Slot::Odd);
+    fixture.corrupt(address);
+    let component = Component::ChecksumPage { extent, extent_id: id(0) };
+    assert_eq!(single_finding(&fixture), (Severity::Error, component, Some(address)));
+}
+
+#[test]
+fn mismatch_is_an_error_in_closed_extent_and_a_warning_in_open_extent() {
+    let blocks = |fixture: &Fixture, extent: Extent, corrupted: &[u32]| {
+        for block in corrupted {
+            fixture.corrupt(fixture.superblock.layout.extent_block(extent, *block));
+        }
+    };
+    let fixture = Fixture::new();
+    blocks(&fixture, fixture.closed, &[2, 4]);
+    let address = fixture.superblock.layout.extent_block(fixture.closed, 2);
+    let component = Component::Data { extent: fixture.closed, extent_id: id(0), blocks: vec![2, 4] };
+    assert_eq!(single_finding(&fixture), (Severity::Error, component, Some(address)));
+    assert_eq!(check(&fixture.disk, Depth::Metadata).findings, [], "a metadata check does not read data");
+
+    let fixture = Fixture::new();
+    blocks(&fixture, fixture.open, &[6]);
+    assert_eq!(single_finding(&fixture).0, Severity::Warning);
+
+    let fixture = Fixture::new();
+    blocks(&fixture, fixture.fresh, &[0]);
+    assert_eq!(single_finding(&fixture).0, Severity::Error, "the write has landed and the extent is closed");
+
+    let fixture = Fixture::new();
+    blocks(&fixture, fixture.freed, &[0, 1, 2]);
+    assert_eq!(findings(&fixture), [], "freed extents are not checked");
+}
+
+#[test]
+fn in_doubt_write_accepts_old_or_new_data() {
+    let fixture = Fixture::new();
+    fixture.data(fixture.open, 32, 5, 2);
+    assert_eq!(findings(&fixture), [], "new data is accepted");
+    fixture.data(fixture.open, 32, 5, 3);
+    assert_eq!(single_finding(&fixture).0, Severity::Warning, "unrecorded data is a warning");
+}
+
+#[test]
+fn misdirected_write_is_reported_at_its_address() {
+    let fixture = Fixture::new();
+    fixture.data(fixture.closed, 0, 3, 1);
+    assert_eq!(findings(&fixture), []);
+    let elsewhere = fixture.superblock.layout.extent_block(fixture.closed, 4);
+    let bytes = fixture.disk.block(fixture.superblock.layout.extent_block(fixture.closed, 3));
+    fixture.disk.poke(elsewhere * BLOCK_BYTES as u64, &bytes);
+    assert_eq!(single_finding(&fixture).2, Some(elsewhere));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(16))]
+
+    /// Checking and inspecting never panic, whatever the device contains.
+    #[test]
+    fn corrupt_device_never_panics(
+        changes in prop::collection::vec((any::<prop::sample::Index>(), 8_usize..300, any::<[u8; 3]>()), 1..12),
+        reseal: bool,
+    ) {
+        let fixture = Fixture::new();
+        let blocks: Vec<u64> = fixture.disk.content().into_keys().collect();
+        for (block, offset, value) in changes {
+            let block = *block.get(&blocks);
+            let mut bytes = fixture.disk.block(block);
+            bytes[offset..offset + 3].copy_from_slice(&value);
+            if reseal && bytes.starts_with(b"ASL") {
+                bytes[4..8].fill(0);
+                let crc = crc32c::crc32c(&bytes);
+                bytes[4..8].copy_from_slice(&crc.to_le_bytes());
+            }
+            fixture.disk.poke(block * BLOCK_BYTES as u64, &bytes);
+        }
+        // Errors are acceptable; only panics fail the test.
+        let _ = run(device::check(&MemoryWorld, &fixture.disk, Depth::Data, |_| ()));
+        let _ = run(device::inspect(&MemoryWorld, &fixture.disk));
+        let _ = run(device::history(&MemoryWorld, &fixture.disk, id(32), 5));
+    }
+}

@@ -1,0 +1,70 @@
+//! Tests for the I/O cost of metadata (PROTOCOL S10, S11).
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{Bug, World};
+use ashlar_sim::world::SimWorld;
+use ashlar_store::lane::{Lane, LaneConfig};
+
+use crate::blocks;
+use crate::fixture::{Fixture, extent, run, run_with_bug};
+
+/// More extents than the smallest cache has pages for.
+const EXTENTS: u32 = 64;
+
+/// Returns a lane in which extent 0 is allocated but its checksum page is not cached.
+async fn cold_lane(fixture: &Fixture) -> Lane<SimWorld> {
+    let config = LaneConfig { cache_pages: 1, ..LaneConfig::default() };
+    let lane = fixture.open_with(config).await;
+    let shard = fixture.shard(&lane).await;
+    for index in 0..EXTENTS {
+        fixture.write(&lane, shard, extent(index), blocks(0, 8), 7).await.expect("write to new extent");
+    }
+    lane.close().await.expect("close lane");
+    fixture.kill(lane).await;
+    let lane = fixture.open_with(config).await;
+    for index in 1..EXTENTS {
+        lane.read(extent(index), blocks(0, 8)).await.expect("read blocks");
+    }
+    lane
+}
+
+#[test]
+fn overwrite_does_not_read_checksum_page() {
+    let expect = |reads| {
+        async move |fixture: Fixture| {
+            let lane = cold_lane(&fixture).await;
+            let shard = fixture.shard(&lane).await;
+            let before = fixture.reads();
+            fixture.write(&lane, shard, extent(0), blocks(2, 1), 8).await.expect("overwrite block");
+            assert_eq!(fixture.reads() - before, reads);
+        }
+    };
+    run(expect(0));
+    run_with_bug(Bug::ReadPageOnOverwrite, expect(1));
+}
+
+#[test]
+fn cold_read_fetches_page_and_data_in_parallel() {
+    let expect = |expected_concurrency| {
+        async move |fixture: Fixture| {
+            let lane = cold_lane(&fixture).await;
+            let done = Rc::new(Cell::new(false));
+            let (task, ended) = (lane.clone(), Rc::clone(&done));
+            fixture.world().spawn(async move {
+                task.read(extent(0), blocks(0, 8)).await.expect("read blocks");
+                ended.set(true);
+            });
+            let mut max_in_flight = 0;
+            while !done.get() {
+                fixture.world().sleep(Duration::from_micros(1)).await;
+                max_in_flight = max_in_flight.max(fixture.device.in_flight());
+            }
+            assert_eq!(max_in_flight, expected_concurrency, "concurrent reads of checksum page and data");
+        }
+    };
+    run(expect(2));
+    run_with_bug(Bug::SerializeColdRead, expect(1));
+}

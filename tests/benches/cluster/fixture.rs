@@ -1,0 +1,51 @@
+//! Cluster setup and statistics for the cluster benchmarks.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use ashlar_tests::cluster::{Cluster, NAMES, configuration_with, with_insecure};
+use ashlar_tests::node::Node;
+use ashlar_tests::ports::free_ports;
+
+/// Starts three nodes and returns the cluster, its portals and its metrics addresses. `insecure` is the value of
+/// `cluster.insecure`; `device` creates a device in a node's directory and returns its path.
+pub(crate) fn form(
+    insecure: &str,
+    device: impl Fn(&Path) -> String,
+) -> (Cluster, Vec<SocketAddr>, Vec<SocketAddr>) {
+    let ports = free_ports(9).expect("reserve ports");
+    let (portals, rest) = ports.split_at(3);
+    let (peers, metrics) = rest.split_at(3);
+    let nodes =
+        portals.iter().zip(peers).zip(metrics).zip(NAMES).map(|(((&portal, &peer), metrics), name)| {
+            let configure = |directory: &Path| {
+                let text = configuration_with(directory, name, (portal, peer), &device(directory));
+                let metrics = format!("[metrics]\nlisten = \"{metrics}\"");
+                with_insecure(&text, insecure).replace("[metrics]\nenabled = false", &metrics)
+            };
+            Node::start(&[portal], configure).expect("start process")
+        });
+    (Cluster::form(nodes.collect()), portals.to_vec(), metrics.to_vec())
+}
+
+/// Returns the time taken by `operation`.
+pub(crate) fn timed(operation: impl FnOnce()) -> Duration {
+    let start_time = Instant::now();
+    operation();
+    start_time.elapsed()
+}
+
+/// Returns the given percentile, in milliseconds.
+pub(crate) fn percentile(times: &[Duration], percent: usize) -> f64 {
+    let mut times = times.to_vec();
+    times.sort_unstable();
+    let index = (times.len() * percent).div_ceil(100).clamp(1, times.len().max(1)) - 1;
+    times.get(index).map_or(f64::NAN, |time| time.as_secs_f64() * 1e3)
+}
+
+/// Returns the lower median.
+pub(crate) fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values.get(values.len().saturating_sub(1) / 2).copied().unwrap_or(f64::NAN)
+}

@@ -1,0 +1,48 @@
+//! Engine overhead on one core: mirrored writes and verified reads compared with raw I/O.
+
+use std::rc::Rc;
+
+use crate::Settings;
+use crate::fixture::{self, Fixture, FixtureConfig, Workload};
+use crate::load::{self, Point, Until, median};
+
+/// Runs the benchmark and prints its table.
+pub(crate) async fn run(settings: Settings) -> Result<(), String> {
+    let devices = (0..2).map(|at| {
+        settings.devices.get(at).map_or_else(|| Ok(fixture::memory(4)), |path| fixture::file(path))
+    });
+    let shape = FixtureConfig::mirror(devices.collect::<Result<_, _>>()?, settings.lanes, settings.span);
+    let fixture: Rc<Fixture> = Rc::new(Fixture::open(&shape, 1).await?);
+    fixture.fill().await?;
+    for number in 0..fixture.span.blocks {
+        fixture.operation(Workload::RawWrites, number).await?;
+    }
+    let workloads: Vec<Workload> = match settings.only {
+        Some(only) => Workload::ALL.into_iter().skip(only).take(1).collect(),
+        None => Workload::ALL.to_vec(),
+    };
+    let mut points = vec![Vec::new(); workloads.len()];
+    let until = settings.count.map_or(Until::Seconds(settings.seconds), Until::Count);
+    for _ in 0..settings.rounds {
+        for (work, points) in workloads.iter().zip(&mut points) {
+            points.push(load::run(&fixture, *work, settings.depth, until).await?);
+        }
+    }
+    fixture.close().await?;
+    println!("Depth {}, {} lanes per device, {} MiB used:\n", settings.depth, settings.lanes, settings.span);
+    println!("| workload | IOPS | user time | total CPU time | journal I/O per write and device | tables |");
+    println!("|---|---|---|---|---|---|");
+    for (work, points) in workloads.iter().zip(&points) {
+        let median_of = |value: fn(&Point) -> f64| median(points, value);
+        println!(
+            "| {work} | {:.1}k | {:.2} µs | {:.2} µs | {:.4} | {:.4} |",
+            median_of(Point::iops) / 1000.0,
+            median_of(|point| point.user_seconds * 1e6 / point.operations),
+            median_of(Point::cpu_us),
+            median_of(|point| point.journal_writes / point.operations),
+            median_of(|point| point.metadata / point.operations),
+        );
+    }
+    println!();
+    Ok(())
+}

@@ -1,0 +1,52 @@
+//! Resync throughput for a replica that missed every write, without foreground I/O.
+
+use std::rc::Rc;
+
+use ashlar_reactor::now;
+use ashlar_tests::loop_device::RateLimit;
+
+use crate::Settings;
+use crate::fio::{self, Job};
+use crate::fixture::{self, Fixture, FixtureConfig};
+use crate::load::median;
+
+/// Amount of data to resync.
+const MIB: u64 = 256;
+
+/// Runs the benchmark and prints its table.
+pub(crate) async fn run(settings: Settings) -> Result<(), String> {
+    let devices = fixture::loop_devices(2, 2048)?;
+    let disks = devices.iter().map(|device| fixture::file(device.path())).collect::<Result<_, _>>()?;
+    let fixture: Fixture = Fixture::open(&FixtureConfig::mirror(disks, 4, MIB), 1).await?;
+    fixture.fill().await?;
+    let replica =
+        fixture.peers.iter().map(|(_, _, replica, _)| *replica).max().ok_or("volume has no replicas")?;
+    let peers = fixture.peers.iter().filter(|(_, _, id, _)| *id == replica);
+    let peers: Vec<_> = peers.map(|(_, shard, _, peer)| (*shard, Rc::clone(peer))).collect();
+    let shards: Vec<u32> = peers.iter().map(|(shard, _)| *shard).collect();
+    let mut points = Vec::new();
+    for _ in 0..settings.rounds {
+        let removed = fixture.volume.detach(0, replica, &shards, "resync benchmark").await;
+        removed.map_err(|error| format!("remove replica: {error}"))?;
+        fixture.fill().await?;
+        let throttle = fixture::throttled(&devices, RateLimit::Bytes(settings.mib_per_s << 20))?;
+        let seconds = settings.seconds;
+        let fio =
+            fio::run(&devices[1..], Job { rw: "write", kib: 128, queues: 1, depth: 16, seconds }).await?;
+        let start_time = now();
+        let resynced = fixture.volume.resync(0, replica, peers.clone()).await;
+        resynced.map_err(|error| format!("resync replica: {error}"))?;
+        points.push((fio.iops / 8.0, MIB as f64 / (now() - start_time).as_secs_f64()));
+        drop(throttle);
+    }
+    println!("A replica that missed {MIB} MiB, on a device capped to {} MiB/s:\n", settings.mib_per_s);
+    println!("| fio write | resync | ratio |");
+    println!("|---|---|---|");
+    println!(
+        "| {:.0} MiB/s | {:.0} MiB/s | {:.2} |\n",
+        median(&points, |(fio, _)| *fio),
+        median(&points, |(_, resynced)| *resynced),
+        median(&points, |(fio, resynced)| resynced / fio),
+    );
+    fixture.close().await
+}

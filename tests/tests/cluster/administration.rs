@@ -1,0 +1,182 @@
+//! Administration of volumes, nodes, devices and credentials through the CLI.
+
+use ashlar_tests::command::{ashlar, succeed, wait_until};
+use serde_json::Value;
+
+use crate::cli_checks;
+use crate::fixture::{Fixture, NAMES};
+
+const HOST: &str = "nqn.2014-08.org.example:host";
+
+/// Checks the list, show and status commands.
+fn check_listings(fixture: &Fixture) {
+    let primary = NAMES[fixture.primary()];
+    for (args, expected) in [
+        (&["volume", "list"][..], primary),
+        (&["pool", "list"], "a/fast"),
+        (&["pool", "show", &format!("{primary}/fast")], "db"),
+        (&["node", "show", primary], "in sync"),
+        (&["events", "-n", "1000"], "volume db was created"),
+        (&["volume", "list", "-o", "yaml"], "\nvolumes:\n- "),
+    ] {
+        let text = fixture.run(args);
+        assert!(text.contains(expected), "{args:?}: {text}");
+    }
+    for (index, name) in NAMES[..3].iter().enumerate() {
+        let status = fixture.run_on(index, &["cluster", "status"]);
+        let here: Vec<&str> = status.lines().filter(|line| line.contains("this node")).collect();
+        assert!(
+            here.len() == 1 && here[0].contains(&format!(" {name} ")),
+            "status from node {name}: {status}"
+        );
+    }
+    let check = || fixture.command(&["cluster", "check"]).output().expect("run command");
+    wait_until("cluster check passes", || check().status.success());
+    fixture.expect_failure(&["node", "show", "missing"], 3);
+    fixture.expect_failure(&["pool", "show", "missing/fast"], 3);
+}
+
+#[test]
+fn cli_manages_the_volume_lifecycle() {
+    let fixture = Fixture::start("2", &["--host", "nqn.2014-08.org.example:first"]);
+    check_listings(&fixture);
+    cli_checks::check_host_activity(&fixture, "nqn.2014-08.org.example:first");
+    cli_checks::check_capacity_queries(&fixture);
+    cli_checks::check_support_bundle(&fixture);
+    let connect = fixture.run(&["volume", "connect", "db"]);
+    assert_eq!(
+        connect.lines().filter(|line| line.starts_with("nvme connect -t tcp -a 127.0.0.1 -s ")).count(),
+        2
+    );
+    assert_eq!(fixture.run(&["volume", "resize", "db", "500m"]), "volume db resized to 500 MiB\n");
+    let document = |args: &[&str]| -> Value {
+        serde_json::from_str(&fixture.run(&[args, &["-o", "json"]].concat())).expect("parse JSON")
+    };
+    assert_eq!(document(&["volume", "resize", "db", "512m"])["size_bytes"], 512 << 20);
+    assert!(document(&["node", "cordon", NAMES[0]])["message"].is_string());
+    fixture.run(&["node", "uncordon", NAMES[0]]);
+    assert!(fixture.expect_failure(&["volume", "resize", "db", "64m"], 2).contains("cannot shrink"));
+    assert!(fixture.run(&["volume", "grant", "db", HOST]).contains(HOST));
+    assert!(fixture.expect_failure(&["volume", "grant", "db", "me"], 2).contains("host_nqn"));
+    assert!(!fixture.run(&["volume", "revoke", "db", HOST]).contains(HOST));
+    assert!(fixture.expect_failure(&["volume", "revoke", "db", HOST], 3).contains("does not have access"));
+    let only = fixture.run(&["volume", "grant", "db", HOST, "--only"]);
+    assert_eq!(only, format!("volume db updated; allowed hosts: {HOST}\n"));
+    let primary = fixture.primary();
+    let volume = fixture.volume();
+    let has_replica = |name: &str| {
+        let mut replicas = volume["replicas"].as_array().into_iter().flatten();
+        replicas.any(|replica| replica["pool"].as_str().is_some_and(|pool| pool.starts_with(name)))
+    };
+    let (with, without): (Vec<usize>, Vec<usize>) =
+        (0..3).filter(|index| *index != primary).partition(|index| has_replica(NAMES[*index]));
+    assert!(
+        fixture.expect_failure(&["volume", "move", "db", NAMES[without[0]]], 5).contains("in-sync replica")
+    );
+    fixture.run(&["volume", "move", "db", NAMES[with[0]]]);
+    wait_until("the primary has moved", || fixture.primary() == with[0]);
+    fixture.expect_failure(&["volume", "move", "db", "missing"], 3);
+    let (drained, kept) = (NAMES[with[0]], NAMES[primary]);
+    assert!(fixture.run(&["node", "drain", drained]).contains("drained ("));
+    assert!(fixture.run(&["node", "list"]).contains("drained"));
+    assert!(fixture.expect_failure(&["node", "drain", kept], 5).contains("need 2 nodes"));
+    assert!(fixture.expect_failure(&["volume", "move", "db", drained], 5).contains("uncordon"));
+    fixture.run(&["node", "uncordon", drained]);
+    check_credential_roles(&fixture);
+    cli_checks::check_adding_replica(&fixture);
+    assert!(fixture.expect_failure(&["volume", "delete", "db"], 2).contains("no hosts are connected"));
+    fixture.run(&["volume", "delete", "db", "--yes"]);
+    fixture.expect_failure(&["volume", "show", "db"], 3);
+    assert!(
+        fixture
+            .expect_failure(&["volume", "create", "huge", "--size", "8388607t", "--host", HOST], 2)
+            .contains("exceeds the maximum")
+    );
+    check_last_replica_protection(&fixture);
+}
+
+/// A live node that stores a volume's only replica cannot be removed.
+fn check_last_replica_protection(fixture: &Fixture) {
+    fixture.run(&["volume", "create", "single", "--size", "64m", "--replicas", "1", "--host", HOST]);
+    wait_until("the volume is healthy", || fixture.is_healthy("single"));
+    let run_json = |args: &[&str]| -> Value { serde_json::from_str(&fixture.run(args)).expect("parse JSON") };
+    let volume = run_json(&["volume", "show", "single", "-o", "json"]);
+    let cluster = run_json(&["cluster", "status", "-o", "json"]);
+    let member = |predicate: &dyn Fn(&Value) -> bool| {
+        let members = cluster["members"].as_array().into_iter().flatten();
+        let found = members.into_iter().find(|member| predicate(&member["node"])).expect("find member");
+        (found["id"].to_string().trim_matches('"').to_owned(), found["node"].clone())
+    };
+    let primary = &volume["volumes"][0]["primary_node"];
+    let (primary_member, _) = member(&|node| node == primary);
+    assert!(
+        fixture
+            .expect_failure(&["cluster", "remove", &primary_member], 5)
+            .contains("replica of volume single")
+    );
+    // Any other node can be removed, even through its own API.
+    let (other, name) = member(&|node| node != primary);
+    let index = NAMES.iter().position(|known| name == *known).expect("known node name");
+    assert!(fixture.run_on(index, &["cluster", "remove", &other]).contains(" removed"));
+    let primary_index = NAMES.iter().position(|known| primary == *known).expect("known node name");
+    assert!(!fixture.run_on(primary_index, &["node", "list"]).contains(&format!("\n {} ", NAMES[index])));
+}
+
+/// Checks role-based authorization over the network API.
+fn check_credential_roles(fixture: &Fixture) {
+    let temp_dir = tempfile::tempdir().expect("create temp directory");
+    let [viewer, admin] = ["viewer", "admin"].map(|role| {
+        let file = temp_dir.path().join(role).to_str().expect("valid UTF-8").to_owned();
+        fixture.run(&["credential", "create", role, &file, "--role", role]);
+        file
+    });
+    fixture.expect_failure(&["credential", "create", "viewer", &viewer], 4);
+    assert!(fixture.run(&["credential", "list"]).contains("viewer"));
+    let run_as = |file: &str, args: &[&str]| {
+        let output = ashlar().args(args).args(["--api", file]).output().expect("run command");
+        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    assert_eq!(run_as(&viewer, &["volume", "show", "db"]).0, Some(0));
+    cli_checks::check_contexts(&viewer);
+    let resize = ["volume", "resize", "db", "600m"];
+    let (code, stderr) = run_as(&viewer, &resize);
+    assert!(code == Some(5) && stderr.contains("role viewer"), "{stderr}");
+    assert_eq!(run_as(&admin, &resize).0, Some(0));
+    assert_eq!(run_as(&admin, &["credential", "delete", "viewer"]).0, Some(0));
+    let (code, stderr) = run_as(&viewer, &["volume", "list"]);
+    assert!(code == Some(5) && stderr.contains("deleted"), "{stderr}");
+}
+
+/// Returns the IDs of a node's devices.
+pub(crate) fn devices(fixture: &Fixture, node: &str) -> Vec<String> {
+    let response: Value =
+        serde_json::from_str(&fixture.run(&["device", "list", "-o", "json"])).expect("parse JSON");
+    let all = response["devices"].as_array().into_iter().flatten();
+    let own = all.filter(|device| device["node"] == node);
+    own.filter_map(|device| Some(device["uid"].as_str()?.to_owned())).collect()
+}
+
+#[test]
+fn cli_replaces_a_device() {
+    let mut fixture = Fixture::start("2", &["--host", HOST]);
+    let [old] = <[String; 1]>::try_from(devices(&fixture, NAMES[0])).expect("one device");
+    let new = fixture.node(0).directory().join("new");
+    let new = new.to_str().expect("valid UTF-8");
+    assert!(fixture.expect_failure(&["device", "replace", &old, new], 5).contains("new"));
+    succeed(ashlar().args(["device", "format", "--create", "1g", new]));
+    // With a replica on every node, there is nowhere to drain the old device to.
+    fixture.run(&["volume", "create", "everywhere", "--size", "64m", "--replicas", "3", "--host", HOST]);
+    wait_until("all replicas are in sync", || fixture.is_healthy("everywhere"));
+    assert!(fixture.expect_failure(&["device", "replace", &old, new], 5).contains("rolled back"));
+    assert_eq!(devices(&fixture, NAMES[0]), [old.as_str()]);
+    fixture.run(&["volume", "delete", "everywhere", "--yes"]);
+    let response = fixture.run(&["device", "replace", &old, new]);
+    assert!(response.contains("added to pool fast") && response.contains("removed ("), "{response}");
+    fixture.wait_until_healthy();
+    let remaining = devices(&fixture, NAMES[0]);
+    assert!(remaining.len() == 1 && remaining[0] != old, "{remaining:?}");
+    assert!(fixture.run(&["device", "show", &remaining[0]]).contains("healthy"));
+    fixture.expect_failure(&["device", "show", &old], 3);
+    assert_eq!(fixture.run(&["operation", "list"]), "");
+    fixture.expect_failure(&["operation", "watch", &format!("remove-{old}")], 3);
+}

@@ -1,0 +1,45 @@
+//! Resync of a returning node transfers only the blocks that changed.
+
+use crate::fixture::Fixture;
+
+const BLOCK_BYTES: u64 = 4096;
+
+/// Bytes overwritten while the node is down.
+const CHANGED_BYTES: u64 = 16 << 20;
+
+/// CLI options for the overwritten range and for the rest of the volume.
+const RANGES: [[&str; 4]; 2] = [["--offset", "0", "--length", "16m"], ["--offset", "16m", "--length", "48m"]];
+
+fn copied_bytes(fixture: &Fixture) -> u64 {
+    fixture.volume()["blocks"]["copied"].as_u64().expect("counter is a number") * BLOCK_BYTES
+}
+
+#[test]
+fn resync_copies_only_changed_blocks() {
+    let mut fixture = Fixture::start("2", &["--allow-any-host"]);
+    let (primary, directory) = (fixture.primary(), tempfile::tempdir().expect("create temp directory"));
+    let verify = |fixture: &Fixture, range: usize, phase: &str| {
+        let state = directory.path().join(range.to_string()).display().to_string();
+        let args =
+            ["io", "verify", "--volume", "db", "--state", &state, "--order", "random", "--size", "16k"];
+        fixture.run_on(primary, &[&args[..], &RANGES[range], &["--phase", phase]].concat());
+    };
+    [0, 1].iter().for_each(|range| verify(&fixture, *range, "write"));
+    let secondary = fixture
+        .replica_nodes()
+        .into_iter()
+        .find(|node| *node != primary)
+        .expect("find the other replica node");
+    let before = copied_bytes(&fixture);
+    fixture.node(secondary).crash().expect("kill node");
+    verify(&fixture, 0, "write");
+    fixture.node(secondary).restart().expect("start process");
+    fixture.wait_until_healthy();
+    assert_eq!(fixture.primary(), primary, "the counter is only valid on the same primary");
+    let copied = copied_bytes(&fixture) - before;
+    println!("resync copied {copied} bytes; {CHANGED_BYTES} had changed");
+    assert!(copied >= CHANGED_BYTES, "resync copied too little: {copied}");
+    // Allow 10% for writes that were in doubt at the time of the kill.
+    assert!(copied * 10 <= CHANGED_BYTES * 11, "resync copied too much: {copied}");
+    [0, 1].iter().for_each(|range| verify(&fixture, *range, "check"));
+}

@@ -1,0 +1,61 @@
+//! Kills the node plugin around each external command and checks that a restarted plugin converges. Runs over IPv6.
+
+use ashlar_tests::guest::Kernel;
+use tonic::Code;
+
+use crate::api;
+use crate::fixture::Plugin;
+use crate::pods::{claim, expand_volume, mount_capability};
+use crate::worker::{Claim, IPV6, Step, Worker, attach, cluster, detach, wait_for};
+
+/// Retries a step until it succeeds, restarting the plugin after each kill. Returns the number of kills.
+fn retry_across_kills(worker: &mut Worker, step: Step, claim: &Claim) -> usize {
+    worker.run("rm -rf /kills; mkdir /kills");
+    let mut kills = 0;
+    while let Err(status) = worker.step(step, claim) {
+        let now: usize = worker.run("ls /kills | wc -l").parse().expect("value is a number");
+        if now > kills {
+            kills = now;
+            worker.run("rm /csi.sock");
+            worker.start_plugin();
+        } else {
+            assert!([Code::Unavailable, Code::Aborted].contains(&status.code()), "{step:?}: {status:?}");
+        }
+    }
+    kills
+}
+
+/// Stages, publishes, expands and removes a volume. Returns the worker's state and the kill count after each step.
+fn run_lifecycle(plugin: &Plugin, worker: &mut Worker, name: &str) -> ([String; 5], [usize; 5]) {
+    let claim = claim(plugin, name, 64 << 20, mount_capability("ext4"));
+    let host = attach(plugin, &claim);
+    let steps = [Step::Stage(&host), Step::Publish, Step::Expand, Step::Unpublish, Step::Unstage];
+    let seen_and_kills = steps.map(|step| {
+        if matches!(step, Step::Expand) {
+            expand_volume(plugin, &claim);
+        }
+        let kills = retry_across_kills(worker, step, &claim);
+        // Missing paths are connected in the background.
+        let paths = if matches!(step, Step::Unstage) { 0 } else { 2 };
+        worker.run(&wait_for(&format!("[ $(cat /sys/class/nvme/nvme*/state | grep -c live) = {paths} ]")));
+        (worker.run(&format!("volume_state {}", claim.volume)), kills)
+    });
+    detach(plugin, &claim);
+    let kills = seen_and_kills.each_ref().map(|(_, kills)| *kills);
+    (seen_and_kills.map(|(seen, _)| seen), kills)
+}
+
+#[test]
+fn plugin_killed_at_every_step_converges_to_the_same_state() {
+    let cluster = cluster(2, IPV6);
+    let plugin = Plugin::start(&api(&cluster));
+    let mut worker = Worker::start(&cluster, Kernel::V6_1, "csi-kills");
+    let (baseline, kills) = run_lifecycle(&plugin, &mut worker, "calm");
+    assert_eq!(kills, [0; 5]);
+    worker.run("arm_killers");
+    let (seen, kills) = run_lifecycle(&plugin, &mut worker, "killed");
+    assert_eq!(seen, baseline);
+    // One kill before and one after each command. The number of commands in staging depends on the order of the kills.
+    assert!(kills[0] >= 10 && kills[1..] == [2, 2, 2, 2], "{kills:?}");
+    worker.finish();
+}

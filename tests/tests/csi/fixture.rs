@@ -1,0 +1,183 @@
+//! Test fixture: a controller plugin process and request builders.
+
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use ashlar_csi::v1::controller_client::ControllerClient;
+use ashlar_csi::v1::identity_client::IdentityClient;
+use ashlar_csi::v1::plugin_capability::{Service, Type, service};
+use ashlar_csi::v1::volume_capability::access_mode::Mode;
+use ashlar_csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
+use ashlar_csi::v1::{
+    CapacityRange, ControllerPublishVolumeRequest, ControllerUnpublishVolumeRequest, CreateVolumeRequest,
+    GetPluginCapabilitiesRequest, ProbeRequest, ProbeResponse, Volume, VolumeCapability,
+};
+use ashlar_proto::credential::Channel;
+use ashlar_proto::credential::connect;
+use ashlar_tests::built;
+use ashlar_tests::command::wait_until;
+use tokio::runtime::Runtime;
+use tonic::{Code, Status};
+
+use crate::worker::retry;
+
+/// Longer than the plugin's own timeout for cluster calls.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A plugin process, killed on drop.
+pub(crate) struct Plugin {
+    process: Child,
+    socket: PathBuf,
+    runtime: Runtime,
+    _directory: tempfile::TempDir,
+}
+
+impl Drop for Plugin {
+    fn drop(&mut self) {
+        // The process may already have exited.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+impl Plugin {
+    /// Starts a plugin that uses the given API socket or credential file.
+    pub(crate) fn start(api: &Path) -> Self {
+        Self::start_with(api, &[])
+    }
+
+    /// Like `start`, with extra command-line options.
+    pub(crate) fn start_with(api: &Path, options: &[&str]) -> Self {
+        static PROGRAM: LazyLock<PathBuf> =
+            LazyLock::new(|| built::binary("ashlar-csi").expect("build binary"));
+        let directory = tempfile::tempdir().expect("create temp directory");
+        let socket = directory.path().join("csi.sock");
+        let mut command = Command::new(&*PROGRAM);
+        command
+            .arg("--endpoint")
+            .arg(format!("unix://{}", socket.display()))
+            .arg("--api")
+            .arg(api)
+            .args(options);
+        let process = command.stderr(Stdio::inherit()).spawn().expect("start process");
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let plugin =
+            Self { process, socket, runtime: runtime.expect("create runtime"), _directory: directory };
+        wait_until("the plugin listens", || UnixStream::connect(&plugin.socket).is_ok());
+        plugin
+    }
+
+    /// Calls the Controller service.
+    pub(crate) fn call<T>(
+        &self,
+        work: impl AsyncFnOnce(ControllerClient<Channel>) -> Result<tonic::Response<T>, Status>,
+    ) -> Result<T, Status> {
+        self.runtime.block_on(async {
+            let channel = connect(&self.socket, REQUEST_TIMEOUT).await.expect("connect");
+            work(ControllerClient::new(channel)).await.map(tonic::Response::into_inner)
+        })
+    }
+
+    /// Calls the Controller service and returns only the status code.
+    pub(crate) fn code<T>(
+        &self,
+        work: impl AsyncFnOnce(ControllerClient<Channel>) -> Result<tonic::Response<T>, Status>,
+    ) -> Code {
+        self.call(work).map_or_else(|status| status.code(), |_| Code::Ok)
+    }
+
+    /// Returns whether the plugin advertises `VOLUME_ACCESSIBILITY_CONSTRAINTS`.
+    pub(crate) fn supports_topology(&self) -> bool {
+        let requested = Service { r#type: service::Type::VolumeAccessibilityConstraints.into() };
+        self.runtime.block_on(async {
+            let channel = connect(&self.socket, REQUEST_TIMEOUT).await.expect("connect");
+            let mut plugin = IdentityClient::new(channel);
+            let response = plugin.get_plugin_capabilities(GetPluginCapabilitiesRequest {});
+            let offered = response.await.expect("get plugin capabilities").into_inner().capabilities;
+            offered.into_iter().any(|entry| entry.r#type == Some(Type::Service(requested)))
+        })
+    }
+
+    /// Returns whether `Probe` reports ready.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.runtime.block_on(async {
+            let channel = connect(&self.socket, REQUEST_TIMEOUT).await.expect("connect");
+            reports_ready(IdentityClient::new(channel).probe(ProbeRequest {}).await)
+        })
+    }
+
+    /// Kills the plugin, failing all pending calls.
+    pub(crate) fn crash(&self) {
+        let process = rustix::process::Pid::from_child(&self.process);
+        rustix::process::kill_process(process, rustix::process::Signal::KILL).expect("kill plugin");
+    }
+
+    /// Creates a single-replica volume and returns its ID.
+    pub(crate) fn create(&self, name: &str) -> String {
+        self.volume(&create_request(name)).volume_id
+    }
+
+    /// Creates a volume, retrying transient errors.
+    pub(crate) fn volume(&self, requested: &CreateVolumeRequest) -> Volume {
+        let create = || self.call(async |mut client| client.create_volume(requested.clone()).await);
+        retry("the volume is created", create).volume.expect("response contains the volume")
+    }
+
+    /// Unpublishes a volume from a CSI node.
+    pub(crate) fn unpublish(&self, volume: &str, node: &str) {
+        let request = unpublish_request(volume, node);
+        let unpublish =
+            || self.call(async |mut client| client.controller_unpublish_volume(request.clone()).await);
+        retry("the volume is unpublished", unpublish);
+    }
+}
+
+/// Returns whether a `Probe` response reports ready.
+pub(crate) fn reports_ready(response: Result<tonic::Response<ProbeResponse>, Status>) -> bool {
+    response.expect("probe plugin").into_inner().ready == Some(true)
+}
+
+/// Builds a request for a 16 MiB single-replica file system volume.
+pub(crate) fn create_request(name: &str) -> CreateVolumeRequest {
+    CreateVolumeRequest {
+        name: name.to_owned(),
+        capacity_range: Some(CapacityRange { required_bytes: 16 << 20, limit_bytes: 0 }),
+        volume_capabilities: vec![mounted()],
+        parameters: [("replicas".to_owned(), "1".to_owned())].into(),
+        ..CreateVolumeRequest::default()
+    }
+}
+
+pub(crate) fn capability(access_type: AccessType, mode: Mode) -> VolumeCapability {
+    VolumeCapability { access_type: Some(access_type), access_mode: Some(AccessMode { mode: mode.into() }) }
+}
+
+/// Returns a single-node mount capability.
+pub(crate) fn mounted() -> VolumeCapability {
+    capability(AccessType::Mount(MountVolume::default()), Mode::SingleNodeMultiWriter)
+}
+
+/// Returns a multi-node block capability.
+pub(crate) fn shared() -> VolumeCapability {
+    capability(AccessType::Block(BlockVolume {}), Mode::MultiNodeMultiWriter)
+}
+
+pub(crate) fn publish_request(
+    volume: &str,
+    node: &str,
+    capability: VolumeCapability,
+) -> ControllerPublishVolumeRequest {
+    ControllerPublishVolumeRequest {
+        volume_id: volume.to_owned(),
+        node_id: node.to_owned(),
+        volume_capability: Some(capability),
+        ..ControllerPublishVolumeRequest::default()
+    }
+}
+
+pub(crate) fn unpublish_request(volume: &str, node: &str) -> ControllerUnpublishVolumeRequest {
+    ControllerUnpublishVolumeRequest { volume_id: volume.to_owned(), node_id: node.to_owned() }
+}

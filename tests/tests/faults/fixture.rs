@@ -1,0 +1,134 @@
+//! Cluster fixture and fault injection.
+
+use std::net::SocketAddr;
+use std::thread;
+
+use ashlar_nvme::Nqn;
+use ashlar_tests::cluster::{Cluster, NAMES, configuration, device};
+use ashlar_tests::node::Node;
+use ashlar_tests::replicas::assert_intact_and_identical;
+
+use crate::hosts::EXTENTS;
+use crate::network::Network;
+use crate::schedule::{Fault, Injection, Victim};
+
+pub(crate) const NODES: usize = 3;
+pub(crate) const HOSTS: usize = 3;
+
+/// Name and replica count of each volume.
+pub(crate) const VOLUMES: [(&str, &str); 2] = [("pair", "2"), ("trio", "3")];
+
+/// A cluster on the network's first `NODES` machines; hosts use the rest. The cluster is dropped before the network.
+pub(crate) struct Fixture {
+    pub(crate) cluster: Cluster,
+    pub(crate) network: Network,
+}
+
+impl Fixture {
+    pub(crate) fn start() -> Self {
+        let network = Network::new(NODES + HOSTS);
+        let start = |index: usize| {
+            let [portal, cluster] = [4420, 4421].map(|port| SocketAddr::new(network.address(index), port));
+            let configure =
+                |directory: &std::path::Path| configuration(directory, NAMES[index], portal, cluster);
+            network.on(index, || Node::start(&[portal], configure)).expect("start process")
+        };
+        let cluster = Cluster::form((0..NODES).map(start).collect());
+        let bytes = (EXTENTS * ashlar_tests::replicas::EXTENT_BYTES).to_string();
+        for (name, replicas) in VOLUMES {
+            let create =
+                ["volume", "create", name, "--size", &bytes, "--replicas", replicas, "--allow-any-host"];
+            cluster.run(&create);
+        }
+        let fixture = Self { cluster, network };
+        fixture.wait_until_healthy();
+        fixture
+    }
+
+    pub(crate) fn wait_until_healthy(&self) {
+        VOLUMES.iter().for_each(|(name, _)| self.cluster.wait_until_healthy(name));
+    }
+
+    /// Returns the subsystem NQN and portals of each volume.
+    pub(crate) fn volumes(&self) -> Vec<(Nqn, Vec<SocketAddr>)> {
+        let volume = |(name, _): &(&str, &str)| {
+            let response = self.cluster.volume(name);
+            let subsystem = response["subsystem_nqn"].as_str().and_then(|nqn| Nqn::parse(nqn).ok());
+            let portals = response["addresses"].as_array().into_iter().flatten();
+            let portals = portals.filter_map(|address| address.as_str()?.parse().ok()).collect();
+            (subsystem.expect("volume has an NQN"), portals)
+        };
+        VOLUMES.iter().map(volume).collect()
+    }
+
+    /// Resolves each injection to a distinct node, moving to the next node on a collision.
+    pub(crate) fn victims(&self, injections: &[Injection]) -> Vec<usize> {
+        let mut victims = Vec::new();
+        for injection in injections {
+            let first = match injection.victim {
+                Victim::Leader => self.cluster.leader().unwrap_or_default(),
+                Victim::Primary(volume) => self.cluster.primary(VOLUMES[volume].0),
+                Victim::Node(node) => node,
+            };
+            let free = (first..first + NODES).map(|node| node % NODES).find(|node| !victims.contains(node));
+            victims.extend(free);
+        }
+        victims
+    }
+
+    /// Injects the faults concurrently and returns once all are healed.
+    pub(crate) fn inject(&mut self, injections: &[Injection], victims: &[usize]) {
+        let network = &self.network;
+        thread::scope(|scope| {
+            for (index, node) in self.cluster.nodes.iter_mut().enumerate() {
+                let injection = victims.iter().position(|victim| *victim == index).map(|at| injections[at]);
+                let Some(injection) = injection else { continue };
+                scope.spawn(move || {
+                    thread::sleep(injection.after);
+                    inject_one(network, (index, node), injection);
+                });
+            }
+        });
+    }
+
+    /// Stops the nodes and asserts that all replicas are intact and identical.
+    pub(crate) fn stop_and_check(&mut self) {
+        let volumes = VOLUMES.map(|(name, _)| {
+            let uid = self.cluster.volume(name)["uid"].as_str().expect("volume has a UID").to_owned();
+            (uid, self.cluster.replica_nodes(name))
+        });
+        self.cluster.nodes.iter_mut().for_each(|node| node.stop().expect("stop node"));
+        for (uid, replica_nodes) in volumes {
+            let devices = replica_nodes.iter().map(|node| device(self.cluster.nodes[*node].directory()));
+            assert_intact_and_identical(&devices.collect::<Vec<_>>(), &uid, EXTENTS);
+        }
+    }
+}
+
+fn inject_one(network: &Network, (index, node): (usize, &mut Node), injection: Injection) {
+    let nodes = || (0..NODES).filter(|other| *other != index);
+    let hosts = || NODES..NODES + HOSTS;
+    let to = |others: Vec<usize>| others.into_iter().map(|other| (index, other));
+    let from = |others: Vec<usize>| others.into_iter().map(|other| (other, index));
+    let all = || nodes().chain(hosts()).collect::<Vec<_>>();
+    let cuts: Vec<(usize, usize)> = match injection.fault {
+        Fault::Kill => {
+            node.crash().expect("kill node");
+            thread::sleep(injection.duration);
+            return network.on(index, || node.restart().expect("restart node"));
+        }
+        Fault::Suspend => {
+            node.suspend().expect("suspend node");
+            thread::sleep(injection.duration);
+            return node.resume().expect("resume node");
+        }
+        Fault::Isolate => to(all()).chain(from(all())).collect(),
+        Fault::DropOutbound => to(all()).collect(),
+        Fault::DropInbound => from(all()).collect(),
+        Fault::PartitionFromNodes => to(nodes().collect()).chain(from(nodes().collect())).collect(),
+        Fault::PartitionFromHosts => to(hosts().collect()).chain(from(hosts().collect())).collect(),
+    };
+    cuts.iter().for_each(|(from, to)| network.cut(*from, *to));
+    thread::sleep(injection.duration);
+    cuts.iter().for_each(|(from, to)| network.heal(*from, *to));
+}
