@@ -1,9 +1,8 @@
-# What a Linux guest does in `make demo`: attaches the namespace that the node on this machine serves, makes a
-# file system on it, and finds its data again after a new connection. PORT and NQN are set by ops/scripts/demo.
+# Runs in the guest of node.sh, which sets PORT and NQN: creates a file system, reconnects and verifies a file.
 HOST_NQN=nqn.2014-08.org.nvmexpress:uuid:a5b1a1d0-0000-4000-8000-00000000d310
 HOST="--hostnqn=$HOST_NQN --hostid=a5b1a1d0-0000-4000-8000-00000000d310"
 
-# Shows a command, then runs it.
+# Prints a command and runs it.
 run() {
     echo "  linux# $*"
     run_status=0
@@ -11,7 +10,7 @@ run() {
     sed 's/^/    /' /tmp/run.out
     return $run_status
 }
-# The block device of namespace 1.
+# Prints the block device of namespace 1.
 disk() {
     for entry in /sys/block/nvme*; do
         name=${entry##*/}
@@ -37,7 +36,7 @@ run nvme disconnect -n "$NQN"
 connect
 run mount -t xfs "$disk" /mnt
 after=$(md5sum < /mnt/data)
-equal "the file is the same after a new connection" "$after" "$before"
-echo "  the file is the same after a new connection: $after"
+equal "file is unchanged after reconnecting" "$after" "$before"
+echo "  file is unchanged after reconnecting: $after"
 run umount /mnt
 run nvme disconnect -n "$NQN"

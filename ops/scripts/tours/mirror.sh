@@ -1,18 +1,18 @@
-# The part of `make demo` in which one node keeps a volume on two devices, and loses almost everything but the data.
-# ops/scripts/demo runs it.
+# Tour of ops/scripts/demo: a volume mirrored on one node survives a crash, corruption and device failures.
 
+metrics=$(free_port 9420)
 VOLUME=nqn.2026-01.io.ashlar:volume:db
-say "Two devices are formatted: each will hold one copy of a volume (files here, disks elsewhere)"
-ashlar device format --create 1g --label left "$folder/left"
-ashlar device format --create 1g --label right "$folder/right"
+heading "Format two file-backed devices"
+run ashlar device format --create 1g --label left "$directory/left"
+run ashlar device format --create 1g --label right "$directory/right"
 
-say "Starting a node that mirrors the volume db over both: a write is acknowledged when both copies have it"
-cat > "$folder/ashlar.toml" << END
+heading "Start a node that mirrors the volume db across both devices"
+cat > "$directory/ashlard.toml" << END
 [metrics]
 listen = "127.0.0.1:$metrics"
 
 [state]
-directory = "$folder/state"
+directory = "$directory/state"
 
 [[portal]]
 listen = "127.0.0.1:$port"
@@ -20,13 +20,13 @@ listen = "127.0.0.1:$port"
 [[pool]]
 name = "left"
 [[device]]
-path = "$folder/left"
+path = "$directory/left"
 pool = "left"
 
 [[pool]]
 name = "right"
 [[device]]
-path = "$folder/right"
+path = "$directory/right"
 pool = "right"
 
 [[volume]]
@@ -35,90 +35,89 @@ size = "128 MiB"
 replicas = 2
 hosts = ["$HOST_NQN"]
 END
-sed 's/^/    /' "$folder/ashlar.toml"
-export ASHLAR_API=$folder/state/api.sock
-start
+indent < "$directory/ashlard.toml"
+export ASHLAR_API=$directory/state/api.sock
+start_daemon
 
-# Writes to the volume that the node has carried out since it started.
+# Prints the number of writes completed since the daemon started.
 writes() {
     exec 3<> "/dev/tcp/127.0.0.1/$metrics"
     printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3
     awk '/^ashlar_volume_operations_total.*operation="write"/ { sum += $NF } END { print sum + 0 }' <&3
     exec 3>&-
 }
-# Every block of the volume that was acknowledged must hold what was acknowledged last.
-check() { ashlar io verify --subsystem "$VOLUME" --state "$folder/db.state" --phase check; }
+# Verifies that every block holds its last acknowledged write.
+check() { as_host io verify --subsystem "$VOLUME" --state "$directory/db.state" --phase check; }
 
-say "Data is written to the volume; every block is read back and checked"
-ashlar io verify --subsystem "$VOLUME" --state "$folder/db.state"
+heading "Write and verify every block"
+as_host io verify --subsystem "$VOLUME" --state "$directory/db.state"
 
-say "The node is killed while a host writes. The host waits, connects again and goes on; nothing acknowledged is lost"
+heading "Kill the node while a host is writing. The host reconnects and no acknowledged write is lost"
 before=$(writes)
-ashlar io verify --subsystem "$VOLUME" --state "$folder/db.state" --phase write --order random --size 8k \
-    --time 5s --reconnect 60s > "$folder/writer" &
+as_host io verify --subsystem "$VOLUME" --state "$directory/db.state" --phase write --order random --size 8k \
+    --time 5s --reconnect 60s > "$directory/writer" &
 writer=$!
 while [ "$(writes)" -lt $((before + 500)) ]; do
     kill -0 "$writer"
     sleep 0.1
 done
-crash
+kill_daemon
 kill -0 "$writer"
-start
+start_daemon
 wait "$writer"
 writer=
-cat "$folder/writer"
+cat "$directory/writer"
 check
 
-say "One copy is damaged behind the node's back: 1 MiB of the left device is overwritten with noise"
-volume=$(told uid)
-stop
-ashlar device inspect "$folder/left" --volume "$volume" --block 0
-block=$(command ashlar device inspect "$folder/left" --volume "$volume" --block 0 -o json | value lane device_block)
-run dd if=/dev/urandom of="$folder/left" bs=4096 seek="$block" count=256 conv=notrunc status=none
-start
-echo "  Every read compares what it gets with a checksum that is stored elsewhere. What is wrong is read from the"
-echo "  other copy, and the damaged block is written again:"
+heading "Corrupt one replica by overwriting 1 MiB of its device"
+volume=$(volume_field uid)
+stop_daemon
+run ashlar device inspect "$directory/left" --volume "$volume" --block 0
+block=$(ashlar device inspect "$directory/left" --volume "$volume" --block 0 -o json | json_value lane device_block)
+run dd if=/dev/urandom of="$directory/left" bs=4096 seek="$block" count=256 conv=notrunc status=none
+start_daemon
+echo "  Every read is checksummed. Corrupt blocks are repaired from the other replica:"
 check
-show
-echo "  Reads take turns between the copies. Read a few times more, all 256 blocks are found and repaired:"
+run ashlar volume show db
+echo "  Reads alternate between replicas, so a few more passes repair all 256 blocks:"
 for _ in $(seq 50); do
-    if [ "$(told repaired)" -ge 256 ]; then break; fi
-    # 257 blocks, one after another: an odd number, so that each block's turn is at the other copy next time.
-    ashlar io read --to /dev/null --subsystem "$VOLUME" --length 1028K --size 4k --depth 1
+    if [ "$(volume_field repaired)" -ge 256 ]; then break; fi
+    # An odd number of blocks (257) sends each block to the other replica on the next pass.
+    as_host io read --to /dev/null --subsystem "$VOLUME" --length 1028K --size 4k --depth 1
 done
-show
-[ "$(told repaired)" = 256 ]
-[ "$(told lost)" = 0 ]
+run ashlar volume show db
+[ "$(volume_field repaired)" = 256 ]
+[ "$(volume_field lost)" = 0 ]
 
-say "A device is taken away (its file is moved). The volume is degraded, and is read and written all the same"
-stop
-run mv "$folder/right" "$folder/elsewhere"
-start
-until_told health VOLUME_HEALTH_DEGRADED
-show
-ashlar io verify --subsystem "$VOLUME" --state "$folder/db.state" --phase write --order random
+heading "Remove a device. The volume is degraded but remains available"
+stop_daemon
+run mv "$directory/right" "$directory/elsewhere"
+start_daemon
+run ashlar volume wait db --for degraded
+run ashlar volume show db
+as_host io verify --subsystem "$VOLUME" --state "$directory/db.state" --phase write --order random
 check
 
-say "The device is back. Its copy is old: it is brought into step before anything is read from it"
-stop
-run mv "$folder/elsewhere" "$folder/right"
-start
-show
-until_told health VOLUME_HEALTH_HEALTHY
-show
+heading "Reattach the device. Its stale replica is resynced before it serves reads"
+stop_daemon
+run mv "$directory/elsewhere" "$directory/right"
+start_daemon
+run ashlar volume show db
+run ashlar volume wait db
+run ashlar volume show db
 check
 
-say "A device dies for good while the volume is used. A new one in its place gets all that the old one held"
-run truncate --size 0 "$folder/right"
-until_told health VOLUME_HEALTH_DEGRADED
-ashlar io verify --subsystem "$VOLUME" --state "$folder/db.state" --phase write --order random
-run rm "$folder/right"
-ashlar device format --create 1g --label new "$folder/right"
-until_told health VOLUME_HEALTH_HEALTHY
-show
+heading "Destroy a device and replace it. The replica is rebuilt on the new device"
+run truncate --size 0 "$directory/right"
+run ashlar volume wait db --for degraded
+as_host io verify --subsystem "$VOLUME" --state "$directory/db.state" --phase write --order random
+run rm "$directory/right"
+run ashlar device format --create 1g --label new "$directory/right"
+run ashlar volume wait db
+run ashlar volume show db
 check
 
-say "The node ends. Both devices are sound, to the last block"
-stop
-ashlar device check --data "$folder/left"
-ashlar device check --data "$folder/right"
+heading "Stop the node and check both devices offline"
+stop_daemon
+run ashlar device check --data "$directory/left"
+run ashlar device check --data "$directory/right"
