@@ -116,7 +116,11 @@ fn added_message(device: &Device) -> String {
 fn add_to_pool(path: &Path, pool: &str, node: &ApiArgs) -> Outcome<Device> {
     let action = format!("adding device {}", path.display());
     let absolute = std::path::absolute(path).map_err(|error| Failure::file(&action, &error))?;
-    let request = AddDeviceRequest { path: absolute.display().to_string(), pool: pool.to_owned() };
+    let request = AddDeviceRequest {
+        path: absolute.display().to_string(),
+        pool: pool.to_owned(),
+        ..Default::default()
+    };
     let response =
         node.call(&action, async |channel| DeviceServiceClient::new(channel).add_device(request).await)?;
     Ok(response.into_inner().device.unwrap_or_default())

@@ -132,7 +132,7 @@ impl DeviceService for DeviceApi {
         request: Request<AddDeviceRequest>,
     ) -> Result<Response<AddDeviceResponse>, Status> {
         self.authorize(request.metadata()).await?;
-        let AddDeviceRequest { path, pool } = request.into_inner();
+        let AddDeviceRequest { path, pool, .. } = request.into_inner();
         let device_path = PathBuf::from(&path);
         if !device_path.is_absolute() {
             let text = format!("invalid path {path:?}: expected an absolute path");

@@ -185,7 +185,8 @@ fn remove(member: &Member, device: &Device) -> Result<(), Status> {
 }
 
 fn add(member: &Member, path: &Path, pool: &str) -> Result<Device, Status> {
-    let request = AddDeviceRequest { path: path.display().to_string(), pool: pool.to_owned() };
+    let request =
+        AddDeviceRequest { path: path.display().to_string(), pool: pool.to_owned(), ..Default::default() };
     api(&member.dir, async |channel| {
         let response = DeviceServiceClient::new(channel).add_device(request).await?;
         Ok(response.into_inner().device.unwrap_or_default())

@@ -119,7 +119,7 @@ fn a_device_that_cannot_be_used_is_not_added() {
     let mut daemon = Daemon::start(&config(&dir.path().join("state"), &["memory:1 GiB"]));
     let path = device(dir.path(), "file").display().to_string();
     let added = api(dir.path(), async |channel| {
-        let request = AddDeviceRequest { path, pool: "p0".to_owned() };
+        let request = AddDeviceRequest { path, pool: "p0".to_owned(), ..Default::default() };
         DeviceServiceClient::new(channel).add_device(request).await
     });
     let rejection = added.expect_err("the device has a volatile cache that was not advertised to hosts");
