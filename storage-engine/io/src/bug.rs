@@ -178,6 +178,20 @@ bugs! {
     ReleaseBeforePromotion = "R16",
     /// A local replica counts as lease coverage for replicas on other nodes.
     CoverByLocalReplica = "R17",
+    /// The agent does not give up a primary epoch in which the volume failed.
+    AgentKeepsFailedEpoch = "R1",
+    /// A replica is added to the in-sync set as soon as one core has resynced it.
+    AddReplicaOnFirstVote = "R3",
+    /// The agent does not report a missing device to the control plane.
+    AgentHidesMissingDevice = "R4",
+    /// The agent does not remove a drained device from its pool.
+    AgentNeverRetiresDevice = "R4",
+    /// The agent does not resync out-of-sync replicas.
+    AgentSkipsResync = "R5",
+    /// The agent does not free replicas that were deleted or replaced.
+    AgentLeaksObsoleteReplicas = "R10",
+    /// The agent does not reopen a resized volume.
+    AgentIgnoresResize = "C12",
 }
 
 impl fmt::Display for Bug {
