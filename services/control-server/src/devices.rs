@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use ashlar_control::Command;
 use ashlar_control::ids::{DeviceId, NodeId, ReplicaId};
+use ashlar_control::operator::Request;
+use ashlar_control::reconcile::drain::DrainSet;
 use ashlar_control::state::State;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::DeviceRemoval;
@@ -11,12 +13,11 @@ use tonic::Status;
 use uuid::Uuid;
 
 use crate::plane::ControlPlane;
-use crate::rebuild::{DrainSet, check_drain_capacity};
 
 /// Returns the progress of a device's removal, or `None` if it is not being drained.
 pub fn removal(state: &State, device: DeviceId) -> Option<DeviceRemoval> {
     let replicas = state.devices.get(&device)?.draining.clone()?;
-    let (replicas, replica_bytes) = DrainSet { replicas, ..DrainSet::default() }.remaining(state);
+    let (replicas, replica_bytes) = DrainSet::replicas(replicas).remaining(state);
     Some(DeviceRemoval { replicas, replica_bytes })
 }
 
@@ -32,11 +33,7 @@ impl ControlPlane {
     /// # Errors
     /// Fails if there is no capacity elsewhere, the device is unknown or there is no quorum.
     pub async fn drain_device(&self, device: DeviceId, replicas: BTreeSet<ReplicaId>) -> Result<(), Status> {
-        let live_nodes = self.live_nodes().await?;
-        let draining = DrainSet { replicas: replicas.clone(), ..DrainSet::default() };
-        let capacity = self.read(move |state| check_drain_capacity(state, &live_nodes, &draining)).await?;
-        capacity.map_err(|error| Reason::NoSpace.status(error.to_string()))?;
-        self.set_device_drain(device, Some(replicas)).await
+        self.execute(Request::DrainDevice { device, replicas }).await
     }
 
     /// Sets the replicas to move off a device without checking capacity. `None` cancels the drain.

@@ -1,4 +1,4 @@
-//! The control plane runtime: the Raft driver, peer transport, leader reconcilers and cluster API handlers (design §8).
+//! The control plane runtime: the Raft driver, peer transport and cluster API handlers (design §8).
 //!
 //! `ashlar-control` contains the sans-I/O logic; this crate adds clocks, threads, files and sockets. The caller
 //! supplies the storage backend ([`Settings::open`]).
@@ -6,17 +6,14 @@
 //! | module | contents |
 //! |---|---|
 //! | [`plane`] | member lifecycle: bootstrap, join, start, stop |
-//! | `raft_driver` | the thread that owns the Raft member |
+//! | `raft_driver` | the thread that owns the Raft member and runs the reconcilers |
 //! | `leader` | proposals, reads and forwarding to the leader |
 //! | `member_record` | the member identity file |
 //! | `rollback_guard` | detection of a rolled-back control directory |
 //! | [`recovery`], `split_brain` | backup, restore and recovery from quorum loss |
-//! | `failover` | reconciler for volume primaries |
-//! | `rebuild` | reconciler for replicas: rebuild, drain, count and class changes |
-//! | `learner_promotion` | promotion of Raft learners to voters |
 //! | `registration`, `address` | publishing this node's inventory and address |
 //! | `clock` | cluster time |
-//! | [`volumes`], [`volume_update`] | volume operations |
+//! | [`volumes`] | volume operations |
 //! | [`devices`], `operations` | device drain and drain progress |
 //! | [`api`] | gRPC handlers |
 //! | `pki` | cluster CA and node certificates |
@@ -36,22 +33,18 @@ pub mod metrics;
 pub mod plane;
 pub mod recovery;
 pub mod roles;
-pub mod volume_update;
 pub mod volumes;
 
 mod address;
 mod channels;
 mod clock;
 mod dialer;
-mod failover;
 mod leader;
-mod learner_promotion;
 mod member_record;
 mod operations;
 mod peers;
 mod pki;
 mod raft_driver;
-mod rebuild;
 mod registration;
 mod rollback_guard;
 mod split_brain;
@@ -63,3 +56,6 @@ pub use plane::{ControlPlane, ControlPlaneError, DynStorage, Settings};
 pub use raft_driver::RaftError;
 pub use registration::{DeviceInventory, NodeInventory, PoolInventory};
 pub use rollback_guard::mark_rolled_back;
+
+// Clients predict the number of voters when they wait for a cluster to become ready.
+const _: () = assert!(ashlar_proto::VOTERS_MAX == ashlar_control::reconcile::VOTERS_MAX);

@@ -10,6 +10,7 @@ use std::time::Duration;
 use ashlar_control::FeatureLevel;
 use ashlar_control::ids::{DiskId, MemberId};
 use ashlar_control::raft::{FatalError, Identity, Member, Role, Storage, StorageFailure, bootstrap};
+use ashlar_control::reconcile::Reconcilers;
 use ashlar_control::state::{CertificateAuthority, ControlMember, Secret};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::root_cause;
@@ -27,7 +28,7 @@ use crate::pki::Pki;
 use crate::raft_driver::{ExitReason, LocalMember, RaftHandle, rollback_error};
 use crate::recovery::OpenStorage;
 use crate::rollback_guard::RollbackGuard;
-use crate::{address, clock, failover, learner_promotion, pki, rebuild, recovery};
+use crate::{address, clock, pki, recovery};
 
 /// Type-erased storage for a member's log and state.
 pub type DynStorage = Box<dyn Storage + Send>;
@@ -441,11 +442,13 @@ impl ControlPlane {
         };
         let runtime = (tokio::runtime::Handle::current(), self.dialer.clone());
         let counters = Arc::clone(&self.counters);
-        let raft =
-            Arc::new(RaftHandle::start(member, runtime, (seed_peers, rollback_guard, counters), on_exit)?);
-        tokio::spawn(learner_promotion::run(Arc::downgrade(&raft)));
-        tokio::spawn(failover::run(Arc::downgrade(&raft)));
-        tokio::spawn(rebuild::run(Arc::downgrade(&raft), self.settings.rebuild_after));
+        let reconcilers = Reconcilers::new(self.settings.rebuild_after, random_seed());
+        let raft = Arc::new(RaftHandle::start(
+            (member, reconcilers),
+            runtime,
+            (seed_peers, rollback_guard, counters),
+            on_exit,
+        )?);
         *self.lifecycle() = Lifecycle::Running(raft, identity);
         tokio::spawn(address::run(Arc::downgrade(self)));
         tokio::spawn(pki::initialize(Arc::downgrade(self)));
@@ -453,6 +456,12 @@ impl ControlPlane {
         tracing::info!(%cluster, member = %id, "control plane member started");
         Ok(())
     }
+}
+
+/// Returns a seed for generating IDs.
+pub(crate) fn random_seed() -> u64 {
+    let (high, low) = Uuid::new_v4().as_u64_pair();
+    high ^ low
 }
 
 /// Opens the databases and starts a Raft member from them.

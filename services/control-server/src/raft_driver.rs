@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use ashlar_control::Entry;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::MemberId;
 use ashlar_control::raft::{
     Completion, Envelope, FatalError, Member, MemberChange, MemberChangeError, MessageError, Output,
-    ProposeError, RaftStatus, Ticket,
+    ProposeError, RaftStatus, TICK, Ticket,
 };
+use ashlar_control::reconcile::Reconcilers;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
@@ -23,9 +24,6 @@ use crate::metrics::RaftCounters;
 use crate::peers::{PeerEvent, Peers};
 use crate::plane::DynStorage;
 use crate::rollback_guard::RollbackGuard;
-
-/// Tick interval. Heartbeats are sent every 2 ticks, and the election timeout is 10 to 19 ticks.
-const TICK: Duration = Duration::from_millis(100);
 
 /// Capacity of the driver's request queue: about 256 MiB if filled with full-size messages.
 const QUEUE_MAX: usize = 256;
@@ -116,6 +114,7 @@ impl RaftHandle {
 
 struct RaftDriver {
     member: LocalMember,
+    reconcilers: Reconcilers,
     requests: Receiver<DriverRequest>,
     peers: Peers,
     /// Peer addresses at join time, used until the state arrives.
@@ -134,7 +133,7 @@ struct RaftDriver {
 impl RaftHandle {
     /// Spawns the driver thread. `on_exit` is called if the member fails or is removed.
     pub(crate) fn start(
-        member: LocalMember,
+        (member, reconcilers): (LocalMember, Reconcilers),
         (runtime, dialer): (tokio::runtime::Handle, Dialer),
         (seed_peers, rollback_guard, counters): (
             BTreeMap<MemberId, String>,
@@ -155,6 +154,7 @@ impl RaftHandle {
         let stop_flag = Arc::clone(&is_stopping);
         let driver = RaftDriver {
             member,
+            reconcilers,
             requests: receiver,
             peers,
             seed_peers,
@@ -316,6 +316,7 @@ impl RaftDriver {
                 // Skip missed ticks (CONTROL C1).
                 next_tick = now + TICK;
                 self.member.tick();
+                self.reconcilers.tick(&mut self.member, now_ms());
             }
             let output = self.member.process()?;
             if self.member.is_removed() {
@@ -382,6 +383,7 @@ impl RaftDriver {
             }
         }
         for (ticket, completion) in output.completions {
+            self.reconcilers.on_completion(ticket, &completion);
             if let Some((reply, since)) = self.proposals.remove(&ticket) {
                 if matches!(completion, Completion::Applied(_) | Completion::MembersChanged(_)) {
                     self.counters.commits.record(since.elapsed());

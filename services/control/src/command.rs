@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::feature_level::{FeatureLevel, UnsupportedFeatureLevel};
 use crate::ids::{DeviceId, DiskId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{
-    BlockSize, CertificateAuthority, Credential, FailureDomain, Format, Primary, SchedulingState,
+    BlockSize, CertificateAuthority, Credential, FailureDomain, FailureKey, Format, Primary, SchedulingState,
     VolumeRecord,
 };
 
@@ -127,6 +127,18 @@ pub struct VolumeReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Command {
+    /// Applies several commands atomically. Any rejection, including that of a single item, rejects them all.
+    Batch {
+        /// The commands, in order.
+        commands: Vec<Command>,
+    },
+    /// Records or clears a reconciliation that keeps failing.
+    SetFailure {
+        /// The task and the resources that it concerns.
+        key: FailureKey,
+        /// The latest error, or `None` once the task succeeds.
+        message: Option<String>,
+    },
     /// Registers a join token (CONTROL C13).
     AddToken {
         /// Hash of the secret.
@@ -291,6 +303,13 @@ pub enum Command {
         /// Desired number of replicas.
         replica_count: u32,
     },
+    /// Sets a volume's failure domain. The leader migrates replicas asynchronously.
+    SetFailureDomain {
+        /// The volume.
+        volume: VolumeId,
+        /// Failure domain for replica placement.
+        domain: FailureDomain,
+    },
     /// Sets a volume's pool class. The leader migrates replicas asynchronously.
     SetClass {
         /// The volume.
@@ -378,7 +397,8 @@ pub enum Command {
         /// The out-of-sync replica to replace.
         old: Option<ReplicaId>,
     },
-    /// Removes a surplus replica. The remaining replicas must satisfy the desired count.
+    /// Removes a surplus replica. The remaining replicas must satisfy the desired count. Removing one from the
+    /// primary's node raises the primary epoch, so that the primary reopens the volume without it.
     RemoveReplica {
         /// The segment.
         segment: SegmentId,
@@ -451,10 +471,13 @@ impl Command {
             | Self::PlaceReplica { .. }
             | Self::RemoveReplica { .. }
             | Self::ReportVolumes { .. }
-            | Self::MarkNodeLost { .. }
+            | Self::SetFailure { .. }
+            | Self::SetFailureDomain { .. }
             | Self::ClearTombstones { .. } => true,
             Self::AddToken { .. }
             | Self::UseToken { .. }
+            | Self::Batch { .. }
+            | Self::MarkNodeLost { .. }
             | Self::AddCredential { .. }
             | Self::RemoveCredential { .. }
             | Self::RemoveNode { .. }

@@ -54,7 +54,12 @@ impl Command {
     /// Returns the lowest feature level at which the command may be proposed.
     pub fn required_level(&self) -> FeatureLevel {
         match self {
+            Self::Batch { commands } => {
+                commands.iter().map(Self::required_level).max().unwrap_or(FeatureLevel::FIRST)
+            }
             Self::SetClass { .. }
+            | Self::SetFailure { .. }
+            | Self::SetFailureDomain { .. }
             | Self::SetResyncLimit { .. }
             | Self::SetFeatureLevel { .. }
             | Self::AddToken { .. }

@@ -2,8 +2,28 @@
 
 use std::fmt;
 
+use rand::{RngCore, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
+
+/// A deterministic source of random UUIDs.
+#[derive(Debug)]
+pub struct IdGenerator(Xoshiro256PlusPlus);
+
+impl IdGenerator {
+    /// Creates a generator. Equal seeds produce equal IDs, so production callers pass a random one.
+    pub fn new(seed: u64) -> Self {
+        Self(Xoshiro256PlusPlus::seed_from_u64(seed))
+    }
+
+    /// Returns the next ID.
+    pub fn generate(&mut self) -> Uuid {
+        let mut bytes = [0; 16];
+        self.0.fill_bytes(&mut bytes);
+        uuid::Builder::from_random_bytes(bytes).into_uuid()
+    }
+}
 
 macro_rules! ids {
     ($($(#[$doc:meta])+ $name:ident,)+) => {$(

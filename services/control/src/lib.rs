@@ -13,6 +13,8 @@
 //! | [`backup`] | backup file format |
 //! | [`feature_level`] | feature gating for rolling upgrades |
 //! | [`raft`] | the Raft member that replicates commands |
+//! | [`reconcile`] | the leader's reconcilers: failover, rebuild, drain |
+//! | [`operator`] | planning of operator requests: create, resize, update, move, delete |
 //! | [`takeover`] | in-sync set changes made by a new primary |
 //! | [`scheduler`] | replica placement, run by the proposer |
 
@@ -21,12 +23,21 @@ pub mod backup;
 pub mod command;
 pub mod feature_level;
 pub mod ids;
+pub mod operator;
 pub mod raft;
+pub mod reconcile;
 pub mod scheduler;
 pub mod state;
 pub mod takeover;
 
+mod bug;
+#[cfg(test)]
+mod fixture;
+mod view;
+
 pub use apply::{Outcome, Rejection, apply};
+pub use bug::Bug;
 pub use command::{Command, Entry};
 pub use feature_level::FeatureLevel;
 pub use state::State;
+pub use view::ClusterView;

@@ -145,15 +145,21 @@ impl<'a> CapacityTracker<'a> {
     }
 }
 
-/// Returns whether `pool` shares a failure domain with any of `others`.
-pub fn shares_domain(
+/// Returns whether `pool` is in a known failure domain that contains none of `others`.
+pub(crate) fn is_separate(
     state: &State,
     domain: &FailureDomain,
     pool: PoolId,
     mut others: impl Iterator<Item = PoolId>,
 ) -> bool {
-    let domain_name = |pool| Candidate::new(state, pool)?.domain_name(domain);
-    domain_name(pool).is_some_and(|own| others.any(|other| domain_name(other).as_ref() == Some(&own)))
+    match domain {
+        FailureDomain::Device => others.all(|other| other != pool),
+        FailureDomain::Node => others.all(|other| state.node_of(other) != state.node_of(pool)),
+        FailureDomain::Topology(key) => {
+            let label = |pool| state.nodes.get(&state.node_of(pool)?)?.topology.get(key);
+            label(pool).is_some_and(|own| others.all(|other| label(other) != Some(own)))
+        }
+    }
 }
 
 /// A pool that may be chosen.
@@ -174,7 +180,7 @@ impl<'a> Candidate<'a> {
     /// Returns the pool's failure domain, or `None` if its node does not have the topology label.
     fn domain_name(&self, domain: &FailureDomain) -> Option<String> {
         match domain {
-            FailureDomain::Device => Some(self.id.to_string()),
+            FailureDomain::Device => Some(format!("{}/{}", self.node.name, self.pool.name)),
             FailureDomain::Node => Some(self.node.name.clone()),
             FailureDomain::Topology(key) => self.node.topology.get(key).cloned(),
         }
@@ -296,6 +302,7 @@ mod tests {
                     topology,
                     scheduling: SchedulingState::Ready,
                     is_down: false,
+                    controller_slot: 0,
                 },
             );
             let pool = Pool {

@@ -67,6 +67,7 @@ fn render_details(node: &Node, volumes: &[&Volume]) -> String {
             summary.push_str(&format!("\nblocked: {}", drain.blocked_reason));
         }
     }
+    node.reconcile_errors.iter().for_each(|error| summary.push_str(&format!("\nfailing {error}")));
     let mut rows = table(&[Column::Text("volume"), Column::Text("replica"), Column::Text("primary")]);
     for volume in volumes {
         let replica_state = match volume.replicas.iter().find(|replica| owns_pool(node, &replica.pool)) {

@@ -24,9 +24,10 @@ pub(crate) struct CreateArgs {
     /// Number of replicas
     #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3))]
     replicas: u32,
-    /// Failure domain for replica placement: node, device or a topology key
-    #[arg(long, value_name = "DOMAIN", default_value = "node")]
-    failure_domain: String,
+    /// Failure domain for replica placement: node, device or a topology key [default: node, or device in a one-node
+    /// cluster]
+    #[arg(long, value_name = "DOMAIN")]
+    failure_domain: Option<String>,
     /// Only use pools of this class
     #[arg(long)]
     class: Option<String>,
@@ -74,7 +75,7 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         display_name: args.name.clone(),
         size_bytes: args.size,
         replica_count: args.replicas,
-        failure_domain: args.failure_domain.clone(),
+        failure_domain: args.failure_domain.clone().unwrap_or_default(),
         host_nqns: args.hosts.clone(),
         allow_any_host: args.allow_any_host,
         class: args.class.clone().unwrap_or_default(),

@@ -196,7 +196,10 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
         }
         (reason, _) => Some(format!("{} is unavailable: {reason}\n", volume.display_name)),
     };
-    let primary_status: String = all.iter().filter_map(primary_status).collect();
+    let errors = all.iter().flat_map(|volume| {
+        volume.reconcile_errors.iter().map(|error| format!("{}: failing {error}\n", volume.display_name))
+    });
+    let primary_status: String = all.iter().filter_map(primary_status).chain(errors).collect();
     let all_replicas =
         all.iter().flat_map(|volume| volume.replicas.iter().map(move |replica| (volume, replica)));
     let (volumes, replicas, scrubs) =

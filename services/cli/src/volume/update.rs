@@ -43,6 +43,9 @@ struct VolumeSettings {
     /// Number of replicas
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=3))]
     replicas: Option<u32>,
+    /// Failure domain to spread the replicas over: node, device or a topology key
+    #[arg(long, value_name = "DOMAIN")]
+    failure_domain: Option<String>,
     /// Pool class to move the replicas to, or `any`
     #[arg(long)]
     class: Option<String>,
@@ -123,17 +126,20 @@ const ANY_CLASS: &str = "any";
 
 /// Runs `ashlar volume set`.
 pub(super) fn set(args: &SetArgs) -> Outcome {
-    let SetArgs { name, settings: VolumeSettings { replicas, class, resync_limit }, node } = args;
+    let SetArgs { name, settings: VolumeSettings { replicas, failure_domain, class, resync_limit }, node } =
+        args;
     let action = format!("updating volume {name}");
     let desired = Volume {
         name: format!("volumes/{name}"),
         replica_count: replicas.unwrap_or_default(),
+        failure_domain: failure_domain.clone().unwrap_or_default(),
         class: class.clone().filter(|class| class != ANY_CLASS).unwrap_or_default(),
         resync_limit: resync_limit.unwrap_or_default(),
         ..Volume::default()
     };
     let fields = [
         replicas.map(|_| "replica_count"),
+        failure_domain.as_ref().map(|_| "failure_domain"),
         class.as_ref().map(|_| "class"),
         resync_limit.map(|_| "resync_limit"),
     ];
@@ -150,7 +156,9 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         limit => format!("resync limit {}/s", format_bytes(limit)),
     };
     let summary = format!(
-        "volume {name} updated: {replicas}, class {class}, {limit}; run `ashlar replica list {name}` to see progress"
+        "volume {name} updated: {replicas}, class {class}, {limit}, failure domain {}; run `ashlar replica list \
+         {name}` to see progress",
+        volume.failure_domain
     );
     output::print_updated(&action, "ashlar.v1.Volume", &volume, &summary)
 }

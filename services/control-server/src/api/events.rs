@@ -164,6 +164,7 @@ fn to_proto(event: &state::Event) -> Event {
         EventKind::Volume { volume, .. }
         | EventKind::Primary { volume, .. }
         | EventKind::Replica { volume, .. } => Some(volume.clone()),
+        EventKind::Reconcile { volume, .. } => volume.clone(),
         EventKind::Device { .. } | EventKind::Node { .. } | EventKind::Cluster { .. } => None,
     };
     if let Some(volume) = volume {
@@ -175,6 +176,7 @@ fn to_proto(event: &state::Event) -> Event {
             VolumeChange::Resized => EventType::VolumeResized,
             VolumeChange::HostsChanged => EventType::VolumeHostsChanged,
             VolumeChange::ReplicaCountChanged => EventType::VolumeReplicaCountChanged,
+            VolumeChange::FailureDomainChanged => EventType::VolumeFailureDomainChanged,
             VolumeChange::ClassChanged => EventType::VolumeClassChanged,
             VolumeChange::Deleted => EventType::VolumeDeleted,
             VolumeChange::Recovered => EventType::VolumeRecovered,
@@ -197,6 +199,10 @@ fn to_proto(event: &state::Event) -> Event {
                 ReplicaChange::OutOfSync => EventType::ReplicaOutOfSync,
                 ReplicaChange::Removed => EventType::ReplicaRemoved,
             }
+        }
+        EventKind::Reconcile { node, error, .. } => {
+            proto.node = node.clone().unwrap_or_default();
+            if error.is_some() { EventType::ReconcileFailed } else { EventType::ReconcileRecovered }
         }
         EventKind::Cluster { change } => match change {
             ClusterChange::Recovered => EventType::ClusterRecovered,

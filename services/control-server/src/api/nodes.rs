@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use ashlar_control::ids::{NodeId, PoolId};
+use ashlar_control::reconcile::drain;
 use ashlar_control::state::{self, SchedulingState, State, Volume};
-use ashlar_control::{Command, Entry};
+use ashlar_control::{ClusterView, Command, operator};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::node_service_server::NodeService;
@@ -18,52 +19,24 @@ use uuid::Uuid;
 
 use super::Api;
 use crate::clock::now_ms;
-use crate::failover::live_nodes;
-use crate::leader::{Leader, no_leader, raft_error_status};
+use crate::leader::{Leader, raft_error_status};
 use crate::plane::ControlPlane;
-use crate::raft_driver::{LocalMember, RaftHandle};
-use crate::rebuild::{DrainSet, check_drain_capacity};
+use crate::raft_driver::LocalMember;
 use crate::split_brain::first_reachable;
 
 impl Api {
     /// Resolves a resource name to a node ID.
     async fn resolve_node(&self, name: &str) -> Result<NodeId, Status> {
-        let name_or_id = name.strip_prefix("nodes/").filter(|rest| !rest.is_empty()).map(str::to_owned);
+        let name_or_id = name.strip_prefix("nodes/").filter(|rest| !rest.is_empty());
         let name_or_id = name_or_id
             .ok_or_else(|| Reason::InvalidField.status(format!("name: expected nodes/ID, got {name:?}")))?;
-        let key = name_or_id.clone();
-        let found = self.plane.read(move |state| {
-            let mut nodes = state.nodes.iter();
-            nodes.find(|(id, node)| node.name == key || id.to_string() == key).map(|(id, _)| *id)
-        });
-        found.await?.ok_or_else(|| Reason::NoSuchResource.status(format!("node {name_or_id} not found")))
+        self.plane.node(name_or_id).await
     }
 
     async fn set_scheduling(&self, name: &str, scheduling: SchedulingState) -> Result<(), Status> {
         let node = self.resolve_node(name).await?;
         self.commit(Command::SetScheduling { node, scheduling }).await.map(drop)
     }
-}
-
-/// Starts draining a node if there is capacity elsewhere. Runs on the leader, which knows the live nodes.
-async fn drain(raft: &RaftHandle, node: NodeId) -> Result<DrainNodeResponse, Status> {
-    let capacity = raft.read(move |member| {
-        let live_nodes = live_nodes(member)?;
-        Some(if member.state().is_draining(node) {
-            Ok(())
-        } else {
-            check_drain_capacity(member.state(), &live_nodes, &DrainSet::node(node))
-        })
-    });
-    let capacity = capacity.await.map_err(raft_error_status)?;
-    capacity
-        .ok_or_else(|| no_leader("the control plane leader has changed; try again"))?
-        .map_err(|error| Reason::NoSpace.status(error.to_string()))?;
-    let command = Command::SetScheduling { node, scheduling: SchedulingState::Draining };
-    let result =
-        raft.propose(Entry { now_ms: now_ms(), request: None, command }).await.map_err(raft_error_status)?;
-    result.map_err(|rejection| Reason::NoSuchResource.status(rejection.to_string()))?;
-    Ok(DrainNodeResponse {})
 }
 
 impl ControlPlane {
@@ -108,20 +81,10 @@ impl NodeService for Api {
         &self,
         request: Request<DrainNodeRequest>,
     ) -> Result<Response<DrainNodeResponse>, Status> {
-        let is_forwarded = self.check_caller(request.metadata()).await?;
+        self.check_caller(request.metadata()).await?;
         let node = self.resolve_node(&request.get_ref().name).await?;
-        let response = self.plane.call_leader(is_forwarded, |leader| {
-            let request = self.plane.peer_request(DrainNodeRequest { name: format!("nodes/{node}") });
-            Box::pin(async move {
-                match leader {
-                    Leader::Local(raft) => drain(&raft, node).await,
-                    Leader::Remote(_, channel) => {
-                        Ok(NodeServiceClient::new(channel).drain_node(request).await?.into_inner())
-                    }
-                }
-            })
-        });
-        Ok(Response::new(response.await?))
+        self.plane.execute(operator::Request::DrainNode { node }).await?;
+        Ok(Response::new(DrainNodeResponse {}))
     }
 
     async fn uncordon_node(
@@ -197,7 +160,7 @@ impl NodeService for Api {
 
 fn nodes(member: &LocalMember) -> Vec<Node> {
     let (state, followers) = (member.state(), member.followers());
-    let live_nodes = live_nodes(member).unwrap_or_default();
+    let live_nodes = member.live_nodes().unwrap_or_default();
     let pool = |(id, pool): (&PoolId, &state::Pool)| Pool {
         uid: id.to_string(),
         display_name: pool.name.clone(),
@@ -213,7 +176,7 @@ fn nodes(member: &LocalMember) -> Vec<Node> {
         topology: node.topology.clone().into_iter().collect(),
         cordoned: node.scheduling != SchedulingState::Ready,
         member_id: node.member.0,
-        reconcile_errors: Vec::new(),
+        reconcile_errors: state.node_failures(*id),
         unreachable: node.member != member.identity().id
             && followers.get(&node.member).is_none_or(|follower| !follower.is_reachable),
         pools: state.pools.iter().filter(|(_, pool)| pool.node == *id).map(pool).collect(),
@@ -226,21 +189,12 @@ fn nodes(member: &LocalMember) -> Vec<Node> {
 
 /// Returns the progress of a node drain.
 pub(crate) fn drain_progress(state: &State, live_nodes: &BTreeSet<NodeId>, node: NodeId) -> Drain {
-    let serves = |volume: &&state::Volume| volume.primary.is_some_and(|primary| primary.node == node);
-    let primary_volumes = state.volumes.values().filter(serves).count() as u64;
-    let (replicas, replica_bytes) = DrainSet::node(node).remaining(state);
-    let mut progress = Drain { primary_volumes, replicas, replica_bytes, ..Drain::default() };
-    let mut pools = state.pools.iter().filter(|(_, pool)| pool.node == node);
-    // A down node or a missing device never reports its space as freed.
-    let has_missing_device =
-        |pool: &PoolId| state.devices.values().any(|device| device.pool == *pool && device.is_missing);
-    let is_free = !live_nodes.contains(&node)
-        || pools.all(|(id, pool)| pool.provisioned_bytes == 0 || has_missing_device(id));
-    progress.done = progress.primary_volumes + progress.replicas == 0 && is_free;
-    if progress.replicas > 0
-        && let Err(error) = check_drain_capacity(state, live_nodes, &DrainSet::node(node))
-    {
-        progress.blocked_reason = error.to_string();
+    let progress = drain::node_progress(ClusterView { state, live_nodes, now_ms: now_ms() }, node);
+    Drain {
+        primary_volumes: progress.primary_volumes,
+        replicas: progress.replicas,
+        replica_bytes: progress.replica_bytes,
+        blocked_reason: progress.blocked.map(|error| error.to_string()).unwrap_or_default(),
+        done: progress.is_done,
     }
-    progress
 }

@@ -3,6 +3,7 @@
 mod adoption;
 mod credentials;
 mod devices;
+mod failures;
 mod feature_level;
 mod filesystems;
 mod hosts;
@@ -17,6 +18,7 @@ use crate::command::{Command, Entry};
 use crate::ids::{PoolId, VolumeId};
 use crate::state::State;
 
+pub(crate) use self::volumes::BLOCK_BYTES;
 pub use self::volumes::REPLICAS_MAX;
 
 /// The result of an accepted command.
@@ -112,8 +114,11 @@ pub fn apply(state: &mut State, entry: &Entry) -> Result<Outcome, Rejection> {
     result
 }
 
-fn execute(state: &mut State, command: &Command) -> Result<Outcome, Rejection> {
+/// Applies a command without deduplication or a new revision.
+pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, Rejection> {
     match command {
+        Command::Batch { commands } => execute_atomically(state, commands)?,
+        Command::SetFailure { key, message } => failures::set(state, key, message.as_ref())?,
         Command::AddToken { hash, expires_at_ms } => join_tokens::add(state, hash, *expires_at_ms)?,
         Command::UseToken { hash, disk } => join_tokens::redeem(state, hash, *disk)?,
         Command::SetCa { ca } => credentials::set_ca(state, ca)?,
@@ -142,6 +147,7 @@ fn execute(state: &mut State, command: &Command) -> Result<Outcome, Rejection> {
         Command::SetReplicaCount { volume, replica_count } => {
             volumes::set_replica_count(state, *volume, *replica_count)?
         }
+        Command::SetFailureDomain { volume, domain } => volumes::set_domain(state, *volume, domain)?,
         Command::SetClass { volume, class } => volumes::set_class(state, *volume, class.as_ref())?,
         Command::SetResyncLimit { volume, bytes_per_s } => {
             volumes::set_resync_limit(state, *volume, *bytes_per_s)?;
@@ -175,6 +181,18 @@ fn execute(state: &mut State, command: &Command) -> Result<Outcome, Rejection> {
         }
     }
     Ok(Outcome::Done)
+}
+
+fn execute_atomically(state: &mut State, commands: &[Command]) -> Result<(), Rejection> {
+    // Cloning is cheap, because the tables share structure.
+    let mut next = state.clone();
+    for command in commands {
+        if let Outcome::Items(items) = execute(&mut next, command)? {
+            items.into_iter().try_for_each(|item| item.map(drop))?;
+        }
+    }
+    *state = next;
+    Ok(())
 }
 
 /// Enforces the batch size limit.

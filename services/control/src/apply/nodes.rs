@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Rejection, adoption, volumes};
 use crate::ids::{Instance, MemberId, NodeId, PoolId};
-use crate::state::{Node, NodeChange, Pool, Replica, SchedulingState, State};
+use crate::state::{NODES_MAX, Node, NodeChange, Pool, Replica, SchedulingState, State};
 
 pub(super) fn register(
     state: &mut State,
@@ -17,6 +17,12 @@ pub(super) fn register(
         return Err(Rejection::AlreadyExists(format!("node {name}")));
     }
     let before = state.nodes.get(&id);
+    let is_free = |slot: &u16| state.nodes.values().all(|node| node.controller_slot != *slot);
+    let Some(controller_slot) =
+        before.map(|node| node.controller_slot).or_else(|| (0..NODES_MAX).find(is_free))
+    else {
+        return Err(Rejection::Invalid(format!("limit of {NODES_MAX} nodes reached; remove unused ones")));
+    };
     let (scheduling, is_down) =
         before.map_or((SchedulingState::Ready, false), |node| (node.scheduling, node.is_down));
     let change = match before {
@@ -24,10 +30,14 @@ pub(super) fn register(
         Some(node) => (node.instance != instance).then_some(NodeChange::Started),
     };
     let (name, addresses, topology) = (name.to_owned(), addresses.to_vec(), topology.clone());
-    state.nodes.insert(id, Node { name, instance, member, addresses, topology, scheduling, is_down });
+    state.nodes.insert(
+        id,
+        Node { name, instance, member, addresses, topology, scheduling, is_down, controller_slot },
+    );
     if let Some(change) = change {
         state.record_node_event(id, change);
         state.unblock_volumes(id);
+        state.failures.retain(|key, _| key.node != Some(id));
     }
     Ok(())
 }
@@ -136,8 +146,30 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> Result<(), Rejection> {
     let State { devices, pools, .. } = state;
     devices.retain(|_, device| pools.contains_key(&device.pool));
     state.nodes.remove(&id);
+    state.failures.retain(|key, _| key.node != Some(id));
     // Adoption no longer waits for this node's report.
     adoption::adopt_ready(state);
     state.recompute_provisioned();
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{id, start};
+
+    #[test]
+    fn controller_ids_are_unique_and_stable() {
+        let mut state = State::new(id(0));
+        (1..=u128::from(NODES_MAX)).for_each(|node| start(&mut state, node, node));
+        let extra = ("extra", Instance(id(0)), MemberId(999));
+        assert!(register(&mut state, NodeId(id(999)), extra, &[], &BTreeMap::new()).is_err());
+        let before = state.nodes[&NodeId(id(33))].controller_ids();
+        remove(&mut state, NodeId(id(2))).expect("remove node");
+        start(&mut state, 33, 1033);
+        start(&mut state, 999, 999);
+        assert_eq!(state.nodes[&NodeId(id(33))].controller_ids(), before);
+        let mut seen = BTreeSet::new();
+        assert!(state.nodes.values().flat_map(Node::controller_ids).all(|id| id < 0xfff0 && seen.insert(id)));
+    }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Rejection;
 use super::volumes::{self, CapacityDemand, add_tombstone};
+use crate::Bug;
 use crate::command::{InSyncChange, Placement, PrimaryChange, PrimaryChangeCause};
 use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{EventKind, Primary, Replica, ReplicaChange, Segment, State, VolumeChange};
@@ -19,11 +20,12 @@ fn check_instance(state: &State, node: NodeId, instance: Instance) -> Result<(),
 
 /// Returns the segment if its membership epoch is still `epoch`.
 fn segment_at_epoch(state: &mut State, id: SegmentId, epoch: u64) -> Result<&mut Segment, Rejection> {
+    let skips_check = state.bug == Some(Bug::DecideUnderOldEpoch);
     let volume = volumes::find(state, id.volume)?;
     let segment = volume.segments.get_mut(id.index as usize);
     let segment = segment.ok_or_else(|| Rejection::NotFound(format!("segment {id}")))?;
     match segment.membership_epoch {
-        current if current == epoch => Ok(segment),
+        current if current == epoch || skips_check => Ok(segment),
         epoch => Err(Rejection::StaleEpoch { epoch }),
     }
 }
@@ -167,8 +169,7 @@ pub(super) fn remove(
     replica: ReplicaId,
 ) -> Result<(), Rejection> {
     let volume = volumes::find(state, id.volume)?;
-    let (desired, bytes, primary) =
-        (volume.replica_count as usize, volume.segment_space(id.index.into()), volume.primary);
+    let (desired, bytes) = (volume.replica_count as usize, volume.segment_space(id.index.into()));
     let known = segment_at_epoch(state, id, epoch)?.replicas.get(&replica).copied();
     let Some(known) = known else { return Err(Rejection::NotFound(format!("replica {replica}"))) };
     if known.in_sync.is_some() && needs_all_replicas(state, id) {
@@ -186,9 +187,15 @@ pub(super) fn remove(
         );
         return Err(Rejection::InUse(text));
     }
-    // The primary uses its local replica until it closes the volume.
-    if primary.is_some_and(|primary| state.node_of(known.pool) == Some(primary.node)) {
-        return Err(Rejection::InUse(format!("replica {replica} is on the volume's primary node")));
+    if let Some(volume) = state.volumes.get(&id.volume)
+        && let Some(segment) = volume.segments.get(id.index as usize)
+        && state.is_on_primary(volume, &known)
+    {
+        if state.is_needed_by_primary(volume, segment, replica) {
+            return Err(Rejection::InUse(format!("replica {replica} is on the volume's primary node")));
+        }
+        // The primary uses its local replicas until it closes the volume.
+        volumes::find(state, id.volume)?.primary_epoch += 1;
     }
     let segment = segment_at_epoch(state, id, epoch)?;
     segment.replicas.remove(&replica);

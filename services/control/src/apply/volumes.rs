@@ -4,12 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
 use super::{Rejection, adoption, hosts};
+use crate::Bug;
 use crate::command::{Command, Placement};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
-use crate::state::{EXTENT_BYTES, List, Replica, SEGMENTS_MAX, Segment, State, Volume, VolumeChange};
+use crate::state::{
+    EXTENT_BYTES, FailureDomain, List, Replica, SEGMENTS_MAX, Segment, State, Volume, VolumeChange,
+};
 
 /// The store's block size. Volume sizes must be a multiple of it.
-const BLOCK_BYTES: u64 = 4096;
+pub(crate) const BLOCK_BYTES: u64 = 4096;
 
 /// Maximum replica count (design §7).
 pub const REPLICAS_MAX: u32 = 3;
@@ -141,6 +144,16 @@ pub(super) fn set_replica_count(
     Ok(())
 }
 
+/// Sets the failure domain. The leader migrates the replicas that violate it.
+pub(super) fn set_domain(state: &mut State, id: VolumeId, domain: &FailureDomain) -> Result<(), Rejection> {
+    let volume = find(state, id)?;
+    if volume.domain != *domain {
+        volume.domain = domain.clone();
+        state.record_volume_event(id, VolumeChange::FailureDomainChanged);
+    }
+    Ok(())
+}
+
 /// Sets the pool class. The leader migrates replicas to pools of that class.
 pub(super) fn set_class(state: &mut State, id: VolumeId, class: Option<&String>) -> Result<(), Rejection> {
     let volume = find(state, id)?;
@@ -246,6 +259,7 @@ pub(super) fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
         return Err(Rejection::InUse(format!("volume {} still has a primary", volume.name)));
     }
     state.record_volume_event(id, VolumeChange::Deleted);
+    state.failures.retain(|key, _| key.volume != Some(id));
     let Some(volume) = state.volumes.remove(&id) else { return Ok(()) };
     for (index, segment) in (0..).zip(&volume.segments) {
         for (replica, info) in &segment.replicas {
@@ -257,6 +271,10 @@ pub(super) fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
 
 /// Marks a replica for garbage collection. Its space stays provisioned until the node frees it (PROTOCOL R10).
 pub(super) fn add_tombstone(state: &mut State, pool: PoolId, replica: ReplicaId, bytes: u64) {
+    if state.bug == Some(Bug::ForgetTombstone) && state.node_of(pool).is_some_and(|node| state.is_down(node))
+    {
+        return;
+    }
     state.tombstones.get_or_default(pool).insert(replica, bytes);
 }
 

@@ -7,7 +7,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::member::{Member, Role};
 use super::storage::Storage;
-use crate::ids::MemberId;
+use crate::ids::{MemberId, NodeId};
 
 /// The leader's view of another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,6 +58,15 @@ impl<S: Storage> Member<S> {
     /// timeout is twice the longest election interval.
     pub(super) fn has_recent_contact(&self, member: MemberId) -> bool {
         member == self.identity.id || self.idle_ticks(member) < self.settings.election_ticks * 4
+    }
+
+    /// Returns the reachable nodes, or `None` if this member is not the leader.
+    pub fn live_nodes(&self) -> Option<BTreeSet<NodeId>> {
+        self.check_leader().ok()?;
+        let followers = self.followers();
+        let is_live =
+            |id| id == self.identity.id || followers.get(&id).is_some_and(|follower| follower.is_reachable);
+        Some(self.state.nodes.iter().filter(|(_, node)| is_live(node.member)).map(|(id, _)| *id).collect())
     }
 
     /// Returns the status of the other members. Empty unless this member is the leader.

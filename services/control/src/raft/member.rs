@@ -134,6 +134,7 @@ impl<S: Storage> Member<S> {
             reported_status: RaftStatus::default(),
             is_halted: false,
         };
+        member.state.bug = member.settings.bug;
         member.pin_timeout();
         member
     }

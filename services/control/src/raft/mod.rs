@@ -45,7 +45,7 @@ pub use membership::{MemberChange, MemberChangeError};
 pub use pending::{Completion, Ticket};
 pub use ready::Output;
 pub use salvage::{SalvagedState, salvage};
-pub use settings::{Identity, Settings};
+pub use settings::{Identity, Settings, TICK};
 pub use snapshot::SnapshotCounts;
 pub use startup::{FatalError, bootstrap, bootstrap_from_state};
 pub use storage::{Storage, StorageFailure};

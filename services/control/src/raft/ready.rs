@@ -9,6 +9,7 @@ use super::member::{Member, RaftStatus, Role};
 use super::pending::{Completion, Ticket};
 use super::startup::FatalError;
 use super::storage::{LogWrite, Storage};
+use crate::Bug;
 use crate::command::Entry;
 
 /// The result of [`Member::process`], for the driver to act on.
@@ -150,6 +151,9 @@ impl<S: Storage> Member<S> {
         }
         let mut changes = self.state.take_changes()?;
         self.digest.update(&changes, self.applied.position);
+        if self.settings.bug == Some(Bug::IndexIsWrittenSeparately) {
+            self.storage.write_state(&std::mem::take(&mut changes))?;
+        }
         changes.put.push(self.applied.row()?);
         Ok(self.storage.write_state(&changes)?)
     }
@@ -168,6 +172,7 @@ impl<S: Storage> Member<S> {
         rows.push(self.applied.row()?);
         self.storage.replace_state(&rows)?;
         self.state = received.state;
+        self.state.bug = self.settings.bug;
         self.snapshots.counts.received += 1;
         self.node.mut_store().reset(position);
         let write = LogWrite { header: self.header()?, drop_from: Some(0), ..LogWrite::default() };
@@ -189,7 +194,9 @@ impl<S: Storage> Member<S> {
         if cut == log.compacted() {
             return Ok(());
         }
-        self.storage.sync_state()?;
+        if self.settings.bug != Some(Bug::StateIsNotSynced) {
+            self.storage.sync_state()?;
+        }
         self.node.mut_store().compact(cut);
         let write =
             LogWrite { header: self.header()?, drop_before: Some(cut.index + 1), ..LogWrite::default() };

@@ -1,12 +1,18 @@
 //! Member identity, Raft settings and size limits.
 
+use std::time::Duration;
+
 use raft::{Config, ReadOnlyOption};
 use rand::{RngCore, SeedableRng};
 use rand_xoshiro::SplitMix64;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::Bug;
 use crate::ids::{DiskId, MemberId};
+
+/// Tick interval. By default, heartbeats are sent every 2 ticks, and the election timeout is 10 to 19 ticks.
+pub const TICK: Duration = Duration::from_millis(100);
 
 /// A member's identity. It is persisted on first start and never changes (CONTROL C7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +43,8 @@ pub struct Settings {
     pub request_timeout_ticks: u32,
     /// Approximate snapshot chunk size in bytes. Rows are never split.
     pub chunk_bytes: usize,
+    /// The bug to inject, in simulations.
+    pub bug: Option<Bug>,
 }
 
 impl Default for Settings {
@@ -49,6 +57,7 @@ impl Default for Settings {
             log_bytes_max: 64 << 20,
             request_timeout_ticks: 100,
             chunk_bytes: 1 << 20,
+            bug: None,
         }
     }
 }

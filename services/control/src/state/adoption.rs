@@ -68,6 +68,7 @@ impl State {
         self.members.insert(id, member);
         self.last_member = self.last_member.max(id);
         self.tokens.retain(|_, _| false);
+        self.failures.retain(|_, _| false);
         let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
         for node in nodes {
             if let Some(node) = self.nodes.get_mut(&node) {

@@ -66,6 +66,17 @@ pub enum EventKind {
         /// Number of segments affected.
         segments: u32,
     },
+    /// A reconciliation started or stopped failing.
+    Reconcile {
+        /// The affected volume, if any.
+        volume: Option<VolumeRef>,
+        /// The node whose agent runs the task, or `None` for the leader.
+        node: Option<String>,
+        /// The name of the task.
+        task: String,
+        /// The error, or `None` if the task has recovered.
+        error: Option<String>,
+    },
     /// The control plane changed.
     Cluster {
         /// The type of change.
@@ -115,6 +126,8 @@ pub enum VolumeChange {
     HostsChanged,
     /// The desired replica count changed.
     ReplicaCountChanged,
+    /// The failure domain changed.
+    FailureDomainChanged,
     /// The pool class changed.
     ClassChanged,
     /// The volume was deleted.
@@ -196,6 +209,7 @@ impl fmt::Display for EventKind {
                     VolumeChange::Resized => "was resized",
                     VolumeChange::HostsChanged => "has a new list of allowed hosts",
                     VolumeChange::ReplicaCountChanged => "has a new replica count",
+                    VolumeChange::FailureDomainChanged => "has a new failure domain",
                     VolumeChange::ClassChanged => "has a new pool class",
                     VolumeChange::Deleted => "was deleted",
                     VolumeChange::Recovered => "was recovered from stale replicas with accepted data loss",
@@ -232,6 +246,15 @@ impl fmt::Display for EventKind {
                 };
                 write!(f, "replica of volume {} on node {node} {text}", volume.name)?;
                 if *segments > 1 { write!(f, " ({segments} segments)") } else { Ok(()) }
+            }
+            Self::Reconcile { volume, node, task, error } => {
+                f.write_str(task)?;
+                volume.iter().try_for_each(|volume| write!(f, " of volume {}", volume.name))?;
+                node.iter().try_for_each(|node| write!(f, " on node {node}"))?;
+                match error {
+                    Some(error) => write!(f, " keeps failing: {error}"),
+                    None => f.write_str(" is no longer failing"),
+                }
             }
             Self::Cluster { change } => f.write_str(match change {
                 ClusterChange::Recovered => {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Segment, State};
+use super::{Segment, State, Volume};
 use crate::ids::NodeId;
 
 /// The location of a segment's latest data.
@@ -23,6 +23,17 @@ impl LatestData {
 }
 
 impl State {
+    /// Describes the nodes needed to serve a volume, for example `a or b, and c`.
+    pub fn describe_required_nodes(&self, volume: &Volume) -> String {
+        let describe = |segment: &Segment| {
+            let latest = self.latest_data(segment);
+            let nodes: BTreeSet<String> = latest.nodes.iter().map(|node| self.node_name(*node)).collect();
+            Vec::from_iter(nodes).join(if latest.needs_all { " and " } else { " or " })
+        };
+        let each: BTreeSet<String> = volume.segments.iter().map(describe).collect();
+        Vec::from_iter(each).join(", and ")
+    }
+
     /// Locates a segment's latest data. Any in-sync replica that has not restarted has all of it. If all have
     /// restarted, each still has it unless their devices have volatile write caches.
     pub fn latest_data(&self, segment: &Segment) -> LatestData {

@@ -4,6 +4,7 @@ mod adoption;
 mod credential;
 mod diff;
 mod event;
+mod failure;
 mod latest_data;
 mod list;
 mod member;
@@ -16,7 +17,6 @@ mod volume;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use adoption::{Adoption, ReportStatus, Revision, VolumeRecord};
@@ -25,24 +25,25 @@ pub use event::{
     ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, NodeChange, ReplicaChange, VolumeChange,
     VolumeRef,
 };
+pub use failure::FailureKey;
 pub use latest_data::LatestData;
 pub use list::List;
 pub use member::{ControlMember, JoinToken};
-pub use node::{Device, Node, Pool, SchedulingState};
+pub use node::{Device, NODES_MAX, Node, Pool, SchedulingState};
 pub use request_cache::{CachedResult, RequestCache};
 pub use rows::{Changes, Row, RowError};
 pub use table::Table;
 pub use volume::{
-    BlockSize, EXTENT_BYTES, FailureDomain, Format, Primary, Replica, SEGMENTS_MAX, Segment, Volume,
-    round_up_to_extents,
+    ANY_HOST, BlockSize, EXTENT_BYTES, FailureDomain, Format, Primary, Replica, SEGMENTS_MAX, Segment,
+    Volume, round_up_to_extents, subsystem,
 };
 
+use crate::Bug;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{DeviceId, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 
 /// The state of the control plane's state machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct State {
     /// The cluster.
     pub cluster: Uuid,
@@ -77,10 +78,14 @@ pub struct State {
     pub adoptions: Table<VolumeId, Adoption>,
     /// Report status by node. `None` if the control plane was never restored or recovered.
     pub node_reports: Option<BTreeMap<NodeId, ReportStatus>>,
+    /// The latest error of each reconciliation that keeps failing.
+    pub failures: Table<FailureKey, String>,
     /// Recent events by sequence number.
     pub events: Table<u64, Event>,
     /// Cached results for deduplicating retried requests (CONTROL C9).
     pub requests: RequestCache,
+    /// The injected bug, copied from the member's settings. Never stored or replicated.
+    pub bug: Option<Bug>,
 }
 
 impl State {
@@ -103,14 +108,33 @@ impl State {
             tombstones: Table::default(),
             adoptions: Table::default(),
             node_reports: None,
+            failures: Table::default(),
             events: Table::default(),
             requests: RequestCache::default(),
+            bug: None,
         }
     }
 
     /// Looks up a volume by name.
     pub fn volume(&self, name: &str) -> Option<(VolumeId, &Volume)> {
         self.volumes.iter().find(|(_, volume)| volume.name == name).map(|(id, volume)| (*id, volume))
+    }
+
+    /// Looks up a volume by name or ID, including volumes awaiting adoption.
+    pub fn find_volume(&self, name_or_id: &str) -> Option<VolumeId> {
+        let by_id = Uuid::parse_str(name_or_id).ok().map(VolumeId);
+        let by_id = by_id.filter(|id| self.volumes.contains_key(id) || self.adoptions.contains_key(id));
+        let mut pending = self.adoptions.iter().map(|(id, adoption)| (id, &adoption.newest.volume));
+        let by_name = self.volume(name_or_id).map(|(id, _)| id);
+        by_id.or(by_name).or_else(|| pending.find(|(_, volume)| volume.name == name_or_id).map(|(id, _)| *id))
+    }
+
+    /// Looks up a node by name or ID.
+    pub fn find_node(&self, name_or_id: &str) -> Option<NodeId> {
+        self.nodes
+            .iter()
+            .find(|(id, node)| node.name == name_or_id || id.to_string() == name_or_id)
+            .map(|(id, _)| *id)
     }
 
     /// Returns the cluster CA, if it has been created.
@@ -187,6 +211,19 @@ impl State {
     /// Returns the replicas that must move off draining devices.
     pub fn draining_replicas(&self) -> BTreeSet<ReplicaId> {
         self.devices.values().filter_map(|device| device.draining.as_ref()).flatten().copied().collect()
+    }
+
+    /// Returns whether a replica is on the volume's primary node.
+    pub(crate) fn is_on_primary(&self, volume: &Volume, replica: &Replica) -> bool {
+        volume.primary.is_some_and(|primary| self.node_of(replica.pool) == Some(primary.node))
+    }
+
+    /// Returns whether a replica is on the primary's node, which has no other in-sync replica of the segment. Removing
+    /// it requires a switchover first.
+    pub(crate) fn is_needed_by_primary(&self, volume: &Volume, segment: &Segment, id: ReplicaId) -> bool {
+        let local = || segment.replicas.iter().filter(|(_, replica)| self.is_on_primary(volume, replica));
+        local().any(|(other, _)| *other == id)
+            && local().all(|(other, replica)| *other == id || replica.in_sync.is_none())
     }
 
     /// Returns whether a replica is in a pool of the wrong class for its volume.

@@ -1,10 +1,17 @@
 //! Nodes, pools and devices.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId};
+
+/// Maximum number of nodes. Together, their controller ID ranges stay below the reserved IDs from 0xFFF0 on.
+pub const NODES_MAX: u16 = 128;
+
+/// Number of controller IDs that each node can use in each subsystem.
+const CONTROLLER_IDS_PER_NODE: u16 = 511;
 
 /// Controls whether replicas and primaries can be placed on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
@@ -38,9 +45,17 @@ pub struct Node {
     pub scheduling: SchedulingState,
     /// Whether the leader last recorded the node as unreachable.
     pub is_down: bool,
+    /// Index of the node's controller ID range. Unique in the cluster, and reused only after the node is removed.
+    pub controller_slot: u16,
 }
 
 impl Node {
+    /// Returns the node's NVMe controller IDs. Hosts reject paths to one subsystem that share an ID.
+    pub fn controller_ids(&self) -> Range<u16> {
+        let first = self.controller_slot % NODES_MAX * CONTROLLER_IDS_PER_NODE;
+        first..first + CONTROLLER_IDS_PER_NODE
+    }
+
     /// Returns how many of `labels` match the node's topology.
     pub fn affinity(&self, labels: &BTreeMap<String, String>) -> usize {
         labels.iter().filter(|(key, value)| self.topology.get(*key) == Some(value)).count()

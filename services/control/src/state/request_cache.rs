@@ -27,8 +27,7 @@ pub struct CachedResult {
 }
 
 /// The request deduplication cache.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RequestCache {
     pub(super) results: Table<String, CachedResult>,
     /// The keys of `results`, ordered by age.

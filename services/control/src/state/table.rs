@@ -4,14 +4,11 @@ use std::collections::{BTreeSet, btree_set};
 use std::ops::Deref;
 
 use imbl::{OrdMap, ordmap};
-use serde::{Deserialize, Serialize};
 
 /// An ordered map that tracks modified keys. Clones are cheap because they share structure.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(transparent, bound(deserialize = "K: Deserialize<'de> + Clone, V: Deserialize<'de> + Clone"))]
+#[derive(Debug, Clone)]
 pub struct Table<K: Ord, V> {
     rows: OrdMap<K, V>,
-    #[serde(skip)]
     changed: BTreeSet<K>,
 }
 

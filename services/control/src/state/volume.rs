@@ -7,13 +7,21 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 
 use super::List;
-use crate::ids::{Instance, NodeId, PoolId, ReplicaId};
+use crate::ids::{Instance, NodeId, PoolId, ReplicaId, VolumeId};
 
 /// Maximum number of segments per volume: 512 TiB with 32 GiB segments.
 pub const SEGMENTS_MAX: u64 = 16_384;
 
 /// The store's extent size, which is the unit of allocation in a pool.
 pub const EXTENT_BYTES: u64 = 4 << 20;
+
+/// The wildcard that allows any host to connect.
+pub const ANY_HOST: &str = "*";
+
+/// Returns a volume's subsystem NQN, which is the same on every node.
+pub fn subsystem(volume: VolumeId) -> String {
+    format!("nqn.2026-01.io.ashlar:volume.{volume}")
+}
 
 /// Rounds a size in bytes up to whole extents.
 pub fn round_up_to_extents(bytes: u64) -> u64 {

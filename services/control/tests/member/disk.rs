@@ -18,10 +18,8 @@ pub(crate) enum Bug {
     None,
     /// Log writes are not synced, so messages are sent before the state they depend on is durable.
     LogIsNotSynced,
-    /// The state is not synced before log compaction.
-    StateIsNotSynced,
-    /// The applied index is not written atomically with the rows.
-    IndexIsWrittenSeparately,
+    /// A bug in the member instead of the disk.
+    Member(ashlar_control::Bug),
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -157,28 +155,16 @@ impl Storage for Disk {
 
     fn write_state(&mut self, changes: &Changes) -> Result<(), StorageFailure> {
         self.write(|disk| {
-            let is_delayed = |row: &&Row| disk.bug == Bug::IndexIsWrittenSeparately && row.key == b"applied";
-            let (later, now): (Vec<&Row>, Vec<&Row>) = changes.put.iter().partition(is_delayed);
-            let put = |rows: &mut Rows, part: &[&Row]| {
-                rows.extend(part.iter().map(|row| (row.key.clone(), row.value.clone())));
-            };
             disk.rows.push(|rows| {
                 rows.retain(|key, _| !changes.delete_prefixes.iter().any(|prefix| key.starts_with(prefix)));
                 changes.delete.iter().for_each(|key| drop(rows.remove(key)));
-                put(rows, &now);
+                rows.extend(changes.put.iter().map(|row| (row.key.clone(), row.value.clone())));
             });
-            if !later.is_empty() {
-                disk.rows.push(|rows| put(rows, &later));
-            }
         })
     }
 
     fn sync_state(&mut self) -> Result<(), StorageFailure> {
-        self.write(|disk| {
-            if disk.bug != Bug::StateIsNotSynced {
-                disk.rows.sync();
-            }
-        })
+        self.write(|disk| disk.rows.sync())
     }
 
     fn replace_state(&mut self, rows: &[Row]) -> Result<(), StorageFailure> {

@@ -56,7 +56,11 @@ impl Invariants {
             return Ok(());
         }
         member.state().check_invariants()?;
-        let hash = crc32c::crc32c(&serde_json::to_vec(member.state()).expect("serialize value"));
+        let rows = member.state().rows().expect("serialize rows");
+        let hash = rows
+            .iter()
+            .flat_map(|row| [&row.key, &row.value])
+            .fold(0, |crc, bytes| crc32c::crc32c_append(crc, bytes));
         let (first, first_member) = *self.states.entry(index).or_insert((hash, id));
         if first != hash {
             return Err(format!("members {first_member} and {id} diverged at index {index}"));

@@ -169,7 +169,8 @@ fn simulated_disk_satisfies_storage_contract() {
 
 #[test]
 fn injected_bugs_are_detected() {
-    for bug in [Bug::LogIsNotSynced, Bug::StateIsNotSynced, Bug::IndexIsWrittenSeparately] {
+    use ashlar_control::Bug::{IndexIsWrittenSeparately, StateIsNotSynced};
+    for bug in [Bug::LogIsNotSynced, Bug::Member(StateIsNotSynced), Bug::Member(IndexIsWrittenSeparately)] {
         let violation = (0..SEEDS)
             .find_map(|seed| run(|| simulate_faults(seed, bug)).err().map(|violation| (seed, violation)));
         let (seed, violation) = violation.unwrap_or_else(|| panic!("{bug:?} was not detected"));

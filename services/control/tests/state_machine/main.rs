@@ -234,9 +234,9 @@ proptest! {
             let entry = Entry::decode(&bytes).expect("deserialize value");
             members.iter_mut().for_each(|state| drop(apply(state, &entry)));
         }
-        let snapshots = members.each_ref().map(|state| serde_json::to_vec(state).expect("serialize value"));
+        let snapshots = members.each_ref().map(|state| state.rows().expect("serialize value"));
         prop_assert_eq!(&snapshots[0], &snapshots[1]);
-        let restored: State = serde_json::from_slice(&snapshots[0]).expect("deserialize value");
+        let restored: State = State::from_rows(&snapshots[0]).expect("deserialize value");
         prop_assert_eq!(&restored, &members[0]);
     }
 }

@@ -10,10 +10,7 @@ use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::scheduler::FailureDomain;
 use ashlar_control::state::{self, Adoption, BlockSize, Format, State};
 use ashlar_control_server::ControlPlane;
-use ashlar_control_server::volume_update::VolumeUpdate;
-use ashlar_control_server::volumes::{
-    ANY_HOST, Access, NewVolume, describe_required_nodes, find_volume, subsystem,
-};
+use ashlar_control_server::volumes::{ANY_HOST, Access, NewVolume, VolumeUpdate, subsystem};
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{CreateVolumeRequest, RecordFormatRequest, Replica, Volume, VolumeHealth};
@@ -113,7 +110,7 @@ impl Api {
             return Err(error);
         }
         let key = name_or_id.to_owned();
-        let cached = self.plane()?.read_local(move |state| find(state, find_volume(state, &key)?)).await?;
+        let cached = self.plane()?.read_local(move |state| find(state, state.find_volume(&key)?)).await?;
         Ok(self.with_live_status(cached.ok_or(error)?).await)
     }
 
@@ -148,6 +145,10 @@ impl Api {
                 "size_bytes" if desired.size_bytes == before.size_bytes => {}
                 "size_bytes" => changes.bytes = Some(desired.size_bytes),
                 "replica_count" => changes.replica_count = Some(desired.replica_count),
+                "failure_domain" => {
+                    let missing = || invalid("failure_domain: must not be empty".to_owned());
+                    changes.domain = Some(parse_failure_domain(&desired.failure_domain).ok_or_else(missing)?);
+                }
                 "class" => changes.class = Some(parse_class(&desired.class)?),
                 "resync_limit" => changes.resync_limit = Some(NonZeroU64::new(desired.resync_limit)),
                 "host_nqns" => nqns = &desired.host_nqns,
@@ -224,11 +225,7 @@ fn validate_create(request: CreateVolumeRequest) -> Result<NewVolume, Status> {
         segment_bytes: SEGMENT_BYTES,
         shards: SHARDS_PER_SEGMENT,
         replica_count: if request.replica_count == 0 { DEFAULT_REPLICA_COUNT } else { request.replica_count },
-        domain: match request.failure_domain.as_str() {
-            "" | "node" => FailureDomain::Node,
-            "device" => FailureDomain::Device,
-            key => FailureDomain::Topology(key.to_owned()),
-        },
+        domain: parse_failure_domain(&request.failure_domain),
         class: parse_class(&request.class)?,
         block_size: parse_block_size(request.block_size)?,
         preferred_topology: parse_topology(request.preferred_topology)?,
@@ -299,6 +296,16 @@ fn blocked_reason(state: &State, id: VolumeId, adoption: &Adoption) -> String {
     )
 }
 
+/// Parses a failure domain. An empty one selects the default.
+fn parse_failure_domain(text: &str) -> Option<FailureDomain> {
+    match text {
+        "" => None,
+        "node" => Some(FailureDomain::Node),
+        "device" => Some(FailureDomain::Device),
+        key => Some(FailureDomain::Topology(key.to_owned())),
+    }
+}
+
 /// Converts a control plane volume to its API form. Health is unavailable until live status is added.
 fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
     let mut replicas = BTreeMap::<PoolId, Replica>::new();
@@ -335,11 +342,12 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         preferred_topology: volume.preferred_topology.clone().into_iter().collect(),
         resync_limit: volume.resync_limit.map_or(0, NonZeroU64::get),
         failure_domain: volume.domain.to_string(),
+        reconcile_errors: state.volume_failures(id),
         filesystem: volume.format.as_ref().map(|format| format.filesystem.clone()).unwrap_or_default(),
         formatting: volume.format.as_ref().is_some_and(|format| !format.is_done),
         reason: format!(
             "the latest data is on node {}{}",
-            describe_required_nodes(state, volume),
+            state.describe_required_nodes(volume),
             missing_device_suffix(state, volume)
         ),
         ..Volume::default()

@@ -2,44 +2,31 @@
 //! (CONTROL C7). All other nodes remain learners.
 
 use std::collections::BTreeSet;
-use std::sync::Weak;
-use std::time::Duration;
 
-use ashlar_control::ids::MemberId;
-use ashlar_control::raft::{FollowerStatus, MemberChange};
-use ashlar_proto::VOTERS_MAX;
+use crate::Bug;
+use crate::ids::MemberId;
+use crate::raft::{FollowerStatus, Member, MemberChange, Storage};
 
-use crate::raft_driver::{LocalMember, RaftError, RaftHandle};
-
-/// Interval between checks for caught-up learners.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of voters. More would slow every commit, and three simultaneous failures are rare.
+pub const VOTERS_MAX: usize = 5;
 
 /// Maximum lag for promotion. Nonzero because new entries are proposed continuously.
 const LAG_ENTRIES_MAX: u64 = 100;
 
-/// Promotes learners until the member stops.
-pub(crate) async fn run(raft: Weak<RaftHandle>) {
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let Some(raft) = raft.upgrade() else { return };
-        let ready = match raft.read_local(promotable).await {
-            Ok(ready) => ready,
-            Err(RaftError::Stopped) => return,
-            Err(_) => continue,
-        };
-        if ready.is_empty() {
-            continue;
-        }
-        match raft.change(MemberChange::Promote(ready.clone())).await {
-            Ok(_) => tracing::info!(members = ?ready, "promoted learners to voters"),
-            // A learner fell behind again, or another change is in progress. Retry on the next poll.
-            Err(error) => tracing::debug!(members = ?ready, %error, "failed to promote learners"),
-        }
+/// Proposes the promotion of all learners that are ready.
+pub(super) fn tick<S: Storage>(member: &mut Member<S>) {
+    let ready = promotable(member);
+    // A refusal means that a learner is still catching up or that another change is in progress.
+    if !ready.is_empty()
+        && member.state().bug != Some(Bug::SkipLearnerPromotion)
+        && member.change_members(&MemberChange::Promote(ready.clone())).is_ok()
+    {
+        tracing::info!(members = ?ready, "promoting learners to voters");
     }
 }
 
 /// Returns the learners to promote now. Empty unless this member is the leader.
-fn promotable(member: &LocalMember) -> BTreeSet<MemberId> {
+fn promotable<S: Storage>(member: &Member<S>) -> BTreeSet<MemberId> {
     let voters = member.voters();
     let learners = member.followers().into_iter().filter(|(id, _)| !voters.contains(id));
     let is_ready =

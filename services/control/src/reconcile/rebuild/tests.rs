@@ -1,12 +1,14 @@
 //! Tests of the replica reconciler's planning.
 
-use ashlar_control::apply;
-use ashlar_control::command::{InSyncChange, PrimaryChange, PrimaryChangeCause};
-use ashlar_control::ids::{DeviceId, Instance};
-use ashlar_control::state::{Primary, SchedulingState};
-
 use super::*;
-use crate::failover::tests::{apply_ok, cluster, id, reconcile_at};
+use crate::command::{InSyncChange, PrimaryChange, PrimaryChangeCause};
+use crate::fixture::{add_pool, apply_ok, cluster, id, nodes, set_scheduling, start, view};
+use crate::ids::{DeviceId, Instance, SegmentId, VolumeId};
+use crate::operator::{self, PlanError, Request, VolumeUpdate};
+use crate::reconcile::drain::{self, DrainSet};
+use crate::reconcile::failover::tests::reconcile_at;
+use crate::state::{FailureDomain, Primary, SchedulingState};
+use crate::{Entry, apply};
 
 fn set_primary(state: &mut State, volume: u128, node: u128) {
     let primary = Primary { node: NodeId(id(node)), instance: Instance(id(node)) };
@@ -28,24 +30,47 @@ fn change(state: &mut State, volume: u128, replica: ReplicaId, joins: Option<u12
     apply_ok(state, Command::ChangeInSyncSets { primary, changes: vec![change] });
 }
 
-fn nodes<const N: usize>(numbers: [u128; N]) -> BTreeSet<NodeId> {
-    numbers.map(|node| NodeId(id(node))).into()
+fn plan_pass(state: &State, live_nodes: &BTreeSet<NodeId>, expired: &ExpiredOutages) -> Vec<Command> {
+    plan_replicas(view(state, live_nodes), expired.clone(), &mut IdGenerator::new(state.revision)).commands
+}
+
+fn check_update(
+    state: &State,
+    live_nodes: &BTreeSet<NodeId>,
+    update: &VolumeUpdate,
+) -> Result<(), PlanError> {
+    let request = Request::UpdateVolume { volume: VolumeId(id(1)), update: update.clone() };
+    operator::plan(view(state, live_nodes), &request, &mut IdGenerator::new(0)).map(drop)
+}
+
+/// Runs both reconcilers on the first volume until they are idle, completing every rebuild at once.
+fn converge(state: &mut State) -> BTreeSet<u128> {
+    for _ in 0..10 {
+        reconcile_at(state, 0, &[]);
+        for command in steps(state) {
+            apply_ok(state, command.clone());
+            if let Command::PlaceReplica { new, .. } = command {
+                change(state, 1, new.replica, Some(replica_node(state, new.replica)));
+            }
+        }
+    }
+    assert_eq!(
+        (steps(state), reconcile_at(state, 0, &[]), state.check_invariants()),
+        (vec![], vec![], Ok(()))
+    );
+    pools(state)
 }
 
 /// Plans one pass with all nodes live.
 fn steps(state: &State) -> Vec<Command> {
     let (live_nodes, expired) = (nodes([1, 2, 3]), ExpiredOutages::default());
-    ClusterView::new(state, &live_nodes, &expired).plan(&BTreeSet::new()).1
+    plan_pass(state, &live_nodes, &expired)
 }
 
 /// Returns the pools of the first volume's only segment.
 fn pools(state: &State) -> BTreeSet<u128> {
     let segment = &state.volumes[&VolumeId(id(1))].segments[0];
     segment.replicas.values().map(|replica| replica.pool.0.as_u128()).collect()
-}
-
-fn set_scheduling(state: &mut State, node: u128, scheduling: SchedulingState) {
-    apply_ok(state, Command::SetScheduling { node: NodeId(id(node)), scheduling });
 }
 
 #[test]
@@ -57,22 +82,16 @@ fn replicas_of_lost_node_are_rebuilt_with_limited_concurrency() {
     }
     let (live_nodes, expired) =
         (nodes([1, 3]), ExpiredOutages { nodes: nodes([2]), ..ExpiredOutages::default() });
-    let plan = |state: &State, started: &BTreeSet<ReplicaId>| {
-        ClusterView::new(state, &live_nodes, &expired).plan(started)
-    };
-    let (in_progress, commands) = plan(&state, &BTreeSet::new());
-    assert_eq!((in_progress.len(), commands.len()), (0, REBUILDS_MAX));
-    let mut started = BTreeSet::new();
+    let commands = plan_pass(&state, &live_nodes, &expired);
+    assert_eq!(commands.len(), REBUILDS_MAX);
     for command in commands {
         match &command {
-            Command::PlaceReplica { new, old: Some(_), .. } if new.pool == PoolId(id(3)) => {
-                started.insert(new.replica);
-            }
+            Command::PlaceReplica { new, old: Some(_), .. } if new.pool == PoolId(id(3)) => {}
             other => panic!("{other:?}"),
         }
         apply(&mut state, &Entry { now_ms: 0, request: None, command }).expect("place replica");
     }
-    assert_eq!(plan(&state, &started), (started.clone(), Vec::new()), "no rebuild starts while at the limit");
+    assert_eq!(plan_pass(&state, &live_nodes, &expired), [], "no rebuild starts while at the limit");
     assert_eq!(state.check_invariants(), Ok(()));
 }
 
@@ -85,7 +104,7 @@ fn rebuilds_without_source_do_not_block_others() {
     }
     let expired = ExpiredOutages { nodes: nodes([2]), ..ExpiredOutages::default() };
     let all = nodes([1, 3]);
-    let first = ClusterView::new(&state, &all, &expired).plan(&BTreeSet::new()).1;
+    let first = plan_pass(&state, &all, &expired);
     let mut started = BTreeSet::new();
     for command in first {
         if let Command::PlaceReplica { new, .. } = &command {
@@ -117,20 +136,9 @@ fn rebuilds_without_source_do_not_block_others() {
     set_primary(&mut state, volume, 3);
     change(&mut state, volume, ReplicaId(id(volume * 10 + 2)), None);
     let live_nodes = nodes([3, 4]);
-    let node = Command::RegisterNode {
-        node: NodeId(id(4)),
-        name: "n4".to_owned(),
-        instance: Instance(id(4)),
-        member: ashlar_control::ids::MemberId(4),
-        addresses: Vec::new(),
-        topology: BTreeMap::new(),
-    };
-    apply_ok(&mut state, node);
-    let (pool, node, capacity_bytes) = (PoolId(id(4)), NodeId(id(4)), 1 << 40);
-    let (name, class) = ("fast".to_owned(), "nvme".to_owned());
-    apply_ok(&mut state, Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false });
-    let (in_progress, steps) = ClusterView::new(&state, &live_nodes, &expired).plan(&started);
-    assert_eq!(in_progress, started, "stalled rebuilds are still tracked");
+    start(&mut state, 4, 4);
+    add_pool(&mut state, 4, 4);
+    let steps = plan_pass(&state, &live_nodes, &expired);
     let [Command::PlaceReplica { segment, .. }] = steps[..] else { panic!("{steps:?}") };
     assert_eq!(segment.volume, VolumeId(id(volume)));
 }
@@ -144,7 +152,7 @@ fn last_in_sync_replica_on_missing_device_is_kept() {
     apply_ok(&mut state, Command::SetDevice { device, pool, path, is_missing: true });
     apply_ok(&mut state, Command::DrainDevice { device, replicas: Some([ReplicaId(id(12))].into()) });
     let (live_nodes, expired) = (nodes([1, 2, 3]), ExpiredOutages::default());
-    assert_eq!(ClusterView::new(&state, &live_nodes, &expired).plan(&BTreeSet::new()).1, []);
+    assert_eq!(plan_pass(&state, &live_nodes, &expired), []);
 }
 
 #[test]
@@ -153,7 +161,7 @@ fn replicas_in_undersized_pool_move_to_another_node() {
     set_primary(&mut state, 1, 1);
     let live_nodes = nodes([1, 2, 3]);
     let expired = ExpiredOutages { pools: [PoolId(id(2))].into(), ..ExpiredOutages::default() };
-    let plan = |state: &State| ClusterView::new(state, &live_nodes, &expired).plan(&BTreeSet::new()).1;
+    let plan = |state: &State| plan_pass(state, &live_nodes, &expired);
     assert_eq!(plan(&state), [], "in-sync replicas are left alone");
     change(&mut state, 1, ReplicaId(id(12)), None);
     let pool = Command::SetPool {
@@ -208,10 +216,10 @@ fn lost_replica_on_primary_is_removed_after_switchover() {
     apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 2 });
     // Use a time at which all host paths are established.
     assert_ne!(reconcile_at(&mut state, u64::MAX / 2, &[]), [] as [u128; 0]);
-    let commands = ClusterView::new(&state, &live_nodes, &expired).plan(&BTreeSet::new()).1;
+    let commands = plan_pass(&state, &live_nodes, &expired);
     commands.into_iter().for_each(|command| apply_ok(&mut state, command));
     assert_eq!(pools(&state), [2, 3].into());
-    assert_eq!(ClusterView::new(&state, &live_nodes, &expired).plan(&BTreeSet::new()).1, []);
+    assert_eq!(plan_pass(&state, &live_nodes, &expired), []);
 }
 
 /// A primary writes to at most four replicas.
@@ -219,17 +227,8 @@ fn lost_replica_on_primary_is_removed_after_switchover() {
 fn concurrent_drains_respect_replica_limit() {
     let mut state = cluster(1);
     for number in 4..=5 {
-        let node = NodeId(id(number));
-        let (name, instance, member) =
-            (format!("n{number}"), Instance(id(number)), ashlar_control::ids::MemberId(9));
-        let (addresses, topology) = (Vec::new(), BTreeMap::new());
-        apply_ok(&mut state, Command::RegisterNode { node, name, instance, member, addresses, topology });
-        let (pool, capacity_bytes) = (PoolId(id(number)), 1 << 40);
-        let (name, class) = ("fast".to_owned(), "nvme".to_owned());
-        apply_ok(
-            &mut state,
-            Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false },
-        );
+        start(&mut state, number, number);
+        add_pool(&mut state, number, number);
     }
     set_primary(&mut state, 1, 1);
     let (live_nodes, expired) = (nodes([1, 2, 3, 4, 5]), ExpiredOutages::default());
@@ -242,7 +241,7 @@ fn concurrent_drains_respect_replica_limit() {
                 set_scheduling(&mut state, node, SchedulingState::Draining);
             });
         }
-        for command in ClusterView::new(&state, &live_nodes, &expired).plan(&BTreeSet::new()).1 {
+        for command in plan_pass(&state, &live_nodes, &expired) {
             let new = match &command {
                 Command::PlaceReplica { new, .. } => Some(new.replica),
                 _ => None,
@@ -319,10 +318,9 @@ fn replica_count_changes_are_reconciled() {
     set_primary(&mut state, 1, 1);
     let volume = VolumeId(id(1));
     let live_nodes = nodes([1, 2, 3]);
-    let desired = Volume { replica_count: 3, ..state.volumes[&volume].clone() };
-    assert_eq!(check_volume_capacity(&state, &live_nodes, (volume, &desired)), Ok(()));
-    let rejection =
-        check_volume_capacity(&state, &nodes([1, 2]), (volume, &desired)).expect_err("node 3 is unreachable");
+    let desired = VolumeUpdate { replica_count: Some(3), ..VolumeUpdate::default() };
+    assert_eq!(check_update(&state, &live_nodes, &desired), Ok(()));
+    let rejection = check_update(&state, &nodes([1, 2]), &desired).expect_err("node 3 is unreachable");
     assert!(rejection.to_string().contains("need 3 nodes"), "{rejection}");
     apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 3 });
     let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
@@ -343,10 +341,9 @@ fn class_change_migrates_replicas() {
     set_primary(&mut state, 1, 1);
     let (volume, live_nodes) = (VolumeId(id(1)), nodes([1, 2, 3]));
     let class = Some("archive".to_owned());
-    let desired = Volume { class: class.clone(), ..state.volumes[&volume].clone() };
-    let rejection = check_volume_capacity(&state, &live_nodes, (volume, &desired))
-        .expect_err("no pool has the class")
-        .to_string();
+    let desired = VolumeUpdate { class: Some(class.clone()), ..VolumeUpdate::default() };
+    let rejection =
+        check_update(&state, &live_nodes, &desired).expect_err("no pool has the class").to_string();
     assert!(rejection.contains("class archive"), "{rejection}");
     // Add archive pools on the primary node and on node 3.
     for (pool, node) in [(11, 1), (13, 3)] {
@@ -357,32 +354,13 @@ fn class_change_migrates_replicas() {
             Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false },
         );
     }
-    assert_eq!(check_volume_capacity(&state, &live_nodes, (volume, &desired)), Ok(()));
+    assert_eq!(check_update(&state, &live_nodes, &desired), Ok(()));
     apply_ok(&mut state, Command::SetClass { volume, class });
-    let step = |state: &mut State| {
-        for command in steps(state) {
-            let new = match &command {
-                Command::PlaceReplica { new, .. } => Some(new.replica),
-                _ => None,
-            };
-            apply_ok(state, command);
-            new.into_iter().for_each(|replica| change(state, 1, replica, Some(replica_node(state, replica))));
-        }
-        pools(state)
-    };
-    let seen = [(); 5].map(|()| step(&mut state));
-    assert_eq!(
-        seen.last(),
-        Some(&[1, 11, 13].into()),
-        "the primary's old replica stays until switchover: {seen:?}"
-    );
-    set_primary(&mut state, 1, 3);
-    assert_eq!(step(&mut state), [11, 13].into());
-    assert_eq!((steps(&state), state.check_invariants()), (Vec::new(), Ok(())));
+    assert_eq!(converge(&mut state), [11, 13].into());
 }
 
 #[test]
-fn sole_replica_on_primary_moves_to_another_node() {
+fn sole_replica_moves_within_primary_node() {
     let mut state = cluster(1);
     set_primary(&mut state, 1, 1);
     let volume = VolumeId(id(1));
@@ -399,7 +377,8 @@ fn sole_replica_on_primary_moves_to_another_node() {
     }
     apply_ok(&mut state, Command::SetClass { volume, class: Some("archive".to_owned()) });
     steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
-    assert_eq!(pools(&state), [1, 13].into());
+    assert_eq!(pools(&state), [1, 11].into());
+    assert_eq!(converge(&mut state), [11].into());
 }
 
 #[test]
@@ -426,7 +405,7 @@ fn replica_node(state: &State, replica: ReplicaId) -> u128 {
 fn drain_requires_capacity_elsewhere() {
     let mut state = cluster(1);
     let check = |state: &State, live_nodes: &BTreeSet<NodeId>, node| {
-        check_drain_capacity(state, live_nodes, &DrainSet::node(NodeId(id(node))))
+        drain::check_capacity(view(state, live_nodes), &DrainSet::node(NodeId(id(node))))
             .map_err(|error| error.to_string())
     };
     assert_eq!([1, 2, 3].map(|node| check(&state, &nodes([1, 2, 3]), node)), [const { Ok(()) }; 3]);
@@ -435,4 +414,58 @@ fn drain_requires_capacity_elsewhere() {
     set_scheduling(&mut state, 3, SchedulingState::Cordoned);
     assert!(check(&state, &nodes([1, 2, 3]), 1).is_err());
     assert_eq!(check(&state, &nodes([1, 2, 3]), 3), Ok(()), "node 3 holds no replicas");
+}
+
+/// Builds a volume that is mirrored on pools 1 and 11 of node 1. The other nodes are cordoned.
+fn mirror() -> State {
+    let mut state = cluster(1);
+    add_pool(&mut state, 11, 1);
+    apply_ok(
+        &mut state,
+        Command::SetFailureDomain { volume: VolumeId(id(1)), domain: FailureDomain::Device },
+    );
+    set_scheduling(&mut state, 2, SchedulingState::Draining);
+    set_scheduling(&mut state, 3, SchedulingState::Cordoned);
+    assert_eq!(converge(&mut state), [1, 11].into());
+    state
+}
+
+#[test]
+fn failure_domain_change_spreads_a_mirror_over_nodes() {
+    let (mut state, volume) = (mirror(), VolumeId(id(1)));
+    let before = state.volumes[&volume].clone();
+    set_scheduling(&mut state, 3, SchedulingState::Ready);
+    apply_ok(&mut state, Command::SetFailureDomain { volume, domain: FailureDomain::Node });
+    assert_eq!(converge(&mut state), [1, 3].into());
+    let after = &state.volumes[&volume];
+    assert_eq!(
+        (after.primary, after.primary_epoch),
+        (before.primary, before.primary_epoch + 1),
+        "the primary reopens the volume without its second replica"
+    );
+}
+
+#[test]
+fn device_of_a_mirror_is_replaced_within_the_node() {
+    let mut state = mirror();
+    add_pool(&mut state, 21, 1);
+    let (device, pool) = (DeviceId(id(7)), PoolId(id(1)));
+    apply_ok(&mut state, Command::SetDevice { device, pool, path: "x".to_owned(), is_missing: false });
+    apply_ok(&mut state, Command::DrainDevice { device, replicas: Some([ReplicaId(id(11))].into()) });
+    assert_eq!(converge(&mut state), [11, 21].into());
+    apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 1 });
+    assert_eq!(converge(&mut state).len(), 1);
+}
+
+#[test]
+fn replica_and_primary_leave_a_node_without_the_topology_label() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    for node in [2, 3] {
+        let topology = [("zone".to_owned(), node.to_string())].into();
+        state.nodes.get_mut(&NodeId(id(node))).expect("node exists").topology = topology;
+    }
+    let domain = FailureDomain::Topology("zone".to_owned());
+    apply_ok(&mut state, Command::SetFailureDomain { volume: VolumeId(id(1)), domain });
+    assert_eq!(converge(&mut state), [2, 3].into());
 }

@@ -1,0 +1,28 @@
+//! Injectable control plane bugs, which prove that the simulations detect each kind of violation (CONTROL C5).
+
+/// A deliberate defect, enabled through the member's settings. Only simulations enable one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Bug {
+    /// Failover does not notice that a primary's node has restarted (PROTOCOL R1).
+    KeepRestartedPrimary,
+    /// Missing replicas are never placed (CONTROL C11).
+    SkipRebuild,
+    /// A drained replica is kept after its replacement is in sync (CONTROL C11).
+    KeepDrainedReplica,
+    /// Learners never become voters (CONTROL C7).
+    SkipLearnerPromotion,
+    /// Segment changes skip the membership epoch check (PROTOCOL R15).
+    DecideUnderOldEpoch,
+    /// Replicas on a node that is down get no tombstone (PROTOCOL R10).
+    ForgetTombstone,
+    /// The log is compacted without syncing the state first (CONTROL C4).
+    StateIsNotSynced,
+    /// The applied index is not written atomically with the state (CONTROL C4).
+    IndexIsWrittenSeparately,
+}
+
+impl Bug {
+    /// The bugs in the leader's reconcilers. Each violates liveness.
+    pub const RECONCILERS: [Self; 4] =
+        [Self::KeepRestartedPrimary, Self::SkipRebuild, Self::KeepDrainedReplica, Self::SkipLearnerPromotion];
+}

@@ -1,0 +1,81 @@
+//! A small cluster state for unit tests.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use uuid::Uuid;
+
+use crate::command::Placement;
+use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
+use crate::state::{BlockSize, FailureDomain, SchedulingState};
+use crate::{ClusterView, Command, Entry, State, apply};
+
+pub(crate) const SEGMENT_BYTES: u64 = 64 << 20;
+
+pub(crate) fn id(number: u128) -> Uuid {
+    Uuid::from_u128(number)
+}
+
+pub(crate) fn start(state: &mut State, node: u128, instance: u128) {
+    apply_ok(
+        state,
+        Command::RegisterNode {
+            node: NodeId(id(node)),
+            name: format!("n{node}"),
+            instance: Instance(id(instance)),
+            member: MemberId(u64::try_from(node).expect("node number fits in u64")),
+            addresses: Vec::new(),
+            topology: BTreeMap::new(),
+        },
+    );
+}
+
+pub(crate) fn apply_ok(state: &mut State, command: Command) {
+    apply(state, &Entry { now_ms: 0, request: None, command }).expect("apply command");
+}
+
+/// Builds three nodes with one pool each, and volumes with replicas on the first two.
+pub(crate) fn cluster(volumes: u128) -> State {
+    let mut state = State::new(Uuid::nil());
+    for node in 1..=3 {
+        start(&mut state, node, node);
+        add_pool(&mut state, node, node);
+    }
+    for volume in 1..=volumes {
+        let placement =
+            |pool: u128| Placement { replica: ReplicaId(id(volume * 10 + pool)), pool: PoolId(id(pool)) };
+        let create = Command::CreateVolume {
+            volume: VolumeId(id(volume)),
+            name: format!("v{volume}"),
+            bytes: SEGMENT_BYTES,
+            segment_bytes: SEGMENT_BYTES,
+            shards: 1,
+            replica_count: 2,
+            domain: FailureDomain::Node,
+            class: None,
+            block_size: BlockSize::default(),
+            preferred_topology: BTreeMap::new(),
+            hosts: BTreeSet::new(),
+            segments: vec![vec![placement(1), placement(2)]],
+        };
+        apply_ok(&mut state, create);
+    }
+    state
+}
+
+pub(crate) fn nodes<const N: usize>(numbers: [u128; N]) -> BTreeSet<NodeId> {
+    numbers.map(|node| NodeId(id(node))).into()
+}
+
+pub(crate) fn set_scheduling(state: &mut State, node: u128, scheduling: SchedulingState) {
+    apply_ok(state, Command::SetScheduling { node: NodeId(id(node)), scheduling });
+}
+
+pub(crate) fn add_pool(state: &mut State, pool: u128, node: u128) {
+    let (name, class, capacity_bytes) = (format!("p{pool}"), "nvme".to_owned(), 100 * SEGMENT_BYTES);
+    let (pool, node) = (PoolId(id(pool)), NodeId(id(node)));
+    apply_ok(state, Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false });
+}
+
+pub(crate) fn view<'a>(state: &'a State, live_nodes: &'a BTreeSet<NodeId>) -> ClusterView<'a> {
+    ClusterView { state, live_nodes, now_ms: 0 }
+}

@@ -1,0 +1,97 @@
+//! Plans the creation of a volume.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::error::PlanError;
+use crate::command::Placement;
+use crate::ids::{IdGenerator, ReplicaId, VolumeId};
+use crate::scheduler::{self, PlacementRequest};
+use crate::state::{BlockSize, FailureDomain, SEGMENTS_MAX, State, Volume, round_up_to_extents};
+use crate::{Command, Rejection};
+
+/// The specification of a new volume.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewVolume {
+    /// The volume name, unique in the cluster.
+    pub name: String,
+    /// Size in bytes.
+    pub bytes: u64,
+    /// Segment size in bytes. The last segment may be shorter.
+    pub segment_bytes: u64,
+    /// Number of shards per segment.
+    pub shards: u32,
+    /// Number of replicas.
+    pub replica_count: u32,
+    /// Failure domain for replica placement. The default is `device` in a one-node cluster and `node` otherwise.
+    pub domain: Option<FailureDomain>,
+    /// Required pool class, or `None` for any.
+    pub class: Option<String>,
+    /// Logical block size presented to hosts.
+    pub block_size: BlockSize,
+    /// Topology labels of the preferred location for the primary.
+    pub preferred_topology: BTreeMap<String, String>,
+    /// NQNs of the hosts that may connect.
+    pub hosts: BTreeSet<String>,
+}
+
+/// Returns the pool capacity needed for each segment. Rejects oversized volumes before the scheduler spends time on
+/// them.
+pub(super) fn segment_sizes(bytes: u64, segment_bytes: u64) -> Result<impl Iterator<Item = u64>, PlanError> {
+    let max = SEGMENTS_MAX.saturating_mul(segment_bytes);
+    if bytes > max {
+        return Err(PlanError::InvalidSize(format!(
+            "{bytes} exceeds the maximum volume size of {} TiB",
+            max >> 40
+        )));
+    }
+    let size = move |index: u64| round_up_to_extents((bytes - index * segment_bytes).min(segment_bytes));
+    Ok((0..Volume::segment_count(bytes, segment_bytes)).map(size))
+}
+
+/// Chooses pools and IDs for the replicas of new segments.
+pub(super) fn place(
+    state: &State,
+    request: &PlacementRequest,
+    ids: &mut IdGenerator,
+) -> Result<Vec<Vec<Placement>>, PlanError> {
+    let mut replica = |pool| Placement { replica: ReplicaId(ids.generate()), pool };
+    let segments = scheduler::place(state, request)?;
+    Ok(segments.into_iter().map(|pools| pools.into_iter().map(&mut replica).collect()).collect())
+}
+
+pub(super) fn plan(
+    state: &State,
+    volume: VolumeId,
+    spec: &NewVolume,
+    ids: &mut IdGenerator,
+) -> Result<Command, PlanError> {
+    // Check the name first, so that a retry reports the conflict instead of missing capacity.
+    if state.volume(&spec.name).is_some() {
+        return Err(Rejection::AlreadyExists(format!("volume {}", spec.name)).into());
+    }
+    // A member that has joined counts even if its node has not registered yet.
+    let is_single_node = state.nodes.len().max(state.members.len()) == 1;
+    let default = if is_single_node { FailureDomain::Device } else { FailureDomain::Node };
+    let request = PlacementRequest {
+        replica_count: spec.replica_count,
+        segments: segment_sizes(spec.bytes, spec.segment_bytes)?.collect(),
+        class: spec.class.clone(),
+        required: spec.domain.clone().unwrap_or(default),
+        preferred: None,
+        preferred_topology: spec.preferred_topology.clone(),
+    };
+    Ok(Command::CreateVolume {
+        volume,
+        name: spec.name.clone(),
+        bytes: spec.bytes,
+        segment_bytes: spec.segment_bytes,
+        shards: spec.shards,
+        replica_count: spec.replica_count,
+        segments: place(state, &request, ids)?,
+        domain: request.required,
+        class: request.class,
+        block_size: spec.block_size,
+        preferred_topology: request.preferred_topology,
+        hosts: spec.hosts.clone(),
+    })
+}

@@ -1,0 +1,51 @@
+//! Plans the expansion of a volume.
+
+use super::create::{place, segment_sizes};
+use super::error::PlanError;
+use crate::Command;
+use crate::apply::BLOCK_BYTES;
+use crate::ids::{IdGenerator, VolumeId};
+use crate::scheduler::{PlacementRequest, Size};
+use crate::state::{State, Volume};
+
+/// Validates the new size and places the added segments.
+pub(super) fn plan(
+    state: &State,
+    (id, volume): (VolumeId, &Volume),
+    bytes: u64,
+    ids: &mut IdGenerator,
+) -> Result<Command, PlanError> {
+    let mut sizes = segment_sizes(bytes, volume.segment_bytes)?;
+    if bytes < volume.bytes {
+        let (name, current, desired) = (&volume.name, Size(volume.bytes), Size(bytes));
+        return Err(PlanError::InvalidSize(format!(
+            "cannot shrink volume {name} from {current} to {desired}"
+        )));
+    }
+    if !bytes.is_multiple_of(BLOCK_BYTES) {
+        return Err(PlanError::InvalidSize(format!("{bytes} is not a multiple of {BLOCK_BYTES}")));
+    }
+    // The last segment grows in place, so reserve its space before placing the new ones.
+    let last = volume.segments.len().saturating_sub(1);
+    let growth = sizes.nth(last).unwrap_or(0).saturating_sub(volume.segment_space(last as u64));
+    let mut reserved = state.clone();
+    for replica in volume.segments.last().into_iter().flat_map(|segment| segment.replicas.values()) {
+        let Some(pool) = reserved.pools.get_mut(&replica.pool) else { continue };
+        if growth > pool.free_bytes() {
+            return Err(PlanError::PoolFull {
+                pool: state.pool_name(replica.pool),
+                free_bytes: pool.free_bytes(),
+            });
+        }
+        pool.provisioned_bytes += growth;
+    }
+    let request = PlacementRequest {
+        replica_count: volume.replica_count,
+        segments: sizes.collect(),
+        class: volume.class.clone(),
+        required: volume.domain.clone(),
+        preferred: None,
+        preferred_topology: volume.preferred_topology.clone(),
+    };
+    Ok(Command::GrowVolume { volume: id, bytes, segments: place(&reserved, &request, ids)? })
+}

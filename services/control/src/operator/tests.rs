@@ -1,0 +1,132 @@
+//! Tests of operator request planning.
+
+use std::collections::BTreeMap;
+
+use super::*;
+use crate::command::RequestKey;
+use crate::fixture::{SEGMENT_BYTES, add_pool, apply_ok, cluster, id, start, view};
+use crate::ids::{DiskId, MemberId, PoolId};
+use crate::state::{ANY_HOST, BlockSize, ClusterChange, ControlMember, FailureDomain};
+use crate::{Entry, Outcome, State, apply};
+
+fn try_plan(state: &State, request: &Request) -> Result<Command, PlanError> {
+    plan(view(state, &state.nodes.keys().copied().collect()), request, &mut IdGenerator::new(state.revision))
+}
+
+fn try_update(state: &State, update: VolumeUpdate) -> Result<Vec<Command>, PlanError> {
+    match try_plan(state, &Request::UpdateVolume { volume: VolumeId(id(1)), update })? {
+        Command::Batch { commands } => Ok(commands),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn create(state: &mut State, number: u128, bytes: u64) -> &Volume {
+    let spec = NewVolume {
+        name: format!("v{number}"),
+        bytes,
+        segment_bytes: SEGMENT_BYTES,
+        shards: 1,
+        replica_count: 2,
+        domain: None,
+        class: None,
+        block_size: BlockSize::default(),
+        preferred_topology: BTreeMap::new(),
+        hosts: BTreeSet::new(),
+    };
+    let volume = VolumeId(id(number));
+    let command = try_plan(state, &Request::CreateVolume { volume, spec }).expect("plan volume");
+    apply_ok(state, command);
+    &state.volumes[&volume]
+}
+
+#[test]
+fn failure_domain_defaults_to_device_only_on_one_node() {
+    let mut state = State::new(id(0));
+    start(&mut state, 1, 1);
+    add_pool(&mut state, 1, 1);
+    add_pool(&mut state, 11, 1);
+    assert_eq!(create(&mut state, 1, SEGMENT_BYTES).domain, FailureDomain::Device);
+    let spread = VolumeUpdate { domain: Some(FailureDomain::Node), ..VolumeUpdate::default() };
+    assert!(matches!(try_update(&state, spread.clone()), Err(PlanError::NoPlacement(_))));
+    start(&mut state, 2, 2);
+    add_pool(&mut state, 2, 2);
+    assert_eq!(create(&mut state, 2, SEGMENT_BYTES).domain, FailureDomain::Node);
+    assert_eq!(try_update(&state, spread).map(|commands| commands.len()), Ok(1));
+}
+
+#[test]
+fn update_is_rejected_if_any_change_is_invalid() {
+    let state = cluster(1);
+    let three = VolumeUpdate { replica_count: Some(3), ..VolumeUpdate::default() };
+    assert_eq!(try_update(&state, three.clone()).map(|commands| commands.len()), Ok(1));
+    assert!(
+        try_update(&state, VolumeUpdate { class: Some(Some("nowhere".to_owned())), ..three.clone() })
+            .is_err()
+    );
+    let smaller = try_update(&state, VolumeUpdate { bytes: Some(4096), ..three.clone() });
+    assert!(smaller.is_err_and(|error| error.to_string().contains("cannot shrink")));
+    assert!(try_update(&state, VolumeUpdate { bytes: Some(1 << 50), ..three }).is_err());
+}
+
+#[test]
+fn update_that_loses_a_race_changes_nothing() {
+    let mut state = cluster(1);
+    let update =
+        VolumeUpdate { replica_count: Some(3), bytes: Some(60 * SEGMENT_BYTES), ..VolumeUpdate::default() };
+    let command = Command::Batch { commands: try_update(&state, update).expect("plan update") };
+    create(&mut state, 2, 100 * SEGMENT_BYTES);
+    let before = state.clone();
+    let result = apply(&mut state, &Entry { now_ms: 0, request: None, command });
+    assert!(matches!(result, Err(Rejection::NoSpace { .. })), "{result:?}");
+    assert_eq!(state, before);
+}
+
+#[test]
+fn resize_accounts_for_the_growth_of_the_last_segment() {
+    let mut state = cluster(0);
+    assert_eq!(create(&mut state, 1, SEGMENT_BYTES / 2).pools(), [1, 2].map(|pool| PoolId(id(pool))).into());
+    // Pool 1 has the largest free share, but fits either the growth or the new segment.
+    for (pool, capacity, provisioned) in [(1, 7, 2), (2, 400, 390), (3, 400, 390)] {
+        let pool = state.pools.get_mut(&PoolId(id(pool))).expect("pool exists");
+        (pool.capacity_bytes, pool.provisioned_bytes) =
+            (capacity * SEGMENT_BYTES / 4, provisioned * SEGMENT_BYTES / 4);
+    }
+    try_update(&state, VolumeUpdate { bytes: Some(2 * SEGMENT_BYTES), ..VolumeUpdate::default() })
+        .expect("plan resize");
+}
+
+#[test]
+fn removed_host_is_revoked() {
+    let mut state = cluster(1);
+    let volume = VolumeId(id(1));
+    let hosts = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
+    apply_ok(&mut state, Command::SetHosts { volume, hosts: hosts(&["one", "two"]) });
+    let set =
+        |names| try_update(&state, VolumeUpdate { hosts: Some(hosts(names)), ..VolumeUpdate::default() });
+    let revoked = Command::RevokeHost { volume, host: "one".to_owned() };
+    assert_eq!(set(&["two"]), Ok(vec![revoked, Command::SetHosts { volume, hosts: hosts(&["two"]) }]));
+    // Allowing any host revokes none.
+    assert_eq!(set(&[ANY_HOST]).map(|commands| commands.len()), Ok(1));
+}
+
+/// The forwarding member resends an entry if the leader fails between committing it and responding.
+#[test]
+fn retry_after_lost_response_reports_success() {
+    let apply_twice = |state: &mut State, command: Command| {
+        let key = RequestKey {
+            caller: String::new(),
+            method: String::new(),
+            id: state.revision.to_string(),
+            body_hash: 0,
+        };
+        let entry = Entry { now_ms: 0, request: (!command.is_idempotent()).then_some(key), command };
+        assert_eq!([apply(state, &entry), apply(state, &entry)], [const { Ok(Outcome::Done) }; 2]);
+    };
+    let (mut state, volume, node) = (cluster(1), VolumeId(id(1)), NodeId(id(2)));
+    let command = try_plan(&state, &Request::MoveVolume { volume, to: node }).expect("plan move");
+    apply_twice(&mut state, command);
+    assert_eq!(state.volumes[&volume].primary_epoch, 1);
+    let member = ControlMember { disk: DiskId(id(9)), address: String::new() };
+    state.reset_for_recovery(1, (MemberId(9), member), ClusterChange::Restored);
+    apply_twice(&mut state, Command::MarkNodeLost { node });
+}

@@ -1,0 +1,80 @@
+//! Plans volume updates. All requested changes are validated and applied together.
+
+use std::collections::BTreeSet;
+use std::num::NonZeroU64;
+
+use super::error::PlanError;
+use super::resize;
+use crate::apply::execute;
+use crate::ids::{IdGenerator, VolumeId};
+use crate::reconcile::classifier::Classifier;
+use crate::state::{ANY_HOST, FailureDomain, Volume};
+use crate::{ClusterView, Command};
+
+/// The fields to update. `None` leaves a field unchanged.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct VolumeUpdate {
+    /// Size in bytes.
+    pub bytes: Option<u64>,
+    /// Desired number of replicas.
+    pub replica_count: Option<u32>,
+    /// Failure domain for replica placement.
+    pub domain: Option<FailureDomain>,
+    /// Required pool class. `Some(None)` allows any class.
+    pub class: Option<Option<String>>,
+    /// Resync limit in bytes per second. `Some(None)` removes the limit.
+    pub resync_limit: Option<Option<NonZeroU64>>,
+    /// NQNs of the hosts that may connect.
+    pub hosts: Option<BTreeSet<String>>,
+}
+
+impl VolumeUpdate {
+    pub(super) fn moves_replicas(&self) -> bool {
+        self.replica_count.is_some() || self.domain.is_some() || self.class.is_some()
+    }
+
+    /// Returns the commands for every change except the size.
+    fn commands(&self, volume: VolumeId, before: &BTreeSet<String>) -> Vec<Command> {
+        let Self { bytes: _, replica_count, domain, class, resync_limit, hosts } = self.clone();
+        let replica_count =
+            replica_count.map(|replica_count| Command::SetReplicaCount { volume, replica_count });
+        let domain = domain.map(|domain| Command::SetFailureDomain { volume, domain });
+        let class = class.map(|class| Command::SetClass { volume, class });
+        let limit = resync_limit.map(|bytes_per_s| Command::SetResyncLimit { volume, bytes_per_s });
+        // Removed hosts may still have I/O in flight, so they go through revocation, unless the new list allows any
+        // host.
+        let named = hosts.iter().filter(|hosts| !hosts.contains(ANY_HOST));
+        let revoked = named.flat_map(|hosts| before.difference(hosts)).filter(|host| *host != ANY_HOST);
+        let revoked: Vec<Command> =
+            revoked.map(|host| Command::RevokeHost { volume, host: host.clone() }).collect();
+        let hosts = hosts.map(|hosts| Command::SetHosts { volume, hosts });
+        [replica_count, domain, class, limit].into_iter().flatten().chain(revoked).chain(hosts).collect()
+    }
+}
+
+/// Validates the update on a clone of the state, and returns it as one batch.
+pub(super) fn plan(
+    view: ClusterView<'_>,
+    (id, volume): (VolumeId, &Volume),
+    update: &VolumeUpdate,
+    ids: &mut IdGenerator,
+) -> Result<Command, PlanError> {
+    let mut state = view.state.clone();
+    let mut commands = update.commands(id, &volume.hosts);
+    commands.iter().try_for_each(|command| execute(&mut state, command).map(drop))?;
+    if let (Some(bytes), Some(volume)) = (update.bytes, state.volumes.get(&id)) {
+        let grow = resize::plan(&state, (id, volume), bytes, ids)?;
+        execute(&mut state, &grow)?;
+        commands.push(grow);
+    }
+    if update.moves_replicas()
+        && let Some(volume) = state.volumes.get(&id)
+    {
+        let classifier = Classifier::new(ClusterView { state: &state, ..view });
+        let mut capacity = classifier.capacity();
+        classifier
+            .unsettled(id, volume)
+            .try_for_each(|segment| segment.reserve_all(&state, &mut capacity))?;
+    }
+    Ok(Command::Batch { commands })
+}

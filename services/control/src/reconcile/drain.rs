@@ -1,0 +1,84 @@
+//! Node and device drains: admission and progress (CONTROL C11).
+//!
+//! A drain is a flag in the state. The `rebuild` reconciler moves the replicas, and `failover` moves the primaries.
+
+pub use super::classifier::DrainSet;
+use super::classifier::{Classifier, PlacementError};
+use crate::ClusterView;
+use crate::ids::{NodeId, PoolId};
+
+/// The work that remains in a drain.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DrainProgress {
+    /// Number of primaries that still have to move.
+    pub primary_volumes: u64,
+    /// Number of replicas that still have to move.
+    pub replicas: u64,
+    /// Total size of those replicas.
+    pub replica_bytes: u64,
+    /// The reason that a replica cannot move, if any.
+    pub blocked: Option<PlacementError>,
+    /// Whether everything has moved and the space has been freed.
+    pub is_done: bool,
+}
+
+/// Checks that there is capacity for draining `new` in addition to the drains in progress.
+///
+/// # Errors
+/// Names the first volume whose replica cannot be placed.
+pub fn check_capacity(view: ClusterView<'_>, new: &DrainSet) -> Result<(), PlacementError> {
+    let mut classifier = Classifier::new(view);
+    classifier.draining.nodes.extend(&new.nodes);
+    classifier.draining.replicas.extend(&new.replicas);
+    let mut capacity = classifier.capacity();
+    classifier.all_unsettled().try_for_each(|segment| {
+        let is_affected =
+            segment.all.replicas.iter().any(|(id, replica)| new.contains(view.state, *id, replica));
+        // Reserve for unrelated segments too, since they compete for the same capacity.
+        let reserved = segment.reserve_all(view.state, &mut capacity);
+        if is_affected { reserved } else { Ok(()) }
+    })
+}
+
+/// Returns the progress of a node drain.
+pub fn node_progress(view: ClusterView<'_>, node: NodeId) -> DrainProgress {
+    let (state, draining) = (view.state, DrainSet::node(node));
+    let primaries = state.volumes.values().filter_map(|volume| volume.primary);
+    let primary_volumes = primaries.filter(|primary| primary.node == node).count() as u64;
+    let (replicas, replica_bytes) = draining.remaining(state);
+    // A down node or a missing device never reports its space as freed.
+    let has_missing_device =
+        |pool: &PoolId| state.devices.values().any(|device| device.pool == *pool && device.is_missing);
+    let mut pools = state.pools.iter().filter(|(_, pool)| pool.node == node);
+    let is_free =
+        !view.is_live(node) || pools.all(|(id, pool)| pool.provisioned_bytes == 0 || has_missing_device(id));
+    DrainProgress {
+        primary_volumes,
+        replicas,
+        replica_bytes,
+        blocked: check_capacity(view, &draining).err(),
+        is_done: primary_volumes + replicas == 0 && is_free,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{cluster, id, nodes, set_scheduling, view};
+    use crate::ids::ReplicaId;
+    use crate::state::SchedulingState;
+
+    #[test]
+    fn progress_reports_remaining_bytes_and_obstacle() {
+        let (mut state, live_nodes) = (cluster(1), nodes([1, 2, 3]));
+        set_scheduling(&mut state, 1, SchedulingState::Draining);
+        set_scheduling(&mut state, 3, SchedulingState::Draining);
+        let [first, third] = [1, 3].map(|node| node_progress(view(&state, &live_nodes), NodeId(id(node))));
+        assert_eq!((first.is_done, first.replica_bytes, first.blocked.is_some()), (false, 64 << 20, true));
+        assert_eq!((third.is_done, third.blocked), (true, None), "node 3 is empty");
+        let device = DrainSet::replicas([ReplicaId(id(12))].into());
+        assert_eq!(device.remaining(&state), (1, 64 << 20));
+        let error = check_capacity(view(&state, &live_nodes), &device).expect_err("no node is left");
+        assert!(error.to_string().contains("volume v1"), "{error}");
+    }
+}

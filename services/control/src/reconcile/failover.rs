@@ -1,0 +1,215 @@
+//! Failover and switchover: the leader assigns each volume a live primary that holds in-sync replicas (PROTOCOL R1, R5,
+//! R14; CONTROL C1, C2).
+//!
+//! A node counts as down once the failure detector times out. Leases need no handling here: replicas refuse the new
+//! primary's fence until the old primary's lease has expired (R13).
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::classifier::Classifier;
+use super::runner::{Plan, Reconciler, backoff};
+use crate::command::{ITEMS_MAX, InSyncChange, PrimaryChange, PrimaryChangeCause};
+use crate::ids::{IdGenerator, NodeId, ReplicaId, SegmentId, VolumeId};
+use crate::state::{Primary, State, Volume};
+use crate::{Bug, ClusterView, Command};
+
+/// Time after the last attempt at which the backoff resets.
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(30);
+
+/// Maximum number of switchovers per scan, since each volume takes time to open.
+const SWITCHOVERS_MAX: usize = 32;
+
+/// Recent promotion attempts for one volume.
+#[derive(Debug, Default)]
+struct Attempts {
+    primaries: BTreeSet<Primary>,
+    count: u32,
+    last: Duration,
+}
+
+/// The reconciler for node liveness and primaries.
+#[derive(Debug, Default)]
+pub(super) struct Failover {
+    attempts: BTreeMap<VolumeId, Attempts>,
+}
+
+impl Reconciler for Failover {
+    const TASK: &str = "failover";
+    const INTERVAL: Duration = Duration::from_millis(200);
+
+    fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, _: &mut IdGenerator) -> Plan {
+        self.attempts.retain(|_, attempts| elapsed < attempts.last + BACKOFF_RESET_AFTER);
+        let (mut moves, mut plan) = self.plan_primaries(view, elapsed, |_| true);
+        // Record liveness first, so that a new primary does not wait for nodes that are down.
+        let changed = view.state.nodes.iter().filter(|(id, node)| node.is_down == view.is_live(**id));
+        plan.commands
+            .extend(changed.map(|(id, node)| Command::SetNodeDown { node: *id, is_down: !node.is_down }));
+        moves.truncate(ITEMS_MAX);
+        for change in &moves {
+            let attempts = self.attempts.entry(change.volume).or_default();
+            attempts.primaries.extend(change.primary);
+            (attempts.count, attempts.last) = (attempts.count.saturating_add(1), elapsed);
+        }
+        if !moves.is_empty() {
+            tracing::info!(volumes = moves.len(), "assigning new primaries");
+            plan.commands.push(Command::ChangePrimaries { moves });
+        }
+        plan
+    }
+}
+
+impl Failover {
+    /// Plans failovers for volumes without a live primary, and switchovers for volumes whose primary is on a draining
+    /// node or holds a replica that must move. The returned plan has no commands yet.
+    fn plan_primaries(
+        &self,
+        view: ClusterView<'_>,
+        elapsed: Duration,
+        is_selected: impl Fn(&Volume) -> bool,
+    ) -> (Vec<PrimaryChange>, Plan) {
+        let (state, classifier) = (view.state, Classifier::new(view));
+        let instance_on = |node| Some(Primary { node, instance: state.nodes.get(&node)?.instance });
+        let is_serving = |primary: &Primary| {
+            view.is_live(primary.node)
+                && (instance_on(primary.node) == Some(*primary)
+                    || state.bug == Some(Bug::KeepRestartedPrimary))
+        };
+        let mut load: BTreeMap<NodeId, u32> = BTreeMap::new();
+        for primary in state.volumes.values().filter_map(|volume| volume.primary) {
+            *load.entry(primary.node).or_default() += 1;
+        }
+        let (mut moves, mut plan, mut switchovers) = (Vec::new(), Plan::default(), 0);
+        for (&id, volume) in state.volumes.iter().filter(|(_, volume)| is_selected(volume)) {
+            let unsettled: Vec<_> = classifier.unsettled(id, volume).collect();
+            let must_vacate = |node| {
+                state.is_draining(node) || unsettled.iter().any(|segment| segment.vacates(state, node))
+            };
+            let cause = match volume.primary {
+                None => PrimaryChangeCause::Unassigned,
+                Some(primary) if !is_serving(&primary) => PrimaryChangeCause::NodeDown,
+                Some(primary) if switchovers < SWITCHOVERS_MAX && must_vacate(primary.node) => {
+                    PrimaryChangeCause::Drain
+                }
+                Some(_) => continue,
+            };
+            plan.is_waiting = true;
+            let is_switchover = cause == PrimaryChangeCause::Drain;
+            let established = state.established_paths(volume, view.now_ms);
+            let mut candidates = rank_candidates(view, volume, &established, &load);
+            if is_switchover {
+                // Switch over only to a node that hosts are connected to and that is not also being drained.
+                candidates.retain(|node| established.contains(node) && !must_vacate(*node));
+            } else if candidates.is_empty() {
+                let nodes = state.describe_required_nodes(volume);
+                plan.blocked
+                    .insert(id, format!("no node can serve the volume; its latest data is on {nodes}"));
+            }
+            let mut candidates = candidates.into_iter().filter_map(instance_on);
+            let primary = match self.attempts.get(&id) {
+                None => candidates.next(),
+                // Prefer an untried instance, which may reach replicas that the others could not.
+                Some(Attempts { primaries, count, last }) => {
+                    let retry = candidates
+                        .clone()
+                        .next()
+                        .filter(|_| elapsed >= *last + backoff(Self::INTERVAL, *count));
+                    candidates.find(|primary| !primaries.contains(primary)).or(retry)
+                }
+            };
+            if let Some(Primary { node, .. }) = primary {
+                *load.entry(node).or_default() += 1;
+                switchovers += usize::from(is_switchover);
+                moves.push(PrimaryChange { volume: id, epoch: volume.primary_epoch, primary, cause });
+            }
+        }
+        (moves, plan)
+    }
+}
+
+/// Returns the nodes that can become the primary, best first. Empty if the latest data of any segment is unavailable.
+///
+/// Candidates are ranked by established host path, scheduling state, topology affinity, number of in-sync segments and
+/// lowest load, in that order.
+fn rank_candidates(
+    view: ClusterView<'_>,
+    volume: &Volume,
+    established: &BTreeSet<NodeId>,
+    load: &BTreeMap<NodeId, u32>,
+) -> Vec<NodeId> {
+    let mut segments: BTreeMap<NodeId, usize> = BTreeMap::new();
+    for segment in &volume.segments {
+        let latest = view.state.latest_data(segment);
+        if !latest.is_available(|node| view.is_live(node)) {
+            return Vec::new();
+        }
+        latest.nodes.into_iter().for_each(|node| *segments.entry(node).or_default() += 1);
+    }
+    let mut candidates: Vec<NodeId> = segments.keys().copied().collect();
+    candidates.retain(|node| view.is_live(*node) && !volume.blocked_nodes.contains(node));
+    candidates.sort_by_key(|id| {
+        let node = view.state.nodes.get(id);
+        let preference =
+            node.map(|node| (node.scheduling, Reverse(node.affinity(&volume.preferred_topology))));
+        (!established.contains(id), preference, Reverse(segments.get(id)), load.get(id))
+    });
+    candidates
+}
+
+/// Plans the switchover of every volume of a primary that is shutting down. Propose the commands in order; a rejection
+/// means that a concurrent change superseded the command.
+///
+/// The node's replicas first leave every in-sync set that keeps a live replica, so that the new primaries do not wait
+/// for them.
+pub fn plan_shutdown(view: ClusterView<'_>, primary: Primary) -> Vec<Command> {
+    let live_nodes = &view.live_nodes.iter().copied().filter(|node| *node != primary.node).collect();
+    let view = ClusterView { live_nodes, ..view };
+    let (mut moves, _) =
+        Failover::default().plan_primaries(view, Duration::ZERO, |volume| volume.primary == Some(primary));
+    let mut removals = Vec::new();
+    for change in &mut moves {
+        change.cause = PrimaryChangeCause::Shutdown;
+        removals.extend(in_sync_removals(view.state, change.volume, primary.node, |node| view.is_live(node)));
+    }
+    let removals = removals
+        .chunks(ITEMS_MAX)
+        .map(|changes| Command::ChangeInSyncSets { primary, changes: changes.to_vec() });
+    removals
+        .chain(moves.chunks(ITEMS_MAX).map(|moves| Command::ChangePrimaries { moves: moves.to_vec() }))
+        .collect()
+}
+
+/// Returns changes that remove a node's replicas from every in-sync set that has another live replica.
+fn in_sync_removals(
+    state: &State,
+    volume: VolumeId,
+    node: NodeId,
+    is_live: impl Fn(NodeId) -> bool,
+) -> Vec<InSyncChange> {
+    let Some(Volume { segments, primary_epoch, .. }) = state.volumes.get(&volume) else { return Vec::new() };
+    let primary_epoch = *primary_epoch;
+    let mut changes = Vec::new();
+    for (index, segment) in (0..).zip(segments) {
+        let in_sync = segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some());
+        let (local, others): (Vec<_>, Vec<_>) =
+            in_sync.partition(|(_, replica)| state.node_of(replica.pool) == Some(node));
+        if !others.iter().any(|(_, replica)| state.node_of(replica.pool).is_some_and(&is_live)) {
+            continue;
+        }
+        let segment_id = SegmentId { volume, index };
+        let leave = |(epoch, (replica, _)): (u64, (&ReplicaId, _))| InSyncChange {
+            segment: segment_id,
+            epoch,
+            primary_epoch,
+            replica: *replica,
+            joins: None,
+            is_incomplete: false,
+        };
+        changes.extend((segment.membership_epoch..).zip(local).map(leave));
+    }
+    changes
+}
+
+#[cfg(test)]
+pub(super) mod tests;

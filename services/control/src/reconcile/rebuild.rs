@@ -1,0 +1,159 @@
+//! The replica reconciler (design §7, CONTROL C2, C11).
+//!
+//! It replaces lost and evicted replicas and applies replica count changes. The volume's primary copies the data. A
+//! lost replica is replaced in one step; an evicted one is removed only after its replacement is in sync. Removed
+//! replicas stay provisioned until their node frees them (PROTOCOL R10).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::classifier::{ClassifiedSegment, Classifier, ExpiredOutages};
+use super::runner::{Plan, Reconciler, Timers};
+use crate::command::Placement;
+use crate::ids::{IdGenerator, NodeId, PoolId, ReplicaId};
+use crate::state::{Replica, Segment, State};
+use crate::{Bug, ClusterView, Command};
+
+/// Maximum number of replicas that a primary writes to (docs/design/replication.md).
+const ACTIVE_REPLICAS_MAX: usize = 4;
+
+/// Maximum number of concurrent rebuilds, so that the least redundant segments get enough bandwidth.
+const REBUILDS_MAX: usize = 16;
+
+/// Maximum number of removals per pass, so that other proposals are not delayed.
+const REMOVALS_MAX: usize = 64;
+
+/// The rebuild delay and the outages that it applies to.
+#[derive(Debug)]
+pub(super) struct Rebuild {
+    delay: Duration,
+    down_nodes: Timers<NodeId>,
+    undersized_pools: Timers<PoolId>,
+}
+
+impl Rebuild {
+    pub(super) fn new(delay: Option<Duration>) -> Self {
+        Self {
+            delay: delay.unwrap_or(Duration::MAX),
+            down_nodes: Timers::new(),
+            undersized_pools: Timers::new(),
+        }
+    }
+}
+
+impl Reconciler for Rebuild {
+    const TASK: &str = "rebuild";
+    const INTERVAL: Duration = Duration::from_secs(2);
+
+    fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator) -> Plan {
+        let (down, undersized) = (view.down_nodes(), view.state.undersized_pools());
+        let has_outage = !down.is_empty() || !undersized.is_empty();
+        let expired = ExpiredOutages {
+            nodes: self.down_nodes.update(down, elapsed, self.delay),
+            pools: self.undersized_pools.update(undersized, elapsed, self.delay),
+        };
+        let plan = plan_replicas(view, expired, ids);
+        Plan { is_waiting: plan.is_waiting || has_outage, ..plan }
+    }
+}
+
+/// Plans at most one command per segment, because each changes the membership epoch.
+fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGenerator) -> Plan {
+    let (state, mut classifier) = (view.state, Classifier::new(view));
+    classifier.expired = expired;
+    let (mut plan, mut incomplete, mut paths) = (Plan::default(), Vec::new(), BTreeMap::new());
+    for segment in classifier.all_unsettled() {
+        plan.is_waiting = true;
+        if segment.needs_replica() && !has_source(view, segment.all) {
+            continue;
+        }
+        // At the replica limit, one replica must be removed before the next is added.
+        if segment.needs_replica() && segment.keep.len() + segment.evict.len() < ACTIVE_REPLICAS_MAX {
+            incomplete.push(segment);
+            continue;
+        }
+        let established = paths
+            .entry(segment.id.volume)
+            .or_insert_with(|| state.established_paths(segment.volume, view.now_ms));
+        if plan.commands.len() < REMOVALS_MAX
+            && let Some(replica) = removable_replica(state, &segment, established)
+        {
+            tracing::info!(segment = %segment.id, %replica, "removing surplus replica");
+            plan.commands.push(Command::RemoveReplica {
+                segment: segment.id,
+                epoch: segment.all.membership_epoch,
+                replica,
+            });
+        }
+    }
+    if incomplete.is_empty() || state.bug == Some(Bug::SkipRebuild) {
+        return plan;
+    }
+    incomplete.sort_by_key(|segment| (segment.all.in_sync().count(), segment.id));
+    let (mut capacity, mut active) = (classifier.capacity(), active_rebuilds(&classifier));
+    for segment in incomplete {
+        match segment.reserve(state, &mut capacity) {
+            Ok(pool) if active < REBUILDS_MAX => {
+                active += 1;
+                let replica = ReplicaId(ids.generate());
+                // A pool cannot hold two replicas of a segment, so a lost one in the chosen pool goes first.
+                let old = segment.lost.iter().min_by_key(|(_, lost)| lost.pool != pool).map(|(id, _)| *id);
+                tracing::info!(segment = %segment.id, %replica, pool = state.pool_name(pool), "placing new replica");
+                let (epoch, new) = (segment.all.membership_epoch, Placement { replica, pool });
+                plan.commands.push(Command::PlaceReplica { segment: segment.id, epoch, new, old });
+            }
+            Ok(_) => {}
+            Err(error) => {
+                plan.blocked.entry(segment.id.volume).or_insert_with(|| error.to_string());
+            }
+        }
+    }
+    plan
+}
+
+/// Returns whether a live node has an in-sync replica to rebuild from.
+fn has_source(view: ClusterView<'_>, segment: &Segment) -> bool {
+    segment.replicas.values().any(|replica| replica.in_sync.is_some() && view.is_pool_live(replica.pool))
+}
+
+/// Counts the rebuilds that can make progress. Stalled ones must not hold up the others.
+fn active_rebuilds(classifier: &Classifier<'_>) -> usize {
+    let view = classifier.view;
+    let undersized = view.state.undersized_pools();
+    let volumes = view.state.volumes.values().filter(|volume| volume.primary.is_some());
+    let segments = volumes.flat_map(|volume| &volume.segments).filter(|segment| has_source(view, segment));
+    segments
+        .flat_map(|segment| &segment.replicas)
+        .filter(|(id, replica)| replica.is_blank && !classifier.is_lost(**id, replica))
+        .filter(|(_, replica)| view.is_pool_live(replica.pool) && !undersized.contains(&replica.pool))
+        .count()
+}
+
+/// Picks a replica to remove. Enough in-sync replicas must remain on nodes with `established` host paths, so that hosts
+/// do not lose a path before they have its replacement.
+fn removable_replica(
+    state: &State,
+    segment: &ClassifiedSegment<'_>,
+    established: &BTreeSet<NodeId>,
+) -> Option<ReplicaId> {
+    let usable = |replicas: &[(ReplicaId, Replica)]| {
+        let has_path = |pool| state.node_of(pool).is_some_and(|node| established.contains(&node));
+        replicas.iter().filter(|(_, replica)| replica.in_sync.is_some() && has_path(replica.pool)).count()
+    };
+    let pick = |replicas: &[(ReplicaId, Replica)], may_be_in_sync: bool| {
+        let candidates =
+            replicas.iter().rev().filter(|(_, replica)| may_be_in_sync || replica.in_sync.is_none());
+        candidates.map(|(id, _)| *id).find(|id| !state.is_needed_by_primary(segment.volume, segment.all, *id))
+    };
+    let (desired, kept) = (segment.desired(), usable(&segment.keep));
+    if segment.needs_replica() {
+        return pick(&segment.evict, kept + usable(&segment.evict) > desired);
+    }
+    let is_replaced = kept >= desired && state.bug != Some(Bug::KeepDrainedReplica);
+    pick(&segment.lost, false)
+        .or_else(|| pick(&segment.evict, true).filter(|_| is_replaced))
+        .or_else(|| pick(&segment.keep, kept > desired).filter(|_| segment.keep.len() > desired))
+}
+
+#[cfg(test)]
+mod tests;

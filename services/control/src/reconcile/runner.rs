@@ -1,0 +1,186 @@
+//! Runs one reconciler: schedules its passes, proposes its commands, backs off and reports persistent failures.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::ids::{IdGenerator, NodeId, VolumeId};
+use crate::raft::{Completion, Member, Storage, Ticket};
+use crate::state::{FailureKey, State};
+use crate::{ClusterView, Command, Entry, Outcome};
+
+/// Maximum delay between attempts.
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
+
+/// How long a failure must persist before it is logged and recorded.
+const REPORT_AFTER: Duration = Duration::from_secs(5);
+
+/// Maximum number of failures recorded or cleared per pass.
+const REPORTS_MAX: usize = 64;
+
+/// Returns `interval`, doubled for each failed attempt.
+pub(super) fn backoff(interval: Duration, failures: u32) -> Duration {
+    interval.saturating_mul(2_u32.saturating_pow(failures)).min(BACKOFF_MAX)
+}
+
+/// Tracks how long each key has been continuously present.
+#[derive(Debug)]
+pub(super) struct Timers<K>(BTreeMap<K, Duration>);
+
+impl<K: Ord + Copy> Timers<K> {
+    pub(super) fn new() -> Self {
+        Self(BTreeMap::new())
+    }
+
+    /// Records the keys that are present at `now`, and returns those that have been for at least `after`.
+    pub(super) fn update(
+        &mut self,
+        present: impl IntoIterator<Item = K>,
+        now: Duration,
+        after: Duration,
+    ) -> BTreeSet<K> {
+        self.0 = present.into_iter().map(|key| (key, self.0.get(&key).copied().unwrap_or(now))).collect();
+        self.0.iter().filter(|(_, since)| now.saturating_sub(**since) >= after).map(|(key, _)| *key).collect()
+    }
+}
+
+/// The result of one reconciliation pass.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    /// Commands to propose, in order.
+    pub(super) commands: Vec<Command>,
+    /// Volumes that cannot be reconciled, with the reason.
+    pub(super) blocked: BTreeMap<VolumeId, String>,
+    /// Whether elapsed time alone can change the plan.
+    pub(super) is_waiting: bool,
+}
+
+/// Plans the next steps toward one aspect of the desired state.
+pub(super) trait Reconciler {
+    /// The name under which failures are reported.
+    const TASK: &str;
+
+    /// Time between passes.
+    const INTERVAL: Duration;
+
+    /// Plans one pass. `elapsed` is the time since this member became the leader.
+    fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator) -> Plan;
+}
+
+/// The outcome of the latest pass.
+#[derive(Debug, PartialEq, Eq)]
+enum PassOutcome {
+    /// There was nothing to do at this revision.
+    Idle(u64),
+    /// No command has completed.
+    Waiting,
+    /// At least one command was applied.
+    Progress,
+    /// Every completed command failed, the last one with this error.
+    Failed(String),
+}
+
+/// A reconciler and its schedule.
+#[derive(Debug)]
+pub(super) struct Runner<R> {
+    reconciler: R,
+    last_pass: Duration,
+    /// The nodes that were live in the last pass.
+    live_nodes: BTreeSet<NodeId>,
+    outcome: PassOutcome,
+    /// Number of consecutive failed passes.
+    failed_passes: u32,
+    /// Proposals in flight. The member times them out.
+    pending: BTreeSet<Ticket>,
+    /// The age of each failure, by volume. `None` stands for failed proposals.
+    failing: Timers<Option<VolumeId>>,
+}
+
+impl<R: Reconciler> Runner<R> {
+    pub(super) fn new(reconciler: R) -> Self {
+        Self {
+            reconciler,
+            last_pass: Duration::ZERO,
+            live_nodes: BTreeSet::new(),
+            outcome: PassOutcome::Waiting,
+            failed_passes: 0,
+            pending: BTreeSet::new(),
+            failing: Timers::new(),
+        }
+    }
+
+    /// Runs a pass if one is due. A change in node liveness overrides the interval and the backoff.
+    pub(super) fn tick<S: Storage>(
+        &mut self,
+        member: &mut Member<S>,
+        live_nodes: &BTreeSet<NodeId>,
+        (now_ms, elapsed): (u64, Duration),
+        ids: &mut IdGenerator,
+    ) {
+        let state = member.state();
+        let (failed_passes, error) = match &self.outcome {
+            PassOutcome::Failed(error) => (self.failed_passes.saturating_add(1), Some(error)),
+            _ => (0, None),
+        };
+        let is_due = self.outcome != PassOutcome::Idle(state.revision)
+            && elapsed >= self.last_pass + backoff(R::INTERVAL, failed_passes);
+        if !self.pending.is_empty() || (!is_due && self.live_nodes == *live_nodes) {
+            return;
+        }
+        let plan = self.reconciler.plan(ClusterView { state, live_nodes, now_ms }, elapsed, ids);
+        let blocked = plan.blocked.into_iter().map(|(volume, reason)| (Some(volume), reason));
+        let failures: BTreeMap<_, _> = blocked.chain(error.map(|error| (None, error.clone()))).collect();
+        let reports = self.plan_reports(state, &failures, elapsed);
+        let is_idle =
+            !plan.is_waiting && plan.commands.is_empty() && failures.is_empty() && reports.is_empty();
+        self.outcome = if is_idle { PassOutcome::Idle(state.revision) } else { PassOutcome::Waiting };
+        (self.last_pass, self.failed_passes) = (elapsed, failed_passes);
+        self.live_nodes.clone_from(live_nodes);
+        let mut propose = |command| member.propose(&Entry { now_ms, request: None, command });
+        for command in plan.commands {
+            match propose(command) {
+                Ok(ticket) => drop(self.pending.insert(ticket)),
+                Err(error) => self.outcome = PassOutcome::Failed(error.to_string()),
+            }
+        }
+        // A report that is not applied is planned again in the next pass.
+        reports.into_iter().for_each(|report| drop(propose(report)));
+    }
+
+    /// Returns the commands that make the recorded failures match the persistent ones among `failures`.
+    fn plan_reports(
+        &mut self,
+        state: &State,
+        failures: &BTreeMap<Option<VolumeId>, String>,
+        elapsed: Duration,
+    ) -> Vec<Command> {
+        let persistent = self.failing.update(failures.keys().copied(), elapsed, REPORT_AFTER);
+        let new = failures.iter().filter(|(volume, _)| persistent.contains(volume)).filter_map(
+            |(&volume, error)| {
+                let key = FailureKey { volume, node: None, task: R::TASK.to_owned() };
+                (state.failures.get(&key) != Some(error)).then(|| {
+                    let volume = volume.and_then(|id| state.volumes.get(&id)).map(|volume| &volume.name);
+                    tracing::warn!(task = R::TASK, volume, error, "reconciliation keeps failing");
+                    Command::SetFailure { key, message: Some(error.clone()) }
+                })
+            },
+        );
+        let recorded = state.failures.keys().filter(|key| key.node.is_none() && key.task == R::TASK);
+        let resolved = recorded.filter(|key| !failures.contains_key(&key.volume));
+        let cleared = resolved.map(|key| Command::SetFailure { key: key.clone(), message: None });
+        cleared.chain(new).take(REPORTS_MAX).collect()
+    }
+
+    pub(super) fn on_completion(&mut self, ticket: Ticket, completion: &Completion) {
+        if !self.pending.remove(&ticket) || self.outcome == PassOutcome::Progress {
+            return;
+        }
+        let error = match completion {
+            Completion::Applied(Ok(Outcome::Items(items))) if items.iter().all(Result::is_err) => {
+                items.iter().find_map(|item| item.as_ref().err()).map(ToString::to_string)
+            }
+            Completion::Applied(result) => result.as_ref().err().map(ToString::to_string),
+            _ => Some("proposal was not committed".to_owned()),
+        };
+        self.outcome = error.map_or(PassOutcome::Progress, PassOutcome::Failed);
+    }
+}

@@ -1,0 +1,124 @@
+//! Tests of the reconcilers on a running single-voter member. Nodes 2 and 3 have no member, so they are down.
+
+use super::runner::{Plan, Reconciler};
+use super::*;
+use crate::fixture::{add_pool, apply_ok, cluster, id, nodes, start};
+use crate::ids::{DiskId, MemberId, NodeId, VolumeId};
+use crate::raft::storage::{LogWrite, StorageContents};
+use crate::raft::{Identity, Settings, StorageFailure, bootstrap_from_state};
+use crate::state::{Changes, ControlMember, FailureDomain, FailureKey, Row};
+use crate::{ClusterView, Command, Entry, State};
+
+/// Stores only what the first start reads.
+#[derive(Default)]
+struct FakeStorage(StorageContents);
+
+impl Storage for FakeStorage {
+    fn load(&mut self) -> Result<StorageContents, StorageFailure> {
+        Ok(self.0.clone())
+    }
+
+    fn write_log(&mut self, write: &LogWrite) -> Result<(), StorageFailure> {
+        self.0.header = Some(write.header.clone());
+        Ok(())
+    }
+
+    fn write_state(&mut self, _: &Changes) -> Result<(), StorageFailure> {
+        Ok(())
+    }
+
+    fn sync_state(&mut self) -> Result<(), StorageFailure> {
+        Ok(())
+    }
+
+    fn replace_state(&mut self, rows: &[Row]) -> Result<(), StorageFailure> {
+        self.0.rows = rows.to_vec();
+        Ok(())
+    }
+}
+
+fn leader(mut state: State) -> Member<FakeStorage> {
+    let identity = Identity { cluster: state.cluster, incarnation: 1, id: MemberId(1), disk: DiskId(id(1)) };
+    state.members.insert(identity.id, ControlMember { disk: identity.disk, address: String::new() });
+    let mut storage = FakeStorage::default();
+    bootstrap_from_state(&mut storage, identity, &state).expect("bootstrap cluster");
+    let mut member = Member::start(identity, storage, Settings::default()).expect("start member");
+    while member.live_nodes().is_none() {
+        member.tick();
+        member.process().expect("process pending work");
+    }
+    member
+}
+
+fn run(member: &mut Member<FakeStorage>, reconcilers: &mut Reconcilers, ticks: u32) {
+    for _ in 0..ticks {
+        member.tick();
+        reconcilers.tick(member, 0);
+        for (ticket, completion) in member.process().expect("process pending work").completions {
+            reconcilers.on_completion(ticket, &completion);
+        }
+    }
+}
+
+#[test]
+fn blocked_rebuild_is_reported_once_and_cleared() {
+    let (mut state, volume) = (cluster(1), VolumeId(id(1)));
+    add_pool(&mut state, 11, 1);
+    apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 3 });
+    let (mut member, mut reconcilers) = (leader(state), Reconcilers::new(None, 1));
+    run(&mut member, &mut reconcilers, 30);
+    assert!(member.state().volumes[&volume].primary.is_some() && member.state().is_down(NodeId(id(2))));
+    assert!(member.state().failures.is_empty(), "short failures are not reported");
+    run(&mut member, &mut reconcilers, 100);
+    let failures = member.state().volume_failures(volume);
+    assert!(matches!(&failures[..], [text] if text.starts_with("rebuild: cannot place")), "{failures:?}");
+    let index = member.last_index();
+    run(&mut member, &mut reconcilers, 300);
+    assert_eq!(member.last_index(), index, "an unchanged failure commits nothing");
+    let command = Command::SetFailureDomain { volume, domain: FailureDomain::Device };
+    member.propose(&Entry { now_ms: 0, request: None, command }).expect("propose command");
+    run(&mut member, &mut reconcilers, 30);
+    let state = member.state();
+    assert_eq!((state.failures.len(), state.volumes[&volume].pools().len()), (0, 3));
+    let events = state.events.values().map(|event| event.kind.to_string());
+    assert_eq!(events.filter(|text| text.starts_with("rebuild of volume v1")).count(), 2);
+}
+
+#[test]
+fn rejected_commands_are_retried_with_backoff_and_reported() {
+    struct Rejected;
+
+    impl Reconciler for Rejected {
+        const TASK: &str = "test";
+        const INTERVAL: Duration = Duration::from_secs(1);
+
+        fn plan(&mut self, _: ClusterView<'_>, _: Duration, _: &mut IdGenerator) -> Plan {
+            Plan { commands: vec![Command::RemoveNode { node: NodeId(id(9)) }], ..Plan::default() }
+        }
+    }
+
+    let (mut member, mut runner, mut attempts) = (leader(cluster(0)), Runner::new(Rejected), Vec::new());
+    for second in 0..40 {
+        runner.tick(&mut member, &nodes([1]), (0, Duration::from_secs(second)), &mut IdGenerator::new(0));
+        for (ticket, completion) in member.process().expect("process pending work").completions {
+            attempts.extend(matches!(completion, Completion::Applied(Err(_))).then_some(second));
+            runner.on_completion(ticket, &completion);
+        }
+    }
+    assert_eq!(attempts, [0, 2, 6, 14, 24, 34]);
+    assert!(member.state().failures.values().any(|error| error.contains("not found")));
+}
+
+#[test]
+fn agent_failures_are_cleared_by_restart_and_deletion() {
+    let (mut state, volume, node) = (cluster(1), VolumeId(id(1)), NodeId(id(1)));
+    for volume in [None, Some(volume)] {
+        let key = FailureKey { volume, node: Some(node), task: "task".to_owned() };
+        apply_ok(&mut state, Command::SetFailure { key, message: Some("error".to_owned()) });
+    }
+    assert_eq!(state.volume_failures(volume), ["task on node n1: error"]);
+    apply_ok(&mut state, Command::DeleteVolume { volume });
+    assert_eq!((state.failures.len(), state.node_failures(node)), (1, vec!["task: error".to_owned()]));
+    start(&mut state, 1, 11);
+    assert!(state.failures.is_empty());
+}
