@@ -241,3 +241,39 @@ fn unread_admin_responses_do_not_block_reads() {
     drop((idle, host, io));
     fixture.stop();
 }
+
+/// Any peer can send event requests, because discovery admits all hosts.
+#[test]
+fn event_requests_with_capsule_data_do_not_pin_receive_buffers() {
+    const REQUESTS_PER_CONTROLLER: u16 = 4;
+    let fixture = Fixture::start(1);
+    let mut hosts = Vec::new();
+    for _ in 0..=RECEIVE_BUFFERS / REQUESTS_PER_CONTROLLER {
+        let mut host = fixture.host();
+        for cid in 0..REQUESTS_PER_CONTROLLER {
+            let capsule = host.admin.capsule(&rw(0x0C, cid, 0, 1, Sgl::Transport(0)), &[1; 4]);
+            host.admin.send(&capsule);
+            // The round trip needs a free buffer, and puts the next request in a different one.
+            fixture.barrier(&mut host);
+        }
+        hosts.push(host);
+    }
+    drop(hosts);
+    fixture.stop();
+}
+
+#[test]
+fn flushes_with_capsule_data_do_not_pin_receive_buffers() {
+    let fixture = Fixture::start(1);
+    let host = fixture.host();
+    let mut io = host.io(1, 1023, 0);
+    fixture.disk.hold(true);
+    for cid in 0..=RECEIVE_BUFFERS {
+        let capsule = io.capsule(&flush(cid), &[1; 4]);
+        io.send(&capsule);
+        eventually("flush reaches the backend", || fixture.disk.waiting() == usize::from(cid) + 1);
+    }
+    fixture.disk.hold(false);
+    drop((host, io));
+    fixture.stop();
+}

@@ -88,11 +88,7 @@ async fn execute<F: OpenBackend>(controller: Rc<Controller>, incoming: IncomingC
         Ok(pointer) => pointer,
         Err(status) => return running.respond(move |cid, sqhd| Cqe::new(cid, sqhd, status)).await,
     };
-    // Do not keep in-capsule data for a command that takes none: event requests are long-lived and receive buffers are
-    // scarce.
-    let takes_data = DataDirection::of(sqe.opcode) == DataDirection::HostToController;
-    let bytes = if takes_data { capsule.bytes } else { CapsuleBytes::None };
-    let port = HostData::new(&queue, running.cid, pointer, bytes, 0);
+    let port = HostData::new(&queue, running.cid, pointer, capsule.bytes, 0);
     // Response data stays in memory until the host reads it, so limit how much any peer can request at once.
     let returns_data =
         DataDirection::of(sqe.opcode) == DataDirection::ControllerToHost && !pointer.is_empty();

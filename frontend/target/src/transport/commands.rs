@@ -143,11 +143,10 @@ async fn execute<F: OpenBackend>(
     capsule: CapsuleBytes,
 ) {
     let PreparedCommand { namespace, request, pointer, operation, location, arrived_at } = prepared;
-    // Do not keep in-capsule data for a command that takes none: receive buffers are scarce.
-    let (to_host, bytes, capsule) = match request.transfer() {
-        Transfer::None => (0, 0, CapsuleBytes::None),
-        Transfer::ToHost(bytes) => (bytes, bytes, CapsuleBytes::None),
-        Transfer::FromHost(bytes) => (0, bytes, capsule),
+    let (to_host, bytes) = match request.transfer() {
+        Transfer::None => (0, 0),
+        Transfer::ToHost(bytes) => (bytes, bytes),
+        Transfer::FromHost(bytes) => (0, bytes),
     };
     let queue = &running.queue;
     let port = HostData::new(queue, running.cid, pointer, capsule, to_host);

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_nvme::command::FusedOperation;
-use ashlar_nvme::opcode::FABRICS;
+use ashlar_nvme::opcode::{DataDirection, FABRICS};
 use ashlar_nvme::pdu::header::Framing;
 use ashlar_nvme::pdu::{HeaderError, HeaderRules};
 use ashlar_nvme::{CommandId, Cqe, Qid, Sqe, Status};
@@ -203,7 +203,11 @@ impl<F: OpenBackend> Queue<F> {
     }
 
     /// Starts a received command. An error is fatal to the connection.
-    pub(crate) fn handle_command(self: &Rc<Self>, sqe: Sqe, capsule: CapsuleData) -> Result<(), HeaderError> {
+    pub(crate) fn handle_command(
+        self: &Rc<Self>,
+        sqe: Sqe,
+        mut capsule: CapsuleData,
+    ) -> Result<(), HeaderError> {
         // The host exceeded the queue size that it requested at Connect.
         if self.running.get() >= u32::from(self.entries) {
             return Err(HeaderError::sequence());
@@ -217,6 +221,11 @@ impl<F: OpenBackend> Queue<F> {
             return Ok(());
         }
         self.running.set(self.running.get() + 1);
+        // Receive buffers are shared by the whole core, so only I/O commands that consume their data may borrow one.
+        // Any other command could pin it indefinitely: an event request, for example, may never complete.
+        if self.qid.is_admin() || DataDirection::of(sqe.opcode) != DataDirection::HostToController {
+            capsule.bytes = capsule.bytes.into_owned();
+        }
         let incoming =
             IncomingCommand { running: RunningCommand { queue: Rc::clone(self), cid }, sqe, capsule };
         match &self.role {
