@@ -4,11 +4,11 @@ mod fixture;
 
 use std::time::Duration;
 
-use ashlar_nvme::ids::{Nguid, Nsid};
+use ashlar_nvme::ids::{DISCOVERY_NQN, Nguid, Nsid};
 use ashlar_reactor::CoreId;
 use ashlar_target::inventory::{AnaState, HostAccess};
 use ashlar_target::limits::Limits;
-use ashlar_target::target::{ChangeError, NewNamespace};
+use ashlar_target::target::{ChangeError, NewNamespace, NewSubsystem};
 use fixture::backend::{Disk, DiskOpener};
 use fixture::wire::{Sgl, Wire, flush, read, rw};
 use fixture::{BYTES, Digests, Fixture, HOST, Host, SUBSYSTEM, eventually, limits, namespace, nqn};
@@ -35,6 +35,44 @@ fn controller_ids_come_from_configured_range() {
     ids.sort_unstable();
     assert_eq!(ids, [100, 101, 102, 103]);
     drop(hosts);
+    fixture.stop();
+}
+
+/// Sends an admin Connect and returns the connection with the status and the controller ID.
+fn connect_admin(fixture: &Fixture, subsystem: &str) -> (Wire, (u16, u32)) {
+    let mut admin = fixture.connect();
+    admin.initialize(Digests::OFF, 0, 0);
+    let response = admin.fabrics_connect(0, 31, 0, 0xFFFF, subsystem, HOST);
+    (admin, (response.status(), response.dw0()))
+}
+
+#[test]
+fn each_subsystem_has_its_own_controller_ids() {
+    const OTHER: &str = "nqn.2026-01.io.ashlar:other";
+    const CONTROLLER_BUSY: u16 = 0x181;
+    let fixture = Fixture::start(1);
+    fixture.target.set_controller_ids(&(1..2));
+    fixture.block_on(|target| async move {
+        let nqn = OTHER.parse().expect("parse NQN");
+        let new = NewSubsystem { nqn, serial: "2".into(), model: "Ashlar".into(), hosts: HostAccess::Any };
+        target.add_subsystem(new).await.expect("add subsystem");
+    });
+    let others = [DISCOVERY_NQN, DISCOVERY_NQN, OTHER].map(|nqn| connect_admin(&fixture, nqn));
+    let results = others.each_ref().map(|(_, result)| *result);
+    assert_eq!(results, [(0, 1), (0, 2), (0, 1)], "the range does not limit discovery");
+    assert_eq!(connect_admin(&fixture, OTHER).1, (CONTROLLER_BUSY, 0));
+    let host = fixture.host();
+    assert_eq!(host.cntlid, 1);
+    let mut first = host.io(1, 31, 0);
+
+    // Ending the other controllers with the same ID must not affect this one.
+    drop(others);
+    eventually("the other ID is released", || connect_admin(&fixture, OTHER).1 == (0, 1));
+    let mut second = host.io(2, 31, 0);
+    for io in [&mut first, &mut second] {
+        assert_eq!(io.command(&flush(1), &[]).status(), 0);
+    }
+    drop((host, first, second));
     fixture.stop();
 }
 

@@ -79,6 +79,7 @@ pub use health::{HealthCounters, HealthSource};
 pub use logs::errors::CommandError;
 pub use property::PropertyEffect;
 pub use queues::{AbortFuture, Aborted, Queues};
+pub(crate) use shared::ControllerKey;
 pub use shared::{ControllerKind, ControllerShared, ControllerState, Traffic};
 
 /// Parameters for creating a controller.

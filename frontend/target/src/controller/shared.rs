@@ -46,10 +46,13 @@ impl Traffic {
     }
 }
 
+/// Subsystem NQN and controller ID. Each subsystem has its own ID space.
+pub(crate) type ControllerKey = (Nqn, Cntlid);
+
 /// The part of a controller that all cores can read. All other state stays on the owner core.
 #[derive(Debug)]
 pub struct ControllerShared {
-    /// Controller ID: unique within the target and allocated cyclically to delay reuse (NVME N6).
+    /// Controller ID: unique within the subsystem and allocated cyclically to delay reuse (NVME N6).
     pub cntlid: Cntlid,
     /// Discovery or I/O.
     pub kind: ControllerKind,
@@ -81,6 +84,11 @@ impl ControllerShared {
         let state = AtomicU8::new(ControllerState::Disabled as u8);
         let write_cache = AtomicBool::new(true);
         Self { cntlid, kind, host_nqn, host_id, subsystem, owner, state, write_cache, traffic }
+    }
+
+    /// Returns the key that identifies the controller within the target.
+    pub(crate) fn key(&self) -> ControllerKey {
+        (self.subsystem.clone(), self.cntlid)
     }
 
     /// Returns the current state. Checked before each command starts.

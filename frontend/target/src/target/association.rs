@@ -121,7 +121,7 @@ impl<F: OpenBackend> Association<F> {
         self.controller.end();
         self.drain_io_queues(state).await;
         let shared = self.controller.shared();
-        let removed = state.associations.borrow_mut().remove(&shared.cntlid);
+        let removed = state.associations.borrow_mut().remove(&shared.key());
         drop(removed);
         let host = shared.host_nqn.clone();
         let release =

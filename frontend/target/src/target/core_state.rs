@@ -12,7 +12,7 @@ use ashlar_nvme::ids::{Cntlid, Nqn, Nsid};
 use ashlar_reactor::{CoreId, Instant, Notify};
 
 use crate::backend::{Backend, BackendError, OpenBackend};
-use crate::controller::{Access, ControllerShared, ControllerState};
+use crate::controller::{Access, ControllerKey, ControllerShared, ControllerState};
 use crate::inventory::{Inventory, Namespace};
 use crate::io::{NamespaceCore, SharedNamespace};
 use crate::target::association::Association;
@@ -109,11 +109,13 @@ impl<B: Backend> Drop for NamespaceGuard<B> {
 /// A subsystem's namespaces on this core, by id.
 pub(crate) struct SubsystemCore<B: Backend> {
     namespaces: RefCell<Vec<Option<Rc<ServedNamespace<B>>>>>,
+    /// The controller ID that this core allocated last.
+    last_cntlid: Cell<u16>,
 }
 
 impl<B: Backend> SubsystemCore<B> {
     pub(crate) fn empty() -> Rc<Self> {
-        Rc::new(Self { namespaces: RefCell::default() })
+        Rc::new(Self { namespaces: RefCell::default(), last_cntlid: Cell::new(0) })
     }
 
     /// Looks up a namespace by ID.
@@ -148,14 +150,14 @@ pub(crate) struct CoreState<F: OpenBackend> {
     pub(crate) r2t_quota: R2tQuota,
     pub(crate) inventory: RefCell<Arc<Inventory>>,
     pub(crate) queues: RefCell<Vec<Rc<Queue<F>>>>,
-    pub(crate) associations: RefCell<BTreeMap<Cntlid, Rc<Association<F>>>>,
+    pub(crate) associations: RefCell<BTreeMap<ControllerKey, Rc<Association<F>>>>,
     /// Controllers per host; kept on the accepting core.
     pub(crate) hosts: RefCell<HashMap<Nqn, usize>>,
     pub(crate) acceptors: Acceptors,
-    pub(crate) last_cntlid: Cell<u16>,
     pub(crate) lifecycle: Cell<Lifecycle>,
     /// Notified when a queue or association is added or removed.
     pub(crate) changed: Notify,
+    discovery: Rc<SubsystemCore<F::Backend>>,
     subsystems: RefCell<BTreeMap<Nqn, Rc<SubsystemCore<F::Backend>>>>,
     opened: RefCell<OpenedNamespaces<F::Backend>>,
 }
@@ -179,7 +181,7 @@ impl<F: OpenBackend> CoreState<F> {
             associations: RefCell::default(),
             hosts: RefCell::default(),
             acceptors: Acceptors::default(),
-            last_cntlid: Cell::new(0),
+            discovery: SubsystemCore::empty(),
             lifecycle: Cell::new(Lifecycle::Running),
             changed: Notify::new(),
             subsystems: RefCell::default(),
@@ -226,7 +228,7 @@ impl<F: OpenBackend> CoreState<F> {
     /// Returns a subsystem's namespaces on this core. The discovery subsystem has none.
     pub(crate) fn subsystem(&self, nqn: &Nqn) -> Option<Rc<SubsystemCore<F::Backend>>> {
         if nqn.is_discovery() {
-            return Some(SubsystemCore::empty());
+            return Some(Rc::clone(&self.discovery));
         }
         self.subsystems.borrow().get(nqn).cloned()
     }
@@ -273,23 +275,26 @@ impl<F: OpenBackend> CoreState<F> {
         removed
     }
 
-    /// Allocates an unused controller ID, cyclically to delay reuse. The ID modulo the core count identifies the owner
-    /// core (NVME N6).
-    pub(crate) fn next_cntlid(&self) -> Option<Cntlid> {
+    /// Allocates a controller ID that is unused in the subsystem, cyclically to delay reuse. The ID modulo the core
+    /// count identifies the owner core (NVME N6).
+    pub(crate) fn next_cntlid(&self, nqn: &Nqn) -> Option<Cntlid> {
+        let subsystem = self.subsystem(nqn)?;
         let cores = u32::try_from(self.shared.cores.count()).ok()?;
-        let ids = self.shared.cntlids();
+        // Each target has its own discovery subsystem, so those IDs cannot collide with another target's.
+        let ids =
+            if nqn.is_discovery() { 0..u32::from(Cntlid::RESERVED_FROM) } else { self.shared.cntlids() };
         // Find the lowest ID that maps to this core. ID 0 is never used.
         let core_index = u32::from(self.id.0);
         let first = ids.start.max(1);
         let first = first + (core_index + cores - first % cores) % cores;
         let associations = self.associations.borrow();
-        let mut id = u32::from(self.last_cntlid.get());
+        let mut id = u32::from(subsystem.last_cntlid.get());
         for _ in 0..ids.len() as u32 / cores {
             let next = id + cores;
             id = if id >= first && next < ids.end { next } else { first };
             let cntlid = Cntlid(u16::try_from(id).ok()?);
-            if !associations.contains_key(&cntlid) {
-                self.last_cntlid.set(cntlid.0);
+            if !associations.contains_key(&(nqn.clone(), cntlid)) {
+                subsystem.last_cntlid.set(cntlid.0);
                 return Some(cntlid);
             }
         }
@@ -321,9 +326,14 @@ impl<F: OpenBackend> CoreState<F> {
         matching.cloned().collect()
     }
 
+    /// Looks up an association owned by this core.
+    pub(crate) fn association(&self, key: &ControllerKey) -> Option<Rc<Association<F>>> {
+        self.associations.borrow().get(key).cloned()
+    }
+
     /// Returns the association of a controller owned by this core, unless it has been removed.
     pub(crate) fn association_of(&self, controller: &Arc<ControllerShared>) -> Option<Rc<Association<F>>> {
-        let association = self.associations.borrow().get(&controller.cntlid).cloned()?;
+        let association = self.association(&controller.key())?;
         // The ID may have been reused by a newer controller.
         Arc::ptr_eq(association.controller.shared(), controller).then_some(association)
     }
@@ -367,8 +377,7 @@ impl<F: OpenBackend> CoreState<F> {
 
     /// Closes a disabled controller's I/O queues on all cores, in the background.
     pub(crate) fn close_io_queues(self: &Rc<Self>, controller: &Arc<ControllerShared>) {
-        let association = self.associations.borrow().get(&controller.cntlid).cloned();
-        if let Some(association) = association {
+        if let Some(association) = self.association_of(controller) {
             let state = Rc::clone(self);
             ashlar_reactor::spawn(async move { association.drain_io_queues(&state).await });
         }

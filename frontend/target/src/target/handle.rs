@@ -139,8 +139,8 @@ impl<F: OpenBackend> Target<F> {
         Ok(self.shared.cores.ids().map(apply).collect())
     }
 
-    /// Sets the range from which controller IDs are allocated. Targets that serve the same subsystem need disjoint
-    /// ranges (NVMe Base 2.0 §3.1.1).
+    /// Sets the range from which each NVM subsystem allocates controller IDs. It needs at least one ID per core.
+    /// Targets that serve the same subsystem need disjoint ranges (NVMe Base 2.0 §3.1.1).
     pub fn set_controller_ids(&self, ids: &Range<u16>) {
         self.shared.set_cntlids(ids);
     }

@@ -6,8 +6,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_nvme::fabrics::ConnectResponse;
-use ashlar_nvme::ids::Cntlid;
+use ashlar_nvme::fabrics::{ConnectResponse, InvalidParameter};
 use ashlar_nvme::status::StatusField;
 use ashlar_nvme::{Cqe, Qid, Status, redact_host_nqn};
 use ashlar_reactor::net::Stream;
@@ -147,7 +146,7 @@ fn open_admin<F: OpenBackend>(
     if state.lifecycle.get() == Lifecycle::Stopping {
         return busy(fd);
     }
-    let Some(cntlid) = state.next_cntlid() else { return busy(fd) };
+    let Some(cntlid) = state.next_cntlid(&subsystem) else { return busy(fd) };
     let Some(namespaces) = state.subsystem(&subsystem) else { return busy(fd) };
     let cores = state.shared.cores.count();
     let health = SubsystemHealth { state: Rc::downgrade(state), subsystem: subsystem.clone() };
@@ -190,7 +189,7 @@ fn open_admin<F: OpenBackend>(
     let (host, subsystem) = (redact_host_nqn(shared.host_nqn.as_str()), &shared.subsystem);
     tracing::info!(controller = %cntlid, host, %subsystem, "host connected");
     let association = Association::new(controller, Rc::clone(&queue), queue_cores);
-    state.associations.borrow_mut().insert(cntlid, Rc::clone(&association));
+    state.associations.borrow_mut().insert(shared.key(), Rc::clone(&association));
     start(state, &queue, &connect, surplus);
     Ok(())
 }
@@ -198,9 +197,12 @@ fn open_admin<F: OpenBackend>(
 async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) -> PlacementResult {
     let (command, data) = (handoff.connect.command, handoff.connect.data.clone());
     let (cntlid, qid) = (data.controller(), Qid(command.qid.get()));
+    let Ok(subsystem) = data.subsystem() else {
+        return Err((Some(handoff.fd), ConnectRejection::invalid(InvalidParameter::SUBNQN)));
+    };
     let owner = state.shared.owner_of(cntlid);
     let admit = move |remote_state: Rc<CoreState<F>>| async move {
-        match remote_state.association(cntlid) {
+        match remote_state.association(&(subsystem, cntlid)) {
             Some(association) => association.admit(&command, &data),
             None => Err(ConnectRejection::UNKNOWN_CONTROLLER),
         }
@@ -215,6 +217,7 @@ async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) ->
     };
     let counts = &state.shared.connection_counts;
     let core = counts.assign_core(QueueKind::Io);
+    let key = controller.key();
     let open = move |remote_state: Rc<CoreState<F>>| async move {
         open_io(&remote_state, handoff, controller, admission)
     };
@@ -224,7 +227,7 @@ async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) ->
     };
     let placed_on = outcome.is_ok().then_some(core);
     let finish = move |remote_state: Rc<CoreState<F>>| async move {
-        if let Some(association) = remote_state.association(cntlid) {
+        if let Some(association) = remote_state.association(&key) {
             association.finish_placement(qid, placed_on);
         }
     };
@@ -282,10 +285,4 @@ fn start<F: OpenBackend>(
     // Cannot fail: the outbox is new and empty.
     let _ = queue.outbox.response(Cqe::new(connect.cid, sqhd, Status::SUCCESS).with_dw0(granted.0));
     tasks::start(queue, surplus);
-}
-
-impl<F: OpenBackend> CoreState<F> {
-    fn association(&self, cntlid: Cntlid) -> Option<Rc<Association<F>>> {
-        self.associations.borrow().get(&cntlid).cloned()
-    }
 }

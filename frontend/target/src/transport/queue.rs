@@ -296,7 +296,8 @@ impl<F: OpenBackend> Queue<F> {
     /// Closes the queue immediately, discarding unsent PDUs.
     pub(crate) fn close(&self, reason: CloseReason) {
         if self.closed.get().is_none() {
-            tracing::debug!(controller = %self.controller.cntlid, queue = %self.qid, ?reason, "queue closed");
+            let (subsystem, controller) = (&self.controller.subsystem, self.controller.cntlid);
+            tracing::debug!(%subsystem, %controller, queue = %self.qid, ?reason, "queue closed");
             self.closed.set(Some(reason));
         }
         self.cancel_waiters();
@@ -309,8 +310,8 @@ impl<F: OpenBackend> Queue<F> {
         if self.is_closed() {
             return;
         }
-        let (controller, queue) = (self.controller.cntlid, self.qid);
-        tracing::debug!(%controller, %queue, %error, "protocol violation by host");
+        let (subsystem, controller) = (&self.controller.subsystem, self.controller.cntlid);
+        tracing::debug!(%subsystem, %controller, queue = %self.qid, %error, "protocol violation by host");
         self.closed.set(Some(CloseReason::Violation(error)));
         self.outbox.terminate(error, offending);
         self.cancel_waiters();

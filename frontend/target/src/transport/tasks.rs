@@ -65,8 +65,7 @@ async fn release_queue<F: OpenBackend>(queue: Rc<Queue<F>>) {
     drop(queue);
     let cntlid = controller.cntlid;
     if qid.is_admin() {
-        let association = state.associations.borrow().get(&cntlid).cloned();
-        if let Some(association) = association {
+        if let Some(association) = state.association_of(&controller) {
             association.tear_down(&state).await;
             state.changed.notify_all();
         }
