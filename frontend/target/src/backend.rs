@@ -13,6 +13,8 @@ use ashlar_reactor::net::ReceivedBuf;
 use ashlar_reactor::{CoreId, IoBuf};
 use uuid::Uuid;
 
+pub use crate::cancel::CancelToken;
+
 /// A non-empty, LBA-aligned byte range within a namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ByteRange {
@@ -102,6 +104,17 @@ pub enum BackendError {
     /// The backend is starting, moving or overloaded; the host should retry.
     #[error("backend is not ready")]
     NotReady,
+    /// The command's queue closed or its controller ended before the operation started.
+    #[error("command was canceled")]
+    Canceled,
+}
+
+impl CancelToken {
+    /// Fails with [`BackendError::Canceled`] if the token has been canceled.
+    #[inline]
+    pub fn check(&self) -> Result<(), BackendError> {
+        if self.is_canceled() { Err(BackendError::Canceled) } else { Ok(()) }
+    }
 }
 
 impl BackendError {
@@ -113,6 +126,7 @@ impl BackendError {
             BackendError::CapacityExceeded => Status::CAPACITY_EXCEEDED,
             BackendError::PathLost => Status::INTERNAL_PATH_ERROR,
             BackendError::NotReady => Status::NAMESPACE_NOT_READY,
+            BackendError::Canceled => Status::ABORTED_SQ_DELETION,
         }
     }
 }
@@ -203,6 +217,9 @@ impl fmt::Debug for ReceivedSlice {
 ///
 /// Any future may be dropped at any await point. As after a power loss, the operation then may or may not have taken
 /// effect.
+///
+/// Writes and clears must check `cancel` before each modification, after the last wait in which a later command could
+/// overtake them (PROTOCOL R9).
 pub trait Backend: 'static {
     /// Reads a range.
     fn read(&self, range: ByteRange) -> impl Future<Output = Result<ReadData, BackendError>>;
@@ -213,6 +230,7 @@ pub trait Backend: 'static {
         range: ByteRange,
         data: WriteData,
         durability: Durability,
+        cancel: &CancelToken,
     ) -> impl Future<Output = Result<(), BackendError>>;
 
     /// Makes all previously acknowledged writes durable, including those from other cores. After a failed flush, no
@@ -225,6 +243,7 @@ pub trait Backend: 'static {
         range: ByteRange,
         mode: Clear,
         durability: Durability,
+        cancel: &CancelToken,
     ) -> impl Future<Output = Result<(), BackendError>>;
 }
 

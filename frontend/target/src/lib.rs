@@ -9,11 +9,13 @@
 //! | [`backends`] | built-in backends: null, memory, raw | data core |
 //! | [`target`] | startup, reconfiguration, metrics, shutdown; per-core state | control threads, data cores |
 //! | `transport` | connections: PDUs, queues, queue placement | data core |
+//! | `cancel` | cancellation of commands that wait inside a backend | any thread |
 //! | `write_cache` | the Volatile Write Cache setting | any thread |
 //! | [`limits`] | size limits and timeouts | |
 
 pub mod backend;
 pub mod backends;
+mod cancel;
 pub mod controller;
 pub mod inventory;
 pub mod io;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use ashlar_reactor::{CoreId, Cores, CoresConfig, IoBuf};
-use ashlar_target::backend::{Backend, ByteRange, Durability, OpenBackend, ReadData, WriteData};
+use ashlar_target::backend::{Backend, ByteRange, CancelToken, Durability, OpenBackend, ReadData, WriteData};
 use ashlar_target::backends::{AnyOpener, BackendSource, ClaimedStorage, PageCache};
 use rustix::process::{Resource, Rlimit, setrlimit};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
@@ -33,7 +33,9 @@ async fn write_and_read(storage: ClaimedStorage) {
         let range = ByteRange { offset: index as u64 * 131_072, len };
         let mut buffer = IoBuf::take(len as usize).expect("allocate buffer");
         buffer.fill(index as u8 + 1);
-        raw.write(range, WriteData::Buffer(buffer), Durability::Durable).await.expect("write");
+        raw.write(range, WriteData::Buffer(buffer), Durability::Durable, &CancelToken::default())
+            .await
+            .expect("write");
         match raw.read(range).await.expect("read") {
             ReadData::Buffer(buffer) => assert!(buffer.iter().all(|byte| *byte == index as u8 + 1)),
             ReadData::Zeroes => panic!("read zeroes after writing {len} bytes"),

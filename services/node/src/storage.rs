@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use ashlar_reactor::{CoreId, CoresHandle, Error as ReactorError};
 use ashlar_target::backend::{
-    Backend, BackendError, BackendInfo, ByteRange, Clear, Durability, OpenBackend, ReadData, WriteData,
+    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Durability, OpenBackend, ReadData,
+    WriteData,
 };
 use ashlar_target::backends::{AnyBackend, AnyOpener, BackendSource, PageCache, PrepareError};
 use uuid::Uuid;
@@ -208,10 +209,11 @@ impl Backend for NodeBackend {
         range: ByteRange,
         data: WriteData,
         durability: Durability,
+        cancel: &CancelToken,
     ) -> Result<(), BackendError> {
         match self {
-            NodeBackend::Plain(backend) => backend.write(range, data, durability).await,
-            NodeBackend::Volume(backend) => backend.write(range, data, durability).await,
+            NodeBackend::Plain(backend) => backend.write(range, data, durability, cancel).await,
+            NodeBackend::Volume(backend) => backend.write(range, data, durability, cancel).await,
         }
     }
 
@@ -222,10 +224,16 @@ impl Backend for NodeBackend {
         }
     }
 
-    async fn clear(&self, range: ByteRange, mode: Clear, durability: Durability) -> Result<(), BackendError> {
+    async fn clear(
+        &self,
+        range: ByteRange,
+        mode: Clear,
+        durability: Durability,
+        cancel: &CancelToken,
+    ) -> Result<(), BackendError> {
         match self {
-            NodeBackend::Plain(backend) => backend.clear(range, mode, durability).await,
-            NodeBackend::Volume(backend) => backend.clear(range, mode, durability).await,
+            NodeBackend::Plain(backend) => backend.clear(range, mode, durability, cancel).await,
+            NodeBackend::Volume(backend) => backend.clear(range, mode, durability, cancel).await,
         }
     }
 }

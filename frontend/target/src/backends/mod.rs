@@ -12,7 +12,8 @@ use std::path::PathBuf;
 use ashlar_reactor::CoreId;
 
 use crate::backend::{
-    Backend, BackendError, BackendInfo, ByteRange, Clear, Durability, OpenBackend, ReadData, WriteData,
+    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Durability, OpenBackend, ReadData,
+    WriteData,
 };
 use crate::inventory::LbaSize;
 
@@ -245,11 +246,12 @@ impl Backend for AnyBackend {
         range: ByteRange,
         data: WriteData,
         durability: Durability,
+        cancel: &CancelToken,
     ) -> Result<(), BackendError> {
         match self {
-            AnyBackend::Null(backend) => backend.write(range, data, durability).await,
-            AnyBackend::Memory(backend) => backend.write(range, data, durability).await,
-            AnyBackend::Raw(backend) => backend.write(range, data, durability).await,
+            AnyBackend::Null(backend) => backend.write(range, data, durability, cancel).await,
+            AnyBackend::Memory(backend) => backend.write(range, data, durability, cancel).await,
+            AnyBackend::Raw(backend) => backend.write(range, data, durability, cancel).await,
         }
     }
 
@@ -261,11 +263,17 @@ impl Backend for AnyBackend {
         }
     }
 
-    async fn clear(&self, range: ByteRange, mode: Clear, durability: Durability) -> Result<(), BackendError> {
+    async fn clear(
+        &self,
+        range: ByteRange,
+        mode: Clear,
+        durability: Durability,
+        cancel: &CancelToken,
+    ) -> Result<(), BackendError> {
         match self {
-            AnyBackend::Null(backend) => backend.clear(range, mode, durability).await,
-            AnyBackend::Memory(backend) => backend.clear(range, mode, durability).await,
-            AnyBackend::Raw(backend) => backend.clear(range, mode, durability).await,
+            AnyBackend::Null(backend) => backend.clear(range, mode, durability, cancel).await,
+            AnyBackend::Memory(backend) => backend.clear(range, mode, durability, cancel).await,
+            AnyBackend::Raw(backend) => backend.clear(range, mode, durability, cancel).await,
         }
     }
 }

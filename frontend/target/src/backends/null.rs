@@ -3,8 +3,8 @@
 use ashlar_reactor::CoreId;
 
 use crate::backend::{
-    Backend, BackendError, BackendInfo, ByteRange, Clear, Deallocated, Durability, OpenBackend, ReadData,
-    WriteData,
+    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Deallocated, Durability, OpenBackend,
+    ReadData, WriteData,
 };
 
 /// Opens [`Null`].
@@ -46,7 +46,13 @@ impl Backend for Null {
         Ok(ReadData::Zeroes)
     }
 
-    async fn write(&self, _: ByteRange, _: WriteData, _: Durability) -> Result<(), BackendError> {
+    async fn write(
+        &self,
+        _: ByteRange,
+        _: WriteData,
+        _: Durability,
+        _: &CancelToken,
+    ) -> Result<(), BackendError> {
         Ok(())
     }
 
@@ -54,7 +60,13 @@ impl Backend for Null {
         Ok(())
     }
 
-    async fn clear(&self, _: ByteRange, _: Clear, _: Durability) -> Result<(), BackendError> {
+    async fn clear(
+        &self,
+        _: ByteRange,
+        _: Clear,
+        _: Durability,
+        _: &CancelToken,
+    ) -> Result<(), BackendError> {
         Ok(())
     }
 }

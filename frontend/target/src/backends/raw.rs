@@ -23,8 +23,8 @@ use ashlar_reactor::{CoreId, File, FileKind, IoBuf, OpenOptions};
 
 use super::{PageCache, PrepareError};
 use crate::backend::{
-    Backend, BackendError, BackendInfo, ByteRange, Clear, Deallocated, Durability, OpenBackend, ReadData,
-    WriteData,
+    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Deallocated, Durability, OpenBackend,
+    ReadData, WriteData,
 };
 use crate::limits::SLICE_BYTES;
 
@@ -287,7 +287,11 @@ impl Raw {
         buffer: IoBuf,
         offset: u64,
         durability: Durability,
+        cancel: &CancelToken,
     ) -> (Result<(), BackendError>, IoBuf) {
+        if cancel.is_canceled() {
+            return (Err(BackendError::Canceled), buffer);
+        }
         let through = durability == Durability::Durable && self.volatile_cache;
         let mode = if through { file::Durability::Through } else { file::Durability::Cached };
         let len = buffer.len();
@@ -307,7 +311,7 @@ impl Raw {
     }
 
     /// Zeroes a range by writing zeroes.
-    async fn write_zeroes(&self, from: u64, to: u64) -> Result<(), BackendError> {
+    async fn write_zeroes(&self, from: u64, to: u64, cancel: &CancelToken) -> Result<(), BackendError> {
         if from >= to {
             return Ok(());
         }
@@ -320,7 +324,7 @@ impl Raw {
         while position < to {
             buffer.set_len((to - position).min(chunk_len) as usize);
             let len = buffer.len() as u64;
-            let (result, returned) = self.write_buffer(buffer, position, Durability::Cached).await;
+            let (result, returned) = self.write_buffer(buffer, position, Durability::Cached, cancel).await;
             result?;
             buffer = returned;
             position += len;
@@ -329,22 +333,30 @@ impl Raw {
     }
 
     /// Zeroes whole blocks with the most efficient supported method.
-    async fn zero_blocks(&self, from: u64, to: u64, mode: Clear) -> Result<(), BackendError> {
+    async fn zero_blocks(
+        &self,
+        from: u64,
+        to: u64,
+        mode: Clear,
+        cancel: &CancelToken,
+    ) -> Result<(), BackendError> {
         let methods: &[file::ClearMode] = match mode {
             Clear::Deallocate | Clear::Discard => &[file::ClearMode::Deallocate, file::ClearMode::Zero],
             Clear::Zero => &[file::ClearMode::Zero],
         };
         for method in methods {
+            cancel.check()?;
             match self.file.clear(from, to - from, *method).await {
                 Ok(()) => return Ok(()),
                 Err(error) if unsupported(&error) => {}
                 Err(error) => return Err(write_failed(error)),
             }
         }
-        self.write_zeroes(from, to).await
+        self.write_zeroes(from, to, cancel).await
     }
 
-    async fn discard_blocks(&self, from: u64, to: u64) -> Result<(), BackendError> {
+    async fn discard_blocks(&self, from: u64, to: u64, cancel: &CancelToken) -> Result<(), BackendError> {
+        cancel.check()?;
         match self.file.clear(from, to - from, file::ClearMode::Deallocate).await {
             Ok(()) => Ok(()),
             Err(error) if unsupported(&error) => Ok(()),
@@ -370,31 +382,38 @@ impl Backend for Raw {
         range: ByteRange,
         data: WriteData,
         durability: Durability,
+        cancel: &CancelToken,
     ) -> Result<(), BackendError> {
         self.check_synced()?;
         let buffer = data.into_buffer().await.ok_or(BackendError::NotReady)?;
-        self.write_buffer(buffer, range.offset, durability).await.0
+        self.write_buffer(buffer, range.offset, durability, cancel).await.0
     }
 
     async fn flush(&self) -> Result<(), BackendError> {
         self.sync().await
     }
 
-    async fn clear(&self, range: ByteRange, mode: Clear, durability: Durability) -> Result<(), BackendError> {
+    async fn clear(
+        &self,
+        range: ByteRange,
+        mode: Clear,
+        durability: Durability,
+        cancel: &CancelToken,
+    ) -> Result<(), BackendError> {
         self.check_synced()?;
         let (from, to) =
             (range.offset.next_multiple_of(BLOCK_BYTES), range.end() / BLOCK_BYTES * BLOCK_BYTES);
         if mode != Clear::Discard {
             // If the range lies within a single block, the first write covers all of it.
-            self.write_zeroes(range.offset, from.min(range.end())).await?;
-            self.write_zeroes(to.max(from).min(range.end()), range.end()).await?;
+            self.write_zeroes(range.offset, from.min(range.end()), cancel).await?;
+            self.write_zeroes(to.max(from).min(range.end()), range.end(), cancel).await?;
         }
         let mut position = from;
         while position < to {
             let next = to.min(position + CLEAR_BYTES);
             match mode {
-                Clear::Discard => self.discard_blocks(position, next).await?,
-                Clear::Deallocate | Clear::Zero => self.zero_blocks(position, next, mode).await?,
+                Clear::Discard => self.discard_blocks(position, next, cancel).await?,
+                Clear::Deallocate | Clear::Zero => self.zero_blocks(position, next, mode, cancel).await?,
             }
             position = next;
         }
@@ -424,8 +443,9 @@ mod tests {
                 opener.open(CoreId(0)).await.expect("open second handle"),
             );
             let block = ByteRange { offset: 0, len: 4096 };
+            let cancel = CancelToken::default();
             let data = || WriteData::Buffer(IoBuf::heap(4096));
-            raw.write(block, data(), Durability::Cached).await.expect("write before sync failure");
+            raw.write(block, data(), Durability::Cached, &cancel).await.expect("write before sync failure");
             raw.flush().await.expect("flush before sync failure");
             raw.record_sync_failure(&io::ErrorKind::Other.into());
             // The failure must affect all handles.
@@ -435,9 +455,9 @@ mod tests {
                     assert!(matches!(flushed, Err(BackendError::WriteFault(_))));
                 }
                 for durability in [Durability::Cached, Durability::Durable] {
-                    let written = handle.write(block, data(), durability).await;
+                    let written = handle.write(block, data(), durability, &cancel).await;
                     assert!(matches!(written, Err(BackendError::WriteFault(_))));
-                    let cleared = handle.clear(block, Clear::Zero, durability).await;
+                    let cleared = handle.clear(block, Clear::Zero, durability, &cancel).await;
                     assert!(matches!(cleared, Err(BackendError::WriteFault(_))));
                 }
                 assert!(matches!(handle.read(block).await, Ok(ReadData::Buffer(_))));

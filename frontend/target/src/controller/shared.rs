@@ -6,6 +6,7 @@ use ashlar_nvme::ids::{Cntlid, HostId, Nqn};
 use ashlar_reactor::{CoreId, Instant};
 
 use crate::WriteCache;
+use crate::cancel::CancelToken;
 
 /// Discovery or I/O controller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,6 +66,7 @@ pub struct ControllerShared {
     /// The core that runs the admin queue and the controller state machine.
     pub owner: CoreId,
     state: AtomicU8,
+    cancel: CancelToken,
     write_cache: AtomicBool,
     traffic: Box<[Traffic]>,
 }
@@ -83,12 +85,18 @@ impl ControllerShared {
         let (host_nqn, host_id) = host;
         let state = AtomicU8::new(ControllerState::Disabled as u8);
         let write_cache = AtomicBool::new(true);
-        Self { cntlid, kind, host_nqn, host_id, subsystem, owner, state, write_cache, traffic }
+        let cancel = CancelToken::default();
+        Self { cntlid, kind, host_nqn, host_id, subsystem, owner, state, cancel, write_cache, traffic }
     }
 
     /// Returns the key that identifies the controller within the target.
     pub(crate) fn key(&self) -> ControllerKey {
         (self.subsystem.clone(), self.cntlid)
+    }
+
+    /// Creates a queue's token. Ending the controller cancels it immediately, even if the queue's core is stalled.
+    pub(crate) fn new_queue_token(&self) -> CancelToken {
+        self.cancel.child()
     }
 
     /// Returns the current state. Checked before each command starts.
@@ -102,6 +110,9 @@ impl ControllerShared {
 
     /// Sets the state, unless the association has ended. Called only by the owner core.
     pub fn set_state(&self, state: ControllerState) {
+        if state == ControllerState::Ended {
+            self.cancel.cancel();
+        }
         if self.state() != ControllerState::Ended {
             self.state.store(state as u8, Ordering::Release);
         }

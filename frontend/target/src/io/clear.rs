@@ -21,7 +21,7 @@ pub(super) async fn write_zeroes<B: Backend, P: DataPort>(
 ) -> Result<(), Status> {
     let mode = if deallocate { Clear::Deallocate } else { Clear::Zero };
     let _running = port.wait(namespace.gate().enter(range)).await?;
-    namespace.backend().clear(range, mode, durability).await.map_err(error_status)
+    namespace.backend().clear(range, mode, durability, port.cancel_token()).await.map_err(error_status)
 }
 
 /// Fetches the non-empty byte ranges of a Dataset Management command. All are validated before any is executed (NVME
@@ -58,7 +58,10 @@ pub(super) async fn discard<B: Backend, P: DataPort>(
     for &range in ranges {
         for (_, slice) in slices(range, CLEAR_SLICE_BYTES) {
             let running = port.wait(namespace.gate().enter(slice)).await?;
-            let cleared = namespace.backend().clear(slice, Clear::Discard, Durability::Cached).await;
+            let cleared = namespace
+                .backend()
+                .clear(slice, Clear::Discard, Durability::Cached, port.cancel_token())
+                .await;
             drop(running);
             cleared.map_err(error_status)?;
             yield_now().await;

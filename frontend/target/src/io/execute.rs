@@ -101,7 +101,7 @@ async fn write<B: Backend, P: DataPort>(
         let data = port.fetch(offset as u32, slice.len as u32).await?;
         let running = port.wait(namespace.gate().enter(slice)).await?;
         port.backend_started();
-        let written = namespace.backend().write(slice, data, durability).await;
+        let written = namespace.backend().write(slice, data, durability, port.cancel_token()).await;
         port.backend_finished();
         drop(running);
         written.map_err(error_status)?;

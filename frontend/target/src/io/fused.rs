@@ -100,6 +100,7 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
     let flush_first = request.compare.force_unit_access && namespace.volatile_cache();
     let durability = durability(&request.write, cache);
     let (id, home, owned_namespace) = (namespace.gate_id(), namespace.home(), namespace.clone());
+    let cancel = write_port.cancel_token().clone();
     let pair = async move {
         let backend = owned_namespace.backend();
         if flush_first && let Err(error) = backend.flush().await {
@@ -110,7 +111,7 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
             Ok(_) => return (Status::COMPARE_FAILURE, Status::ABORTED_FAILED_FUSED),
             Err(error) => return (error.status(), Status::ABORTED_FAILED_FUSED),
         }
-        match backend.write(range, WriteData::Buffer(new), durability).await {
+        match backend.write(range, WriteData::Buffer(new), durability, &cancel).await {
             Ok(()) => (Status::SUCCESS, Status::SUCCESS),
             Err(error) => (Status::ABORTED_FAILED_FUSED, error.status()),
         }

@@ -19,7 +19,7 @@ use std::future::Future;
 
 use ashlar_nvme::Status;
 
-use crate::backend::{ReadData, WriteData};
+use crate::backend::{CancelToken, ReadData, WriteData};
 
 mod check;
 mod clear;
@@ -40,6 +40,9 @@ pub use namespace::{NamespaceCore, SharedNamespace};
 /// [`crate::limits::SLICE_BYTES`] (the last may be shorter), so the transport can prefetch. Only one call is in
 /// progress at a time, and no call follows a failed one.
 pub trait DataPort {
+    /// Returns the token that is canceled when the command's queue closes or its controller ends.
+    fn cancel_token(&self) -> &CancelToken;
+
     /// Receives `len` bytes of host data at `offset`.
     fn fetch(&self, offset: u32, len: u32) -> impl Future<Output = Result<WriteData, Status>>;
 

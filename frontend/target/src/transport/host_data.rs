@@ -12,7 +12,7 @@ use ashlar_nvme::{CommandId, Sqe, Status};
 use ashlar_reactor::net::ReceivedBuf;
 use ashlar_reactor::{IoBuf, first};
 
-use crate::backend::{OpenBackend, ReadData, ReceivedSlice, WriteData};
+use crate::backend::{CancelToken, OpenBackend, ReadData, ReceivedSlice, WriteData};
 use crate::controller::connect::FlowControl;
 use crate::io::DataPort;
 use crate::limits::{R2TS_PER_COMMAND, SLICE_BYTES};
@@ -319,6 +319,10 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
 }
 
 impl<F: OpenBackend> DataPort for HostData<'_, F> {
+    fn cancel_token(&self) -> &CancelToken {
+        &self.queue.cancel
+    }
+
     async fn fetch(&self, offset: u32, len: u32) -> Result<WriteData, Status> {
         match self.pointer {
             DataPointer::None => Err(Status::DATA_SGL_LENGTH_INVALID),

@@ -1,9 +1,9 @@
 //! An NVMe queue: one connection on its core, its running commands and its shutdown.
 //!
 //! Shutdown has three steps. First the queue is *closed*: no new commands start, the socket is shut down, and commands
-//! waiting for host data or outbox space fail. Commands executing in a backend run to completion and their responses
-//! are discarded. When the last one finishes, the queue is *drained* (NVME N6). Finally it is *removed* from its core
-//! and its controller is notified.
+//! waiting for host data or outbox space fail. Writes that are still waiting inside a backend are canceled. Other
+//! commands run to completion and their responses are discarded. When the last one finishes, the queue is *drained*
+//! (NVME N6). Finally it is *removed* from its core and its controller is notified.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -17,7 +17,7 @@ use ashlar_nvme::{CommandId, Cqe, Qid, Sqe, Status};
 use ashlar_reactor::net::Stream;
 use ashlar_reactor::{Instant, Notify};
 
-use crate::backend::OpenBackend;
+use crate::backend::{CancelToken, OpenBackend};
 use crate::controller::connect::FlowControl;
 use crate::controller::{Aborted, Controller, ControllerShared, ControllerState};
 use crate::io::Pairing;
@@ -95,6 +95,8 @@ pub(crate) struct Queue<F: OpenBackend> {
     pub(crate) outbox: Outbox,
     pub(crate) transfers: Transfers,
     pub(crate) aborts: Aborts,
+    /// Canceled when the queue closes or its controller ends.
+    pub(crate) cancel: CancelToken,
     /// Buffer budget for large reads.
     pub(crate) read_budget: Budget,
     /// Number of error reports in transit to the controller.
@@ -150,6 +152,7 @@ impl<F: OpenBackend> Queue<F> {
             parts;
         let outbox = Outbox::new(params.framing, core.gathers.clone());
         Rc::new(Self {
+            cancel: controller.new_queue_token(),
             core,
             controller,
             subsystem,
@@ -189,7 +192,7 @@ impl<F: OpenBackend> Queue<F> {
 
     /// Fails if the queue is closed or the controller has ended. Commands call this after each wait (PROTOCOL R9).
     pub(crate) fn check_active(&self) -> Result<(), Status> {
-        if self.is_closed() || self.controller.state() == ControllerState::Ended {
+        if self.cancel.is_canceled() {
             return Err(Status::ABORTED_SQ_DELETION);
         }
         Ok(())
@@ -328,6 +331,7 @@ impl<F: OpenBackend> Queue<F> {
     }
 
     fn cancel_waiters(&self) {
+        self.cancel.cancel();
         self.transfers.close();
         self.read_budget.close();
         // A pending first half of a fused pair has not started, so it can be dropped.

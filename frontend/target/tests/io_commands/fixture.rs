@@ -12,7 +12,9 @@ use ashlar_nvme::sgl::DataPointer;
 use ashlar_nvme::{CommandId, Lba, Nsid, Status, Wire};
 use ashlar_reactor::{BufferCounts, CoreId, Cores, CoresConfig, IoBuf, yield_now};
 use ashlar_target::WriteCache;
-use ashlar_target::backend::{Backend, BackendInfo, Deallocated, OpenBackend, ReadData, WriteData};
+use ashlar_target::backend::{
+    Backend, BackendInfo, CancelToken, Deallocated, OpenBackend, ReadData, WriteData,
+};
 use ashlar_target::backends::{AnyBackend, AnyOpener, BackendSource, PrepareError};
 use ashlar_target::inventory::{AnaState, LbaSize, Namespace};
 use ashlar_target::io::{
@@ -36,11 +38,18 @@ pub(crate) struct FakePort {
     fetched: Cell<usize>,
     /// Transfers at or beyond this offset fail.
     fails_at: Option<u32>,
+    pub(crate) cancel: CancelToken,
 }
 
 impl FakePort {
     pub(crate) fn new(data: Vec<u8>) -> Self {
-        Self { data, received: RefCell::default(), fetched: Cell::new(0), fails_at: None }
+        Self {
+            data,
+            received: RefCell::default(),
+            fetched: Cell::new(0),
+            fails_at: None,
+            cancel: CancelToken::default(),
+        }
     }
 
     pub(crate) fn failing_at(data: Vec<u8>, offset: u32) -> Self {
@@ -60,6 +69,10 @@ impl FakePort {
 }
 
 impl DataPort for FakePort {
+    fn cancel_token(&self) -> &CancelToken {
+        &self.cancel
+    }
+
     async fn fetch(&self, offset: u32, len: u32) -> Result<WriteData, Status> {
         self.check(offset)?;
         yield_now().await;

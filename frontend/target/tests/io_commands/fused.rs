@@ -8,7 +8,8 @@ use ashlar_nvme::opcode::NvmOpcode;
 use ashlar_reactor::{CoreId, spawn_join, yield_now};
 use ashlar_target::WriteCache;
 use ashlar_target::backend::{
-    Backend, BackendError, BackendInfo, ByteRange, Clear, Durability, OpenBackend, ReadData, WriteData,
+    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Durability, OpenBackend, ReadData,
+    WriteData,
 };
 use ashlar_target::backends::memory::{Memory, MemoryOpener};
 use ashlar_target::inventory::LbaSize;
@@ -113,16 +114,23 @@ impl Backend for Slow {
         range: ByteRange,
         data: WriteData,
         durability: Durability,
+        cancel: &CancelToken,
     ) -> Result<(), BackendError> {
-        self.0.write(range, data, durability).await
+        self.0.write(range, data, durability, cancel).await
     }
 
     async fn flush(&self) -> Result<(), BackendError> {
         self.0.flush().await
     }
 
-    async fn clear(&self, range: ByteRange, mode: Clear, durability: Durability) -> Result<(), BackendError> {
-        self.0.clear(range, mode, durability).await
+    async fn clear(
+        &self,
+        range: ByteRange,
+        mode: Clear,
+        durability: Durability,
+        cancel: &CancelToken,
+    ) -> Result<(), BackendError> {
+        self.0.clear(range, mode, durability, cancel).await
     }
 }
 

@@ -178,3 +178,30 @@ fn the_future_of_a_command_stays_small() {
     });
     assert!(bytes <= 640, "{bytes} bytes");
 }
+
+#[test]
+fn canceled_commands_leave_data_unchanged_on_any_core() {
+    let fixture = Fixture::start(2, &memory(1 << 20), LbaSize::B4096);
+    assert_eq!(fixture.status(0, ranged(NvmOpcode::Write, 0, 1, BLOCK), filled(9, 1)), Status::SUCCESS);
+    for core in [0, 1] {
+        let statuses = fixture.run(core, |namespace| async move {
+            let canceled = |data| {
+                let port = FakePort::new(data);
+                port.cancel.cancel();
+                port
+            };
+            let fused = pair(&namespace, 0, 1).expect("validate fused pair");
+            let (compare, write) = (canceled(filled(9, 1)), canceled(filled(1, 1)));
+            let mut statuses =
+                vec![execute_fused(&namespace, &fused, &compare, &write, WriteCache::Enabled).await.1];
+            for (sqe, data) in [(ranged(NvmOpcode::WriteZeroes, 0, 1, 0), Vec::new()), discard(&[(0, 1)])] {
+                let request =
+                    check(&sqe, &namespace.namespace(), data.len() as u32).expect("validate command");
+                statuses.push(execute(&namespace, &request, &canceled(data), WriteCache::Enabled).await);
+            }
+            statuses
+        });
+        assert_eq!(statuses, [Status::ABORTED_SQ_DELETION; 3]);
+    }
+    assert_eq!(fixture.command(0, ranged(NvmOpcode::Read, 0, 1, BLOCK), Vec::new()).1, filled(9, 1));
+}

@@ -17,8 +17,8 @@ use ashlar_replication::peer::PeerError;
 use ashlar_replication::{ShardError, Traced, VolumeError};
 use ashlar_store::lane::ReadData as LaneData;
 use ashlar_target::backend::{
-    Backend, BackendError, BackendInfo, ByteRange, Clear, Deallocated, Durability, OpenBackend, ReadData,
-    WriteData,
+    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Deallocated, Durability, OpenBackend,
+    ReadData, WriteData,
 };
 use uuid::Uuid;
 
@@ -124,7 +124,10 @@ async fn execute_timed(
     volume: &ReplicatedVolume,
     piece: &Piece,
     request: ShardRequest,
+    cancel: Option<&CancelToken>,
 ) -> Result<(ShardResponse, Duration), BackendError> {
+    // Nothing waits between this check and the shard's FIFO range lock (PROTOCOL R9).
+    cancel.map_or(Ok(()), CancelToken::check)?;
     let (start, direction) = (ashlar_reactor::now(), request.direction());
     let response = execute(volume, piece, request).await?;
     let elapsed = ashlar_reactor::now().since(start);
@@ -172,10 +175,11 @@ impl VolumeBackend {
         &self,
         piece: Piece,
         request: impl Fn() -> ShardRequest,
+        cancel: Option<&CancelToken>,
     ) -> Result<ShardResponse, BackendError> {
         loop {
             let generation = self.gate.generation();
-            match self.submit_once(piece, request()).await {
+            match self.submit_once(piece, request(), cancel).await {
                 Err(BackendError::NotReady) if self.gate.wait_for_reopen(generation).await.is_some() => {}
                 Err(BackendError::NotReady) => return Err(unavailable_error(&self.gate)),
                 response => return response,
@@ -184,19 +188,24 @@ impl VolumeBackend {
     }
 
     /// Executes a request on the core that owns the piece's shard.
-    async fn submit_once(&self, piece: Piece, request: ShardRequest) -> Result<ShardResponse, BackendError> {
+    async fn submit_once(
+        &self,
+        piece: Piece,
+        request: ShardRequest,
+        cancel: Option<&CancelToken>,
+    ) -> Result<ShardResponse, BackendError> {
         // Pieces lie within the volume, and every shard of an open volume has a core.
         let owner_core = self.gate.owner_core(&piece).unwrap_or(self.core);
         if owner_core == self.core {
             let local = self.gate.wait_until_open().await.ok_or(BackendError::NotReady)?;
-            return Ok(execute_timed(&local.volume, &piece, request).await?.0);
+            return Ok(execute_timed(&local.volume, &piece, request, cancel).await?.0);
         }
         let (id, start, direction) = (self.id, ashlar_reactor::now(), request.direction());
         let call = self.run_on_core(owner_core, move || {
-            let request = request.clone();
+            let (request, cancel) = (request.clone(), cancel.cloned());
             move || async move {
                 let remote = wait_until_open(id).await?;
-                execute_timed(&remote.volume, &piece, request).await
+                execute_timed(&remote.volume, &piece, request, cancel.as_ref()).await
             }
         });
         let (response, remote_elapsed) = call.await?;
@@ -235,6 +244,16 @@ fn pieces(layout: Layout, range: ByteRange) -> impl Iterator<Item = Piece> {
     layout.pieces(range.offset, first).chain(rest)
 }
 
+/// Splits a range to clear so that partial blocks are separate pieces. Each piece is then a single shard update, with
+/// its own cancellation check.
+fn clear_pieces(layout: Layout, range: ByteRange) -> impl Iterator<Item = Piece> {
+    let block = BLOCK_BYTES as u64;
+    let head_end = range.offset.next_multiple_of(block).min(range.end());
+    let tail_start = (range.end() / block * block).max(head_end);
+    let spans = [range.offset..head_end, head_end..tail_start, tail_start..range.end()];
+    spans.into_iter().flat_map(move |span| layout.pieces(span.start, span.end - span.start))
+}
+
 /// Trims whole blocks to the requested byte range.
 fn trim(mut blocks: IoBuf, piece: &Piece) -> IoBuf {
     let (skip, len) = (piece.range.skip, piece.range.len);
@@ -251,7 +270,7 @@ impl Backend for VolumeBackend {
         let Some(first) = pieces.next() else { return Ok(ReadData::Zeroes) };
         if first.range.len as u64 == range.len {
             let response = self
-                .submit(first, || ShardRequest::Read)
+                .submit(first, || ShardRequest::Read, None)
                 .await
                 .map_err(|error| with_absolute_offset(error, range))?;
             return Ok(match response {
@@ -266,7 +285,7 @@ impl Backend for VolumeBackend {
         for piece in std::iter::once(first).chain(pieces) {
             let into = piece.request_offset as usize..piece.request_offset as usize + piece.range.len;
             match self
-                .submit(piece, || ShardRequest::Read)
+                .submit(piece, || ShardRequest::Read, None)
                 .await
                 .map_err(|error| with_absolute_offset(error, range))?
             {
@@ -287,6 +306,7 @@ impl Backend for VolumeBackend {
         range: ByteRange,
         data: WriteData,
         durability: Durability,
+        cancel: &CancelToken,
     ) -> Result<(), BackendError> {
         let start = ashlar_reactor::now();
         let data = data.into_buffer().await.ok_or(BackendError::NotReady)?.freeze();
@@ -303,7 +323,7 @@ impl Backend for VolumeBackend {
                     ShardRequest::PartialWrite(part, durability)
                 }
             };
-            if let ShardResponse::Traced(change) = self.submit(piece, request).await? {
+            if let ShardResponse::Traced(change) = self.submit(piece, request, Some(cancel)).await? {
                 traced = Some(change);
             }
         }
@@ -322,9 +342,15 @@ impl Backend for VolumeBackend {
         others.into_iter().fold(local, Result::and)
     }
 
-    async fn clear(&self, range: ByteRange, _: Clear, durability: Durability) -> Result<(), BackendError> {
-        for piece in self.gate.layout().pieces(range.offset, range.len) {
-            self.submit(piece, || ShardRequest::Clear(durability)).await?;
+    async fn clear(
+        &self,
+        range: ByteRange,
+        _: Clear,
+        durability: Durability,
+        cancel: &CancelToken,
+    ) -> Result<(), BackendError> {
+        for piece in clear_pieces(self.gate.layout(), range) {
+            self.submit(piece, || ShardRequest::Clear(durability), Some(cancel)).await?;
             next_iteration().await;
         }
         Ok(())

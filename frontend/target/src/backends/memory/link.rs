@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use ashlar_reactor::mailbox::Sender;
 use ashlar_reactor::{IoBuf, Notify};
 
-use crate::backend::{BackendError, ByteRange};
+use crate::backend::{BackendError, ByteRange, CancelToken};
 
 /// An operation to run on the owning core. Buffers are returned with the response.
 #[derive(Debug)]
@@ -20,9 +20,9 @@ pub(super) enum Operation {
     /// Reads `len` bytes at `offset` of the owner's shard into the buffer at `buffer_offset`.
     Read { buffer: IoBuf, buffer_offset: usize, len: usize, offset: u64 },
     /// Writes `len` bytes from the buffer at `buffer_offset` to `offset` of the owner's shard.
-    Write { buffer: IoBuf, buffer_offset: usize, len: usize, offset: u64 },
+    Write { buffer: IoBuf, buffer_offset: usize, len: usize, offset: u64, cancel: CancelToken },
     /// Clears the owner's portion of this namespace range.
-    Clear { range: ByteRange },
+    Clear { range: ByteRange, cancel: CancelToken },
 }
 
 /// Result of an operation.

@@ -18,8 +18,8 @@ use ashlar_reactor::{CoreId, IoBuf, spawn, yield_now};
 use parking_lot::Mutex;
 
 use crate::backend::{
-    Backend, BackendError, BackendInfo, ByteRange, Clear, Deallocated, Durability, OpenBackend, ReadData,
-    WriteData,
+    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Deallocated, Durability, OpenBackend,
+    ReadData, WriteData,
 };
 
 mod link;
@@ -183,15 +183,17 @@ impl LocalShard {
     }
 
     /// Clears this core's portion of a namespace range.
-    async fn clear_local(&self, range: ByteRange) {
+    async fn clear_local(&self, range: ByteRange, cancel: &CancelToken) -> Result<(), BackendError> {
         let mut position = self.shard_offset(self.core, range.offset);
         let end = self.shard_offset(self.core, range.end());
         while position < end {
+            cancel.check()?;
             position = self.shard.borrow_mut().clear_step(position, end);
             if position < end {
                 yield_now().await;
             }
         }
+        Ok(())
     }
 
     fn execute(&self, operation: Operation) -> Outcome {
@@ -208,9 +210,9 @@ impl LocalShard {
                 }
                 Outcome { buffer: Some(buffer), result: Ok(contents) }
             }
-            Operation::Write { buffer, buffer_offset, len, offset } => {
+            Operation::Write { buffer, buffer_offset, len, offset, cancel } => {
                 let data = buffer.get(buffer_offset..buffer_offset + len).unwrap_or_default();
-                let result = self.shard.borrow_mut().write(offset, data);
+                let result = cancel.check().and_then(|()| self.shard.borrow_mut().write(offset, data));
                 Outcome { result: result.map(|()| RangeContents::Data), buffer: Some(buffer) }
             }
             // Handled by a separate task; see `serve`.
@@ -224,12 +226,11 @@ async fn serve(local: Rc<LocalShard>, mut receiver: Receiver<Message>) {
     let mut served = 0;
     while let Some(message) = receiver.recv().await {
         match message {
-            Message::Request { from, slot, operation: Operation::Clear { range } } => {
+            Message::Request { from, slot, operation: Operation::Clear { range, cancel } } => {
                 let local = Rc::clone(&local);
                 spawn(async move {
-                    local.clear_local(range).await;
-                    let outcome = Outcome { buffer: None, result: Ok(RangeContents::Data) };
-                    local.link.respond(from, slot, outcome);
+                    let result = local.clear_local(range, &cancel).await.map(|()| RangeContents::Data);
+                    local.link.respond(from, slot, Outcome { buffer: None, result });
                 });
             }
             Message::Request { from, slot, operation } => {
@@ -311,14 +312,21 @@ impl Backend for Memory {
         Ok(if contents == RangeContents::Data { ReadData::Buffer(buffer) } else { ReadData::Zeroes })
     }
 
-    async fn write(&self, range: ByteRange, data: WriteData, _: Durability) -> Result<(), BackendError> {
+    async fn write(
+        &self,
+        range: ByteRange,
+        data: WriteData,
+        _: Durability,
+        cancel: &CancelToken,
+    ) -> Result<(), BackendError> {
         let local = &*self.local;
         if let Some(offset) = local.local_offset(range) {
+            cancel.check()?;
             return local.shard.borrow_mut().write(offset, &data);
         }
         let mut buffer = data.into_buffer().await.ok_or(BackendError::NotReady)?;
         for (owner, offset, buffer_offset, len) in local.split_by_stripe(range) {
-            let operation = Operation::Write { buffer, buffer_offset, len, offset };
+            let operation = Operation::Write { buffer, buffer_offset, len, offset, cancel: cancel.clone() };
             let outcome = if owner == local.core {
                 local.execute(operation)
             } else {
@@ -334,16 +342,22 @@ impl Backend for Memory {
         Ok(())
     }
 
-    async fn clear(&self, range: ByteRange, _: Clear, _: Durability) -> Result<(), BackendError> {
+    async fn clear(
+        &self,
+        range: ByteRange,
+        _: Clear,
+        _: Durability,
+        cancel: &CancelToken,
+    ) -> Result<(), BackendError> {
         let local = &*self.local;
         for core in 0..local.cores {
             if local.shard_offset(core, range.offset) == local.shard_offset(core, range.end()) {
                 continue;
             }
             if core == local.core {
-                local.clear_local(range).await;
+                local.clear_local(range, cancel).await?;
             } else {
-                local.link.call(core, Operation::Clear { range }).await.result?;
+                local.link.call(core, Operation::Clear { range, cancel: cancel.clone() }).await.result?;
             }
         }
         Ok(())

@@ -146,3 +146,13 @@ fn ended_controller_rejects_all_commands() {
     assert_eq!(fixture.identify(Cns::Controller, 0).status, Status::ABORTED_SQ_DELETION);
     assert_eq!(fixture.controller.shared().state(), ControllerState::Ended);
 }
+
+#[test]
+fn ending_the_controller_cancels_all_queues_but_closing_a_queue_does_not() {
+    let controller = Fixture::io().controller;
+    let (closed, open) = (controller.shared().new_queue_token(), controller.shared().new_queue_token());
+    closed.cancel();
+    assert!(closed.is_canceled() && !open.is_canceled());
+    controller.end();
+    assert!(open.is_canceled());
+}
