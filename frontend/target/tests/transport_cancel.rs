@@ -14,7 +14,7 @@ const LBA: u64 = 2048;
 /// Sends a command while its core has no free buffer, ends the controller, and then frees the buffers.
 fn assert_canceled(source: &BackendSource, sqe: &[u8; 64], data: &[u8]) {
     let buffers = BufferCounts { blocks: 2, capsules: 2, slices: 2 };
-    let cores = Cores::start(&CoresConfig { buffers, ..CoresConfig::floating(2) }).expect("start cores");
+    let cores = Cores::start(&CoresConfig { buffers, ..CoresConfig::unpinned(2) }).expect("start cores");
     let (handle, storage) = (cores.handle(), source.claim().expect("claim storage"));
     let opener =
         handle.run_on(CoreId(0), || AnyOpener::prepare(storage, 2)).wait().expect("run task on core");
