@@ -2,12 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_control::Command;
-use ashlar_control::ids::{DeviceId, NodeId, ReplicaId};
-use ashlar_control::operator::Request;
+use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::reconcile::drain::DrainSet;
 use ashlar_control::state::State;
-use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::DeviceRemoval;
 use tonic::Status;
 use uuid::Uuid;
@@ -23,29 +20,8 @@ pub fn removal(state: &State, device: DeviceId) -> Option<DeviceRemoval> {
 
 impl ControlPlane {
     /// Returns the nodes that the leader can reach.
-    pub(crate) async fn live_nodes(&self) -> Result<BTreeSet<NodeId>, Status> {
+    pub async fn live_nodes(&self) -> Result<BTreeSet<NodeId>, Status> {
         let reachable = self.nodes(false).await?.into_iter().filter(|node| !node.unreachable);
         Ok(reachable.filter_map(|node| Uuid::parse_str(&node.uid).ok().map(NodeId)).collect())
-    }
-
-    /// Starts moving the given replicas off a device.
-    ///
-    /// # Errors
-    /// Fails if there is no capacity elsewhere, the device is unknown or there is no quorum.
-    pub async fn drain_device(&self, device: DeviceId, replicas: BTreeSet<ReplicaId>) -> Result<(), Status> {
-        self.execute(Request::DrainDevice { device, replicas }).await
-    }
-
-    /// Sets the replicas to move off a device without checking capacity. `None` cancels the drain.
-    ///
-    /// # Errors
-    /// Fails if the device is unknown or there is no quorum.
-    pub async fn set_device_drain(
-        &self,
-        device: DeviceId,
-        replicas: Option<BTreeSet<ReplicaId>>,
-    ) -> Result<(), Status> {
-        let result = self.propose(Command::DrainDevice { device, replicas }).await?;
-        result.map(drop).map_err(|rejection| Reason::NoSuchResource.status(rejection.to_string()))
     }
 }

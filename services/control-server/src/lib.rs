@@ -11,7 +11,6 @@
 //! | `member_record` | the member identity file |
 //! | `rollback_guard` | detection of a rolled-back control directory |
 //! | [`recovery`], `split_brain` | backup, restore and recovery from quorum loss |
-//! | `registration`, `address` | publishing this node's inventory and address |
 //! | `clock` | cluster time |
 //! | [`volumes`] | volume operations |
 //! | [`devices`], `operations` | device drain and drain progress |
@@ -45,7 +44,6 @@ mod operations;
 mod peers;
 mod pki;
 mod raft_driver;
-mod registration;
 mod rollback_guard;
 mod split_brain;
 mod wire;
@@ -54,7 +52,6 @@ pub use dialer::connect_to_join;
 pub use leader::MEMBER_HEADER;
 pub use plane::{ControlPlane, ControlPlaneError, DynStorage, Settings};
 pub use raft_driver::RaftError;
-pub use registration::{DeviceInventory, NodeInventory, PoolInventory};
 pub use rollback_guard::mark_rolled_back;
 
 // Clients predict the number of voters when they wait for a cluster to become ready.

@@ -6,9 +6,8 @@ use ashlar_control::apply::{Rejection, apply};
 use ashlar_control::ids::{IdGenerator, NodeId, VolumeId};
 use ashlar_control::operator::{self, PlanError, Request};
 pub use ashlar_control::operator::{NewVolume, VolumeUpdate};
-use ashlar_control::reconcile::failover::plan_shutdown;
 pub use ashlar_control::state::{ANY_HOST, subsystem};
-use ashlar_control::state::{Format, Primary, State};
+use ashlar_control::state::{Format, State};
 use ashlar_control::{ClusterView, Command, Entry};
 use ashlar_proto::reason::Reason;
 use tonic::Status;
@@ -91,28 +90,6 @@ impl ControlPlane {
     pub async fn node(&self, name_or_id: &str) -> Result<NodeId, Status> {
         let node = self.read(State::clone).await?.find_node(name_or_id);
         node.ok_or_else(|| Reason::NoSuchResource.status(format!("node {name_or_id} not found")))
-    }
-
-    /// Switches over the volumes of a node that is shutting down and returns the number of switchovers proposed.
-    ///
-    /// # Errors
-    /// Fails if there is no quorum.
-    pub async fn switch_over_all(
-        &self,
-        primary: Primary,
-        live_nodes: BTreeSet<NodeId>,
-    ) -> Result<usize, Status> {
-        let (state, mut count) = (self.read(State::clone).await?, 0);
-        for command in
-            plan_shutdown(ClusterView { state: &state, live_nodes: &live_nodes, now_ms: now_ms() }, primary)
-        {
-            if let Command::ChangePrimaries { moves } = &command {
-                count += moves.len();
-            }
-            // A rejection means that a concurrent change superseded this one.
-            let _outcome = self.propose(command).await?;
-        }
-        Ok(count)
     }
 
     /// Creates a volume. It becomes available once the leader assigns a primary.

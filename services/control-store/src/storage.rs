@@ -38,7 +38,7 @@ fn entry_key(index: u64) -> [u8; 9] {
     key
 }
 
-fn options() -> Options {
+pub(crate) fn options() -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);
     // A torn WAL tail was never acknowledged. Corruption before the tail fails startup (CONTROL C4).
@@ -51,7 +51,7 @@ fn options() -> Options {
     options
 }
 
-fn synced() -> WriteOptions {
+pub(crate) fn synced() -> WriteOptions {
     let mut options = WriteOptions::default();
     options.set_sync(true);
     options
@@ -74,11 +74,7 @@ impl RocksStorage {
                 .map_err(|error| failure(format!("open database {}", path.display()), error))
         };
         let disk = Self { directory: directory.to_owned(), log: open("log")?, state: open("state")? };
-        // RocksDB syncs the contents of its directories, but not their entries in the parent directory.
-        for directory in [Some(directory), directory.parent()].into_iter().flatten() {
-            let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
-            File::open(directory).and_then(|directory| directory.sync_all()).map_err(io_error)?;
-        }
+        sync_with_parent(directory).map_err(io_error)?;
         Ok(disk)
     }
 
@@ -88,7 +84,19 @@ impl RocksStorage {
     }
 }
 
-fn failure(operation: String, source: rocksdb::Error) -> StorageFailure {
+/// Syncs a directory and its parent. RocksDB syncs the contents of its directories, but not their own entries.
+pub(crate) fn sync_with_parent(directory: &Path) -> std::io::Result<()> {
+    for directory in directory.ancestors().take(2) {
+        let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
+        File::open(directory)?.sync_all()?;
+    }
+    Ok(())
+}
+
+pub(crate) fn failure(
+    operation: String,
+    source: impl std::error::Error + Send + Sync + 'static,
+) -> StorageFailure {
     StorageFailure { operation, source: source.into() }
 }
 

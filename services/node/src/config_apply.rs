@@ -5,13 +5,14 @@
 use std::collections::BTreeMap;
 
 use ashlar_nvme::ids::{Nqn, Nsid};
+use ashlar_reactor::CoresHandle;
 use ashlar_target::Target;
 use ashlar_target::inventory::AnaState;
 use ashlar_target::target::{ChangeError, NewNamespace, NewSubsystem};
 
 use crate::config::{Config, NamespaceSettings, SubsystemSettings, identity};
 use crate::config_diff::{Change, difference};
-use crate::storage::{self, Storage, StorageContext, StorageError};
+use crate::storage::{self, Storage, StorageError};
 
 /// Error applying one configuration change.
 #[derive(Debug, thiserror::Error)]
@@ -40,7 +41,7 @@ pub struct Outcome {
 #[derive(Debug)]
 pub struct ConfigApplier {
     target: Target<Storage>,
-    context: StorageContext,
+    cores: CoresHandle,
     /// The currently applied configuration.
     config: Config,
     storage: BTreeMap<(Nqn, Nsid), Storage>,
@@ -48,9 +49,9 @@ pub struct ConfigApplier {
 
 impl ConfigApplier {
     /// Creates an applier with no subsystems. All other settings are taken from `config`.
-    pub fn new(target: Target<Storage>, context: StorageContext, config: &Config) -> Self {
+    pub fn new(target: Target<Storage>, cores: CoresHandle, config: &Config) -> Self {
         let config = Config { subsystems: BTreeMap::new(), ..config.clone() };
-        Self { target, context, config, storage: BTreeMap::new() }
+        Self { target, cores, config, storage: BTreeMap::new() }
     }
 
     /// Returns the currently applied configuration.
@@ -88,9 +89,7 @@ impl ConfigApplier {
             Change::RemoveSubsystem(nqn) => {
                 self.target.remove_subsystem(nqn).await?;
                 self.config.subsystems.remove(nqn);
-                for (_, storage) in self.storage.extract_if(.., |(subsystem, _), _| subsystem == nqn) {
-                    storage.close(&self.context).await;
-                }
+                self.storage.retain(|(subsystem, _), _| subsystem != nqn);
                 Ok(ChangeResult::Applied)
             }
             // The changes were derived from `new`, so these lookups always succeed.
@@ -107,11 +106,11 @@ impl ConfigApplier {
                 None => Ok(ChangeResult::Unchanged),
             },
             Change::Resize(nqn, nsid) => match namespace_of(new, nqn, *nsid) {
-                Some(settings) => self.resize(nqn, *nsid, settings, new).await,
+                Some(settings) => self.resize(nqn, *nsid, settings).await,
                 None => Ok(ChangeResult::Unchanged),
             },
             Change::AddNamespace(nqn, nsid) => match namespace_of(new, nqn, *nsid) {
-                Some(settings) => self.add_namespace(nqn, *nsid, settings, new).await,
+                Some(settings) => self.add_namespace(nqn, *nsid, settings).await,
                 None => Ok(ChangeResult::Unchanged),
             },
         }
@@ -139,10 +138,9 @@ impl ConfigApplier {
         nqn: &Nqn,
         nsid: Nsid,
         settings: &NamespaceSettings,
-        config: &Config,
     ) -> Result<ChangeResult, ApplyError> {
         self.subsystem_mut(nqn)?;
-        let storage = Storage::prepare(&self.context, &settings.backend, &config.volumes).await?;
+        let storage = Storage::prepare(&self.cores, &settings.backend).await?;
         let new = NewNamespace {
             nsid,
             uuid: settings.uuid,
@@ -151,10 +149,7 @@ impl ConfigApplier {
             blocks: storage::blocks(settings),
             ana_state: AnaState::Optimized,
         };
-        if let Err(error) = self.target.add_namespace(nqn, new, storage.clone()).await {
-            storage.close(&self.context).await;
-            return Err(error.into());
-        }
+        self.target.add_namespace(nqn, new, storage.clone()).await?;
         self.storage.insert((nqn.clone(), nsid), storage);
         self.subsystem_mut(nqn)?.namespaces.insert(nsid, settings.clone());
         Ok(ChangeResult::Applied)
@@ -162,9 +157,7 @@ impl ConfigApplier {
 
     async fn remove_namespace(&mut self, nqn: &Nqn, nsid: Nsid) -> Result<ChangeResult, ApplyError> {
         self.target.remove_namespace(nqn, nsid).await?;
-        if let Some(storage) = self.storage.remove(&(nqn.clone(), nsid)) {
-            storage.close(&self.context).await;
-        }
+        self.storage.remove(&(nqn.clone(), nsid));
         self.subsystem_mut(nqn)?.namespaces.remove(&nsid);
         Ok(ChangeResult::Applied)
     }
@@ -174,12 +167,11 @@ impl ConfigApplier {
         nqn: &Nqn,
         nsid: Nsid,
         settings: &NamespaceSettings,
-        config: &Config,
     ) -> Result<ChangeResult, ApplyError> {
         let Some(storage) = self.storage.get(&(nqn.clone(), nsid)) else {
             return Ok(ChangeResult::Unchanged);
         };
-        let bytes = storage.resize(&self.context, &settings.backend, &config.volumes).await?;
+        let bytes = storage.resize(&settings.backend)?;
         let blocks = bytes >> settings.block_size.shift();
         let inventory = self.target.inventory();
         let namespace = inventory.subsystems.get(nqn).and_then(|subsystem| subsystem.namespaces.get(&nsid));

@@ -128,7 +128,6 @@ fn is_same_disk(old: &NamespaceSettings, new: &NamespaceSettings) -> bool {
             BackendSettings::Raw { path: old_path, page_cache: old_cache, .. },
             BackendSettings::Raw { path: new_path, page_cache: new_cache, .. },
         ) => old_path == new_path && old_cache == new_cache,
-        (BackendSettings::Volume { name: old, .. }, BackendSettings::Volume { name: new, .. }) => old == new,
         _ => false,
     };
     same_backend && old.uuid == new.uuid && old.block_size == new.block_size

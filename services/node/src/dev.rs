@@ -11,7 +11,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use ashlar_control::scheduler::Size;
 use ashlar_proto::credential::{Channel, connect};
@@ -21,20 +21,17 @@ use ashlar_proto::size::parse_size;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::local_cluster_service_client::LocalClusterServiceClient;
 use ashlar_proto::v1::{CreateClusterRequest, CreateJoinTokenRequest, GetClusterRequest, JoinClusterRequest};
-use ashlar_reactor::world::{AnyDevice, FileDevice, ReactorWorld};
-use ashlar_reactor::{CoreId, Cores, CoresConfig};
-use ashlar_store::device::{ExistingData, FormatOptions, TornBlocks, format};
-use ashlar_store::format::{DeviceId, Label};
+use ashlar_reactor::{Cores, CoresConfig};
 use clap::Args;
 use procfs_core::{FromRead, LockType, Locks};
 use rustix::fs::statvfs;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
-use uuid::Uuid;
 
+use crate::platform::devices;
 use crate::signals::Signals;
-use crate::state::{StateDirectory, StateError};
+use crate::state_directory::{DirectoryError, StateDirectory};
 
 /// Offset from a node's portal port to its cluster port.
 const CLUSTER_PORT_OFFSET: u16 = 30;
@@ -53,8 +50,6 @@ const DEVICE_BYTES_STEP: u64 = 256 << 20;
 
 /// Percentage of free disk space available to devices. The rest is left for logs, state and other processes.
 const FREE_PERCENT_USED: u64 = 90;
-
-const LANES: u32 = 4;
 
 /// Timeout for a node to start responding, to become ready, or to shut down.
 const NODE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -113,7 +108,7 @@ pub enum DevError {
     },
     /// The directory could not be locked for another reason.
     #[error(transparent)]
-    Directory(StateError),
+    Directory(DirectoryError),
     /// A port needed by a new node is unavailable.
     #[error("failed to bind 127.0.0.1:{port}: {source}; use `--port` to choose different ports")]
     Port {
@@ -121,14 +116,6 @@ pub enum DevError {
         port: u16,
         /// The underlying I/O error.
         source: io::Error,
-    },
-    /// A device could not be formatted.
-    #[error("failed to format {}: {reason}", path.display())]
-    Format {
-        /// The device file.
-        path: PathBuf,
-        /// The cause of the failure.
-        reason: String,
     },
     /// A node exited unexpectedly.
     #[error("node exited unexpectedly; see {}", log.display())]
@@ -179,7 +166,7 @@ impl NodeProcess {
             if let Err(reason) = format_device(&device).await {
                 // Remove the unformatted file so that the next run creates it again.
                 let _ = fs::remove_file(&device);
-                return Err(DevError::Format { path: device, reason });
+                return Err(system("format", &device)(reason));
             }
         }
         if !config.exists() {
@@ -264,7 +251,7 @@ impl NodeProcess {
 /// Locks a directory until the returned guard is dropped.
 fn lock_directory(path: &Path) -> Result<StateDirectory, DevError> {
     StateDirectory::lock(path).map_err(|error| match error {
-        StateError::InUse { path } => {
+        DirectoryError::InUse { path } => {
             let inode = fs::metadata(&path).map(|directory| directory.ino()).unwrap_or_default();
             let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
             let pid = lock_owner(&locks, inode).map_or_else(|| "(unknown)".to_owned(), |pid| pid.to_string());
@@ -347,29 +334,11 @@ fn configuration(directory: &Path, number: u16, portal: u16) -> String {
     )
 }
 
-async fn format_device(path: &Path) -> Result<(), String> {
-    let text = |error: &dyn std::fmt::Display| error.to_string();
-    let device = AnyDevice::File(FileDevice::claim(path).map_err(|error| text(&error))?);
-    let options = FormatOptions {
-        device: DeviceId(Uuid::new_v4()),
-        cluster: None,
-        // Unowned: the first node that opens the device claims it.
-        node: Uuid::nil(),
-        pool: Uuid::nil(),
-        lanes: LANES,
-        label: Label::default(),
-        formatted_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
-        torn: TornBlocks::Refuse,
-        existing: ExistingData::Refuse,
-    };
-    let cores = Cores::start(&CoresConfig::unpinned(1)).map_err(|error| text(&error))?;
-    let result = cores.handle().run_on(CoreId(0), move || async move {
-        let disk = device.open().map_err(|error| error.to_string())?;
-        format(&ReactorWorld, &disk, &options).await.map(drop).map_err(|error| error.to_string())
-    });
-    let result = result.await.map_err(|error| text(&error));
-    cores.stop(NODE_TIMEOUT).map_err(|error| text(&error))?;
-    result?
+async fn format_device(path: &Path) -> io::Result<()> {
+    let (device, cores) =
+        (devices::lock(path)?, Cores::start(&CoresConfig::unpinned(1)).map_err(io::Error::other)?);
+    let formatted = devices::format_unowned(&cores.handle(), device).await;
+    cores.stop(NODE_TIMEOUT).map_err(io::Error::other).and(formatted.map(drop))
 }
 
 /// Returns whether the response indicates that the node has not joined a cluster.

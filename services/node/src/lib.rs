@@ -4,7 +4,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`api`] | management API handlers |
-//! | [`cluster`] | cluster membership and the volume reconciler |
+//! | [`cluster`] | starts the storage engine, the control plane member and the agent |
 //! | [`config`] | configuration parsing and validation |
 //! | [`config_apply`] | applies a configuration to the NVMe-oF target |
 //! | [`config_diff`] | computes the changes between two configurations |
@@ -15,12 +15,12 @@
 //! | [`node`] | startup, reload and shutdown |
 //! | [`notify`] | systemd readiness and watchdog notifications |
 //! | [`observer`] | metrics snapshots and health checks |
+//! | [`platform`] | the storage engine's access to cores, devices and peers |
 //! | [`quorum_recovery`] | `ashlard control recover` |
 //! | [`signals`] | signal handling |
-//! | [`state`] | persistent node metadata |
-//! | [`storage`] | namespace backends |
+//! | [`state_directory`] | the state directory and its metadata database |
+//! | [`storage`], [`volume_backend`] | namespace backends |
 //! | [`traces`] | OpenTelemetry trace export |
-//! | [`volumes`] | devices, lanes, shard placement and replicas |
 
 pub mod api;
 pub mod cluster;
@@ -34,9 +34,10 @@ pub mod metrics;
 pub mod node;
 pub mod notify;
 pub mod observer;
+pub mod platform;
 pub mod quorum_recovery;
 pub mod signals;
-pub mod state;
+pub mod state_directory;
 pub mod storage;
 pub mod traces;
-pub mod volumes;
+pub mod volume_backend;

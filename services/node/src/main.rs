@@ -9,10 +9,11 @@ use ashlar_node::config::{Config, EXAMPLE, LogFormat};
 use ashlar_node::dev::{self, DevArgs};
 use ashlar_node::node::{Addresses, Node, NodeError};
 use ashlar_node::notify::{self, NotifyState};
+use ashlar_node::platform::devices::check_devices;
 use ashlar_node::quorum_recovery::{self, RecoverArgs};
 use ashlar_node::signals::{Request, Signals};
-use ashlar_node::volumes::{self, MissingDevices};
 use ashlar_node::{cluster, limits, log, traces};
+use ashlar_volume::MissingDevices;
 use clap::{Parser, Subcommand};
 use rustix::fs::Mode;
 use rustix::process::{Pid, Signal};
@@ -90,7 +91,7 @@ fn main() -> ExitCode {
     };
     if arguments.check {
         // Only a warning: the node can run with a missing device, which may appear later.
-        volumes::check_devices(&config.pools).iter().for_each(|problem| eprintln!("warning: {problem}"));
+        check_devices(&config.pools).iter().for_each(|problem| eprintln!("warning: {problem}"));
         return print(&format!("{} is valid\n", path.display()));
     }
     let missing = match arguments.accept_missing_devices {
@@ -148,7 +149,7 @@ fn serve(path: &Path, config: &Config, level: log::LevelHandle, missing: Missing
             return ExitCode::FAILURE;
         }
     };
-    match runtime.block_on(run(path, config, level, missing)) {
+    match tokio::task::LocalSet::new().block_on(&runtime, run(path, config, level, missing)) {
         Ok(()) => {
             tracing::info!("stopped");
             ExitCode::SUCCESS
@@ -186,23 +187,10 @@ async fn run(
     }
     let (mut node, addresses) = Node::start(path, config, level, missing).await?;
     report_ready(&addresses, node.applied_config(), config);
-    loop {
-        let request = tokio::select! {
-            request = signals.next() => Some(request),
-            () = node.wait_for_new_devices() => None,
-        };
-        let change = async {
-            match request {
-                Some(_) => node.reload().await,
-                None => node.reapply_config().await,
-            }
-        };
-        if request == Some(Request::Stop) {
-            break;
-        }
+    while signals.next().await == Request::Reload {
         // Applying a change waits for in-flight I/O, which can hang. Shutdown must still work.
         tokio::select! {
-            () = change => {}
+            () = node.reload() => {}
             () = signals.stop() => break,
         }
     }

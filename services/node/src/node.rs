@@ -4,16 +4,17 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use ashlar_reactor::{Cores, CoresConfig, Error as ReactorError};
 use ashlar_target::Target;
 use ashlar_target::inventory::Portal;
 use ashlar_target::target::ChangeError;
+use ashlar_volume::MissingDevices;
 
-use crate::api::{self, RequestMetrics};
-use crate::cluster::Cluster;
+use crate::api::RequestMetrics;
 use crate::cluster::discovery::PORT_IDS;
+use crate::cluster::{Cluster, ClusterError};
 use crate::config::{Config, ConfigError, PortalSettings};
 use crate::config_apply::ConfigApplier;
 use crate::limits::DRAIN_TIMEOUT;
@@ -21,12 +22,7 @@ use crate::log::LevelHandle;
 use crate::metrics::server::{self, Source as _};
 use crate::notify;
 use crate::observer::Observer;
-use crate::state::{StateDirectory, StateError};
-use crate::storage::{Storage, StorageContext};
-use crate::volumes::{Engine, EngineError, MissingDevices};
-
-/// Timeout for collecting the last volume health events from the cores at shutdown.
-const FINAL_LOG_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::storage::Storage;
 
 /// Error starting or stopping a node.
 #[derive(Debug, thiserror::Error)]
@@ -47,28 +43,9 @@ pub enum NodeError {
         /// The underlying I/O error.
         source: io::Error,
     },
-    /// The management API socket could not be created.
-    #[error("failed to create the management API socket in {}: {source}", directory.display())]
-    Api {
-        /// The state directory.
-        directory: PathBuf,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
-    /// The cluster address could not be bound.
-    #[error("failed to listen on {address} for cluster traffic: {source}; change [cluster] listen")]
-    Cluster {
-        /// The listen address.
-        address: SocketAddr,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
-    /// The state directory is unusable.
+    /// The storage engine, the cluster port or the management API failed to start.
     #[error(transparent)]
-    State(#[from] StateError),
-    /// The storage engine failed to start.
-    #[error("failed to start storage engine: {0}")]
-    Engine(#[from] EngineError),
+    Cluster(#[from] ClusterError),
     /// Signal handlers could not be installed.
     #[error("failed to install signal handlers: {0}")]
     Signals(#[source] io::Error),
@@ -78,17 +55,11 @@ pub enum NodeError {
 }
 
 /// A running node.
-#[derive(Debug)]
 pub struct Node {
     path: PathBuf,
     cores: Cores,
     target: Target<Storage>,
-    engine: Option<Arc<Engine>>,
     cluster: Option<Cluster>,
-    /// Lock on the state directory, if there is no engine to hold it.
-    _directory: Option<StateDirectory>,
-    /// The last valid configuration, which may be only partly applied.
-    desired: Config,
     applier: ConfigApplier,
     observer: Arc<Observer>,
     level: LevelHandle,
@@ -123,48 +94,21 @@ impl Node {
             spin: config.cores.spin,
         })?;
         let target = Target::start(cores.handle()).await?;
-        let engine = match config.pools.is_empty() {
-            true => None,
-            false => Some(Engine::start(cores.handle(), config, missing).await?),
-        };
-        let directory = match (&engine, &config.cluster) {
-            (None, Some(_)) => Some(StateDirectory::lock(&config.state_directory)?),
-            _ => None,
-        };
+        let request_metrics = RequestMetrics::default();
         let cluster = match &config.cluster {
             None => None,
-            Some(settings) => {
-                let started = Cluster::start(
-                    settings,
-                    (&config.state_directory, config.rebuild_after),
-                    engine.as_ref(),
+            Some(settings) => Some(
+                Cluster::start(
+                    (config, settings),
+                    (cores.handle(), &target),
+                    missing,
+                    request_metrics.clone(),
                 )
-                .await;
-                Some(started.map_err(|source| NodeError::Cluster { address: settings.listen, source })?)
-            }
+                .await?,
+            ),
         };
-        let cluster_volumes = cluster.as_ref().and_then(Cluster::cluster_volumes);
-        let request_metrics = RequestMetrics::default();
-        if engine.is_some() || cluster.is_some() {
-            let directory = &config.state_directory;
-            let listener = api::listen(directory)
-                .map_err(|source| NodeError::Api { directory: directory.clone(), source })?;
-            let plane = cluster.as_ref().map(|cluster| (cluster.plane(), cluster.take_api_connections()));
-            let listener = (listener, request_metrics.clone());
-            tokio::spawn(api::serve(
-                listener,
-                engine.clone(),
-                plane,
-                (target.clone(), cluster_volumes.clone()),
-            ));
-        }
-        let observer = Arc::new(Observer::new(
-            cores.handle(),
-            target.clone(),
-            engine.clone(),
-            (cluster.as_ref().map(Cluster::plane), cluster_volumes),
-            request_metrics,
-        ));
+        let services = cluster.as_ref().map(|cluster| (Arc::clone(&cluster.plane), cluster.handle.clone()));
+        let observer = Arc::new(Observer::new(cores.handle(), target.clone(), services, request_metrics));
         let metrics = match config.metrics {
             None => None,
             Some(address) => {
@@ -174,8 +118,7 @@ impl Node {
                 Some(bound)
             }
         };
-        let context = StorageContext { cores: cores.handle(), engine: engine.clone() };
-        let mut applier = ConfigApplier::new(target.clone(), context, config);
+        let mut applier = ConfigApplier::new(target.clone(), cores.handle(), config);
         observer.record_apply(applier.apply(config).await);
         for (nqn, subsystem) in &config.subsystems {
             if subsystem.hosts == ashlar_target::inventory::HostAccess::default() {
@@ -183,33 +126,21 @@ impl Node {
             }
         }
         if let Some(cluster) = &cluster {
-            cluster.start_reconciler(&target).await;
+            cluster.wait_until_exported(&target).await;
         }
         let mut portals = Vec::new();
         for portal in assign_port_ids(config) {
             portals.push(target.add_portal(portal).await?);
         }
         if let (Some(cluster), Some(settings)) = (&cluster, &config.cluster) {
-            cluster.start_registration(settings, engine.as_ref(), &advertised_addresses(config, &portals));
+            cluster.start_registration(settings, &advertised_addresses(config, &portals));
         }
         observer.set_serving();
         let watched = Arc::clone(&observer);
         tokio::spawn(notify::run_watchdog(async move || watched.health_error().await.is_none()));
         let addresses =
-            Addresses { portals, metrics, cluster: cluster.as_ref().map(Cluster::listen_address) };
-        let (path, desired) = (path.to_owned(), config.clone());
-        let node = Self {
-            path,
-            cores,
-            target,
-            engine,
-            cluster,
-            _directory: directory,
-            desired,
-            applier,
-            observer,
-            level,
-        };
+            Addresses { portals, metrics, cluster: cluster.as_ref().map(|cluster| cluster.listen_address) };
+        let node = Self { path: path.to_owned(), cores, target, cluster, applier, observer, level };
         Ok((node, addresses))
     }
 
@@ -226,24 +157,9 @@ impl Node {
         };
         self.level.set(config.log.level);
         let outcome = self.applier.apply(&config).await;
-        self.desired = config;
         self.observer.record_reload(outcome);
         let (applied, failed) = (outcome.applied, outcome.failed);
         tracing::info!(applied, failed, "configuration reloaded");
-    }
-
-    /// Waits until a device is attached, after which [`Node::reapply_config`] may be able to open more volumes.
-    pub async fn wait_for_new_devices(&self) {
-        match &self.engine {
-            Some(engine) => engine.wait_for_new_devices().await,
-            None => std::future::pending().await,
-        }
-    }
-
-    /// Retries configuration changes that failed earlier.
-    pub async fn reapply_config(&mut self) {
-        let outcome = self.applier.apply(&self.desired).await;
-        self.observer.record_apply(outcome);
     }
 
     fn reject_config(&self, error: &ConfigError) {
@@ -265,11 +181,7 @@ impl Node {
             cluster.stop().await;
         }
         let drained = tokio::time::timeout(DRAIN_TIMEOUT, self.target.stop()).await;
-        if let Some(engine) = &self.engine {
-            // Errors just returned to hosts must also appear in the log. Unresponsive cores are skipped.
-            let _ = tokio::time::timeout(FINAL_LOG_TIMEOUT, engine.log_health()).await;
-        }
-        drop((self.applier, self.target, self.observer, self.engine));
+        drop((self.applier, self.target, self.observer));
         let cores = self.cores;
         let remaining = DRAIN_TIMEOUT.saturating_sub(start.elapsed());
         let stopped = tokio::task::spawn_blocking(move || cores.stop(remaining)).await;

@@ -1,21 +1,22 @@
 //! Collects metrics snapshots and runs health checks on a running node.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use ashlar_agent::AgentHandle;
 use ashlar_control_server::ControlPlane;
 use ashlar_reactor::{CoreId, CoresHandle, Instant};
 use ashlar_target::Target;
+use ashlar_volume::status::{DeviceStatus, VolumeStatus};
 use parking_lot::Mutex;
 
 use crate::api::RequestMetrics;
+use crate::cluster::status::{ClusterStatus, cluster_status};
 use crate::config_apply::Outcome;
 use crate::metrics::server::Source;
 use crate::metrics::{CoreSnapshot, LastReload, NodeCounts, Snapshot};
 use crate::storage::Storage;
 use crate::traces;
-use crate::volumes::{ClusterStatus, ClusterVolumes, DeviceStatus, Engine, VolumeStatus};
 
 /// How long a scrape waits for a core to wake up and account for its sleep time. A core that takes longer is busy, so
 /// it has no sleep time to add.
@@ -40,15 +41,11 @@ enum Phase {
 pub struct Observer {
     cores: CoresHandle,
     target: Target<Storage>,
-    engine: Option<Arc<Engine>>,
-    /// Set if the node is configured for a cluster and has pools.
-    cluster_volumes: Option<ClusterVolumes>,
-    plane: Option<Arc<ControlPlane>>,
+    /// Unset if the node serves only static namespaces.
+    cluster: Option<(Arc<ControlPlane>, AgentHandle)>,
     calls: RequestMetrics,
     started: Instant,
     counts: Mutex<NodeCounts>,
-    /// Whether the last reload rejected the configuration file.
-    is_config_rejected: AtomicBool,
     phase: Mutex<Phase>,
     /// Last reported busy time per core, used to keep the counter monotonic.
     busy_ns: Mutex<Vec<u64>>,
@@ -68,29 +65,15 @@ impl Observer {
     pub fn new(
         cores: CoresHandle,
         target: Target<Storage>,
-        engine: Option<Arc<Engine>>,
-        (plane, cluster_volumes): (Option<Arc<ControlPlane>>, Option<ClusterVolumes>),
+        cluster: Option<(Arc<ControlPlane>, AgentHandle)>,
         calls: RequestMetrics,
     ) -> Self {
         let start_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let busy_ns = Mutex::new(vec![0; cores.count()]);
         let counts = Mutex::new(NodeCounts { start_s, ..NodeCounts::default() });
         let (started, phase) = (ashlar_reactor::clock::read(), Mutex::new(Phase::Starting));
-        let (failovers, is_config_rejected) = (Mutex::default(), AtomicBool::new(false));
-        Self {
-            cores,
-            target,
-            engine,
-            cluster_volumes,
-            plane,
-            calls,
-            started,
-            counts,
-            is_config_rejected,
-            phase,
-            busy_ns,
-            failovers,
-        }
+        let failovers = Mutex::default();
+        Self { cores, target, cluster, calls, started, counts, phase, busy_ns, failovers }
     }
 
     /// Records that the node accepts host connections.
@@ -103,16 +86,13 @@ impl Observer {
         *self.phase.lock() = Phase::Stopping;
     }
 
-    /// Records the result of applying the last valid configuration. Does not clear a rejected reload.
+    /// Records the result of applying the initial configuration.
     pub fn record_apply(&self, outcome: Outcome) {
-        if !self.is_config_rejected.load(Ordering::Relaxed) {
-            self.counts.lock().last_reload = result(outcome);
-        }
+        self.counts.lock().last_reload = result(outcome);
     }
 
     /// Records the result of reloading a valid configuration.
     pub fn record_reload(&self, outcome: Outcome) {
-        self.is_config_rejected.store(false, Ordering::Relaxed);
         let mut counts = self.counts.lock();
         counts.last_reload = result(outcome);
         match counts.last_reload {
@@ -123,7 +103,6 @@ impl Observer {
 
     /// Records a reload that failed validation.
     pub fn record_rejected_reload(&self) {
-        self.is_config_rejected.store(true, Ordering::Relaxed);
         let mut counts = self.counts.lock();
         counts.last_reload = LastReload::Failed;
         counts.reloads_failed += 1;
@@ -137,16 +116,10 @@ impl Observer {
 
     /// Returns the current volume and device status, or `None` on error or timeout.
     async fn volumes(&self) -> Option<(Vec<VolumeStatus>, Vec<DeviceStatus>)> {
-        let engine = self.engine.as_ref()?;
+        let (_, agent) = self.cluster.as_ref()?;
         let both = async {
-            let mut volumes = engine.volumes().await.ok()?;
-            let clustered = match &self.cluster_volumes {
-                // Fails if the node has not joined a cluster, in which case there are no cluster volumes.
-                Some(cluster_volumes) => cluster_volumes.volumes().await.unwrap_or_default(),
-                None => Vec::new(),
-            };
-            volumes.extend(clustered);
-            Some((volumes, engine.device_statuses().await.ok()?))
+            // A node that has not joined a cluster has no volumes.
+            Some((agent.volume_statuses().await.unwrap_or_default(), agent.device_statuses().await.ok()?))
         };
         tokio::time::timeout(HEALTH_TIMEOUT, both).await.ok()?
     }
@@ -154,7 +127,10 @@ impl Observer {
     /// Returns the cluster status, if the node is in a cluster.
     async fn cluster(&self) -> Option<ClusterStatus> {
         let after = self.failovers.lock().last_event;
-        let (status, last_event) = self.cluster_volumes.as_ref()?.cluster_status(after).await.ok()?;
+        let (plane, agent) = self.cluster.as_ref()?;
+        let node = agent.local().node;
+        let (status, last_event) =
+            plane.read_local(move |state| cluster_status(state, node, after)).await.ok()?;
         let mut reported = self.failovers.lock();
         // A concurrent scrape may already have counted these failovers.
         if reported.last_event == after {
@@ -197,9 +173,9 @@ impl Source for Observer {
         // Unresponsive cores are reported by /healthz.
         let (volumes, devices) = self.volumes().await.unwrap_or_default();
         let cluster = tokio::time::timeout(HEALTH_TIMEOUT, self.cluster()).await.ok().flatten();
-        let member = match &self.plane {
+        let member = match &self.cluster {
             // The Raft thread may be blocked on disk I/O.
-            Some(plane) => tokio::time::timeout(HEALTH_TIMEOUT, plane.metrics()).await.ok().flatten(),
+            Some((plane, _)) => tokio::time::timeout(HEALTH_TIMEOUT, plane.metrics()).await.ok().flatten(),
             None => None,
         };
         let (target, calls) = (self.target.metrics(), self.calls.snapshot());
@@ -234,8 +210,7 @@ mod tests {
     async fn node_is_healthy_only_while_hosts_can_connect() {
         let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
         let target = Target::start(cores.handle()).await.expect("start target");
-        let observer =
-            Observer::new(cores.handle(), target.clone(), None, (None, None), RequestMetrics::default());
+        let observer = Observer::new(cores.handle(), target.clone(), None, RequestMetrics::default());
         assert!(observer.health_error().await.is_some_and(|reason| reason.contains("starting")));
         observer.set_serving();
         assert_eq!(observer.health_error().await, None);

@@ -12,7 +12,7 @@ use clap::Args;
 
 use crate::cluster::{CONTROL_DIRECTORY, open_disk};
 use crate::config::{Config, ConfigError};
-use crate::state::{StateDirectory, StateError};
+use crate::state_directory::{DirectoryError, StateDirectory};
 
 /// Recover from a permanent loss of quorum by making this node the only control plane member
 ///
@@ -42,7 +42,7 @@ pub enum RecoverError {
     NoCluster(PathBuf),
     /// The node is running, or its state directory is unusable.
     #[error("{0}")]
-    State(#[from] StateError),
+    State(#[from] DirectoryError),
     /// The member's data could not be recovered, or the split-brain check failed.
     #[error(transparent)]
     Member(#[from] ControlPlaneError),

@@ -1,6 +1,5 @@
 //! Backing storage of a namespace: opening it, resizing it online, and dispatching I/O to it.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -15,8 +14,8 @@ use ashlar_target::backend::{
 use ashlar_target::backends::{AnyBackend, AnyOpener, BackendSource, PageCache, PrepareError};
 use uuid::Uuid;
 
-use crate::config::{self, BackendSettings, NamespaceSettings, RawExtent, VolumeSettings};
-use crate::volumes::{Engine, EngineError, VolumeBackend, VolumeHandle};
+use crate::config::{self, BackendSettings, NamespaceSettings, RawExtent};
+use crate::volume_backend::{VOLUME_INFO, VolumeBackend};
 
 /// Error opening or resizing a namespace's storage.
 #[derive(Debug, thiserror::Error)]
@@ -32,12 +31,6 @@ pub enum StorageError {
         /// The underlying I/O error.
         source: io::Error,
     },
-    /// A volume could not be opened.
-    #[error(transparent)]
-    Volume(#[from] EngineError),
-    /// There were no pools when the node started.
-    #[error("cannot open volume {0}: no pools were configured at startup; restart the node")]
-    NoPools(config::Name),
     /// The blocking task that opens the storage panicked or was canceled.
     #[error("storage open task failed: {0}")]
     Join(#[from] tokio::task::JoinError),
@@ -51,8 +44,8 @@ pub enum StorageError {
 enum Kind {
     /// An unreplicated null, memory or raw backend.
     Plain(Arc<AnyOpener>),
-    /// A volume on this node's pools.
-    Volume(VolumeHandle),
+    /// A replicated volume.
+    Volume(Uuid),
 }
 
 /// The storage of one namespace. Clones share the same storage.
@@ -63,101 +56,47 @@ pub struct Storage {
     bytes: Arc<AtomicU64>,
 }
 
-/// Node resources needed to open storage.
-#[derive(Debug, Clone)]
-pub struct StorageContext {
-    /// The data cores.
-    pub cores: CoresHandle,
-    /// The storage engine, if pools are configured.
-    pub engine: Option<Arc<Engine>>,
-}
-
 impl Storage {
-    /// Opens the backend described by `settings`. Volume backends are looked up in `volumes`.
+    /// Opens the backend of a static namespace.
     ///
     /// # Errors
-    /// Fails if the file, device or volume cannot be opened.
-    pub async fn prepare(
-        context: &StorageContext,
-        settings: &BackendSettings,
-        volumes: &BTreeMap<config::Name, VolumeSettings>,
-    ) -> Result<Self, StorageError> {
-        let kind = match plain_source(settings) {
-            Ok(source) => {
-                let count = context.cores.count();
-                // Opening a device can block.
-                let opened = tokio::task::spawn_blocking(move || source.claim()).await??;
-                // Any core will do.
-                let prepared = context
-                    .cores
-                    .run_on(CoreId(0), move || async move { AnyOpener::prepare(opened, count).await });
-                Kind::Plain(Arc::new(prepared.await??))
-            }
-            Err(name) => match (&context.engine, volumes.get(name)) {
-                (Some(engine), Some(settings)) => Kind::Volume(engine.open(name, settings).await?),
-                _ => return Err(StorageError::NoPools(name.clone())),
-            },
-        };
-        let bytes = match &kind {
-            Kind::Plain(opener) => opener.info().bytes,
-            Kind::Volume(volume) => volume.bytes(),
-        };
-        Ok(Self { kind, bytes: Arc::new(AtomicU64::new(bytes)) })
+    /// Fails if the file or device cannot be opened.
+    pub async fn prepare(cores: &CoresHandle, settings: &BackendSettings) -> Result<Self, StorageError> {
+        let (source, count) = (plain_source(settings), cores.count());
+        // Opening a device can block.
+        let opened = tokio::task::spawn_blocking(move || source.claim()).await??;
+        let opener = cores.run_on(CoreId(0), move || AnyOpener::prepare(opened, count)).await??;
+        Ok(Self { bytes: Arc::new(opener.info().bytes.into()), kind: Kind::Plain(Arc::new(opener)) })
     }
 
-    /// Wraps a cluster volume.
-    pub fn from_volume(volume: VolumeHandle) -> Self {
-        let bytes = Arc::new(AtomicU64::new(volume.bytes()));
-        Self { kind: Kind::Volume(volume), bytes }
+    /// Wraps a volume.
+    pub fn from_volume(id: Uuid, bytes: u64) -> Self {
+        Self { kind: Kind::Volume(id), bytes: Arc::new(bytes.into()) }
     }
 
-    /// Sets the size in bytes and returns the previous size.
-    pub fn set_bytes(&self, bytes: u64) -> u64 {
-        self.bytes.swap(bytes, Ordering::AcqRel)
+    /// Sets the size in bytes.
+    pub fn set_bytes(&self, bytes: u64) {
+        self.bytes.store(bytes, Ordering::Release);
     }
 
-    /// Grows the storage to match `settings` and returns the new size in bytes. Volume backends are looked up in
-    /// `volumes`.
+    /// Grows a static namespace to match `settings` and returns the new size in bytes.
     ///
     /// # Errors
-    /// Fails if a file cannot grow, a device is too small, or a volume cannot be reopened at the new size.
-    pub async fn resize(
-        &self,
-        context: &StorageContext,
-        settings: &BackendSettings,
-        volumes: &BTreeMap<config::Name, VolumeSettings>,
-    ) -> Result<u64, StorageError> {
+    /// Fails if a file cannot grow or a device is too small.
+    pub fn resize(&self, settings: &BackendSettings) -> Result<u64, StorageError> {
         let bytes = match settings {
             BackendSettings::Null { bytes }
             | BackendSettings::Memory { bytes, .. }
-            | BackendSettings::Volume { bytes, .. }
             | BackendSettings::Raw { extent: RawExtent::Create { bytes }, .. } => *bytes,
             BackendSettings::Raw { path, extent: RawExtent::Whole, .. } => {
                 size_of_file(path).map_err(|source| StorageError::Size { path: path.clone(), source })?
             }
         };
-        match (&self.kind, settings) {
-            (Kind::Plain(opener), _) => opener.resize(bytes)?,
-            (Kind::Volume(_), BackendSettings::Volume { name, .. }) => {
-                let (Some(engine), Some(settings)) = (&context.engine, volumes.get(name)) else {
-                    return Err(StorageError::NoPools(name.clone()));
-                };
-                if self.bytes.load(Ordering::Acquire) != bytes {
-                    engine.open(name, settings).await?;
-                }
-            }
-            // A change of backend replaces the namespace, so it never gets here as a resize.
-            (Kind::Volume(_), _) => {}
+        if let Kind::Plain(opener) = &self.kind {
+            opener.resize(bytes)?;
         }
         self.bytes.store(bytes, Ordering::Release);
         Ok(bytes)
-    }
-
-    /// Closes the storage. The namespace must already have been removed.
-    pub async fn close(&self, context: &StorageContext) {
-        if let (Kind::Volume(volume), Some(engine)) = (&self.kind, &context.engine) {
-            engine.close(volume.id()).await;
-        }
     }
 }
 
@@ -167,7 +106,7 @@ impl OpenBackend for Storage {
     fn info(&self) -> BackendInfo {
         let info = match &self.kind {
             Kind::Plain(opener) => opener.info(),
-            Kind::Volume(volume) => volume.info(),
+            Kind::Volume(_) => VOLUME_INFO,
         };
         BackendInfo { bytes: self.bytes.load(Ordering::Acquire), ..info }
     }
@@ -175,14 +114,14 @@ impl OpenBackend for Storage {
     fn volume(&self) -> Option<Uuid> {
         match &self.kind {
             Kind::Plain(_) => None,
-            Kind::Volume(volume) => Some(volume.id()),
+            Kind::Volume(volume) => Some(*volume),
         }
     }
 
     async fn open(&self, core: CoreId) -> Result<NodeBackend, BackendError> {
         match &self.kind {
             Kind::Plain(opener) => opener.open(core).await.map(NodeBackend::Plain),
-            Kind::Volume(volume) => volume.open(core).await.map(NodeBackend::Volume),
+            Kind::Volume(volume) => VolumeBackend::open(core, *volume).map(NodeBackend::Volume),
         }
     }
 }
@@ -243,10 +182,8 @@ fn size_of_file(path: &Path) -> io::Result<u64> {
     fs::File::open(path)?.seek(SeekFrom::End(0))
 }
 
-/// Converts the settings to a plain backend source. For a volume backend, returns the volume name as `Err`.
-fn plain_source(settings: &BackendSettings) -> Result<BackendSource, &config::Name> {
-    Ok(match settings {
-        BackendSettings::Volume { name, .. } => return Err(name),
+fn plain_source(settings: &BackendSettings) -> BackendSource {
+    match settings {
         BackendSettings::Null { bytes } => BackendSource::Null { bytes: *bytes },
         BackendSettings::Memory { bytes, memory_max } => {
             BackendSource::Memory { bytes: *bytes, memory_max: *memory_max }
@@ -262,7 +199,7 @@ fn plain_source(settings: &BackendSettings) -> Result<BackendSource, &config::Na
                 config::PageCache::Used => PageCache::Used,
             },
         },
-    })
+    }
 }
 
 /// Returns the configured namespace size in logical blocks, or `None` to use the whole file or device.
@@ -270,7 +207,6 @@ pub fn blocks(settings: &NamespaceSettings) -> Option<u64> {
     let bytes = match &settings.backend {
         BackendSettings::Null { bytes }
         | BackendSettings::Memory { bytes, .. }
-        | BackendSettings::Volume { bytes, .. }
         | BackendSettings::Raw { extent: RawExtent::Create { bytes }, .. } => *bytes,
         BackendSettings::Raw { extent: RawExtent::Whole, .. } => return None,
     };
@@ -302,9 +238,7 @@ mod tests {
             extent: RawExtent::Create { bytes: 1 << 20 },
             page_cache: config::PageCache::Used,
         };
-        let context = StorageContext { cores: handle, engine: None };
-        let prepared =
-            tokio::spawn(async move { Storage::prepare(&context, &settings, &BTreeMap::new()).await });
+        let prepared = tokio::spawn(async move { Storage::prepare(&handle, &settings).await });
         let deadline = Instant::now() + TIMEOUT;
         while !fs::metadata(&path).is_ok_and(|file| file.len() == 1 << 20) {
             assert!(Instant::now() < deadline, "file creation is blocked by the busy core");

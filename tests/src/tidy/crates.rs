@@ -12,6 +12,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-reactor", &["ashlar-io"]),
     ("ashlar-store", &["ashlar-io"]),
     ("ashlar-replication", &["ashlar-io", "ashlar-store"]),
+    ("ashlar-volume", &["ashlar-io", "ashlar-store", "ashlar-replication"]),
+    ("ashlar-agent", &["ashlar-io", "ashlar-store", "ashlar-replication", "ashlar-volume", "ashlar-control"]),
     // The simulator's scenarios run the engine.
     ("ashlar-sim", &["ashlar-io", "ashlar-store", "ashlar-replication"]),
     ("ashlar-target", &["ashlar-nvme", "ashlar-reactor"]),
@@ -29,6 +31,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ashlar-reactor",
             "ashlar-store",
             "ashlar-replication",
+            "ashlar-volume",
+            "ashlar-agent",
             "ashlar-target",
             "ashlar-control",
             "ashlar-control-store",

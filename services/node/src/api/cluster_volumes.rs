@@ -28,16 +28,9 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 const DEFAULT_REPLICA_COUNT: u32 = 2;
 
 impl Api {
-    pub(super) fn plane(&self) -> Result<&Arc<ControlPlane>, Status> {
-        self.plane.as_ref().ok_or_else(|| {
-            Reason::NotInCluster
-                .status("this node is not in a cluster: its configuration has no [cluster] section")
-        })
-    }
-
     /// Returns the control plane if the node has joined a cluster.
     fn joined_plane(&self) -> Option<&Arc<ControlPlane>> {
-        self.plane.as_ref().filter(|plane| !plane.is_unjoined())
+        Some(&self.plane).filter(|plane| !plane.is_unjoined())
     }
 
     /// Lists cluster volumes from local, possibly stale state. The list is empty outside a cluster.
@@ -73,7 +66,7 @@ impl Api {
         let id = self.resolve(name_or_id).await?;
         let pending =
             move |state: &State| state.adoptions.get(&id).map(|adoption| blocked_reason(state, id, adoption));
-        match self.plane()?.read_local(pending).await? {
+        match self.plane.read_local(pending).await? {
             Some(reason) => {
                 Err(Reason::NotReady.status(format!("volume {name_or_id} cannot be changed yet: {reason}")))
             }
@@ -82,7 +75,7 @@ impl Api {
     }
 
     pub(super) async fn get(&self, id: VolumeId) -> Result<Volume, Status> {
-        let volume = self.plane()?.read(move |state| find(state, id)).await?;
+        let volume = self.plane.read(move |state| find(state, id)).await?;
         Ok(self.with_live_status(volume.ok_or_else(|| volume_not_found(&id.to_string()))?).await)
     }
 
@@ -110,22 +103,22 @@ impl Api {
             return Err(error);
         }
         let key = name_or_id.to_owned();
-        let cached = self.plane()?.read_local(move |state| find(state, state.find_volume(&key)?)).await?;
+        let cached = self.plane.read_local(move |state| find(state, state.find_volume(&key)?)).await?;
         Ok(self.with_live_status(cached.ok_or(error)?).await)
     }
 
     pub(super) async fn delete_cluster_volume(&self, name_or_id: &str) -> Result<(), Status> {
         let id = self.resolve(name_or_id).await?;
-        self.plane()?.delete_volume(id).await
+        self.plane.delete_volume(id).await
     }
 
     pub(super) async fn create_cluster_volume(&self, request: CreateVolumeRequest) -> Result<Volume, Status> {
-        let plane = self.plane()?;
+        let plane = &self.plane;
         self.get(plane.create_volume(&validate_create(request)?).await?).await
     }
 
     pub(super) async fn check_cluster_volume(&self, request: CreateVolumeRequest) -> Result<Volume, Status> {
-        let volume = self.plane()?.dry_run_create(validate_create(request)?, find).await?.unwrap_or_default();
+        let volume = self.plane.dry_run_create(validate_create(request)?, find).await?.unwrap_or_default();
         let (name, uid, subsystem_nqn, reason) = Default::default();
         Ok(Volume { name, uid, subsystem_nqn, reason, ..volume })
     }
@@ -136,7 +129,7 @@ impl Api {
         desired: &Volume,
         mask: &[String],
     ) -> Result<Volume, Status> {
-        let (plane, id) = (self.plane()?, self.resolve_mutable(name_or_id).await?);
+        let (plane, id) = (&self.plane, self.resolve_mutable(name_or_id).await?);
         let before = self.get(id).await?;
         let (mut nqns, mut any, mut changes) =
             (&before.host_nqns, before.allow_any_host, VolumeUpdate::default());
@@ -167,7 +160,7 @@ impl Api {
     }
 
     pub(super) async fn recover_cluster_volume(&self, name_or_id: &str, node: &str) -> Result<(), Status> {
-        self.plane()?.recover_volume(self.resolve(name_or_id).await?, node).await
+        self.plane.recover_volume(self.resolve(name_or_id).await?, node).await
     }
 
     pub(super) async fn change_host(
@@ -181,10 +174,10 @@ impl Api {
         let (api, nqn) = (self.clone(), nqn.to_owned());
         // Continue if the client disconnects, because nothing else would complete the revocation.
         let changed = ashlar_telemetry::grpc::run_to_completion(async move {
-            api.plane()?.change_host(id, nqn.clone(), access).await?;
+            api.plane.change_host(id, nqn.clone(), access).await?;
             if access == Access::Revoked {
                 api.wait_for_revocation(id, &nqn).await?;
-                api.plane()?.complete_revocation(id, nqn).await?;
+                api.plane.complete_revocation(id, nqn).await?;
             }
             api.get(id).await
         });
@@ -197,11 +190,11 @@ impl Api {
         request: RecordFormatRequest,
     ) -> Result<(), Status> {
         let format = Format { filesystem: request.filesystem, is_done: request.done };
-        self.plane()?.record_format(self.resolve_mutable(name_or_id).await?, request.host_nqn, format).await
+        self.plane.record_format(self.resolve_mutable(name_or_id).await?, request.host_nqn, format).await
     }
 
     pub(super) async fn move_cluster_volume(&self, name_or_id: &str, node: &str) -> Result<(), Status> {
-        self.plane()?.move_volume(self.resolve_mutable(name_or_id).await?, node).await
+        self.plane.move_volume(self.resolve_mutable(name_or_id).await?, node).await
     }
 }
 

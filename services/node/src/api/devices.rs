@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_agent::AgentHandle;
 use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::state::State;
 use ashlar_control_server::ControlPlane;
@@ -17,13 +18,13 @@ use ashlar_proto::v1::{
     AddDeviceRequest, AddDeviceResponse, Device, DeviceHealth, ListDevicesRequest, ListDevicesResponse,
     RemoveDeviceRequest, RemoveDeviceResponse,
 };
+use ashlar_volume::status::DeviceStatus;
 use futures_util::future::join_all;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
-use super::{parse_uuid, resource_id, run_to_completion, timestamp, to_status};
-use crate::volumes::{ClusterVolumes, DeviceStatus, Engine};
+use super::{parse_uuid, resource_id, timestamp, to_status};
 
 /// Timeout for listing another node's devices.
 const REMOTE_LIST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,9 +32,8 @@ const REMOTE_LIST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Implementation of `DeviceService`, for either API clients or other cluster members.
 #[derive(Debug, Clone)]
 pub(crate) struct DeviceApi {
-    pub(crate) engine: Arc<Engine>,
-    /// Set if `[cluster]` is configured.
-    pub(crate) cluster: Option<(Arc<ControlPlane>, ClusterVolumes)>,
+    pub(crate) plane: Arc<ControlPlane>,
+    pub(crate) agent: AgentHandle,
     pub(crate) origin: RequestOrigin,
 }
 
@@ -69,12 +69,7 @@ fn remote_owner(state: &State, device: DeviceId, local: NodeId) -> Option<(Strin
 
 impl DeviceApi {
     async fn authorize(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        match &self.cluster {
-            Some((plane, _)) => {
-                ClusterApi::new(Arc::clone(plane), self.origin).check_caller(metadata).await.map(drop)
-            }
-            None => Ok(()),
-        }
+        ClusterApi::new(Arc::clone(&self.plane), self.origin).check_caller(metadata).await.map(drop)
     }
 
     /// Lists another node's devices, falling back to the registered ones if the node is unreachable.
@@ -102,12 +97,10 @@ impl DeviceService for DeviceApi {
         request: Request<ListDevicesRequest>,
     ) -> Result<Response<ListDevicesResponse>, Status> {
         self.authorize(request.metadata()).await?;
-        let local = self.engine.device_statuses().await.map_err(|error| to_status(&error))?;
+        let local = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;
         let mut devices: Vec<Device> = local.into_iter().map(to_proto).collect();
-        let cluster = self.cluster.as_ref().filter(|_| !request.get_ref().local_only);
-        if let Some((plane, cluster_volumes)) = cluster
-            && let Ok(local) = cluster_volumes.as_primary()
-        {
+        let (plane, local) = (&self.plane, self.agent.local());
+        if !request.get_ref().local_only && plane.identity().is_some() {
             let view = plane.read_local(move |state| {
                 let draining =
                     state.devices.keys().filter_map(|id| Some((id.to_string(), removal(state, *id)?)));
@@ -138,16 +131,11 @@ impl DeviceService for DeviceApi {
             let text = format!("invalid path {path:?}: expected an absolute path");
             return Err(Reason::InvalidField.status(text));
         }
-        let (engine, cluster) = (Arc::clone(&self.engine), self.cluster.clone());
-        let added = run_to_completion(async move {
-            let device = engine.add_device(&device_path, &pool).await?;
-            if let Some((_, cluster_volumes)) = cluster {
-                cluster_volumes.cancel_drain(device).await?;
-            }
-            Ok(device.to_string())
-        });
-        let added = added.await?;
-        let local = self.engine.device_statuses().await.map_err(|error| to_status(&error))?;
+        crate::config::Name::parse(&pool)
+            .map_err(|error| Reason::InvalidField.status(format!("pool: {error}")))?;
+        let added =
+            self.agent.add_device(device_path, pool).await.map_err(|error| to_status(&error))?.to_string();
+        let local = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;
         let device = local.into_iter().find(|device| device.id == added).map(to_proto);
         Ok(Response::new(AddDeviceResponse { device }))
     }
@@ -158,9 +146,9 @@ impl DeviceService for DeviceApi {
     ) -> Result<Response<RemoveDeviceResponse>, Status> {
         self.authorize(request.metadata()).await?;
         let device = device_id(&request.get_ref().name)?;
-        let cluster = self.cluster.as_ref().filter(|_| self.origin == RequestOrigin::Local);
-        if let Some((plane, cluster_volumes)) = cluster
-            && let Ok(local) = cluster_volumes.as_primary()
+        let (plane, local) = (&self.plane, self.agent.local());
+        if self.origin == RequestOrigin::Local
+            && plane.identity().is_some()
             && let Some((node, address)) =
                 plane.read_local(move |state| remote_owner(state, DeviceId(device), local.node)).await?
         {
@@ -182,15 +170,7 @@ impl DeviceService for DeviceApi {
                 )),
             });
         }
-        let (engine, cluster_volumes) =
-            (Arc::clone(&self.engine), self.cluster.clone().map(|(_, cluster_volumes)| cluster_volumes));
-        run_to_completion(async move {
-            match cluster_volumes {
-                Some(cluster_volumes) => cluster_volumes.remove_device(device).await,
-                None => engine.remove_device(device).await,
-            }
-        })
-        .await?;
+        self.agent.remove_device(device).await.map_err(|error| to_status(&error))?;
         Ok(Response::new(RemoveDeviceResponse {}))
     }
 }

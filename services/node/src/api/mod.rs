@@ -40,6 +40,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_agent::{AgentError, AgentHandle, ControlError, RebuildBlocker};
 use ashlar_control_server::ControlPlane;
 use ashlar_control_server::api::{Api as ClusterApi, RequestOrigin};
 use ashlar_control_server::auth::TlsConnection;
@@ -48,6 +49,7 @@ use ashlar_proto::v1::device_service_server::DeviceServiceServer;
 use ashlar_proto::v1::operation_service_server::OperationServiceServer;
 use ashlar_proto::v1::volume_service_server::VolumeServiceServer;
 use ashlar_target::Target;
+use ashlar_volume::EngineError;
 use axum::middleware::from_fn_with_state;
 use prost_types::Timestamp;
 use tokio::net::UnixListener;
@@ -59,7 +61,6 @@ use tonic::transport::Server;
 use uuid::Uuid;
 
 use crate::storage::Storage;
-use crate::volumes::{ClusterVolumes, Engine, EngineError, RemovalBlocker};
 
 /// Maximum number of concurrent requests per connection.
 const CONCURRENT_REQUESTS_MAX: usize = 16;
@@ -84,20 +85,16 @@ pub fn listen(directory: &Path) -> io::Result<UnixListener> {
 
 /// Serves the API on the Unix socket and to network clients until the runtime shuts down.
 pub async fn serve(
-    (listener, request_metrics): (UnixListener, RequestMetrics),
-    engine: Option<Arc<Engine>>,
-    plane: Option<(Arc<ControlPlane>, Option<mpsc::Receiver<TlsConnection>>)>,
-    (target, cluster_volumes): (Target<Storage>, Option<ClusterVolumes>),
+    (listener, connections): (UnixListener, mpsc::Receiver<TlsConnection>),
+    request_metrics: RequestMetrics,
+    plane: Arc<ControlPlane>,
+    agent: AgentHandle,
+    target: Target<Storage>,
 ) {
-    let (plane, connections) = plane.map_or((None, None), |(plane, connections)| (Some(plane), connections));
-    let devices = engine.clone().map(|engine| DeviceApi {
-        engine,
-        cluster: plane.clone().zip(cluster_volumes.clone()),
-        origin: RequestOrigin::Local,
-    });
-    let api = engine.map(|engine| Api { engine, plane: plane.clone(), target, cluster_volumes });
-    let operations = operations::OperationApi { plane: plane.clone(), volumes: api.clone() };
-    let cluster = plane.clone().map(|plane| ClusterApi::new(plane, RequestOrigin::Local));
+    let devices = DeviceApi { plane: Arc::clone(&plane), agent: agent.clone(), origin: RequestOrigin::Local };
+    let api = Api { plane: Arc::clone(&plane), agent, target };
+    let operations = operations::OperationApi(api.clone());
+    let cluster = ClusterApi::new(Arc::clone(&plane), RequestOrigin::Local);
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(ashlar_proto::DESCRIPTORS)
         .build_v1();
@@ -107,28 +104,20 @@ pub async fn serve(
     };
     let mut routes = Routes::builder();
     routes.add_service(reflection).add_service(OperationServiceServer::new(operations));
-    if let Some(api) = api {
-        routes.add_service(VolumeServiceServer::new(api));
-    }
-    if let Some(devices) = devices {
-        routes.add_service(DeviceServiceServer::new(devices));
-    }
-    if let Some(cluster) = &cluster {
-        routes.add_service(cluster.cluster()).add_service(cluster.credentials());
-        routes.add_service(cluster.nodes()).add_service(cluster.events());
-    }
+    routes.add_service(VolumeServiceServer::new(api));
+    routes.add_service(DeviceServiceServer::new(devices));
+    routes.add_service(cluster.cluster()).add_service(cluster.credentials());
+    routes.add_service(cluster.nodes()).add_service(cluster.events());
     let routes = routes.routes();
     let routes = Routes::from(
         routes.into_axum_router().layer(from_fn_with_state(request_metrics, request_metrics::record)),
     );
-    if let (Some(plane), Some(connections)) = (plane, connections) {
-        tokio::spawn(authorization::serve(plane, connections, routes.clone()));
-    }
+    tokio::spawn(authorization::serve(plane, connections, routes.clone()));
     let server = Server::builder()
         .concurrency_limit_per_connection(CONCURRENT_REQUESTS_MAX)
         .timeout(REQUEST_TIMEOUT)
         .add_routes(routes)
-        .add_optional_service(cluster.as_ref().map(ClusterApi::local))
+        .add_service(cluster.local())
         .serve_with_incoming(UnixListenerStream::new(listener));
     if let Err(error) = server.await {
         tracing::error!(%error, "management API server failed");
@@ -138,37 +127,24 @@ pub async fn serve(
 /// Implementation of `VolumeService`.
 #[derive(Debug, Clone)]
 struct Api {
-    engine: Arc<Engine>,
-    /// Set if `[cluster]` is configured.
-    plane: Option<Arc<ControlPlane>>,
-    /// The node's NVMe-oF target.
+    plane: Arc<ControlPlane>,
+    agent: AgentHandle,
     target: Target<Storage>,
-    /// Set if `[cluster]` is configured.
-    cluster_volumes: Option<ClusterVolumes>,
 }
 
-/// Runs `work` to completion even if the client disconnects, and converts its error to a gRPC status.
-async fn run_to_completion<T: Send + 'static>(
-    work: impl Future<Output = Result<T, EngineError>> + Send + 'static,
-) -> Result<T, Status> {
-    ashlar_telemetry::grpc::run_to_completion(work).await?.map_err(|error| to_status(&error))
-}
-
-/// Converts an engine error to a gRPC status with an error reason.
-fn to_status(error: &EngineError) -> Status {
+/// Converts an agent error to a gRPC status with an error reason.
+fn to_status(error: &AgentError) -> Status {
     let reason = match error {
-        EngineError::VolumeExported(_) => Reason::VolumeInUse,
-        EngineError::DeviceInUse(_) => Reason::DeviceInUse,
-        EngineError::UnknownVolume(_) | EngineError::UnknownDevice(_) | EngineError::UnknownPool(_) => {
-            Reason::NoSuchResource
-        }
-        EngineError::Device(_) => Reason::DeviceUnusable,
-        EngineError::DeviceRequired(RemovalBlocker::LastReplica { .. }) => Reason::LastCopy,
-        EngineError::DeviceRequired(RemovalBlocker::NotReported) => Reason::NotReady,
-        EngineError::DeviceRequired(RemovalBlocker::NoCapacity) => Reason::NoSpace,
-        EngineError::DeviceRequired(_) => Reason::NoOtherDevice,
-        EngineError::Cluster(status) => return Status::clone(status),
-        EngineError::Core(_) => Reason::NotReady,
+        AgentError::Engine(EngineError::DeviceInUse(_)) => Reason::DeviceInUse,
+        AgentError::Engine(EngineError::UnknownDevice(_)) | AgentError::Rejected(_) => Reason::NoSuchResource,
+        AgentError::Engine(EngineError::Device(_)) => Reason::DeviceUnusable,
+        AgentError::Rebuild(RebuildBlocker::LastReplica(_)) => Reason::LastCopy,
+        AgentError::Rebuild(RebuildBlocker::NoCapacity) | AgentError::Plan(_) => Reason::NoSpace,
+        AgentError::Control(ControlError::NotInCluster) => Reason::NotInCluster,
+        AgentError::Control(ControlError::Unavailable(_)) => Reason::NoLeader,
+        AgentError::Rebuild(RebuildBlocker::NotReported)
+        | AgentError::Engine(EngineError::Stopped(_) | EngineError::Busy)
+        | AgentError::Stopped => Reason::NotReady,
         other => return Status::internal(other.to_string()),
     };
     reason.status(error.to_string())

@@ -1,9 +1,7 @@
 //! `OperationService`: long-running operations, namely node and device drains, resyncs and rebuilds.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control_server::ControlPlane;
 use ashlar_control_server::auth::WatchPermit;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::operation_service_server::OperationService;
@@ -15,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::{Api, resource_id, status_to_proto, to_status};
+use super::{Api, resource_id};
 
 /// Maximum page size, which keeps a response below the 4 MiB gRPC message limit.
 const PAGE_MAX: usize = 1000;
@@ -73,28 +71,22 @@ fn page(mut all: Vec<Operation>, request: &ListOperationsRequest) -> ListOperati
     ListOperationsResponse { operations: all, next_page_token }
 }
 
-/// Implementation of `OperationService`. A node without pools reports only drains.
+/// Implementation of `OperationService`.
 #[derive(Debug, Clone)]
-pub(super) struct OperationApi {
-    pub(super) plane: Option<Arc<ControlPlane>>,
-    pub(super) volumes: Option<Api>,
-}
+pub(super) struct OperationApi(pub(super) Api);
 
 impl OperationApi {
     /// Returns all operations, sorted by name.
     async fn list(&self) -> Result<Vec<Operation>, Status> {
-        let mut all = match &self.plane {
-            Some(plane) if !plane.is_unjoined() => plane.drain_operations().await?,
-            _ => Vec::new(),
-        };
-        if let Some(api) = &self.volumes {
-            let standalone = api.engine.volumes().await.map_err(|error| to_status(&error))?;
-            let volumes =
-                standalone.into_iter().map(status_to_proto).chain(api.list_cluster_volumes().await?);
-            let mut degraded: Vec<Volume> = volumes.filter(has_out_of_sync_replicas).collect();
-            api.add_live_status(&mut degraded).await;
-            all.extend(degraded.iter().filter_map(sync_operation));
+        let api = &self.0;
+        if api.plane.is_unjoined() {
+            return Ok(Vec::new());
         }
+        let (mut all, mut degraded) =
+            (api.plane.drain_operations().await?, api.list_cluster_volumes().await?);
+        degraded.retain(has_out_of_sync_replicas);
+        api.add_live_status(&mut degraded).await;
+        all.extend(degraded.iter().filter_map(sync_operation));
         all.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(all)
     }
@@ -103,10 +95,7 @@ impl OperationApi {
     async fn watch(self, permit: WatchPermit, sender: mpsc::Sender<Result<WatchOperationsResponse, Status>>) {
         let (mut previous, mut idle_polls) = (None, 0);
         while !sender.is_closed() {
-            let authorized = match &self.plane {
-                Some(plane) => permit.check(plane).await,
-                None => Ok(()),
-            };
+            let authorized = permit.check(&self.0.plane).await;
             let current = match authorized {
                 Ok(()) => self.list().await,
                 Err(status) => Err(status),

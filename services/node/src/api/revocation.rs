@@ -56,7 +56,7 @@ impl Api {
         let volume = self.get(id).await?;
         for host in &volume.revoking_host_nqns {
             self.wait_for_revocation(id, host).await?;
-            self.plane()?.complete_revocation(id, host.clone()).await?;
+            self.plane.complete_revocation(id, host.clone()).await?;
         }
         let is_revoked = |host: &&String| !volume.host_nqns.contains(host);
         for host in volume.connected_host_nqns.iter().filter(is_revoked) {
@@ -67,7 +67,7 @@ impl Api {
 
     /// Returns why a revocation is not yet confirmed, or `None` if it is.
     async fn pending_reason(&self, volume: VolumeId, host: &str) -> Result<Option<String>, Status> {
-        let plane = self.plane()?;
+        let plane = &self.plane;
         let primary = plane.read(move |state| {
             let record = state.volumes.get(&volume)?;
             let address = record.primary.and_then(|primary| state.address(primary.node));

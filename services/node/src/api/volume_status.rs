@@ -33,10 +33,10 @@ fn blocking_node(state: &State, volume: &ashlar_control::state::Volume) -> Optio
 }
 
 impl Api {
-    /// Adds health, replica status and load to cluster volumes. Standalone volumes are left unchanged.
+    /// Adds health, replica status and load to volumes.
     pub(super) async fn add_live_status(&self, volumes: &mut [Volume]) {
         let ids: Vec<_> = volumes.iter().filter_map(|volume| Uuid::parse_str(&volume.uid).ok()).collect();
-        let Ok(plane) = self.plane() else { return };
+        let plane = &self.plane;
         let primaries = plane.read_local(move |state| {
             let mut primaries: BTreeMap<Primary, (Option<NodeEndpoint>, Vec<String>)> = BTreeMap::new();
             let (mut under_replicated, mut blocked) = (BTreeSet::new(), BTreeMap::new());
@@ -77,7 +77,7 @@ impl Api {
                 None => unreachable.extend(name),
             }
         }
-        for volume in volumes.iter_mut().filter(|volume| !volume.subsystem_nqn.is_empty()) {
+        for volume in volumes.iter_mut() {
             let Some(reported) = reported.remove(&volume.uid) else {
                 volume.health = VolumeHealth::Unavailable.into();
                 if unreachable.contains(&volume.primary_node) {
@@ -109,12 +109,10 @@ impl Api {
         endpoint: Option<NodeEndpoint>,
         volumes: Vec<String>,
     ) -> Option<Vec<Volume>> {
-        if let Some(cluster_volumes) =
-            self.cluster_volumes.as_ref().filter(|node| node.as_primary().is_ok_and(|local| local == primary))
-        {
-            return Some(with_usage(cluster_volumes.volumes().await.ok()?, &self.target).await);
+        if primary == self.agent.local() {
+            return Some(with_usage(self.agent.volume_statuses().await.ok()?, &self.target).await);
         }
-        let plane = self.plane().ok()?;
+        let plane = &self.plane;
         let query = async {
             let mut client = ReplicaServiceClient::new(plane.channel(&endpoint?.address)?);
             Some(

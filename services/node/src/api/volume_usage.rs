@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use ashlar_proto::v1::{Volume, VolumeLoad};
 use ashlar_target::Target;
 use ashlar_target::target::NamespaceMetrics;
+use ashlar_volume::status::VolumeStatus;
 
 use super::status_to_proto;
 use crate::storage::Storage;
-use crate::volumes::VolumeStatus;
 
 fn load(namespace: &NamespaceMetrics) -> VolumeLoad {
     let counts = &namespace.counts;

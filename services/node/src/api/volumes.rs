@@ -1,7 +1,5 @@
 //! `VolumeService` handlers, pagination, and conversion of volume status to API types.
 
-use std::sync::Arc;
-
 use ashlar_control::state::CredentialRole;
 use ashlar_control_server::volumes::Access;
 use ashlar_nvme::redact_host_nqn;
@@ -15,19 +13,19 @@ use ashlar_proto::v1::{
     RevokeHostRequest, RevokeHostResponse, Scrub, ScrubStage, UpdateVolumeRequest, UpdateVolumeResponse,
     Volume, VolumeHealth,
 };
+use ashlar_volume::status::{self, Health, ReplicaStatus, ScrubProgress, VolumeStatus};
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
 use super::cluster_volumes::volume_not_found;
-use super::{Api, parse_uuid, resource_id, run_to_completion, timestamp, to_status, with_usage};
-use crate::volumes::{self, Health, ReplicaStatus, ScrubProgress, VolumeStatus};
+use super::{Api, resource_id, timestamp};
 
 /// Page limits in volumes and bytes. They keep a response below the 4 MiB gRPC message limit even after live status is
 /// added.
 const PAGE_MAX: usize = 1000;
 const PAGE_BYTES_MAX: usize = 2 << 20;
 
-/// Returns the listing order key. It includes the ID because a standalone volume and a cluster volume can share a name.
+/// Returns the listing order key. It includes the ID because names can collide during control plane recovery.
 fn sort_key(volume: &Volume) -> (&str, &str) {
     (&volume.display_name, &volume.uid)
 }
@@ -56,17 +54,7 @@ fn page(mut all: Vec<Volume>, request: &ListVolumesRequest) -> Result<ListVolume
 }
 
 impl Api {
-    /// Looks up a standalone volume by resource name.
-    async fn find_standalone(&self, name: &str) -> Result<Option<VolumeStatus>, Status> {
-        let name_or_id = resource_id("volumes", name)?;
-        let volumes = self.engine.volumes().await.map_err(|error| to_status(&error))?;
-        Ok(volumes.into_iter().find(|volume| volume.id == name_or_id || volume.name == name_or_id))
-    }
-
     async fn set_host_access(&self, name: &str, nqn: &str, access: Access) -> Result<Volume, Status> {
-        if self.find_standalone(name).await?.is_some() {
-            return Err(standalone_volume_error());
-        }
         self.change_host(resource_id("volumes", name)?, nqn, access).await
     }
 }
@@ -77,9 +65,7 @@ impl VolumeService for Api {
         &self,
         request: Request<ListVolumesRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
-        let standalone = self.engine.volumes().await.map_err(|error| to_status(&error))?;
-        let mut volumes = with_usage(standalone, &self.target).await;
-        volumes.extend(self.list_cluster_volumes().await?);
+        let mut volumes = self.list_cluster_volumes().await?;
         volumes.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
         let mut response = page(volumes, request.get_ref())?;
         self.add_live_status(&mut response.volumes).await;
@@ -93,10 +79,7 @@ impl VolumeService for Api {
     ) -> Result<Response<GetVolumeResponse>, Status> {
         let GetVolumeRequest { name, host_nqn, allow_stale } = request.get_ref();
         check_host(&request, host_nqn)?;
-        let mut volume = match self.find_standalone(name).await? {
-            Some(volume) => with_usage(vec![volume], &self.target).await.pop().unwrap_or_default(),
-            None => self.get_cluster_volume(resource_id("volumes", name)?, *allow_stale).await?,
-        };
+        let mut volume = self.get_cluster_volume(resource_id("volumes", name)?, *allow_stale).await?;
         if !host_nqn.is_empty() {
             volume.revoking_host_nqns.clear();
             volume.host_nqns.retain(|host| host == host_nqn);
@@ -138,9 +121,6 @@ impl VolumeService for Api {
         if role == Some(CredentialRole::CsiController) && mask.paths.iter().any(|path| path != "size_bytes") {
             return Err(Reason::NotAllowed.status("this credential's role can only update size_bytes"));
         }
-        if self.find_standalone(&volume.name).await?.is_some() {
-            return Err(standalone_volume_error());
-        }
         let volume =
             self.update_cluster_volume(resource_id("volumes", &volume.name)?, &volume, &mask.paths).await?;
         Ok(Response::new(UpdateVolumeResponse { volume: Some(volume) }))
@@ -171,9 +151,6 @@ impl VolumeService for Api {
     ) -> Result<Response<RecordFormatResponse>, Status> {
         check_host(&request, &request.get_ref().host_nqn)?;
         let request = request.into_inner();
-        if self.find_standalone(&request.name).await?.is_some() {
-            return Err(standalone_volume_error());
-        }
         self.record_cluster_volume_format(resource_id("volumes", &request.name.clone())?, request).await?;
         Ok(Response::new(RecordFormatResponse {}))
     }
@@ -183,9 +160,6 @@ impl VolumeService for Api {
         request: Request<MoveVolumeRequest>,
     ) -> Result<Response<MoveVolumeResponse>, Status> {
         let MoveVolumeRequest { name, node } = request.get_ref();
-        if self.find_standalone(name).await?.is_some() {
-            return Err(standalone_volume_error());
-        }
         self.move_cluster_volume(resource_id("volumes", name)?, resource_id("nodes", node)?).await?;
         Ok(Response::new(MoveVolumeResponse {}))
     }
@@ -195,9 +169,6 @@ impl VolumeService for Api {
         request: Request<RecoverVolumeRequest>,
     ) -> Result<Response<RecoverVolumeResponse>, Status> {
         let RecoverVolumeRequest { name, node, accept_data_loss } = request.get_ref();
-        if self.find_standalone(name).await?.is_some() {
-            return Err(standalone_volume_error());
-        }
         if !accept_data_loss {
             let text = "recovery can lose recent writes; set accept_data_loss to proceed";
             return Err(Reason::InvalidField.status(text));
@@ -210,14 +181,7 @@ impl VolumeService for Api {
         &self,
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
-        let name = &request.get_ref().name;
-        let Some(volume) = self.find_standalone(name).await? else {
-            self.delete_cluster_volume(resource_id("volumes", name)?).await?;
-            return Ok(Response::new(DeleteVolumeResponse {}));
-        };
-        let id = parse_uuid(&volume.id).ok_or_else(|| Status::internal("volume ID is not a valid UUID"))?;
-        let engine = Arc::clone(&self.engine);
-        run_to_completion(async move { engine.delete(id).await }).await?;
+        self.delete_cluster_volume(resource_id("volumes", &request.get_ref().name)?).await?;
         Ok(Response::new(DeleteVolumeResponse {}))
     }
 }
@@ -243,10 +207,6 @@ fn redact_host_nqns<T>(request: &Request<T>, volume: &mut Volume) {
     for name in [host_nqns, revoking_host_nqns, connected_host_nqns].into_iter().flatten() {
         *name = redact_host_nqn(name);
     }
-}
-
-fn standalone_volume_error() -> Status {
-    Reason::VolumeInUse.status("this is a standalone volume; change it in the node's configuration file")
 }
 
 /// Converts a volume's status to its API form.
@@ -296,9 +256,9 @@ fn replica(replica: ReplicaStatus) -> Replica {
 
 fn scrub(scrub: ScrubProgress) -> Scrub {
     let stage = match scrub.stage {
-        volumes::ScrubStage::Running => ScrubStage::Running,
-        volumes::ScrubStage::Interrupted => ScrubStage::Interrupted,
-        volumes::ScrubStage::Waiting => ScrubStage::Waiting,
+        status::ScrubStage::Running => ScrubStage::Running,
+        status::ScrubStage::Interrupted => ScrubStage::Interrupted,
+        status::ScrubStage::Waiting => ScrubStage::Waiting,
     };
     Scrub {
         stage: stage.into(),

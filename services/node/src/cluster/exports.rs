@@ -3,10 +3,12 @@
 //! Every replica node exports a volume with the same NQN and namespace identity. The primary is the ANA optimized path
 //! (design §9, NVME N12).
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_agent::Export;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{BlockSize, Volume};
+use ashlar_control::state::BlockSize;
 use ashlar_control_server::volumes::{ANY_HOST, subsystem};
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_target::Target;
@@ -15,22 +17,25 @@ use ashlar_target::target::{ChangeError, NewNamespace, NewSubsystem};
 
 use crate::config::identity;
 use crate::storage::Storage;
-use crate::volumes::VolumeHandle;
 
 /// The only namespace of a volume's subsystem.
 const NSID: Nsid = Nsid(1);
 
 const MODEL: &str = "Ashlar volume";
 
-/// The subsystem and namespace of one cluster volume on this node.
-#[derive(Debug)]
-pub(super) struct Export {
-    target: Target<Storage>,
-    nqn: Nqn,
-    hosts: BTreeSet<String>,
-    state: AnaState,
-    lba: LbaSize,
-    storage: Storage,
+/// The volumes exported by this node. Calls for one volume must not overlap.
+pub(super) struct Exports {
+    pub(super) target: Target<Storage>,
+    pub(super) exported: RefCell<BTreeMap<Nqn, (VolumeId, Storage, Export)>>,
+}
+
+fn nqn(volume: VolumeId) -> Result<Nqn, ChangeError> {
+    // Cannot fail: the generated NQN contains only valid characters.
+    Nqn::parse(&subsystem(volume)).map_err(|_| ChangeError::Stopped)
+}
+
+fn ana_state(export: &Export) -> AnaState {
+    if export.is_primary { AnaState::Optimized } else { AnaState::Inaccessible }
 }
 
 fn lba(size: BlockSize) -> LbaSize {
@@ -47,74 +52,51 @@ pub(super) fn host_access(hosts: &BTreeSet<String>) -> HostAccess {
     }
 }
 
-impl Export {
-    /// Exports a volume, initially in the ANA inaccessible state.
-    pub(super) async fn create(
-        target: Target<Storage>,
-        (id, volume): (VolumeId, &Volume),
-        handle: VolumeHandle,
-    ) -> Result<Self, ChangeError> {
-        // Cannot fail: the generated NQN contains only valid characters.
-        let nqn = Nqn::parse(&subsystem(id)).map_err(|_| ChangeError::Stopped)?;
-        let (hosts, state, lba) = (volume.hosts.clone(), AnaState::Inaccessible, lba(volume.block_size));
-        let new = NewSubsystem {
-            nqn: nqn.clone(),
-            serial: identity::serial(&nqn),
-            model: MODEL.to_owned(),
-            hosts: host_access(&hosts),
-        };
-        target.add_subsystem(new).await?;
-        let namespace = NewNamespace {
-            nsid: NSID,
-            uuid: id.0,
-            nguid: identity::nguid(id.0),
-            lba,
-            blocks: None,
-            ana_state: state,
-        };
-        let storage = Storage::from_volume(handle);
-        if let Err(error) = target.add_namespace(&nqn, namespace, storage.clone()).await {
-            target.remove_subsystem(&nqn).await?;
+impl Exports {
+    pub(super) async fn apply(&self, id: VolumeId, export: &Export) -> Result<(), ChangeError> {
+        let nqn = nqn(id)?;
+        let current = self.exported.borrow().get(&nqn).cloned();
+        let Some((_, storage, current)) = current else { return self.create(id, nqn, export).await };
+        if current.hosts != export.hosts {
+            self.target.set_hosts(&nqn, host_access(&export.hosts)).await?;
+        }
+        if current.bytes != export.bytes {
+            storage.set_bytes(export.bytes);
+            self.target.resize_namespace(&nqn, NSID, export.bytes >> lba(export.block_size).shift()).await?;
+        }
+        if current.is_primary != export.is_primary {
+            self.target.set_ana_state(&nqn, NSID, ana_state(export)).await?;
+        }
+        self.exported.borrow_mut().insert(nqn, (id, storage, export.clone()));
+        Ok(())
+    }
+
+    async fn create(&self, id: VolumeId, nqn: Nqn, export: &Export) -> Result<(), ChangeError> {
+        let (serial, model, hosts) = (identity::serial(&nqn), MODEL.to_owned(), host_access(&export.hosts));
+        self.target.add_subsystem(NewSubsystem { nqn: nqn.clone(), serial, model, hosts }).await?;
+        let (nguid, lba, ana_state) = (identity::nguid(id.0), lba(export.block_size), ana_state(export));
+        let namespace = NewNamespace { nsid: NSID, uuid: id.0, nguid, lba, blocks: None, ana_state };
+        let storage = Storage::from_volume(id.0, export.bytes);
+        if let Err(error) = self.target.add_namespace(&nqn, namespace, storage.clone()).await {
+            self.target.remove_subsystem(&nqn).await?;
             return Err(error);
         }
-        Ok(Self { target, nqn, hosts, state, lba, storage })
+        self.exported.borrow_mut().insert(nqn, (id, storage, export.clone()));
+        Ok(())
     }
 
-    /// Returns the subsystem NQN.
-    pub(super) fn nqn(&self) -> &Nqn {
-        &self.nqn
-    }
-
-    /// Sets the ANA state to optimized on the primary and inaccessible otherwise.
-    pub(super) async fn set_optimized(&mut self, is_primary: bool) -> Result<(), ChangeError> {
-        let state = if is_primary { AnaState::Optimized } else { AnaState::Inaccessible };
-        if self.state != state {
-            self.target.set_ana_state(&self.nqn, NSID, state).await?;
-            self.state = state;
+    pub(super) async fn remove(&self, id: VolumeId) -> Result<(), ChangeError> {
+        let nqn = nqn(id)?;
+        if self.exported.borrow().contains_key(&nqn) {
+            self.target.remove_subsystem(&nqn).await?;
+            self.exported.borrow_mut().remove(&nqn);
         }
         Ok(())
     }
 
-    /// Updates the namespace size. Returns whether it changed.
-    pub(super) async fn resize(&mut self, bytes: u64) -> Result<bool, ChangeError> {
-        let changed = self.storage.set_bytes(bytes) != bytes;
-        if changed {
-            self.target.resize_namespace(&self.nqn, NSID, bytes >> self.lba.shift()).await?;
-        }
-        Ok(changed)
-    }
-
-    /// Updates the subsystem's allowed hosts.
-    pub(super) async fn set_hosts(&mut self, hosts: &BTreeSet<String>) -> Result<(), ChangeError> {
-        if self.hosts != *hosts {
-            self.target.set_hosts(&self.nqn, host_access(hosts)).await?;
-            self.hosts.clone_from(hosts);
-        }
-        Ok(())
-    }
-
-    /// Removes the subsystem from this node.
-    pub(super) async fn remove(self) -> Result<(), ChangeError> {
-        self.target.remove_subsystem(&self.nqn).await
+    /// Returns the volumes that have a connected host.
+    pub(super) async fn connected(&self) -> BTreeSet<VolumeId> {
+        let connected = self.target.connected().await.unwrap_or_default();
+        connected.iter().filter_map(|(nqn, _)| Some(self.exported.borrow().get(nqn)?.0)).collect()
     }
 }

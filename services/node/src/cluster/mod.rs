@@ -1,51 +1,55 @@
-//! The node's cluster integration: its control plane member, node registration and volume reconciliation.
+//! Starts and connects the storage engine, the control plane member, the agent and the API servers.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `reconciler` | drives local volumes to the state in the control plane |
+//! | `environment` | the agent's access to the control plane, peers and the target |
+//! | `status` | cluster-wide summary for metrics |
 //! | `discovery` | discovery log entries for other nodes' portals |
 //! | `exports` | NVMe subsystems and ANA state of cluster volumes |
 //! | `replica_service` | gRPC service called by other nodes |
 
 pub(crate) mod discovery;
+mod environment;
 mod exports;
-mod reconciler;
 mod replica_service;
+pub mod status;
 
+use std::collections::BTreeMap;
+use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
-use std::sync::{Arc, OnceLock, Weak};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_agent::{Agent, AgentHandle, NodeInfo};
 use ashlar_control::raft::StorageFailure;
 use ashlar_control_server::api::RequestOrigin;
-use ashlar_control_server::auth::{TlsConnection, TlsRoutes, accept_tls};
+use ashlar_control_server::auth::{TlsRoutes, accept_tls};
+use ashlar_control_server::data_links::Link;
 use ashlar_control_server::listener::{Acceptor, accept_loop};
-use ashlar_control_server::{ControlPlane, DynStorage, NodeInventory, Settings, api};
+use ashlar_control_server::{ControlPlane, DynStorage, Settings, api};
 use ashlar_control_store::RocksStorage;
 use ashlar_proto::control::v1::replica_service_server::ReplicaServiceServer;
-use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::device_service_server::DeviceServiceServer;
+use ashlar_reactor::world::{AnyDevice, MemoryDisk};
+use ashlar_reactor::{CoreId, CoresHandle};
 use ashlar_target::Target;
-use parking_lot::{Mutex, MutexGuard};
+use ashlar_volume::{Engine, EngineError, EngineSettings, MissingDevices, PoolSettings};
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::task::JoinSet;
-use tonic::Code;
-use uuid::Uuid;
+use tokio::sync::mpsc;
 
-use self::reconciler::{CONCURRENT_OPENS_MAX, PrimaryEpochs, Reconciler};
+use self::environment::NodeEnvironment;
+use self::exports::Exports;
 use self::replica_service::ReplicaApi;
-use crate::api::{DeviceApi, with_member_auth};
-use crate::config::{ClusterSettings, Name};
+use crate::api::{DeviceApi, RequestMetrics, with_member_auth};
+use crate::config::{ClusterSettings, Config, DeviceSource, Name};
+use crate::platform::{NodePlatform, PeerConnector, accept_link, current_core, devices};
+use crate::state_directory::{DirectoryError, StateDirectory};
 use crate::storage::Storage;
-use crate::volumes::{ClusterVolumes, Engine};
 
 /// Subdirectory of the state directory that holds control plane data.
 pub(crate) const CONTROL_DIRECTORY: &str = "control";
-
-/// Interval for checking whether the node's registration needs updating.
-const REGISTER_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum number of replication connections waiting to be handed to a data core.
 const LINK_BACKLOG: usize = 64;
@@ -53,260 +57,186 @@ const LINK_BACKLOG: usize = 64;
 /// Maximum number of connections queued for the TLS handshake, and for the management API.
 const CLIENT_BACKLOG: usize = 64;
 
-/// How long shutdown waits for volumes to switch over to other nodes.
-const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// How long startup waits for cluster volumes to be exported.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Interval for checking whether the switchover has finished.
-const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Opens a member's databases.
 pub(crate) fn open_disk(directory: &Path) -> Result<DynStorage, StorageFailure> {
     Ok(Box::new(RocksStorage::open(directory)?))
 }
 
-/// The node's cluster services and background tasks.
-#[derive(Debug)]
-pub struct Cluster {
-    plane: Arc<ControlPlane>,
-    listen_address: SocketAddr,
-    /// Instance ID, unique to this process.
-    instance: Uuid,
-    cluster_volumes: Option<ClusterVolumes>,
-    /// Volumes that are open on this node as primary.
-    primaries: Arc<PrimaryEpochs>,
-    /// The NVMe-oF target, set when the reconciler starts.
-    target: Arc<OnceLock<Target<Storage>>>,
-    /// Incoming management API connections, until the API server takes the receiver.
-    api_connections: Mutex<Option<mpsc::Receiver<TlsConnection>>>,
-    /// Background tasks, aborted at shutdown.
-    tasks: Mutex<JoinSet<()>>,
+/// Error starting the node's cluster services.
+#[derive(Debug, thiserror::Error)]
+pub enum ClusterError {
+    /// The state directory is unusable.
+    #[error(transparent)]
+    Directory(#[from] DirectoryError),
+    /// The data cores have stopped.
+    #[error("data core error: {0}")]
+    Cores(#[from] ashlar_reactor::Error),
+    /// An in-memory device could not be formatted.
+    #[error("failed to create in-memory device: {0}")]
+    MemoryDevice(#[source] io::Error),
+    /// The storage engine failed to start.
+    #[error("failed to start storage engine: {0}")]
+    Engine(#[from] EngineError),
+    /// The cluster address could not be bound.
+    #[error("failed to listen on {0} for cluster traffic: {1}; change [cluster] listen")]
+    Listen(SocketAddr, #[source] io::Error),
+    /// The management API socket could not be created in this directory.
+    #[error("failed to create the management API socket in {}: {}", .0.display(), .1)]
+    Socket(PathBuf, #[source] io::Error),
 }
 
-impl Cluster {
-    /// Binds the cluster port and starts the control plane member, if the node has joined a cluster.
-    ///
-    /// # Errors
-    /// Fails if the address cannot be bound.
-    pub async fn start(
-        settings: &ClusterSettings,
-        (state, rebuild_after): (&Path, Option<Duration>),
-        engine: Option<&Arc<Engine>>,
-    ) -> std::io::Result<Self> {
-        let listener = TcpListener::bind(settings.listen).await?;
-        let listen_address = listener.local_addr()?;
-        let address = settings.advertise.clone().unwrap_or_else(|| listen_address.to_string());
-        let directory = state.join(CONTROL_DIRECTORY);
-        let (name, node) = (node_name(Some(settings)), engine.and_then(|engine| engine.node()));
-        let data = settings.data;
-        let settings = Settings { directory, address, name, node, rebuild_after, open: open_disk };
-        let plane = ControlPlane::start(settings).await;
-        let instance = Uuid::new_v4();
-        let cluster_volumes = engine
-            .map(|engine| ClusterVolumes::new(Arc::clone(engine), Arc::clone(&plane), (instance, data)));
-        let (primaries, target) = (Arc::<PrimaryEpochs>::default(), Arc::default());
-        let replica_service = cluster_volumes.clone().map(|cluster_volumes| ReplicaApi {
-            plane: Arc::clone(&plane),
-            cluster_volumes,
-            primaries: Arc::clone(&primaries),
-            target: Arc::clone(&target),
-        });
-        let (links, mut incoming_links) = mpsc::channel(LINK_BACKLOG);
-        let devices =
-            engine.cloned().zip(cluster_volumes.clone()).map(|(engine, cluster_volumes)| DeviceApi {
-                engine,
-                cluster: Some((Arc::clone(&plane), cluster_volumes)),
-                origin: RequestOrigin::Network,
-            });
-        let mut routes = api::peer_routes(&plane);
-        if let (Some(devices), Some(replica_service)) = (devices, replica_service) {
-            routes.add_service(DeviceServiceServer::new(devices));
-            routes.add_service(ReplicaServiceServer::new(replica_service));
-        }
-        let routes = routes.routes();
-        let (secured, incoming_tls) = mpsc::channel(CLIENT_BACKLOG);
-        let ((member, members), (client, api_connections)) =
-            (mpsc::channel(1), mpsc::channel(CLIENT_BACKLOG));
-        let handlers = TlsRoutes { members: member, clients: client, links: links.clone() };
-        tokio::spawn(accept_loop(listener, Acceptor { links, link_security: data, tls: secured }));
-        tokio::spawn(accept_tls(Arc::clone(&plane), incoming_tls, handlers));
-        tokio::spawn(api::serve(with_member_auth(routes), members));
-        let mut tasks = JoinSet::new();
-        if let Some(cluster_volumes) = cluster_volumes.clone() {
-            tasks.spawn(async move {
-                while let Some(link) = incoming_links.recv().await {
-                    cluster_volumes.accept_link(link).await;
+/// The node's cluster services. Must be used inside a tokio `LocalSet`.
+pub(crate) struct Cluster {
+    pub(crate) plane: Arc<ControlPlane>,
+    pub(crate) handle: AgentHandle,
+    pub(crate) listen_address: SocketAddr,
+    agent: Rc<Agent<NodeEnvironment>>,
+}
+
+async fn start_engine(
+    config: &Config,
+
+    (cores, connector): (&CoresHandle, &PeerConnector),
+    missing_devices: MissingDevices,
+) -> Result<Rc<Engine<NodePlatform>>, ClusterError> {
+    let database =
+        StateDirectory::lock(&config.state_directory)?.open_database().map_err(EngineError::from)?;
+    let (mut pools, mut memory_devices) = (BTreeMap::new(), BTreeMap::new());
+    for (name, sources) in &config.pools {
+        let mut pool =
+            PoolSettings { class: config.classes.get(name).map(Name::to_string), devices: Vec::new() };
+        for (index, source) in sources.iter().enumerate() {
+            pool.devices.push(match source {
+                DeviceSource::Path(path) => path.clone(),
+                // After a restart, this looks like a replaced device and is rebuilt.
+                DeviceSource::Memory { bytes } => {
+                    let device = AnyDevice::Memory(MemoryDisk::new(bytes / ashlar_io::BLOCK_BYTES as u64));
+                    devices::format_unowned(cores, device.clone())
+                        .await
+                        .map_err(ClusterError::MemoryDevice)?;
+                    let path = PathBuf::from(format!("memory:{name}/{index}"));
+                    memory_devices.insert(path.clone(), device);
+                    path
                 }
             });
         }
-        let (api_connections, tasks) = (Mutex::new(Some(api_connections)), Mutex::new(tasks));
-        Ok(Self {
-            plane,
-            listen_address,
-            instance,
-            cluster_volumes,
-            primaries,
-            target,
-            api_connections,
-            tasks,
+        pools.insert(name.to_string(), pool);
+    }
+    let platform = NodePlatform::start(cores.clone(), connector, memory_devices).await?;
+    let settings =
+        EngineSettings { pools, scrub: config.scrub, rebuild_after: config.rebuild_after, missing_devices };
+    let on_rollback =
+        || ashlar_control_server::mark_rolled_back(&config.state_directory.join(CONTROL_DIRECTORY));
+    Ok(Engine::start(platform, database, settings, on_rollback).await?)
+}
+
+/// Passes incoming replication connections to their destination cores.
+async fn route_links(cores: CoresHandle, mut links: mpsc::Receiver<Link>) {
+    while let Some(Link { core, stream, keys, slot }) = links.recv().await {
+        // If the core does not exist or cannot take the connection, it is closed and the peer dials again.
+        drop(cores.run_on(CoreId(core), move || async move {
+            if let (Some(core), Ok(link)) = (current_core(), accept_link(stream.into(), keys)) {
+                core.serve(link).await;
+            }
+            drop(slot);
+        }));
+    }
+}
+
+impl Cluster {
+    /// Starts all services. The control plane member runs only if the node has joined a cluster.
+    pub(crate) async fn start(
+        (config, settings): (&Config, &ClusterSettings),
+        (cores, target): (CoresHandle, &Target<Storage>),
+        missing_devices: MissingDevices,
+        request_metrics: RequestMetrics,
+    ) -> Result<Self, ClusterError> {
+        let connector = PeerConnector::new(settings.data);
+        let engine = start_engine(config, (&cores, &connector), missing_devices).await?;
+        let listen_error = |error| ClusterError::Listen(settings.listen, error);
+        let listener = TcpListener::bind(settings.listen).await.map_err(listen_error)?;
+        let listen_address = listener.local_addr().map_err(listen_error)?;
+        let plane = ControlPlane::start(Settings {
+            directory: config.state_directory.join(CONTROL_DIRECTORY),
+            address: settings.advertise.clone().unwrap_or_else(|| listen_address.to_string()),
+            name: node_name(Some(settings)),
+            node: Some(engine.node()),
+            rebuild_after: config.rebuild_after,
+            open: open_disk,
         })
+        .await;
+        connector.set_plane(&plane);
+        engine.spawn(discovery::run(Arc::clone(&plane), target.clone()));
+        let exports = Exports { target: target.clone(), exported: Default::default() };
+        let agent = Agent::start(engine, NodeEnvironment { plane: Arc::clone(&plane), exports });
+        let cluster = Self { plane, handle: AgentHandle::new(&agent), listen_address, agent };
+        let socket = crate::api::listen(&config.state_directory)
+            .map_err(|error| ClusterError::Socket(config.state_directory.clone(), error))?;
+        let (links, incoming_links) = mpsc::channel(LINK_BACKLOG);
+        let (tls, incoming_tls) = mpsc::channel(CLIENT_BACKLOG);
+        let (members, incoming_members) = mpsc::channel(1);
+        let (clients, incoming_clients) = mpsc::channel(CLIENT_BACKLOG);
+        let (plane, agent) = (|| Arc::clone(&cluster.plane), || cluster.handle.clone());
+        let mut routes = api::peer_routes(&cluster.plane);
+        routes.add_service(DeviceServiceServer::new(DeviceApi {
+            plane: plane(),
+            agent: agent(),
+            origin: RequestOrigin::Network,
+        }));
+        routes.add_service(ReplicaServiceServer::new(ReplicaApi {
+            plane: plane(),
+            agent: agent(),
+            target: target.clone(),
+        }));
+        tokio::spawn(accept_tls(plane(), incoming_tls, TlsRoutes { members, clients, links: links.clone() }));
+        tokio::spawn(accept_loop(listener, Acceptor { links, link_security: settings.data, tls }));
+        tokio::spawn(route_links(cores, incoming_links));
+        tokio::spawn(api::serve(with_member_auth(routes.routes()), incoming_members));
+        tokio::spawn(crate::api::serve(
+            (socket, incoming_clients),
+            request_metrics,
+            plane(),
+            agent(),
+            target.clone(),
+        ));
+        Ok(cluster)
     }
 
-    /// Starts reconciliation and waits until the known volumes are exported. A host that connected earlier would be
-    /// rejected with an unknown subsystem and would not retry (NVME N12).
-    pub async fn start_reconciler(&self, target: &Target<Storage>) {
-        // A process has only one target, so this is set once.
-        let _ = self.target.set(target.clone());
-        self.tasks().spawn(discovery::run(Arc::clone(&self.plane), target.clone()));
-        let Some(cluster_volumes) = self.cluster_volumes.clone() else { return };
-        if !self.plane.is_unjoined() || cluster_volumes.has_replicas() {
-            // Local replicas imply pending exports, even if the member failed to start or lost its directory.
-            set_exports_incomplete(target, true).await;
+    /// Waits until the known volumes are exported. If that takes too long, the target has hosts retry connections to
+    /// unknown subsystems until it is done (NVME N12).
+    pub(crate) async fn wait_until_exported(&self, target: &Target<Storage>) {
+        let (agent, target) = (Rc::clone(&self.agent), target.clone());
+        // Local replicas imply pending exports, even if the member failed to start or lost its directory.
+        if self.plane.is_unjoined() && agent.engine().state().is_ok_and(|state| state.replicas.is_empty()) {
+            return;
         }
-        let (ready, mut is_ready) = watch::channel(false);
-        let (plane, primaries) = (Arc::clone(&self.plane), Arc::clone(&self.primaries));
-        let reconciler = Reconciler {
-            plane,
-            cluster_volumes,
-            target: target.clone(),
-            primaries,
-            in_use: Arc::default(),
-            missing: Arc::default(),
-            connected_subsystems: Arc::default(),
-            open_permits: Arc::new(Semaphore::new(CONCURRENT_OPENS_MAX)),
-            exported: Arc::default(),
-        };
-        self.tasks().spawn(reconciler::run(reconciler, ready));
-        let (mut all_exported, exports) = (is_ready.clone(), target.clone());
-        self.tasks().spawn(async move {
-            if all_exported.wait_for(|is_ready| *is_ready).await.is_ok() {
-                set_exports_incomplete(&exports, false).await;
-            }
+        // These calls fail only if the target is shutting down.
+        let _ = target.set_incomplete(true).await;
+        self.agent.engine().spawn(async move {
+            agent.wait_until_exported().await;
+            let _ = target.set_incomplete(false).await;
         });
         if self.plane.identity().is_some()
-            && tokio::time::timeout(EXPORT_TIMEOUT, is_ready.wait_for(|is_ready| *is_ready)).await.is_err()
+            && tokio::time::timeout(EXPORT_TIMEOUT, self.agent.wait_until_exported()).await.is_err()
         {
             tracing::warn!("accepting host connections before all cluster volumes are exported");
         }
     }
 
-    fn tasks(&self) -> MutexGuard<'_, JoinSet<()>> {
-        self.tasks.lock()
-    }
-
-    /// Returns the control plane handle.
-    pub fn plane(&self) -> Arc<ControlPlane> {
-        Arc::clone(&self.plane)
-    }
-
-    /// Takes the receiver of network management API connections. Later calls return `None`.
-    pub fn take_api_connections(&self) -> Option<mpsc::Receiver<TlsConnection>> {
-        self.api_connections.lock().take()
-    }
-
-    /// Returns the cluster volume interface, if this node has pools.
-    pub fn cluster_volumes(&self) -> Option<ClusterVolumes> {
-        self.cluster_volumes.clone()
-    }
-
-    /// Returns the bound cluster address.
-    pub fn listen_address(&self) -> SocketAddr {
-        self.listen_address
-    }
-
-    /// Spawns a task that keeps this node's addresses, pools and devices registered with the control plane.
-    pub fn start_registration(
-        &self,
-        settings: &ClusterSettings,
-        engine: Option<&Arc<Engine>>,
-        portals: &[SocketAddr],
-    ) {
-        let info = StaticNodeInfo {
-            instance: self.instance,
-            name: node_name(Some(settings)),
-            addresses: portals.iter().map(SocketAddr::to_string).collect(),
-            topology: settings.topology.clone(),
-        };
-        tokio::spawn(register_periodically(Arc::downgrade(&self.plane), engine.map(Arc::downgrade), info));
-    }
-
-    async fn switch_over(&self) {
-        let Some(cluster_volumes) = &self.cluster_volumes else { return };
-        let (Ok(primary), Ok(reachable)) =
-            (cluster_volumes.as_primary(), cluster_volumes.reachable_replica_nodes().await)
-        else {
-            return;
-        };
-        let primary_count = self.primaries.count();
-        let Ok(moved) = self.plane.switch_over_all(primary, reachable).await else { return };
-        while self.primaries.count() > primary_count.saturating_sub(moved) {
-            tokio::time::sleep(SWITCHOVER_POLL_INTERVAL).await;
-        }
+    /// Starts registering this node and its portals with the control plane.
+    pub(crate) fn start_registration(&self, settings: &ClusterSettings, portals: &[SocketAddr]) {
+        let (name, addresses) =
+            (node_name(Some(settings)), portals.iter().map(SocketAddr::to_string).collect());
+        self.agent.start_registration(NodeInfo { name, addresses, topology: settings.topology.clone() });
     }
 
     /// Switches this node's volumes over to other primaries, then stops the control plane member.
-    pub async fn stop(&self) {
-        if self.primaries.count() > 0
-            && tokio::time::timeout(SWITCHOVER_TIMEOUT, self.switch_over()).await.is_err()
-        {
-            tracing::warn!("switchover timed out; remaining volumes will fail over");
-        }
-        let tasks = std::mem::take(&mut *self.tasks());
-        drop(tasks);
+    pub(crate) async fn stop(&self) {
+        self.agent.stop().await;
         self.plane.stop().await;
-    }
-}
-
-async fn set_exports_incomplete(target: &Target<Storage>, is_incomplete: bool) {
-    if let Err(error) = target.set_incomplete(is_incomplete).await {
-        // The target is shutting down.
-        tracing::debug!(%error, "failed to update the target's pending-exports flag");
-    }
-}
-
-/// Registration fields that are constant for the life of the process.
-struct StaticNodeInfo {
-    instance: Uuid,
-    name: String,
-    addresses: Vec<String>,
-    topology: std::collections::BTreeMap<String, String>,
-}
-
-async fn register_periodically(
-    plane: Weak<ControlPlane>,
-    engine: Option<Weak<Engine>>,
-    info: StaticNodeInfo,
-) {
-    let mut last_rejection = None;
-    loop {
-        tokio::time::sleep(REGISTER_INTERVAL).await;
-        let Some(plane) = plane.upgrade() else { return };
-        let (id, pools, devices) = match &engine {
-            None => (None, Vec::new(), Vec::new()),
-            Some(engine) => {
-                let Some(engine) = engine.upgrade() else { return };
-                let Ok((id, pools, devices)) = engine.inventory().await else { continue };
-                (Some(id), pools, devices)
-            }
-        };
-        let StaticNodeInfo { instance, ref name, ref addresses, ref topology } = info;
-        let (name, addresses, topology) = (name.clone(), addresses.clone(), topology.clone());
-        let registration = NodeInventory { id, instance, name, addresses, topology, pools, devices };
-        let rejection = plane.register(&registration).await.err();
-        // Failures are expected outside a cluster or without a quorum, so log only rejections.
-        let rejection = rejection.filter(|status| {
-            status.code() == Code::FailedPrecondition
-                && Reason::from_status(status) != Some(Reason::NotInCluster)
-        });
-        let rejection = rejection.map(|status| status.message().to_owned());
-        if rejection != last_rejection {
-            if let Some(reason) = &rejection {
-                tracing::warn!(reason, "control plane rejected node registration");
-            }
-            last_rejection = rejection;
-        }
     }
 }
 

@@ -1,8 +1,9 @@
 //! `ReplicaService`: requests from other nodes to open replicas, report volume status and confirm revocations.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
+use ashlar_agent::AgentHandle;
 use ashlar_control::ids::VolumeId;
 use ashlar_control_server::ControlPlane;
 use ashlar_control_server::volumes::subsystem;
@@ -17,19 +18,15 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
-use super::reconciler::PrimaryEpochs;
 use crate::api;
 use crate::storage::Storage;
-use crate::volumes::ClusterVolumes;
 
 /// Implementation of `ReplicaService`.
 #[derive(Clone)]
 pub(super) struct ReplicaApi {
     pub(super) plane: Arc<ControlPlane>,
-    pub(super) cluster_volumes: ClusterVolumes,
-    pub(super) primaries: Arc<PrimaryEpochs>,
-    /// The NVMe-oF target, set when the reconciler starts.
-    pub(super) target: Arc<OnceLock<ashlar_target::Target<Storage>>>,
+    pub(super) agent: AgentHandle,
+    pub(super) target: ashlar_target::Target<Storage>,
 }
 
 impl ReplicaApi {
@@ -47,11 +44,11 @@ impl ReplicaApi {
         epoch: u32,
         host: &Nqn,
     ) -> Option<&'static str> {
-        if self.primaries.epoch(volume) != Some(epoch) {
+        if self.agent.open_epoch(volume).await != Some(epoch) {
             return Some("the primary has not opened the volume yet");
         }
-        let (Some(target), Ok(exported)) = (self.target.get(), Nqn::parse(&subsystem(volume))) else {
-            return Some("the node is starting");
+        let (target, Ok(exported)) = (&self.target, Nqn::parse(&subsystem(volume))) else {
+            return Some("the volume has an invalid NQN");
         };
         let inventory = target.inventory();
         if inventory.subsystems.get(&exported).is_none_or(|exported| exported.hosts.allows(host)) {
@@ -71,7 +68,7 @@ impl ReplicaService for ReplicaApi {
         self.authorize(request.metadata()).await?;
         let volume = Uuid::parse_str(&request.get_ref().volume);
         let volume = volume.map_err(|_| Reason::InvalidField.status("invalid volume: expected a UUID"))?;
-        let locations = self.cluster_volumes.open_replicas(volume).await;
+        let locations = self.agent.open_replicas(VolumeId(volume)).await;
         let locations = locations.map_err(|error| Reason::NotReady.status(error.to_string()))?;
         let shard = |((segment, replica, shard), core): ((u32, ashlar_replication::ReplicaId, u32), u16)| {
             ShardLocation { segment, replica: replica.to_string(), shard, core: core.into() }
@@ -85,11 +82,10 @@ impl ReplicaService for ReplicaApi {
     ) -> Result<Response<DescribeResponse>, Status> {
         self.authorize(request.metadata()).await?;
         let requested: BTreeSet<String> = request.into_inner().volumes.into_iter().collect();
-        let volumes = self.cluster_volumes.volumes().await;
+        let volumes = self.agent.volume_statuses().await;
         let volumes = volumes.map_err(|error| Reason::NotReady.status(error.to_string()))?;
         let volumes = volumes.into_iter().filter(|volume| requested.contains(&volume.id)).collect();
-        let target = self.target.get().ok_or_else(|| Reason::NotReady.status("the node is starting"))?;
-        Ok(Response::new(DescribeResponse { volumes: api::with_usage(volumes, target).await }))
+        Ok(Response::new(DescribeResponse { volumes: api::with_usage(volumes, &self.target).await }))
     }
 
     async fn confirm_revoked(

@@ -6,7 +6,7 @@
 //! | `source` | from a place in the text to its line and key |
 //! | `error` | what is wrong with a file |
 //! | `check` | the rules |
-//! | `cores`, `portals`, `subsystems`, `backend`, `pools`, `volumes`, `scrub`, `cluster` | those of one table each |
+//! | `cores`, `portals`, `subsystems`, `backend`, `pools`, `scrub`, `cluster` | those of one table each |
 //! | [`identity`] | what follows from an NQN when the file does not say it |
 //!
 //! `docs/configuration.md` describes every key.
@@ -33,6 +33,8 @@ pub mod identity;
 pub mod machine;
 mod name;
 mod pools;
+#[cfg(test)]
+mod pools_tests;
 mod portals;
 mod scrub;
 mod source_map;
@@ -41,12 +43,10 @@ mod subsystems;
 mod tests;
 mod traces;
 mod validation;
-mod volumes;
-#[cfg(test)]
-mod volumes_tests;
 
+pub use ashlar_volume::ScrubSettings;
 pub(crate) use cluster::check_topology;
-pub use document::{FailureDomain, LogFormat, LogLevel};
+pub use document::{LogFormat, LogLevel};
 pub use error::{ConfigError, Problem};
 pub use machine::Machine;
 pub use name::Name;
@@ -82,18 +82,16 @@ pub struct Config {
     pub traces: Option<TraceSettings>,
     /// NVMe/TCP portals. Never empty.
     pub portals: Vec<PortalSettings>,
-    /// Subsystems by NQN, including those of standalone volumes.
+    /// Static subsystems by NQN.
     pub subsystems: BTreeMap<Nqn, SubsystemSettings>,
     /// Directory for persistent node state.
     pub state_directory: PathBuf,
-    /// Cluster settings, or `None` for a standalone node.
+    /// Cluster settings, or `None` if the node serves only static namespaces.
     pub cluster: Option<ClusterSettings>,
     /// Devices by pool name. Every pool has at least one.
     pub pools: BTreeMap<Name, Vec<DeviceSource>>,
     /// Device class by pool name, for pools that set one.
     pub classes: BTreeMap<Name, Name>,
-    /// Standalone volumes by name.
-    pub volumes: BTreeMap<Name, VolumeSettings>,
     /// Scrub settings, or `None` if disabled.
     pub scrub: Option<ScrubSettings>,
     /// Delay before a missing device's data is rebuilt elsewhere, or `None` if disabled.
@@ -124,15 +122,6 @@ pub struct ClusterSettings {
     pub topology: BTreeMap<String, String>,
 }
 
-/// `[scrub]`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ScrubSettings {
-    /// Maximum scrub read rate in bytes per second, across all of the node's volumes.
-    pub bytes_per_s: u64,
-    /// Time between the starts of consecutive passes over a volume. Zero scrubs continuously.
-    pub interval: Duration,
-}
-
 /// Location of a `[[device]]`. The device's identity comes from its superblock.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DeviceSource {
@@ -143,27 +132,6 @@ pub enum DeviceSource {
         /// Size in bytes.
         bytes: u64,
     },
-}
-
-/// One `[[volume]]`; its name is the key in [`Config::volumes`]. It is served as namespace 1 of a subsystem of its
-/// own in [`Config::subsystems`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VolumeSettings {
-    /// Size in bytes, a nonzero multiple of 4 KiB.
-    pub bytes: u64,
-    /// Replica placement.
-    pub replicas: Replicas,
-    /// Failure domain for replica placement.
-    pub failure_domain: FailureDomain,
-}
-
-/// Replica placement of a standalone volume.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Replicas {
-    /// One replica in each of these pools (1 to 3).
-    Pools(Vec<Name>),
-    /// This many replicas (1 to 3), in pools selected at creation.
-    Count(usize),
 }
 
 /// `[cores]` and `[buffers]`.
@@ -244,13 +212,6 @@ pub enum BackendSettings {
         extent: RawExtent,
         /// Whether I/O goes through the kernel's page cache.
         page_cache: PageCache,
-    },
-    /// A volume on this node's pools.
-    Volume {
-        /// Key in [`Config::volumes`].
-        name: Name,
-        /// Size in bytes.
-        bytes: u64,
     },
 }
 

@@ -12,7 +12,6 @@ use uuid::Uuid;
 
 use super::document::{NamespaceTable, SubsystemTable};
 use super::validation::Validator;
-use super::volumes::Export;
 use super::{BackendSettings, NamespaceSettings, SubsystemSettings, backend, identity};
 
 /// Default model number.
@@ -34,7 +33,6 @@ struct UniqueValues {
 pub(super) fn settings(
     validator: &mut Validator<'_>,
     tables: &[Spanned<SubsystemTable>],
-    volumes: Vec<Export>,
 ) -> BTreeMap<Nqn, SubsystemSettings> {
     let mut seen = UniqueValues::default();
     let mut spans: BTreeMap<Nqn, Range<usize>> = BTreeMap::new();
@@ -45,13 +43,6 @@ pub(super) fn settings(
         let nqn = name(validator, &table.nqn, &mut spans);
         let subsystem = subsystem(validator, nqn.as_ref(), table, &mut seen);
         subsystems.extend(nqn.map(|nqn| (nqn, subsystem)));
-    }
-    for Export { nqn, span, subsystem } in volumes {
-        claim_nqn(validator, &nqn, span.clone(), &mut spans);
-        for namespace in subsystem.namespaces.values() {
-            claim_uuid(validator, namespace.uuid, span.clone(), &mut seen);
-        }
-        subsystems.insert(nqn, subsystem);
     }
     subsystems
 }
@@ -115,7 +106,7 @@ fn subsystem(
 }
 
 /// Returns a subsystem's serial and model number, applying defaults.
-pub(super) fn identification(
+fn identification(
     validator: &mut Validator<'_>,
     nqn: Option<&Nqn>,
     serial: Option<&Spanned<String>>,
@@ -149,7 +140,7 @@ fn printable(validator: &mut Validator<'_>, text: &Spanned<String>, bytes_max: u
 }
 
 /// Validates `hosts` and `allow_any_host`.
-pub(super) fn hosts(
+fn hosts(
     validator: &mut Validator<'_>,
     listed: &[Spanned<String>],
     any: Option<&Spanned<bool>>,
@@ -201,7 +192,7 @@ fn namespace(
 }
 
 /// Validates a namespace's logical block size.
-pub(super) fn block_size(validator: &mut Validator<'_>, size: Option<&Spanned<i64>>) -> Option<LbaSize> {
+fn block_size(validator: &mut Validator<'_>, size: Option<&Spanned<i64>>) -> Option<LbaSize> {
     let Some(size) = size else { return Some(LbaSize::B4096) };
     match size.get_ref() {
         4096 => Some(LbaSize::B4096),
@@ -213,7 +204,7 @@ pub(super) fn block_size(validator: &mut Validator<'_>, size: Option<&Spanned<i6
     }
 }
 
-pub(super) fn uuid(validator: &mut Validator<'_>, text: &Spanned<String>) -> Option<Uuid> {
+fn uuid(validator: &mut Validator<'_>, text: &Spanned<String>) -> Option<Uuid> {
     let parsed = Uuid::parse_str(text.get_ref()).ok().filter(|uuid| !uuid.is_nil());
     if parsed.is_none() {
         let message = format!(

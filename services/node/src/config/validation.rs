@@ -9,7 +9,6 @@ use super::document::{Document, PortalTable};
 use super::source_map::SourceMap;
 use super::{
     Config, LogSettings, METRICS_LISTEN, Machine, Problem, cluster, cores, pools, portals, scrub, subsystems,
-    volumes,
 };
 
 /// Parses and validates configuration text.
@@ -23,19 +22,17 @@ pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Prob
     let document: Document = toml::from_str(text).map_err(|error| vec![source.parse_problem(&error)])?;
     let mut validator = Validator { source, problems: Vec::new() };
     let pools = pools::settings(&mut validator, &document.pool, &document.device);
-    let (volumes, exports) = volumes::settings(&mut validator, &document.volume, &pools);
     let config = Config {
         cores: cores::settings(&mut validator, &document.cores, &document.buffers, machine),
         log: LogSettings { level: document.log.level, format: document.log.format },
         metrics: metrics(&mut validator, &document),
         traces: super::traces::settings(&mut validator, &document.traces),
         portals: portals::settings(&mut validator, &document.portal),
-        subsystems: subsystems::settings(&mut validator, &document.subsystem, exports),
+        subsystems: subsystems::settings(&mut validator, &document.subsystem),
         state_directory: pools::state_directory(&mut validator, &document.state),
         cluster: cluster::settings(&mut validator, document.cluster.as_ref(), &document.portal),
         pools,
         classes: pools::classes(&mut validator, &document.pool),
-        volumes,
         scrub: scrub::settings(&mut validator, &document.scrub),
         rebuild_after: pools::rebuild_after(&mut validator, &document.rebuild),
     };

@@ -5,7 +5,7 @@ use std::fmt;
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::encoding::{Descriptor, Labels, counter, gauges, infos};
-use crate::volumes::{ClusterStatus, NodeCount};
+use crate::cluster::status::{ClusterStatus, NodeCount};
 
 const NODE: Descriptor = Descriptor::count("node", "ID and name of this node.");
 const NODES: Descriptor = Descriptor::count("cluster_nodes", "Number of cluster nodes, by state.");

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use ashlar_volume::status::DeviceStatus;
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::encoding::{Descriptor, Labels, counters, gauges, infos};
 use super::latency;
-use crate::volumes::DeviceStatus;
 
 const POOL: Descriptor = Descriptor::count("pool", "ID and name of a pool.");
 const DEVICE: Descriptor = Descriptor::count("device", "Current or last known path of a device.");

@@ -24,6 +24,7 @@ use ashlar_control_server::metrics::MemberMetrics;
 use ashlar_reactor::CoreCounters;
 use ashlar_reactor::stages::Stages;
 use ashlar_target::target::Metrics;
+use ashlar_volume::status::{DeviceStatus, VolumeStatus};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::encoding::text::encode;
@@ -45,7 +46,7 @@ pub use exemplars::Exemplar;
 pub use node::{LastReload, NodeCounts};
 
 use crate::api::RequestCounts;
-use crate::volumes::{ClusterStatus, DeviceStatus, VolumeStatus};
+use crate::cluster::status::ClusterStatus;
 
 /// Prefix of every metric.
 const PREFIX: &str = "ashlar";

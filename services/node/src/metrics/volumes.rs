@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use ashlar_target::target::{Metrics, NamespaceMetrics};
+use ashlar_volume::status::{Health, VolumeStatus};
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::encoding::{Descriptor, Labels, counters, gauge, gauges, infos};
 use super::latency;
-use crate::volumes::{Health, VolumeStatus};
 
 const INFO: Descriptor = Descriptor::count("volume", "ID and name of a volume.");
 const SIZE: Descriptor = Descriptor::bytes("volume_size", "Provisioned size of a volume.");

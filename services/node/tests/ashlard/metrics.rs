@@ -5,8 +5,8 @@ use std::io::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_node::metrics::{Exemplar, Snapshot, render};
-use ashlar_node::volumes::VolumeStatus;
 use ashlar_target::target::{Metrics, NamespaceMetrics};
+use ashlar_volume::status::VolumeStatus;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use uuid::Uuid;

@@ -8,17 +8,16 @@ use ashlar_control::state::Pool;
 use ashlar_control_server::metrics::{MemberMetrics, RaftMetrics};
 use ashlar_io::DiskOperation;
 use ashlar_node::api::RequestCounts;
+use ashlar_node::cluster::status::{ClusterStatus, NodeCount};
 use ashlar_node::metrics::{CoreSnapshot, LastReload, NodeCounts, Snapshot};
-use ashlar_node::volumes::{
-    ClusterStatus, DeviceStatus, Health, NodeCount, ReplicaStatus, ScrubProgress, ScrubStage, VolumeStatus,
-};
 use ashlar_nvme::Status;
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_reactor::CoreCounters;
 use ashlar_reactor::latency::{BUCKETS, Histogram};
 use ashlar_reactor::stages::{Direction, Size, Stage, Stages};
-use ashlar_reactor::world::DiskCounts;
 use ashlar_target::target::{CoreMetrics, CoreQueues, Counts, Metrics, NamespaceMetrics};
+use ashlar_volume::data_core::OperationCounts;
+use ashlar_volume::status::{DeviceStatus, Health, ReplicaStatus, ScrubProgress, ScrubStage, VolumeStatus};
 use uuid::Uuid;
 
 /// An NQN that needs escaping in a label.
@@ -114,7 +113,7 @@ fn device() -> DeviceStatus {
         free_bytes: 8192,
         journal_writes: 11,
         metadata_writes: 12,
-        operations: vec![DiskCounts { operation: DiskOperation::Write, latency, failed: 2 }],
+        operations: vec![OperationCounts { operation: DiskOperation::Write, latency, failed: 2 }],
         failure: Some("I/O timed out".to_owned()),
     }
 }

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_node::state::{State, StateDirectory};
+use ashlar_node::state_directory::StateDirectory;
 use ashlar_proto::v1::DeleteVolumeRequest;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
+use ashlar_volume::state::{self, State};
 use tonic::Status;
 use uuid::Uuid;
 
@@ -24,18 +25,20 @@ fn delete(member: &Member, name: &str) -> Result<(), Status> {
 /// Loads a copy of a running node's state. Returns `None` if the files changed during the copy.
 fn load_state(member: &Member) -> Option<State> {
     let (state_dir, copy) = (member.dir.join("state"), temp_dir());
-    for file in ["state.changes", "state"] {
-        std::fs::copy(state_dir.join(file), copy.path().join(file)).ok()?;
+    let database = copy.path().join("metadata");
+    std::fs::create_dir(&database).ok()?;
+    for file in std::fs::read_dir(state_dir.join("metadata")).ok()?.flatten() {
+        std::fs::copy(file.path(), database.join(file.file_name())).ok()?;
     }
-    StateDirectory::lock(copy.path()).and_then(|copy| copy.load()).ok()?
+    state::load(&StateDirectory::lock(copy.path()).ok()?.open_database().ok()?).ok()?
 }
 
 /// Returns the volumes referenced by each non-empty table of the node state.
 fn volumes(state: &State) -> BTreeMap<&'static str, BTreeSet<Uuid>> {
     let all: [(_, BTreeSet<Uuid>); _] = [
-        ("held", state.cluster_replicas.keys().copied().collect()),
-        ("remembered", state.volume_records.keys().copied().collect()),
-        ("taken", state.takeovers.keys().copied().collect()),
+        ("replicas", state.replicas.keys().copied().collect()),
+        ("records", state.volume_records.keys().copied().collect()),
+        ("takeovers", state.takeovers.keys().copied().collect()),
         ("scrubbed", state.scrubs.keys().copied().collect()),
         ("to be freed", state.deleted.keys().copied().collect()),
     ];

@@ -1,0 +1,206 @@
+//! Adds, drains and rebuilds local devices.
+//!
+//! A missing device's data is rebuilt within its pool if possible. Otherwise, and for a working device, the device is
+//! drained: the control plane places its replicas elsewhere, and it leaves the pool once it is empty (PROTOCOL R4).
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use ashlar_control::command::ITEMS_MAX;
+use ashlar_control::ids::{DeviceId, IdGenerator, PoolId, ReplicaId, SegmentId, VolumeId};
+use ashlar_control::operator::{self, Request};
+use ashlar_control::state::State;
+use ashlar_control::{ClusterView, Command};
+use ashlar_io::Bug;
+use ashlar_volume::state::LostReplicas;
+use ashlar_volume::{EngineError, Platform};
+use uuid::Uuid;
+
+use crate::agent::Agent;
+use crate::environment::{ControlError, Environment};
+use crate::error::{AgentError, RebuildBlocker};
+
+type SegmentReplica = (SegmentId, ReplicaId);
+
+/// Checks that the rest of a pool can take the data of a missing device.
+fn check_capacity(state: &State, device: DeviceId, pool: PoolId) -> Result<(), RebuildBlocker> {
+    // The pool's remaining capacity is unknown until the device is reported missing.
+    state.devices.get(&device).filter(|device| device.is_missing).ok_or(RebuildBlocker::NotReported)?;
+    if state.undersized_pools().contains(&pool) { Err(RebuildBlocker::NoCapacity) } else { Ok(()) }
+}
+
+impl<E: Environment> Agent<E> {
+    /// Adds a formatted device to a pool, creating the pool if needed, or cancels the device's drain. In a cluster, the
+    /// device is registered on return.
+    ///
+    /// # Errors
+    /// Fails if the device is unusable, or without a quorum.
+    pub async fn add_device(&self, path: &Path, pool: &str) -> Result<Uuid, AgentError> {
+        let device = DeviceId(self.engine.add_device(path, pool).await?);
+        let state = match self.env.read().await {
+            Err(ControlError::NotInCluster) => return Ok(device.0),
+            snapshot => snapshot?.state,
+        };
+        if state.devices.get(&device).is_some_and(|device| device.draining.is_some()) {
+            self.commit(Command::DrainDevice { device, replicas: None }).await?;
+        }
+        self.register().await.map(|()| device.0)
+    }
+
+    /// Removes a device from its pool. If its replicas must move first, starts the drain and returns without waiting.
+    ///
+    /// # Errors
+    /// Fails if the device is unknown or holds a last in-sync replica, if capacity is insufficient, or without a
+    /// quorum.
+    pub async fn remove_device(&self, device: Uuid) -> Result<(), AgentError> {
+        match self.remove_now(device).await {
+            Err(
+                AgentError::Rebuild(RebuildBlocker::NoCapacity)
+                | AgentError::Engine(EngineError::DeviceInUse(_)),
+            ) => self.start_drain(device).await,
+            result => result,
+        }
+    }
+
+    /// Removes a device without moving replicas to other pools.
+    async fn remove_now(&self, device: Uuid) -> Result<(), AgentError> {
+        match self.engine.is_attached(device) {
+            true => Ok(self.engine.retire_device(device).await?),
+            false => self.rebuild_in_pool(device).await,
+        }
+    }
+
+    /// Returns all replicas recorded on a device, including obsolete ones.
+    fn stored_on(&self, device: Uuid) -> Result<Vec<SegmentReplica>, AgentError> {
+        let stored = self.engine.state()?.replicas_on(device).into_iter();
+        Ok(stored
+            .map(|(segment, id)| {
+                (SegmentId { volume: VolumeId(segment.volume), index: segment.index }, ReplicaId(id))
+            })
+            .collect())
+    }
+
+    /// Returns the current cluster state and the replicas on a device that still exist in it.
+    async fn assigned_on(&self, device: Uuid) -> Result<(State, BTreeSet<ReplicaId>), AgentError> {
+        let (stored, state) = (self.stored_on(device)?, self.env.read().await?.state);
+        let assigned = stored.into_iter().filter(|(segment, id)| state.replica(*segment, *id).is_some());
+        let assigned = assigned.map(|(_, id)| id).collect();
+        Ok((state, assigned))
+    }
+
+    async fn start_drain(&self, device: Uuid) -> Result<(), AgentError> {
+        let live_nodes = self.env.live_nodes().await?;
+        let (state, replicas) = self.assigned_on(device).await?;
+        let view = ClusterView {
+            state: &state,
+            live_nodes: &live_nodes,
+            now_ms: self.platform().unix_time_s() * 1000,
+        };
+        let request = Request::DrainDevice { device: DeviceId(device), replicas };
+        let mut ids = IdGenerator::new(self.platform().new_id().as_u64_pair().0);
+        self.commit(operator::plan(view, &request, &mut ids)?).await
+    }
+
+    /// Marks a missing device as lost and rebuilds its data within its pool. If it holds in-sync replicas, rebuilds
+    /// only
+    /// the others and returns an error.
+    async fn rebuild_in_pool(&self, device: Uuid) -> Result<(), AgentError> {
+        let record = self.engine.state()?.devices.get(&device).cloned();
+        let record = record
+            .filter(|record| !record.presence.is_removed())
+            .ok_or(EngineError::UnknownDevice(device))?;
+        let (mut lost, mut outcome) = (self.stored_on(device)?, Ok(()));
+        if !lost.is_empty() {
+            let state = self.env.read().await?.state;
+            if lost.iter().any(|(segment, _)| state.may_be_stale(segment.volume, self.local.node)) {
+                return Err(RebuildBlocker::NotReported.into());
+            }
+            let replica = |(segment, id): &SegmentReplica| state.replica(*segment, *id);
+            let is_assigned = lost.iter().any(|stored| replica(stored).is_some());
+            if is_assigned && !self.engine.has_usable_device(record.pool).await {
+                return Err(RebuildBlocker::NoCapacity.into());
+            }
+            for (segment, _) in
+                lost.extract_if(.., |stored| replica(stored).is_some_and(|replica| replica.in_sync.is_some()))
+            {
+                let name = state.volumes.get(&segment.volume).map(|volume| volume.name.clone());
+                outcome = outcome.and(Err(RebuildBlocker::LastReplica(name.unwrap_or_default())));
+            }
+            let capacity = if is_assigned {
+                check_capacity(&state, DeviceId(device), PoolId(record.pool))
+            } else {
+                Ok(())
+            };
+            if capacity.is_err() || lost.is_empty() {
+                return Ok(outcome.and(capacity)?);
+            }
+            let assigned: Vec<_> = lost.iter().filter(|stored| replica(stored).is_some()).copied().collect();
+            for replicas in assigned.chunks(ITEMS_MAX) {
+                let verdict =
+                    self.env.propose(Command::InvalidateReplicas { replicas: replicas.to_vec() }).await?;
+                // A rejection means that a replica rejoined its in-sync set after the check.
+                verdict.map_err(|_| RebuildBlocker::NotReported)?;
+            }
+        }
+        let replicas = lost.into_iter().map(|(_, replica)| replica.0).collect();
+        self.engine.rebuild_device(device, LostReplicas { presence: record.presence, replicas }).await?;
+        Ok(outcome?)
+    }
+
+    /// Rebuilds overdue missing devices and advances drains. One device's failure does not block the others.
+    pub(crate) async fn reconcile_devices(&self) -> Result<(), AgentError> {
+        let mut outcome = Ok(());
+        for device in self.engine.overdue_devices()? {
+            outcome = outcome.and(self.rebuild_overdue(device).await);
+        }
+        let (state, pools) = (self.env.read_local().await?.state, self.pools()?);
+        for (id, device) in state.devices.iter().filter(|(_, device)| pools.contains(&device.pool)) {
+            if let Some(reported) = &device.draining {
+                outcome = outcome.and(self.advance_drain(*id, reported).await);
+            }
+        }
+        outcome
+    }
+
+    async fn rebuild_overdue(&self, device: Uuid) -> Result<(), AgentError> {
+        match self.rebuild_in_pool(device).await {
+            // The device may return with the last in-sync replica, so drain it instead.
+            Err(error @ AgentError::Rebuild(RebuildBlocker::LastReplica(_))) => {
+                let state = self.env.read_local().await?.state;
+                match state.devices.get(&DeviceId(device)).is_some_and(|device| device.draining.is_none()) {
+                    true => self.start_drain(device).await.map_err(|_| error),
+                    false => Ok(()),
+                }
+            }
+            // The control plane rebuilds the replicas elsewhere, and the old data is freed if the device returns.
+            Err(AgentError::Rebuild(RebuildBlocker::NoCapacity | RebuildBlocker::NotReported)) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Removes a draining device once it is empty. `reported` lists the replicas that the control plane knows to be on
+    /// it.
+    async fn advance_drain(
+        &self,
+        device: DeviceId,
+        reported: &BTreeSet<ReplicaId>,
+    ) -> Result<(), AgentError> {
+        let (state, remaining) = self.assigned_on(device.0).await?;
+        // The drain may have been canceled since the local state was read.
+        if state.devices.get(&device).is_none_or(|device| device.draining.is_none()) {
+            return Ok(());
+        }
+        if !remaining.is_subset(reported) {
+            // Report replicas that were placed before this node learned of the drain.
+            return self.commit(Command::DrainDevice { device, replicas: Some(remaining) }).await;
+        }
+        if !remaining.is_empty() || self.bug(Bug::AgentNeverRetiresDevice) {
+            return Ok(());
+        }
+        match self.remove_now(device.0).await {
+            // The old replicas have not been freed yet, or the removal has not been registered yet.
+            Err(AgentError::Engine(EngineError::DeviceInUse(_) | EngineError::UnknownDevice(_))) => Ok(()),
+            result => result,
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Watches the cluster state and the data cores, and wakes the task of each affected volume (CONTROL C12).
+//!
+//! A volume has a task while this node is its primary or has one of its replicas, so a slow volume blocks no other.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::ids::{Instance, MemberId, PoolId, VolumeId};
+use ashlar_control::state::{State, Volume};
+use ashlar_volume::Platform;
+
+use crate::agent::{Agent, Phase, VolumeTask};
+use crate::environment::{Environment, Snapshot};
+use crate::error::AgentError;
+use crate::failures::Task;
+use crate::missing_devices::MissingStorage;
+use crate::volume_reconciler;
+
+/// Interval for detecting suspended and fenced volumes.
+const CORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+struct Dispatcher {
+    /// Baseline for finding changed volumes, with the local pools at that time. `None` forces a full scan.
+    baseline: Option<(Rc<State>, BTreeSet<PoolId>)>,
+    missing: MissingStorage,
+    /// The local member, the registered instance and the number of draining devices. Each affects the registration.
+    registration: Option<(Option<MemberId>, Option<Instance>, usize)>,
+}
+
+pub(crate) async fn watch_cluster<E: Environment>(agent: &Rc<Agent<E>>) {
+    let (mut dispatcher, mut seen) = (Dispatcher::default(), None);
+    loop {
+        let snapshot = agent.env.wait_for_change(seen).await;
+        seen = Some(snapshot.revision);
+        if let Some(backoff) = agent.record(Task::VolumeRecords, dispatcher.process(agent, snapshot).await) {
+            agent.timeout(backoff, agent.env.wait_for_change(seen.take())).await;
+        }
+    }
+}
+
+/// Wakes volumes that have lost their last in-sync device or have been fenced, which the cluster state may not show.
+pub(crate) async fn watch_cores<E: Environment>(agent: &Rc<Agent<E>>) {
+    loop {
+        agent.platform().sleep(CORE_CHECK_INTERVAL).await;
+        agent.connected.replace(agent.env.connected_volumes().await);
+        let cores = agent
+            .engine
+            .on_all_cores(|core| async move { core.map_volumes(|volume| volume.is_demoted()).await });
+        let Ok(cores) = cores.await else { return };
+        for (id, task) in agent.volumes.borrow().iter() {
+            let is_active = cores.iter().all(|demoted| demoted.get(&id.0) == Some(&false));
+            if matches!(task.phase.get(), Phase::Open(_)) && !is_active {
+                task.wake.notify_one();
+            }
+        }
+    }
+}
+
+impl Dispatcher {
+    async fn process<E: Environment>(
+        &mut self,
+        agent: &Rc<Agent<E>>,
+        snapshot: Snapshot,
+    ) -> Result<(), AgentError> {
+        let (state, node) = (Rc::new(snapshot.state), agent.local.node);
+        let draining = state.devices.values().filter(|device| device.draining.is_some()).count();
+        let member = agent.env.identity().map(|identity| identity.id);
+        let registration = (member, state.nodes.get(&node).map(|node| node.instance), draining);
+        if self.registration.replace(registration) != Some(registration) {
+            agent.registration_due.notify_one();
+        }
+        agent.enter_cluster(state.cluster).await?;
+        if state.awaits_report(node) {
+            // Recovery evaluates the report against the node's instance and pools, so these must be registered first.
+            return if agent.is_registered(&state) { agent.send_recovery_report().await } else { Ok(()) };
+        }
+        if let Some(registered) = state.nodes.get(&node) {
+            agent.env.set_controller_ids(registered.controller_ids());
+        }
+        let pools = state.pools.iter().filter(|(_, pool)| pool.node == node).map(|(id, _)| *id).collect();
+        let changed = match self.baseline.take() {
+            Some((before, pools_before)) if pools_before == pools => state.changed_volumes(&before),
+            _ => state.volumes.keys().chain(agent.volumes.borrow().keys()).copied().collect(),
+        };
+        let is_relevant =
+            |volume: &&Volume| volume.primary == Some(agent.local) || !volume.pools().is_disjoint(&pools);
+        let local = agent.engine.state()?;
+        let records = changed.iter().filter_map(|id| Some((*id, state.volumes.get(id)?)));
+        let records =
+            records.filter(|(id, volume)| is_relevant(volume) || local.replicas.contains_key(&id.0));
+        // Dispatch even if this fails: closing a volume or revoking a host must not depend on the state directory.
+        let saved = agent.save_records(snapshot.revision, records).await;
+        agent.dispatched.replace(Some(Rc::clone(&state)));
+        // A volume that is pending control plane recovery is left unchanged.
+        for id in changed
+            .into_iter()
+            .filter(|id| state.volumes.contains_key(id) || !state.adoptions.contains_key(id))
+        {
+            set_desired(agent, id, state.volumes.get(&id).filter(is_relevant));
+        }
+        let missing = MissingStorage::from_state(&state, node);
+        if self.missing != missing {
+            self.missing = missing;
+            agent.volumes.borrow().values().for_each(|task| task.wake.notify_one());
+        }
+        agent.progress.notify_all();
+        saved.map(|()| self.baseline = Some((state, pools)))
+    }
+}
+
+fn set_desired<E: Environment>(agent: &Rc<Agent<E>>, id: VolumeId, volume: Option<&Volume>) {
+    let task = agent.volumes.borrow().get(&id).cloned();
+    match task {
+        Some(task) if task.desired.borrow().as_deref() != volume => {
+            task.desired.replace(volume.cloned().map(Rc::new));
+            task.wake.notify_one();
+        }
+        None if volume.is_some() => {
+            let task =
+                Rc::new(VolumeTask { desired: volume.cloned().map(Rc::new).into(), ..Default::default() });
+            agent.volumes.borrow_mut().insert(id, Rc::clone(&task));
+            agent.spawn(async move |agent| volume_reconciler::run(agent, id, &task).await);
+        }
+        Some(_) | None => {}
+    }
+}

@@ -1,0 +1,97 @@
+//! The agent's interfaces to the control plane, to other nodes and to the NVMe-oF target.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::ops::Range;
+
+use ashlar_control::Command;
+use ashlar_control::apply::{Outcome, Rejection};
+use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::raft::Identity;
+use ashlar_control::state::{BlockSize, Revision, State};
+use ashlar_volume::{Platform, ShardCores};
+
+/// A control plane request failed. A failed proposal may still be committed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ControlError {
+    /// The node has not joined a cluster, or its member has stopped.
+    #[error("node is not in a cluster")]
+    NotInCluster,
+    /// No quorum responded in time.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// The NVMe-oF target rejected a change.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("failed to update export: {0}")]
+pub struct ExportError(pub String);
+
+/// The cluster state at one revision. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Snapshot {
+    /// The revision, qualified by the control plane's incarnation.
+    pub revision: Revision,
+    /// The state.
+    pub state: State,
+}
+
+/// A volume as hosts see it on this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Export {
+    /// Size in bytes.
+    pub bytes: u64,
+    /// Logical block size.
+    pub block_size: BlockSize,
+    /// The allow list.
+    pub hosts: BTreeSet<String>,
+    /// Whether this node is the ANA optimized path. Otherwise the path is inaccessible.
+    pub is_primary: bool,
+}
+
+/// See the [module documentation](self). All methods are called on the control thread.
+pub trait Environment: 'static {
+    /// The platform of the node's storage engine.
+    type Platform: Platform;
+
+    /// Returns the identity of the local control plane member, if one is running.
+    fn identity(&self) -> Option<Identity>;
+
+    /// Returns the local member's state, which may be stale.
+    fn read_local(&self) -> impl Future<Output = Result<Snapshot, ControlError>>;
+
+    /// Waits until a member is running and its revision differs from `seen`, and returns its state.
+    fn wait_for_change(&self, seen: Option<Revision>) -> impl Future<Output = Snapshot>;
+
+    /// Returns a state that includes every command committed before the call.
+    fn read(&self) -> impl Future<Output = Result<Snapshot, ControlError>>;
+
+    /// Proposes a command and returns the state machine's verdict.
+    fn propose(
+        &self,
+        command: Command,
+    ) -> impl Future<Output = Result<Result<Outcome, Rejection>, ControlError>>;
+
+    /// Returns the nodes that the leader can currently reach.
+    fn live_nodes(&self) -> impl Future<Output = Result<BTreeSet<NodeId>, ControlError>>;
+
+    /// Calls `Agent::open_replicas` on the node at `address`. Returns the resolved address with the response, or `None`
+    /// on failure. The agent applies the timeout.
+    fn open_replicas(
+        &self,
+        address: &str,
+        volume: VolumeId,
+    ) -> impl Future<Output = Option<(SocketAddr, ShardCores)>>;
+
+    /// Selects the node's range of NVMe controller IDs. Called before any volume is exported.
+    fn set_controller_ids(&self, ids: Range<u16>);
+
+    /// Creates or updates a volume's export.
+    fn export(&self, volume: VolumeId, export: &Export) -> impl Future<Output = Result<(), ExportError>>;
+
+    /// Removes a volume's export, if it has one.
+    fn unexport(&self, volume: VolumeId) -> impl Future<Output = Result<(), ExportError>>;
+
+    /// Returns the volumes that have a host connected to this node.
+    fn connected_volumes(&self) -> impl Future<Output = BTreeSet<VolumeId>>;
+}

@@ -1,0 +1,93 @@
+//! Errors of the agent.
+
+use ashlar_control::apply::Rejection;
+use ashlar_control::operator::PlanError;
+use ashlar_control::takeover::TakeoverBlocked;
+use ashlar_replication::LayoutError;
+use ashlar_volume::data_core::CoreError;
+use ashlar_volume::state::StateError;
+use ashlar_volume::{CoreStopped, EngineError};
+
+use crate::environment::{ControlError, ExportError};
+
+/// A failed reconciliation or request.
+#[derive(Debug, thiserror::Error)]
+pub enum AgentError {
+    /// The control plane is unavailable.
+    #[error(transparent)]
+    Control(#[from] ControlError),
+    /// The control plane rejected a command.
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    /// The cluster cannot take a device's replicas.
+    #[error(transparent)]
+    Plan(#[from] PlanError),
+    /// A device or replica operation failed.
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    /// An operation on a data core failed.
+    #[error(transparent)]
+    Core(#[from] CoreError),
+    /// The node state could not be written.
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// The NVMe-oF target rejected a change.
+    #[error(transparent)]
+    Export(#[from] ExportError),
+    /// The volume's geometry is invalid.
+    #[error(transparent)]
+    Layout(#[from] LayoutError),
+    /// Too few replicas are reachable.
+    #[error(transparent)]
+    Takeover(#[from] TakeoverBlocked),
+    /// A missing device cannot be rebuilt within its pool.
+    #[error(transparent)]
+    Rebuild(#[from] RebuildBlocker),
+    /// A volume record could not be encoded or decoded.
+    #[error("invalid volume record: {0}")]
+    Record(#[from] serde_json::Error),
+    /// The volume does not exist.
+    #[error("volume not found")]
+    VolumeNotFound,
+    /// The volume has a newer primary epoch.
+    #[error("another primary was promoted")]
+    Superseded,
+    /// Another node has this node's configured name.
+    #[error(
+        "node name {name} is already in use{}; set a unique `name` in the [cluster] section of the configuration and \
+         restart ashlard",
+        kept.as_ref().map_or_else(String::new, |kept| format!(" (this node remains {kept})"))
+    )]
+    NameInUse {
+        /// The configured name.
+        name: String,
+        /// The name under which the node stays registered, if any.
+        kept: Option<String>,
+    },
+    /// The node is shutting down.
+    #[error("the node is stopping")]
+    Stopped,
+}
+
+impl From<CoreStopped> for AgentError {
+    fn from(_: CoreStopped) -> Self {
+        Self::Stopped
+    }
+}
+
+/// The reason a missing device cannot be rebuilt within its pool.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RebuildBlocker {
+    /// The device holds the last in-sync replica of a segment of the named volume.
+    #[error(
+        "device holds the last in-sync replica of a segment of volume {0}; reattach the device, or delete the volume \
+         if the device is permanently lost"
+    )]
+    LastReplica(String),
+    /// The control plane may still rely on the device's replicas.
+    #[error("device has not yet been reported missing to the control plane")]
+    NotReported,
+    /// The replicas must be rebuilt in other pools.
+    #[error("the rest of the pool has insufficient capacity for this device's data")]
+    NoCapacity,
+}

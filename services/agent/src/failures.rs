@@ -1,0 +1,142 @@
+//! Tracks failing reconciliations. Each is logged when its error changes and retried with exponential backoff. One that
+//! keeps failing is reported to the control plane, which records an event and shows it in the resource's status.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use ashlar_control::Command;
+use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::state::{FailureKey, State};
+
+use crate::environment::ControlError;
+use crate::error::AgentError;
+
+/// Delay before the first retry, and between retries while the control plane is unavailable.
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+
+/// Maximum delay between retries.
+const BACKOFF_MAX: Duration = Duration::from_secs(8);
+
+/// Number of consecutive failures after which a task is reported.
+const REPORT_AFTER: u32 = 3;
+
+/// A reconciliation that can fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Task {
+    Registration,
+    VolumeRecords,
+    Volume(VolumeId),
+    Devices,
+    GarbageCollection,
+}
+
+impl Task {
+    fn action(self) -> &'static str {
+        match self {
+            Task::Registration => "register node",
+            Task::VolumeRecords => "synchronize volume records",
+            Task::Volume(_) => "reconcile volume",
+            Task::Devices => "drain or rebuild device",
+            Task::GarbageCollection => "free obsolete replicas",
+        }
+    }
+
+    fn volume(self) -> Option<VolumeId> {
+        if let Task::Volume(id) = self { Some(id) } else { None }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Failure {
+    /// The last error that was logged.
+    logged: String,
+    /// The last error other than a control plane outage, and the number of such errors.
+    message: String,
+    count: u32,
+}
+
+/// The tasks whose last attempt failed.
+#[derive(Debug, Default)]
+pub(crate) struct Failures(BTreeMap<Task, Failure>);
+
+impl Failures {
+    /// Records a failed attempt and returns the delay before the next.
+    pub(crate) fn record(&mut self, task: Task, error: &AgentError) -> Duration {
+        if matches!(error, AgentError::Stopped | AgentError::Control(ControlError::NotInCluster)) {
+            return BACKOFF_MIN;
+        }
+        let (failure, message) = (self.0.entry(task).or_default(), error.to_string());
+        if failure.logged != message {
+            let volume = task.volume().map(tracing::field::display);
+            tracing::warn!(volume, error = message, "failed to {}", task.action());
+            failure.logged.clone_from(&message);
+        }
+        // An outage is not this task's fault, and could be reported only after it is over.
+        if matches!(error, AgentError::Control(_)) {
+            return BACKOFF_MIN;
+        }
+        (failure.message, failure.count) = (message, failure.count.saturating_add(1));
+        BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(failure.count - 1)).min(BACKOFF_MAX)
+    }
+
+    /// Records a successful attempt.
+    pub(crate) fn clear(&mut self, task: Task) {
+        self.0.remove(&task);
+    }
+
+    /// Returns the commands that bring the failures of `node` in `state` up to date.
+    pub(crate) fn plan_reports(&self, state: &State, node: NodeId) -> Vec<Command> {
+        let reported = state.failures.keys().filter(|key| key.node == Some(node));
+        let mut desired: BTreeMap<_, _> = reported.map(|key| (key.clone(), None)).collect();
+        for (task, failure) in self.0.iter().filter(|(_, failure)| failure.count >= REPORT_AFTER) {
+            let key = FailureKey { volume: task.volume(), node: Some(node), task: task.action().to_owned() };
+            desired.insert(key, Some(failure.message.clone()));
+        }
+        desired.retain(|key, message| {
+            state.failures.get(key) != message.as_ref()
+                && key.volume.is_none_or(|id| state.volumes.contains_key(&id))
+        });
+        desired.into_iter().map(|(key, message)| Command::SetFailure { key, message }).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+
+    const NODE: NodeId = NodeId(Uuid::nil());
+
+    #[test]
+    fn backoff_doubles_up_to_limit_and_resets_on_success() {
+        let mut failures = Failures::default();
+        let delays: Vec<_> =
+            (0..100).map(|_| failures.record(Task::Devices, &AgentError::Superseded)).collect();
+        assert_eq!(delays[..3], [BACKOFF_MIN, BACKOFF_MIN * 2, BACKOFF_MIN * 4]);
+        assert_eq!(delays[99], BACKOFF_MAX);
+        failures.clear(Task::Devices);
+        assert_eq!(failures.record(Task::Devices, &AgentError::Superseded), BACKOFF_MIN);
+    }
+
+    #[test]
+    fn persistent_failure_is_reported_once_and_then_cleared() {
+        let (mut failures, mut state) = (Failures::default(), State::new(Uuid::nil()));
+        for _ in 0..REPORT_AFTER {
+            assert_eq!(failures.plan_reports(&state, NODE), []);
+            failures.record(Task::Devices, &AgentError::Superseded);
+            failures.record(Task::Registration, &ControlError::Unavailable("no quorum".to_owned()).into());
+        }
+        let reports = failures.plan_reports(&state, NODE);
+        let [Command::SetFailure { key, message: Some(message) }] = &reports[..] else {
+            panic!("{reports:?}")
+        };
+        state.failures.insert(key.clone(), message.clone());
+        assert_eq!(failures.plan_reports(&state, NODE), []);
+        failures.clear(Task::Devices);
+        assert_eq!(
+            failures.plan_reports(&state, NODE),
+            [Command::SetFailure { key: key.clone(), message: None }]
+        );
+    }
+}

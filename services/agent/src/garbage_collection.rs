@@ -1,0 +1,145 @@
+//! Frees the local replicas of deleted volumes, and replicas that have moved elsewhere (PROTOCOL R10, CONTROL C11).
+//!
+//! Data is freed only on positive evidence from a linearizable read: a tombstone, or an existing volume that no longer
+//! lists the replica. The absence of a volume is not enough, because the control plane may have been restored.
+
+use std::collections::BTreeSet;
+
+use ashlar_control::Command;
+use ashlar_control::ids::{NodeId, PoolId, ReplicaId, VolumeId};
+use ashlar_control::state::State;
+use ashlar_io::Bug;
+use ashlar_store::SegmentId;
+use ashlar_volume::state::{ReplicaState, State as NodeState};
+use uuid::Uuid;
+
+use crate::agent::{Agent, Phase};
+use crate::environment::Environment;
+use crate::error::AgentError;
+
+fn exists(state: &State, volume: Uuid) -> bool {
+    state.volumes.contains_key(&VolumeId(volume)) || state.adoptions.contains_key(&VolumeId(volume))
+}
+
+fn has_tombstone(state: &State, replica: &ReplicaState) -> bool {
+    state.tombstones.get(&PoolId(replica.pool)).is_some_and(|pool| pool.contains_key(&ReplicaId(replica.id)))
+}
+
+/// Returns the local replicas that their volume no longer lists. They have no tombstone if the node was removed and
+/// then
+/// rejoined. `state` must be newer than `local`.
+fn orphans(state: &State, local: &NodeState) -> BTreeSet<Uuid> {
+    let is_orphan = |(segment, replica): &(SegmentId, &ReplicaState)| {
+        let id = VolumeId(segment.volume);
+        let assigned = state.volumes.get(&id).and_then(|volume| volume.segments.get(segment.index as usize));
+        assigned.is_some_and(|segment| !segment.replicas.contains_key(&ReplicaId(replica.id)))
+            && !state.may_be_stale(id, NodeId(local.node))
+    };
+    local.all_replicas().filter(is_orphan).map(|(_, replica)| replica.id).collect()
+}
+
+/// Returns the deleted volumes that have metadata on this node but no replica. A control plane restored later would try
+/// to recover them. `state` must be newer than `local`.
+fn stale_records(state: &State, local: &NodeState) -> BTreeSet<Uuid> {
+    let all = local.volume_records.keys().chain(local.takeovers.keys()).chain(local.scrubs.keys()).copied();
+    all.filter(|id| {
+        !local.replicas.contains_key(id) && !local.foreign_volumes.contains_key(id) && !exists(state, *id)
+    })
+    .collect()
+}
+
+impl<E: Environment> Agent<E> {
+    pub(crate) async fn collect_garbage(&self) -> Result<(), AgentError> {
+        let freed = self.engine.free_deleted().await;
+        self.free_obsolete().await.and(freed.map_err(AgentError::from))
+    }
+
+    async fn free_obsolete(&self) -> Result<(), AgentError> {
+        let (before, pools) = (self.engine.state()?, self.pools()?);
+        let has_garbage = |state: &State| {
+            before.cluster == Some(state.cluster)
+                && !state.awaits_report(self.local.node)
+                && (pools.iter().any(|pool| state.tombstones.contains_key(pool))
+                    || !orphans(state, &before).is_empty()
+                    || !stale_records(state, &before).is_empty())
+        };
+        if !has_garbage(&self.env.read_local().await?.state) {
+            return Ok(());
+        }
+        let snapshot = self.env.read().await?;
+        // Wait for `open_replicas` calls that saw an older state. Later calls see the deletion.
+        drop(self.open_barrier.write().await);
+        let (state, incarnation) =
+            (&snapshot.state, self.env.identity().map(|identity| identity.incarnation));
+        if !has_garbage(state) || incarnation != Some(snapshot.revision.incarnation) {
+            return Ok(());
+        }
+        let (local, orphans) = (self.engine.state()?, orphans(state, &before));
+        let mut deleted = &stale_records(state, &before) & &stale_records(state, &local);
+        let mut outcome = Ok(());
+        for (segment, replica) in local.all_replicas() {
+            if !has_tombstone(state, replica) && !orphans.contains(&replica.id) {
+                continue;
+            }
+            if !exists(state, segment.volume) {
+                deleted.insert(segment.volume);
+            } else if !self.is_stale_primary(state, VolumeId(segment.volume))
+                && !self.bug(Bug::AgentLeaksObsoleteReplicas)
+            {
+                outcome = outcome.and(self.engine.free_replica(segment, replica).await.map(drop));
+            }
+        }
+        deleted.retain(|id| self.phase(VolumeId(*id)).is_none());
+        self.engine.delete_volumes(deleted.clone()).await?;
+        for id in deleted.iter().filter(|id| local.replicas.contains_key(*id)) {
+            tracing::info!(%id, "released local replicas of deleted volume");
+        }
+        outcome = outcome.and(self.engine.free_deleted().await);
+        self.clear_tombstones(state, pools).await?;
+        Ok(outcome?)
+    }
+
+    /// A primary that has not learned of its demotion may still read its local replica (PROTOCOL R10).
+    fn is_stale_primary(&self, state: &State, id: VolumeId) -> bool {
+        let Some(Phase::Opening(epoch) | Phase::Open(epoch)) = self.phase(id) else { return false };
+        state.volumes.get(&id).is_none_or(|volume| volume.primary_epoch != epoch)
+    }
+
+    /// Clears the tombstones of replicas that are no longer on record, which returns their capacity to the pool.
+    async fn clear_tombstones(&self, state: &State, pools: BTreeSet<PoolId>) -> Result<(), AgentError> {
+        let stored: BTreeSet<Uuid> =
+            self.engine.state()?.all_replicas().map(|(_, replica)| replica.id).collect();
+        for (&pool, tombstones) in state.tombstones.iter().filter(|(pool, _)| pools.contains(pool)) {
+            let replicas: BTreeSet<_> =
+                tombstones.keys().filter(|id| !stored.contains(&id.0)).copied().collect();
+            if !replicas.is_empty() {
+                self.commit(Command::ClearTombstones { pool, replicas }).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_volume::state::TakeoverState;
+
+    use super::*;
+
+    #[test]
+    fn unknown_volume_keeps_its_replicas_until_there_is_a_tombstone() {
+        let [with_replica, foreign, metadata_only, pool, id] = [1, 2, 3, 4, 5].map(Uuid::from_u128);
+        let (mut state, mut local) = (State::new(Uuid::nil()), NodeState::new(Uuid::nil()));
+        for volume in [with_replica, foreign, metadata_only] {
+            local.takeovers.insert(volume, TakeoverState { epoch: 1, node: Uuid::nil() });
+        }
+        let replica = ReplicaState { id, pool, devices: BTreeSet::new() };
+        local.replicas.insert(with_replica, vec![vec![replica.clone()]]);
+        local.foreign_volumes.insert(foreign, Uuid::max());
+        assert_eq!(stale_records(&state, &local), [metadata_only].into());
+        assert!(orphans(&state, &local).is_empty() && !has_tombstone(&state, &replica));
+        state.tombstones.insert(PoolId(pool), [(ReplicaId(id), 1)].into());
+        assert!(has_tombstone(&state, &replica));
+        assert!(!has_tombstone(&state, &ReplicaState { id: Uuid::max(), ..replica }));
+    }
+}

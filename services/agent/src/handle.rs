@@ -1,0 +1,105 @@
+//! Access to the agent from other threads.
+
+use std::path::PathBuf;
+use std::rc::Rc;
+
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::Primary;
+use ashlar_volume::ShardCores;
+use ashlar_volume::status::{DeviceStatus, VolumeStatus};
+use futures_util::{StreamExt as _, stream};
+use tokio::sync::{mpsc, oneshot};
+use uuid::Uuid;
+
+use crate::agent::Agent;
+use crate::environment::Environment;
+use crate::error::AgentError;
+
+/// Maximum number of queued requests, and of requests in progress.
+const REQUESTS_MAX: usize = 1024;
+
+type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
+
+#[derive(Debug)]
+enum Request {
+    OpenReplicas(VolumeId, Reply<ShardCores>),
+    OpenEpoch(VolumeId, Reply<Option<u32>>),
+    VolumeStatuses(Reply<Vec<VolumeStatus>>),
+    DeviceStatuses(Reply<Vec<DeviceStatus>>),
+    AddDevice(PathBuf, String, Reply<Uuid>),
+    RemoveDevice(Uuid, Reply<()>),
+}
+
+/// Calls the [`Agent`] methods of the same names. A request runs to completion even if its caller is canceled. In
+/// addition to the errors of those methods, each fails with [`AgentError::Stopped`] during shutdown.
+#[derive(Debug, Clone)]
+pub struct AgentHandle {
+    local: Primary,
+    requests: mpsc::Sender<Request>,
+}
+
+impl AgentHandle {
+    /// Starts serving requests on the agent's thread.
+    pub fn new<E: Environment>(agent: &Rc<Agent<E>>) -> Self {
+        let (requests, mut receiver) = mpsc::channel(REQUESTS_MAX);
+        agent.spawn(async move |agent| {
+            let requests = stream::poll_fn(|context| receiver.poll_recv(context));
+            requests.for_each_concurrent(REQUESTS_MAX, |request| serve(agent, request)).await;
+        });
+        Self { local: agent.local, requests }
+    }
+
+    async fn call<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, AgentError> {
+        let (reply, response) = oneshot::channel();
+        self.requests.send(request(reply)).await.map_err(|_| AgentError::Stopped)?;
+        response.await.map_err(|_| AgentError::Stopped)?
+    }
+
+    /// See [`Agent::local`].
+    pub fn local(&self) -> Primary {
+        self.local
+    }
+
+    /// See [`Agent::open_replicas`].
+    pub async fn open_replicas(&self, volume: VolumeId) -> Result<ShardCores, AgentError> {
+        self.call(|reply| Request::OpenReplicas(volume, reply)).await
+    }
+
+    /// See [`Agent::open_epoch`].
+    pub async fn open_epoch(&self, volume: VolumeId) -> Option<u32> {
+        self.call(|reply| Request::OpenEpoch(volume, reply)).await.ok()?
+    }
+
+    /// See [`Agent::volume_statuses`].
+    pub async fn volume_statuses(&self) -> Result<Vec<VolumeStatus>, AgentError> {
+        self.call(Request::VolumeStatuses).await
+    }
+
+    /// See [`ashlar_volume::Engine::device_statuses`].
+    pub async fn device_statuses(&self) -> Result<Vec<DeviceStatus>, AgentError> {
+        self.call(Request::DeviceStatuses).await
+    }
+
+    /// See [`Agent::add_device`].
+    pub async fn add_device(&self, path: PathBuf, pool: String) -> Result<Uuid, AgentError> {
+        self.call(|reply| Request::AddDevice(path, pool, reply)).await
+    }
+
+    /// See [`Agent::remove_device`].
+    pub async fn remove_device(&self, device: Uuid) -> Result<(), AgentError> {
+        self.call(|reply| Request::RemoveDevice(device, reply)).await
+    }
+}
+
+async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
+    match request {
+        Request::OpenReplicas(volume, reply) => drop(reply.send(agent.open_replicas(volume).await)),
+        Request::OpenEpoch(volume, reply) => drop(reply.send(Ok(agent.open_epoch(volume)))),
+        Request::VolumeStatuses(reply) => drop(reply.send(agent.volume_statuses().await)),
+        Request::DeviceStatuses(reply) => {
+            drop(reply.send(agent.engine.device_statuses().await.map_err(Into::into)))
+        }
+        Request::AddDevice(path, pool, reply) => drop(reply.send(agent.add_device(&path, &pool).await)),
+        Request::RemoveDevice(device, reply) => drop(reply.send(agent.remove_device(device).await)),
+    }
+}

@@ -1,0 +1,244 @@
+//! Proposes the in-sync set changes that the data cores request for an open volume (PROTOCOL R2, R3, R15).
+//!
+//! A removal is proposed immediately. An addition is proposed once every core with shards of the segment has resynced
+//! them against the same instance and on the basis of the same in-sync set.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use ashlar_control::apply::Rejection;
+use ashlar_control::command::{Command, InSyncChange};
+use ashlar_control::ids::{self, Instance, VolumeId};
+use ashlar_control::state::Segment;
+use ashlar_io::Bug;
+use ashlar_replication::{InSyncSet, MembershipEpoch, MembershipError, RemovalReason, ReplicaId};
+use ashlar_volume::data_core::{CoreId, MemberChange, MembershipRequest, ShardRoute};
+use ashlar_volume::task::CancelSignal;
+use futures_util::{StreamExt as _, stream};
+use tokio::sync::{mpsc, oneshot};
+use uuid::Uuid;
+
+use crate::agent::Agent;
+use crate::environment::Environment;
+use crate::error::AgentError;
+
+/// Maximum number of queued requests, and of concurrent proposals, per volume.
+const REQUESTS_MAX: usize = 256;
+
+type ChangeResult = Result<InSyncSet, MembershipError>;
+type Reply = oneshot::Sender<ChangeResult>;
+
+pub(crate) fn in_sync_set_of(segment: &Segment) -> InSyncSet {
+    let members = segment.in_sync().map(|replica| ReplicaId(replica.0)).collect();
+    InSyncSet { epoch: MembershipEpoch(segment.membership_epoch), members }
+}
+
+fn unavailable(error: impl ToString) -> MembershipError {
+    MembershipError::Unavailable(error.to_string())
+}
+
+fn respond(replies: impl IntoIterator<Item = Reply>, result: &ChangeResult) {
+    // A requester may have been canceled.
+    replies.into_iter().for_each(|reply| drop(reply.send(result.clone())));
+}
+
+/// The cores that have resynced a replica and are waiting for the rest.
+struct Ballot {
+    /// The instance and the membership epoch on which all votes are based.
+    basis: (Uuid, MembershipEpoch),
+    votes: BTreeMap<CoreId, Reply>,
+}
+
+/// Pending additions by segment and replica.
+#[derive(Default)]
+struct Ballots(BTreeMap<(u32, ReplicaId), Ballot>);
+
+impl Ballots {
+    /// Adds a vote. Returns all replies once `required` cores have voted on the same basis.
+    fn vote(
+        &mut self,
+        key: (u32, ReplicaId),
+        basis: (Uuid, MembershipEpoch),
+        (core, reply): (CoreId, Reply),
+        required: usize,
+    ) -> Option<Vec<Reply>> {
+        let ballot = self.0.entry(key).or_insert_with(|| Ballot { basis, votes: BTreeMap::new() });
+        let outdated = Err(unavailable("replica node restarted or in-sync set changed"));
+        if std::mem::replace(&mut ballot.basis, basis) != basis {
+            respond(std::mem::take(&mut ballot.votes).into_values(), &outdated);
+        }
+        respond(ballot.votes.insert(core, reply), &outdated);
+        if ballot.votes.len() < required {
+            return None;
+        }
+        Some(self.0.remove(&key)?.votes.into_values().collect())
+    }
+
+    /// Rejects the votes that are based on a set older than `set`.
+    fn invalidate(&mut self, segment: u32, set: &InSyncSet) {
+        let outdated =
+            self.0.extract_if(.., |(index, _), ballot| *index == segment && ballot.basis.1 < set.epoch);
+        respond(
+            outdated.flat_map(|(_, ballot)| ballot.votes.into_values()),
+            &Err(MembershipError::Stale(set.clone())),
+        );
+    }
+}
+
+/// Keeps a volume's proposer running. Dropping it fails all pending and future requests.
+pub(crate) struct ProposerHandle {
+    pub(crate) requests: mpsc::Sender<MembershipRequest>,
+    closed: Rc<CancelSignal>,
+}
+
+impl Drop for ProposerHandle {
+    fn drop(&mut self) {
+        self.closed.cancel();
+    }
+}
+
+struct Proposer<'a, E: Environment> {
+    agent: &'a Agent<E>,
+    volume: VolumeId,
+    epoch: u32,
+    route: ShardRoute,
+    ballots: RefCell<Ballots>,
+}
+
+/// Starts the proposer for one primary epoch of a volume.
+pub(crate) fn start<E: Environment>(
+    agent: &Rc<Agent<E>>,
+    volume: VolumeId,
+    epoch: u32,
+    route: ShardRoute,
+) -> ProposerHandle {
+    let ((requests, mut receiver), closed) = (mpsc::channel(REQUESTS_MAX), Rc::<CancelSignal>::default());
+    let handle = ProposerHandle { requests, closed: Rc::clone(&closed) };
+    agent.spawn(async move |agent| {
+        let proposer = Proposer { agent, volume, epoch, route, ballots: RefCell::default() };
+        let requests = stream::poll_fn(|context| receiver.poll_recv(context));
+        closed.run(requests.for_each_concurrent(REQUESTS_MAX, |request| proposer.handle(request))).await;
+    });
+    handle
+}
+
+impl<E: Environment> Proposer<'_, E> {
+    async fn handle(
+        &self,
+        MembershipRequest { segment, expected_epoch, replica, change, reply }: MembershipRequest,
+    ) {
+        let (joins, replies) = match change {
+            MemberChange::Remove(_) => (None, vec![reply]),
+            MemberChange::Add(core, instance) => {
+                let voters: BTreeSet<_> =
+                    (0..self.route.layout.shards()).map(|shard| self.route.owner(segment, shard)).collect();
+                let required = if self.agent.bug(Bug::AddReplicaOnFirstVote) { 1 } else { voters.len() };
+                let replies = self.ballots.borrow_mut().vote(
+                    (segment, replica),
+                    (instance, expected_epoch),
+                    (core, reply),
+                    required,
+                );
+                let Some(replies) = replies else { return };
+                (Some(Instance(instance)), replies)
+            }
+        };
+        let proposal = InSyncChange {
+            segment: ids::SegmentId { volume: self.volume, index: segment },
+            epoch: expected_epoch.0,
+            primary_epoch: self.epoch,
+            replica: ids::ReplicaId(replica.0),
+            joins,
+            is_incomplete: matches!(change, MemberChange::Remove(RemovalReason::Incomplete(_))),
+        };
+        let result = self.propose(proposal).await;
+        tracing::debug!(volume = %self.volume, segment, %replica, ?change, ?result, "proposed in-sync set change");
+        if let Ok(set) | Err(MembershipError::Stale(set)) = &result {
+            self.ballots.borrow_mut().invalidate(segment, set);
+            let (id, set) = (self.volume.0, set.clone());
+            let broadcast = self.agent.engine.on_all_cores(move |core| async move {
+                core.volume(id).map(|volume| volume.apply_set(segment, set))
+            });
+            // Fails only at shutdown.
+            let _ = broadcast.await;
+        }
+        respond(replies, &result);
+    }
+
+    async fn propose(&self, change: InSyncChange) -> ChangeResult {
+        let (agent, index, replica) = (self.agent, change.segment.index, ReplicaId(change.replica.0));
+        let rejection = match agent
+            .commit(Command::ChangeInSyncSets { primary: agent.local, changes: vec![change] })
+            .await
+        {
+            Ok(()) => None,
+            Err(AgentError::Rejected(rejection)) => Some(rejection),
+            Err(error) => return Err(unavailable(error)),
+        };
+        let snapshot = agent.env.read().await.map_err(unavailable)?;
+        let Some(volume) = snapshot.state.volumes.get(&self.volume) else {
+            return Err(match snapshot.state.may_be_stale(self.volume, agent.local.node) {
+                true => unavailable("control plane recovery is waiting for node reports"),
+                // The volume was deleted.
+                false => MembershipError::NotPrimary { epoch: self.epoch + 1 },
+            });
+        };
+        let set = in_sync_set_of(
+            volume.segments.get(index as usize).ok_or_else(|| unavailable("segment not found"))?,
+        );
+        // Persist the new set before any write completes without a removed replica. Otherwise a later recovery report
+        // could list that replica as in sync (PROTOCOL R10).
+        agent.save_records(snapshot.revision, [(self.volume, volume)]).await.map_err(unavailable)?;
+        match rejection {
+            // The read may already show a successor's sets, which this primary must not adopt.
+            _ if volume.primary_epoch > self.epoch => {
+                Err(MembershipError::NotPrimary { epoch: volume.primary_epoch })
+            }
+            None => Ok(set),
+            Some(Rejection::StaleEpoch { .. }) => Err(MembershipError::Stale(set)),
+            Some(Rejection::LastInSyncReplica) => Err(MembershipError::LastMember(replica)),
+            // The replica has been removed from the segment.
+            Some(Rejection::NotFound(_)) => Err(MembershipError::NotResynced(replica)),
+            Some(Rejection::NotPrimary(_)) => {
+                Err(MembershipError::NotPrimary { epoch: volume.primary_epoch })
+            }
+            Some(other) => Err(unavailable(other)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Casts one of two required votes. Returns whether it completed the ballot, and the voter's end of the reply.
+    fn vote(
+        ballots: &mut Ballots,
+        core: CoreId,
+        instance: u128,
+        epoch: u64,
+    ) -> (bool, oneshot::Receiver<ChangeResult>) {
+        let ((reply, response), basis) =
+            (oneshot::channel(), (Uuid::from_u128(instance), MembershipEpoch(epoch)));
+        (ballots.vote((0, ReplicaId(Uuid::nil())), basis, (core, reply), 2).is_some(), response)
+    }
+
+    #[test]
+    fn replica_is_added_after_all_cores_vote_on_the_same_basis() {
+        let mut ballots = Ballots::default();
+        let votes = [(0, 1, 5), (0, 1, 5), (1, 2, 5), (0, 2, 6), (1, 2, 6)];
+        let completed = votes.map(|(core, instance, epoch)| vote(&mut ballots, core, instance, epoch).0);
+        assert_eq!(completed, [false, false, false, false, true]);
+    }
+
+    #[test]
+    fn newer_set_invalidates_pending_votes() {
+        let mut ballots = Ballots::default();
+        let (_, mut response) = vote(&mut ballots, 0, 1, 5);
+        let set = InSyncSet { epoch: MembershipEpoch(6), members: Default::default() };
+        ballots.invalidate(0, &set);
+        assert_eq!(response.try_recv(), Ok(Err(MembershipError::Stale(set))));
+        assert!(!vote(&mut ballots, 1, 1, 5).0);
+    }
+}

@@ -1,0 +1,49 @@
+//! The node agent: drives a node's storage engine and exports toward the state in the control plane (design §7, §8).
+//!
+//! The agent runs on one thread and does all I/O through [`Environment`] and [`ashlar_volume::Platform`], so the
+//! simulator runs it unchanged. Other threads use an [`AgentHandle`].
+//!
+//! | module | contents |
+//! |---|---|
+//! | `lifecycle` | startup, and switchover at shutdown |
+//! | `agent` | state shared by all tasks |
+//! | `registration` | reporting the node, its pools and its devices |
+//! | `dispatcher` | watching the cluster state and waking per-volume tasks |
+//! | `volume_reconciler` | the state machine of one volume |
+//! | `replicas` | opening local replicas and locating remote ones |
+//! | `takeover` | opening and closing a volume as primary |
+//! | `in_sync_set` | in-sync set changes while a volume is open |
+//! | `resync` | starting resyncs and evicting removed replicas |
+//! | `resize` | growing a volume |
+//! | `missing_devices` | the effect of missing devices on volumes |
+//! | `device_drain` | draining and rebuilding local devices |
+//! | `garbage_collection` | freeing obsolete replicas and deleted volumes |
+//! | `volume_records` | local records for control plane recovery |
+//! | `failures` | backoff, logging and reporting of failed reconciliations |
+//! | `corruption_log` | logging of corrupt and lost blocks |
+//! | `handle` | requests from other threads |
+
+mod agent;
+mod corruption_log;
+mod device_drain;
+mod dispatcher;
+mod environment;
+mod error;
+mod failures;
+mod garbage_collection;
+mod handle;
+mod in_sync_set;
+mod lifecycle;
+mod missing_devices;
+mod registration;
+mod replicas;
+mod resize;
+mod resync;
+mod takeover;
+mod volume_reconciler;
+mod volume_records;
+
+pub use agent::{Agent, NodeInfo};
+pub use environment::{ControlError, Environment, Export, ExportError, Snapshot};
+pub use error::{AgentError, RebuildBlocker};
+pub use handle::AgentHandle;

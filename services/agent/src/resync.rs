@@ -1,0 +1,126 @@
+//! Keeps an open volume's replicas in line with the control plane: resyncs out-of-sync replicas and drops removed ones.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use ashlar_control::state::Volume;
+use ashlar_io::Bug;
+use ashlar_replication::{InSyncSet, ReplicaId};
+use ashlar_store::SegmentId;
+use ashlar_volume::Platform;
+use ashlar_volume::data_core::{CoreId, Eviction, ReplicaLocation};
+use futures_util::future::join_all;
+
+use crate::agent::Agent;
+use crate::environment::Environment;
+use crate::error::AgentError;
+use crate::in_sync_set::in_sync_set_of;
+use crate::replicas::Locations;
+use crate::takeover::PrimaryVolume;
+
+/// How to resync one replica.
+enum ResyncPlan {
+    /// Each core's shards and their locations.
+    Start(BTreeMap<CoreId, Vec<(u32, ReplicaLocation)>>),
+    /// Some shard is unavailable (PROTOCOL R4).
+    Wait,
+    /// A local shard is stored on a different core than the one that orders its writes.
+    Reopen,
+}
+
+fn plan(primary: &PrimaryVolume, locations: &Locations, segment: u32, replica: ReplicaId) -> ResyncPlan {
+    let mut by_core = BTreeMap::<_, Vec<_>>::new();
+    for shard in 0..primary.spec.shards {
+        match primary.route.owner(segment, shard).zip(locations.shards.get(&(segment, replica, shard))) {
+            Some((owner, ReplicaLocation::Local(core))) if owner != *core => return ResyncPlan::Reopen,
+            Some((owner, location)) => by_core.entry(owner).or_default().push((shard, *location)),
+            None => return ResyncPlan::Wait,
+        }
+    }
+    ResyncPlan::Start(by_core)
+}
+
+impl<E: Environment> Agent<E> {
+    /// Applies a new description of the same size: evicts removed replicas and updates the resync limit.
+    pub(crate) async fn apply_replica_changes(
+        &self,
+        primary: &mut PrimaryVolume,
+        volume: &Rc<Volume>,
+    ) -> Result<(), AgentError> {
+        let before = std::mem::replace(&mut primary.spec, Rc::clone(volume));
+        let (mut evictions, mut sets) = (Vec::new(), Vec::new());
+        for (segment, (before, after)) in (0..).zip(before.segments.iter().zip(&volume.segments)) {
+            for removed in before.replicas.keys().filter(|replica| !after.replicas.contains_key(replica)) {
+                let (shards, reason) =
+                    ((0..volume.shards).collect(), "replica was removed by the control plane".to_owned());
+                evictions.push(Eviction { segment, replica: ReplicaId(removed.0), shards, reason });
+                sets.push((segment, in_sync_set_of(after)));
+            }
+        }
+        self.evict(primary, sets, evictions).await?;
+        if before.resync_limit != volume.resync_limit {
+            self.apply_resync_limit(primary).await?;
+        }
+        Ok(())
+    }
+
+    /// Applies `sets` and starts evicting replicas on all cores. Does not wait, because an eviction needs a quorum.
+    pub(crate) async fn evict(
+        &self,
+        primary: &PrimaryVolume,
+        sets: Vec<(u32, InSyncSet)>,
+        evictions: Vec<Eviction>,
+    ) -> Result<(), AgentError> {
+        let id = primary.id.0;
+        if !evictions.is_empty() {
+            let started = self.engine.on_all_cores(move |core| async move {
+                let Some(volume) = core.volume(id) else { return };
+                sets.into_iter().for_each(|(segment, set)| volume.apply_set(segment, set));
+                volume.start_evictions(evictions);
+            });
+            started.await?;
+        }
+        Ok(())
+    }
+
+    /// Applies the volume's resync rate limit, divided equally among the cores.
+    pub(crate) async fn apply_resync_limit(&self, primary: &PrimaryVolume) -> Result<(), AgentError> {
+        let (id, cores) = (primary.id.0, u64::from(self.platform().core_count()));
+        let limit = primary.spec.resync_limit.map(|limit| (limit.get() / cores).max(1));
+        self.engine
+            .on_all_cores(
+                move |core| async move { core.volume(id).map(|volume| volume.set_resync_limit(limit)) },
+            )
+            .await?;
+        Ok(())
+    }
+
+    /// Starts resyncing all available out-of-sync replicas. One replica's failure does not block the others.
+    pub(crate) async fn start_resyncs(&self, primary: &PrimaryVolume) -> Result<(), AgentError> {
+        if self.bug(Bug::AgentSkipsResync) {
+            return Ok(());
+        }
+        let locations = self.locate_replicas(primary.id, &primary.spec).await?;
+        let mut outcome = Ok(());
+        for (index, segment) in (0..).zip(&primary.spec.segments) {
+            for (replica, _) in segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_none()) {
+                let (id, replica) = (SegmentId { volume: primary.id.0, index }, ReplicaId(replica.0));
+                let by_core = match plan(primary, &locations, index, replica) {
+                    ResyncPlan::Start(by_core) => by_core,
+                    ResyncPlan::Wait => continue,
+                    ResyncPlan::Reopen => return self.request_reopen(primary).await,
+                };
+                let starts = by_core.into_iter().map(|(core, shards)| {
+                    let set = in_sync_set_of(segment);
+                    self.platform().run_on(core, move |core| async move {
+                        core.start_resync(id, set, replica, shards).await
+                    })
+                });
+                for started in join_all(starts).await {
+                    outcome = outcome.and(started?);
+                }
+            }
+        }
+        Ok(outcome?)
+    }
+}

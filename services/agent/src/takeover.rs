@@ -1,0 +1,241 @@
+//! Opens and closes a volume as its primary (PROTOCOL R1, R3, R13).
+//!
+//! 1. Locate the replicas and assign each shard to a core.
+//! 2. Fence the in-sync replicas with the new epoch, which waits for the old primary's leases.
+//! 3. Remove the replicas that are unreachable or have restarted from the in-sync sets.
+//! 4. Open the shards, which makes the remaining replicas identical.
+//! 5. If all of them had restarted, record their new instances.
+//! 6. Admit host I/O.
+//!
+//! `ashlar_control::takeover` computes the changes of steps 3 and 5.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ashlar_control::apply::Rejection;
+use ashlar_control::command::{Command, ITEMS_MAX, InSyncChange, PrimaryChangeCause};
+use ashlar_control::ids::{self, DeviceId, Instance, VolumeId};
+use ashlar_control::state::{State, Volume};
+use ashlar_control::takeover::{self, ReachedReplicas};
+use ashlar_io::Bug;
+use ashlar_replication::ReplicaId;
+use ashlar_volume::Platform;
+use ashlar_volume::data_core::{CoreId, InSyncSets, ReplicaLocation, ShardPlan, ShardRoute};
+use futures_util::future::join_all;
+
+use crate::agent::{Agent, layout};
+use crate::environment::Environment;
+use crate::error::AgentError;
+use crate::in_sync_set::{self, ProposerHandle, in_sync_set_of};
+use crate::replicas::Locations;
+
+/// A volume that is open on this node.
+pub(crate) struct PrimaryVolume {
+    pub(crate) id: VolumeId,
+    pub(crate) epoch: u32,
+    pub(crate) route: ShardRoute,
+    /// The description that was last applied to the open volume.
+    pub(crate) spec: Rc<Volume>,
+    /// Missing remote devices whose effect on this volume has been handled.
+    pub(crate) handled_devices: BTreeSet<DeviceId>,
+    proposer: ProposerHandle,
+}
+
+/// Returns the owner core of each shard, and each core's shards.
+fn assign_shards(
+    volume: &Volume,
+    locations: &Locations,
+    cores: CoreId,
+) -> (Vec<CoreId>, BTreeMap<CoreId, Vec<ShardPlan>>) {
+    let (mut owners, mut plans) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+    for (index, segment) in (0..).zip(&volume.segments) {
+        for shard in 0..volume.shards {
+            let locate = |id: ids::ReplicaId| {
+                Some((ReplicaId(id.0), *locations.shards.get(&(index, ReplicaId(id.0), shard))?))
+            };
+            // A local replica can be used only by the core that owns its lane.
+            let local = segment.replicas.keys().find_map(|id| match locate(*id)? {
+                (_, ReplicaLocation::Local(core)) => Some(core),
+                (_, ReplicaLocation::Remote(_)) => None,
+            });
+            let core = local.unwrap_or((shard % u32::from(cores)) as CoreId);
+            let replicas = segment.in_sync().filter_map(locate).collect();
+            plans.entry(core).or_default().push(ShardPlan { segment: index, shard, replicas });
+            owners.push(core);
+        }
+    }
+    (owners, plans)
+}
+
+/// Returns the replicas for which one instance accepted the fence on all `shards` shards (PROTOCOL R4).
+fn fully_fenced(fenced: impl Iterator<Item = (u32, ReplicaId, uuid::Uuid)>, shards: u32) -> ReachedReplicas {
+    let mut counts = BTreeMap::<_, u32>::new();
+    fenced.for_each(|key| *counts.entry(key).or_default() += 1);
+    counts.retain(|_, count| *count == shards);
+    counts
+        .into_keys()
+        .map(|(segment, id, instance)| ((segment, ids::ReplicaId(id.0)), Instance(instance)))
+        .collect()
+}
+
+fn volume_at_epoch<'a>(state: &'a State, primary: &PrimaryVolume) -> Result<&'a Volume, AgentError> {
+    let volume = state.volumes.get(&primary.id).ok_or(AgentError::VolumeNotFound)?;
+    if volume.primary_epoch == primary.epoch { Ok(volume) } else { Err(AgentError::Superseded) }
+}
+
+impl<E: Environment> Agent<E> {
+    /// Takes a volume over in its current epoch.
+    pub(crate) async fn take_over(
+        self: &Rc<Self>,
+        id: VolumeId,
+        volume: &Rc<Volume>,
+    ) -> Result<PrimaryVolume, AgentError> {
+        let locations = self.locate_replicas(id, volume).await?;
+        let (owners, plans) = assign_shards(volume, &locations, self.platform().core_count());
+        let (epoch, route) =
+            (volume.primary_epoch, ShardRoute { layout: layout(volume)?, cores: owners.into() });
+        let proposer = in_sync_set::start(self, id, epoch, route.clone());
+        let primary = PrimaryVolume {
+            id,
+            epoch,
+            route,
+            spec: Rc::clone(volume),
+            handled_devices: BTreeSet::new(),
+            proposer,
+        };
+        if let Err(error) = self.open(&primary, plans).await {
+            self.close(primary).await?;
+            return Err(error);
+        }
+        tracing::info!(volume = %volume.name, %id, epoch, "opened volume as primary");
+        Ok(primary)
+    }
+
+    async fn open(
+        &self,
+        primary: &PrimaryVolume,
+        plans: BTreeMap<CoreId, Vec<ShardPlan>>,
+    ) -> Result<(), AgentError> {
+        let (id, epoch, layout) = (primary.id.0, primary.epoch, primary.route.layout);
+        let reached = self.fence(primary, plans).await?;
+        let state = self.env.read().await?.state;
+        self.commit_members(takeover::begin(
+            &state,
+            primary.id,
+            volume_at_epoch(&state, primary)?,
+            &reached,
+        )?)
+        .await?;
+        let (mut restarted, mut sets) = self.read_members(primary, &reached).await?;
+        let (initial, requests) = (Arc::clone(&sets), primary.proposer.requests.clone());
+        let opened = self.engine.on_all_cores(move |core| async move {
+            core.open((id, layout), epoch, &initial, requests).await
+        });
+        opened.await?.into_iter().collect::<Result<(), _>>()?;
+        // A stale epoch means that a member was removed concurrently, which can happen only once per member.
+        while !restarted.is_empty() {
+            match self.commit_members(restarted).await {
+                Ok(()) | Err(AgentError::Rejected(Rejection::StaleEpoch { .. })) => {}
+                Err(error) => return Err(error),
+            }
+            (restarted, sets) = self.read_members(primary, &reached).await?;
+        }
+        let route = primary.route.clone();
+        let admitted = self.engine.on_all_cores(move |core| async move { core.admit_io(id, route, &sets) });
+        admitted.await?.into_iter().collect::<Result<(), _>>()?;
+        self.apply_resync_limit(primary).await
+    }
+
+    async fn fence(
+        &self,
+        primary: &PrimaryVolume,
+        plans: BTreeMap<CoreId, Vec<ShardPlan>>,
+    ) -> Result<ReachedReplicas, AgentError> {
+        let (id, epoch) = (primary.id.0, primary.epoch);
+        let calls = plans.into_iter().map(|(core, plans)| {
+            self.platform().run_on(core, move |core| async move { core.fence(id, epoch, plans).await })
+        });
+        let mut fenced = Vec::new();
+        for result in join_all(calls).await {
+            fenced.extend(result??);
+        }
+        let mut reached = fully_fenced(fenced.into_iter(), primary.spec.shards);
+        if self.bug(Bug::RejoinSilently) {
+            for ((segment, replica), instance) in &mut reached {
+                let recorded = primary
+                    .spec
+                    .segments
+                    .get(*segment as usize)
+                    .and_then(|segment| segment.replicas.get(replica));
+                *instance = recorded.and_then(|replica| replica.in_sync).unwrap_or(*instance);
+            }
+        }
+        Ok(reached)
+    }
+
+    /// Returns the changes that record the instances of restarted members, and the current in-sync sets. Persists the
+    /// volume record first, as for every later change (PROTOCOL R10).
+    async fn read_members(
+        &self,
+        primary: &PrimaryVolume,
+        reached: &ReachedReplicas,
+    ) -> Result<(Vec<InSyncChange>, Arc<InSyncSets>), AgentError> {
+        let snapshot = self.env.read().await?;
+        let volume = volume_at_epoch(&snapshot.state, primary)?;
+        self.save_records(snapshot.revision, [(primary.id, volume)]).await?;
+        let sets = (0..).zip(volume.segments.iter().map(in_sync_set_of)).collect();
+        Ok((takeover::confirm(primary.id, volume, reached), Arc::new(sets)))
+    }
+
+    async fn commit_members(&self, changes: Vec<InSyncChange>) -> Result<(), AgentError> {
+        for changes in changes.chunks(ITEMS_MAX) {
+            self.commit(Command::ChangeInSyncSets { primary: self.local, changes: changes.to_vec() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Requests a new epoch for this node, in which the volume is closed and taken over again.
+    pub(crate) async fn request_reopen(&self, primary: &PrimaryVolume) -> Result<(), AgentError> {
+        self.change_primary((primary.id, primary.epoch), Some(self.local), PrimaryChangeCause::Requested)
+            .await
+    }
+
+    /// Returns false if an open volume has lost its last in-sync device or has been fenced on any core.
+    pub(crate) async fn is_active(&self, id: VolumeId) -> Result<bool, AgentError> {
+        let cores = self.engine.on_all_cores(move |core| async move {
+            core.volume(id.0).is_some_and(|volume| !volume.is_demoted())
+        });
+        Ok(!cores.await?.contains(&false))
+    }
+
+    /// Redirects hosts to other paths, drains in-flight I/O and releases the volume's leases.
+    pub(crate) async fn close(&self, primary: PrimaryVolume) -> Result<(), AgentError> {
+        let (id, epoch) = (primary.id.0, primary.epoch);
+        // Fails the writes that are waiting for an in-sync set change.
+        drop(primary.proposer);
+        self.engine.on_all_cores(move |core| async move { core.close(id).await }).await?;
+        // A release from one core applies to the whole node, so all cores must have stopped I/O first.
+        self.engine.on_all_cores(move |core| async move { core.release_leases(id, epoch).await }).await?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn replica_is_reached_only_if_one_instance_has_all_shards() {
+        let id = Uuid::from_u128;
+        // Replica 1 is complete, 2 has a shard on a missing device, and 3 restarted between two requests.
+        let fenced = [(1, 7), (1, 7), (2, 7), (3, 7), (3, 8)]
+            .map(|(replica, instance)| (0, ReplicaId(id(replica)), id(instance)));
+        assert_eq!(
+            fully_fenced(fenced.into_iter(), 2),
+            [((0, ids::ReplicaId(id(1))), Instance(id(7)))].into()
+        );
+    }
+}

@@ -1,0 +1,215 @@
+//! The state machine of one volume on this node (PROTOCOL R1, CONTROL C12).
+//!
+//! ```text
+//!             assigned as primary                  takeover succeeds
+//!   Standby ----------------------> (taking over) ------------------> Primary
+//!     ^ ^                                 | fails                       | |
+//!     | |          new epoch              v       suspended or fenced   | |
+//!     | +----------------------------- Failed <-------------------------+ |
+//!     +-------------------------------------------------------------------+
+//!                                     new epoch
+//! ```
+//!
+//! An epoch permits only one takeover, so a node never reopens a volume by itself. In `Failed` it resigns, and the
+//! control plane assigns a new epoch, possibly to the same node. The volume is exported in every state, and its path is
+//! accessible only in `Primary`.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::Volume;
+use ashlar_io::Bug;
+
+use crate::agent::{Agent, Phase, VolumeTask};
+use crate::environment::{Environment, Export};
+use crate::error::AgentError;
+use crate::failures::Task;
+use crate::missing_devices::MissingStorage;
+use crate::takeover::PrimaryVolume;
+
+/// Reconcile interval of a volume that is waiting for something outside the cluster state.
+const PENDING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Reconcile interval of other volumes, long enough to make thousands of them cheap.
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+
+enum Role {
+    Standby,
+    Primary(PrimaryVolume),
+    /// The volume failed in this primary epoch.
+    Failed(u32),
+}
+
+/// Result of one successful pass.
+enum Progress {
+    Converged,
+    /// The volume is available, and a resync or eviction needs polling.
+    Pending,
+    /// This node is resigning. An earlier failure remains the explanation.
+    Resigning,
+    /// The volume has no primary. An earlier failure remains the explanation.
+    Unassigned,
+}
+
+struct Reconciler<'a, E: Environment> {
+    agent: &'a Rc<Agent<E>>,
+    id: VolumeId,
+    task: &'a VolumeTask,
+    role: Role,
+    /// The export as last applied.
+    export: Option<Export>,
+}
+
+/// Reconciles a volume until it is no longer relevant to this node and has been torn down.
+pub(crate) async fn run<E: Environment>(agent: &Rc<Agent<E>>, id: VolumeId, task: &VolumeTask) {
+    let mut reconciler = Reconciler { agent, id, task, role: Role::Standby, export: None };
+    let record = |result| agent.record(Task::Volume(id), result);
+    loop {
+        let desired = task.desired.borrow().clone();
+        let result = match desired {
+            Some(volume) => reconciler.reconcile(&volume).await,
+            None => match reconciler.tear_down().await {
+                Ok(()) if task.desired.borrow().is_none() => break,
+                result => result.map(|()| Progress::Pending),
+            },
+        };
+        let delay = match result {
+            Ok(Progress::Converged) => record(Ok(())).unwrap_or(IDLE_INTERVAL),
+            Ok(Progress::Resigning) => PENDING_INTERVAL,
+            Ok(Progress::Unassigned) => IDLE_INTERVAL,
+            Ok(Progress::Pending) | Err(_) => record(result.map(drop)).unwrap_or(PENDING_INTERVAL),
+        };
+        agent.timeout(delay, task.wake.notified()).await;
+    }
+    record(Ok(()));
+    agent.volumes.borrow_mut().remove(&id);
+    agent.progress.notify_all();
+}
+
+impl<E: Environment> Reconciler<'_, E> {
+    async fn reconcile(&mut self, volume: &Rc<Volume>) -> Result<Progress, AgentError> {
+        let agent = self.agent;
+        let assigned_epoch = (volume.primary == Some(agent.local)).then_some(volume.primary_epoch);
+        self.update_export(volume).await?;
+        if let Role::Primary(primary) = &self.role {
+            if assigned_epoch != Some(primary.epoch) {
+                self.close(Role::Standby).await?;
+            } else if !agent.is_active(self.id).await? {
+                self.close(Role::Failed(volume.primary_epoch)).await?;
+            }
+        }
+        match (&self.role, assigned_epoch) {
+            (_, None) => {
+                self.update_export(volume).await?;
+                return Ok(if volume.primary.is_some() { Progress::Converged } else { Progress::Unassigned });
+            }
+            (Role::Failed(failed), Some(epoch)) if *failed == epoch => return self.resign(volume).await,
+            (Role::Standby | Role::Failed(_), Some(_)) => self.open(volume).await?,
+            (Role::Primary(_), Some(_)) => {}
+        }
+        self.maintain(volume).await
+    }
+
+    /// Applies changes to an open volume and repairs its redundancy.
+    async fn maintain(&mut self, volume: &Rc<Volume>) -> Result<Progress, AgentError> {
+        let (agent, state) = (self.agent, self.agent.dispatched.borrow().clone());
+        let (Role::Primary(primary), Some(state)) = (&mut self.role, state) else {
+            return Ok(Progress::Pending);
+        };
+        if agent.request_resize(primary, volume).await? {
+            return Ok(Progress::Pending);
+        }
+        agent.apply_replica_changes(primary, volume).await?;
+        let missing = MissingStorage::from_state(&state, agent.local.node);
+        let all_checked = agent.evict_incomplete(primary, &state, &missing).await?;
+        let can_resync = missing.can_resync(volume);
+        if can_resync {
+            agent.start_resyncs(primary).await?;
+        }
+        Ok(if all_checked && !can_resync { Progress::Converged } else { Progress::Pending })
+    }
+
+    fn set_phase(&self, phase: Phase) {
+        self.task.phase.set(phase);
+        self.agent.progress.notify_all();
+    }
+
+    /// Exports the volume with its current allow list, and with the size and path state that fit this node's role.
+    async fn update_export(&mut self, volume: &Volume) -> Result<(), AgentError> {
+        let bytes = match (&self.role, &self.export) {
+            (Role::Primary(primary), _) => primary.spec.bytes,
+            (_, Some(export)) if export.bytes == volume.bytes => export.bytes,
+            _ => self.agent.resize_gates(self.id, volume).await.map(|()| volume.bytes)?,
+        };
+        let is_primary = matches!(self.role, Role::Primary(_));
+        self.apply(Export { bytes, block_size: volume.block_size, hosts: volume.hosts.clone(), is_primary })
+            .await?;
+        if self.task.phase.get() == Phase::Unexported {
+            self.set_phase(Phase::Standby);
+        }
+        Ok(())
+    }
+
+    async fn apply(&mut self, export: Export) -> Result<(), AgentError> {
+        if self.export.as_ref() != Some(&export) {
+            self.agent.env.export(self.id, &export).await?;
+            self.export = Some(export);
+        }
+        Ok(())
+    }
+
+    async fn open(&mut self, volume: &Rc<Volume>) -> Result<(), AgentError> {
+        // Volumes with connected hosts bypass the concurrency limit.
+        let has_hosts = self.agent.connected.borrow().contains(&self.id);
+        let permit = if has_hosts { None } else { self.agent.open_permits.acquire().await.ok() };
+        self.set_phase(Phase::Opening(volume.primary_epoch));
+        let opened = self.agent.take_over(self.id, volume).await;
+        drop(permit);
+        match opened {
+            Ok(primary) => {
+                self.role = Role::Primary(primary);
+                self.set_phase(Phase::Open(volume.primary_epoch));
+                self.update_export(volume).await
+            }
+            Err(error) => {
+                self.role = Role::Failed(volume.primary_epoch);
+                self.set_phase(Phase::Standby);
+                // The next pass repeats a failed resignation.
+                let _ = self.resign(volume).await;
+                Err(error)
+            }
+        }
+    }
+
+    async fn resign(&self, volume: &Volume) -> Result<Progress, AgentError> {
+        if !self.agent.bug(Bug::AgentKeepsFailedEpoch)
+            && let Some(cause) = self.agent.resignation_cause(self.id, volume).await?
+        {
+            self.agent.change_primary((self.id, volume.primary_epoch), None, cause).await?;
+        }
+        Ok(Progress::Resigning)
+    }
+
+    async fn close(&mut self, next: Role) -> Result<(), AgentError> {
+        if let Some(export) = self.export.clone() {
+            self.apply(Export { is_primary: false, ..export }).await?;
+        }
+        if let Role::Primary(primary) = std::mem::replace(&mut self.role, next) {
+            self.agent.close(primary).await?;
+            self.set_phase(Phase::Standby);
+        }
+        Ok(())
+    }
+
+    async fn tear_down(&mut self) -> Result<(), AgentError> {
+        self.export = None;
+        // Close the volume first, to unblock host commands that are waiting on it.
+        self.close(Role::Standby).await?;
+        self.agent.env.unexport(self.id).await?;
+        let id = self.id.0;
+        self.agent.engine.on_all_cores(move |core| async move { core.remove_gate(id) }).await?;
+        self.set_phase(Phase::Unexported);
+        Ok(())
+    }
+}

@@ -1,0 +1,106 @@
+//! Local copies of the control plane's volume records. A control plane restored from a backup collects them to recover
+//! changes made after the backup (PROTOCOL R10, CONTROL C13).
+
+use std::collections::BTreeSet;
+
+use ashlar_control::Command;
+use ashlar_control::command::VolumeReport;
+use ashlar_control::ids::{ReplicaId, VolumeId};
+use ashlar_control::state::{self as control, Revision, Volume};
+use ashlar_io::Bug;
+use ashlar_volume::state::{State as NodeState, VolumeRecord};
+use uuid::Uuid;
+
+use crate::agent::Agent;
+use crate::environment::{ControlError, Environment};
+use crate::error::AgentError;
+
+/// Approximate number of segments per report command. Each takes a few hundred bytes.
+const SEGMENTS_PER_BATCH: usize = 4096;
+
+fn is_newer(local: &NodeState, (id, new): &(Uuid, VolumeRecord)) -> bool {
+    local.volume_records.get(id).is_none_or(|old| old.as_of < new.as_of && old.spec != new.spec)
+}
+
+fn report(local: &NodeState, id: Uuid) -> Result<VolumeReport, AgentError> {
+    let decode = |&VolumeRecord { as_of: (incarnation, revision), ref spec }| {
+        let as_of = Revision { incarnation, revision };
+        serde_json::from_str(spec).map(|volume| control::VolumeRecord { as_of, volume })
+    };
+    // A replica that never had a device has no data.
+    let stored =
+        local.replicas.get(&id).into_iter().flatten().flatten().filter(|replica| !replica.devices.is_empty());
+    Ok(VolumeReport {
+        volume: VolumeId(id),
+        epoch: local.takeovers.get(&id).map_or(0, |takeover| takeover.epoch),
+        record: local.volume_records.get(&id).map(decode).transpose()?,
+        stored_replicas: stored.map(|replica| ReplicaId(replica.id)).collect(),
+    })
+}
+
+impl<E: Environment> Agent<E> {
+    /// Durably stores the records of `volumes`, observed at `revision`, that are newer than the local ones.
+    pub(crate) async fn save_records(
+        &self,
+        revision: Revision,
+        volumes: impl IntoIterator<Item = (VolumeId, &Volume)>,
+    ) -> Result<(), AgentError> {
+        let (local, as_of) = (self.engine.state()?, (revision.incarnation, revision.revision));
+        let mut records = Vec::new();
+        for (id, volume) in volumes {
+            let record = (id.0, VolumeRecord { as_of, spec: serde_json::to_string(volume)?.into() });
+            records.extend(is_newer(&local, &record).then_some(record));
+        }
+        if !records.is_empty() {
+            let store = move |local: &mut NodeState| {
+                // Check again, since a concurrent update may have stored a newer record.
+                records.retain(|record| is_newer(local, record));
+                local.volume_records.extend(records);
+            };
+            self.engine.metadata().update(store).await?;
+        }
+        Ok(())
+    }
+
+    /// Persists the current revision, so that a rollback of the state directory is detected even if no volume changed.
+    pub(crate) async fn save_revision(&self) {
+        let Ok(snapshot) = self.env.read_local().await else { return };
+        let observed = Some((snapshot.revision.incarnation, snapshot.revision.revision));
+        if self.engine.state().is_ok_and(|local| local.observed_revision != observed) {
+            // The metadata store logs write errors, and the next round tries again.
+            let _ = self.engine.metadata().update(move |local| local.observed_revision = observed).await;
+        }
+    }
+
+    /// Sends this node's records of the current cluster to a recovering control plane.
+    pub(crate) async fn send_recovery_report(&self) -> Result<(), AgentError> {
+        let (node, local) = (self.local.node, self.engine.state()?);
+        // The node may have just joined a different cluster.
+        if local.cluster != self.env.identity().map(|identity| identity.cluster) {
+            return Err(ControlError::NotInCluster.into());
+        }
+        let ids: BTreeSet<Uuid> = local.replicas.keys().chain(local.volume_records.keys()).copied().collect();
+        let (mut volumes, mut segments) = (Vec::new(), 0);
+        for id in ids.into_iter().filter(|id| !local.foreign_volumes.contains_key(id)) {
+            let mut report = report(&local, id)?;
+            if self.bug(Bug::LowerEpochAtRestore) {
+                (report.epoch, report.record) = (0, None);
+            }
+            segments += 1 + report.record.as_ref().map_or(0, |record| record.volume.segments.len());
+            volumes.push(report);
+            if segments >= SEGMENTS_PER_BATCH {
+                self.commit(Command::ReportVolumes {
+                    node,
+                    volumes: std::mem::take(&mut volumes),
+                    is_last: false,
+                })
+                .await?;
+                segments = 0;
+            }
+        }
+        self.commit(Command::ReportVolumes { node, volumes, is_last: true }).await?;
+        tracing::info!("sent recovery report to control plane");
+        // Wait until the local state includes the report, so that it is not sent twice.
+        Ok(self.env.read().await.map(drop)?)
+    }
+}

@@ -1,0 +1,111 @@
+//! The production [`Environment`] of the agent: the local control plane member, gRPC and the NVMe-oF target.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_agent::{ControlError, Environment, Export, ExportError, Snapshot};
+use ashlar_control::Command;
+use ashlar_control::apply::{Outcome, Rejection};
+use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::raft::Identity;
+use ashlar_control::state::{Revision, State};
+use ashlar_control_server::ControlPlane;
+use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
+use ashlar_proto::control::v1::{OpenReplicasRequest, ShardLocation};
+use ashlar_proto::reason::Reason;
+use ashlar_replication::ReplicaId;
+use ashlar_volume::ShardCores;
+use tonic::Status;
+
+use super::exports::Exports;
+use crate::platform::NodePlatform;
+
+/// Interval for polling the cluster state. Small compared with the duration of a takeover.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) struct NodeEnvironment {
+    pub(super) plane: Arc<ControlPlane>,
+    pub(super) exports: Exports,
+}
+
+fn control_error(status: Status) -> ControlError {
+    match Reason::from_status(&status) {
+        Some(Reason::NotInCluster) => ControlError::NotInCluster,
+        _ => ControlError::Unavailable(status.message().to_owned()),
+    }
+}
+
+impl NodeEnvironment {
+    async fn snapshot(
+        &self,
+        read: impl Future<Output = Result<State, Status>>,
+    ) -> Result<Snapshot, ControlError> {
+        let incarnation = self.identity().ok_or(ControlError::NotInCluster)?.incarnation;
+        let state = read.await.map_err(control_error)?;
+        Ok(Snapshot { revision: Revision { incarnation, revision: state.revision }, state })
+    }
+}
+
+impl Environment for NodeEnvironment {
+    type Platform = NodePlatform;
+
+    fn identity(&self) -> Option<Identity> {
+        self.plane.identity()
+    }
+
+    async fn read_local(&self) -> Result<Snapshot, ControlError> {
+        self.snapshot(self.plane.read_local(State::clone)).await
+    }
+
+    async fn wait_for_change(&self, seen: Option<Revision>) -> Snapshot {
+        loop {
+            // Sleeping first batches the changes of a busy cluster.
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if let Some((revision, state)) = self.plane.state_if_changed(seen).await {
+                return Snapshot { revision, state };
+            }
+        }
+    }
+
+    async fn read(&self) -> Result<Snapshot, ControlError> {
+        self.snapshot(self.plane.read(State::clone)).await
+    }
+
+    async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, ControlError> {
+        self.plane.propose(command).await.map_err(control_error)
+    }
+
+    async fn live_nodes(&self) -> Result<BTreeSet<NodeId>, ControlError> {
+        self.plane.live_nodes().await.map_err(control_error)
+    }
+
+    async fn open_replicas(&self, address: &str, volume: VolumeId) -> Option<(SocketAddr, ShardCores)> {
+        let resolved = tokio::net::lookup_host(address).await.ok()?.next()?;
+        let request = self.plane.peer_request(OpenReplicasRequest { volume: volume.to_string() });
+        let response =
+            ReplicaServiceClient::new(self.plane.channel(address)?).open_replicas(request).await.ok()?;
+        let decode = |ShardLocation { segment, replica, shard, core }| {
+            Some(((segment, ReplicaId(replica.parse().ok()?), shard), core.try_into().ok()?))
+        };
+        Some((resolved, response.into_inner().shards.into_iter().filter_map(decode).collect()))
+    }
+
+    fn set_controller_ids(&self, ids: Range<u16>) {
+        self.exports.target.set_controller_ids(&ids);
+    }
+
+    async fn export(&self, volume: VolumeId, export: &Export) -> Result<(), ExportError> {
+        self.exports.apply(volume, export).await.map_err(|error| ExportError(error.to_string()))
+    }
+
+    async fn unexport(&self, volume: VolumeId) -> Result<(), ExportError> {
+        self.exports.remove(volume).await.map_err(|error| ExportError(error.to_string()))
+    }
+
+    async fn connected_volumes(&self) -> BTreeSet<VolumeId> {
+        self.exports.connected().await
+    }
+}

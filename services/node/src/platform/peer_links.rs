@@ -1,0 +1,117 @@
+//! Replication connections between data cores of different nodes. They use the cluster port and start with a preamble
+//! that selects the destination core.
+
+use std::cell::{Cell, RefCell};
+use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::{Arc, OnceLock, Weak};
+
+use ashlar_control_server::ControlPlane;
+use ashlar_control_server::data_links::{self, LinkSecurity};
+use ashlar_io::{Dial, LinkError, LinkKeys};
+use ashlar_reactor::IoBuf;
+use ashlar_reactor::net::{Gather, Stream, StreamOptions};
+use ashlar_reactor::world::TcpLink;
+use ashlar_volume::data_core::CoreAddress;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+/// Runs TLS handshakes on the control runtime, because they are too slow for a data core.
+#[derive(Debug, Clone)]
+pub(crate) struct PeerConnector {
+    /// Set once the member has started, which needs the node ID from the storage engine.
+    plane: Arc<OnceLock<Weak<ControlPlane>>>,
+    runtime: Handle,
+    data: LinkSecurity,
+}
+
+impl PeerConnector {
+    /// Creates a connector that uses the current tokio runtime.
+    pub(crate) fn new(data: LinkSecurity) -> Self {
+        Self { plane: Arc::default(), runtime: Handle::current(), data }
+    }
+
+    pub(crate) fn set_plane(&self, plane: &Arc<ControlPlane>) {
+        self.plane.get_or_init(|| Arc::downgrade(plane));
+    }
+
+    async fn connect_encrypted(&self, CoreAddress { address, core }: CoreAddress) -> io::Result<TcpLink> {
+        let plane = self.plane.get().and_then(Weak::upgrade).ok_or(ErrorKind::NotConnected)?;
+        let (sender, receiver) = oneshot::channel();
+        // If the core has stopped, the connection is dropped.
+        self.runtime
+            .spawn(async move { drop(sender.send(data_links::connect(&plane, address, core).await)) });
+        let (stream, keys) = receiver.await.map_err(io::Error::other)??;
+        accept_link(stream.into(), Some(keys))
+    }
+}
+
+/// Moves an established connection to the calling data core.
+pub(crate) fn accept_link(socket: OwnedFd, keys: Option<LinkKeys>) -> io::Result<TcpLink> {
+    let stream = Stream::from_fd(socket);
+    stream.set_options(StreamOptions::default())?;
+    match keys {
+        Some(keys) => TcpLink::encrypted(stream, &keys).map_err(io::Error::other),
+        None => Ok(TcpLink::new(stream)),
+    }
+}
+
+async fn connect_plaintext(CoreAddress { address, core }: CoreAddress) -> io::Result<TcpLink> {
+    let stream = Stream::connect(&address, StreamOptions::default()).await?;
+    let preamble = data_links::preamble(core);
+    let mut gather = Box::new(Gather::new());
+    if let Some(space) = gather.header(preamble.len()) {
+        space.copy_from_slice(&preamble);
+    }
+    while !gather.is_empty() {
+        let (sent, back) = stream.send(gather).await;
+        gather = back;
+        sent?;
+    }
+    Ok(TcpLink::new(stream))
+}
+
+/// Dials a data core of another node. The connection is encrypted unless both nodes allow plaintext.
+#[derive(Debug)]
+pub(crate) struct CoreDialer {
+    to: CoreAddress,
+    connector: PeerConnector,
+    /// Whether the last attempt used encryption.
+    was_encrypted: Cell<bool>,
+    /// False if the last connection was established but never delivered a message.
+    mode_accepted: RefCell<Rc<Cell<bool>>>,
+}
+
+impl CoreDialer {
+    pub(super) fn new(to: CoreAddress, connector: PeerConnector) -> Self {
+        let mode_accepted = RefCell::new(Rc::new(Cell::new(true)));
+        Self { to, connector, was_encrypted: Cell::new(false), mode_accepted }
+    }
+
+    /// Returns whether the next attempt should use encryption.
+    fn should_encrypt(&self) -> bool {
+        let plaintext_was_rejected = !self.was_encrypted.get() && !self.mode_accepted.borrow().get();
+        self.connector.data == LinkSecurity::Encrypted || plaintext_was_rejected
+    }
+}
+
+impl Dial for CoreDialer {
+    type Buffer = IoBuf;
+    type Link = TcpLink;
+
+    async fn dial(&self) -> Result<TcpLink, LinkError> {
+        let should_encrypt = self.should_encrypt();
+        self.was_encrypted.set(should_encrypt);
+        let result = if should_encrypt {
+            self.connector.connect_encrypted(self.to).await
+        } else {
+            connect_plaintext(self.to).await
+        };
+        *self.mode_accepted.borrow_mut() = match &result {
+            Ok(link) => link.has_received(),
+            Err(_) => Rc::new(Cell::new(true)),
+        };
+        result.map_err(|error| LinkError(format!("{}: {error}", self.to.address)))
+    }
+}

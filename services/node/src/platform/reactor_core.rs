@@ -1,0 +1,102 @@
+//! Runs a [`DataCore`] on a reactor thread.
+
+use std::cell::RefCell;
+use std::io;
+use std::rc::{Rc, Weak};
+
+use ashlar_reactor::CoreId;
+use ashlar_reactor::world::{AnyDevice, AnyDisk, DiskCounts, ReactorWorld};
+use ashlar_volume::data_core::{CoreAddress, CorePlatform, DataCore, OperationCounts};
+
+use super::peer_links::{CoreDialer, PeerConnector};
+
+/// The production [`CorePlatform`].
+pub(crate) struct ReactorCore(PeerConnector);
+
+impl CorePlatform for ReactorCore {
+    type World = ReactorWorld;
+    type Device = AnyDevice;
+    type Dialer = CoreDialer;
+
+    fn world(&self) -> &ReactorWorld {
+        &ReactorWorld
+    }
+
+    fn open_disk(&self, device: &AnyDevice) -> io::Result<AnyDisk> {
+        device.open()
+    }
+
+    fn dialer(&self, to: CoreAddress) -> CoreDialer {
+        CoreDialer::new(to, self.0.clone())
+    }
+
+    fn disk_counts(&self, disk: &AnyDisk) -> Vec<OperationCounts> {
+        let convert =
+            |DiskCounts { operation, latency, failed }| OperationCounts { operation, latency, failed };
+        disk.counts().into_iter().map(convert).collect()
+    }
+}
+
+thread_local! {
+    static CURRENT: RefCell<Weak<DataCore<ReactorCore>>> = const { RefCell::new(Weak::new()) };
+}
+
+/// Returns the state of the calling data core, or `None` after its shutdown.
+pub(crate) fn current_core() -> Option<Rc<DataCore<ReactorCore>>> {
+    CURRENT.with_borrow(Weak::upgrade)
+}
+
+/// Creates the calling core's state. A task owns it, so that it is dropped while the reactor is still running.
+pub(super) fn start(id: CoreId, connector: PeerConnector) {
+    let core = DataCore::new(id.0, ReactorCore(connector));
+    CURRENT.set(Rc::downgrade(&core));
+    ashlar_reactor::spawn(async move {
+        ashlar_reactor::stop_requested().await;
+        core.shut_down().await;
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use ashlar_control_server::data_links::LinkSecurity;
+    use ashlar_reactor::world::MemoryDisk;
+    use ashlar_reactor::{Cores, CoresConfig};
+    use ashlar_replication::ReplicaId;
+    use ashlar_store::lane::{LaneConfig, LaneLocation, SlabMap};
+    use ashlar_volume::data_core::{ReplicaLocation, ShardPlan};
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::platform::devices::format_unowned;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn lane_open_and_takeover_during_shutdown_leak_no_tasks() {
+        let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
+        let device = AnyDevice::Memory(MemoryDisk::new(1 << 18));
+        let superblock = format_unowned(&cores.handle(), device.clone()).await.expect("format device");
+        let connector = PeerConnector::new(LinkSecurity::Encrypted);
+        let run = move || async move {
+            start(CoreId(0), connector);
+            let (core, disk) =
+                (current_core().expect("core is running"), device.open().expect("open device"));
+            let (id, layout) = (superblock.device, superblock.layout);
+            let slabs = SlabMap::read(&ReactorWorld, &disk, id, &layout).await.expect("read slab map");
+            ashlar_reactor::spawn(async move {
+                ashlar_reactor::stop_requested().await;
+                let location = LaneLocation { device: id, layout, lane: 0 };
+                let opened = core.open_lane(device, location, Arc::new(slabs), LaneConfig::default()).await;
+                assert!(opened.is_ok_and(|shards| shards.is_empty()));
+                let remote =
+                    ReplicaLocation::Remote(CoreAddress { address: ([127, 0, 0, 1], 1).into(), core: 0 });
+                let plan =
+                    ShardPlan { segment: 0, shard: 0, replicas: vec![(ReplicaId(Uuid::nil()), remote)] };
+                assert!(core.fence(Uuid::nil(), 1, vec![plan]).await.is_err());
+            });
+        };
+        cores.handle().run_on(CoreId(0), run).await.expect("run on core");
+        cores.stop(Duration::from_secs(5)).expect("stop cores");
+    }
+}

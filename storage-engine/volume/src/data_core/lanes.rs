@@ -1,0 +1,160 @@
+//! A data core's lanes and the shard replicas stored in them.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_io::{DiskError, DiskOperation, World};
+use ashlar_replication::{LocalPeer, MembershipError, Peer as _, PeerError, ReplicaId};
+use ashlar_store::ShardId;
+use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, OpenError, SlabMap};
+use uuid::Uuid;
+
+use super::io_gate::GateState;
+use super::open_volume::Eviction;
+use super::platform::CorePlatform;
+use super::state::{CoreError, DataCore, LaneId};
+use crate::task::until;
+
+/// Timeout of a device health probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The probe timeout is split into this many waits. A process stall or system suspend then uses up only one of them and
+/// does not fail a healthy device.
+const PROBE_STEPS: u32 = 4;
+
+impl<C: CorePlatform> DataCore<C> {
+    /// Opens a lane and returns the shards that it holds.
+    ///
+    /// # Errors
+    /// Fails if the lane is corrupt or the device fails.
+    pub async fn open_lane(
+        &self,
+        device: C::Device,
+        location: LaneLocation,
+        slabs: Arc<SlabMap>,
+        config: LaneConfig,
+    ) -> Result<Vec<ShardId>, OpenError> {
+        let disk = self.platform.open_disk(&device).map_err(|error| {
+            OpenError::Disk(DiskError { operation: DiskOperation::Read, block: 0, cause: error.to_string() })
+        })?;
+        let lane = Lane::open(self.world().clone(), disk, location, slabs, config).await?;
+        let shards = lane.shards().into_values().collect();
+        self.lanes.borrow_mut().insert((location.device.0, location.lane), lane);
+        if self.stopped.is_canceled() {
+            self.close_lanes().await;
+        }
+        Ok(shards)
+    }
+
+    pub(super) async fn close_lanes(&self) {
+        for ((device, number), lane) in self.lanes.take() {
+            if let Err(error) = lane.close().await {
+                tracing::warn!(%device, lane = number, %error, "failed to close lane cleanly");
+            }
+        }
+    }
+
+    pub(crate) fn lanes_of(&self, device: Uuid) -> Vec<Lane<C::World>> {
+        self.lanes.borrow().range((device, 0)..=(device, u32::MAX)).map(|(_, lane)| lane.clone()).collect()
+    }
+
+    /// Probes a device through this core's lanes. Returns the reason if it has failed.
+    pub(crate) async fn probe(&self, device: Uuid) -> Option<String> {
+        let lanes = self.lanes_of(device);
+        if let Some(stopped) = lanes.iter().find_map(Lane::stopped) {
+            return Some(stopped.to_string());
+        }
+        let mut probe = pin!(lanes.first()?.probe());
+        for _ in 0..PROBE_STEPS {
+            if let Some(result) = until(self.world().sleep(PROBE_TIMEOUT / PROBE_STEPS), &mut probe).await {
+                return result.err().map(|error| error.to_string());
+            }
+        }
+        Some(format!("device did not respond within {} s", PROBE_TIMEOUT.as_secs()))
+    }
+
+    /// Drops the stopped lanes of a device. Its replicas are evicted in the background, because that needs a quorum.
+    pub(crate) fn detach_device(&self, device: Uuid, reason: &str) {
+        self.lanes.borrow_mut().retain(|(lane_device, _), _| *lane_device != device);
+        if let Ok((_, server)) = self.server() {
+            server.unregister_if(|_, _, peer| peer.lane().device().0 == device);
+        }
+        for (&id, gate) in self.gates.borrow().iter() {
+            let Some(volume) = gate.volume() else { continue };
+            let mut evictions = BTreeMap::new();
+            volume.for_each_local(|(segment, replica, shard), peer| {
+                if peer.lane().device().0 == device {
+                    let new = || Eviction { segment, replica, shards: Vec::new(), reason: reason.to_owned() };
+                    evictions.entry((segment, replica)).or_insert_with(new).shards.push(shard);
+                }
+            });
+            let gate = Rc::clone(gate);
+            volume.spawn(async move |volume| {
+                let evicted = volume.evict(evictions.into_values().collect()).await;
+                if !matches!(evicted, Ok(()) | Err(MembershipError::NotPrimary { .. })) {
+                    tracing::error!(
+                        volume = %id, %device,
+                        "volume suspended: its last in-sync replica is on a missing device"
+                    );
+                    // Requests on a hung device may never drain, so closing the volume does not wait for them. They
+                    // keep the device locked, and the volume cannot be reopened without it.
+                    if let Some(suspended) = gate.set_state(GateState::Suspended) {
+                        volume.world.spawn(suspended.drain());
+                    }
+                }
+            });
+        }
+    }
+
+    /// Opens shard replicas and registers them with the replica server.
+    pub(crate) async fn open_replicas(
+        &self,
+        shards: Vec<(ReplicaId, ShardId, LaneId)>,
+    ) -> Result<(), CoreError> {
+        let (_, server) = self.server()?;
+        for (replica, shard, lane) in shards {
+            let lane = self.lanes.borrow().get(&lane).cloned();
+            let Some(lane) = lane.filter(|_| !server.contains(replica, shard.index)) else { continue };
+            match LocalPeer::open(self.world().clone(), lane.clone(), shard).await {
+                Ok(peer) => server.register(replica, shard, Rc::new(peer)),
+                // One failed device must not make the node's other replicas unavailable.
+                Err(_) if lane.stopped().is_some() => {}
+                Err(cause) => return Err(CoreError::Replica(replica, shard, cause)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops serving one replica of a volume, or all of them if the volume was deleted.
+    pub(crate) fn close_replicas(&self, volume: Uuid, replica: Option<ReplicaId>) {
+        let Ok((_, server)) = self.server() else { return };
+        match replica {
+            Some(replica) => {
+                server.unregister_if(|id, shard, _| (shard.segment.volume, id) == (volume, replica))
+            }
+            None => server.remove_volume(volume),
+        }
+    }
+
+    /// Deletes a volume's shards, or those of one segment, from this core's lanes on a device.
+    pub(crate) async fn free(
+        &self,
+        device: Uuid,
+        volume: Uuid,
+        segment: Option<u32>,
+    ) -> Result<(), PeerError> {
+        let matches = |shard: &ShardId| {
+            shard.segment.volume == volume && segment.is_none_or(|index| shard.segment.index == index)
+        };
+        for lane in self.lanes_of(device) {
+            for shard in lane.shards().into_values().filter(matches) {
+                LocalPeer::open(self.world().clone(), lane.clone(), shard).await?.delete().await?;
+            }
+        }
+        // Shutdown removes the lanes, which must not be mistaken for success.
+        if self.stopped.is_canceled() { Err(PeerError::Detached) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,61 @@
+//! Evicts remote replicas whose lease has expired. Host I/O stalls until that happens (design D7, PROTOCOL R12).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use ashlar_io::World;
+use ashlar_replication::{Peer as _, PeerError};
+use futures_util::future::join_all;
+
+use super::open_volume::{Eviction, OpenVolume};
+use super::platform::CorePlatform;
+use super::state::DataCore;
+use crate::task::until;
+
+/// Interval for checking for expired leases.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Timeout of a last renewal attempt before eviction. The lease may have expired only because this process stalled.
+const RENEW_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl<C: CorePlatform> DataCore<C> {
+    pub(super) async fn monitor_leases(&self) {
+        loop {
+            self.world().sleep(CHECK_INTERVAL).await;
+            let now = self.world().now();
+            if !self.sessions.borrow().values().any(|session| session.is_unreachable(now)) {
+                continue;
+            }
+            for volume in self.gates.borrow().values().filter_map(|gate| gate.volume()) {
+                if !volume.is_probing.replace(true) {
+                    volume.spawn(async |volume| {
+                        evict_expired(volume).await;
+                        volume.is_probing.set(false);
+                    });
+                }
+            }
+        }
+    }
+}
+
+async fn evict_expired<C: CorePlatform>(volume: &OpenVolume<C>) {
+    let now = volume.world.now();
+    // One shard represents each replica.
+    let mut expired = BTreeMap::new();
+    volume.peers.borrow_mut().retain(|&(segment, replica, _), peer| {
+        let Some(peer) = peer.upgrade() else { return false };
+        if peer.local().is_none() && !peer.has_lease(now) {
+            expired.entry((segment, replica)).or_insert(peer);
+        }
+        true
+    });
+    let probes = expired.into_iter().map(|((segment, replica), peer)| async move {
+        let renewed = until(volume.world.sleep(RENEW_TIMEOUT), peer.renew_lease()).await;
+        // Fencing is not a replica failure. The agent notices the demotion.
+        let error = renewed.unwrap_or(Err(PeerError::TimedOut)).err();
+        let reason = error.filter(|error| !matches!(error, PeerError::Fenced { .. }))?.to_string();
+        Some(Eviction { segment, replica, shards: (0..volume.shards.layout().shards()).collect(), reason })
+    });
+    // The last in-sync replica cannot be evicted. It is probed again on the next check.
+    let _ = volume.evict(join_all(probes).await.into_iter().flatten().collect()).await;
+}

@@ -1,0 +1,35 @@
+//! The part of the runtime that runs on each data core.
+//!
+//! Lane *i* of every device belongs to core *i* modulo the core count. A shard's local replicas use lanes of the same
+//! core, and on the primary that core also orders the shard's writes.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `state` | [`DataCore`]: lanes, gates, sessions and the replica server |
+//! | `lanes` | attaching, probing and detaching devices; local replicas |
+//! | `takeover` | opening and closing a volume as primary |
+//! | `lease_expiry` | evicting replicas whose lease has expired |
+//! | `resync` | starting resyncs |
+//! | `io_gate` | admitting, holding and executing host requests |
+//! | `open_volume` | an open volume and its background tasks |
+//! | `membership` | requests to change an in-sync set |
+//! | `epoch_ledger` | persisted primary epochs, for fencing |
+
+mod epoch_ledger;
+mod io_gate;
+mod lanes;
+mod lease_expiry;
+mod membership;
+mod open_volume;
+mod platform;
+mod resync;
+mod state;
+mod takeover;
+
+pub use io_gate::{Durability, IoError, IoGate, ShardRequest, ShardResponse, ShardRoute};
+pub use membership::{MemberChange, MembershipRequest};
+pub use open_volume::{Eviction, OpenVolume};
+pub use platform::{BufferOf, CoreAddress, CoreId, CorePlatform, DiskOf, OperationCounts};
+pub(crate) use state::LaneId;
+pub use state::{CoreError, DataCore};
+pub use takeover::{InSyncSets, ReplicaLocation, ShardPlan};

@@ -1,0 +1,156 @@
+//! One core's shards of a volume that is open as primary.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use ashlar_io::World;
+use ashlar_replication::remote::NodePeer;
+use ashlar_replication::status::Counts;
+use ashlar_replication::{InSyncSet, LocalPeer, MembershipError, ReplicaId, ResyncError, Volume};
+use futures_util::{StreamExt as _, stream};
+
+use super::membership::CoreMembership;
+use super::platform::CorePlatform;
+use crate::task::CancelSignal;
+
+/// Maximum number of concurrent evictions per volume. Each is a separate Raft proposal.
+const CONCURRENT_EVICTIONS_MAX: usize = 32;
+
+/// Interval for checking whether in-flight requests have drained.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Handle to one local or remote replica of a shard.
+pub(crate) type Peer<C> = NodePeer<<C as CorePlatform>::World, <C as CorePlatform>::Dialer>;
+
+/// Segment index, replica ID and shard index.
+pub(super) type PeerKey = (u32, ReplicaId, u32);
+
+/// A replica to stop using.
+#[derive(Debug, Clone)]
+pub struct Eviction {
+    /// Segment index.
+    pub segment: u32,
+    /// The replica.
+    pub replica: ReplicaId,
+    /// The shards that are unavailable.
+    pub shards: Vec<u32>,
+    /// The cause, shown in the volume's status.
+    pub reason: String,
+}
+
+/// State of the latest resync of a replica.
+pub(super) enum Resync {
+    Running,
+    Failed(ResyncError),
+}
+
+/// See the [module documentation](self). Every request and background task holds a reference.
+pub struct OpenVolume<C: CorePlatform> {
+    pub(super) world: C::World,
+    pub(crate) shards: Volume<C::World, Peer<C>, CoreMembership>,
+    pub(super) membership: Rc<CoreMembership>,
+    /// The peers that the shards use. Weak, so that an evicted peer does not keep its device locked.
+    pub(super) peers: RefCell<BTreeMap<PeerKey, Weak<Peer<C>>>>,
+    pub(super) resyncs: RefCell<BTreeMap<ReplicaId, Resync>>,
+    /// Whether expired leases are being probed.
+    pub(super) is_probing: Cell<bool>,
+    /// Cancels the background tasks.
+    pub(crate) closed: CancelSignal,
+}
+
+impl<C: CorePlatform> OpenVolume<C> {
+    /// Applies a committed in-sync set.
+    pub fn apply_set(&self, segment: u32, set: InSyncSet) {
+        self.shards.apply_set(segment, set);
+    }
+
+    /// Limits this core's resync rate, in bytes per second.
+    pub fn set_resync_limit(&self, limit: Option<u64>) {
+        self.shards.throttle().set_limit(limit);
+    }
+
+    /// Returns whether a replica has reported a newer primary epoch.
+    pub fn is_demoted(&self) -> bool {
+        self.shards.is_demoted()
+    }
+
+    /// Returns the block error counters since the volume was opened.
+    pub fn counts(&self) -> Counts {
+        self.shards.counts()
+    }
+
+    /// Removes replicas from their in-sync sets, concurrently because host writes wait for all of them.
+    ///
+    /// # Errors
+    /// Returns the first failure, typically because a replica is the last one in sync.
+    pub(super) async fn evict(&self, evictions: Vec<Eviction>) -> Result<(), MembershipError> {
+        let evict = async |Eviction { segment, replica, shards, reason }| {
+            self.shards.detach(segment, replica, &shards, &reason).await
+        };
+        let results = stream::iter(evictions).map(evict).buffer_unordered(CONCURRENT_EVICTIONS_MAX);
+        results.fold(Ok(()), async |first, result| first.and(result)).await
+    }
+
+    /// Evicts replicas in the background. The last in-sync replica of a segment stays in use.
+    pub fn start_evictions(self: &Rc<Self>, evictions: Vec<Eviction>) {
+        self.spawn(async |volume| drop(volume.evict(evictions).await));
+    }
+
+    /// Spawns a task that is canceled when the volume closes.
+    pub(super) fn spawn(self: &Rc<Self>, task: impl AsyncFnOnce(&Self) + 'static) {
+        let volume = Rc::clone(self);
+        self.world.spawn(async move {
+            volume.closed.run(task(&volume)).await;
+        });
+    }
+
+    /// Calls `visit` for each local shard replica that is in use.
+    pub(super) fn for_each_local(&self, mut visit: impl FnMut(PeerKey, &LocalPeer<C::World>)) {
+        for (key, peer) in self.peers.borrow().iter() {
+            if let Some(local) = peer.upgrade().as_deref().and_then(NodePeer::local) {
+                visit(*key, local);
+            }
+        }
+    }
+
+    /// Counts the extents allocated to this core's shards, using the largest local replica of each.
+    pub(crate) fn extents(&self) -> u64 {
+        let mut by_shard = BTreeMap::<_, u64>::new();
+        self.for_each_local(|(segment, _, shard), peer| {
+            let extents = by_shard.entry((segment, shard)).or_default();
+            *extents = peer.extent_count().max(*extents);
+        });
+        by_shard.into_values().sum()
+    }
+
+    /// Verifies every local extent that was open during a crash (PROTOCOL S2).
+    pub(super) async fn verify_suspects(&self) {
+        let mut suspects = BTreeSet::new();
+        self.for_each_local(|(segment, _, shard), peer| {
+            suspects.extend(peer.suspects().into_iter().map(|extent| (segment, shard, extent)));
+        });
+        for (segment, shard, extent) in suspects {
+            let Some(shard) = self.shards.shard(segment, shard) else { continue };
+            // Lost blocks are counted and logged with the volume's other block errors.
+            let _ = shard.verify(extent).await;
+            self.world.yield_now().await;
+        }
+    }
+
+    /// Waits until a closed volume has no I/O in flight on healthy local lanes. I/O on remote replicas is drained by
+    /// the
+    /// next takeover (PROTOCOL R6).
+    pub(super) async fn drain(self: Rc<Self>) {
+        while Rc::strong_count(&self) > 1 {
+            self.world.sleep(DRAIN_POLL_INTERVAL).await;
+        }
+        let failure = async |peer: &Peer<C>| {
+            if let Some(local) = peer.local() {
+                local.lane().failure().await;
+            }
+        };
+        self.shards.drained(failure).await;
+    }
+}

@@ -1,0 +1,64 @@
+//! The environment of one data core.
+
+use std::fmt::Debug;
+use std::io;
+use std::net::SocketAddr;
+
+use ashlar_io::latency::Histogram;
+use ashlar_io::{Dial, DiskOperation, World};
+
+/// Index of a data core on its node.
+pub type CoreId = u16;
+
+/// A data core of another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CoreAddress {
+    /// The node's cluster address.
+    pub address: SocketAddr,
+    /// The core on that node.
+    pub core: CoreId,
+}
+
+/// Latency and errors of one type of disk operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OperationCounts {
+    /// The operation type.
+    pub operation: DiskOperation,
+    /// Latency of completed operations.
+    pub latency: Histogram,
+    /// Number of failed operations.
+    pub failed: u64,
+}
+
+/// The I/O buffer type of a data core.
+pub type BufferOf<C> = <<C as CorePlatform>::World as World>::Buffer;
+
+/// The disk type of a data core.
+pub type DiskOf<C> = <<C as CorePlatform>::World as World>::Disk;
+
+/// Services that a data core needs in addition to its [`World`].
+pub trait CorePlatform: 'static {
+    /// Clock, tasks and buffers of this core.
+    type World: World;
+    /// An exclusively locked device. The lock is held until all clones, and all disks opened from them, are dropped.
+    type Device: Clone + Debug + Send + 'static;
+    /// Opens connections to a core of another node.
+    type Dialer: Dial<Buffer = BufferOf<Self>>;
+
+    /// Returns this core's world.
+    fn world(&self) -> &Self::World;
+
+    /// Opens a device for I/O on this core.
+    ///
+    /// # Errors
+    /// Fails if the process has no resources for another handle.
+    fn open_disk(&self, device: &Self::Device) -> io::Result<DiskOf<Self>>;
+
+    /// Returns a dialer for a remote core.
+    fn dialer(&self, to: CoreAddress) -> Self::Dialer;
+
+    /// Returns a disk's I/O statistics, if the platform collects them.
+    fn disk_counts(&self, _disk: &DiskOf<Self>) -> Vec<OperationCounts> {
+        Vec::new()
+    }
+}

@@ -1,0 +1,62 @@
+//! Starts the resync of one core's shards of an out-of-sync replica (PROTOCOL R3, R4).
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use ashlar_replication::{InSyncSet, PeerError, ReplicaId};
+use ashlar_store::SegmentId;
+
+use super::open_volume::Resync;
+use super::platform::CorePlatform;
+use super::state::{CoreError, DataCore};
+use super::takeover::ReplicaLocation;
+
+impl<C: CorePlatform> DataCore<C> {
+    /// Starts resyncing a replica, unless it is unreachable or already resyncing. `shards` must cover all of this
+    /// core's
+    /// shards of the segment. Calls for one volume must not overlap.
+    ///
+    /// # Errors
+    /// Fails if a newer primary exists. Also returns the error of the previous attempt, after starting a new one.
+    pub async fn start_resync(
+        &self,
+        SegmentId { volume: id, index: segment }: SegmentId,
+        set: InSyncSet,
+        replica: ReplicaId,
+        shards: Vec<(u32, ReplicaLocation)>,
+    ) -> Result<(), CoreError> {
+        let Some(volume) = self.volume(id) else { return Ok(()) };
+        // All cores must vote on the same in-sync set for the replica to be added.
+        volume.apply_set(segment, set);
+        if matches!(volume.resyncs.borrow().get(&replica), Some(Resync::Running)) {
+            return Ok(());
+        }
+        let (mut peers, mut instances) = (Vec::new(), BTreeSet::new());
+        let requests = shards.into_iter().map(|(shard, location)| ((replica, shard), location));
+        for ((_, shard), result) in self.fence_replicas(id, volume.membership.epoch, requests).await {
+            let (instance, peer) = match result {
+                Ok(fenced) => fenced,
+                Err(PeerError::TimedOut | PeerError::Detached) => return Ok(()),
+                Err(error) => return Err(error.into()),
+            };
+            instances.insert(instance);
+            peers.push((shard, Rc::new(peer)));
+        }
+        // More than one instance means that the node restarted midway. The next attempt will see only one.
+        let (Some(instance), None) = (instances.pop_first(), instances.first()) else { return Ok(()) };
+        volume.membership.instances.borrow_mut().insert(replica, instance);
+        let tracked = peers.iter().map(|(shard, peer)| ((segment, replica, *shard), Rc::downgrade(peer)));
+        volume.peers.borrow_mut().extend(tracked);
+        let previous = volume.resyncs.borrow_mut().insert(replica, Resync::Running);
+        volume.spawn(async move |volume| {
+            match volume.shards.resync(segment, replica, peers).await {
+                Ok(()) => volume.resyncs.borrow_mut().remove(&replica),
+                Err(error) => volume.resyncs.borrow_mut().insert(replica, Resync::Failed(error)),
+            };
+        });
+        match previous {
+            Some(Resync::Failed(error)) => Err(CoreError::Resync(replica, error)),
+            _ => Ok(()),
+        }
+    }
+}

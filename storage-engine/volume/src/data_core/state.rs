@@ -1,0 +1,159 @@
+//! The state owned by one data core.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ashlar_io::{Link, World};
+use ashlar_replication::remote::{Identity, ReplicaServer, Session};
+use ashlar_replication::{Layout, OpenError, PeerError, ReplicaId, ResyncError};
+use ashlar_store::ShardId;
+use ashlar_store::lane::Lane;
+use uuid::Uuid;
+
+use super::epoch_ledger::PersistentLedger;
+use super::io_gate::{GateState, IoGate, ShardRoute};
+use super::open_volume::{OpenVolume, Peer};
+use super::platform::{BufferOf, CoreAddress, CoreId, CorePlatform};
+use crate::state::MetadataStore;
+use crate::task::CancelSignal;
+
+/// Number of volumes to inspect before yielding to host I/O.
+const VOLUMES_PER_YIELD: usize = 16;
+
+/// Device ID and lane number.
+pub(crate) type LaneId = (Uuid, u32);
+
+/// The reachable replicas of each shard, by segment and shard index.
+pub(super) type ShardPeers<C> = BTreeMap<(u32, u32), Vec<(ReplicaId, Rc<Peer<C>>)>>;
+
+type Server<C> = Rc<ReplicaServer<<C as CorePlatform>::World, PersistentLedger>>;
+type PeerSession<C> = Rc<Session<<C as CorePlatform>::World, <C as CorePlatform>::Dialer>>;
+
+/// Error in an operation on a data core.
+#[derive(Debug, thiserror::Error)]
+pub enum CoreError {
+    /// A local shard replica failed to open.
+    #[error("failed to open replica {0} of shard {1}: {2}")]
+    Replica(ReplicaId, ShardId, #[source] PeerError),
+    /// A replica rejected the takeover or could not record it.
+    #[error("takeover failed: {0}")]
+    Takeover(#[from] PeerError),
+    /// A shard failed to open.
+    #[error(transparent)]
+    Shard(#[from] OpenError),
+    /// A local device failed while the volume was being opened.
+    #[error("a device failed during the takeover")]
+    DeviceFailed,
+    /// The previous resync of a replica failed.
+    #[error("failed to resync replica {0}: {1}")]
+    Resync(ReplicaId, #[source] ResyncError),
+    /// The core is shutting down or has no cluster identity.
+    #[error("the data core is not running")]
+    NotRunning,
+}
+
+/// Progress of a takeover.
+pub(super) enum Takeover<C: CorePlatform> {
+    /// The replicas have accepted the new epoch.
+    Fenced(ShardPeers<C>),
+    /// The shards are open, and I/O waits for the other cores.
+    Opened(Rc<OpenVolume<C>>),
+}
+
+/// The lanes, volumes and peer connections of one data core.
+pub struct DataCore<C: CorePlatform> {
+    pub(super) id: CoreId,
+    pub(crate) platform: C,
+    pub(super) lanes: RefCell<BTreeMap<LaneId, Lane<C::World>>>,
+    pub(super) gates: RefCell<BTreeMap<Uuid, Rc<IoGate<C>>>>,
+    pub(super) takeovers: RefCell<BTreeMap<Uuid, Takeover<C>>>,
+    pub(super) sessions: RefCell<BTreeMap<CoreAddress, PeerSession<C>>>,
+    server: RefCell<Option<(Identity, Server<C>)>>,
+    pub(super) stopped: CancelSignal,
+}
+
+impl<C: CorePlatform> DataCore<C> {
+    /// Creates the state of core `id`. Must be called on that core.
+    pub fn new(id: CoreId, platform: C) -> Rc<Self> {
+        let (lanes, gates, takeovers, sessions, server, stopped) = Default::default();
+        let core = Rc::new(Self { id, platform, lanes, gates, takeovers, sessions, server, stopped });
+        let monitor = Rc::clone(&core);
+        core.world().spawn(async move {
+            monitor.stopped.run(monitor.monitor_leases()).await;
+        });
+        core
+    }
+
+    /// Returns this core's world.
+    pub fn world(&self) -> &C::World {
+        self.platform.world()
+    }
+
+    /// Cancels all tasks and closes all lanes cleanly.
+    pub async fn shut_down(&self) {
+        self.stopped.cancel();
+        self.gates.take().into_values().for_each(|gate| drop(gate.set_state(GateState::Standby)));
+        self.sessions.take().into_values().for_each(|session| session.close());
+        drop((self.takeovers.take(), self.server.take()));
+        self.close_lanes().await;
+    }
+
+    /// Sets the identity that this core presents to other nodes. Idempotent.
+    pub fn set_identity(&self, identity: Identity, metadata: MetadataStore) {
+        if self.stopped.is_canceled() || self.server().is_ok_and(|(current, _)| current == identity) {
+            return;
+        }
+        // Existing sessions carry the identity from the previous cluster.
+        self.sessions.take().into_values().for_each(|session| session.close());
+        let server = ReplicaServer::new(self.world().clone(), PersistentLedger(metadata), identity);
+        self.server.replace(Some((identity, server)));
+    }
+
+    pub(super) fn server(&self) -> Result<(Identity, Server<C>), CoreError> {
+        self.server.borrow().clone().ok_or(CoreError::NotRunning)
+    }
+
+    /// Serves replication requests until the connection closes or the core shuts down.
+    pub async fn serve(&self, link: impl Link<Buffer = BufferOf<C>>) {
+        if let Ok((_, server)) = self.server() {
+            self.stopped.run(server.serve(link)).await;
+        }
+    }
+
+    /// Creates the gate of a volume that is not open, or updates its size.
+    pub fn create_gate(&self, volume: Uuid, layout: Layout) {
+        let route = ShardRoute { layout, cores: Arc::from([]) };
+        let new = || Rc::new(IoGate::new(self.world().clone(), route.clone()));
+        self.gates.borrow_mut().entry(volume).or_insert_with(new).route.replace(route);
+    }
+
+    /// Removes the gate of a volume that is closed and no longer exported.
+    pub fn remove_gate(&self, volume: Uuid) {
+        self.gates.borrow_mut().remove(&volume);
+    }
+
+    /// Returns the gate of an exported volume.
+    pub fn gate(&self, volume: Uuid) -> Option<Rc<IoGate<C>>> {
+        self.gates.borrow().get(&volume).cloned()
+    }
+
+    /// Returns a volume if it is open. Closing it waits until the reference is dropped.
+    pub fn volume(&self, volume: Uuid) -> Option<Rc<OpenVolume<C>>> {
+        self.gate(volume)?.volume()
+    }
+
+    /// Applies `inspect` to every open volume.
+    pub async fn map_volumes<T>(&self, inspect: impl Fn(&OpenVolume<C>) -> T) -> BTreeMap<Uuid, T> {
+        let gates = self.gates.borrow().clone();
+        let mut results = BTreeMap::new();
+        for (index, (id, gate)) in (1..).zip(gates) {
+            results.extend(gate.volume().map(|volume| (id, inspect(&volume))));
+            if index % VOLUMES_PER_YIELD == 0 {
+                self.world().yield_now().await;
+            }
+        }
+        results
+    }
+}

@@ -1,0 +1,213 @@
+//! One core's steps in opening and closing a volume as primary (PROTOCOL R1, R6, R13).
+//!
+//! A takeover calls [`DataCore::fence`], [`DataCore::open`] and [`DataCore::admit_io`]. Closing calls
+//! [`DataCore::close`] and [`DataCore::release_leases`]. Each step must finish on all cores before the next starts.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::World;
+use ashlar_replication::remote::{self, NodePeer, RemotePeer, Session};
+use ashlar_replication::{InSyncSet, Layout, Limits, OpenSegment, PeerError, ReplicaId, Volume};
+use futures_util::future::join_all;
+use tokio::sync::mpsc;
+use uuid::Uuid;
+
+use super::io_gate::{GateState, ShardRoute};
+use super::membership::{CoreMembership, MembershipRequest};
+use super::open_volume::{OpenVolume, Peer};
+use super::platform::{CoreAddress, CoreId, CorePlatform};
+use super::state::{CoreError, DataCore, ShardPeers, Takeover};
+use crate::task::until;
+
+/// Timeout for fencing a replica, after which it counts as unreachable. Longer than any lease (PROTOCOL R13).
+const FENCE_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// The in-sync set of each segment.
+pub type InSyncSets = BTreeMap<u32, InSyncSet>;
+
+/// Replica ID and shard index.
+type ReplicaShard = (ReplicaId, u32);
+
+/// A fenced shard replica and the instance ID of the process that serves it.
+type FenceResult<C> = Result<(Uuid, Peer<C>), PeerError>;
+
+/// Location of a shard replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReplicaLocation {
+    /// On a core of this node.
+    Local(CoreId),
+    /// On a core of another node.
+    Remote(CoreAddress),
+}
+
+/// A shard to take over.
+#[derive(Debug, Clone)]
+pub struct ShardPlan {
+    /// Segment index.
+    pub segment: u32,
+    /// Shard index.
+    pub shard: u32,
+    /// The in-sync replicas that were located.
+    pub replicas: Vec<(ReplicaId, ReplicaLocation)>,
+}
+
+impl<C: CorePlatform> DataCore<C> {
+    /// Fences shard replicas, with one concurrent request per location so that a dead node costs only one timeout.
+    pub(super) async fn fence_replicas(
+        &self,
+        volume: Uuid,
+        epoch: u32,
+        shards: impl Iterator<Item = (ReplicaShard, ReplicaLocation)>,
+    ) -> BTreeMap<ReplicaShard, FenceResult<C>> {
+        let mut by_location: BTreeMap<ReplicaLocation, Vec<ReplicaShard>> = BTreeMap::new();
+        shards.for_each(|(shard, location)| by_location.entry(location).or_default().push(shard));
+        let calls = by_location.into_iter().map(|(location, shards)| async move {
+            let results = self.fence_at(volume, epoch, location, &shards).await;
+            let results = results.unwrap_or_else(|error| shards.iter().map(|_| Err(error.clone())).collect());
+            shards.into_iter().zip(results)
+        });
+        join_all(calls).await.into_iter().flatten().collect()
+    }
+
+    async fn fence_at(
+        &self,
+        volume: Uuid,
+        epoch: u32,
+        location: ReplicaLocation,
+        shards: &[ReplicaShard],
+    ) -> Result<Vec<FenceResult<C>>, PeerError> {
+        // There is no server after shutdown, so no session is created that would never be closed.
+        let (identity, server) = self.server().map_err(|_| PeerError::Detached)?;
+        let ReplicaLocation::Remote(to) = location else {
+            let local = |&(replica, shard): &ReplicaShard| {
+                Ok((identity.instance, NodePeer::Local(server.peer(replica, shard, epoch)?)))
+            };
+            return Ok(shards.iter().map(local).collect());
+        };
+        let new = || Session::new(self.world().clone(), self.platform.dialer(to), (identity, self.id));
+        let session = Rc::clone(self.sessions.borrow_mut().entry(to).or_insert_with(new));
+        let call = RemotePeer::take_over(&session, (volume, epoch), shards);
+        let peers = until(self.world().sleep(FENCE_TIMEOUT), call).await.ok_or(PeerError::TimedOut)??;
+        Ok(peers.into_iter().map(|peer| peer.map(|peer| (peer.instance(), NodePeer::Remote(peer)))).collect())
+    }
+
+    /// Fences the replicas of this core's shards. Returns the segment, replica and serving instance once for each shard
+    /// replica that accepted the epoch.
+    ///
+    /// # Errors
+    /// Fails if a newer primary exists or the epoch cannot be persisted.
+    pub async fn fence(
+        &self,
+        volume: Uuid,
+        epoch: u32,
+        plans: Vec<ShardPlan>,
+    ) -> Result<Vec<(u32, ReplicaId, Uuid)>, CoreError> {
+        self.server()?.1.take_over(volume, epoch).await?;
+        let requests = plans.iter().flat_map(|ShardPlan { shard, replicas, .. }| {
+            replicas.iter().map(move |(replica, location)| ((*replica, *shard), *location))
+        });
+        let mut results = self.fence_replicas(volume, epoch, requests).await;
+        let (mut fenced, mut shards) = (Vec::new(), ShardPeers::<C>::new());
+        for ShardPlan { segment, shard, replicas } in plans {
+            let peers = shards.entry((segment, shard)).or_default();
+            for (replica, _) in replicas {
+                match results.remove(&(replica, shard)).unwrap_or(Err(PeerError::Detached)) {
+                    Ok((instance, peer)) => {
+                        peers.push((replica, Rc::new(peer)));
+                        fenced.push((segment, replica, instance));
+                    }
+                    Err(error @ PeerError::Fenced { .. }) => return Err(error.into()),
+                    Err(error) => {
+                        tracing::debug!(%volume, segment, shard, %replica, %error, "failed to fence replica")
+                    }
+                }
+            }
+        }
+        self.advance_takeover(volume, Takeover::Fenced(shards))?;
+        Ok(fenced)
+    }
+
+    fn advance_takeover(&self, volume: Uuid, next: Takeover<C>) -> Result<(), CoreError> {
+        self.server()?;
+        self.takeovers.borrow_mut().insert(volume, next);
+        Ok(())
+    }
+
+    /// Opens this core's shards with the fenced replicas that are in `sets`, which makes those replicas identical.
+    ///
+    /// # Errors
+    /// Fails if a shard has no usable replica.
+    pub async fn open(
+        &self,
+        (id, layout): (Uuid, Layout),
+        epoch: u32,
+        sets: &InSyncSets,
+        requests: mpsc::Sender<MembershipRequest>,
+    ) -> Result<(), CoreError> {
+        let fenced = match self.takeovers.borrow_mut().remove(&id) {
+            Some(Takeover::Fenced(shards)) => shards,
+            _ => ShardPeers::<C>::new(),
+        };
+        let (mut segments, mut peers) = (BTreeMap::new(), BTreeMap::new());
+        for ((index, shard), mut replicas) in fenced {
+            let Some(set) = sets.get(&index) else { continue };
+            replicas.retain(|(replica, _)| set.contains(*replica));
+            peers.extend(
+                replicas.iter().map(|(replica, peer)| ((index, *replica, shard), Rc::downgrade(peer))),
+            );
+            let new = || OpenSegment { index, set: set.clone(), shards: Vec::new() };
+            segments.entry(index).or_insert_with(new).shards.push((shard, replicas));
+        }
+        let membership =
+            Rc::new(CoreMembership { core: self.id, epoch, requests, instances: RefCell::default() });
+        let (world, segments) = (self.world().clone(), segments.into_values().collect());
+        let shards =
+            Volume::open(world.clone(), (id, layout), (epoch, Limits::default()), &membership, segments)
+                .await?;
+        let (peers, (resyncs, is_probing, closed)) = (RefCell::new(peers), Default::default());
+        let volume = OpenVolume { world, shards, membership, peers, resyncs, is_probing, closed };
+        self.advance_takeover(id, Takeover::Opened(Rc::new(volume)))
+    }
+
+    /// Applies the final in-sync sets and admits host I/O.
+    ///
+    /// # Errors
+    /// Fails if a local device has failed since the fence, because detaching it did not see this volume.
+    pub fn admit_io(&self, id: Uuid, route: ShardRoute, sets: &InSyncSets) -> Result<(), CoreError> {
+        let takeover = self.takeovers.borrow_mut().remove(&id);
+        let (Some(Takeover::Opened(volume)), Some(gate)) = (takeover, self.gate(id)) else {
+            return Err(CoreError::NotRunning);
+        };
+        let mut has_failed = false;
+        volume.for_each_local(|_, peer| has_failed |= peer.lane().stopped().is_some());
+        if has_failed {
+            return Err(CoreError::DeviceFailed);
+        }
+        sets.iter().for_each(|(segment, set)| volume.apply_set(*segment, set.clone()));
+        volume.spawn(async |volume| volume.verify_suspects().await);
+        gate.route.replace(route);
+        gate.set_state(GateState::Open(volume));
+        Ok(())
+    }
+
+    /// Abandons any takeover, redirects hosts to other paths and drains in-flight I/O.
+    pub async fn close(&self, volume: Uuid) {
+        self.takeovers.borrow_mut().remove(&volume);
+        if let Some(volume) = self.gate(volume).and_then(|gate| gate.set_state(GateState::Standby)) {
+            volume.drain().await;
+        }
+    }
+
+    /// Releases a volume's leases for the whole node, so that the next primary need not wait for them to expire.
+    pub async fn release_leases(&self, volume: Uuid, epoch: u32) {
+        // Skip disconnected nodes, which would use the full timeout and delay a reopen.
+        let sessions: Vec<_> =
+            self.sessions.borrow().values().filter(|session| session.is_connected()).cloned().collect();
+        let releases = join_all(sessions.iter().map(|session| remote::release(session, volume, epoch)));
+        // Best effort: an unreleased lease expires on its own.
+        until(self.world().sleep(FENCE_TIMEOUT), releases).await;
+    }
+}

@@ -1,0 +1,257 @@
+//! Device discovery. A device is identified by its superblock, never by its path.
+//!
+//! A device with no owner (fresh from `ashlar device format`) is claimed by writing the node and pool IDs to its
+//! superblock, which is authoritative from then on. If a device with replicas is not at any known path, all block
+//! devices are scanned for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_io::{Disk as _, Instant, World};
+use ashlar_store::device::{GrowError, grow, open, restore};
+use ashlar_store::format::Superblock;
+use uuid::Uuid;
+
+use crate::data_core::CorePlatform as _;
+use crate::engine::{Device, Engine};
+use crate::error::DeviceError;
+use crate::platform::{DeviceOf, Platform};
+use crate::state::{State, StateError};
+
+/// How long to wait for a device that is still locked by in-flight I/O (PROTOCOL S18).
+pub(crate) const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Delay between attempts to lock a busy device.
+const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The paths to search for missing devices.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ScanScope {
+    /// Configured and added paths only.
+    KnownPaths,
+    /// Also all block devices. Too expensive for every poll.
+    AllBlockDevices,
+}
+
+/// The node state needed to decide whether to accept a device.
+#[derive(Debug, Clone)]
+pub(crate) struct ClaimRules {
+    state: Arc<State>,
+    pub(crate) pools: BTreeSet<Uuid>,
+    /// Devices whose contents must never be used again (PROTOCOL R4).
+    pub(crate) removed: BTreeSet<Uuid>,
+}
+
+fn log_skipped(path: &Path, error: &DeviceError) {
+    match error {
+        DeviceError::Removed(_) => tracing::info!(path = %path.display(), %error, "skipping device"),
+        _ => tracing::error!(path = %path.display(), %error, "skipping device"),
+    }
+}
+
+/// Locks a device, retrying until `deadline` while it is busy.
+pub(crate) async fn lock<P: Platform>(
+    platform: &P,
+    path: &Path,
+    deadline: Instant,
+) -> io::Result<DeviceOf<P>> {
+    loop {
+        match platform.lock_device(path).await {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy && platform.now() < deadline => {}
+            result => return result,
+        }
+        platform.sleep(BUSY_RETRY_INTERVAL).await;
+    }
+}
+
+impl<P: Platform> Engine<P> {
+    pub(crate) fn claim_rules(&self) -> Result<ClaimRules, StateError> {
+        let state = self.state()?;
+        let removed = state.devices.iter().filter(|(_, device)| device.presence.is_removed());
+        let removed = removed.map(|(id, _)| *id).collect();
+        Ok(ClaimRules { state, pools: self.pools()?.into_values().collect(), removed })
+    }
+
+    /// Returns the configured and added device paths, with the pool for an unowned device at each.
+    fn known_paths(&self) -> Result<BTreeMap<PathBuf, Option<Uuid>>, StateError> {
+        let (state, pools) = (self.state()?, self.pools()?);
+        let configured = self.settings.pools.iter();
+        let configured =
+            configured.flat_map(|(name, pool)| pool.devices.iter().map(move |path| (path, name)));
+        let all = state.added_devices.iter().chain(configured).filter(|(_, pool)| pools.contains_key(*pool));
+        Ok(all.map(|(path, pool)| (path.clone(), pools.get(pool).copied())).collect())
+    }
+
+    /// Opens all available devices at startup, and logs those that are skipped or missing.
+    pub(crate) async fn discover(&self) -> Result<Vec<Device<P>>, StateError> {
+        let (rules, deadline) = (self.claim_rules()?, self.platform.now() + BUSY_TIMEOUT);
+        let open = async |path: &Path, pool| {
+            self.open_device(path, pool, &rules, deadline)
+                .await
+                .inspect_err(|error| log_skipped(path, error))
+                .ok()
+        };
+        let mut found = Vec::new();
+        for (path, pool) in self.known_paths()? {
+            found.extend(open(&path, pool).await);
+        }
+        for (path, id) in self.scan_block_devices(found.iter().map(Device::id).collect()).await? {
+            tracing::warn!(device = %id, path = %path.display(), "found device at a different path");
+            found.extend(open(&path, None).await);
+        }
+        let found = without_duplicates(found);
+        for missing in rules.state.devices_with_data().difference(&found.iter().map(Device::id).collect()) {
+            tracing::error!(device = %missing, "device with replicas is missing");
+        }
+        Ok(found)
+    }
+
+    /// Opens new and returning devices, except those in `skip`. `logged` suppresses repeated errors for a path.
+    ///
+    /// A path is locked only after a read-only check of its superblock, because udev probes a device again whenever a
+    /// writer closes it.
+    pub(crate) async fn rescan(
+        &self,
+        scope: ScanScope,
+        skip: &BTreeSet<Uuid>,
+        logged: &mut BTreeMap<PathBuf, String>,
+    ) -> Result<Vec<Device<P>>, StateError> {
+        let attached: BTreeMap<Uuid, PathBuf> =
+            self.devices.borrow().iter().map(|(id, device)| (*id, device.path.clone())).collect();
+        let (rules, mut paths) = (self.claim_rules()?, self.known_paths()?);
+        paths.retain(|path, _| attached.values().all(|used| used != path));
+        let mut candidates = Vec::new();
+        for path in paths.keys() {
+            let superblock = self.platform.peek_superblock(path).await;
+            let claimable =
+                superblock.filter(|superblock| superblock.node.is_nil() || superblock.node == self.node);
+            candidates.extend(claimable.map(|superblock| (path.clone(), superblock.device.0)));
+        }
+        if scope == ScanScope::AllBlockDevices {
+            let located = attached.keys().chain(candidates.iter().map(|(_, id)| id)).copied().collect();
+            candidates.extend(self.scan_block_devices(located).await?);
+        }
+        let mut found = Vec::new();
+        for (path, id) in candidates.into_iter().filter(|(_, id)| !skip.contains(id)) {
+            let opened = match attached.get(&id) {
+                Some(first) => Err(DeviceError::DuplicateId(id, first.clone(), path.clone())),
+                // Locking a removed device would interfere with reformatting it.
+                None if rules.removed.contains(&id) => Err(DeviceError::Removed(id)),
+                None => {
+                    self.open_device(&path, paths.get(&path).copied().flatten(), &rules, self.platform.now())
+                        .await
+                }
+            };
+            match opened {
+                Ok(device) => {
+                    logged.remove(&path);
+                    found.push(device);
+                }
+                Err(error) if logged.get(&path) == Some(&error.to_string()) => {}
+                Err(error) => {
+                    log_skipped(&path, &error);
+                    logged.insert(path, error.to_string());
+                }
+            }
+        }
+        Ok(without_duplicates(found))
+    }
+
+    /// Searches unknown paths for devices that hold data and are not in `located`.
+    async fn scan_block_devices(&self, located: BTreeSet<Uuid>) -> Result<Vec<(PathBuf, Uuid)>, StateError> {
+        let (missing, known) = (&self.state()?.devices_with_data() - &located, self.known_paths()?);
+        let paths = if missing.is_empty() { Vec::new() } else { self.platform.block_devices() };
+        let mut found = Vec::new();
+        for path in paths.into_iter().filter(|path| !known.contains_key(path)) {
+            if let Some(superblock) = self.platform.peek_superblock(&path).await
+                && superblock.node == self.node
+                && missing.contains(&superblock.device.0)
+            {
+                found.push((path, superblock.device.0));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Locks and validates the device at `path`. An unowned device is claimed for `pool`.
+    pub(crate) async fn open_device(
+        &self,
+        path: &Path,
+        pool: Option<Uuid>,
+        rules: &ClaimRules,
+        deadline: Instant,
+    ) -> Result<Device<P>, DeviceError> {
+        let handle = lock(&self.platform, path, deadline).await?;
+        let (device, rules) = (handle.clone(), rules.clone());
+        let claimed = self.platform.run_on(0, move |core| async move {
+            let disk = core.platform.open_disk(&device)?;
+            Ok::<_, DeviceError>((
+                claim(core.world(), &disk, pool, &rules).await?,
+                disk.geometry().volatile_cache,
+            ))
+        });
+        let (superblock, is_volatile) = claimed.await??;
+        Ok(Device { superblock, path: path.to_owned(), is_volatile, handle })
+    }
+}
+
+/// Drops all devices whose ID is not unique.
+fn without_duplicates<P: Platform>(mut found: Vec<Device<P>>) -> Vec<Device<P>> {
+    found.sort_by_key(Device::id);
+    let unique = found.chunk_by(|a, b| a.id() == b.id()).filter(|same| {
+        let [first, second, ..] = same else { return true };
+        let error = DeviceError::DuplicateId(first.id(), first.path.clone(), second.path.clone());
+        tracing::error!(%error, "skipping devices with duplicate ID");
+        false
+    });
+    unique.flatten().cloned().collect()
+}
+
+/// Validates a device's ownership, and claims it, repairs its superblock or extends its layout as needed.
+async fn claim<W: World>(
+    world: &W,
+    disk: &W::Disk,
+    pool: Option<Uuid>,
+    ClaimRules { state, pools, removed }: &ClaimRules,
+) -> Result<Superblock, DeviceError> {
+    let opened = open(world, disk).await?;
+    let needs_restoring = opened.needs_restoring();
+    let mut superblock = opened.superblock;
+    let id = superblock.device.0;
+    if let Some(pool) = pool.filter(|_| superblock.node.is_nil()) {
+        superblock = restore(world, disk, &Superblock { node: state.node, pool, ..superblock }).await?;
+        tracing::info!(device = %id, %pool, "claimed new device");
+    } else if superblock.node != state.node {
+        return Err(DeviceError::OtherNode(id, superblock.node));
+    } else if removed.contains(&id) {
+        return Err(DeviceError::Removed(id));
+    } else if !pools.contains(&superblock.pool) {
+        return Err(DeviceError::OtherPool(id, state.pool_name(superblock.pool)));
+    } else if needs_restoring {
+        superblock = restore(world, disk, &superblock).await?;
+        tracing::warn!(device = %id, "repaired corrupt superblock copies");
+    }
+    if let Some(configured) = pool.filter(|pool| *pool != superblock.pool) {
+        tracing::warn!(
+            device = %id, configured = state.pool_name(configured), pool = state.pool_name(superblock.pool),
+            "ignoring configured pool: device already belongs to a different pool"
+        );
+    }
+    if opened.grown_by > 0 {
+        match grow(world, disk, &superblock).await {
+            Ok(grown) if grown == superblock => {}
+            Ok(grown) => {
+                superblock = grown;
+                tracing::info!(device = %id, blocks = superblock.layout.device_blocks(), "device has grown");
+            }
+            Err(GrowError::Full(reason)) => {
+                tracing::warn!(device = %id, %reason, "cannot use the device's additional capacity")
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(superblock)
+}

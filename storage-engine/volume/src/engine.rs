@@ -1,0 +1,133 @@
+//! The storage engine's state on the control thread, and its access to the data cores.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ashlar_io::Instant;
+use ashlar_io::sync::Notify;
+use ashlar_store::format::Superblock;
+use futures_util::future::join_all;
+use tokio::sync::Mutex;
+use uuid::Uuid;
+
+use crate::data_core::DataCore;
+use crate::placement::PlacementMap;
+use crate::platform::{CoreStopped, DeviceOf, Platform};
+use crate::settings::EngineSettings;
+use crate::state::{MetadataStore, State, StateError};
+use crate::task::CancelSignal;
+
+/// A locked device of this node.
+#[derive(Clone)]
+pub(crate) struct Device<P: Platform> {
+    pub(crate) superblock: Superblock,
+    pub(crate) path: PathBuf,
+    pub(crate) is_volatile: bool,
+    pub(crate) handle: DeviceOf<P>,
+}
+
+impl<P: Platform> Device<P> {
+    pub(crate) fn id(&self) -> Uuid {
+        self.superblock.device.0
+    }
+}
+
+/// A node's devices, shard placement and metadata.
+pub struct Engine<P: Platform> {
+    pub(crate) platform: P,
+    pub(crate) settings: EngineSettings,
+    pub(crate) node: Uuid,
+    pub(crate) metadata: MetadataStore,
+    /// Attached devices by ID.
+    pub(crate) devices: RefCell<BTreeMap<Uuid, Device<P>>>,
+    /// Errors of devices that are present but fully or partly unusable.
+    pub(crate) faults: RefCell<BTreeMap<Uuid, String>>,
+    /// The lock also serializes opening and freeing replicas with attaching and detaching devices. It is never held
+    /// while waiting for the control plane.
+    pub(crate) placement: Mutex<PlacementMap>,
+    pub(crate) devices_changed: Notify,
+    pub(crate) started: Instant,
+    pub(crate) stopped: CancelSignal,
+}
+
+impl<P: Platform> Engine<P> {
+    /// Returns the platform.
+    pub fn platform(&self) -> &P {
+        &self.platform
+    }
+
+    /// Returns the node ID.
+    pub fn node(&self) -> Uuid {
+        self.node
+    }
+
+    /// Returns the metadata store.
+    pub fn metadata(&self) -> &MetadataStore {
+        &self.metadata
+    }
+
+    /// Returns the durable node state.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub fn state(&self) -> Result<Arc<State>, StateError> {
+        self.metadata.state()
+    }
+
+    /// Returns the IDs of the pools that are configured or were created at runtime, by name.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub fn pools(&self) -> Result<BTreeMap<String, Uuid>, StateError> {
+        let state = self.state()?;
+        let mut pools = state.pools.clone();
+        pools
+            .retain(|name, _| self.settings.pools.contains_key(name) || state.added_pools.contains_key(name));
+        Ok(pools)
+    }
+
+    /// Returns a pool's configured device class.
+    pub fn class(&self, pool: &str) -> Option<&str> {
+        self.settings.pools.get(pool)?.class.as_deref()
+    }
+
+    /// Returns whether a device is attached.
+    pub fn is_attached(&self, device: Uuid) -> bool {
+        self.devices.borrow().contains_key(&device)
+    }
+
+    /// Waits until a device has been attached, detached or removed since the last call. Supports one waiter.
+    pub async fn devices_changed(&self) {
+        self.devices_changed.notified().await;
+    }
+
+    /// Runs a task on all data cores concurrently, and waits for all of them.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub async fn on_all_cores<T, F, Fut>(&self, task: F) -> Result<Vec<T>, CoreStopped>
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<DataCore<P::Core>>) -> Fut + Clone + Send + 'static,
+        Fut: Future<Output = T> + 'static,
+    {
+        let tasks = (0..self.platform.core_count()).map(|core| self.platform.run_on(core, task.clone()));
+        join_all(tasks).await.into_iter().collect()
+    }
+
+    /// Spawns a task on the control thread that runs until [`Engine::stop`].
+    pub fn spawn(self: &Rc<Self>, task: impl Future<Output = ()> + 'static) {
+        let (engine, task) = (Rc::clone(self), Box::pin(task));
+        self.platform.spawn(async move {
+            engine.stopped.run(task).await;
+        });
+    }
+
+    /// Cancels all background tasks. The data cores are shut down separately.
+    pub fn stop(&self) {
+        self.stopped.cancel();
+    }
+}

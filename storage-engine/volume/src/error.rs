@@ -1,0 +1,111 @@
+//! Errors of the storage engine.
+
+use std::io;
+use std::path::PathBuf;
+
+use ashlar_replication::PeerError;
+use ashlar_store::device::{GrowError, OpenError};
+use uuid::Uuid;
+
+use crate::data_core::CoreError;
+use crate::platform::CoreStopped;
+use crate::state::StateError;
+
+/// Error in a replica or device operation.
+#[derive(Debug, thiserror::Error)]
+pub enum EngineError {
+    /// The node state could not be read or written.
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// The node state is missing and could not be restored from the devices.
+    #[error(transparent)]
+    Recover(#[from] RecoverError),
+    /// The state directory was rolled back, and the control plane data in it could not be marked as outdated.
+    #[error("failed to mark the state directory as rolled back: {0}")]
+    RollbackMarker(#[source] io::Error),
+    /// The node is shutting down.
+    #[error(transparent)]
+    Stopped(#[from] CoreStopped),
+    /// An operation on a data core failed.
+    #[error(transparent)]
+    Core(#[from] CoreError),
+    /// A device cannot be used.
+    #[error(transparent)]
+    Device(#[from] DeviceError),
+    /// The device is unknown or has already been removed.
+    #[error("device {0} not found")]
+    UnknownDevice(Uuid),
+    /// The device is attached or holds data.
+    #[error("device {0} is in use")]
+    DeviceInUse(Uuid),
+    /// A device operation is taking too long.
+    #[error("timed out waiting for a device")]
+    Busy,
+    /// Deleting data from the device failed.
+    #[error("failed to free space on device {0}: {1}")]
+    Free(Uuid, #[source] PeerError),
+}
+
+/// Error opening or claiming a device.
+#[derive(Debug, thiserror::Error)]
+pub enum DeviceError {
+    /// The device could not be locked or opened.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The device is not an Ashlar device, or is corrupt.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The device has grown, but its layout could not be extended.
+    #[error(transparent)]
+    Grow(#[from] GrowError),
+    /// The superblock could not be written.
+    #[error("failed to write superblock: {0}")]
+    Restore(#[from] ashlar_io::DiskError),
+    /// The device belongs to the node with the second ID.
+    #[error("device {0} belongs to node {1}")]
+    OtherNode(Uuid, Uuid),
+    /// The device was retired or marked lost.
+    #[error(
+        "device {0} was removed, or its data was rebuilt elsewhere while it was missing; to reuse it, format it \
+         with --force"
+    )]
+    Removed(Uuid),
+    /// The device's pool is no longer configured.
+    #[error(
+        "device {0} belongs to pool {1}, which is not configured; a pool cannot be renamed while it has devices"
+    )]
+    OtherPool(Uuid, String),
+    /// The device's lanes could not be opened.
+    #[error("device {0} cannot be used: {1}")]
+    Unusable(Uuid, String),
+    /// The devices at two paths have the same ID.
+    #[error("{} and {} have the same device ID {}; detach one of them", .1.display(), .2.display(), .0)]
+    DuplicateId(Uuid, PathBuf, PathBuf),
+    /// The node is shutting down.
+    #[error(transparent)]
+    Stopped(#[from] CoreStopped),
+}
+
+/// Error restoring the node state from the devices.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoverError {
+    /// The devices belong to different nodes.
+    #[error(
+        "no node state found, and the configured devices belong to different nodes ({0} and {1}); restore the state \
+         from a backup, or configure the devices of only one node"
+    )]
+    MultipleNodes(Uuid, Uuid),
+    /// No device of the node has a valid backup.
+    #[error(
+        "no node state found, and the devices of node {0} have no valid backup of it; restore the state directory, or \
+         reformat the devices, which erases their data"
+    )]
+    NoBackup(Uuid),
+    /// The backup lists these missing devices.
+    #[error(
+        "no node state found, and its on-device backup lists missing devices that may have newer data: {}. Attach \
+         them, or start once with --accept-missing-devices if they are permanently lost",
+        .0.join(", ")
+    )]
+    Missing(Vec<String>),
+}

@@ -1,0 +1,242 @@
+//! Device hotplug: detaches failed devices and attaches new and returning ones (PROTOCOL R4, S18).
+//!
+//! Detaching drops every reference to a device. It can be locked again only after that, which guarantees that no old
+//! I/O is in flight. A returning device is therefore opened exactly as at startup.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_io::{BLOCK_BYTES, Instant};
+use ashlar_store::SegmentId;
+use ashlar_store::lane::{LaneConfig, LaneLocation, SlabMap};
+use futures_util::future::join_all;
+use uuid::Uuid;
+
+use crate::data_core::CorePlatform as _;
+use crate::device_discovery::ScanScope;
+use crate::engine::{Device, Engine};
+use crate::error::EngineError;
+use crate::placement::{DeviceCapacity, PlacementMap};
+use crate::platform::{CoreStopped, Platform};
+use crate::state::{DeviceState, Presence};
+use crate::task::until;
+
+/// Interval between device checks. Together with the probe timeout, this detects a dead device within 5 s.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Timeout for deleting a stale segment from a returning device.
+const FREE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Number of polls between scans of all block devices.
+const POLLS_PER_FULL_SCAN: u64 = 10;
+
+/// Maximum backoff before reattaching a device that keeps failing.
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
+
+/// Usage threshold for the nearly-full warning.
+const NEARLY_FULL_PERCENT: u64 = 90;
+
+/// State carried between polls.
+#[derive(Debug, Default)]
+struct Poller {
+    /// The last error logged for each unusable path.
+    logged: BTreeMap<PathBuf, String>,
+    /// Failure time and current backoff of each failed device.
+    backoff: BTreeMap<Uuid, (Instant, Duration)>,
+    /// Devices for which the nearly-full warning has been logged.
+    nearly_full: BTreeSet<String>,
+}
+
+pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>) {
+    let mut poller = Poller::default();
+    for poll in 1_u64.. {
+        engine.platform.sleep(POLL_INTERVAL).await;
+        let scope =
+            if poll % POLLS_PER_FULL_SCAN == 0 { ScanScope::AllBlockDevices } else { ScanScope::KnownPaths };
+        // Fails only at shutdown or if the metadata store cannot write, which it logs. The next poll catches up.
+        let _ = poller.poll(&engine, scope).await;
+    }
+}
+
+impl Poller {
+    fn back_off(&mut self, device: Uuid, now: Instant) {
+        let delay =
+            self.backoff.get(&device).map_or(POLL_INTERVAL, |(_, delay)| (*delay * 2).min(BACKOFF_MAX));
+        self.backoff.insert(device, (now, delay));
+    }
+
+    async fn poll<P: Platform>(&mut self, engine: &Engine<P>, scope: ScanScope) -> Result<(), EngineError> {
+        let devices: Vec<_> = engine.devices.borrow().values().cloned().collect();
+        // Detach concurrently: the holder of the placement lock may be blocked on any of the failed devices.
+        let checks = devices.into_iter().map(|device| async move {
+            let (id, reason) = (device.id(), engine.check_device(&device).await?);
+            tracing::error!(device = %id, path = %device.path.display(), reason, "device failed; detaching it");
+            engine.detach_device(id, reason).await.ok().map(|()| id)
+        });
+        for failed in join_all(checks).await.into_iter().flatten() {
+            self.back_off(failed, engine.platform.now());
+        }
+        let now = engine.platform.now();
+        let skip = self.backoff.iter().filter(|(_, (since, delay))| now.since(*since) < *delay);
+        let found = engine.rescan(scope, &skip.map(|(id, _)| *id).collect(), &mut self.logged).await?;
+        let ids: Vec<Uuid> = found.iter().map(Device::id).collect();
+        engine.attach_devices(found).await?;
+        ids.into_iter().filter(|id| !engine.is_attached(*id)).for_each(|id| self.back_off(id, now));
+        if scope == ScanScope::AllBlockDevices {
+            for device in engine.device_statuses().await? {
+                let (capacity, free_bytes) = (device.used_bytes + device.free_bytes, device.free_bytes);
+                if device.used_bytes < capacity / 100 * NEARLY_FULL_PERCENT {
+                    self.nearly_full.remove(&device.id);
+                } else if capacity > 0 && self.nearly_full.insert(device.id.clone()) {
+                    tracing::warn!(device = device.id, pool = %device.pool, free_bytes, "device is nearly full");
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<P: Platform> Engine<P> {
+    /// Returns the reason if a device has disappeared, shrunk, failed or stopped responding.
+    async fn check_device(&self, device: &Device<P>) -> Option<String> {
+        let (id, expected) = (device.id(), device.superblock.layout.device_blocks() * BLOCK_BYTES as u64);
+        match self.platform.device_bytes(&device.handle).await {
+            Ok(bytes) if bytes < expected => Some(format!("device shrank from {expected} to {bytes} bytes")),
+            Ok(_) => {
+                let probes = self.on_all_cores(move |core| async move { core.probe(id).await }).await;
+                probes.ok()?.into_iter().flatten().next().filter(|_| self.is_attached(id))
+            }
+            Err(error) => Some(error.to_string()),
+        }
+    }
+
+    /// Fails all pending and future operations on a device.
+    async fn stop_lanes(&self, device: Uuid, reason: String) -> Result<(), CoreStopped> {
+        let stopped = self.on_all_cores(move |core| async move {
+            core.lanes_of(device).iter().for_each(|lane| lane.stop(&reason));
+        });
+        stopped.await.map(drop)
+    }
+
+    pub(crate) async fn detach_device(&self, device: Uuid, reason: String) -> Result<(), CoreStopped> {
+        // Stop the lanes before locking, because the lock holder may be blocked on this device.
+        self.stop_lanes(device, reason.clone()).await?;
+        let mut map = self.placement.lock().await;
+        map.devices.remove(&device);
+        self.devices.borrow_mut().remove(&device);
+        self.faults.borrow_mut().remove(&device);
+        self.devices_changed.notify_one();
+        self.on_all_cores(move |core| async move { core.detach_device(device, &reason) }).await.map(drop)
+    }
+
+    /// Opens the lanes of `devices`, and persists which devices are present and missing.
+    pub(crate) async fn attach_devices(&self, devices: Vec<Device<P>>) -> Result<(), EngineError> {
+        // Only hotplug can release a lock holder that is blocked on a hung device, so a poll must not wait for the
+        // lock.
+        let mut map = match self.placement.try_lock() {
+            Ok(map) => map,
+            Err(_) if devices.is_empty() => return Ok(()),
+            Err(_) => until(self.platform.sleep(FREE_TIMEOUT), self.placement.lock())
+                .await
+                .ok_or(EngineError::Busy)?,
+        };
+        let lanes = devices.iter().map(|device| device.superblock.layout.lanes());
+        let lanes: u32 = map.devices.values().map(|device| device.lanes).chain(lanes).sum();
+        for device in devices {
+            let id = device.id();
+            // The device may have been marked lost since it was opened.
+            if self.claim_rules()?.removed.contains(&id) || self.is_attached(id) {
+                continue;
+            }
+            self.faults.borrow_mut().remove(&id);
+            self.open_lanes(&device, self.platform.lane_config(lanes.into()), &mut map).await?;
+            if map.devices.contains_key(&id) {
+                self.devices.borrow_mut().insert(id, device);
+                if let Err(error) = self.delete_stale_segments(&mut map, id).await {
+                    // New replicas must not mistake the stale data for their own. The next poll detaches the device.
+                    map.devices.remove(&id);
+                    self.stop_lanes(id, format!("failed to delete stale segments: {error}")).await?;
+                }
+            }
+        }
+        let record = |device: &Device<P>| DeviceState {
+            pool: device.superblock.pool,
+            path: device.path.clone(),
+            is_volatile: device.is_volatile,
+            presence: Presence::Present,
+        };
+        let attached: BTreeMap<_, _> =
+            self.devices.borrow().iter().map(|(id, device)| (*id, record(device))).collect();
+        let (state, now_s) = (self.state()?, self.platform.unix_time_s());
+        if !state.devices.iter().filter(|(_, device)| device.presence == Presence::Present).eq(&attached) {
+            self.metadata.update(move |state| state.set_attached(attached, now_s)).await?;
+            self.devices_changed.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Opens all lanes of a device and adds it to `map`, unless it is entirely unusable. Records any fault.
+    async fn open_lanes(
+        &self,
+        device: &Device<P>,
+        config: LaneConfig,
+        map: &mut PlacementMap,
+    ) -> Result<(), CoreStopped> {
+        let (superblock, handle) = (&device.superblock, device.handle.clone());
+        let (id, layout) = (superblock.device, superblock.layout);
+        let slabs = self.platform.run_on(0, move |core| async move {
+            let disk = core.platform.open_disk(&handle).map_err(|error| error.to_string())?;
+            SlabMap::read(core.world(), &disk, id, &layout).await.map_err(|error| error.to_string())
+        });
+        let slabs = match slabs.await? {
+            Ok(slabs) => Arc::new(slabs),
+            Err(reason) => {
+                tracing::error!(device = %id, path = %device.path.display(), reason, "failed to open device");
+                self.faults.borrow_mut().insert(id.0, reason);
+                return Ok(());
+            }
+        };
+        let config = LaneConfig { non_atomic_writes: superblock.non_atomic_writes, ..config };
+        let opening = (0..layout.lanes()).map(|lane| {
+            let (handle, slabs) = (device.handle.clone(), Arc::clone(&slabs));
+            self.platform.run_on(map.owner_core(lane), move |core| async move {
+                core.open_lane(handle, LaneLocation { device: id, layout, lane }, slabs, config).await
+            })
+        });
+        let opened = join_all(opening).await.into_iter().collect::<Result<Vec<_>, _>>()?;
+        let (pool, is_usable) = (superblock.pool, opened.iter().all(Result::is_ok));
+        let (lanes, blocks) = (layout.lanes(), layout.device_blocks());
+        map.add_device(id.0, DeviceCapacity { pool, lanes, blocks, shards: 0, is_usable });
+        for (lane, opened) in (0..).zip(opened) {
+            match opened {
+                Ok(shards) => shards.into_iter().for_each(|shard| map.record(shard, (id.0, lane))),
+                Err(error) => {
+                    tracing::error!(device = %id, lane, %error, "failed to open lane");
+                    self.faults.borrow_mut().insert(id.0, format!("failed to open lane {lane}: {error}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes from a returning device the segments that were reassigned to other devices of its pool.
+    async fn delete_stale_segments(&self, map: &mut PlacementMap, device: Uuid) -> Result<(), EngineError> {
+        let Some(stale) = self.state()?.stale_segments.get(&device).cloned() else { return Ok(()) };
+        for &(volume, index) in &stale {
+            map.remove_segment_from_device(device, SegmentId { volume, index });
+        }
+        for (volume, index) in stale {
+            // This task also does the health probes, so it needs its own timeout to detect a hang.
+            let freed =
+                until(self.platform.sleep(FREE_TIMEOUT), self.free(device, volume, Some(index))).await;
+            freed.ok_or(EngineError::Busy)??;
+        }
+        if map.is_usable(&device) {
+            self.metadata.update(move |state| state.stale_segments.remove(&device)).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,44 @@
+//! The volume runtime of a node: devices, lanes, replicas and the host I/O path (design §5–§7).
+//!
+//! The [`Engine`] runs on the control thread and owns devices, shard placement and node metadata. Each data core has a
+//! [`data_core::DataCore`] with its lanes and open volumes. Neither knows the control plane: `ashlar-agent` decides
+//! what to open, resync and free. All I/O goes through [`Platform`], so the simulator runs this code unchanged.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `startup` | loading metadata, attaching devices, starting background tasks |
+//! | `engine` | the engine's state and access to the data cores |
+//! | `device_discovery` | finding, locking and claiming devices |
+//! | `hotplug` | device failure and return |
+//! | `device_admin` | adding, retiring and replacing devices |
+//! | `placement` | assigning shards to lanes |
+//! | `replicas` | opening and freeing local replicas |
+//! | `scrub_scheduler` | scheduling and resuming scrubs |
+//! | [`state`] | persistent node metadata |
+//! | `state_backup` | backups of that metadata on the devices |
+//! | [`status`] | volume and device status |
+//! | [`data_core`] | lanes, takeover, leases, resync and host I/O on one core |
+//! | [`task`] | timeouts and cancellation for any executor |
+
+pub mod data_core;
+mod device_admin;
+mod device_discovery;
+mod engine;
+mod error;
+mod hotplug;
+mod placement;
+mod platform;
+mod replicas;
+mod scrub_scheduler;
+mod settings;
+mod startup;
+pub mod state;
+mod state_backup;
+pub mod status;
+pub mod task;
+
+pub use engine::Engine;
+pub use error::{DeviceError, EngineError, RecoverError};
+pub use platform::{CoreStopped, DeviceOf, Platform};
+pub use replicas::{Assignment, ShardCores};
+pub use settings::{EngineSettings, MissingDevices, PoolSettings, ScrubSettings};

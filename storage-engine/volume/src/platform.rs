@@ -1,0 +1,75 @@
+//! The environment of a node's control thread: time, tasks, data cores and device paths.
+//!
+//! `ashlard` implements [`Platform`] with tokio and the reactor, and the simulator with seeded models.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{Bug, Instant};
+use ashlar_store::format::Superblock;
+use ashlar_store::lane::LaneConfig;
+use uuid::Uuid;
+
+use crate::data_core::{CoreId, CorePlatform, DataCore};
+
+/// The locked device type of a platform.
+pub type DeviceOf<P> = <<P as Platform>::Core as CorePlatform>::Device;
+
+/// A data core has stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("data core {0} has stopped")]
+pub struct CoreStopped(pub CoreId);
+
+/// See the [module documentation](self). All methods are called on one thread.
+pub trait Platform: Clone + 'static {
+    /// The environment of each data core.
+    type Core: CorePlatform;
+
+    /// Returns the number of data cores, which is at least 1.
+    fn core_count(&self) -> CoreId;
+
+    /// Runs a task on a data core. Once started, the task completes even if the returned future is dropped.
+    fn run_on<T, F, Fut>(&self, core: CoreId, task: F) -> impl Future<Output = Result<T, CoreStopped>>
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<DataCore<Self::Core>>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static;
+
+    /// Returns the time on the same monotonic clock that the data cores use.
+    fn now(&self) -> Instant;
+
+    /// Returns the wall-clock time in seconds since the Unix epoch.
+    fn unix_time_s(&self) -> u64;
+
+    /// Sleeps for at least `duration`.
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()>;
+
+    /// Spawns a task on the control thread.
+    fn spawn(&self, task: impl Future<Output = ()> + 'static);
+
+    /// Returns a random UUID.
+    fn new_id(&self) -> Uuid;
+
+    /// Returns the paths of all block devices, which are searched for missing devices.
+    fn block_devices(&self) -> Vec<PathBuf>;
+
+    /// Reads the superblock at `path` without locking the device. Returns `None` if there is no valid one.
+    fn peek_superblock(&self, path: &Path) -> impl Future<Output = Option<Superblock>>;
+
+    /// Locks a device exclusively. Fails with [`io::ErrorKind::ResourceBusy`] while it is locked, including by this
+    /// process or by I/O that is still in flight (PROTOCOL S18).
+    fn lock_device(&self, path: &Path) -> impl Future<Output = io::Result<DeviceOf<Self>>>;
+
+    /// Returns the current size of a device in bytes, or an error if it has disappeared.
+    fn device_bytes(&self, device: &DeviceOf<Self>) -> impl Future<Output = io::Result<u64>>;
+
+    /// Returns the configuration of each lane on a node that has `lanes` lanes in total.
+    fn lane_config(&self, lanes: u64) -> LaneConfig;
+
+    /// Returns whether `bug` is injected. Only the simulator overrides this.
+    fn bug(&self, _bug: Bug) -> bool {
+        false
+    }
+}

@@ -1,0 +1,132 @@
+//! Opens and frees this node's replicas. Space on missing devices is freed when they return (PROTOCOL R4, R10).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_replication::ReplicaId;
+use ashlar_store::{SegmentId, ShardId};
+use uuid::Uuid;
+
+use crate::data_core::CoreId;
+use crate::engine::Engine;
+use crate::error::EngineError;
+use crate::platform::Platform;
+use crate::state::ReplicaState;
+
+/// The owner core of each shard replica on a node, keyed by (segment, replica, shard).
+pub type ShardCores = BTreeMap<(u32, ReplicaId, u32), CoreId>;
+
+/// The replicas of a volume that are assigned to this node.
+#[derive(Debug, Clone)]
+pub struct Assignment {
+    /// Number of shards per segment.
+    pub shards: u32,
+    /// (replica ID, pool ID) of the local replicas of each segment.
+    pub segments: Vec<Vec<(Uuid, Uuid)>>,
+    /// Devices that must not receive new replicas.
+    pub excluded_devices: BTreeSet<Uuid>,
+}
+
+impl<P: Platform> Engine<P> {
+    /// Records, places and opens the local replicas of a volume. Shards on missing devices are omitted from the result.
+    ///
+    /// # Errors
+    /// Fails if the node state cannot be written or a shard cannot be opened.
+    pub async fn open_replicas(
+        &self,
+        volume: Uuid,
+        assignment: Assignment,
+    ) -> Result<ShardCores, EngineError> {
+        let Assignment { shards, segments, excluded_devices } = assignment;
+        let mut map = self.placement.lock().await;
+        let mut usable = map.usable_devices();
+        usable.values_mut().for_each(|devices| devices.retain(|device| !excluded_devices.contains(device)));
+        let stored =
+            self.metadata.update(move |state| state.record_replicas(volume, &segments, &usable)).await?;
+        let (mut cores, mut by_core) = (ShardCores::new(), BTreeMap::<CoreId, Vec<_>>::new());
+        for (index, replicas) in (0..).zip(&stored) {
+            for shard in 0..shards {
+                let shard = ShardId { segment: SegmentId { volume, index }, index: shard };
+                for (replica, lane) in map.place(shard, replicas) {
+                    let core = map.owner_core(lane.1);
+                    cores.insert((index, replica, shard.index), core);
+                    by_core.entry(core).or_default().push((replica, shard, lane));
+                }
+            }
+        }
+        for (core, shards) in by_core {
+            self.platform.run_on(core, move |core| async move { core.open_replicas(shards).await }).await??;
+        }
+        Ok(cores)
+    }
+
+    /// Frees an obsolete replica. Returns false if that must wait for a missing device.
+    ///
+    /// # Errors
+    /// Fails if a device fails or the node state cannot be written.
+    pub async fn free_replica(
+        &self,
+        segment: SegmentId,
+        replica: &ReplicaState,
+    ) -> Result<bool, EngineError> {
+        // The lock prevents a new replica of this segment from being opened meanwhile.
+        let mut map = self.placement.lock().await;
+        let (volume, id) = (segment.volume, replica.id);
+        self.on_all_cores(move |core| async move { core.close_replicas(volume, Some(ReplicaId(id))) })
+            .await?;
+        if !replica.devices.iter().all(|device| map.is_usable(device)) {
+            return Ok(false);
+        }
+        for device in &replica.devices {
+            self.free(*device, volume, Some(segment.index)).await?;
+        }
+        map.remove_replica(segment, replica.pool);
+        self.metadata.update(move |state| state.remove_replica(volume, id)).await?;
+        tracing::info!(%volume, replica = %id, "freed obsolete replica");
+        Ok(true)
+    }
+
+    /// Closes the replicas of deleted volumes and replaces their metadata with tombstones for [`Engine::free_deleted`].
+    ///
+    /// # Errors
+    /// Fails if the node state cannot be written.
+    pub async fn delete_volumes(&self, volumes: BTreeSet<Uuid>) -> Result<(), EngineError> {
+        let ids = volumes.clone();
+        self.on_all_cores(|core| async move { ids.into_iter().for_each(|id| core.close_replicas(id, None)) })
+            .await?;
+        Ok(self.metadata.update(|state| volumes.into_iter().for_each(|id| state.delete_volume(id))).await?)
+    }
+
+    /// Frees the space of deleted volumes on all attached devices.
+    ///
+    /// # Errors
+    /// Fails if a device fails or the node state cannot be written.
+    pub async fn free_deleted(&self) -> Result<(), EngineError> {
+        let is_usable = async |device| self.placement.lock().await.is_usable(&device);
+        for (volume, devices) in self.state()?.deleted.clone() {
+            for device in devices {
+                if !is_usable(device).await {
+                    continue;
+                }
+                // Deleted volumes get no new placements, so the map need not stay locked.
+                self.free(device, volume, None).await?;
+                if is_usable(device).await {
+                    self.metadata.update(move |state| state.mark_freed(volume, device)).await?;
+                    self.placement.lock().await.remove_volume(volume);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes a volume's data from a device, or only one segment of it.
+    pub(crate) async fn free(
+        &self,
+        device: Uuid,
+        volume: Uuid,
+        segment: Option<u32>,
+    ) -> Result<(), EngineError> {
+        let results =
+            self.on_all_cores(move |core| async move { core.free(device, volume, segment).await }).await?;
+        results.into_iter().collect::<Result<(), _>>().map_err(|error| EngineError::Free(device, error))
+    }
+}

@@ -1,0 +1,46 @@
+//! Configuration of the storage engine.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Settings that are fixed for the life of the engine.
+#[derive(Debug, Clone, Default)]
+pub struct EngineSettings {
+    /// Configured pools by name. More pools and devices can be added at runtime.
+    pub pools: BTreeMap<String, PoolSettings>,
+    /// Scrub settings, or `None` to disable scrubbing.
+    pub scrub: Option<ScrubSettings>,
+    /// Delay before a missing device is rebuilt, or `None` to wait indefinitely.
+    pub rebuild_after: Option<Duration>,
+    /// Applies only if the node state must be restored from the devices.
+    pub missing_devices: MissingDevices,
+}
+
+/// A configured pool.
+#[derive(Debug, Clone, Default)]
+pub struct PoolSettings {
+    /// Device class, if any.
+    pub class: Option<String>,
+    /// Paths at which to look for the pool's devices.
+    pub devices: Vec<PathBuf>,
+}
+
+/// Scrub rate and frequency.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ScrubSettings {
+    /// Maximum read rate in bytes per second, across all of the node's volumes.
+    pub bytes_per_s: u64,
+    /// Time between the starts of consecutive passes over a volume. Zero scrubs continuously.
+    pub interval: Duration,
+}
+
+/// Policy for restoring the node state when devices are missing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum MissingDevices {
+    /// Fail startup, because the missing devices may have newer data.
+    #[default]
+    Reject,
+    /// Continue, because the operator has declared the devices lost.
+    Accept,
+}

@@ -1,0 +1,72 @@
+//! Starts the storage engine.
+
+use std::io;
+use std::rc::Rc;
+
+use tokio::sync::Mutex;
+
+use crate::engine::Engine;
+use crate::error::EngineError;
+use crate::placement::PlacementMap;
+use crate::platform::Platform;
+use crate::settings::EngineSettings;
+use crate::state::{self, KeyValueStore, MetadataStore, State};
+use crate::{hotplug, scrub_scheduler, state_backup};
+
+impl<P: Platform> Engine<P> {
+    /// Loads the node state, attaches the devices and starts the background tasks. Unusable devices are logged and
+    /// skipped. `on_rollback` is called if `store` is older than its backup on the devices, before that is restored.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be loaded or restored.
+    pub async fn start(
+        platform: P,
+        store: impl KeyValueStore,
+        settings: EngineSettings,
+        on_rollback: impl FnOnce() -> io::Result<()>,
+    ) -> Result<Rc<Self>, EngineError> {
+        let initial = match state::load(&store)? {
+            Some(current) => match state_backup::find_newer(&platform, &settings, &current).await {
+                Some(newer) => {
+                    tracing::error!(
+                        revision = current.revision,
+                        newer = newer.revision,
+                        "node state is older than the backup on the devices; restoring the backup"
+                    );
+                    on_rollback().map_err(EngineError::RollbackMarker)?;
+                    state::save(&store, &newer).await.map(|()| newer)?
+                }
+                None => current,
+            },
+            None => {
+                let restored = state_backup::recover(&platform, &settings).await?;
+                let initial = restored.unwrap_or_else(|| State::new(platform.new_id()));
+                state::save(&store, &initial).await.map(|()| initial)?
+            }
+        };
+        let (metadata, writer) = MetadataStore::new(store, initial);
+        platform.spawn(writer);
+        let engine = Rc::new(Self {
+            node: metadata.state()?.node,
+            metadata,
+            devices: Default::default(),
+            faults: Default::default(),
+            placement: Mutex::new(PlacementMap { cores: platform.core_count().into(), ..Default::default() }),
+            devices_changed: Default::default(),
+            started: platform.now(),
+            stopped: Default::default(),
+            settings,
+            platform,
+        });
+        for name in engine.settings.pools.keys() {
+            engine.pool_id(name).await?;
+        }
+        engine.attach_devices(engine.discover().await?).await?;
+        if let Some(settings) = engine.settings.scrub {
+            engine.spawn(scrub_scheduler::run(Rc::clone(&engine), settings));
+        }
+        engine.spawn(state_backup::run(Rc::clone(&engine)));
+        engine.spawn(hotplug::run(Rc::clone(&engine)));
+        Ok(engine)
+    }
+}

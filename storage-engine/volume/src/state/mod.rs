@@ -1,0 +1,22 @@
+//! Persistent node metadata: devices, epochs, replica locations and copies of volume records.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `schema` | the persisted types |
+//! | `updates` | queries and changes of devices and replicas |
+//! | `key_value` | the interface to durable storage |
+//! | `rows` | encoding of the state as key-value rows |
+//! | `metadata_store` | batching and publication of updates |
+
+mod key_value;
+mod metadata_store;
+mod rows;
+mod schema;
+mod updates;
+
+pub use key_value::{Batch, KeyValueStore, Row, StateError};
+pub use metadata_store::MetadataStore;
+pub use rows::{load, save};
+pub use schema::{DeviceState, Presence, ReplicaState, ScrubState, State, TakeoverState, VolumeRecord};
+pub use updates::LostReplicas;
+pub(crate) use updates::UsableDevices;

@@ -1,0 +1,122 @@
+//! Encodes the node state as rows with JSON values. The key is `FIELD` for a scalar and `FIELD/KEY` for a map entry.
+//!
+//! A node failure causes one update per volume, so only changed rows are written.
+
+use std::collections::BTreeMap;
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+use super::key_value::{KeyValueStore, StateError};
+use super::schema::State;
+
+/// New values by key. `None` deletes a row.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ChangedRows(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
+
+impl ChangedRows {
+    /// Adds the rows that turn `old` into `new`.
+    pub(super) fn add(&mut self, old: &State, new: &State) -> serde_json::Result<()> {
+        macro_rules! fields {
+            ($($field:ident: $kind:ident,)+) => {
+                // The pattern is exhaustive, so that a field that is missing from the list is a compile error.
+                let State { $($field),+ } = new;
+                $(self.$kind(stringify!($field), &old.$field, $field)?;)+
+            };
+        }
+        fields! {
+            node: scalar,
+            revision: scalar,
+            pools: map,
+            devices: map,
+            added_devices: map,
+            added_pools: map,
+            deleted: shared_map,
+            stale_segments: map,
+            cluster: scalar,
+            foreign_volumes: shared_map,
+            replicas: shared_map,
+            takeovers: shared_map,
+            volume_records: shared_map,
+            observed_revision: scalar,
+            scrubs: shared_map,
+        }
+        Ok(())
+    }
+
+    /// Writes the rows as one batch.
+    pub(super) async fn write(self, store: &impl KeyValueStore) -> Result<(), StateError> {
+        store.write(self.0.into_iter().collect()).await
+    }
+
+    /// Scalars are small and always written, so that the first batch is complete.
+    fn scalar<T: Serialize>(&mut self, field: &str, _old: &T, new: &T) -> serde_json::Result<()> {
+        self.0.insert(field.into(), Some(serde_json::to_vec(new)?));
+        Ok(())
+    }
+
+    fn map<K: Ord + Serialize, V: PartialEq + Serialize>(
+        &mut self,
+        field: &str,
+        old: &BTreeMap<K, V>,
+        new: &BTreeMap<K, V>,
+    ) -> serde_json::Result<()> {
+        let mut changed = old.keys().chain(new.keys()).filter(|key| old.get(key) != new.get(key));
+        changed.try_for_each(|key| self.entry(field, key, new.get(key)))
+    }
+
+    /// Like [`ChangedRows::map`], but skips subtrees that the two persistent maps share.
+    fn shared_map<K: Ord + Serialize, V: PartialEq + Serialize>(
+        &mut self,
+        field: &str,
+        old: &OrdMap<K, V>,
+        new: &OrdMap<K, V>,
+    ) -> serde_json::Result<()> {
+        old.diff(new).try_for_each(|item| {
+            let (DiffItem::Add(key, _) | DiffItem::Update { new: (key, _), .. } | DiffItem::Remove(key, _)) =
+                item;
+            self.entry(field, key, new.get(key))
+        })
+    }
+
+    fn entry(
+        &mut self,
+        field: &str,
+        key: &impl Serialize,
+        value: Option<&impl Serialize>,
+    ) -> serde_json::Result<()> {
+        let key: String = serde_json::from_value(serde_json::to_value(key)?)?;
+        self.0.insert(format!("{field}/{key}").into(), value.map(serde_json::to_vec).transpose()?);
+        Ok(())
+    }
+}
+
+/// Loads the state, or returns `None` if the store is empty.
+///
+/// # Errors
+/// Fails if the store cannot be read or has rows of an unknown schema.
+pub fn load(store: &impl KeyValueStore) -> Result<Option<State>, StateError> {
+    let mut fields = Map::new();
+    let mut maps: BTreeMap<String, Map<String, Value>> = BTreeMap::new();
+    for (key, value) in store.load()? {
+        let (key, value) = (String::from_utf8_lossy(&key), serde_json::from_slice(&value)?);
+        match key.split_once('/') {
+            Some((field, key)) => maps.entry(field.to_owned()).or_default().insert(key.to_owned(), value),
+            None => fields.insert(key.to_string(), value),
+        };
+    }
+    fields.extend(maps.into_iter().map(|(field, map)| (field, Value::Object(map))));
+    if fields.is_empty() { Ok(None) } else { Ok(Some(serde_json::from_value(Value::Object(fields))?)) }
+}
+
+/// Atomically replaces the stored state. For use before the store is passed to [`super::MetadataStore::new`].
+///
+/// # Errors
+/// Fails if the store cannot be read or written.
+pub async fn save(store: &impl KeyValueStore, state: &State) -> Result<(), StateError> {
+    let mut rows = ChangedRows(store.load()?.into_iter().map(|(key, _)| (key, None)).collect());
+    rows.add(&State::new(state.node), state)?;
+    rows.write(store).await
+}

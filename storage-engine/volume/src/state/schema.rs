@@ -1,0 +1,168 @@
+//! Schema of the persistent node state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+/// All persistent metadata of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct State {
+    /// Node ID, also stored in the superblocks of the node's devices.
+    pub node: Uuid,
+    /// Incremented with every persisted change.
+    #[serde(default)]
+    pub revision: u64,
+    /// Pool IDs by configured name.
+    #[serde(default)]
+    pub pools: BTreeMap<String, Uuid>,
+    /// Every device the node has ever used, by ID.
+    #[serde(default)]
+    pub devices: BTreeMap<Uuid, DeviceState>,
+    /// Pool name by path, for devices added through the API.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub added_devices: BTreeMap<PathBuf, String>,
+    /// Pools that were created through the API, by name.
+    #[serde(default)]
+    pub added_pools: BTreeMap<String, Uuid>,
+    /// Tombstones of deleted volumes, with the devices that still hold their data. Space is never freed without a
+    /// tombstone (PROTOCOL R10).
+    #[serde(default)]
+    pub deleted: OrdMap<Uuid, BTreeSet<Uuid>>,
+    /// Segments (volume ID and index) rebuilt on other devices of the pool, by missing device. They are deleted from a
+    /// returning device before it is used (PROTOCOL R4).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub stale_segments: BTreeMap<Uuid, BTreeSet<(Uuid, u32)>>,
+    /// The cluster that owns all volumes except those in `foreign_volumes`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<Uuid>,
+    /// Cluster ID by volume, for volumes of clusters this node has left. They are kept in case the node rejoins, and
+    /// never reported to another cluster.
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    pub foreign_volumes: OrdMap<Uuid, Uuid>,
+    /// Local replicas of volumes, by volume and segment. Their in-sync status is kept by the control plane.
+    #[serde(default)]
+    pub replicas: OrdMap<Uuid, Vec<Vec<ReplicaState>>>,
+    /// The latest takeover of each volume.
+    #[serde(default)]
+    pub takeovers: OrdMap<Uuid, TakeoverState>,
+    /// The last observed control plane record of each volume, used to recover a restored control plane (PROTOCOL R10).
+    #[serde(default)]
+    pub volume_records: OrdMap<Uuid, VolumeRecord>,
+    /// The last observed control plane revision. Updating it makes a rollback of the state directory detectable even if
+    /// none of this node's volumes changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed_revision: Option<(u64, u64)>,
+    /// Scrub progress of volumes for which this node has been primary.
+    #[serde(default)]
+    pub scrubs: OrdMap<Uuid, ScrubState>,
+}
+
+/// The latest takeover of a volume's local replicas (PROTOCOL R1).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TakeoverState {
+    /// The primary epoch.
+    pub epoch: u32,
+    /// The primary's node ID.
+    pub node: Uuid,
+}
+
+/// Persistent state of a device.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DeviceState {
+    /// Pool ID.
+    pub pool: Uuid,
+    /// Last known path.
+    pub path: PathBuf,
+    /// Whether the device has a volatile write cache.
+    pub is_volatile: bool,
+    /// Whether the device is present, missing or removed.
+    pub presence: Presence,
+}
+
+/// Availability of a device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Presence {
+    /// In use when the state was last written.
+    Present,
+    /// Absent or unusable.
+    Missing {
+        /// Unix time at which the device went missing, in seconds.
+        since_s: u64,
+    },
+    /// Declared lost. The data is rebuilt elsewhere, and the device's contents are never used again (PROTOCOL R4).
+    Lost,
+    /// Removed while empty. An operator can add the device again.
+    Retired,
+}
+
+impl Presence {
+    /// Returns whether the device has been removed from its pool.
+    pub fn is_removed(self) -> bool {
+        matches!(self, Self::Lost | Self::Retired)
+    }
+}
+
+/// A copy of the control plane's description of a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VolumeRecord {
+    /// Control plane incarnation and revision at which the description was observed.
+    pub as_of: (u64, u64),
+    /// The description, serialized by the agent.
+    pub spec: Arc<str>,
+}
+
+/// Scrub progress of a volume. Times are Unix timestamps in seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ScrubState {
+    /// Start time of the latest pass. A new volume counts as just scrubbed.
+    pub started_s: Option<u64>,
+    /// End time of the last completed pass.
+    pub ended_s: Option<u64>,
+    /// Segment and extent at which an unfinished pass resumes.
+    pub position: Option<(u32, u32)>,
+}
+
+/// A replica of a segment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReplicaState {
+    /// Replica ID. Never reused.
+    pub id: Uuid,
+    /// Pool ID.
+    pub pool: Uuid,
+    /// Devices that may hold shards of this replica (PROTOCOL R4).
+    pub devices: BTreeSet<Uuid>,
+}
+
+impl State {
+    /// Creates the empty state of a new node.
+    pub fn new(node: Uuid) -> State {
+        State {
+            node,
+            revision: 0,
+            pools: BTreeMap::new(),
+            devices: BTreeMap::new(),
+            added_devices: BTreeMap::new(),
+            added_pools: BTreeMap::new(),
+            deleted: OrdMap::new(),
+            stale_segments: BTreeMap::new(),
+            cluster: None,
+            foreign_volumes: OrdMap::new(),
+            replicas: OrdMap::new(),
+            takeovers: OrdMap::new(),
+            volume_records: OrdMap::new(),
+            observed_revision: None,
+            scrubs: OrdMap::new(),
+        }
+    }
+}

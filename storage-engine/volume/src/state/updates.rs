@@ -1,0 +1,291 @@
+//! Queries and updates on the node state. These functions do no I/O; the metadata store persists the result.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_store::SegmentId;
+use uuid::Uuid;
+
+use super::schema::{DeviceState, Presence, ReplicaState, State};
+
+/// IDs of fully usable devices, by pool.
+pub(crate) type UsableDevices = BTreeMap<Uuid, BTreeSet<Uuid>>;
+
+/// Replicas on a missing device that the control plane has declared lost.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LostReplicas {
+    /// Identifies the outage this applies to. If the device returned in between, its replicas may be in sync again.
+    pub presence: Presence,
+    /// Replica IDs.
+    pub replicas: BTreeSet<Uuid>,
+}
+
+impl State {
+    /// Returns all local replicas.
+    pub fn all_replicas(&self) -> impl Iterator<Item = (SegmentId, &ReplicaState)> {
+        let segments = self.replicas.iter().flat_map(|(&volume, segments)| {
+            (0..).zip(segments).map(move |(index, replicas)| (SegmentId { volume, index }, replicas))
+        });
+        segments.flat_map(|(segment, replicas)| replicas.iter().map(move |replica| (segment, replica)))
+    }
+
+    /// Returns the replicas that may have shards on a device.
+    pub fn replicas_on(&self, device: Uuid) -> Vec<(SegmentId, Uuid)> {
+        let on_device = self.all_replicas().filter(|(_, replica)| replica.devices.contains(&device));
+        on_device.map(|(segment, replica)| (segment, replica.id)).collect()
+    }
+
+    /// Returns the devices that may hold replicas or data of deleted volumes.
+    pub(crate) fn devices_with_data(&self) -> BTreeSet<Uuid> {
+        let with_replicas = self.all_replicas().flat_map(|(_, replica)| &replica.devices);
+        with_replicas.chain(self.deleted.values().flatten()).copied().collect()
+    }
+
+    pub(crate) fn pool_name(&self, pool: Uuid) -> String {
+        self.pools
+            .iter()
+            .find(|(_, id)| **id == pool)
+            .map_or_else(|| pool.to_string(), |(name, _)| name.clone())
+    }
+
+    /// Records the attached devices and marks the others missing. Devices that were already missing keep their
+    /// timestamp.
+    pub(crate) fn set_attached(&mut self, attached: BTreeMap<Uuid, DeviceState>, now_s: u64) {
+        for device in self.devices.values_mut().filter(|device| device.presence == Presence::Present) {
+            device.presence = Presence::Missing { since_s: now_s };
+        }
+        self.devices.extend(attached);
+    }
+
+    /// Records the node's current cluster. Volumes of the previous cluster become foreign and are kept in case the node
+    /// rejoins it.
+    pub fn set_cluster(&mut self, cluster: Uuid) {
+        let Some(previous) = self.cluster.replace(cluster).filter(|previous| *previous != cluster) else {
+            return;
+        };
+        let mut foreign = std::mem::take(&mut self.foreign_volumes);
+        for id in self.replicas.keys().chain(self.volume_records.keys()) {
+            foreign.entry(*id).or_insert(previous);
+        }
+        self.foreign_volumes = foreign.into_iter().filter(|(_, owner)| *owner != cluster).collect();
+    }
+
+    /// Records the local replicas of a volume, given as (replica ID, pool ID) per segment, and returns those that can
+    /// be
+    /// opened. Obsolete replicas stay on record until they are freed.
+    ///
+    /// A new replica may use every usable device of its pool (PROTOCOL R4). It must start empty, so it is deferred
+    /// until
+    /// any obsolete replica of the same segment in that pool has been freed.
+    pub(crate) fn record_replicas(
+        &mut self,
+        volume: Uuid,
+        assigned: &[Vec<(Uuid, Uuid)>],
+        usable: &UsableDevices,
+    ) -> Vec<Vec<ReplicaState>> {
+        if assigned.iter().all(Vec::is_empty) {
+            return Vec::new();
+        }
+        let stored = self.replicas.entry(volume).or_default();
+        stored.resize(stored.len().max(assigned.len()), Vec::new());
+        let record = |(stored, assigned): (&mut Vec<ReplicaState>, &Vec<(Uuid, Uuid)>)| {
+            for &(id, pool) in assigned {
+                // A replica recorded while its pool had no usable device is treated as new.
+                stored.retain(|replica| replica.id != id || !replica.devices.is_empty());
+                if stored.iter().all(|replica| replica.pool != pool) {
+                    stored.push(ReplicaState {
+                        id,
+                        pool,
+                        devices: usable.get(&pool).cloned().unwrap_or_default(),
+                    });
+                }
+            }
+            stored.iter().filter(|replica| assigned.contains(&(replica.id, replica.pool))).cloned().collect()
+        };
+        stored.iter_mut().zip(assigned).map(record).collect()
+    }
+
+    /// Removes the record of an obsolete replica whose space has been freed.
+    pub(crate) fn remove_replica(&mut self, volume: Uuid, replica: Uuid) {
+        let Some(segments) = self.replicas.get_mut(&volume) else { return };
+        segments.iter_mut().for_each(|replicas| replicas.retain(|stored| stored.id != replica));
+        if segments.iter().all(Vec::is_empty) {
+            self.replicas.remove(&volume);
+            // Keep the volume record until the volume is deleted. It may be a restored control plane's only evidence of
+            // which replicas are in sync and which are stale (PROTOCOL R10).
+            if self.foreign_volumes.remove(&volume).is_some() {
+                self.volume_records.remove(&volume);
+            }
+        }
+    }
+
+    /// Removes all records of a deleted volume, leaving a tombstone that lists the devices to free (PROTOCOL R10).
+    pub(crate) fn delete_volume(&mut self, id: Uuid) {
+        self.volume_records.remove(&id);
+        self.takeovers.remove(&id);
+        self.scrubs.remove(&id);
+        self.foreign_volumes.remove(&id);
+        for device in
+            self.replicas.remove(&id).into_iter().flatten().flatten().flat_map(|replica| replica.devices)
+        {
+            self.deleted.entry(id).or_default().insert(device);
+        }
+    }
+
+    /// Records that a deleted volume's space has been freed on a device.
+    pub(crate) fn mark_freed(&mut self, volume: Uuid, device: Uuid) {
+        if self.deleted.get_mut(&volume).is_some_and(|devices| devices.remove(&device) && devices.is_empty())
+        {
+            self.deleted.remove(&volume);
+        }
+    }
+
+    /// Reassigns the `lost` replicas from a missing device to the rest of its pool (PROTOCOL R4). If no replica
+    /// remains,
+    /// marks the device lost; otherwise marks the reassigned data for deletion when the device returns.
+    ///
+    /// Returns the affected segments, or `None` if `lost` refers to a different outage.
+    pub(crate) fn reassign_replicas(
+        &mut self,
+        device: Uuid,
+        lost: &LostReplicas,
+        usable: &UsableDevices,
+    ) -> Option<BTreeSet<(Uuid, u32)>> {
+        self.devices.get(&device).filter(|record| record.presence == lost.presence)?;
+        let (reassigned, kept): (Vec<_>, Vec<_>) =
+            self.replicas_on(device).into_iter().partition(|(_, replica)| lost.replicas.contains(replica));
+        for (segment, id) in &reassigned {
+            let replicas =
+                self.replicas.get_mut(&segment.volume).and_then(|all| all.get_mut(segment.index as usize));
+            for replica in replicas.into_iter().flatten().filter(|replica| replica.id == *id) {
+                replica.devices.remove(&device);
+                replica.devices.extend(usable.get(&replica.pool).into_iter().flatten());
+            }
+        }
+        let segments = reassigned.iter().map(|(segment, _)| (segment.volume, segment.index)).collect();
+        if kept.is_empty() {
+            self.deleted.clone().keys().for_each(|volume| self.mark_freed(*volume, device));
+            self.remove_from_pool(device, Presence::Lost);
+        } else {
+            self.stale_segments.entry(device).or_default().extend(&segments);
+        }
+        Some(segments)
+    }
+
+    /// Removes an empty device from its pool. Returns false if it may still hold data.
+    pub(crate) fn retire_device(&mut self, device: Uuid) -> bool {
+        let is_empty = !self.devices_with_data().contains(&device);
+        if is_empty {
+            self.remove_from_pool(device, Presence::Retired);
+        }
+        is_empty
+    }
+
+    /// Marks a device as removed and drops its added path, unless another device now uses that path.
+    fn remove_from_pool(&mut self, device: Uuid, presence: Presence) {
+        self.stale_segments.remove(&device);
+        let Some(device) = self.devices.get_mut(&device) else { return };
+        device.presence = presence;
+        let path = device.path.clone();
+        if self.devices.values().all(|other| other.path != path || other.presence.is_removed()) {
+            self.added_devices.remove(&path);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const POOL: Uuid = id(1);
+    const VOLUME: Uuid = id(2);
+    const DEVICE: Uuid = id(11);
+    const SPARE: Uuid = id(12);
+
+    const fn id(number: u128) -> Uuid {
+        Uuid::from_u128(number)
+    }
+
+    fn only(device: Uuid) -> UsableDevices {
+        [(POOL, [device].into())].into()
+    }
+
+    /// Replicas 21 and 22 of two segments, on a device that has been missing since time 100.
+    fn degraded() -> State {
+        let mut state = State::new(Uuid::nil());
+        let device =
+            DeviceState { pool: POOL, path: "/a".into(), is_volatile: false, presence: Presence::Present };
+        state.set_attached([(DEVICE, device)].into(), 0);
+        state.record_replicas(VOLUME, &[vec![(id(21), POOL)], vec![(id(22), POOL)]], &only(DEVICE));
+        state.set_attached(BTreeMap::new(), 100);
+        state
+    }
+
+    fn lost(since_s: u64, replicas: &[u128]) -> LostReplicas {
+        LostReplicas {
+            presence: Presence::Missing { since_s },
+            replicas: replicas.iter().copied().map(id).collect(),
+        }
+    }
+
+    #[test]
+    fn missing_since_keeps_first_timestamp() {
+        let mut state = degraded();
+        state.set_attached(BTreeMap::new(), 200);
+        assert_eq!(state.devices[&DEVICE].presence, Presence::Missing { since_s: 100 });
+    }
+
+    #[test]
+    fn device_is_lost_only_when_all_its_replicas_are() {
+        let mut state = degraded();
+        assert_eq!(
+            state.reassign_replicas(DEVICE, &lost(90, &[21, 22]), &only(SPARE)),
+            None,
+            "earlier outage"
+        );
+        assert_eq!(state, degraded());
+        state.reassign_replicas(DEVICE, &lost(100, &[21]), &only(SPARE));
+        assert_eq!(state.stale_segments[&DEVICE], [(VOLUME, 0)].into());
+        assert!(!state.devices[&DEVICE].presence.is_removed());
+        state.reassign_replicas(DEVICE, &lost(100, &[22]), &only(SPARE));
+        assert_eq!(state.devices[&DEVICE].presence, Presence::Lost);
+        assert_eq!((state.devices_with_data(), state.stale_segments.len()), ([SPARE].into(), 0));
+    }
+
+    #[test]
+    fn replica_without_devices_gets_next_attached_device() {
+        let mut state = degraded();
+        let assigned = [21, 22, 23].map(|replica| vec![(id(replica), POOL)]);
+        assert!(state.record_replicas(VOLUME, &assigned, &UsableDevices::new())[2][0].devices.is_empty());
+        let opened = state.record_replicas(VOLUME, &assigned, &only(SPARE));
+        assert_eq!(opened[2][0].devices, [SPARE].into());
+        assert_eq!(opened[0][0].devices, [DEVICE].into(), "the missing device may hold data");
+    }
+
+    #[test]
+    fn new_replica_waits_until_its_predecessor_in_the_pool_is_freed() {
+        let (mut state, assigned) = (degraded(), [vec![(id(31), POOL)]]);
+        assert!(state.record_replicas(VOLUME, &assigned, &only(DEVICE))[0].is_empty());
+        state.remove_replica(VOLUME, id(21));
+        assert_eq!(state.record_replicas(VOLUME, &assigned, &only(DEVICE))[0].len(), 1);
+        assert_eq!(state.all_replicas().count(), 2, "a shorter assignment must not drop later segments");
+    }
+
+    #[test]
+    fn volume_without_local_replicas_leaves_no_record() {
+        let mut state = State::new(Uuid::nil());
+        state.record_replicas(VOLUME, &[Vec::new()], &only(DEVICE));
+        assert!(state.replicas.is_empty());
+    }
+
+    #[test]
+    fn tombstone_remains_until_every_device_is_freed_or_lost() {
+        let mut state = degraded();
+        state.reassign_replicas(DEVICE, &lost(100, &[21]), &only(SPARE));
+        state.delete_volume(VOLUME);
+        assert!(!state.retire_device(SPARE));
+        state.mark_freed(VOLUME, SPARE);
+        assert_eq!(state.deleted[&VOLUME], [DEVICE].into());
+        state.reassign_replicas(DEVICE, &lost(100, &[]), &UsableDevices::new());
+        assert!(state.deleted.is_empty());
+    }
+}

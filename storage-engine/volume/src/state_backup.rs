@@ -1,0 +1,170 @@
+//! Backs up the node state to the devices, in case the state directory is lost (PROTOCOL R4, R10).
+//!
+//! Each device's catalog is updated asynchronously after a change, so a backup can list a replica as in sync that
+//! missed
+//! the latest writes. This is harmless when all devices are present, because opening a volume compares its replicas. A
+//! restore therefore requires all expected devices, unless the operator declares the missing ones lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_store::device::{open, read_catalog, write_catalog};
+use futures_util::future::join_all;
+use uuid::Uuid;
+
+use crate::data_core::CorePlatform as _;
+use crate::device_discovery::{BUSY_TIMEOUT, lock};
+use crate::engine::{Device, Engine};
+use crate::error::RecoverError;
+use crate::platform::Platform;
+use crate::settings::{EngineSettings, MissingDevices};
+use crate::state::{Presence, State};
+use crate::task::until;
+
+/// Minimum delay between backups, to batch changes.
+const BATCH_DELAY: Duration = Duration::from_millis(200);
+
+/// After a backup, wait this multiple of its duration, so that a large state does not starve other work.
+const IDLE_FACTOR: u32 = 9;
+
+/// Timeout for writing a backup. A slower device will also fail its health probe.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A revision increment larger than any revision reached in normal operation.
+const REVISION_JUMP: u64 = 1 << 40;
+
+/// A device's owner and the state backup found on it.
+struct DeviceBackup {
+    device: Uuid,
+    node: Uuid,
+    state: Option<State>,
+}
+
+/// Reads the backups on the configured devices and on `added`. Discovery later reports unreadable devices.
+async fn read_all<P: Platform>(
+    platform: &P,
+    settings: &EngineSettings,
+    added: &[&PathBuf],
+) -> Vec<DeviceBackup> {
+    let configured = settings.pools.values().flat_map(|pool| &pool.devices);
+    let (mut found, deadline) = (Vec::new(), platform.now() + BUSY_TIMEOUT);
+    for path in configured.chain(added.iter().copied()).collect::<BTreeSet<_>>() {
+        let Ok(device) = lock(platform, path, deadline).await else { continue };
+        let read = platform.run_on(0, move |core| async move {
+            let disk = core.platform.open_disk(&device).ok()?;
+            let superblock = open(core.world(), &disk).await.ok()?.superblock;
+            let catalog = read_catalog(core.world(), &disk, &superblock).await.ok();
+            let state = catalog.and_then(|catalog| serde_json::from_slice(&catalog.bytes).ok());
+            Some(DeviceBackup { device: superblock.device.0, node: superblock.node, state })
+        });
+        found.extend(read.await.ok().flatten().filter(|backup| !backup.node.is_nil()));
+    }
+    found
+}
+
+/// Returns the newest backup if it is newer than `current`. That happens if the state directory was rolled back or its
+/// disk lost synced writes.
+pub(crate) async fn find_newer<P: Platform>(
+    platform: &P,
+    settings: &EngineSettings,
+    current: &State,
+) -> Option<State> {
+    let found = read_all(platform, settings, &Vec::from_iter(current.added_devices.keys())).await;
+    let backups =
+        found.into_iter().filter(|backup| backup.node == current.node).filter_map(|backup| backup.state);
+    backups.max_by_key(|state| state.revision).filter(|newest| newest.revision > current.revision)
+}
+
+/// Restores the state from the newest backup. Returns `None` if no device belongs to a node yet.
+pub(crate) async fn recover<P: Platform>(
+    platform: &P,
+    settings: &EngineSettings,
+) -> Result<Option<State>, RecoverError> {
+    let found = read_all(platform, settings, &[]).await;
+    let Some(node) = found.first().map(|backup| backup.node) else { return Ok(None) };
+    if let Some(other) = found.iter().find(|backup| backup.node != node) {
+        return Err(RecoverError::MultipleNodes(node, other.node));
+    }
+    let present: BTreeSet<Uuid> = found.iter().map(|backup| backup.device).collect();
+    let newest = found.into_iter().filter_map(|backup| backup.state).max_by_key(|state| state.revision);
+    let mut state = newest.ok_or(RecoverError::NoBackup(node))?;
+    let missing = state
+        .devices
+        .iter()
+        .filter(|(id, device)| device.presence == Presence::Present && !present.contains(id));
+    let missing: Vec<String> =
+        missing.map(|(id, device)| format!("{id} ({})", device.path.display())).collect();
+    match settings.missing_devices {
+        _ if missing.is_empty() => {}
+        MissingDevices::Reject => return Err(RecoverError::Missing(missing)),
+        // Make future revisions outrank the backup on a missing device, in case that device returns.
+        MissingDevices::Accept => state.revision += REVISION_JUMP,
+    }
+    tracing::warn!(
+        revision = state.revision,
+        volumes = state.replicas.len(),
+        missing = missing.len(),
+        "node state not found; restored it from the backup on the devices"
+    );
+    Ok(Some(state))
+}
+
+/// The backup last written to a device.
+#[derive(Debug, Clone, Copy)]
+struct BackupVersion {
+    revision: u64,
+    /// Catalog generation, unless the write failed.
+    generation: Option<u64>,
+}
+
+/// Keeps the backup on every attached device up to date.
+pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>) {
+    let mut written: BTreeMap<Uuid, BackupVersion> = BTreeMap::new();
+    while let Ok(state) = engine.state() {
+        let (start, revision) = (engine.platform.now(), state.revision);
+        written.retain(|id, _| engine.is_attached(*id));
+        let is_outdated =
+            |device: &&Device<P>| written.get(&device.id()).is_none_or(|last| last.revision != revision);
+        let outdated: Vec<_> = engine.devices.borrow().values().filter(is_outdated).cloned().collect();
+        if !outdated.is_empty()
+            && let Ok(bytes) = serde_json::to_vec(&state)
+        {
+            let writes = outdated.into_iter().map(|device| {
+                let generation = written.get(&device.id()).and_then(|last| last.generation);
+                write(&engine.platform, device, generation, bytes.clone())
+            });
+            for (id, generation) in join_all(writes).await.into_iter().flatten() {
+                written.insert(id, BackupVersion { revision, generation });
+            }
+        }
+        let idle = engine.platform.now().since(start) * IDLE_FACTOR;
+        engine.platform.sleep(idle.clamp(BATCH_DELAY, WRITE_TIMEOUT)).await;
+    }
+}
+
+/// Writes a backup and returns the device ID and new generation. Returns `None` on a timeout, which is worth a retry.
+async fn write<P: Platform>(
+    platform: &P,
+    Device { superblock, handle, .. }: Device<P>,
+    generation: Option<u64>,
+    bytes: Vec<u8>,
+) -> Option<(Uuid, Option<u64>)> {
+    let id = superblock.device.0;
+    let write = platform.run_on(0, move |core| async move {
+        let disk = core.platform.open_disk(&handle)?;
+        let generation = match generation {
+            Some(generation) => generation,
+            None => read_catalog(core.world(), &disk, &superblock).await?.generation,
+        };
+        let catalog = write_catalog(core.world(), &disk, &superblock, generation, &bytes).await?;
+        Ok::<_, Box<dyn Error + Send + Sync>>(catalog.generation)
+    });
+    let result = until(platform.sleep(WRITE_TIMEOUT), write).await?.ok()?;
+    if let Err(error) = &result {
+        tracing::warn!(device = %id, %error, "failed to back up node state to device");
+    }
+    Some((id, result.ok()))
+}

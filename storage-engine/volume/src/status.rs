@@ -1,0 +1,379 @@
+//! Volume and device status, aggregated across cores for the API and metrics.
+
+use std::collections::BTreeMap;
+
+use ashlar_io::Instant;
+use ashlar_replication::Layout;
+use ashlar_replication::scrub::{Position, ScrubStatus};
+use ashlar_replication::status::{Counts, ReplicaState};
+
+use uuid::Uuid;
+
+use crate::data_core::{CorePlatform as _, OperationCounts};
+use crate::engine::Engine;
+use crate::error::EngineError;
+use crate::platform::Platform;
+use crate::state::{Presence, ScrubState};
+
+/// Health of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Health {
+    /// Every replica is in sync.
+    Healthy,
+    /// A replica is resyncing.
+    Resyncing,
+    /// A replica is offline.
+    Degraded,
+    /// The volume is not open.
+    Unavailable,
+}
+
+/// Status of a volume's replicas in one pool, aggregated over all segments.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct ReplicaStatus {
+    /// Pool name.
+    pub pool: String,
+    /// Number of in-sync segments.
+    pub in_sync: u64,
+    /// Number of resyncing segments.
+    pub resyncing: u64,
+    /// Number of offline segments.
+    pub offline: u64,
+    /// Bytes compared so far by the resync.
+    pub done_bytes: u64,
+    /// Total bytes the resync must compare.
+    pub total_bytes: u64,
+    /// Bytes compared per second.
+    pub bytes_per_s: f64,
+    /// Estimated seconds remaining, once a rate is available.
+    pub eta_s: Option<f64>,
+    /// Reason the replica went out of sync or failed to resync, if known.
+    pub reason: Option<String>,
+    /// Seconds since the replica went out of sync.
+    pub degraded_s: Option<f64>,
+}
+
+/// Status of a volume.
+#[derive(Debug, Clone, PartialEq)]
+pub struct VolumeStatus {
+    /// Volume name.
+    pub name: String,
+    /// Volume ID.
+    pub id: String,
+    /// Overall health.
+    pub health: Health,
+    /// Size in bytes.
+    pub provisioned_bytes: u64,
+    /// Bytes allocated per replica, counting only segments stored on this node.
+    pub used_bytes: u64,
+    /// Current primary epoch.
+    pub primary_epoch: u32,
+    /// Desired number of replicas.
+    pub replica_count: u64,
+    /// Smallest number of in-sync replicas of any segment.
+    pub replicas_in_sync: u64,
+    /// Replica status, one entry per pool.
+    pub replicas: Vec<ReplicaStatus>,
+    /// Blocks that failed their checksum or could not be read, counted per replica.
+    pub corrupted_blocks: u64,
+    /// Corrupted blocks that were repaired from another replica.
+    pub repaired_blocks: u64,
+    /// Block reads for which no replica had valid data.
+    pub lost_blocks: u64,
+    /// Blocks for which one replica's data was selected after a crash (PROTOCOL S2).
+    pub arbitrated_blocks: u64,
+    /// Blocks copied by resyncs and rebuilds.
+    pub copied_blocks: u64,
+    /// Scrub progress.
+    pub scrub: ScrubProgress,
+}
+
+/// Whether a volume is being scrubbed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ScrubStage {
+    /// A pass is running.
+    Running,
+    /// A pass is unfinished but not running, because another volume is being scrubbed or scrubbing is disabled.
+    Interrupted,
+    /// The next pass is not due yet.
+    Waiting,
+}
+
+/// Scrub progress of a volume. Counters reset when it is opened, and times are Unix timestamps in seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ScrubProgress {
+    /// Whether a pass is running.
+    pub stage: ScrubStage,
+    /// Byte offset reached by the current pass, or 0 if there is none.
+    pub done_bytes: u64,
+    /// Bytes read, summed over replicas.
+    pub verified_bytes: u64,
+    /// Blocks that failed verification, counted per replica.
+    pub bad_blocks: u64,
+    /// Blocks for which no replica had valid data.
+    pub lost_blocks: u64,
+    /// Blocks that could not be read because the last replica failed.
+    pub unread_blocks: u64,
+    /// Start time of the latest pass.
+    pub started_s: Option<u64>,
+    /// End time of the last completed pass.
+    pub ended_s: Option<u64>,
+}
+
+/// Status of a device.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct DeviceStatus {
+    /// Device ID.
+    pub id: String,
+    /// Current or last known path.
+    pub path: String,
+    /// Pool name.
+    pub pool: String,
+    /// Pool ID.
+    pub pool_id: Uuid,
+    /// Bytes of extents that hold data.
+    pub used_bytes: u64,
+    /// Bytes of extents that are free.
+    pub free_bytes: u64,
+    /// Journal blocks written since start.
+    pub journal_writes: u64,
+    /// Reads and writes of other metadata since start.
+    pub metadata_writes: u64,
+    /// Latency and error counts by operation type, summed over all cores.
+    pub operations: Vec<OperationCounts>,
+    /// Unix time at which the device went missing, in seconds.
+    pub missing_since_s: Option<u64>,
+    /// Reason the device or one of its lanes is unusable, if any.
+    pub failure: Option<String>,
+}
+
+/// Extent size in bytes.
+const EXTENT_BYTES: u64 = ashlar_store::EXTENT_BLOCKS as u64 * ashlar_io::BLOCK_BYTES as u64;
+
+/// One core's status of a volume.
+type CoreStatus = ashlar_replication::status::VolumeStatus;
+
+/// The control plane's description of a volume.
+#[derive(Debug)]
+pub struct VolumeSpec {
+    /// Volume ID.
+    pub id: Uuid,
+    /// Volume name.
+    pub name: String,
+    /// Size in bytes.
+    pub bytes: u64,
+    /// Geometry, if valid.
+    pub layout: Option<Layout>,
+    /// Current primary epoch.
+    pub primary_epoch: u32,
+    /// Desired number of replicas.
+    pub replica_count: u64,
+    /// The replicas of all segments.
+    pub replicas: Vec<ReplicaSpec>,
+}
+
+/// The control plane's description of a replica.
+#[derive(Debug)]
+pub struct ReplicaSpec {
+    /// Segment index.
+    pub segment: u32,
+    /// Replica ID.
+    pub id: Uuid,
+    /// Display name of the pool.
+    pub pool: String,
+    /// Whether the replica is in the in-sync set.
+    pub in_sync: bool,
+}
+
+impl<P: Platform> Engine<P> {
+    /// Combines `specs` with the live status from all cores. Volumes that are not open on every core are unavailable.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub async fn volume_statuses(&self, specs: &[VolumeSpec]) -> Result<Vec<VolumeStatus>, EngineError> {
+        let cores = self.on_all_cores(|core| async move {
+            core.map_volumes(|volume| (volume.shards.status(), volume.extents())).await
+        });
+        let (cores, state) = (cores.await?, self.state()?);
+        let status = |spec: &VolumeSpec| {
+            let cores: Option<Vec<_>> = cores.iter().map(|volumes| volumes.get(&spec.id)).collect();
+            let scrub = state.scrubs.get(&spec.id).copied().unwrap_or_default();
+            spec.status(&cores.unwrap_or_default(), scrub, self.platform.now())
+        };
+        Ok(specs.iter().map(status).collect())
+    }
+
+    /// Returns the usable capacity of an attached device in bytes.
+    pub fn device_capacity(&self, device: Uuid) -> Option<u64> {
+        let layout = self.devices.borrow().get(&device)?.superblock.layout;
+        Some(u64::from(layout.slabs()) * u64::from(layout.extents_per_slab()) * EXTENT_BYTES)
+    }
+
+    /// Returns the status of all attached and missing devices.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub async fn device_statuses(&self) -> Result<Vec<DeviceStatus>, EngineError> {
+        let (state, now_s) = (self.state()?, self.platform.unix_time_s());
+        let mut statuses = Vec::new();
+        for (&id, device) in state.devices.iter().filter(|(_, device)| !device.presence.is_removed()) {
+            let mut status = DeviceStatus {
+                id: id.to_string(),
+                path: device.path.display().to_string(),
+                pool: state.pool_name(device.pool),
+                pool_id: device.pool,
+                failure: self.faults.borrow().get(&id).cloned(),
+                ..DeviceStatus::default()
+            };
+            if let Some(capacity) = self.device_capacity(id) {
+                self.add_lane_counters(id, &mut status).await?;
+                status.free_bytes = capacity.saturating_sub(status.used_bytes);
+            } else {
+                // A device that was just detached is not yet recorded as missing.
+                let since_s =
+                    if let Presence::Missing { since_s } = device.presence { since_s } else { now_s };
+                status.missing_since_s = Some(since_s);
+                status.failure = Some(match status.failure {
+                    Some(fault) => format!("damaged: {fault}"),
+                    None => format!("missing for {} min", now_s.saturating_sub(since_s) / 60),
+                });
+            }
+            statuses.push(status);
+        }
+        Ok(statuses)
+    }
+
+    async fn add_lane_counters(&self, device: Uuid, status: &mut DeviceStatus) -> Result<(), EngineError> {
+        let lanes = self.on_all_cores(move |core| async move {
+            Vec::from_iter(core.lanes_of(device).iter().map(|lane| {
+                let failure = lane.stopped().map(|error| error.to_string());
+                (lane.space(), lane.counters(), core.platform.disk_counts(lane.disk()), failure)
+            }))
+        });
+        for (space, counters, operations, failure) in lanes.await?.into_iter().flatten() {
+            status.used_bytes += space.used * EXTENT_BYTES;
+            status.journal_writes += counters.journal_writes;
+            status.metadata_writes += counters.metadata_writes;
+            status.failure = failure.or(status.failure.take());
+            for counts in operations {
+                match status.operations.iter_mut().find(|sum| sum.operation == counts.operation) {
+                    Some(sum) => {
+                        sum.latency += counts.latency;
+                        sum.failed += counts.failed;
+                    }
+                    None => status.operations.push(counts),
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl VolumeSpec {
+    /// `cores` holds each core's status and number of allocated extents.
+    fn status(&self, cores: &[&(CoreStatus, u64)], saved_scrub: ScrubState, now: Instant) -> VolumeStatus {
+        let statuses: Vec<_> = cores.iter().map(|(status, _)| status).collect();
+        let mut replicas: BTreeMap<&str, ReplicaStatus> = BTreeMap::new();
+        let mut in_sync_counts: BTreeMap<u32, u64> = BTreeMap::new();
+        for replica in &self.replicas {
+            let status = replicas
+                .entry(&replica.pool)
+                .or_insert_with(|| ReplicaStatus { pool: replica.pool.clone(), ..Default::default() });
+            let segments = statuses.iter().flat_map(|core| &core.segments);
+            let states: Vec<_> = segments
+                .filter(|segment| segment.index == replica.segment)
+                .filter_map(|segment| segment.replicas.get(&ashlar_replication::ReplicaId(replica.id)))
+                .collect();
+            let is_leaving = states.iter().any(|state| matches!(state, ReplicaState::RemovalPending(_)));
+            let in_sync = in_sync_counts.entry(replica.segment).or_default();
+            if replica.in_sync && !is_leaving {
+                status.in_sync += 1;
+                *in_sync += 1;
+            } else {
+                status.add(&states, now);
+            }
+        }
+        let counts = statuses.iter().fold(Counts::default(), |sum, core| sum + core.counts);
+        let replicas: Vec<_> = replicas.into_values().collect();
+        let health = match () {
+            () if statuses.is_empty() => Health::Unavailable,
+            () if replicas.iter().any(|replica| replica.offline > 0) => Health::Degraded,
+            () if replicas.iter().any(|replica| replica.resyncing > 0) => Health::Resyncing,
+            () => Health::Healthy,
+        };
+        VolumeStatus {
+            name: self.name.clone(),
+            id: self.id.to_string(),
+            health,
+            provisioned_bytes: self.bytes,
+            used_bytes: cores.iter().map(|(_, extents)| extents).sum::<u64>() * EXTENT_BYTES,
+            primary_epoch: self.primary_epoch,
+            replica_count: self.replica_count,
+            replicas_in_sync: in_sync_counts.into_values().min().unwrap_or(0),
+            replicas,
+            corrupted_blocks: counts.corrupted,
+            repaired_blocks: counts.repaired,
+            lost_blocks: counts.lost,
+            arbitrated_blocks: counts.arbitrated,
+            copied_blocks: counts.copied,
+            scrub: scrub(self, saved_scrub, &statuses),
+        }
+    }
+}
+
+/// Combines the scrub progress of all cores.
+fn scrub(volume: &VolumeSpec, saved: ScrubState, statuses: &[&CoreStatus]) -> ScrubProgress {
+    let sum = |count: fn(&ScrubStatus) -> u64| statuses.iter().map(|core| count(&core.scrub)).sum();
+    let ScrubState { started_s, ended_s, position } = saved;
+    let running = statuses.iter().filter_map(|core| core.scrub.position).min();
+    let saved = position.map(|(segment, extent)| Position { segment, extent });
+    let (stage, position) = match (running, saved) {
+        (Some(position), _) => (ScrubStage::Running, Some(position)),
+        (None, Some(position)) => (ScrubStage::Interrupted, Some(position)),
+        (None, None) => (ScrubStage::Waiting, None),
+    };
+    let offset = volume
+        .layout
+        .zip(position)
+        .map(|(layout, position)| layout.offset(position.segment, position.extent));
+    ScrubProgress {
+        stage,
+        done_bytes: offset.unwrap_or(0),
+        verified_bytes: sum(|scrub| scrub.verified_bytes),
+        bad_blocks: sum(|scrub| scrub.bad_blocks),
+        lost_blocks: sum(|scrub| scrub.lost_blocks),
+        unread_blocks: sum(|scrub| scrub.unread_blocks),
+        started_s,
+        ended_s,
+    }
+}
+
+impl ReplicaStatus {
+    /// Accounts for one out-of-sync segment, given the replica's state on each core.
+    fn add(&mut self, states: &[&ReplicaState], now: Instant) {
+        let mut resyncing = false;
+        for state in states {
+            match state {
+                ReplicaState::Resyncing { progress, .. } => {
+                    resyncing = true;
+                    self.done_bytes += progress.done_bytes;
+                    self.total_bytes += progress.total_bytes;
+                    self.bytes_per_s += progress.bytes_per_s;
+                    let eta_s = progress.eta.map(|eta| eta.as_secs_f64());
+                    self.eta_s = match (self.eta_s, eta_s) {
+                        (Some(a), Some(b)) => Some(a.max(b)),
+                        (a, b) => a.or(b),
+                    };
+                }
+                ReplicaState::OutOfSync(_) | ReplicaState::RemovalPending(_) | ReplicaState::InSync => {}
+            }
+            let Some(loss) = state.failure() else { continue };
+            let ago_s = now.since(loss.detected_at).as_secs_f64();
+            self.degraded_s = Some(self.degraded_s.unwrap_or(0.0).max(ago_s));
+            if self.reason.is_none() {
+                self.reason = Some(loss.reason.clone());
+            }
+        }
+        if resyncing { self.resyncing += 1 } else { self.offline += 1 }
+    }
+}
