@@ -20,7 +20,10 @@ pub enum PlanError {
     #[error(transparent)]
     NoPlacement(#[from] PlacementError),
     /// The last segment cannot grow in its pool.
-    #[error("pool {pool} holds a replica of the volume's last segment but has only {} of unprovisioned capacity", Size(*free_bytes))]
+    #[error(
+        "pool {pool} holds a replica of the volume's last segment but has only {} of unprovisioned capacity",
+        Size(*free_bytes)
+    )]
     PoolFull {
         /// The pool's display name.
         pool: String,

@@ -10,7 +10,8 @@ use crate::state::{ANY_HOST, BlockSize, ClusterChange, ControlMember, FailureDom
 use crate::{Entry, Outcome, State, apply};
 
 fn try_plan(state: &State, request: &Request) -> Result<Command, PlanError> {
-    plan(view(state, &state.nodes.keys().copied().collect()), request, &mut IdGenerator::new(state.revision))
+    let seed = crc32c::crc32c(format!("{request:?}").as_bytes());
+    plan(view(state, &state.nodes.keys().copied().collect()), request, &mut IdGenerator::new(seed.into()))
 }
 
 fn try_update(state: &State, update: VolumeUpdate) -> Result<Vec<Command>, PlanError> {

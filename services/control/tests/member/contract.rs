@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId};
+use ashlar_control::ids::{DiskId, MemberId};
 use ashlar_control::raft::storage::{LogEntry, LogWrite};
 use ashlar_control::raft::{Identity, Member, Role, Settings, Storage, bootstrap};
 use ashlar_control::state::{Changes, ControlMember, Row};
@@ -71,7 +71,7 @@ fn member_resumes_after_restart<S: Storage>(mut open: impl FnMut() -> S) {
     let identity = Identity { cluster: Uuid::from_u128(2), incarnation: 1, id, disk };
     let initial_members = BTreeMap::from([(id, ControlMember { disk, address: "m1:1".to_owned() })]);
     let mut before = None;
-    for restart in 0..4 {
+    for restart in 0..4_u64 {
         let mut storage = open();
         bootstrap(&mut storage, identity, &initial_members).expect("bootstrap is idempotent");
         // A small limit forces frequent compaction.
@@ -84,19 +84,13 @@ fn member_resumes_after_restart<S: Storage>(mut open: impl FnMut() -> S) {
         if let Some(before) = &before {
             assert_eq!(member.state(), before, "restart {restart}");
         }
-        for number in 0..50_u128 {
-            let command = Command::RegisterNode {
-                member: MemberId(1),
-                node: NodeId(Uuid::from_u128(restart * 100 + number)),
-                name: format!("n{restart}-{number}"),
-                instance: Instance(Uuid::nil()),
-                addresses: Vec::new(),
-                topology: BTreeMap::new(),
-            };
+        for number in 0..50 {
+            let command =
+                Command::AddToken { hash: format!("{restart}-{number:0100}"), expires_at_ms: u64::MAX };
             member.propose(&Entry { now_ms: 0, request: None, command }).expect("member is the leader");
             member.process().expect("process pending work");
         }
-        assert_eq!(member.state().revision, (restart as u64 + 1) * 50);
+        assert_eq!(member.state().revision, (restart + 1) * 50);
         before = Some(member.state().clone());
     }
 }

@@ -304,9 +304,8 @@ impl World {
             id: number.to_string(),
             body_hash: number as u64,
         };
-        // Each retry uses a new node ID, so applying it twice would fail with a name conflict.
-        let node = NodeId(Uuid::from_u128(u128::from(self.rng.next())));
-        let command = register(node, name(number));
+        // Applying a retry a second time would fail, because the token exists.
+        let command = Command::AddToken { hash: name(number), expires_at_ms: u64::MAX };
         if let Ok(ticket) = member.propose(&Entry { now_ms: self.now, request: Some(request), command }) {
             self.commands = self.commands.max(number + 1);
             self.pending.insert((id, ticket), PendingRequest::Command(number));

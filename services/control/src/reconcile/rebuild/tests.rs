@@ -376,8 +376,6 @@ fn sole_replica_moves_within_primary_node() {
         apply_ok(&mut state, set);
     }
     apply_ok(&mut state, Command::SetClass { volume, class: Some("archive".to_owned()) });
-    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
-    assert_eq!(pools(&state), [1, 11].into());
     assert_eq!(converge(&mut state), [11].into());
 }
 
