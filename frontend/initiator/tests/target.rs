@@ -379,10 +379,13 @@ fn session_preserves_data_across_disconnects() {
         let fault_task = spawn_join({
             let done = std::rc::Rc::clone(&done);
             async move {
+                let mut interval = Duration::from_millis(40);
                 // Disconnect before sleeping, so that it happens at least once.
                 while !done.get() {
                     faults.disconnect_all();
-                    ashlar_reactor::sleep(Duration::from_millis(40)).await;
+                    ashlar_reactor::sleep(interval).await;
+                    // On a slow machine, a fixed interval could interrupt every reconnect.
+                    interval += interval / 16;
                 }
             }
         });

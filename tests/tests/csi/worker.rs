@@ -131,11 +131,10 @@ impl Worker {
         let mut worker = Self { guest, runtime, channel };
         worker.start_plugin();
         let mut identity = IdentityClient::new(worker.channel.clone());
-        let probe = identity.probe(ProbeRequest {});
-        assert!(
-            reports_ready(worker.runtime.block_on(probe)),
-            "the plugin authenticates with its credential"
-        );
+        // In an emulated guest, the first TLS handshake can take longer than one probe allows.
+        wait_until("the plugin authenticates with its credential", || {
+            reports_ready(worker.runtime.block_on(identity.probe(ProbeRequest {})))
+        });
         worker
     }
 

@@ -90,8 +90,11 @@ fn duplicate_device_does_not_evict_the_displaced_replica() {
     mirror.node.restart().expect("restart node");
     assert!(mirror.has_health("UNAVAILABLE"));
     // The first device is lost. The displaced one is up to date and must still count as in sync.
+    // The node is suspended so that it cannot attach the duplicate between the two steps.
+    mirror.node.suspend().expect("suspend node");
     fs::remove_file(&one).expect("remove file");
     fs::rename(&aside, &other).expect("rename device");
+    mirror.node.resume().expect("resume node");
     wait_until("the volume is served from one replica", || mirror.has_health("DEGRADED"));
     succeed(&mut mirror.verify(&["--phase", "check"]));
 }
