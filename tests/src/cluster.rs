@@ -25,13 +25,6 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
 }
 
-/// Builds a CLI command for the node whose files are in `directory`.
-fn cli_for(directory: &Path, args: &[&str]) -> Command {
-    let mut command = ashlar();
-    command.args(args).arg("--api").arg(directory.join("state/api.sock"));
-    command
-}
-
 /// Returns the path of a node's device.
 #[must_use]
 pub fn device(directory: &Path) -> std::path::PathBuf {
@@ -91,6 +84,22 @@ pub fn node(index: usize, portal: SocketAddr, peers: SocketAddr) -> Node {
     node.expect("start process")
 }
 
+/// Creates a one-node cluster on `node`, with a volume `db` that is mirrored on two of its devices. Returns the
+/// volume's subsystem NQN once it is healthy.
+///
+/// # Panics
+/// If a command fails.
+#[must_use]
+pub fn create_mirror(node: &Node, size: &str) -> String {
+    succeed(&mut node.cli(&["cluster", "init"]));
+    let create = ["volume", "create", "db", "--size", size, "--failure-domain", "device", "--allow-any-host"];
+    succeed(&mut node.cli(&create));
+    succeed(&mut node.cli(&["volume", "wait", "db"]));
+    let response = succeed(&mut node.cli(&["volume", "show", "db", "-o", "json"]));
+    let response: Value = serde_json::from_str(&response).expect("parse JSON");
+    response["volumes"][0]["subsystem_nqn"].as_str().expect("volume has an NQN").to_owned()
+}
+
 impl Cluster {
     /// Starts `count` nodes and forms a cluster from them.
     ///
@@ -134,7 +143,7 @@ impl Cluster {
         let token = self.run(&["cluster", "token"]);
         let token = token.split_whitespace().find(|word| word.contains('/')).expect("find join token");
         let join = [&["cluster", "join", token], options].concat();
-        succeed(&mut cli_for(self.nodes[index].directory(), &join));
+        succeed(&mut self.nodes[index].cli(&join));
     }
 
     fn wait_for_pools(&self) {
@@ -168,7 +177,7 @@ impl Cluster {
     /// Builds a CLI command addressed to `node`.
     #[must_use]
     pub fn command_on(&self, node: usize, args: &[&str]) -> Command {
-        cli_for(self.nodes[node].directory(), args)
+        self.nodes[node].cli(args)
     }
 
     /// Runs a command against the first node and returns its stdout.
@@ -193,10 +202,7 @@ impl Cluster {
     /// Returns a command's JSON output from the first node that responds.
     fn query_any_node(&self, args: &[&str]) -> Value {
         let response = self.nodes.iter().find_map(|node| {
-            let output = cli_for(node.directory(), args)
-                .args(["-o", "json", "--timeout", REQUEST_TIMEOUT])
-                .output()
-                .ok()?;
+            let output = node.cli(args).args(["-o", "json", "--timeout", REQUEST_TIMEOUT]).output().ok()?;
             serde_json::from_slice(&output.stdout).ok()
         });
         response.unwrap_or_default()

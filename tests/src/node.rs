@@ -95,6 +95,14 @@ impl Node {
         self.directory.path()
     }
 
+    /// Builds a CLI command addressed to this node, whose state directory must be `state` in [`Node::directory`].
+    #[must_use]
+    pub fn cli(&self, args: &[&str]) -> Command {
+        let mut command = crate::command::ashlar();
+        command.args(args).arg("--api").arg(self.directory().join("state/api.sock"));
+        command
+    }
+
     /// Returns the daemon's process ID.
     #[must_use]
     pub fn pid(&self) -> u32 {

@@ -1,7 +1,6 @@
 # Tour of ops/scripts/demo: a volume mirrored on one node survives a crash, corruption and device failures.
 
 metrics=$(free_port 9420)
-VOLUME=nqn.2026-01.io.ashlar:volume:db
 heading "Format two file-backed devices"
 run ashlar device format --create 1g --label left "$directory/left"
 run ashlar device format --create 1g --label right "$directory/right"
@@ -29,15 +28,16 @@ name = "right"
 path = "$directory/right"
 pool = "right"
 
-[[volume]]
-name = "db"
-size = "128 MiB"
-replicas = 2
-hosts = ["$HOST_NQN"]
+[cluster]
+listen = "127.0.0.1:$(free_port $((port + 1)))"
 END
 indent < "$directory/ashlard.toml"
 export ASHLAR_API=$directory/state/api.sock
 start_daemon
+run ashlar cluster init
+run ashlar volume create db --size 128M --failure-domain device --host "$HOST_NQN"
+run ashlar volume wait db
+VOLUME=$(volume_field subsystem_nqn)
 
 # Prints the number of writes completed since the daemon started.
 writes() {
@@ -76,6 +76,7 @@ run ashlar device inspect "$directory/left" --volume "$volume" --block 0
 block=$(ashlar device inspect "$directory/left" --volume "$volume" --block 0 -o json | json_value lane device_block)
 run dd if=/dev/urandom of="$directory/left" bs=4096 seek="$block" count=256 conv=notrunc status=none
 start_daemon
+run ashlar volume wait db
 echo "  Every read is checksummed. Corrupt blocks are repaired from the other replica:"
 check
 run ashlar volume show db

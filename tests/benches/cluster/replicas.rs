@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::Instant;
 
-use ashlar_tests::cluster::Cluster;
+use ashlar_tests::cluster::{Cluster, create_mirror};
 use ashlar_tests::command::{ashlar, succeed};
 use ashlar_tests::node::Node;
 use ashlar_tests::ports::free_ports;
@@ -64,7 +64,7 @@ impl Endpoint {
     }
 }
 
-/// Starts a standalone node with two local replicas.
+/// Starts a one-node cluster with two local replicas.
 fn local() -> (Node, Endpoint) {
     let address = free_ports(1).expect("bind port")[0];
     let node = Node::start(&[address], |directory| {
@@ -72,12 +72,13 @@ fn local() -> (Node, Endpoint) {
             "[state]\ndirectory = \"{}\"\n[cores]\ncount = 1\npin = false\n[metrics]\nenabled = false\n\
              [[portal]]\nlisten = \"{address}\"\n[[pool]]\nname = \"a\"\n[[pool]]\nname = \"b\"\n\
              [[device]]\npath = \"memory:1 GiB\"\npool = \"a\"\n[[device]]\npath = \"memory:1 GiB\"\n\
-             pool = \"b\"\n[[volume]]\nname = \"local\"\nsize = \"256 MiB\"\nreplicas = 2\nallow_any_host = true\n",
+             pool = \"b\"\n[cluster]\nlisten = \"127.0.0.1:0\"\n",
             directory.join("state").display()
         )
     });
-    let subsystem = "nqn.2026-01.io.ashlar:volume:local".to_owned();
-    (node.expect("start process"), Endpoint { address, subsystem })
+    let node = node.expect("start process");
+    let subsystem = create_mirror(&node, "256m");
+    (node, Endpoint { address, subsystem })
 }
 
 /// Returns the median loopback round-trip time for a 4 KiB request and a 64-byte response, in microseconds.

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use ashlar_tests::node::Node;
 use ashlar_tests::ports::free_ports;
-use ashlar_tests::{built, metrics};
+use ashlar_tests::{built, cluster, metrics};
 
 use crate::Settings;
 use crate::error::{BenchError, io};
@@ -14,9 +14,6 @@ use crate::load::{self, split_args};
 
 /// NQN of the benchmark subsystem.
 pub(crate) const SUBSYSTEM: &str = "nqn.2026-01.io.ashlar:bench";
-
-/// NQN of the benchmark volume.
-pub(crate) const VOLUME: &str = "nqn.2026-01.io.ashlar:volume:bench";
 
 /// A daemon with one data core.
 pub(crate) struct Daemon {
@@ -53,9 +50,12 @@ impl Daemon {
         Self::start_serving(settings, &subsystem)
     }
 
-    /// Starts a daemon that exports a volume, given as TOML tables for pools, devices and the volume.
-    pub(crate) fn start_with_volume(settings: &Settings, volume: &str) -> Result<Self, BenchError> {
-        Self::start_serving(settings, volume)
+    /// Starts a one-node cluster with a 1 GiB mirrored volume on `pools`, given as TOML tables. Also returns the
+    /// volume's subsystem NQN.
+    pub(crate) fn start_with_volume(settings: &Settings, pools: &str) -> Result<(Self, String), BenchError> {
+        let daemon = Self::start_serving(settings, &format!("[cluster]\nlisten = \"127.0.0.1:0\"\n{pools}"))?;
+        let subsystem = cluster::create_mirror(&daemon.node, "1G");
+        Ok((daemon, subsystem))
     }
 
     fn start_serving(settings: &Settings, exports: &str) -> Result<Self, BenchError> {
@@ -66,7 +66,7 @@ impl Daemon {
                 "[cores]\ncpus = [{}]\n[log]\nlevel = \"warn\"\n[metrics]\nlisten = \"{metrics}\"\n\
                  [[portal]]\nlisten = \"{address}\"\n[state]\ndirectory = \"{}\"\n{exports}",
                 settings.target_cpu,
-                directory.display()
+                directory.join("state").display()
             )
         })?;
         Ok(Self { node, address, metrics, ashlar: built::binary("ashlar")? })

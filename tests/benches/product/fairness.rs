@@ -1,7 +1,7 @@
 //! Fairness between queues: six readers at depth 4 compete with one at depth 1023.
 
 use crate::Settings;
-use crate::daemon::{Daemon, SUBSYSTEM, VOLUME};
+use crate::daemon::{Daemon, SUBSYSTEM};
 use crate::error::BenchError;
 use crate::load::{median, number, thousands};
 use crate::mirror;
@@ -17,7 +17,8 @@ pub(crate) fn run(settings: &Settings) -> Result<(), BenchError> {
     let null = Daemon::start(settings, NAMESPACES)?;
     row(settings, "the null backend", &null, SUBSYSTEM)?;
     drop(null);
-    row(settings, "a mirrored volume", &mirror::start(settings)?, VOLUME)?;
+    let (mirror, volume) = mirror::start(settings)?;
+    row(settings, "a mirrored volume", &mirror, &volume)?;
     println!();
     Ok(())
 }

@@ -1,30 +1,29 @@
 //! A volume mirrored on two memory devices, with checksums and journal, compared with SPDK's raid1 (see `reference`).
 
 use crate::Settings;
-use crate::daemon::{Daemon, VOLUME};
+use crate::daemon::Daemon;
 use crate::error::BenchError;
 use crate::load::{median, number, thousands};
 
-const VOLUME_LINES: &str = "[[pool]]\nname = \"a\"\n[[pool]]\nname = \"b\"\n\
-     [[device]]\npath = \"memory:4 GiB\"\npool = \"a\"\n[[device]]\npath = \"memory:4 GiB\"\npool = \"b\"\n\
-     [[volume]]\nname = \"bench\"\nsize = \"1 GiB\"\nreplicas = 2\nallow_any_host = true\n";
+const POOLS: &str = "[[pool]]\nname = \"a\"\n[[pool]]\nname = \"b\"\n\
+     [[device]]\npath = \"memory:4 GiB\"\npool = \"a\"\n[[device]]\npath = \"memory:4 GiB\"\npool = \"b\"\n";
 
 /// IOPS of SPDK's raid1 of two memory devices: neither checksums nor journal.
 const SPDK_RAID1: [(&str, u32, f64); 4] =
     [("read", 32, 459_000.0), ("read", 128, 525_000.0), ("write", 32, 235_000.0), ("write", 128, 282_000.0)];
 
-/// Starts a daemon with a prefilled mirrored volume.
-pub(crate) fn start(settings: &Settings) -> Result<Daemon, BenchError> {
-    let daemon = Daemon::start_with_volume(settings, VOLUME_LINES)?;
+/// Starts a daemon with a prefilled mirrored volume. Also returns the volume's subsystem NQN.
+pub(crate) fn start(settings: &Settings) -> Result<(Daemon, String), BenchError> {
+    let (daemon, volume) = Daemon::start_with_volume(settings, POOLS)?;
     // Prefill the volume so that reads hit allocated blocks.
     let fill = "--nsid 1 --rw write --pattern sequential --size 128k --depth 8 --time 20s";
-    daemon.perf_on(VOLUME, settings, fill)?;
-    Ok(daemon)
+    daemon.perf_on(&volume, settings, fill)?;
+    Ok((daemon, volume))
 }
 
 /// Runs the benchmark and prints its table.
 pub(crate) fn run(settings: &Settings) -> Result<(), BenchError> {
-    let daemon = start(settings)?;
+    let (daemon, volume) = start(settings)?;
     println!(
         "| mirror of two memory devices | depth | IOPS | p50 | target core per I/O | SPDK's raid1 | ratio |"
     );
@@ -37,7 +36,7 @@ pub(crate) fn run(settings: &Settings) -> Result<(), BenchError> {
                 "--nsid 1 --rw {direction} --pattern random --size 4096 --depth {depth} --queues 1 --time {}s",
                 settings.seconds
             );
-            let report = daemon.perf_on(VOLUME, settings, &arguments)?;
+            let report = daemon.perf_on(&volume, settings, &arguments)?;
             let after = daemon.core_time()?;
             let get = |pointer: &str| number("ashlar perf", &report, pointer);
             let rate = get("/total/all/iops")?;

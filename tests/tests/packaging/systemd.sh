@@ -35,14 +35,15 @@ name = "main"
 [[device]]
 path = "/dev/nvme1n1"
 pool = "main"
-[[volume]]
-name = "db"
-size = "512 MiB"
-replicas = 1
-allow_any_host = true
+[cluster]
+listen = "127.0.0.1"
+name = "guest"
 END
-verify="ashlar io verify --subsystem nqn.2026-01.io.ashlar:volume:db --length 16m --state /tmp/state"
+verify="ashlar io verify --volume db --length 16m --state /tmp/state"
 check "service starts" inside systemctl start ashlard
+check "cluster is created" inside ashlar cluster init --timeout 2m
+check "volume is created" inside ashlar volume create db --size 512M --replicas 1 --allow-any-host
+check "volume is healthy" inside ashlar volume wait db
 check "service serves I/O" inside $verify --phase both
 pid=$(inside systemctl show --property MainPID --value ashlard)
 # Field 19 is the nice value (proc(5)).
@@ -51,6 +52,7 @@ check "data cores run at nice -10" inside sh -c "grep -q '$nice' /proc/$pid/task
 check "service reloads" inside systemctl reload ashlard
 check "package upgrade succeeds" inside /usr/bin/dpkg --install /package.deb
 check "upgrade restarts the service" [ "$(inside systemctl show --property MainPID --value ashlard)" != "$pid" ]
+check "volume is healthy again" inside ashlar volume wait db
 check "data survives the upgrade" inside $verify --phase check
 check "service stops" inside systemctl stop ashlard
 check "service is not marked failed" [ "$(inside systemctl is-failed ashlard)" = inactive ]

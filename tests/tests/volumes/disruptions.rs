@@ -1,8 +1,10 @@
-//! A mirrored volume survives process stalls, truncated or duplicated devices, and an unwritable state file.
+//! A mirrored volume survives process stalls and truncated or duplicated devices.
 
 use std::fs::{self, File};
 use std::process::{Child, Stdio};
 use std::time::Duration;
+
+use ashlar_proto::v1::EventType;
 
 use crate::fixture::{Mirror, POOLS, succeed, wait_until};
 
@@ -28,8 +30,11 @@ fn process_stall_evicts_no_replica() {
     mirror.node.suspend_for(STALL).expect("suspend node");
     assert_writer_succeeds(writer);
     assert!(mirror.has_health("HEALTHY"));
-    let log = mirror.node.log();
-    assert!(!log.contains("out of sync"), "a healthy replica left the in-sync set:\n{log}");
+    let events = succeed(&mut mirror.node.cli(&["events", "-n", "1000", "-o", "json"]));
+    assert!(
+        !events.contains(EventType::ReplicaOutOfSync.as_str_name()),
+        "a healthy replica left the in-sync set:\n{events}"
+    );
     succeed(&mut mirror.verify(&["--phase", "check"]));
     mirror.stop_and_check();
 }
@@ -42,37 +47,10 @@ fn truncated_device_fails_and_recovers_when_its_size_is_restored() {
     succeed(&mut mirror.verify(&["--phase", "write"]));
     // This also destroys some of the volume's data.
     device.set_len(24 << 20).expect("truncate device");
-    wait_until("the volume is degraded", || mirror.has_health("DEGRADED"));
+    mirror.wait_for("DEGRADED");
     succeed(&mut mirror.verify(&["--phase", "write", "--order", "random"]));
     device.set_len(bytes).expect("restore device size");
-    wait_until("the volume is healthy", || mirror.has_health("HEALTHY"));
-    succeed(&mut mirror.verify(&["--phase", "check"]));
-    mirror.stop_and_check();
-}
-
-#[test]
-fn unwritable_state_blocks_writes_only_after_a_replica_fails() {
-    let mut mirror = Mirror::start();
-    // Replace the state log with a directory, so that writes to it fail as on a full file system.
-    let obstacle = mirror.node.directory().join("state/state.changes");
-    fs::remove_file(&obstacle).expect("remove file");
-    fs::create_dir(&obstacle).expect("create directory");
-    succeed(&mut mirror.verify(&["--phase", "write"]));
-    assert!(mirror.has_health("HEALTHY"));
-    let writer = writer(&mirror, "2");
-    let device = File::options().write(true).open(mirror.device(POOLS[1])).expect("open device");
-    let bytes = device.metadata().expect("stat device").len();
-    device.set_len(24 << 20).expect("truncate device");
-    // Writes must not complete until the replica's removal is durable (PROTOCOL R2).
-    let reason = || mirror.volume_status()["replicas"][1]["reason"].as_str().unwrap_or_default().to_owned();
-    wait_until("the status explains why writes are blocked", || {
-        reason().contains("writes are blocked") && reason().contains("state.changes")
-    });
-    fs::remove_dir(&obstacle).expect("remove directory");
-    assert_writer_succeeds(writer);
-    assert!(mirror.has_health("DEGRADED"));
-    device.set_len(bytes).expect("restore device size");
-    wait_until("the volume is healthy", || mirror.has_health("HEALTHY"));
+    mirror.wait_for("HEALTHY");
     succeed(&mut mirror.verify(&["--phase", "check"]));
     mirror.stop_and_check();
 }
@@ -95,6 +73,6 @@ fn duplicate_device_does_not_evict_the_displaced_replica() {
     fs::remove_file(&one).expect("remove file");
     fs::rename(&aside, &other).expect("rename device");
     mirror.node.resume().expect("resume node");
-    wait_until("the volume is served from one replica", || mirror.has_health("DEGRADED"));
+    mirror.wait_for("DEGRADED");
     succeed(&mut mirror.verify(&["--phase", "check"]));
 }

@@ -1,19 +1,17 @@
-//! Test fixture: a standalone node with a volume mirrored on two devices.
+//! Test fixture: a one-node cluster with a volume mirrored on two devices.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use ashlar_tests::cluster::create_mirror;
 pub(crate) use ashlar_tests::command::{ashlar, succeed, wait_until};
 use ashlar_tests::metrics;
 use ashlar_tests::node::Node;
-use ashlar_tests::ports::free_ports;
+use ashlar_tests::ports::{free_port, free_ports};
 use ashlar_tests::replicas::EXTENT_BYTES;
 pub(crate) use ashlar_tests::replicas::assert_intact_and_identical;
-
-/// The subsystem of the volume.
-pub(crate) const VOLUME: &str = "nqn.2026-01.io.ashlar:volume:db";
 
 /// Pool names. Each pool holds one replica.
 pub(crate) const POOLS: [&str; 2] = ["a", "b"];
@@ -26,6 +24,7 @@ pub(crate) struct Mirror {
     pub(crate) node: Node,
     pub(crate) portal: SocketAddr,
     pub(crate) metrics: SocketAddr,
+    pub(crate) subsystem: String,
 }
 
 impl Mirror {
@@ -33,7 +32,9 @@ impl Mirror {
         let ports = free_ports(2).expect("reserve ports");
         let (portal, metrics) = (ports[0], ports[1]);
         let node = Node::start(&[portal, metrics], |directory| configuration(directory, portal, metrics));
-        Mirror { node: node.expect("start process"), portal, metrics }
+        let node = node.expect("start process");
+        let subsystem = create_mirror(&node, &(EXTENTS * EXTENT_BYTES).to_string());
+        Mirror { node, portal, metrics, subsystem }
     }
 
     pub(crate) fn device(&self, pool: &str) -> PathBuf {
@@ -52,7 +53,7 @@ impl Mirror {
     /// Builds an `ashlar io verify` command that tracks acknowledged writes and reconnects after restarts.
     pub(crate) fn verify(&self, phase: &[&str]) -> Command {
         let mut command = ashlar();
-        command.args(["io", "verify", "--subsystem", VOLUME, "--address", &self.portal.to_string()]);
+        command.args(["io", "verify", "--subsystem", &self.subsystem, "--address", &self.portal.to_string()]);
         command.arg("--state").arg(self.node.directory().join("verify.state"));
         command.args(["--reconnect", "120s"]).args(phase);
         command
@@ -63,12 +64,16 @@ impl Mirror {
         self.volume_status()["health"] == format!("VOLUME_HEALTH_{health}")
     }
 
-    /// Returns the volume's JSON description.
+    /// Waits until the volume has the given health.
+    pub(crate) fn wait_for(&self, health: &str) {
+        wait_until(&format!("the volume is {health}"), || self.has_health(health));
+    }
+
+    /// Returns the volume's JSON description, or null if the API is unavailable.
     pub(crate) fn volume_status(&self) -> serde_json::Value {
-        let socket = self.node.directory().join("state/api.sock");
-        let response = succeed(ashlar().args(["volume", "show", "db", "-o", "json", "--api"]).arg(socket));
-        let mut response: serde_json::Value = serde_json::from_str(&response).expect("parse JSON");
-        response["volumes"][0].take()
+        let output = self.node.cli(&["volume", "show", "db", "-o", "json"]).output().expect("run command");
+        let response: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        response["volumes"][0].clone()
     }
 
     /// Stops the node and asserts that both replicas are intact and identical.
@@ -88,12 +93,6 @@ pub(crate) fn format(path: &Path) {
     succeed(ashlar().args(["device", "format", "--create", "1g"]).arg(path));
 }
 
-/// Returns the configuration of a two-replica volume that allows any host.
-pub(crate) fn volume_settings() -> String {
-    let bytes = EXTENTS * EXTENT_BYTES;
-    format!("[[volume]]\nname = \"db\"\nsize = \"{bytes} B\"\nreplicas = 2\nallow_any_host = true\n")
-}
-
 fn configuration(directory: &Path, portal: SocketAddr, metrics: SocketAddr) -> String {
     let mut text = format!(
         "[cores]\ncount = 2\npin = false\n[metrics]\nlisten = \"{metrics}\"\n[[portal]]\nlisten = \"{portal}\"\n\
@@ -107,5 +106,5 @@ fn configuration(directory: &Path, portal: SocketAddr, metrics: SocketAddr) -> S
         let _ =
             write!(text, "[[pool]]\nname = \"{pool}\"\n[[device]]\npath = \"{path}\"\npool = \"{pool}\"\n");
     }
-    text + &volume_settings()
+    text + &format!("[cluster]\nlisten = \"{}\"\nname = \"a\"\n", free_port().expect("reserve port"))
 }

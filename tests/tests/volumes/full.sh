@@ -11,6 +11,7 @@ ashlard --config /etc/full.toml > /tmp/full.log 2>&1 &
 node=$!
 tail -f /tmp/full.log &
 eventually "the node on files is ready" grep -q 'ready portals=' /tmp/full.log
+create_mirror
 check "connects to the volume on files" attach 4420 --reconnect-delay=1 --ctrl-loss-tmo=600
 eventually "the volume on files appears" volume_disk
 volume=$(volume_disk)

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use ashlar_tests::built;
 use ashlar_tests::guest::{Guest, Kernel};
+use ashlar_tests::replicas::EXTENT_BYTES;
 
-use crate::fixture::{
-    EXTENTS, Mirror, POOLS, VOLUME, assert_intact_and_identical, volume_settings, wait_until,
-};
+use crate::fixture::{EXTENTS, Mirror, POOLS, assert_intact_and_identical, wait_until};
 
 /// A run takes about a minute, and several times longer on a loaded machine.
 const GUEST_TIMEOUT: Duration = Duration::from_mins(12);
@@ -27,7 +26,7 @@ fn linux_verifies_its_data_while_the_node_is_killed_twice() -> Result<(), Box<dy
     let mut mirror = Mirror::start();
     let guest = Guest::builder(Kernel::V6_1, "volume-kills")
         .variable("PORT_A", mirror.portal.port())
-        .variable("NQN", VOLUME)
+        .variable("NQN", &mirror.subsystem)
         .script(SHELL_LIBRARIES[0])
         .script(SHELL_LIBRARIES[1])
         .script(include_str!("crashes.sh"))
@@ -56,7 +55,7 @@ fn configuration_in_guest(devices: [&str; 2], state: &str) -> String {
     for (pool, device) in POOLS.iter().zip(devices) {
         text += &format!("[[pool]]\nname = \"{pool}\"\n[[device]]\npath = \"{device}\"\npool = \"{pool}\"\n");
     }
-    text + &volume_settings()
+    text + "[cluster]\nlisten = \"127.0.0.1\"\nname = \"guest\"\n"
 }
 
 #[test]
@@ -67,7 +66,7 @@ fn linux_verifies_its_data_while_a_disk_is_pulled_out_and_file_systems_fill_up()
     let disks_settings = configuration_in_guest(["/dev/nvme0n1", "/dev/nvme1n1"], "/run/ashlar-disks");
     let files_settings = configuration_in_guest(["/srv/0/device", "/srv/1/device"], "/run/ashlar-files");
     let mut guest = Guest::builder(Kernel::V6_12, "volume-devices")
-        .variable("NQN", VOLUME)
+        .variable("VOLUME_BYTES", EXTENTS * EXTENT_BYTES)
         .file("etc/disks.toml", disks_settings.as_bytes())
         .file("etc/full.toml", files_settings.as_bytes())
         .program(&built::binary("ashlard")?)

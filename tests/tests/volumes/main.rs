@@ -1,6 +1,7 @@
-//! Fault tests for mirrored volumes on a standalone node.
+//! Fault tests for mirrored volumes on a single node.
 
 mod crashes;
 mod disruptions;
 mod fixture;
 mod linux;
+mod state_disk;

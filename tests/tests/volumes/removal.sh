@@ -26,6 +26,14 @@ volume_id() {
     ashlar volume show db -o json | sed -n 's/^ *"name": "volumes\/\(.*\)".*/\1/p'
 }
 
+# create_mirror: creates a one-node cluster with the mirrored volume db, and sets NQN.
+create_mirror() {
+    check "creates the cluster" ashlar cluster init --timeout 2m
+    check "creates the volume" ashlar volume create db --size "$VOLUME_BYTES" --failure-domain device --allow-any-host
+    check "the volume is healthy" ashlar volume wait db
+    NQN=$(ashlar volume show db -o json | sed -n 's/^ *"subsystem_nqn": "\(.*\)".*/\1/p')
+}
+
 for disk in nvme0n1 nvme1n1; do
     check "formats $disk" ashlar device format /dev/$disk
 done
@@ -34,7 +42,7 @@ node=$!
 # Copy the daemon's log into the guest's log.
 tail -f /tmp/ashlard.log &
 eventually "the node is ready" grep -q 'ready portals=' /tmp/ashlard.log
-check "the volume is healthy" health_is HEALTHY
+create_mirror
 check "connects" attach 4420 --reconnect-delay=1 --ctrl-loss-tmo=600
 eventually "the volume appears" volume_disk
 verify_until /tmp/enough "$(volume_disk)" 8M > /tmp/fio.out 2>&1 &

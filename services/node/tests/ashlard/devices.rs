@@ -1,24 +1,26 @@
-//! Device failure, hotplug and replacement on a standalone node.
+//! Device failure, hotplug and replacement on a single node.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::path::Path;
+use std::sync::mpsc;
 
-use ashlar_initiator::IoQueue;
-use ashlar_node::state::StateDirectory;
-use ashlar_nvme::ids::Lba;
+use ashlar_initiator::{Fua, HostConfig, Payload, Session};
+use ashlar_nvme::ids::{HostId, Lba};
 use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::VolumeHealth::{Degraded, Healthy, Unavailable};
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
-use ashlar_proto::v1::{DeleteVolumeRequest, ListDevicesRequest, RemoveDeviceRequest};
+use ashlar_proto::v1::{DeleteVolumeRequest, Device, EventType, RemoveDeviceRequest};
 use ashlar_reactor::IoBuf;
-use ashlar_tests::command::wait_until;
+use ashlar_tests::command::{TIMEOUT, wait_until};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::process::{Daemon, run, write};
-use crate::volumes::{
-    BLOCKS, NSID, as_host, check_all, config, content, device, health, pair, temp_dir, write_all,
-};
+use crate::host_core::HostCore;
+use crate::replication::eventually;
+use crate::single_node::{SingleNode, device_table};
+use crate::volumes::{BLOCKS, HOST, NSID, content, device, health, nqn, sized_device, temp_dir};
+use crate::{cluster_devices, events};
 
 /// Runs `work` on the API socket of the node in `dir`.
 pub(crate) fn api<T>(dir: &Path, work: impl AsyncFnOnce(Channel) -> Result<T, Status>) -> Result<T, Status> {
@@ -35,280 +37,197 @@ fn fail(device: &Path) {
     File::options().write(true).open(device).and_then(|file| file.set_len(0)).expect("truncate device");
 }
 
-/// Reads a block in a loop until `stop` is set. Every read must succeed.
-async fn keep_reading(queue: &IoQueue, stop: &std::sync::atomic::AtomicBool) {
-    while !stop.load(std::sync::atomic::Ordering::Acquire) {
-        let read = queue.read(NSID, Lba(BLOCKS[1]), 1, IoBuf::heap(4096)).await.expect("read");
-        assert!(read[..] == content(BLOCKS[1], 1));
-    }
+fn list_devices(node: &SingleNode) -> Vec<Device> {
+    cluster_devices::devices(&node.member).expect("list devices")
+}
+
+fn count_events(node: &SingleNode, kind: EventType) -> usize {
+    events::list(&node.member, 0, String::new()).events.iter().filter(|event| event.r#type() == kind).count()
 }
 
 #[test]
 fn failed_device_resyncs_on_return_without_interrupting_io() {
-    let dir = temp_dir();
-    let (devices, text) = pair(dir.path());
-    let mut daemon = Daemon::start(&text);
-    let portal = daemon.portals()[0];
-    as_host(portal, |queue| async move { write_all(&queue, 1).await });
+    let mut node = SingleNode::with_files(2);
+    node.write(1);
     // Save the stale contents with which the device will return.
-    let aside = dir.path().join("aside");
-    std::fs::copy(&devices[1], &aside).expect("copy");
-    as_host(portal, |queue| async move { write_all(&queue, 2).await });
-    fail(&devices[1]);
+    fs::copy(&node.devices[1], node.aside(1)).expect("copy");
+    node.write(2);
+    fail(&node.devices[1]);
     // The failure is detected even without I/O.
-    let line = daemon.log_line("device failed").to_string();
+    let line = node.daemon().log_line("device failed").to_string();
     assert!(line.contains("device shrank"), "{line}");
-    as_host(portal, |queue| async move {
-        check_all(&queue, 2).await;
-        write_all(&queue, 3).await;
+    node.check(2);
+    node.write(3);
+    wait_until("the volume is degraded", || health(node.daemon(), "degraded") == Some(1.0));
+    wait_until("the device is reported missing", || {
+        list_devices(&node).iter().filter(|device| device.missing_since.is_some()).count() == 1
     });
-    wait_until("the volume is degraded", || health(&daemon, "degraded") == Some(1.0));
-    let missing = || {
-        api(dir.path(), async |channel| {
-            let mut client = DeviceServiceClient::new(channel);
-            let devices = client.list_devices(ListDevicesRequest::default()).await?.into_inner().devices;
-            Ok(devices.into_iter().filter(|entry| entry.missing_since.is_some()).count())
-        })
-    };
-    wait_until("the device is reported missing", || missing().expect("list devices") == 1);
-    std::fs::rename(&aside, &devices[1]).expect("rename");
-    daemon.log_line("replica is in sync");
-    assert_eq!(health(&daemon, "healthy"), Some(1.0));
-    as_host(portal, |queue| async move { check_all(&queue, 3).await });
-    assert!(daemon.stop().success());
+    let before = count_events(&node, EventType::ReplicaInSync);
+    node.plug_in(1);
+    node.wait_for(Healthy);
+    assert!(count_events(&node, EventType::ReplicaInSync) > before);
+    node.check(3);
+    node.stop();
     // The resynced device can serve the volume by itself.
-    std::fs::remove_file(&devices[0]).expect("remove");
-    let mut daemon = Daemon::start(&text);
-    as_host(daemon.portals()[0], |queue| async move { check_all(&queue, 3).await });
-    assert!(daemon.stop().success());
+    node.unplug(0);
+    node.restart(Degraded);
+    node.check(3);
+    node.stop();
 }
 
 #[test]
 fn replacement_device_is_rebuilt() {
-    let dir = temp_dir();
-    let (devices, text) = pair(dir.path());
-    let mut daemon = Daemon::start(&text);
-    let portal = daemon.portals()[0];
-    as_host(portal, |queue| async move { write_all(&queue, 1).await });
-    let old = dir.path().join("old");
-    std::fs::copy(&devices[0], &old).expect("copy");
+    let mut node = SingleNode::with_files(2);
+    node.write(1);
     // Replace the file without notifying the node.
-    std::fs::remove_file(&devices[0]).expect("remove");
-    device(dir.path(), "a");
-    let line = daemon.log_line("device failed").to_string();
+    node.unplug(0);
+    device(node.dir.path(), "device-0");
+    let line = node.daemon().log_line("device failed").to_string();
     assert!(line.contains("deleted or moved"), "{line}");
-    daemon.log_line("marked missing device as lost");
-    daemon.log_line("replica is in sync");
-    assert_eq!(health(&daemon, "healthy"), Some(1.0));
-    assert!(daemon.stop().success());
+    node.daemon().log_line("marked missing device as lost");
+    node.wait_for(Healthy);
+    node.stop();
     // The abandoned device must not rejoin with its old data (PROTOCOL R4). The new one has everything.
-    let also = format!("{text}[[device]]\npath = \"{}\"\npool = \"p0\"\n", old.display());
-    std::fs::remove_file(&devices[1]).expect("remove");
-    let mut daemon = Daemon::start(&also);
-    assert!(daemon.seen().iter().any(|line| line.to_string().contains("rebuilt elsewhere")));
-    as_host(daemon.portals()[0], |queue| async move { check_all(&queue, 1).await });
-    assert!(daemon.stop().success());
+    node.member.config += &device_table(&node.aside(0), 0);
+    node.unplug(1);
+    node.restart(Degraded);
+    assert!(node.daemon().seen().iter().any(|line| line.to_string().contains("rebuilt elsewhere")));
+    node.check(1);
+    node.stop();
 }
 
+/// Like Linux, the host requeues commands while the path is inaccessible. Any other error fails the read.
 #[test]
 fn requests_wait_for_the_last_device_to_return() {
-    let dir = temp_dir();
-    let only = device(dir.path(), "a");
-    let text = config(&dir.path().join("state"), &[only.to_str().expect("valid UTF-8")]);
-    let mut daemon = Daemon::start(&text);
-    let portal = daemon.portals()[0];
-    as_host(portal, |queue| async move { write_all(&queue, 1).await });
-    let aside = dir.path().join("aside");
-    std::fs::copy(&only, &aside).expect("copy");
-    let stop = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
-    let reader_stop = std::sync::Arc::clone(&stop);
-    let host = std::thread::spawn(move || {
-        as_host(portal, |queue| async move { keep_reading(&queue, &reader_stop).await });
+    let mut node = SingleNode::with_files(1);
+    node.write(1);
+    fs::copy(&node.devices[0], node.aside(0)).expect("copy");
+    let (portals, subsystem) = (node.daemon().portals(), nqn(&node.subsystem));
+    let (progress, reads) = mpsc::channel();
+    let core = HostCore::start();
+    let host = core.run(move || async move {
+        let config = HostConfig::new(nqn(HOST), HostId([7; 16]));
+        let session = Session::open(&portals, subsystem, NSID, config, TIMEOUT).await.expect("connect");
+        while progress.send(()).is_ok() {
+            let read = session.read(Lba(BLOCKS[1]), 4096).await.expect("read");
+            assert!(read[..] == content(BLOCKS[1], 1));
+        }
+        session.close().await.expect("disconnect");
     });
-    fail(&only);
-    daemon.log_line("volume suspended");
-    std::fs::rename(&aside, &only).expect("rename");
-    daemon.log_line("volume opened");
-    stop.store(true, std::sync::atomic::Ordering::Release);
-    host.join().expect("no read failed");
-    as_host(portal, |queue| async move { check_all(&queue, 1).await });
-    assert!(daemon.stop().success());
+    reads.recv().expect("the host starts reading");
+    fail(&node.devices[0]);
+    node.daemon().log_line("volume suspended");
+    node.wait_for(Unavailable);
+    node.plug_in(0);
+    node.wait_for(Healthy);
+    drop(reads);
+    host.wait();
+    core.stop();
+    node.check(1);
+    node.stop();
 }
 
 #[test]
 fn volume_becomes_available_when_its_device_appears() {
-    let dir = temp_dir();
-    let only = device(dir.path(), "a");
-    let text = config(&dir.path().join("state"), &[only.to_str().expect("valid UTF-8")]);
-    let mut daemon = Daemon::start(&text);
-    as_host(daemon.portals()[0], |queue| async move { write_all(&queue, 1).await });
-    assert!(daemon.stop().success());
-    let aside = dir.path().join("aside");
-    std::fs::rename(&only, &aside).expect("rename");
-    let mut daemon = Daemon::start(&text);
-    assert_eq!(health(&daemon, "unavailable"), Some(1.0));
-    std::fs::rename(&aside, &only).expect("rename");
-    daemon.log_line("applied: add namespace");
-    as_host(daemon.portals()[0], |queue| async move { check_all(&queue, 1).await });
-    assert!(daemon.stop().success());
+    let mut node = SingleNode::with_files(1);
+    node.write(1);
+    node.stop();
+    node.unplug(0);
+    node.restart(Unavailable);
+    wait_until("the outage is visible in the metrics", || {
+        node.daemon().metric("ashlar_cluster_volumes", &[("state", "unavailable")]) == Some(1.0)
+    });
+    node.plug_in(0);
+    node.wait_for(Healthy);
+    node.check(1);
+    node.stop();
 }
 
 #[test]
 fn a_volume_grows_while_it_is_served() {
     let dir = temp_dir();
-    let (_devices, text) = pair(dir.path());
-    let mut daemon = Daemon::start(&text);
-    let portal = daemon.portals()[0];
-    as_host(portal, |queue| async move { write_all(&queue, 1).await });
-    let larger = text.replace("200 MiB", "70 GiB");
-    assert_eq!(daemon.reload(&larger), (1, 0));
-    as_host(portal, |queue| async move {
-        check_all(&queue, 1).await;
+    let devices = ["left", "right"].map(|name| sized_device(dir.path(), name, 80 << 30));
+    let mut node = SingleNode::start(dir, devices.into(), 4096);
+    node.write(1);
+    node.resize(70 << 30).expect("resize volume");
+    node.check(1);
+    node.as_host(|queue| async move {
         // A block in the third segment.
         let far = (69_u64 << 30) / 4096;
-        let data = ashlar_initiator::Payload::copy_of(&content(far, 5));
-        queue.write(NSID, Lba(far), 1, data, ashlar_initiator::Fua::Yes).await.expect("write");
+        queue.write(NSID, Lba(far), 1, Payload::copy_of(&content(far, 5)), Fua::Yes).await.expect("write");
         let read = queue.read(NSID, Lba(far), 1, IoBuf::heap(4096)).await.expect("read");
         assert!(read[..] == content(far, 5));
     });
-    assert!(daemon.stop().success());
+    node.stop();
 }
 
 #[test]
 fn resize_after_resync_evicts_no_replica() {
-    let dir = temp_dir();
-    let (devices, text) = pair(dir.path());
-    let mut daemon = Daemon::start(&text);
-    let portal = daemon.portals()[0];
-    as_host(portal, |queue| async move { write_all(&queue, 1).await });
-    let aside = dir.path().join("aside");
-    std::fs::rename(&devices[1], &aside).expect("rename");
-    daemon.log_line("device failed");
-    as_host(portal, |queue| async move { write_all(&queue, 2).await });
-    std::fs::rename(&aside, &devices[1]).expect("rename");
-    daemon.log_line("replica is in sync");
-    as_host(portal, |queue| async move { write_all(&queue, 3).await });
-    let membership_epoch = |daemon: &Daemon| {
-        assert_eq!(health(daemon, "healthy"), Some(1.0));
-        // Read a copy, because the daemon locks the state directory.
-        let copy = temp_dir();
-        for file in ["state", "state.changes"] {
-            std::fs::copy(dir.path().join("state").join(file), copy.path().join(file)).expect("copy file");
-        }
-        let state =
-            StateDirectory::lock(copy.path()).and_then(|directory| directory.load()).expect("load state");
-        let state = state.expect("state exists");
-        state.volumes.values().next().expect("volume exists").segments[0].membership_epoch
-    };
-    let before = membership_epoch(&daemon);
-    assert_eq!(daemon.reload(&text.replace("200 MiB", "300 MiB")), (1, 0));
-    // Any change to the in-sync set would raise the membership epoch.
-    assert_eq!(membership_epoch(&daemon), before, "reopening the volume changed the in-sync set");
-    as_host(portal, |queue| async move { check_all(&queue, 3).await });
-    assert!(daemon.stop().success());
-}
-
-#[test]
-fn lost_node_state_is_recovered_from_devices() {
-    let dir = temp_dir();
-    let (devices, text) = pair(dir.path());
-    let state = dir.path().join("state");
-    let mut daemon = Daemon::start(&text);
-    as_host(daemon.portals()[0], |queue| async move { write_all(&queue, 1).await });
-    assert!(daemon.stop().success());
-    std::fs::remove_dir_all(&state).expect("remove");
-    // Recovery is refused while a device is missing, because that device may hold newer state.
-    let aside = dir.path().join("aside");
-    std::fs::rename(&devices[1], &aside).expect("rename");
-    let rejection = run(&["--config", write(dir.path(), &text).to_str().expect("valid UTF-8")]);
-    let stderr = String::from_utf8_lossy(&rejection.stderr).into_owned();
-    assert!(!rejection.status.success() && stderr.contains("--accept-missing-devices"), "{stderr}");
-    std::fs::rename(&aside, &devices[1]).expect("rename");
-    let mut daemon = Daemon::start(&text);
-    as_host(daemon.portals()[0], |queue| async move { check_all(&queue, 1).await });
-    assert_eq!(health(&daemon, "healthy"), Some(1.0));
-    assert!(daemon.stop().success());
-}
-
-/// Returns the path and used bytes of each device.
-fn used(dir: &Path) -> Vec<(String, u64)> {
-    let listed = api(dir, async |channel| {
-        DeviceServiceClient::new(channel).list_devices(ListDevicesRequest::default()).await
-    });
-    let devices = listed.expect("list devices").into_inner().devices;
-    devices.into_iter().map(|device| (device.path, device.used_bytes)).collect()
+    let mut node = SingleNode::with_files(2);
+    node.write(1);
+    node.unplug(1);
+    node.wait_for(Degraded);
+    node.write(2);
+    node.plug_in(1);
+    node.wait_for(Healthy);
+    node.write(3);
+    assert_eq!(count_events(&node, EventType::ReplicaOutOfSync), 1);
+    node.resize(300 << 20).expect("resize volume");
+    assert_eq!(count_events(&node, EventType::ReplicaOutOfSync), 1, "reopening evicted a replica");
+    node.check(3);
+    node.stop();
 }
 
 #[test]
 fn deleted_volume_is_freed_on_a_device_that_was_offline() {
-    let dir = temp_dir();
-    let (devices, text) = pair(dir.path());
-    let mut daemon = Daemon::start(&text);
-    as_host(daemon.portals()[0], |queue| async move { write_all(&queue, 1).await });
+    let mut node = SingleNode::with_files(2);
+    node.write(1);
+    node.stop();
+    node.unplug(1);
+    node.restart(Degraded);
     let delete = || {
-        api(dir.path(), async |channel| {
+        api(&node.member.dir, async |channel| {
             let request = DeleteVolumeRequest { name: "volumes/db".to_owned() };
             VolumeServiceClient::new(channel).delete_volume(request).await
         })
     };
-    let rejection = delete().expect_err("the volume is exported");
-    assert_eq!(Reason::from_status(&rejection), Some(Reason::VolumeInUse), "{rejection}");
-    assert!(daemon.stop().success());
-    let without = text.split("[[volume]]").next().expect("split configuration");
-    let aside = dir.path().join("aside");
-    std::fs::rename(&devices[1], &aside).expect("rename");
-    let mut daemon = Daemon::start(without);
-    assert!(used(dir.path())[0].1 > 0);
+    assert!(list_devices(&node)[0].used_bytes > 0);
     delete().expect("delete volume");
-    assert_eq!(used(dir.path())[0].1, 0);
-    assert_eq!(
-        Reason::from_status(&delete().expect_err("the volume was deleted")),
-        Some(Reason::NoSuchResource)
-    );
-    std::fs::rename(&aside, &devices[1]).expect("rename");
+    wait_until("the present device is freed", || list_devices(&node)[0].used_bytes == 0);
+    let rejection = delete().expect_err("the volume was deleted");
+    assert_eq!(Reason::from_status(&rejection), Some(Reason::NoSuchResource));
+    node.plug_in(1);
     // The returning device's stale replica is garbage collected.
-    wait_until("all space is freed", || {
-        let devices = used(dir.path());
-        devices.len() == 2 && devices.iter().all(|(_, used)| *used == 0)
-    });
-    assert!(daemon.stop().success());
+    let is_empty = |device: &Device| device.missing_since.is_none() && device.used_bytes == 0;
+    eventually(
+        "all space is freed",
+        || list_devices(&node),
+        |all| all.len() == 2 && all.iter().all(is_empty),
+    );
+    node.stop();
 }
 
 #[test]
 fn device_removal_requires_a_replacement() {
-    let dir = temp_dir();
-    let devices = [device(dir.path(), "a"), device(dir.path(), "b"), device(dir.path(), "c")];
-    let paths = devices.each_ref().map(|path| path.to_str().expect("valid UTF-8"));
-    let text = config(&dir.path().join("state"), &paths[..2]);
-    let mut daemon = Daemon::start(&text);
-    as_host(daemon.portals()[0], |queue| async move { write_all(&queue, 1).await });
-    let listed = api(dir.path(), async |channel| {
-        DeviceServiceClient::new(channel).list_devices(ListDevicesRequest::default()).await
-    });
-    let listed = listed.expect("list devices").into_inner().devices;
-    let lost = listed.iter().find(|device| device.path == paths[1]).expect("find device").name.clone();
+    let mut node = SingleNode::with_files(2);
+    node.write(1);
+    let (dir, lost) = (node.member.dir.clone(), list_devices(&node).remove(1).name);
     let remove = || {
-        api(dir.path(), async |channel| {
-            let request = RemoveDeviceRequest { name: lost.clone() };
-            DeviceServiceClient::new(channel).remove_device(request).await
-        })
+        let request = RemoveDeviceRequest { name: lost.clone() };
+        let removed =
+            api(&dir, async |channel| DeviceServiceClient::new(channel).remove_device(request).await);
+        removed.map(drop).map_err(|rejection| Reason::from_status(&rejection))
     };
-    let reason = |rejection: Status| Reason::from_status(&rejection);
-    assert_eq!(reason(remove().expect_err("the device is in use")), Some(Reason::DeviceInUse));
-    fail(&devices[1]);
-    // The device counts as in use until the failure is detected.
-    wait_until("the pool has no replacement device", || {
-        let rejection = reason(remove().expect_err("the pool has no replacement device"));
-        assert!(matches!(rejection, Some(Reason::DeviceInUse | Reason::NoOtherDevice)), "{rejection:?}");
-        rejection == Some(Reason::NoOtherDevice)
-    });
-    assert!(daemon.stop().success());
+    assert_eq!(remove(), Err(Some(Reason::NoSpace)));
+    fail(&node.devices[1]);
+    node.wait_for(Degraded);
+    assert_eq!(remove(), Err(Some(Reason::NoSpace)));
+    node.stop();
     // With a spare in the pool, the data is rebuilt there.
-    let extra = format!("{text}[[device]]\npath = \"{}\"\npool = \"p1\"\n", paths[2]);
-    let mut daemon = Daemon::start(&extra);
+    node.member.config += &device_table(&device(node.dir.path(), "spare"), 1);
+    node.restart(Degraded);
     remove().expect("remove device");
-    daemon.log_line_ever("replica is in sync");
-    assert_eq!(health(&daemon, "healthy"), Some(1.0));
-    assert_eq!(reason(remove().expect_err("the device was removed")), Some(Reason::NoSuchResource));
-    assert!(daemon.stop().success());
+    node.wait_for(Healthy);
+    assert_eq!(remove(), Err(Some(Reason::NoSuchResource)));
+    node.stop();
 }

@@ -10,7 +10,7 @@ use crate::devices::api;
 use crate::replication::{cluster, create, use_volume};
 use crate::volumes::temp_dir;
 
-fn list(member: &Member, page_size: u32, page_token: String) -> ListEventsResponse {
+pub(crate) fn list(member: &Member, page_size: u32, page_token: String) -> ListEventsResponse {
     let request = ListEventsRequest { page_size, page_token };
     let listed = api(&member.dir, async |channel| {
         Ok(EventServiceClient::new(channel).list_events(request).await?.into_inner())

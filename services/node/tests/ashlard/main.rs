@@ -18,6 +18,7 @@ mod process;
 mod replication;
 mod revocation;
 mod sample_metrics;
+mod single_node;
 mod stale_state;
 mod volume_deletion;
 mod volumes;

@@ -1,4 +1,4 @@
-//! Standalone volumes across restarts, crashes and corruption, and host-side test functions.
+//! Single-node volumes across restarts, crashes and corruption, and host-side test functions.
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -10,6 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use ashlar_initiator::{Controller, Fua, HostConfig, HostError, IoQueue, Payload};
 use ashlar_nvme::ids::{HostId, Lba, Nqn, Nsid, Qid};
+use ashlar_proto::v1::VolumeHealth::{Degraded, Healthy, Unavailable};
 use ashlar_reactor::IoBuf;
 use ashlar_reactor::world::{AnyDevice, FileDevice, ReactorWorld};
 use ashlar_store::device::{ExistingData, FormatOptions, TornBlocks, format};
@@ -17,14 +18,15 @@ use ashlar_store::format::{DeviceId, Label};
 use uuid::Uuid;
 
 use crate::host_core::HostCore;
-use crate::process::{Daemon, SETTINGS};
+use crate::process::Daemon;
+use crate::single_node::{SingleNode, device_table};
 
 pub(crate) const NSID: Nsid = Nsid(1);
 
 /// Size of a test device.
 const DEVICE_BYTES: u64 = 1 << 30;
 
-fn nqn(text: &str) -> Nqn {
+pub(crate) fn nqn(text: &str) -> Nqn {
     Nqn::parse(text).expect("valid NQN")
 }
 
@@ -41,15 +43,7 @@ fn on_core<T: Send + 'static, F: Future<Output = T> + 'static>(
 /// NQN of the test host.
 pub(crate) const HOST: &str = "nqn.2026-01.io.x:host";
 
-/// Connects to the volume `db`, runs `work` on an I/O queue, and disconnects.
-pub(crate) fn as_host<T: Send + 'static, F: Future<Output = T> + 'static>(
-    portal: SocketAddr,
-    work: impl FnOnce(std::rc::Rc<IoQueue>) -> F + Send + 'static,
-) -> T {
-    as_host_of("nqn.2026-01.io.ashlar:volume:db", portal, work).expect("connect controller")
-}
-
-/// Like `as_host`, for any subsystem. Returns `None` if the connection fails.
+/// Connects, runs `work` on an I/O queue, and disconnects. Returns `None` if the connection fails.
 pub(crate) fn as_host_of<T: Send + 'static, F: Future<Output = T> + 'static>(
     subsystem: &str,
     portal: SocketAddr,
@@ -113,8 +107,13 @@ pub(crate) fn can_connect(host: &'static str, subsystem: &str, portal: SocketAdd
 
 /// Creates a file and formats it as a device.
 pub(crate) fn device(directory: &Path, name: &str) -> PathBuf {
+    sized_device(directory, name, DEVICE_BYTES)
+}
+
+/// Like `device`, with a sparse file of the given size.
+pub(crate) fn sized_device(directory: &Path, name: &str, bytes: u64) -> PathBuf {
     let path = directory.join(name);
-    File::create(&path).and_then(|file| file.set_len(DEVICE_BYTES)).expect("create file");
+    File::create(&path).and_then(|file| file.set_len(bytes)).expect("create file");
     let locked = AnyDevice::File(FileDevice::claim(&path).expect("lock device"));
     on_core(move || async move {
         let options = FormatOptions {
@@ -136,27 +135,6 @@ pub(crate) fn device(directory: &Path, name: &str) -> PathBuf {
 /// Creates a temporary directory on a file system that supports direct I/O.
 pub(crate) fn temp_dir() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create directory")
-}
-
-/// Returns a node configuration with one pool per device path and a volume replicated across all pools.
-pub(crate) fn config(state: &Path, paths: &[&str]) -> String {
-    let mut text = format!("{SETTINGS}[state]\ndirectory = \"{}\"\n", state.display());
-    for (pool, path) in paths.iter().enumerate() {
-        text += &format!("[[pool]]\nname = \"p{pool}\"\n[[device]]\npath = \"{path}\"\npool = \"p{pool}\"\n");
-    }
-    text += &format!(
-        "[[volume]]\nname = \"db\"\nsize = \"200 MiB\"\nreplicas = {}\nallow_any_host = true\n",
-        paths.len()
-    );
-    text
-}
-
-/// Creates two devices and a configuration that mirrors a volume on them.
-pub(crate) fn pair(dir: &Path) -> ([PathBuf; 2], String) {
-    let devices = [device(dir, "a"), device(dir, "b")];
-    let paths = devices.each_ref().map(|path| path.to_str().expect("valid UTF-8"));
-    let text = config(&dir.join("state"), &paths);
-    (devices, text)
 }
 
 /// Returns the expected contents of a block at `generation`.
@@ -193,9 +171,8 @@ pub(crate) async fn check_all(queue: &IoQueue, generation: u8) {
 
 #[test]
 fn memory_volume_reads_back_writes() {
-    let state = temp_dir();
-    let mut daemon = Daemon::start(&config(state.path(), &["memory:1 GiB", "memory:1 GiB"]));
-    as_host(daemon.portals()[0], |queue| async move {
+    let mut node = SingleNode::in_memory(4096);
+    node.as_host(|queue| async move {
         write_all(&queue, 1).await;
         check_all(&queue, 1).await;
         // A write that spans two shards.
@@ -205,16 +182,14 @@ fn memory_volume_reads_back_writes() {
         let read = queue.read(NSID, Lba(2047), 2, IoBuf::heap(8192)).await.expect("read");
         assert!(read[..] == across[..]);
     });
-    assert!(daemon.stop().success());
+    node.stop();
 }
 
 /// With 512-byte logical blocks, even maximum-size requests need not be aligned to 4 KiB.
 #[test]
 fn unaligned_requests_of_any_length_succeed() {
-    let state = temp_dir();
-    let text = config(state.path(), &["memory:1 GiB", "memory:1 GiB"]);
-    let mut daemon = Daemon::start(&text.replace("allow_any_host", "block_size = 512\nallow_any_host"));
-    as_host(daemon.portals()[0], |queue| async move {
+    let mut node = SingleNode::in_memory(512);
+    node.as_host(|queue| async move {
         // Requests of about one full slice and of several. The last two cross an extent boundary.
         for (first, count) in [(1, 256), (7, 249), (3, 600), (8192 - 5, 256), (8192 - 257, 700)] {
             let bytes: Vec<u8> = (0..count * 512).map(|at| (at / 512 + first + at) as u8).collect();
@@ -224,89 +199,70 @@ fn unaligned_requests_of_any_length_succeed() {
             assert!(read[..] == bytes[..], "{count} from {first}");
         }
     });
-    assert!(daemon.stop().success());
+    node.stop();
 }
 
 #[test]
 fn a_volume_survives_restarts() {
-    let dir = temp_dir();
-    let (_devices, text) = pair(dir.path());
-    for generation in 1..=3 {
-        let mut daemon = Daemon::start(&text);
-        as_host(daemon.portals()[0], move |queue| async move {
-            if generation > 1 {
-                check_all(&queue, generation - 1).await;
-            }
-            write_all(&queue, generation).await;
-        });
-        assert!(daemon.stop().success());
+    let mut node = SingleNode::with_files(2);
+    for generation in 1..=2 {
+        node.write(generation);
+        node.stop();
+        node.restart(Healthy);
+        node.check(generation);
     }
+    node.stop();
 }
 
 #[test]
 fn acknowledged_writes_survive_kills() {
-    let dir = temp_dir();
-    let (_devices, text) = pair(dir.path());
-    for generation in 1..=4 {
-        let daemon = Daemon::start(&text);
-        as_host(daemon.portals()[0], move |queue| async move {
-            if generation > 1 {
-                check_all(&queue, generation - 1).await;
-            }
-            write_all(&queue, generation).await;
-        });
-        // Dropping the daemon kills it.
-        drop(daemon);
+    let mut node = SingleNode::with_files(2);
+    for generation in 1..=3 {
+        node.write(generation);
+        node.member.kill();
+        node.restart(Healthy);
+        node.check(generation);
     }
+    node.stop();
 }
 
 #[test]
 fn devices_are_found_at_new_paths_and_resynced() {
-    let dir = temp_dir();
-    let devices = [device(dir.path(), "a"), device(dir.path(), "b")];
-    let paths = devices.each_ref().map(|path| path.to_str().expect("valid UTF-8"));
-    let state = dir.path().join("state");
-    let mut daemon = Daemon::start(&config(&state, &paths));
-    as_host(daemon.portals()[0], |queue| async move { write_all(&queue, 1).await });
-    assert!(daemon.stop().success());
+    let mut node = SingleNode::with_files(2);
+    node.write(1);
+    node.stop();
     // With the second device offline, the first serves the volume.
-    let hidden = dir.path().join("hidden");
-    std::fs::rename(&devices[1], &hidden).expect("rename");
-    let mut daemon = Daemon::start(&config(&state, &paths));
-    as_host(daemon.portals()[0], |queue| async move {
-        check_all(&queue, 1).await;
-        write_all(&queue, 2).await;
-    });
-    assert_eq!(health(&daemon, "degraded"), Some(1.0));
-    assert!(daemon.stop().success());
+    node.unplug(1);
+    node.restart(Degraded);
+    node.check(1);
+    node.write(2);
+    assert_eq!(health(node.daemon(), "degraded"), Some(1.0));
+    node.stop();
     // Both devices return with their paths swapped.
-    std::fs::rename(&devices[0], &devices[1]).expect("rename");
-    std::fs::rename(&hidden, &devices[0]).expect("rename");
-    let mut daemon = Daemon::start(&config(&state, &paths));
-    daemon.log_line_ever("replica is in sync");
-    assert_eq!(health(&daemon, "healthy"), Some(1.0));
-    assert!(daemon.stop().success());
+    std::fs::rename(&node.devices[0], &node.devices[1]).expect("rename");
+    std::fs::rename(node.aside(1), &node.devices[0]).expect("rename");
+    node.restart(Healthy);
+    assert_eq!(health(node.daemon(), "healthy"), Some(1.0));
+    node.stop();
     // The resynced device can serve the volume by itself.
-    std::fs::rename(&devices[1], &hidden).expect("rename");
-    let mut daemon = Daemon::start(&config(&state, &paths));
-    as_host(daemon.portals()[0], |queue| async move { check_all(&queue, 2).await });
-    assert!(daemon.stop().success());
+    node.unplug(1);
+    node.restart(Degraded);
+    node.check(2);
+    node.stop();
 }
 
 #[test]
 fn devices_with_duplicate_ids_are_not_used() {
-    let dir = temp_dir();
-    let first = device(dir.path(), "a");
-    let twin = dir.path().join("twin");
-    std::fs::copy(&first, &twin).expect("copy");
-    let text = config(&dir.path().join("state"), &[first.to_str().expect("valid UTF-8")]);
-    let both = format!("{text}[[device]]\npath = \"{}\"\npool = \"p0\"\n", twin.display());
-    let mut daemon = Daemon::start(&both);
-    let line =
-        daemon.seen().iter().map(ToString::to_string).find(|line| line.contains("have the same device ID"));
-    let line = line.expect("the duplicate is logged");
-    assert!(line.contains("twin") && line.contains(first.to_str().expect("valid UTF-8")), "{line}");
-    assert!(daemon.stop().success());
+    let mut node = SingleNode::with_files(1);
+    node.stop();
+    let twin = node.dir.path().join("twin");
+    std::fs::copy(&node.devices[0], &twin).expect("copy");
+    node.member.config += &device_table(&twin, 0);
+    node.restart(Unavailable);
+    let mut lines = node.daemon().seen().iter().map(ToString::to_string);
+    let line = lines.find(|line| line.contains("have the same device ID")).expect("the duplicate is logged");
+    assert!(line.contains("twin") && line.contains("device-0"), "{line}");
+    node.stop();
 }
 
 /// Corrupts every block on the device that equals `content`, and returns their number.
@@ -326,13 +282,14 @@ fn corrupt(device: &Path, content: &[u8]) -> usize {
 
 #[test]
 fn scrub_repairs_corruption_in_unread_blocks() {
-    let dir = temp_dir();
-    let (devices, text) = pair(dir.path());
-    let mut daemon = Daemon::start(&text);
-    as_host(daemon.portals()[0], |queue| async move { write_all(&queue, 7).await });
-    assert!(daemon.stop().success());
+    let mut node = SingleNode::with_files(2);
+    node.write(7);
+    node.stop();
+    let (devices, config) = (&node.devices, node.member.config.clone());
     assert_eq!([corrupt(&devices[0], &content(5000, 7)), corrupt(&devices[1], &content(1023, 7))], [1, 1]);
-    let mut daemon = Daemon::start(&format!("{text}[scrub]\nrate = \"1 GiB\"\ninterval_h = 0\n"));
+    node.member.config += "[scrub]\nrate = \"1 GiB\"\ninterval_h = 0\n";
+    node.restart(Healthy);
+    let daemon = node.daemon();
     daemon.log_line_ever("scrub completed");
     let blocks = |event| daemon.metric("ashlar_volume_blocks_total", &[("event", event)]);
     assert_eq!([blocks("repaired"), blocks("lost")], [Some(2.0), Some(0.0)]);
@@ -344,17 +301,16 @@ fn scrub_repairs_corruption_in_unread_blocks() {
     // The scrub covers the written extents of both replicas.
     let verified = daemon.metric("ashlar_volume_scrub_verified_bytes_total", &[]);
     assert!(verified.is_some_and(|bytes| bytes >= f64::from(2 * 4 * (4 << 20))), "{verified:?}");
-    assert!(daemon.stop().success());
+    node.stop();
     // Each replica is now intact by itself.
-    for device in &devices {
-        let hidden = dir.path().join("hidden");
-        std::fs::rename(device, &hidden).expect("rename");
-        let mut daemon = Daemon::start(&text);
-        as_host(daemon.portals()[0], |queue| async move { check_all(&queue, 7).await });
-        assert!(daemon.stop().success());
-        std::fs::rename(&hidden, device).expect("rename");
-        let mut daemon = Daemon::start(&text);
-        daemon.log_line_ever("replica is in sync");
-        assert!(daemon.stop().success());
+    node.member.config = config;
+    for device in 0..2 {
+        node.unplug(device);
+        node.restart(Degraded);
+        node.check(7);
+        node.stop();
+        node.plug_in(device);
+        node.restart(Healthy);
+        node.stop();
     }
 }
