@@ -10,6 +10,7 @@ use ashlar_control::raft::Identity;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::plane::ControlPlane;
+use crate::raft_driver::RaftHandle;
 
 /// The latest sample of the median clock, shared by the whole process.
 static LAST_SAMPLE: Mutex<Option<ClockSample>> = Mutex::new(None);
@@ -56,8 +57,8 @@ fn offset_ms(others: impl IntoIterator<Item = i64>) -> i64 {
 }
 
 /// Samples the members' clocks for as long as the node has this identity.
-pub(crate) async fn run(plane: Weak<ControlPlane>, local: Identity) {
-    while let Some(plane) = plane.upgrade().filter(|plane| plane.identity() == Some(local)) {
+pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, local: Identity) {
+    while let Some(plane) = plane.upgrade().filter(|_| raft.strong_count() > 0) {
         let members = plane.probe_members().await.unwrap_or_default();
         let member_count = plane.read_local(|state| state.members.len()).await.unwrap_or_default();
         drop(plane);

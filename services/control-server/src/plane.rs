@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::mem::take;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use ashlar_control::FeatureLevel;
@@ -29,6 +29,9 @@ use crate::raft_driver::{ExitReason, LocalMember, RaftHandle, rollback_error};
 use crate::recovery::OpenStorage;
 use crate::rollback_guard::RollbackGuard;
 use crate::{address, clock, pki, recovery};
+
+/// Initial and maximum delay before restarting a member whose storage failed. The delay doubles with each attempt.
+const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
 
 /// Type-erased storage for a member's log and state.
 pub type DynStorage = Box<dyn Storage + Send>;
@@ -264,6 +267,14 @@ impl ControlPlane {
         *self.lifecycle() = self.log_failure(reason, is_permanent);
     }
 
+    /// Restarts the failed member in the background. This recovers from a full disk without operator action, which
+    /// matters most on a single node, where writes wait for the member after a device fails.
+    fn schedule_restart(self: &Arc<Self>, runtime: &tokio::runtime::Handle) {
+        if let Lifecycle::Failed(failure) = &*self.lifecycle() {
+            runtime.spawn(restart_member(Arc::downgrade(self), Arc::clone(failure)));
+        }
+    }
+
     fn log_failure(&self, reason: &str, is_permanent: bool) -> Lifecycle {
         let directory = self.settings.directory.display();
         let rejoin = format!(
@@ -432,14 +443,22 @@ impl ControlPlane {
         if rollback_guard.recorded_index() > member.last_index() {
             return Err(rollback_error().into());
         }
-        let plane = Arc::downgrade(self);
+        let (plane, tasks) = (Arc::downgrade(self), tokio::runtime::Handle::current());
         let on_exit = move |exit: ExitReason| {
             if let Some(plane) = plane.upgrade() {
                 let is_permanent =
                     matches!(exit, ExitReason::Removed | ExitReason::Failed(FatalError::DataLoss(_)));
                 plane.fail(&exit.to_string(), is_permanent);
+                if matches!(exit, ExitReason::Failed(FatalError::Storage(_))) {
+                    plane.schedule_restart(&tasks);
+                }
             }
         };
+        // Hold the lock until the member is registered, so that an immediate failure is not overwritten.
+        let mut lifecycle = self.lifecycle();
+        if matches!(*lifecycle, Lifecycle::Stopping) {
+            return Err(FatalError::Halted.into());
+        }
         let runtime = (tokio::runtime::Handle::current(), self.dialer.clone());
         let counters = Arc::clone(&self.counters);
         let reconcilers = Reconcilers::new(self.settings.rebuild_after, random_seed());
@@ -449,10 +468,11 @@ impl ControlPlane {
             (seed_peers, rollback_guard, counters),
             on_exit,
         )?);
-        *self.lifecycle() = Lifecycle::Running(raft, identity);
+        let running = Arc::downgrade(&raft);
+        *lifecycle = Lifecycle::Running(raft, identity);
         tokio::spawn(address::run(Arc::downgrade(self)));
         tokio::spawn(pki::initialize(Arc::downgrade(self)));
-        tokio::spawn(clock::run(Arc::downgrade(self), identity));
+        tokio::spawn(clock::run(Arc::downgrade(self), running, identity));
         tracing::info!(%cluster, member = %id, "control plane member started");
         Ok(())
     }
@@ -462,6 +482,32 @@ impl ControlPlane {
 pub(crate) fn random_seed() -> u64 {
     let (high, low) = Uuid::new_v4().as_u64_pair();
     high ^ low
+}
+
+/// Retries starting the member for as long as `failure` is the reason that it is stopped.
+async fn restart_member(plane: Weak<ControlPlane>, failure: Arc<str>) {
+    let mut delay = RESTART_BACKOFF.0;
+    loop {
+        tokio::time::sleep(delay).await;
+        delay = (delay * 2).min(RESTART_BACKOFF.1);
+        let Some(plane) = plane.upgrade() else { return };
+        let _guard = plane.membership_lock.lock().await;
+        if !matches!(&*plane.lifecycle(), Lifecycle::Failed(current) if Arc::ptr_eq(current, &failure)) {
+            return;
+        }
+        let outcome = match MemberRecord::load(&plane.settings.directory) {
+            Ok(Some(record)) => plane.start_member(record).await,
+            Ok(None) => return,
+            Err(error) => Err(error.into()),
+        };
+        match outcome {
+            Ok(()) => return,
+            Err(error @ ControlPlaneError::Member(FatalError::DataLoss(_))) => {
+                return plane.fail(&error.to_string(), true);
+            }
+            Err(error) => tracing::warn!(%error, ?delay, "failed to restart control plane member"),
+        }
+    }
 }
 
 /// Opens the databases and starts a Raft member from them.
