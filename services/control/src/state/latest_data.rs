@@ -43,11 +43,13 @@ impl State {
             Some((pool.node, same_instance, pool.is_volatile))
         });
         let any_unrestarted = members.clone().any(|(_, same_instance, _)| same_instance);
-        let needs_all = !any_unrestarted && members.clone().any(|(_, _, is_volatile)| is_volatile);
-        let nodes = members
+        let may_have_lost_writes = !any_unrestarted && members.clone().any(|(_, _, is_volatile)| is_volatile);
+        let nodes: BTreeSet<NodeId> = members
             .filter(|(_, same_instance, _)| *same_instance || !any_unrestarted)
             .map(|(node, ..)| node)
             .collect();
+        // Replicas on one node lose power together, so none of them is known to have more than another (PROTOCOL R19).
+        let needs_all = may_have_lost_writes && nodes.len() > 1;
         LatestData { nodes, needs_all }
     }
 }
