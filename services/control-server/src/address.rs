@@ -1,19 +1,27 @@
-//! Announces this member's address after it changes. Peers keep sending to the old address, so the member cannot learn
-//! the leader and must try each peer.
+//! Registers this member's address, and stops the member if it is a duplicate (CONTROL C7).
+//!
+//! After an address change, peers keep sending to the old address, so the member does not know the leader and tries
+//! each peer. A copy of the control directory looks like such a move. Two checks tell them apart: a probe of the old
+//! address finds an original that is running, and the start token finds one that has started since the copy was made.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
-use ashlar_control::ids::MemberId;
+use ashlar_control::ids::StartToken;
 use ashlar_control::raft::Identity;
-use ashlar_control::{Command, Entry};
+use ashlar_control::{Command, Entry, Outcome, Rejection};
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
 use ashlar_proto::control::v1::{ProbeRequest, ProposeRequest};
+use uuid::Uuid;
 
 use crate::clock::now_ms;
+use crate::member_record::{MemberRecord, StartTokens};
 use crate::plane::ControlPlane;
 use crate::raft_driver::RaftHandle;
+
+/// Delay between attempts to register after a start.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Interval between address checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,57 +33,48 @@ const LEADERLESS_POLLS_MAX: u32 = 5;
 /// Number of times to probe the previous address.
 const PROBE_ATTEMPTS: u32 = 3;
 
-/// Timeout for one probe.
+/// Timeout for one call to a peer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Member addresses according to the local state.
-struct MemberAddresses {
-    local: String,
-    others: Vec<String>,
-    has_leader: bool,
-}
-
-async fn read_addresses(raft: &RaftHandle, local: MemberId) -> Option<Option<MemberAddresses>> {
-    let known = raft.read_local(move |member| {
-        let has_leader = member.status().leader.is_some();
-        let all = member.state().members.iter();
-        let mut all: BTreeMap<_, _> = all.map(|(id, member)| (*id, member.address.clone())).collect();
-        all.remove(&local).map(|local| MemberAddresses {
-            local,
-            others: all.into_values().collect(),
-            has_leader,
-        })
-    });
-    known.await.ok()
-}
-
-/// Keeps this member's registered address up to date until the member stops.
-pub(crate) async fn run(plane: Weak<ControlPlane>) {
-    let mut leaderless_polls = 0;
+/// Keeps this member's registration up to date until the member stops.
+pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, identity: Identity) {
+    let (mut is_registered, mut leaderless_polls) = (false, 0);
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let Some(plane) = plane.upgrade() else { return };
-        let (Some(identity), Ok(raft)) = (plane.identity(), plane.raft()) else { return };
-        let known = match read_addresses(&raft, identity.id).await {
-            Some(Some(known)) => known,
-            // The member has not applied its own addition yet.
-            Some(None) => continue,
-            None => return,
-        };
-        if known.local == plane.address() {
-            leaderless_polls = if known.has_leader { 0 } else { leaderless_polls + 1 };
-            if leaderless_polls < LEADERLESS_POLLS_MAX {
-                continue;
+        tokio::time::sleep(if is_registered { POLL_INTERVAL } else { RETRY_DELAY }).await;
+        let (Some(plane), Some(raft)) = (plane.upgrade(), raft.upgrade()) else { return };
+        let observed = raft.read_local(|member| {
+            let addresses = member.state().members.iter().map(|(id, member)| (*id, member.address.clone()));
+            (BTreeMap::from_iter(addresses), member.status().leader.is_some())
+        });
+        let Ok((mut addresses, has_leader)) = observed.await else { continue };
+        // A new member has no entry until it has applied its own addition.
+        let Some(registered) = addresses.remove(&identity.id) else { continue };
+        leaderless_polls = if has_leader { 0 } else { leaderless_polls + 1 };
+        let has_moved = registered != plane.address();
+        if has_moved {
+            if has_duplicate(&plane, identity, &registered).await {
+                return plane
+                    .stop_duplicate(&format!(
+                        "the node at {registered} has a copy of the same control directory"
+                    ))
+                    .await;
             }
-            leaderless_polls = 0;
-        } else if has_duplicate(&plane, identity, &known.local).await {
-            drop(raft);
-            plane.stop_duplicate(&known.local).await;
-            return;
-        } else {
-            tracing::info!(previous = known.local, current = plane.address(), "member address has changed");
+            tracing::info!(previous = registered, current = plane.address(), "member address has changed");
         }
-        announce(&plane, &raft, identity, known.others).await;
+        if has_moved || !is_registered || leaderless_polls >= LEADERLESS_POLLS_MAX {
+            leaderless_polls = 0;
+            match register(&plane, &raft, identity, addresses.into_values().collect()).await {
+                Some(Err(Rejection::StaleInstance)) => {
+                    return plane
+                        .stop_duplicate("the cluster has seen a newer copy of this control directory")
+                        .await;
+                }
+                Some(_) => is_registered = true,
+                None => {}
+            }
+        }
+        // Advertise even without a quorum, which may be unable to form until peers know this address.
+        raft.advertise(plane.address());
     }
 }
 
@@ -100,19 +99,81 @@ async fn probe_duplicate(plane: &ControlPlane, identity: Identity, previous_addr
     response.disk == identity.disk.0.as_bytes() && response.process != plane.process.as_bytes()
 }
 
-async fn announce(plane: &ControlPlane, raft: &Arc<RaftHandle>, identity: Identity, others: Vec<String>) {
-    let address = plane.address().to_owned();
-    let command = Command::SetAddress { member: identity.id, disk: identity.disk, address };
-    let entry = Entry { now_ms: now_ms(), request: None, command };
-    if raft.propose(entry.clone()).await.is_ok() {
-        return;
+/// Commits this member's address with a new start token. Returns `None` if the outcome is unknown.
+async fn register(
+    plane: &ControlPlane,
+    raft: &RaftHandle,
+    identity: Identity,
+    peers: Vec<String>,
+) -> Option<Result<Outcome, Rejection>> {
+    // Persist the token first, and reuse one that is in doubt, so that a crash cannot make this member look stale.
+    let tokens = update_tokens(plane, identity, |tokens| {
+        if tokens.proposed == tokens.committed {
+            tokens.proposed = Some(StartToken(Uuid::new_v4()));
+        }
+    })
+    .await?;
+    let command = Command::SetAddress {
+        member: identity.id,
+        disk: identity.disk,
+        address: plane.address().to_owned(),
+        previous: tokens.committed,
+        token: tokens.proposed?,
+    };
+    let result =
+        propose_anywhere(plane, raft, Entry { now_ms: now_ms(), request: None, command }, peers).await?;
+    if result.is_ok() {
+        update_tokens(plane, identity, move |stored| {
+            if *stored == tokens {
+                stored.committed = stored.proposed;
+            }
+        })
+        .await?;
     }
-    let Ok(entry) = entry.encode() else { return };
-    for other in others {
-        let Some(channel) = plane.channel(&other) else { continue };
+    Some(result)
+}
+
+/// Durably updates the start tokens. Returns `None` on an I/O error or if the node has left the cluster.
+async fn update_tokens(
+    plane: &ControlPlane,
+    identity: Identity,
+    update: impl FnOnce(&mut StartTokens) + Send + 'static,
+) -> Option<StartTokens> {
+    let _guard = plane.membership_lock.lock().await;
+    let directory = plane.settings.directory.clone();
+    let updated = tokio::task::spawn_blocking(move || {
+        let Some(mut record) = MemberRecord::load(&directory)?.filter(|record| record.disk == identity.disk)
+        else {
+            return Ok(None);
+        };
+        let before = record.start_tokens;
+        update(&mut record.start_tokens);
+        if record.start_tokens == before {
+            return Ok(Some(before));
+        }
+        record.save(&directory).map(|()| Some(record.start_tokens))
+    });
+    updated.await.ok()?.inspect_err(|error| tracing::warn!(%error, "failed to save start token")).ok()?
+}
+
+/// Offers an entry to this member and then to each peer, until it reaches the leader.
+async fn propose_anywhere(
+    plane: &ControlPlane,
+    raft: &RaftHandle,
+    entry: Entry,
+    peers: Vec<String>,
+) -> Option<Result<Outcome, Rejection>> {
+    if let Ok(result) = raft.propose(entry.clone()).await {
+        return Some(result);
+    }
+    let entry = entry.encode().ok()?;
+    for address in peers {
+        let Some(channel) = plane.channel(&address) else { continue };
         let mut client = MemberServiceClient::new(channel);
-        if client.propose(plane.peer_request(ProposeRequest { entry: entry.clone() })).await.is_ok() {
-            return;
+        let call = client.propose(plane.peer_request(ProposeRequest { entry: entry.clone() }));
+        if let Ok(Ok(response)) = tokio::time::timeout(PROBE_TIMEOUT, call).await {
+            return serde_json::from_slice(&response.get_ref().result).ok();
         }
     }
+    None
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::command::RequestKey;
 use ashlar_control::ids::MemberId;
-use ashlar_control::raft::{Identity, MemberChangeError};
+use ashlar_control::raft::{Envelope, Identity, MemberChangeError};
 use ashlar_control::state::{Revision, State};
 use ashlar_control::{Command, Entry};
 use ashlar_proto::control::v1::ProposeRequest;
@@ -25,6 +25,7 @@ use tonic::{Code, Request, Status};
 use uuid::Uuid;
 
 use crate::clock::now_ms;
+use crate::peers::ADDRESS_HEADER;
 use crate::plane::{ControlPlane, MemberUnavailable};
 use crate::raft_driver::{RaftError, RaftHandle};
 
@@ -101,6 +102,20 @@ impl ControlPlane {
             members.any(|(id, known)| format!("{cluster}/{id}/{}", known.disk) == claimed)
         });
         is_member.await.unwrap_or(false)
+    }
+
+    /// Accepts a Raft stream by its first message, and records the address that its sender names.
+    ///
+    /// # Errors
+    /// Fails if the stream is meant for another member, which makes the sender try its fallback address.
+    pub fn accept_stream(&self, metadata: &MetadataMap, first: &Envelope) -> Result<(), Status> {
+        if self.identity().is_some_and(|local| local.id != first.to) {
+            return Err(Reason::NoSuchResource.status(format!("this node is not member {}", first.to)));
+        }
+        let Some(address) = metadata.get(ADDRESS_HEADER).and_then(|value| value.to_str().ok()) else {
+            return Ok(());
+        };
+        self.member()?.add_address_hint(first.from, address).map_err(raft_error_status)
     }
 
     /// Waits for a leader.

@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use ashlar_control::ids::{DiskId, MemberId};
+use ashlar_control::ids::{DiskId, MemberId, StartToken};
 use ashlar_control::raft::Identity;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -35,6 +35,15 @@ pub(crate) struct MemberRecord {
     pub(crate) disk: DiskId,
     /// The membership, once the node has created or joined a cluster.
     pub(crate) membership: Option<ClusterMembership>,
+    pub(crate) start_tokens: StartTokens,
+}
+
+/// The start tokens that the cluster may have on record for this member. They are equal unless a rotation is in doubt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct StartTokens {
+    pub(crate) committed: Option<StartToken>,
+    pub(crate) proposed: Option<StartToken>,
 }
 
 /// A node's membership in a cluster.
@@ -67,7 +76,7 @@ fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Rec
 impl MemberRecord {
     /// Creates a record with a random disk ID and no membership.
     pub(crate) fn new() -> Self {
-        Self { disk: DiskId(Uuid::new_v4()), membership: None }
+        Self { disk: DiskId(Uuid::new_v4()), membership: None, start_tokens: StartTokens::default() }
     }
 
     /// Creates the record for a node that leaves its cluster to join another. The disk ID is derived deterministically,
@@ -75,7 +84,11 @@ impl MemberRecord {
     pub(crate) fn for_rejoin(previous_disk: DiskId, address: &str, secret: &str) -> Self {
         // The address distinguishes nodes whose directories were copied from each other.
         let name = format!("{address} {secret}");
-        Self { disk: DiskId(Uuid::new_v5(&previous_disk.0, name.as_bytes())), membership: None }
+        Self {
+            disk: DiskId(Uuid::new_v5(&previous_disk.0, name.as_bytes())),
+            membership: None,
+            start_tokens: StartTokens::default(),
+        }
     }
 
     /// Loads the record, or returns `None` if the file does not exist.

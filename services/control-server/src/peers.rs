@@ -1,8 +1,12 @@
 //! Raft message transport, with an urgent and a bulk queue per peer (CONTROL C6). Sending never blocks: overflow is
 //! dropped, and Raft retransmits.
+//!
+//! Each stream names its sender's address. That address is the fallback if the registered one is unknown or fails: a
+//! member that missed an address change can learn of it only by answering the leader.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::ops::Range;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use ashlar_control::ids::MemberId;
@@ -11,12 +15,13 @@ use ashlar_proto::control::v1::DeliverRequest;
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::root_cause;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 use tonic::transport::Channel;
+use tonic::{Request, Status};
 
 use crate::dialer::Dialer;
 use crate::wire;
@@ -30,6 +35,16 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 /// Minimum interval between warnings about one unreachable peer.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The gRPC metadata key for the sender's address.
+pub(crate) const ADDRESS_HEADER: &str = "ashlar-address";
+
+/// Interval between keepalives while the driver is stalled.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The stall durations in which keepalives are sent. After that, the node is left to be declared down, because it
+/// cannot follow configuration changes.
+const KEEPALIVE_STALLS: Range<Duration> = Duration::from_millis(300)..Duration::from_secs(10);
+
 /// A notification from the transport to the Raft driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PeerEvent {
@@ -42,6 +57,9 @@ pub(crate) enum PeerEvent {
 /// The callback for transport events.
 type EventCallback = Arc<dyn Fn(PeerEvent) + Send + Sync>;
 
+/// The addresses that peers have named in their own streams.
+type Hints = Arc<Mutex<BTreeMap<MemberId, String>>>;
+
 /// The outgoing queues and sender tasks for all peers.
 pub(crate) struct Peers {
     runtime: Handle,
@@ -49,6 +67,11 @@ pub(crate) struct Peers {
     notify: EventCallback,
     addresses: BTreeMap<MemberId, String>,
     queues: BTreeMap<(MemberId, Priority), Queue>,
+    hints: Hints,
+    /// This member's address, once it may be advertised.
+    local_address: Option<String>,
+    /// The time of the driver's last iteration, and the message to send if it stalls.
+    progress: Option<(Instant, Envelope)>,
 }
 
 struct Queue {
@@ -73,7 +96,28 @@ impl Peers {
             notify: Arc::new(notify),
             addresses: BTreeMap::new(),
             queues: BTreeMap::new(),
+            hints: Hints::default(),
+            local_address: None,
+            progress: None,
         }
+    }
+
+    /// Starts naming this member's address in its streams.
+    pub(crate) fn advertise(&mut self, address: &str) {
+        if self.local_address.is_none() {
+            self.local_address = Some(address.to_owned());
+            self.queues.clear();
+        }
+    }
+
+    /// Records the address that a peer has named.
+    pub(crate) fn add_hint(&self, member: MemberId, address: String) {
+        self.hints.lock().insert(member, address);
+    }
+
+    /// Records that the driver has completed an iteration.
+    pub(crate) fn record_progress(&mut self, keepalive: Envelope) {
+        self.progress = Some((Instant::now(), keepalive));
     }
 
     /// Updates the peer addresses and drops the queues of removed or moved peers.
@@ -89,29 +133,55 @@ impl Peers {
     pub(crate) fn send(&mut self, outgoing: Outgoing) -> bool {
         let Outgoing { priority, envelope } = outgoing;
         let member = envelope.to;
-        let Some(address) = self.addresses.get(&member) else { return false };
-        let queue = self.queues.entry((member, priority)).or_insert_with(|| {
-            let (messages, receiver) = mpsc::channel(QUEUE_MAX);
-            let to = (member, address.clone());
-            let sender = send_loop(self.dialer.clone(), to, receiver, Arc::clone(&self.notify));
-            Queue { messages, task: self.runtime.spawn(sender) }
-        });
+        let queue = match self.queues.entry((member, priority)) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let hint = || self.hints.lock().get(&member).cloned();
+                let Some(address) = self.addresses.get(&member).cloned().or_else(hint) else { return false };
+                let (messages, receiver) = mpsc::channel(QUEUE_MAX);
+                let (from, to) = (self.local_address.clone(), (member, address, Arc::clone(&self.hints)));
+                let sender = send_loop(self.dialer.clone(), from, to, receiver, Arc::clone(&self.notify));
+                entry.insert(Queue { messages, task: self.runtime.spawn(sender) })
+            }
+        };
         queue.messages.try_send(envelope).is_ok()
+    }
+}
+
+/// Sends keepalives while the driver waits for its disk, so that a slow sync causes no failover (CONTROL C1).
+pub(crate) async fn keep_alive(peers: Weak<Mutex<Peers>>) {
+    loop {
+        tokio::time::sleep(KEEPALIVE_INTERVAL).await;
+        let Some(peers) = peers.upgrade() else { return };
+        let mut peers = peers.lock();
+        if let Some((since, keepalive)) = peers.progress.clone()
+            && KEEPALIVE_STALLS.contains(&since.elapsed())
+        {
+            // Any voter may have become the leader in the meantime.
+            for to in Vec::from_iter(peers.addresses.keys().copied()) {
+                peers.send(Outgoing {
+                    priority: Priority::Urgent,
+                    envelope: Envelope { to, ..keepalive.clone() },
+                });
+            }
+        }
     }
 }
 
 /// Drains one queue, connecting and reconnecting on demand.
 async fn send_loop(
     dialer: Dialer,
-    (member, address): (MemberId, String),
+    local_address: Option<String>,
+    (member, registered, hints): (MemberId, String, Hints),
     mut receiver: mpsc::Receiver<Envelope>,
     notify: EventCallback,
 ) {
+    let mut address = registered.clone();
     let mut last_warning: Option<Instant> = None;
     while let Some(first) = receiver.recv().await {
         let mut is_unjoined = false;
         let reason = match dialer.connect(&address).await {
-            Ok(channel) => match stream(channel, first, &mut receiver).await {
+            Ok(channel) => match stream(channel, local_address.as_deref(), first, &mut receiver).await {
                 Some(status) => {
                     if Reason::from_status(&status) == Some(Reason::MemberRemoved) {
                         notify(PeerEvent::Removed);
@@ -133,18 +203,24 @@ async fn send_loop(
         tokio::time::sleep(RECONNECT_DELAY).await;
         // Discard stale messages. Raft retransmits what is still needed.
         while receiver.try_recv().is_ok() {}
+        address = hints.lock().get(&member).filter(|_| address == registered).unwrap_or(&registered).clone();
     }
 }
 
 /// Streams messages until the call ends, and returns its error status, if any.
 async fn stream(
     channel: Channel,
+    local_address: Option<&str>,
     first: Envelope,
     receiver: &mut mpsc::Receiver<Envelope>,
 ) -> Option<Status> {
     let (messages, outgoing) = mpsc::channel::<DeliverRequest>(1);
     let mut client = MemberServiceClient::new(channel);
-    let call = client.deliver(ReceiverStream::new(outgoing));
+    let mut request = Request::new(ReceiverStream::new(outgoing));
+    if let Some(address) = local_address.and_then(|address| address.parse().ok()) {
+        request.metadata_mut().insert(ADDRESS_HEADER, address);
+    }
+    let call = client.deliver(request);
     let feed = async {
         let mut next = Some(first);
         while let Some(envelope) = next {

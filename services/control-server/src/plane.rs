@@ -232,11 +232,9 @@ impl ControlPlane {
         }
     }
 
-    /// Stops the member because its directory was copied from a node that is still running.
-    pub(crate) async fn stop_duplicate(&self, other_address: &str) {
-        let reason =
-            format!("duplicate member: the node at {other_address} has a copy of the same control directory");
-        self.stop_member(self.log_failure(&reason, true)).await;
+    /// Stops the member because another copy of its directory has its identity.
+    pub(crate) async fn stop_duplicate(&self, evidence: &str) {
+        self.stop_member(self.log_failure(&format!("duplicate member: {evidence}"), true)).await;
     }
 
     /// Stops the member because the node is leaving its cluster.
@@ -470,7 +468,7 @@ impl ControlPlane {
         )?);
         let running = Arc::downgrade(&raft);
         *lifecycle = Lifecycle::Running(raft, identity);
-        tokio::spawn(address::run(Arc::downgrade(self)));
+        tokio::spawn(address::run(Arc::downgrade(self), running.clone(), identity));
         tokio::spawn(pki::initialize(Arc::downgrade(self)));
         tokio::spawn(clock::run(Arc::downgrade(self), running, identity));
         tracing::info!(%cluster, member = %id, "control plane member started");

@@ -21,7 +21,7 @@ use tokio::sync::{oneshot, watch};
 use crate::clock::now_ms;
 use crate::dialer::Dialer;
 use crate::metrics::RaftCounters;
-use crate::peers::{PeerEvent, Peers};
+use crate::peers::{self, PeerEvent, Peers};
 use crate::plane::DynStorage;
 use crate::rollback_guard::RollbackGuard;
 
@@ -39,6 +39,8 @@ type Reply<T> = oneshot::Sender<Result<T, RaftError>>;
 enum DriverRequest {
     Message(Envelope),
     Peer(PeerEvent),
+    Advertise(String),
+    AddressHint(MemberId, String),
     TransferLeadership(MemberId),
     Propose(Box<Entry>, Reply<Completion>),
     ChangeMembers(MemberChange, Reply<Completion>),
@@ -116,7 +118,7 @@ struct RaftDriver {
     member: LocalMember,
     reconcilers: Reconcilers,
     requests: Receiver<DriverRequest>,
-    peers: Peers,
+    peers: Arc<Mutex<Peers>>,
     /// Peer addresses at join time, used until the state arrives.
     seed_peers: BTreeMap<MemberId, String>,
     rollback_guard: RollbackGuard,
@@ -148,8 +150,11 @@ impl RaftHandle {
         let is_stopping = Arc::new(AtomicBool::new(false));
         let sender = requests.clone();
         // Dropping an event on a full queue is safe: the condition will be detected again.
-        let peers =
-            Peers::new((runtime, dialer), move |event| drop(sender.try_send(DriverRequest::Peer(event))));
+        let peers = Peers::new((runtime.clone(), dialer), move |event| {
+            drop(sender.try_send(DriverRequest::Peer(event)))
+        });
+        let peers = Arc::new(Mutex::new(peers));
+        runtime.spawn(peers::keep_alive(Arc::downgrade(&peers)));
         let (proposals, reads) = (BTreeMap::new(), BTreeMap::new());
         let stop_flag = Arc::clone(&is_stopping);
         let driver = RaftDriver {
@@ -180,8 +185,8 @@ impl RaftHandle {
         })
     }
 
-    fn submit(&self, submit: DriverRequest) -> Result<(), RaftError> {
-        self.requests.try_send(submit).map_err(|error| match error {
+    fn submit(&self, request: DriverRequest) -> Result<(), RaftError> {
+        self.requests.try_send(request).map_err(|error| match error {
             mpsc::TrySendError::Full(_) => {
                 RaftError::Busy("the control plane is overloaded; try again".to_owned())
             }
@@ -192,6 +197,16 @@ impl RaftHandle {
     /// Queues a peer message. If the queue is full, the message is dropped and the peer retransmits.
     pub(crate) fn receive(&self, envelope: Envelope) {
         let _ = self.submit(DriverRequest::Message(envelope));
+    }
+
+    /// Lets peers fall back to `address` for this member. Best effort: the caller repeats it.
+    pub(crate) fn advertise(&self, address: &str) {
+        let _ = self.submit(DriverRequest::Advertise(address.to_owned()));
+    }
+
+    /// Records the address that a peer has named.
+    pub(crate) fn add_address_hint(&self, member: MemberId, address: &str) -> Result<(), RaftError> {
+        self.submit(DriverRequest::AddressHint(member, address.to_owned()))
     }
 
     /// Returns a reachable voter to transfer leadership to, if this member is the leader.
@@ -340,6 +355,8 @@ impl RaftDriver {
             }
             DriverRequest::Peer(PeerEvent::Unreachable(member)) => self.member.report_unreachable(member),
             DriverRequest::Peer(PeerEvent::Removed) => return Err(ExitReason::Removed),
+            DriverRequest::Advertise(address) => self.peers.lock().advertise(&address),
+            DriverRequest::AddressHint(member, address) => self.peers.lock().add_hint(member, address),
             DriverRequest::TransferLeadership(member) => self.member.transfer_leadership(member),
             DriverRequest::Propose(entry, reply) => match self.member.propose(&entry) {
                 Ok(ticket) => self.track_proposal(ticket, reply),
@@ -369,7 +386,9 @@ impl RaftDriver {
     fn dispatch(&mut self, output: Output) {
         let members = &self.member.state().members;
         let local = self.member.identity().id;
-        self.peers.set_addresses(match members.is_empty() {
+        let mut peers = self.peers.lock();
+        peers.record_progress(self.member.keepalive());
+        peers.set_addresses(match members.is_empty() {
             true => self.seed_peers.clone(),
             false => {
                 let others = members.iter().filter(|(id, _)| **id != local);
@@ -378,10 +397,11 @@ impl RaftDriver {
         });
         for message in output.messages {
             let to = message.envelope.to;
-            if !self.peers.send(message) {
+            if !peers.send(message) {
                 self.member.report_unreachable(to);
             }
         }
+        drop(peers);
         for (ticket, completion) in output.completions {
             self.reconcilers.on_completion(ticket, &completion);
             if let Some((reply, since)) = self.proposals.remove(&ticket) {

@@ -18,7 +18,7 @@ use tonic::Status;
 use crate::clock::now_ms;
 use crate::dialer::Dialer;
 use crate::leader::raft_error_status;
-use crate::member_record::{ClusterMembership, MemberRecord};
+use crate::member_record::{ClusterMembership, MemberRecord, StartTokens};
 use crate::pki::Pki;
 use crate::plane::{ControlPlane, ControlPlaneError, DynStorage};
 use crate::split_brain;
@@ -41,6 +41,7 @@ fn bootstrap_incarnation(
     bootstrap_from_state(&mut open(directory)?, identity, &state)?;
     let record = MemberRecord {
         disk,
+        start_tokens: StartTokens::default(),
         membership: Some(ClusterMembership {
             identity,
             is_first_member: true,

@@ -7,7 +7,9 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 
 use crate::feature_level::{FeatureLevel, UnsupportedFeatureLevel};
-use crate::ids::{DeviceId, DiskId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
+use crate::ids::{
+    DeviceId, DiskId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, StartToken, VolumeId,
+};
 use crate::state::{
     BlockSize, CertificateAuthority, Credential, FailureDomain, FailureKey, Format, Primary, SchedulingState,
     VolumeRecord,
@@ -153,7 +155,7 @@ pub enum Command {
         /// The joining member's disk ID.
         disk: DiskId,
     },
-    /// Updates a member's address.
+    /// Updates a member's address and rotates its start token (CONTROL C7).
     SetAddress {
         /// The member.
         member: MemberId,
@@ -161,6 +163,10 @@ pub enum Command {
         disk: DiskId,
         /// The new address, as HOST:PORT.
         address: String,
+        /// The last token that the member knows to be committed.
+        previous: Option<StartToken>,
+        /// The new token, which the member has already persisted.
+        token: StartToken,
     },
     /// Registers a new or restarted node.
     RegisterNode {

@@ -55,6 +55,8 @@ ids! {
     ReplicaId,
     /// Identifies a Raft member's storage. Generated when the storage is blank (CONTROL C7).
     DiskId,
+    /// Changes on every start of a member, so that copies of its storage diverge detectably (CONTROL C7).
+    StartToken,
 }
 
 /// The Raft ID of a control plane member.

@@ -1,6 +1,7 @@
 //! Node address changes and cloned nodes.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::Path;
 
 use ashlar_tests::cluster::{Cluster, NAMES, configuration_with, device, node};
@@ -95,5 +96,84 @@ fn cloned_node_does_not_displace_the_original() {
     assert_eq!(member_address(&cluster, 2), address_before);
     cluster.run(&["volume", "create", "later", "--size", "64m", "--replicas", "3", "--allow-any-host"]);
     cluster.wait_until_healthy("later");
+    cluster.wait_until_healthy("db");
+}
+
+/// Starts a stopped node with another cluster address.
+fn start_at(node: &mut Node, old: SocketAddr, new: SocketAddr) {
+    let file = node.directory().join("ashlar.toml");
+    let text = fs::read_to_string(&file).expect("read configuration");
+    fs::write(&file, text.replace(&format!("\"{old}\""), &format!("\"{new}\""))).expect("write file");
+    node.restart().expect("start process");
+}
+
+/// Node 0 is the only voter until the end, so no other leader can tell node 1 about the change.
+#[test]
+fn returning_member_learns_new_leader_address_and_cluster_grows() {
+    let ports = free_ports(7).expect("reserve ports");
+    let mut cluster =
+        Cluster::form((0..2).map(|index| node(index, ports[index], ports[3 + index])).collect());
+    cluster.nodes.iter_mut().for_each(|node| node.crash().expect("kill node"));
+    start_at(&mut cluster.nodes[0], ports[3], ports[6]);
+    wait_until("the new address is registered", || member_address(&cluster, 0) == ports[6].to_string());
+    cluster.nodes[1].restart().expect("start process");
+    wait_until("the member reaches the leader", || {
+        cluster.command_on(1, &["node", "list"]).output().expect("run command").status.success()
+    });
+    cluster.add(node(2, ports[2], ports[5]));
+    cluster.run(&["volume", "create", "db", "--size", "64m", "--replicas", "3", "--allow-any-host"]);
+    cluster.wait_until_healthy("db");
+}
+
+#[test]
+fn quorum_forms_after_two_of_three_addresses_change() {
+    let ports = free_ports(8).expect("reserve ports");
+    let mut cluster =
+        Cluster::form((0..3).map(|index| node(index, ports[index], ports[3 + index])).collect());
+    cluster.nodes.iter_mut().for_each(|node| node.crash().expect("kill node"));
+    cluster.nodes[0].restart().expect("start process");
+    for index in 1..3 {
+        start_at(&mut cluster.nodes[index], ports[3 + index], ports[5 + index]);
+    }
+    wait_until("both addresses are registered", || {
+        (1..3).all(|index| member_address(&cluster, index) == ports[5 + index].to_string())
+    });
+}
+
+/// Returns a node's start token, unless a rotation is in progress.
+fn start_token(node: &Node) -> Option<String> {
+    let record = fs::read(node.directory().join("state/control/member.json")).expect("read member record");
+    let tokens = &serde_json::from_slice::<Value>(&record).expect("parse JSON")["member"]["start_tokens"];
+    tokens["committed"].as_str().filter(|_| tokens["committed"] == tokens["proposed"]).map(str::to_owned)
+}
+
+#[test]
+fn outdated_clone_does_not_replace_a_node_that_is_down() {
+    let ports = free_ports(6).expect("reserve ports");
+    let mut cluster =
+        Cluster::form((0..2).map(|index| node(index, ports[index], ports[2 + index])).collect());
+    let original = &mut cluster.nodes[1];
+    wait_until("the first start is registered", || start_token(original).is_some());
+    original.stop().expect("stop node");
+    let kept = tempfile::tempdir_in(original.directory()).expect("create temp directory");
+    copy(original.directory(), kept.path());
+    let copied = start_token(original);
+    original.restart().expect("start process");
+    wait_until("the second start is registered", || ![&None, &copied].contains(&&start_token(original)));
+    original.stop().expect("stop node");
+    let clone = Node::start(&[ports[4]], |directory| {
+        copy(kept.path(), directory);
+        configuration_with(
+            directory,
+            NAMES[1],
+            (ports[4], ports[5]),
+            &device(directory).display().to_string(),
+        )
+    });
+    let clone = clone.expect("start process");
+    wait_until("the clone halts", || clone.log().contains("newer copy of this control directory"));
+    assert_eq!(member_address(&cluster, 1), ports[3].to_string());
+    cluster.nodes[1].restart().expect("start process");
+    cluster.run(&["volume", "create", "db", "--size", "64m", "--allow-any-host"]);
     cluster.wait_until_healthy("db");
 }

@@ -12,3 +12,4 @@ mod quorum_loss;
 mod readiness;
 mod recovery;
 mod resync;
+mod slow_disk;

@@ -165,7 +165,7 @@ impl MemberService for Api {
         &self,
         request: Request<Streaming<DeliverRequest>>,
     ) -> Result<Response<DeliverResponse>, Status> {
-        let mut messages = request.into_inner();
+        let (metadata, _, mut messages) = request.into_parts();
         let mut is_checked = false;
         while let Some(message) = messages.message().await? {
             let Some(envelope) = crate::wire::decode(message) else {
@@ -188,6 +188,7 @@ impl MemberService for Api {
                 if is_removed {
                     return Err(Reason::MemberRemoved.status(format!("member {from} was removed")));
                 }
+                self.plane.accept_stream(&metadata, &envelope)?;
             }
             raft.receive(envelope);
         }

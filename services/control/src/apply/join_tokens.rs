@@ -1,7 +1,7 @@
 //! Commands for join tokens and member addresses (CONTROL C13).
 
 use super::Rejection;
-use crate::ids::{DiskId, MemberId};
+use crate::ids::{DiskId, MemberId, StartToken};
 use crate::state::{JoinToken, State};
 
 /// Maximum number of unexpired join tokens.
@@ -35,17 +35,23 @@ pub(super) fn redeem(state: &mut State, hash: &str, disk: DiskId) -> Result<(), 
     }
 }
 
-/// Updates a member's address.
+/// Updates a member's address, unless another copy of its storage has rotated the start token.
 pub(super) fn set_address(
     state: &mut State,
     id: MemberId,
     disk: DiskId,
     address: &str,
+    (previous, token): (Option<StartToken>, StartToken),
 ) -> Result<(), Rejection> {
+    if state.start_tokens.get(&id).is_some_and(|current| Some(*current) != previous && *current != token) {
+        return Err(Rejection::StaleInstance);
+    }
     match state.members.get_mut(&id).filter(|member| member.disk == disk) {
         Some(member) => address.clone_into(&mut member.address),
         None => return Err(Rejection::NotFound(format!("member {id}"))),
     }
+    state.start_tokens.insert(id, token);
+    state.start_tokens.retain(|id, _| state.members.contains_key(id));
     Ok(())
 }
 

@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::envelope::{Body, Priority};
+use super::envelope::{Body, Envelope, Priority};
 use super::log::Position;
 use super::member::{Member, Role};
+use super::settings::Identity;
 use super::storage::Storage;
 use crate::ids::MemberId;
 use crate::state::{Changes, Row};
@@ -69,6 +70,14 @@ impl Digest {
 }
 
 impl<S: Storage> Member<S> {
+    /// Returns a message that counts as contact with this member but does not affect Raft. The caller sets the
+    /// recipient.
+    pub fn keepalive(&self) -> Envelope {
+        let Identity { cluster, incarnation, id, disk } = self.identity;
+        let body = Body::Digest { position: self.applied.position, checksum: self.digest.checksum };
+        Envelope { cluster, incarnation, from: id, disk, to: id, body }
+    }
+
     /// Sends the checksum to the leader if the leader or the applied position has changed.
     pub(super) fn send_digest(&mut self) {
         let status = self.status();

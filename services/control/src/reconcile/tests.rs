@@ -81,7 +81,7 @@ fn blocked_rebuild_is_reported_once_and_cleared() {
     let state = member.state();
     assert_eq!((state.failures.len(), state.volumes[&volume].pools().len()), (0, 3));
     let events = state.events.values().map(|event| event.kind.to_string());
-    assert_eq!(events.filter(|text| text.starts_with("rebuild of volume v1")).count(), 2);
+    assert_eq!(events.filter(|text| text.starts_with("task `rebuild` for volume v1")).count(), 2);
 }
 
 #[test]

@@ -248,8 +248,8 @@ impl fmt::Display for EventKind {
                 if *segments > 1 { write!(f, " ({segments} segments)") } else { Ok(()) }
             }
             Self::Reconcile { volume, node, task, error } => {
-                f.write_str(task)?;
-                volume.iter().try_for_each(|volume| write!(f, " of volume {}", volume.name))?;
+                write!(f, "task `{task}`")?;
+                volume.iter().try_for_each(|volume| write!(f, " for volume {}", volume.name))?;
                 node.iter().try_for_each(|node| write!(f, " on node {node}"))?;
                 match error {
                     Some(error) => write!(f, " keeps failing: {error}"),

@@ -13,7 +13,7 @@ pub struct FailureKey {
     pub volume: Option<VolumeId>,
     /// The node whose agent runs the task, or `None` for the leader's reconcilers.
     pub node: Option<NodeId>,
-    /// A short noun for the task, such as `rebuild`.
+    /// A short name for the task, such as `rebuild`.
     pub task: String,
 }
 

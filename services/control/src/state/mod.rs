@@ -40,7 +40,7 @@ pub use volume::{
 
 use crate::Bug;
 use crate::feature_level::FeatureLevel;
-use crate::ids::{DeviceId, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
+use crate::ids::{DeviceId, MemberId, NodeId, PoolId, ReplicaId, SegmentId, StartToken, VolumeId};
 
 /// The state of the control plane's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,6 +55,8 @@ pub struct State {
     pub now_ms: u64,
     /// Raft members, both voters and learners.
     pub members: Table<MemberId, ControlMember>,
+    /// The latest start token of each member.
+    pub start_tokens: Table<MemberId, StartToken>,
     /// The highest member ID ever assigned. IDs are never reused (CONTROL C7).
     pub last_member: MemberId,
     /// Join tokens, keyed by the hash of the secret.
@@ -97,6 +99,7 @@ impl State {
             revision: 0,
             now_ms: 0,
             members: Table::default(),
+            start_tokens: Table::default(),
             last_member: MemberId::default(),
             tokens: Table::default(),
             certificate_authorities: Table::default(),

@@ -106,6 +106,7 @@ impl State {
         let mut changes = Changes::default();
         changes.put.push(self.header()?);
         changes.take("member", &mut self.members)?;
+        changes.take("start", &mut self.start_tokens)?;
         changes.take("token", &mut self.tokens)?;
         changes.take("ca", &mut self.certificate_authorities)?;
         changes.take("credential", &mut self.credentials)?;
@@ -151,6 +152,7 @@ impl State {
     pub fn rows(&self) -> Result<Vec<Row>, serde_json::Error> {
         let mut rows = vec![self.header()?];
         put_all("member", &self.members, &mut rows)?;
+        put_all("start", &self.start_tokens, &mut rows)?;
         put_all("token", &self.tokens, &mut rows)?;
         put_all("ca", &self.certificate_authorities, &mut rows)?;
         put_all("credential", &self.credentials, &mut rows)?;
@@ -201,6 +203,7 @@ impl State {
             let (key, value) = (key.get(1..).unwrap_or_default(), &row.value);
             let restored = match table {
                 b"member" => restore(&mut state.members, key, value),
+                b"start" => restore(&mut state.start_tokens, key, value),
                 b"token" => restore(&mut state.tokens, key, value),
                 b"ca" => restore(&mut state.certificate_authorities, key, value),
                 b"credential" => restore(&mut state.credentials, key, value),
