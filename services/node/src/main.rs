@@ -2,10 +2,9 @@
 
 use std::io::Write;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use ashlar_node::config::{Config, EXAMPLE, LogFormat};
+use ashlar_node::config::{Config, ConfigArgs, ConfigSource, EXAMPLE, LogFormat};
 use ashlar_node::dev::{self, DevArgs};
 use ashlar_node::node::{Addresses, Node, NodeError};
 use ashlar_node::notify::{self, NotifyState};
@@ -22,27 +21,26 @@ use rustix::process::{Pid, Signal};
 ///
 /// SIGHUP reloads the configuration. SIGTERM and SIGINT shut the node down.
 #[derive(Parser)]
-#[command(version, name = "ashlard", args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+#[command(version, name = "ashlard", args_conflicts_with_subcommands = true)]
 struct Arguments {
     #[command(subcommand)]
     command: Option<Subcommands>,
-    /// Configuration file (TOML; see docs/reference/configuration.md)
-    #[arg(long, value_name = "FILE", required_unless_present = "print_example_config")]
-    config: Option<PathBuf>,
+    #[command(flatten)]
+    config: ConfigArgs,
     /// Validate the configuration and exit
-    #[arg(long, requires = "config")]
+    #[arg(long)]
     check: bool,
     /// Print an example configuration and exit
     #[arg(long, conflicts_with_all = ["config", "check"])]
     print_example_config: bool,
     /// Restore lost node state from the devices even if some are missing; newer data on those devices is lost
-    #[arg(long, requires = "config")]
+    #[arg(long)]
     accept_missing_devices: bool,
     /// Log format (overrides the configuration)
     #[arg(short = 'o', long = "output", value_name = "FORMAT")]
     output: Option<LogFormat>,
     /// Exit when this parent process exits
-    #[arg(long, value_name = "PID", requires = "config", hide = true)]
+    #[arg(long, value_name = "PID", hide = true)]
     exit_with_parent: Option<i32>,
 }
 
@@ -81,8 +79,11 @@ fn main() -> ExitCode {
     {
         return ExitCode::FAILURE;
     }
-    let Some(path) = arguments.config else { return print(EXAMPLE) };
-    let config = match Config::load(&path) {
+    if arguments.print_example_config {
+        return print(EXAMPLE);
+    }
+    let source = arguments.config.source();
+    let config = match source.load() {
         Ok(config) => config,
         Err(error) => {
             eprintln!("{error}");
@@ -92,7 +93,7 @@ fn main() -> ExitCode {
     if arguments.check {
         // Only a warning: the node can run with a missing device, which may appear later.
         check_devices(&config.pools).iter().for_each(|problem| eprintln!("warning: {problem}"));
-        return print(&format!("{} is valid\n", path.display()));
+        return print(&format!("{source} is valid\n"));
     }
     let missing = match arguments.accept_missing_devices {
         true => MissingDevices::Accept,
@@ -104,7 +105,7 @@ fn main() -> ExitCode {
     if let Some(Err(error)) = &exporter {
         tracing::error!(%error, "failed to start trace export; continuing without it");
     }
-    let exit = serve(&path, &config, level, missing);
+    let exit = serve(&source, &config, level, missing);
     drop(exporter);
     log::finish();
     exit
@@ -138,7 +139,12 @@ fn run_dev_cluster(args: &DevArgs) -> ExitCode {
 }
 
 /// Creates the control runtime and runs the node on it.
-fn serve(path: &Path, config: &Config, level: log::LevelHandle, missing: MissingDevices) -> ExitCode {
+fn serve(
+    source: &ConfigSource,
+    config: &Config,
+    level: log::LevelHandle,
+    missing: MissingDevices,
+) -> ExitCode {
     limits::raise(&config.cores);
     // One worker is enough for the control path and leaves the CPUs to the data cores.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
@@ -149,7 +155,7 @@ fn serve(path: &Path, config: &Config, level: log::LevelHandle, missing: Missing
             return ExitCode::FAILURE;
         }
     };
-    match tokio::task::LocalSet::new().block_on(&runtime, run(path, config, level, missing)) {
+    match tokio::task::LocalSet::new().block_on(&runtime, run(source, config, level, missing)) {
         Ok(()) => {
             tracing::info!("stopped");
             ExitCode::SUCCESS
@@ -175,7 +181,7 @@ fn print(text: &str) -> ExitCode {
 
 /// Starts the node and handles signals until shutdown.
 async fn run(
-    path: &Path,
+    source: &ConfigSource,
     config: &Config,
     level: log::LevelHandle,
     missing: MissingDevices,
@@ -185,7 +191,7 @@ async fn run(
     if let Some(settings) = &config.traces {
         traces::sample_writes(settings);
     }
-    let (mut node, addresses) = Node::start(path, config, level, missing).await?;
+    let (mut node, addresses) = Node::start(source, config, level, missing).await?;
     report_ready(&addresses, node.applied_config(), config);
     while signals.next().await == Request::Reload {
         // Applying a change waits for in-flight I/O, which can hang. Shutdown must still work.

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -15,7 +14,7 @@ use ashlar_volume::MissingDevices;
 use crate::api::RequestMetrics;
 use crate::cluster::discovery::PORT_IDS;
 use crate::cluster::{Cluster, ClusterError};
-use crate::config::{Config, ConfigError, PortalSettings};
+use crate::config::{Config, ConfigError, ConfigSource, PortalSettings};
 use crate::config_apply::ConfigApplier;
 use crate::limits::DRAIN_TIMEOUT;
 use crate::log::LevelHandle;
@@ -56,7 +55,7 @@ pub enum NodeError {
 
 /// A running node.
 pub struct Node {
-    path: PathBuf,
+    source: ConfigSource,
     cores: Cores,
     target: Target<Storage>,
     cluster: Option<Cluster>,
@@ -77,13 +76,13 @@ pub struct Addresses {
 }
 
 impl Node {
-    /// Starts a node. Unusable storage is logged and skipped. `path` is the file to read on reload, and `missing`
+    /// Starts a node. Unusable storage is logged and skipped. `source` is read again on reload, and `missing`
     /// applies only if the node's state must be restored from its devices.
     ///
     /// # Errors
     /// Fails if the cores or the storage engine cannot start, or an address cannot be bound.
     pub async fn start(
-        path: &Path,
+        source: &ConfigSource,
         config: &Config,
         level: LevelHandle,
         missing: MissingDevices,
@@ -140,7 +139,7 @@ impl Node {
         tokio::spawn(notify::run_watchdog(async move || watched.health_error().await.is_none()));
         let addresses =
             Addresses { portals, metrics, cluster: cluster.as_ref().map(|cluster| cluster.listen_address) };
-        let node = Self { path: path.to_owned(), cores, target, cluster, applier, observer, level };
+        let node = Self { source: source.clone(), cores, target, cluster, applier, observer, level };
         Ok((node, addresses))
     }
 
@@ -151,7 +150,7 @@ impl Node {
 
     /// Reloads and applies the configuration file. An invalid file changes nothing.
     pub async fn reload(&mut self) {
-        let config = match Config::load(&self.path) {
+        let config = match self.source.load() {
             Ok(config) => config,
             Err(error) => return self.reject_config(&error),
         };

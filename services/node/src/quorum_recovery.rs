@@ -1,8 +1,6 @@
 //! `ashlard control recover`: rebuilds the control plane from one surviving member after a permanent loss of quorum
 //! (CONTROL C13).
 
-use std::path::PathBuf;
-
 use ashlar_control::ids::MemberId;
 use ashlar_control::raft::{Position, SalvagedState};
 use ashlar_control::state::State;
@@ -11,7 +9,7 @@ use ashlar_control_server::recovery;
 use clap::Args;
 
 use crate::cluster::{CONTROL_DIRECTORY, open_disk};
-use crate::config::{Config, ConfigError};
+use crate::config::{ConfigArgs, ConfigError};
 use crate::state_directory::{DirectoryError, StateDirectory};
 
 /// Recover from a permanent loss of quorum by making this node the only control plane member
@@ -19,9 +17,8 @@ use crate::state_directory::{DirectoryError, StateDirectory};
 /// The node must be stopped. Without --yes, this only prints the member's Raft log position.
 #[derive(Debug, Clone, Args)]
 pub struct RecoverArgs {
-    /// The node's configuration file
-    #[arg(long, value_name = "FILE")]
-    config: PathBuf,
+    #[command(flatten)]
+    config: ConfigArgs,
     /// Perform the recovery. All other members are removed and must rejoin
     #[arg(long)]
     yes: bool,
@@ -38,8 +35,8 @@ pub enum RecoverError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The node is not configured for a cluster.
-    #[error("{} has no [cluster] section, so this node is not a control plane member", .0.display())]
-    NoCluster(PathBuf),
+    #[error("the configuration has no [cluster] section, so this node is not a control plane member")]
+    NoCluster,
     /// The node is running, or its state directory is unusable.
     #[error("{0}")]
     State(#[from] DirectoryError),
@@ -53,8 +50,8 @@ pub enum RecoverError {
 /// # Errors
 /// See [`RecoverError`]. Nothing is changed on error.
 pub fn run(args: &RecoverArgs) -> Result<String, RecoverError> {
-    let config = Config::load(&args.config)?;
-    let cluster = config.cluster.as_ref().ok_or_else(|| RecoverError::NoCluster(args.config.clone()))?;
+    let config = args.config.source().load()?;
+    let cluster = config.cluster.as_ref().ok_or(RecoverError::NoCluster)?;
     // The lock prevents the node from starting during recovery.
     let _lock = StateDirectory::lock(&config.state_directory)?;
     let directory = config.state_directory.join(CONTROL_DIRECTORY);

@@ -9,7 +9,7 @@ use toml::{Spanned, Value};
 use super::document::{ClusterTable, PortalTable};
 use super::portals::address;
 use super::validation::Validator;
-use super::{CLUSTER_PORT, ClusterSettings, Name};
+use super::{CLUSTER_PORT, ClusterSettings, DEFAULT_IP, Name};
 
 /// Maximum address length: a DNS name plus a port.
 const ADDRESS_BYTES_MAX: usize = 253 + 6;
@@ -39,22 +39,24 @@ pub(super) fn settings(
     portals: &[Spanned<PortalTable>],
 ) -> Option<ClusterSettings> {
     let table = table?.get_ref();
-    let listen = validator.accept(table.listen.span(), address(table.listen.get_ref(), Some(CLUSTER_PORT)));
+    let (span, listen) = match &table.listen {
+        Some(text) => (text.span(), address(text.get_ref(), Some(CLUSTER_PORT))),
+        None => (0..0, Ok(SocketAddr::new(DEFAULT_IP, CLUSTER_PORT))),
+    };
+    let listen = validator.accept(span.clone(), listen);
     let data = table
         .insecure
         .as_ref()
         .and_then(|value| insecure(validator, value))
         .unwrap_or(LinkSecurity::Encrypted);
     if let Some(listen) = listen {
-        validator.reject_portal_conflict(table.listen.span(), listen, portals, "cluster traffic");
+        validator.reject_portal_conflict(span.clone(), listen, portals, "cluster traffic");
     }
     let advertise = table.advertise.as_ref().and_then(|text| advertised(validator, text));
     let is_wildcard = listen.is_some_and(|listen| listen.ip().is_unspecified());
     if is_wildcard && table.advertise.is_none() {
-        validator.reject(
-            table.listen.span(),
-            "other nodes cannot connect to a wildcard address; set advertise = \"HOST:PORT\"",
-        );
+        validator
+            .reject(span, "other nodes cannot connect to a wildcard address; set advertise = \"HOST:PORT\"");
     }
     let name =
         table.name.as_ref().and_then(|name| validator.accept(name.span(), Name::parse(name.get_ref())));

@@ -178,7 +178,7 @@ pub(super) struct RebuildTable {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct ClusterTable {
-    pub(super) listen: Spanned<String>,
+    pub(super) listen: Option<Spanned<String>>,
     pub(super) advertise: Option<Spanned<String>>,
     pub(super) name: Option<Spanned<String>>,
     pub(super) insecure: Option<Spanned<toml::Value>>,

@@ -23,6 +23,12 @@ pub enum ConfigError {
         /// All validation errors, sorted by line. Never empty.
         problems: Vec<Problem>,
     },
+    /// Command-line settings failed validation.
+    #[error("{}", flag_listing(problems))]
+    Flags {
+        /// All validation errors. Never empty.
+        problems: Vec<Problem>,
+    },
 }
 
 /// One validation error.
@@ -43,6 +49,11 @@ impl fmt::Display for Problem {
         }
         write!(f, "{}: {}: {}", self.line, self.key, self.message)
     }
+}
+
+fn flag_listing(problems: &[Problem]) -> String {
+    let line = |problem: &Problem| format!("invalid option for {}: {}", problem.key, problem.message);
+    problems.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
 /// Formats one `FILE:LINE: KEY: MESSAGE` line per problem.

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -37,6 +37,7 @@ mod pools;
 mod pools_tests;
 mod portals;
 mod scrub;
+mod source;
 mod source_map;
 mod subsystems;
 #[cfg(test)]
@@ -50,12 +51,16 @@ pub use document::{LogFormat, LogLevel};
 pub use error::{ConfigError, Problem};
 pub use machine::Machine;
 pub use name::Name;
+pub use source::{ConfigArgs, ConfigSource, FlagSettings};
 
 /// The example that `--print-example-config` prints; it is a valid configuration.
 pub const EXAMPLE: &str = include_str!("../../../../ops/ashlard.example.toml");
 
 /// Default metrics address (loopback only).
 pub const METRICS_LISTEN: &str = "127.0.0.1:9420";
+
+/// Default IP address of the portal and of the cluster listener. Serving other machines is an explicit choice.
+const DEFAULT_IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Default state directory.
 pub const STATE_DIRECTORY: &str = "/var/lib/ashlar";

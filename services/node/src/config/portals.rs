@@ -8,7 +8,7 @@ use toml::Spanned;
 
 use super::document::PortalTable;
 use super::validation::Validator;
-use super::{DISCOVERY_PORT, PORT, PortalSettings};
+use super::{DEFAULT_IP, DISCOVERY_PORT, PORT, PortalSettings};
 
 /// Maximum number of portals per node. Each adds one discovery log entry per subsystem.
 const PORTALS_MAX: usize = 64;
@@ -44,9 +44,8 @@ pub(super) fn settings(
     tables: &[Spanned<PortalTable>],
 ) -> Vec<PortalSettings> {
     if tables.is_empty() {
-        validator.reject_file(
-            "no portal is configured; add at least one [[portal]] with listen = \"IP:PORT\", such as \"0.0.0.0:4420\"",
-        );
+        let listen = SocketAddr::new(DEFAULT_IP, PORT);
+        return vec![PortalSettings { listen, advertise: None, discovery_only: false }];
     }
     if let Some(table) = tables.get(PORTALS_MAX) {
         validator.reject(table.span(), format!("too many portals; the maximum is {PORTALS_MAX}"));

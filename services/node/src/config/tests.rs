@@ -220,15 +220,6 @@ fn type_error_reports_key_and_expected_type() {
 }
 
 #[test]
-fn requires_a_portal() {
-    assert_eq!(
-        error_message(""),
-        "a.toml:1: no portal is configured; add at least one [[portal]] with listen = \"IP:PORT\", such \
-         as \"0.0.0.0:4420\""
-    );
-}
-
-#[test]
 fn validates_cluster_table() {
     let cluster =
         |keys: &str| config(&format!("{PORTAL}[cluster]\n{keys}")).cluster.expect("cluster settings");

@@ -56,11 +56,6 @@ impl Validator<'_> {
         self.problems.push(self.source.problem(span, message));
     }
 
-    /// Records an error that applies to the whole file.
-    pub(super) fn reject_file(&mut self, message: impl Into<String>) {
-        self.problems.push(Problem { line: 1, key: String::new(), message: message.into() });
-    }
-
     /// Records an error if `listen` conflicts with a portal's address.
     pub(super) fn reject_portal_conflict(
         &mut self,

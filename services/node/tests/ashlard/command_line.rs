@@ -66,7 +66,7 @@ fn stdout_write_failure_is_an_error_not_a_panic() {
 #[test]
 fn unknown_arguments_are_refused() {
     assert_eq!(run(&["--colour"]).status.code(), Some(2));
-    assert_eq!(run(&[]).status.code(), Some(2));
+    assert_eq!(run(&["--config", "FILE", "--name", "a"]).status.code(), Some(2));
 }
 
 #[test]
