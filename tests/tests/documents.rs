@@ -71,8 +71,19 @@ fn operations_guide_runs_on_the_tutorial_cluster() {
 }
 
 #[test]
+fn single_node_guide_builds_a_mirror_in_four_commands() {
+    let blocks = shell_blocks("how-to/single-node.md");
+    let setup = blocks.iter().find(|block| block.contains("volume create")).expect("find setup block");
+    assert!(setup.starts_with("ashlard ") && setup.lines().count() == 4, "{setup}");
+    let (stdout, _) = run_script(&blocks.join("\n"));
+    for expected in ["/pool-1", "/pool-2", "2 of 2 replicas in sync", "\nverified", "resized", " removed ("] {
+        assert!(stdout.contains(expected), "{expected}:\n{stdout}");
+    }
+}
+
+#[test]
 fn guides_need_no_retry_loops_or_process_name_matching() {
-    for document in ["tutorial.md", "how-to/operations.md"] {
+    for document in ["tutorial.md", "how-to/operations.md", "how-to/single-node.md"] {
         let script = shell_blocks(document).join("\n");
         let banned =
             script.split_whitespace().find(|word| ["until", "while", "pkill", "pgrep"].contains(word));

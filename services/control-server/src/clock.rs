@@ -42,7 +42,7 @@ pub(crate) fn system_time_ms() -> u64 {
 
 /// Returns the cluster time in milliseconds since the Unix epoch. Steps of the system clock between samples do not
 /// affect it.
-pub(crate) fn now_ms() -> u64 {
+pub fn now_ms() -> u64 {
     let Some(ClockSample { sampled_at, time_ms, .. }) = *last_sample() else { return system_time_ms() };
     time_ms.saturating_add(u64::try_from(sampled_at.elapsed().as_millis()).unwrap_or(u64::MAX))
 }

@@ -38,7 +38,7 @@ impl fmt::Debug for Dialer {
 }
 
 /// Builds a gRPC endpoint for a member's address.
-pub(crate) fn endpoint(address: &str) -> Result<Endpoint, Error> {
+pub fn endpoint(address: &str) -> Result<Endpoint, Error> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
     Ok(endpoint
         .connect_timeout(PEER_TIMEOUT)

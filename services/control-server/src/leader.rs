@@ -33,22 +33,24 @@ use crate::raft_driver::{RaftError, RaftHandle};
 pub const MEMBER_HEADER: &str = "ashlar-member";
 
 /// How long a request waits for a leader. With a quorum, an election normally completes within 2 s.
-pub(crate) const LEADER_WAIT_MAX: Duration = Duration::from_secs(8);
+pub const LEADER_WAIT_MAX: Duration = Duration::from_secs(8);
 
 /// Delay before retrying a request to the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A handle to the local or remote leader.
-pub(crate) enum Leader {
+pub enum Leader {
+    /// This member is the leader.
     Local(Arc<RaftHandle>),
+    /// Another member, and a channel to it.
     Remote(MemberId, Channel),
 }
 
 /// A call in progress on the leader.
-pub(crate) type LeaderCall<T> = Pin<Box<dyn Future<Output = Result<T, Status>> + Send>>;
+pub type LeaderCall<T> = Pin<Box<dyn Future<Output = Result<T, Status>> + Send>>;
 
 /// Builds a retryable `NoLeader` status.
-pub(crate) fn no_leader(reason: impl Into<String>) -> Status {
+pub fn no_leader(reason: impl Into<String>) -> Status {
     Reason::NoLeader.status(reason)
 }
 
@@ -58,7 +60,7 @@ fn is_transient(status: &Status) -> bool {
 }
 
 /// Converts a Raft driver error to a gRPC status.
-pub(crate) fn raft_error_status(error: RaftError) -> Status {
+pub fn raft_error_status(error: RaftError) -> Status {
     let text = error.to_string();
     match error {
         RaftError::NotLeader { .. } | RaftError::Busy(_) | RaftError::OutcomeUnknown => no_leader(text),
@@ -80,7 +82,7 @@ pub(crate) fn peer_request<T>(member: Option<Identity>, message: T) -> Request<T
 }
 
 /// Proposes an entry on the local leader and waits until it is applied.
-pub(crate) async fn commit(raft: &RaftHandle, entry: Entry) -> Result<Result<Outcome, Rejection>, Status> {
+pub async fn commit(raft: &RaftHandle, entry: Entry) -> Result<Result<Outcome, Rejection>, Status> {
     let work = async { raft.propose(entry).await.map_err(raft_error_status) };
     let error = |result: &Result<_, Status>| result.as_ref().err().map(|status| status.message().to_owned());
     ashlar_telemetry::in_span("raft: commit and apply", SpanKind::Internal, work, error).await
@@ -119,7 +121,7 @@ impl ControlPlane {
     }
 
     /// Waits for a leader.
-    pub(crate) async fn leader(&self, deadline: Instant, is_forwarded: bool) -> Result<Leader, Status> {
+    pub async fn leader(&self, deadline: Instant, is_forwarded: bool) -> Result<Leader, Status> {
         let raft = self.member()?;
         let leader = raft.leader(deadline).await.map_err(raft_error_status)?;
         let leader = leader.ok_or_else(|| {
@@ -145,7 +147,7 @@ impl ControlPlane {
     }
 
     /// Runs an idempotent call on the leader, retrying across leader changes.
-    pub(crate) async fn call_leader<T>(
+    pub async fn call_leader<T>(
         &self,
         is_forwarded: bool,
         work: impl Fn(Leader) -> LeaderCall<T> + Send + Sync,
@@ -236,7 +238,7 @@ impl ControlPlane {
     }
 
     /// Subscribes to the local state's revision.
-    pub(crate) fn revisions(&self) -> Result<watch::Receiver<u64>, Status> {
+    pub fn revisions(&self) -> Result<watch::Receiver<u64>, Status> {
         Ok(self.member()?.revisions())
     }
 
@@ -261,7 +263,7 @@ impl ControlPlane {
     }
 
     /// Returns the Raft handle, or a status that explains why there is no running member.
-    pub(crate) fn member(&self) -> Result<Arc<RaftHandle>, Status> {
+    pub fn member(&self) -> Result<Arc<RaftHandle>, Status> {
         self.raft().map_err(|error| {
             let reason = match error {
                 MemberUnavailable::Unjoined | MemberUnavailable::Failed(_) => Reason::NotInCluster,

@@ -1,4 +1,4 @@
-//! The control plane runtime: the Raft driver, peer transport and cluster API handlers (design §8).
+//! The control plane runtime: the Raft driver, peer transport and PKI (design §8).
 //!
 //! `ashlar-control` contains the sans-I/O logic; this crate adds clocks, threads, files and sockets. The caller
 //! supplies the storage backend ([`Settings::open`]).
@@ -14,39 +14,41 @@
 //! | `clock` | cluster time |
 //! | [`volumes`] | volume operations |
 //! | [`devices`], `operations` | device drain and drain progress |
-//! | [`api`] | gRPC handlers |
+//! | `nodes`, `probe` | status of nodes and members |
+//! | `upgrade` | feature level checks and upgrade finalization |
 //! | `pki` | cluster CA and node certificates |
-//! | [`auth`], [`roles`] | authentication and authorization |
+//! | [`auth`] | TLS authentication |
 //! | [`listener`] | connection limits and protocol detection |
 //! | [`data_links`] | handshake for connections between data cores |
 //! | `dialer`, `channels` | outgoing gRPC connections |
 //! | `peers`, `wire` | Raft message transport and encoding |
 //! | [`metrics`] | Raft metrics |
 
-pub mod api;
 pub mod auth;
+pub mod clock;
 pub mod data_links;
 pub mod devices;
+pub mod dialer;
+pub mod leader;
 pub mod listener;
 pub mod metrics;
+pub mod pki;
 pub mod plane;
+pub mod raft_driver;
 pub mod recovery;
-pub mod roles;
+pub mod split_brain;
 pub mod volumes;
+pub mod wire;
 
 mod address;
 mod channels;
-mod clock;
-mod dialer;
-mod leader;
 mod member_record;
+mod nodes;
 mod operations;
 mod peers;
-mod pki;
-mod raft_driver;
+mod probe;
 mod rollback_guard;
-mod split_brain;
-mod wire;
+mod upgrade;
 
 pub use dialer::connect_to_join;
 pub use leader::MEMBER_HEADER;

@@ -12,9 +12,19 @@ use ashlar_control::state::{Changes, Row};
 use ashlar_io::latency::Histogram;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::api::tolerated_failures;
 use crate::plane::{ControlPlane, DynStorage, MemberUnavailable};
 use crate::raft_driver::LocalMember;
+
+/// Returns how many more voters can fail without losing quorum. Returns 0 unless this member is the leader.
+pub fn tolerated_failures(member: &LocalMember) -> u32 {
+    let (voters, followers) = (member.voters(), member.followers());
+    if member.status().role != Role::Leader {
+        return 0;
+    }
+    let is_reachable = |id: &&MemberId| followers.get(id).is_none_or(|follower| follower.is_reachable);
+    let spare = voters.iter().filter(is_reachable).count().saturating_sub(voters.len() / 2 + 1);
+    u32::try_from(spare).unwrap_or(u32::MAX)
+}
 
 /// A thread-safe latency histogram.
 #[derive(Debug, Default)]

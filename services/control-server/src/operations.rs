@@ -10,8 +10,8 @@ use ashlar_control::state::{Device, State};
 use ashlar_proto::v1::{Drain, Operation, OperationType};
 use tonic::Status;
 
-use crate::api::drain_progress;
 use crate::clock::now_ms;
+use crate::nodes::drain_progress;
 use crate::plane::ControlPlane;
 
 impl ControlPlane {

@@ -56,17 +56,20 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Failure to generate, parse or load a certificate.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PkiError {
+pub enum PkiError {
+    /// A key or certificate could not be generated.
     #[error(transparent)]
     Generate(#[from] rcgen::Error),
+    /// The PEM data is malformed.
     #[error(transparent)]
     Parse(#[from] pem::Error),
+    /// The TLS library rejected a key or certificate.
     #[error(transparent)]
     Tls(#[from] TlsError),
 }
 
 /// Returns the hex-encoded BLAKE3 hash of a certificate or secret.
-pub(crate) fn fingerprint(data: &[u8]) -> String {
+pub fn fingerprint(data: &[u8]) -> String {
     blake3::hash(data).to_hex().to_string()
 }
 
@@ -95,7 +98,7 @@ fn ca_fingerprint(ca: &CertificateAuthority) -> Result<String, PkiError> {
 }
 
 /// Generates a join secret. It ends with the CA fingerprint, which lets the joining node authenticate the cluster.
-pub(crate) fn generate_join_secret(ca: &CertificateAuthority) -> Result<String, PkiError> {
+pub fn generate_join_secret(ca: &CertificateAuthority) -> Result<String, PkiError> {
     Ok(format!("{}{}.{}", Uuid::new_v4().simple(), Uuid::new_v4().simple(), ca_fingerprint(ca)?))
 }
 

@@ -316,7 +316,7 @@ impl ControlPlane {
     }
 
     /// Returns this node's advertised peer address.
-    pub(crate) fn address(&self) -> &str {
+    pub fn address(&self) -> &str {
         &self.settings.address
     }
 

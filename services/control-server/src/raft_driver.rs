@@ -29,7 +29,7 @@ use crate::rollback_guard::RollbackGuard;
 const QUEUE_MAX: usize = 256;
 
 /// A member with type-erased storage.
-pub(crate) type LocalMember = Member<DynStorage>;
+pub type LocalMember = Member<DynStorage>;
 
 /// A read callback. Receives `None` if a linearizable read timed out.
 type ReadCallback = Box<dyn FnOnce(Option<&LocalMember>) + Send>;
@@ -85,7 +85,7 @@ pub(crate) enum ExitReason {
 }
 
 /// A handle for sending requests to the driver thread.
-pub(crate) struct RaftHandle {
+pub struct RaftHandle {
     requests: SyncSender<DriverRequest>,
     raft_status: watch::Receiver<RaftStatus>,
     revision: watch::Receiver<u64>,
@@ -195,7 +195,7 @@ impl RaftHandle {
     }
 
     /// Queues a peer message. If the queue is full, the message is dropped and the peer retransmits.
-    pub(crate) fn receive(&self, envelope: Envelope) {
+    pub fn receive(&self, envelope: Envelope) {
         let _ = self.submit(DriverRequest::Message(envelope));
     }
 
@@ -210,7 +210,7 @@ impl RaftHandle {
     }
 
     /// Returns a reachable voter to transfer leadership to, if this member is the leader.
-    pub(crate) async fn transfer_candidate(&self) -> Result<Option<MemberId>, RaftError> {
+    pub async fn transfer_candidate(&self) -> Result<Option<MemberId>, RaftError> {
         let next = self.read_local(|member| {
             let (voters, local) = (member.voters(), member.identity().id);
             let reachable = member.followers().into_iter().filter(|(_, follower)| follower.is_reachable);
@@ -220,7 +220,7 @@ impl RaftHandle {
     }
 
     /// Requests a leadership transfer.
-    pub(crate) fn transfer_leadership(&self, to: MemberId) {
+    pub fn transfer_leadership(&self, to: MemberId) {
         // Best effort: callers poll the status and retry.
         let _ = self.submit(DriverRequest::TransferLeadership(to));
     }
@@ -231,7 +231,7 @@ impl RaftHandle {
     }
 
     /// Waits for a leader. Returns `None` if the deadline passes.
-    pub(crate) async fn leader(&self, deadline: tokio::time::Instant) -> Result<Option<MemberId>, RaftError> {
+    pub async fn leader(&self, deadline: tokio::time::Instant) -> Result<Option<MemberId>, RaftError> {
         let mut raft_status = self.raft_status.clone();
         let known = async {
             let raft_status = raft_status.wait_for(|raft_status| raft_status.leader.is_some()).await;
@@ -253,7 +253,7 @@ impl RaftHandle {
     }
 
     /// Proposes an entry and waits for its result.
-    pub(crate) async fn propose(&self, entry: Entry) -> Result<Result<Outcome, Rejection>, RaftError> {
+    pub async fn propose(&self, entry: Entry) -> Result<Result<Outcome, Rejection>, RaftError> {
         // Refresh the timestamp: the caller's may be old or from an unsynchronized clock (CONTROL C8).
         let entry = Entry { now_ms: now_ms(), ..entry };
         let (reply, response) = oneshot::channel();
@@ -268,7 +268,7 @@ impl RaftHandle {
     }
 
     /// Commits a membership change and returns the IDs of added members.
-    pub(crate) async fn change(&self, change: MemberChange) -> Result<Vec<MemberId>, RaftError> {
+    pub async fn change(&self, change: MemberChange) -> Result<Vec<MemberId>, RaftError> {
         let (reply, response) = oneshot::channel();
         self.submit(DriverRequest::ChangeMembers(change, reply))?;
         match response.await.unwrap_or(Err(RaftError::Stopped))? {
@@ -297,7 +297,7 @@ impl RaftHandle {
     }
 
     /// Reads the local member, whose state may be stale.
-    pub(crate) async fn read_local<T: Send + 'static>(
+    pub async fn read_local<T: Send + 'static>(
         &self,
         query: impl FnOnce(&LocalMember) -> T + Send + 'static,
     ) -> Result<T, RaftError> {

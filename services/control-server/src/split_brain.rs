@@ -16,7 +16,7 @@ use crate::leader::peer_request;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the first address that accepts a TCP connection.
-pub(crate) async fn first_reachable(addresses: Vec<String>) -> Option<String> {
+pub async fn first_reachable(addresses: Vec<String>) -> Option<String> {
     for address in addresses {
         let connecting = tokio::net::TcpStream::connect(&address);
         if let Ok(Ok(_)) = tokio::time::timeout(PROBE_TIMEOUT, connecting).await {

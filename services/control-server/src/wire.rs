@@ -49,7 +49,7 @@ pub(crate) fn encode(envelope: Envelope) -> wire::DeliverRequest {
 }
 
 /// Converts a received message. Returns `None` if a field is missing or malformed.
-pub(crate) fn decode(request: wire::DeliverRequest) -> Option<Envelope> {
+pub fn decode(request: wire::DeliverRequest) -> Option<Envelope> {
     let body = match request.body? {
         wire::deliver_request::Body::Raft(bytes) => Body::Raft(bytes),
         wire::deliver_request::Body::ChunkRequest(wire::ChunkRequest { position, chunk }) => {

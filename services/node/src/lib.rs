@@ -3,7 +3,6 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`api`] | management API handlers |
 //! | [`cluster`] | starts the storage engine, the control plane member and the agent |
 //! | [`config`] | configuration parsing and validation |
 //! | [`config_apply`] | applies a configuration to the NVMe-oF target |
@@ -22,7 +21,6 @@
 //! | [`storage`], [`volume_backend`] | namespace backends |
 //! | [`traces`] | OpenTelemetry trace export |
 
-pub mod api;
 pub mod cluster;
 pub mod config;
 pub mod config_apply;

@@ -5,13 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
+use ashlar_api::RequestMetrics;
 use ashlar_reactor::{Cores, CoresConfig, Error as ReactorError};
 use ashlar_target::Target;
 use ashlar_target::inventory::Portal;
 use ashlar_target::target::ChangeError;
 use ashlar_volume::MissingDevices;
 
-use crate::api::RequestMetrics;
 use crate::cluster::discovery::PORT_IDS;
 use crate::cluster::{Cluster, ClusterError};
 use crate::config::{Config, ConfigError, ConfigSource, PortalSettings};

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_agent::AgentHandle;
+use ashlar_api::RequestMetrics;
 use ashlar_control_server::ControlPlane;
 use ashlar_reactor::{CoreId, CoresHandle, Instant};
 use ashlar_target::Target;
 use ashlar_volume::status::{DeviceStatus, VolumeStatus};
 use parking_lot::Mutex;
 
-use crate::api::RequestMetrics;
 use crate::cluster::status::{ClusterStatus, cluster_status};
 use crate::config_apply::Outcome;
 use crate::metrics::server::Source;

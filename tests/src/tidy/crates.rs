@@ -23,8 +23,26 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-control-store", &["ashlar-control"]),
     ("ashlar-control-server", &["ashlar-control", "ashlar-io", "ashlar-proto", "ashlar-telemetry"]),
     (
+        "ashlar-api",
+        &[
+            "ashlar-agent",
+            "ashlar-control",
+            "ashlar-control-server",
+            "ashlar-io",
+            "ashlar-nvme",
+            "ashlar-proto",
+            "ashlar-reactor",
+            "ashlar-replication",
+            "ashlar-store",
+            "ashlar-target",
+            "ashlar-telemetry",
+            "ashlar-volume",
+        ],
+    ),
+    (
         "ashlar-node",
         &[
+            "ashlar-api",
             "ashlar-nvme",
             "ashlar-proto",
             "ashlar-io",

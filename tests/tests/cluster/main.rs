@@ -3,6 +3,7 @@
 mod addresses;
 mod administration;
 mod cli_checks;
+mod device_add;
 mod encryption;
 mod fixture;
 mod linux_failover;

@@ -38,7 +38,7 @@ pub(crate) enum DeviceCommand {
     List(ListArgs),
     /// Show a device
     Show(online::ShowArgs),
-    /// Add a formatted device to a pool of a running node
+    /// Add devices to a running node, formatting blank ones
     Add(online::AddArgs),
     /// Drain a device and remove it from its pool, or remove a missing device
     Remove(online::RemoveArgs),
@@ -54,7 +54,7 @@ pub(crate) fn run(command: &DeviceCommand, format: Format) -> Outcome {
         DeviceCommand::Check(args) => check::run(args, format),
         DeviceCommand::List(args) => online::list(args, format),
         DeviceCommand::Show(args) => online::show(args, format),
-        DeviceCommand::Add(args) => online::add(args),
+        DeviceCommand::Add(args) => online::add(args, format),
         DeviceCommand::Remove(args) => online::remove(args),
         DeviceCommand::Replace(args) => online::replace(args),
     }

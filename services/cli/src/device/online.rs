@@ -2,18 +2,21 @@
 
 use std::path::{Path, PathBuf};
 
+use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::{
     AddDeviceRequest, Device, DeviceHealth, ListDevicesRequest, ListDevicesResponse, RemoveDeviceRequest,
 };
 use clap::Args;
 use comfy_table::Table;
+use tonic::Status;
 
 use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
 use crate::operation;
 use crate::output::{self, Column, Format, render_table, table};
 use crate::units::format_bytes;
+use crate::wait::WaitArgs;
 use crate::watch::{ListArgs, WatchArgs};
 
 /// Options of `ashlar device show`.
@@ -30,13 +33,40 @@ pub(crate) struct ShowArgs {
 /// Options of `ashlar device add`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct AddArgs {
-    /// Path of a device formatted with `ashlar device format`
-    path: PathBuf,
-    /// Pool to add the device to
+    /// Block devices or files on the node. Blank ones are formatted
+    #[arg(required = true, value_name = "PATH")]
+    paths: Vec<PathBuf>,
+    /// Pool to add the devices to, created if needed. By default each device gets its own, so that they can mirror
     #[arg(long)]
-    pool: String,
+    pool: Option<String>,
     #[command(flatten)]
-    node: ApiArgs,
+    formatting: FormattingArgs,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Options for formatting a device that is being added.
+#[derive(Debug, Clone, Copy, Args)]
+struct FormattingArgs {
+    /// Format a new device even if it is not blank, destroying its contents
+    #[arg(long)]
+    force: bool,
+    /// Accept a device without power-fail atomic 4 KiB writes. Every block is then written twice
+    #[arg(long)]
+    non_atomic_writes: bool,
+}
+
+impl FormattingArgs {
+    fn request(self, action: &str, path: &Path, pool: &str) -> Outcome<AddDeviceRequest> {
+        let Self { force, non_atomic_writes } = self;
+        let path = std::path::absolute(path).map_err(|error| Failure::file(action, &error))?;
+        Ok(AddDeviceRequest {
+            path: path.display().to_string(),
+            pool: pool.to_owned(),
+            force,
+            non_atomic_writes,
+        })
+    }
 }
 
 /// Options of `ashlar device replace`.
@@ -44,8 +74,10 @@ pub(crate) struct AddArgs {
 pub(crate) struct ReplaceArgs {
     /// UUID of the device to replace
     old: String,
-    /// Path of the new device, formatted with `ashlar device format`
+    /// Path of the new device. A blank one is formatted
     new: PathBuf,
+    #[command(flatten)]
+    formatting: FormattingArgs,
     /// Return without waiting for the old device to drain
     #[arg(long)]
     no_wait: bool,
@@ -102,28 +134,32 @@ pub(super) fn show(args: &ShowArgs, format: Format) -> Outcome {
     })
 }
 
-/// Runs `ashlar device add`.
-pub(super) fn add(args: &AddArgs) -> Outcome {
-    let device = add_to_pool(&args.path, &args.pool, &args.node)?;
-    let action = format!("adding device {}", args.path.display());
-    output::print_updated(&action, "ashlar.v1.Device", &device, &added_message(&device))
+/// Runs `ashlar device add`. Stops at the first failure; devices that were added stay in their pools.
+pub(super) fn add(args: &AddArgs, format: Format) -> Outcome {
+    let mut added = ListDevicesResponse::default();
+    for path in &args.paths {
+        let action = format!("adding device {}", path.display());
+        let request = args.formatting.request(&action, path, args.pool.as_deref().unwrap_or_default())?;
+        let device = args.wait.start().call(&action, async |channel| add_device(channel, request).await)?;
+        if format == Format::Table {
+            output::print_success(&added_message(&device))?;
+        }
+        added.devices.push(device);
+    }
+    match format {
+        Format::Table => Ok(()),
+        Format::Structured => {
+            output::print_message("adding devices", "ashlar.v1.ListDevicesResponse", &added)
+        }
+    }
 }
 
 fn added_message(device: &Device) -> String {
     format!("device {} added to pool {}", device.uid, device.pool)
 }
 
-fn add_to_pool(path: &Path, pool: &str, node: &ApiArgs) -> Outcome<Device> {
-    let action = format!("adding device {}", path.display());
-    let absolute = std::path::absolute(path).map_err(|error| Failure::file(&action, &error))?;
-    let request = AddDeviceRequest {
-        path: absolute.display().to_string(),
-        pool: pool.to_owned(),
-        ..Default::default()
-    };
-    let response =
-        node.call(&action, async |channel| DeviceServiceClient::new(channel).add_device(request).await)?;
-    Ok(response.into_inner().device.unwrap_or_default())
+async fn add_device(channel: Channel, request: AddDeviceRequest) -> Result<Device, Status> {
+    Ok(DeviceServiceClient::new(channel).add_device(request).await?.into_inner().device.unwrap_or_default())
 }
 
 /// Runs `ashlar device remove`.
@@ -140,7 +176,9 @@ pub(super) fn replace(args: &ReplaceArgs) -> Outcome {
         Failure::new(Exit::NotFound, &action, "device not found on this node")
             .hint("find its node with `ashlar device list` and run the command there")
     })?;
-    let new = add_to_pool(&args.new, &old.pool, &args.node)?;
+    let action = format!("adding device {}", args.new.display());
+    let request = args.formatting.request(&action, &args.new, &old.pool)?;
+    let new = args.node.call(&action, async |channel| add_device(channel, request).await)?;
     if let Err(failure) = begin_removal(&args.old, &args.node) {
         let was_in_pool = local.iter().any(|device| device.uid == new.uid);
         // Do not roll back if the response was lost: the removal may have started.

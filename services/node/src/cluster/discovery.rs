@@ -2,12 +2,12 @@
 //!
 //! Every node has a local copy of the cluster state (decision 11), so discovery works without a Raft leader.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::ids::{MemberId, NodeId};
+use ashlar_api::exporters;
+use ashlar_control::ids::MemberId;
 use ashlar_control::state::{Node, Revision, State, Volume};
 use ashlar_control_server::ControlPlane;
 use ashlar_control_server::volumes::subsystem;
@@ -101,12 +101,6 @@ fn remote_export(state: &State, volume: &Volume, local: MemberId) -> RemoteSubsy
     let others = exporters(state, volume).into_iter().filter_map(|id| state.nodes.get(&id));
     let portals = others.filter(|node| node.member != local).flat_map(portals).collect();
     RemoteSubsystem { hosts: host_access(&volume.hosts), portals }
-}
-
-/// Returns the nodes that export a volume: its replica nodes and its primary.
-pub(crate) fn exporters(state: &State, volume: &Volume) -> BTreeSet<NodeId> {
-    let replica_nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool));
-    replica_nodes.chain(volume.primary.map(|primary| primary.node)).collect()
 }
 
 /// Returns a node's portal addresses with the same PORTIDs that the node assigns itself.

@@ -6,12 +6,10 @@
 //! | `status` | cluster-wide summary for metrics |
 //! | `discovery` | discovery log entries for other nodes' portals |
 //! | `exports` | NVMe subsystems and ANA state of cluster volumes |
-//! | `replica_service` | gRPC service called by other nodes |
 
 pub(crate) mod discovery;
 mod environment;
 mod exports;
-mod replica_service;
 pub mod status;
 
 use std::collections::BTreeMap;
@@ -23,15 +21,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_agent::{Agent, AgentHandle, NodeInfo};
+use ashlar_api::{Api, Listeners, RequestMetrics};
 use ashlar_control::raft::StorageFailure;
-use ashlar_control_server::api::RequestOrigin;
 use ashlar_control_server::auth::{TlsRoutes, accept_tls};
 use ashlar_control_server::data_links::Link;
 use ashlar_control_server::listener::{Acceptor, accept_loop};
-use ashlar_control_server::{ControlPlane, DynStorage, Settings, api};
+use ashlar_control_server::{ControlPlane, DynStorage, Settings};
 use ashlar_control_store::RocksStorage;
-use ashlar_proto::control::v1::replica_service_server::ReplicaServiceServer;
-use ashlar_proto::v1::device_service_server::DeviceServiceServer;
 use ashlar_reactor::world::{AnyDevice, MemoryDisk};
 use ashlar_reactor::{CoreId, CoresHandle};
 use ashlar_target::Target;
@@ -41,8 +37,6 @@ use tokio::sync::mpsc;
 
 use self::environment::NodeEnvironment;
 use self::exports::Exports;
-use self::replica_service::ReplicaApi;
-use crate::api::{DeviceApi, RequestMetrics, with_member_auth};
 use crate::config::{ClusterSettings, Config, DeviceSource, Name};
 use crate::platform::{NodePlatform, PeerConnector, accept_link, current_core, devices};
 use crate::state_directory::{DirectoryError, StateDirectory};
@@ -173,35 +167,22 @@ impl Cluster {
         let exports = Exports { target: target.clone(), exported: Default::default() };
         let agent = Agent::start(engine, NodeEnvironment { plane: Arc::clone(&plane), exports });
         let cluster = Self { plane, handle: AgentHandle::new(&agent), listen_address, agent };
-        let socket = crate::api::listen(&config.state_directory)
+        let socket = ashlar_api::listen(&config.state_directory)
             .map_err(|error| ClusterError::Socket(config.state_directory.clone(), error))?;
         let (links, incoming_links) = mpsc::channel(LINK_BACKLOG);
         let (tls, incoming_tls) = mpsc::channel(CLIENT_BACKLOG);
         let (members, incoming_members) = mpsc::channel(1);
         let (clients, incoming_clients) = mpsc::channel(CLIENT_BACKLOG);
-        let (plane, agent) = (|| Arc::clone(&cluster.plane), || cluster.handle.clone());
-        let mut routes = api::peer_routes(&cluster.plane);
-        routes.add_service(DeviceServiceServer::new(DeviceApi {
-            plane: plane(),
-            agent: agent(),
-            origin: RequestOrigin::Network,
-        }));
-        routes.add_service(ReplicaServiceServer::new(ReplicaApi {
-            plane: plane(),
-            agent: agent(),
-            target: target.clone(),
-        }));
-        tokio::spawn(accept_tls(plane(), incoming_tls, TlsRoutes { members, clients, links: links.clone() }));
-        tokio::spawn(accept_loop(listener, Acceptor { links, link_security: settings.data, tls }));
-        tokio::spawn(route_links(cores, incoming_links));
-        tokio::spawn(api::serve(with_member_auth(routes.routes()), incoming_members));
-        tokio::spawn(crate::api::serve(
-            (socket, incoming_clients),
-            request_metrics,
-            plane(),
-            agent(),
-            target.clone(),
+        tokio::spawn(accept_tls(
+            Arc::clone(&cluster.plane),
+            incoming_tls,
+            TlsRoutes { members, clients, links: links.clone() },
         ));
+        tokio::spawn(accept_loop(listener, Acceptor { links, link_security: settings.data, tls }));
+        tokio::spawn(route_links(cores.clone(), incoming_links));
+        let api = Api::new(Arc::clone(&cluster.plane), cluster.handle.clone(), target.clone(), cores);
+        let listeners = Listeners { socket, clients: incoming_clients, members: incoming_members };
+        ashlar_api::serve(api, listeners, request_metrics);
         Ok(cluster)
     }
 

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use ashlar_api::check_topology;
 use ashlar_control_server::data_links::LinkSecurity;
 use toml::{Spanned, Value};
 
-use super::document::{ClusterTable, PortalTable};
+use super::document::{ClusterTable, Document};
 use super::portals::address;
 use super::validation::Validator;
 use super::{CLUSTER_PORT, ClusterSettings, DEFAULT_IP, Name};
@@ -14,31 +15,10 @@ use super::{CLUSTER_PORT, ClusterSettings, DEFAULT_IP, Name};
 /// Maximum address length: a DNS name plus a port.
 const ADDRESS_BYTES_MAX: usize = 253 + 6;
 
-/// Maximum number of topology labels, and maximum length of a key or value in bytes.
-const TOPOLOGY_MAX: usize = 64;
-
-/// Validates one topology label out of `count`.
-///
-/// # Errors
-/// Returns a message that describes the limits.
-pub(crate) fn check_topology(count: usize, pair: [&String; 2]) -> Result<(), String> {
-    let is_valid =
-        |text: &String| (1..=TOPOLOGY_MAX).contains(&text.len()) && !text.chars().any(char::is_control);
-    match count <= TOPOLOGY_MAX && pair.into_iter().all(is_valid) {
-        true => Ok(()),
-        false => Err(format!(
-            "expected at most {TOPOLOGY_MAX} labels, with keys and values of 1 to {TOPOLOGY_MAX} bytes \
-             and no control characters"
-        )),
-    }
-}
-
-pub(super) fn settings(
-    validator: &mut Validator<'_>,
-    table: Option<&Spanned<ClusterTable>>,
-    portals: &[Spanned<PortalTable>],
-) -> Option<ClusterSettings> {
-    let table = table?.get_ref();
+/// Returns `None` if the file has neither `[cluster]` nor `[[pool]]`, and so serves only static namespaces.
+pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Option<ClusterSettings> {
+    let defaults = (!document.pool.is_empty()).then(ClusterTable::default);
+    let table = document.cluster.as_ref().map(Spanned::get_ref).or(defaults.as_ref())?;
     let (span, listen) = match &table.listen {
         Some(text) => (text.span(), address(text.get_ref(), Some(CLUSTER_PORT))),
         None => (0..0, Ok(SocketAddr::new(DEFAULT_IP, CLUSTER_PORT))),
@@ -50,7 +30,7 @@ pub(super) fn settings(
         .and_then(|value| insecure(validator, value))
         .unwrap_or(LinkSecurity::Encrypted);
     if let Some(listen) = listen {
-        validator.reject_portal_conflict(span.clone(), listen, portals, "cluster traffic");
+        validator.reject_portal_conflict(span.clone(), listen, &document.portal, "cluster traffic");
     }
     let advertise = table.advertise.as_ref().and_then(|text| advertised(validator, text));
     let is_wildcard = listen.is_some_and(|listen| listen.ip().is_unspecified());

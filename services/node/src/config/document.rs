@@ -175,7 +175,7 @@ pub(super) struct RebuildTable {
     pub(super) after_min: Option<Spanned<i64>>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct ClusterTable {
     pub(super) listen: Option<Spanned<String>>,

@@ -31,7 +31,6 @@ mod document;
 mod error;
 pub mod identity;
 pub mod machine;
-mod name;
 mod pools;
 #[cfg(test)]
 mod pools_tests;
@@ -45,12 +44,11 @@ mod tests;
 mod traces;
 mod validation;
 
+pub use ashlar_api::Name;
 pub use ashlar_volume::ScrubSettings;
-pub(crate) use cluster::check_topology;
 pub use document::{LogFormat, LogLevel};
 pub use error::{ConfigError, Problem};
 pub use machine::Machine;
-pub use name::Name;
 pub use source::{ConfigArgs, ConfigSource, FlagSettings};
 
 /// The example that `--print-example-config` prints; it is a valid configuration.

@@ -30,7 +30,7 @@ pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Prob
         portals: portals::settings(&mut validator, &document.portal),
         subsystems: subsystems::settings(&mut validator, &document.subsystem),
         state_directory: pools::state_directory(&mut validator, &document.state),
-        cluster: cluster::settings(&mut validator, document.cluster.as_ref(), &document.portal),
+        cluster: cluster::settings(&mut validator, &document),
         pools,
         classes: pools::classes(&mut validator, &document.pool),
         scrub: scrub::settings(&mut validator, &document.scrub),

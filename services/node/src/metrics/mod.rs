@@ -20,6 +20,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use ashlar_api::RequestCounts;
 use ashlar_control_server::metrics::MemberMetrics;
 use ashlar_reactor::CoreCounters;
 use ashlar_reactor::stages::Stages;
@@ -45,7 +46,6 @@ mod volumes;
 pub use exemplars::Exemplar;
 pub use node::{LastReload, NodeCounts};
 
-use crate::api::RequestCounts;
 use crate::cluster::status::ClusterStatus;
 
 /// Prefix of every metric.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use ashlar_api::RequestCounts;
 use ashlar_nvme::Status;
 use ashlar_target::target::Metrics;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -10,7 +11,6 @@ use prometheus_client::metrics::MetricType;
 
 use super::encoding::{Descriptor, Labels, counter, counters, gauge};
 use super::latency;
-use crate::api::RequestCounts;
 
 const START: Descriptor = Descriptor::seconds("start_time", "Unix time at which the node started.");
 const RELOADS: Descriptor = Descriptor::count("config_reloads", "Configuration reloads, by result.");

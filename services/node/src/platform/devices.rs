@@ -5,19 +5,14 @@ use std::fs;
 use std::io::{self, Read as _};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use ashlar_io::BLOCK_BYTES;
-use ashlar_reactor::world::{AnyDevice, ClaimError, FileDevice, ReactorWorld};
-use ashlar_reactor::{CoreId, CoresHandle};
-use ashlar_store::device::{ExistingData, FormatOptions, TornBlocks, format};
-use ashlar_store::format::{DeviceId, Label, Superblock};
-use uuid::Uuid;
+use ashlar_reactor::CoresHandle;
+use ashlar_reactor::world::{AnyDevice, ClaimError, FileDevice};
+use ashlar_store::device::{ExistingData, TornBlocks};
+use ashlar_store::format::Superblock;
 
 use crate::config::{DeviceSource, Name};
-
-/// Number of lanes of devices that `ashlard` creates itself (design §6).
-const LANES: u32 = 4;
 
 pub(crate) fn lock(path: &Path) -> io::Result<AnyDevice> {
     FileDevice::claim(path).map(AnyDevice::File).map_err(|error| match error {
@@ -36,21 +31,9 @@ pub(super) fn current_bytes(device: &AnyDevice) -> io::Result<u64> {
 
 /// Formats a blank device. The first node that opens it claims it.
 pub(crate) async fn format_unowned(cores: &CoresHandle, device: AnyDevice) -> io::Result<Superblock> {
-    let options = FormatOptions {
-        device: DeviceId(Uuid::new_v4()),
-        cluster: None,
-        node: Uuid::nil(),
-        pool: Uuid::nil(),
-        lanes: LANES,
-        label: Label::default(),
-        formatted_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
-        torn: TornBlocks::Refuse,
-        existing: ExistingData::Refuse,
-    };
-    let formatted = cores.run_on(CoreId(0), move || async move {
-        format(&ReactorWorld, &device.open()?, &options).await.map_err(io::Error::other)
-    });
-    formatted.await.map_err(io::Error::other)?
+    ashlar_api::format_unowned(cores, device, ExistingData::Refuse, TornBlocks::Refuse)
+        .await
+        .map_err(io::Error::other)
 }
 
 /// Checks the configured device paths without locking them, for `ashlard --check`. Returns one message per problem.

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_api::RequestCounts;
 use ashlar_control::ids::{MemberId, NodeId, PoolId};
 use ashlar_control::raft::SnapshotCounts;
 use ashlar_control::state::Pool;
 use ashlar_control_server::metrics::{MemberMetrics, RaftMetrics};
 use ashlar_io::DiskOperation;
-use ashlar_node::api::RequestCounts;
 use ashlar_node::cluster::status::{ClusterStatus, NodeCount};
 use ashlar_node::metrics::{CoreSnapshot, LastReload, NodeCounts, Snapshot};
 use ashlar_nvme::Status;

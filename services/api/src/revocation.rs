@@ -11,7 +11,7 @@ use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
 use ashlar_proto::reason::Reason;
 use tonic::Status;
 
-use super::Api;
+use crate::context::Api;
 
 /// Timeout for confirming a revocation; the caller can retry. Longer than a takeover and shorter than the CLI's request
 /// timeout.
@@ -26,7 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Api {
     /// Waits until the volume's primary confirms that `host` is disconnected and has no writes in flight.
-    pub(super) async fn wait_for_revocation(&self, volume: VolumeId, host: &str) -> Result<(), Status> {
+    pub(crate) async fn wait_for_revocation(&self, volume: VolumeId, host: &str) -> Result<(), Status> {
         let mut reason = "the volume has no primary".to_owned();
         let confirmed = async {
             while let Some(pending_reason) = self.pending_reason(volume, host).await? {
@@ -45,7 +45,7 @@ impl Api {
 
     /// Waits for the revocation of all hosts that are no longer allowed. `allowed_any_host` is the setting before the
     /// update.
-    pub(super) async fn wait_for_all_revocations(
+    pub(crate) async fn wait_for_all_revocations(
         &self,
         id: VolumeId,
         allowed_any_host: bool,

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use ashlar_control_server::auth::WatchPermit;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::operation_service_server::OperationService;
 use ashlar_proto::v1::{
@@ -13,7 +12,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::{Api, resource_id};
+use crate::authorization::WatchPermit;
+use crate::context::Api;
+use crate::convert::resource_id;
 
 /// Maximum page size, which keeps a response below the 4 MiB gRPC message limit.
 const PAGE_MAX: usize = 1000;
@@ -71,33 +72,32 @@ fn page(mut all: Vec<Operation>, request: &ListOperationsRequest) -> ListOperati
     ListOperationsResponse { operations: all, next_page_token }
 }
 
-/// Implementation of `OperationService`.
-#[derive(Debug, Clone)]
-pub(super) struct OperationApi(pub(super) Api);
-
-impl OperationApi {
+impl Api {
     /// Returns all operations, sorted by name.
-    async fn list(&self) -> Result<Vec<Operation>, Status> {
-        let api = &self.0;
-        if api.plane.is_unjoined() {
+    async fn current_operations(&self) -> Result<Vec<Operation>, Status> {
+        if self.plane.is_unjoined() {
             return Ok(Vec::new());
         }
         let (mut all, mut degraded) =
-            (api.plane.drain_operations().await?, api.list_cluster_volumes().await?);
+            (self.plane.drain_operations().await?, self.list_cluster_volumes().await?);
         degraded.retain(has_out_of_sync_replicas);
-        api.add_live_status(&mut degraded).await;
+        self.add_live_status(&mut degraded).await;
         all.extend(degraded.iter().filter_map(sync_operation));
         all.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(all)
     }
 
     /// Streams operations until the client disconnects or an error occurs.
-    async fn watch(self, permit: WatchPermit, sender: mpsc::Sender<Result<WatchOperationsResponse, Status>>) {
+    async fn stream_operations(
+        self,
+        permit: WatchPermit,
+        sender: mpsc::Sender<Result<WatchOperationsResponse, Status>>,
+    ) {
         let (mut previous, mut idle_polls) = (None, 0);
         while !sender.is_closed() {
-            let authorized = permit.check(&self.0.plane).await;
+            let authorized = permit.check(&self.plane).await;
             let current = match authorized {
-                Ok(()) => self.list().await,
+                Ok(()) => self.current_operations().await,
                 Err(status) => Err(status),
             };
             let current = current.map(|all| page(all, &ListOperationsRequest::default()).operations);
@@ -117,12 +117,12 @@ impl OperationApi {
 }
 
 #[tonic::async_trait]
-impl OperationService for OperationApi {
+impl OperationService for Api {
     async fn list_operations(
         &self,
         request: Request<ListOperationsRequest>,
     ) -> Result<Response<ListOperationsResponse>, Status> {
-        Ok(Response::new(page(self.list().await?, request.get_ref())))
+        Ok(Response::new(page(self.current_operations().await?, request.get_ref())))
     }
 
     async fn get_operation(
@@ -131,7 +131,7 @@ impl OperationService for OperationApi {
     ) -> Result<Response<GetOperationResponse>, Status> {
         let name = &request.get_ref().name;
         let id = resource_id("operations", name)?;
-        let found = self.list().await?.into_iter().find(|operation| operation.name == *name);
+        let found = self.current_operations().await?.into_iter().find(|operation| operation.name == *name);
         let operation = found.ok_or_else(|| {
             Reason::NoSuchResource.status(format!("operation {id} not found; it may have finished"))
         })?;
@@ -146,7 +146,7 @@ impl OperationService for OperationApi {
     ) -> Result<Response<Self::WatchOperationsStream>, Status> {
         // Capacity 1 applies backpressure, so a slow client skips intermediate states.
         let (sender, receiver) = mpsc::channel(1);
-        tokio::spawn(self.clone().watch(WatchPermit::acquire(&request)?, sender));
+        tokio::spawn(self.clone().stream_operations(WatchPermit::acquire(&request)?, sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 }

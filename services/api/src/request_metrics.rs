@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ashlar_control_server::roles;
 use ashlar_reactor::latency::Histogram;
 use ashlar_telemetry::grpc::{code_name, response_code, trace};
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use parking_lot::{Mutex, MutexGuard};
+
+use crate::roles;
 
 /// Request statistics since startup.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -36,7 +37,7 @@ impl RequestMetrics {
 }
 
 /// Middleware that traces a request and records its result and latency.
-pub(super) async fn record(State(metrics): State<RequestMetrics>, request: Request, next: Next) -> Response {
+pub(crate) async fn record(State(metrics): State<RequestMetrics>, request: Request, next: Next) -> Response {
     // Skip methods outside `ashlar.v1`, which are named by their full path.
     let method =
         roles::lookup(request.uri().path()).map(|(name, _)| name).filter(|name| !name.starts_with('/'));

@@ -3,6 +3,8 @@
 use ashlar_control::Command;
 use ashlar_control::apply::Rejection;
 use ashlar_control::state::{self, CredentialRole};
+use ashlar_control_server::clock::now_ms;
+use ashlar_control_server::pki::fingerprint;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::credential_service_server::CredentialService;
 use ashlar_proto::v1::{
@@ -14,9 +16,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tonic::{Request, Response, Status};
 
-use super::Api;
-use crate::clock::now_ms;
-use crate::pki::fingerprint;
+use crate::context::Api;
 
 /// Default and maximum lifetime of a credential.
 const TTL_S: i64 = 365 * 24 * 3600;

@@ -1,4 +1,4 @@
-//! Fetches the live status of cluster volumes from their primaries.
+//! Fetches the live status of volumes from their primaries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +11,8 @@ use ashlar_proto::v1::{Volume, VolumeHealth};
 use futures_util::future::join_all;
 use uuid::Uuid;
 
-use super::{Api, with_usage};
+use crate::context::Api;
+use crate::volume_report::with_usage;
 
 /// Timeout for querying a primary. After it, the primary's volumes are reported as unavailable.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,7 +35,7 @@ fn blocking_node(state: &State, volume: &ashlar_control::state::Volume) -> Optio
 
 impl Api {
     /// Adds health, replica status and load to volumes.
-    pub(super) async fn add_live_status(&self, volumes: &mut [Volume]) {
+    pub(crate) async fn add_live_status(&self, volumes: &mut [Volume]) {
         let ids: Vec<_> = volumes.iter().filter_map(|volume| Uuid::parse_str(&volume.uid).ok()).collect();
         let plane = &self.plane;
         let primaries = plane.read_local(move |state| {
@@ -110,7 +111,7 @@ impl Api {
         volumes: Vec<String>,
     ) -> Option<Vec<Volume>> {
         if primary == self.agent.local() {
-            return Some(with_usage(self.agent.volume_statuses().await.ok()?, &self.target).await);
+            return Some(with_usage(self.agent.volume_statuses().await.ok()?, &*self.target).await);
         }
         let plane = &self.plane;
         let query = async {

@@ -18,8 +18,8 @@ use crate::plane::ControlPlane;
 /// Timeout for one probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Builds this member's probe response.
-pub(super) fn probe_response() -> ProbeResponse {
+/// Builds a probe response with this process's version and clock.
+fn probe_response() -> ProbeResponse {
     let now = Timestamp::from(std::time::SystemTime::now());
     let version = env!("CARGO_PKG_VERSION").to_owned();
     ProbeResponse {
@@ -35,11 +35,18 @@ fn millis(time: &Timestamp) -> i64 {
 }
 
 impl ControlPlane {
+    /// Answers another member's probe.
+    pub fn probe_response(&self) -> ProbeResponse {
+        let disk = self.identity().map(|identity| identity.disk.0.as_bytes().to_vec());
+        let process = self.process.as_bytes().to_vec();
+        ProbeResponse { disk: disk.unwrap_or_default(), process, ..probe_response() }
+    }
+
     /// Probes all members, including this one, and returns those that respond.
     ///
     /// # Errors
     /// Fails if the node is not in a cluster.
-    pub(crate) async fn probe_members(&self) -> Result<Vec<MemberCheck>, Status> {
+    pub async fn probe_members(&self) -> Result<Vec<MemberCheck>, Status> {
         let raft = self.member()?;
         let known = raft.read_local(|member| {
             let members = member.state().members.iter();

@@ -1,11 +1,8 @@
 //! `ReplicaService`: requests from other nodes to open replicas, report volume status and confirm revocations.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use ashlar_agent::AgentHandle;
 use ashlar_control::ids::VolumeId;
-use ashlar_control_server::ControlPlane;
 use ashlar_control_server::volumes::subsystem;
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::control::v1::replica_service_server::ReplicaService;
@@ -14,29 +11,13 @@ use ashlar_proto::control::v1::{
     OpenReplicasResponse, ShardLocation,
 };
 use ashlar_proto::reason::Reason;
-use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
-use crate::api;
-use crate::storage::Storage;
+use crate::context::Api;
+use crate::volume_report::with_usage;
 
-/// Implementation of `ReplicaService`.
-#[derive(Clone)]
-pub(super) struct ReplicaApi {
-    pub(super) plane: Arc<ControlPlane>,
-    pub(super) agent: AgentHandle,
-    pub(super) target: ashlar_target::Target<Storage>,
-}
-
-impl ReplicaApi {
-    async fn authorize(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        match self.plane.is_from_member(metadata).await {
-            true => Ok(()),
-            false => Err(Reason::OtherCluster.status("only cluster members can call this method")),
-        }
-    }
-
+impl Api {
     /// Returns why a revoked host might still write to the volume, or `None` if it cannot.
     async fn revocation_pending_reason(
         &self,
@@ -60,39 +41,42 @@ impl ReplicaApi {
 }
 
 #[tonic::async_trait]
-impl ReplicaService for ReplicaApi {
+impl ReplicaService for Api {
     async fn open_replicas(
         &self,
         request: Request<OpenReplicasRequest>,
     ) -> Result<Response<OpenReplicasResponse>, Status> {
-        self.authorize(request.metadata()).await?;
+        self.check_caller(request.metadata()).await?;
         let volume = Uuid::parse_str(&request.get_ref().volume);
         let volume = volume.map_err(|_| Reason::InvalidField.status("invalid volume: expected a UUID"))?;
         let locations = self.agent.open_replicas(VolumeId(volume)).await;
         let locations = locations.map_err(|error| Reason::NotReady.status(error.to_string()))?;
-        let shard = |((segment, replica, shard), core): ((u32, ashlar_replication::ReplicaId, u32), u16)| {
-            ShardLocation { segment, replica: replica.to_string(), shard, core: core.into() }
-        };
-        Ok(Response::new(OpenReplicasResponse { shards: locations.into_iter().map(shard).collect() }))
+        let shards = locations.into_iter().map(|((segment, replica, shard), core)| ShardLocation {
+            segment,
+            replica: replica.to_string(),
+            shard,
+            core: core.into(),
+        });
+        Ok(Response::new(OpenReplicasResponse { shards: shards.collect() }))
     }
 
     async fn describe(
         &self,
         request: Request<DescribeRequest>,
     ) -> Result<Response<DescribeResponse>, Status> {
-        self.authorize(request.metadata()).await?;
+        self.check_caller(request.metadata()).await?;
         let requested: BTreeSet<String> = request.into_inner().volumes.into_iter().collect();
         let volumes = self.agent.volume_statuses().await;
         let volumes = volumes.map_err(|error| Reason::NotReady.status(error.to_string()))?;
         let volumes = volumes.into_iter().filter(|volume| requested.contains(&volume.id)).collect();
-        Ok(Response::new(DescribeResponse { volumes: api::with_usage(volumes, &self.target).await }))
+        Ok(Response::new(DescribeResponse { volumes: with_usage(volumes, &*self.target).await }))
     }
 
     async fn confirm_revoked(
         &self,
         request: Request<ConfirmRevokedRequest>,
     ) -> Result<Response<ConfirmRevokedResponse>, Status> {
-        self.authorize(request.metadata()).await?;
+        self.check_caller(request.metadata()).await?;
         let ConfirmRevokedRequest { volume, primary_epoch, host_nqn } = request.get_ref();
         let volume = Uuid::parse_str(volume).map(VolumeId);
         let volume = volume.map_err(|_| Reason::InvalidField.status("invalid volume: expected a UUID"))?;

@@ -1,4 +1,4 @@
-//! Handles `VolumeService` requests for cluster volumes through the control plane.
+//! Handles `VolumeService` requests through the control plane.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::num::NonZeroU64;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::apply::REPLICAS_MAX;
-use ashlar_control::ids::{PoolId, VolumeId};
+use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::scheduler::FailureDomain;
 use ashlar_control::state::{self, Adoption, BlockSize, Format, State};
 use ashlar_control_server::ControlPlane;
@@ -16,9 +16,8 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{CreateVolumeRequest, RecordFormatRequest, Replica, Volume, VolumeHealth};
 use tonic::Status;
 
-use super::Api;
-use crate::cluster::discovery::exporters;
-use crate::config::{Name, check_topology};
+use crate::context::Api;
+use crate::names::{Name, check_topology};
 use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 
 /// How long a read with `allow_stale` waits for a quorum before using local state.
@@ -33,8 +32,8 @@ impl Api {
         Some(&self.plane).filter(|plane| !plane.is_unjoined())
     }
 
-    /// Lists cluster volumes from local, possibly stale state. The list is empty outside a cluster.
-    pub(super) async fn list_cluster_volumes(&self) -> Result<Vec<Volume>, Status> {
+    /// Lists volumes from local, possibly stale state. The list is empty outside a cluster.
+    pub(crate) async fn list_cluster_volumes(&self) -> Result<Vec<Volume>, Status> {
         let Some(plane) = self.joined_plane() else { return Ok(Vec::new()) };
         let all = |state: &State| {
             let ids = state.volumes.keys().chain(state.adoptions.keys());
@@ -62,7 +61,7 @@ impl Api {
     }
 
     /// Resolves a volume name or ID, failing if the volume is pending control plane recovery.
-    pub(super) async fn resolve_mutable(&self, name_or_id: &str) -> Result<VolumeId, Status> {
+    pub(crate) async fn resolve_mutable(&self, name_or_id: &str) -> Result<VolumeId, Status> {
         let id = self.resolve(name_or_id).await?;
         let pending =
             move |state: &State| state.adoptions.get(&id).map(|adoption| blocked_reason(state, id, adoption));
@@ -74,7 +73,7 @@ impl Api {
         }
     }
 
-    pub(super) async fn get(&self, id: VolumeId) -> Result<Volume, Status> {
+    pub(crate) async fn get(&self, id: VolumeId) -> Result<Volume, Status> {
         let volume = self.plane.read(move |state| find(state, id)).await?;
         Ok(self.with_live_status(volume.ok_or_else(|| volume_not_found(&id.to_string()))?).await)
     }
@@ -85,9 +84,9 @@ impl Api {
         volume
     }
 
-    /// Returns a cluster volume. With `allow_stale`, falls back to local state when there is no quorum, so that hosts
+    /// Returns a volume. With `allow_stale`, falls back to local state when there is no quorum, so that hosts
     /// can still locate the volume. Local state is never used to report that a volume does not exist.
-    pub(super) async fn get_cluster_volume(
+    pub(crate) async fn get_cluster_volume(
         &self,
         name_or_id: &str,
         allow_stale: bool,
@@ -107,23 +106,23 @@ impl Api {
         Ok(self.with_live_status(cached.ok_or(error)?).await)
     }
 
-    pub(super) async fn delete_cluster_volume(&self, name_or_id: &str) -> Result<(), Status> {
+    pub(crate) async fn delete_cluster_volume(&self, name_or_id: &str) -> Result<(), Status> {
         let id = self.resolve(name_or_id).await?;
         self.plane.delete_volume(id).await
     }
 
-    pub(super) async fn create_cluster_volume(&self, request: CreateVolumeRequest) -> Result<Volume, Status> {
+    pub(crate) async fn create_cluster_volume(&self, request: CreateVolumeRequest) -> Result<Volume, Status> {
         let plane = &self.plane;
         self.get(plane.create_volume(&validate_create(request)?).await?).await
     }
 
-    pub(super) async fn check_cluster_volume(&self, request: CreateVolumeRequest) -> Result<Volume, Status> {
+    pub(crate) async fn check_cluster_volume(&self, request: CreateVolumeRequest) -> Result<Volume, Status> {
         let volume = self.plane.dry_run_create(validate_create(request)?, find).await?.unwrap_or_default();
         let (name, uid, subsystem_nqn, reason) = Default::default();
         Ok(Volume { name, uid, subsystem_nqn, reason, ..volume })
     }
 
-    pub(super) async fn update_cluster_volume(
+    pub(crate) async fn update_cluster_volume(
         &self,
         name_or_id: &str,
         desired: &Volume,
@@ -159,11 +158,11 @@ impl Api {
         self.get(id).await
     }
 
-    pub(super) async fn recover_cluster_volume(&self, name_or_id: &str, node: &str) -> Result<(), Status> {
+    pub(crate) async fn recover_cluster_volume(&self, name_or_id: &str, node: &str) -> Result<(), Status> {
         self.plane.recover_volume(self.resolve(name_or_id).await?, node).await
     }
 
-    pub(super) async fn change_host(
+    pub(crate) async fn change_host(
         &self,
         name_or_id: &str,
         nqn: &str,
@@ -184,7 +183,7 @@ impl Api {
         changed.await?
     }
 
-    pub(super) async fn record_cluster_volume_format(
+    pub(crate) async fn record_cluster_volume_format(
         &self,
         name_or_id: &str,
         request: RecordFormatRequest,
@@ -193,12 +192,12 @@ impl Api {
         self.plane.record_format(self.resolve_mutable(name_or_id).await?, request.host_nqn, format).await
     }
 
-    pub(super) async fn move_cluster_volume(&self, name_or_id: &str, node: &str) -> Result<(), Status> {
+    pub(crate) async fn move_cluster_volume(&self, name_or_id: &str, node: &str) -> Result<(), Status> {
         self.plane.move_volume(self.resolve_mutable(name_or_id).await?, node).await
     }
 }
 
-pub(super) fn volume_not_found(name_or_id: &str) -> Status {
+pub(crate) fn volume_not_found(name_or_id: &str) -> Status {
     Reason::NoSuchResource.status(format!("volume {name_or_id} not found"))
 }
 
@@ -297,6 +296,12 @@ fn parse_failure_domain(text: &str) -> Option<FailureDomain> {
         "device" => Some(FailureDomain::Device),
         key => Some(FailureDomain::Topology(key.to_owned())),
     }
+}
+
+/// Returns the nodes that export a volume: its replica nodes and its primary.
+pub fn exporters(state: &State, volume: &state::Volume) -> BTreeSet<NodeId> {
+    let replica_nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool));
+    replica_nodes.chain(volume.primary.map(|primary| primary.node)).collect()
 }
 
 /// Converts a control plane volume to its API form. Health is unavailable until live status is added.

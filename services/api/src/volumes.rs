@@ -6,19 +6,18 @@ use ashlar_nvme::redact_host_nqn;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::volume_service_server::VolumeService;
 use ashlar_proto::v1::{
-    BlockCounts, CheckVolumeRequest, CheckVolumeResponse, CreateVolumeRequest, CreateVolumeResponse,
-    DeleteVolumeRequest, DeleteVolumeResponse, GetVolumeRequest, GetVolumeResponse, GrantHostRequest,
-    GrantHostResponse, ListVolumesRequest, ListVolumesResponse, MoveVolumeRequest, MoveVolumeResponse,
-    RecordFormatRequest, RecordFormatResponse, RecoverVolumeRequest, RecoverVolumeResponse, Replica, Resync,
-    RevokeHostRequest, RevokeHostResponse, Scrub, ScrubStage, UpdateVolumeRequest, UpdateVolumeResponse,
-    Volume, VolumeHealth,
+    CheckVolumeRequest, CheckVolumeResponse, CreateVolumeRequest, CreateVolumeResponse, DeleteVolumeRequest,
+    DeleteVolumeResponse, GetVolumeRequest, GetVolumeResponse, GrantHostRequest, GrantHostResponse,
+    ListVolumesRequest, ListVolumesResponse, MoveVolumeRequest, MoveVolumeResponse, RecordFormatRequest,
+    RecordFormatResponse, RecoverVolumeRequest, RecoverVolumeResponse, RevokeHostRequest, RevokeHostResponse,
+    UpdateVolumeRequest, UpdateVolumeResponse, Volume,
 };
-use ashlar_volume::status::{self, Health, ReplicaStatus, ScrubProgress, VolumeStatus};
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
-use super::cluster_volumes::volume_not_found;
-use super::{Api, resource_id, timestamp};
+use crate::context::Api;
+use crate::convert::resource_id;
+use crate::volume_requests::volume_not_found;
 
 /// Page limits in volumes and bytes. They keep a response below the 4 MiB gRPC message limit even after live status is
 /// added.
@@ -210,68 +209,6 @@ fn redact_host_nqns<T>(request: &Request<T>, volume: &mut Volume) {
 }
 
 /// Converts a volume's status to its API form.
-pub(super) fn status_to_proto(volume: VolumeStatus) -> Volume {
-    let health = match volume.health {
-        Health::Healthy => VolumeHealth::Healthy,
-        Health::Resyncing => VolumeHealth::Resyncing,
-        Health::Degraded => VolumeHealth::Degraded,
-        Health::Unavailable => VolumeHealth::Unavailable,
-    };
-    Volume {
-        name: format!("volumes/{}", volume.id),
-        uid: volume.id,
-        display_name: volume.name,
-        size_bytes: volume.provisioned_bytes,
-        health: health.into(),
-        primary_epoch: volume.primary_epoch,
-        replicas: volume.replicas.into_iter().map(replica).collect(),
-        blocks: Some(BlockCounts {
-            corrupted: volume.corrupted_blocks,
-            repaired: volume.repaired_blocks,
-            lost: volume.lost_blocks,
-            arbitrated: volume.arbitrated_blocks,
-            copied: volume.copied_blocks,
-        }),
-        scrub: Some(scrub(volume.scrub)),
-        ..Volume::default()
-    }
-}
-
-fn replica(replica: ReplicaStatus) -> Replica {
-    let resync = Resync {
-        done_bytes: replica.done_bytes,
-        total_bytes: replica.total_bytes,
-        bytes_per_second: replica.bytes_per_s as u64,
-        remaining: replica.eta_s.map(|seconds| prost_types::Duration { seconds: seconds as i64, nanos: 0 }),
-    };
-    Replica {
-        pool: replica.pool,
-        segments_in_sync: replica.in_sync,
-        segments_resyncing: replica.resyncing,
-        segments_offline: replica.offline,
-        resync: (replica.resyncing > 0).then_some(resync),
-        reason: replica.reason.unwrap_or_default(),
-    }
-}
-
-fn scrub(scrub: ScrubProgress) -> Scrub {
-    let stage = match scrub.stage {
-        status::ScrubStage::Running => ScrubStage::Running,
-        status::ScrubStage::Interrupted => ScrubStage::Interrupted,
-        status::ScrubStage::Waiting => ScrubStage::Waiting,
-    };
-    Scrub {
-        stage: stage.into(),
-        done_bytes: scrub.done_bytes,
-        verified_bytes: scrub.verified_bytes,
-        bad_blocks: scrub.bad_blocks,
-        lost_blocks: scrub.lost_blocks,
-        unread_blocks: scrub.unread_blocks,
-        start_time: scrub.started_s.map(timestamp),
-        end_time: scrub.ended_s.map(timestamp),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,15 +1,12 @@
 //! `DeviceService`: lists, adds and removes devices, forwarding to other nodes where needed.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::path::Path;
 use std::time::Duration;
 
-use ashlar_agent::AgentHandle;
 use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::state::State;
 use ashlar_control_server::ControlPlane;
-use ashlar_control_server::api::{Api as ClusterApi, RequestOrigin};
 use ashlar_control_server::devices::removal;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
@@ -18,24 +15,23 @@ use ashlar_proto::v1::{
     AddDeviceRequest, AddDeviceResponse, Device, DeviceHealth, ListDevicesRequest, ListDevicesResponse,
     RemoveDeviceRequest, RemoveDeviceResponse,
 };
+use ashlar_store::device::{ExistingData, TornBlocks};
+use ashlar_telemetry::grpc::run_to_completion;
 use ashlar_volume::status::DeviceStatus;
 use futures_util::future::join_all;
-use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
-use super::{parse_uuid, resource_id, timestamp, to_status};
+use crate::context::{Api, RequestOrigin};
+use crate::convert::{resource_id, timestamp, to_status};
+use crate::device_format::prepare_device;
+use crate::names::Name;
 
 /// Timeout for listing another node's devices.
 const REMOTE_LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Implementation of `DeviceService`, for either API clients or other cluster members.
-#[derive(Debug, Clone)]
-pub(crate) struct DeviceApi {
-    pub(crate) plane: Arc<ControlPlane>,
-    pub(crate) agent: AgentHandle,
-    pub(crate) origin: RequestOrigin,
-}
+/// Time that `AddDevice` waits for the control plane to register the device, so that its capacity can be used.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Another node's address, and its devices as registered in the control plane.
 struct RemoteNode {
@@ -67,9 +63,43 @@ fn remote_owner(state: &State, device: DeviceId, local: NodeId) -> Option<(Strin
     Some((state.node_name(node), state.address(node)))
 }
 
-impl DeviceApi {
-    async fn authorize(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        ClusterApi::new(Arc::clone(&self.plane), self.origin).check_caller(metadata).await.map(drop)
+/// Returns the pool for a device that was added without one: that of its predecessor at the same path, or else the
+/// first `pool-N` without devices. The `device` failure domain keeps replicas in distinct pools.
+fn default_pool(devices: &[DeviceStatus], path: &str) -> String {
+    let previous = devices.iter().find(|device| device.path == path).map(|device| device.pool.clone());
+    let mut names = (1..=devices.len() + 1).map(|number| format!("pool-{number}"));
+    previous
+        .or_else(|| names.find(|name| devices.iter().all(|device| device.pool != *name)))
+        .unwrap_or_default()
+}
+
+impl Api {
+    async fn format_and_add(&self, request: AddDeviceRequest) -> Result<Uuid, Status> {
+        let AddDeviceRequest { path, pool, force, non_atomic_writes } = request;
+        if !Path::new(&path).is_absolute() {
+            let text = format!("invalid path {path:?}: expected an absolute path");
+            return Err(Reason::InvalidField.status(text));
+        }
+        let _lock = self.add_device_lock.lock().await;
+        let devices = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;
+        let pool = if pool.is_empty() { default_pool(&devices, &path) } else { pool };
+        Name::parse(&pool).map_err(|error| Reason::InvalidField.status(format!("pool: {error}")))?;
+        if !devices.iter().any(|device| device.path == path && device.missing_since_s.is_none()) {
+            let existing = if force { ExistingData::Overwrite } else { ExistingData::Refuse };
+            let torn = if non_atomic_writes { TornBlocks::Stage } else { TornBlocks::Refuse };
+            let prepared = prepare_device(&self.cores, Path::new(&path), existing, torn).await;
+            prepared.map_err(|error| Reason::DeviceUnusable.status(error.to_string()))?;
+        }
+        self.agent.add_device(path.into(), pool).await.map_err(|error| to_status(&error))
+    }
+
+    /// Waits until the control plane lists a device. The node registers the pool's capacity before the device.
+    async fn wait_until_registered(&self, id: DeviceId) -> Result<(), Status> {
+        let mut revisions = self.plane.revisions()?;
+        let is_registered =
+            move |state: &State| state.devices.get(&id).is_some_and(|device| !device.is_missing);
+        while !self.plane.read_local(is_registered).await? && revisions.changed().await.is_ok() {}
+        Ok(())
     }
 
     /// Lists another node's devices, falling back to the registered ones if the node is unreachable.
@@ -91,12 +121,12 @@ impl DeviceApi {
 }
 
 #[tonic::async_trait]
-impl DeviceService for DeviceApi {
+impl DeviceService for Api {
     async fn list_devices(
         &self,
         request: Request<ListDevicesRequest>,
     ) -> Result<Response<ListDevicesResponse>, Status> {
-        self.authorize(request.metadata()).await?;
+        self.check_caller(request.metadata()).await?;
         let local = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;
         let mut devices: Vec<Device> = local.into_iter().map(to_proto).collect();
         let (plane, local) = (&self.plane, self.agent.local());
@@ -124,19 +154,14 @@ impl DeviceService for DeviceApi {
         &self,
         request: Request<AddDeviceRequest>,
     ) -> Result<Response<AddDeviceResponse>, Status> {
-        self.authorize(request.metadata()).await?;
-        let AddDeviceRequest { path, pool, .. } = request.into_inner();
-        let device_path = PathBuf::from(&path);
-        if !device_path.is_absolute() {
-            let text = format!("invalid path {path:?}: expected an absolute path");
-            return Err(Reason::InvalidField.status(text));
-        }
-        crate::config::Name::parse(&pool)
-            .map_err(|error| Reason::InvalidField.status(format!("pool: {error}")))?;
+        self.check_caller(request.metadata()).await?;
+        let api = self.clone();
         let added =
-            self.agent.add_device(device_path, pool).await.map_err(|error| to_status(&error))?.to_string();
+            run_to_completion(async move { api.format_and_add(request.into_inner()).await }).await??;
+        // Without a quorum, the device is still added, and is registered later.
+        let _ = tokio::time::timeout(REGISTRATION_TIMEOUT, self.wait_until_registered(DeviceId(added))).await;
         let local = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;
-        let device = local.into_iter().find(|device| device.id == added).map(to_proto);
+        let device = local.into_iter().find(|device| device.id == added.to_string()).map(to_proto);
         Ok(Response::new(AddDeviceResponse { device }))
     }
 
@@ -144,7 +169,7 @@ impl DeviceService for DeviceApi {
         &self,
         request: Request<RemoveDeviceRequest>,
     ) -> Result<Response<RemoveDeviceResponse>, Status> {
-        self.authorize(request.metadata()).await?;
+        self.check_caller(request.metadata()).await?;
         let device = device_id(&request.get_ref().name)?;
         let (plane, local) = (&self.plane, self.agent.local());
         if self.origin == RequestOrigin::Local
@@ -177,8 +202,8 @@ impl DeviceService for DeviceApi {
 
 fn device_id(name: &str) -> Result<Uuid, Status> {
     let text = resource_id("devices", name)?;
-    parse_uuid(text)
-        .ok_or_else(|| Reason::InvalidField.status(format!("invalid name: device ID {text:?} is not a UUID")))
+    Uuid::parse_str(text)
+        .map_err(|_| Reason::InvalidField.status(format!("invalid name: device ID {text:?} is not a UUID")))
 }
 
 fn to_proto(device: DeviceStatus) -> Device {

@@ -44,7 +44,7 @@ impl ControlPlane {
     ///
     /// # Errors
     /// Fails if a member is unreachable or runs an older version, or there is no quorum.
-    pub(super) async fn finalize_upgrade(&self) -> Result<FeatureLevel, Status> {
+    pub async fn finalize_upgrade(&self) -> Result<FeatureLevel, Status> {
         let checked = self.probe_members().await?;
         let (next, before) =
             self.read(move |state| (next_level(state, &checked), state.feature_level)).await?;
@@ -56,7 +56,7 @@ impl ControlPlane {
     }
 
     /// Checks that a joining node supports the cluster's feature level.
-    pub(super) async fn check_joining_node(&self, level: u32) -> Result<(), Status> {
+    pub async fn check_joining_node(&self, level: u32) -> Result<(), Status> {
         let (supported, needed) = (FeatureLevel(level), self.read(|state| state.feature_level).await?);
         if supported >= needed {
             return Ok(());

@@ -1,9 +1,28 @@
-//! Validated names of nodes, pools, classes and volumes.
+//! Validated names of nodes, pools, classes and volumes, and topology labels.
 
 use std::fmt;
 
 /// Maximum name length in bytes.
 const NAME_BYTES_MAX: usize = 63;
+
+/// Maximum number of topology labels, and maximum length of a key or value in bytes.
+const TOPOLOGY_MAX: usize = 64;
+
+/// Validates one topology label out of `count`.
+///
+/// # Errors
+/// Returns a message that describes the limits.
+pub fn check_topology(count: usize, pair: [&String; 2]) -> Result<(), String> {
+    let is_valid =
+        |text: &String| (1..=TOPOLOGY_MAX).contains(&text.len()) && !text.chars().any(char::is_control);
+    match count <= TOPOLOGY_MAX && pair.into_iter().all(is_valid) {
+        true => Ok(()),
+        false => Err(format!(
+            "expected at most {TOPOLOGY_MAX} labels, with keys and values of 1 to {TOPOLOGY_MAX} bytes \
+             and no control characters"
+        )),
+    }
+}
 
 /// A name of 1 to 63 lowercase letters, digits, `-`, `_` and `.`, starting with a letter or digit. Safe to use
 /// unescaped in NQNs and metric labels.

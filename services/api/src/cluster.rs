@@ -7,9 +7,16 @@ use std::time::Duration;
 use ashlar_control::apply::Rejection;
 use ashlar_control::backup::Backup;
 use ashlar_control::ids::{DiskId, MemberId, NodeId};
-use ashlar_control::raft::{MemberChange, MemberChangeError, RaftStatus, Role};
+use ashlar_control::raft::{MemberChange, MemberChangeError, RaftStatus};
 use ashlar_control::state::{CertificateAuthority, ControlMember, State, Volume};
 use ashlar_control::{Command, Entry, FeatureLevel};
+use ashlar_control_server::clock::now_ms;
+use ashlar_control_server::dialer::endpoint;
+use ashlar_control_server::leader::{LEADER_WAIT_MAX, Leader, no_leader, raft_error_status};
+use ashlar_control_server::metrics::tolerated_failures;
+use ashlar_control_server::pki::{self, fingerprint};
+use ashlar_control_server::plane::ControlPlaneError;
+use ashlar_control_server::raft_driver::{LocalMember, RaftError, RaftHandle};
 use ashlar_proto::BACKUP_BYTES_MAX;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -29,13 +36,7 @@ use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo};
 use tonic::{Request, Response, Status, Streaming};
 use uuid::Uuid;
 
-use super::Api;
-use crate::clock::now_ms;
-use crate::dialer::endpoint;
-use crate::leader::{LEADER_WAIT_MAX, Leader, no_leader, raft_error_status};
-use crate::pki::{self, fingerprint};
-use crate::plane::ControlPlaneError;
-use crate::raft_driver::{LocalMember, RaftError, RaftHandle};
+use crate::context::Api;
 
 /// Timeout for fetching the status from the leader before falling back to the local view.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -337,17 +338,6 @@ async fn remove(raft: &RaftHandle, id: MemberId) -> Result<RemoveMemberResponse,
         }
         Err(error) => Err(raft_error_status(error)),
     }
-}
-
-/// Returns how many more voters can fail without losing quorum. Returns 0 unless this member is the leader.
-pub(crate) fn tolerated_failures(member: &LocalMember) -> u32 {
-    let (voters, followers) = (member.voters(), member.followers());
-    if member.status().role != Role::Leader {
-        return 0;
-    }
-    let is_reachable = |id: &&MemberId| followers.get(id).is_none_or(|follower| follower.is_reachable);
-    let spare = voters.iter().filter(is_reachable).count().saturating_sub(voters.len() / 2 + 1);
-    u32::try_from(spare).unwrap_or(u32::MAX)
 }
 
 /// Builds the cluster status from a member's local view.

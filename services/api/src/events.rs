@@ -7,6 +7,7 @@ use ashlar_control::command::PrimaryChangeCause;
 use ashlar_control::state::{
     self, ClusterChange, DeviceChange, EventKind, NodeChange, ReplicaChange, State, VolumeChange,
 };
+use ashlar_control_server::plane::ControlPlane;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::event_service_server::EventService;
 use ashlar_proto::v1::{
@@ -17,9 +18,8 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::Api;
-use crate::auth::WatchPermit;
-use crate::plane::ControlPlane;
+use crate::authorization::WatchPermit;
+use crate::context::Api;
 
 /// Default page size.
 const PAGE_DEFAULT: u32 = 100;

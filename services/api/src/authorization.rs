@@ -1,0 +1,138 @@
+//! Authorization of network requests. Clients are limited by their credential's role; cluster members can call all
+//! member services.
+
+use std::sync::Arc;
+
+use ashlar_control::state::CredentialRole;
+use ashlar_control_server::clock::now_ms;
+use ashlar_control_server::pki::fingerprint;
+use ashlar_control_server::{ControlPlane, MEMBER_HEADER};
+use ashlar_proto::reason::Reason;
+use ashlar_telemetry::grpc::trace;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::response::Response;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tonic::Status;
+use tonic::service::Routes;
+use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo};
+
+use crate::roles;
+
+/// Maximum number of concurrent watches per node. Every state change wakes all of them.
+const WATCHERS_MAX: usize = 256;
+
+static WATCHERS: Semaphore = Semaphore::const_new(WATCHERS_MAX);
+
+/// A remote caller's certificate and method, kept so that long-running calls can be reauthorized.
+#[derive(Debug, Clone)]
+struct RemoteCaller {
+    /// The DER-encoded client certificate.
+    certificate: Arc<[u8]>,
+    /// The gRPC method path.
+    path: Arc<str>,
+}
+
+/// A slot for one watch stream, with the caller's credential if the call is remote.
+#[derive(Debug)]
+pub(crate) struct WatchPermit {
+    caller: Option<RemoteCaller>,
+    _permit: SemaphorePermit<'static>,
+}
+
+impl WatchPermit {
+    /// Reserves a slot for a watch.
+    ///
+    /// # Errors
+    /// Fails if the node has reached its limit of watches.
+    pub(crate) fn acquire<T>(request: &tonic::Request<T>) -> Result<Self, Status> {
+        let permit = WATCHERS.try_acquire().map_err(|_| {
+            Status::resource_exhausted(format!(
+                "this node has reached its limit of {WATCHERS_MAX} concurrent watches; use another node"
+            ))
+        })?;
+        Ok(Self { caller: request.extensions().get().cloned(), _permit: permit })
+    }
+
+    /// Checks that the caller is still authorized.
+    ///
+    /// # Errors
+    /// Fails if the credential has expired or was deleted.
+    pub(crate) async fn check(&self, plane: &ControlPlane) -> Result<(), Status> {
+        let Some(RemoteCaller { certificate, path }) = &self.caller else { return Ok(()) };
+        authorize(plane, certificate, path).await.map(drop)
+    }
+}
+
+/// Authorizes a call by client certificate and returns the caller's role.
+///
+/// # Errors
+/// Fails if the credential is unknown, its role does not allow the method or the method does not exist.
+async fn authorize(plane: &ControlPlane, certificate: &[u8], path: &str) -> Result<CredentialRole, Status> {
+    let hash = fingerprint(certificate);
+    let role = plane.read_local(move |state| state.role(&hash, now_ms())).await?;
+    let role = role.ok_or_else(|| {
+            Reason::BadCredential.status(
+                "unknown credential: it has expired or was deleted; create a new one with `ashlar credential create`",
+            )
+        })?;
+    match roles::lookup(path) {
+        None => Err(Status::unimplemented(format!("method {path} is not implemented in this version"))),
+        Some((_, roles)) if roles.contains(&role) => Ok(role),
+        Some(_) => Err(Reason::NotAllowed.status(format!("role {role} is not allowed to call this method"))),
+    }
+}
+
+/// Restricts `routes` to clients whose credential allows the method.
+pub(crate) fn with_client_auth(routes: Routes, plane: Arc<ControlPlane>) -> Routes {
+    Routes::from(routes.into_axum_router().layer(from_fn_with_state(plane, authorize_client)))
+}
+
+async fn authorize_client(
+    State(plane): State<Arc<ControlPlane>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let tls_info = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>();
+    let certificates = tls_info.and_then(TlsConnectInfo::peer_certs);
+    let method = request.uri().path().to_owned();
+    let certificate = certificates.as_ref().and_then(|all| all.first());
+    let permitted = match certificate {
+        Some(certificate) => authorize(&plane, certificate, &method).await,
+        None => Err(Reason::BadCredential.status("client certificate required")),
+    };
+    match permitted {
+        Ok(role) => {
+            // Some handlers apply further role-specific restrictions.
+            request.extensions_mut().insert(role);
+            if let Some(certificate) = certificate {
+                let certificate = certificate.as_ref().into();
+                request.extensions_mut().insert(RemoteCaller { certificate, path: method.into() });
+            }
+            next.run(request).await
+        }
+        Err(status) => status.into_http::<Body>(),
+    }
+}
+
+/// The only method allowed without a certificate: a joining node authenticates with a token.
+const JOIN_METHOD: &str = "/ashlar.v1.ClusterService/AddMember";
+
+async fn authorize_member(mut request: Request, next: Next) -> Response {
+    let tls_info = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>();
+    if tls_info.and_then(TlsConnectInfo::peer_certs).is_none() {
+        if request.uri().path() != JOIN_METHOD {
+            let status = Reason::OtherCluster.status("this method requires a cluster member certificate");
+            return status.into_http::<Body>();
+        }
+        // An unauthenticated caller must not claim to be forwarding a request as a member.
+        request.headers_mut().remove(MEMBER_HEADER);
+    }
+    next.run(request).await
+}
+
+/// Adds tracing and member authorization to `routes`. Certificates were verified during the TLS handshake.
+pub(crate) fn with_member_auth(routes: Routes) -> Routes {
+    Routes::from(routes.into_axum_router().layer(from_fn(trace)).layer(from_fn(authorize_member)))
+}

@@ -1,0 +1,78 @@
+//! State and checks shared by all handlers.
+
+use std::sync::Arc;
+
+use ashlar_agent::AgentHandle;
+use ashlar_control::Command;
+use ashlar_control::apply::{Outcome, Rejection};
+use ashlar_control_server::ControlPlane;
+use ashlar_proto::reason::Reason;
+use ashlar_reactor::CoresHandle;
+use tokio::sync::Mutex;
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+use crate::target_view::TargetView;
+
+/// The listener on which a request arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RequestOrigin {
+    /// An already authorized caller, such as one with access to the node's local socket.
+    Local,
+    /// A peer connection, on which the caller must be a member.
+    Network,
+}
+
+/// Implements all gRPC services of a node.
+#[derive(Clone)]
+pub struct Api {
+    pub(crate) plane: Arc<ControlPlane>,
+    pub(crate) agent: AgentHandle,
+    pub(crate) target: Arc<dyn TargetView>,
+    pub(crate) cores: CoresHandle,
+    pub(crate) origin: RequestOrigin,
+    /// Serializes device additions, so that two devices are not given the same unused pool name.
+    pub(crate) add_device_lock: Arc<Mutex<()>>,
+}
+
+impl Api {
+    /// Creates the handlers.
+    pub fn new(
+        plane: Arc<ControlPlane>,
+        agent: AgentHandle,
+        target: impl TargetView,
+        cores: CoresHandle,
+    ) -> Self {
+        let (target, origin) = (Arc::new(target), RequestOrigin::Local);
+        Self { plane, agent, target, cores, origin, add_device_lock: Arc::default() }
+    }
+
+    /// Checks the caller and returns whether the request was forwarded by another member.
+    ///
+    /// # Errors
+    /// Fails if a request on a peer connection does not come from a member.
+    pub(crate) async fn check_caller(&self, metadata: &MetadataMap) -> Result<bool, Status> {
+        match self.origin {
+            RequestOrigin::Local => Ok(false),
+            RequestOrigin::Network if self.plane.is_from_member(metadata).await => Ok(true),
+            RequestOrigin::Network => {
+                // Report "not in a cluster" first; the split-brain check relies on the distinction.
+                self.plane.member()?;
+                Err(Reason::OtherCluster.status("caller is not a member of this cluster"))
+            }
+        }
+    }
+
+    /// Commits a command and converts a rejection to a gRPC status.
+    pub(crate) async fn commit(&self, command: Command) -> Result<Outcome, Status> {
+        self.plane.propose(command).await?.map_err(|rejection| {
+            let reason = match rejection {
+                Rejection::InvalidToken => Reason::BadToken,
+                Rejection::NotFound(_) => Reason::NoSuchResource,
+                Rejection::InUse(_) => Reason::NodeInUse,
+                _ => Reason::InvalidField,
+            };
+            reason.status(rejection.to_string())
+        })
+    }
+}

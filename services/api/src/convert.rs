@@ -1,0 +1,37 @@
+//! Conversions between internal values and their gRPC form.
+
+use ashlar_agent::{AgentError, ControlError, RebuildBlocker};
+use ashlar_proto::reason::Reason;
+use ashlar_volume::EngineError;
+use prost_types::Timestamp;
+use tonic::Status;
+
+/// Converts an agent error to a gRPC status with an error reason.
+pub(crate) fn to_status(error: &AgentError) -> Status {
+    let reason = match error {
+        AgentError::Engine(EngineError::DeviceInUse(_)) => Reason::DeviceInUse,
+        AgentError::Engine(EngineError::UnknownDevice(_)) | AgentError::Rejected(_) => Reason::NoSuchResource,
+        AgentError::Engine(EngineError::Device(_)) => Reason::DeviceUnusable,
+        AgentError::Rebuild(RebuildBlocker::LastReplica(_)) => Reason::LastCopy,
+        AgentError::Rebuild(RebuildBlocker::NoCapacity) | AgentError::Plan(_) => Reason::NoSpace,
+        AgentError::Control(ControlError::NotInCluster) => Reason::NotInCluster,
+        AgentError::Control(ControlError::Unavailable(_)) => Reason::NoLeader,
+        AgentError::Rebuild(RebuildBlocker::NotReported)
+        | AgentError::Engine(EngineError::Stopped(_) | EngineError::Busy)
+        | AgentError::Stopped => Reason::NotReady,
+        other => return Status::internal(other.to_string()),
+    };
+    reason.status(error.to_string())
+}
+
+/// Extracts the ID from a resource name of the form `collection/ID`.
+pub(crate) fn resource_id<'a>(collection: &str, name: &'a str) -> Result<&'a str, Status> {
+    let rest = name.strip_prefix(collection).and_then(|rest| rest.strip_prefix('/'));
+    rest.filter(|rest| !rest.is_empty()).ok_or_else(|| {
+        Reason::InvalidField.status(format!("invalid name {name:?}: expected {collection}/ID"))
+    })
+}
+
+pub(crate) fn timestamp(seconds: u64) -> Timestamp {
+    Timestamp { seconds: i64::try_from(seconds).unwrap_or(i64::MAX), nanos: 0 }
+}

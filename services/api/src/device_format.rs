@@ -1,0 +1,131 @@
+//! Formats a device that is being added, if it is blank or the request allows overwriting it.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use ashlar_reactor::world::{AnyDevice, ClaimError, FileDevice, ReactorWorld};
+use ashlar_reactor::{CoreId, CoresHandle};
+use ashlar_store::device::{
+    ExistingData, FormatError, FormatOptions, Signature, TornBlocks, format, signature,
+};
+use ashlar_store::format::{DeviceId, Label, Superblock};
+use uuid::Uuid;
+
+/// Number of lanes (design §6). `ashlar device format --lanes` selects another.
+const LANES: u32 = 4;
+
+/// Leading bytes that must be erased for a device to count as blank. Signatures alone would miss data that has none,
+/// such as a plain dm-crypt volume.
+const BLANK_BYTES: u64 = 1 << 20;
+
+/// Time allowed for the kernel to release the device after formatting (PROTOCOL S18).
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Interval for checking whether the device has been released.
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Error preparing a device for use.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum PrepareError {
+    /// The device could not be opened exclusively.
+    #[error(transparent)]
+    Claim(#[from] ClaimError),
+    /// The device could not be read.
+    #[error("failed to read the device: {0}")]
+    Read(#[from] io::Error),
+    /// The device could not be scanned for signatures.
+    #[error("failed to scan for existing signatures: {0}")]
+    Scan(#[from] ashlar_io::DiskError),
+    /// The device has no known signature, but is not blank.
+    #[error("disk is not empty: its first MiB contains unrecognized data; use --force to overwrite it")]
+    NotBlank,
+    /// Formatting was refused or failed.
+    #[error(transparent)]
+    Format(#[from] FormatError),
+    /// The data cores have stopped.
+    #[error("failed to reach data core: {0}")]
+    Core(#[from] ashlar_reactor::Error),
+}
+
+/// Ensures that `path` holds an Ashlar device. With [`ExistingData::Refuse`], an existing Ashlar device is kept and
+/// anything else must be blank. A device that is refused is not modified.
+pub(crate) async fn prepare_device(
+    cores: &CoresHandle,
+    path: &Path,
+    existing: ExistingData,
+    torn: TornBlocks,
+) -> Result<(), PrepareError> {
+    let device = AnyDevice::File(blocking(path, FileDevice::claim).await??);
+    let prepare = async move {
+        if existing == ExistingData::Refuse {
+            let scanned = device.clone();
+            let scan = move || async move {
+                Ok::<_, PrepareError>(signature::find(&ReactorWorld, &scanned.open()?).await?)
+            };
+            let found = cores.run_on(CoreId(0), scan).await??;
+            if found.iter().any(|found| matches!(found.signature, Signature::Ashlar(_))) {
+                return Ok(());
+            }
+            // If there are signatures, formatting refuses the device and names them.
+            if found.is_empty() && !blocking(path, is_blank).await?? {
+                return Err(PrepareError::NotBlank);
+            }
+        }
+        format_unowned(cores, device, existing, torn).await?;
+        tracing::info!(path = %path.display(), "formatted device");
+        Ok(())
+    };
+    let result = prepare.await;
+    blocking(path, wait_until_released).await?;
+    result
+}
+
+/// Formats a device. The first node that opens it claims it.
+///
+/// # Errors
+/// Fails if the policies refuse the device, or on an I/O error.
+pub async fn format_unowned(
+    cores: &CoresHandle,
+    device: AnyDevice,
+    existing: ExistingData,
+    torn: TornBlocks,
+) -> Result<Superblock, PrepareError> {
+    let options = FormatOptions {
+        device: DeviceId(Uuid::new_v4()),
+        cluster: None,
+        node: Uuid::nil(),
+        pool: Uuid::nil(),
+        lanes: LANES,
+        label: Label::default(),
+        formatted_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
+        torn,
+        existing,
+    };
+    let formatted = cores.run_on(CoreId(0), move || async move {
+        Ok(format(&ReactorWorld, &device.open()?, &options).await?)
+    });
+    formatted.await?
+}
+
+/// Runs system calls off the runtime, because they can hang on a failing device.
+async fn blocking<T: Send + 'static>(path: &Path, work: fn(&Path) -> T) -> io::Result<T> {
+    let path = path.to_owned();
+    Ok(tokio::task::spawn_blocking(move || work(&path)).await?)
+}
+
+fn is_blank(path: &Path) -> io::Result<bool> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(BLANK_BYTES).read_to_end(&mut bytes)?;
+    // Deallocated NVMe blocks read as all zeros or all ones.
+    Ok([0x00, 0xFF].iter().any(|erased| bytes.iter().all(|byte| byte == erased)))
+}
+
+fn wait_until_released(path: &Path) {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    while matches!(FileDevice::claim(path), Err(ClaimError::InUse { .. })) && Instant::now() < deadline {
+        std::thread::sleep(RELEASE_POLL_INTERVAL);
+    }
+}

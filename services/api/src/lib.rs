@@ -1,0 +1,48 @@
+//! All gRPC handlers of a node, and their authorization: the management API (`ashlar.v1`) and the services that members
+//! call on each other (`ashlar.control.v1`).
+//!
+//! Handlers validate a request, call the control plane or the agent, and convert the result. They hold no cluster state.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `server` | listeners and the services on each |
+//! | `authorization`, [`roles`] | access control for network callers |
+//! | `cluster`, `credentials`, `devices`, `events`, `nodes`, `operations`, `volumes` | the management services |
+//! | `member`, `replicas` | the services for other members |
+//! | `volume_requests` | volume lookups and changes through the control plane |
+//! | `volume_status`, `volume_report` | live volume status: fetching it, and producing it on the primary |
+//! | `revocation` | waiting for a revoked host's I/O to drain |
+//! | `device_format` | formatting of devices that are being added |
+//! | `request_metrics` | request counts and latency |
+//! | `context`, `target_view`, `convert`, `names` | handler state, conversions and validation |
+
+mod authorization;
+mod cluster;
+mod context;
+mod convert;
+mod credentials;
+mod device_format;
+mod devices;
+mod events;
+mod member;
+mod names;
+mod nodes;
+mod operations;
+mod replicas;
+mod request_metrics;
+mod revocation;
+pub mod roles;
+mod server;
+mod target_view;
+mod volume_report;
+mod volume_requests;
+mod volume_status;
+mod volumes;
+
+pub use context::Api;
+pub use device_format::{PrepareError, format_unowned};
+pub use names::{Name, NameError, check_topology};
+pub use request_metrics::{RequestCounts, RequestMetrics};
+pub use server::{Listeners, listen, serve};
+pub use target_view::TargetView;
+pub use volume_requests::exporters;

@@ -1,0 +1,70 @@
+//! `MemberService`: Raft messages, forwarded proposals and probes from other members.
+
+use ashlar_control::Entry;
+use ashlar_control_server::leader::{commit, raft_error_status};
+use ashlar_control_server::wire;
+use ashlar_proto::control::v1::member_service_server::MemberService;
+use ashlar_proto::control::v1::{
+    DeliverRequest, DeliverResponse, ProbeRequest, ProbeResponse, ProposeRequest, ProposeResponse,
+};
+use ashlar_proto::reason::Reason;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::context::Api;
+
+/// The error returned to members of another incarnation. It does not stop them, or a mistaken recovery would shut down
+/// a healthy control plane.
+const OLD_INCARNATION_MESSAGE: &str = "the control plane was recovered without this member; rejoin with \
+    `ashlar cluster join TOKEN --leave-current`";
+
+#[tonic::async_trait]
+impl MemberService for Api {
+    async fn deliver(
+        &self,
+        request: Request<Streaming<DeliverRequest>>,
+    ) -> Result<Response<DeliverResponse>, Status> {
+        let (metadata, _, mut messages) = request.into_parts();
+        let mut is_checked = false;
+        while let Some(message) = messages.message().await? {
+            let Some(envelope) = wire::decode(message) else {
+                return Err(Reason::InvalidField.status("Raft message has a missing or malformed field"));
+            };
+            let raft = self.plane.member()?;
+            if !std::mem::replace(&mut is_checked, true) {
+                let (from, cluster, incarnation) = (envelope.from, envelope.cluster, envelope.incarnation);
+                let is_removed = raft.read_local(move |member| {
+                    let (state, local) = (member.state(), member.identity());
+                    // Member IDs from another cluster or incarnation are not comparable.
+                    if cluster != local.cluster || incarnation != local.incarnation {
+                        return None;
+                    }
+                    Some(from <= state.last_member && !state.members.contains_key(&from))
+                });
+                let is_removed = is_removed.await.map_err(raft_error_status)?;
+                let is_removed =
+                    is_removed.ok_or_else(|| Reason::OtherCluster.status(OLD_INCARNATION_MESSAGE))?;
+                if is_removed {
+                    return Err(Reason::MemberRemoved.status(format!("member {from} was removed")));
+                }
+                self.plane.accept_stream(&metadata, &envelope)?;
+            }
+            raft.receive(envelope);
+        }
+        Ok(Response::new(DeliverResponse {}))
+    }
+
+    async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        Ok(Response::new(self.plane.probe_response()))
+    }
+
+    async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        let entry = Entry::decode(&request.get_ref().entry).map_err(|error| {
+            Reason::InvalidField.status(format!("{error}; the members run different versions"))
+        })?;
+        let result = commit(&*self.plane.member()?, entry).await?;
+        let result = serde_json::to_vec(&result).map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Response::new(ProposeResponse { result }))
+    }
+}

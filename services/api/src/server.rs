@@ -1,0 +1,138 @@
+//! The three gRPC servers of a node, and the services that each one exposes.
+//!
+//! | listener | callers | authorized by |
+//! |---|---|---|
+//! | Unix socket | local administrators | file permissions |
+//! | cluster port, client ALPN | remote clients | a credential's role |
+//! | cluster port, member ALPN | other members | a certificate from the cluster CA |
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_control_server::auth::TlsConnection;
+use ashlar_proto::control::v1::member_service_server::MemberServiceServer;
+use ashlar_proto::control::v1::replica_service_server::ReplicaServiceServer;
+use ashlar_proto::v1::cluster_service_server::ClusterServiceServer;
+use ashlar_proto::v1::credential_service_server::CredentialServiceServer;
+use ashlar_proto::v1::device_service_server::DeviceServiceServer;
+use ashlar_proto::v1::event_service_server::EventServiceServer;
+use ashlar_proto::v1::local_cluster_service_server::LocalClusterServiceServer;
+use ashlar_proto::v1::node_service_server::NodeServiceServer;
+use ashlar_proto::v1::operation_service_server::OperationServiceServer;
+use ashlar_proto::v1::volume_service_server::VolumeServiceServer;
+use axum::middleware::from_fn_with_state;
+use tokio::net::UnixListener;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
+use tonic::service::Routes;
+use tonic::transport::Server;
+
+use crate::authorization::{with_client_auth, with_member_auth};
+use crate::context::{Api, RequestOrigin};
+use crate::request_metrics::{self, RequestMetrics};
+
+/// Maximum size of a message between members, which must fit the largest command or snapshot chunk.
+const MEMBER_MESSAGE_BYTES_MAX: usize = 64 << 20;
+
+/// HTTP/2 keepalive interval and timeout for members.
+const MEMBER_KEEPALIVE: Duration = Duration::from_secs(5);
+
+/// HTTP/2 keepalive interval and timeout for remote clients.
+const CLIENT_KEEPALIVE: Duration = Duration::from_secs(20);
+
+/// Maximum number of concurrent requests per connection.
+const CONCURRENT_REQUESTS_MAX: usize = 16;
+
+/// Request timeout, sized for the slowest request: freeing a large volume.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Binds the API socket, replacing any stale socket file. The caller must hold the directory lock.
+///
+/// # Errors
+/// Fails if the socket cannot be created.
+pub fn listen(directory: &Path) -> io::Result<UnixListener> {
+    let path = directory.join(ashlar_proto::SOCKET);
+    match fs::remove_file(&path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let listener = UnixListener::bind(&path)?;
+    fs::set_permissions(&path, Permissions::from_mode(0o600))?;
+    Ok(listener)
+}
+
+/// Sources of incoming connections.
+#[derive(Debug)]
+pub struct Listeners {
+    /// The socket returned by [`listen`].
+    pub socket: UnixListener,
+    /// TLS connections of remote clients.
+    pub clients: mpsc::Receiver<TlsConnection>,
+    /// TLS connections of members and joining nodes.
+    pub members: mpsc::Receiver<TlsConnection>,
+}
+
+/// Spawns the servers, which run until the runtime shuts down.
+pub fn serve(api: Api, listeners: Listeners, metrics: RequestMetrics) {
+    let Listeners { socket, clients, members } = listeners;
+    let keepalive = |server: Server, time| {
+        server.http2_keepalive_interval(Some(time)).http2_keepalive_timeout(Some(time))
+    };
+    let server = keepalive(Server::builder(), MEMBER_KEEPALIVE).add_routes(member_routes(&api));
+    spawn("members", server.serve_with_incoming(ReceiverStream::new(members)));
+
+    let limited = || {
+        Server::builder().concurrency_limit_per_connection(CONCURRENT_REQUESTS_MAX).timeout(REQUEST_TIMEOUT)
+    };
+    let routes = management_routes(&api, metrics);
+    let authorized = with_client_auth(routes.clone(), Arc::clone(&api.plane));
+    let server = keepalive(limited(), CLIENT_KEEPALIVE).add_routes(authorized);
+    spawn("clients", server.serve_with_incoming(ReceiverStream::new(clients)));
+
+    let server = limited().add_routes(routes).add_service(LocalClusterServiceServer::new(api));
+    spawn("socket", server.serve_with_incoming(UnixListenerStream::new(socket)));
+}
+
+fn spawn(
+    listener: &'static str,
+    server: impl Future<Output = Result<(), tonic::transport::Error>> + Send + 'static,
+) {
+    tokio::spawn(async move {
+        if let Err(error) = server.await {
+            tracing::error!(listener, %error, "gRPC server failed");
+        }
+    });
+}
+
+/// Returns the management services whose requests members forward to each other.
+fn forwardable_routes(api: &Api) -> Routes {
+    Routes::new(ClusterServiceServer::new(api.clone()))
+        .add_service(DeviceServiceServer::new(api.clone()))
+        .add_service(EventServiceServer::new(api.clone()))
+        .add_service(NodeServiceServer::new(api.clone()))
+}
+
+fn member_routes(api: &Api) -> Routes {
+    let api = Api { origin: RequestOrigin::Network, ..api.clone() };
+    let routes = forwardable_routes(&api)
+        .add_service(ReplicaServiceServer::new(api.clone()))
+        .add_service(MemberServiceServer::new(api).max_decoding_message_size(MEMBER_MESSAGE_BYTES_MAX));
+    with_member_auth(routes)
+}
+
+fn management_routes(api: &Api, metrics: RequestMetrics) -> Routes {
+    let mut routes = forwardable_routes(api)
+        .add_service(CredentialServiceServer::new(api.clone()))
+        .add_service(OperationServiceServer::new(api.clone()))
+        .add_service(VolumeServiceServer::new(api.clone()));
+    let reflection = tonic_reflection::server::Builder::configure();
+    match reflection.register_encoded_file_descriptor_set(ashlar_proto::DESCRIPTORS).build_v1() {
+        Ok(reflection) => routes = routes.add_service(reflection),
+        Err(error) => tracing::error!(%error, "failed to enable gRPC reflection"),
+    }
+    Routes::from(routes.into_axum_router().layer(from_fn_with_state(metrics, request_metrics::record)))
+}

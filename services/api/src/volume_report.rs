@@ -1,0 +1,101 @@
+//! A primary's report on its volumes: health, replicas, scrub, connected hosts and I/O counters.
+
+use std::collections::BTreeMap;
+
+use ashlar_proto::v1::{BlockCounts, Replica, Resync, Scrub, ScrubStage, Volume, VolumeHealth, VolumeLoad};
+use ashlar_target::target::NamespaceMetrics;
+use ashlar_volume::status::{self, Health, ReplicaStatus, ScrubProgress, VolumeStatus};
+
+use crate::convert::timestamp;
+use crate::target_view::TargetView;
+
+fn load(namespace: &NamespaceMetrics) -> VolumeLoad {
+    let counts = &namespace.counts;
+    let ([reads, writes, ..], [read_bytes, written_bytes, ..]) = (counts.operations, counts.bytes);
+    let (reads_ns, writes_ns) = (counts.read_latency.sum_ns, counts.write_latency.sum_ns);
+    VolumeLoad { reads, writes, read_bytes, written_bytes, reads_ns, writes_ns }
+}
+
+/// Converts the status of locally served volumes to API form, including connected hosts and load.
+pub(crate) async fn with_usage(volumes: Vec<VolumeStatus>, target: &dyn TargetView) -> Vec<Volume> {
+    if volumes.is_empty() {
+        // Avoid a round trip to the cores.
+        return Vec::new();
+    }
+    let metrics = target.metrics();
+    let by_volume =
+        metrics.namespaces.iter().filter_map(|namespace| Some((namespace.volume?.to_string(), namespace)));
+    let by_volume: BTreeMap<String, &NamespaceMetrics> = by_volume.collect();
+    // Unresponsive cores are reported by the health check.
+    let connected = target.connected().await.unwrap_or_default();
+    let convert = |status: VolumeStatus| {
+        let volume = status_to_proto(status);
+        let Some(namespace) = by_volume.get(&volume.uid) else { return volume };
+        let hosts = connected.iter().filter(|(subsystem, _)| *subsystem == namespace.subsystem);
+        let connected_host_nqns = hosts.map(|(_, host)| host.to_string()).collect();
+        Volume { connected_host_nqns, load: Some(load(namespace)), ..volume }
+    };
+    volumes.into_iter().map(convert).collect()
+}
+
+fn status_to_proto(volume: VolumeStatus) -> Volume {
+    let health = match volume.health {
+        Health::Healthy => VolumeHealth::Healthy,
+        Health::Resyncing => VolumeHealth::Resyncing,
+        Health::Degraded => VolumeHealth::Degraded,
+        Health::Unavailable => VolumeHealth::Unavailable,
+    };
+    Volume {
+        name: format!("volumes/{}", volume.id),
+        uid: volume.id,
+        display_name: volume.name,
+        size_bytes: volume.provisioned_bytes,
+        health: health.into(),
+        primary_epoch: volume.primary_epoch,
+        replicas: volume.replicas.into_iter().map(replica).collect(),
+        blocks: Some(BlockCounts {
+            corrupted: volume.corrupted_blocks,
+            repaired: volume.repaired_blocks,
+            lost: volume.lost_blocks,
+            arbitrated: volume.arbitrated_blocks,
+            copied: volume.copied_blocks,
+        }),
+        scrub: Some(scrub(volume.scrub)),
+        ..Volume::default()
+    }
+}
+
+fn replica(replica: ReplicaStatus) -> Replica {
+    let resync = Resync {
+        done_bytes: replica.done_bytes,
+        total_bytes: replica.total_bytes,
+        bytes_per_second: replica.bytes_per_s as u64,
+        remaining: replica.eta_s.map(|seconds| prost_types::Duration { seconds: seconds as i64, nanos: 0 }),
+    };
+    Replica {
+        pool: replica.pool,
+        segments_in_sync: replica.in_sync,
+        segments_resyncing: replica.resyncing,
+        segments_offline: replica.offline,
+        resync: (replica.resyncing > 0).then_some(resync),
+        reason: replica.reason.unwrap_or_default(),
+    }
+}
+
+fn scrub(scrub: ScrubProgress) -> Scrub {
+    let stage = match scrub.stage {
+        status::ScrubStage::Running => ScrubStage::Running,
+        status::ScrubStage::Interrupted => ScrubStage::Interrupted,
+        status::ScrubStage::Waiting => ScrubStage::Waiting,
+    };
+    Scrub {
+        stage: stage.into(),
+        done_bytes: scrub.done_bytes,
+        verified_bytes: scrub.verified_bytes,
+        bad_blocks: scrub.bad_blocks,
+        lost_blocks: scrub.lost_blocks,
+        unread_blocks: scrub.unread_blocks,
+        start_time: scrub.started_s.map(timestamp),
+        end_time: scrub.ended_s.map(timestamp),
+    }
+}

@@ -1,0 +1,75 @@
+//! Node status as seen by the leader: reachability, pools and drain progress.
+
+use std::collections::BTreeSet;
+
+use ashlar_control::ClusterView;
+use ashlar_control::ids::{NodeId, PoolId};
+use ashlar_control::reconcile::drain;
+use ashlar_control::state::{self, SchedulingState, State};
+use ashlar_proto::v1::node_service_client::NodeServiceClient;
+use ashlar_proto::v1::{Drain, ListNodesRequest, Node, Pool};
+use tonic::Status;
+
+use crate::clock::now_ms;
+use crate::leader::{Leader, raft_error_status};
+use crate::plane::ControlPlane;
+use crate::raft_driver::LocalMember;
+
+impl ControlPlane {
+    /// Lists all nodes through the leader, which knows their reachability.
+    pub async fn nodes(&self, is_forwarded: bool) -> Result<Vec<Node>, Status> {
+        self.call_leader(is_forwarded, |leader| {
+            let request = self.peer_request(ListNodesRequest {});
+            Box::pin(async move {
+                match leader {
+                    Leader::Local(raft) => raft.read(nodes).await.map_err(raft_error_status),
+                    Leader::Remote(_, channel) => {
+                        Ok(NodeServiceClient::new(channel).list_nodes(request).await?.into_inner().nodes)
+                    }
+                }
+            })
+        })
+        .await
+    }
+}
+
+fn nodes(member: &LocalMember) -> Vec<Node> {
+    let (state, followers) = (member.state(), member.followers());
+    let live_nodes = member.live_nodes().unwrap_or_default();
+    let pool = |(id, pool): (&PoolId, &state::Pool)| Pool {
+        uid: id.to_string(),
+        display_name: pool.name.clone(),
+        class: pool.class.clone(),
+        capacity_bytes: pool.capacity_bytes,
+        provisioned_bytes: pool.provisioned_bytes,
+    };
+    let to_proto = |(id, node): (&NodeId, &state::Node)| Node {
+        name: format!("nodes/{id}"),
+        uid: id.to_string(),
+        display_name: node.name.clone(),
+        addresses: node.addresses.clone(),
+        topology: node.topology.clone().into_iter().collect(),
+        cordoned: node.scheduling != SchedulingState::Ready,
+        member_id: node.member.0,
+        reconcile_errors: state.node_failures(*id),
+        unreachable: node.member != member.identity().id
+            && followers.get(&node.member).is_none_or(|follower| !follower.is_reachable),
+        pools: state.pools.iter().filter(|(_, pool)| pool.node == *id).map(pool).collect(),
+        drain: state.is_draining(*id).then(|| drain_progress(state, &live_nodes, *id)),
+    };
+    let mut nodes: Vec<Node> = state.nodes.iter().map(to_proto).collect();
+    nodes.sort_by(|node, other| node.display_name.cmp(&other.display_name));
+    nodes
+}
+
+/// Returns the progress of a node drain.
+pub(crate) fn drain_progress(state: &State, live_nodes: &BTreeSet<NodeId>, node: NodeId) -> Drain {
+    let progress = drain::node_progress(ClusterView { state, live_nodes, now_ms: now_ms() }, node);
+    Drain {
+        primary_volumes: progress.primary_volumes,
+        replicas: progress.replicas,
+        replica_bytes: progress.replica_bytes,
+        blocked_reason: progress.blocked.map(|error| error.to_string()).unwrap_or_default(),
+        done: progress.is_done,
+    }
+}

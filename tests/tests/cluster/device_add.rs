@@ -1,0 +1,56 @@
+//! `ashlar device add`: formatting rules and default pools.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+use ashlar_tests::cluster::Cluster;
+
+/// Creates a sparse 1 GiB file with `data` at `offset`, and returns it with its path.
+fn disk(cluster: &Cluster, name: &str, offset: u64, data: &[u8]) -> (File, String) {
+    let path = cluster.nodes[0].directory().join(name);
+    let file = File::create_new(&path).expect("create file");
+    file.set_len(1 << 30).and_then(|()| file.write_all_at(data, offset)).expect("write file");
+    (file, path.display().to_string())
+}
+
+fn first_mib(file: &File) -> Vec<u8> {
+    let mut bytes = vec![0; 1 << 20];
+    file.read_exact_at(&mut bytes, 0).expect("read file");
+    bytes
+}
+
+#[test]
+fn device_with_data_is_formatted_only_if_forced() {
+    let cluster = Cluster::start(1);
+    for (name, offset, data, expected) in
+        [("fs", 0, b"XFSB", "xfs"), ("raw", 700_000, b"data", "unrecognized")]
+    {
+        let (file, path) = disk(&cluster, name, offset, data);
+        let before = first_mib(&file);
+        let error = cluster.expect_failure(&["device", "add", &path], 5);
+        assert!(error.to_lowercase().contains(expected) && error.contains("--force"), "{error}");
+        cluster.expect_failure(&["device", "add", &path, "--force", "--pool", "Not a name"], 2);
+        assert!(first_mib(&file) == before, "a refused device was modified");
+        cluster.run(&["device", "add", &path, "--force"]);
+    }
+}
+
+#[test]
+fn blank_devices_get_their_own_pools_and_are_never_reformatted_while_in_use() {
+    let mut cluster = Cluster::start(1);
+    let [one, two] = ["one", "two"].map(|name| disk(&cluster, name, 0, &[]).1);
+    let added = cluster.run(&["device", "add", &one, &two]);
+    assert!(added.contains("pool pool-1\n") && added.contains("pool pool-2\n"), "{added}");
+    cluster.run(&["volume", "create", "db", "--size", "16m", "--replicas", "3", "--allow-any-host"]);
+    let verify = |phase| ["io", "verify", "--volume", "db", "--seed", "1", "--phase", phase];
+    cluster.run(&verify("write"));
+
+    assert_eq!(cluster.run(&["device", "add", &one, &two, "--force"]), added);
+    let alias = format!("{one}-alias");
+    std::os::unix::fs::symlink(&one, &alias).expect("create symlink");
+    assert!(cluster.expect_failure(&["device", "add", &alias, "--force"], 5).contains("in use"));
+
+    cluster.nodes[0].stop().and_then(|()| cluster.nodes[0].restart()).expect("restart node");
+    cluster.run(&["volume", "wait", "db"]);
+    cluster.run(&verify("check"));
+}
