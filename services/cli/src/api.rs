@@ -104,8 +104,7 @@ impl EndpointArgs {
             let path = api.display();
             let unreachable = |reason: String| {
                 Failure::new(Exit::Unavailable, action, format!("{path}: {reason}")).hint(
-                    "check that ashlard is running with [cluster] or [[pool]] configured and that you \
-                     have access to its socket, or set --api",
+                    "check that ashlard is running and that you have access to its socket, or set --api",
                 )
             };
             let connected = connect(&api, timeout).await;
@@ -139,8 +138,7 @@ fn status_to_failure(action: &str, status: &Status) -> Failure {
         | Code::Unauthenticated => Exit::Precondition,
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => Exit::Unavailable,
         Code::Unimplemented => {
-            let reason = "not supported by this node: [cluster] or [[pool]] is not configured, or ashlard is an \
-                 older version";
+            let reason = "not supported by this version of ashlard";
             return Failure::new(Exit::Precondition, action, reason);
         }
         // The connection was lost before the response arrived.
@@ -156,7 +154,6 @@ fn status_to_failure(action: &str, status: &Status) -> Failure {
         Some(Reason::AnyHostAllowed) => {
             failure.hint("run `ashlar volume grant VOLUME NQN --only` to restrict the volume to one host")
         }
-        Some(Reason::NoOtherDevice) => failure.hint("format another device and add it to the pool"),
         _ => failure,
     }
 }

@@ -123,8 +123,7 @@ fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
     let pool_name = qualified_name(node, pool);
     let in_pool = volumes.iter().filter_map(|volume| {
         let replica = volume.replicas.iter().find(|replica| replica.pool == pool_name)?;
-        // Skip standalone volumes, which the cluster does not manage.
-        (!volume.subsystem_nqn.is_empty()).then_some((volume, replica))
+        Some((volume, replica))
     });
     if format == Format::Structured {
         let replicas = in_pool.map(|(volume, replica)| {

@@ -15,7 +15,7 @@ use ashlar_proto::v1::{
     VolumeHealth,
 };
 use serde_json::json;
-use tonic::{Code, Response, Status};
+use tonic::Status;
 
 use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
@@ -47,21 +47,12 @@ struct Resources {
     credentials: Vec<Credential>,
 }
 
-/// Treats UNIMPLEMENTED as an empty result: a node without pools has no volume or device service.
-fn empty_if_unimplemented<T: Default>(response: Result<T, Status>) -> Result<T, Status> {
-    match response {
-        Err(status) if status.code() == Code::Unimplemented => Ok(T::default()),
-        response => response,
-    }
-}
-
 impl Resources {
     async fn fetch(channel: Channel, cluster: &Cluster) -> Result<Self, Status> {
-        let volumes =
-            empty_if_unimplemented(all_volumes(&mut VolumeServiceClient::new(channel.clone())).await)?;
+        let volumes = all_volumes(&mut VolumeServiceClient::new(channel.clone())).await?;
         let mut devices = DeviceServiceClient::new(channel.clone());
         let devices = devices.list_devices(ListDevicesRequest { local_only: false }).await;
-        let devices = empty_if_unimplemented(devices.map(Response::into_inner))?.devices;
+        let devices = devices?.into_inner().devices;
         if cluster.leader_id == 0 {
             // Listing nodes and credentials requires a leader. The missing leader is reported instead.
             return Ok(Self { volumes, devices, ..Self::default() });

@@ -32,7 +32,7 @@ pub(crate) struct TargetArgs {
     /// Namespace identifier
     #[arg(long, default_value_t = 1)]
     nsid: u32,
-    /// Cluster volume to use. Replaces --address and --subsystem
+    /// Volume to use. Replaces --address and --subsystem
     #[arg(long, value_name = "NAME")]
     volume: Option<String>,
     #[command(flatten)]
@@ -51,7 +51,7 @@ pub(crate) struct Target {
 }
 
 impl TargetArgs {
-    /// Returns how to treat a target that does not know the subsystem. A new cluster volume may not have reached every
+    /// Returns how to treat a target that does not know the subsystem. A new volume may not have reached every
     /// node yet, so it is retried.
     pub(crate) fn unknown_subsystem_policy(&self) -> MissingNamespace {
         if self.volume.is_some() { MissingNamespace::Wait } else { MissingNamespace::Fail }

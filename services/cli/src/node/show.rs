@@ -52,7 +52,7 @@ fn owns_pool(node: &Node, pool: &str) -> bool {
 /// Returns whether `node` is the primary of `volume` or holds one of its replicas.
 fn uses_node(volume: &Volume, node: &Node) -> bool {
     let has_replica = || volume.replicas.iter().any(|replica| owns_pool(node, &replica.pool));
-    !volume.subsystem_nqn.is_empty() && (volume.primary_node == node.display_name || has_replica())
+    volume.primary_node == node.display_name || has_replica()
 }
 
 fn render_details(node: &Node, volumes: &[&Volume]) -> String {

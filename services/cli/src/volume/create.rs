@@ -1,4 +1,4 @@
-//! `ashlar volume create|connect`: creates cluster volumes and prints their connect commands.
+//! `ashlar volume create|connect`: creates volumes and prints their connect commands.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use clap::Args;
 
 use crate::api::{ApiArgs, EndpointArgs};
 use crate::connect::NVME_CONNECT_OPTIONS;
-use crate::exit::{Exit, Failure, Outcome};
+use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format};
 use crate::units::{format_bytes, parse_size};
 
@@ -102,7 +102,7 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
     output::print_updated(&action, "ashlar.v1.Volume", &volume, summary.trim_end())
 }
 
-/// Fetches a cluster volume with its subsystem NQN and path addresses. Fails for a standalone volume.
+/// Fetches a volume with its subsystem NQN and path addresses.
 pub(crate) fn fetch_with_paths(name: &str, endpoint: &EndpointArgs, timeout: Duration) -> Outcome<Volume> {
     let action = paths_action(name);
     let request =
@@ -110,12 +110,7 @@ pub(crate) fn fetch_with_paths(name: &str, endpoint: &EndpointArgs, timeout: Dur
     let found = endpoint.call(timeout, &action, async |channel| {
         Ok(VolumeServiceClient::new(channel).get_volume(request).await?.into_inner().volume)
     })?;
-    let volume = found.unwrap_or_default();
-    if volume.subsystem_nqn.is_empty() {
-        return Err(Failure::new(Exit::Precondition, action, "not a cluster volume")
-            .hint("run `ashlar nvme discover` to find its subsystem and address"));
-    }
-    Ok(volume)
+    Ok(found.unwrap_or_default())
 }
 
 fn paths_action(name: &str) -> String {

@@ -51,18 +51,12 @@ fn render(volumes: &[Volume]) -> String {
         Column::Text("primary"),
     ]);
     for volume in volumes {
-        // A standalone volume is always served by the contacted node.
-        let primary = if volume.subsystem_nqn.is_empty() { "this node" } else { &volume.primary_node };
         rows.add_row([
             volume.display_name.clone(),
             format_bytes(volume.size_bytes),
             health(volume.health()).to_owned(),
-            match volume.replica_count {
-                // Standalone volumes have no desired count, and one replica per pool.
-                0 => volume.replicas.len().to_string(),
-                count => count.to_string(),
-            },
-            primary.to_owned(),
+            volume.replica_count.to_string(),
+            volume.primary_node.clone(),
         ]);
     }
     render_table(&rows)
@@ -70,7 +64,7 @@ fn render(volumes: &[Volume]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_proto::v1::{Replica, VolumeHealth};
+    use ashlar_proto::v1::VolumeHealth;
 
     use super::*;
     use crate::layout::tests::{assert_fits_with_names, long_name};
@@ -96,13 +90,12 @@ mod tests {
             health: VolumeHealth::Degraded.into(),
             subsystem_nqn: "nqn".to_owned(),
             primary_node: node.to_owned(),
-            replicas: vec![Replica::default(); 2],
+            replica_count: 2,
             ..Volume::default()
         };
-        let standalone = Volume { subsystem_nqn: String::new(), ..volume("own", "") };
-        let text = render(&[volume("db", "b"), standalone]);
+        let text = render(&[volume("db", "b"), volume("log", "node-c")]);
         assert_eq!(text.lines().count(), 3, "{text}");
-        for expected in ["db", "1 GiB", "degraded", " 2 ", "this node"] {
+        for expected in ["db", "1 GiB", "degraded", " 2 ", "node-c"] {
             assert!(text.contains(expected), "{expected} in {text}");
         }
     }

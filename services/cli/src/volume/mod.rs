@@ -1,4 +1,4 @@
-//! `ashlar volume`: manages cluster volumes and standalone volumes.
+//! `ashlar volume`: creates, shows, updates and deletes volumes.
 
 mod create;
 pub(crate) mod list;

@@ -1,4 +1,4 @@
-//! `ashlar volume set|resize|grant|revoke|move|recover`: updates to a cluster volume.
+//! `ashlar volume set|resize|grant|revoke|move|recover`: updates to a volume.
 
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
