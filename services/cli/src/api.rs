@@ -104,7 +104,8 @@ impl EndpointArgs {
             let path = api.display();
             let unreachable = |reason: String| {
                 Failure::new(Exit::Unavailable, action, format!("{path}: {reason}")).hint(
-                    "check that ashlard is running and that you have access to its socket, or set --api",
+                    "check that ashlard is running, or set --api or ASHLAR_API to an accessible socket or \
+                     credential file",
                 )
             };
             let connected = connect(&api, timeout).await;

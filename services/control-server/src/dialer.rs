@@ -83,9 +83,9 @@ impl Dialer {
         let stream = TcpStream::connect(&address).await?;
         stream.set_nodelay(true)?;
         let handshake = TlsConnector::from(config).connect(name, stream).await;
-        handshake.map(TokioIo::new).map_err(|error| {
-            io::Error::other(format!("failed to authenticate the peer as a cluster member: {error}"))
-        })
+        handshake
+            .map(TokioIo::new)
+            .map_err(|error| io::Error::other(format!("TLS handshake failed: {error}")))
     }
 }
 

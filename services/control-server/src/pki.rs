@@ -1,4 +1,4 @@
-//! The cluster PKI: the CA, node certificates and TLS configurations.
+//! The cluster PKI: the CA, node certificate rotation and TLS configurations.
 //!
 //! Every member holds the CA key and issues its own certificate daily. Node keys are never written to disk. Members
 //! ignore each other's validity periods: checking them would not stop a holder of the CA key, but would lock out a

@@ -421,7 +421,8 @@ async fn supervise(
     let volume_gib = (device_bytes >> 30).saturating_sub(1).clamp(1, 10);
     print(&format!(
         "{} nodes are running, each with a {} device. Press Ctrl-C to stop; data is kept. A killed node \
-         restarts after {} s.\n{}In another shell:\n\nexport ASHLAR_API={}\nashlar node list\nashlar \
+         restarts after {} s.\n{}Logs: {logs}/node-N/log\n\
+         In another shell:\n\nexport ASHLAR_API={}\nashlar node list\nashlar \
          volume create db --size {volume_gib}G --replicas {} --allow-any-host\nashlar volume connect db\n",
         nodes.len(),
         sizes.join(" or "),
@@ -429,6 +430,7 @@ async fn supervise(
         space.warning(device_bytes),
         socket.display(),
         nodes.len().min(2),
+        logs = args.directory.display(),
     ));
     loop {
         sleep(POLL_INTERVAL).await;

@@ -69,9 +69,9 @@ pub(crate) struct PathStats {
 impl std::fmt::Display for PathStats {
     /// Formats the non-zero counts as a suffix for a summary line.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for (count, label) in [(self.reconnects, "reconnects"), (self.path_changes, "path changes")] {
+        for (count, label) in [(self.reconnects, "reconnect"), (self.path_changes, "path change")] {
             if count > 0 {
-                write!(f, ", {count} {label}")?;
+                write!(f, ", {count} {label}{}", if count == 1 { "" } else { "s" })?;
             }
         }
         Ok(())

@@ -3,15 +3,20 @@
 use std::fmt::Write;
 use std::time::Duration;
 
+use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{CheckVolumeRequest, CreateVolumeRequest, GetVolumeRequest, Volume};
 use clap::Args;
+use tonic::Status;
 
 use crate::api::{ApiArgs, EndpointArgs};
 use crate::connect::NVME_CONNECT_OPTIONS;
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format};
 use crate::units::{format_bytes, parse_size};
+
+/// Introduces the `nvme connect` commands of a new volume.
+const ATTACH_COMMENT: &str = "# To attach the volume, run as root on the host:";
 
 /// Options of `ashlar volume create`.
 #[derive(Debug, Clone, Args)]
@@ -82,13 +87,23 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         block_size: args.block_size,
         preferred_topology: args.preferred_topology.iter().cloned().collect(),
     };
+    // The scheduler reports the one segment that it could not place, not the size that was requested.
+    let explain = |status: Status| match Reason::from_status(&status) {
+        Some(Reason::NoSpace) => Reason::NoSpace.status(format!(
+            "insufficient capacity for {} × {}: {}",
+            args.replicas,
+            format_bytes(args.size),
+            status.message()
+        )),
+        _ => status,
+    };
     let created = args.node.call(&action, async |channel| {
         let mut client = VolumeServiceClient::new(channel);
         if args.dry_run {
             let request = CheckVolumeRequest { request: Some(request) };
-            return Ok(client.check_volume(request).await?.into_inner().volume);
+            return Ok(client.check_volume(request).await.map_err(explain)?.into_inner().volume);
         }
-        Ok(client.create_volume(request).await?.into_inner().volume)
+        Ok(client.create_volume(request).await.map_err(explain)?.into_inner().volume)
     })?;
     let volume = created.unwrap_or_default();
     let pools: Vec<_> = volume.replicas.iter().map(|replica| replica.pool.as_str()).collect();
@@ -97,8 +112,10 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         let summary = format!("volume {name} would be created: {size}, replicas in {pools} (dry run)");
         return output::print_updated(&action, "ashlar.v1.Volume", &volume, &summary);
     }
-    let summary =
-        format!("volume {name} created: {size}, replicas in {pools}\n{}", connect_commands(&volume));
+    let summary = format!(
+        "volume {name} created: {size}, replicas in {pools}\n{ATTACH_COMMENT}\n{}",
+        connect_commands(&volume)
+    );
     output::print_updated(&action, "ashlar.v1.Volume", &volume, summary.trim_end())
 }
 

@@ -204,7 +204,10 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
         all.iter().flat_map(|volume| volume.replicas.iter().map(move |replica| (volume, replica)));
     let (volumes, replicas, scrubs) =
         (render_table(&volumes), replica_table(all_replicas), render_table(&scrubs));
-    format!("{volumes}{primary_status}\n{replicas}\n{scrubs}\n{}", render_table(&device_table(devices)))
+    format!(
+        "{volumes}{primary_status}\n{replicas}\n{scrubs}\ndevices of the contacted node:\n{}",
+        render_table(&device_table(devices))
+    )
 }
 
 /// Renders a table with one row per replica.

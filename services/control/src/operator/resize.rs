@@ -23,7 +23,9 @@ pub(super) fn plan(
         )));
     }
     if !bytes.is_multiple_of(BLOCK_BYTES) {
-        return Err(PlanError::InvalidSize(format!("{bytes} is not a multiple of {BLOCK_BYTES}")));
+        return Err(PlanError::InvalidSize(format!(
+            "{bytes} is not a multiple of {BLOCK_BYTES}; use a binary unit, as in 16M"
+        )));
     }
     // The last segment grows in place, so reserve its space before placing the new ones.
     let last = volume.segments.len().saturating_sub(1);

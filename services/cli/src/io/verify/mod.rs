@@ -62,7 +62,7 @@ enum Phase {
 pub(crate) struct VerifyArgs {
     #[command(flatten)]
     session: SessionArgs,
-    /// Phase to run. The write and both phases destroy existing data
+    /// Phase to run. Any phase except `check` destroys existing data
     #[arg(long, value_enum, default_value = "both")]
     phase: Phase,
     /// State file that records acknowledged writes for a later check
@@ -86,8 +86,8 @@ pub(crate) struct VerifyArgs {
     /// Rate limit in commands per second. Unlimited by default
     #[arg(long, value_name = "IOPS")]
     rate: Option<NonZeroU32>,
-    /// When a write counts as acknowledged
-    #[arg(long, value_enum, default_value = "write")]
+    /// Treat a write as durable on completion (write) or after the next flush (flush)
+    #[arg(long, value_name = "EVENT", value_enum, default_value = "write")]
     count_after: CountAfter,
     /// Set Force Unit Access (FUA), so that each write is durable on completion
     #[arg(long)]
