@@ -1,6 +1,6 @@
 //! Determines through the API whether a node has finished joining its cluster.
 
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::VOTERS_MAX;
 use crate::credential::Channel;
@@ -39,11 +39,7 @@ pub async fn node_readiness(channel: Channel) -> Result<Readiness<Cluster>, Stat
     let nodes = NodeServiceClient::new(channel.clone()).list_nodes(ListNodesRequest {}).await?;
     let node = nodes.get_ref().nodes.iter().find(|node| node.member_id == cluster.contacted_id);
     let request = ListDevicesRequest { local_only: true };
-    let devices = match DeviceServiceClient::new(channel).list_devices(request).await {
-        // A node without pools has no device service.
-        Err(status) if status.code() == Code::Unimplemented => Vec::new(),
-        response => response?.into_inner().devices,
-    };
+    let devices = DeviceServiceClient::new(channel).list_devices(request).await?.into_inner().devices;
     Ok(registration_blocker(node, &devices).map_or(Readiness::Ready(cluster), Readiness::Pending))
 }
 

@@ -52,10 +52,6 @@ reasons! {
     DeviceUnusable = "DEVICE_UNUSABLE", FailedPrecondition;
     /// The device holds the last in-sync replica of a segment.
     LastCopy = "LAST_COPY", FailedPrecondition;
-    /// The pool has no other device to take over this device's data.
-    NoOtherDevice = "NO_OTHER_DEVICE", FailedPrecondition;
-    /// The node has no pools configured.
-    NoPools = "NO_POOLS", FailedPrecondition;
     /// The node is not in a cluster.
     NotInCluster = "NOT_IN_CLUSTER", FailedPrecondition;
     /// The node is already in a cluster.
