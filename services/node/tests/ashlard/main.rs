@@ -15,6 +15,7 @@ mod logs;
 mod metrics;
 mod operations;
 mod process;
+mod reconciliation;
 mod replication;
 mod revocation;
 mod sample_metrics;
