@@ -22,7 +22,6 @@
 //! | [`traces`] | OpenTelemetry trace export |
 
 pub mod cluster;
-pub mod config;
 pub mod config_apply;
 pub mod config_diff;
 pub mod dev;
@@ -39,3 +38,5 @@ pub mod state_directory;
 pub mod storage;
 pub mod traces;
 pub mod volume_backend;
+
+pub use ashlar_config as config;

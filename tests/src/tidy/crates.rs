@@ -40,8 +40,21 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "ashlar-config",
+        &[
+            "ashlar-api",
+            "ashlar-control-server",
+            "ashlar-nvme",
+            "ashlar-proto",
+            "ashlar-reactor",
+            "ashlar-target",
+            "ashlar-volume",
+        ],
+    ),
+    (
         "ashlar-node",
         &[
+            "ashlar-config",
             "ashlar-api",
             "ashlar-nvme",
             "ashlar-proto",
