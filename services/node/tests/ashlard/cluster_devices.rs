@@ -240,8 +240,8 @@ fn device_is_drained_before_removal_and_can_be_replaced() {
     assert_eq!(Reason::from_status(&rejection), Some(Reason::NoSpace), "{rejection}");
 
     let new = device(dir.path(), "new");
-    let rejection = add(&members[primary], &new, "slow").expect_err("there is no such pool");
-    assert_eq!(Reason::from_status(&rejection), Some(Reason::NoSuchResource), "{rejection}");
+    let rejection = add(&members[primary], &new, "not a name").expect_err("the pool name is invalid");
+    assert_eq!(Reason::from_status(&rejection), Some(Reason::InvalidField), "{rejection}");
     let added = add(&members[primary], &new, "fast").expect("add device");
     assert_eq!(add(&members[primary], &new, "fast").expect("adding is idempotent").uid, added.uid);
     // The changes must survive a restart, although the configuration lists only the removed device.
