@@ -163,6 +163,11 @@ impl<E: Environment> Agent<E> {
     }
 
     async fn rebuild_overdue(&self, device: Uuid) -> Result<(), AgentError> {
+        let pool = self.engine.state()?.devices.get(&device).map(|device| device.pool).unwrap_or_default();
+        // With nothing to rebuild on, keep the device, so that it is usable without reformatting if it returns.
+        if !self.stored_on(device)?.is_empty() && !self.engine.has_usable_device(pool).await {
+            return Ok(());
+        }
         match self.rebuild_in_pool(device).await {
             // The device may return with the last in-sync replica, so drain it instead.
             Err(error @ AgentError::Rebuild(RebuildBlocker::LastReplica(_))) => {
