@@ -1,7 +1,7 @@
 //! All gRPC handlers of a node, and their authorization: the management API (`ashlar.v1`) and the services that members
 //! call on each other (`ashlar.control.v1`).
 //!
-//! Handlers validate a request, call the control plane or the agent, and convert the result. They hold no cluster state.
+//! Handlers validate a request, call the control plane or the agent, and convert the result.
 //!
 //! | module | contents |
 //! |---|---|
