@@ -68,12 +68,14 @@ fn failed_resize_leaves_the_volume_unchanged() {
 #[test]
 fn a_device_that_cannot_be_used_is_not_added() {
     let mut node = SingleNode::in_memory(4096);
-    let path = device(node.dir.path(), "file").display().to_string();
+    let path = device(node.dir.path(), "file");
+    fs::File::options().write(true).open(&path).and_then(|file| file.set_len(24 << 20)).expect("truncate");
+    let path = path.display().to_string();
     let added = api(&node.member.dir, async |channel| {
         let request = AddDeviceRequest { path, pool: "p0".to_owned(), ..Default::default() };
         DeviceServiceClient::new(channel).add_device(request).await
     });
-    let rejection = added.expect_err("the device has a volatile cache that was not advertised to hosts");
+    let rejection = added.expect_err("the device is truncated");
     assert_eq!(Reason::from_status(&rejection), Some(Reason::DeviceUnusable), "{rejection}");
     node.stop();
 }
