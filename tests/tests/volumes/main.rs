@@ -3,5 +3,6 @@
 mod crashes;
 mod disruptions;
 mod fixture;
+mod growth;
 mod linux;
 mod state_disk;
