@@ -119,8 +119,9 @@ impl SingleNode {
 
     /// Resizes the volume and waits until it is served with the new size.
     pub(crate) fn resize(&self, size_bytes: u64) -> Result<(), Status> {
+        let health = volume(&self.member)?.health();
         update(&self.member, Volume { size_bytes, ..Volume::default() }, "size_bytes")?;
-        self.wait_for(VolumeHealth::Healthy);
+        self.wait_for(health);
         Ok(())
     }
 

@@ -5,13 +5,13 @@ use std::io::Read as _;
 
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::AddDeviceRequest;
-use ashlar_proto::v1::VolumeHealth::Healthy;
+use ashlar_proto::v1::VolumeHealth::{Degraded, Healthy};
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
-use ashlar_tests::command::wait_until;
+use ashlar_tests::command::{ashlar, succeed, wait_until};
 
 use crate::cluster::{Member, copy_directory};
 use crate::devices::api;
-use crate::process::{run, write};
+use crate::process::{Daemon, run, write};
 use crate::replication::{create_named, eventually};
 use crate::single_node::SingleNode;
 use crate::volumes::{device, temp_dir};
@@ -50,6 +50,59 @@ fn state_rollback_stays_detected_after_a_failed_start() {
     node.restart();
     let rejection = node.status().expect_err("the Raft state was rolled back");
     assert!(rejection.message().contains("rolled back to an older copy"), "{rejection}");
+}
+
+/// Starts a node that has lost its state directory, and recovers its cluster from the devices.
+fn recover(node: &mut SingleNode, options: &[&str]) {
+    node.member.daemon = Some(Daemon::start_with_options(&node.member.config, options, &[]));
+    succeed(ashlar().args(["cluster", "recover", "--api"]).arg(node.member.dir.join("state/api.sock")));
+}
+
+#[test]
+fn lost_node_state_is_recovered_from_devices() {
+    let mut node = SingleNode::with_files(2);
+    node.write(1);
+    node.stop();
+    fs::remove_dir_all(node.member.dir.join("state")).expect("remove state");
+    // Recovery is refused while a device is missing, because that device may hold newer state.
+    node.unplug(1);
+    let config = write(node.dir.path(), &node.member.config);
+    let rejection = run(&["--config", config.to_str().expect("valid UTF-8")]);
+    let stderr = String::from_utf8_lossy(&rejection.stderr);
+    assert!(!rejection.status.success() && stderr.contains("--accept-missing-devices"), "{stderr}");
+    node.plug_in(1);
+    recover(&mut node, &[]);
+    node.wait_for(Healthy);
+    node.check(1);
+    node.stop();
+}
+
+#[test]
+fn forced_recovery_supersedes_the_state_on_a_missing_device() {
+    let mut node = SingleNode::with_files(2);
+    node.write(1);
+    // A clean stop ensures that both devices have a backup of the state.
+    node.stop();
+    // Remove the first device and advance the state several times without it.
+    node.unplug(0);
+    node.restart(Degraded);
+    node.write(2);
+    for mib in [300, 400, 500, 600, 700, 800] {
+        node.resize(mib << 20).expect("resize volume");
+    }
+    node.stop();
+    // Lose the state and the second device, and force a recovery from the stale first device.
+    fs::remove_dir_all(node.member.dir.join("state")).expect("remove state");
+    node.unplug(1);
+    node.plug_in(0);
+    recover(&mut node, &["--accept-missing-devices"]);
+    node.wait_for(Degraded);
+    node.write(5);
+    node.stop();
+    node.plug_in(1);
+    node.restart(Healthy);
+    node.check(5);
+    node.stop();
 }
 
 #[test]
