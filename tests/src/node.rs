@@ -83,7 +83,7 @@ impl Node {
         let directory =
             tempfile::tempdir_in(scratch_directory()?).map_err(io_error("creating the node directory"))?;
         write_configuration(directory.path(), &configuration(directory.path()))?;
-        let process = spawn(&binary, directory.path())?;
+        let process = spawn(&binary, directory.path(), &[])?;
         let mut node = Self { directory, binary, process, log_offset: 0, portals: portals.to_vec() };
         node.wait_until_ready()?;
         Ok(node)
@@ -186,7 +186,7 @@ impl Node {
     /// If the daemon cannot be started or killed.
     pub fn crash_during_startup(&mut self, after: Duration) -> Result<(), NodeError> {
         self.crash()?;
-        self.process = spawn(&self.binary, self.directory.path())?;
+        self.process = spawn(&self.binary, self.directory.path(), &[])?;
         thread::sleep(after);
         self.crash()
     }
@@ -211,8 +211,16 @@ impl Node {
     /// # Errors
     /// If the daemon cannot be started or exits early.
     pub fn restart(&mut self) -> Result<(), NodeError> {
+        self.restart_with(&[])
+    }
+
+    /// Like [`Node::restart`], with additional command line options.
+    ///
+    /// # Errors
+    /// If the daemon cannot be started or exits early.
+    pub fn restart_with(&mut self, options: &[&str]) -> Result<(), NodeError> {
         self.log_offset = self.log().len();
-        self.process = spawn(&self.binary, self.directory.path())?;
+        self.process = spawn(&self.binary, self.directory.path(), options)?;
         self.wait_until_ready()
     }
 
@@ -290,7 +298,7 @@ impl Drop for Node {
     }
 }
 
-fn spawn(binary: &Path, directory: &Path) -> Result<Child, NodeError> {
+fn spawn(binary: &Path, directory: &Path, options: &[&str]) -> Result<Child, NodeError> {
     let log = File::options()
         .create(true)
         .append(true)
@@ -298,6 +306,7 @@ fn spawn(binary: &Path, directory: &Path) -> Result<Child, NodeError> {
         .map_err(io_error("opening ashlard's log"))?;
     let errors = log.try_clone().map_err(io_error("opening ashlard's log"))?;
     Command::new(binary)
+        .args(options)
         .arg("--config")
         .arg(configuration_path(directory))
         .env("RUST_BACKTRACE", "1")

@@ -80,6 +80,7 @@ impl Dispatcher {
             agent.env.set_controller_ids(registered.controller_ids());
         }
         let pools = state.pools.iter().filter(|(_, pool)| pool.node == node).map(|(id, _)| *id).collect();
+        let previous = self.baseline.as_ref().map(|(before, _)| Rc::clone(before));
         let changed = match self.baseline.take() {
             Some((before, pools_before)) if pools_before == pools => state.changed_volumes(&before),
             _ => state.volumes.keys().chain(agent.volumes.borrow().keys()).copied().collect(),
@@ -106,6 +107,7 @@ impl Dispatcher {
             agent.volumes.borrow().values().for_each(|task| task.wake.notify_one());
         }
         agent.progress.notify_all();
+        agent.save_roster(snapshot.revision.incarnation, &state, previous.as_deref()).await?;
         saved.map(|()| self.baseline = Some((state, pools)))
     }
 }

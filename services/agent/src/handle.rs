@@ -26,6 +26,7 @@ enum Request {
     OpenEpoch(VolumeId, Reply<Option<u32>>),
     VolumeStatuses(Reply<Vec<VolumeStatus>>),
     DeviceStatuses(Reply<Vec<DeviceStatus>>),
+    Roster(Reply<Option<String>>),
     AddDevice(PathBuf, String, Reply<Uuid>),
     RemoveDevice(Uuid, Reply<()>),
 }
@@ -80,6 +81,11 @@ impl AgentHandle {
         self.call(Request::DeviceStatuses).await
     }
 
+    /// See [`Agent::roster`].
+    pub async fn roster(&self) -> Result<Option<String>, AgentError> {
+        self.call(Request::Roster).await
+    }
+
     /// See [`Agent::add_device`].
     pub async fn add_device(&self, path: PathBuf, pool: String) -> Result<Uuid, AgentError> {
         self.call(|reply| Request::AddDevice(path, pool, reply)).await
@@ -100,6 +106,7 @@ async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
             drop(reply.send(agent.engine.device_statuses().await.map_err(Into::into)))
         }
         Request::AddDevice(path, pool, reply) => drop(reply.send(agent.add_device(&path, &pool).await)),
+        Request::Roster(reply) => drop(reply.send(agent.roster())),
         Request::RemoveDevice(device, reply) => drop(reply.send(agent.remove_device(device).await)),
     }
 }

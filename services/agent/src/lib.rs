@@ -18,7 +18,7 @@
 //! | `missing_devices` | the effect of missing devices on volumes |
 //! | `device_drain` | draining and rebuilding local devices |
 //! | `garbage_collection` | freeing obsolete replicas and deleted volumes |
-//! | `volume_records` | local records for control plane recovery |
+//! | `volume_records`, `roster` | local records for control plane recovery |
 //! | `failures` | backoff, logging and reporting of failed reconciliations |
 //! | `corruption_log` | logging of corrupt and lost blocks |
 //! | `handle` | requests from other threads |
@@ -39,6 +39,7 @@ mod registration;
 mod replicas;
 mod resize;
 mod resync;
+mod roster;
 mod takeover;
 mod volume_reconciler;
 mod volume_records;

@@ -32,6 +32,9 @@ const CORRUPTION_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// Timeout for collecting those counters at shutdown.
 const FINAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Timeout for backing up the node state to the devices at shutdown.
+const FINAL_BACKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// How long shutdown waits for volumes to switch over to other nodes.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -133,6 +136,7 @@ impl<E: Environment> Agent<E> {
             Some(Err(error)) => tracing::warn!(%error, "switchover failed; remaining volumes will fail over"),
             None => tracing::warn!("switchover timed out; remaining volumes will fail over"),
         }
+        self.timeout(FINAL_BACKUP_TIMEOUT, self.engine.wait_for_backup()).await;
         self.engine.stop();
     }
 

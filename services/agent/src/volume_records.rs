@@ -18,6 +18,10 @@ use crate::error::AgentError;
 /// Approximate number of segments per report command. Each takes a few hundred bytes.
 const SEGMENTS_PER_BATCH: usize = 4096;
 
+/// Added to the epochs of a state restored from the devices. That backup is written asynchronously, so the data
+/// may have versions from later epochs, which must not be reused (PROTOCOL R1).
+const RESTORED_EPOCH_MARGIN: u32 = 1024;
+
 fn is_newer(local: &NodeState, (id, new): &(Uuid, VolumeRecord)) -> bool {
     local.volume_records.get(id).is_none_or(|old| old.as_of < new.as_of && old.spec != new.spec)
 }
@@ -30,10 +34,16 @@ fn report(local: &NodeState, id: Uuid) -> Result<VolumeReport, AgentError> {
     // A replica that never had a device has no data.
     let stored =
         local.replicas.get(&id).into_iter().flatten().flatten().filter(|replica| !replica.devices.is_empty());
+    let record = local.volume_records.get(&id).map(decode).transpose()?;
+    let mut epoch = local.takeovers.get(&id).map_or(0, |takeover| takeover.epoch);
+    if local.is_restored {
+        let recorded = record.as_ref().map_or(0, |record| record.volume.primary_epoch);
+        epoch = epoch.max(recorded).saturating_add(RESTORED_EPOCH_MARGIN);
+    }
     Ok(VolumeReport {
         volume: VolumeId(id),
-        epoch: local.takeovers.get(&id).map_or(0, |takeover| takeover.epoch),
-        record: local.volume_records.get(&id).map(decode).transpose()?,
+        epoch,
+        record,
         stored_replicas: stored.map(|replica| ReplicaId(replica.id)).collect(),
     })
 }

@@ -26,8 +26,9 @@ use ashlar_proto::v1::{
     AddMemberRequest, AddMemberResponse, BackupClusterRequest, BackupClusterResponse, CheckMembersRequest,
     CheckMembersResponse, Cluster, CreateClusterRequest, CreateClusterResponse, CreateJoinTokenRequest,
     CreateJoinTokenResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, GetClusterRequest,
-    GetClusterResponse, JoinClusterRequest, JoinClusterResponse, Member, MemberRole, RemoveMemberRequest,
-    RemoveMemberResponse, RestoreClusterRequest, RestoreClusterResponse,
+    GetClusterResponse, JoinClusterRequest, JoinClusterResponse, Member, MemberRole, RecoverClusterRequest,
+    RecoverClusterResponse, RemoveMemberRequest, RemoveMemberResponse, RestoreClusterRequest,
+    RestoreClusterResponse,
 };
 use prost_types::Timestamp;
 use tokio::time::Instant;
@@ -385,13 +386,13 @@ impl LocalClusterService for Api {
         &self,
         request: Request<Streaming<RestoreClusterRequest>>,
     ) -> Result<Response<RestoreClusterResponse>, Status> {
-        let (mut chunks, mut bytes, mut should_leave) = (request.into_inner(), Vec::new(), false);
-        let mut check_split_brain = true;
+        let (mut chunks, mut bytes) = (request.into_inner(), Vec::new());
+        let mut options = RecoverClusterRequest::default();
         while let Some(RestoreClusterRequest { data, leave_current, force_new_cluster }) =
             chunks.message().await?
         {
-            should_leave |= leave_current;
-            check_split_brain &= !force_new_cluster;
+            options.leave_current |= leave_current;
+            options.force_new_cluster |= force_new_cluster;
             bytes.extend(data);
             if bytes.len() > BACKUP_BYTES_MAX {
                 return Err(Reason::InvalidField.status("data: backup exceeds the maximum size"));
@@ -399,21 +400,24 @@ impl LocalClusterService for Api {
         }
         let backup = Backup::decode(&bytes);
         let backup = backup.map_err(|error| Reason::InvalidField.status(format!("data: {error}")))?;
-        let plane = Arc::clone(&self.plane);
-        run_to_completion(async move {
-            if check_split_brain {
-                plane.check_backup_cluster_down(&backup).await?;
-            }
-            if should_leave {
-                if check_split_brain {
-                    plane.check_current_cluster_down().await?;
-                }
-                plane.leave_current().await?;
-            }
-            plane.restore(backup).await
-        })
-        .await?;
-        Ok(Response::new(RestoreClusterResponse { cluster: Some(self.wait_for_new_cluster().await?) }))
+        Ok(Response::new(RestoreClusterResponse { cluster: Some(restore(self, backup, options).await?) }))
+    }
+
+    async fn recover_cluster(
+        &self,
+        request: Request<RecoverClusterRequest>,
+    ) -> Result<Response<RecoverClusterResponse>, Status> {
+        let roster = self.agent.roster().await.map_err(|error| crate::convert::to_status(&error))?;
+        let roster = roster.ok_or_else(|| {
+            Reason::NotInCluster.status(
+                "this node has no record of a cluster; attach its devices and restart ashlard, with --restore-from \
+                 if they are not in the configuration file",
+            )
+        })?;
+        let backup =
+            Backup::decode(roster.as_bytes()).map_err(|error| Status::internal(error.to_string()))?;
+        let cluster = restore(self, backup, request.into_inner()).await?;
+        Ok(Response::new(RecoverClusterResponse { cluster: Some(cluster) }))
     }
 
     async fn join_cluster(
@@ -429,6 +433,25 @@ impl LocalClusterService for Api {
         let id = run_to_completion(join).await?;
         Ok(Response::new(JoinClusterResponse { member_id: id.0 }))
     }
+}
+
+/// Starts a new control plane from `backup`, after checking that the old one is not still running.
+async fn restore(api: &Api, backup: Backup, options: RecoverClusterRequest) -> Result<Cluster, Status> {
+    let plane = Arc::clone(&api.plane);
+    run_to_completion(async move {
+        if !options.force_new_cluster {
+            plane.check_backup_cluster_down(&backup).await?;
+        }
+        if options.leave_current {
+            if !options.force_new_cluster {
+                plane.check_current_cluster_down().await?;
+            }
+            plane.leave_current().await?;
+        }
+        plane.restore(backup).await
+    })
+    .await?;
+    api.wait_for_new_cluster().await
 }
 
 /// Runs `work` to completion even if the client disconnects, and converts its error to a gRPC status.

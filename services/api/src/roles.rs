@@ -29,6 +29,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     // Available only on the node's local socket.
     ("LocalClusterService/CreateCluster", &[]),
     ("LocalClusterService/JoinCluster", &[]),
+    ("LocalClusterService/RecoverCluster", &[]),
     ("LocalClusterService/RestoreCluster", &[]),
     ("NodeService/CordonNode", &[Admin]),
     ("NodeService/DrainNode", &[Admin]),

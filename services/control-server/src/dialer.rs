@@ -12,8 +12,8 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{ClientConfig, Error as TlsError};
 use tonic::codegen::{Service, http::Uri};
 use tonic::transport::{Channel, Endpoint, Error};
 
@@ -58,6 +58,19 @@ pub async fn connect_to_join(
     let config = Arc::new(pki::join_config(ca_fingerprint)?);
     let dialer = Dialer { tls_config: Arc::new(move || Some(Arc::clone(&config))) };
     Ok(dialer.connect(address).await?)
+}
+
+/// Returns whether the node at `address` presents a certificate, which it does only while it belongs to a cluster.
+pub(crate) async fn presents_certificate(address: &str) -> bool {
+    let handshake_error = async {
+        // No CA has an empty fingerprint, so any certificate is rejected.
+        let connector = TlsConnector::from(Arc::new(pki::join_config("").ok()?));
+        let stream = TcpStream::connect(address).await.ok()?;
+        let name = ServerName::try_from(SERVER_NAME).ok()?;
+        connector.connect(name, stream).await.err()?.downcast::<TlsError>().ok()
+    };
+    let error = tokio::time::timeout(PEER_TIMEOUT, handshake_error).await;
+    matches!(error, Ok(Some(TlsError::InvalidCertificate(_))))
 }
 
 impl Dialer {

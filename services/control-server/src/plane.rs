@@ -69,7 +69,7 @@ pub enum ControlPlaneError {
     /// The node already belongs to a cluster.
     #[error(
         "this node is already a member of cluster {0}; if that cluster is lost, pass `--leave-current` to \
-         `ashlar cluster join` or `ashlar cluster restore`"
+         `ashlar cluster join`, `ashlar cluster restore` or `ashlar cluster recover`"
     )]
     AlreadyInCluster(Uuid),
     /// The member record cannot be read or written.
@@ -151,7 +151,7 @@ enum Lifecycle {
 pub(crate) enum MemberUnavailable {
     #[error(
         "this node is not in a cluster; create one with `ashlar cluster init`, join one with `ashlar \
-         cluster join`, or restore a backup with `ashlar cluster restore`"
+         cluster join`, or bring back a lost one with `ashlar cluster restore` or `ashlar cluster recover`"
     )]
     Unjoined,
     #[error("this node's control plane member has stopped: {0}")]

@@ -16,7 +16,7 @@ use ashlar_control::state::{ClusterChange, ControlMember, State};
 use tonic::Status;
 
 use crate::clock::now_ms;
-use crate::dialer::Dialer;
+use crate::dialer::{Dialer, presents_certificate};
 use crate::leader::raft_error_status;
 use crate::member_record::{ClusterMembership, MemberRecord, StartTokens};
 use crate::pki::Pki;
@@ -175,6 +175,16 @@ impl ControlPlane {
     /// Fails if a reachable member shows that it is.
     pub async fn check_backup_cluster_down(&self, backup: &Backup) -> Result<(), ControlPlaneError> {
         let Backup { incarnation, state } = backup;
+        if state.ca().is_none() {
+            // A roster from the devices has no key with which to query the members.
+            let addresses = state.members.values().map(|member| member.address.clone());
+            for address in addresses.collect::<Vec<_>>() {
+                if address != self.settings.address && presents_certificate(&address).await {
+                    return Err(ControlPlaneError::StillRunning(address));
+                }
+            }
+            return Ok(());
+        }
         let (cluster, incarnation) = (state.cluster, *incarnation);
         let pki = Arc::new(Pki::from_ca(cluster, state.ca()));
         let dialer = Dialer::member(pki);

@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use ashlar_node::config::{Config, ConfigArgs, ConfigSource, EXAMPLE, LogFormat};
@@ -12,7 +13,7 @@ use ashlar_node::platform::devices::check_devices;
 use ashlar_node::quorum_recovery::{self, RecoverArgs};
 use ashlar_node::signals::{Request, Signals};
 use ashlar_node::{cluster, limits, log, traces};
-use ashlar_volume::MissingDevices;
+use ashlar_volume::{MissingDevices, RestoreSettings};
 use clap::{Parser, Subcommand};
 use rustix::fs::Mode;
 use rustix::process::{Pid, Signal};
@@ -36,6 +37,9 @@ struct Arguments {
     /// Restore lost node state from the devices even if some are missing; newer data on those devices is lost
     #[arg(long)]
     accept_missing_devices: bool,
+    /// Restore a lost state directory from these devices, which need not be in the configuration
+    #[arg(long, value_name = "DEVICE", num_args = 1.., value_parser = |path: &str| std::path::absolute(path))]
+    restore_from: Vec<PathBuf>,
     /// Log format (overrides the configuration)
     #[arg(short = 'o', long = "output", value_name = "FORMAT")]
     output: Option<LogFormat>,
@@ -95,17 +99,18 @@ fn main() -> ExitCode {
         check_devices(&config.pools).iter().for_each(|problem| eprintln!("warning: {problem}"));
         return print(&format!("{source} is valid\n"));
     }
-    let missing = match arguments.accept_missing_devices {
+    let missing_devices = match arguments.accept_missing_devices {
         true => MissingDevices::Accept,
         false => MissingDevices::Reject,
     };
+    let restore = RestoreSettings { devices: arguments.restore_from.clone(), missing_devices };
     let name = cluster::node_name(config.cluster.as_ref());
     let exporter = config.traces.as_ref().map(|settings| traces::start_exporter(settings, name));
     let level = log::start(config.log, arguments.output, exporter.iter().flatten().next());
     if let Some(Err(error)) = &exporter {
         tracing::error!(%error, "failed to start trace export; continuing without it");
     }
-    let exit = serve(&source, &config, level, missing);
+    let exit = serve(&source, &config, level, restore);
     drop(exporter);
     log::finish();
     exit
@@ -143,7 +148,7 @@ fn serve(
     source: &ConfigSource,
     config: &Config,
     level: log::LevelHandle,
-    missing: MissingDevices,
+    restore: RestoreSettings,
 ) -> ExitCode {
     limits::raise(&config.cores);
     // One worker is enough for the control path and leaves the CPUs to the data cores.
@@ -155,7 +160,7 @@ fn serve(
             return ExitCode::FAILURE;
         }
     };
-    match tokio::task::LocalSet::new().block_on(&runtime, run(source, config, level, missing)) {
+    match tokio::task::LocalSet::new().block_on(&runtime, run(source, config, level, restore)) {
         Ok(()) => {
             tracing::info!("stopped");
             ExitCode::SUCCESS
@@ -184,14 +189,14 @@ async fn run(
     source: &ConfigSource,
     config: &Config,
     level: log::LevelHandle,
-    missing: MissingDevices,
+    restore: RestoreSettings,
 ) -> Result<(), NodeError> {
     // Install handlers first, so that a signal cannot kill the process partway through startup.
     let mut signals = Signals::listen().map_err(NodeError::Signals)?;
     if let Some(settings) = &config.traces {
         traces::sample_writes(settings);
     }
-    let (mut node, addresses) = Node::start(source, config, level, missing).await?;
+    let (mut node, addresses) = Node::start(source, config, level, restore).await?;
     report_ready(&addresses, node.applied_config(), config);
     while signals.next().await == Request::Reload {
         // Applying a change waits for in-flight I/O, which can hang. Shutdown must still work.

@@ -10,7 +10,7 @@ use ashlar_reactor::{Cores, CoresConfig, Error as ReactorError};
 use ashlar_target::Target;
 use ashlar_target::inventory::Portal;
 use ashlar_target::target::ChangeError;
-use ashlar_volume::MissingDevices;
+use ashlar_volume::RestoreSettings;
 
 use crate::cluster::discovery::PORT_IDS;
 use crate::cluster::{Cluster, ClusterError};
@@ -85,7 +85,7 @@ impl Node {
         source: &ConfigSource,
         config: &Config,
         level: LevelHandle,
-        missing: MissingDevices,
+        restore: RestoreSettings,
     ) -> Result<(Self, Addresses), NodeError> {
         let cores = Cores::start(&CoresConfig {
             cpus: config.cores.cpus.clone(),
@@ -100,7 +100,7 @@ impl Node {
                 Cluster::start(
                     (config, settings),
                     (cores.handle(), &target),
-                    missing,
+                    restore,
                     request_metrics.clone(),
                 )
                 .await?,

@@ -1,6 +1,6 @@
 //! The storage engine's state on the control thread, and its access to the data cores.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -49,6 +49,9 @@ pub struct Engine<P: Platform> {
     /// while waiting for the control plane.
     pub(crate) placement: Mutex<PlacementMap>,
     pub(crate) devices_changed: Notify,
+    /// The state revision of the last backup to the devices.
+    pub(crate) backup_revision: Cell<u64>,
+    pub(crate) backup_finished: Notify,
     pub(crate) started: Instant,
     pub(crate) stopped: CancelSignal,
 }

@@ -62,7 +62,10 @@ pub enum DeviceError {
     #[error("failed to write superblock: {0}")]
     Restore(#[from] ashlar_io::DiskError),
     /// The device belongs to the node with the second ID.
-    #[error("device {0} belongs to node {1}")]
+    #[error(
+        "device {0} belongs to node {1}; to recover its volumes after a reinstall, start ashlard with an empty \
+         state directory and --restore-from"
+    )]
     OtherNode(Uuid, Uuid),
     /// The device was retired or marked lost.
     #[error(
@@ -101,6 +104,9 @@ pub enum RecoverError {
          reformat the devices, which erases their data"
     )]
     NoBackup(Uuid),
+    /// A device that the operator named cannot be used for the restore.
+    #[error("cannot restore from {}: the device is unreadable or has never belonged to a node", .0.display())]
+    Unusable(PathBuf),
     /// The backup lists these missing devices.
     #[error(
         "no node state found, and its on-device backup lists missing devices that may have newer data: {}. Attach \

@@ -41,4 +41,4 @@ pub use engine::Engine;
 pub use error::{DeviceError, EngineError, RecoverError};
 pub use platform::{CoreStopped, DeviceOf, Platform};
 pub use replicas::{Assignment, ShardCores};
-pub use settings::{EngineSettings, MissingDevices, PoolSettings, ScrubSettings};
+pub use settings::{EngineSettings, MissingDevices, PoolSettings, RestoreSettings, ScrubSettings};

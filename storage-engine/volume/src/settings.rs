@@ -14,6 +14,15 @@ pub struct EngineSettings {
     /// Delay before a missing device is rebuilt, or `None` to wait indefinitely.
     pub rebuild_after: Option<Duration>,
     /// Applies only if the node state must be restored from the devices.
+    pub restore: RestoreSettings,
+}
+
+/// Options for restoring the node state from the devices.
+#[derive(Debug, Clone, Default)]
+pub struct RestoreSettings {
+    /// Absolute paths of devices to read in addition to the configured ones.
+    pub devices: Vec<PathBuf>,
+    /// Policy for devices that the backup lists but that are not found.
     pub missing_devices: MissingDevices,
 }
 

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use tokio::sync::Mutex;
 
 use crate::engine::Engine;
-use crate::error::EngineError;
+use crate::error::{EngineError, RecoverError};
 use crate::placement::PlacementMap;
 use crate::platform::Platform;
 use crate::settings::EngineSettings;
@@ -25,7 +25,15 @@ impl<P: Platform> Engine<P> {
         settings: EngineSettings,
         on_rollback: impl FnOnce() -> io::Result<()>,
     ) -> Result<Rc<Self>, EngineError> {
-        let initial = match state::load(&store)? {
+        let stored = state::load(&store)?;
+        // A start at which no device was readable leaves an unused state, which must not prevent a later restore.
+        let used = stored.clone().filter(|state| {
+            state.cluster.is_some() || !state.devices.is_empty() || !state.added_devices.is_empty()
+        });
+        if used.is_some() && !settings.restore.devices.is_empty() {
+            tracing::warn!("ignoring --restore-from, because the state directory is already in use");
+        }
+        let initial = match used {
             Some(current) => match state_backup::find_newer(&platform, &settings, &current).await {
                 Some(newer) => {
                     tracing::error!(
@@ -39,8 +47,16 @@ impl<P: Platform> Engine<P> {
                 None => current,
             },
             None => {
-                let restored = state_backup::recover(&platform, &settings).await?;
-                let initial = restored.unwrap_or_else(|| State::new(platform.new_id()));
+                let restored = match state_backup::recover(&platform, &settings).await {
+                    // The first start was interrupted right after it claimed a device.
+                    Err(RecoverError::NoBackup(node))
+                        if stored.as_ref().is_some_and(|state| state.node == node) =>
+                    {
+                        None
+                    }
+                    restored => restored?,
+                };
+                let initial = restored.or(stored).unwrap_or_else(|| State::new(platform.new_id()));
                 state::save(&store, &initial).await.map(|()| initial)?
             }
         };
@@ -53,6 +69,8 @@ impl<P: Platform> Engine<P> {
             faults: Default::default(),
             placement: Mutex::new(PlacementMap { cores: platform.core_count().into(), ..Default::default() }),
             devices_changed: Default::default(),
+            backup_revision: Default::default(),
+            backup_finished: Default::default(),
             started: platform.now(),
             stopped: Default::default(),
             settings,

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_store::device::{open, read_catalog, write_catalog};
+use ashlar_store::device::{CatalogError, open, read_catalog, write_catalog};
 use futures_util::future::join_all;
 use uuid::Uuid;
 
@@ -38,6 +38,7 @@ const REVISION_JUMP: u64 = 1 << 40;
 
 /// A device's owner and the state backup found on it.
 struct DeviceBackup {
+    path: PathBuf,
     device: Uuid,
     node: Uuid,
     state: Option<State>,
@@ -53,12 +54,14 @@ async fn read_all<P: Platform>(
     let (mut found, deadline) = (Vec::new(), platform.now() + BUSY_TIMEOUT);
     for path in configured.chain(added.iter().copied()).collect::<BTreeSet<_>>() {
         let Ok(device) = lock(platform, path, deadline).await else { continue };
+        let path = path.clone();
         let read = platform.run_on(0, move |core| async move {
             let disk = core.platform.open_disk(&device).ok()?;
             let superblock = open(core.world(), &disk).await.ok()?.superblock;
             let catalog = read_catalog(core.world(), &disk, &superblock).await.ok();
             let state = catalog.and_then(|catalog| serde_json::from_slice(&catalog.bytes).ok());
-            Some(DeviceBackup { device: superblock.device.0, node: superblock.node, state })
+            let state = state.map(|state: State| State { is_restored: true, ..state });
+            Some(DeviceBackup { path, device: superblock.device.0, node: superblock.node, state })
         });
         found.extend(read.await.ok().flatten().filter(|backup| !backup.node.is_nil()));
     }
@@ -73,9 +76,32 @@ pub(crate) async fn find_newer<P: Platform>(
     current: &State,
 ) -> Option<State> {
     let found = read_all(platform, settings, &Vec::from_iter(current.added_devices.keys())).await;
-    let backups =
-        found.into_iter().filter(|backup| backup.node == current.node).filter_map(|backup| backup.state);
-    backups.max_by_key(|state| state.revision).filter(|newest| newest.revision > current.revision)
+    newest(&found, current.node).filter(|newest| newest.revision > current.revision).cloned()
+}
+
+fn newest(found: &[DeviceBackup], node: Uuid) -> Option<&State> {
+    let states = found.iter().filter(|backup| backup.node == node).filter_map(|backup| backup.state.as_ref());
+    states.max_by_key(|state| state.revision)
+}
+
+/// Records the current paths of devices that are not configured, as if they had been added through the API.
+fn record_paths(state: &mut State, settings: &EngineSettings, found: &[DeviceBackup]) {
+    let mut paths = Vec::new();
+    for DeviceBackup { path, device, .. } in found {
+        let Some(known) = state.devices.get(device).filter(|known| !known.presence.is_removed()) else {
+            continue;
+        };
+        state.added_devices.remove(&known.path);
+        if !settings.pools.values().any(|pool| pool.devices.contains(path)) {
+            let name = state.pool_name(known.pool);
+            state
+                .added_pools
+                .extend((!settings.pools.contains_key(&name)).then(|| (name.clone(), known.pool)));
+            paths.push((path.clone(), name));
+        }
+    }
+    // Insert last, because two devices may have swapped paths.
+    state.added_devices.extend(paths);
 }
 
 /// Restores the state from the newest backup. Returns `None` if no device belongs to a node yet.
@@ -83,21 +109,29 @@ pub(crate) async fn recover<P: Platform>(
     platform: &P,
     settings: &EngineSettings,
 ) -> Result<Option<State>, RecoverError> {
-    let found = read_all(platform, settings, &[]).await;
+    let named = Vec::from_iter(&settings.restore.devices);
+    let mut found = read_all(platform, settings, &named).await;
+    if let Some(path) = named.into_iter().find(|path| found.iter().all(|backup| backup.path != **path)) {
+        return Err(RecoverError::Unusable(path.clone()));
+    }
     let Some(node) = found.first().map(|backup| backup.node) else { return Ok(None) };
     if let Some(other) = found.iter().find(|backup| backup.node != node) {
         return Err(RecoverError::MultipleNodes(node, other.node));
     }
-    let present: BTreeSet<Uuid> = found.iter().map(|backup| backup.device).collect();
-    let newest = found.into_iter().filter_map(|backup| backup.state).max_by_key(|state| state.revision);
-    let mut state = newest.ok_or(RecoverError::NoBackup(node))?;
+    let mut present: BTreeSet<Uuid> = found.iter().map(|backup| backup.device).collect();
+    // The backup knows the paths of further devices, which may have a newer backup.
+    let added = Vec::from_iter(newest(&found, node).into_iter().flat_map(|state| state.added_devices.keys()));
+    let others = read_all(platform, &EngineSettings::default(), &added).await;
+    found.extend(others.into_iter().filter(|backup| backup.node == node && present.insert(backup.device)));
+    let mut state = newest(&found, node).cloned().ok_or(RecoverError::NoBackup(node))?;
+    record_paths(&mut state, settings, &found);
     let missing = state
         .devices
         .iter()
         .filter(|(id, device)| device.presence == Presence::Present && !present.contains(id));
     let missing: Vec<String> =
         missing.map(|(id, device)| format!("{id} ({})", device.path.display())).collect();
-    match settings.missing_devices {
+    match settings.restore.missing_devices {
         _ if missing.is_empty() => {}
         MissingDevices::Reject => return Err(RecoverError::Missing(missing)),
         // Make future revisions outrank the backup on a missing device, in case that device returns.
@@ -120,6 +154,16 @@ struct BackupVersion {
     generation: Option<u64>,
 }
 
+impl<P: Platform> Engine<P> {
+    /// Waits until the current state has been written to the devices, or the attempt has failed.
+    pub async fn wait_for_backup(&self) {
+        let revision = self.state().map_or(0, |state| state.revision);
+        while self.backup_revision.get() < revision {
+            self.backup_finished.notified().await;
+        }
+    }
+}
+
 /// Keeps the backup on every attached device up to date.
 pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>) {
     let mut written: BTreeMap<Uuid, BackupVersion> = BTreeMap::new();
@@ -140,6 +184,8 @@ pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>) {
                 written.insert(id, BackupVersion { revision, generation });
             }
         }
+        engine.backup_revision.set(revision);
+        engine.backup_finished.notify_all();
         let idle = engine.platform.now().since(start) * IDLE_FACTOR;
         engine.platform.sleep(idle.clamp(BATCH_DELAY, WRITE_TIMEOUT)).await;
     }
@@ -157,7 +203,10 @@ async fn write<P: Platform>(
         let disk = core.platform.open_disk(&handle)?;
         let generation = match generation {
             Some(generation) => generation,
-            None => read_catalog(core.world(), &disk, &superblock).await?.generation,
+            None => match read_catalog(core.world(), &disk, &superblock).await {
+                Err(CatalogError::BothBad { .. }) => 0,
+                catalog => catalog?.generation,
+            },
         };
         let catalog = write_catalog(core.world(), &disk, &superblock, generation, &bytes).await?;
         Ok::<_, Box<dyn Error + Send + Sync>>(catalog.generation)

@@ -12,5 +12,6 @@ mod multipath;
 mod quorum_loss;
 mod readiness;
 mod recovery;
+mod reinstall;
 mod resync;
 mod slow_disk;

@@ -12,7 +12,7 @@ use ashlar_proto::v1::local_cluster_service_client::LocalClusterServiceClient;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::{
     Cluster, CreateClusterRequest, CreateJoinTokenRequest, FinalizeUpgradeRequest, GetClusterRequest,
-    JoinClusterRequest, ListNodesRequest, Member, MemberRole, RemoveMemberRequest,
+    JoinClusterRequest, ListNodesRequest, Member, MemberRole, RecoverClusterRequest, RemoveMemberRequest,
 };
 use clap::{Args, Subcommand};
 
@@ -47,6 +47,21 @@ pub(crate) enum ClusterCommand {
     Backup(backup::BackupArgs),
     /// Restore the control plane from a backup, with this node as its only member
     Restore(backup::RestoreArgs),
+    /// Recover a cluster from its devices, after all nodes have lost their state directories
+    Recover(RecoverArgs),
+}
+
+/// Options of `ashlar cluster recover`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RecoverArgs {
+    /// Discard this node's current membership, for example after a mistaken `cluster init`
+    #[arg(long)]
+    leave_current: bool,
+    /// Recover even if another node still has a control plane. That one must never be used again
+    #[arg(long)]
+    force_new_cluster: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
 }
 
 /// Options of subcommands that take only an API endpoint.
@@ -115,6 +130,7 @@ pub(crate) fn run(command: &ClusterCommand, format: Format) -> Outcome {
         ClusterCommand::Remove(args) => remove(args),
         ClusterCommand::Backup(args) => backup::back_up(args),
         ClusterCommand::Restore(args) => backup::restore(args, format),
+        ClusterCommand::Recover(args) => recover(args, format),
     }
 }
 
@@ -125,6 +141,20 @@ fn init(args: &WaitArgs, format: Format) -> Outcome {
         LocalClusterServiceClient::new(channel).create_cluster(CreateClusterRequest {}).await
     })?;
     let cluster = waiter.poll("waiting for the new cluster to become ready", node_readiness)?;
+    output::print(&show(action, Some(cluster), format)?)
+}
+
+fn recover(args: &RecoverArgs, format: Format) -> Outcome {
+    let action = "recovering the cluster";
+    let request = RecoverClusterRequest {
+        leave_current: args.leave_current,
+        force_new_cluster: args.force_new_cluster,
+    };
+    let waiter = args.wait.start();
+    waiter.call(action, async |channel| {
+        LocalClusterServiceClient::new(channel).recover_cluster(request).await
+    })?;
+    let cluster = waiter.poll("waiting for the recovered cluster to become ready", node_readiness)?;
     output::print(&show(action, Some(cluster), format)?)
 }
 

@@ -31,7 +31,7 @@ use ashlar_control_store::RocksStorage;
 use ashlar_reactor::world::{AnyDevice, MemoryDisk};
 use ashlar_reactor::{CoreId, CoresHandle};
 use ashlar_target::Target;
-use ashlar_volume::{Engine, EngineError, EngineSettings, MissingDevices, PoolSettings};
+use ashlar_volume::{Engine, EngineError, EngineSettings, PoolSettings, RestoreSettings};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
@@ -94,7 +94,7 @@ async fn start_engine(
     config: &Config,
 
     (cores, connector): (&CoresHandle, &PeerConnector),
-    missing_devices: MissingDevices,
+    restore: RestoreSettings,
 ) -> Result<Rc<Engine<NodePlatform>>, ClusterError> {
     let database =
         StateDirectory::lock(&config.state_directory)?.open_database().map_err(EngineError::from)?;
@@ -121,7 +121,7 @@ async fn start_engine(
     }
     let platform = NodePlatform::start(cores.clone(), connector, memory_devices).await?;
     let settings =
-        EngineSettings { pools, scrub: config.scrub, rebuild_after: config.rebuild_after, missing_devices };
+        EngineSettings { pools, scrub: config.scrub, rebuild_after: config.rebuild_after, restore };
     let on_rollback =
         || ashlar_control_server::mark_rolled_back(&config.state_directory.join(CONTROL_DIRECTORY));
     Ok(Engine::start(platform, database, settings, on_rollback).await?)
@@ -145,11 +145,11 @@ impl Cluster {
     pub(crate) async fn start(
         (config, settings): (&Config, &ClusterSettings),
         (cores, target): (CoresHandle, &Target<Storage>),
-        missing_devices: MissingDevices,
+        restore: RestoreSettings,
         request_metrics: RequestMetrics,
     ) -> Result<Self, ClusterError> {
         let connector = PeerConnector::new(settings.data);
-        let engine = start_engine(config, (&cores, &connector), missing_devices).await?;
+        let engine = start_engine(config, (&cores, &connector), restore).await?;
         let listen_error = |error| ClusterError::Listen(settings.listen, error);
         let listener = TcpListener::bind(settings.listen).await.map_err(listen_error)?;
         let listen_address = listener.local_addr().map_err(listen_error)?;

@@ -41,6 +41,8 @@ impl ChangedRows {
             takeovers: shared_map,
             volume_records: shared_map,
             observed_revision: scalar,
+            rosters: shared_map,
+            is_restored: scalar,
             scrubs: shared_map,
         }
         Ok(())

@@ -57,6 +57,12 @@ pub struct State {
     /// none of this node's volumes changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_revision: Option<(u64, u64)>,
+    /// The nodes and pools of each cluster that this node has been in, serialized by the agent.
+    #[serde(default)]
+    pub rosters: OrdMap<Uuid, Arc<str>>,
+    /// The state was restored from the devices and may lack the latest takeovers, until a control plane has seen it.
+    #[serde(default)]
+    pub is_restored: bool,
     /// Scrub progress of volumes for which this node has been primary.
     #[serde(default)]
     pub scrubs: OrdMap<Uuid, ScrubState>,
@@ -162,6 +168,8 @@ impl State {
             takeovers: OrdMap::new(),
             volume_records: OrdMap::new(),
             observed_revision: None,
+            rosters: OrdMap::new(),
+            is_restored: false,
             scrubs: OrdMap::new(),
         }
     }
