@@ -402,9 +402,15 @@ impl<W: World> Checker<'_, W> {
         if depth == Depth::Metadata {
             return Ok(());
         }
-        let bad = self.check_data(view, extent, allocation, &checksums).await?;
-        if bad.is_empty() {
-            return Ok(());
+        let (mut repairable, mut bad) = (Vec::new(), Vec::new());
+        for block in self.check_data(view, extent, allocation, &checksums).await? {
+            let chain = view.chains.get(&extent).and_then(|chains| chains.get(&block));
+            match chain {
+                Some(chain) if self.has_intact_copy(allocation.extent, block, chain).await => {
+                    repairable.push(block)
+                }
+                _ => bad.push(block),
+            }
         }
         let single = view.shards.get(&allocation.shard).is_some_and(|shard| shard.single);
         // PROTOCOL S2: data can reach the disk without its record, except in single-replica mode.
@@ -417,14 +423,26 @@ impl<W: World> Checker<'_, W> {
             ),
             false => (Severity::Error, "checksum mismatch"),
         };
-        let first = bad.first().map(|block| self.superblock.layout.extent_block(extent, *block));
-        self.add_finding(
-            severity,
-            Component::Data { extent, extent_id: allocation.extent, blocks: bad },
-            first,
-            message,
-        );
+        let torn = "torn by a power failure; will be repaired from the staged copy when the device is opened";
+        for (blocks, severity, message) in [(repairable, Severity::Warning, torn), (bad, severity, message)] {
+            let Some(first) = blocks.first() else { continue };
+            let address = self.superblock.layout.extent_block(extent, *first);
+            let component = Component::Data { extent, extent_id: allocation.extent, blocks };
+            self.add_finding(severity, component, Some(address), message);
+        }
         Ok(())
+    }
+
+    /// Returns whether recovery can restore a block from a staged copy (PROTOCOL S9).
+    async fn has_intact_copy(&self, extent: ExtentId, block: u32, chain: &lane_view::Chain) -> bool {
+        for address in &chain.staged {
+            if let Ok(copy) = self.blocks.read_one(*address).await
+                && chain.candidates.contains(&Checksummer::new(extent).checksum(block, &copy[..BLOCK_BYTES]))
+            {
+                return true;
+            }
+        }
+        false
     }
 
     async fn read_checksums(

@@ -48,6 +48,8 @@ pub(super) struct Chain {
     pub(super) floor: Option<Checksum>,
     /// Checksums of writes that may have landed, oldest first.
     pub(super) candidates: Vec<Checksum>,
+    /// Addresses of the staged copies of those writes (PROTOCOL S9).
+    pub(super) staged: Vec<u64>,
 }
 
 /// Reconstructed state of a lane.
@@ -285,6 +287,12 @@ impl Replay<'_> {
                     for extent in (first..first + self.extents).map(Extent) {
                         self.view.chains.remove(&extent);
                     }
+                }
+            }
+            Record::Staged { extent, blocks, address } if !self.landed => {
+                let chains = self.view.chains.entry(*extent).or_default();
+                for (block, address) in (blocks.first()..blocks.end()).zip(*address..) {
+                    chains.entry(block).or_default().staged.push(address);
                 }
             }
             // Slab ownership comes from the header, which is written before the record. The other kinds change no

@@ -7,12 +7,12 @@
 //! Staging extents are marked free on disk but reserved in memory, and recovery reads them before anything is
 //! allocated. They are filled round-robin; one is reused when all writes staged in it are durably marked as landed.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use ashlar_io::sync::FifoMutex;
-use ashlar_io::{Bug, World};
+use ashlar_io::{Bug, Disk, World};
 use futures_util::future::join;
 
 use super::journal::Ticket;
@@ -32,6 +32,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub(super) struct Staging {
     /// The front extent is being filled.
     extents: RefCell<VecDeque<StagingExtent>>,
+    /// Whether the extents are set aside and, on a sparse device, preallocated.
+    pub(super) is_reserved: Cell<bool>,
     mutex: FifoMutex,
 }
 
@@ -70,8 +72,13 @@ impl Staging {
 }
 
 impl<W: World> Inner<W> {
-    /// Reserves staging extents at open, before data can fill the device. Reserves fewer if space is short.
+    /// Reserves staging extents at open, before data can fill the device. Reserves fewer if space is short. If the
+    /// backing storage is full, each write retries this first, because a failed staging write would stop the lane.
     pub(super) async fn reserve_staging_extents(&self) -> Result<(), LaneError> {
+        let _guard = self.staging.mutex.lock().await;
+        if self.staging.is_reserved.get() {
+            return Ok(());
+        }
         while self.staging.extents.borrow().len() < STAGING_EXTENTS {
             let reserved = self.tables.borrow_mut().reserve_for_staging();
             match reserved {
@@ -83,6 +90,13 @@ impl<W: World> Inner<W> {
                 None => break,
             }
         }
+        let extents: Vec<Extent> =
+            self.staging.extents.borrow().iter().map(|staging| staging.extent).collect();
+        for extent in extents {
+            let first = self.site.layout.extent_block(extent, 0);
+            self.disk.reserve(first..first + u64::from(EXTENT_BLOCKS)).await?;
+        }
+        self.staging.is_reserved.set(true);
         Ok(())
     }
 

@@ -35,6 +35,9 @@ impl<W: World> Lane<W> {
     /// Fails if the device is full, the write fails or the lane has stopped.
     pub async fn write(&self, write: &Write<'_, DataOf<W>>) -> Result<(), LaneError> {
         let inner = &self.0;
+        if inner.stage_writes && !inner.staging.is_reserved.get() {
+            Box::pin(inner.reserve_staging_extents()).await?;
+        }
         let WritableExtent { extent, allocation } = match inner.try_begin_write(write.change, write.blocks) {
             Some(extent) => WritableExtent { extent, allocation: None },
             // Box the slow path to keep the future small.

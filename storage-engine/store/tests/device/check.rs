@@ -162,6 +162,17 @@ fn unrecorded_data_is_an_error_in_single_replica_mode() {
 }
 
 #[test]
+fn torn_block_is_an_error_only_without_an_intact_staged_copy() {
+    let fixture = Fixture::new();
+    fixture.enable_single_replica_mode();
+    let copy = fixture.stage_write(3);
+    fixture.corrupt(fixture.superblock.layout.extent_block(fixture.open, 3));
+    assert_eq!(single_finding(&fixture).0, Severity::Warning);
+    fixture.corrupt(copy);
+    assert_eq!(single_finding(&fixture).0, Severity::Error);
+}
+
+#[test]
 fn a_bad_table_page_is_an_error() {
     let fixture = Fixture::new();
     let address = fixture.superblock.layout.slab(SLAB).table_page(1, Slot::Even);

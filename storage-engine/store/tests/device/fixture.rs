@@ -247,6 +247,20 @@ impl Fixture {
         self.append(&[Record::Shard(ShardEntry { single: true, ..shard() })]);
     }
 
+    /// Stages and journals an overwrite of `block` of the open extent. Returns the address of the staged copy.
+    pub(crate) fn stage_write(&self, block: u32) -> u64 {
+        let staging = self.superblock.layout.extent(SLAB, 10);
+        self.data(staging, 32, block, 2);
+        let address = self.superblock.layout.extent_block(staging, block);
+        let blocks = Blocks::new(block, 1).expect("valid block range");
+        let checksums = [checksum(32, block, 2)];
+        self.append(&[
+            Record::Staged { extent: self.open, blocks, address },
+            Record::Write { subject: subject(self.open, 32, 10), blocks, checksums: checksums[..].into() },
+        ]);
+        address
+    }
+
     /// Writes a header of the slab.
     pub(crate) fn slab_header(&self, owner: Option<u32>, generation: u64) {
         let header = SlabHeader { slab: SLAB, owner, generation };

@@ -466,6 +466,28 @@ fn full_backing_store_rejects_only_new_allocations() {
 }
 
 #[test]
+fn staged_writes_never_use_unreserved_space() {
+    let config = LaneConfig { non_atomic_writes: true, ..LaneConfig::default() };
+    run_sparse(async move |fixture: Fixture| {
+        // First on a new device, then after a restart, when the write is an overwrite.
+        for _ in 0..2 {
+            fixture.device.set_full(true);
+            let lane = fixture.open_with(config).await;
+            let shard = fixture.shard(&lane).await;
+            let write = |byte| fixture.write(&lane, shard, extent(0), blocks(0, 1), byte);
+            let rejected = write(1).await;
+            assert!(matches!(rejected, Err(LaneError::Full(_))), "{rejected:?}");
+            lane.read(extent(0), blocks(0, 1)).await.expect("read blocks");
+            fixture.device.set_full(false);
+            write(2).await.expect("write once there is space");
+            fixture.device.set_full(true);
+            write(3).await.expect("overwrite using the reserved staging space");
+            fixture.kill(lane).await;
+        }
+    });
+}
+
+#[test]
 fn concurrent_allocations_use_all_free_space() {
     run_sparse(async |fixture: Fixture| {
         let lane = fixture.open().await;

@@ -185,7 +185,11 @@ impl<W: World> Lane<W> {
         inner.restore_headers(lost_headers).await?;
         inner.begin_incarnation(released).await?;
         if stage_writes {
-            inner.reserve_staging_extents().await?;
+            match inner.reserve_staging_extents().await {
+                // Reads and frees need no staging space.
+                Ok(()) | Err(LaneError::Full(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
         }
         inner.spawn_background(Rc::clone(&inner).checkpoint_loop());
         inner.spawn_background(Rc::clone(&inner).tick());
