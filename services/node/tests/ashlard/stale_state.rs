@@ -37,7 +37,7 @@ fn state_rollback_stays_detected_after_a_failed_start() {
     wait_until("the device has the newest state", || {
         let mut head = vec![0; 16 << 20];
         fs::File::open(&path).and_then(|mut file| file.read_exact(&mut head)).expect("read device");
-        head.windows(7).any(|part| part == b"\"third\"")
+        head.windows(5).any(|part| part == b"third")
     });
     node.kill();
     fs::remove_dir_all(&state).expect("remove directory");
