@@ -50,6 +50,8 @@ pub(crate) struct Member<P> {
     pub(crate) role: Cell<Role>,
     /// Set if the replica failed but is the last one and cannot be removed. Its errors are then returned to the caller.
     pub(crate) is_unremovable: Cell<bool>,
+    /// Set once a resync has compared all changed extents. Valid for as long as the replica receives every write.
+    pub(crate) is_compared: Cell<bool>,
     /// Reads in flight.
     pub(crate) reads: Cell<u32>,
     /// Updates in flight, including those that the shard no longer waits for.
@@ -67,6 +69,7 @@ impl<P> Member<P> {
             bit,
             role: Cell::new(role),
             is_unremovable: Cell::new(false),
+            is_compared: Cell::new(false),
             reads: Cell::new(0),
             updates_in_flight: Cell::new(0),
             drained: Notify::new(),

@@ -415,10 +415,11 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             if !is_resynced() {
                 return Err(ResyncError::Replica(PeerError::Detached));
             }
+            let expected_epoch = segment.members.set().epoch;
             match segment.members.add(replica).await {
                 Ok(()) => return Ok(()),
                 // The set has changed. It may already contain the replica if an earlier response was lost.
-                Err(MembershipError::Stale(set)) if set.epoch > segment.members.set().epoch => {
+                Err(MembershipError::Stale(set)) if set.epoch > expected_epoch => {
                     segment.members.apply_set(set);
                     if segment.members.set().contains(replica) {
                         return Ok(());

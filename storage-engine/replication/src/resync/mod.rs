@@ -143,6 +143,7 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
     if member.role.get() == Role::Out {
         // Drain only a detached replica. One that stayed attached has no stale requests and may never be idle.
         member.drained().await;
+        member.is_compared.set(false);
         member.role.set(Role::Returning);
     }
     *member.failure.borrow_mut() = None;
@@ -163,7 +164,12 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         member.role.set(Role::Attached);
     }
     shard.wait_complete().await;
-    if !shard.world.bug(Bug::TrustReturnedInstance) {
+    // Any in-sync set change demotes a joining replica to attached, but it has missed no write. The frozen base shows
+    // that the shard has not been replaced by an empty one since.
+    if member.is_compared.get() && destination.base.is_some() {
+        progress.add_shard(0);
+    } else if !shard.world.bug(Bug::TrustReturnedInstance) {
+        member.is_compared.set(false);
         let source = source_report(shard).await?;
         let changed = changed_extents(&shard.world, base, &source, &destination);
         progress.add_shard(changed.len() as u64 * EXTENT_BYTES);
@@ -201,6 +207,7 @@ async fn join<W: World, P: Peer<W>>(
     base: Version,
 ) -> Result<(), ResyncError> {
     check_attached(member)?;
+    member.is_compared.set(true);
     member.role.set(Role::Joining);
     // Make all updates so far durable, so that a crash after the addition leaves no gap in the replica's history.
     shard.wait_complete().await;

@@ -521,3 +521,47 @@ fn injected_resync_bugs_cause_divergence() {
         assert!(!equal, "injected bug {bug} was not detected");
     }
 }
+
+#[test]
+fn losing_the_race_to_join_does_not_repeat_the_resync() {
+    let reads_and_epoch = |is_concurrent: bool| {
+        let world = TestWorld::default();
+        world.run(async {
+            let mirror = Mirror::new(&world, 3);
+            let volume = mirror.open_with(&[0]).await.expect("open with one replica");
+            write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
+            mirror.membership.delay.set(1000 * MS);
+            let (first, second) = (mirror.resync(&volume, 1), mirror.resync(&volume, 2));
+            if is_concurrent {
+                futures_util::future::join(first, second).await;
+            } else {
+                first.await;
+                second.await;
+            }
+            assert_eq!((mirror.members().len(), mirror.agreed_byte(0, 7)), (3, 1));
+            let reads: u32 = mirror.peers.iter().map(|peer| peer.reads.get()).sum();
+            (reads, mirror.membership.set.borrow().epoch)
+        })
+    };
+    assert_eq!(reads_and_epoch(true), reads_and_epoch(false));
+}
+
+#[test]
+fn replica_that_misses_a_write_after_the_comparison_is_compared_again() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.membership.delay.set(1000 * MS);
+        let miss_write = async {
+            world.sleep(500 * MS).await;
+            mirror.membership.set.borrow_mut().epoch.0 += 1;
+            volume.apply_set(0, mirror.membership.set.borrow().clone());
+            mirror.peers[1].set_behavior(Behavior::Stopped);
+            write(&world, &shard(&volume), 2, blocks(0, 1), 9).await;
+            mirror.peers[1].set_behavior(Behavior::Healthy);
+        };
+        futures_util::future::join(mirror.resync(&volume, 1), miss_write).await;
+        assert_eq!((mirror.members().len(), mirror.agreed_byte(2, 0)), (2, 9));
+    });
+}
