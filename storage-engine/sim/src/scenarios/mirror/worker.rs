@@ -51,7 +51,7 @@ impl Worker {
     }
 
     fn value(&mut self) -> Value {
-        Value::Write(self.random.bits() | 1)
+        Value::new(&mut self.random)
     }
 
     /// Issues requests until the process dies or the workload is stopped.
