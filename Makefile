@@ -53,7 +53,7 @@ bench: toolchain ## run the benchmarks of docs/performance.md
 	@ops/scripts/bench
 
 sim: ## run SEEDS seeds of each simulator scenario, starting at SEED
-	$(CARGO) run --locked --profile sim -p ashlar-sim -- --seeds $(SEEDS) --seed $(SEED) $(SIM)
+	$(CARGO) run --locked --profile sim -p ashlar-cluster-sim -- --seeds $(SEEDS) --seed $(SEED) $(SIM)
 
 fuzz: ## run each fuzz target for FUZZ_SECONDS
 	@ops/scripts/setup build fuzz

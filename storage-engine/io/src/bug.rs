@@ -156,8 +156,6 @@ bugs! {
     StartLateCommand = "R9",
     /// A control plane restored from a backup does not query replicas for newer configurations.
     LowerEpochAtRestore = "R10",
-    /// A deleted volume's tombstone is dropped while one of its replicas is offline.
-    ForgetTombstone = "R10",
     /// A read does not wait for an overlapping write in flight.
     ReadInFlight = "R11",
     /// An out-of-sync replica serves reads.
@@ -172,8 +170,6 @@ bugs! {
     ObjectToTakeover = "R14",
     /// Sequence numbers restart each time the volume is opened.
     RestartSequence = "R15",
-    /// An in-sync set change is accepted under a stale membership epoch.
-    DecideUnderOldEpoch = "R15",
     /// During a switchover, the primary releases its leases before the promotion of its successor is committed.
     ReleaseBeforePromotion = "R16",
     /// A local replica counts as lease coverage for replicas on other nodes.

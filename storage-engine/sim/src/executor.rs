@@ -105,6 +105,7 @@ struct Inner {
     now_ns: Cell<u64>,
     steps: Cell<u64>,
     next_id: Cell<u64>,
+    current: Cell<ProcessId>,
     random: RefCell<Random>,
     tasks: RefCell<BTreeMap<TaskId, Task>>,
     ready: Ready,
@@ -144,6 +145,7 @@ impl Simulation {
             now_ns: Cell::new(1_000_000_000),
             steps: Cell::new(0),
             next_id: Cell::new(0),
+            current: Cell::new(ProcessId::SCENARIO),
             random: RefCell::new(Random::new(seed)),
             tasks: RefCell::default(),
             ready: Ready::default(),
@@ -325,6 +327,16 @@ impl Simulation {
         id
     }
 
+    /// Calls `action` after `delay`, outside of any process. Cheaper than a task.
+    pub fn after(&self, delay: Duration, action: impl FnOnce() + 'static) {
+        self.schedule(self.now_ns() + nanos(delay), TimerAction::Call(Box::new(action)));
+    }
+
+    /// Returns the name of the process whose task was polled last.
+    pub(crate) fn current_process(&self) -> Rc<str> {
+        self.process(self.inner.current.get()).name()
+    }
+
     pub(crate) fn cancel(&self, id: TimerId) {
         let canceled = self.inner.events.borrow_mut().remove(&id);
         drop(canceled);
@@ -455,6 +467,7 @@ impl Simulation {
         }
         self.inner.steps.set(self.steps() + 1);
         self.inner.trace.borrow_mut().hash_value(id);
+        self.inner.current.set(process.id());
         process.read_clock(self.now_ns());
         let ended = future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
         let elapsed = self.inner.random.borrow_mut().below(POLL_NS_MAX);

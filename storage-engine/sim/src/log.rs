@@ -56,7 +56,7 @@ impl Subscriber for TraceSubscriber {
         event.record(&mut line);
         RUN.with(|run| {
             if let Some(run) = &*run.borrow() {
-                run.note(line.0);
+                run.note(format!("{} {}", run.current_process(), line.0));
             }
         });
     }

@@ -377,6 +377,11 @@ impl Model {
     /// Records a power loss: a crash that may also discard unflushed writes.
     pub fn power_loss(&mut self) {
         self.crash();
+        self.lose_cache();
+    }
+
+    /// Records that unflushed writes may have been discarded. Requests that are in flight must not be acknowledged.
+    pub fn lose_cache(&mut self) {
         let now = self.tick();
         let unflushed = self.blocks.iter().filter(|(_, register)| register.after_power_loss.len() > 1);
         let unflushed: Vec<u64> = unflushed.map(|(block, _)| *block).collect();

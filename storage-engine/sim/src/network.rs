@@ -89,14 +89,17 @@ impl Network {
         self.0.blocked.borrow_mut().insert((from, to));
     }
 
+    /// Unblocks traffic from `from` to `to` and delivers the delayed messages.
+    pub fn reconnect(&self, from: Machine, to: Machine) {
+        self.0.simulation.note(format!("unblocked traffic from machine {from} to {to}"));
+        self.0.blocked.borrow_mut().remove(&(from, to));
+        self.0.changed.notify_all();
+        self.for_each_connection(|_| {});
+    }
+
     /// Returns whether traffic from `from` reaches `to`.
     pub fn is_open(&self, from: Machine, to: Machine) -> bool {
         self.0.is_open(from, to)
-    }
-
-    /// Returns whether two machines can reach each other in both directions.
-    pub fn is_connected(&self, first: Machine, second: Machine) -> bool {
-        self.is_open(first, second) && self.is_open(second, first)
     }
 
     /// Removes all partitions and delivers the delayed messages.

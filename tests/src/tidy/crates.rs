@@ -16,6 +16,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-agent", &["ashlar-io", "ashlar-store", "ashlar-replication", "ashlar-volume", "ashlar-control"]),
     // The simulator's scenarios run the engine.
     ("ashlar-sim", &["ashlar-io", "ashlar-store", "ashlar-replication"]),
+    (
+        "ashlar-cluster-sim",
+        &["ashlar-io", "ashlar-store", "ashlar-volume", "ashlar-agent", "ashlar-control", "ashlar-sim"],
+    ),
     ("ashlar-target", &["ashlar-nvme", "ashlar-reactor"]),
     ("ashlar-initiator", &["ashlar-nvme", "ashlar-reactor"]),
     ("ashlar-telemetry", &["ashlar-proto"]),

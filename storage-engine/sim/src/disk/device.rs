@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
+use std::sync::{Arc, Weak};
 
 use ashlar_io::DiskFull;
 
@@ -26,6 +27,10 @@ pub type Zones = Rc<dyn Fn(u64) -> Zone>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the device is busy")]
 pub struct Busy;
+
+/// Exclusive access to a device. Released when the process dies, or when all clones and open disks are dropped.
+#[derive(Debug, Clone)]
+pub struct DeviceLock(pub(super) Arc<ProcessId>);
 
 /// A shared handle to a simulated device.
 #[derive(Clone)]
@@ -54,7 +59,7 @@ impl Device {
             geometry: settings.geometry,
             contents: Contents::new(settings.geometry.volatile_cache),
             health: Health::Healthy,
-            owner: None,
+            owner: Weak::new(),
             in_flight: BTreeMap::new(),
             next_id: 0,
             channels: vec![0; settings.channels.max(1)],
@@ -88,20 +93,38 @@ impl Device {
 
     /// Opens the device exclusively for the process of `world`.
     pub fn open(&self, world: &SimWorld) -> Result<SimDisk, Busy> {
-        let mut state = self.inner.state.borrow_mut();
-        let held = state.owner.is_some_and(|owner| self.inner.simulation.process(owner).is_alive());
-        if held || !state.in_flight.is_empty() {
-            return Err(Busy);
-        }
-        state.owner = Some(world.process());
-        Ok(SimDisk::new(self.clone(), world.process(), state.geometry))
+        Ok(self.open_locked(&self.lock(world)?))
     }
 
     /// Opens the device despite in-flight I/O, in violation of PROTOCOL S18.
     pub fn open_busy(&self, world: &SimWorld) -> SimDisk {
-        let mut state = self.inner.state.borrow_mut();
-        state.owner = Some(world.process());
-        SimDisk::new(self.clone(), world.process(), state.geometry)
+        self.open_locked(&self.force_lock(world))
+    }
+
+    /// Locks the device for the process of `world`.
+    pub fn lock(&self, world: &SimWorld) -> Result<DeviceLock, Busy> {
+        let owner = self.inner.state.borrow().owner.upgrade();
+        if owner.is_some_and(|owner| self.inner.simulation.process(*owner).is_alive()) || self.in_flight() > 0
+        {
+            return Err(Busy);
+        }
+        Ok(self.force_lock(world))
+    }
+
+    fn force_lock(&self, world: &SimWorld) -> DeviceLock {
+        let owner = Arc::new(world.process());
+        self.inner.state.borrow_mut().owner = Arc::downgrade(&owner);
+        DeviceLock(owner)
+    }
+
+    /// Opens another handle under an existing lock.
+    pub fn open_locked(&self, lock: &DeviceLock) -> SimDisk {
+        SimDisk::new(self.clone(), lock.clone(), self.inner.state.borrow().geometry)
+    }
+
+    /// Returns whether the device is neither hung nor failed.
+    pub fn is_healthy(&self) -> bool {
+        self.inner.state.borrow().health == Health::Healthy
     }
 
     /// Replaces the fault injection settings.
@@ -218,7 +241,7 @@ impl Device {
         let tearing = state.geometry.tearing;
         let State { contents, random, .. } = &mut *state;
         contents.lose_power(tearing, random);
-        state.owner = None;
+        state.owner = Weak::new();
         if state.health == Health::Hung {
             state.health = Health::Healthy;
         }
@@ -229,9 +252,6 @@ impl Device {
     /// Randomly completes, interrupts or delays each in-flight operation of a dead process.
     pub(crate) fn process_ended(&self, process: ProcessId) {
         let mut state = self.inner.state.borrow_mut();
-        if state.owner == Some(process) {
-            state.owner = None;
-        }
         let now = self.inner.simulation.now_ns();
         let late_max = nanos(self.inner.settings.late_max);
         let ids: Vec<_> = state

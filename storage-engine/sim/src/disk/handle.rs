@@ -6,16 +6,15 @@ use std::ops::Range;
 use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskFull, DiskGeometry};
 
 use super::contents::Content;
-use super::device::Device;
+use super::device::{Device, DeviceLock};
 use super::operation::Request;
 use crate::buffer::{SimBuffer, SimData};
-use crate::process::ProcessId;
 
 /// An open disk.
 #[derive(Clone)]
 pub struct SimDisk {
     device: Device,
-    process: ProcessId,
+    lock: DeviceLock,
     geometry: DiskGeometry,
 }
 
@@ -26,8 +25,8 @@ impl fmt::Debug for SimDisk {
 }
 
 impl SimDisk {
-    pub(super) fn new(device: Device, process: ProcessId, geometry: DiskGeometry) -> Self {
-        Self { device, process, geometry }
+    pub(super) fn new(device: Device, lock: DeviceLock, geometry: DiskGeometry) -> Self {
+        Self { device, lock, geometry }
     }
 
     /// Returns the underlying device.
@@ -46,7 +45,7 @@ impl Disk for SimDisk {
     async fn read(&self, block: u64, mut buffer: SimBuffer) -> (Result<(), DiskError>, SimBuffer) {
         let count = buffer.len() / BLOCK_BYTES;
         let request = Request::Read { blocks: block..block + count as u64, early: vec![None; count] };
-        match self.device.submit(self.process, request).await {
+        match self.device.submit(*self.lock.0, request).await {
             Ok(contents) => {
                 for (target, content) in buffer.chunks_exact_mut(BLOCK_BYTES).zip(contents) {
                     content.copy_to(target);
@@ -70,11 +69,11 @@ impl Disk for SimDisk {
         };
         let pieces = (0..count).map(piece).collect();
         let request = Request::Write { blocks: block..block + count as u64, pieces };
-        self.device.submit(self.process, request).await.map(drop)
+        self.device.submit(*self.lock.0, request).await.map(drop)
     }
 
     async fn flush(&self) -> Result<(), DiskError> {
-        self.device.submit(self.process, Request::Flush { through: 0 }).await.map(drop)
+        self.device.submit(*self.lock.0, Request::Flush { through: 0 }).await.map(drop)
     }
 
     async fn reserve(&self, _: Range<u64>) -> Result<(), DiskFull> {
@@ -82,6 +81,6 @@ impl Disk for SimDisk {
     }
 
     async fn discard(&self, blocks: Range<u64>) -> Result<(), DiskError> {
-        self.device.submit(self.process, Request::Discard { blocks }).await.map(drop)
+        self.device.submit(*self.lock.0, Request::Discard { blocks }).await.map(drop)
     }
 }

@@ -13,7 +13,7 @@ mod settings;
 mod state;
 
 pub use contents::Content;
-pub use device::{Busy, Device, Zones};
+pub use device::{Busy, Device, DeviceLock, Zones};
 pub use fault::{Faults, Injector};
 pub use handle::SimDisk;
 pub use settings::{DeviceSettings, IoCounts, Latency};

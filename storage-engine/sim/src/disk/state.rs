@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Weak;
 
 use ashlar_io::{DiskError, DiskGeometry, DiskOperation};
 
@@ -30,7 +31,7 @@ pub(super) struct State {
     pub(super) contents: Contents,
     pub(super) health: Health,
     /// The process that has the device open.
-    pub(super) owner: Option<ProcessId>,
+    pub(super) owner: Weak<ProcessId>,
     pub(super) in_flight: BTreeMap<u64, Operation>,
     pub(super) next_id: u64,
     /// The time at which each channel becomes free.

@@ -2,7 +2,6 @@
 
 mod lane;
 mod mirror;
-pub mod nodes;
 mod replica_device;
 mod tiny_layout;
 mod toy;
@@ -10,19 +9,4 @@ mod toy;
 use crate::scenario::Scenario;
 
 /// Every scenario.
-pub const ALL: &[&dyn Scenario] = &[
-    &toy::Toy,
-    &lane::Lanes,
-    &mirror::Mirror,
-    &nodes::Nodes,
-    &nodes::Case::LateWrites,
-    &nodes::Case::StaleReplica,
-    &nodes::Case::EqualEpochs,
-    &nodes::Case::ThirdParty,
-    &nodes::Case::CrashInResync,
-    &nodes::Case::Flapping,
-    &nodes::Case::SecondFailure,
-    &nodes::Case::Unflushed,
-    &nodes::Case::LateAddition,
-    &nodes::Case::Deleted,
-];
+pub const ALL: &[&dyn Scenario] = &[&toy::Toy, &lane::Lanes, &mirror::Mirror];

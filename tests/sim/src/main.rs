@@ -3,15 +3,15 @@
 use std::num::NonZeroUsize;
 use std::process::ExitCode;
 
+use ashlar_cluster_sim::scenarios;
 use ashlar_io::Bug;
 use ashlar_sim::runner::{Plan, Summary, run_seeds};
 use ashlar_sim::scenario::{EVENTS_SHOWN, Scenario, capture_panics};
-use ashlar_sim::scenarios;
 use clap::Parser;
 
-/// Run deterministic simulations of the storage engine.
+/// Run deterministic simulations of the storage engine and of whole clusters.
 #[derive(Debug, Parser)]
-#[command(version)]
+#[command(name = "ashlar-sim", version)]
 struct Arguments {
     /// Number of seeds to run per scenario.
     #[arg(long, default_value_t = 100)]
@@ -46,8 +46,8 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let is_selected =
-        |scenario: &&&dyn Scenario| arguments.scenario.as_deref().is_none_or(|name| name == scenario.name());
-    let selected: Vec<_> = scenarios::ALL.iter().filter(is_selected).collect();
+        |scenario: &&dyn Scenario| arguments.scenario.as_deref().is_none_or(|name| name == scenario.name());
+    let selected: Vec<_> = scenarios().filter(is_selected).collect();
     if selected.is_empty() {
         eprintln!("unknown scenario; use --list to see the available scenarios");
         return ExitCode::FAILURE;
@@ -60,8 +60,8 @@ fn main() -> ExitCode {
     plan.failures_max = arguments.failures;
     let mut all_passed = true;
     for scenario in selected {
-        let summary = run_seeds(*scenario, &plan);
-        report(*scenario, &arguments, &summary);
+        let summary = run_seeds(scenario, &plan);
+        report(scenario, &arguments, &summary);
         all_passed &= summary.failures.is_empty();
     }
     if all_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -69,7 +69,7 @@ fn main() -> ExitCode {
 
 fn list() {
     println!("scenarios:");
-    for scenario in scenarios::ALL {
+    for scenario in scenarios() {
         println!("  {:<16} {}", scenario.name(), scenario.description());
     }
     println!("injectable bugs:");
@@ -89,7 +89,7 @@ fn report(scenario: &dyn Scenario, arguments: &Arguments, summary: &Summary) {
         );
         let bugs: String = arguments.bug.iter().map(|bug| format!(" --bug {bug}")).collect();
         println!(
-            "to reproduce: cargo run --profile sim -p ashlar-sim -- --scenario {} --seed {} --seeds 1{bugs}",
+            "to reproduce: cargo run --profile sim -p ashlar-cluster-sim -- --scenario {} --seed {} --seeds 1{bugs}",
             scenario.name(),
             failure.seed
         );

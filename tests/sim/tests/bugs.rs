@@ -3,10 +3,12 @@
 use std::fs;
 use std::path::Path;
 
+use ashlar_cluster_sim::{ClusterScenario, Profile, scenarios};
+use ashlar_control::Bug as ControlBug;
 use ashlar_io::Bug;
 use ashlar_sim::runner::{Plan, run_seeds};
-use ashlar_sim::scenario::Scenario;
-use ashlar_sim::{Bugs, scenarios};
+use ashlar_sim::scenario::{Scenario, run};
+use ashlar_sim::Bugs;
 
 /// How a bug is detected.
 enum Detection {
@@ -28,7 +30,8 @@ const IO_COST: Detection = ByTestFile("store/tests/lane/metadata_cost.rs");
 const LANE_TESTS: Detection = ByTestFile("store/tests/lane/main.rs");
 const LANE: Detection = ByScenario("lane");
 const MIRROR: Detection = ByScenario("mirror");
-const NODES: Detection = ByScenario("nodes");
+const CLUSTER: Detection = ByScenario("cluster");
+const FAILOVER: Detection = ByScenario("failover");
 const REMOTE: Detection = ByTestFile("replication/src/remote/tests.rs");
 
 /// Seed budget per bug, several times the most that has been needed.
@@ -55,12 +58,8 @@ fn detection(bug: Bug) -> Detection {
         | Bug::AddWhileResyncing
         | Bug::StartLateCommand
         | Bug::LowerEpochAtRestore
-        | Bug::ObjectToTakeover => NODES,
-        Bug::ReadWithoutLease | Bug::CoverByLocalReplica => ByScenario("late-writes"),
-        Bug::RestartSequence => ByScenario("second-failure"),
-        Bug::RejoinSilently => ByScenario("unflushed"),
-        Bug::DecideUnderOldEpoch => ByScenario("late-addition"),
-        Bug::ForgetTombstone => ByScenario("deleted"),
+| Bug::ObjectToTakeover | Bug::ReadWithoutLease | Bug::CoverByLocalReplica | Bug::RestartSequence | Bug::RejoinSilently | Bug::AgentKeepsFailedEpoch | Bug::AddReplicaOnFirstVote | Bug::AgentSkipsResync => FAILOVER,
+Bug::AgentHidesMissingDevice | Bug::AgentNeverRetiresDevice | Bug::AgentLeaksObsoleteReplicas | Bug::AgentIgnoresResize => CLUSTER,
         Bug::CountLeaseFromResponse
         | Bug::FenceBeforeLeaseEnds
         | Bug::FenceWithRequestsInFlight
@@ -82,8 +81,7 @@ fn detection(bug: Bug) -> Detection {
 }
 
 fn scenario(name: &str) -> &'static dyn Scenario {
-    let found = scenarios::ALL.iter().find(|scenario| scenario.name() == name);
-    *found.expect("scenario exists")
+    scenarios().find(|scenario| scenario.name() == name).expect("scenario exists")
 }
 
 /// Returns a seed known to expose `bug`. If it no longer does, the following seeds are tried.
@@ -109,7 +107,35 @@ fn first_seed(bug: Bug) -> u64 {
 fn fails(name: &str, bug: Bug, bugs: Bugs) -> bool {
     let seeds = if ["lane", "mirror"].contains(&name) { SEEDS } else { MULTI_NODE_SEEDS };
     let plan = Plan { bugs, events: 0, ..Plan::new(first_seed(bug), seeds) };
-    !run_seeds(scenario(name), &plan).failures.is_empty()
+    exposes(bug, scenario(name), &plan)
+}
+
+/// Returns whether some seed fails with the bug and passes without it.
+fn exposes(bug: impl std::fmt::Debug, buggy: &dyn Scenario, plan: &Plan) -> bool {
+    run_seeds(buggy, plan).failures.first().is_some_and(|outcome| {
+        println!("{bug:?}: seed {}: {:?}", outcome.seed, outcome.failure);
+        run(scenario(buggy.name()), outcome.seed, Bugs::NONE, 0).failure.is_none()
+    })
+}
+
+/// The bugs in Raft storage are covered by the tests of `ashlar-control`.
+#[test]
+fn every_control_plane_bug_is_detected() {
+    let cases = [
+        (ControlBug::KeepRestartedPrimary, Profile::Failover, 1),
+        (ControlBug::SkipRebuild, Profile::Operations, 1),
+        (ControlBug::KeepDrainedReplica, Profile::Operations, 1),
+        (ControlBug::SkipLearnerPromotion, Profile::Failover, 1),
+        (ControlBug::DecideUnderOldEpoch, Profile::Failover, 1),
+        (ControlBug::ForgetTombstone, Profile::Operations, 1),
+    ];
+    assert!(ControlBug::RECONCILERS.iter().all(|bug| cases.iter().any(|case| case.0 == *bug)));
+    let is_detected = |&(bug, profile, seed): &_| {
+        let plan = Plan { events: 0, ..Plan::new(seed, MULTI_NODE_SEEDS) };
+        exposes(bug, &ClusterScenario { profile, control_bug: Some(bug) }, &plan)
+    };
+    let undetected: Vec<_> = cases.into_iter().filter(|case| !is_detected(case)).collect();
+    assert!(undetected.is_empty(), "undetected bugs: {undetected:?}");
 }
 
 #[test]
@@ -119,7 +145,7 @@ fn every_injected_bug_is_detected() {
         ByScenarioWith(other, name) => fails(name, *bug, Bugs::NONE.with(*bug).with(other)),
         PairedWith(other) => matches!(detection(other), ByScenarioWith(this, _) if this == *bug),
         ByTestFile(file) => {
-            let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file);
+            let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../storage-engine").join(file);
             fs::read_to_string(path).expect("read test file").contains(&format!("Bug::{bug:?}"))
         }
     };

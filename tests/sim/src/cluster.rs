@@ -1,0 +1,527 @@
+//! Machines, their processes, and the calls between them that gRPC carries in production.
+
+use std::cell::{Cell, OnceCell, RefCell, RefMut};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use ashlar_agent::{Agent, ControlError, Environment, Export, ExportError, NodeInfo, Snapshot};
+use ashlar_control::apply::{Outcome, Rejection};
+use ashlar_control::command::RequestKey;
+use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, VolumeId};
+use ashlar_control::raft::{
+    Completion, Envelope, Identity, Member, MemberChange, Role, Settings, bootstrap_from_state,
+};
+use ashlar_control::reconcile::Reconcilers;
+use ashlar_control::state::{ClusterChange, ControlMember, Revision, State};
+use ashlar_control::{Command, Entry};
+use ashlar_io::World;
+use ashlar_io::sync::Notify;
+use ashlar_sim::disk::DeviceSettings;
+use ashlar_sim::model::Durability;
+use ashlar_sim::network::Network;
+use ashlar_sim::{ProcessSettings, Random, SimWorld, Simulation};
+use ashlar_volume::task::until;
+use ashlar_volume::{Engine, EngineSettings, PoolSettings, ShardCores};
+
+use crate::database::{MetadataDatabase, RaftDatabase, Rows};
+use crate::drive::Drive;
+use crate::history::History;
+use crate::platform::{Drives, SimCore, SimPlatform};
+use crate::raft::RaftDriver;
+use crate::rpc::{address, new_id, now_ms, run_in, timeout, wait_until};
+
+/// How long a call waits for a leader or for a partition to heal.
+const CALL_TIMEOUT: Duration = Duration::from_secs(8);
+
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Maximum drift of each clock, so that two clocks differ by at most 1% (PROTOCOL R12).
+const DRIFT_PPM_MAX: u64 = 5_000;
+
+/// Settings that are the same on all machines of a run.
+#[derive(Debug)]
+pub(crate) struct ClusterSettings {
+    pub(crate) drive: DeviceSettings,
+    pub(crate) rebuild_after: Option<Duration>,
+    pub(crate) raft: Settings,
+}
+
+/// The part of a node that survives a restart.
+pub(crate) struct Machine {
+    pub(crate) index: usize,
+    pub(crate) name: String,
+    pub(crate) drives: Drives,
+    /// Set if the machine stays down when faults are cleared.
+    pub(crate) is_retired: Cell<bool>,
+    pub(crate) identity: Cell<Option<Identity>>,
+    lanes: u32,
+    /// The pools in the configuration file.
+    pools: RefCell<BTreeMap<String, PoolSettings>>,
+    metadata: Rc<RefCell<Rows>>,
+    raft: RefCell<RaftDatabase>,
+    disk: Cell<DiskId>,
+    instances: RefCell<Vec<Instance>>,
+    process: RefCell<Option<Rc<Process>>>,
+}
+
+impl Machine {
+    pub(crate) fn process(&self) -> Option<Rc<Process>> {
+        self.process.borrow().clone()
+    }
+
+    /// Returns the machine's node ID, if it is registered in `state`.
+    pub(crate) fn node(&self, state: &State) -> Option<NodeId> {
+        state.nodes.iter().find(|(_, node)| node.name == self.name).map(|(id, _)| *id)
+    }
+
+    fn as_member(&self) -> ControlMember {
+        ControlMember { disk: self.disk.get(), address: address(self.index).to_string() }
+    }
+}
+
+/// One run of `ashlard`.
+pub(crate) struct Process {
+    pub(crate) world: SimWorld,
+    pub(crate) platform: SimPlatform,
+    pub(crate) environment: SimEnvironment,
+    /// Set once the engine has started.
+    pub(crate) agent: OnceCell<Rc<Agent<SimEnvironment>>>,
+    /// Number of host requests in flight.
+    pub(crate) requests: Cell<u32>,
+}
+
+pub(crate) struct Cluster {
+    pub(crate) simulation: Simulation,
+    /// The scenario's own process.
+    pub(crate) world: SimWorld,
+    pub(crate) network: Network,
+    /// Machines whose control traffic is blocked while replication still works.
+    pub(crate) control_blocked: RefCell<BTreeSet<usize>>,
+    pub(crate) histories: RefCell<BTreeMap<VolumeId, History>>,
+    /// Notified when a volume's configuration changes.
+    pub(crate) changed: Notify,
+    settings: ClusterSettings,
+    machines: RefCell<Vec<Rc<Machine>>>,
+    /// The newest state that any member has applied.
+    latest: RefCell<Snapshot>,
+    /// Instances whose volatile drive caches have lost power.
+    lost_caches: RefCell<BTreeSet<Instance>>,
+}
+
+impl Cluster {
+    pub(crate) fn new(simulation: &Simulation, settings: ClusterSettings) -> Rc<Self> {
+        let world = simulation.world();
+        let latest = Snapshot { revision: Revision::default(), state: State::new(new_id(&world)) };
+        Rc::new(Self {
+            simulation: simulation.clone(),
+            world,
+            network: Network::new(simulation),
+            control_blocked: RefCell::default(),
+            histories: RefCell::default(),
+            changed: Notify::new(),
+            settings,
+            machines: RefCell::default(),
+            latest: RefCell::new(latest),
+            lost_caches: RefCell::default(),
+        })
+    }
+
+    /// Returns the machines that are not retired.
+    pub(crate) fn machines(&self) -> Vec<Rc<Machine>> {
+        self.machines.borrow().iter().filter(|machine| !machine.is_retired.get()).cloned().collect()
+    }
+
+    pub(crate) fn processes(&self) -> Vec<Rc<Process>> {
+        self.machines.borrow().iter().filter_map(|machine| machine.process()).collect()
+    }
+
+    /// Returns the process that leads in the highest term.
+    pub(crate) fn leader(&self) -> Option<Rc<Process>> {
+        let term = |process: &Rc<Process>| {
+            let status = process.environment.raft.member()?.status();
+            (status.role == Role::Leader).then_some(status.term)
+        };
+        self.processes().into_iter().filter(|process| term(process).is_some()).max_by_key(term)
+    }
+
+    pub(crate) fn snapshot(&self) -> Snapshot {
+        self.latest.borrow().clone()
+    }
+
+    pub(crate) fn state(&self) -> State {
+        self.snapshot().state
+    }
+
+    pub(crate) fn is_volatile(&self) -> bool {
+        self.settings.drive.geometry.volatile_cache
+    }
+
+    pub(crate) fn history(&self, volume: VolumeId) -> RefMut<'_, History> {
+        let new =
+            || History::new(if self.is_volatile() { Durability::Flushed } else { Durability::Acknowledged });
+        RefMut::map(self.histories.borrow_mut(), |histories| histories.entry(volume).or_insert_with(new))
+    }
+
+    /// Adds a stopped machine with one drive for each entry of `pools`.
+    pub(crate) fn add_machine(&self, pools: &[&str], random: &mut Random) -> Rc<Machine> {
+        let index = self.machines.borrow().len();
+        let machine = Rc::new(Machine {
+            index,
+            name: format!("n{index}"),
+            drives: Drives::default(),
+            is_retired: Cell::new(false),
+            identity: Cell::new(None),
+            lanes: random.between(1, 2) as u32,
+            pools: RefCell::default(),
+            metadata: Rc::default(),
+            raft: RefCell::default(),
+            disk: Cell::new(DiskId(new_id(&self.world))),
+            instances: RefCell::default(),
+            process: RefCell::default(),
+        });
+        for pool in pools {
+            let drive = self.insert_drive(&machine, pool);
+            machine
+                .pools
+                .borrow_mut()
+                .entry(drive.pool.clone())
+                .or_default()
+                .devices
+                .push(drive.path.clone());
+        }
+        self.machines.borrow_mut().push(Rc::clone(&machine));
+        machine
+    }
+
+    /// Plugs in a new drive without telling the node.
+    pub(crate) fn insert_drive(&self, machine: &Machine, pool: &str) -> Rc<Drive> {
+        let name = format!("{}/d{}", machine.name, machine.drives.borrow().len());
+        let drive = Rc::new(Drive::new(&self.world, &name, pool, machine.lanes, self.settings.drive.clone()));
+        self.simulation.note(format!("drive {name} for pool {pool} is {}", drive.id));
+        machine.drives.borrow_mut().push(Rc::clone(&drive));
+        drive
+    }
+
+    /// Discards every member and makes `founder` the only member of a new or restored control plane. All other machines
+    /// join it by themselves.
+    pub(crate) fn bootstrap(&self, founder: &Machine, backup: Option<Snapshot>) {
+        self.processes().iter().for_each(|process| process.environment.raft.stop());
+        for machine in self.machines.borrow().iter() {
+            drop((machine.identity.take(), machine.raft.take()));
+            machine.disk.set(DiskId(new_id(&self.world)));
+        }
+        let mut state = backup.as_ref().map_or_else(|| self.state(), |backup| backup.state.clone());
+        let id = MemberId(state.last_member.0 + 1);
+        if let Some(backup) = backup {
+            state.reset_for_recovery(
+                backup.revision.incarnation,
+                (id, founder.as_member()),
+                ClusterChange::Restored,
+            );
+        } else {
+            state.last_member = id;
+            state.members.insert(id, founder.as_member());
+        }
+        let incarnation = self.snapshot().revision.incarnation + 1;
+        let identity = Identity { cluster: state.cluster, incarnation, id, disk: founder.disk.get() };
+        bootstrap_from_state(&mut *founder.raft.borrow_mut(), identity, &state).expect("bootstrap member");
+        founder.identity.set(Some(identity));
+        self.latest.replace(Snapshot { revision: Revision { incarnation, revision: state.revision }, state });
+    }
+
+    /// Starts a machine's process unless it is running. The number of cores can change with every start.
+    pub(crate) fn start(self: &Rc<Self>, machine: &Rc<Machine>) {
+        if machine.process().is_some() || machine.is_retired.get() {
+            return;
+        }
+        let mut random = self.simulation.random();
+        let drift_ppm = random.below(2 * DRIFT_PPM_MAX + 1) as i32 - DRIFT_PPM_MAX as i32;
+        let world =
+            self.simulation.start(ProcessSettings { drift_ppm, ..ProcessSettings::named(&machine.name) });
+        let (network, drives) = (self.network.clone(), Rc::clone(&machine.drives));
+        let core = SimCore { world: world.clone(), machine: machine.index, network, drives };
+        let process = Rc::new(Process {
+            world: world.clone(),
+            platform: SimPlatform::start(core, random.between(1, 3) as u16),
+            environment: SimEnvironment {
+                cluster: Rc::downgrade(self),
+                world: world.clone(),
+                machine: machine.index,
+                raft: Rc::default(),
+                exports: Rc::default(),
+            },
+            agent: OnceCell::new(),
+            requests: Cell::new(0),
+        });
+        machine.process.replace(Some(Rc::clone(&process)));
+        world.spawn(Rc::clone(self).run_node(Rc::clone(machine), process));
+    }
+
+    async fn run_node(self: Rc<Self>, machine: Rc<Machine>, process: Rc<Process>) {
+        let world = &process.world;
+        let store = MetadataDatabase { world: world.clone(), rows: Rc::clone(&machine.metadata) };
+        let (pools, rebuild_after) = (machine.pools.borrow().clone(), self.settings.rebuild_after);
+        let settings = EngineSettings { pools, rebuild_after, ..EngineSettings::default() };
+        let engine =
+            Engine::start(process.platform.clone(), store, settings, || panic!("metadata was rolled back"));
+        let agent = Agent::start(engine.await.expect("start engine"), process.environment.clone());
+        agent.start_registration(NodeInfo {
+            name: machine.name.clone(),
+            addresses: Vec::new(),
+            topology: BTreeMap::new(),
+        });
+        machine.instances.borrow_mut().push(agent.local().instance);
+        process.agent.get_or_init(|| agent);
+        loop {
+            let Some(identity) = machine.identity.get() else {
+                self.join(&machine).await;
+                continue;
+            };
+            let member = Member::start(identity, machine.raft.borrow().clone(), self.settings.raft.clone());
+            let member = (member.expect("start member"), Reconcilers::new(rebuild_after, world.random()));
+            let send = |envelope| self.send(machine.index, envelope);
+            process.environment.raft.run(world, member, send, |snapshot| self.observe(snapshot)).await;
+            // A member that was removed stays stopped.
+            wait_until(world, || machine.identity.get() != Some(identity)).await;
+        }
+    }
+
+    /// Makes one attempt to add a machine to the Raft group.
+    async fn join(self: &Rc<Self>, machine: &Machine) {
+        if let Some(leader) = self.leader() {
+            let change = MemberChange::Add(vec![machine.as_member()]);
+            leader.environment.raft.submit(|member| member.change_members(&change).ok()).await;
+        }
+        self.world.sleep(RETRY_DELAY).await;
+        let (Snapshot { revision, state }, disk) = (self.snapshot(), machine.disk.get());
+        let id = state.members.iter().find(|(_, member)| member.disk == disk).map(|(id, _)| *id);
+        machine.identity.set(id.map(|id| Identity {
+            cluster: state.cluster,
+            incarnation: revision.incarnation,
+            id,
+            disk,
+        }));
+    }
+
+    /// Kills a machine's process.
+    pub(crate) fn kill(&self, machine: &Machine) {
+        if let Some(process) = machine.process.take() {
+            self.simulation.kill(process.world.process());
+            self.network.process_ended();
+            process.environment.raft.stop();
+        }
+    }
+
+    pub(crate) fn cut_power(&self, machine: &Machine) {
+        self.kill(machine);
+        machine.drives.borrow().iter().for_each(|drive| drive.device.lose_power());
+        machine.raft.borrow().lose_power(&mut self.simulation.random());
+        if self.is_volatile() {
+            self.lost_caches.borrow_mut().extend(machine.instances.take());
+            self.update_histories();
+        }
+    }
+
+    fn observe(&self, snapshot: Snapshot) {
+        let previous = self.snapshot();
+        if snapshot.revision <= previous.revision {
+            return;
+        }
+        let state = &snapshot.state;
+        if let Err(violation) = state.check_invariants() {
+            self.simulation.fail(violation);
+        }
+        for id in state.changed_volumes(&previous.state) {
+            self.simulation.note(format!("committed: {}", describe(state, id)));
+            self.changed.notify_all();
+        }
+        self.latest.replace(snapshot);
+        self.update_histories();
+    }
+
+    fn update_histories(&self) {
+        for (id, volume) in &self.state().volumes {
+            self.history(*id).observe(volume, &self.lost_caches.borrow());
+        }
+    }
+
+    fn is_open(&self, from: usize, to: usize) -> bool {
+        let blocked = self.control_blocked.borrow();
+        from == to || self.network.is_open(from, to) && !blocked.contains(&from) && !blocked.contains(&to)
+    }
+
+    fn latency(&self) -> Duration {
+        let max_us = if self.world.random().is_multiple_of(100) { 100_000 } else { 500 };
+        Duration::from_micros(self.world.random() % max_us)
+    }
+
+    fn machine_of(&self, member: MemberId) -> Option<Rc<Machine>> {
+        let is_member =
+            |machine: &&Rc<Machine>| machine.identity.get().is_some_and(|identity| identity.id == member);
+        self.machines.borrow().iter().find(is_member).cloned()
+    }
+
+    fn send(&self, from: usize, envelope: Envelope) {
+        let to = self.machine_of(envelope.to).filter(|to| self.is_open(from, to.index));
+        if let Some(process) = to.and_then(|to| to.process()) {
+            let raft = Rc::clone(&process.environment.raft);
+            self.simulation.after(self.latency(), move || raft.receive(envelope));
+        }
+    }
+
+    /// Runs `handler` on another machine. A partition delays the request, which may arrive after the caller has given up
+    /// or died.
+    async fn call<T: 'static>(
+        self: &Rc<Self>,
+        (from, to): (usize, usize),
+        handler: impl AsyncFnOnce(Rc<Process>) -> Option<T> + 'static,
+    ) -> Option<T> {
+        let (cluster, process) = (Rc::clone(self), self.machines.borrow()[to].process()?);
+        let exchange = async move {
+            let transmit = async |from, to| {
+                cluster.world.sleep(cluster.latency()).await;
+                timeout(
+                    &cluster.world,
+                    CALL_TIMEOUT,
+                    wait_until(&cluster.world, || cluster.is_open(from, to)),
+                )
+                .await
+            };
+            transmit(from, to).await?;
+            let response = run_in(&process.world.clone(), handler(process)).await?;
+            transmit(to, from).await.and(response)
+        };
+        run_in(&self.world, exchange).await?
+    }
+}
+
+/// Formats a volume's configuration for the trace. An asterisk marks an in-sync replica.
+pub(crate) fn describe(state: &State, id: VolumeId) -> String {
+    let Some(volume) = state.volumes.get(&id) else { return format!("volume {id} is deleted") };
+    let primary = volume.primary.map_or_else(|| "none".to_owned(), |primary| state.node_name(primary.node));
+    let (name, epoch) = (&volume.name, volume.primary_epoch);
+    let mut text =
+        format!("{name} ({id}) {} per {}, epoch {epoch} on {primary}", volume.replica_count, volume.domain);
+    for segment in &volume.segments {
+        text += &format!(" | {}:", segment.membership_epoch);
+        for (id, replica) in &segment.replicas {
+            let mark = if replica.in_sync.is_some() { "*" } else { "" };
+            text += &format!(" {}:{:.4}{mark}", state.pool_name(replica.pool), id.to_string());
+        }
+    }
+    text
+}
+
+/// The agent's environment in one process.
+#[derive(Clone)]
+pub(crate) struct SimEnvironment {
+    cluster: Weak<Cluster>,
+    world: SimWorld,
+    pub(crate) machine: usize,
+    pub(crate) raft: Rc<RaftDriver>,
+    /// Stands in for the NVMe-oF target.
+    pub(crate) exports: Rc<RefCell<BTreeMap<VolumeId, Export>>>,
+}
+
+impl SimEnvironment {
+    fn cluster(&self) -> Rc<Cluster> {
+        self.cluster.upgrade().expect("cluster outlives its processes")
+    }
+
+    /// Runs `handler` on the leader, retrying across leader changes.
+    async fn call_leader<T: 'static>(
+        &self,
+        handler: impl AsyncFnOnce(Rc<Process>) -> Option<T> + Clone + 'static,
+    ) -> Result<T, ControlError> {
+        let (cluster, deadline) = (self.cluster(), self.world.now() + CALL_TIMEOUT);
+        let leader = || self.raft.member().map(|member| member.status().leader);
+        while self.world.now() < deadline {
+            let known = leader().ok_or(ControlError::NotInCluster)?;
+            if let Some(machine) = known.and_then(|id| cluster.machine_of(id)) {
+                let changed = wait_until(&self.world, || leader() != Some(known));
+                if let Some(Some(response)) =
+                    until(changed, cluster.call((self.machine, machine.index), handler.clone())).await
+                {
+                    return Ok(response);
+                }
+            }
+            self.world.sleep(RETRY_DELAY).await;
+        }
+        Err(ControlError::Unavailable("no leader".to_owned()))
+    }
+}
+
+impl Environment for SimEnvironment {
+    type Platform = SimPlatform;
+
+    fn identity(&self) -> Option<Identity> {
+        self.raft.member().map(|member| member.identity())
+    }
+
+    async fn read_local(&self) -> Result<Snapshot, ControlError> {
+        let snapshot = self.raft.snapshot().ok_or(ControlError::NotInCluster);
+        self.world.yield_now().await;
+        snapshot
+    }
+
+    async fn wait_for_change(&self, seen: Option<Revision>) -> Snapshot {
+        self.raft.wait_for_change(seen).await
+    }
+
+    async fn read(&self) -> Result<Snapshot, ControlError> {
+        match self.raft.submit(|member| Some(member.read())).await {
+            Some(Completion::ReadReady) => self.read_local().await,
+            Some(_) => Err(ControlError::Unavailable("no quorum".to_owned())),
+            None => Err(ControlError::NotInCluster),
+        }
+    }
+
+    async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, ControlError> {
+        let id = self.world.random().to_string();
+        let key = RequestKey { caller: String::new(), method: String::new(), id, body_hash: 0 };
+        let request = (!command.is_idempotent()).then_some(key);
+        let incarnation = self.identity().ok_or(ControlError::NotInCluster)?.incarnation;
+        let handler = async move |leader: Rc<Process>| {
+            // A restored control plane does not know the members of its predecessor.
+            leader.environment.identity().filter(|leader| leader.incarnation == incarnation)?;
+            let entry = Entry { now_ms: now_ms(&leader.world), request, command };
+            match leader.environment.raft.submit(|member| member.propose(&entry).ok()).await? {
+                Completion::Applied(verdict) => Some(verdict),
+                _ => None,
+            }
+        };
+        self.call_leader(handler).await
+    }
+
+    async fn live_nodes(&self) -> Result<BTreeSet<NodeId>, ControlError> {
+        self.call_leader(async |leader: Rc<Process>| leader.environment.raft.member()?.live_nodes()).await
+    }
+
+    async fn open_replicas(&self, address: &str, volume: VolumeId) -> Option<(SocketAddr, ShardCores)> {
+        let address: SocketAddr = address.parse().ok()?;
+        let handler = async move |process: Rc<Process>| process.agent.get()?.open_replicas(volume).await.ok();
+        Some((address, self.cluster().call((self.machine, address.port().into()), handler).await?))
+    }
+
+    fn set_controller_ids(&self, _ids: Range<u16>) {}
+
+    async fn export(&self, volume: VolumeId, export: &Export) -> Result<(), ExportError> {
+        if export.is_primary {
+            self.cluster().history(volume).opened_bytes = export.bytes;
+        }
+        self.exports.borrow_mut().insert(volume, export.clone());
+        Ok(())
+    }
+
+    async fn unexport(&self, volume: VolumeId) -> Result<(), ExportError> {
+        self.exports.borrow_mut().remove(&volume);
+        Ok(())
+    }
+
+    async fn connected_volumes(&self) -> BTreeSet<VolumeId> {
+        BTreeSet::new()
+    }
+}

@@ -1,0 +1,97 @@
+//! A formatted drive. Its journals and slab tables are tiny, so that opening it is cheap and checkpoints are frequent.
+
+use std::cell::Cell;
+use std::path::PathBuf;
+use std::rc::Rc;
+
+use ashlar_io::BLOCK_BYTES;
+use ashlar_sim::SimWorld;
+use ashlar_sim::disk::{Content, Device, DeviceSettings};
+use ashlar_sim::fault_matrix::Zone;
+use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
+use ashlar_store::format::{CatalogImage, DeviceId, Layout, Root, Superblock};
+use uuid::Uuid;
+
+use crate::rpc::new_id;
+
+pub(crate) struct Drive {
+    pub(crate) id: Uuid,
+    pub(crate) path: PathBuf,
+    pub(crate) pool: String,
+    pub(crate) device: Device,
+    pub(crate) layout: Layout,
+    /// Set if the drive stays failed when faults are cleared.
+    pub(crate) is_broken: Cell<bool>,
+}
+
+impl Drive {
+    /// Creates a drive that no node has claimed yet.
+    pub(crate) fn new(
+        world: &SimWorld,
+        name: &str,
+        pool: &str,
+        lanes: u32,
+        settings: DeviceSettings,
+    ) -> Self {
+        let device = Device::new(world.simulation(), name, settings, Rc::new(|_| Zone::Data));
+        let (id, layout) = (DeviceId(new_id(world)), layout(lanes));
+        for lane in 0..lanes {
+            let root = Root::empty(lane).encode(&layout, id).expect("encode empty root");
+            device.poke(root.slot.first, Content::new(root.first));
+        }
+        let catalog = CatalogImage::new(&layout, id, 1, &[]).expect("encode empty catalog");
+        device.poke(catalog.slot.first, Content::new(catalog.first));
+        for generation in [1, 2] {
+            let superblock = Superblock {
+                generation,
+                device: id,
+                cluster: None,
+                node: Uuid::nil(),
+                pool: Uuid::nil(),
+                layout,
+                formatted_at: 0,
+                non_atomic_writes: false,
+                label: Default::default(),
+            };
+            for address in superblock.copies().map(|copy| layout.superblocks()[copy]) {
+                let mut block = vec![0; BLOCK_BYTES];
+                superblock.encode(&mut block, address);
+                device.poke(address, Content::new(block));
+            }
+        }
+        Self {
+            id: id.0,
+            path: name.into(),
+            pool: pool.to_owned(),
+            device,
+            layout,
+            is_broken: Cell::new(false),
+        }
+    }
+
+    /// Returns the newest superblock, or `None` if the drive is hung or has failed.
+    pub(crate) fn superblock(&self) -> Option<Superblock> {
+        let decode = |address| Superblock::decode(self.device.peek(address).bytes()?, address).ok();
+        let copies = self.layout.superblocks().into_iter().filter(|_| self.device.is_healthy());
+        copies.filter_map(decode).max_by_key(|superblock| superblock.generation)
+    }
+}
+
+fn layout(lanes: u32) -> Layout {
+    let catalog = AreaArray { first: 2, blocks: 16 };
+    let roots = AreaArray { first: catalog.first + 2 * catalog.blocks, blocks: 3 };
+    let journals = AreaArray { first: roots.first + 2 * u64::from(lanes) * roots.blocks, blocks: 64 };
+    let slabs_first = journals.first + u64::from(lanes) * journals.blocks;
+    let (device_blocks, slabs, extents_per_slab) = (MIN_DEVICE_BLOCKS, 12, 4);
+    Layout::check(Geometry {
+        device_blocks,
+        extents_per_slab,
+        lanes,
+        catalog,
+        roots,
+        journals,
+        slabs_first,
+        slabs,
+    })
+    .expect("geometry fits the minimum device size")
+}

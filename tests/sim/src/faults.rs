@@ -1,0 +1,134 @@
+//! Transient faults. Each clears itself after a random time, so several can overlap.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::World;
+use ashlar_sim::Random;
+
+use crate::cluster::{Cluster, Machine};
+use crate::rpc::{run_in, timeout};
+
+/// Time after which the service manager kills a node that is shutting down.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) struct Faults {
+    cluster: Rc<Cluster>,
+    active: Cell<u32>,
+}
+
+impl Faults {
+    pub(crate) fn new(cluster: &Rc<Cluster>) -> Rc<Self> {
+        Rc::new(Self { cluster: Rc::clone(cluster), active: Cell::new(0) })
+    }
+
+    pub(crate) fn are_cleared(&self) -> bool {
+        self.active.get() == 0
+    }
+
+    /// Starts a random fault.
+    pub(crate) fn inject(self: &Rc<Self>, mut random: Random) {
+        self.active.update(|active| active + 1);
+        let faults = Rc::clone(self);
+        self.cluster.world.spawn(async move {
+            faults.run(&mut random).await;
+            faults.active.update(|active| active - 1);
+        });
+    }
+
+    /// Picks a machine, with a bias toward primaries.
+    fn victim(&self, random: &mut Random) -> Rc<Machine> {
+        let (state, mut machines) = (self.cluster.state(), self.cluster.machines());
+        for primary in state.volumes.values().filter_map(|volume| volume.primary) {
+            let machine = machines.iter().find(|machine| machine.node(&state) == Some(primary.node)).cloned();
+            machines.extend(machine);
+        }
+        Rc::clone(random.pick(&machines))
+    }
+
+    async fn run(&self, random: &mut Random) {
+        let (cluster, machine) = (&self.cluster, self.victim(random));
+        // Shorter than a lease, about as long as a failover, or longer than the rebuild delay.
+        let max_ms = *random.pick(&[300, 3_000, 5_000, 12_000]);
+        let duration = Duration::from_millis(random.below(max_ms));
+        match random.below(16) {
+            0..4 => self.crash(&[machine], duration, random).await,
+            4 => self.crash(&cluster.machines(), duration, random).await,
+            5 | 6 => {
+                self.shut_down(&machine).await;
+                self.crash(&[machine], duration, random).await;
+            }
+            7..11 => self.partition(machine.index, duration, random).await,
+            11 => {
+                cluster.simulation.note(format!("blocked control traffic of {}", machine.name));
+                cluster.control_blocked.borrow_mut().insert(machine.index);
+                cluster.world.sleep(duration).await;
+                cluster.simulation.note(format!("unblocked control traffic of {}", machine.name));
+                cluster.control_blocked.borrow_mut().remove(&machine.index);
+            }
+            12 => cluster.network.reset_random_connections(),
+            13 => {
+                machine
+                    .process()
+                    .inspect(|process| cluster.simulation.suspend(process.world.process(), duration));
+                cluster.world.sleep(duration).await;
+            }
+            _ => {
+                let drive = Rc::clone(random.pick(&machine.drives.borrow()));
+                if drive.device.is_healthy() {
+                    if random.coin() {
+                        drive.device.hang()
+                    } else {
+                        drive.device.fail()
+                    }
+                    cluster.world.sleep(duration).await;
+                    if !drive.is_broken.get() {
+                        drive.device.recover();
+                    }
+                }
+            }
+        }
+    }
+
+    /// Crashes machines simultaneously and restarts them one by one, in random order.
+    async fn crash(&self, machines: &[Rc<Machine>], duration: Duration, random: &mut Random) {
+        for machine in machines {
+            if random.coin() { self.cluster.kill(machine) } else { self.cluster.cut_power(machine) }
+        }
+        let mut down = machines.to_vec();
+        while !down.is_empty() {
+            self.cluster.world.sleep(duration / machines.len() as u32).await;
+            self.cluster.start(&down.swap_remove(random.index(down.len())));
+        }
+    }
+
+    async fn shut_down(&self, machine: &Machine) {
+        let Some(process) = machine.process() else { return };
+        let Some(agent) = process.agent.get().cloned() else { return };
+        self.cluster.simulation.note(format!("{} shuts down", machine.name));
+        let cores = Rc::clone(&process.platform.cores);
+        let shutdown = run_in(&process.world, async move {
+            agent.stop().await;
+            for core in cores.iter() {
+                core.shut_down().await;
+            }
+        });
+        timeout(&self.cluster.world, SHUTDOWN_TIMEOUT, shutdown).await;
+    }
+
+    /// Blocks a machine's incoming traffic, outgoing traffic or both, for one peer or for all.
+    async fn partition(&self, machine: usize, duration: Duration, random: &mut Random) {
+        let mut peers = self.cluster.machines();
+        if random.one_in(3) {
+            peers = vec![Rc::clone(random.pick(&peers))];
+        }
+        let directions = random.pick(&[0..1, 1..2, 0..2]).clone();
+        let peers = peers.iter().map(|peer| peer.index).filter(|peer| *peer != machine);
+        let routes: Vec<_> =
+            peers.flat_map(|peer| [(machine, peer), (peer, machine)][directions.clone()].to_vec()).collect();
+        routes.iter().for_each(|(from, to)| self.cluster.network.partition(*from, *to));
+        self.cluster.world.sleep(duration).await;
+        routes.iter().for_each(|(from, to)| self.cluster.network.reconnect(*from, *to));
+    }
+}

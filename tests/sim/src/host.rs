@@ -1,0 +1,212 @@
+//! The workload. Hosts reach every node and use any path that claims to be the primary, even a stale one.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::EXTENT_BYTES;
+use ashlar_io::{BLOCK_BYTES, Buffer, World};
+use ashlar_sim::Random;
+use ashlar_sim::buffer::{SimBuffer, SimData};
+use ashlar_sim::value::Value;
+use ashlar_store::EXTENT_BLOCKS;
+use ashlar_volume::data_core::{Durability, IoError, ShardRequest, ShardResponse};
+use futures_util::future::try_join_all;
+
+use crate::cluster::{Cluster, Process};
+use crate::history::BLOCKS;
+use crate::rpc::run_in;
+
+/// Maximum number of requests in flight per node, which bounds the backlog of a stalled one.
+const QUEUE_DEPTH: u32 = 24;
+
+/// The state of the NVMe controller when a command is about to start.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Controller {
+    Live,
+    Ended,
+}
+
+/// A host's path to a volume through one node.
+#[derive(Clone)]
+pub(crate) struct HostPath {
+    cluster: Rc<Cluster>,
+    process: Rc<Process>,
+    volume: VolumeId,
+    extents: u64,
+}
+
+/// Returns all paths that are ANA optimized.
+pub(crate) fn optimized_paths(cluster: &Rc<Cluster>) -> Vec<HostPath> {
+    let mut paths = Vec::new();
+    for process in cluster.processes() {
+        for (&volume, export) in
+            process.environment.exports.borrow().iter().filter(|(_, export)| export.is_primary)
+        {
+            let (cluster, process) = (Rc::clone(cluster), Rc::clone(&process));
+            paths.push(HostPath { cluster, process, volume, extents: export.bytes / EXTENT_BYTES });
+        }
+    }
+    paths
+}
+
+/// Starts `count` random requests without waiting for them.
+pub(crate) fn submit(cluster: &Rc<Cluster>, count: u64, random: &mut Random) {
+    let paths = optimized_paths(cluster);
+    for _ in (0..count).filter(|_| !paths.is_empty()) {
+        let (path, random) = (random.pick(&paths).clone(), random.fork());
+        if path.process.requests.get() < QUEUE_DEPTH {
+            path.process.requests.update(|requests| requests + 1);
+            cluster.world.spawn(async move {
+                // Requests may fail while there are faults, but the drives are never overcommitted.
+                if let Err(error @ IoError::NoSpace) = path.random_request(random).await {
+                    path.cluster.simulation.fail(format!("write to {} failed: {error}", path.volume));
+                }
+                path.process.requests.update(|requests| requests - 1);
+            });
+        }
+    }
+}
+
+impl HostPath {
+    async fn random_request(&self, mut random: Random) -> Result<(), IoError> {
+        let extent = random.below(self.extents) * u64::from(EXTENT_BLOCKS);
+        let first = extent + random.below(BLOCKS);
+        let blocks = first..random.between(first + 1, extent + BLOCKS);
+        match random.below(100) {
+            0..42 => self.write(blocks, Value::new(&mut random)).await,
+            42..46 => self.write(blocks, Value::Zero).await,
+            46..47 => self.write(extent..extent + u64::from(EXTENT_BLOCKS), Value::Zero).await,
+            // The model never learns of this write, so no read may return it (PROTOCOL R9).
+            47..48 => self
+                .execute(&blocks, self.payload(&blocks, Value::new(&mut random)), Controller::Ended)
+                .await
+                .map(drop),
+            48..54 => self.flush().await,
+            _ => self.read(blocks).await,
+        }
+    }
+
+    /// Reads and checks all used blocks, then writes to every extent and flushes.
+    pub(crate) async fn verify(&self, random: &mut Random) -> Result<(), IoError> {
+        for extent in (0..self.extents).map(|extent| extent * u64::from(EXTENT_BLOCKS)) {
+            self.read(extent..extent + BLOCKS).await?;
+            self.write(extent + BLOCKS..extent + BLOCKS + 1, Value::new(random)).await?;
+        }
+        self.flush().await
+    }
+
+    fn note(&self, message: String) {
+        let machine = self.process.environment.machine;
+        self.cluster
+            .simulation
+            .note(format!("host: {:.8} on n{machine}: {message}", self.volume.to_string()));
+    }
+
+    fn payload(&self, blocks: &Range<u64>, value: Value) -> ShardRequest<SimData> {
+        if value == Value::Zero {
+            return ShardRequest::Clear(Durability::Cached);
+        }
+        let mut buffer = self.process.world.spare_buffer(blocks.clone().count());
+        blocks
+            .clone()
+            .zip(buffer.chunks_exact_mut(BLOCK_BYTES))
+            .for_each(|(address, bytes)| value.fill(address, bytes));
+        ShardRequest::Write(buffer.freeze(), Durability::Cached)
+    }
+
+    async fn write(&self, blocks: Range<u64>, value: Value) -> Result<(), IoError> {
+        let values = blocks.clone().take(BLOCKS as usize).map(|address| (address, value));
+        let write = self.cluster.history(self.volume).model.write(values);
+        self.note(format!("write {blocks:?} {value:?}"));
+        let result = self.execute(&blocks, self.payload(&blocks, value), Controller::Live).await.map(drop);
+        self.note(format!("wrote {blocks:?} {value:?}: {result:?}"));
+        let model = &mut self.cluster.history(self.volume).model;
+        if result.is_ok() {
+            model.acknowledge(write)
+        } else {
+            model.mark_in_doubt(write)
+        }
+        result
+    }
+
+    async fn read(&self, blocks: Range<u64>) -> Result<(), IoError> {
+        let read = self.cluster.history(self.volume).model.read(blocks.clone());
+        let result = self.execute(&blocks, ShardRequest::Read, Controller::Live).await;
+        self.note(format!("read {blocks:?}: {result:?}"));
+        let model = &mut self.cluster.history(self.volume).model;
+        let checked = match result.inspect_err(|_| model.read_failed(read))? {
+            ShardResponse::Blocks(bytes) => model.check_read(read, &bytes),
+            _ => model.check_zero_read(read),
+        };
+        if let Err(violation) = checked {
+            self.cluster.simulation.fail(format!("volume {}: {violation}", self.volume));
+        }
+        Ok(())
+    }
+
+    async fn flush(&self) -> Result<(), IoError> {
+        let flush = self.cluster.history(self.volume).model.flush();
+        let gates: Option<Vec<_>> =
+            self.process.platform.cores.iter().map(|core| core.gate(self.volume.0)).collect();
+        let gates = gates.ok_or(IoError::NotPrimary)?;
+        let request = async move { try_join_all(gates.iter().map(|gate| gate.flush())).await };
+        if !self.cluster.is_volatile() {
+            // There is nothing to flush, so even a superseded primary may succeed.
+            return run_in(&self.process.world, request).await.ok_or(IoError::NotPrimary)?.map(drop);
+        }
+        self.on_node(request).await?;
+        self.note("flushed".to_owned());
+        self.cluster.history(self.volume).model.flushed(flush);
+        Ok(())
+    }
+
+    /// Submits a request on a random core, which forwards it to the core that owns its shard.
+    async fn execute(
+        &self,
+        blocks: &Range<u64>,
+        request: ShardRequest<SimData>,
+        controller: Controller,
+    ) -> Result<ShardResponse<SimBuffer>, IoError> {
+        let (process, volume) = (Rc::clone(&self.process), self.volume.0);
+        let [start, end] = [blocks.start, blocks.end].map(|block| block * BLOCK_BYTES as u64);
+        self.on_node(async move {
+            let (world, cores) = (&process.world, &process.platform.cores);
+            let gate_on = |core: usize| cores[core].gate(volume).ok_or(IoError::NotPrimary);
+            let gate = gate_on(world.random() as usize % cores.len())?;
+            let piece = gate.layout().pieces(start, end - start).next().ok_or(IoError::NotReady)?;
+            let dispatch = async |owner: u16| {
+                world.yield_now().await;
+                gate_on(owner.into())?
+                    .execute(&piece, request.clone(), || controller == Controller::Ended)
+                    .await
+            };
+            gate.submit(&piece, dispatch).await
+        })
+        .await
+    }
+
+    /// Runs a request in the node's process, and checks that a superseded primary does not complete it (D5).
+    async fn on_node<T: 'static>(
+        &self,
+        request: impl Future<Output = Result<T, IoError>> + 'static,
+    ) -> Result<T, IoError> {
+        let agent = self.process.agent.get().expect("a node with exports has an agent");
+        let (served_epoch, cache_losses) = {
+            let mut history = self.cluster.history(self.volume);
+            history.served_epoch = history.served_epoch.max(agent.open_epoch(self.volume).unwrap_or(0));
+            (history.served_epoch, history.cache_losses)
+        };
+        let response = run_in(&self.process.world, request).await.ok_or(IoError::NotPrimary)??;
+        let history = self.cluster.history(self.volume);
+        let epoch = history.epochs.get(&agent.local().instance).copied().unwrap_or(0);
+        if epoch < served_epoch {
+            self.cluster.simulation.fail(format!(
+                "volume {} was served in epoch {epoch} after the takeover in epoch {served_epoch} (D5)",
+                self.volume
+            ));
+        }
+        // A request that overlaps the loss of all caches proves nothing.
+        if history.cache_losses == cache_losses { Ok(response) } else { Err(IoError::NotReady) }
+    }
+}

@@ -1,0 +1,47 @@
+//! Deterministic simulation of a whole cluster (design §10).
+//!
+//! Every node runs the production Raft member, reconcilers, scheduler, agent, volume runtime, replication and store. This
+//! crate replaces only their surroundings: disks, databases, the network, gRPC, the NVMe-oF target and time.
+//!
+//! A run has three phases. First, hosts issue I/O while an operator changes the cluster and faults strike; every read is
+//! checked against a model (D1, D2, D4, D5). Then the faults stop, and the cluster must converge within a time limit.
+//! Finally the nodes are stopped and their drives are audited for diverged replicas (D3) and leaked space.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `scenario` | the phases of a run |
+//! | `faults` | crashes, stalls, partitions and drive failures |
+//! | `operator` | random changes to volumes, drives, nodes and the control plane |
+//! | `liveness` | the definition of a converged cluster |
+//! | `audit` | offline checks of the drives |
+//! | `host` | the I/O workload |
+//! | `cluster` | machines, their processes and the calls between them |
+//! | `history` | the consistency model of one volume |
+//! | `raft` | drives one Raft member and its reconcilers |
+//! | `platform` | the volume runtime's platform |
+//! | `drive`, `database` | storage that survives a process |
+//! | `rpc` | calls into a process and across the network |
+
+mod audit;
+mod cluster;
+mod database;
+mod drive;
+mod faults;
+mod history;
+mod host;
+mod liveness;
+mod operator;
+mod platform;
+mod raft;
+mod rpc;
+mod scenario;
+
+use ashlar_sim::scenario::Scenario;
+pub use scenario::{ClusterScenario, Profile};
+
+/// Returns every scenario, including those of the storage engine.
+pub fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
+    const CLUSTERS: [&dyn Scenario; 2] =
+        [&ClusterScenario::new(Profile::Operations), &ClusterScenario::new(Profile::Failover)];
+    ashlar_sim::scenarios::ALL.iter().copied().chain(CLUSTERS)
+}

@@ -1,0 +1,96 @@
+//! The state that a cluster must reach once faults have stopped.
+
+use std::collections::BTreeSet;
+
+use ashlar_control::ids::VolumeId;
+use ashlar_control::reconcile::VOTERS_MAX;
+use ashlar_control::state::{FailureDomain, SchedulingState, State, Volume};
+
+use crate::cluster::{Cluster, Machine, describe};
+
+macro_rules! ensure {
+    ($condition:expr, $($message:tt)+) => {
+        match $condition {
+            true => {}
+            false => return Err(format!($($message)+)),
+        }
+    };
+}
+
+/// Returns the first reason why the cluster has not converged.
+pub(crate) fn check(cluster: &Cluster) -> Result<(), String> {
+    let state = cluster.state();
+    let voters = cluster.leader().and_then(|leader| Some(leader.environment.raft.member()?.voters().len()));
+    let (voters, members) = (voters.ok_or("there is no leader")?, state.members.len());
+    // Learners are promoted up to the largest odd number of voters.
+    ensure!(voters >= ((members.min(VOTERS_MAX) - 1) | 1), "only {voters} of {members} members vote");
+    ensure!(state.adoptions.is_empty(), "volumes await reports of {:?}", state.pending_nodes());
+    for (id, history) in cluster.histories.borrow().iter() {
+        ensure!(history.may_be_deleted || state.volumes.contains_key(id), "volume {id} has disappeared");
+    }
+    for device in state.devices.values() {
+        ensure!(!device.is_missing && device.draining.is_none(), "drive is missing or draining: {device:?}");
+    }
+    for (id, volume) in &state.volumes {
+        check_replicas(&state, volume).map_err(|problem| format!("{problem}: {}", describe(&state, *id)))?;
+    }
+    for machine in cluster.machines() {
+        check_node(&state, &machine).map_err(|problem| format!("{} {problem}", machine.name))?;
+    }
+    // The tombstones of a removed node are kept in case it rejoins.
+    for (pool, replicas) in state.tombstones.iter().filter(|(pool, _)| state.pools.contains_key(*pool)) {
+        ensure!(replicas.is_empty(), "{} has not freed {replicas:?}", state.pool_name(*pool));
+    }
+    ensure!(state.failures.is_empty(), "reconciliation is failing: {:?}", state.failures);
+    Ok(())
+}
+
+fn check_replicas(state: &State, volume: &Volume) -> Result<(), String> {
+    let instance = |node| state.nodes.get(&node).map(|node| node.instance);
+    ensure!(
+        volume.primary.is_some_and(|primary| instance(primary.node) == Some(primary.instance)),
+        "no running primary"
+    );
+    for segment in &volume.segments {
+        ensure!(segment.replicas.len() == volume.replica_count as usize, "wrong number of replicas");
+        let mut nodes = BTreeSet::new();
+        for replica in segment.replicas.values() {
+            let node = state.node_of(replica.pool);
+            ensure!(
+                replica.in_sync == node.and_then(instance),
+                "replica on {} is not in sync",
+                state.pool_name(replica.pool)
+            );
+            ensure!(nodes.insert(node) || volume.domain == FailureDomain::Device, "replicas share a node");
+        }
+    }
+    Ok(())
+}
+
+fn check_node(state: &State, machine: &Machine) -> Result<(), String> {
+    let process = machine.process().ok_or("is down")?;
+    let agent = process.agent.get().ok_or("has not started")?;
+    let local = agent.local();
+    let node = state
+        .nodes
+        .get(&local.node)
+        .filter(|node| node.instance == local.instance)
+        .ok_or("has not registered")?;
+    ensure!(!node.is_down && node.scheduling == SchedulingState::Ready, "is not ready");
+    ensure!(process.requests.get() == 0, "has unfinished host requests");
+    let exports = process.environment.exports.borrow();
+    for id in state.volumes.keys().chain(exports.keys()).copied().collect::<BTreeSet<VolumeId>>() {
+        let expected = state.volumes.get(&id).and_then(|volume| {
+            let epoch = (volume.primary == Some(local)).then_some(volume.primary_epoch);
+            let has_replica = volume.pools().iter().any(|pool| state.node_of(*pool) == Some(local.node));
+            (has_replica || epoch.is_some()).then_some((volume.bytes, epoch.is_some(), epoch))
+        });
+        let actual = exports.get(&id).map(|export| (export.bytes, export.is_primary, agent.open_epoch(id)));
+        ensure!(
+            actual == expected,
+            "exports (bytes, primary, epoch) {actual:?} instead of {expected:?}: {}",
+            describe(state, id)
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,435 @@
+//! A random operator. Each operation runs as a task until it has finished or was refused with a typed error.
+//!
+//! Hardware that the operator breaks stays broken, unless it turns out to hold the only current data. The operator then
+//! repairs it, so that no run ever has to accept data loss.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_agent::{Agent, Environment, Snapshot};
+use ashlar_control::ids::{DeviceId, IdGenerator, NodeId, PoolId, VolumeId};
+use ashlar_control::operator::{self, NewVolume, Request, VolumeUpdate};
+use ashlar_control::raft::MemberChange;
+use ashlar_control::reconcile::drain::{self, DrainSet};
+use ashlar_control::state::{EXTENT_BYTES, FailureDomain, SchedulingState, State};
+use ashlar_control::{ClusterView, Command};
+use ashlar_io::World;
+use ashlar_sim::Random;
+
+use crate::cluster::{Cluster, Machine, SimEnvironment};
+use crate::drive::Drive;
+use crate::rpc::{new_id, now_ms, run_in};
+
+pub(crate) const NODES_MAX: usize = 5;
+const VOLUMES_MAX: usize = 3;
+const VOLUME_EXTENTS_MAX: u64 = 6;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The possible drives of a new machine, by pool name.
+pub(crate) const DRIVE_SETS: [&[&str]; 4] = [&["a"], &["a", "a"], &["a", "b"], &["a", "a", "b"]];
+
+pub(crate) struct Operator {
+    cluster: Rc<Cluster>,
+    /// Descriptions of the unfinished operations.
+    pub(crate) pending: RefCell<Vec<String>>,
+    /// Set while a node or drive is being removed. Only one is at a time.
+    is_removing: Cell<bool>,
+    backup: RefCell<Option<Snapshot>>,
+}
+
+impl Operator {
+    pub(crate) fn new(cluster: &Rc<Cluster>) -> Rc<Self> {
+        let (pending, is_removing, backup) = Default::default();
+        Rc::new(Self { cluster: Rc::clone(cluster), pending, is_removing, backup })
+    }
+
+    fn note(&self, message: impl std::fmt::Display) {
+        self.cluster.simulation.note(format!("operator: {message}"));
+    }
+
+    async fn pause(&self) {
+        self.cluster.world.sleep(POLL_INTERVAL).await;
+    }
+
+    fn spawn(self: &Rc<Self>, description: String, operation: impl AsyncFnOnce(&Self) + 'static) {
+        self.note(&description);
+        self.pending.borrow_mut().push(description.clone());
+        let operator = Rc::clone(self);
+        self.cluster.world.spawn(async move {
+            operation(&operator).await;
+            operator.note(format!("finished: {description}"));
+            let mut pending = operator.pending.borrow_mut();
+            let index = pending.iter().position(|other| *other == description).expect("operation is pending");
+            pending.remove(index);
+        });
+    }
+
+    fn spawn_request(self: &Rc<Self>, request: Request) {
+        self.spawn(format!("{request:?}"), async move |operator| _ = operator.execute(&request).await);
+    }
+
+    fn spawn_removal(self: &Rc<Self>, description: String, operation: impl AsyncFnOnce(&Self) + 'static) {
+        if self.is_recovering() || self.is_removing.replace(true) {
+            return;
+        }
+        // Restoring a backup that lists a removed node needs the operator's consent to data loss.
+        self.backup.take();
+        self.spawn(description, async move |operator| {
+            operation(operator).await;
+            operator.is_removing.set(false);
+        });
+    }
+
+    fn is_recovering(&self) -> bool {
+        let state = self.cluster.state();
+        let has_reported =
+            |machine: &Rc<Machine>| machine.node(&state).is_some_and(|node| !state.awaits_report(node));
+        !self.cluster.machines().iter().all(has_reported)
+    }
+
+    /// Starts a random operation.
+    pub(crate) fn act(self: &Rc<Self>, random: &mut Random) {
+        let machines = self.cluster.machines();
+        let machine = Rc::clone(random.pick(&machines));
+        let drive = Rc::clone(random.pick(&machine.drives.borrow()));
+        let (name, path) = (machine.name.clone(), drive.path.display().to_string());
+        match random.below(20) {
+            0 if machines.len() < NODES_MAX => {
+                self.note("add a node");
+                self.cluster
+                    .start(&self.cluster.add_machine(DRIVE_SETS[random.index(DRIVE_SETS.len())], random));
+            }
+            1 => self.spawn_removal(format!("drain {name}"), async move |operator| {
+                _ = operator.drain(&machine).await
+            }),
+            2 => self.spawn_removal(format!("drain and remove {name}"), async move |operator| {
+                if operator.drain(&machine).await {
+                    operator.remove_node(&machine).await;
+                }
+            }),
+            3 => self.spawn_removal(format!("break and remove {name}"), async move |operator| {
+                operator.break_node(&machine).await
+            }),
+            4 => {
+                let pool = *random.pick(&["a", "b", "c"]);
+                self.spawn(format!("add a drive to {name}/{pool}"), async move |operator| {
+                    operator.add_drive(&machine, pool).await
+                });
+            }
+            5 | 6 => self.spawn_removal(format!("remove {path}"), async move |operator| {
+                operator.remove_drive(&machine, &drive).await
+            }),
+            7 | 8 => self.spawn_removal(format!("break and replace {path}"), async move |operator| {
+                operator.replace_drive(&machine, &drive).await
+            }),
+            9 => self.back_up_or_restore(random),
+            10 | 11 => self.move_volume(random),
+            _ => self.change_volumes(random),
+        }
+    }
+
+    /// Returns a request for a volume with two extents and two shards per segment.
+    pub(crate) fn create_request(
+        &self,
+        replica_count: u32,
+        domain: Option<FailureDomain>,
+        random: &mut Random,
+    ) -> Request {
+        let spec = NewVolume {
+            name: format!("v{}", random.below(100_000)),
+            bytes: random.between(1, 4) * EXTENT_BYTES,
+            segment_bytes: 2 * EXTENT_BYTES,
+            shards: 2,
+            replica_count,
+            domain,
+            class: None,
+            block_size: Default::default(),
+            preferred_topology: BTreeMap::new(),
+            hosts: BTreeSet::new(),
+        };
+        Request::CreateVolume { volume: VolumeId(new_id(&self.cluster.world)), spec }
+    }
+
+    fn change_volumes(self: &Rc<Self>, random: &mut Random) {
+        let state = self.cluster.state();
+        let replica_count = *random.pick(&[1, 2, 2, 3]);
+        let domain = Some(random.pick(&[FailureDomain::Device, FailureDomain::Node]).clone());
+        let Some((&volume, current)) = state.volumes.iter().nth(random.index(VOLUMES_MAX)) else {
+            return self.spawn_request(self.create_request(replica_count, domain, random));
+        };
+        let mut update = VolumeUpdate::default();
+        match random.below(6) {
+            0 => {
+                self.cluster.history(volume).may_be_deleted = true;
+                return self.spawn_request(Request::DeleteVolume { volume });
+            }
+            1 => update.domain = domain,
+            2 | 3 => update.replica_count = Some(replica_count),
+            _ => {
+                update.bytes = Some(
+                    (current.bytes / EXTENT_BYTES + random.between(1, 2)).min(VOLUME_EXTENTS_MAX)
+                        * EXTENT_BYTES,
+                )
+            }
+        }
+        self.spawn_request(Request::UpdateVolume { volume, update });
+    }
+
+    pub(crate) fn move_volume(self: &Rc<Self>, random: &mut Random) {
+        let state = self.cluster.state();
+        if let Some((&volume, current)) = state.volumes.iter().nth(random.index(state.volumes.len())) {
+            let nodes: Vec<_> = current.pools().into_iter().filter_map(|pool| state.node_of(pool)).collect();
+            self.spawn_request(Request::MoveVolume { volume, to: *random.pick(&nodes) });
+        }
+    }
+
+    /// Restores the control plane from the last backup, or takes a backup if there is none.
+    pub(crate) fn back_up_or_restore(&self, random: &mut Random) {
+        // Known limitation: a volume is not recovered if it has grown and has not been opened since.
+        if self
+            .cluster
+            .state()
+            .volumes
+            .iter()
+            .any(|(id, volume)| (1..volume.bytes).contains(&self.cluster.history(*id).opened_bytes))
+        {
+            return;
+        }
+        if let Some(backup) = self.backup.take() {
+            let founder = Rc::clone(random.pick(&self.cluster.machines()));
+            self.note(format!("restore {:?} on {}", backup.revision, founder.name));
+            // A volume that was never served may be unknown to every node, and has no data to lose.
+            self.cluster
+                .histories
+                .borrow_mut()
+                .values_mut()
+                .for_each(|history| history.may_be_deleted |= history.served_epoch == 0);
+            self.cluster.bootstrap(&founder, Some(backup));
+        } else if !self.is_removing.get() && !self.is_recovering() {
+            self.backup.replace(Some(self.cluster.snapshot()));
+        }
+    }
+
+    /// Evaluates `query` on the leader, waiting for one if necessary.
+    async fn view<T>(&self, query: impl Fn(ClusterView<'_>) -> T) -> T {
+        loop {
+            if let Some(leader) = self.cluster.leader()
+                && let Ok(Snapshot { state, .. }) = leader.environment.read().await
+                && let Some(live_nodes) =
+                    leader.environment.raft.member().and_then(|member| member.live_nodes())
+            {
+                return query(ClusterView {
+                    state: &state,
+                    live_nodes: &live_nodes,
+                    now_ms: now_ms(&leader.world),
+                });
+            }
+            self.pause().await;
+        }
+    }
+
+    /// Plans and proposes a request. Returns whether it is known to have succeeded.
+    pub(crate) async fn execute(&self, request: &Request) -> bool {
+        let planned = self
+            .view(|view| operator::plan(view, request, &mut IdGenerator::new(self.cluster.world.random())));
+        match planned.await.inspect_err(|error| self.note(format!("refused: {error}"))) {
+            Ok(command) => self.propose(command).await,
+            Err(_) => false,
+        }
+    }
+
+    async fn propose(&self, command: Command) -> bool {
+        let Some(leader) = self.cluster.leader() else { return false };
+        let environment = leader.environment.clone();
+        let result = run_in(&leader.world, async move { environment.propose(command).await }).await;
+        self.note(format!("proposal: {result:?}"));
+        matches!(result, Some(Ok(Ok(_))))
+    }
+
+    /// Calls a node's agent. Returns whether the call is known to have succeeded.
+    async fn on_agent<T: 'static, E: std::fmt::Display + 'static>(
+        &self,
+        machine: &Machine,
+        call: impl AsyncFnOnce(Rc<Agent<SimEnvironment>>) -> Result<T, E> + 'static,
+    ) -> bool {
+        let Some(process) = machine.process() else { return false };
+        let Some(agent) = process.agent.get().cloned() else { return false };
+        let result = run_in(&process.world, call(agent)).await;
+        result
+            .is_some_and(|result| result.inspect_err(|error| self.note(format!("refused: {error}"))).is_ok())
+    }
+
+    /// Drains a node. Returns `false` if the drain is refused or blocked.
+    async fn drain(&self, machine: &Machine) -> bool {
+        let Some(node) = machine.node(&self.cluster.state()) else { return false };
+        if !self.execute(&Request::DrainNode { node }).await {
+            return false;
+        }
+        loop {
+            let progress = self.view(|view| drain::node_progress(view, node)).await;
+            if progress.is_done || progress.blocked.is_some() {
+                return progress.is_done;
+            }
+            self.pause().await;
+        }
+    }
+
+    /// Powers a node off permanently, and removes it once none of its replicas is in sync.
+    async fn break_node(&self, machine: &Rc<Machine>) {
+        let Some(node) = machine.node(&self.cluster.state()) else { return };
+        let voters = || Some(self.cluster.leader()?.environment.raft.member()?.voters().len());
+        // Committing a command after the check shows that the voters know their configuration.
+        if voters() < Some(3) || !self.set_scheduling(node, SchedulingState::Cordoned).await {
+            return;
+        }
+        machine.is_retired.set(true);
+        self.cluster.cut_power(machine);
+        loop {
+            self.pause().await;
+            let state = self.cluster.state();
+            let is_on_node = |pool| state.node_of(pool) == Some(node);
+            if is_indispensable(&state, is_on_node) {
+                self.note(format!("repair {}", machine.name));
+                machine.is_retired.set(false);
+                return self.cluster.start(machine);
+            }
+            let segments = state.volumes.values().flat_map(|volume| &volume.segments);
+            if !segments
+                .flat_map(|segment| segment.replicas.values())
+                .any(|replica| replica.in_sync.is_some() && is_on_node(replica.pool))
+            {
+                return self.remove_node(machine).await;
+            }
+        }
+    }
+
+    /// Removes a node from the Raft group and the cluster, unless it is the only voter.
+    async fn remove_node(&self, machine: &Machine) {
+        let Some(id) = machine.identity.get().map(|identity| identity.id) else { return };
+        while self.cluster.state().members.contains_key(&id) {
+            self.pause().await;
+            let Some(leader) = self.cluster.leader() else { continue };
+            let raft = &leader.environment.raft;
+            let other =
+                raft.member().and_then(|member| member.voters().into_iter().find(|voter| *voter != id));
+            let Some(other) = other else { return };
+            raft.submit(|member| {
+                if member.identity().id == id {
+                    member.transfer_leadership(other);
+                }
+                member.change_members(&MemberChange::Remove([id].into())).ok()
+            })
+            .await;
+        }
+        while let Some(node) = machine.node(&self.cluster.state()) {
+            self.propose(Command::RemoveNode { node }).await;
+            self.pause().await;
+        }
+        machine.is_retired.set(true);
+        self.cluster.kill(machine);
+    }
+
+    async fn set_scheduling(&self, node: NodeId, scheduling: SchedulingState) -> bool {
+        self.propose(Command::SetScheduling { node, scheduling }).await
+    }
+
+    async fn add_drive(&self, machine: &Machine, pool: &str) {
+        let drive = self.cluster.insert_drive(machine, pool);
+        while !machine.is_retired.get() && !self.has_drive(&drive) {
+            let drive = Rc::clone(&drive);
+            if self
+                .on_agent(machine, async move |agent| agent.add_device(&drive.path, &drive.pool).await)
+                .await
+            {
+                return;
+            }
+            self.pause().await;
+        }
+    }
+
+    fn has_drive(&self, drive: &Drive) -> bool {
+        self.cluster.state().devices.contains_key(&DeviceId(drive.id))
+    }
+
+    async fn remove_drive(&self, machine: &Machine, drive: &Drive) {
+        let id = drive.id;
+        if self.on_agent(machine, async move |agent| agent.remove_device(id).await).await {
+            while self.has_drive(drive) && !self.is_drain_blocked(DeviceId(id)).await {
+                self.pause().await;
+            }
+        }
+    }
+
+    async fn is_drain_blocked(&self, device: DeviceId) -> bool {
+        self.view(|view| {
+            let replicas = view.state.devices.get(&device).and_then(|device| device.draining.clone());
+            replicas
+                .is_some_and(|replicas| drain::check_capacity(view, &DrainSet::replicas(replicas)).is_err())
+        })
+        .await
+    }
+
+    async fn replace_drive(&self, machine: &Machine, drive: &Drive) {
+        let id = drive.id;
+        let Some(pool) = self.cluster.state().devices.get(&DeviceId(id)).map(|device| device.pool) else {
+            return;
+        };
+        drive.is_broken.set(true);
+        drive.device.fail();
+        self.add_drive(machine, &drive.pool).await;
+        while self.has_drive(drive) {
+            self.pause().await;
+            self.on_agent(machine, async move |agent| agent.remove_device(id).await).await;
+            if is_indispensable(&self.cluster.state(), |other| other == pool) {
+                drive.is_broken.set(false);
+                return drive.device.recover();
+            }
+        }
+    }
+
+    /// Withdraws whatever the remaining hardware cannot satisfy: cordons, blocked drains and excess replicas.
+    pub(crate) async fn withdraw_unsatisfiable(&self) {
+        if self.is_recovering() {
+            return;
+        }
+        let state = self.cluster.state();
+        // A restore brings back the volumes that were deleted after the backup, but not their replicas.
+        for &volume in state.adoptions.keys().filter(|id| self.cluster.history(**id).may_be_deleted) {
+            self.execute(&Request::DeleteVolume { volume }).await;
+        }
+        if self.is_removing.get() {
+            return;
+        }
+        for (node, _) in state.nodes.iter().filter(|(_, node)| node.scheduling != SchedulingState::Ready) {
+            self.set_scheduling(*node, SchedulingState::Ready).await;
+        }
+        for (&device, _) in state.devices.iter().filter(|(_, device)| device.draining.is_some()) {
+            if self.is_drain_blocked(device).await {
+                self.propose(Command::DrainDevice { device, replicas: None }).await;
+            }
+        }
+        let pools: BTreeSet<PoolId> = state.devices.values().map(|device| device.pool).collect();
+        let nodes: BTreeSet<_> = pools.iter().map(|pool| state.node_of(*pool)).collect();
+        for (&volume, current) in &state.volumes {
+            let replica_count =
+                if current.domain == FailureDomain::Device { pools.len() } else { nodes.len() } as u32;
+            if replica_count < current.replica_count {
+                self.propose(Command::SetReplicaCount { volume, replica_count }).await;
+            }
+        }
+    }
+}
+
+/// Returns whether some segment cannot be served without the pools that match `is_broken` (PROTOCOL R3).
+fn is_indispensable(state: &State, is_broken: impl Fn(PoolId) -> bool) -> bool {
+    state.volumes.values().flat_map(|volume| &volume.segments).any(|segment| {
+        let latest = state.latest_data(segment);
+        let in_sync =
+            segment.replicas.values().filter(|replica| replica.in_sync.is_some()).map(|replica| replica.pool);
+        let mut pools =
+            in_sync.filter(|pool| state.node_of(*pool).is_some_and(|node| latest.nodes.contains(&node)));
+        if latest.needs_all { pools.any(&is_broken) } else { pools.all(&is_broken) }
+    })
+}

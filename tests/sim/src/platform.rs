@@ -1,0 +1,162 @@
+//! The volume runtime's platform. All cores of a node share one simulated process, whose tasks interleave randomly.
+
+use std::cell::RefCell;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{BLOCK_BYTES, Bug, Dial, Instant, Link, LinkError, World};
+use ashlar_sim::SimWorld;
+use ashlar_sim::buffer::SimBuffer;
+use ashlar_sim::disk::{DeviceLock, SimDisk};
+use ashlar_sim::network::{Network, SimDial, SimLink};
+use ashlar_store::format::Superblock;
+use ashlar_store::lane::LaneConfig;
+use ashlar_volume::data_core::{CoreAddress, CoreId, CorePlatform, DataCore};
+use ashlar_volume::{CoreStopped, Platform};
+use uuid::Uuid;
+
+use crate::drive::Drive;
+use crate::rpc::{new_id, now_ms, run_in};
+
+/// The drives of a machine. Drives are only ever appended.
+pub(crate) type Drives = Rc<RefCell<Vec<Rc<Drive>>>>;
+
+/// A drive's index and its lock.
+type LockedDrive = (usize, DeviceLock);
+
+#[derive(Clone)]
+pub(crate) struct SimCore {
+    pub(crate) world: SimWorld,
+    pub(crate) machine: usize,
+    pub(crate) network: Network,
+    pub(crate) drives: Drives,
+}
+
+impl CorePlatform for SimCore {
+    type World = SimWorld;
+    type Device = LockedDrive;
+    type Dialer = CoreDialer;
+
+    fn world(&self) -> &SimWorld {
+        &self.world
+    }
+
+    fn open_disk(&self, (index, lock): &LockedDrive) -> io::Result<SimDisk> {
+        Ok(self.drives.borrow()[*index].device.open_locked(lock))
+    }
+
+    fn dialer(&self, to: CoreAddress) -> CoreDialer {
+        CoreDialer(self.network.dialer(self.machine, &self.world, to.address.port().into()), to.core)
+    }
+}
+
+/// Connects to a machine and names the destination core in the first message.
+pub(crate) struct CoreDialer(SimDial, CoreId);
+
+impl Dial for CoreDialer {
+    type Buffer = SimBuffer;
+    type Link = SimLink;
+
+    async fn dial(&self) -> Result<SimLink, LinkError> {
+        let link = self.0.dial().await?;
+        link.send(&[self.1 as u8], None).await?;
+        Ok(link)
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct SimPlatform {
+    node: SimCore,
+    pub(crate) cores: Rc<[Rc<DataCore<SimCore>>]>,
+}
+
+impl SimPlatform {
+    /// Starts the data cores and accepts replication connections for them.
+    pub(crate) fn start(node: SimCore, cores: CoreId) -> Self {
+        let cores: Rc<[_]> = (0..cores).map(|id| DataCore::new(id, node.clone())).collect();
+        let listener = node.network.listen(node.machine, &node.world);
+        let (world, serving) = (node.world.clone(), Rc::clone(&cores));
+        node.world.spawn(async move {
+            loop {
+                let (link, cores) = (listener.accept().await, Rc::clone(&serving));
+                world.spawn(async move {
+                    if let Ok(first) = link.receive().await
+                        && let Some(core) = cores.get(usize::from(first.head[0]))
+                    {
+                        core.serve(link).await;
+                    }
+                });
+            }
+        });
+        Self { node, cores }
+    }
+
+    fn find(&self, path: &Path) -> Option<(usize, Rc<Drive>)> {
+        self.node.drives.borrow().iter().cloned().enumerate().find(|(_, drive)| drive.path == path)
+    }
+}
+
+impl Platform for SimPlatform {
+    type Core = SimCore;
+
+    fn core_count(&self) -> CoreId {
+        self.cores.len() as CoreId
+    }
+
+    async fn run_on<T, F, Fut>(&self, id: CoreId, task: F) -> Result<T, CoreStopped>
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<DataCore<SimCore>>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static,
+    {
+        let core = Rc::clone(&self.cores[usize::from(id)]);
+        run_in(&self.node.world, async move { task(core).await }).await.ok_or(CoreStopped(id))
+    }
+
+    fn now(&self) -> Instant {
+        self.node.world.now()
+    }
+
+    fn unix_time_s(&self) -> u64 {
+        now_ms(&self.node.world) / 1000
+    }
+
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()> {
+        self.node.world.sleep(duration)
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.node.world.spawn(task);
+    }
+
+    fn new_id(&self) -> Uuid {
+        new_id(&self.node.world)
+    }
+
+    fn block_devices(&self) -> Vec<PathBuf> {
+        self.node.drives.borrow().iter().map(|drive| drive.path.clone()).collect()
+    }
+
+    async fn peek_superblock(&self, path: &Path) -> Option<Superblock> {
+        self.find(path)?.1.superblock()
+    }
+
+    async fn lock_device(&self, path: &Path) -> io::Result<LockedDrive> {
+        let (index, drive) = self.find(path).ok_or(io::ErrorKind::NotFound)?;
+        Ok((index, drive.device.lock(&self.node.world).map_err(|_| io::ErrorKind::ResourceBusy)?))
+    }
+
+    async fn device_bytes(&self, (index, _): &LockedDrive) -> io::Result<u64> {
+        Ok(self.node.drives.borrow()[*index].layout.device_blocks() * BLOCK_BYTES as u64)
+    }
+
+    fn lane_config(&self, _lanes: u64) -> LaneConfig {
+        LaneConfig { cache_pages: 16, ..LaneConfig::default() }
+    }
+
+    fn bug(&self, bug: Bug) -> bool {
+        self.node.world.bug(bug)
+    }
+}

@@ -1,0 +1,119 @@
+//! Drives one Raft member and its reconcilers, as the control thread of `ashlard` does.
+
+use std::cell::{Cell, Ref, RefCell};
+use std::collections::BTreeMap;
+
+use ashlar_agent::Snapshot;
+use ashlar_control::raft::{Completion, Envelope, Member, TICK, Ticket};
+use ashlar_control::reconcile::Reconcilers;
+use ashlar_control::state::Revision;
+use ashlar_io::World;
+use ashlar_io::sync::Notify;
+use ashlar_sim::SimWorld;
+use tokio::sync::oneshot;
+
+use crate::database::RaftDatabase;
+use crate::rpc::{now_ms, timeout};
+
+pub(crate) type SimMember = Member<RaftDatabase>;
+
+/// The control plane member of one process, if it has joined a cluster.
+#[derive(Default)]
+pub(crate) struct RaftDriver {
+    member: RefCell<Option<SimMember>>,
+    inbox: RefCell<Vec<Envelope>>,
+    waiters: RefCell<BTreeMap<Ticket, oneshot::Sender<Completion>>>,
+    wakeup: Notify,
+    revision: Cell<Option<Revision>>,
+    revision_changed: Notify,
+}
+
+impl RaftDriver {
+    pub(crate) fn member(&self) -> Option<Ref<'_, SimMember>> {
+        Ref::filter_map(self.member.borrow(), Option::as_ref).ok()
+    }
+
+    pub(crate) fn snapshot(&self) -> Option<Snapshot> {
+        self.member().map(|member| Snapshot { revision: revision(&member), state: member.state().clone() })
+    }
+
+    /// Waits until the member has received the state and its revision differs from `seen`.
+    pub(crate) async fn wait_for_change(&self, seen: Option<Revision>) -> Snapshot {
+        loop {
+            if self.revision.get().is_some_and(|revision| Some(revision) != seen)
+                && let Some(snapshot) = self.snapshot()
+            {
+                return snapshot;
+            }
+            self.revision_changed.notified().await;
+        }
+    }
+
+    pub(crate) fn receive(&self, envelope: Envelope) {
+        self.inbox.borrow_mut().push(envelope);
+        self.wakeup.notify_one();
+    }
+
+    /// Submits a request and waits for its completion. Returns `None` if it is refused or the member stops.
+    pub(crate) async fn submit(
+        &self,
+        request: impl FnOnce(&mut SimMember) -> Option<Ticket>,
+    ) -> Option<Completion> {
+        self.wakeup.notify_one();
+        let ticket = request(self.member.borrow_mut().as_mut()?)?;
+        let (sender, receiver) = oneshot::channel();
+        self.waiters.borrow_mut().insert(ticket, sender);
+        receiver.await.ok()
+    }
+
+    pub(crate) fn stop(&self) {
+        drop((self.member.take(), self.waiters.take(), self.revision.take()));
+    }
+
+    /// Runs `member` until it is stopped or removed from the cluster.
+    pub(crate) async fn run(
+        &self,
+        world: &SimWorld,
+        (member, mut reconcilers): (SimMember, Reconcilers),
+        send: impl Fn(Envelope),
+        on_change: impl Fn(Snapshot),
+    ) {
+        self.member.replace(Some(member));
+        let mut next_tick = world.now();
+        loop {
+            timeout(world, next_tick.since(world.now()), self.wakeup.notified()).await;
+            let mut slot = self.member.borrow_mut();
+            let Some(member) = slot.as_mut() else { break };
+            // Production also drops invalid messages, such as those of removed members.
+            self.inbox.take().into_iter().for_each(|envelope| drop(member.receive(envelope)));
+            if world.now() >= next_tick {
+                next_tick = world.now() + TICK;
+                member.tick();
+                reconcilers.tick(member, now_ms(world));
+            }
+            let output = member.process().expect("Raft member has no fatal error");
+            if member.is_removed() {
+                break;
+            }
+            output.messages.into_iter().for_each(|message| send(message.envelope));
+            for (ticket, completion) in output.completions {
+                reconcilers.on_completion(ticket, &completion);
+                if let Some(waiter) = self.waiters.borrow_mut().remove(&ticket) {
+                    drop(waiter.send(completion));
+                }
+            }
+            let (revision, state) = (revision(member), member.state());
+            if state.members.contains_key(&member.identity().id)
+                && self.revision.replace(Some(revision)) != Some(revision)
+            {
+                self.revision_changed.notify_all();
+                on_change(Snapshot { revision, state: state.clone() });
+            }
+        }
+        self.stop();
+    }
+}
+
+fn revision(member: &SimMember) -> Revision {
+    Revision { incarnation: member.identity().incarnation, revision: member.state().revision }
+}
