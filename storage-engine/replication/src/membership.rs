@@ -1,5 +1,4 @@
-//! The interface that commits changes to in-sync sets (PROTOCOL R15). Backed by the control plane in a cluster, and by
-//! a local file on a standalone node.
+//! The interface that commits changes to in-sync sets (PROTOCOL R15). Backed by the control plane.
 
 use std::fmt;
 use std::future::Future;

@@ -12,9 +12,7 @@ use crate::peer::{DataOf, Peer, PeerError, ReplicaReport, Update};
 
 /// A replica on this node or on another one.
 pub enum NodePeer<W: World, D: Dial<Buffer = W::Buffer>> {
-    /// A local replica that no other node can access, so it needs no fencing (PROTOCOL R17).
-    Standalone(LocalPeer<W>),
-    /// A local replica subject to fencing.
+    /// A replica on this node.
     Local(FencedPeer<W>),
     /// A replica on another node.
     Remote(RemotePeer<W, D>),
@@ -23,7 +21,6 @@ pub enum NodePeer<W: World, D: Dial<Buffer = W::Buffer>> {
 macro_rules! either {
     ($self:ident, $peer:ident => $call:expr) => {
         match $self {
-            NodePeer::Standalone($peer) => $call,
             NodePeer::Local($peer) => $call,
             NodePeer::Remote($peer) => $call,
         }
@@ -34,7 +31,6 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> NodePeer<W, D> {
     /// Returns the underlying replica if it is local.
     pub fn local(&self) -> Option<&LocalPeer<W>> {
         match self {
-            NodePeer::Standalone(peer) => Some(peer),
             NodePeer::Local(peer) => Some(peer.local()),
             NodePeer::Remote(_) => None,
         }
