@@ -47,10 +47,10 @@ pub(crate) async fn watch_cores<E: Environment>(agent: &Rc<Agent<E>>) {
         agent.connected.replace(agent.env.connected_volumes().await);
         let cores = agent
             .engine
-            .on_all_cores(|core| async move { core.map_volumes(|volume| volume.is_demoted()).await });
+            .on_all_cores(|core| async move { core.map_volumes(|volume| volume.needs_takeover()).await });
         let Ok(cores) = cores.await else { return };
         for (id, task) in agent.volumes.borrow().iter() {
-            let is_active = cores.iter().all(|demoted| demoted.get(&id.0) == Some(&false));
+            let is_active = cores.iter().all(|failed| failed.get(&id.0) == Some(&false));
             if matches!(task.phase.get(), Phase::Open(_)) && !is_active {
                 task.wake.notify_one();
             }

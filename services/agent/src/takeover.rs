@@ -204,7 +204,7 @@ impl<E: Environment> Agent<E> {
     /// Returns false if an open volume has lost its last in-sync device or has been fenced on any core.
     pub(crate) async fn is_active(&self, id: VolumeId) -> Result<bool, AgentError> {
         let cores = self.engine.on_all_cores(move |core| async move {
-            core.volume(id.0).is_some_and(|volume| !volume.is_demoted())
+            core.volume(id.0).is_some_and(|volume| !volume.needs_takeover())
         });
         Ok(!cores.await?.contains(&false))
     }

@@ -101,6 +101,13 @@ fn is_demoted(error: &VolumeError) -> bool {
     )
 }
 
+/// Fails the volume if its last in-sync replica has stopped. Nothing else reports a brief outage of a remote device.
+fn note_failure<C: CorePlatform>(volume: &OpenVolume<C>, error: &VolumeError) {
+    if let VolumeError::Shard(ShardError::Failed { cause: PeerError::Stopped { .. }, .. }) = error {
+        volume.has_failed.set(true);
+    }
+}
+
 impl From<VolumeError> for IoError {
     fn from(error: VolumeError) -> Self {
         match error {
@@ -218,6 +225,16 @@ impl<C: CorePlatform> IoGate<C> {
         if is_canceled() && !self.world.bug(Bug::StartLateCommand) {
             return Err(IoError::Canceled);
         }
+        Ok(Self::execute_on(&volume, piece, request)
+            .await
+            .inspect_err(|error| note_failure(&volume, error))?)
+    }
+
+    async fn execute_on(
+        volume: &OpenVolume<C>,
+        piece: &Piece,
+        request: ShardRequest<<BufferOf<C> as Buffer>::Data>,
+    ) -> Result<ShardResponse<BufferOf<C>>, VolumeError> {
         let shards = &volume.shards;
         let (traced, durability) = match request {
             ShardRequest::Read => {
@@ -235,7 +252,7 @@ impl<C: CorePlatform> IoGate<C> {
         if durability == Durability::Durable
             && let Some(shard) = shards.shard(piece.segment, piece.shard)
         {
-            shard.flush().await.map_err(VolumeError::from)?;
+            shard.flush().await?;
         }
         Ok(traced.map_or(ShardResponse::Done, ShardResponse::Traced))
     }
@@ -257,7 +274,8 @@ impl<C: CorePlatform> IoGate<C> {
             Some(volume) => volume,
             None => self.wait_for_open(0).await?,
         };
-        volume.shards.flush().await.map_err(|error| match is_demoted(&error) {
+        let flushed = volume.shards.flush().await.inspect_err(|error| note_failure(&volume, error));
+        flushed.map_err(|error| match is_demoted(&error) {
             true => IoError::NotPrimary,
             false => IoError::Failed(Box::new(error)),
         })

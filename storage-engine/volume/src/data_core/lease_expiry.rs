@@ -20,14 +20,24 @@ const RENEW_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl<C: CorePlatform> DataCore<C> {
     pub(super) async fn monitor_leases(&self) {
+        let mut probed_instances = Vec::new();
         loop {
             self.world().sleep(CHECK_INTERVAL).await;
             let now = self.world().now();
-            if !self.sessions.borrow().values().any(|session| session.is_unreachable(now)) {
+            // A node can restart so quickly that its session never becomes unreachable.
+            let instances: Vec<_> =
+                self.sessions.borrow().values().map(|session| session.instance()).collect();
+            if instances == probed_instances
+                && !self.sessions.borrow().values().any(|session| session.is_unreachable(now))
+            {
                 continue;
             }
+            probed_instances = instances;
             for volume in self.gates.borrow().values().filter_map(|gate| gate.volume()) {
-                if !volume.is_probing.replace(true) {
+                if volume.is_probing.replace(true) {
+                    // The running probe may predate the restart.
+                    probed_instances.clear();
+                } else {
                     volume.spawn(async |volume| {
                         evict_expired(volume).await;
                         volume.is_probing.set(false);
@@ -53,9 +63,19 @@ async fn evict_expired<C: CorePlatform>(volume: &OpenVolume<C>) {
         let renewed = until(volume.world.sleep(RENEW_TIMEOUT), peer.renew_lease()).await;
         // Fencing is not a replica failure. The agent notices the demotion.
         let error = renewed.unwrap_or(Err(PeerError::TimedOut)).err();
-        let reason = error.filter(|error| !matches!(error, PeerError::Fenced { .. }))?.to_string();
-        Some(Eviction { segment, replica, shards: (0..volume.shards.layout().shards()).collect(), reason })
+        let error = error.filter(|error| !matches!(error, PeerError::Fenced { .. }))?;
+        let shards = (0..volume.shards.layout().shards()).collect();
+        Some((Eviction { segment, replica, shards, reason: error.to_string() }, error))
     });
+    let (mut unreachable, mut restarted) = (Vec::new(), Vec::new());
+    for (eviction, error) in join_all(probes).await.into_iter().flatten() {
+        if matches!(error, PeerError::TimedOut) {
+            unreachable.push(eviction)
+        } else {
+            restarted.push(eviction)
+        }
+    }
+    volume.evict_stopped(restarted).await;
     // The last in-sync replica cannot be evicted. It is probed again on the next check.
-    let _ = volume.evict(join_all(probes).await.into_iter().flatten().collect()).await;
+    let _ = volume.evict(unreachable).await;
 }

@@ -56,6 +56,8 @@ pub struct OpenVolume<C: CorePlatform> {
     pub(super) resyncs: RefCell<BTreeMap<ReplicaId, Resync>>,
     /// Whether expired leases are being probed.
     pub(super) is_probing: Cell<bool>,
+    /// Set once the last in-sync replica of a segment has restarted or lost its device.
+    pub(super) has_failed: Cell<bool>,
     /// Cancels the background tasks.
     pub(crate) closed: CancelSignal,
 }
@@ -71,9 +73,9 @@ impl<C: CorePlatform> OpenVolume<C> {
         self.shards.throttle().set_limit(limit);
     }
 
-    /// Returns whether a replica has reported a newer primary epoch.
-    pub fn is_demoted(&self) -> bool {
-        self.shards.is_demoted()
+    /// Returns whether the volume was fenced or has lost a last in-sync replica. Only a takeover can make it usable.
+    pub fn needs_takeover(&self) -> bool {
+        self.shards.is_demoted() || self.has_failed.get()
     }
 
     /// Returns the block error counters since the volume was opened.
@@ -93,9 +95,16 @@ impl<C: CorePlatform> OpenVolume<C> {
         results.fold(Ok(()), async |first, result| first.and(result)).await
     }
 
-    /// Evicts replicas in the background. The last in-sync replica of a segment stays in use.
+    /// Evicts replicas in the background. The volume fails if one of them is the last in sync.
     pub fn start_evictions(self: &Rc<Self>, evictions: Vec<Eviction>) {
-        self.spawn(async |volume| drop(volume.evict(evictions).await));
+        self.spawn(async |volume| volume.evict_stopped(evictions).await);
+    }
+
+    /// Evicts replicas that will never accept this primary's requests again.
+    pub(super) async fn evict_stopped(&self, evictions: Vec<Eviction>) {
+        if let Err(MembershipError::LastMember(_)) = self.evict(evictions).await {
+            self.has_failed.set(true);
+        }
     }
 
     /// Spawns a task that is canceled when the volume closes.

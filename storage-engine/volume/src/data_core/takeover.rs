@@ -167,8 +167,8 @@ impl<C: CorePlatform> DataCore<C> {
         let shards =
             Volume::open(world.clone(), (id, layout), (epoch, Limits::default()), &membership, segments)
                 .await?;
-        let (peers, (resyncs, is_probing, closed)) = (RefCell::new(peers), Default::default());
-        let volume = OpenVolume { world, shards, membership, peers, resyncs, is_probing, closed };
+        let (peers, (resyncs, is_probing, has_failed, closed)) = (RefCell::new(peers), Default::default());
+        let volume = OpenVolume { world, shards, membership, peers, resyncs, is_probing, has_failed, closed };
         self.advance_takeover(id, Takeover::Opened(Rc::new(volume)))
     }
 
