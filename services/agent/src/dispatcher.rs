@@ -40,14 +40,23 @@ pub(crate) async fn watch_cluster<E: Environment>(agent: &Rc<Agent<E>>) {
     }
 }
 
+/// Returns the instances of all nodes, or `None` during a recovery, when they may be outdated.
+fn registered_instances(state: &State) -> Option<BTreeSet<uuid::Uuid>> {
+    state.pending_nodes().is_empty().then(|| state.nodes.values().map(|node| node.instance.0).collect())
+}
+
 /// Wakes volumes that have lost their last in-sync device or have been fenced, which the cluster state may not show.
 pub(crate) async fn watch_cores<E: Environment>(agent: &Rc<Agent<E>>) {
     loop {
         agent.platform().sleep(CORE_CHECK_INTERVAL).await;
         agent.connected.replace(agent.env.connected_volumes().await);
-        let cores = agent
-            .engine
-            .on_all_cores(|core| async move { core.map_volumes(|volume| volume.needs_takeover()).await });
+        let registered = agent.dispatched.borrow().as_deref().and_then(registered_instances);
+        let cores = agent.engine.on_all_cores(|core| async move {
+            if let Some(registered) = registered {
+                core.close_stale_sessions(&registered);
+            }
+            core.map_volumes(|volume| volume.needs_takeover()).await
+        });
         let Ok(cores) = cores.await else { return };
         for (id, task) in agent.volumes.borrow().iter() {
             let is_active = cores.iter().all(|failed| failed.get(&id.0) == Some(&false));

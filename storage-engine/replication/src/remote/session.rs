@@ -116,6 +116,12 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         self.closed.notify_all();
     }
 
+    /// Closes the session because the remote process has exited. Its peers fail permanently.
+    pub fn close_after_restart(&self) {
+        self.remote_instance.set(None);
+        self.close();
+    }
+
     /// Returns whether the session currently has a connection.
     pub fn is_connected(&self) -> bool {
         self.link.borrow().is_some()
@@ -219,11 +225,11 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         request: Request,
         data: Option<DataOf<W>>,
     ) -> Result<ResponseWithData<W>, PeerError> {
-        if self.is_closed.get() {
-            return Err(PeerError::Detached);
-        }
         if to.is_some() && to != self.remote_instance.get() {
             return Err(restarted());
+        }
+        if self.is_closed.get() {
+            return Err(PeerError::Detached);
         }
         let id = self.next_call_id.replace(self.next_call_id.get() + 1);
         let shard = match &request {

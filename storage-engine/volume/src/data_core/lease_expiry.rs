@@ -1,11 +1,12 @@
 //! Evicts remote replicas whose lease has expired. Host I/O stalls until that happens (design D7, PROTOCOL R12).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_replication::{Peer as _, PeerError};
 use futures_util::future::join_all;
+use uuid::Uuid;
 
 use super::open_volume::{Eviction, OpenVolume};
 use super::platform::CorePlatform;
@@ -19,6 +20,20 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const RENEW_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl<C: CorePlatform> DataCore<C> {
+    /// Closes the broken sessions of instances that are not `registered`, which fails their requests. A session cannot
+    /// learn of a restart by reconnecting if the node now has fewer cores or another address.
+    pub fn close_stale_sessions(&self, registered: &BTreeSet<Uuid>) {
+        self.sessions.borrow_mut().retain(|_, session| {
+            let is_broken = !session.is_connected() && session.is_unreachable(self.world().now());
+            let is_stale =
+                is_broken && session.instance().is_some_and(|instance| !registered.contains(&instance));
+            if is_stale {
+                session.close_after_restart();
+            }
+            !is_stale
+        });
+    }
+
     pub(super) async fn monitor_leases(&self) {
         let mut probed_instances = Vec::new();
         loop {
