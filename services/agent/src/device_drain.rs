@@ -120,11 +120,18 @@ impl<E: Environment> Agent<E> {
             if is_assigned && !self.engine.has_usable_device(record.pool).await {
                 return Err(RebuildBlocker::NoCapacity.into());
             }
-            for (segment, _) in
-                lost.extract_if(.., |stored| replica(stored).is_some_and(|replica| replica.in_sync.is_some()))
-            {
-                let name = state.volumes.get(&segment.volume).map(|volume| volume.name.clone());
-                outcome = outcome.and(Err(RebuildBlocker::LastReplica(name.unwrap_or_default())));
+            let is_in_sync =
+                |stored: &SegmentReplica| replica(stored).map(|replica| replica.in_sync.is_some());
+            let in_sync: Vec<_> = lost.extract_if(.., |stored| is_in_sync(stored) == Some(true)).collect();
+            for (segment, id) in in_sync {
+                let Some(volume) = state.volumes.get(&segment.volume) else { continue };
+                let local = ashlar_store::SegmentId { volume: segment.volume.0, index: segment.index };
+                // A replica is recorded on all devices of its pool, but may have no shard on this one.
+                if self.engine.has_all_shards(local, record.pool, volume.shards).await {
+                    lost.push((segment, id));
+                } else {
+                    outcome = outcome.and(Err(RebuildBlocker::LastReplica(volume.name.clone())));
+                }
             }
             let capacity = if is_assigned {
                 check_capacity(&state, DeviceId(device), PoolId(record.pool))
@@ -134,7 +141,8 @@ impl<E: Environment> Agent<E> {
             if capacity.is_err() || lost.is_empty() {
                 return Ok(outcome.and(capacity)?);
             }
-            let assigned: Vec<_> = lost.iter().filter(|stored| replica(stored).is_some()).copied().collect();
+            let assigned: Vec<_> =
+                lost.iter().filter(|stored| is_in_sync(stored) == Some(false)).copied().collect();
             for replicas in assigned.chunks(ITEMS_MAX) {
                 let verdict =
                     self.env.propose(Command::InvalidateReplicas { replicas: replicas.to_vec() }).await?;

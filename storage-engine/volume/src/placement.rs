@@ -142,7 +142,7 @@ impl PlacementMap {
         self.devices.get(device).is_some_and(|device| device.is_usable)
     }
 
-    fn lane_in(&self, shard: ShardId, pool: Uuid) -> Option<LaneId> {
+    pub(crate) fn lane_in(&self, shard: ShardId, pool: Uuid) -> Option<LaneId> {
         let in_pool = |lane: &&LaneId| self.devices.get(&lane.0).is_some_and(|device| device.pool == pool);
         self.lanes.get(&shard)?.iter().find(in_pool).copied()
     }

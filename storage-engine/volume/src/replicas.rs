@@ -59,6 +59,14 @@ impl<P: Platform> Engine<P> {
         Ok(cores)
     }
 
+    /// Returns whether all `shards` shards of a segment's replica in `pool` are on usable devices.
+    pub async fn has_all_shards(&self, segment: SegmentId, pool: Uuid, shards: u32) -> bool {
+        let map = self.placement.lock().await;
+        (0..shards).all(|index| {
+            map.lane_in(ShardId { segment, index }, pool).is_some_and(|(device, _)| map.is_usable(&device))
+        })
+    }
+
     /// Frees an obsolete replica. Returns false if that must wait for a missing device.
     ///
     /// # Errors
