@@ -48,9 +48,12 @@ impl Reconciler for Rebuild {
     fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator) -> Plan {
         let (down, undersized) = (view.down_nodes(), view.state.undersized_pools());
         let has_outage = !down.is_empty() || !undersized.is_empty();
+        // A pool without devices has nothing that could return, so the delay does not apply.
+        let mut empty = undersized.clone();
+        empty.retain(|pool| view.state.devices.values().all(|device| device.pool != *pool));
         let expired = ExpiredOutages {
             nodes: self.down_nodes.update(down, elapsed, self.delay),
-            pools: self.undersized_pools.update(undersized, elapsed, self.delay),
+            pools: &self.undersized_pools.update(undersized, elapsed, self.delay) | &empty,
         };
         let plan = plan_replicas(view, expired, ids);
         Plan { is_waiting: plan.is_waiting || has_outage, ..plan }
