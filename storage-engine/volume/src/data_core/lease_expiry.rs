@@ -67,7 +67,7 @@ async fn evict_expired<C: CorePlatform>(volume: &OpenVolume<C>) {
     let now = volume.world.now();
     // One shard represents each replica.
     let mut expired = BTreeMap::new();
-    volume.peers.borrow_mut().retain(|&(segment, replica, _), peer| {
+    volume.peers.borrow_mut().retain(|&((segment, replica, _), ref peer)| {
         let Some(peer) = peer.upgrade() else { return false };
         if peer.local().is_none() && !peer.has_lease(now) {
             expired.entry((segment, replica)).or_insert(peer);

@@ -27,6 +27,9 @@ pub(crate) type Peer<C> = NodePeer<<C as CorePlatform>::World, <C as CorePlatfor
 /// Segment index, replica ID and shard index.
 pub(super) type PeerKey = (u32, ReplicaId, u32);
 
+/// A key can repeat, because a shard keeps its old peer until a resync replaces it.
+type TrackedPeers<C> = Vec<(PeerKey, Weak<Peer<C>>)>;
+
 /// A replica to stop using.
 #[derive(Debug, Clone)]
 pub struct Eviction {
@@ -52,7 +55,7 @@ pub struct OpenVolume<C: CorePlatform> {
     pub(crate) shards: Volume<C::World, Peer<C>, CoreMembership>,
     pub(super) membership: Rc<CoreMembership>,
     /// The peers that the shards use. Weak, so that an evicted peer does not keep its device locked.
-    pub(super) peers: RefCell<BTreeMap<PeerKey, Weak<Peer<C>>>>,
+    pub(super) peers: RefCell<TrackedPeers<C>>,
     pub(super) resyncs: RefCell<BTreeMap<ReplicaId, Resync>>,
     /// Whether expired leases are being probed.
     pub(super) is_probing: Cell<bool>,

@@ -46,6 +46,7 @@ impl<C: CorePlatform> DataCore<C> {
         let (Some(instance), None) = (instances.pop_first(), instances.first()) else { return Ok(()) };
         volume.membership.instances.borrow_mut().insert(replica, instance);
         let tracked = peers.iter().map(|(shard, peer)| ((segment, replica, *shard), Rc::downgrade(peer)));
+        volume.peers.borrow_mut().retain(|(_, peer)| peer.strong_count() > 0);
         volume.peers.borrow_mut().extend(tracked);
         let previous = volume.resyncs.borrow_mut().insert(replica, Resync::Running);
         volume.spawn(async move |volume| {

@@ -151,7 +151,7 @@ impl<C: CorePlatform> DataCore<C> {
             Some(Takeover::Fenced(shards)) => shards,
             _ => ShardPeers::<C>::new(),
         };
-        let (mut segments, mut peers) = (BTreeMap::new(), BTreeMap::new());
+        let (mut segments, mut peers) = (BTreeMap::new(), Vec::new());
         for ((index, shard), mut replicas) in fenced {
             let Some(set) = sets.get(&index) else { continue };
             replicas.retain(|(replica, _)| set.contains(*replica));
