@@ -6,15 +6,14 @@ use std::rc::Rc;
 use ashlar_replication::{InSyncSet, PeerError, ReplicaId};
 use ashlar_store::SegmentId;
 
-use super::open_volume::Resync;
+use super::open_volume::{Eviction, Resync};
 use super::platform::CorePlatform;
 use super::state::{CoreError, DataCore};
 use super::takeover::ReplicaLocation;
 
 impl<C: CorePlatform> DataCore<C> {
     /// Starts resyncing a replica, unless it is unreachable or already resyncing. `shards` must cover all of this
-    /// core's
-    /// shards of the segment. Calls for one volume must not overlap.
+    /// core's shards of the segment. Calls for one volume must not overlap.
     ///
     /// # Errors
     /// Fails if a newer primary exists. Also returns the error of the previous attempt, after starting a new one.
@@ -50,7 +49,20 @@ impl<C: CorePlatform> DataCore<C> {
         volume.peers.borrow_mut().extend(tracked);
         let previous = volume.resyncs.borrow_mut().insert(replica, Resync::Running);
         volume.spawn(async move |volume| {
-            match volume.shards.resync(segment, replica, peers).await {
+            let result = volume.shards.resync(segment, replica, peers).await;
+            // A retry may have reattached a device that was detached meanwhile, which would keep it locked.
+            let mut shards = Vec::new();
+            volume.for_each_local(|(_, id, shard), peer| {
+                shards.extend((id == replica && peer.lane().stopped().is_some()).then_some(shard))
+            });
+            if let Err(error) = &result
+                && !shards.is_empty()
+            {
+                volume
+                    .evict_stopped(vec![Eviction { segment, replica, shards, reason: error.to_string() }])
+                    .await;
+            }
+            match result {
                 Ok(()) => volume.resyncs.borrow_mut().remove(&replica),
                 Err(error) => volume.resyncs.borrow_mut().insert(replica, Resync::Failed(error)),
             };
