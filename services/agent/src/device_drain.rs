@@ -29,6 +29,16 @@ fn check_capacity(state: &State, device: DeviceId, pool: PoolId) -> Result<(), R
     if state.undersized_pools().contains(&pool) { Err(RebuildBlocker::NoCapacity) } else { Ok(()) }
 }
 
+/// Returns all replicas in a device's pool if it has no other device. They depend on it even before they are created.
+fn dependent_replicas(state: &State, device: DeviceId) -> BTreeSet<ReplicaId> {
+    let is_alone =
+        |pool: &PoolId| state.devices.iter().all(|(id, other)| *id == device || other.pool != *pool);
+    let pool = state.devices.get(&device).map(|device| device.pool).filter(is_alone);
+    let replicas =
+        state.volumes.values().flat_map(|volume| &volume.segments).flat_map(|segment| &segment.replicas);
+    replicas.filter(|(_, replica)| Some(replica.pool) == pool).map(|(id, _)| *id).collect()
+}
+
 impl<E: Environment> Agent<E> {
     /// Adds a formatted device to a pool, creating the pool if needed, or cancels the device's drain. In a cluster, the
     /// device is registered on return.
@@ -64,10 +74,17 @@ impl<E: Environment> Agent<E> {
 
     /// Removes a device without moving replicas to other pools.
     async fn remove_now(&self, device: Uuid) -> Result<(), AgentError> {
-        match self.engine.is_attached(device) {
-            true => Ok(self.engine.retire_device(device).await?),
-            false => self.rebuild_in_pool(device).await,
+        if !self.engine.is_attached(device) {
+            return self.rebuild_in_pool(device).await;
         }
+        let is_needed = match self.env.read().await {
+            Err(ControlError::NotInCluster) => false,
+            snapshot => !dependent_replicas(&snapshot?.state, DeviceId(device)).is_empty(),
+        };
+        if is_needed {
+            return Err(EngineError::DeviceInUse(device).into());
+        }
+        Ok(self.engine.retire_device(device).await?)
     }
 
     /// Returns all replicas recorded on a device, including obsolete ones.
@@ -84,7 +101,8 @@ impl<E: Environment> Agent<E> {
     async fn assigned_on(&self, device: Uuid) -> Result<(State, BTreeSet<ReplicaId>), AgentError> {
         let (stored, state) = (self.stored_on(device)?, self.env.read().await?.state);
         let assigned = stored.into_iter().filter(|(segment, id)| state.replica(*segment, *id).is_some());
-        let assigned = assigned.map(|(_, id)| id).collect();
+        let assigned =
+            assigned.map(|(_, id)| id).chain(dependent_replicas(&state, DeviceId(device))).collect();
         Ok((state, assigned))
     }
 

@@ -81,8 +81,14 @@ impl<E: Environment> Agent<E> {
             let replicas = segment.replicas.iter().filter(|(_, replica)| pools.contains(&replica.pool));
             replicas.map(|(id, replica)| (id.0, replica.pool.0)).collect()
         });
-        let draining =
-            state.devices.iter().filter(|(_, device)| device.draining.is_some()).map(|(id, _)| id.0);
+        // If the whole pool is draining, a replica that was placed before the drain must still be created.
+        let has_alternative =
+            |pool| state.devices.values().any(|other| other.pool == pool && other.draining.is_none());
+        let draining = state
+            .devices
+            .iter()
+            .filter(|(_, device)| device.draining.is_some() && has_alternative(device.pool))
+            .map(|(id, _)| id.0);
         // Until a volatile cache is registered, the control plane would trust the device after a power failure.
         let unannounced = local.devices.iter().filter(|(_, device)| {
             device.is_volatile && state.pools.get(&PoolId(device.pool)).is_some_and(|pool| !pool.is_volatile)
