@@ -225,9 +225,11 @@ impl<C: CorePlatform> IoGate<C> {
         if is_canceled() && !self.world.bug(Bug::StartLateCommand) {
             return Err(IoError::Canceled);
         }
-        Ok(Self::execute_on(&volume, piece, request)
-            .await
-            .inspect_err(|error| note_failure(&volume, error))?)
+        let is_read = matches!(request, ShardRequest::Read);
+        let result = Self::execute_on(&volume, piece, request).await;
+        let response = result.inspect_err(|error| note_failure(&volume, error))?;
+        // The data may come from a joining replica, and include a write that the last in-sync replica lacks (D2).
+        if is_read && volume.has_failed.get() { Err(IoError::NotReady) } else { Ok(response) }
     }
 
     async fn execute_on(
