@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Instant};
 use ashlar_store::SegmentId;
-use ashlar_store::lane::{LaneConfig, LaneLocation, SlabMap};
+use ashlar_store::lane::{LaneConfig, LaneLocation, OpenError, SlabMap};
 use futures_util::future::join_all;
 use uuid::Uuid;
 
@@ -209,7 +209,10 @@ impl<P: Platform> Engine<P> {
         let opened = join_all(opening).await.into_iter().collect::<Result<Vec<_>, _>>()?;
         let (pool, is_usable) = (superblock.pool, opened.iter().all(Result::is_ok));
         let (lanes, blocks) = (layout.lanes(), layout.device_blocks());
-        map.add_device(id.0, DeviceCapacity { pool, lanes, blocks, shards: 0, is_usable });
+        // A device that failed as a whole may recover, so leave it detached for a later poll to retry.
+        if !opened.iter().all(|lane| matches!(lane, Err(OpenError::Disk(_) | OpenError::Lane(_)))) {
+            map.add_device(id.0, DeviceCapacity { pool, lanes, blocks, shards: 0, is_usable });
+        }
         for (lane, opened) in (0..).zip(opened) {
             match opened {
                 Ok(shards) => shards.into_iter().for_each(|shard| map.record(shard, (id.0, lane))),
