@@ -115,7 +115,8 @@ fn check_control_plane(cluster: &Cluster) -> Vec<String> {
     let mut findings = Vec::new();
     if cluster.leader_id == 0 {
         findings.push("control plane: no leader; changes are blocked".to_owned());
-    } else if cluster.tolerated_failures == 0 {
+    } else if cluster.tolerated_failures == 0 && cluster.members.len() > 1 {
+        // A single node has no control plane redundancy by design.
         findings.push("control plane: losing one more voter would block all changes".to_owned());
     }
     if !super::is_upgraded(cluster) {
@@ -359,6 +360,14 @@ mod tests {
         for (found, expected) in found.iter().zip(expected) {
             assert!(found.contains(expected), "{expected} in {found}");
         }
+    }
+
+    #[test]
+    fn missing_fault_tolerance_is_not_reported_for_a_single_node() {
+        let cluster =
+            |count| Cluster { leader_id: 1, members: vec![Member::default(); count], ..Cluster::default() };
+        assert!(check_control_plane(&cluster(1)).is_empty());
+        assert_eq!(check_control_plane(&cluster(2)).len(), 1);
     }
 
     #[test]

@@ -87,14 +87,18 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         block_size: args.block_size,
         preferred_topology: args.preferred_topology.iter().cloned().collect(),
     };
-    // The scheduler reports the one segment that it could not place, not the size that was requested.
     let explain = |status: Status| match Reason::from_status(&status) {
+        // The scheduler reports the one segment that it could not place, not the size that was requested.
         Some(Reason::NoSpace) => Reason::NoSpace.status(format!(
             "insufficient capacity for {} × {}: {}",
             args.replicas,
             format_bytes(args.size),
             status.message()
         )),
+        Some(Reason::InvalidField) if !args.size.is_multiple_of(ashlar_io::BLOCK_BYTES as u64) => {
+            Reason::InvalidField
+                .status(format!("{}; use a binary unit for --size, as in 16M", status.message()))
+        }
         _ => status,
     };
     let created = args.node.call(&action, async |channel| {
