@@ -415,6 +415,11 @@ pub(crate) fn describe(state: &State, id: VolumeId) -> String {
     text
 }
 
+/// Returns whether every item of a batch took effect.
+fn is_applied(verdict: &Result<Outcome, Rejection>) -> bool {
+    matches!(verdict, Ok(Outcome::Items(items)) if items.iter().all(Result::is_ok))
+}
+
 /// The agent's environment in one process.
 #[derive(Clone)]
 pub(crate) struct SimEnvironment {
@@ -484,6 +489,8 @@ impl Environment for SimEnvironment {
         let key = RequestKey { caller: String::new(), method: String::new(), id, body_hash: 0 };
         let request = (!command.is_idempotent()).then_some(key);
         let incarnation = self.identity().ok_or(ControlError::NotInCluster)?.incarnation;
+        let is_duplicated =
+            matches!(command, Command::ChangeInSyncSets { .. }) && self.world.random().is_multiple_of(2);
         let handler = async move |leader: Rc<Process>| {
             // A restored control plane does not know the members of its predecessor.
             leader.environment.identity().filter(|leader| leader.incarnation == incarnation)?;
@@ -493,7 +500,21 @@ impl Environment for SimEnvironment {
                 _ => None,
             }
         };
-        self.call_leader(handler).await
+        let verdict = self.call_leader(handler.clone()).await;
+        if is_duplicated && verdict.as_ref().is_ok_and(is_applied) {
+            // An abandoned attempt can reach the leader after later changes (PROTOCOL R15).
+            let cluster = self.cluster();
+            self.world.spawn(async move {
+                cluster.world.sleep(RETRY_DELAY).await;
+                timeout(&cluster.world, CALL_TIMEOUT, cluster.changed.notified()).await;
+                if let Some(leader) = cluster.leader()
+                    && handler(leader).await.as_ref().is_some_and(is_applied)
+                {
+                    cluster.simulation.fail("an in-sync set change was applied twice (R15)".to_owned());
+                }
+            });
+        }
+        verdict
     }
 
     async fn live_nodes(&self) -> Result<BTreeSet<NodeId>, ControlError> {

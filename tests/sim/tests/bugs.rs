@@ -6,9 +6,9 @@ use std::path::Path;
 use ashlar_cluster_sim::{ClusterScenario, Profile, scenarios};
 use ashlar_control::Bug as ControlBug;
 use ashlar_io::Bug;
+use ashlar_sim::Bugs;
 use ashlar_sim::runner::{Plan, run_seeds};
 use ashlar_sim::scenario::{Scenario, run};
-use ashlar_sim::Bugs;
 
 /// How a bug is detected.
 enum Detection {
@@ -58,8 +58,18 @@ fn detection(bug: Bug) -> Detection {
         | Bug::AddWhileResyncing
         | Bug::StartLateCommand
         | Bug::LowerEpochAtRestore
-| Bug::ObjectToTakeover | Bug::ReadWithoutLease | Bug::CoverByLocalReplica | Bug::RestartSequence | Bug::RejoinSilently | Bug::AgentKeepsFailedEpoch | Bug::AddReplicaOnFirstVote | Bug::AgentSkipsResync => FAILOVER,
-Bug::AgentHidesMissingDevice | Bug::AgentNeverRetiresDevice | Bug::AgentLeaksObsoleteReplicas | Bug::AgentIgnoresResize => CLUSTER,
+        | Bug::ObjectToTakeover
+        | Bug::ReadWithoutLease
+        | Bug::CoverByLocalReplica
+        | Bug::RestartSequence
+        | Bug::RejoinSilently
+        | Bug::AgentKeepsFailedEpoch
+        | Bug::AddReplicaOnFirstVote
+        | Bug::AgentSkipsResync => FAILOVER,
+        Bug::AgentHidesMissingDevice
+        | Bug::AgentNeverRetiresDevice
+        | Bug::AgentLeaksObsoleteReplicas
+        | Bug::AgentIgnoresResize => CLUSTER,
         Bug::CountLeaseFromResponse
         | Bug::FenceBeforeLeaseEnds
         | Bug::FenceWithRequestsInFlight
@@ -90,11 +100,11 @@ fn first_seed(bug: Bug) -> u64 {
         Bug::KeepOldIncarnation => 914,
         Bug::SuspectInMemoryOnly => 236,
         Bug::ReuseBeforeFreeDurable => 84,
-        Bug::ReadWithoutLease | Bug::CoverByLocalReplica => 77,
+        Bug::ObjectToTakeover => 89,
         Bug::AcknowledgeOutOfOrder => 61,
-        Bug::LowerEpochAtRestore => 60,
+        Bug::LowerEpochAtRestore => 84,
         Bug::MarkLandedEarly => 53,
-        Bug::DropReplicaBeforeCommit => 43,
+        Bug::DropReplicaBeforeCommit => 53,
         Bug::IgnoreGapBelowAcked => 41,
         Bug::FillJournalReserve => 3,
         Bug::FuaWithoutFlush => 28,
