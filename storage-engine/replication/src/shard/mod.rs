@@ -321,6 +321,14 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if version <= self.committed.get() || !(is_recovered || self.world.bug(Bug::CommitBeforeEqual)) {
             return;
         }
+        // An update that failed on the last in-sync replica is complete, but only joining replicas have it.
+        let has_stopped = |member: &Rc<Member<P>>| {
+            member.is_unremovable.get()
+                && matches!(*member.failure.borrow(), Some(PeerError::Stopped { .. } | PeerError::Detached))
+        };
+        if self.members.borrow().iter().any(has_stopped) {
+            return;
+        }
         self.committed.set(version);
         for member in self.members.borrow().iter().filter(|member| member.role.get().receives_writes()) {
             member.peer.set_committed(version);
