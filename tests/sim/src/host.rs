@@ -55,7 +55,9 @@ pub(crate) fn submit(cluster: &Rc<Cluster>, count: u64, random: &mut Random) {
     let paths = optimized_paths(cluster);
     for _ in (0..count).filter(|_| !paths.is_empty()) {
         let (path, random) = (random.pick(&paths).clone(), random.fork());
-        if path.process.requests.get() < QUEUE_DEPTH {
+        // The queue of a superseded primary is usually full of stalled writes.
+        let depth = if path.is_superseded() { 2 * QUEUE_DEPTH } else { QUEUE_DEPTH };
+        if path.process.requests.get() < depth {
             path.process.requests.update(|requests| requests + 1);
             cluster.world.spawn(async move {
                 // Requests may fail while there are faults, but the drives are never overcommitted.
@@ -69,8 +71,18 @@ pub(crate) fn submit(cluster: &Rc<Cluster>, count: u64, random: &mut Random) {
 }
 
 impl HostPath {
+    fn is_superseded(&self) -> bool {
+        let served_epoch = self.cluster.history(self.volume).served_epoch;
+        let epoch = self.process.agent.get().and_then(|agent| agent.open_epoch(self.volume));
+        epoch.is_some_and(|epoch| epoch < served_epoch)
+    }
+
     async fn random_request(&self, mut random: Random) -> Result<(), IoError> {
         let extent = random.below(self.extents) * u64::from(EXTENT_BLOCKS);
+        if self.is_superseded() && random.coin() {
+            // No stalled write locks this block, so only the lease can stop the read (PROTOCOL R12).
+            return self.read(extent + BLOCKS + 1..extent + BLOCKS + 2).await;
+        }
         let first = extent + random.below(BLOCKS);
         let blocks = first..random.between(first + 1, extent + BLOCKS);
         match random.below(100) {

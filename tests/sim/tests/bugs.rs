@@ -38,7 +38,7 @@ const REMOTE: Detection = ByTestFile("replication/src/remote/tests.rs");
 const SEEDS: u64 = 3000;
 
 /// Seed budget for the slower multi-node scenarios.
-const MULTI_NODE_SEEDS: u64 = 300;
+const MULTI_NODE_SEEDS: u64 = 1000;
 
 fn detection(bug: Bug) -> Detection {
     match bug {
@@ -102,7 +102,7 @@ fn first_seed(bug: Bug) -> u64 {
         Bug::ReuseBeforeFreeDurable => 84,
         Bug::ObjectToTakeover => 89,
         Bug::AcknowledgeOutOfOrder => 61,
-        Bug::LowerEpochAtRestore => 84,
+        Bug::LowerEpochAtRestore => 38,
         Bug::MarkLandedEarly => 53,
         Bug::DropReplicaBeforeCommit => 53,
         Bug::IgnoreGapBelowAcked => 41,
