@@ -116,7 +116,8 @@ fn requests_wait_for_the_last_device_to_return() {
     });
     reads.recv().expect("the host starts reading");
     fail(&node.devices[0]);
-    node.daemon().log_line("volume suspended");
+    node.daemon().log_line("device failed");
+    wait_until("the outage is reported", || count_events(&node, EventType::VolumeUnavailable) > 0);
     node.wait_for(Unavailable);
     node.plug_in(0);
     node.wait_for(Healthy);
