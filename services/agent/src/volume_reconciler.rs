@@ -17,6 +17,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::command::PrimaryChangeCause;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::Volume;
 use ashlar_io::Bug;
@@ -187,6 +188,12 @@ impl<E: Environment> Reconciler<'_, E> {
             && let Some(cause) = self.agent.resignation_cause(self.id, volume).await?
         {
             self.agent.change_primary((self.id, volume.primary_epoch), None, cause).await?;
+            if matches!(cause, PrimaryChangeCause::DeviceMissing) {
+                tracing::error!(
+                    volume = %volume.name,
+                    "volume suspended: its last in-sync replica is on a missing device"
+                );
+            }
         }
         Ok(Progress::Resigning)
     }

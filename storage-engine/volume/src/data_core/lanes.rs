@@ -82,7 +82,7 @@ impl<C: CorePlatform> DataCore<C> {
         if let Ok((_, server)) = self.server() {
             server.unregister_if(|_, _, peer| peer.lane().device().0 == device);
         }
-        for (&id, gate) in self.gates.borrow().iter() {
+        for gate in self.gates.borrow().values() {
             let Some(volume) = gate.volume() else { continue };
             let mut evictions = BTreeMap::new();
             volume.for_each_local(|(segment, replica, shard), peer| {
@@ -95,10 +95,6 @@ impl<C: CorePlatform> DataCore<C> {
             volume.spawn(async move |volume| {
                 let evicted = volume.evict(evictions.into_values().collect()).await;
                 if !matches!(evicted, Ok(()) | Err(MembershipError::NotPrimary { .. })) {
-                    tracing::error!(
-                        volume = %id, %device,
-                        "volume suspended: its last in-sync replica is on a missing device"
-                    );
                     // Requests on a hung device may never drain, so closing the volume does not wait for them. They
                     // keep the device locked, and the volume cannot be reopened without it.
                     if let Some(suspended) = gate.set_state(GateState::Suspended) {
