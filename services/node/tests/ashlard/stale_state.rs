@@ -83,14 +83,13 @@ fn forced_recovery_supersedes_the_state_on_a_missing_device() {
     node.write(1);
     // A clean stop ensures that both devices have a backup of the state.
     node.stop();
-    // Remove the first device and advance the state several times without it.
+    // Remove the first device and advance the primary epoch several times without it.
     node.unplug(0);
-    node.restart(Degraded);
-    node.write(2);
-    for mib in [300, 400, 500, 600, 700, 800] {
-        node.resize(mib << 20).expect("resize volume");
+    for generation in 2..=4 {
+        node.restart(Degraded);
+        node.write(generation);
+        node.stop();
     }
-    node.stop();
     // Lose the state and the second device, and force a recovery from the stale first device.
     fs::remove_dir_all(node.member.dir.join("state")).expect("remove state");
     node.unplug(1);
