@@ -50,6 +50,9 @@ impl<E: Environment> Agent<E> {
             local.rosters.insert(cluster, String::from_utf8_lossy(&roster).into());
             // This cluster knows the epochs of its own volumes, but not those of other clusters.
             local.is_restored &= !local.foreign_volumes.is_empty();
+            if !local.is_restored {
+                local.abandoned_devices.clear();
+            }
         };
         Ok(self.engine.metadata().update(store).await?)
     }

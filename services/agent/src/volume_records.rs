@@ -82,6 +82,43 @@ impl<E: Environment> Agent<E> {
         }
     }
 
+    /// Marks the abandoned half of a local mirror for deletion if its device returns. It may have committed writes that
+    /// the recovered half lacks, which an incremental resync would miss (PROTOCOL R4).
+    async fn discard_abandoned(
+        &self,
+        local: &NodeState,
+        id: Uuid,
+        volume: &Volume,
+    ) -> Result<(), AgentError> {
+        let mut stale: Vec<(Uuid, u32)> = Vec::new();
+        for (index, replicas) in (0_u32..).zip(local.replicas.get(&id).into_iter().flatten()) {
+            let Some(segment) = volume.segments.get(index as usize) else { continue };
+            let is_local =
+                segment.replicas.keys().all(|id| replicas.iter().any(|replica| replica.id == id.0));
+            let has_survivor = replicas.iter().any(|replica| {
+                segment.in_sync().any(|id| id.0 == replica.id)
+                    && !replica.devices.is_empty()
+                    && replica.devices.iter().all(|device| self.engine.is_attached(*device))
+            });
+            if is_local && has_survivor {
+                for device in replicas.iter().flat_map(|replica| &replica.devices) {
+                    if local.abandoned_devices.contains(device) && !self.engine.is_attached(*device) {
+                        stale.push((*device, index));
+                    }
+                }
+            }
+        }
+        if !stale.is_empty() {
+            let store = move |local: &mut NodeState| {
+                for (device, index) in stale {
+                    local.stale_segments.entry(device).or_default().insert((id, index));
+                }
+            };
+            self.engine.metadata().update(store).await?;
+        }
+        Ok(())
+    }
+
     /// Sends this node's records of the current cluster to a recovering control plane.
     pub(crate) async fn send_recovery_report(&self) -> Result<(), AgentError> {
         let (node, local) = (self.local.node, self.engine.state()?);
@@ -93,6 +130,9 @@ impl<E: Environment> Agent<E> {
         let (mut volumes, mut segments) = (Vec::new(), 0);
         for id in ids.into_iter().filter(|id| !local.foreign_volumes.contains_key(id)) {
             let mut report = report(&local, id)?;
+            if let Some(record) = &report.record {
+                self.discard_abandoned(&local, id, &record.volume).await?;
+            }
             if self.bug(Bug::LowerEpochAtRestore) {
                 (report.epoch, report.record) = (0, None);
             }

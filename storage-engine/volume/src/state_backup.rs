@@ -129,8 +129,10 @@ pub(crate) async fn recover<P: Platform>(
         .devices
         .iter()
         .filter(|(id, device)| device.presence == Presence::Present && !present.contains(id));
+    let abandoned: Vec<Uuid> = missing.clone().map(|(id, _)| *id).collect();
     let missing: Vec<String> =
         missing.map(|(id, device)| format!("{id} ({})", device.path.display())).collect();
+    state.abandoned_devices.extend(abandoned);
     match settings.restore.missing_devices {
         _ if missing.is_empty() => {}
         MissingDevices::Reject => return Err(RecoverError::Missing(missing)),

@@ -43,6 +43,7 @@ impl ChangedRows {
             observed_revision: scalar,
             rosters: shared_map,
             is_restored: scalar,
+            abandoned_devices: scalar,
             scrubs: shared_map,
         }
         Ok(())

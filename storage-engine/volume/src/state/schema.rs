@@ -63,6 +63,9 @@ pub struct State {
     /// The state was restored from the devices and may lack the latest takeovers, until a control plane has seen it.
     #[serde(default)]
     pub is_restored: bool,
+    /// Devices that the operator declared lost at the restore, until a control plane has seen the restored state.
+    #[serde(default)]
+    pub abandoned_devices: BTreeSet<Uuid>,
     /// Scrub progress of volumes for which this node has been primary.
     #[serde(default)]
     pub scrubs: OrdMap<Uuid, ScrubState>,
@@ -170,6 +173,7 @@ impl State {
             observed_revision: None,
             rosters: OrdMap::new(),
             is_restored: false,
+            abandoned_devices: BTreeSet::new(),
             scrubs: OrdMap::new(),
         }
     }
