@@ -103,10 +103,8 @@ fn is_demoted(error: &VolumeError) -> bool {
 
 /// Fails the volume if its last in-sync replica has stopped. Nothing else reports a brief outage of a remote device.
 fn note_failure<C: CorePlatform>(volume: &OpenVolume<C>, error: &VolumeError) {
-    if let VolumeError::Shard(ShardError::Failed { shard, cause: PeerError::Stopped { cause } }) = error
-        && !volume.has_failed.replace(true)
-    {
-        tracing::error!(volume = %shard.segment.volume, %cause, "volume suspended: its last in-sync replica has failed");
+    if let VolumeError::Shard(ShardError::Failed { cause: PeerError::Stopped { .. }, .. }) = error {
+        volume.has_failed.set(true);
     }
 }
 
