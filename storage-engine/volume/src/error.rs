@@ -105,7 +105,9 @@ pub enum RecoverError {
     )]
     NoBackup(Uuid),
     /// A device that the operator named cannot be used for the restore.
-    #[error("cannot restore from {}: the device is unreadable or has never belonged to a node", .0.display())]
+    #[error(
+        "cannot restore from {}: the device is unreadable, was formatted by Ashlar 0.2 or earlier, or has \
+         never belonged to a node", .0.display())]
     Unusable(PathBuf),
     /// The backup lists these missing devices.
     #[error(

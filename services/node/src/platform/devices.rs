@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use ashlar_io::BLOCK_BYTES;
 use ashlar_reactor::CoresHandle;
 use ashlar_reactor::world::{AnyDevice, ClaimError, FileDevice};
-use ashlar_store::device::{ExistingData, TornBlocks};
-use ashlar_store::format::Superblock;
+use ashlar_store::device::{ExistingData, OpenError, TornBlocks};
+use ashlar_store::format::{BadSuperblock, Superblock};
 
 use crate::config::{DeviceSource, Name};
 
@@ -44,6 +44,7 @@ pub fn check_devices(sources: &BTreeMap<Name, Vec<DeviceSource>>) -> Vec<String>
     });
     let problem = |path: &PathBuf| match fs::File::open(path) {
         Err(error) => Some(format!("device {}: {error}", path.display())),
+        Ok(file) if is_obsolete(&file) => Some(format!("device {}: {}", path.display(), OpenError::Obsolete)),
         Ok(_) if front_superblock(path).is_none() => Some(format!(
             "device {} is not formatted for Ashlar or is corrupt; see `ashlar device format` and `ashlar device check`",
             path.display()
@@ -64,6 +65,12 @@ pub fn check_devices(sources: &BTreeMap<Name, Vec<DeviceSource>>) -> Vec<String>
         }
     }
     problems
+}
+
+fn is_obsolete(mut file: &fs::File) -> bool {
+    let mut block = [0; BLOCK_BYTES];
+    file.read_exact(&mut block).is_ok()
+        && Superblock::decode(&block, 0) == Err(BadSuperblock::Version { found: 1 })
 }
 
 /// Reads the first valid superblock copy at the start of a device, without locking it.

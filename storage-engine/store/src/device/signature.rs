@@ -9,7 +9,7 @@ use std::fmt;
 use ashlar_io::{BLOCK_BYTES, DiskError, World};
 
 use super::block_io::BlockIo;
-use crate::format::{BlockKind, DeviceId, Superblock};
+use crate::format::{BadSuperblock, BlockKind, DeviceId, Superblock};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 const KIB: u64 = 1024;
@@ -22,6 +22,8 @@ pub enum Signature {
     Ashlar(DeviceId),
     /// An Ashlar superblock that is corrupt or has an unsupported version.
     AshlarUnreadable,
+    /// An Ashlar device that predates version 0.3.
+    AshlarObsolete,
     /// GUID partition table.
     Gpt,
     /// DOS partition table.
@@ -74,6 +76,7 @@ impl fmt::Display for Signature {
             Signature::Ashlar(device) => return write!(f, "Ashlar device {device}"),
             Signature::Md(version) => return write!(f, "md RAID member (metadata {version})"),
             Signature::AshlarUnreadable => "unreadable Ashlar superblock",
+            Signature::AshlarObsolete => "device of Ashlar 0.2 or earlier (to migrate, see CHANGELOG.md)",
             Signature::Gpt => "GUID partition table",
             Signature::Mbr => "DOS partition table",
             Signature::Ext2 => "ext2 file system",
@@ -238,8 +241,11 @@ impl Probe {
             let offset = block * BLOCK;
             if self.has(offset, &BlockKind::Superblock.magic()) {
                 let superblock = Superblock::decode(self.bytes(offset, BLOCK_BYTES), block);
-                let signature = superblock
-                    .map_or(Signature::AshlarUnreadable, |superblock| Signature::Ashlar(superblock.device));
+                let signature = match superblock {
+                    Ok(superblock) => Signature::Ashlar(superblock.device),
+                    Err(BadSuperblock::Version { found: 1 }) => Signature::AshlarObsolete,
+                    Err(_) => Signature::AshlarUnreadable,
+                };
                 self.add(signature, offset);
             }
         }

@@ -120,6 +120,9 @@ fn unsupported_format_is_rejected_despite_valid_older_copies() {
     put(&disk, &newer, address, |block| block[40] = 1);
     let obsolete = open(&disk).expect_err("obsolete version").to_string();
     assert!(obsolete.contains("Ashlar 0.2"), "{obsolete}");
+    let options = device::FormatOptions { existing: device::ExistingData::Refuse, ..overwriting(2) };
+    let refusal = format(&disk, &options).expect_err("device is not empty").to_string();
+    assert!(refusal.contains("Ashlar 0.2"), "{refusal}");
     put(&disk, &newer, address, |block| block[40] = 3);
     let error = open(&disk).expect_err("unknown version");
     assert!(matches!(error, OpenError::UnsupportedFormat(BadSuperblock::Version { found: 3 })), "{error:?}");
