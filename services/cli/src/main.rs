@@ -106,7 +106,7 @@ enum Command {
 }
 
 fn run(cli: &Cli) -> Outcome {
-    let _exporter = telemetry::start()?;
+    let _exporter = telemetry::start();
     let format = cli.output.install();
     match &cli.command {
         Command::Perf(args) => perf::run(args, format),

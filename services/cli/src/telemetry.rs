@@ -3,18 +3,19 @@
 use ashlar_telemetry::{Exporter, Settings};
 use tracing_subscriber::prelude::*;
 
-use crate::exit::{Failure, Outcome};
-
 /// Standard OpenTelemetry environment variable for the collector's address.
 const ENDPOINT_VARIABLE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 
-/// Starts tracing every API call if the environment names a collector.
-pub(crate) fn start() -> Outcome<Option<Exporter>> {
-    let endpoint = std::env::var(ENDPOINT_VARIABLE).ok().filter(|endpoint| !endpoint.is_empty());
-    let Some(endpoint) = endpoint else { return Ok(None) };
+/// Starts tracing every API call if the environment names a collector. The variable may be meant for other tools, so
+/// an unusable value is only a warning.
+pub(crate) fn start() -> Option<Exporter> {
+    let endpoint = std::env::var(ENDPOINT_VARIABLE).ok().filter(|endpoint| !endpoint.is_empty())?;
     let instance = std::process::id().to_string();
     let exporter = Exporter::start(Settings { endpoint, sample_ratio: 1.0, service: "ashlar", instance })
-        .map_err(|error| Failure::usage(format!("exporting traces to {ENDPOINT_VARIABLE}"), error))?;
+        .inspect_err(|_| {
+            eprintln!("ashlar: tracing is disabled: {ENDPOINT_VARIABLE} must be http://HOST:PORT")
+        })
+        .ok()?;
     tracing_subscriber::registry().with(exporter.layer()).init();
-    Ok(Some(exporter))
+    Some(exporter)
 }
