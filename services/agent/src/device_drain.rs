@@ -120,8 +120,7 @@ impl<E: Environment> Agent<E> {
     }
 
     /// Marks a missing device as lost and rebuilds its data within its pool. If it holds in-sync replicas, rebuilds
-    /// only
-    /// the others and returns an error.
+    /// only the others and returns an error.
     async fn rebuild_in_pool(&self, device: Uuid) -> Result<(), AgentError> {
         let record = self.engine.state()?.devices.get(&device).cloned();
         let record = record

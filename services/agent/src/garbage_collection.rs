@@ -26,8 +26,7 @@ fn has_tombstone(state: &State, replica: &ReplicaState) -> bool {
 }
 
 /// Returns the local replicas that their volume no longer lists. They have no tombstone if the node was removed and
-/// then
-/// rejoined. `state` must be newer than `local`.
+/// then rejoined. `state` must be newer than `local`.
 fn orphans(state: &State, local: &NodeState) -> BTreeSet<Uuid> {
     let is_orphan = |(segment, replica): &(SegmentId, &ReplicaState)| {
         let id = VolumeId(segment.volume);

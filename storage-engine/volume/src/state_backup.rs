@@ -1,9 +1,8 @@
 //! Backs up the node state to the devices, in case the state directory is lost (PROTOCOL R4, R10).
 //!
 //! Each device's catalog is updated asynchronously after a change, so a backup can list a replica as in sync that
-//! missed
-//! the latest writes. This is harmless when all devices are present, because opening a volume compares its replicas. A
-//! restore therefore requires all expected devices, unless the operator declares the missing ones lost.
+//! missed the latest writes. This is harmless when all devices are present, because opening a volume compares its
+//! replicas. A restore therefore requires all expected devices, unless the operator declares the missing ones lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;

@@ -18,8 +18,8 @@ use crate::history::BLOCKS;
 /// The lane that stores each allocated extent.
 type Extents = BTreeMap<(PoolId, ExtentId), Lane<SimWorld>>;
 
-/// Checks that every replica has the expected data (D3), and that every allocated extent belongs to a replica. All extents
-/// of all volumes must have been read and written just before.
+/// Checks that every replica has the expected data (D3), and that every allocated extent belongs to a replica. All
+/// extents of all volumes must have been read and written just before.
 pub(crate) async fn check(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     for machine in cluster.machines() {
         cluster.kill(&machine);

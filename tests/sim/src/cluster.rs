@@ -372,8 +372,8 @@ impl Cluster {
         }
     }
 
-    /// Runs `handler` on another machine. A partition delays the request, which may arrive after the caller has given up
-    /// or died.
+    /// Runs `handler` on another machine. A partition delays the request, which may arrive after the caller has given
+    /// up or died.
     async fn call<T: 'static>(
         self: &Rc<Self>,
         (from, to): (usize, usize),

@@ -1,11 +1,11 @@
 //! Deterministic simulation of a whole cluster (design §10).
 //!
-//! Every node runs the production Raft member, reconcilers, scheduler, agent, volume runtime, replication and store. This
-//! crate replaces only their surroundings: disks, databases, the network, gRPC, the NVMe-oF target and time.
+//! Every node runs the production Raft member, reconcilers, scheduler, agent, volume runtime, replication and store.
+//! This crate replaces only their surroundings: disks, databases, the network, gRPC, the NVMe-oF target and time.
 //!
-//! A run has three phases. First, hosts issue I/O while an operator changes the cluster and faults strike; every read is
-//! checked against a model (D1, D2, D4, D5). Then the faults stop, and the cluster must converge within a time limit.
-//! Finally the nodes are stopped and their drives are audited for diverged replicas (D3) and leaked space.
+//! A run has three phases. First, hosts issue I/O while an operator changes the cluster and faults strike; every read
+//! is checked against a model (D1, D2, D4, D5). Then the faults stop, and the cluster must converge within a time
+//! limit. Finally the nodes are stopped and their drives are audited for diverged replicas (D3) and leaked space.
 //!
 //! | module | contents |
 //! |---|---|

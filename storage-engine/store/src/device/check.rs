@@ -516,7 +516,7 @@ impl<'a> ValidChecksums<'a> {
 
     /// Returns whether the block has data to verify.
     fn has_data(&self) -> bool {
-        // If the last landed state reads as zeroes, any on-disk content is acceptable.
+        // A block that is recorded as zeroes is never read from the device, so there is no data to verify.
         self.floor.has_data()
     }
 

@@ -75,7 +75,7 @@ pub struct RootImage {
 
 /// A lane has more slab and shard entries than fit in a root slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("root of lane {lane} needs {bytes} bytes, exceeding the slot capacity of {capacity} bytes")]
+#[error("metadata root of lane {lane} is too large: {bytes} bytes, maximum {capacity}")]
 pub struct RootTooLarge {
     /// The lane.
     pub lane: u32,

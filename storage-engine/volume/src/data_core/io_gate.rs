@@ -210,8 +210,7 @@ impl<C: CorePlatform> IoGate<C> {
     }
 
     /// Executes one piece on the core that owns its shard. `is_canceled` is checked after the last wait before the
-    /// shard
-    /// orders the request (PROTOCOL R9).
+    /// shard orders the request (PROTOCOL R9).
     ///
     /// # Errors
     /// See [`IoError`].

@@ -152,8 +152,7 @@ impl<C: CorePlatform> OpenVolume<C> {
     }
 
     /// Waits until a closed volume has no I/O in flight on healthy local lanes. I/O on remote replicas is drained by
-    /// the
-    /// next takeover (PROTOCOL R6).
+    /// the next takeover (PROTOCOL R6).
     pub(super) async fn drain(self: Rc<Self>) {
         while Rc::strong_count(&self) > 1 {
             self.world.sleep(DRAIN_POLL_INTERVAL).await;

@@ -70,12 +70,10 @@ impl State {
     }
 
     /// Records the local replicas of a volume, given as (replica ID, pool ID) per segment, and returns those that can
-    /// be
-    /// opened. Obsolete replicas stay on record until they are freed.
+    /// be opened. Obsolete replicas stay on record until they are freed.
     ///
     /// A new replica may use every usable device of its pool (PROTOCOL R4). It must start empty, so it is deferred
-    /// until
-    /// any obsolete replica of the same segment in that pool has been freed.
+    /// until any obsolete replica of the same segment in that pool has been freed.
     pub(crate) fn record_replicas(
         &mut self,
         volume: Uuid,
@@ -140,8 +138,7 @@ impl State {
     }
 
     /// Reassigns the `lost` replicas from a missing device to the rest of its pool (PROTOCOL R4). If no replica
-    /// remains,
-    /// marks the device lost; otherwise marks the reassigned data for deletion when the device returns.
+    /// remains, marks the device lost; otherwise marks the reassigned data for deletion when the device returns.
     ///
     /// Returns the affected segments, or `None` if `lost` refers to a different outage.
     pub(crate) fn reassign_replicas(
