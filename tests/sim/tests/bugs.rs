@@ -58,7 +58,6 @@ fn detection(bug: Bug) -> Detection {
         | Bug::AddWhileResyncing
         | Bug::StartLateCommand
         | Bug::LowerEpochAtRestore
-        | Bug::ObjectToTakeover
         | Bug::ReadWithoutLease
         | Bug::CoverByLocalReplica
         | Bug::RestartSequence
@@ -72,6 +71,7 @@ fn detection(bug: Bug) -> Detection {
         | Bug::AgentIgnoresResize => CLUSTER,
         Bug::CountLeaseFromResponse
         | Bug::FenceBeforeLeaseEnds
+        | Bug::ObjectToTakeover
         | Bug::FenceWithRequestsInFlight
         | Bug::ReleaseBeforePromotion => REMOTE,
         Bug::KeepOldIncarnation => ByScenarioWith(Bug::IgnoreBrokenChain, "lane"),
@@ -100,7 +100,6 @@ fn first_seed(bug: Bug) -> u64 {
         Bug::KeepOldIncarnation => 914,
         Bug::SuspectInMemoryOnly => 236,
         Bug::ReuseBeforeFreeDurable => 84,
-        Bug::ObjectToTakeover => 89,
         Bug::AcknowledgeOutOfOrder => 61,
         Bug::LowerEpochAtRestore => 38,
         Bug::MarkLandedEarly => 53,

@@ -298,3 +298,18 @@ fn late_handshakes_do_not_evict_active_lease() {
         }
     });
 }
+
+/// Only the control plane decides who is primary (PROTOCOL R14).
+#[test]
+fn takeover_succeeds_while_previous_primary_holds_a_lease() {
+    assert_detects(Bug::ObjectToTakeover, async |local: SimWorld| {
+        let network = Network::new(local.simulation());
+        start_server(&local, &network);
+        let [old, new] =
+            [1, 3].map(|node| Session::new(local.clone(), network.dialer(0, &local, 1), (identity(node), 0)));
+        let takeover = |epoch| Request::TakeOver { volume: VOLUME, epoch, shards: Vec::new() };
+        old.call(None, takeover(1), None).await.expect("first takeover");
+        old.renew().await.expect("renew lease");
+        new.call(None, takeover(2), None).await.is_ok()
+    });
+}
