@@ -3,6 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `server` | serves a core's replicas to primaries |
+//! | `connection` | the server's handshake and its request and response loop |
 //! | `fencing` | epoch checks and lease grants on the replica side |
 //! | `fenced_peer` | a local replica behind an epoch check |
 //! | `session` | the primary's connection to a replica server, and lease renewal |
@@ -11,6 +12,7 @@
 //! | `message`, `codec` | wire messages and their encoding |
 
 mod codec;
+mod connection;
 mod fenced_peer;
 mod fencing;
 mod message;

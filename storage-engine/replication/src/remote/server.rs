@@ -3,31 +3,19 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::rc::Rc;
-use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Instant, Link, Message, World};
-use ashlar_store::ShardId;
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Instant, World};
 use ashlar_store::lane::{BufferSource, ReadData};
-use futures_util::future::{Either, select};
+use ashlar_store::{ShardId, Version};
 use uuid::Uuid;
 
-use super::codec;
 use super::fenced_peer::FencedPeer;
 use super::fencing::{Fence, LeaseHolder, TakeoverLedger};
-use super::message::{
-    Address, Change, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, ShardRequest, to_bytes,
-};
+use super::message::{Address, Change, Request, Response, ShardRequest};
 use crate::local::LocalPeer;
 use crate::membership::ReplicaId;
 use crate::peer::{DataOf, Peer, PeerError, Update, UpdateKind};
-
-/// Maximum number of concurrent requests per client core. Further requests wait in the connection.
-const REQUESTS_MAX: u32 = 1024;
-
-/// Time allowed for a new connection to send its handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Number of process instances tracked per node: the running one, plus earlier ones whose messages may arrive late.
 const INSTANCES_MAX: usize = 4;
@@ -45,9 +33,9 @@ pub struct Identity {
 
 /// The replica side of the replication protocol, one per core.
 pub struct ReplicaServer<W: World, L> {
-    world: W,
+    pub(super) world: W,
     ledger: L,
-    identity: Identity,
+    pub(super) identity: Identity,
     started: Instant,
     replicas: RefCell<BTreeMap<(ReplicaId, u32), RegisteredShard<W>>>,
     fences: RefCell<BTreeMap<Uuid, Rc<Fence>>>,
@@ -147,83 +135,19 @@ impl<W: World, L: TakeoverLedger> ReplicaServer<W, L> {
         Ok(FencedPeer::new(Rc::clone(&entry.peer), self.fence(entry.shard.segment.volume), epoch))
     }
 
-    /// Serves requests on `link` until the connection closes.
-    pub async fn serve<K: Link<Buffer = W::Buffer>>(self: Rc<Self>, link: K) {
-        // Time out the handshake so that idle connections cannot exhaust the connection limit.
-        let first = match select(pin!(link.receive()), pin!(self.world.sleep(HANDSHAKE_TIMEOUT))).await {
-            Either::Left((Ok(first), _)) => first,
-            _ => return,
-        };
-        let (lease_holder, core) = match self.handshake(&first.head) {
-            Ok(client) => client,
-            Err(reason) => {
-                tracing::warn!(reason, "rejected replication connection");
-                let _sent = link.send(&to_bytes(&HelloResponse::Rejected { reason }), None).await;
-                // Sending is asynchronous. Wait for the client to close the connection, so that the rejection is
-                // delivered.
-                select(pin!(link.receive()), pin!(self.world.sleep(HANDSHAKE_TIMEOUT))).await;
-                return;
-            }
-        };
-        let Some((client, session)) = lease_holder.begin_session(core).await else { return };
-        let welcome = to_bytes(&HelloResponse::Accepted { instance: self.identity.instance });
-        if link.send(&welcome, None).await.is_err() {
-            return;
+    /// Advances the commit watermark of a shard, unless the shard is unknown or the sender is fenced.
+    pub(super) fn set_committed(&self, address: Address, version: Version) {
+        if let Ok(peer) = self.peer(address.replica, address.shard, address.epoch) {
+            peer.set_committed(version);
         }
-        let link = Rc::new(link);
-        while let Ok(message) = link.receive().await {
-            client.wait_below(REQUESTS_MAX).await;
-            // There must be no await between this check and `track_request`, or a request could start after a newer
-            // session has drained this one.
-            if !client.is_newest(session) {
-                break;
-            }
-            let Some(Envelope { id, body }) = codec::decode_exact(&message.head) else {
-                tracing::warn!(node = %lease_holder.node, "received malformed replication request");
-                break;
-            };
-            if let Request::Shard { address, request: ShardRequest::Committed { version } } = body {
-                // Watermark updates are applied in arrival order and have no response.
-                if let Ok(peer) = self.peer(address.replica, address.shard, address.epoch) {
-                    peer.set_committed(version);
-                }
-                continue;
-            }
-            let in_flight = client.track_request();
-            let (server, lease_holder, link) = (Rc::clone(&self), Rc::clone(&lease_holder), Rc::clone(&link));
-            self.world.spawn(async move {
-                let (body, data) = server.handle(&lease_holder, body, message).await;
-                drop(in_flight);
-                // If the connection fails, the client resends the request.
-                let _sent = link.send(&to_bytes(&Envelope { id, body }), data).await;
-            });
-        }
-        link.close();
     }
 
-    /// Validates the handshake. Returns the client's lease state and core, or the reason for rejection.
-    fn handshake(&self, head: &[u8]) -> Result<(Rc<LeaseHolder>, u16), String> {
-        let Hello { protocol, cluster, node, instance, core } =
-            codec::decode_exact(head).ok_or("invalid handshake")?;
-        if protocol != PROTOCOL {
-            return Err(format!(
-                "node {node} uses replication protocol version {protocol}, expected {PROTOCOL}"
-            ));
-        }
-        if cluster != self.identity.cluster {
-            return Err(format!(
-                "node {node} belongs to cluster {cluster}, expected {}",
-                self.identity.cluster
-            ));
-        }
-        Ok((self.lease_holder(node, instance), core))
-    }
-
-    async fn handle(
+    /// Executes a request from another node. Returns the response and its payload.
+    pub(super) async fn handle(
         &self,
         lease_holder: &Rc<LeaseHolder>,
         request: Request,
-        message: Message<W::Buffer>,
+        data: Option<W::Buffer>,
     ) -> (Response, Option<DataOf<W>>) {
         match request {
             Request::Renew => {
@@ -243,7 +167,7 @@ impl<W: World, L: TakeoverLedger> ReplicaServer<W, L> {
                 (Response::Done, None)
             }
             Request::Shard { address, request } => {
-                match self.handle_shard_request(address, request, message.data).await {
+                match self.handle_shard_request(address, request, data).await {
                     Ok(response) => response,
                     Err(error) => (Response::Failed { error }, None),
                 }
