@@ -7,7 +7,7 @@ use std::ops::{Deref, DerefMut, Range};
 pub const BLOCK_BYTES: usize = 4096;
 
 /// Aligned, exclusively owned I/O memory. The length is a multiple of the block size.
-pub trait Buffer: DerefMut<Target = [u8]> + Debug + 'static {
+pub trait Buffer: DerefMut<Target = [u8]> + Debug + Send + 'static {
     /// Immutable, shareable form of the buffer.
     type Data: Data;
 

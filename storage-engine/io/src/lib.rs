@@ -2,8 +2,8 @@
 //! clock, randomness and tasks.
 //!
 //! The store and replication crates are generic over [`World`]. The reactor implements it with io_uring and the
-//! simulator with seeded models, so both run the same engine code. A `World` belongs to one core. Only [`Data`] crosses
-//! threads, so that another core can write it to its disk.
+//! simulator with seeded models, so both run the same engine code. A `World` belongs to one core. Only buffers cross
+//! threads, so that another core can use them for I/O on its disk.
 
 mod buffer;
 mod bug;

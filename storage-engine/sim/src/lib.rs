@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`executor`] | tasks, processes, virtual time |
 //! | [`world`] | the `World` implementation of a simulated process |
+//! | [`cores`] | delayed calls between the cores of a process |
 //! | [`disk`] | devices with latency, volatile caches, torn writes and faults |
 //! | [`fault_matrix`] | the required outcome of each fault in each device zone |
 //! | [`network`] | connections, partitions and resets |
@@ -18,6 +19,7 @@
 
 pub mod buffer;
 pub mod bugs;
+pub mod cores;
 pub mod disk;
 pub mod executor;
 pub mod fault_matrix;

@@ -29,7 +29,7 @@ use ashlar_volume::{Engine, EngineSettings, PoolSettings, ShardCores};
 use crate::database::{MetadataDatabase, RaftDatabase, Rows};
 use crate::drive::Drive;
 use crate::history::History;
-use crate::platform::{Drives, SimCore, SimPlatform};
+use crate::platform::{Drives, SimNode, SimPlatform};
 use crate::raft::RaftDriver;
 use crate::rpc::{address, new_id, now_ms, run_in, timeout, wait_until};
 
@@ -242,10 +242,10 @@ impl Cluster {
         let world =
             self.simulation.start(ProcessSettings { drift_ppm, ..ProcessSettings::named(&machine.name) });
         let (network, drives) = (self.network.clone(), Rc::clone(&machine.drives));
-        let core = SimCore { world: world.clone(), machine: machine.index, network, drives };
+        let node = SimNode { world: world.clone(), machine: machine.index, network, drives };
         let process = Rc::new(Process {
             world: world.clone(),
-            platform: SimPlatform::start(core, random.between(1, 3) as u16),
+            platform: SimPlatform::start(node, random.between(1, 3) as u16),
             environment: SimEnvironment {
                 cluster: Rc::downgrade(self),
                 world: world.clone(),

@@ -3,12 +3,13 @@
 use std::cell::RefCell;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Bug, Dial, Instant, Link, LinkError, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::buffer::SimBuffer;
+use ashlar_sim::cores::CoreQueues;
 use ashlar_sim::disk::{DeviceLock, SimDisk};
 use ashlar_sim::network::{Network, SimDial, SimLink};
 use ashlar_store::format::Superblock;
@@ -26,12 +27,20 @@ pub(crate) type Drives = Rc<RefCell<Vec<Rc<Drive>>>>;
 /// A drive's index and its lock.
 type LockedDrive = (usize, DeviceLock);
 
+/// What the cores of a process share.
 #[derive(Clone)]
-pub(crate) struct SimCore {
+pub(crate) struct SimNode {
     pub(crate) world: SimWorld,
     pub(crate) machine: usize,
     pub(crate) network: Network,
     pub(crate) drives: Drives,
+}
+
+pub(crate) struct SimCore {
+    node: SimNode,
+    id: CoreId,
+    cores: Rc<RefCell<Vec<Weak<DataCore<Self>>>>>,
+    queues: Rc<CoreQueues>,
 }
 
 impl CorePlatform for SimCore {
@@ -40,15 +49,36 @@ impl CorePlatform for SimCore {
     type Dialer = CoreDialer;
 
     fn world(&self) -> &SimWorld {
-        &self.world
+        &self.node.world
+    }
+
+    fn core_count(&self) -> CoreId {
+        self.cores.borrow().len() as CoreId
+    }
+
+    fn call<T, F, Fut>(
+        &self,
+        core: CoreId,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + Unpin + use<T, F, Fut> + 'static
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<DataCore<Self>>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static,
+    {
+        let state = Weak::clone(&self.cores.borrow()[usize::from(core)]);
+        self.queues.call((self.id, core), async move { Some(task(state.upgrade()?).await) })
     }
 
     fn open_disk(&self, (index, lock): &LockedDrive) -> io::Result<SimDisk> {
-        Ok(self.drives.borrow()[*index].device.open_locked(lock))
+        Ok(self.node.drives.borrow()[*index].device.open_locked(lock))
     }
 
     fn dialer(&self, to: CoreAddress) -> CoreDialer {
-        CoreDialer(self.network.dialer(self.machine, &self.world, to.address.port().into()), to.core)
+        CoreDialer(
+            self.node.network.dialer(self.node.machine, &self.node.world, to.address.port().into()),
+            to.core,
+        )
     }
 }
 
@@ -68,14 +98,18 @@ impl Dial for CoreDialer {
 
 #[derive(Clone)]
 pub(crate) struct SimPlatform {
-    node: SimCore,
+    node: SimNode,
     pub(crate) cores: Rc<[Rc<DataCore<SimCore>>]>,
 }
 
 impl SimPlatform {
     /// Starts the data cores and accepts replication connections for them.
-    pub(crate) fn start(node: SimCore, cores: CoreId) -> Self {
-        let cores: Rc<[_]> = (0..cores).map(|id| DataCore::new(id, node.clone())).collect();
+    pub(crate) fn start(node: SimNode, cores: CoreId) -> Self {
+        let (queues, registry) = (CoreQueues::new(node.world.clone()), Rc::new(RefCell::new(Vec::new())));
+        let platform =
+            |id| SimCore { node: node.clone(), id, cores: Rc::clone(&registry), queues: Rc::clone(&queues) };
+        let cores: Rc<[_]> = (0..cores).map(|id| DataCore::new(id, platform(id))).collect();
+        registry.replace(cores.iter().map(Rc::downgrade).collect());
         let listener = node.network.listen(node.machine, &node.world);
         let (world, serving) = (node.world.clone(), Rc::clone(&cores));
         node.world.spawn(async move {

@@ -7,6 +7,7 @@ use std::rc::{Rc, Weak};
 use ashlar_reactor::CoreId;
 use ashlar_reactor::world::{AnyDevice, AnyDisk, DiskCounts, ReactorWorld};
 use ashlar_volume::data_core::{CoreAddress, CorePlatform, DataCore, OperationCounts};
+use futures_util::future::{FutureExt as _, OptionFuture};
 
 use super::peer_links::{CoreDialer, PeerConnector};
 
@@ -20,6 +21,25 @@ impl CorePlatform for ReactorCore {
 
     fn world(&self) -> &ReactorWorld {
         &ReactorWorld
+    }
+
+    fn core_count(&self) -> u16 {
+        ashlar_reactor::peers().map_or(0, |cores| cores.count() as u16)
+    }
+
+    fn call<T, F, Fut>(
+        &self,
+        core: u16,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + Unpin + use<T, F, Fut> + 'static
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<DataCore<Self>>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static,
+    {
+        let start = move || OptionFuture::from(current_core().map(task));
+        let reply = ashlar_reactor::peers().map(|cores| Box::pin(cores.run_on(CoreId(core), start)));
+        OptionFuture::from(reply).map(|result| result?.ok()?)
     }
 
     fn open_disk(&self, device: &AnyDevice) -> io::Result<AnyDisk> {

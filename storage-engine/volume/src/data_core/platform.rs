@@ -3,9 +3,12 @@
 use std::fmt::Debug;
 use std::io;
 use std::net::SocketAddr;
+use std::rc::Rc;
 
 use ashlar_io::latency::Histogram;
 use ashlar_io::{Dial, DiskOperation, World};
+
+use super::state::DataCore;
 
 /// Index of a data core on its node.
 pub type CoreId = u16;
@@ -37,7 +40,7 @@ pub type BufferOf<C> = <<C as CorePlatform>::World as World>::Buffer;
 pub type DiskOf<C> = <<C as CorePlatform>::World as World>::Disk;
 
 /// Services that a data core needs in addition to its [`World`].
-pub trait CorePlatform: 'static {
+pub trait CorePlatform: Sized + 'static {
     /// Clock, tasks and buffers of this core.
     type World: World;
     /// An exclusively locked device. The lock is held until all clones, and all disks opened from them, are dropped.
@@ -47,6 +50,23 @@ pub trait CorePlatform: 'static {
 
     /// Returns this core's world.
     fn world(&self) -> &Self::World;
+
+    /// Returns the number of data cores of the node.
+    fn core_count(&self) -> CoreId;
+
+    /// Runs a task on a data core, which may be this one. Resolves to `None` if that core has stopped.
+    ///
+    /// The task is queued by this call, not by polling, and runs to completion even if the future is dropped. Tasks
+    /// from one core to another are first polled in the order of the calls (PROTOCOL C4).
+    fn call<T, F, Fut>(
+        &self,
+        core: CoreId,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + Unpin + use<Self, T, F, Fut> + 'static
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<DataCore<Self>>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static;
 
     /// Opens a device for I/O on this core.
     ///

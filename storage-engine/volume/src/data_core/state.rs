@@ -91,6 +91,25 @@ impl<C: CorePlatform> DataCore<C> {
         self.platform.world()
     }
 
+    /// Returns this core's index.
+    pub fn id(&self) -> CoreId {
+        self.id
+    }
+
+    /// Runs a task on a data core. See [`CorePlatform::call`].
+    pub fn call<T, F, Fut>(
+        &self,
+        core: CoreId,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + Unpin + use<C, T, F, Fut> + 'static
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<Self>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static,
+    {
+        self.platform.call(core, task)
+    }
+
     /// Cancels all tasks and closes all lanes cleanly.
     pub async fn shut_down(&self) {
         self.stopped.cancel();

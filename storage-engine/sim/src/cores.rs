@@ -1,0 +1,103 @@
+//! Calls between the data cores of a simulated process (PROTOCOL C4).
+//!
+//! Each ordered pair of cores has a FIFO queue for calls and replies. Queues are delayed independently, so a call can
+//! be overtaken by one that takes another route.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use ashlar_io::World;
+use ashlar_io::sync::{Event, Notify};
+
+use crate::world::SimWorld;
+
+/// Source and destination core.
+type Route = (u16, u16);
+
+type Message = Box<dyn FnOnce()>;
+
+/// The queues between the cores of one process.
+pub struct CoreQueues {
+    world: SimWorld,
+    /// A route has an entry while its delivery task runs.
+    queues: RefCell<BTreeMap<Route, VecDeque<Message>>>,
+    paused: RefCell<BTreeSet<Route>>,
+    resumed: Notify,
+    calls: Cell<u64>,
+}
+
+impl CoreQueues {
+    /// Creates the queues of the process of `world`.
+    pub fn new(world: SimWorld) -> Rc<Self> {
+        let (queues, paused, resumed, calls) = Default::default();
+        Rc::new(Self { world, queues, paused, resumed, calls })
+    }
+
+    /// Queues `task` immediately. Tasks on one route are first polled in order, and finish even if the returned future
+    /// is dropped.
+    pub fn call<T: 'static, F: Future<Output = T> + 'static>(
+        self: &Rc<Self>,
+        (from, to): Route,
+        task: F,
+    ) -> impl Future<Output = T> + Unpin + use<T, F> {
+        self.calls.update(|calls| calls + u64::from(from != to));
+        let reply = Rc::new((Event::new(), Cell::new(None)));
+        let (queues, sender, world) = (Rc::clone(self), Rc::clone(&reply), self.world.clone());
+        let mut task = Box::pin(async move {
+            sender.1.set(Some(task.await));
+            queues.send((to, from), Box::new(move || sender.0.set()));
+        });
+        let start = move || {
+            // Spawned tasks start in random order, so the first poll happens here.
+            if task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+                world.spawn(task);
+            }
+        };
+        self.send((from, to), Box::new(start));
+        Box::pin(async move {
+            reply.0.wait().await;
+            reply.1.take().expect("result is stored before the reply is sent")
+        })
+    }
+
+    /// Returns the number of calls so far that crossed between two different cores.
+    pub fn calls(&self) -> u64 {
+        self.calls.get()
+    }
+
+    /// Holds all calls and replies on a route until [`CoreQueues::resume`].
+    pub fn pause(&self, route: Route) {
+        self.paused.borrow_mut().insert(route);
+    }
+
+    /// Resumes all paused routes.
+    pub fn resume(&self) {
+        self.paused.take();
+        self.resumed.notify_all();
+    }
+
+    fn send(self: &Rc<Self>, route: Route, message: Message) {
+        if !self.queues.borrow().contains_key(&route) {
+            self.world.spawn(Rc::clone(self).deliver(route));
+        }
+        self.queues.borrow_mut().entry(route).or_default().push_back(message);
+    }
+
+    /// Delivers one batch after a random delay.
+    async fn deliver(self: Rc<Self>, route: Route) {
+        let max_us = match self.world.random() % 1000 {
+            0 => 200_000,
+            1..20 => 5_000,
+            _ => 20,
+        };
+        self.world.sleep(Duration::from_micros(self.world.random() % max_us)).await;
+        while self.paused.borrow().contains(&route) {
+            self.resumed.notified().await;
+        }
+        let batch = self.queues.borrow_mut().remove(&route);
+        batch.into_iter().flatten().for_each(|message| message());
+    }
+}
