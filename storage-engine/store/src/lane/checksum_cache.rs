@@ -70,6 +70,11 @@ impl ChecksumCache {
         }
     }
 
+    /// Changes the limit. Excess pages are evicted when the next one is installed.
+    pub(super) fn set_limit(&mut self, limit: usize) {
+        self.limit = limit.max(16);
+    }
+
     /// Returns whether dirty entries fill more than three quarters of the cache.
     pub(super) fn is_checkpoint_due(&self) -> bool {
         self.dirty + self.deltas / DELTAS_PER_PAGE > self.limit * 3 / 4

@@ -358,6 +358,12 @@ impl<W: World> Lane<W> {
         Space { used, free: free + unowned }
     }
 
+    /// Changes [`LaneConfig::cache_pages`]. A cache above the new limit shrinks in the background.
+    pub fn set_cache_pages(&self, pages: usize) {
+        self.0.cache.borrow_mut().set_limit(pages);
+        self.0.journal.checkpoint_due.notify_one();
+    }
+
     /// Returns the underlying disk.
     pub fn disk(&self) -> &W::Disk {
         &self.0.disk
