@@ -16,6 +16,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::Status;
 
+use crate::connection_limits::ConnectionClass;
 use crate::data_links::{self, Link};
 use crate::leader::raft_error_status;
 use crate::listener::Connection;
@@ -64,6 +65,14 @@ pub async fn accept_tls(
             // Joining nodes may omit the certificate; data links may not.
             if is_member && !presented.unwrap_or(!is_data_link) {
                 return tracing::debug!("rejected peer connection: no certificate from this cluster's CA");
+            }
+            let class = match presented {
+                Some(true) if is_data_link => ConnectionClass::DataLink,
+                Some(true) if is_member => ConnectionClass::Member,
+                _ => ConnectionClass::Client,
+            };
+            if stream.get_mut().0.classify(class).is_err() {
+                return;
             }
             // Drop connections that send nothing, so that they do not hold a slot.
             if !matches!(tokio::time::timeout(HANDSHAKE_MAX, stream.fill_buf()).await, Ok(Ok([_, ..]))) {

@@ -16,7 +16,8 @@ use tokio_rustls::rustls::{ConnectionCommon, Error as TlsError};
 use tokio_rustls::server::TlsStream;
 
 use crate::auth::HANDSHAKE_MAX;
-use crate::listener::{Connection, ConnectionSlot};
+use crate::connection_limits::{ConnectionClass, ConnectionSlot};
+use crate::listener::Connection;
 use crate::plane::ControlPlane;
 
 /// The encryption policy for replication traffic.
@@ -135,8 +136,9 @@ pub(crate) async fn accept(mut stream: TlsStream<Connection>) -> io::Result<Link
 pub(crate) async fn accept_plaintext(
     mut stream: tokio::net::TcpStream,
     core: u16,
-    slot: ConnectionSlot,
+    mut slot: ConnectionSlot,
 ) -> io::Result<Link> {
+    slot.classify(ConnectionClass::DataLink)?;
     stream.read_exact(&mut [0; PREAMBLE_BYTES]).await?;
     Ok(Link { stream: detach(stream)?, core, keys: None, slot })
 }

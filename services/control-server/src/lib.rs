@@ -19,6 +19,7 @@
 //! | `pki` | cluster CA and node certificates |
 //! | [`auth`] | TLS authentication |
 //! | [`listener`] | connection limits and protocol detection |
+//! | [`connection_limits`] | separate connection budgets for Raft, replication and clients |
 //! | [`data_links`] | handshake for connections between data cores |
 //! | `dialer`, `channels` | outgoing gRPC connections |
 //! | `peers`, `wire` | Raft message transport and encoding |
@@ -26,6 +27,7 @@
 
 pub mod auth;
 pub mod clock;
+pub mod connection_limits;
 pub mod data_links;
 pub mod devices;
 pub mod dialer;

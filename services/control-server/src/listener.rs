@@ -1,28 +1,18 @@
 //! Accepts connections on the cluster port, enforces connection limits, and routes each by its first bytes.
 
-use std::collections::HashMap;
 use std::io;
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
+use crate::connection_limits::{ConnectionClass, ConnectionLimits, ConnectionSlot};
 use crate::data_links::{self, Link, LinkSecurity, PREAMBLE_BYTES};
-
-/// Maximum number of open connections; further ones wait in the accept backlog. Each member uses four, each CLI command
-/// one.
-const CONNECTIONS_MAX: usize = 4096;
-
-/// Maximum number of connections per source address, so that one client cannot exhaust the listener. Further ones are
-/// closed.
-const CONNECTIONS_PER_ADDRESS: usize = 1024;
 
 /// Maximum time for a client to send the bytes that identify its protocol.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,48 +23,6 @@ const TLS_PREFIX: &[u8] = &[0x16, 0x03];
 /// Delay after a failed accept, and between peeks at an incomplete preamble.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Open connection counts by source address.
-type AddressCounts = Arc<Mutex<HashMap<IpAddr, usize>>>;
-
-/// Counts one connection against its source address until dropped.
-#[derive(Debug)]
-struct AddressPermit {
-    per_address: AddressCounts,
-    from: IpAddr,
-}
-
-impl AddressPermit {
-    /// Returns `None` if the address has reached its limit.
-    fn acquire(per_address: &AddressCounts, from: IpAddr) -> Option<Self> {
-        let mut counts = per_address.lock();
-        let count = counts.entry(from).or_default();
-        if *count >= CONNECTIONS_PER_ADDRESS {
-            return None;
-        }
-        *count += 1;
-        Some(Self { per_address: Arc::clone(per_address), from })
-    }
-}
-
-impl Drop for AddressPermit {
-    fn drop(&mut self) {
-        let mut counts = self.per_address.lock();
-        if let Some(count) = counts.get_mut(&self.from) {
-            *count -= 1;
-            if *count == 0 {
-                counts.remove(&self.from);
-            }
-        }
-    }
-}
-
-/// Counts a connection against the global and per-address limits until dropped.
-#[derive(Debug)]
-pub struct ConnectionSlot {
-    _address_permit: AddressPermit,
-    _permit: OwnedSemaphorePermit,
-}
-
 /// An accepted connection that holds a listener slot.
 #[derive(Debug)]
 pub struct Connection {
@@ -83,6 +31,11 @@ pub struct Connection {
 }
 
 impl Connection {
+    /// See [`ConnectionSlot::classify`].
+    pub(crate) fn classify(&mut self, class: ConnectionClass) -> io::Result<()> {
+        self.slot.classify(class)
+    }
+
     /// Splits the connection into its socket and slot.
     pub(crate) fn into_parts(self) -> (TcpStream, ConnectionSlot) {
         (self.stream, self.slot)
@@ -102,8 +55,10 @@ pub struct Acceptor {
 
 /// Accepts connections until the receiver for TLS connections is dropped.
 pub async fn accept_loop(listener: TcpListener, acceptor: Acceptor) {
-    let (limit, per_address) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), AddressCounts::default());
-    while let Ok(permit) = Arc::clone(&limit).acquire_owned().await {
+    let limits = Arc::<ConnectionLimits>::default();
+    loop {
+        // Further connections wait in the accept backlog.
+        limits.wait_for_handshake_slot().await;
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             () = acceptor.tls.closed() => return,
@@ -113,8 +68,7 @@ pub async fn accept_loop(listener: TcpListener, acceptor: Acceptor) {
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };
-        let Some(address_permit) = AddressPermit::acquire(&per_address, from.ip()) else { continue };
-        let slot = ConnectionSlot { _address_permit: address_permit, _permit: permit };
+        let Ok(slot) = limits.acquire(ConnectionClass::Handshake, from.ip()) else { continue };
         let Acceptor { links, link_security, tls } = acceptor.clone();
         tokio::spawn(async move {
             // Sending fails only if the handler has shut down.
@@ -209,5 +163,44 @@ impl Connected for Connection {
 
     fn connect_info(&self) -> TcpConnectInfo {
         self.stream.connect_info()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+    use crate::connection_limits::CONNECTIONS_PER_ADDRESS;
+
+    #[tokio::test]
+    async fn address_with_the_maximum_of_data_links_can_still_start_a_handshake() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind listener");
+        let address = listener.local_addr().expect("get listen address");
+        let ((links, mut accepted), (tls, mut handshakes)) = (mpsc::channel(1), mpsc::channel(1));
+        tokio::spawn(accept_loop(listener, Acceptor { links, link_security: LinkSecurity::Plaintext, tls }));
+        let connect = async |bytes: &[u8]| {
+            let mut stream = TcpStream::connect(address).await.expect("connect");
+            stream.write_all(bytes).await.expect("send first bytes");
+            stream
+        };
+        // Keeping only the slots needs no file descriptors.
+        let mut slots = Vec::new();
+        for _ in 0..CONNECTIONS_PER_ADDRESS {
+            let _stream = connect(&data_links::preamble(0)).await;
+            slots.push(accepted.recv().await.expect("accept data link").slot);
+        }
+        let (excess, mut byte) = (connect(&data_links::preamble(0)).await, [0]);
+        tokio::select! {
+            _ = accepted.recv() => panic!("data link above the limit was accepted"),
+            _ = excess.peek(&mut byte) => {}
+        }
+        let member = connect(TLS_PREFIX).await;
+        tokio::select! {
+            connection = handshakes.recv() => {
+                connection.expect("accept connection").classify(ConnectionClass::Member).expect("admit member");
+            }
+            _ = member.peek(&mut byte) => panic!("member connection was closed"),
+        }
     }
 }
