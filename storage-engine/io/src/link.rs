@@ -28,29 +28,23 @@ impl fmt::Debug for LinkKeys {
     }
 }
 
-/// A received message: a short header and an optional block-aligned payload.
-#[derive(Debug)]
-pub struct Message<B> {
-    /// Encoded header.
-    pub head: Vec<u8>,
-    /// Payload blocks.
-    pub data: Option<B>,
-}
-
-/// A connection to another node. Messages are delivered intact, in order and exactly once, or the connection fails.
+/// A connection to another node. A message is a short header and an optional payload of whole blocks. Messages are
+/// delivered intact, in order and exactly once, or the connection fails.
 pub trait Link: 'static {
     /// Buffer type for received payloads.
     type Buffer: Buffer;
 
-    /// Sends a message. Success does not imply delivery. May be called concurrently.
+    /// Queues a message, waiting while the send queue is full. Messages that are queued together are sent as one batch.
+    /// Success does not imply delivery. After an error, [`Self::receive`] eventually fails too.
     fn send(
         &self,
-        head: &[u8],
+        header: &[u8],
         data: Option<<Self::Buffer as Buffer>::Data>,
     ) -> impl Future<Output = Result<(), LinkError>>;
 
-    /// Receives the next message. Only one task may call this at a time.
-    fn receive(&self) -> impl Future<Output = Result<Message<Self::Buffer>, LinkError>>;
+    /// Receives the next message: replaces the contents of `header` and returns the payload. Only one task may call
+    /// this at a time, and canceling it makes the connection unusable.
+    fn receive(&self, header: &mut Vec<u8>) -> impl Future<Output = Result<Option<Self::Buffer>, LinkError>>;
 
     /// Closes the connection in both directions.
     fn close(&self);

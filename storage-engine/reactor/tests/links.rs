@@ -7,6 +7,7 @@ use std::io::Write;
 
 use ashlar_io::{Dial, KEY_BYTES, Link, LinkKeys, World};
 use ashlar_reactor::net::{Listener, Stream, StreamOptions};
+use ashlar_reactor::sync::first;
 use ashlar_reactor::world::{ReactorWorld, TcpDialer, TcpLink};
 use ashlar_reactor::{Cores, CoresConfig};
 
@@ -54,9 +55,11 @@ fn check_delivery(pair: impl AsyncFnOnce(Listener) -> (TcpLink, TcpLink) + Send 
         let (client, server) = pair(listener).await;
         // Far more than the socket buffers hold, so that sending and receiving must interleave.
         let count = 3000_usize;
+        // One header is larger than a batch.
+        let header_bytes = |number| if number == 1000 { 3 << 20 } else { number * 7 % 5000 };
         let sending = async {
             for number in 0..count {
-                let header = vec![number as u8; number * 7 % 5000];
+                let header = vec![number as u8; header_bytes(number)];
                 let blocks = number % 4;
                 let data = (blocks > 0).then(|| {
                     let mut buffer = ReactorWorld.spare_buffer(blocks);
@@ -68,47 +71,81 @@ fn check_delivery(pair: impl AsyncFnOnce(Listener) -> (TcpLink, TcpLink) + Send 
         };
         ashlar_reactor::spawn(async move {
             for number in 0..count {
-                let message = server.receive().await.expect("receive message");
-                assert_eq!(message.head, vec![number as u8; number * 7 % 5000]);
-                let len = message.data.as_ref().map_or(0, |data| data.len());
+                let mut header = vec![1];
+                let data = server.receive(&mut header).await.expect("receive message");
+                assert_eq!(header, vec![number as u8; header_bytes(number)]);
+                let len = data.as_ref().map_or(0, |data| data.len());
                 assert_eq!(len, number % 4 * 4096);
-                assert!(message.data.iter().flat_map(|data| data.iter()).all(|byte| *byte == number as u8));
+                assert!(data.iter().flat_map(|data| data.iter()).all(|byte| *byte == number as u8));
             }
             server.send(b"all", None).await.expect("send message");
-            server.receive().await.expect_err("link should be closed");
+            server.receive(&mut Vec::new()).await.expect_err("link should be closed");
         });
         sending.await;
-        assert_eq!(client.receive().await.expect("receive response").head, b"all");
+        let mut header = Vec::new();
+        client.receive(&mut header).await.expect("receive response");
+        assert_eq!(header, b"all");
         client.close();
         assert!(client.send(b"late", None).await.is_err());
     });
 }
 
 /// Sends raw bytes to a link and returns the resulting error message.
-fn receive_error(bytes: &'static [u8]) -> String {
+fn receive_error(bytes: &[u8]) -> String {
+    let bytes = bytes.to_vec();
     let (sender, receiver) = std::sync::mpsc::channel();
     run(async move |mut listener| {
         let address = listener.local_address();
         std::thread::spawn(move || {
-            TcpStream::connect(address).and_then(|mut stream| stream.write_all(bytes))
+            TcpStream::connect(address).and_then(|mut stream| stream.write_all(&bytes))
         });
         let link = TcpLink::new(listener.accept().await.expect("accept"));
-        sender.send(link.receive().await.expect_err("input should be rejected").0).expect("send result");
+        sender
+            .send(link.receive(&mut Vec::new()).await.expect_err("input should be rejected").0)
+            .expect("send result");
     });
     receiver.recv().expect("receive result")
 }
 
 #[test]
 fn malformed_input_breaks_connection() {
-    assert!(receive_error(b"GET / HTTP/1.1\r\nHost: ashlar\r\n\r\n").contains("invalid message length"));
-    assert!(
-        receive_error(&[1, 0, 0, 0, 0, 0, 0, 0, 9, 9, 9, 9, 0, 0, 0, 0, 5]).contains("checksum mismatch")
-    );
-    assert!(receive_error(&[0, 0, 0, 1, 0, 0, 0, 0]).contains("closed"));
+    assert!(receive_error(b"GET / HTTP/1.1\r\nHost: ashlar\r\n\r\n").contains("invalid record length"));
+    assert!(receive_error(&[0; 8]).contains("invalid record length"));
+    assert!(receive_error(&[1, 0, 0, 0, 5, 9, 9, 9, 9]).contains("checksum mismatch"));
+    assert!(receive_error(&[0, 1, 0, 0, 5]).contains("closed"));
+    let message_error = |header_bytes: u32, data_bytes: u32| {
+        let content = [header_bytes.to_le_bytes(), data_bytes.to_le_bytes()].concat();
+        receive_error(&[&[8, 0, 0, 0], &content[..], &crc32c::crc32c(&content).to_le_bytes()].concat())
+    };
+    for (header_bytes, data_bytes) in [(u32::MAX, 0), (0, 1 << 30), (0, 512)] {
+        assert!(message_error(header_bytes, data_bytes).contains("invalid message length"));
+    }
+    assert!(message_error(1 << 24, 0).contains("closed"));
 }
 
-/// Returns the wire bytes of an encrypted message with one data block.
-fn encrypted_wire_bytes() -> Vec<u8> {
+#[test]
+fn sender_waits_while_the_batch_is_full() {
+    run(async |listener| {
+        let (client, _server) = pair(listener).await;
+        let mut queued = 0;
+        while first(client.send(&[0; 1024], None), async {}).await.is_ok() {
+            queued += 1;
+            assert!(queued < 1024, "send queue is unbounded");
+        }
+    });
+}
+
+#[test]
+fn messages_queued_together_share_one_record() {
+    let content_bytes = 10 * MESSAGE_BYTES as u32;
+    assert_eq!(encrypted_wire_bytes(10)[..4], content_bytes.to_le_bytes());
+}
+
+/// Size of a message of [`encrypted_wire_bytes`]: two lengths, the header and one block.
+const MESSAGE_BYTES: usize = 8 + 6 + 4096;
+
+/// Returns the wire bytes of `count` encrypted messages.
+fn encrypted_wire_bytes(count: usize) -> Vec<u8> {
     let (sender, receiver) = std::sync::mpsc::channel();
     run(async move |mut listener| {
         let stream = Stream::connect(&listener.local_address(), StreamOptions::default()).await;
@@ -117,10 +154,13 @@ fn encrypted_wire_bytes() -> Vec<u8> {
         let server = listener.accept().await.expect("accept");
         let mut block = ReactorWorld.spare_buffer(1);
         block.fill(b's');
-        client.send(b"secret", Some(block.freeze())).await.expect("send message");
+        let block = block.freeze();
+        for _ in 0..count {
+            client.send(b"secret", Some(block.clone())).await.expect("send message");
+        }
         let mut seen = Vec::new();
-        // Frame prefix, header with two tags, and the block.
-        while seen.len() < 16 + 6 + 32 + 4096 {
+        // Record length, content and tag.
+        while seen.len() < 4 + count * MESSAGE_BYTES + 16 {
             seen.extend_from_slice(&server.receive().await.expect("receive").expect("stream is open"));
         }
         sender.send(seen).expect("send result");
@@ -139,9 +179,10 @@ fn decrypt_header(bytes: Vec<u8>) -> Result<Vec<u8>, String> {
         let keys = LinkKeys { sent: [2; KEY_BYTES], received: [1; KEY_BYTES] };
         let stream = listener.accept().await.expect("accept");
         let link = TcpLink::encrypted(stream, &keys).expect("initialize cipher");
-        let first = link.receive().await.map(|message| message.head).map_err(|error| error.0);
+        let mut header = Vec::new();
+        let first = link.receive(&mut header).await.map(|_| header).map_err(|error| error.0);
         // A replayed message must be rejected.
-        assert!(link.receive().await.is_err());
+        assert!(link.receive(&mut Vec::new()).await.is_err());
         sender.send(first).expect("send result");
     });
     receiver.recv().expect("receive result")
@@ -149,14 +190,15 @@ fn decrypt_header(bytes: Vec<u8>) -> Result<Vec<u8>, String> {
 
 #[test]
 fn encryption_hides_content_and_detects_tampering() {
-    let sent = encrypted_wire_bytes();
+    let sent = encrypted_wire_bytes(1);
     assert!(!sent.windows(6).any(|window| window == b"secret" || window == b"ssssss"));
     assert_eq!(decrypt_header([&sent[..], &sent].concat()), Ok(b"secret".to_vec()));
-    // Strip the data block and recompute the checksums, as an attacker could.
-    let (lengths, header) = ([38_u32.to_le_bytes(), 0_u32.to_le_bytes()].concat(), &sent[16..16 + 38]);
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&lengths), header).to_le_bytes();
-    let stripped = [&lengths[..], &crc, &[0; 4], header].concat();
-    assert!(decrypt_header(stripped).is_err_and(|error| error.contains("authentication failed")));
+    let stripped = [&[14, 0, 0, 0], &sent[4..4 + 14], &sent[4 + MESSAGE_BYTES..]].concat();
+    let mut flipped = sent;
+    flipped[2000] ^= 1;
+    for forged in [stripped, flipped] {
+        assert!(decrypt_header(forged).is_err_and(|error| error.contains("authentication failed")));
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{BLOCK_BYTES, Dial, Link, LinkError, Message, World};
+use ashlar_io::{BLOCK_BYTES, Dial, Link, LinkError, World};
 
 use crate::buffer::{SimBuffer, SimData};
 use crate::executor::{Simulation, TimerAction};
@@ -248,7 +248,11 @@ impl SimLink {
         &self.connection.ends[1 - self.side]
     }
 
-    fn poll_receive(&self, context: &Context<'_>) -> Poll<Result<Message<SimBuffer>, LinkError>> {
+    fn poll_receive(
+        &self,
+        context: &Context<'_>,
+        header: &mut Vec<u8>,
+    ) -> Poll<Result<Option<SimBuffer>, LinkError>> {
         let (local, remote) = (self.local(), self.remote());
         let Some(network) = self.connection.network.upgrade() else { return Poll::Pending };
         if local.closed.get() {
@@ -265,7 +269,8 @@ impl SimLink {
                             buffer.copy_from_slice(&bytes);
                             buffer
                         });
-                        return Poll::Ready(Ok(Message { head, data }));
+                        *header = head;
+                        return Poll::Ready(Ok(data));
                     }
                 }
                 Some(at) => {
@@ -300,8 +305,8 @@ impl Link for SimLink {
         Ok(())
     }
 
-    async fn receive(&self) -> Result<Message<SimBuffer>, LinkError> {
-        poll_fn(|context| self.poll_receive(context)).await
+    async fn receive(&self, header: &mut Vec<u8>) -> Result<Option<SimBuffer>, LinkError> {
+        poll_fn(|context| self.poll_receive(context, header)).await
     }
 
     fn close(&self) {

@@ -116,8 +116,9 @@ impl SimPlatform {
             loop {
                 let (link, cores) = (listener.accept().await, Rc::clone(&serving));
                 world.spawn(async move {
-                    if let Ok(first) = link.receive().await
-                        && let Some(core) = cores.get(usize::from(first.head[0]))
+                    let mut preamble = Vec::new();
+                    if link.receive(&mut preamble).await.is_ok()
+                        && let Some(core) = cores.get(usize::from(preamble[0]))
                     {
                         core.serve(link).await;
                     }

@@ -219,6 +219,21 @@ impl Stream {
         (completion.value().map(|received| received as usize), buffer)
     }
 
+    /// Sends some or all of `buffer[range]` and returns the number of bytes sent.
+    pub(crate) async fn send_range(&self, buffer: IoBuf, range: Range<usize>) -> (io::Result<usize>, IoBuf) {
+        // SAFETY: the bytes belong to the buffer, which the operation owns; moving an `IoBuf` does not move them.
+        let op = unsafe {
+            Op::submit((buffer, Rc::clone(&self.fd)), no_cleanup, |(buffer, fd)| {
+                let bytes = &buffer[range];
+                opcode::Send::new(types::Fd(fd.as_raw_fd()), bytes.as_ptr(), bytes.len() as u32)
+                    .flags(libc::MSG_NOSIGNAL)
+                    .build()
+            })
+        };
+        let (completion, (buffer, _)) = op.await;
+        (completion.value().map(|sent| sent as usize), buffer)
+    }
+
     /// Sends some or all of `gather`, advances it, and returns the number of bytes sent. Call repeatedly until it is
     /// empty.
     pub async fn send(&self, mut gather: Box<Gather>) -> (io::Result<usize>, Box<Gather>) {

@@ -10,7 +10,8 @@
 //! | `any` | dispatch between file and memory disks |
 //! | `metrics` | disk latency and error counters |
 //! | `link` | connections to other nodes |
-//! | `encryption` | encryption of messages between nodes |
+//! | `records` | the batched, protected byte stream under a link |
+//! | `encryption` | encryption and checksums of records |
 
 mod any;
 mod atomicity;
@@ -21,6 +22,7 @@ mod link;
 mod memory;
 mod metrics;
 mod nvme;
+mod records;
 
 use std::future::Future;
 use std::ops::Range;

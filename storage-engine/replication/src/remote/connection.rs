@@ -1,39 +1,106 @@
 //! The replica server's end of a connection: the handshake, and the loop that receives requests and sends responses.
+//!
+//! Each request runs in its own task and queues its response. The connection's task sends all queued responses at once.
 
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_io::sync::Notify;
 use ashlar_io::{Link, World};
 use futures_util::future::{Either, select};
 
-use super::codec;
+use super::codec::{self, Codec};
 use super::fencing::{LeaseHolder, TakeoverLedger};
-use super::message::{Envelope, Hello, HelloResponse, PROTOCOL, Request, ShardRequest, to_bytes};
+use super::message::{
+    Envelope, Hello, HelloResponse, PROTOCOL, Response, Watermark, decode_request, to_bytes,
+};
 use super::server::ReplicaServer;
+use crate::peer::DataOf;
 
-/// Maximum number of concurrent requests per client core. Further requests wait in the connection.
-const REQUESTS_MAX: u32 = 1024;
+/// Maximum number of requests per connection that are running or have an unsent response. Further requests wait in the
+/// connection, so a client that does not read its responses cannot exhaust memory.
+pub(super) const REQUESTS_MAX: u32 = 1024;
+
+/// Capacity kept for encoding responses. Only shard reports and takeovers of large volumes need more.
+const HEADER_BYTES_KEPT: usize = 16 << 10;
 
 /// Time allowed for a new connection to send its handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A response and its optional payload.
+type QueuedResponse<W> = (Envelope<Response>, Option<DataOf<W>>);
+
+/// The unsent responses of one connection.
+struct ResponseQueue<W: World> {
+    ready: RefCell<VecDeque<QueuedResponse<W>>>,
+    /// Number of requests whose response has not been sent.
+    reserved: Cell<u32>,
+    queued: Notify,
+    sent: Notify,
+}
+
+impl<W: World> ResponseQueue<W> {
+    fn new() -> Rc<Self> {
+        Rc::new(Self {
+            ready: RefCell::default(),
+            reserved: Cell::new(0),
+            queued: Notify::new(),
+            sent: Notify::new(),
+        })
+    }
+
+    /// Reserves space for one response, waiting while the connection is at [`REQUESTS_MAX`].
+    async fn reserve(&self) {
+        while self.reserved.get() >= REQUESTS_MAX {
+            self.sent.notified().await;
+        }
+        self.reserved.set(self.reserved.get() + 1);
+    }
+
+    fn push(&self, response: QueuedResponse<W>) {
+        self.ready.borrow_mut().push_back(response);
+        self.queued.notify_waiter();
+    }
+
+    /// Sends queued responses. Never returns.
+    async fn send(&self, link: &impl Link<Buffer = W::Buffer>) {
+        let mut header = Vec::new();
+        loop {
+            let Some((response, data)) = self.ready.borrow_mut().pop_front() else {
+                self.queued.notified().await;
+                continue;
+            };
+            response.encode(&mut header);
+            // If the connection fails, the client resends the request.
+            let _sent = link.send(&header, data).await;
+            header.clear();
+            header.shrink_to(HEADER_BYTES_KEPT);
+            self.reserved.set(self.reserved.get() - 1);
+            self.sent.notify_waiter();
+        }
+    }
+}
+
 impl<W: World, L: TakeoverLedger> ReplicaServer<W, L> {
     /// Serves requests on `link` until the connection closes.
     pub async fn serve<K: Link<Buffer = W::Buffer>>(self: Rc<Self>, link: K) {
+        let mut header = Vec::new();
         // Time out the handshake so that idle connections cannot exhaust the connection limit.
-        let first = match select(pin!(link.receive()), pin!(self.world.sleep(HANDSHAKE_TIMEOUT))).await {
-            Either::Left((Ok(first), _)) => first,
+        match select(pin!(link.receive(&mut header)), pin!(self.world.sleep(HANDSHAKE_TIMEOUT))).await {
+            Either::Left((Ok(_), _)) => {}
             _ => return,
-        };
-        let (lease_holder, core) = match self.handshake(&first.head) {
+        }
+        let (lease_holder, core) = match self.handshake(&header) {
             Ok(client) => client,
             Err(reason) => {
                 tracing::warn!(reason, "rejected replication connection");
                 let _sent = link.send(&to_bytes(&HelloResponse::Rejected { reason }), None).await;
                 // Sending is asynchronous. Wait for the client to close the connection, so that the rejection is
                 // delivered.
-                select(pin!(link.receive()), pin!(self.world.sleep(HANDSHAKE_TIMEOUT))).await;
+                select(pin!(link.receive(&mut header)), pin!(self.world.sleep(HANDSHAKE_TIMEOUT))).await;
                 return;
             }
         };
@@ -42,32 +109,37 @@ impl<W: World, L: TakeoverLedger> ReplicaServer<W, L> {
         if link.send(&welcome, None).await.is_err() {
             return;
         }
-        let link = Rc::new(link);
-        while let Ok(message) = link.receive().await {
-            client.wait_below(REQUESTS_MAX).await;
-            // There must be no await between this check and `track_request`, or a request could start after a newer
-            // session has drained this one.
-            if !client.is_newest(session) {
-                break;
+        let responses = ResponseQueue::<W>::new();
+        let receiving = async {
+            while let Ok(data) = link.receive(&mut header).await
+                && client.is_newest(session)
+            {
+                // Watermarks take effect before the request that carries them, and before all later ones.
+                let set_committed = |Watermark { address, version }| self.set_committed(address, version);
+                let Some(request) = decode_request(&header, set_committed) else {
+                    tracing::warn!(node = %lease_holder.node, "received malformed replication request");
+                    break;
+                };
+                let Some(Envelope { id, body }) = request else { continue };
+                responses.reserve().await;
+                // There must be no await between this check and `track_request`, or a request could start after a newer
+                // session has drained this one.
+                if !client.is_newest(session) {
+                    break;
+                }
+                let in_flight = client.track_request();
+                let (server, lease_holder, responses) =
+                    (Rc::clone(&self), Rc::clone(&lease_holder), Rc::downgrade(&responses));
+                self.world.spawn(async move {
+                    let (body, data) = server.handle(&lease_holder, body, data).await;
+                    drop(in_flight);
+                    if let Some(responses) = responses.upgrade() {
+                        responses.push((Envelope { id, body }, data));
+                    }
+                });
             }
-            let Some(Envelope { id, body }) = codec::decode_exact(&message.head) else {
-                tracing::warn!(node = %lease_holder.node, "received malformed replication request");
-                break;
-            };
-            if let Request::Shard { address, request: ShardRequest::Committed { version } } = body {
-                // Watermark updates are applied in arrival order and have no response.
-                self.set_committed(address, version);
-                continue;
-            }
-            let in_flight = client.track_request();
-            let (server, lease_holder, link) = (Rc::clone(&self), Rc::clone(&lease_holder), Rc::clone(&link));
-            self.world.spawn(async move {
-                let (body, data) = server.handle(&lease_holder, body, message.data).await;
-                drop(in_flight);
-                // If the connection fails, the client resends the request.
-                let _sent = link.send(&to_bytes(&Envelope { id, body }), data).await;
-            });
-        }
+        };
+        select(pin!(receiving), pin!(responses.send(&link))).await;
         link.close();
     }
 

@@ -1,7 +1,7 @@
 //! Golden test of the wire format, which must stay stable because adjacent releases replicate to each other during a
 //! rolling upgrade.
 //!
-//! Each line of `golden.txt` has a message name and its encoding in hex.
+//! Each line of `golden.txt` has a message name and its encoding in hex. `ASHLAR_WRITE_GOLDEN=1` regenerates it.
 
 use std::fmt::Write as _;
 
@@ -12,13 +12,15 @@ use uuid::Uuid;
 
 use super::codec::{Codec, decode_exact};
 use super::message::{
-    Address, Change, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, ShardRequest, to_bytes,
+    Address, CallId, Change, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, ShardRequest,
+    Watermark, encode_request, to_bytes,
 };
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
 use crate::peer::{Condition, PeerError, ReplicaReport};
 
 const VERSION: Version = Version { epoch: 3, sequence: 0x0102_0304_0506_0708 };
+const CALL: CallId = CallId { sequence: 1 << 40, slot: 2 };
 
 fn id(number: u128) -> Uuid {
     Uuid::from_u128(number << 64 | 0xff)
@@ -55,7 +57,6 @@ fn shard_requests() -> Vec<(&'static str, ShardRequest)> {
         ("read-unverified", ShardRequest::ReadUnverified { extent: 7, blocks: blocks() }),
         ("checksums", ShardRequest::Checksums { extent: 7 }),
         ("digest", ShardRequest::Digest { extent: 7, blocks: Blocks::ALL }),
-        ("committed", ShardRequest::Committed { version: VERSION }),
         ("set-base", ShardRequest::SetBase { base: Some(VERSION) }),
         ("set-single", ShardRequest::SetSingle { single: true }),
         ("flush", ShardRequest::Flush),
@@ -109,7 +110,7 @@ fn encoding_matches_golden_file() {
     line(&mut text, "welcome", &HelloResponse::Accepted { instance: id(3) });
     line(&mut text, "refused", &HelloResponse::Rejected { reason: "no".to_owned() });
     let address = Address { volume: id(4), replica: ReplicaId(id(5)), shard: 6, epoch: 3 };
-    let mut add_request = |name: &str, body| line(&mut text, name, &Envelope { id: 1 << 40, body });
+    let mut add_request = |name: &str, body| line(&mut text, name, &Envelope { id: CALL, body });
     add_request("renew", Request::Renew);
     add_request(
         "take-over",
@@ -119,10 +120,18 @@ fn encoding_matches_golden_file() {
     for (name, request) in shard_requests() {
         add_request(&format!("ask-{name}"), Request::Shard { address, request });
     }
+    let (watermark, mut header) = (Watermark { address, version: VERSION }, Vec::new());
+    let message = (vec![watermark], Some(Envelope { id: CALL, body: Request::Renew }));
+    encode_request([watermark].into_iter(), message.1.as_ref(), &mut header);
+    assert_eq!(header, to_bytes(&message));
+    line(&mut text, "request-header", &message);
     for (name, body) in responses() {
-        line(&mut text, &format!("answer-{name}"), &Envelope { id: 2, body });
+        line(&mut text, &format!("answer-{name}"), &Envelope { id: CALL, body });
     }
-    // For a new message, copy its line from the assertion output into `golden.txt`.
+    if std::env::var_os("ASHLAR_WRITE_GOLDEN").is_some() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/remote/golden.txt");
+        return std::fs::write(path, text).expect("write golden file");
+    }
     for (actual, golden) in text.lines().zip(include_str!("golden.txt").lines()) {
         assert_eq!(actual, golden);
     }

@@ -4,7 +4,7 @@ use ashlar_store::lane::{Order, Origin};
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
-use super::codec::{Codec, impl_codec};
+use super::codec::{Codec, decode_exact, impl_codec};
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
 use crate::peer::{Checksums, PeerError, ReplicaReport};
@@ -60,38 +60,13 @@ pub(crate) enum Request {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ShardRequest {
     Report,
-    Apply {
-        extent: u32,
-        version: Version,
-        origin: Origin,
-        order: Order,
-        change: Change,
-    },
-    Read {
-        extent: u32,
-        blocks: Blocks,
-    },
-    ReadUnverified {
-        extent: u32,
-        blocks: Blocks,
-    },
-    Checksums {
-        extent: u32,
-    },
-    Digest {
-        extent: u32,
-        blocks: Blocks,
-    },
-    /// Has no response.
-    Committed {
-        version: Version,
-    },
-    SetBase {
-        base: Option<Version>,
-    },
-    SetSingle {
-        single: bool,
-    },
+    Apply { extent: u32, version: Version, origin: Origin, order: Order, change: Change },
+    Read { extent: u32, blocks: Blocks },
+    ReadUnverified { extent: u32, blocks: Blocks },
+    Checksums { extent: u32 },
+    Digest { extent: u32, blocks: Blocks },
+    SetBase { base: Option<Version> },
+    SetSingle { single: bool },
     Flush,
     Delete,
 }
@@ -141,16 +116,34 @@ pub(crate) enum Response {
     },
 }
 
+/// The commit watermark of a replica shard (PROTOCOL S1). It has no response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Watermark {
+    pub(crate) address: Address,
+    pub(crate) version: Version,
+}
+
+/// Correlates a response with its request. The server only echoes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CallId {
+    /// Number of earlier calls of the session.
+    pub(crate) sequence: u64,
+    /// Index in the session's table of calls. Slots are reused.
+    pub(crate) slot: u32,
+}
+
 /// A request or response with its correlation ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Envelope<T> {
-    pub(crate) id: u64,
+    pub(crate) id: CallId,
     pub(crate) body: T,
 }
 
 impl_codec!(struct Hello { protocol, cluster, node, instance, core });
 impl_codec!(enum HelloResponse { 0 => Accepted { instance }, 1 => Rejected { reason } });
 impl_codec!(struct Address { volume, replica, shard, epoch });
+impl_codec!(struct Watermark { address, version });
+impl_codec!(struct CallId { sequence, slot });
 impl_codec!(enum Request {
     0 => Renew,
     1 => TakeOver { volume, epoch, shards },
@@ -164,7 +157,6 @@ impl_codec!(enum ShardRequest {
     3 => ReadUnverified { extent, blocks },
     4 => Checksums { extent },
     5 => Digest { extent, blocks },
-    6 => Committed { version },
     7 => SetBase { base },
     8 => SetSingle { single },
     9 => Flush,
@@ -191,8 +183,34 @@ impl<T: Codec> Codec for Envelope<T> {
     }
 
     fn decode(from: &mut &[u8]) -> Option<Self> {
-        Some(Self { id: u64::decode(from)?, body: T::decode(from)? })
+        Some(Self { id: CallId::decode(from)?, body: T::decode(from)? })
     }
+}
+
+/// Appends the header of a message from a primary: a list of watermarks, then an optional request.
+pub(crate) fn encode_request(
+    watermarks: impl ExactSizeIterator<Item = Watermark>,
+    request: Option<&Envelope<Request>>,
+    to: &mut Vec<u8>,
+) {
+    (watermarks.len() as u32).encode(to);
+    watermarks.for_each(|watermark| watermark.encode(to));
+    request.is_some().encode(to);
+    if let Some(request) = request {
+        request.encode(to);
+    }
+}
+
+/// Decodes the output of [`encode_request`]: passes each watermark to `apply` and returns the optional request. Returns
+/// `None` if the header is malformed.
+pub(crate) fn decode_request(
+    mut header: &[u8],
+    mut apply: impl FnMut(Watermark),
+) -> Option<Option<Envelope<Request>>> {
+    for _ in 0..u32::decode(&mut header)? {
+        apply(Watermark::decode(&mut header)?);
+    }
+    decode_exact(header)
 }
 
 /// Encodes a message.

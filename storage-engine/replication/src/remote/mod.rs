@@ -7,10 +7,12 @@
 //! | `fencing` | epoch checks and lease grants on the replica side |
 //! | `fenced_peer` | a local replica behind an epoch check |
 //! | `session` | the primary's connection to a replica server, and lease renewal |
+//! | `calls` | a session's outstanding requests and unsent commit watermarks |
 //! | `peer` | client for a replica on another node |
 //! | `node_peer` | dispatch between local and remote replicas |
 //! | `message`, `codec` | wire messages and their encoding |
 
+mod calls;
 mod codec;
 mod connection;
 mod fenced_peer;
@@ -30,5 +32,7 @@ pub use session::Session;
 
 #[cfg(test)]
 mod golden;
+#[cfg(test)]
+mod session_tests;
 #[cfg(test)]
 mod tests;

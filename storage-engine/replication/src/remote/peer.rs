@@ -7,9 +7,10 @@ use ashlar_store::lane::{BufferSource, ReadData};
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
+use super::calls::{CallResult, PendingCall, ShardWatermark};
 use super::message::{Address, Change, Request, Response, ShardRequest};
 use super::server::shard_not_found;
-use super::session::{ResponseWithData, Session, unexpected_response};
+use super::session::{Session, unexpected_response};
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
 use crate::peer::{DataOf, Peer, PeerError, ReplicaReport, Update, UpdateKind};
@@ -20,6 +21,7 @@ pub struct RemotePeer<W: World, D: Dial<Buffer = W::Buffer>> {
     /// The remote process instance. In-sync membership does not survive its restart (PROTOCOL R3).
     instance: Uuid,
     address: Address,
+    watermark: Rc<ShardWatermark>,
     is_volatile: bool,
     /// The session's next call ID when this peer was created. Lower IDs belong to earlier peers.
     first_call_id: u64,
@@ -50,7 +52,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
             let is_volatile = volatile.ok_or_else(|| shard_not_found(replica, shard))?;
             session.add_peer();
             let address = Address { volume, replica, shard, epoch };
-            Ok(Self { session: Rc::clone(session), instance, address, is_volatile, first_call_id })
+            let (session, watermark) = (Rc::clone(session), ShardWatermark::new(address));
+            Ok(Self { session, instance, address, watermark, is_volatile, first_call_id })
         });
         Ok(peers.collect())
     }
@@ -60,25 +63,38 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
         self.instance
     }
 
-    async fn call(
-        &self,
-        request: ShardRequest,
-        data: Option<DataOf<W>>,
-    ) -> Result<ResponseWithData<W>, PeerError> {
-        let request = Request::Shard { address: self.address, request };
-        self.session.call(Some(self.instance), request, data).await
+    fn call(&self, request: ShardRequest, data: Option<DataOf<W>>) -> PendingCall<'_, W> {
+        self.session.call(Some(self.instance), Request::Shard { address: self.address, request }, data)
     }
 
-    async fn execute(&self, request: ShardRequest, data: Option<DataOf<W>>) -> Result<(), PeerError> {
-        match self.call(request, data).await? {
-            (Response::Done, _) => Ok(()),
-            _ => Err(unexpected_response()),
-        }
+    /// Queues an update. Not part of [`Peer::apply`], so that its future does not have to store the request.
+    fn call_apply(&self, update: &Update<DataOf<W>>) -> PendingCall<'_, W> {
+        let Update { extent, version, origin, order, kind } = update;
+        let (change, data) = match kind {
+            UpdateKind::Write { blocks, checksums, data } => {
+                (Change::Write { blocks: *blocks, checksums: checksums.clone() }, Some(data.clone()))
+            }
+            UpdateKind::Zero(blocks) => (Change::Zero { blocks: *blocks }, None),
+            UpdateKind::Free => (Change::Free, None),
+            UpdateKind::Empty => (Change::Empty, None),
+        };
+        let (extent, version, origin, order) = (*extent, *version, *origin, *order);
+        self.call(ShardRequest::Apply { extent, version, origin, order, change }, data)
+    }
+}
+
+/// Checks the result of a request that returns no value.
+fn check_done<W: World>(result: CallResult<W>) -> Result<(), PeerError> {
+    match result? {
+        (Response::Done, _) => Ok(()),
+        _ => Err(unexpected_response()),
     }
 }
 
 impl<W: World, D: Dial<Buffer = W::Buffer>> Drop for RemotePeer<W, D> {
     fn drop(&mut self) {
+        // The volume may be closing. Its next primary has less to recover if the last watermark arrives first.
+        self.session.calls.flush_watermarks();
         self.session.remove_peer();
     }
 }
@@ -111,17 +127,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     }
 
     async fn apply(&self, update: &Update<DataOf<W>>) -> Result<(), PeerError> {
-        let Update { extent, version, origin, order, kind } = update;
-        let (change, data) = match kind {
-            UpdateKind::Write { blocks, checksums, data } => {
-                (Change::Write { blocks: *blocks, checksums: checksums.clone() }, Some(data.clone()))
-            }
-            UpdateKind::Zero(blocks) => (Change::Zero { blocks: *blocks }, None),
-            UpdateKind::Free => (Change::Free, None),
-            UpdateKind::Empty => (Change::Empty, None),
-        };
-        let (extent, version, origin, order) = (*extent, *version, *origin, *order);
-        self.execute(ShardRequest::Apply { extent, version, origin, order, change }, data).await
+        check_done::<W>(self.call_apply(update).await)
     }
 
     async fn read(
@@ -167,24 +173,25 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     }
 
     fn set_committed(&self, version: Version) {
-        let request = ShardRequest::Committed { version };
-        self.session.notify(Request::Shard { address: self.address, request });
+        self.session.calls.advance_watermark(self.instance, &self.watermark, version);
     }
 
     async fn set_base(&self, base: Option<Version>) -> Result<(), PeerError> {
-        self.execute(ShardRequest::SetBase { base }, None).await
+        check_done::<W>(
+            self.call(ShardRequest::SetBase { base }, None).after_watermark(&self.watermark).await,
+        )
     }
 
     async fn set_single(&self, single: bool) -> Result<(), PeerError> {
-        self.execute(ShardRequest::SetSingle { single }, None).await
+        check_done::<W>(self.call(ShardRequest::SetSingle { single }, None).await)
     }
 
     async fn flush(&self) -> Result<(), PeerError> {
-        self.execute(ShardRequest::Flush, None).await
+        check_done::<W>(self.call(ShardRequest::Flush, None).await)
     }
 
     async fn delete(&self) -> Result<(), PeerError> {
-        self.execute(ShardRequest::Delete, None).await
+        check_done::<W>(self.call(ShardRequest::Delete, None).await)
     }
 
     fn volatile(&self) -> bool {

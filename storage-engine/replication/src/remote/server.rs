@@ -205,10 +205,6 @@ impl<W: World, L: TakeoverLedger> ReplicaServer<W, L> {
             ShardRequest::Digest { extent, blocks } => {
                 Response::Digest { digest: peer.digest(extent, blocks).await? }
             }
-            ShardRequest::Committed { version } => {
-                peer.set_committed(version);
-                Response::Done
-            }
             ShardRequest::SetBase { base } => {
                 peer.set_base(base).await?;
                 Response::Done

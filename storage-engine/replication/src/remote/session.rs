@@ -6,10 +6,8 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::pin::pin;
-use std::rc::{Rc, Weak};
-use std::task::{Poll, Waker};
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
@@ -17,6 +15,7 @@ use ashlar_io::{Bug, Dial, Instant, Link, LinkError, World};
 use futures_util::future::{Either, select};
 use uuid::Uuid;
 
+use super::calls::{Calls, PendingCall, restarted};
 use super::codec;
 use super::fencing::{LEASE, PRIMARY_LEASE};
 use super::message::{Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, to_bytes};
@@ -30,25 +29,12 @@ const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Dura
 const RENEW_INTERVAL: Duration = LEASE.checked_div(4).expect("divisor is nonzero");
 /// Time without a renewal response after which the session reconnects.
 const RENEW_TIMEOUT: Duration = LEASE.saturating_mul(2);
-
-/// An outstanding request.
-struct Call<W: World> {
-    /// The replica shard that the request addresses, if any.
-    shard: Option<(ReplicaId, u32)>,
-    /// If set, the only process instance that may receive the request.
-    to: Option<Uuid>,
-    head: Rc<[u8]>,
-    data: Option<DataOf<W>>,
-    response: Option<Result<ResponseWithData<W>, PeerError>>,
-    waker: Option<Waker>,
-}
-
-/// A response and its optional payload.
-pub(super) type ResponseWithData<W> = (Response, Option<<W as World>::Buffer>);
+/// Time without a new request after which commit watermarks are sent on their own. Far longer than the gap between the
+/// writes of a busy host, and far shorter than the second that an idle lane takes to journal them (PROTOCOL S1).
+pub(super) const WATERMARK_DELAY: Duration = Duration::from_millis(5);
 
 /// A session from one local core to one remote core. Reconnects automatically until closed.
 pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
-    this: Weak<Self>,
     world: W,
     dial: D,
     identity: Identity,
@@ -57,10 +43,7 @@ pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
     link: RefCell<Option<Rc<D::Link>>>,
     /// The remote process instance, as of the last handshake.
     remote_instance: Cell<Option<Uuid>>,
-    next_call_id: Cell<u64>,
-    calls: RefCell<BTreeMap<u64, Call<W>>>,
-    /// Notified when a call is removed from `calls`.
-    call_removed: Notify,
+    pub(super) calls: Calls<W>,
     /// Expiry of the lease granted by the remote side.
     lease_expiry: Cell<Instant>,
     /// Volumes excluded from the lease, with the epochs that fenced them.
@@ -74,26 +57,24 @@ pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
 impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     /// Creates a session for one core and starts connecting in the background.
     pub fn new(world: W, dial: D, (identity, core): (Identity, u16)) -> Rc<Self> {
-        let session = Rc::new_cyclic(|this| Self {
-            this: Weak::clone(this),
+        let session = Rc::new(Self {
             world: world.clone(),
             dial,
             identity,
             core,
             link: RefCell::default(),
             remote_instance: Cell::default(),
-            next_call_id: Cell::new(1),
-            calls: RefCell::default(),
-            call_removed: Notify::new(),
+            calls: Calls::new(),
             lease_expiry: Cell::default(),
             fenced: RefCell::default(),
             peers: Cell::default(),
             is_closed: Cell::default(),
             closed: Notify::new(),
         });
-        let (connecting, renewing) = (Rc::clone(&session), Rc::clone(&session));
+        let [connecting, renewing, flushing] = [&session; 3].map(Rc::clone);
         world.spawn(async move { connecting.run_until_closed(connecting.connect()).await });
         world.spawn(async move { renewing.run_until_closed(renewing.renew_leases()).await });
+        world.spawn(async move { flushing.run_until_closed(flushing.flush_idle_watermarks()).await });
         session
     }
 
@@ -109,7 +90,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     /// Closes the session and fails all outstanding calls.
     pub fn close(&self) {
         self.is_closed.set(true);
-        self.calls.borrow_mut().values_mut().for_each(|call| call.complete(Err(PeerError::Detached)));
+        self.calls.fail_all(&PeerError::Detached);
+        self.calls.disconnect();
         if let Some(link) = self.link.take() {
             link.close();
         }
@@ -138,7 +120,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             match self.handshake().await {
                 Ok(link) => {
                     backoff = RECONNECT_BACKOFF.0;
-                    self.receive_responses(&link).await;
+                    select(pin!(self.receive_responses(&link)), pin!(self.send_requests(&link))).await;
+                    self.calls.disconnect();
                     self.link.take();
                     link.close();
                 }
@@ -156,8 +139,9 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         let Identity { cluster, node, instance } = self.identity;
         let hello = to_bytes(&Hello { protocol: PROTOCOL, cluster, node, instance, core: self.core });
         link.send(&hello, None).await?;
-        let response = link.receive().await?;
-        let instance = match codec::decode_exact(&response.head) {
+        let mut response = Vec::new();
+        link.receive(&mut response).await?;
+        let instance = match codec::decode_exact(&response) {
             Some(HelloResponse::Accepted { instance }) => instance,
             Some(HelloResponse::Rejected { reason }) => return Err(LinkError(reason)),
             None => return Err(LinkError("invalid handshake response".to_owned())),
@@ -167,120 +151,78 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         }
         let link = Rc::new(link);
         *self.link.borrow_mut() = Some(Rc::clone(&link));
-        self.resend(&link, instance);
+        self.calls.connect(instance);
         Ok(link)
     }
 
-    /// Resends outstanding calls, and fails those addressed to a different process instance.
-    fn resend(&self, link: &Rc<D::Link>, instance: Uuid) {
-        let mut pending = Vec::new();
-        for (id, call) in self.calls.borrow_mut().iter_mut().filter(|(_, call)| call.response.is_none()) {
-            if call.to.is_some_and(|to| to != instance) {
-                call.complete(Err(restarted()));
-            } else {
-                pending.push(*id);
+    /// Sends queued messages. Never returns.
+    async fn send_requests(&self, link: &D::Link) {
+        let mut header = Vec::new();
+        loop {
+            while let Some(data) = self.calls.next_message(&mut header) {
+                // If the send fails, the request is resent after the reconnect.
+                let _sent = link.send(&header, data).await;
             }
+            self.calls.message_queued.notified().await;
         }
-        let (Some(session), link) = (self.this.upgrade(), Rc::clone(link)) else { return };
-        self.world.spawn(async move {
-            for id in pending {
-                if !session.send(&link, id).await {
-                    return;
-                }
-            }
-        });
     }
 
-    /// Sends a call if it is still outstanding. Returns `false` if the connection has failed.
-    async fn send(&self, link: &D::Link, id: u64) -> bool {
-        let clone_message = |call: &Call<W>| (Rc::clone(&call.head), call.data.clone());
-        let message = self.calls.borrow().get(&id).filter(|call| call.response.is_none()).map(clone_message);
-        match message {
-            Some((head, data)) => link.send(&head, data).await.is_ok(),
-            None => true,
+    /// Sends the watermarks that no request has carried, at most twice [`WATERMARK_DELAY`] after they were set.
+    async fn flush_idle_watermarks(&self) {
+        loop {
+            if !self.calls.has_watermarks() {
+                self.calls.watermark_queued.notified().await;
+            }
+            let sequence = self.calls.next_sequence();
+            self.world.sleep(WATERMARK_DELAY).await;
+            if self.calls.next_sequence() == sequence {
+                self.calls.flush_watermarks();
+            }
         }
     }
 
     /// Dispatches responses to their calls until the connection fails.
     async fn receive_responses(&self, link: &D::Link) {
-        while let Ok(message) = link.receive().await {
-            let Some(Envelope { id, body }) = codec::decode_exact(&message.head) else {
+        let mut header = Vec::new();
+        while let Ok(data) = link.receive(&mut header).await {
+            let Some(Envelope { id, body }) = codec::decode_exact(&header) else {
                 tracing::warn!("received malformed replication response");
                 return;
             };
-            if let Some(call) = self.calls.borrow_mut().get_mut(&id) {
-                call.complete(match body {
-                    Response::Failed { error } => Err(error),
-                    response => Ok((response, message.data)),
-                });
-            }
+            let result = match body {
+                Response::Failed { error } => Err(error),
+                response => Ok((response, data)),
+            };
+            self.calls.complete(id, result);
         }
     }
 
-    /// Sends a request and waits for its response, resending after each reconnect. If `to` is set, fails unless the
-    /// remote process is that instance.
-    pub(super) async fn call(
+    /// Queues a request, which is resent after each reconnect until its response arrives. If `to` is set, the call
+    /// fails unless the remote process is that instance.
+    pub(super) fn call(
         &self,
         to: Option<Uuid>,
         request: Request,
         data: Option<DataOf<W>>,
-    ) -> Result<ResponseWithData<W>, PeerError> {
+    ) -> PendingCall<'_, W> {
+        let call = self.calls.start(to, request, data);
         if to.is_some() && to != self.remote_instance.get() {
-            return Err(restarted());
+            self.calls.complete(call.id, Err(restarted()));
+        } else if self.is_closed.get() {
+            self.calls.complete(call.id, Err(PeerError::Detached));
         }
-        if self.is_closed.get() {
-            return Err(PeerError::Detached);
-        }
-        let id = self.next_call_id.replace(self.next_call_id.get() + 1);
-        let shard = match &request {
-            Request::Shard { address, .. } => Some((address.replica, address.shard)),
-            _ => None,
-        };
-        let head = to_bytes(&Envelope { id, body: request }).into();
-        self.calls.borrow_mut().insert(id, Call { shard, to, head, data, response: None, waker: None });
-        // Remove the call even if this future is dropped.
-        let _guard = CallGuard { calls: &self.calls, call_removed: &self.call_removed, id };
-        let link = self.link.borrow().clone();
-        if let Some(link) = link {
-            // If the send fails, the call is resent after the reconnect.
-            let _is_sent = self.send(&link, id).await;
-        }
-        poll_fn(|context| {
-            let mut calls = self.calls.borrow_mut();
-            let Some(call) = calls.get_mut(&id) else { return Poll::Ready(Err(PeerError::Detached)) };
-            match call.response.take() {
-                Some(response) => Poll::Ready(response),
-                None => {
-                    call.waker = Some(context.waker().clone());
-                    Poll::Pending
-                }
-            }
-        })
-        .await
+        call
     }
 
     /// Returns the ID that the next call will use.
     pub(super) fn next_call_id(&self) -> u64 {
-        self.next_call_id.get()
+        self.calls.next_sequence()
     }
 
     /// Waits for all calls to `shard` with an ID below `before`. Calls that the shard has stopped waiting for can still
     /// be resent and take effect (PROTOCOL R6).
     pub(super) async fn drain_calls(&self, shard: (ReplicaId, u32), before: u64) {
-        while self.calls.borrow().range(..before).any(|(_, call)| call.shard == Some(shard)) {
-            self.call_removed.notified().await;
-        }
-    }
-
-    /// Sends a best-effort request that has no response. A later request supersedes it if it is lost.
-    pub(super) fn notify(&self, request: Request) {
-        let (Some(link), head) = (self.link.borrow().clone(), to_bytes(&Envelope { id: 0, body: request }))
-        else {
-            return;
-        };
-        self.world.spawn(async move {
-            let _lost = link.send(&head, None).await;
-        });
+        self.calls.drain(shard, before).await;
     }
 
     /// Renews the lease, measured from when the request was sent rather than when the response arrived (PROTOCOL R12).
@@ -329,35 +271,6 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     pub(super) fn remove_peer(&self) {
         self.peers.set(self.peers.get() - 1);
     }
-}
-
-impl<W: World> Call<W> {
-    fn complete(&mut self, response: Result<ResponseWithData<W>, PeerError>) {
-        // Keep the first response, because a retransmitted request may yield a different one.
-        self.response.get_or_insert(response);
-        if let Some(waker) = self.waker.take() {
-            waker.wake();
-        }
-    }
-}
-
-struct CallGuard<'a, W: World> {
-    calls: &'a RefCell<BTreeMap<u64, Call<W>>>,
-    call_removed: &'a Notify,
-    id: u64,
-}
-
-impl<W: World> Drop for CallGuard<'_, W> {
-    fn drop(&mut self) {
-        let call = self.calls.borrow_mut().remove(&self.id);
-        drop(call);
-        self.call_removed.notify_all();
-    }
-}
-
-/// Returns the error for a call to a process instance that has exited (PROTOCOL R3).
-fn restarted() -> PeerError {
-    PeerError::Stopped { cause: "node restarted".to_owned() }
 }
 
 /// Returns the error for a response that does not match its request.

@@ -17,10 +17,10 @@ use super::session::Session;
 use crate::membership::ReplicaId;
 use crate::peer::PeerError;
 
-const VOLUME: Uuid = Uuid::from_u128(7);
+pub(super) const VOLUME: Uuid = Uuid::from_u128(7);
 
 #[derive(Clone, Default)]
-struct MemoryLedger(Rc<RefCell<BTreeMap<Uuid, TakeoverRecord>>>);
+pub(super) struct MemoryLedger(Rc<RefCell<BTreeMap<Uuid, TakeoverRecord>>>);
 
 impl TakeoverLedger for MemoryLedger {
     fn last(&self, volume: Uuid) -> Option<TakeoverRecord> {
@@ -33,13 +33,13 @@ impl TakeoverLedger for MemoryLedger {
     }
 }
 
-fn identity(node: u128) -> Identity {
+pub(super) fn identity(node: u128) -> Identity {
     let node = Uuid::from_u128(node);
     Identity { cluster: VOLUME, node, instance: node }
 }
 
 /// Runs `test` in a simulated process and returns its result.
-fn simulate<T: 'static>(bugs: Bugs, test: impl AsyncFnOnce(SimWorld) -> T + 'static) -> T {
+pub(super) fn simulate<T: 'static>(bugs: Bugs, test: impl AsyncFnOnce(SimWorld) -> T + 'static) -> T {
     let simulation = Simulation::new(1, bugs);
     let world = simulation.start(ProcessSettings::named("here"));
     let result = Rc::new(RefCell::new(None));

@@ -1,0 +1,283 @@
+//! The record layer between nodes: a protected byte stream over TCP, independent of the messages that it carries.
+//!
+//! A record is a little-endian `u32` content length, the content, and a tag or checksum (see `encryption`). No content
+//! is delivered before its record has been verified.
+//!
+//! Everything written during one reactor iteration, or while a send is in flight, forms one batch. A batch is copied
+//! into one buffer, encrypted there in as few records as possible, and sent with one operation. The receiver reads as
+//! many records as have arrived with one operation and decrypts them in place.
+//!
+//! A node can have thousands of mostly idle connections, so buffers start at one page and follow the size of the
+//! batches. They are not taken from the core's pool, whose holders may be waiting for this connection.
+
+use std::cell::{Cell, RefCell};
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{Instant, LinkError};
+
+use super::encryption::Protection;
+use crate::buffer::{ALIGNMENT, IoBuf};
+use crate::net::Stream;
+use crate::sync::Notify;
+
+/// Size of a record's length field.
+const LENGTH_BYTES: usize = 4;
+/// Maximum content of a record. Small enough to still be in the CPU cache when it is encrypted or copied out.
+const CONTENT_BYTES_MAX: usize = 64 << 10;
+/// Batch size at which writers wait, and the maximum size of the receive buffer. Larger batches leave the CPU cache.
+const BATCH_BYTES_MAX: usize = 512 << 10;
+/// Time after which a buffer that has stayed mostly empty is replaced by a small one. This happens on its next use,
+/// which on an idle session is a lease renewal.
+const SHRINK_AFTER: Duration = Duration::from_secs(5);
+
+pub(super) fn broken() -> LinkError {
+    LinkError("the connection is broken".to_owned())
+}
+
+/// A growable buffer of wire bytes.
+struct WireBuffer {
+    bytes: IoBuf,
+    filled: usize,
+    /// When a substantial part of the capacity was last in use.
+    needed_at: Instant,
+}
+
+impl WireBuffer {
+    fn new() -> Self {
+        Self { bytes: IoBuf::heap(ALIGNMENT), filled: 0, needed_at: Instant::default() }
+    }
+
+    /// Grows the buffer to at least `capacity` bytes.
+    fn reserve(&mut self, capacity: usize) {
+        if capacity > self.bytes.len() {
+            let mut grown = IoBuf::heap(capacity.next_power_of_two());
+            grown[..self.filled].copy_from_slice(&self.bytes[..self.filled]);
+            self.bytes = grown;
+        }
+    }
+
+    fn append(&mut self, bytes: &[u8]) {
+        let end = self.filled + bytes.len();
+        self.reserve(end);
+        self.bytes[self.filled..end].copy_from_slice(bytes);
+        self.filled = end;
+    }
+
+    /// Removes the first `len` bytes.
+    fn discard(&mut self, len: usize, now: Instant) {
+        if self.filled > self.bytes.len() / 8 {
+            self.needed_at = now;
+        }
+        if len > 0 {
+            self.bytes.copy_within(len..self.filled, 0);
+            self.filled -= len;
+        }
+        if self.filled == 0 && self.bytes.len() > ALIGNMENT && now.since(self.needed_at) > SHRINK_AFTER {
+            *self = Self::new();
+        }
+    }
+}
+
+/// The records for the next send.
+struct Batch {
+    protection: Protection,
+    buffer: WireBuffer,
+    /// Content length of the unfinished record at the end of `buffer`, or zero if there is none.
+    open_bytes: usize,
+}
+
+impl Batch {
+    fn write(&mut self, mut bytes: &[u8]) -> Result<(), LinkError> {
+        while !bytes.is_empty() {
+            if self.open_bytes == 0 {
+                self.buffer.append(&[0; LENGTH_BYTES]);
+            }
+            let (fitting, rest) = bytes.split_at(bytes.len().min(CONTENT_BYTES_MAX - self.open_bytes));
+            self.buffer.append(fitting);
+            self.open_bytes += fitting.len();
+            if self.open_bytes == CONTENT_BYTES_MAX {
+                self.finish_record()?;
+            }
+            bytes = rest;
+        }
+        Ok(())
+    }
+
+    fn finish_record(&mut self) -> Result<(), LinkError> {
+        let (len, buffer) = (std::mem::take(&mut self.open_bytes), &mut self.buffer);
+        if len == 0 {
+            return Ok(());
+        }
+        let (start, end) = (buffer.filled - len, buffer.filled + self.protection.trailer_bytes());
+        buffer.reserve(end);
+        buffer.filled = end;
+        buffer.bytes[start - LENGTH_BYTES..start].copy_from_slice(&(len as u32).to_le_bytes());
+        self.protection.protect(&mut buffer.bytes[start..end])
+    }
+}
+
+/// The sending half of a connection.
+pub(super) struct RecordWriter {
+    stream: Stream,
+    batch: RefCell<Batch>,
+    /// The buffer that alternates with the batch's. `None` while the send task is running.
+    spare: Cell<Option<WireBuffer>>,
+    /// Notified when a new batch starts or the connection breaks.
+    progress: Notify,
+    is_broken: Cell<bool>,
+}
+
+impl RecordWriter {
+    pub(super) fn new(stream: Stream, protection: Protection) -> Rc<Self> {
+        Rc::new(Self {
+            stream,
+            batch: RefCell::new(Batch { protection, buffer: WireBuffer::new(), open_bytes: 0 }),
+            spare: Cell::new(Some(WireBuffer::new())),
+            progress: Notify::new(),
+            is_broken: Cell::new(false),
+        })
+    }
+
+    /// Waits until the batch has space, then appends all of `parts`. If canceled, appends nothing.
+    pub(super) async fn write(self: &Rc<Self>, parts: &[&[u8]]) -> Result<(), LinkError> {
+        while self.batch.borrow().buffer.filled >= BATCH_BYTES_MAX && !self.is_broken.get() {
+            self.progress.notified().await;
+        }
+        if self.is_broken.get() {
+            return Err(broken());
+        }
+        let written = parts.iter().try_for_each(|part| self.batch.borrow_mut().write(part));
+        written.inspect_err(|_| self.shut_down())?;
+        if let Some(spare) = self.spare.take() {
+            let writer = Rc::clone(self);
+            crate::spawn(async move {
+                if let Err(error) = writer.send_batches(spare).await {
+                    tracing::debug!(%error, "failed to send to peer");
+                    writer.shut_down();
+                }
+            });
+        }
+        Ok(())
+    }
+
+    /// Sends batches until there is nothing left to send.
+    async fn send_batches(&self, mut buffer: WireBuffer) -> Result<(), LinkError> {
+        while self.batch.borrow().buffer.filled > 0 {
+            // This adds no latency, because operations are submitted only at the end of the iteration.
+            crate::sync::yield_now().await;
+            // After a failure to encrypt, the batch contains plaintext.
+            if self.is_broken.get() {
+                return Err(broken());
+            }
+            self.batch.borrow_mut().finish_record()?;
+            std::mem::swap(&mut self.batch.borrow_mut().buffer, &mut buffer);
+            self.progress.notify_all();
+            let mut sent = 0;
+            while sent < buffer.filled {
+                let (result, bytes) = self.stream.send_range(buffer.bytes, sent..buffer.filled).await;
+                buffer.bytes = bytes;
+                sent += result.map_err(|error| LinkError(error.to_string()))?;
+            }
+            buffer.discard(sent, crate::now());
+        }
+        self.spare.set(Some(buffer));
+        Ok(())
+    }
+
+    /// Closes the connection in both directions. Unsent bytes are lost.
+    pub(super) fn shut_down(&self) {
+        self.is_broken.set(true);
+        self.stream.shut_down();
+        self.progress.notify_all();
+    }
+}
+
+/// The receiving half of a connection. It buffers at most [`BATCH_BYTES_MAX`], whatever the peer sends.
+pub(super) struct RecordReader {
+    stream: Stream,
+    protection: Protection,
+    /// `None` while a receive is in flight, and after it has failed.
+    buffer: Option<WireBuffer>,
+    /// The verified content in `buffer` that has not been read yet.
+    content: Range<usize>,
+    /// Offset in `buffer` of the first unverified record.
+    next_record: usize,
+}
+
+impl RecordReader {
+    pub(super) fn new(stream: Stream, protection: Protection) -> Self {
+        Self { stream, protection, buffer: Some(WireBuffer::new()), content: 0..0, next_record: 0 }
+    }
+
+    /// Fills `destination`. End of stream is an error. After an error or cancellation, the reader must be dropped.
+    pub(super) async fn read_exact(&mut self, mut destination: &mut [u8]) -> Result<(), LinkError> {
+        loop {
+            let buffer = self.buffer.as_ref().ok_or_else(broken)?;
+            let (filled, rest) = destination.split_at_mut(destination.len().min(self.content.len()));
+            filled.copy_from_slice(&buffer.bytes[self.content.start..][..filled.len()]);
+            self.content.start += filled.len();
+            if rest.is_empty() {
+                return Ok(());
+            }
+            destination = rest;
+            while !self.verify_next_record()? {
+                self.receive().await?;
+            }
+        }
+    }
+
+    /// Makes the next record's content readable. Returns `false` if the record has not fully arrived.
+    fn verify_next_record(&mut self) -> Result<bool, LinkError> {
+        let buffer = self.buffer.as_mut().ok_or_else(broken)?;
+        let unverified = &mut buffer.bytes[self.next_record..buffer.filled];
+        let Some((len, rest)) = unverified.split_first_chunk_mut() else { return Ok(false) };
+        let len = u32::from_le_bytes(*len) as usize;
+        if !(1..=CONTENT_BYTES_MAX).contains(&len) {
+            return Err(LinkError(format!("invalid record length: {len} bytes")));
+        }
+        let Some(record) = rest.get_mut(..len + self.protection.trailer_bytes()) else { return Ok(false) };
+        self.protection.verify(record)?;
+        let start = self.next_record + LENGTH_BYTES;
+        (self.content, self.next_record) = (start..start + len, start + record.len());
+        Ok(true)
+    }
+
+    /// Discards the verified records and receives more bytes.
+    async fn receive(&mut self) -> Result<(), LinkError> {
+        let mut buffer = self.buffer.take().ok_or_else(broken)?;
+        let was_full = buffer.filled == buffer.bytes.len();
+        buffer.discard(std::mem::take(&mut self.next_record), crate::now());
+        if was_full {
+            // Less than one record remains, so this always leaves free space.
+            buffer.reserve((2 * buffer.bytes.len()).min(BATCH_BYTES_MAX));
+        }
+        let (result, bytes) = self.stream.receive_into(buffer.bytes, buffer.filled).await;
+        buffer.bytes = bytes;
+        match result.map_err(|error| LinkError(error.to_string()))? {
+            0 => return Err(LinkError("connection closed by peer".to_owned())),
+            received => buffer.filled += received,
+        }
+        self.buffer = Some(buffer);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn buffer_shrinks_only_after_it_has_stayed_mostly_empty() {
+        let mut buffer = WireBuffer::new();
+        let mut capacity_after = |len, time| {
+            buffer.append(&vec![0; len]);
+            buffer.discard(len, Instant::default() + time);
+            buffer.bytes.len()
+        };
+        assert_eq!(capacity_after(100_000, 2 * SHRINK_AFTER), 128 << 10);
+        assert_eq!(capacity_after(100, 3 * SHRINK_AFTER), 128 << 10);
+        assert_eq!(capacity_after(100, 4 * SHRINK_AFTER), ALIGNMENT);
+    }
+}

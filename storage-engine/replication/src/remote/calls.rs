@@ -1,0 +1,270 @@
+//! The outstanding requests of a session and the order in which they are sent.
+//!
+//! Requests live in a slab rather than in their callers' futures. That keeps those futures small, needs no allocation
+//! in steady state, and lets one task send and resend all requests. The callers' admission limits bound its size.
+//!
+//! Commit watermarks need no message of their own. Those that have advanced are sent in front of the next request,
+//! whichever shard it addresses, so no request overtakes a watermark that was set before it.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use ashlar_io::World;
+use ashlar_io::sync::Notify;
+use ashlar_store::Version;
+use slab::Slab;
+use uuid::Uuid;
+
+use super::message::{Address, CallId, Envelope, Request, Response, Watermark, encode_request};
+use crate::membership::ReplicaId;
+use crate::peer::{DataOf, PeerError};
+
+/// A response and its optional payload, or the failure of the call.
+pub(super) type CallResult<W> = Result<(Response, Option<<W as World>::Buffer>), PeerError>;
+
+/// An outstanding request.
+struct Call<W: World> {
+    /// If set, the only process instance that may receive the request.
+    to: Option<Uuid>,
+    request: Envelope<Request>,
+    data: Option<DataOf<W>>,
+    /// See [`PendingCall::after_watermark`].
+    watermark: Option<Rc<ShardWatermark>>,
+    result: Option<CallResult<W>>,
+    waker: Option<Waker>,
+}
+
+impl<W: World> Call<W> {
+    fn complete(&mut self, result: CallResult<W>) {
+        // Keep the first result, because a retransmitted request may yield a different one.
+        self.result.get_or_insert(result);
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+
+    fn addresses(&self, shard: (ReplicaId, u32)) -> bool {
+        matches!(&self.request.body, Request::Shard { address, .. } if (address.replica, address.shard) == shard)
+    }
+}
+
+/// The newest commit watermark for one replica shard.
+pub(super) struct ShardWatermark {
+    address: Address,
+    version: Cell<Version>,
+    is_queued: Cell<bool>,
+}
+
+impl ShardWatermark {
+    pub(super) fn new(address: Address) -> Rc<Self> {
+        Rc::new(Self { address, version: Cell::new(Version::ZERO), is_queued: Cell::new(false) })
+    }
+}
+
+/// The outstanding requests and unsent watermarks of a session.
+pub(super) struct Calls<W: World> {
+    slots: RefCell<Slab<Call<W>>>,
+    next_sequence: Cell<u64>,
+    /// Notified when a call is removed from `slots`.
+    removed: Notify,
+    /// The process instance at the other end of the current connection. Without one, both queues are empty.
+    connected_to: Cell<Option<Uuid>>,
+    /// Calls that have not been sent on the current connection, oldest first.
+    unsent: RefCell<VecDeque<CallId>>,
+    /// Watermarks that have advanced since they were last sent, at most one per peer.
+    watermarks: RefCell<Vec<Rc<ShardWatermark>>>,
+    /// Whether `watermarks` must be sent even without a request.
+    are_watermarks_due: Cell<bool>,
+    /// Notified when [`Self::next_message`] may have a message.
+    pub(super) message_queued: Notify,
+    /// Notified when the first watermark is queued.
+    pub(super) watermark_queued: Notify,
+}
+
+impl<W: World> Calls<W> {
+    pub(super) fn new() -> Self {
+        Self {
+            slots: RefCell::default(),
+            next_sequence: Cell::default(),
+            removed: Notify::new(),
+            connected_to: Cell::default(),
+            unsent: RefCell::default(),
+            watermarks: RefCell::default(),
+            are_watermarks_due: Cell::default(),
+            message_queued: Notify::new(),
+            watermark_queued: Notify::new(),
+        }
+    }
+
+    /// Adds a call and queues it for sending.
+    pub(super) fn start(
+        &self,
+        to: Option<Uuid>,
+        body: Request,
+        data: Option<DataOf<W>>,
+    ) -> PendingCall<'_, W> {
+        let mut slots = self.slots.borrow_mut();
+        let sequence = self.next_sequence.replace(self.next_sequence.get() + 1);
+        let id = CallId { sequence, slot: slots.vacant_key() as u32 };
+        slots.insert(Call {
+            to,
+            request: Envelope { id, body },
+            data,
+            watermark: None,
+            result: None,
+            waker: None,
+        });
+        if self.connected_to.get().is_some() {
+            self.unsent.borrow_mut().push_back(id);
+            self.message_queued.notify_waiter();
+        }
+        PendingCall { calls: self, id }
+    }
+
+    /// Completes a call. Ignores an ID that is unknown, for example because the call was canceled.
+    pub(super) fn complete(&self, id: CallId, result: CallResult<W>) {
+        if let Some(call) =
+            self.slots.borrow_mut().get_mut(id.slot as usize).filter(|call| call.request.id == id)
+        {
+            call.complete(result);
+        }
+    }
+
+    pub(super) fn fail_all(&self, error: &PeerError) {
+        self.slots.borrow_mut().iter_mut().for_each(|(_, call)| call.complete(Err(error.clone())));
+    }
+
+    /// Queues all calls for a new connection to `instance` in their original order, and fails those addressed to a
+    /// different process instance.
+    pub(super) fn connect(&self, instance: Uuid) {
+        self.connected_to.set(Some(instance));
+        let mut unsent = self.unsent.borrow_mut();
+        for (_, call) in self.slots.borrow_mut().iter_mut() {
+            if call.to.is_some_and(|to| to != instance) {
+                call.complete(Err(restarted()));
+            } else {
+                unsent.push_back(call.request.id);
+            }
+        }
+        unsent.make_contiguous().sort_unstable_by_key(|id| id.sequence);
+    }
+
+    /// Empties the queues. Watermarks are not kept for the next connection, because their replicas may have been
+    /// removed by then. A replica with an older watermark only has more to compare in recovery or resync.
+    pub(super) fn disconnect(&self) {
+        self.connected_to.set(None);
+        self.unsent.borrow_mut().clear();
+        self.watermarks.borrow_mut().drain(..).for_each(|watermark| watermark.is_queued.set(false));
+    }
+
+    /// Advances a watermark, and queues it if the session is connected to the process instance `to`.
+    pub(super) fn advance_watermark(&self, to: Uuid, watermark: &Rc<ShardWatermark>, version: Version) {
+        watermark.version.set(watermark.version.get().max(version));
+        if self.connected_to.get() == Some(to) {
+            self.queue_watermark(watermark);
+            self.watermark_queued.notify_waiter();
+        }
+    }
+
+    fn queue_watermark(&self, watermark: &Rc<ShardWatermark>) {
+        if !watermark.is_queued.replace(true) {
+            self.watermarks.borrow_mut().push(Rc::clone(watermark));
+        }
+    }
+
+    pub(super) fn has_watermarks(&self) -> bool {
+        !self.watermarks.borrow().is_empty()
+    }
+
+    /// Sends the queued watermarks without waiting for a request.
+    pub(super) fn flush_watermarks(&self) {
+        self.are_watermarks_due.set(true);
+        self.message_queued.notify_waiter();
+    }
+
+    /// Dequeues the next message, if there is one. Replaces `header` with its header and returns its payload.
+    pub(super) fn next_message(&self, header: &mut Vec<u8>) -> Option<Option<DataOf<W>>> {
+        let (slots, mut unsent) = (self.slots.borrow(), self.unsent.borrow_mut());
+        let call = std::iter::from_fn(|| unsent.pop_front()).find_map(|id| {
+            slots.get(id.slot as usize).filter(|call| call.request.id == id && call.result.is_none())
+        });
+        let are_watermarks_due = self.are_watermarks_due.take() && self.has_watermarks();
+        if call.is_none() && !are_watermarks_due {
+            return None;
+        }
+        if let Some(watermark) = call.and_then(|call| call.watermark.as_ref()) {
+            self.queue_watermark(watermark);
+        }
+        let mut queued = self.watermarks.borrow_mut();
+        let watermarks = queued.drain(..).map(|watermark| {
+            watermark.is_queued.set(false);
+            Watermark { address: watermark.address, version: watermark.version.get() }
+        });
+        header.clear();
+        encode_request(watermarks, call.map(|call| &call.request), header);
+        Some(call.and_then(|call| call.data.clone()))
+    }
+
+    /// Returns the sequence number that the next call will use.
+    pub(super) fn next_sequence(&self) -> u64 {
+        self.next_sequence.get()
+    }
+
+    /// Waits for all calls to `shard` with a sequence number below `before`.
+    pub(super) async fn drain(&self, shard: (ReplicaId, u32), before: u64) {
+        let is_earlier = |call: &Call<W>| call.request.id.sequence < before && call.addresses(shard);
+        while self.slots.borrow().iter().any(|(_, call)| is_earlier(call)) {
+            self.removed.notified().await;
+        }
+    }
+}
+
+/// Resolves to the result of a call. Once it is dropped, the request is no longer sent or resent.
+#[must_use = "dropping a call cancels it"]
+pub(super) struct PendingCall<'a, W: World> {
+    calls: &'a Calls<W>,
+    /// The slot stays occupied until this is dropped.
+    pub(super) id: CallId,
+}
+
+impl<W: World> PendingCall<'_, W> {
+    /// Sends `watermark` with every transmission of the request, so that a reconnect cannot separate the two.
+    pub(super) fn after_watermark(self, watermark: &Rc<ShardWatermark>) -> Self {
+        self.calls.slots.borrow_mut()[self.id.slot as usize].watermark = Some(Rc::clone(watermark));
+        self
+    }
+}
+
+impl<W: World> Future for PendingCall<'_, W> {
+    type Output = CallResult<W>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let call = &mut self.calls.slots.borrow_mut()[self.id.slot as usize];
+        if let Some(result) = call.result.take() {
+            // The call stays complete, so that it is not resent before it is dropped.
+            call.result = Some(Err(PeerError::Detached));
+            return Poll::Ready(result);
+        }
+        match &mut call.waker {
+            Some(waker) => waker.clone_from(context.waker()),
+            None => call.waker = Some(context.waker().clone()),
+        }
+        Poll::Pending
+    }
+}
+
+impl<W: World> Drop for PendingCall<'_, W> {
+    fn drop(&mut self) {
+        let call = self.calls.slots.borrow_mut().try_remove(self.id.slot as usize);
+        drop(call);
+        self.calls.removed.notify_all();
+    }
+}
+
+/// Returns the error for a call to a process instance that has exited (PROTOCOL R3).
+pub(super) fn restarted() -> PeerError {
+    PeerError::Stopped { cause: "node restarted".to_owned() }
+}

@@ -1,0 +1,226 @@
+//! Tests of the messages that a session sends, and of each end of a connection against a scripted other end.
+
+use std::cell::Cell;
+use std::future::pending;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{Link, LinkError, World};
+use ashlar_sim::network::{Listener, Network, SimDial, SimLink};
+use ashlar_sim::{Bugs, SimWorld};
+use ashlar_store::Version;
+use ashlar_store::lane::{Order, Origin};
+use futures_util::future::join;
+use uuid::Uuid;
+
+use super::connection::REQUESTS_MAX;
+use super::message::{
+    CallId, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, decode_request, encode_request,
+    to_bytes,
+};
+use super::session::WATERMARK_DELAY;
+use super::tests::{MemoryLedger, VOLUME, identity, simulate};
+use super::{RemotePeer, ReplicaServer, Session};
+use crate::membership::ReplicaId;
+use crate::peer::{DataOf, Peer, PeerError, Update, UpdateKind};
+
+const INSTANCE: Uuid = Uuid::from_u128(2);
+
+fn version(sequence: u64) -> Version {
+    Version { epoch: 1, sequence }
+}
+
+/// The server's end of a connection.
+struct ScriptedServer(SimLink);
+
+impl ScriptedServer {
+    async fn accept(listener: &Listener, instance: Uuid) -> Self {
+        let link = listener.accept().await;
+        link.receive(&mut Vec::new()).await.expect("receive handshake");
+        link.send(&to_bytes(&HelloResponse::Accepted { instance }), None).await.expect("accept session");
+        Self(link)
+    }
+
+    /// Returns the next message's watermarks, as shard and sequence number, and the ID of its request.
+    async fn receive(&self) -> (Vec<(u32, u64)>, Option<CallId>) {
+        let (mut header, mut watermarks) = (Vec::new(), Vec::new());
+        self.0.receive(&mut header).await.expect("receive message");
+        let request =
+            decode_request(&header, |mark| watermarks.push((mark.address.shard, mark.version.sequence)));
+        (watermarks, request.expect("decode message").map(|request| request.id))
+    }
+
+    async fn send(&self, id: Option<CallId>, body: Response) {
+        let id = id.expect("message contains a request");
+        self.0.send(&to_bytes(&Envelope { id, body }), None).await.expect("send response");
+    }
+
+    /// Responds to the next message, which must contain a request, and returns its watermarks.
+    async fn respond(&self, body: Response) -> Vec<(u32, u64)> {
+        let (watermarks, id) = self.receive().await;
+        self.send(id, body).await;
+        watermarks
+    }
+}
+
+struct Fixture {
+    world: SimWorld,
+    listener: Listener,
+    server: ScriptedServer,
+    session: Rc<Session<SimWorld, SimDial>>,
+    /// Shards 0 and 1.
+    peers: Vec<RemotePeer<SimWorld, SimDial>>,
+}
+
+fn run(test: impl AsyncFnOnce(&Fixture) + 'static) {
+    simulate(Bugs::NONE, async |world: SimWorld| {
+        let network = Network::new(world.simulation());
+        let listener = network.listen(1, &world);
+        let session = Session::new(world.clone(), network.dialer(0, &world, 1), (identity(1), 0));
+        let server = ScriptedServer::accept(&listener, INSTANCE).await;
+        let shards = [0, 1].map(|shard| (ReplicaId(VOLUME), shard));
+        let found = Response::TakenOver { instance: INSTANCE, shards: vec![Some(false); 2] };
+        let (peers, _) =
+            join(RemotePeer::take_over(&session, (VOLUME, 1), &shards), server.respond(found)).await;
+        let peers = peers.expect("take over").into_iter().flatten().collect();
+        test(&Fixture { world, listener, server, session, peers }).await;
+    });
+}
+
+fn update(sequence: u64) -> Update<DataOf<SimWorld>> {
+    let (origin, order) = (Origin::Shard, Order::Parallel);
+    Update { extent: 0, version: version(sequence), origin, order, kind: UpdateKind::Empty }
+}
+
+#[test]
+fn each_write_at_depth_one_sends_one_message() {
+    run(async |Fixture { world, server, peers, .. }| {
+        for sequence in 1..=20 {
+            peers[0].set_committed(version(sequence));
+            world.sleep(WATERMARK_DELAY / 10).await;
+            let results = join(peers[0].apply(&update(sequence + 1)), server.respond(Response::Done)).await;
+            assert_eq!(results, (Ok(()), vec![(0, sequence)]));
+        }
+    });
+}
+
+#[test]
+fn next_request_carries_the_newest_watermark_of_every_shard_once() {
+    run(async |Fixture { server, peers, .. }| {
+        for (shard, sequence) in [(0, 1), (1, 5), (0, 2)] {
+            peers[shard].set_committed(version(sequence));
+        }
+        for expected in [vec![(0, 2), (1, 5)], vec![]] {
+            assert_eq!(join(peers[1].flush(), server.respond(Response::Done)).await, (Ok(()), expected));
+        }
+    });
+}
+
+#[test]
+fn idle_session_sends_watermarks_on_their_own() {
+    run(async |Fixture { server, peers, .. }| {
+        for sequence in 1..=2 {
+            peers[0].set_committed(version(sequence));
+            assert_eq!(server.receive().await, (vec![(0, sequence)], None));
+        }
+    });
+}
+
+#[test]
+fn resent_set_base_carries_the_watermark_that_was_lost() {
+    run(async |Fixture { listener, server, peers, .. }| {
+        peers[0].set_committed(version(7));
+        let serving = async {
+            server.receive().await;
+            server.0.close();
+            ScriptedServer::accept(listener, INSTANCE).await.respond(Response::Done).await
+        };
+        assert_eq!(join(peers[0].set_base(None), serving).await, (Ok(()), vec![(0, 7)]));
+    });
+}
+
+#[test]
+fn restarted_node_receives_no_watermarks_of_earlier_peers() {
+    run(async |Fixture { listener, server, session, peers, .. }| {
+        server.0.close();
+        peers[0].set_committed(version(1));
+        let restarted = ScriptedServer::accept(listener, Uuid::max()).await;
+        for _ in 0..2 {
+            let call = session.call(None, Request::Renew, None);
+            assert_eq!(join(call, restarted.respond(Response::Done)).await.1, []);
+            peers[0].set_committed(version(2));
+        }
+    });
+}
+
+#[test]
+fn requests_are_resent_in_their_original_order() {
+    run(async |Fixture { listener, server, session, .. }| {
+        let call = || session.call(None, Request::Renew, None);
+        let (canceled, first) = (call(), call());
+        drop(canceled);
+        let second = call();
+        assert!(second.id.slot < first.id.slot);
+        server.0.close();
+        let server = ScriptedServer::accept(listener, INSTANCE).await;
+        assert_eq!([server.receive().await.1, server.receive().await.1], [Some(first.id), Some(second.id)]);
+    });
+}
+
+#[test]
+fn late_response_does_not_complete_the_next_call_in_its_slot() {
+    run(async |Fixture { server, session, .. }| {
+        let canceled = session.call(None, Request::Renew, None).id;
+        let call = session.call(None, Request::Renew, None);
+        assert_eq!(call.id.slot, canceled.slot);
+        for id in [canceled, CallId { slot: u32::MAX, ..call.id }] {
+            server.send(Some(id), Response::Done).await;
+        }
+        server.respond(Response::Failed { error: PeerError::TimedOut }).await;
+        assert_eq!(call.await.err(), Some(PeerError::TimedOut));
+    });
+}
+
+/// Local replicas pay for this size too, because [`super::NodePeer`] has one future for both.
+#[test]
+fn write_future_is_small() {
+    run(async |Fixture { peers, .. }| assert!(size_of_val(&peers[0].apply(&update(1))) <= 64));
+}
+
+/// A client that sends requests without reading the responses. Counts the messages that the server has received.
+struct FloodingClient(Rc<Cell<u32>>);
+
+impl Link for FloodingClient {
+    type Buffer = <SimWorld as World>::Buffer;
+
+    async fn send(&self, _: &[u8], _: Option<DataOf<SimWorld>>) -> Result<(), LinkError> {
+        if self.0.get() == 1 { Ok(()) } else { pending().await }
+    }
+
+    async fn receive(&self, header: &mut Vec<u8>) -> Result<Option<Self::Buffer>, LinkError> {
+        let received = self.0.replace(self.0.get() + 1);
+        assert!(received < 2 * REQUESTS_MAX, "server receives without limit");
+        if received == 0 {
+            let (cluster, node, instance) = (VOLUME, INSTANCE, INSTANCE);
+            *header = to_bytes(&Hello { protocol: PROTOCOL, cluster, node, instance, core: 0 });
+        } else {
+            header.clear();
+            let request = Envelope { id: CallId { sequence: 0, slot: 0 }, body: Request::Renew };
+            encode_request(std::iter::empty(), Some(&request), header);
+        }
+        Ok(None)
+    }
+
+    fn close(&self) {}
+}
+
+#[test]
+fn server_stops_receiving_from_a_client_that_does_not_read() {
+    simulate(Bugs::NONE, async |world: SimWorld| {
+        let received = Rc::new(Cell::new(0));
+        let server = ReplicaServer::new(world.clone(), MemoryLedger::default(), identity(1));
+        world.spawn(server.serve(FloodingClient(Rc::clone(&received))));
+        world.sleep(Duration::from_secs(1)).await;
+        assert_eq!(received.get(), 1 + REQUESTS_MAX + 1, "the handshake, the limit and one waiting request");
+    });
+}
