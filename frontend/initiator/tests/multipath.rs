@@ -11,7 +11,7 @@ use std::time::Duration;
 use ashlar_initiator::{Fua, HostConfig, HostError, MissingNamespace, Payload, ReconnectPolicy, Session};
 use ashlar_nvme::ids::Nguid;
 use ashlar_nvme::{HostId, Lba, Nqn, Nsid, Status};
-use ashlar_reactor::{CoreId, Cores, CoresConfig, sleep, spawn_join, timeout};
+use ashlar_reactor::{CoreId, Cores, CoresConfig, CoresHandle, sleep, spawn_join, timeout};
 use ashlar_target::Target;
 use ashlar_target::backend::{BackendError, BackendInfo, OpenBackend};
 use ashlar_target::backends::{AnyBackend, AnyOpener, BackendSource};
@@ -60,9 +60,14 @@ struct TargetFixture {
 
 impl TargetFixture {
     /// Starts target `number` with a namespace whose identifiers are derived from `id`.
-    async fn start(number: u16, id: u8, backend: SharedBackend, ana_state: AnaState) -> Self {
-        let target =
-            Target::start(ashlar_reactor::peers().expect("running on a core")).await.expect("start target");
+    async fn start(
+        cores: CoresHandle,
+        number: u16,
+        id: u8,
+        backend: SharedBackend,
+        ana_state: AnaState,
+    ) -> Self {
+        let target = Target::start(cores).await.expect("start target");
         target.set_controller_ids(&(number * 1000..number * 1000 + 1000));
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let portal = Portal { listen, advertise: None, port_id: number, discovery_only: false };
@@ -104,14 +109,15 @@ where
     Fut: Future<Output = ()> + 'static,
 {
     let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
+    let handle = cores.handle();
     let serve = move || async move {
         let source = BackendSource::Memory { bytes: 64 << 20, memory_max: None };
         let opener = AnyOpener::prepare(source.claim().expect("create memory backend"), 1)
             .await
             .expect("prepare backend");
         let backend = SharedBackend(Arc::new(opener));
-        let first = TargetFixture::start(1, 1, backend.clone(), AnaState::Optimized).await;
-        [first, TargetFixture::start(2, second, backend, AnaState::Inaccessible).await]
+        let first = TargetFixture::start(handle.clone(), 1, 1, backend.clone(), AnaState::Optimized).await;
+        [first, TargetFixture::start(handle, 2, second, backend, AnaState::Inaccessible).await]
     };
     let targets = cores.handle().run_on(CoreId(0), serve).wait().expect("run on core");
     let hosts = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");

@@ -11,7 +11,7 @@ use std::time::Duration;
 use ashlar_io::{BLOCK_BYTES, World as _};
 use ashlar_reactor::stages::{self, Direction, Stage};
 use ashlar_reactor::world::ReactorWorld;
-use ashlar_reactor::{CoreId, Error as ReactorError, FrozenBuf, IoBuf, next_iteration, peers};
+use ashlar_reactor::{CoreId, FrozenBuf, IoBuf, call, core_count};
 use ashlar_replication::layout::{Layout, Piece};
 use ashlar_target::backend::{
     Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Deallocated, Durability, ReadData,
@@ -138,21 +138,14 @@ impl VolumeBackend {
         Ok(response)
     }
 
-    /// Runs a task on another core, yielding and retrying while that core's mailbox is full.
+    /// Runs a task on another core.
     async fn run_on_core<T, F, Fut>(&self, core: CoreId, make_task: impl Fn() -> F) -> Result<T, IoError>
     where
         T: Send + 'static,
         F: FnOnce() -> Fut + Send + 'static,
         Fut: Future<Output = Result<T, IoError>> + 'static,
     {
-        let cores = peers().ok_or(IoError::NotReady)?;
-        loop {
-            match cores.run_on(core, make_task()).await {
-                Ok(response) => return response,
-                Err(ReactorError::InboxFull { .. }) => next_iteration().await,
-                Err(_) => return Err(IoError::NotReady),
-            }
-        }
+        call(core, make_task()).await.map_err(|_| IoError::NotReady)?
     }
 }
 
@@ -248,7 +241,7 @@ impl Backend for VolumeBackend {
 
     async fn flush(&self) -> Result<(), BackendError> {
         let id = self.id;
-        let others = peers().into_iter().flat_map(|cores| cores.ids()).filter(|core| *core != self.core);
+        let others = (0..core_count() as u16).map(CoreId).filter(|core| *core != self.core);
         let others = others.map(|core| self.run_on_core(core, move || move || flush(id)));
         let (local, others) =
             futures_util::future::join(flush(id), futures_util::future::join_all(others)).await;

@@ -29,6 +29,7 @@ pub struct Histogram {
     pub sum_ns: u64,
 }
 
+#[inline]
 fn bucket(latency: Duration) -> usize {
     let us = latency.as_nanos() as u64 / 1000;
     let bits = u64::BITS - us.leading_zeros();
@@ -37,6 +38,7 @@ fn bucket(latency: Duration) -> usize {
 
 impl Latencies {
     /// Records one operation. Only the owning core calls this, so no atomic read-modify-write is needed.
+    #[inline]
     pub fn record(&self, latency: Duration) {
         let add = |counter: &AtomicU64, delta| {
             counter.store(counter.load(Ordering::Relaxed).wrapping_add(delta), Ordering::Relaxed);
@@ -56,6 +58,7 @@ impl Latencies {
 
 impl Histogram {
     /// Records one operation.
+    #[inline]
     pub fn record(&mut self, latency: Duration) {
         if let Some(count) = self.buckets.get_mut(bucket(latency)) {
             *count += 1;

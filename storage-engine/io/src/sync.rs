@@ -1,12 +1,85 @@
 //! Synchronization primitives for tasks on one core. They use no atomics or locks and work on any executor.
+//!
+//! Waiting does not allocate, except when a primitive has more waiters than ever before, and more than one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
+
+/// A position in a [`WaitQueue`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket(u64);
+
+/// A FIFO queue of waiting tasks, from which the other primitives are built.
+#[derive(Debug, Default)]
+pub struct WaitQueue {
+    /// The oldest waiter. `None` only if `rest` is empty.
+    first: Option<(Ticket, Waker)>,
+    rest: VecDeque<(Ticket, Waker)>,
+    next_ticket: u64,
+}
+
+impl WaitQueue {
+    /// Returns the number of waiters.
+    #[inline]
+    pub fn len(&self) -> usize {
+        usize::from(self.first.is_some()) + self.rest.len()
+    }
+
+    /// Returns whether there are no waiters.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.first.is_none()
+    }
+
+    /// Appends a waiter.
+    #[inline]
+    pub fn push(&mut self, waker: &Waker) -> Ticket {
+        let ticket = Ticket(self.next_ticket);
+        self.next_ticket += 1;
+        match self.first {
+            None => self.first = Some((ticket, waker.clone())),
+            Some(_) => self.rest.push_back((ticket, waker.clone())),
+        }
+        ticket
+    }
+
+    /// Removes the oldest waiter and returns its waker.
+    #[inline]
+    pub fn pop(&mut self) -> Option<Waker> {
+        let (_, waker) = self.first.take()?;
+        self.first = self.rest.pop_front();
+        Some(waker)
+    }
+
+    /// Returns `Ready` if the waiter has left the queue, and otherwise updates its waker.
+    #[inline]
+    pub fn poll(&mut self, ticket: Ticket, waker: &Waker) -> Poll<()> {
+        let waiter = match &mut self.first {
+            Some(first) if first.0 == ticket => Some(first),
+            Some(first) if first.0 < ticket => self.index_in_rest(ticket).map(|index| &mut self.rest[index]),
+            _ => None,
+        };
+        let Some((_, stored)) = waiter else { return Poll::Ready(()) };
+        stored.clone_from(waker);
+        Poll::Pending
+    }
+
+    /// Removes a waiter. Returns false if it has already left the queue.
+    pub fn cancel(&mut self, ticket: Ticket) -> bool {
+        if self.first.as_ref().is_some_and(|first| first.0 == ticket) {
+            return self.pop().is_some();
+        }
+        self.index_in_rest(ticket).and_then(|index| self.rest.remove(index)).is_some()
+    }
+
+    fn index_in_rest(&self, ticket: Ticket) -> Option<usize> {
+        self.rest.binary_search_by_key(&ticket, |waiter| waiter.0).ok()
+    }
+}
 
 /// Notifies waiting tasks on the same core.
 ///
@@ -15,17 +88,7 @@ use std::task::{Context, Poll, Waker};
 #[derive(Default)]
 pub struct Notify {
     permit: Cell<bool>,
-    waiting: RefCell<VecDeque<Rc<Waiter>>>,
-    /// Queue length at which canceled waiters are removed.
-    sweep_at: Cell<usize>,
-}
-
-/// Minimum queue length that triggers a sweep.
-const SWEEP_MIN: usize = 16;
-
-struct Waiter {
-    woken: Cell<bool>,
-    waker: RefCell<Waker>,
+    waiting: RefCell<WaitQueue>,
 }
 
 impl fmt::Debug for Notify {
@@ -48,33 +111,17 @@ impl Notify {
     }
 
     /// Wakes the oldest waiter. Returns false, without storing a permit, if there is none.
+    #[inline]
     pub fn notify_waiter(&self) -> bool {
-        loop {
-            let Some(waiter) = self.waiting.borrow_mut().pop_front() else { return false };
-            // If this is the only reference, the waiting future was dropped.
-            if Rc::strong_count(&waiter) > 1 {
-                waiter.woken.set(true);
-                waiter.waker.borrow().wake_by_ref();
-                return true;
-            }
-        }
+        let Some(waker) = self.waiting.borrow_mut().pop() else { return false };
+        waker.wake();
+        true
     }
 
     /// Wakes all current waiters.
+    #[inline]
     pub fn notify_all(&self) {
-        for waiter in self.waiting.take() {
-            waiter.woken.set(true);
-            waiter.waker.borrow().wake_by_ref();
-        }
-    }
-
-    fn queue(&self, waiter: Rc<Waiter>) {
-        let mut waiting = self.waiting.borrow_mut();
-        if waiting.len() >= self.sweep_at.get().max(SWEEP_MIN) {
-            waiting.retain(|waiter| Rc::strong_count(waiter) > 1);
-            self.sweep_at.set(waiting.len() * 2);
-        }
-        waiting.push_back(waiter);
+        while self.notify_waiter() {}
     }
 
     /// Waits for a notification. The future joins the queue when first polled.
@@ -87,7 +134,7 @@ impl Notify {
 #[must_use = "does nothing until it is awaited"]
 pub struct Notified<'a> {
     notify: &'a Notify,
-    waiter: Option<Rc<Waiter>>,
+    waiter: Option<Ticket>,
 }
 
 impl fmt::Debug for Notified<'_> {
@@ -99,22 +146,16 @@ impl fmt::Debug for Notified<'_> {
 impl Future for Notified<'_> {
     type Output = ();
 
+    #[inline]
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        match &self.waiter {
-            Some(waiter) if waiter.woken.get() => {
-                self.waiter = None;
-                Poll::Ready(())
+        let notify = self.notify;
+        match self.waiter {
+            Some(ticket) => {
+                notify.waiting.borrow_mut().poll(ticket, context.waker()).map(|()| self.waiter = None)
             }
-            Some(waiter) => {
-                *waiter.waker.borrow_mut() = context.waker().clone();
-                Poll::Pending
-            }
-            None if self.notify.permit.replace(false) => Poll::Ready(()),
+            None if notify.permit.replace(false) => Poll::Ready(()),
             None => {
-                let waiter =
-                    Rc::new(Waiter { woken: Cell::new(false), waker: RefCell::new(context.waker().clone()) });
-                self.notify.queue(Rc::clone(&waiter));
-                self.waiter = Some(waiter);
+                self.waiter = Some(notify.waiting.borrow_mut().push(context.waker()));
                 Poll::Pending
             }
         }
@@ -122,9 +163,10 @@ impl Future for Notified<'_> {
 }
 
 impl Drop for Notified<'_> {
+    #[inline]
     fn drop(&mut self) {
         // Forward an unconsumed notification to the next waiter.
-        if self.waiter.take().is_some_and(|waiter| waiter.woken.get()) {
+        if self.waiter.take().is_some_and(|ticket| !self.notify.waiting.borrow_mut().cancel(ticket)) {
             self.notify.notify_one();
         }
     }
@@ -134,7 +176,7 @@ impl Drop for Notified<'_> {
 #[derive(Default)]
 pub struct Event {
     is_set: Cell<bool>,
-    waiting: RefCell<Vec<Waker>>,
+    waiting: Notify,
 }
 
 impl fmt::Debug for Event {
@@ -157,12 +199,12 @@ impl Event {
     /// Sets the event and wakes all waiters.
     pub fn set(&self) {
         self.is_set.set(true);
-        self.waiting.take().into_iter().for_each(Waker::wake);
+        self.waiting.notify_all();
     }
 
     /// Waits until the event is set.
     pub fn wait(&self) -> EventWait<'_> {
-        EventWait { event: self, waker_index: None }
+        EventWait { event: self, notified: self.waiting.notified() }
     }
 }
 
@@ -171,28 +213,18 @@ impl Event {
 #[must_use = "does nothing until it is awaited"]
 pub struct EventWait<'a> {
     event: &'a Event,
-    /// Index of this future's waker in the event's list.
-    waker_index: Option<usize>,
+    notified: Notified<'a>,
 }
 
 impl Future for EventWait<'_> {
     type Output = ();
 
+    #[inline]
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         if self.event.is_set.get() {
             return Poll::Ready(());
         }
-        let mut waiting = self.event.waiting.borrow_mut();
-        match self.waker_index.and_then(|waker_index| waiting.get_mut(waker_index)) {
-            Some(waker) => waker.clone_from(context.waker()),
-            None => {
-                waiting.push(context.waker().clone());
-                let waker_index = waiting.len() - 1;
-                drop(waiting);
-                self.waker_index = Some(waker_index);
-            }
-        }
-        Poll::Pending
+        Pin::new(&mut self.notified).poll(context)
     }
 }
 
@@ -233,6 +265,7 @@ impl FifoMutex {
 }
 
 impl Drop for FifoMutexGuard<'_> {
+    #[inline]
     fn drop(&mut self) {
         if !self.mutex.unlocked.notify_waiter() {
             self.mutex.locked.set(false);
@@ -256,6 +289,22 @@ mod tests {
         fn wake(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    #[test]
+    fn notification_skips_canceled_waiters_and_is_forwarded_if_unconsumed() {
+        let notify = Notify::new();
+        let is_ready = |waiter: &mut Notified<'_>| {
+            Pin::new(waiter).poll(&mut Context::from_waker(Waker::noop())).is_ready()
+        };
+        let mut waiters = [(); 5].map(|()| notify.notified());
+        assert!(!waiters.iter_mut().any(is_ready));
+        let [first, second, third, mut fourth, mut fifth] = waiters;
+        drop((third, first));
+        notify.notify_one();
+        assert!(!is_ready(&mut fourth));
+        drop(second);
+        assert_eq!((is_ready(&mut fifth), is_ready(&mut fourth)), (false, true));
     }
 
     #[test]

@@ -6,16 +6,15 @@
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
-use std::rc::Rc;
 use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering, fence};
-use std::task::{Poll, Waker};
+use std::task::{Context, Poll, ready};
 
+use ashlar_io::sync::{Ticket, WaitQueue};
 use crossbeam_queue::ArrayQueue;
 
 use crate::remote::Remote;
@@ -65,7 +64,8 @@ impl BufferCounts {
         (0..CLASS_BYTES.len()).map(|class| self.for_class(class) as usize).sum()
     }
 
-    fn bytes(self) -> usize {
+    /// Returns the total size of one core's buffers, in bytes.
+    pub fn bytes(self) -> usize {
         (0..CLASS_BYTES.len()).map(|class| self.for_class(class) as usize * CLASS_BYTES[class]).sum()
     }
 }
@@ -77,8 +77,13 @@ pub(crate) struct Arena {
     cores: Vec<ReturnQueues>,
     /// One reference count per buffer, used while it is frozen. Preallocated so that sharing a buffer does not
     /// allocate.
-    ref_counts: Box<[AtomicU32]>,
+    ref_counts: Box<[RefCount]>,
 }
+
+/// Occupies a cache line, because neighboring buffers are used by different cores.
+#[derive(Default)]
+#[repr(align(64))]
+struct RefCount(AtomicU32);
 
 /// Queues through which other threads return a core's buffers.
 struct ReturnQueues {
@@ -105,7 +110,7 @@ impl Arena {
                 remote: Arc::clone(remote),
             })
             .collect();
-        let ref_counts = (0..counts.buffers() * remotes.len()).map(|_| AtomicU32::new(0)).collect();
+        let ref_counts = (0..counts.buffers() * remotes.len()).map(|_| RefCount::default()).collect();
         Ok(Self { base, counts, cores, ref_counts })
     }
 
@@ -154,15 +159,46 @@ pub(crate) struct Pool {
     arena: Arc<Arena>,
     core: CoreId,
     free: RefCell<[Vec<u32>; CLASS_BYTES.len()]>,
-    waiting: RefCell<[VecDeque<Rc<Waiter>>; CLASS_BYTES.len()]>,
-    waiters: Cell<usize>,
+    waiting: RefCell<[WaitQueue; CLASS_BYTES.len()]>,
+    /// One buffer for each waiter that has been woken but has not run yet.
+    granted: RefCell<[Vec<u32>; CLASS_BYTES.len()]>,
     /// Whether the arena is registered with the ring, which enables fixed reads and writes.
     registered: Cell<bool>,
 }
 
+/// A task's wait for a buffer of one class.
 struct Waiter {
-    buffer: Cell<Option<IoBuf>>,
-    waker: RefCell<Waker>,
+    class: usize,
+    ticket: Option<Ticket>,
+    /// The ticket is valid only on the current core.
+    not_send: std::marker::PhantomData<*const ()>,
+}
+
+impl Waiter {
+    fn poll(&mut self, pool: &Pool, context: &Context<'_>) -> Poll<Option<IoBuf>> {
+        let ticket = *self.ticket.get_or_insert_with(|| {
+            let ticket = pool.waiting.borrow_mut()[self.class].push(context.waker());
+            // Other threads check this flag after returning a buffer.
+            pool.arena.cores[pool.core.index()].has_waiters.store(true, Ordering::SeqCst);
+            fence(Ordering::SeqCst);
+            pool.serve_waiters();
+            ticket
+        });
+        ready!(pool.waiting.borrow_mut()[self.class].poll(ticket, context.waker()));
+        self.ticket = None;
+        Poll::Ready(pool.take_granted(self.class))
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        let Some(ticket) = self.ticket else { return };
+        core::try_with(|core| {
+            if !core.pool.waiting.borrow_mut()[self.class].cancel(ticket) {
+                drop(core.pool.take_granted(self.class));
+            }
+        });
+    }
 }
 
 impl Pool {
@@ -174,7 +210,7 @@ impl Pool {
             core,
             free: RefCell::new(free),
             waiting: RefCell::default(),
-            waiters: Cell::new(0),
+            granted: RefCell::default(),
             registered: Cell::new(false),
         }
     }
@@ -184,11 +220,10 @@ impl Pool {
     }
 
     fn take(&self, class: usize) -> Option<IoBuf> {
-        let mut index = self.free.borrow_mut()[class].pop();
-        if index.is_none() {
-            index = self.arena.cores[self.core.index()].returned[class].pop();
-        }
-        Some(self.buffer(class, index?))
+        let returned = &self.arena.cores[self.core.index()].returned[class];
+        // Reuse returned buffers first. Otherwise the whole pool ends up in that FIFO queue and never stays in the cache.
+        let index = if returned.is_empty() { None } else { returned.pop() };
+        Some(self.buffer(class, index.or_else(|| self.free.borrow_mut()[class].pop())?))
     }
 
     fn is_mostly_free(&self, class: usize) -> bool {
@@ -210,27 +245,24 @@ impl Pool {
         }
     }
 
-    fn release(&self, class: usize, index: u32) {
-        while self.waiters.get() > 0 {
-            let Some(waiter) = self.waiting.borrow_mut()[class].pop_front() else { break };
-            self.waiters.set(self.waiters.get() - 1);
-            // If we hold the only reference, the wait was canceled.
-            if Rc::strong_count(&waiter) > 1 {
-                waiter.buffer.set(Some(self.buffer(class, index)));
-                waiter.waker.borrow().wake_by_ref();
-                return;
-            }
-        }
-        self.free.borrow_mut()[class].push(index);
+    fn take_granted(&self, class: usize) -> Option<IoBuf> {
+        Some(self.buffer(class, self.granted.borrow_mut()[class].pop()?))
     }
 
-    /// Gives waiters the buffers that other cores returned or canceled waiters left free. Called once per loop
-    /// iteration.
+    fn release(&self, class: usize, index: u32) {
+        let Some(waker) = self.waiting.borrow_mut()[class].pop() else {
+            return self.free.borrow_mut()[class].push(index);
+        };
+        self.granted.borrow_mut()[class].push(index);
+        waker.wake();
+    }
+
+    /// Gives waiters the buffers that other threads returned. Called once per loop iteration.
     pub(crate) fn serve_waiters(&self) {
-        if self.waiters.get() == 0 {
+        let queues = &self.arena.cores[self.core.index()];
+        if !queues.has_waiters.load(Ordering::Relaxed) {
             return;
         }
-        let queues = &self.arena.cores[self.core.index()];
         for class in 0..CLASS_BYTES.len() {
             while !self.waiting.borrow()[class].is_empty() {
                 let index = self.free.borrow_mut()[class].pop().or_else(|| queues.returned[class].pop());
@@ -238,7 +270,9 @@ impl Pool {
                 self.release(class, index);
             }
         }
-        queues.has_waiters.store(self.waiters.get() > 0, Ordering::SeqCst);
+        if self.waiting.borrow().iter().all(WaitQueue::is_empty) {
+            queues.has_waiters.store(false, Ordering::SeqCst);
+        }
     }
 
     /// Returns the number of this core's buffers still in use. Called after all cores have stopped.
@@ -299,33 +333,9 @@ impl IoBuf {
         if no_waiters && let Some(buffer) = IoBuf::take(len) {
             return Some(buffer);
         }
-        let mut waiter: Option<Rc<Waiter>> = None;
-        let mut buffer = std::future::poll_fn(|context| match &waiter {
-            None => {
-                let new =
-                    Rc::new(Waiter { buffer: Cell::new(None), waker: RefCell::new(context.waker().clone()) });
-                core::with(|core| {
-                    let pool = &core.pool;
-                    pool.waiting.borrow_mut()[class].push_back(Rc::clone(&new));
-                    pool.waiters.set(pool.waiters.get() + 1);
-                    // Other threads check this flag after returning a buffer.
-                    pool.arena.cores[pool.core.index()].has_waiters.store(true, Ordering::SeqCst);
-                    fence(Ordering::SeqCst);
-                    pool.serve_waiters();
-                });
-                let ready = new.buffer.take();
-                waiter = Some(new);
-                ready.map_or(Poll::Pending, Poll::Ready)
-            }
-            Some(waiter) => match waiter.buffer.take() {
-                Some(buffer) => Poll::Ready(buffer),
-                None => {
-                    *waiter.waker.borrow_mut() = context.waker().clone();
-                    Poll::Pending
-                }
-            },
-        })
-        .await;
+        let mut waiter = Waiter { class, ticket: None, not_send: std::marker::PhantomData };
+        let mut buffer =
+            std::future::poll_fn(|context| core::with(|core| waiter.poll(&core.pool, context))).await?;
         buffer.len = len as u32;
         Some(buffer)
     }
@@ -369,7 +379,7 @@ impl IoBuf {
         // SAFETY: the arena outlives its buffers.
         let arena = unsafe { &*self.arena };
         let global_index = arena.global_index(self.owner, self.class as usize, self.index);
-        arena.ref_counts.get(global_index).map(NonNull::from)
+        arena.ref_counts.get(global_index).map(|count| NonNull::from(&count.0))
     }
 
     /// Returns the index of the registered region containing the buffer, for fixed reads and writes on the current
@@ -397,6 +407,7 @@ fn class_for(len: usize) -> Option<usize> {
 impl Deref for IoBuf {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         // SAFETY: these bytes are initialized and owned exclusively by the buffer.
         unsafe { slice::from_raw_parts(self.address.as_ptr(), self.len as usize) }
@@ -404,6 +415,7 @@ impl Deref for IoBuf {
 }
 
 impl DerefMut for IoBuf {
+    #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as above, and `self` is borrowed mutably.
         unsafe { slice::from_raw_parts_mut(self.address.as_ptr(), self.len as usize) }

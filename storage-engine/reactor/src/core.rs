@@ -2,8 +2,8 @@
 //!
 //! Each iteration does the following:
 //!
-//! 1. Polls the ready tasks.
-//! 2. Submits their operations and collects completions in one system call.
+//! 1. Polls the ready tasks, delivers calls from other cores, then resumes the tasks waiting in [`crate::drained`].
+//! 2. Publishes calls to other cores, then submits operations and collects completions in one system call.
 //! 3. If idle, busy-polls briefly, then sleeps until an event or the next timer.
 //! 4. Reads the clock and fires due timers. Timers go first so that stall detection runs before any input that arrived
 //!    during a stall is processed (PROTOCOL R9).
@@ -13,7 +13,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
-use std::ptr::NonNull;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,17 +21,20 @@ use std::time::Duration;
 
 use io_uring::{IoUring, opcode, squeue, types};
 
+use crate::allocation_cache::AllocationCache;
 use crate::buffer::{Arena, Pool};
+use crate::call::Calls;
 use crate::clock::Instant;
 use crate::limits::{
-    COMPLETION_ENTRIES, FIXED_FILES, LOCK_ATTEMPTS, LOCK_BACKOFF, SUBMISSION_ENTRIES, TASKS_PER_ITERATION,
+    COMPLETION_ENTRIES, FIXED_FILES, IDLE_SENDER_ITERATIONS, LOCK_ATTEMPTS, LOCK_BACKOFF, SUBMISSION_ENTRIES,
+    TASKS_PER_ITERATION,
 };
 use crate::net::provided::{BufferGroup, ProvidedBuffers};
 use crate::ops::{self, Completion, OpTable};
 use crate::remote::Remote;
 use crate::spin::Spin;
 use crate::sync::Notify;
-use crate::task::{CLASS_BYTES, Header, TaskMemory, TaskRef};
+use crate::task::{QueueEnd, TaskFuture, TaskId, Tasks};
 use crate::timer::Timers;
 use crate::{CoreId, Error};
 
@@ -43,9 +45,6 @@ const EVENT_FD: u64 = IGNORED | 1;
 /// `user_data` of a wakeup message from another core's ring.
 const PEER: u64 = IGNORED | 2;
 
-/// Maximum number of task allocations cached per size class.
-const RECYCLED_MAX: usize = 8192;
-
 thread_local! {
     static CURRENT: Cell<*const Core> = const { Cell::new(std::ptr::null()) };
 }
@@ -54,6 +53,7 @@ thread_local! {
 ///
 /// # Panics
 /// If called outside a data core.
+#[inline(always)]
 pub(crate) fn with<R>(f: impl FnOnce(&Core) -> R) -> R {
     match try_with(f) {
         Some(result) => result,
@@ -63,16 +63,21 @@ pub(crate) fn with<R>(f: impl FnOnce(&Core) -> R) -> R {
     }
 }
 
+#[inline(always)]
 pub(crate) fn try_with<R>(f: impl FnOnce(&Core) -> R) -> Option<R> {
     let core = CURRENT.get();
     // SAFETY: `CURRENT` is null or points to the core running on this thread; it is cleared before that core is moved
     // or dropped.
-    unsafe { core.as_ref() }.map(f)
+    Some(f(unsafe { core.as_ref() }?))
 }
 
 pub(crate) struct Core {
     pub(crate) id: CoreId,
     pub(crate) remote: Arc<Remote>,
+    /// All cores that were started together, including this one.
+    pub(crate) peers: Arc<[Arc<Remote>]>,
+    pub(crate) calls: Calls,
+    pub(crate) allocations: AllocationCache,
     ring: RefCell<IoUring>,
     pub(crate) ops: RefCell<OpTable>,
     pub(crate) timers: RefCell<Timers>,
@@ -83,15 +88,17 @@ pub(crate) struct Core {
     pub(crate) fixed_files: RefCell<Vec<u32>>,
     /// Notified on every iteration once shutdown has been requested.
     pub(crate) stop: Rc<Notify>,
-    run_queue: RefCell<VecDeque<TaskRef>>,
     /// Tasks to wake after the next batch of completions.
     next_iteration: RefCell<VecDeque<Waker>>,
-    /// All unfinished tasks.
-    tasks: RefCell<Vec<Option<TaskRef>>>,
-    vacant: RefCell<Vec<u32>>,
-    recycled: RefCell<[Vec<TaskMemory>; CLASS_BYTES.len()]>,
+    /// Tasks to wake when no other task is ready.
+    drain_waiters: RefCell<Vec<Waker>>,
+    /// Number of times that `drain_waiters` have been woken.
+    drains: Cell<u64>,
+    /// Empty between iterations; kept for its capacity.
+    due_timers: RefCell<Vec<Waker>>,
+    tasks: RefCell<Tasks>,
     now: Cell<Instant>,
-    wake_to_front: Cell<bool>,
+    wake_to: Cell<QueueEnd>,
     event_fd_value: Box<Cell<u64>>,
     event_fd_armed: Cell<bool>,
     counts: LocalCounters,
@@ -106,7 +113,6 @@ struct LocalCounters {
     polls: Cell<u64>,
     spin_ns: Cell<u64>,
     sleep_ns: Cell<u64>,
-    live: Cell<usize>,
 }
 
 fn add(cell: &Cell<u64>, amount: u64) {
@@ -125,7 +131,8 @@ fn retry_on_enomem<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<
 }
 
 impl Core {
-    pub(crate) fn new(id: CoreId, remote: Arc<Remote>, arena: Arc<Arena>) -> Result<Self, Error> {
+    pub(crate) fn new(id: CoreId, peers: Arc<[Arc<Remote>]>, arena: Arc<Arena>) -> Result<Self, Error> {
+        let remote = Arc::clone(&peers[id.index()]);
         let build = || {
             IoUring::builder()
                 .setup_single_issuer()
@@ -165,7 +172,11 @@ impl Core {
             (register_group(BufferGroup::Retained)?, register_group(BufferGroup::Transient)?);
         Ok(Self {
             id,
+            tasks: RefCell::new(Tasks::new(remote.key)),
             remote,
+            calls: Calls::new(peers.len()),
+            peers,
+            allocations: AllocationCache::default(),
             ring: RefCell::new(ring),
             ops: RefCell::new(OpTable::new()),
             timers: RefCell::default(),
@@ -174,19 +185,19 @@ impl Core {
             transient_buffers,
             fixed_files: RefCell::new(fixed_files),
             stop: Rc::default(),
-            run_queue: RefCell::new(VecDeque::with_capacity(4096)),
             next_iteration: RefCell::default(),
-            tasks: RefCell::default(),
-            vacant: RefCell::default(),
-            recycled: RefCell::default(),
+            drain_waiters: RefCell::default(),
+            drains: Cell::new(0),
+            due_timers: RefCell::new(Vec::with_capacity(TASKS_PER_ITERATION)),
             now: Cell::new(crate::clock::read()),
-            wake_to_front: Cell::new(false),
+            wake_to: Cell::new(QueueEnd::Back),
             event_fd_value: Box::new(Cell::new(0)),
             event_fd_armed: Cell::new(false),
             counts: LocalCounters::default(),
         })
     }
 
+    #[inline]
     pub(crate) fn now(&self) -> Instant {
         self.now.get()
     }
@@ -214,86 +225,87 @@ impl Core {
 
     // ---- tasks ----
 
-    fn insert(&self, task: &TaskRef) {
+    #[inline(always)]
+    pub(crate) fn spawn<F: Future<Output = ()> + 'static>(&self, create: impl FnOnce() -> F) {
+        self.queue_task(TaskFuture::new(&self.allocations, create));
+    }
+
+    fn queue_task(&self, future: TaskFuture) {
         let mut tasks = self.tasks.borrow_mut();
-        let slot = match self.vacant.borrow_mut().pop() {
-            Some(slot) => slot,
-            None => {
-                tasks.push(None);
-                (tasks.len() - 1) as u32
-            }
-        };
-        task.set_slot(slot);
-        tasks[slot as usize] = Some(task.clone_ref());
-        self.counts.live.set(self.counts.live.get() + 1);
+        let id = tasks.insert();
+        tasks.suspend(id, future);
+        tasks.wake(id, QueueEnd::Back);
     }
 
-    fn remove(&self, task: &TaskRef) {
-        let slot = task.slot();
-        let finished = self.tasks.borrow_mut().get_mut(slot as usize).and_then(Option::take);
-        if finished.is_some() {
-            self.vacant.borrow_mut().push(slot);
-            self.counts.live.set(self.counts.live.get() - 1);
-        }
+    /// Spawns a task and polls it immediately.
+    #[inline(always)]
+    pub(crate) fn spawn_now<F: Future<Output = ()> + 'static>(&self, create: impl FnOnce() -> F) {
+        let future = TaskFuture::new(&self.allocations, create);
+        let id = self.tasks.borrow_mut().insert();
+        self.poll_task(id, future);
     }
 
-    fn new_task(&self, future: impl Future<Output = ()> + 'static) -> TaskRef {
-        TaskRef::new(future, &self.remote, |class| {
-            self.recycled.borrow_mut().get_mut(class as usize).and_then(Vec::pop)
-        })
-    }
-
-    pub(crate) fn spawn(&self, future: impl Future<Output = ()> + 'static) {
-        let task = self.new_task(future);
-        self.insert(&task);
-        task.mark_queued();
-        self.run_queue.borrow_mut().push_back(task);
-    }
-
-    /// Polls the future immediately and registers it as a task only if it is pending.
-    pub(crate) fn spawn_now(&self, future: impl Future<Output = ()> + 'static) {
-        let task = self.new_task(future);
+    fn poll_task(&self, id: TaskId, mut future: TaskFuture) {
         add(&self.counts.polls, 1);
-        if !task.poll() {
-            self.insert(&task);
+        if future.poll(id).is_pending() {
+            return self.tasks.borrow_mut().suspend(id, future);
         }
+        self.tasks.borrow_mut().remove(id);
+        future.release(&self.allocations);
     }
 
-    fn run_tasks(&self) {
-        for _ in 0..TASKS_PER_ITERATION {
-            let Some(task) = self.run_queue.borrow_mut().pop_front() else { return };
-            add(&self.counts.polls, 1);
-            if task.poll() {
-                self.remove(&task);
+    /// Polls up to `budget` ready tasks and returns the unused budget.
+    fn run_tasks(&self, mut budget: usize) -> usize {
+        while budget > 0 {
+            let Some((id, future)) = self.tasks.borrow_mut().next_ready() else { break };
+            self.poll_task(id, future);
+            budget -= 1;
+        }
+        budget
+    }
+
+    /// Runs one iteration's share of tasks and incoming calls.
+    fn run_ready(&self) {
+        let mut budget = self.run_tasks(TASKS_PER_ITERATION);
+        self.drain_remote();
+        budget = self.run_tasks(budget);
+        // The first round runs even without budget, so that a saturated core does not starve these tasks.
+        while !self.drain_waiters.borrow().is_empty() {
+            add(&self.drains, 1);
+            let waiters = self.wake_to_front(&self.drain_waiters);
+            budget = self.run_tasks(budget.max(waiters));
+            if budget == 0 {
+                return;
             }
         }
     }
 
-    /// Processes wakeups and closures queued by other threads.
+    fn is_idle(&self) -> bool {
+        !self.tasks.borrow().has_ready()
+            && !self.calls.has_received()
+            && self.next_iteration.borrow().is_empty()
+            && self.drain_waiters.borrow().is_empty()
+    }
+
+    /// Processes wakeups, closures and calls queued by other threads.
     fn drain_remote(&self) {
         self.remote.clear_notification();
-        let mut woken = self.remote.take_woken();
-        while let Some(task) = NonNull::new(woken) {
-            woken = Header::next(task);
-            // SAFETY: `push_woken` was given this reference by `into_raw`, and the list is taken once.
-            self.run_queue.borrow_mut().push_back(unsafe { TaskRef::from_raw(task) });
+        while let Some(id) = self.remote.pop_woken() {
+            self.tasks.borrow_mut().wake(id, QueueEnd::Back);
         }
-        while let Some(closure) = self.remote.pop_closure() {
-            // Run control closures first: the sending core may already have applied an update that was broadcast to all
-            // cores.
-            self.run_control_closures();
+        if self.counts.iterations.get().is_multiple_of(IDLE_SENDER_ITERATIONS) {
+            self.remote.inbox.deactivate_idle_senders();
+        }
+        self.calls.receive(self);
+        // Run control closures before the calls just received: a calling core may already have applied an update that
+        // was broadcast to all cores.
+        while let Some(closure) = self.remote.pop_control_closure() {
             closure();
         }
-        self.run_control_closures();
+        self.calls.deliver(self);
         self.pool.serve_waiters();
         if self.remote.stopping.load(Ordering::Acquire) {
             self.stop.notify_all();
-        }
-    }
-
-    fn run_control_closures(&self) {
-        while let Some(closure) = self.remote.pop_control_closure() {
-            closure();
         }
     }
 
@@ -304,16 +316,19 @@ impl Core {
     pub(crate) fn run(&self, spin: &mut Spin, drain: impl Fn() -> Option<Instant>) {
         CURRENT.set(std::ptr::from_ref(self));
         loop {
-            self.run_tasks();
-            self.drain_remote();
+            self.run_ready();
+            self.calls.publish(self);
             if self.remote.stopping.load(Ordering::Acquire) {
-                let none_left = self.counts.live.get() == 0;
+                let none_left = self.tasks.borrow().len() == 0;
                 if none_left || drain().is_some_and(|deadline| self.now() >= deadline) {
                     break;
                 }
             }
-            let idle = self.run_queue.borrow().is_empty() && self.next_iteration.borrow().is_empty();
-            self.enter(idle, spin, drain().filter(|_| self.remote.stopping.load(Ordering::Relaxed)));
+            self.enter(
+                self.is_idle(),
+                spin,
+                drain().filter(|_| self.remote.stopping.load(Ordering::Relaxed)),
+            );
             self.read_clock();
             self.fire_timers();
             self.reap();
@@ -325,16 +340,15 @@ impl Core {
     /// Drops the remaining tasks and waits up to `wait` for in-flight operations. Returns the number of tasks dropped
     /// and the number of operations still in flight.
     pub(crate) fn shut_down(&self, wait: Duration) -> (usize, usize) {
-        let dropped = self.counts.live.get();
-        // Dropping a task can wake or spawn others, so repeat until none is left.
+        let dropped = self.tasks.borrow().len();
+        self.remote.close_control_inbox();
+        self.calls.close(self);
+        // Dropping a task can spawn others, so repeat until none is left.
         loop {
-            let task = self.tasks.borrow_mut().iter_mut().find_map(Option::take);
-            let Some(task) = task else { break };
-            task.discard_future();
+            let Some(future) = self.tasks.borrow_mut().take_any() else { break };
+            future.release(&self.allocations);
+            self.calls.publish(self);
         }
-        self.run_queue.borrow_mut().clear();
-        self.next_iteration.borrow_mut().clear();
-        self.remote.close_inboxes();
         self.cancel_event_fd();
         // Flush pending submissions, which may include wakeups for other cores.
         self.enter_kernel(0, None);
@@ -343,9 +357,8 @@ impl Core {
             self.sleep_in_kernel(Some(deadline));
             self.read_clock();
             self.reap();
-            self.run_queue.borrow_mut().clear();
+            self.calls.publish(self);
         }
-        self.recycled.borrow_mut().iter_mut().for_each(Vec::clear);
         self.remote.ring_fd.store(-1, Ordering::Release);
         (dropped, self.ops.borrow().live())
     }
@@ -363,7 +376,7 @@ impl Core {
         if !idle || self.has_completions() {
             return;
         }
-        let timer = self.timers.borrow().next_deadline();
+        let timer = self.timers.borrow_mut().next_deadline();
         let deadline = match (timer, drain_deadline) {
             (Some(a), Some(b)) => Some(a.min(b)),
             (a, b) => a.or(b),
@@ -436,16 +449,29 @@ impl Core {
     }
 
     fn fire_timers(&self) {
-        let mut due = Vec::new();
         while let Some(waker) = self.timers.borrow_mut().pop_due(self.now()) {
-            due.push(waker);
+            self.due_timers.borrow_mut().push(waker);
         }
-        self.wake_to_front.set(true);
-        // Each goes to the front of the queue: the last one woken runs first.
-        for waker in due.into_iter().rev() {
-            waker.wake();
-        }
-        self.wake_to_front.set(false);
+        self.wake_to_front(&self.due_timers);
+    }
+
+    /// Empties `wakers` so that their tasks run next, in order. Returns their number.
+    fn wake_to_front(&self, wakers: &RefCell<Vec<Waker>>) -> usize {
+        let count = wakers.borrow().len();
+        self.wake_to.set(QueueEnd::Front);
+        std::iter::from_fn(|| wakers.borrow_mut().pop()).for_each(Waker::wake);
+        self.wake_to.set(QueueEnd::Back);
+        count
+    }
+
+    /// Returns how often the wakers passed to [`Core::on_drained`] have been woken.
+    pub(crate) fn drains(&self) -> u64 {
+        self.drains.get()
+    }
+
+    /// Schedules `waker` to be woken when no other task is ready.
+    pub(crate) fn on_drained(&self, waker: Waker) {
+        self.drain_waiters.borrow_mut().push(waker);
     }
 
     /// Schedules `waker` to be woken after the next batch of completions.
@@ -507,7 +533,7 @@ impl Core {
         shared.polls.store(counts.polls.get(), Ordering::Relaxed);
         shared.spin_ns.store(counts.spin_ns.get(), Ordering::Relaxed);
         shared.sleep_ns.store(counts.sleep_ns.get(), Ordering::Relaxed);
-        shared.tasks.store(counts.live.get() as u64, Ordering::Relaxed);
+        shared.tasks.store(self.tasks.borrow().len() as u64, Ordering::Relaxed);
     }
 }
 
@@ -515,34 +541,23 @@ fn is_transient(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EINTR | libc::EAGAIN | libc::EBUSY | libc::ETIME))
 }
 
-/// Queues a woken task if the current thread is its core; otherwise returns it as `Err`.
-pub(crate) fn enqueue_local(remote: *const Remote, task: TaskRef) -> Result<(), TaskRef> {
-    let mut task = Some(task);
-    try_with(|core| {
-        if std::ptr::eq(Arc::as_ptr(&core.remote), remote)
-            && let Some(task) = task.take()
-        {
-            let mut queue = core.run_queue.borrow_mut();
-            if core.wake_to_front.get() { queue.push_front(task) } else { queue.push_back(task) }
-        }
-    });
-    task.map_or(Ok(()), Err)
+/// Wakes a task from any thread.
+#[inline]
+pub(crate) fn wake(id: TaskId) {
+    let local = |core: &Core| {
+        (core.remote.key == id.core()).then(|| core.tasks.borrow_mut().wake(id, core.wake_to.get()))
+    };
+    if try_with(local).flatten().is_none() {
+        wake_remotely(id);
+    }
 }
 
-/// Caches a finished task's memory if the current thread is its core and the cache is not full; otherwise frees it.
-pub(crate) fn recycle(remote: *const Remote, memory: TaskMemory) {
-    let mut memory = Some(memory);
-    try_with(|core| {
-        if std::ptr::eq(Arc::as_ptr(&core.remote), remote) {
-            // The borrow fails only while the cache is being cleared, in which case the memory should be freed anyway.
-            if let (Ok(mut recycled), Some(memory)) = (core.recycled.try_borrow_mut(), memory.take())
-                && let Some(cache) = recycled.get_mut(memory.class() as usize)
-                && cache.len() < RECYCLED_MAX
-            {
-                cache.push(memory);
-            }
-        }
-    });
+#[cold]
+fn wake_remotely(id: TaskId) {
+    let peer = try_with(|core| core.peers.iter().find(|peer| peer.key == id.core()).cloned());
+    if let Some(remote) = peer.flatten().or_else(|| Remote::find(id.core())) {
+        remote.push_woken(id);
+    }
 }
 
 /// Wakes another core through the current core's ring. Returns false outside a data core.

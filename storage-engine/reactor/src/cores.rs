@@ -16,6 +16,7 @@ use crate::buffer::{Arena, BufferCounts};
 use crate::clock::Instant;
 use crate::core::Core;
 use crate::limits::{CANCEL_WAIT, CORE_NICE, SPIN_MAX};
+use crate::numa::{NumaNode, Topology};
 use crate::remote::Remote;
 use crate::spin::Spin;
 use crate::stages::Stages;
@@ -94,7 +95,7 @@ pub struct CoreCounters {
 impl Cores {
     /// Starts one thread per configured core and waits until all are running. On failure, no core is left running.
     pub fn start(config: &CoresConfig) -> Result<Self, Error> {
-        let (mut cores, launchers) = Self::prepare(config)?;
+        let (mut cores, launchers) = Self::prepare(config, &Topology::system(), sys::bind_memory)?;
         let count = launchers.len();
         let (started, outcomes) = mpsc::channel();
         for launcher in launchers {
@@ -125,7 +126,7 @@ impl Cores {
         Fut: Future<Output = T> + 'static,
     {
         assert_eq!(config.cpus.len(), 1, "run_here requires exactly one core");
-        let (cores, launchers) = Self::prepare(config)?;
+        let (cores, launchers) = Self::prepare(config, &Topology::system(), sys::bind_memory)?;
         let (handle, drain_until) = (cores.handle(), Arc::clone(&cores.drain_until));
         let reply = cores.handle.run_on(CoreId(0), move || async move {
             let value = function().await;
@@ -140,25 +141,39 @@ impl Cores {
         reply.wait()
     }
 
-    /// Allocates the state that the cores need before their threads start.
-    fn prepare(config: &CoresConfig) -> Result<(Self, Vec<CoreLauncher>), Error> {
+    /// Allocates the state that the cores need before their threads start. `bind` assigns memory to a NUMA node.
+    fn prepare(
+        config: &CoresConfig,
+        topology: &Topology,
+        mut bind: impl FnMut(libc::iovec, NumaNode) -> std::io::Result<()>,
+    ) -> Result<(Self, Vec<CoreLauncher>), Error> {
         if config.cpus.is_empty() {
             return Err(Error::NoCores);
         }
         let mut remotes = Vec::with_capacity(config.cpus.len());
-        for index in 0..config.cpus.len() {
+        for (index, cpu) in config.cpus.iter().enumerate() {
             let id = CoreId(index as u16);
             let event_fd = sys::event_fd().map_err(|source| Error::Start {
                 core: id,
                 operation: "create eventfd",
                 source,
             })?;
-            remotes.push(Arc::new(Remote::new(id, event_fd)));
+            let numa_node = cpu.and_then(|cpu| topology.cpu_node(cpu));
+            remotes.push(Remote::new(id, config.cpus.len(), numa_node, event_fd));
         }
         let arena = Arena::new(config.buffers, &remotes).map_err(|source| Error::Arena {
             bytes: remotes.len() * config.buffers.blocks as usize * 4096,
             source,
         })?;
+        // The first ring to register the arena faults in all of it, by default on the node of that ring's core.
+        for (region, remote) in arena.regions().into_iter().zip(&remotes) {
+            if let Some(node) = remote.numa_node
+                && let Err(error) = bind(region, node)
+            {
+                tracing::info!(core = %remote.id, node = node.0, %error,
+                    "failed to bind I/O buffers to their NUMA node; on a multi-socket machine, allow mbind(2)");
+            }
+        }
         let arena = Arc::new(arena);
         let drain_until = Arc::new(AtomicU64::new(u64::MAX));
         let handle = CoresHandle { remotes: remotes.into() };
@@ -243,7 +258,7 @@ impl CoreLauncher {
                     source,
                 })?;
             }
-            Core::new(id, Arc::clone(&self.remote), self.arena)
+            Core::new(id, self.peers.remotes, self.arena)
         };
         let core = match set_up() {
             Ok(core) => core,
@@ -255,14 +270,12 @@ impl CoreLauncher {
             }
         };
         let _ = started.send(Ok(()));
-        crate::set_peers(&self.peers);
         let until = || {
             let ns = self.drain_until.load(Ordering::Acquire);
             (ns != u64::MAX).then(|| Instant::from_ns(ns))
         };
         core.run(&mut Spin::new(self.spin), until);
         let (tasks, operations) = core.shut_down(CANCEL_WAIT);
-        crate::clear_peers();
         core.clear_current();
         std::mem::forget(guard);
         Some(StoppedCore { core, tasks, operations })
@@ -297,6 +310,23 @@ impl CoresHandle {
         (0..self.remotes.len() as u16).map(CoreId)
     }
 
+    /// Returns the NUMA node of a core, or `None` if the core is not pinned or its node is unknown.
+    pub fn numa_node(&self, core: CoreId) -> Option<NumaNode> {
+        self.remotes.get(core.index())?.numa_node
+    }
+
+    /// Records how many lanes a core runs, so that new connections can prefer other cores.
+    pub fn set_lane_count(&self, core: CoreId, lanes: usize) {
+        if let Some(remote) = self.remotes.get(core.index()) {
+            remote.lanes.store(lanes, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the number recorded by [`CoresHandle::set_lane_count`], initially zero.
+    pub fn lane_count(&self, core: CoreId) -> usize {
+        self.remotes.get(core.index()).map_or(0, |remote| remote.lanes.load(Ordering::Relaxed))
+    }
+
     /// Returns a core's counters, or zeroes if the core does not exist.
     pub fn counters(&self, core: CoreId) -> CoreCounters {
         let Some(remote) = self.remotes.get(core.index()) else { return CoreCounters::default() };
@@ -321,7 +351,7 @@ impl CoresHandle {
     }
 
     /// Runs an async function on a core. The result can be awaited anywhere, or obtained with the blocking
-    /// [`Reply::wait`] outside the data cores.
+    /// [`Reply::wait`] outside the data cores. This allocates, so the I/O path uses [`crate::call()`] instead.
     pub fn run_on<T, F, Fut>(&self, core: CoreId, function: F) -> Reply<T>
     where
         T: Send + 'static,
@@ -330,19 +360,23 @@ impl CoresHandle {
     {
         let shared = Arc::new(ReplySlot::new());
         let sender = ReplySender(Arc::clone(&shared));
-        let mut reply = Reply { core, shared, inbox_full: false };
+        let reply = Reply { core, shared };
         let Some(remote) = self.remotes.get(core.index()) else {
             // No such core: dropping the sender resolves the reply to `Error::Stopped`.
             drop(sender);
             return reply;
         };
-        let closure = Box::new(move || {
+        let closure = move || {
             crate::spawn_now(async move {
                 let value = function().await;
                 sender.send(value);
             });
-        });
-        reply.inbox_full = remote.push_closure(closure).is_err();
+        };
+        if crate::core::try_with(|current| Arc::ptr_eq(&current.peers, &self.remotes)) == Some(true) {
+            crate::post(core, closure);
+        } else {
+            remote.push_control_closure(Box::new(closure));
+        }
         reply
     }
 }
@@ -399,7 +433,6 @@ impl<T> Drop for ReplySender<T> {
 pub struct Reply<T> {
     core: CoreId,
     shared: Arc<ReplySlot<T>>,
-    inbox_full: bool,
 }
 
 impl<T> fmt::Debug for Reply<T> {
@@ -412,9 +445,6 @@ impl<T> Future for Reply<T> {
     type Output = Result<T, Error>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        if self.inbox_full {
-            return Poll::Ready(Err(Error::InboxFull { core: self.core }));
-        }
         let core = self.core;
         self.shared.poll(context).map(|value| value.ok_or(Error::Stopped { core }))
     }
@@ -460,7 +490,7 @@ mod tests {
 
     fn reply<T>() -> (ReplySender<T>, Reply<T>) {
         let shared = Arc::new(ReplySlot::new());
-        (ReplySender(Arc::clone(&shared)), Reply { core: CoreId(3), shared, inbox_full: false })
+        (ReplySender(Arc::clone(&shared)), Reply { core: CoreId(3), shared })
     }
 
     fn poll<T>(reply: &mut Reply<T>, waker: &Waker) -> Poll<Result<T, Error>> {
@@ -497,6 +527,24 @@ mod tests {
                 (other, _) => panic!("{other:?}"),
             }
         }
+    }
+
+    #[test]
+    fn buffers_of_pinned_cores_are_bound_before_any_ring_exists() {
+        let sysfs = crate::numa::tests::four_sockets();
+        let config =
+            CoresConfig { cpus: vec![Some(7), None, Some(0), Some(5), Some(2)], ..CoresConfig::unpinned(0) };
+        let mut bound = Vec::new();
+        let bind = |region: libc::iovec, node: NumaNode| {
+            bound.push((region.iov_base, region.iov_len, node.0));
+            // A failure must not prevent startup or further bindings.
+            Err(std::io::ErrorKind::PermissionDenied.into())
+        };
+        let (cores, launchers) = Cores::prepare(&config, &Topology::at(sysfs.path()), bind).expect("prepare");
+        let regions = launchers[0].arena.regions();
+        let expected = [(0, 3), (2, 0), (3, 1), (4, 2)];
+        assert_eq!(bound, expected.map(|(core, node)| (regions[core].iov_base, regions[core].iov_len, node)));
+        assert_eq!(cores.handle().numa_node(CoreId(0)), Some(NumaNode(3)));
     }
 
     #[test]

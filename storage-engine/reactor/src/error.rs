@@ -47,12 +47,6 @@ pub enum Error {
         /// The underlying OS error.
         source: io::Error,
     },
-    /// The core's inbox is full, see [`crate::limits::INBOX_CAPACITY`].
-    #[error("inbox of core {core} is full ({capacity} requests)", capacity = crate::limits::INBOX_CAPACITY)]
-    InboxFull {
-        /// The destination core.
-        core: CoreId,
-    },
     /// The core stopped before replying.
     #[error("core {core} stopped before replying")]
     Stopped {

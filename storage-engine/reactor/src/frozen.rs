@@ -101,6 +101,7 @@ impl FrozenBuf {
 }
 
 impl Clone for FrozenBuf {
+    #[inline]
     fn clone(&self) -> Self {
         let before = self.count().fetch_add(1, Ordering::Relaxed);
         assert!(
@@ -115,7 +116,8 @@ impl Clone for FrozenBuf {
 
 impl Drop for FrozenBuf {
     fn drop(&mut self) {
-        if self.count().fetch_sub(1, Ordering::Release) != 1 {
+        // The only reference cannot be cloned concurrently, so it needs no atomic decrement.
+        if self.count().load(Ordering::Relaxed) != 1 && self.count().fetch_sub(1, Ordering::Release) != 1 {
             return;
         }
         // Order all reads through other references before the buffer is reused.
@@ -133,6 +135,7 @@ impl Drop for FrozenBuf {
 impl Deref for FrozenBuf {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         let range = self.start as usize..(self.start + self.len) as usize;
         // Always in bounds: slicing only shrinks the range.

@@ -1,29 +1,32 @@
-//! Per-core executor on io_uring: tasks, timers, files, sockets, buffers, and mailboxes between cores.
+//! Per-core executor on io_uring: tasks, timers, files, sockets, buffers, and calls between cores.
 //!
 //! [`Cores::start`] starts one thread per data core. Each runs single-threaded `async` code that needs no locks; tasks,
-//! files, streams and timers cannot leave their core. Other threads communicate with a core through
-//! [`CoresHandle::run_on`] and [`mailbox`].
+//! files, streams and timers cannot leave their core. Cores communicate through [`call()`] and [`post`]; other threads
+//! use [`CoresHandle::run_on`].
 //!
 //! | module | contents |
 //! |---|---|
 //! | `core` | the event loop: tasks, submissions, completions, timers, sleep |
 //! | `cores` | startup, shutdown, [`CoresHandle::run_on`] |
-//! | `task` | task allocation and wakers |
+//! | `task`, `allocation_cache` | the task table, wakers, reusable memory |
 //! | `ops` | futures for in-flight io_uring operations |
-//! | `remote`, [`mailbox`] | cross-thread wakeups and queues |
+//! | `call`, `remote` | calls between cores; wakeups and closures from other threads |
+//! | [`numa`] | NUMA nodes of CPUs, devices and network interfaces |
 //! | [`buffer`], `frozen` | aligned, registered buffers; immutable shared buffers |
 //! | [`file`], [`net`] | files, block devices, TCP |
 //! | [`world`] | implementations of the storage engine's I/O traits |
 //! | [`sync`], [`timer`], [`clock`] | task synchronization and time |
-//! | [`latency`], [`stages`], [`trace`] | latency histograms and write tracing |
+//! | [`latency`], [`stages`], [`trace`], [`allocations`] | latency histograms, write tracing, allocation counts |
 
 #![allow(unsafe_code, reason = "this crate wraps the kernel interfaces; every use has a SAFETY comment")]
 
-use std::cell::RefCell;
 use std::fmt;
 use std::future::Future;
 
+mod allocation_cache;
+pub mod allocations;
 pub mod buffer;
+mod call;
 pub mod clock;
 mod core;
 mod cores;
@@ -31,8 +34,8 @@ mod error;
 pub mod file;
 mod frozen;
 pub mod limits;
-pub mod mailbox;
 pub mod net;
+pub mod numa;
 mod ops;
 mod remote;
 mod spin;
@@ -46,12 +49,13 @@ pub mod world;
 
 pub use ashlar_io::latency;
 pub use buffer::{BufferCounts, IoBuf};
+pub use call::{Call, call, post};
 pub use clock::Instant;
 pub use cores::{CoreCounters, Cores, CoresConfig, CoresHandle, Reply};
 pub use error::Error;
 pub use file::{File, FileKind, Geometry, OpenOptions};
 pub use frozen::FrozenBuf;
-pub use sync::{FifoMutex, JoinHandle, Notify, first, next_iteration, spawn_join, yield_now};
+pub use sync::{FifoMutex, JoinHandle, Notify, drained, first, next_iteration, spawn_join, yield_now};
 pub use timer::{Elapsed, sleep, sleep_until, timeout};
 
 /// Zero-based index of a data core.
@@ -71,32 +75,23 @@ impl fmt::Display for CoreId {
     }
 }
 
-thread_local! {
-    static PEERS: RefCell<Option<CoresHandle>> = const { RefCell::new(None) };
-}
-
-fn set_peers(handle: &CoresHandle) {
-    PEERS.with_borrow_mut(|peers| *peers = Some(handle.clone()));
-}
-
-fn clear_peers() {
-    PEERS.with_borrow_mut(|peers| *peers = None);
-}
-
 /// Returns the ID of the current data core, or `None` on any other thread.
+#[inline]
 pub fn current_core() -> Option<CoreId> {
     core::try_with(|core| core.id)
 }
 
-/// Returns a handle to all cores that were started with the current one, or `None` outside a data core.
-pub fn peers() -> Option<CoresHandle> {
-    PEERS.with_borrow(Clone::clone)
+/// Returns the number of cores that were started together with the current one, or zero outside a data core.
+#[inline]
+pub fn core_count() -> usize {
+    core::try_with(|core| core.peers.len()).unwrap_or(0)
 }
 
 /// Returns the cached time, which is updated once per loop iteration after the kernel call.
 ///
 /// # Panics
 /// If called outside a data core.
+#[inline]
 pub fn now() -> Instant {
     core::with(core::Core::now)
 }
@@ -105,8 +100,9 @@ pub fn now() -> Instant {
 ///
 /// # Panics
 /// If called outside a data core.
+#[inline(always)]
 pub fn spawn(future: impl Future<Output = ()> + 'static) {
-    core::with(|core| core.spawn(future));
+    core::with(|core| core.spawn(|| future));
 }
 
 /// Spawns a task on the current core and polls it immediately. A future that completes on the first poll is never
@@ -114,8 +110,9 @@ pub fn spawn(future: impl Future<Output = ()> + 'static) {
 ///
 /// # Panics
 /// If called outside a data core.
+#[inline(always)]
 pub fn spawn_now(future: impl Future<Output = ()> + 'static) {
-    core::with(|core| core.spawn_now(future));
+    core::with(|core| core.spawn_now(|| future));
 }
 
 /// Waits until shutdown is requested. Long-running tasks select on this to exit.

@@ -13,8 +13,21 @@ pub const COMPLETION_ENTRIES: u32 = 8192;
 /// Maximum tasks polled per loop iteration, so that a long run queue does not starve completions and timers.
 pub const TASKS_PER_ITERATION: usize = 512;
 
-/// Maximum number of closures that other cores can queue on a core.
-pub const INBOX_CAPACITY: usize = 1024;
+/// Maximum cross-core requests and replies delivered per loop iteration, for the same reason.
+pub const MESSAGES_PER_ITERATION: usize = 512;
+
+/// Messages for one core that are published without waiting for the end of the iteration, so that the receiver can
+/// work in parallel with the sender.
+pub const CALL_BATCH_MAX: usize = 32;
+
+/// Loop iterations after which a busy core stops polling the queues of idle senders.
+pub const IDLE_SENDER_ITERATIONS: u64 = 1024;
+
+/// Largest task or cross-core call whose memory is reused, in bytes. Larger ones are allocated each time.
+pub const CACHED_ALLOCATION_BYTES_MAX: usize = 32 * 1024;
+
+/// Unused task and call allocations that a core keeps per size class: two for each command of 32 queues of depth 128.
+pub const CACHED_ALLOCATIONS_MAX: usize = 8192;
 
 /// Nice value requested for core threads. A stalled core closes its host connections (PROTOCOL R9), so cores take
 /// priority over other work. An idle core sleeps.

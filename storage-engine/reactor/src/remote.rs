@@ -1,34 +1,59 @@
-//! The thread-safe part of a core: closure queues, the list of remotely woken tasks, and the wakeup eventfd.
+//! The thread-safe part of a core: its incoming queues, its counters and the wakeup eventfd.
 //!
 //! Sleep protocol: the core sets `sleeping`, rechecks the queues and `notified`, then waits in the kernel. A producer
 //! publishes its work, then checks `sleeping`. Both sides fence between the two steps, so either the core sees the work
 //! or the producer sees that it must wake the core.
 
+use std::collections::BTreeMap;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::ptr::{self, NonNull};
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicPtr, AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
+use std::sync::{Arc, Weak};
 
-use crossbeam_queue::{ArrayQueue, SegQueue};
+use crossbeam_queue::SegQueue;
 use crossbeam_utils::CachePadded;
+use parking_lot::RwLock;
 
 use crate::CoreId;
-use crate::limits::INBOX_CAPACITY;
+use crate::call::Inbox;
+use crate::numa::NumaNode;
 use crate::stages::StageLatencies;
-use crate::task::Header;
+use crate::task::TaskId;
 
 /// A function to run on a core. It may spawn tasks there.
 pub(crate) type Closure = Box<dyn FnOnce() + Send>;
 
+/// Identifies a core within the process, which may run several sets of cores.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct CoreKey(pub(crate) u32);
+
+impl CoreKey {
+    pub(crate) const BITS: u32 = 24;
+
+    fn unique() -> Self {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let key = NEXT.fetch_add(1, Ordering::Relaxed);
+        assert!(key < 1 << Self::BITS, "the process has started too many data cores");
+        Self(key)
+    }
+}
+
+/// All cores of the process, for wakers that are used on other threads. Data cores find their peers without it.
+static REGISTRY: RwLock<BTreeMap<CoreKey, Weak<Remote>>> = RwLock::new(BTreeMap::new());
+
 pub(crate) struct Remote {
     pub(crate) id: CoreId,
+    pub(crate) key: CoreKey,
+    pub(crate) numa_node: Option<NumaNode>,
+    /// See [`crate::CoresHandle::set_lane_count`].
+    pub(crate) lanes: AtomicUsize,
     /// Descriptor of the core's ring, −1 before it exists and after it stopped.
     pub(crate) ring_fd: AtomicI32,
     event_fd: OwnedFd,
     sleeping: CachePadded<AtomicBool>,
-    /// Tasks woken by other threads, newest first, linked through their headers.
-    woken: CachePadded<AtomicPtr<Header>>,
-    /// Closures sent by other cores.
-    inbox: ArrayQueue<Closure>,
+    /// Tasks woken by other threads. Not used for I/O: the reply to a call wakes its task locally.
+    woken: SegQueue<TaskId>,
+    /// Calls and replies from data cores.
+    pub(crate) inbox: Inbox,
     /// Closures sent by control threads. Unbounded so that host load cannot make them fail; the queue stays short
     /// because each sender waits for its reply.
     control_inbox: SegQueue<Closure>,
@@ -55,84 +80,80 @@ pub(crate) struct Counters {
     pub(crate) tasks: AtomicU64,
 }
 
+impl Drop for Remote {
+    fn drop(&mut self) {
+        REGISTRY.write().remove(&self.key);
+    }
+}
+
 impl Remote {
-    pub(crate) fn new(id: CoreId, event_fd: OwnedFd) -> Self {
-        Self {
+    /// Creates the state of core `id` in a set of `cores` cores.
+    pub(crate) fn new(id: CoreId, cores: usize, numa_node: Option<NumaNode>, event_fd: OwnedFd) -> Arc<Self> {
+        let remote = Arc::new(Self {
             id,
+            key: CoreKey::unique(),
+            numa_node,
+            lanes: AtomicUsize::new(0),
             ring_fd: AtomicI32::new(-1),
             event_fd,
             sleeping: CachePadded::new(AtomicBool::new(false)),
-            woken: CachePadded::new(AtomicPtr::new(ptr::null_mut())),
-            inbox: ArrayQueue::new(INBOX_CAPACITY),
+            woken: SegQueue::new(),
+            inbox: Inbox::new(cores),
             control_inbox: SegQueue::new(),
             stopping: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
             notified: AtomicBool::new(false),
             counters: CachePadded::default(),
             stages: CachePadded::default(),
-        }
+        });
+        REGISTRY.write().insert(remote.key, Arc::downgrade(&remote));
+        remote
+    }
+
+    pub(crate) fn find(key: CoreKey) -> Option<Arc<Self>> {
+        REGISTRY.read().get(&key)?.upgrade()
     }
 
     pub(crate) fn raw_event_fd(&self) -> i32 {
         self.event_fd.as_raw_fd()
     }
 
-    /// Pushes a task onto the woken list and wakes the core. Takes over the caller's reference.
-    pub(crate) fn push_woken(&self, task: NonNull<Header>) {
-        let mut head = self.woken.load(Ordering::Relaxed);
-        loop {
-            Header::set_next(task, head);
-            match self.woken.compare_exchange_weak(head, task.as_ptr(), Ordering::AcqRel, Ordering::Relaxed) {
-                Ok(_) => break,
-                Err(actual) => head = actual,
-            }
-        }
+    pub(crate) fn push_woken(&self, task: TaskId) {
+        self.woken.push(task);
         self.wake();
     }
 
-    /// Takes the whole list, newest first.
-    pub(crate) fn take_woken(&self) -> *mut Header {
-        if self.woken.load(Ordering::Relaxed).is_null() {
-            return ptr::null_mut();
-        }
-        self.woken.swap(ptr::null_mut(), Ordering::AcqRel)
+    pub(crate) fn pop_woken(&self) -> Option<TaskId> {
+        pop(&self.woken)
     }
 
-    pub(crate) fn push_closure(&self, closure: Closure) -> Result<(), Closure> {
-        match crate::core::try_with(|_| ()) {
-            Some(()) => self.inbox.push(closure)?,
-            None => self.control_inbox.push(closure),
-        }
+    pub(crate) fn push_control_closure(&self, closure: Closure) {
+        self.control_inbox.push(closure);
         self.wake();
         // The fence in `wake` ensures that either the stopping core sees the closure or we see `stopped`.
         if self.stopped.load(Ordering::Relaxed) {
             self.drop_closures();
         }
-        Ok(())
     }
 
     /// Drops all queued and future closures, which resolves their replies to an error.
-    pub(crate) fn close_inboxes(&self) {
+    pub(crate) fn close_control_inbox(&self) {
         self.stopped.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
         self.drop_closures();
     }
 
     fn drop_closures(&self) {
-        while self.pop_closure().or_else(|| self.pop_control_closure()).is_some() {}
-    }
-
-    pub(crate) fn pop_closure(&self) -> Option<Closure> {
-        self.inbox.pop()
+        while self.pop_control_closure().is_some() {}
     }
 
     pub(crate) fn pop_control_closure(&self) -> Option<Closure> {
-        self.control_inbox.pop()
+        pop(&self.control_inbox)
     }
 
     pub(crate) fn has_work(&self) -> bool {
-        !self.woken.load(Ordering::Acquire).is_null()
-            || !self.inbox.is_empty()
+        !self.woken.is_empty()
+            || self.inbox.has_messages()
             || !self.control_inbox.is_empty()
             || self.notified.load(Ordering::Relaxed)
     }
@@ -152,6 +173,7 @@ impl Remote {
 
     /// Marks the core as sleeping. Returns false, leaving it awake, if there is pending work.
     pub(crate) fn prepare_sleep(&self) -> bool {
+        self.inbox.deactivate_idle_senders();
         self.sleeping.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
         if self.has_work() {
@@ -166,7 +188,7 @@ impl Remote {
     }
 
     /// Wakes the core if it sleeps: through the ring when the caller is a core, else through an eventfd.
-    fn wake(&self) {
+    pub(crate) fn wake(&self) {
         fence(Ordering::SeqCst);
         if !self.sleeping.load(Ordering::Relaxed) || !self.sleeping.swap(false, Ordering::AcqRel) {
             return;
@@ -176,4 +198,9 @@ impl Remote {
             crate::sys::signal_event_fd(&self.event_fd);
         }
     }
+}
+
+/// Avoids the memory fence that popping from an empty queue executes.
+fn pop<T>(queue: &SegQueue<T>) -> Option<T> {
+    if queue.is_empty() { None } else { queue.pop() }
 }

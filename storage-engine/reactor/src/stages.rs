@@ -76,6 +76,7 @@ pub struct Stages(Table<Histogram>);
 ///
 /// # Panics
 /// If called outside a data core.
+#[inline]
 pub fn record(stage: Stage, direction: Direction, bytes: usize, elapsed: Duration) {
     crate::core::with(|core| {
         core.remote.stages.0[stage as usize][direction as usize][Size::from_bytes(bytes) as usize]

@@ -92,6 +92,22 @@ pub async fn next_iteration() {
     .await;
 }
 
+/// Waits until the core has run its ready tasks and incoming calls, or as many as one loop iteration allows. Operations
+/// started afterwards are still submitted in the same iteration, so this forms batches without adding latency.
+pub async fn drained() {
+    let before = crate::core::with(crate::core::Core::drains);
+    poll_fn(|context| {
+        crate::core::with(|core| {
+            if core.drains() != before {
+                return Poll::Ready(());
+            }
+            core.on_drained(context.waker().clone());
+            Poll::Pending
+        })
+    })
+    .await;
+}
+
 /// Lets other ready tasks of this core run first.
 pub async fn yield_now() {
     let mut yielded = false;

@@ -1,8 +1,9 @@
 //! Safe wrappers for system calls that do not go through io_uring.
 
+use std::ffi::CStr;
 use std::fs;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::ptr::NonNull;
 
@@ -13,6 +14,7 @@ use rustix::time::{ClockId, clock_gettime};
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::clock::Instant;
+use crate::numa::NumaNode;
 
 pub(crate) fn boottime() -> Instant {
     let time = clock_gettime(ClockId::Boottime);
@@ -66,6 +68,48 @@ pub(crate) fn map_memory(bytes: usize) -> io::Result<NonNull<u8>> {
 pub(crate) unsafe fn unmap_memory(address: NonNull<u8>, bytes: usize) {
     // SAFETY: by contract.
     unsafe { libc::munmap(address.as_ptr().cast(), bytes) };
+}
+
+/// Makes the kernel allocate the untouched pages of `region` on `node`, or elsewhere if that node is full.
+pub(crate) fn bind_memory(region: libc::iovec, node: NumaNode) -> io::Result<()> {
+    const WORD_BITS: usize = libc::c_ulong::BITS as usize;
+    let node = usize::from(node.0);
+    let mut mask: Vec<libc::c_ulong> = vec![0; node / WORD_BITS];
+    mask.push(1 << (node % WORD_BITS));
+    // The kernel reads one bit fewer than it is told.
+    let (mode, bits) = (libc::c_long::from(libc::MPOL_PREFERRED), mask.len() * WORD_BITS + 1);
+    // SAFETY: the kernel only reads the mask, and a memory policy does not change the contents of memory.
+    match unsafe {
+        libc::syscall(libc::SYS_mbind, region.iov_base, region.iov_len, mode, mask.as_ptr(), bits, 0)
+    } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Returns the IP addresses of this machine with the names of their interfaces, or nothing on failure.
+pub(crate) fn interface_addresses() -> Vec<(String, IpAddr)> {
+    let (mut list, mut addresses) = (std::ptr::null_mut(), Vec::new());
+    // SAFETY: the list is valid from a successful `getifaddrs` until `freeifaddrs`. Each entry has a name, and its
+    // address is null or of the type that the family indicates (getifaddrs(3)).
+    unsafe {
+        if libc::getifaddrs(&raw mut list) != 0 {
+            return addresses;
+        }
+        for entry in std::iter::successors(list.as_ref(), |entry| entry.ifa_next.as_ref()) {
+            let raw = entry.ifa_addr;
+            let address = match raw.as_ref().map(|address| i32::from(address.sa_family)) {
+                Some(libc::AF_INET) => {
+                    (*raw.cast::<libc::sockaddr_in>()).sin_addr.s_addr.to_ne_bytes().into()
+                }
+                Some(libc::AF_INET6) => (*raw.cast::<libc::sockaddr_in6>()).sin6_addr.s6_addr.into(),
+                _ => continue,
+            };
+            addresses.push((CStr::from_ptr(entry.ifa_name).to_string_lossy().into_owned(), address));
+        }
+        libc::freeifaddrs(list);
+    }
+    addresses
 }
 
 /// Creates a stream socket for the address family of `address`.

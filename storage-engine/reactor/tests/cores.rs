@@ -1,14 +1,14 @@
-//! Tests of the runtime's public API: tasks, timers, mailboxes, sockets, buffers and shutdown.
+//! Tests of the runtime's public API: tasks, timers, sockets, buffers and shutdown.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
+use std::task::Poll;
 use std::thread;
 use std::time::Duration;
 
-use ashlar_reactor::mailbox::{SendError, mailbox};
 use ashlar_reactor::net::{Gather, Listener, Stream, StreamOptions};
 use ashlar_reactor::{
     BufferCounts, CoreId, Cores, CoresConfig, Error, FifoMutex, IoBuf, Notify, next_iteration, sleep, spawn,
@@ -126,64 +126,43 @@ fn spawn_now_completes_ready_task_synchronously() {
 }
 
 #[test]
-fn messages_between_cores_arrive_in_order_and_wake_a_sleeping_core() {
-    const COUNT: u64 = 20_000;
-    let cores = cores(2);
-    let (to_one, mut at_one) = mailbox::<u64>(64);
-    let (to_zero, mut at_zero) = mailbox::<u64>(64);
-    let echo = cores.handle().run_on(CoreId(1), move || async move {
-        while let Some(message) = at_one.recv().await {
-            let mut message = message;
-            while let Err(SendError::Full(returned)) = to_zero.try_send(message) {
-                message = returned;
-                yield_now().await;
-            }
-        }
+fn another_thread_wakes_a_task_and_can_keep_its_waker() {
+    let cores = cores(1);
+    let (sender, wakers) = mpsc::channel();
+    let mut sender = Some(sender);
+    let woken_once = std::future::poll_fn(move |context| {
+        let Some(sender) = sender.take() else { return Poll::Ready(()) };
+        sender.send(context.waker().clone()).expect("send waker");
+        Poll::Pending
     });
-    let sum = on_core(&cores, 0, move || async move {
-        let sender = spawn_join(async move {
-            for number in 0..COUNT {
-                let mut message = number;
-                while let Err(SendError::Full(returned)) = to_one.try_send(message) {
-                    message = returned;
+    let reply = cores.handle().run_on(CoreId(0), || woken_once);
+    let waker = wakers.recv().expect("receive waker");
+    waker.wake_by_ref();
+    reply.wait().expect("run on core");
+    cores.stop(DRAIN).expect("stop cores without leaks");
+    waker.wake();
+}
+
+#[test]
+fn drained_resumes_after_ready_tasks_in_the_same_iteration_even_on_a_saturated_core() {
+    let cores = cores(1);
+    let handle = cores.handle();
+    on_core(&cores, 0, || async move {
+        for (yields, finishes) in [(10, true), (10_000, false)] {
+            let (iteration, finished) = (handle.counters(CoreId(0)).iterations, Rc::new(Cell::new(false)));
+            let flag = Rc::clone(&finished);
+            spawn(async move {
+                for _ in 0..yields {
                     yield_now().await;
                 }
-                // Let both sides fall asleep now and then.
-                if number % 5000 == 0 {
-                    sleep(Duration::from_millis(1)).await;
-                }
-            }
-        });
-        for expected in 0..COUNT {
-            assert_eq!(at_zero.recv().await, Some(expected));
+                flag.set(true);
+            });
+            ashlar_reactor::drained().await;
+            assert_eq!((handle.counters(CoreId(0)).iterations, finished.get()), (iteration, finishes));
+            next_iteration().await;
         }
-        sender.await.expect("join sender");
-        assert_eq!(at_zero.recv().await, None, "all senders are gone");
-        COUNT
     });
-    assert_eq!(sum, COUNT);
-    echo.wait().expect("join echo task");
     cores.stop(DRAIN).expect("stop cores without leaks");
-}
-
-#[test]
-fn another_thread_wakes_a_core_that_sleeps() {
-    let cores = cores(1);
-    let (sender, mut receiver) = mailbox::<u32>(1);
-    let result = cores.handle().run_on(CoreId(0), move || async move { receiver.recv().await });
-    let thread = thread::spawn(move || sender.try_send(5));
-    assert_eq!(result.wait().expect("run on core"), Some(5));
-    thread.join().expect("join thread").expect("send message");
-    cores.stop(DRAIN).expect("stop cores without leaks");
-}
-
-#[test]
-fn failed_send_returns_message() {
-    let (sender, receiver) = mailbox::<u8>(1);
-    sender.try_send(1).expect("send to empty mailbox");
-    assert_eq!(sender.try_send(2), Err(SendError::Full(2)));
-    drop(receiver);
-    assert_eq!(sender.try_send(3), Err(SendError::Closed(3)));
 }
 
 async fn send_all(stream: &Stream, bytes: &[u8]) {

@@ -264,13 +264,12 @@ fn one_buffer_is_written_by_the_disks_of_two_cores() {
     let cores = cores(2);
     let handle = cores.handle();
     let written = handle.run_on(CoreId(0), move || async move {
-        let peers = ashlar_reactor::peers().expect("on a core");
         let disk = local_device.open().expect("open");
         // Use more rounds than buffers, so that buffers must be returned from the other core.
         for round in 0..300u64 {
             let data = Buffer::freeze(filled(1, round as u8).await);
             let (copy, device) = (data.clone(), remote_device.clone());
-            let other = peers.run_on(CoreId(1), move || async move {
+            let other = ashlar_reactor::call(CoreId(1), move || async move {
                 device.open().expect("open").write(round, copy).await
             });
             disk.write(round, data).await.expect("write");

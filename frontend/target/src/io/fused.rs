@@ -117,7 +117,7 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
         }
     };
     let outcome = spawn_join(gate::run_exclusive(id, home, range, pair)).await;
-    // There is no outcome if a core's inbox was full or this core is stopping.
+    // There is no outcome if a core is stopping.
     outcome.ok().flatten().unwrap_or((Status::COMMAND_INTERRUPTED, Status::ABORTED_FAILED_FUSED))
 }
 

@@ -14,24 +14,20 @@
 //! 4. Once all cores have responded, the pair reads, compares and writes.
 //! 5. The pair reopens every gate and releases the lock.
 //!
-//! If a core's inbox is full in step 2 or 3, the pair reopens any gates it closed and fails with Command Interrupted,
-//! which hosts retry. The messages of step 5 are retried until delivered. The protocol runs in a separate task, so a
-//! disconnect cannot leave a gate closed. A core that has not opened the namespace yet still closes its gate.
+//! If a core has stopped in step 2 or 3, the pair reopens any gates it closed and fails with Command Interrupted, which
+//! hosts retry. The protocol runs in a separate task, so a disconnect cannot leave a gate closed. A core that has not
+//! opened the namespace yet still closes its gate.
 //!
-//! A single core needs no messages. Only fused pairs may close the gate.
+//! Only fused pairs may close the gate.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
-use ashlar_reactor::{CoreId, CoresHandle, Error, Notify, current_core, peers, sleep};
+use ashlar_reactor::{CoreId, Notify, call, core_count};
 
 use crate::backend::ByteRange;
-
-/// Backoff before resending to a core whose inbox was full. Cores drain their inbox on every iteration.
-const INBOX_RETRY: Duration = Duration::from_millis(1);
 
 /// Identifies a namespace's gate on all cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -146,60 +142,31 @@ pub(super) async fn run_exclusive<T>(
     range: ByteRange,
     work: impl Future<Output = T>,
 ) -> Option<T> {
-    let cores = peers().filter(|cores| cores.count() > 1);
-    let Some(cores) = cores else {
+    call(home, move || async move { local(id).lock().await }).await.ok()?;
+    let closed = call_all(move || async move { local(id).close(range).await }).await;
+    let outcome = if closed { Some(work.await) } else { None };
+    let finish = move |step: fn(&Gate)| async move {
         let gate = local(id);
-        gate.lock().await;
-        gate.close(range).await;
-        let outcome = work.await;
-        gate.open();
-        gate.unlock();
+        step(&gate);
         release(id, &gate);
-        return Some(outcome);
     };
-    let locked = cores.run_on(home, move || async move { local(id).lock().await });
-    locked.await.ok()?;
-    let outcome = if close_on_all_cores(&cores, id, range).await { Some(work.await) } else { None };
-    for core in cores.ids() {
-        run_with_retry(&cores, core, move || {
-            let gate = local(id);
-            gate.open();
-            release(id, &gate);
-        })
-        .await;
-    }
-    run_with_retry(&cores, home, move || {
-        let gate = local(id);
-        gate.unlock();
-        release(id, &gate);
-    })
-    .await;
+    // These calls fail only on a stopped core, whose gate no longer matters.
+    call_all(move || finish(Gate::open)).await;
+    let _ = call(home, move || finish(Gate::unlock)).await;
     outcome
 }
 
-async fn close_on_all_cores(cores: &CoresHandle, id: GateId, range: ByteRange) -> bool {
-    let this_core = current_core();
-    let others = cores.ids().filter(|core| Some(*core) != this_core);
-    let requests: Vec<_> =
-        others.map(|core| cores.run_on(core, move || async move { local(id).close(range).await })).collect();
-    let gate = local(id);
-    gate.close(range).await;
+/// Runs `function` on all cores concurrently. Returns false if a core has stopped.
+async fn call_all<Fut>(function: impl FnOnce() -> Fut + Send + Copy + 'static) -> bool
+where
+    Fut: Future<Output = ()> + 'static,
+{
+    let calls: Vec<_> = (0..core_count()).map(|core| call(CoreId(core as u16), function)).collect();
     let mut all = true;
-    for response in requests {
-        all &= response.await.is_ok();
+    for reply in calls {
+        all &= reply.await.is_ok();
     }
     all
-}
-
-/// Runs `message` on a core, retrying while its inbox is full. Does nothing if the core has stopped.
-async fn run_with_retry(cores: &CoresHandle, core: CoreId, message: impl FnOnce() + Send + Copy + 'static) {
-    if current_core() == Some(core) {
-        message();
-        return;
-    }
-    while let Err(Error::InboxFull { .. }) = cores.run_on(core, move || async move { message() }).await {
-        sleep(INBOX_RETRY).await;
-    }
 }
 
 #[cfg(test)]

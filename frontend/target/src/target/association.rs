@@ -107,7 +107,7 @@ impl<F: OpenBackend> Association<F> {
             let (shared, controller) = (Arc::clone(&state.shared), Arc::clone(self.controller.shared()));
             tasks.push(ashlar_reactor::spawn_join(async move {
                 let drain = move |remote_state: Rc<CoreState<F>>| remote_state.drain_io_queues(controller);
-                shared.run_on_with_retry(core, drain).await;
+                let _stopped = shared.run_on(core, drain).await;
             }));
         }
         for drain in tasks {
@@ -126,7 +126,7 @@ impl<F: OpenBackend> Association<F> {
         let host = shared.host_nqn.clone();
         let release =
             move |remote_state: Rc<CoreState<F>>| async move { remote_state.release_host_slot(&host) };
-        state.shared.run_on_with_retry(ACCEPT_CORE, release).await;
+        let _stopped = state.shared.run_on(ACCEPT_CORE, release).await;
     }
 }
 
@@ -183,7 +183,7 @@ impl<F: OpenBackend> Queues for RemoteQueues<F> {
                     None => Aborted::No,
                 }
             };
-            shared.run_on_with_retry(core, abort).await.unwrap_or(Aborted::No)
+            shared.run_on(core, abort).await.ok().flatten().unwrap_or(Aborted::No)
         })
     }
 }

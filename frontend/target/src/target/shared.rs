@@ -5,18 +5,14 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use ashlar_nvme::ids::Cntlid;
-use ashlar_reactor::{CoreId, CoresHandle, Error, Instant, Reply};
+use ashlar_reactor::{CoreId, CoresHandle, Instant, Reply};
 
 use crate::backend::OpenBackend;
 use crate::limits::Limits;
 use crate::target::core_state::{self, CoreState};
 use crate::target::metrics::CoreQueues;
-
-/// Backoff before resending to a core whose inbox is full.
-const INBOX_BACKOFF: Duration = Duration::from_millis(1);
 
 /// The core that accepts connections.
 pub(crate) const ACCEPT_CORE: CoreId = CoreId(0);
@@ -82,26 +78,6 @@ impl TargetShared {
                 None => None,
             }
         })
-    }
-
-    /// Like [`TargetShared::run_on`], but retries while the inbox is full. Must be called on a data core.
-    pub(crate) async fn run_on_with_retry<F, T, Fut>(
-        &self,
-        core: CoreId,
-        function: impl FnOnce(Rc<CoreState<F>>) -> Fut + Clone + Send + 'static,
-    ) -> Option<T>
-    where
-        F: OpenBackend,
-        T: Send + 'static,
-        Fut: Future<Output = T> + 'static,
-    {
-        loop {
-            match self.run_on(core, function.clone()).await {
-                Ok(result) => return result,
-                Err(Error::InboxFull { .. }) => ashlar_reactor::sleep(INBOX_BACKOFF).await,
-                Err(_) => return None,
-            }
-        }
     }
 }
 

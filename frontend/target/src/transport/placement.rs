@@ -231,7 +231,7 @@ async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) ->
             association.finish_placement(qid, placed_on);
         }
     };
-    state.shared.run_on_with_retry(owner, finish).await;
+    let _stopped = state.shared.run_on(owner, finish).await;
     match outcome {
         Ok(()) => Ok(()),
         Err(returned) => {

@@ -78,5 +78,5 @@ async fn release_queue<F: OpenBackend>(queue: Rc<Queue<F>>) {
         }
     };
     let owner = shared.owner_of(cntlid);
-    shared.run_on_with_retry(owner, release).await;
+    let _stopped = shared.run_on(owner, release).await;
 }

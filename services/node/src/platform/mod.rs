@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_io::Instant;
@@ -18,7 +17,6 @@ use ashlar_store::format::Superblock;
 use ashlar_store::lane::LaneConfig;
 use ashlar_volume::data_core::DataCore;
 use ashlar_volume::{CoreStopped, Platform};
-use parking_lot::Mutex;
 use procfs_core::{FromRead, Meminfo};
 use tokio::task::spawn_blocking;
 use uuid::Uuid;
@@ -28,9 +26,6 @@ pub(crate) use reactor_core::{ReactorCore, current_core};
 
 /// The checksum caches of all lanes together may use total memory divided by this value (PROTOCOL S11).
 const CACHE_MEMORY_DIVISOR: u64 = 4;
-
-/// Delay before sending again to a core whose mailbox is full.
-const MAILBOX_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// See the [module documentation](self).
 #[derive(Debug, Clone)]
@@ -68,19 +63,8 @@ impl Platform for NodePlatform {
         F: FnOnce(Rc<DataCore<ReactorCore>>) -> Fut + Send + 'static,
         Fut: Future<Output = T> + 'static,
     {
-        // A full mailbox drops the message, so the task stays in a slot that only the receiving core locks.
-        let slot = Arc::new(Mutex::new(Some(task)));
-        loop {
-            let slot = Arc::clone(&slot);
-            let reply = self.cores.run_on(CoreId(core), move || async move {
-                let task = slot.lock().take()?;
-                Some(task(current_core()?).await)
-            });
-            match reply.await {
-                Err(ReactorError::InboxFull { .. }) => tokio::time::sleep(MAILBOX_RETRY_INTERVAL).await,
-                result => return result.ok().flatten().ok_or(CoreStopped(core)),
-            }
-        }
+        let reply = self.cores.run_on(CoreId(core), move || async move { Some(task(current_core()?).await) });
+        reply.await.ok().flatten().ok_or(CoreStopped(core))
     }
 
     fn now(&self) -> Instant {

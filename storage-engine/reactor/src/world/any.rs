@@ -14,6 +14,7 @@ use super::memory::MemoryDisk;
 use super::metrics::{Counters, DiskCounts};
 use crate::buffer::IoBuf;
 use crate::frozen::FrozenBuf;
+use crate::numa::NumaNode;
 
 /// A file-backed or in-memory device. Each core opens it separately.
 #[derive(Debug, Clone)]
@@ -30,6 +31,14 @@ impl AnyDevice {
         match self {
             AnyDevice::File(device) => device.geometry(),
             AnyDevice::Memory(disk) => disk.geometry(),
+        }
+    }
+
+    /// Returns the NUMA node that the device is attached to, if known. Blocks briefly.
+    pub fn numa_node(&self) -> Option<NumaNode> {
+        match self {
+            AnyDevice::File(device) => device.numa_node(),
+            AnyDevice::Memory(_) => None,
         }
     }
 

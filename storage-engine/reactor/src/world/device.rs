@@ -17,6 +17,7 @@ use ashlar_io::{BLOCK_BYTES, DiskGeometry};
 use super::atomicity;
 use super::disk::FileDisk;
 use crate::file::{File, FileKind, Geometry, geometry};
+use crate::numa::{NumaNode, Topology};
 
 /// The unit of `st_blocks`.
 const STAT_BLOCK_BYTES: u64 = 512;
@@ -154,6 +155,13 @@ impl FileDevice {
     /// Returns the device's size and capabilities.
     pub fn geometry(&self) -> DiskGeometry {
         self.state.geometry
+    }
+
+    /// Returns the NUMA node of the block device, or of the one that holds the file. Blocks briefly.
+    pub fn numa_node(&self) -> Option<NumaNode> {
+        let metadata = self.state.file.metadata().ok()?;
+        let number = if self.kind() == FileKind::BlockDevice { metadata.rdev() } else { metadata.dev() };
+        Topology::system().block_device_node((libc::major(number), libc::minor(number)))
     }
 
     /// Queries the current size in bytes, which changes if the file is truncated or the device is removed. Blocks

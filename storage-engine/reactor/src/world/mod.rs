@@ -65,6 +65,7 @@ impl World for ReactorWorld {
     type Disk = AnyDisk;
     type Buffer = IoBuf;
 
+    #[inline]
     fn now(&self) -> Instant {
         crate::now()
     }
@@ -73,12 +74,17 @@ impl World for ReactorWorld {
         crate::sleep(duration)
     }
 
+    #[inline(always)]
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         crate::spawn(task);
     }
 
     fn yield_now(&self) -> impl Future<Output = ()> {
         crate::next_iteration()
+    }
+
+    fn drained(&self) -> impl Future<Output = ()> {
+        crate::drained()
     }
 
     fn random(&self) -> u64 {

@@ -1,7 +1,7 @@
 //! In-memory backend: 4 KiB blocks, partitioned across the cores so that none is shared.
 //!
 //! Stripes of 1 MiB are assigned to cores round-robin. A request for a local stripe is a direct call. Other requests
-//! are forwarded by mailbox (`link`) to the owning core, which copies the payload once (`shard`).
+//! are forwarded to the owning core, which copies the payload once (`shard`).
 //!
 //! The opener owns the data. Each core holds its shard while the namespace is open on any core, and parks it in the
 //! opener when the last handle closes. All cores must open the backend before any of them uses it, because a core does
@@ -9,12 +9,11 @@
 
 use std::cell::RefCell;
 use std::fmt;
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use ashlar_reactor::mailbox::{Receiver, Sender, mailbox};
-use ashlar_reactor::{CoreId, IoBuf, spawn, yield_now};
+use ashlar_reactor::{CoreId, IoBuf, call, core_count, post, yield_now};
 use parking_lot::Mutex;
 
 use crate::backend::{
@@ -22,18 +21,13 @@ use crate::backend::{
     ReadData, WriteData,
 };
 
-mod link;
 mod shard;
 
-use link::{Link, Message, Operation, Outcome, RangeContents, mailbox_capacity};
 use shard::{Budget, Shard};
 
 /// Stripe size. Equal to the largest transfer, so an aligned command stays on one core, yet small enough that a
 /// sequential workload uses all cores.
 const STRIPE_BYTES: u64 = 1024 * 1024;
-
-/// Number of messages served before yielding to other tasks.
-const MESSAGES_PER_YIELD: usize = 256;
 
 /// Opens [`Memory`], and keeps the data while no core has it open.
 pub struct MemoryOpener {
@@ -43,16 +37,9 @@ pub struct MemoryOpener {
 
 struct SharedMemoryState {
     id: u64,
-    senders: Box<[Sender<Message>]>,
-    parked_shards: Box<[Mutex<Option<ParkedShard>>]>,
+    parked_shards: Box<[Mutex<Option<Shard>>]>,
     /// Number of open handles across all cores.
     open: AtomicUsize,
-}
-
-/// Per-core state while the backend is closed.
-struct ParkedShard {
-    shard: Shard,
-    receiver: Receiver<Message>,
 }
 
 impl fmt::Debug for MemoryOpener {
@@ -63,8 +50,12 @@ impl fmt::Debug for MemoryOpener {
 }
 
 thread_local! {
-    /// Backends open on this core, so that a second `open` reuses the existing state.
-    static OPEN: RefCell<Vec<(u64, Weak<LocalShard>)>> = const { RefCell::new(Vec::new()) };
+    /// This core's shards of the backends that are open on any core.
+    static OPEN: RefCell<Vec<Rc<LocalShard>>> = const { RefCell::new(Vec::new()) };
+}
+
+fn find_shard(id: u64) -> Option<Rc<LocalShard>> {
+    OPEN.with_borrow(|open| open.iter().find(|local| local.shared.id == id).cloned())
 }
 
 impl MemoryOpener {
@@ -73,17 +64,9 @@ impl MemoryOpener {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let cores = cores.max(1);
         let budget = Budget::new(memory_max.unwrap_or(u64::MAX));
-        let boxes = (0..cores).map(|_| mailbox(mailbox_capacity(cores)));
-        let (senders, receivers): (Vec<_>, Vec<_>) = boxes.unzip();
-        let parked_shards = receivers
-            .into_iter()
-            .map(|receiver| {
-                Mutex::new(Some(ParkedShard { shard: Shard::new(Arc::clone(&budget)), receiver }))
-            })
-            .collect();
+        let parked_shards = (0..cores).map(|_| Mutex::new(Some(Shard::new(Arc::clone(&budget))))).collect();
         let shared = SharedMemoryState {
             id: NEXT.fetch_add(1, Ordering::Relaxed),
-            senders: senders.into_boxed_slice(),
             parked_shards,
             open: AtomicUsize::new(0),
         };
@@ -105,14 +88,9 @@ impl OpenBackend for MemoryOpener {
 
     async fn open(&self, core: CoreId) -> Result<Memory, BackendError> {
         let shared = &self.shared;
-        let existing = OPEN.with_borrow_mut(|open| {
-            open.retain(|(_, local)| local.strong_count() > 0);
-            open.iter().find(|(id, _)| *id == shared.id).and_then(|(_, local)| local.upgrade())
-        });
-        let local = match existing {
-            Some(local) if !local.stopped.get() => local,
-            _ => LocalShard::start(shared, core.index()).ok_or(BackendError::NotReady)?,
-        };
+        let local = find_shard(shared.id)
+            .or_else(|| LocalShard::start(shared, core.index()))
+            .ok_or(BackendError::NotReady)?;
         shared.open.fetch_add(1, Ordering::AcqRel);
         Ok(Memory { local })
     }
@@ -123,10 +101,7 @@ struct LocalShard {
     core: usize,
     cores: usize,
     shard: RefCell<Shard>,
-    link: Link,
     shared: Arc<SharedMemoryState>,
-    /// Whether the shard has been returned to the opener.
-    stopped: std::cell::Cell<bool>,
 }
 
 impl LocalShard {
@@ -137,13 +112,10 @@ impl LocalShard {
         let local = Rc::new(LocalShard {
             core,
             cores: shared.parked_shards.len(),
-            shard: RefCell::new(parked.shard),
-            link: Link::new(core, shared.senders.clone()),
+            shard: RefCell::new(parked),
             shared: Arc::clone(shared),
-            stopped: std::cell::Cell::new(false),
         });
-        OPEN.with_borrow_mut(|open| open.push((shared.id, Rc::downgrade(&local))));
-        spawn(serve(Rc::clone(&local), parked.receiver));
+        OPEN.with_borrow_mut(|open| open.push(Rc::clone(&local)));
         Some(local)
     }
 
@@ -196,62 +168,22 @@ impl LocalShard {
         Ok(())
     }
 
-    fn execute(&self, operation: Operation) -> Outcome {
-        match operation {
-            Operation::Read { mut buffer, buffer_offset, len, offset } => {
-                let shard = self.shard.borrow();
-                let contents = if shard.is_unwritten(offset, len) {
-                    RangeContents::Unwritten
-                } else {
-                    RangeContents::Data
-                };
-                if let Some(into) = buffer.get_mut(buffer_offset..buffer_offset + len) {
-                    shard.read(offset, into);
-                }
-                Outcome { buffer: Some(buffer), result: Ok(contents) }
-            }
-            Operation::Write { buffer, buffer_offset, len, offset, cancel } => {
-                let data = buffer.get(buffer_offset..buffer_offset + len).unwrap_or_default();
-                let result = cancel.check().and_then(|()| self.shard.borrow_mut().write(offset, data));
-                Outcome { result: result.map(|()| RangeContents::Data), buffer: Some(buffer) }
-            }
-            // Handled by a separate task; see `serve`.
-            Operation::Clear { .. } => Outcome { buffer: None, result: Ok(RangeContents::Data) },
-        }
+    /// Runs `operation` on core `owner`, with that core's shard.
+    async fn on_owner<T: Send + 'static>(
+        &self,
+        owner: usize,
+        operation: impl AsyncFnOnce(&LocalShard) -> Result<T, BackendError> + Send + 'static,
+    ) -> Result<T, BackendError> {
+        let id = self.shared.id;
+        let run = move || async move { operation(&*find_shard(id).ok_or(BackendError::NotReady)?).await };
+        call(CoreId(owner as u16), run).await.map_err(|_| BackendError::NotReady)?
     }
 }
 
-/// Serves a core's mailbox until the last handle of all cores is closed.
-async fn serve(local: Rc<LocalShard>, mut receiver: Receiver<Message>) {
-    let mut served = 0;
-    while let Some(message) = receiver.recv().await {
-        match message {
-            Message::Request { from, slot, operation: Operation::Clear { range, cancel } } => {
-                let local = Rc::clone(&local);
-                spawn(async move {
-                    let result = local.clear_local(range, &cancel).await.map(|()| RangeContents::Data);
-                    local.link.respond(from, slot, Outcome { buffer: None, result });
-                });
-            }
-            Message::Request { from, slot, operation } => {
-                let outcome = local.execute(operation);
-                local.link.respond(from, slot, outcome);
-            }
-            Message::Response { slot, outcome } => local.link.handle_response(slot, outcome),
-            // The backend was reopened after this message was sent.
-            Message::Shutdown if local.shared.open.load(Ordering::Acquire) > 0 => {}
-            Message::Shutdown => break,
-        }
-        served += 1;
-        if served % MESSAGES_PER_YIELD == 0 {
-            yield_now().await;
-        }
-    }
-    local.stopped.set(true);
-    let empty = Shard::new(local.shard.borrow().budget());
-    let shard = local.shard.replace(empty);
-    if let Some(slot) = local.shared.parked_shards.get(local.core) {
-        *slot.lock() = Some(ParkedShard { shard, receiver });
+impl Drop for LocalShard {
+    fn drop(&mut self) {
+        let empty = Shard::new(self.shard.borrow().budget());
+        *self.shared.parked_shards[self.core].lock() = Some(self.shard.replace(empty));
     }
 }
 
@@ -270,11 +202,13 @@ impl Drop for Memory {
     fn drop(&mut self) {
         let shared = &self.local.shared;
         if shared.open.fetch_sub(1, Ordering::AcqRel) == 1 {
-            for sender in &shared.senders {
-                // Errors are harmless: either the receiver has stopped or the mailbox already contains shutdown
-                // messages.
-                let _ = sender.try_send(Message::Shutdown);
-            }
+            // The count is checked again because the backend may be reopened in the meantime.
+            let park_closed = || {
+                OPEN.with_borrow_mut(|open| {
+                    open.retain(|local| local.shared.open.load(Ordering::Acquire) > 0)
+                })
+            };
+            (0..core_count()).for_each(|core| post(CoreId(core as u16), park_closed));
         }
     }
 }
@@ -296,20 +230,16 @@ impl Backend for Memory {
             return Ok(ReadData::Buffer(buffer));
         }
         let mut buffer = buffer_for(range).await?;
-        let mut contents = RangeContents::Unwritten;
+        let mut unwritten = true;
         for (owner, offset, buffer_offset, len) in local.split_by_stripe(range) {
-            let operation = Operation::Read { buffer, buffer_offset, len, offset };
-            let outcome = if owner == local.core {
-                local.execute(operation)
-            } else {
-                local.link.call(owner, operation).await
+            let read = async move |owner: &LocalShard| {
+                let shard = owner.shard.borrow();
+                shard.read(offset, &mut buffer[buffer_offset..buffer_offset + len]);
+                Ok((buffer, unwritten && shard.is_unwritten(offset, len)))
             };
-            if outcome.result? == RangeContents::Data {
-                contents = RangeContents::Data;
-            }
-            buffer = outcome.buffer.ok_or(BackendError::NotReady)?;
+            (buffer, unwritten) = local.on_owner(owner, read).await?;
         }
-        Ok(if contents == RangeContents::Data { ReadData::Buffer(buffer) } else { ReadData::Zeroes })
+        Ok(if unwritten { ReadData::Zeroes } else { ReadData::Buffer(buffer) })
     }
 
     async fn write(
@@ -326,14 +256,14 @@ impl Backend for Memory {
         }
         let mut buffer = data.into_buffer().await.ok_or(BackendError::NotReady)?;
         for (owner, offset, buffer_offset, len) in local.split_by_stripe(range) {
-            let operation = Operation::Write { buffer, buffer_offset, len, offset, cancel: cancel.clone() };
-            let outcome = if owner == local.core {
-                local.execute(operation)
-            } else {
-                local.link.call(owner, operation).await
+            let cancel = cancel.clone();
+            let write = async move |owner: &LocalShard| {
+                cancel.check()?;
+                owner.shard.borrow_mut().write(offset, &buffer[buffer_offset..buffer_offset + len])?;
+                // Return the token, so that only the calling core updates its reference count.
+                Ok((buffer, cancel))
             };
-            outcome.result?;
-            buffer = outcome.buffer.ok_or(BackendError::NotReady)?;
+            (buffer, _) = local.on_owner(owner, write).await?;
         }
         Ok(())
     }
@@ -354,11 +284,8 @@ impl Backend for Memory {
             if local.shard_offset(core, range.offset) == local.shard_offset(core, range.end()) {
                 continue;
             }
-            if core == local.core {
-                local.clear_local(range, cancel).await?;
-            } else {
-                local.link.call(core, Operation::Clear { range, cancel: cancel.clone() }).await.result?;
-            }
+            let cancel = cancel.clone();
+            local.on_owner(core, async move |owner| owner.clear_local(range, &cancel).await).await?;
         }
         Ok(())
     }
