@@ -12,17 +12,15 @@ use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskFull, DiskGeometry, DiskOperat
 use parking_lot::{Mutex, MutexGuard};
 
 use super::disk::check_bounds;
+use super::memory_chunk::{CHUNK_BYTES, MemoryChunk};
 use crate::buffer::IoBuf;
 use crate::frozen::FrozenBuf;
 
-/// Blocks per chunk: 1 MiB, less than an extent, so that lanes never share a chunk.
-const CHUNK_BLOCKS: u64 = 256;
-
-/// Bytes per chunk.
-const CHUNK_BYTES: usize = CHUNK_BLOCKS as usize * BLOCK_BYTES;
+/// Blocks per chunk.
+const CHUNK_BLOCKS: u64 = (CHUNK_BYTES / BLOCK_BYTES) as u64;
 
 /// The contents of a chunk. An unallocated chunk reads as zeroes.
-type Chunk = Option<Box<[u8]>>;
+type Chunk = Option<MemoryChunk>;
 
 /// An in-memory disk. Clones share the data and can be used on any core.
 #[derive(Clone)]
@@ -90,7 +88,7 @@ impl Disk for MemoryDisk {
             return ready((Err(error), buffer));
         }
         self.for_each_chunk(block, buffer.len(), |chunk, from, to| match &*chunk {
-            Some(bytes) => buffer[to].copy_from_slice(&bytes[from]),
+            Some(chunk) => buffer[to].copy_from_slice(&chunk.bytes()[from]),
             None => buffer[to].fill(0),
         });
         ready((Ok(()), buffer))
@@ -101,8 +99,7 @@ impl Disk for MemoryDisk {
             return ready(Err(error));
         }
         self.for_each_chunk(block, data.len(), |mut chunk, to, from| {
-            let bytes = chunk.get_or_insert_with(|| vec![0; CHUNK_BYTES].into_boxed_slice());
-            bytes[to].copy_from_slice(&data[from]);
+            chunk.get_or_insert_with(MemoryChunk::new).write(to.start, &data[from]);
         });
         ready(Ok(()))
     }

@@ -6,7 +6,7 @@
 //! | `atomicity` | whether a 4 KiB write is atomic on power loss (PROTOCOL S9) |
 //! | `nvme` | querying an NVMe device for its atomic write units |
 //! | `disk` | per-core I/O on a file or block device |
-//! | `memory` | an in-memory disk |
+//! | `memory`, `memory_chunk` | an in-memory disk |
 //! | `any` | dispatch between file and memory disks |
 //! | `metrics` | disk latency and error counters |
 //! | `link` | connections to other nodes |
@@ -20,6 +20,7 @@ mod disk;
 mod encryption;
 mod link;
 mod memory;
+mod memory_chunk;
 mod metrics;
 mod nvme;
 mod records;
