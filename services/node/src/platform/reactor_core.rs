@@ -24,7 +24,7 @@ impl CorePlatform for ReactorCore {
     }
 
     fn core_count(&self) -> u16 {
-        ashlar_reactor::peers().map_or(0, |cores| cores.count() as u16)
+        ashlar_reactor::core_count() as u16
     }
 
     fn call<T, F, Fut>(
@@ -38,8 +38,7 @@ impl CorePlatform for ReactorCore {
         Fut: Future<Output = T> + 'static,
     {
         let start = move || OptionFuture::from(current_core().map(task));
-        let reply = ashlar_reactor::peers().map(|cores| Box::pin(cores.run_on(CoreId(core), start)));
-        OptionFuture::from(reply).map(|result| result?.ok()?)
+        ashlar_reactor::call(CoreId(core), start).map(|result| result.ok()?)
     }
 
     fn open_disk(&self, device: &AnyDevice) -> io::Result<AnyDisk> {

@@ -166,7 +166,7 @@ impl RecordWriter {
     async fn send_batches(&self, mut buffer: WireBuffer) -> Result<(), LinkError> {
         while self.batch.borrow().buffer.filled > 0 {
             // This adds no latency, because operations are submitted only at the end of the iteration.
-            crate::sync::yield_now().await;
+            crate::drained().await;
             // After a failure to encrypt, the batch contains plaintext.
             if self.is_broken.get() {
                 return Err(broken());
