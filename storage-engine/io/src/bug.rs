@@ -174,6 +174,10 @@ bugs! {
     ReleaseBeforePromotion = "R16",
     /// A local replica counts as lease coverage for replicas on other nodes.
     CoverByLocalReplica = "R17",
+    /// A shard counts as clean as soon as its flush starts, so a concurrent Flush returns early.
+    CleanBeforeFlushed = "R20",
+    /// A Flush succeeds without a valid lease if nothing is dirty.
+    FlushWithoutLease = "R20",
     /// The agent does not give up a primary epoch in which the volume failed.
     AgentKeepsFailedEpoch = "R1",
     /// A replica is added to the in-sync set as soon as one core has resynced it.

@@ -25,8 +25,9 @@ pub struct HostLoad {
 
 impl HostLoad {
     /// Records a completed host request.
+    #[inline]
     pub(crate) fn record_request(&self, started: Instant, ended: Instant) {
-        let latency = ended.since(started).as_nanos() as f64;
+        let latency = ended.as_ns().saturating_sub(started.as_ns()) as f64;
         self.last_request.set(ended);
         let average = |cell: &Cell<f64>| {
             let before = cell.get();

@@ -116,6 +116,17 @@ impl Layout {
         begin.saturating_add(u64::from(extent) * EXTENT_BYTES).min(self.bytes)
     }
 
+    /// Returns the position of a shard among all shards of the volume.
+    pub fn shard_position(&self, segment: u32, shard: u32) -> usize {
+        segment as usize * self.shards as usize + shard as usize
+    }
+
+    /// Returns the only piece of a request, or `None` if the request is empty or does not lie within one extent.
+    #[inline]
+    pub fn single_piece(&self, offset: u64, len: u64) -> Option<Piece> {
+        self.pieces(offset, len).next().filter(|piece| piece.range.len as u64 == len)
+    }
+
     /// Splits a request at extent boundaries, in address order. Bytes beyond the end of the volume are omitted.
     pub fn pieces(&self, offset: u64, len: u64) -> impl Iterator<Item = Piece> + use<> {
         let layout = *self;
@@ -128,6 +139,7 @@ impl Layout {
         })
     }
 
+    #[inline]
     fn piece(&self, request: u64, from: u64, end: u64) -> Option<Piece> {
         if from >= end {
             return None;

@@ -1,5 +1,5 @@
 //! Primary-backup replication: orders a volume's I/O and keeps its replicas identical (design §5, §7, PROTOCOL R1–R8,
-//! R11).
+//! R11, R20).
 //!
 //! | module | contents |
 //! |---|---|
@@ -18,6 +18,7 @@
 //! All state is local to one core, and all I/O goes through [`ashlar_io::World`].
 
 mod digest;
+mod dirty;
 #[cfg(test)]
 mod fake;
 mod host_load;
@@ -28,6 +29,7 @@ mod member;
 pub mod membership;
 pub mod peer;
 mod range_lock;
+mod read_balance;
 pub mod recovery;
 pub mod remote;
 pub mod resync;
@@ -41,14 +43,15 @@ mod trace;
 pub mod volume;
 
 pub use digest::Digest;
+pub use dirty::DirtyFlag;
 pub use in_sync_set::ReplicaFailure;
 pub use layout::{Layout, LayoutError, Piece};
 pub use local::LocalPeer;
 pub use membership::{InSyncSet, Membership, MembershipEpoch, MembershipError, RemovalReason, ReplicaId};
-pub use peer::{Peer, PeerError, ReplicaReport, Update};
+pub use peer::{Location, Peer, PeerError, ReplicaReport, Update};
 pub use recovery::OpenError;
 pub use resync::ResyncError;
 pub use resync::throttle::Throttle;
-pub use shard::{ByteRange, Limits, Shard, ShardError};
+pub use shard::{ByteRange, CoreResources, Limits, Shard, ShardError};
 pub use trace::Traced;
 pub use volume::{OpenSegment, Volume, VolumeError};

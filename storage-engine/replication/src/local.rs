@@ -12,7 +12,7 @@ use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentId, ShardId, Version};
 use futures_util::stream::{self, StreamExt};
 
 use crate::digest::{self, Digest};
-use crate::peer::{Condition, DataOf, Peer, PeerError, ReplicaReport, Update, UpdateKind};
+use crate::peer::{Condition, DataOf, Location, Peer, PeerError, ReplicaReport, Update, UpdateKind};
 use crate::trace::Traced;
 
 /// Stored base value meaning that no resync is in progress, so the base tracks the commit watermark.
@@ -222,6 +222,10 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         self.lane.remove_shard(self.slot).await.map_err(error)?;
         *self.recovered.borrow_mut() = None;
         Ok(())
+    }
+
+    fn location(&self) -> Location {
+        Location::Core { device: self.lane.device().0 }
     }
 
     fn volatile(&self) -> bool {

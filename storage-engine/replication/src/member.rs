@@ -6,8 +6,9 @@ use std::rc::Rc;
 use ashlar_io::sync::Notify;
 
 use crate::membership::ReplicaId;
-use crate::peer::PeerError;
+use crate::peer::{Location, PeerError};
 use crate::range_lock::MemberBits;
+use crate::read_balance::ReadQueue;
 
 /// Maximum number of replicas that a shard writes to: three in sync and one resyncing.
 pub(crate) const MEMBERS_MAX: usize = 4;
@@ -45,6 +46,7 @@ impl Role {
 pub(crate) struct Member<P> {
     pub(crate) replica: ReplicaId,
     pub(crate) peer: Rc<P>,
+    pub(crate) location: Location,
     /// The bit that identifies this member in a [`MemberBits`] mask.
     pub(crate) bit: MemberBits,
     pub(crate) role: Cell<Role>,
@@ -52,8 +54,8 @@ pub(crate) struct Member<P> {
     pub(crate) is_unremovable: Cell<bool>,
     /// Set once a resync has compared all changed extents. Valid for as long as the replica receives every write.
     pub(crate) is_compared: Cell<bool>,
-    /// Reads in flight.
-    pub(crate) reads: Cell<u32>,
+    /// Reads in flight on the replica's device or node.
+    pub(crate) read_queue: RefCell<Rc<ReadQueue>>,
     /// Updates in flight, including those that the shard no longer waits for.
     updates_in_flight: Cell<u32>,
     drained: Notify,
@@ -62,15 +64,22 @@ pub(crate) struct Member<P> {
 }
 
 impl<P> Member<P> {
-    pub(crate) fn new(replica: ReplicaId, peer: Rc<P>, bit: MemberBits, role: Role) -> Rc<Self> {
+    pub(crate) fn new(
+        replica: ReplicaId,
+        peer: Rc<P>,
+        location: Location,
+        bit: MemberBits,
+        role: Role,
+    ) -> Rc<Self> {
         Rc::new(Self {
             replica,
             peer,
+            location,
             bit,
             role: Cell::new(role),
             is_unremovable: Cell::new(false),
             is_compared: Cell::new(false),
-            reads: Cell::new(0),
+            read_queue: RefCell::default(),
             updates_in_flight: Cell::new(0),
             drained: Notify::new(),
             failure: RefCell::new(None),
@@ -94,6 +103,12 @@ impl<P> Member<P> {
 /// Guard returned by [`Member::track_update`].
 #[derive(Debug)]
 pub(crate) struct UpdateGuard<P>(Rc<Member<P>>);
+
+impl<P> UpdateGuard<P> {
+    pub(crate) fn member(&self) -> &Member<P> {
+        &self.0
+    }
+}
 
 impl<P> Drop for UpdateGuard<P> {
     fn drop(&mut self) {

@@ -10,6 +10,7 @@ use ashlar_store::lane::{BufferSource, ExtentReport, Order, Origin, ReadData, Ta
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 
 use smallvec::SmallVec;
+use uuid::Uuid;
 
 use crate::digest::Digest;
 
@@ -52,6 +53,26 @@ pub struct Update<D> {
     pub order: Order,
     /// The operation to perform.
     pub kind: UpdateKind<D>,
+}
+
+/// Where a replica is stored, as seen from the core that owns the shard. Ordered nearest first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Location {
+    /// In a lane of the same core.
+    Core {
+        /// ID of the lane's device.
+        device: Uuid,
+    },
+    /// In a lane of another core of this node.
+    Node {
+        /// ID of the lane's device.
+        device: Uuid,
+    },
+    /// On another node.
+    Remote {
+        /// ID of the process instance that serves the replica.
+        instance: Uuid,
+    },
 }
 
 /// Integrity of a replica, which determines whether its report can be trusted.
@@ -229,6 +250,9 @@ pub trait Peer<W: World>: 'static {
 
     /// Returns whether a power loss can discard accepted but unflushed updates.
     fn volatile(&self) -> bool;
+
+    /// Returns where the replica is stored, which is constant for the lifetime of the peer.
+    fn location(&self) -> Location;
 
     /// Returns whether the lease granted by this replica is valid at `now` (PROTOCOL R12). A read completes only with a
     /// valid lease from every in-sync replica.

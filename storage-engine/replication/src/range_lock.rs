@@ -1,18 +1,30 @@
-//! FIFO reader-writer locks on the block ranges of a shard.
+//! FIFO reader-writer locks on the block ranges of the shards that one core owns in a volume.
 //!
 //! Overlapping writes run in arrival order, and disjoint ranges never block each other (design §5). Shared locks use
 //! the same queue but do not block each other. An *optimistic* lock never blocks and is never blocked; it only detects
 //! whether an overlapping write started while it was held (PROTOCOL S8).
 //!
-//! Each lock also records which replicas its owner is waiting for, which the shard's watchdog uses to detect timeouts.
+//! Each lock also records which replicas its owner is waiting for, which the watchdog uses to detect timeouts.
+//!
+//! The table's size depends on the number of locks, not of extents. Locks are stored in a slab and chained by the hash
+//! of their extent, newest first. A request counts the earlier locks that conflict with it, and is granted when the
+//! last of them is released. Without a conflict, only the request walks its chain.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use ashlar_io::Instant;
 use ashlar_store::Blocks;
+use slab::Slab;
+
+/// Number of hash chains, as a power of two. Keeps chains short at the queue depths that one core sustains.
+const CHAIN_BITS: u32 = 8;
+
+/// The end of a chain. No entry has this key.
+const END: u32 = u32::MAX;
 
 /// Access mode of a range lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,12 +40,40 @@ pub(crate) enum LockMode {
 /// A set of shard members, one bit each.
 pub(crate) type MemberBits = u8;
 
+/// The blocks that a lock covers.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LockRange {
+    /// The shard's slot in its group.
+    pub(crate) shard: u32,
+    pub(crate) extent: u32,
+    pub(crate) blocks: Blocks,
+}
+
+impl LockRange {
+    #[inline]
+    fn overlaps(self, other: Self) -> bool {
+        self.extent == other.extent && self.shard == other.shard && self.blocks.overlaps(other.blocks)
+    }
+
+    /// Fibonacci hashing, because the extents of a shard are a power of two apart.
+    #[inline]
+    fn chain(self) -> usize {
+        let key = u64::from(self.shard) << 32 | u64::from(self.extent);
+        (key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - CHAIN_BITS)) as usize
+    }
+}
+
 #[derive(Debug)]
 struct Entry {
-    id: u64,
-    blocks: Blocks,
+    range: LockRange,
     mode: LockMode,
-    granted: bool,
+    /// Keys of the neighbors in the chain.
+    older: u32,
+    newer: u32,
+    /// Number of earlier locks that conflict with this one. Zero once it is granted.
+    blockers: u32,
+    /// Whether a later lock has counted this one as a blocker.
+    is_contended: bool,
     is_invalidated: bool,
     started: Instant,
     pending_members: MemberBits,
@@ -41,153 +81,210 @@ struct Entry {
 }
 
 impl Entry {
-    /// Returns whether this entry blocks a later request for `blocks` in `mode`.
-    fn conflicts_with(&self, blocks: Blocks, mode: LockMode) -> bool {
-        let conflict = match self.mode {
-            LockMode::Exclusive => mode != LockMode::Optimistic,
-            LockMode::Shared => mode == LockMode::Exclusive,
-            LockMode::Optimistic => false,
-        };
-        conflict && self.blocks.overlaps(blocks)
+    #[inline]
+    fn conflicts_with(&self, range: LockRange, mode: LockMode) -> bool {
+        self.range.overlaps(range)
+            && match self.mode {
+                LockMode::Exclusive => mode != LockMode::Optimistic,
+                LockMode::Shared => mode == LockMode::Exclusive,
+                LockMode::Optimistic => false,
+            }
+    }
+
+    #[inline]
+    fn register(&mut self, context: &Context<'_>) {
+        match &mut self.waker {
+            Some(waker) => waker.clone_from(context.waker()),
+            None => self.waker = Some(context.waker().clone()),
+        }
+    }
+
+    fn wake_if_granted(&mut self) {
+        if let Some(waker) = self.waker.take_if(|_| self.blockers == 0) {
+            waker.wake();
+        }
     }
 }
 
-/// All granted and queued range locks of a shard.
-#[derive(Debug, Default)]
-pub(crate) struct RangeLockTable {
-    /// One FIFO queue per extent, indexed by the extent's position in the shard. Empty queues keep their allocation.
-    queues: RefCell<Vec<Vec<Entry>>>,
-    next_id: Cell<u64>,
+#[derive(Debug)]
+struct Table {
+    entries: Slab<Entry>,
+    /// Number of entries in each [`LockMode`]. Pure read and pure write workloads use it to skip a search.
+    counts: [u32; 3],
+    /// Key of the newest entry of each chain.
+    chains: [u32; 1 << CHAIN_BITS],
+}
+
+impl Table {
+    /// Visits every entry that may overlap `range`.
+    #[inline]
+    fn for_each_in_chain(&mut self, range: LockRange, mut visit: impl FnMut(&mut Entry)) {
+        let mut key = self.chains[range.chain()];
+        while let Some(entry) = self.entries.get_mut(key as usize) {
+            key = entry.older;
+            visit(entry);
+        }
+    }
+
+    /// Visits the entries in `mode` that overlap `range`.
+    #[inline]
+    fn for_each_overlap(&mut self, range: LockRange, mode: LockMode, mut visit: impl FnMut(&mut Entry)) {
+        if self.counts[mode as usize] > 0 {
+            self.for_each_in_chain(range, |entry| {
+                if entry.mode == mode && entry.range.overlaps(range) {
+                    visit(entry);
+                }
+            });
+        }
+    }
+}
+
+/// All granted and queued range locks of a shard group.
+#[derive(Debug)]
+pub(crate) struct RangeLockTable(RefCell<Table>);
+
+impl Default for RangeLockTable {
+    fn default() -> Self {
+        Self(RefCell::new(Table { entries: Slab::new(), counts: [0; _], chains: [END; _] }))
+    }
 }
 
 /// A granted or queued range lock. Released on drop.
 #[derive(Debug)]
 pub(crate) struct RangeLock {
     table: Rc<RangeLockTable>,
-    slot: usize,
-    id: u64,
-    blocks: Blocks,
+    key: usize,
 }
 
 impl RangeLockTable {
-    /// Queues a lock request for `blocks` of the extent at position `slot` in the shard.
-    pub(crate) fn enqueue(self: &Rc<Self>, slot: usize, blocks: Blocks, mode: LockMode) -> RangeLock {
-        let id = self.next_id.get();
-        self.next_id.set(id + 1);
-        let mut queues = self.queues.borrow_mut();
-        if queues.len() <= slot {
-            queues.resize_with(slot + 1, Vec::new);
+    /// Queues a lock request.
+    #[inline]
+    pub(crate) fn enqueue(self: &Rc<Self>, range: LockRange, mode: LockMode) -> RangeLock {
+        let table = &mut *self.0.borrow_mut();
+        let mut blockers = 0;
+        if mode != LockMode::Optimistic {
+            table.for_each_in_chain(range, |earlier| {
+                if earlier.conflicts_with(range, mode) {
+                    earlier.is_contended = true;
+                    blockers += 1;
+                }
+            });
         }
-        let entries = &mut queues[slot];
-        let granted = !entries.iter().any(|earlier| earlier.conflicts_with(blocks, mode));
-        entries.push(Entry {
-            id,
-            blocks,
+        let older = table.chains[range.chain()];
+        let key = table.entries.insert(Entry {
+            range,
             mode,
-            granted,
+            older,
+            newer: END,
+            blockers,
+            is_contended: false,
             is_invalidated: false,
             started: Instant::default(),
             pending_members: 0,
             waker: None,
         });
-        RangeLock { table: Rc::clone(self), slot, id, blocks }
+        table.chains[range.chain()] = key as u32;
+        if let Some(older) = table.entries.get_mut(older as usize) {
+            older.newer = key as u32;
+        }
+        table.counts[mode as usize] += 1;
+        RangeLock { table: Rc::clone(self), key }
     }
 
-    /// Returns whether an exclusive lock that overlaps `blocks` is granted or queued.
-    pub(crate) fn has_writer(&self, slot: usize, blocks: Blocks) -> bool {
-        let queues = self.queues.borrow();
-        let mut entries = queues.get(slot).into_iter().flatten();
-        entries.any(|entry| entry.mode == LockMode::Exclusive && entry.blocks.overlaps(blocks))
+    /// Returns whether an exclusive lock that overlaps `range` is granted or queued.
+    #[inline]
+    pub(crate) fn has_writer(&self, range: LockRange) -> bool {
+        let mut found = false;
+        self.0.borrow_mut().for_each_overlap(range, LockMode::Exclusive, |_| found = true);
+        found
     }
 
-    /// Wakes all lock owners that are waiting for a replica, so that they notice if it was removed.
-    pub(crate) fn wake_all(&self) {
-        let mut queues = self.queues.borrow_mut();
-        for entry in queues.iter_mut().flatten() {
-            if entry.granted
-                && let Some(waker) = entry.waker.take()
-            {
-                waker.wake();
-            }
+    /// Wakes the lock owners of a shard that are waiting for a replica, so that they notice if it was removed.
+    pub(crate) fn wake_all(&self, shard: u32) {
+        let entries = &mut self.0.borrow_mut().entries;
+        // Skip the vacant entries after the last lock.
+        let locks = entries.len();
+        for (_, entry) in entries.iter_mut().take(locks).filter(|(_, entry)| entry.range.shard == shard) {
+            entry.wake_if_granted();
         }
     }
 
     /// Returns the start time of the oldest outstanding replica request.
     pub(crate) fn oldest_wait(&self) -> Option<Instant> {
-        let queues = self.queues.borrow();
-        let waiting = queues.iter().flatten().filter(|entry| entry.pending_members != 0);
-        waiting.map(|entry| entry.started).min()
+        let table = self.0.borrow();
+        let waiting = table.entries.iter().filter(|(_, entry)| entry.pending_members != 0);
+        waiting.map(|(_, entry)| entry.started).min()
     }
 
-    /// Returns the members with an outstanding request that started at or before `cutoff`.
-    pub(crate) fn pending_since(&self, cutoff: Instant) -> MemberBits {
-        let queues = self.queues.borrow();
-        let late = queues.iter().flatten().filter(|entry| entry.started <= cutoff);
-        late.fold(0, |bits, entry| bits | entry.pending_members)
-    }
-
-    fn with_entry<R>(&self, lock: &RangeLock, action: impl FnOnce(&mut Entry) -> R) -> Option<R> {
-        let mut queues = self.queues.borrow_mut();
-        let entry = queues.get_mut(lock.slot)?.iter_mut().find(|entry| entry.id == lock.id)?;
-        Some(action(entry))
+    /// Returns, by shard, the members with an outstanding request that started at or before `cutoff`.
+    pub(crate) fn pending_since(&self, cutoff: Instant) -> BTreeMap<u32, MemberBits> {
+        let mut late = BTreeMap::new();
+        for (_, entry) in &self.0.borrow().entries {
+            if entry.pending_members != 0 && entry.started <= cutoff {
+                *late.entry(entry.range.shard).or_default() |= entry.pending_members;
+            }
+        }
+        late
     }
 }
 
 impl RangeLock {
+    #[inline]
+    fn with_entry<R>(&self, action: impl FnOnce(&mut Entry) -> R) -> R {
+        // The entry exists until this lock is dropped.
+        action(&mut self.table.0.borrow_mut().entries[self.key])
+    }
+
     /// Returns the locked block range.
     pub(crate) fn blocks(&self) -> Blocks {
-        self.blocks
+        self.with_entry(|entry| entry.range.blocks)
     }
 
     /// Waits until all earlier conflicting locks are released.
-    pub(crate) async fn granted(&self) {
+    #[inline]
+    pub(crate) fn granted(&self) -> impl Future<Output = ()> {
         poll_fn(|context| {
-            let granted = self.table.with_entry(self, |entry| {
-                if !entry.granted {
-                    entry.waker = Some(context.waker().clone());
+            self.with_entry(|entry| {
+                if entry.blockers == 0 {
+                    return Poll::Ready(());
                 }
-                entry.granted
-            });
-            if granted.unwrap_or(true) { Poll::Ready(()) } else { Poll::Pending }
+                entry.register(context);
+                Poll::Pending
+            })
         })
-        .await;
     }
 
     /// Invalidates overlapping optimistic locks. Called when the write under this lock is assigned its version.
+    #[inline]
     pub(crate) fn invalidate_readers(&self) {
-        let mut queues = self.table.queues.borrow_mut();
-        for entry in queues.get_mut(self.slot).into_iter().flatten() {
-            if entry.mode == LockMode::Optimistic && entry.blocks.overlaps(self.blocks) {
-                entry.is_invalidated = true;
-            }
-        }
+        let mut table = self.table.0.borrow_mut();
+        let range = table.entries[self.key].range;
+        table.for_each_overlap(range, LockMode::Optimistic, |entry| entry.is_invalidated = true);
     }
 
     /// Returns whether an overlapping write started while this optimistic lock was held.
+    #[inline]
     pub(crate) fn is_invalidated(&self) -> bool {
-        self.table.with_entry(self, |entry| entry.is_invalidated).unwrap_or(false)
+        self.with_entry(|entry| entry.is_invalidated)
     }
 
-    /// Records the start time of a replica request.
-    pub(crate) fn start_wait(&self, now: Instant) {
-        self.table.with_entry(self, |entry| entry.started = now);
-    }
-
-    /// Records the members that the owner is waiting for, and the waker to call if one is removed.
-    pub(crate) fn set_pending(&self, members: MemberBits, context: &Context<'_>) {
-        self.table.with_entry(self, |entry| {
-            entry.pending_members = members;
-            if members == 0 {
-                entry.waker = None;
-            } else if entry.waker.as_ref().is_none_or(|waker| !waker.will_wake(context.waker())) {
-                entry.waker = Some(context.waker().clone());
+    /// Records the members that the owner is waiting for, and the waker to call if one is removed. The first call after
+    /// [`Self::clear_pending`] starts the timeout.
+    #[inline]
+    pub(crate) fn set_pending(&self, members: MemberBits, now: Instant, context: &Context<'_>) {
+        self.with_entry(|entry| {
+            if entry.pending_members == 0 {
+                entry.started = now;
             }
+            entry.pending_members = members;
+            entry.register(context);
         });
     }
 
     /// Records that no replica request is outstanding.
+    #[inline]
     pub(crate) fn clear_pending(&self) {
-        self.table.with_entry(self, |entry| {
+        self.with_entry(|entry| {
             entry.pending_members = 0;
             entry.waker = None;
         });
@@ -196,24 +293,22 @@ impl RangeLock {
 
 impl Drop for RangeLock {
     fn drop(&mut self) {
-        let mut queues = self.table.queues.borrow_mut();
-        let Some(entries) = queues.get_mut(self.slot) else { return };
-        let Some(index) = entries.iter().position(|entry| entry.id == self.id) else { return };
-        let released = entries.remove(index);
-        if released.mode == LockMode::Optimistic {
-            return;
+        let Table { entries, counts, chains } = &mut *self.table.0.borrow_mut();
+        let Entry { range, mode, older, newer, is_contended, .. } = entries.remove(self.key);
+        counts[mode as usize] -= 1;
+        if let Some(entry) = entries.get_mut(older as usize) {
+            entry.newer = newer;
         }
-        for later in index..entries.len() {
-            let (earlier, rest) = entries.split_at_mut(later);
-            let entry = &mut rest[0];
-            if entry.granted || !released.conflicts_with(entry.blocks, entry.mode) {
-                continue;
-            }
-            entry.granted = !earlier.iter().any(|earlier| earlier.conflicts_with(entry.blocks, entry.mode));
-            if entry.granted
-                && let Some(waker) = entry.waker.take()
-            {
-                waker.wake();
+        match entries.get_mut(newer as usize) {
+            Some(entry) => entry.older = older,
+            None => chains[range.chain()] = older,
+        }
+        let mut key = if is_contended { newer } else { END };
+        while let Some(later) = entries.get_mut(key as usize) {
+            key = later.newer;
+            if later.conflicts_with(range, mode) {
+                later.blockers -= 1;
+                later.wake_if_granted();
             }
         }
     }
@@ -224,10 +319,12 @@ mod tests {
     use std::future::Future;
     use std::pin::pin;
 
+    use rand::{Rng, SeedableRng};
+
     use super::*;
 
-    fn blocks(first: u32, count: u32) -> Blocks {
-        Blocks::new(first, count).expect("block range fits in an extent")
+    fn range(extent: u32, first: u32, count: u32) -> LockRange {
+        LockRange { shard: 0, extent, blocks: crate::fake::blocks(first, count) }
     }
 
     fn granted(lock: &RangeLock) -> bool {
@@ -238,9 +335,9 @@ mod tests {
     #[test]
     fn overlapping_writes_are_serialized() {
         let table = Rc::new(RangeLockTable::default());
-        let first = table.enqueue(0, blocks(0, 4), LockMode::Exclusive);
-        let second = table.enqueue(0, blocks(3, 4), LockMode::Exclusive);
-        let third = table.enqueue(0, blocks(6, 4), LockMode::Exclusive);
+        let first = table.enqueue(range(0, 0, 4), LockMode::Exclusive);
+        let second = table.enqueue(range(0, 3, 4), LockMode::Exclusive);
+        let third = table.enqueue(range(0, 6, 4), LockMode::Exclusive);
         assert!(granted(&first) && !granted(&second) && !granted(&third));
         drop(first);
         assert!(granted(&second) && !granted(&third));
@@ -248,22 +345,49 @@ mod tests {
         assert!(granted(&third));
     }
 
+    /// Uses extents that all share one chain.
+    #[test]
+    fn a_lock_is_granted_exactly_if_no_earlier_one_conflicts() {
+        use LockMode::{Exclusive, Optimistic, Shared};
+        let mut random = rand_xoshiro::SplitMix64::seed_from_u64(1);
+        let extents = (0..2_000).map(|index| LockRange { shard: index % 2, ..range(index / 2, 0, 1) });
+        let colliding: Vec<_> = extents.filter(|extent| extent.chain() == 0).collect();
+        assert!(colliding.len() > 2);
+        let (table, mut locks) = (Rc::new(RangeLockTable::default()), Vec::new());
+        for _ in 0..2_000 {
+            let blocks = crate::fake::blocks(random.random_range(0..4), 2);
+            let range = LockRange { blocks, ..colliding[random.random_range(0..colliding.len())] };
+            let mode = [Exclusive, Shared, Optimistic][random.random_range(0..3)];
+            locks.push((range, mode, table.enqueue(range, mode)));
+            if locks.len() > 24 {
+                locks.remove(random.random_range(0..locks.len()));
+            }
+            for (index, (range, mode, lock)) in locks.iter().enumerate() {
+                let is_blocked = locks[..index].iter().any(|(other, other_mode, _)| {
+                    let modes = [*mode, *other_mode];
+                    range.overlaps(*other) && modes.contains(&Exclusive) && !modes.contains(&Optimistic)
+                });
+                assert_eq!(granted(lock), !is_blocked);
+            }
+        }
+    }
+
     #[test]
     fn disjoint_ranges_do_not_block() {
         let table = Rc::new(RangeLockTable::default());
-        let first = table.enqueue(0, blocks(0, 4), LockMode::Exclusive);
-        let blocked = table.enqueue(0, blocks(0, 4), LockMode::Exclusive);
-        let adjacent = table.enqueue(0, blocks(4, 4), LockMode::Exclusive);
-        let other_extent = table.enqueue(1, blocks(0, 4), LockMode::Exclusive);
+        let first = table.enqueue(range(0, 0, 4), LockMode::Exclusive);
+        let blocked = table.enqueue(range(0, 0, 4), LockMode::Exclusive);
+        let adjacent = table.enqueue(range(0, 4, 4), LockMode::Exclusive);
+        let other_extent = table.enqueue(range(1, 0, 4), LockMode::Exclusive);
         assert!(granted(&first) && granted(&adjacent) && granted(&other_extent) && !granted(&blocked));
     }
 
     #[test]
     fn dropping_queued_lock_unblocks_later_requests() {
         let table = Rc::new(RangeLockTable::default());
-        let _first = table.enqueue(0, blocks(0, 1), LockMode::Exclusive);
-        let wide = table.enqueue(0, blocks(0, 8), LockMode::Exclusive);
-        let last = table.enqueue(0, blocks(7, 1), LockMode::Exclusive);
+        let _first = table.enqueue(range(0, 0, 1), LockMode::Exclusive);
+        let wide = table.enqueue(range(0, 0, 8), LockMode::Exclusive);
+        let last = table.enqueue(range(0, 7, 1), LockMode::Exclusive);
         assert!(!granted(&last));
         drop(wide);
         assert!(granted(&last));
@@ -272,9 +396,9 @@ mod tests {
     #[test]
     fn shared_locks_coexist_and_block_later_writes() {
         let table = Rc::new(RangeLockTable::default());
-        let first = table.enqueue(0, blocks(0, 1), LockMode::Shared);
-        let second = table.enqueue(0, blocks(0, 1), LockMode::Shared);
-        let change = table.enqueue(0, blocks(0, 1), LockMode::Exclusive);
+        let first = table.enqueue(range(0, 0, 1), LockMode::Shared);
+        let second = table.enqueue(range(0, 0, 1), LockMode::Shared);
+        let change = table.enqueue(range(0, 0, 1), LockMode::Exclusive);
         assert!(granted(&first) && granted(&second) && !granted(&change));
         drop((first, second));
         assert!(granted(&change));
@@ -283,11 +407,11 @@ mod tests {
     #[test]
     fn optimistic_lock_detects_overlapping_write() {
         let table = Rc::new(RangeLockTable::default());
-        let optimistic = table.enqueue(0, blocks(0, 2), LockMode::Optimistic);
-        let adjacent = table.enqueue(0, blocks(2, 2), LockMode::Exclusive);
+        let optimistic = table.enqueue(range(0, 0, 2), LockMode::Optimistic);
+        let adjacent = table.enqueue(range(0, 2, 2), LockMode::Exclusive);
         adjacent.invalidate_readers();
         assert!(!optimistic.is_invalidated());
-        let change = table.enqueue(0, blocks(1, 1), LockMode::Exclusive);
+        let change = table.enqueue(range(0, 1, 1), LockMode::Exclusive);
         assert!(granted(&change));
         change.invalidate_readers();
         drop(change);

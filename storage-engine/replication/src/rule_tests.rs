@@ -96,3 +96,29 @@ fn suspect_block_is_stable_after_first_read() {
         is_durable && again == read
     });
 }
+
+#[test]
+fn second_flush_does_not_overtake_the_first() {
+    assert_detects(Bug::CleanBeforeFlushed, async |world| {
+        let mirror = Mirror::new(world, 2);
+        let peer = &mirror.peers[1];
+        peer.is_volatile.set(true);
+        let volume = mirror.open().await;
+        write(world, &shard(&volume), 0, blocks(0, 1), 7).await;
+        peer.delay.set(std::time::Duration::from_millis(1));
+        let flush = async || volume.flush().await.is_ok() && peer.flushes.get() > 0;
+        futures_util::future::join(flush(), flush()).await == (true, true)
+    });
+}
+
+#[test]
+fn clean_flush_needs_a_lease_but_no_request() {
+    assert_detects(Bug::FlushWithoutLease, async |world| {
+        let mirror = Mirror::new(world, 1);
+        let volume = mirror.open().await;
+        mirror.peers[0].set_behavior(Behavior::Stopped);
+        volume.confirm_primary().await.expect("the lease is valid");
+        mirror.peers[0].lease_expired.set(true);
+        volume.confirm_primary().await.is_err()
+    });
+}

@@ -22,6 +22,7 @@ impl Sequence {
     }
 
     /// Assigns the next version.
+    #[inline]
     pub(crate) fn assign(&mut self) -> Version {
         self.assigned += 1;
         self.done.push_back(false);
@@ -40,6 +41,7 @@ impl Sequence {
 
     /// Marks `version` complete and returns the new watermark if it advanced. The watermark never passes an incomplete
     /// update.
+    #[inline]
     pub(crate) fn finish(&mut self, version: Version) -> Option<Version> {
         let index = version.sequence.checked_sub(self.complete + 1)?;
         let done = self.done.get_mut(usize::try_from(index).ok()?)?;

@@ -23,7 +23,7 @@ impl Counter {
     }
 }
 
-/// Data integrity counters of a shard, in blocks.
+/// Data integrity counters of the shards that one core owns in a volume, in blocks.
 #[derive(Debug, Default)]
 pub struct Counters {
     /// Blocks that failed their checksum or were unreadable, counted per replica.
@@ -54,7 +54,7 @@ pub struct BlockAddress {
     pub block: u32,
 }
 
-/// A snapshot of [`Counters`] that can be summed across shards.
+/// A snapshot of [`Counters`] that can be summed across cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counts {
     /// See [`Counters::corrupted`].

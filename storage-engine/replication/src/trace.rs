@@ -25,9 +25,13 @@ fn bytes<D>(update: &Update<D>) -> u32 {
     }
 }
 
-/// A stage of a sampled update that has started. The span is recorded when the stage ends.
+/// A stage of a sampled update that has started. The span is recorded when the stage ends. Boxed, so that the updates
+/// that are not sampled carry only a null pointer.
+#[derive(Debug, Clone)]
+pub struct Traced(Box<Span>);
+
 #[derive(Debug, Clone, Copy)]
-pub struct Traced {
+struct Span {
     change: ChangeId,
     started: Instant,
     bytes: u32,
@@ -39,21 +43,25 @@ impl Traced {
     pub(crate) fn begin<W: World, D>(world: &W, shard: ShardId, update: &Update<D>) -> Option<Self> {
         // Repair and resync writes reuse the version of another update, so they are never traced.
         let is_sampled = world.is_traced(update.version.sequence) && update.origin == Origin::Shard;
-        is_sampled.then(|| Self {
-            change: id(shard, update.version),
-            started: world.now(),
-            bytes: bytes(update),
+        is_sampled.then(|| {
+            Self(Box::new(Span {
+                change: id(shard, update.version),
+                started: world.now(),
+                bytes: bytes(update),
+            }))
         })
     }
 
     /// Records the span as `stage`.
-    pub(crate) fn end<W: World>(self, world: &W, stage: Stage) {
-        let Self { change, started, bytes } = self;
+    #[cold]
+    pub(crate) fn end<W: World>(&self, world: &W, stage: Stage) {
+        let Span { change, started, bytes } = *self.0;
         world.record_step(Step { change, stage, began: started, ended: world.now(), bytes });
     }
 
     /// Records the span of the host request that caused the update.
-    pub fn end_host_request<W: World>(self, world: &W, started: Instant) {
-        Self { started, ..self }.end(world, Stage::Host);
+    pub fn end_host_request<W: World>(mut self, world: &W, started: Instant) {
+        self.0.started = started;
+        self.end(world, Stage::Host);
     }
 }

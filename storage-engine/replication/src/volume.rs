@@ -12,11 +12,11 @@ use std::time::Duration;
 use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, SegmentId, ShardId};
-use futures_util::future::{select, try_join_all};
+use futures_util::future::select;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use uuid::Uuid;
 
-use crate::host_load::HostLoad;
+use crate::dirty::DirtyFlag;
 use crate::in_sync_set::{FailureSink, InSyncTracker, RETRY_DELAY};
 use crate::layout::{Layout, Piece};
 use crate::member::Role;
@@ -27,7 +27,7 @@ use crate::resync::progress::Progress;
 use crate::resync::throttle::Throttle;
 use crate::resync::{self, ResyncError};
 use crate::scrub::{Position, Scrub};
-use crate::shard::{ByteRange, Limits, Shard, ShardError};
+use crate::shard::{ByteRange, CoreResources, Limits, Shard, ShardError, ShardGroup};
 use crate::status::{Counts, ReplicaState, SegmentStatus, VolumeStatus};
 use crate::trace::Traced;
 
@@ -62,7 +62,9 @@ pub struct Volume<W: World, P, M> {
     world: W,
     layout: Layout,
     segments: BTreeMap<u32, Segment<W, P, M>>,
-    load: Rc<HostLoad>,
+    /// The shards again, indexed by [`Layout::shard_position`] for host I/O.
+    by_position: Vec<Option<Shard<W, P>>>,
+    group: Rc<ShardGroup<W, P>>,
     throttle: Throttle<W>,
     scrub: Scrub<W>,
 }
@@ -72,38 +74,38 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// is identical on all in-sync replicas (R8).
     pub async fn open(
         world: W,
+        core: Rc<CoreResources<W, P>>,
         (id, layout): (Uuid, Layout),
         (epoch, limits): (u32, Limits),
         membership: &Rc<M>,
         open: Vec<OpenSegment<P>>,
     ) -> Result<Self, OpenError> {
-        let load = Rc::new(HostLoad::default());
-        let throttle = Throttle::new(world.clone(), Rc::clone(&load));
-        let scrub = Scrub::new(world.clone(), Rc::clone(&load));
-        let mut segments = BTreeMap::new();
+        let group = ShardGroup::new(world.clone(), core, limits);
+        let throttle = Throttle::new(world.clone(), Rc::clone(&group.load));
+        let scrub = Scrub::new(world.clone(), Rc::clone(&group.load));
+        let (mut segments, mut by_position) = (BTreeMap::new(), Vec::new());
         for OpenSegment { index, set, shards } in open {
             let segment = SegmentId { volume: id, index };
             let members = InSyncTracker::new(world.clone(), segment, Rc::clone(membership), set);
             remove_absent(&members, segment, &shards).await?;
             let opening = shards.into_iter().map(|(index, peers)| {
                 let shard = ShardId { segment, index };
-                let (world, members, load) = (&world, &members, &load);
-                async move {
-                    let shape = (shard, layout.shards());
-                    recovery::open(world, members, shape, (epoch, limits, load), peers).await
-                }
+                recovery::open(&group, &members, (shard, layout.shards()), epoch, peers)
             });
             let mut opened = BTreeMap::new();
             let mut opening = stream::iter(opening).buffer_unordered(CONCURRENT_SHARDS);
             while let Some(shard) = opening.next().await {
                 let shard = shard?;
+                let position = layout.shard_position(index, shard.id().index);
+                by_position.resize(by_position.len().max(position + 1), None);
+                by_position[position] = Some(shard.clone());
                 opened.insert(shard.id().index, shard);
             }
             drop(opening);
             let segment = Segment { members, shards: opened, resyncing: RefCell::default() };
             segments.insert(index, segment);
         }
-        Ok(Self { world, layout, segments, load, throttle, scrub })
+        Ok(Self { world, layout, segments, by_position, group, throttle, scrub })
     }
 
     /// Returns the volume's layout.
@@ -113,7 +115,10 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 
     /// Returns a shard, or `None` if this core does not own it.
     pub fn shard(&self, segment: u32, shard: u32) -> Option<&Shard<W, P>> {
-        self.segments.get(&segment)?.shards.get(&shard)
+        self.by_position
+            .get(self.layout.shard_position(segment, shard))?
+            .as_ref()
+            .filter(|_| shard < self.layout.shards())
     }
 
     fn shard_of(&self, piece: &Piece) -> Result<&Shard<W, P>, VolumeError> {
@@ -179,15 +184,27 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 
     /// Returns whether any shard has learned that another primary took over.
     pub fn is_demoted(&self) -> bool {
-        let mut shards = self.segments.values().flat_map(|segment| segment.shards.values());
-        shards.any(|shard| shard.demoted_by().is_some())
+        self.group.is_demoted.get()
     }
 
-    /// Makes all completed writes on this core's shards durable. For a host flush, the node calls this on every core
-    /// (PROTOCOL R18).
+    /// Keeps `flag` set for as long as [`Self::flush`] has anything to do (PROTOCOL R20).
+    pub fn publish_dirty(&self, flag: DirtyFlag) {
+        self.group.dirty.borrow_mut().publish_to(flag);
+    }
+
+    /// Makes all completed writes on this core's shards durable. Visits only dirty shards, so it performs no I/O
+    /// without volatile write caches. A host flush also needs [`Self::confirm_primary`] (PROTOCOL R20).
     pub async fn flush(&self) -> Result<(), VolumeError> {
-        let shards = self.segments.values().flat_map(|segment| segment.shards.values());
-        try_join_all(shards.map(Shard::flush)).await?;
+        Ok(self.group.flush().await?)
+    }
+
+    /// Succeeds only if no other primary had served the volume before the call. Sends no request while the leases are
+    /// valid. One shard's leases are enough, because a takeover fences every segment before it serves any.
+    pub async fn confirm_primary(&self) -> Result<(), VolumeError> {
+        let shard = self.group.shard(0).ok_or(VolumeError::ShardNotOpen { segment: 0, shard: 0 })?;
+        if !self.world.bug(Bug::FlushWithoutLease) {
+            shard.ensure_leases().await?;
+        }
         Ok(())
     }
 
@@ -297,8 +314,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 
     /// Returns the counters accumulated by this core's shards since they opened.
     pub fn counts(&self) -> Counts {
-        let shards = self.segments.values().flat_map(|segment| segment.shards.values());
-        shards.fold(Counts::default(), |sum, shard| sum + shard.counters().counts())
+        self.group.counters.counts()
     }
 
     /// Resyncs or rebuilds a replica and adds it to the segment's in-sync set. `peers` must cover all shards that this
@@ -311,7 +327,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         peers: Vec<(u32, Rc<P>)>,
     ) -> Result<(), ResyncError> {
         let Some(segment) = self.segments.get(&segment) else { return Ok(()) };
-        let _background = self.load.background();
+        let _background = self.group.load.background();
         let _progress_guard = ProgressGuard(&segment.resyncing, replica);
         let mut backoff = RESYNC_BACKOFF.0;
         loop {

@@ -194,7 +194,8 @@ impl<W: OpenDevice> Fixture<W> {
             open.push(OpenSegment { index, set: membership.register(segment, &replicas), shards });
         }
         let options = (epoch, Limits::default());
-        let volume = Volume::open(W::default(), (VOLUME, layout), options, &membership, open).await;
+        let volume =
+            Volume::open(W::default(), Rc::default(), (VOLUME, layout), options, &membership, open).await;
         let volume = volume.map_err(error_context("open the volume"))?;
         let lanes = lanes.into_iter().flatten().collect();
         Ok(Self { disks, lanes, volume, peers, span: shape.span, replicas: shape.replicas })

@@ -81,6 +81,8 @@ fn detection(bug: Bug) -> Detection {
         Bug::AdoptWithoutVersion
         | Bug::LeaveSequenceUnfilled
         | Bug::RepairWithoutReread
+        | Bug::CleanBeforeFlushed
+        | Bug::FlushWithoutLease
         | Bug::ReadSuspectFromOneReplica
         | Bug::ServeIncomplete => RULES,
         Bug::ReadPageOnOverwrite | Bug::SerializeColdRead => IO_COST,

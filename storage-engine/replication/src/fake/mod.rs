@@ -132,14 +132,25 @@ impl Mirror {
 
     /// Opens the volume under the next epoch with only the `available` replicas.
     pub(crate) async fn open_with(&self, available: &[usize]) -> Result<TestVolume, OpenError> {
+        self.open_layout(available, Layout::new(64 << 20, 64 << 20, 1).expect("valid layout")).await
+    }
+
+    /// Opens a volume of several shards. They share the replicas' sequence numbers, so only one may be written.
+    pub(crate) async fn open_shards(&self, shards: u32) -> TestVolume {
+        let all: Vec<usize> = (0..self.peers.len()).collect();
+        let layout = Layout::new(1 << 30, 1 << 30, shards).expect("valid layout");
+        self.open_layout(&all, layout).await.expect("open volume")
+    }
+
+    async fn open_layout(&self, available: &[usize], layout: Layout) -> Result<TestVolume, OpenError> {
         self.epoch.set(self.epoch.get() + 1);
-        let peers = available.iter().map(|&index| (replica(index), Rc::clone(&self.peers[index]))).collect();
-        let open =
-            OpenSegment { index: 0, set: self.membership.set.borrow().clone(), shards: vec![(0, peers)] };
-        let layout = Layout::new(64 << 20, 64 << 20, 1).expect("valid layout");
+        let peers =
+            || available.iter().map(|&index| (replica(index), Rc::clone(&self.peers[index]))).collect();
+        let shards = (0..layout.shards()).map(|shard| (shard, peers())).collect();
+        let open = OpenSegment { index: 0, set: self.membership.set.borrow().clone(), shards };
         let volume = (segment().volume, layout);
         let options = (self.epoch.get(), Limits::default());
-        Volume::open(self.world.clone(), volume, options, &self.membership, vec![open]).await
+        Volume::open(self.world.clone(), Rc::default(), volume, options, &self.membership, vec![open]).await
     }
 
     pub(crate) async fn open(&self) -> TestVolume {

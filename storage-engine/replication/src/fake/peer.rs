@@ -9,10 +9,11 @@ use ashlar_io::sync::Notify;
 use ashlar_io::{BLOCK_BYTES, Instant, World};
 use ashlar_store::lane::{BufferSource, ExtentReport, Origin, ReadData, TailKind, TailRecord, Verdict};
 use ashlar_store::{Blocks, Checksum, Checksummer, EXTENT_BLOCKS, ExtentId, SegmentId, Version};
+use uuid::Uuid;
 
 use super::world::{Bytes, SharedBytes, TestWorld};
 use crate::digest::{self, Digest};
-use crate::peer::{Condition, Peer, PeerError, ReplicaReport, Update, UpdateKind};
+use crate::peer::{Condition, Location, Peer, PeerError, ReplicaReport, Update, UpdateKind};
 
 /// How the fake responds to requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +46,7 @@ pub(crate) struct MemoryPeer {
     /// Whether running out of capacity is reported as a full file system.
     pub(crate) is_sparse: Cell<bool>,
     pub(crate) suspect: Cell<bool>,
+    pub(crate) location: Cell<Location>,
     pub(crate) is_volatile: Cell<bool>,
     /// Whether the lease has expired. Cleared by a successful renewal.
     pub(crate) lease_expired: Cell<bool>,
@@ -75,6 +77,7 @@ impl MemoryPeer {
             capacity: Cell::new(usize::MAX),
             is_sparse: Cell::default(),
             suspect: Cell::default(),
+            location: Cell::new(Location::Core { device: Uuid::from_u128(world.random().into()) }),
             is_volatile: Cell::default(),
             lease_expired: Cell::default(),
             flushes: Cell::default(),
@@ -355,6 +358,10 @@ impl Peer<TestWorld> for MemoryPeer {
         self.extents.borrow_mut().clear();
         self.tail.borrow_mut().clear();
         Ok(())
+    }
+
+    fn location(&self) -> Location {
+        self.location.get()
     }
 
     fn volatile(&self) -> bool {

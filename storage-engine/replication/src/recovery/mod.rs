@@ -18,14 +18,13 @@ use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, EXTENT_BLOCKS, ShardId, Version};
 
 use crate::digest::{group_runs, max_read_blocks};
-use crate::host_load::HostLoad;
 use crate::in_sync_set::{FailureSink, InSyncTracker, SetListener};
 use crate::member::{Member, Role};
 use crate::membership::{Membership, RemovalReason, ReplicaId};
 use crate::peer::{Condition, Peer, PeerError, ReplicaReport, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
 use crate::sequence::Sequence;
-use crate::shard::{Fanout, Job, Limits, Listener, Recipients, Shard, ShardError, ShardState};
+use crate::shard::{Fanout, Job, Listener, Recipients, Shard, ShardError, ShardGroup, ShardState};
 use in_doubt::{BlockVersions, InDoubtBlocks, Scope};
 
 /// Failure to open a shard.
@@ -77,20 +76,14 @@ struct MemberReport<P> {
 /// Opens shard `id` under the previously unused primary epoch `epoch` (PROTOCOL R1). `peers` are the available
 /// replicas; those outside the in-sync set are ignored.
 pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
-    world: &W,
+    group: &Rc<ShardGroup<W, P>>,
     segment: &Rc<InSyncTracker<W, M>>,
     (id, stride): (ShardId, u32),
-    (epoch, limits, load): (u32, Limits, &Rc<HostLoad>),
+    epoch: u32,
     peers: Vec<(ReplicaId, Rc<P>)>,
 ) -> Result<Shard<W, P>, OpenError> {
     let failures: Rc<dyn FailureSink> = Rc::clone(segment) as Rc<dyn FailureSink>;
-    let shard = ShardState::new(
-        world.clone(),
-        (id, stride),
-        (limits, Rc::clone(load)),
-        failures,
-        Sequence::new(epoch, 0),
-    );
+    let shard = ShardState::new(group, (id, stride), failures, Sequence::new(epoch, 0));
     for (replica, peer) in peers {
         if segment.set().contains(replica) {
             shard.add_member(replica, peer, Role::InSync);
@@ -117,7 +110,7 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
     if seen.epoch >= epoch {
         return Err(OpenError::StaleEpoch { shard: id, epoch, seen: seen.epoch });
     }
-    let last = if world.bug(Bug::RestartSequence) { 0 } else { seen.sequence };
+    let last = if shard.world.bug(Bug::RestartSequence) { 0 } else { seen.sequence };
     *shard.sequence.borrow_mut() = Sequence::new(epoch, last);
     shard.sequence_at_open.set(seen.sequence);
     for extent in reports.iter().flat_map(|entry| &entry.report.extents) {
@@ -262,7 +255,7 @@ async fn equalize_extent<W: World, P: Peer<W>>(
     {
         // The newest update freed the whole extent.
         let lock = shard.lock_exclusive(extent, Blocks::ALL).await;
-        shard.counters.equalized.add(u64::from(EXTENT_BLOCKS));
+        shard.group.counters.equalized.add(u64::from(EXTENT_BLOCKS));
         return shard.replicate(lock, extent, UpdateKind::Free).await.map(drop);
     }
     for (run, source) in runs {
@@ -279,7 +272,7 @@ async fn equalize_extent<W: World, P: Peer<W>>(
             sums.as_ref().is_none_or(|sums| sums.get(block as usize).is_none_or(|stored| stored.has_data()))
         };
         for (chunk, has_data) in group_runs(run, max_read_blocks::<W>(), has_data) {
-            shard.counters.equalized.add(u64::from(chunk.count()));
+            shard.group.counters.equalized.add(u64::from(chunk.count()));
             if has_data {
                 equalize_range(shard, reports, (extent, chunk), versions).await?;
             } else {
@@ -368,7 +361,7 @@ async fn commit_recovery<W: World, P: Peer<W>>(
         return Ok(());
     }
     let lock = shard.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-    let (_lock, outcome) = Fanout::start(shard, lock, Job::Base(None), Recipients::All, None).await;
+    let (_lock, outcome) = Fanout::start(shard, lock, Job::Base(None), Recipients::All).await;
     outcome
 }
 

@@ -9,7 +9,7 @@ use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use super::fencing::Fence;
 use crate::digest::Digest;
 use crate::local::LocalPeer;
-use crate::peer::{DataOf, Peer, PeerError, ReplicaReport, Update};
+use crate::peer::{DataOf, Location, Peer, PeerError, ReplicaReport, Update};
 
 /// A local replica bound to one primary epoch. Requests fail once a newer primary has taken over.
 #[derive(Debug)]
@@ -99,6 +99,10 @@ impl<W: World> Peer<W> for FencedPeer<W> {
     async fn delete(&self) -> Result<(), PeerError> {
         let _permit = self.fence.admit(self.epoch)?;
         self.peer.delete().await
+    }
+
+    fn location(&self) -> Location {
+        self.peer.location()
     }
 
     fn volatile(&self) -> bool {

@@ -8,7 +8,7 @@ use super::fenced_peer::FencedPeer;
 use super::peer::RemotePeer;
 use crate::digest::Digest;
 use crate::local::LocalPeer;
-use crate::peer::{DataOf, Peer, PeerError, ReplicaReport, Update};
+use crate::peer::{DataOf, Location, Peer, PeerError, ReplicaReport, Update};
 
 /// A replica on this node or on another one.
 pub enum NodePeer<W: World, D: Dial<Buffer = W::Buffer>> {
@@ -89,6 +89,10 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for NodePeer<W, D> {
 
     async fn delete(&self) -> Result<(), PeerError> {
         either!(self, peer => peer.delete().await)
+    }
+
+    fn location(&self) -> Location {
+        either!(self, peer => peer.location())
     }
 
     fn volatile(&self) -> bool {

@@ -13,7 +13,7 @@ use super::server::shard_not_found;
 use super::session::{Session, unexpected_response};
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
-use crate::peer::{DataOf, Peer, PeerError, ReplicaReport, Update, UpdateKind};
+use crate::peer::{DataOf, Location, Peer, PeerError, ReplicaReport, Update, UpdateKind};
 
 /// A [`Peer`] that forwards requests over a [`Session`].
 pub struct RemotePeer<W: World, D: Dial<Buffer = W::Buffer>> {
@@ -192,6 +192,10 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
 
     async fn delete(&self) -> Result<(), PeerError> {
         check_done::<W>(self.call(ShardRequest::Delete, None).await)
+    }
+
+    fn location(&self) -> Location {
+        Location::Remote { instance: self.instance }
     }
 
     fn volatile(&self) -> bool {

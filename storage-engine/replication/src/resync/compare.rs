@@ -211,7 +211,7 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
                     ReadData::Buffer(buffer) => self.shard.write_update(self.index, range, buffer.freeze()),
                 };
                 self.progress.copied(u64::from(range.count()) * BLOCK_BYTES as u64);
-                self.shard.counters.copied.add(u64::from(range.count()));
+                self.shard.group.counters.copied.add(u64::from(range.count()));
                 self.apply(lock, kind).await
             }
             Err(ShardError::Unrecovered { .. }) => {
@@ -266,7 +266,7 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         if let Some(kind) = repair {
             let (returned_lock, outcome) = self.shard.apply_to_one(lock, &source, self.index, kind).await;
             outcome.map_err(ResyncError::Source)?;
-            self.shard.counters.repaired.add(1);
+            self.shard.group.counters.repaired.add(1);
             return returned_lock.ok_or(ResyncError::Replica(PeerError::Detached));
         }
         let checksums: Checksums = sums.into_iter().collect();

@@ -10,42 +10,18 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use ashlar_io::trace::Stage;
 use ashlar_io::{Bug, World};
-use ashlar_store::Version;
+use ashlar_store::lane::Origin;
 
+use super::request::{Job, Request, RequestFuture, SharedJob};
 use crate::member::{MEMBERS_MAX, Member, Role};
-use crate::peer::{DataOf, Peer, PeerError, Update, UpdateKind};
+use crate::peer::{DataOf, Peer, PeerError, UpdateKind};
 use crate::range_lock::{MemberBits, RangeLock};
 use crate::shard::{ShardError, ShardState};
 use crate::trace::Traced;
 
 /// Backoff before each retry of a transient error, short enough that hosts do not notice.
-const RETRY_BACKOFF: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(100)];
-
-/// The request sent to each replica.
-#[derive(Debug)]
-pub(crate) enum Job<D> {
-    /// See [`Peer::apply`].
-    Update(Rc<Update<D>>),
-    /// See [`Peer::flush`].
-    Flush,
-    /// See [`Peer::set_single`].
-    Single(bool),
-    /// See [`Peer::set_base`].
-    Base(Option<Version>),
-}
-
-impl<D> Clone for Job<D> {
-    fn clone(&self) -> Self {
-        match self {
-            Job::Update(update) => Job::Update(Rc::clone(update)),
-            Job::Flush => Job::Flush,
-            Job::Single(single) => Job::Single(*single),
-            Job::Base(base) => Job::Base(*base),
-        }
-    }
-}
+static RETRY_BACKOFF: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(100)];
 
 /// The replicas that receive a request.
 #[derive(Debug)]
@@ -58,160 +34,108 @@ pub(crate) enum Recipients<P> {
     One(Rc<Member<P>>),
 }
 
-type RequestFuture = Pin<Box<dyn Future<Output = Result<(), PeerError>>>>;
-
-enum RequestState {
-    Waiting(RequestFuture),
+enum RequestState<W: World, P> {
+    Waiting(RequestFuture<W, P>),
     Accepted,
     NoSpace,
-    Failed(PeerError),
+    Failed(Box<PeerError>),
     Abandoned,
 }
 
-struct ReplicaRequest<P> {
-    member: Rc<Member<P>>,
-    attempts: usize,
-    state: RequestState,
+impl<W: World, P> RequestState<W, P> {
+    fn error(&self) -> Option<&PeerError> {
+        if let Self::Failed(error) = self { Some(error) } else { None }
+    }
 }
 
-enum Outcome {
-    Accepted,
-    /// The members in this mask are out of space.
-    NoSpace(MemberBits),
-    Failed(PeerError),
+struct ReplicaRequest<W: World, P> {
+    member: Rc<Member<P>>,
+    state: RequestState<W, P>,
+    retries: u8,
 }
+
+/// The lock is `None` after a failed update, because the rollback task holds it until the replicas match again.
+type Outcome = (Option<RangeLock>, Result<(), ShardError>);
 
 /// Future that waits for all replicas and then returns the range lock.
 #[must_use = "a dropped fanout continues in the background and its result is lost"]
-pub(crate) struct Fanout<W: World, P: Peer<W>>(Option<FanoutState<W, P>>);
-
-struct FanoutState<W: World, P: Peer<W>> {
-    shard: Rc<ShardState<W, P>>,
-    lock: RangeLock,
-    job: Job<DataOf<W>>,
-    /// Set if the job is a replicated update that consumes a sequence number.
-    version: Option<Version>,
-    requests: [Option<ReplicaRequest<P>>; MEMBERS_MAX],
+pub(crate) struct Fanout<'a, W: World, P: Peer<W>> {
+    shard: &'a Rc<ShardState<W, P>>,
+    /// `None` once the fanout has completed.
+    running: Option<(RangeLock, SharedJob<W>)>,
+    requests: [Option<ReplicaRequest<W, P>>; MEMBERS_MAX],
     /// Set once a background task owns the fanout. That task is dropped only at shutdown and must not be respawned.
     is_detached: bool,
 }
 
-impl<W: World, P: Peer<W>> Fanout<W, P> {
-    /// Creates the replica requests and starts their timeout. They are driven by polling the returned future.
-    pub(crate) fn start(
-        shard: &Rc<ShardState<W, P>>,
-        lock: RangeLock,
-        job: Job<DataOf<W>>,
-        recipients: Recipients<P>,
-        version: Option<Version>,
-    ) -> Self {
-        let mut requests = [const { None }; MEMBERS_MAX];
-        let mut send = |index: usize, member: &Rc<Member<P>>| {
-            let state = RequestState::Waiting(send_job(shard, member, &job, None));
-            requests[index] = Some(ReplicaRequest { member: Rc::clone(member), attempts: 0, state });
-        };
-        match recipients {
-            Recipients::One(member) => send(0, &member),
-            Recipients::All | Recipients::Some(_) => {
-                let bits = if let Recipients::Some(bits) = recipients { bits } else { MemberBits::MAX };
-                let members = shard.members.borrow();
-                let is_recipient =
-                    |member: &Rc<Member<P>>| member.role.get().receives_writes() && member.bit & bits != 0;
-                for (index, member) in members.iter().enumerate().filter(|(_, member)| is_recipient(member)) {
-                    send(index, member);
-                }
-            }
-        }
-        lock.start_wait(shard.world.now());
-        shard.start_watchdog();
-        Self(Some(FanoutState { shard: Rc::clone(shard), lock, job, version, requests, is_detached: false }))
+impl<W: World, P: Peer<W>> ShardState<W, P> {
+    #[inline]
+    fn request(
+        &self,
+        member: &Rc<Member<P>>,
+        job: &SharedJob<W>,
+        backoff: Option<&'static Duration>,
+    ) -> RequestState<W, P> {
+        let traced = job.replicated().and_then(|update| Traced::begin(&self.world, self.id, update));
+        let (world, recipient, job) = (self.world.clone(), member.track_update(), Rc::clone(job));
+        RequestState::Waiting(self.group.core.requests.start(Request {
+            world,
+            recipient,
+            job,
+            backoff,
+            traced,
+        }))
     }
 }
 
-fn send_job<W: World, P: Peer<W>>(
-    shard: &Rc<ShardState<W, P>>,
-    member: &Rc<Member<P>>,
-    job: &Job<DataOf<W>>,
-    backoff: Option<Duration>,
-) -> RequestFuture {
-    let guard = member.track_update();
-    let recipient = Rc::clone(member);
-    let job = job.clone();
-    let (world, shard, replica) = (shard.world.clone(), shard.id, member.replica.0.as_u128());
-    Box::pin(async move {
-        // Count the update as in flight until this future ends, even if the shard stops waiting for it.
-        let _guard = guard;
-        if let Some(backoff) = backoff {
-            world.sleep(backoff).await;
-        }
-        if recipient.role.get() == Role::Out {
-            // The replica may have been reattached through a new peer and be receiving newer updates.
-            return Err(PeerError::Detached);
-        }
-        let peer = Rc::clone(&recipient.peer);
-        match job {
-            Job::Update(update) => {
-                let traced = Traced::begin(&world, shard, &update);
-                let applied = peer.apply(&update).await;
-                if let Some(traced) = traced {
-                    traced.end(&world, Stage::Replica(replica));
-                }
-                applied
-            }
-            Job::Flush => peer.flush().await,
-            Job::Single(single) => peer.set_single(single).await,
-            Job::Base(base) => peer.set_base(base).await,
-        }
-    })
-}
-
-impl<P> ReplicaRequest<P> {
+impl<W: World, P: Peer<W>> ReplicaRequest<W, P> {
     /// Polls the request. Returns the member's bit if the fanout must keep waiting for it, or 0.
-    fn poll<W: World>(
+    #[inline]
+    fn poll(
         &mut self,
-        shard_and_job: (&Rc<ShardState<W, P>>, &Job<DataOf<W>>),
+        shard: &ShardState<W, P>,
+        job: &SharedJob<W>,
         context: &mut Context<'_>,
-    ) -> MemberBits
-    where
-        P: Peer<W>,
-    {
-        let (shard, job) = shard_and_job;
+    ) -> MemberBits {
         while let RequestState::Waiting(future) = &mut self.state {
             let Poll::Ready(result) = future.as_mut().poll(context) else { break };
-            self.state = match result {
-                Ok(()) => RequestState::Accepted,
-                Err(PeerError::NoSpace { .. }) if self.member.role.get().is_required() => {
-                    RequestState::NoSpace
-                }
-                Err(error)
-                    if error.is_transient()
-                        && self.attempts < RETRY_BACKOFF.len()
-                        && self.member.role.get() != Role::Out =>
-                {
-                    let backoff = RETRY_BACKOFF[self.attempts];
-                    self.attempts += 1;
-                    RequestState::Waiting(send_job(shard, &self.member, job, Some(backoff)))
-                }
-                Err(error) => {
-                    shard.member_failed(&self.member, error.clone());
-                    RequestState::Failed(error)
-                }
-            };
+            if let RequestState::Waiting(future) = std::mem::replace(&mut self.state, RequestState::Accepted)
+            {
+                shard.group.core.requests.recycle(future);
+            }
+            match result {
+                Ok(()) => return 0,
+                Err(error) => self.retry_or_fail(shard, job, error),
+            }
         }
-        let is_abandoned = self.member.role.get() == Role::Out || shard.demoted_by.get().is_some();
         match &self.state {
-            RequestState::Waiting(_) | RequestState::Failed(_) if is_abandoned => {
+            RequestState::Accepted | RequestState::NoSpace | RequestState::Abandoned => 0,
+            _ if self.member.role.get() == Role::Out || shard.demoted_by.get().is_some() => {
                 self.abandon(shard);
                 0
             }
             RequestState::Failed(_) if self.member.is_unremovable.get() => 0,
             RequestState::Waiting(_) | RequestState::Failed(_) => self.member.bit,
-            RequestState::Accepted | RequestState::NoSpace | RequestState::Abandoned => 0,
         }
     }
 
+    #[cold]
+    fn retry_or_fail(&mut self, shard: &ShardState<W, P>, job: &SharedJob<W>, error: PeerError) {
+        let (role, backoff) = (self.member.role.get(), RETRY_BACKOFF.get(usize::from(self.retries)));
+        self.state = if matches!(error, PeerError::NoSpace { .. }) && role.is_required() {
+            RequestState::NoSpace
+        } else if error.is_transient() && backoff.is_some() && role != Role::Out {
+            self.retries += 1;
+            shard.request(&self.member, job, backoff)
+        } else {
+            shard.member_failed(&self.member, error.clone());
+            RequestState::Failed(Box::new(error))
+        };
+    }
+
     /// Stops waiting for the request. It finishes in the background, because it still owns its buffer and device range.
-    fn abandon<W: World>(&mut self, shard: &ShardState<W, P>) {
+    #[cold]
+    fn abandon(&mut self, shard: &ShardState<W, P>) {
         if let RequestState::Waiting(future) = std::mem::replace(&mut self.state, RequestState::Abandoned) {
             shard.world.spawn(async move {
                 let _late = future.await;
@@ -220,133 +144,137 @@ impl<P> ReplicaRequest<P> {
     }
 }
 
-impl<W: World, P: Peer<W>> FanoutState<W, P> {
-    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Outcome> {
-        let mut pending: MemberBits = 0;
-        for request in self.requests.iter_mut().flatten() {
-            pending |= request.poll((&self.shard, &self.job), context);
-        }
-        let accepted =
-            || self.requests.iter().flatten().any(|request| matches!(request.state, RequestState::Accepted));
-        if pending != 0 && self.shard.world.bug(Bug::AcknowledgeBeforeAll) && accepted() {
-            let shard = Rc::clone(&self.shard);
-            self.requests.iter_mut().flatten().for_each(|request| {
-                if matches!(request.state, RequestState::Waiting(_)) {
-                    request.abandon(&shard);
-                }
-            });
-            pending = 0;
-        }
-        if pending != 0 {
-            self.lock.set_pending(pending, context);
-            return Poll::Pending;
-        }
-        self.lock.clear_pending();
-        if let Some(epoch) = self.shard.demoted_by.get() {
-            // Fail even if some replicas accepted the update, because the others may never do so.
-            return Poll::Ready(Outcome::Failed(PeerError::Fenced { epoch }));
-        }
-        let mut without_space: MemberBits = 0;
-        let mut failed = None;
-        let mut accepted = false;
-        for request in self.requests.iter().flatten() {
-            match &request.state {
-                RequestState::Accepted => accepted = true,
-                RequestState::NoSpace => without_space |= request.member.bit,
-                RequestState::Failed(error) => failed = Some(error.clone()),
-                RequestState::Waiting(_) | RequestState::Abandoned => {}
+impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
+    /// Creates the replica requests. They are sent when the returned future is first polled.
+    #[inline]
+    pub(crate) fn start(
+        shard: &'a Rc<ShardState<W, P>>,
+        lock: RangeLock,
+        job: Job<DataOf<W>>,
+        recipients: Recipients<P>,
+    ) -> Self {
+        let job = shard.group.core.requests.share(job);
+        let request =
+            |member| Some(ReplicaRequest { state: shard.request(&member, &job, None), member, retries: 0 });
+        let mut requests = [const { None }; MEMBERS_MAX];
+        let bits = match recipients {
+            Recipients::All => MemberBits::MAX,
+            Recipients::Some(bits) => bits,
+            Recipients::One(member) => {
+                requests[0] = request(member);
+                0
+            }
+        };
+        for (slot, member) in requests.iter_mut().zip(shard.members.borrow().iter()) {
+            if member.role.get().receives_writes() && member.bit & bits != 0 {
+                *slot = request(Rc::clone(member));
             }
         }
-        Poll::Ready(match failed {
-            _ if without_space != 0 => Outcome::NoSpace(without_space),
-            Some(error) => Outcome::Failed(error),
-            None if accepted => Outcome::Accepted,
-            None => Outcome::Failed(PeerError::Detached),
-        })
+        Self { shard, running: Some((lock, job)), requests, is_detached: false }
     }
 
-    /// Completes the request, or starts a rollback if a replicated update failed.
-    fn finish(self, outcome: Outcome) -> (Option<RangeLock>, Result<(), ShardError>) {
-        let Self { shard, lock, job, version, requests, .. } = self;
-        let id = shard.id;
-        let is_full = |request: &&ReplicaRequest<P>| {
-            matches!(request.state, RequestState::Failed(PeerError::Full { .. }))
-        };
-        let without_space = match outcome {
-            Outcome::NoSpace(bits) => bits,
-            // Like `NoSpace`, `Full` means that the update had no effect on that replica.
-            Outcome::Failed(_) => {
-                requests.iter().flatten().filter(is_full).fold(0, |bits, request| bits | request.member.bit)
-            }
-            Outcome::Accepted => 0,
-        };
-        let cause = match outcome {
-            Outcome::Accepted => {
-                if let Some(version) = version {
-                    shard.finish(version);
-                }
-                return (Some(lock), Ok(()));
-            }
-            Outcome::NoSpace(_) => None,
-            Outcome::Failed(cause) => Some(cause),
-        };
+    /// Returns the members whose request is in a state that satisfies `predicate`.
+    fn members_with(&self, predicate: impl Fn(&RequestState<W, P>) -> bool) -> MemberBits {
+        let matching = self.requests.iter().flatten().filter(|request| predicate(&request.state));
+        matching.fold(0, |bits, request| bits | request.member.bit)
+    }
+
+    /// Determines the error, and starts a rollback if the job is a replicated update.
+    #[cold]
+    fn fail(&self, lock: RangeLock, job: SharedJob<W>) -> Outcome {
+        let shard = self.shard;
         if let Err(demoted) = shard.check_primary() {
-            // A demoted primary serves no reads, so the new primary can resolve the update instead of a rollback here.
+            // Fail even if some replicas accepted the update, because the others may never do so. A demoted primary
+            // serves no reads, so the new primary can resolve the update instead of a rollback here.
             return (Some(lock), Err(demoted));
         }
-        if without_space == 0 && version.is_some() {
+        let mut without_space = self.members_with(|state| matches!(state, RequestState::NoSpace));
+        let error = if without_space != 0 {
+            let extent = if let Job::Update(update) = &*job { update.extent } else { 0 };
+            ShardError::NoSpace { shard: shard.id, extent }
+        } else {
+            // Like `NoSpace`, `Full` means that the update had no effect on that replica.
+            without_space = self.members_with(|state| matches!(state.error(), Some(PeerError::Full { .. })));
+            let cause = self.requests.iter().flatten().rev().find_map(|request| request.state.error());
+            ShardError::Failed { shard: shard.id, cause: cause.cloned().unwrap_or(PeerError::Detached) }
+        };
+        let Some(update) = job.replicated() else { return (Some(lock), Err(error)) };
+        if without_space == 0 {
             // Resyncing replicas may have accepted an update that the last in-sync replica rejected. Restart their
             // resync before the watermark passes the update. Joining replicas are kept, because they may be needed
             // soon.
-            let is_ahead = |request: &&ReplicaRequest<P>| {
-                matches!(request.state, RequestState::Accepted) && request.member.role.get() == Role::Attached
-            };
-            for request in requests.iter().flatten().filter(is_ahead) {
-                shard.member_failed(&request.member, PeerError::Detached);
+            for ReplicaRequest { member, state, .. } in self.requests.iter().flatten() {
+                if matches!(state, RequestState::Accepted) && member.role.get() == Role::Attached {
+                    shard.member_failed(member, PeerError::Detached);
+                }
             }
         }
-        let error = |extent| match cause {
-            Some(cause) => ShardError::Failed { shard: id, cause },
-            None => ShardError::NoSpace { shard: id, extent },
-        };
-        let Job::Update(update) = job else { return (Some(lock), Err(error(0))) };
-        let error = error(update.extent);
-        let Some(version) = version else { return (Some(lock), Err(error)) };
         shard.record_rollback();
         if matches!(update.kind, UpdateKind::Empty) {
             // A failed no-op needs no rollback, because the replicas have not diverged.
-            shard.finish(version);
+            shard.finish(update.version);
             return (Some(lock), Err(error));
         }
-        let task = Rc::clone(&shard).roll_back(lock, update, version, without_space);
-        shard.world.spawn(task);
+        shard.world.spawn(Rc::clone(shard).roll_back(lock, job, without_space));
         (None, Err(error))
     }
-}
 
-impl<W: World, P: Peer<W>> Future for Fanout<W, P> {
-    /// The lock is `None` after a failed update, because the rollback task holds it until the replicas match again.
-    type Output = (Option<RangeLock>, Result<(), ShardError>);
-
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let this = self.get_mut();
-        let Some(state) = &mut this.0 else { return Poll::Pending };
-        let Poll::Ready(outcome) = state.poll(context) else { return Poll::Pending };
-        match this.0.take() {
-            Some(state) => Poll::Ready(state.finish(outcome)),
-            None => Poll::Pending,
-        }
+    /// Moves the requests to a background task.
+    #[cold]
+    fn detach(&mut self) {
+        let (shard, running) = (Rc::clone(self.shard), self.running.take());
+        let requests = std::mem::take(&mut self.requests);
+        self.shard.world.spawn(async move {
+            let (_lock, _outcome) = Fanout { shard: &shard, running, requests, is_detached: true }.await;
+        });
     }
 }
 
-impl<W: World, P: Peer<W>> Drop for Fanout<W, P> {
+impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
+    type Output = Outcome;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
+        let this = self.get_mut();
+        let (shard, Some((lock, job))) = (this.shard, &this.running) else { return Poll::Pending };
+        let (mut pending, mut is_accepted, mut is_rejected) = (0, false, false);
+        for request in this.requests.iter_mut().flatten() {
+            pending |= request.poll(shard, job, context);
+            is_accepted |= matches!(request.state, RequestState::Accepted);
+            is_rejected |= matches!(request.state, RequestState::NoSpace | RequestState::Failed(_));
+        }
+        if is_accepted && shard.world.bug(Bug::AcknowledgeBeforeAll) {
+            let requests = this.requests.iter_mut().flatten();
+            let waiting = requests.filter(|request| matches!(request.state, RequestState::Waiting(_)));
+            waiting.for_each(|request| request.abandon(shard));
+        } else if pending != 0 {
+            shard.group.watch(lock, pending, context);
+            // A later replica's error may have demoted the shard before the waker was registered.
+            if shard.demoted_by.get().is_some() {
+                context.waker().wake_by_ref();
+            }
+            return Poll::Pending;
+        }
+        let Some((lock, job)) = this.running.take() else { return Poll::Pending };
+        lock.clear_pending();
+        if matches!(&*job, Job::Update(update) if update.origin == Origin::Copy) {
+            shard.record_repair();
+        }
+        if !is_accepted || is_rejected || shard.demoted_by.get().is_some() {
+            return Poll::Ready(this.fail(lock, job));
+        }
+        if let Some(update) = job.replicated() {
+            shard.finish(update.version);
+        }
+        shard.group.core.requests.recycle_job(job);
+        Poll::Ready((Some(lock), Ok(())))
+    }
+}
+
+impl<W: World, P: Peer<W>> Drop for Fanout<'_, W, P> {
+    #[inline]
     fn drop(&mut self) {
-        let Some(mut state) = self.0.take().filter(|state| !state.is_detached) else { return };
-        state.is_detached = true;
-        let world = state.shard.world.clone();
-        let detached = Fanout(Some(state));
-        world.spawn(async move {
-            let (_lock, _outcome) = detached.await;
-        });
+        if self.running.is_some() && !self.is_detached {
+            self.detach();
+        }
     }
 }

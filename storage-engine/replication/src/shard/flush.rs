@@ -1,73 +1,133 @@
-//! Flushes volatile write caches, which turns complete updates into committed ones (PROTOCOL S1, S6).
+//! Flushes volatile write caches, which turns complete updates into committed ones (PROTOCOL S1, S6, R20).
+//!
+//! A shard becomes *dirty* before it completes an update that a volatile cache may hold. It becomes clean when a flush
+//! that started after the last such update has succeeded. Host flushes and the flush timer visit only dirty shards.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::World;
-use ashlar_store::Blocks;
+use ashlar_io::{Bug, World};
+use ashlar_store::{Blocks, Version};
+use futures_util::stream::{self, StreamExt};
 
 use crate::peer::Peer;
 use crate::range_lock::LockMode;
-use crate::shard::{Fanout, Job, Recipients, Shard, ShardError, ShardState};
+use crate::shard::{Fanout, Job, Recipients, Shard, ShardError, ShardGroup, ShardState};
 
 /// Interval between background flushes while there are unflushed updates (PROTOCOL S1).
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Maximum number of shards that one host flush has in flight on a core. Large, because shards that are flushed
+/// together share a device flush.
+const CONCURRENT_FLUSHES_MAX: usize = 1024;
+
 /// Flush state of a shard.
 #[derive(Debug, Default)]
 pub(super) struct FlushState {
+    /// Whether a background flush is in flight.
     running: Cell<bool>,
     /// Set after a flush fails on the last replica. Never cleared, because a later flush cannot recover the lost
     /// writes.
     failed: Cell<bool>,
-    /// Number of repair, resync and arbitration writes so far.
-    repairs: Cell<u64>,
-    /// The value of `repairs` covered by the last successful flush.
-    durable_repairs: Cell<u64>,
+    /// Number of updates that completed while a replica had a volatile cache.
+    updates: Cell<u64>,
+    /// The value of `updates` after the last repair, resync or arbitration write.
+    last_repair: Cell<u64>,
+    /// The value of `updates` covered by the last successful flush.
+    durable: Cell<u64>,
 }
 
-impl<W: World, P: Peer<W>> ShardState<W, P> {
-    /// Starts the background flush task if it is not running.
-    pub(super) fn schedule_flush(self: &Rc<Self>) {
-        if self.flush.running.replace(true) {
+impl<W: World, P: Peer<W>> ShardGroup<W, P> {
+    /// Flushes the dirty shards.
+    pub(crate) async fn flush(&self) -> Result<(), ShardError> {
+        let only = match self.dirty.borrow().slots() {
+            [] => return Ok(()),
+            &[slot] => self.shard(slot),
+            _ => None,
+        };
+        if let Some(shard) = only {
+            return shard.flush().await;
+        }
+        let shards: Vec<_> =
+            self.dirty.borrow().slots().iter().filter_map(|slot| self.shard(*slot)).collect();
+        let results = stream::iter(&shards).map(ShardState::flush).buffer_unordered(CONCURRENT_FLUSHES_MAX);
+        // Await all of them, because a dropped flush would not record its failure.
+        results.fold(Ok(()), async |first, result| first.and(result)).await
+    }
+
+    fn start_flush_timer(self: &Rc<Self>) {
+        if self.flush_timer_running.replace(true) {
             return;
         }
-        let shard = Rc::clone(self);
+        let group = Rc::clone(self);
         self.world.spawn(async move {
-            loop {
-                shard.world.sleep(FLUSH_INTERVAL).await;
-                if shard.flush().await.is_err() || shard.committed.get() >= shard.sequence.borrow().complete()
-                {
-                    break;
-                }
+            while group.flush_timer_running.get() {
+                group.world.sleep(FLUSH_INTERVAL).await;
+                group.flush_timer_running.set(group.start_background_flushes());
             }
-            shard.flush.running.set(false);
         });
     }
 
-    /// Records a repair or arbitration write, so that the next flush is not skipped.
+    /// Flushes each dirty shard in its own task, so that a hung replica delays no other shard. Returns whether any
+    /// shard can still be flushed.
+    fn start_background_flushes(&self) -> bool {
+        let (dirty, mut is_flushing) = (self.dirty.borrow(), false);
+        let shards = dirty.slots().iter().filter_map(|slot| self.shard(*slot));
+        for shard in shards.filter(|shard| !shard.flush.failed.get() && shard.check_primary().is_ok()) {
+            is_flushing = true;
+            if !shard.flush.running.replace(true) {
+                self.world.spawn(async move {
+                    // The shard stays dirty after a failure, so the next host flush reports it.
+                    let _ = shard.flush().await;
+                    shard.flush.running.set(false);
+                });
+            }
+        }
+        is_flushing
+    }
+}
+
+impl<W: World, P: Peer<W>> ShardState<W, P> {
+    /// Records an update that may be in a volatile cache. Must be called before the update is acknowledged or visible.
+    pub(super) fn mark_dirty(&self) {
+        self.flush.updates.update(|updates| updates + 1);
+        self.group.dirty.borrow_mut().insert(self.slot);
+        self.group.start_flush_timer();
+    }
+
+    /// Records that everything was flushed when the shard had this watermark and update count.
+    fn mark_durable(&self, complete: Version, updates: u64) {
+        self.commit(complete);
+        self.flush.durable.update(|durable| durable.max(updates));
+        if updates == self.flush.updates.get() {
+            self.group.dirty.borrow_mut().remove(self.slot);
+        }
+    }
+
+    /// Records a repair, resync or arbitration write, so that the next flush is not skipped.
     pub(super) fn record_repair(&self) {
-        self.flush.repairs.set(self.flush.repairs.get() + 1);
+        if self.volatile() {
+            self.mark_dirty();
+            self.flush.last_repair.set(self.flush.updates.get());
+        }
     }
 
     /// Makes repairs durable.
     pub(super) async fn flush_repairs(self: &Rc<Self>) -> Result<(), ShardError> {
-        let is_durable = self.flush.durable_repairs.get() == self.flush.repairs.get();
+        let is_durable = self.flush.durable.get() >= self.flush.last_repair.get();
         if is_durable || !self.volatile() { Ok(()) } else { self.flush().await }
     }
 
     /// Makes all complete updates durable on all replicas.
     pub(crate) async fn flush(self: &Rc<Self>) -> Result<(), ShardError> {
-        let complete = self.sequence.borrow().complete();
+        let (complete, updates) = (self.sequence.borrow().complete(), self.flush.updates.get());
         if !self.volatile() {
-            self.commit(complete);
+            self.mark_durable(complete, updates);
             return Ok(());
         }
-        // Updates that completed out of order, above the watermark, were acknowledged and must be flushed too.
-        let repairs = self.flush.repairs.get();
-        let is_durable = complete <= self.committed.get() && self.sequence.borrow().newest() <= complete;
-        if is_durable && self.flush.durable_repairs.get() == repairs {
+        // The count also covers updates that completed out of order, above the watermark.
+        if complete <= self.committed.get() && self.flush.durable.get() == updates {
             // No replica is contacted, so check the leases: a newer primary may have unflushed writes.
             return self.ensure_leases().await;
         }
@@ -79,13 +139,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 cause: crate::peer::PeerError::Stopped { cause: "an earlier flush failed".to_owned() },
             });
         }
+        if self.world.bug(Bug::CleanBeforeFlushed) {
+            self.group.dirty.borrow_mut().remove(self.slot);
+        }
         let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-        let (_lock, outcome) = Fanout::start(self, lock, Job::Flush, Recipients::All, None).await;
+        let (_lock, outcome) = Fanout::start(self, lock, Job::Flush, Recipients::All).await;
         match outcome {
-            Ok(()) => {
-                self.commit(complete);
-                self.flush.durable_repairs.set(repairs.max(self.flush.durable_repairs.get()));
-            }
+            Ok(()) => self.mark_durable(complete, updates),
             Err(_) => self.flush.failed.set(self.check_primary().is_ok()),
         }
         outcome

@@ -9,6 +9,7 @@ use ashlar_io::{Bug, World};
 use ashlar_store::Blocks;
 
 use crate::in_sync_set::RETRY_DELAY;
+use crate::member::Member;
 use crate::peer::Peer;
 use crate::range_lock::LockMode;
 use crate::shard::{Shard, ShardError, ShardState};
@@ -20,7 +21,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             tracing::debug!(shard = %self.id, epoch, "demoted by a newer primary");
             self.demoted_by.set(Some(epoch));
         }
-        self.locks.wake_all();
+        self.group.is_demoted.set(true);
+        self.wake_requests();
         self.completed.notify_all();
     }
 
@@ -32,23 +34,35 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
     }
 
+    /// Returns an in-sync or joining replica whose lease is not valid.
+    #[inline]
+    fn expired_lease(&self) -> Option<Rc<Member<P>>> {
+        let (now, members) = (self.world.now(), self.members.borrow());
+        let mut required = members.iter().filter(|member| member.role.get().is_required());
+        if self.world.bug(Bug::CoverByLocalReplica)
+            && required.clone().any(|member| member.peer.has_lease(now))
+        {
+            return None;
+        }
+        required.find(|member| !member.peer.has_lease(now)).cloned()
+    }
+
     /// Waits until the leases of all in-sync and joining replicas are valid, renewing them as needed. A read must call
     /// this after its data arrives and before it completes.
-    pub(super) async fn ensure_leases(self: &Rc<Self>) -> Result<(), ShardError> {
+    pub(crate) async fn ensure_leases(self: &Rc<Self>) -> Result<(), ShardError> {
+        if self.has_leases() { Ok(()) } else { Box::pin(self.renew_leases()).await }
+    }
+
+    /// Returns whether [`Self::ensure_leases`] would succeed immediately.
+    #[inline]
+    pub(super) fn has_leases(&self) -> bool {
+        self.demoted_by.get().is_none() && self.expired_lease().is_none()
+    }
+
+    async fn renew_leases(self: &Rc<Self>) -> Result<(), ShardError> {
         loop {
             self.check_primary()?;
-            let now = self.world.now();
-            let expired = {
-                let members = self.members.borrow();
-                let mut required = members.iter().filter(|member| member.role.get().is_required());
-                if self.world.bug(Bug::CoverByLocalReplica)
-                    && required.clone().any(|member| member.peer.has_lease(now))
-                {
-                    return Ok(());
-                }
-                required.find(|member| !member.peer.has_lease(now)).cloned()
-            };
-            let Some(member) = expired else { return Ok(()) };
+            let Some(member) = self.expired_lease() else { return Ok(()) };
             let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
             match self.call(&member, &lock, member.peer.renew_lease()).await {
                 Ok(()) => self.world.yield_now().await,

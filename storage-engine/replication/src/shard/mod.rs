@@ -4,17 +4,19 @@
 //! (`fanout`). It completes when each replica has either accepted it or been removed by a committed membership change.
 //! Once it has a version, it runs to completion even if the caller is dropped.
 //!
-//! **A read** goes to the least busy in-sync replica, after any overlapping writes. Corrupt blocks are repaired from
-//! another replica under an exclusive lock (`repair`).
+//! **A read** goes to the nearest in-sync replica that is not overloaded, after any overlapping writes. Corrupt blocks
+//! are repaired from another replica under an exclusive lock (`repair`).
 //!
 //! **Watermarks**: updates up to *complete* are accepted by all replicas, and updates up to *committed* are durable on
 //! all replicas. The two differ only with volatile write caches (PROTOCOL S1).
 
 mod fanout;
 mod flush;
+mod group;
 mod lease;
 mod read;
 mod repair;
+mod request;
 mod single_replica;
 mod suspects;
 mod watchdog;
@@ -29,15 +31,17 @@ use ashlar_io::{Bug, World};
 use ashlar_store::lane::Order;
 use ashlar_store::{Blocks, Checksummer, ExtentId, ShardId, Version};
 
-pub(crate) use fanout::{Fanout, Job, Recipients};
+pub(crate) use fanout::{Fanout, Recipients};
+pub use group::CoreResources;
+pub(crate) use group::ShardGroup;
+pub(crate) use request::Job;
 pub use write::ByteRange;
 
-use crate::host_load::HostLoad;
 use crate::in_sync_set::{FailureSink, SetListener};
 use crate::member::{Member, Role};
 use crate::membership::{InSyncSet, ReplicaId};
 use crate::peer::{Peer, PeerError};
-use crate::range_lock::{LockMode, RangeLock, RangeLockTable};
+use crate::range_lock::{LockMode, LockRange, RangeLock};
 use crate::sequence::Sequence;
 use crate::status::Counters;
 
@@ -127,10 +131,11 @@ pub(crate) struct ShardState<W: World, P> {
     pub(crate) checksummer: Checksummer,
     /// The segment's shard count, which is the index distance between consecutive extents of this shard.
     pub(crate) stride: u32,
-    pub(crate) limits: Limits,
+    pub(crate) group: Rc<ShardGroup<W, P>>,
+    /// The shard's slot in its group.
+    slot: u32,
     pub(crate) members: RefCell<Vec<Rc<Member<P>>>>,
     pub(crate) failures: Rc<dyn FailureSink>,
-    pub(crate) locks: Rc<RangeLockTable>,
     pub(crate) sequence: RefCell<Sequence>,
     /// Highest sequence number on any in-sync replica when the shard opened.
     pub(crate) sequence_at_open: Cell<u64>,
@@ -145,13 +150,10 @@ pub(crate) struct ShardState<W: World, P> {
     pub(crate) order: Cell<Order>,
     mode: single_replica::ModeState,
     flush: flush::FlushState,
-    pub(crate) load: Rc<HostLoad>,
     /// Allocation flag of each extent, indexed by its position in the shard.
     pub(crate) present: RefCell<Vec<bool>>,
-    pub(crate) counters: Counters,
     /// Number of updates that were rolled back.
     rollbacks: Cell<u64>,
-    watchdog_running: Cell<bool>,
     next_reader: Cell<usize>,
     /// Blocks that may differ between replicas after a crash (PROTOCOL S2).
     pub(crate) suspects: suspects::Suspects,
@@ -174,21 +176,21 @@ impl<W: World, P> std::fmt::Debug for ShardState<W, P> {
 impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Creates a shard that has not been recovered yet (see [`crate::recovery`]).
     pub(crate) fn new(
-        world: W,
+        group: &Rc<ShardGroup<W, P>>,
         (id, stride): (ShardId, u32),
-        (limits, load): (Limits, Rc<HostLoad>),
         failures: Rc<dyn FailureSink>,
         sequence: Sequence,
     ) -> Rc<Self> {
-        Rc::new(Self {
-            world,
+        let mut shards = group.shards.borrow_mut();
+        let shard = Rc::new(Self {
+            world: group.world.clone(),
             id,
             checksummer: Checksummer::new(ExtentId { segment: id.segment, index: 0 }),
             stride: stride.max(1),
-            limits,
+            group: Rc::clone(group),
+            slot: shards.len() as u32,
             members: RefCell::default(),
             failures,
-            locks: Rc::default(),
             sequence: RefCell::new(sequence),
             sequence_at_open: Cell::new(0),
             demoted_by: Cell::new(None),
@@ -199,16 +201,15 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             order: Cell::new(Order::RecordFirst),
             mode: single_replica::ModeState::default(),
             flush: flush::FlushState::default(),
-            load,
             present: RefCell::default(),
-            counters: Counters::default(),
             rollbacks: Cell::new(0),
-            watchdog_running: Cell::new(false),
             next_reader: Cell::new(0),
             suspects: suspects::Suspects::default(),
             restoring: RefCell::default(),
             listener: RefCell::default(),
-        })
+        });
+        shards.push(Rc::downgrade(&shard));
+        shard
     }
 
     /// Stores the shard's in-sync set listener.
@@ -218,11 +219,20 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Acquires a range lock.
     pub(crate) async fn lock(self: &Rc<Self>, extent: u32, blocks: Blocks, mode: LockMode) -> RangeLock {
-        let lock = self.locks.enqueue(self.extent_slot(extent), blocks, mode);
-        if mode != LockMode::Optimistic {
-            lock.granted().await;
-        }
+        let lock = self.enqueue(extent, blocks, mode);
+        lock.granted().await;
         lock
+    }
+
+    /// Requests a range lock without waiting for it.
+    #[inline]
+    fn enqueue(&self, extent: u32, blocks: Blocks, mode: LockMode) -> RangeLock {
+        self.group.locks.enqueue(LockRange { shard: self.slot, extent, blocks }, mode)
+    }
+
+    /// Wakes the requests that are waiting for a replica, so that they notice a role change or a demotion.
+    fn wake_requests(&self) {
+        self.group.locks.wake_all(self.slot);
     }
 
     /// Returns the position of an extent within the shard.
@@ -244,11 +254,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 (index, members[index].bit)
             }
         };
-        let member = Member::new(replica, peer, bit, role);
+        let location = peer.location();
+        let member = Member::new(replica, peer, location, bit, role);
         match members.get_mut(index) {
             Some(slot) => *slot = Rc::clone(&member),
             None => members.push(Rc::clone(&member)),
         }
+        self.group.core.read_queues.assign(&members);
         Some(member)
     }
 
@@ -257,7 +269,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let Some(member) = self.member(replica) else { return };
         member.role.set(Role::Out);
         self.members.borrow_mut().retain(|other| !Rc::ptr_eq(other, &member));
-        self.locks.wake_all();
+        self.wake_requests();
     }
 
     pub(crate) fn member(&self, replica: ReplicaId) -> Option<Rc<Member<P>>> {
@@ -287,7 +299,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             Role::InSync | Role::Joining => {
                 if self.world.bug(Bug::DropReplicaBeforeCommit) {
                     member.role.set(Role::Out);
-                    self.locks.wake_all();
+                    self.wake_requests();
                 }
                 self.failures.report_failure(member.replica, reason);
             }
@@ -297,7 +309,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                     "detaching out-of-sync replica after failure"
                 );
                 member.role.set(Role::Out);
-                self.locks.wake_all();
+                self.wake_requests();
             }
             Role::Out => {}
         }
@@ -306,11 +318,12 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Marks `version` as complete or permanently abandoned.
     pub(crate) fn finish(self: &Rc<Self>, version: Version) {
         let advanced = self.sequence.borrow_mut().finish(version);
-        let Some(complete) = advanced else { return };
-        self.completed.notify_all();
+        if advanced.is_some() {
+            self.completed.notify_all();
+        }
         if self.volatile() {
-            self.schedule_flush();
-        } else {
+            self.mark_dirty();
+        } else if let Some(complete) = advanced {
             self.commit(complete);
         }
     }
@@ -355,9 +368,9 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         self.0.wait_complete().await;
     }
 
-    /// Returns the counters accumulated since the shard opened.
+    /// Returns the counters accumulated by this core's shards of the volume since they opened.
     pub fn counters(&self) -> &Counters {
-        &self.0.counters
+        &self.0.group.counters
     }
 
     /// Returns the version up to which all updates are durable on all in-sync replicas.
@@ -400,7 +413,7 @@ impl<W: World, P: Peer<W>> SetListener for Listener<W, P> {
             };
             member.role.set(role);
         }
-        shard.locks.wake_all();
+        shard.wake_requests();
         shard.update_mode();
     }
 
@@ -414,7 +427,7 @@ impl<W: World, P: Peer<W>> SetListener for Listener<W, P> {
         let Some(shard) = self.0.upgrade() else { return };
         if let Some(member) = shard.member(replica) {
             member.is_unremovable.set(true);
-            shard.locks.wake_all();
+            shard.wake_requests();
         }
     }
 }

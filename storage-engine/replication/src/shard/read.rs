@@ -1,10 +1,9 @@
 //! The read path. Any in-sync replica can serve a read, but incomplete writes are never visible (PROTOCOL R11, S8).
 
-use std::cell::Cell;
 use std::future::{Future, poll_fn};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
 use ashlar_io::{Bug, World};
 use ashlar_store::Blocks;
@@ -12,36 +11,35 @@ use ashlar_store::lane::{BufferSource, ReadData};
 
 use crate::member::{Member, Role};
 use crate::peer::{Peer, PeerError};
-use crate::range_lock::{LockMode, RangeLock};
+use crate::range_lock::{LockMode, LockRange, RangeLock};
 use crate::shard::{Shard, ShardError, ShardState};
 
-/// Counts a read as in flight, for load balancing.
-struct ReadGuard<'a>(&'a Cell<u32>);
-
-impl<'a> ReadGuard<'a> {
-    fn new(reads: &'a Cell<u32>) -> Self {
-        reads.set(reads.get() + 1);
-        Self(reads)
-    }
-}
-
-impl Drop for ReadGuard<'_> {
-    fn drop(&mut self) {
-        self.0.set(self.0.get() - 1);
-    }
+/// The outcome of an optimistic read that cannot complete immediately.
+enum Attempt<B, P> {
+    /// No replica was called.
+    Skipped,
+    /// The data is valid, but a lease must be renewed.
+    Unleased(ReadData<B>),
+    /// An overlapping write started during the read. `rollbacks` is the shard's count before the read.
+    Overtaken {
+        data: ReadData<B>,
+        rollbacks: u64,
+    },
+    Failed(Rc<Member<P>>),
 }
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
-    /// Selects the in-sync replica with the fewest reads in flight, breaking ties round-robin.
+    /// Selects an in-sync replica (see `read_balance`), breaking ties round-robin.
+    #[inline]
     fn select_reader(&self) -> Option<Rc<Member<P>>> {
         let members = self.members.borrow();
-        let start = self.next_reader.get();
-        self.next_reader.set(start.wrapping_add(1));
+        let start = Some(self.next_reader.get()).filter(|start| *start < members.len()).unwrap_or(0);
+        self.next_reader.set(start + 1);
         let stale = self.world.bug(Bug::ReadStaleReplica);
-        (0..members.len())
-            .map(|step| &members[(start + step) % members.len()])
+        let rotated = members[start..].iter().chain(&members[..start]);
+        rotated
             .filter(|member| stale || member.role.get() == Role::InSync)
-            .min_by_key(|member| member.reads.get())
+            .min_by_key(|member| member.read_cost())
             .cloned()
     }
 
@@ -53,33 +51,36 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         lock: &RangeLock,
         request: impl Future<Output = Result<T, PeerError>>,
     ) -> Result<T, PeerError> {
-        let _guard = ReadGuard::new(&member.reads);
-        let role = member.role.get();
-        if role == Role::Out {
-            // A request to a detached replica would never time out.
-            return Err(PeerError::Detached);
-        }
-        lock.start_wait(self.world.now());
-        self.start_watchdog();
+        let (_guard, role) = (member.track_read(), member.role.get());
         let mut request = pin!(request);
-        let response = poll_fn(|context| match request.as_mut().poll(context) {
-            Poll::Ready(response) => Poll::Ready(response),
-            Poll::Pending => {
-                if let Some(epoch) = self.demoted_by.get() {
-                    return Poll::Ready(Err(PeerError::Fenced { epoch }));
-                }
-                let current_role = member.role.get();
-                if current_role != role && current_role != Role::InSync {
-                    return Poll::Ready(Err(PeerError::Detached));
-                }
-                lock.set_pending(member.bit, context);
-                Poll::Pending
-            }
-        })
-        .await;
+        poll_fn(|context| self.poll_call((member, role), lock, request.as_mut(), context)).await
+    }
+
+    /// Polls the request of a [`Self::call`] that started while `member` had `role`.
+    #[inline]
+    fn poll_call<T>(
+        &self,
+        (member, role): (&Member<P>, Role),
+        lock: &RangeLock,
+        request: Pin<&mut impl Future<Output = Result<T, PeerError>>>,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<T, PeerError>> {
+        let current_role = member.role.get();
+        let response = if current_role == Role::Out {
+            // A request to a detached replica would never time out, and its response may be stale.
+            Err(PeerError::Detached)
+        } else if let Poll::Ready(response) = request.poll(context) {
+            response
+        } else if let Some(epoch) = self.demoted_by.get() {
+            Err(PeerError::Fenced { epoch })
+        } else if current_role != role && current_role != Role::InSync {
+            Err(PeerError::Detached)
+        } else {
+            self.group.watch(lock, member.bit, context);
+            return Poll::Pending;
+        };
         lock.clear_pending();
-        // Discard the response if the replica was detached in the meantime.
-        if member.role.get() == Role::Out { Err(PeerError::Detached) } else { response }
+        Poll::Ready(response)
     }
 
     /// Reads from `member` under `lock`. Uses spare memory to avoid deadlock, because requests queued behind the lock
@@ -94,44 +95,37 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self.call(member, lock, member.peer.read(extent, blocks, BufferSource::Spare)).await
     }
 
-    async fn read(self: &Rc<Self>, extent: u32, blocks: Blocks) -> Result<ReadData<W::Buffer>, ShardError> {
-        self.resolve_suspects(extent, blocks).await;
-        let in_flight = self.world.bug(Bug::ReadInFlight);
+    /// Completes a read under a lock, after an optimistic attempt.
+    async fn read_locked(
+        self: &Rc<Self>,
+        extent: u32,
+        blocks: Blocks,
+        attempt: Attempt<W::Buffer, P>,
+    ) -> Result<ReadData<W::Buffer>, ShardError> {
         let mut failed = None;
-        if in_flight || !self.locks.has_writer(self.extent_slot(extent), blocks) {
-            let optimistic = self.lock(extent, blocks, LockMode::Optimistic).await;
-            let rollbacks = self.rollbacks.get();
-            // An optimistic lock blocks no other request, so waiting for a pool buffer is safe. Do so before calling
-            // the replica, so that the wait does not count toward its timeout.
-            let buffer = self.world.buffer(blocks.count() as usize).await;
-            if let Some(member) = self.select_reader() {
-                let read = member.peer.read(extent, blocks, BufferSource::Provided(buffer));
-                match self.call(&member, &optimistic, read).await {
-                    Ok(data) if in_flight || !optimistic.is_invalidated() => return Ok(data),
-                    Ok(data) => {
-                        // The data may come from a write that has not reached all replicas. Wait for that write.
-                        drop(optimistic);
-                        let _lock = self.lock(extent, blocks, LockMode::Shared).await;
-                        if rollbacks == self.rollbacks.get() {
-                            return Ok(data);
-                        }
-                    }
-                    Err(error) => failed = Some((member, error)),
+        match attempt {
+            Attempt::Skipped => {}
+            Attempt::Unleased(data) => return Ok(data),
+            Attempt::Overtaken { data, rollbacks } => {
+                // The data may come from a write that has not reached all replicas. Wait for that write.
+                let _lock = self.lock(extent, blocks, LockMode::Shared).await;
+                if rollbacks == self.rollbacks.get() {
+                    return Ok(data);
                 }
             }
+            Attempt::Failed(member) => failed = Some(member),
         }
         if failed.is_none() {
             let lock = self.lock(extent, blocks, LockMode::Shared).await;
             if let Some(member) = self.select_reader() {
                 match self.read_from(&member, &lock, extent, blocks).await {
                     Ok(data) => return Ok(data),
-                    Err(error) => failed = Some((member, error)),
+                    Err(_) => failed = Some(member),
                 }
             }
         }
-        let first = failed.map(|(member, _)| member);
         let lock = self.lock(extent, blocks, LockMode::Exclusive).await;
-        let (_lock, data) = self.read_and_repair(lock, extent, blocks, first).await;
+        let (_lock, data) = Box::pin(self.read_and_repair(lock, extent, blocks, failed)).await;
         data
     }
 }
@@ -139,11 +133,41 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 impl<W: World, P: Peer<W>> Shard<W, P> {
     /// Reads up to [`World::MAX_BUFFER_BLOCKS`] whole blocks from one of the shard's extents.
     pub async fn read(&self, extent: u32, blocks: Blocks) -> Result<ReadData<W::Buffer>, ShardError> {
-        self.0.check_size(blocks)?;
-        let started = self.0.world.now();
-        let data = self.0.read(extent, blocks).await;
-        self.0.ensure_leases().await?;
-        self.0.load.record_request(started, self.0.world.now());
+        let (shard, started) = (&self.0, self.0.world.now());
+        shard.check_size(blocks)?;
+        // Everything but the optimistic read is boxed, because this future is part of every host command.
+        if shard.suspects.contains(extent, blocks) {
+            Box::pin(shard.resolve_suspects(extent, blocks)).await;
+        }
+        let attempt = 'attempt: {
+            let ignores_writes = || shard.world.bug(Bug::ReadInFlight);
+            let range = LockRange { shard: shard.slot, extent, blocks };
+            if shard.group.locks.has_writer(range) && !ignores_writes() {
+                break 'attempt Attempt::Skipped;
+            }
+            let (lock, rollbacks) =
+                (shard.enqueue(extent, blocks, LockMode::Optimistic), shard.rollbacks.get());
+            // An optimistic lock blocks no other request, so waiting for a pool buffer is safe. Do so before calling
+            // the replica, so that the wait does not count toward its timeout.
+            let buffer = shard.world.buffer(blocks.count() as usize).await;
+            let Some(member) = shard.select_reader() else { break 'attempt Attempt::Skipped };
+            let (_guard, role) = (member.track_read(), member.role.get());
+            let mut read = pin!(member.peer.read(extent, blocks, BufferSource::Provided(buffer)));
+            match poll_fn(|context| shard.poll_call((&member, role), &lock, read.as_mut(), context)).await {
+                Ok(data) if lock.is_invalidated() && !ignores_writes() => {
+                    Attempt::Overtaken { data, rollbacks }
+                }
+                Ok(data) if !shard.has_leases() => Attempt::Unleased(data),
+                Ok(data) => {
+                    shard.group.load.record_request(started, shard.world.now());
+                    return Ok(data);
+                }
+                Err(_) => Attempt::Failed(Rc::clone(&member)),
+            }
+        };
+        let data = Box::pin(shard.read_locked(extent, blocks, attempt)).await;
+        shard.ensure_leases().await?;
+        shard.group.load.record_request(started, shard.world.now());
         data
     }
 }

@@ -146,7 +146,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 shard = %self.id, extent, blocks = %arbitrated,
                 "checksum mismatch on all replicas after a crash; selected one replica's data"
             );
-            self.counters.arbitrated.add(u64::from(arbitrated.count()));
+            self.group.counters.arbitrated.add(u64::from(arbitrated.count()));
             let kind = self.write_update(extent, arbitrated, self.copy_range(blocks, &buffer, arbitrated));
             let outcome = self.replicate(lock, extent, kind).await;
             self.record_repair();
@@ -164,9 +164,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let (lock, data) =
             self.repair(lock, (extent, blocks), ReadData::Buffer(buffer), repairable.collect()).await;
         let Some(&block) = lost.first() else { return (lock, data) };
-        self.counters.lost.add(lost.len() as u64);
+        self.group.counters.lost.add(lost.len() as u64);
         let lost_at = BlockAddress { segment: self.id.segment.index, extent, block };
-        self.counters.lost_at.set(Some(lost_at));
+        self.group.counters.lost_at.set(Some(lost_at));
         tracing::debug!(shard = %self.id, extent, blocks = ?lost, "blocks are corrupt on all replicas");
         (lock, Err(ShardError::Unrecovered { shard: self.id, extent, blocks: lost }))
     }
@@ -230,7 +230,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         failed_reads: Vec<FailedRead<P>>,
     ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
         for FailedRead { member, blocks } in failed_reads {
-            self.counters.corrupted.add(blocks.len() as u64);
+            self.group.counters.corrupted.add(blocks.len() as u64);
             // All-zero blocks are repaired without a data write.
             let content = |block: u32| match &data {
                 _ if !blocks.contains(&block) => None,
@@ -255,7 +255,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                     None => self.lock(extent, whole, LockMode::Exclusive).await,
                 };
                 if outcome.is_ok() {
-                    self.counters.repaired.add(u64::from(range.count()));
+                    self.group.counters.repaired.add(u64::from(range.count()));
                     tracing::debug!(
                         shard = %self.id, extent, blocks = %range, replica = %member.replica, "repaired corrupt blocks"
                     );

@@ -67,8 +67,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             // Replicas may disagree until the fanout completes.
             self.mode.marker.set(None);
             let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-            let (_lock, outcome) =
-                Fanout::start(self, lock, Job::Single(single), Recipients::All, None).await;
+            let (_lock, outcome) = Fanout::start(self, lock, Job::Single(single), Recipients::All).await;
             if outcome.is_err() {
                 // The last replica failed. Keep record-first order and retry on the next in-sync set change.
                 return;

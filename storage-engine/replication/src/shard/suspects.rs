@@ -31,7 +31,8 @@ impl Suspects {
             .extend(suspects.map(|extent| (extent.index, Box::new([true; EXTENT_BLOCKS as usize]))));
     }
 
-    fn contains(&self, extent: u32, blocks: Blocks) -> bool {
+    #[inline]
+    pub(super) fn contains(&self, extent: u32, blocks: Blocks) -> bool {
         let suspects = self.0.borrow();
         let unverified = suspects.get(&extent);
         unverified.is_some_and(|unverified| unverified[blocks.indices()].contains(&true))

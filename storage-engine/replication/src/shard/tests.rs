@@ -7,9 +7,10 @@ use std::time::Duration;
 use ashlar_io::{Bug, World};
 use ashlar_store::Blocks;
 use ashlar_store::lane::Order;
+use uuid::Uuid;
 
 use crate::fake::{Behavior, Mirror, TestWorld, blocks, data, first_byte, replica, shard, write};
-use crate::peer::PeerError;
+use crate::peer::{Location, PeerError};
 use crate::shard::{ByteRange, ShardError};
 
 const MS: Duration = Duration::from_millis(1);
@@ -386,6 +387,71 @@ fn reads_are_balanced_across_replicas() {
         }
         let after: Vec<u32> = mirror.peers.iter().map(|peer| peer.reads.get()).collect();
         assert_eq!((after[0] - before[0], after[1] - before[1]), (4, 4));
+    });
+}
+
+#[test]
+fn reads_use_the_nearest_replica_until_it_is_overloaded() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 3);
+        mirror.peers[0].location.set(Location::Remote { instance: Uuid::nil() });
+        mirror.peers[1].location.set(Location::Node { device: Uuid::nil() });
+        // No shard has more than one read in flight, as on a large volume.
+        let volume = mirror.open_shards(96).await;
+        mirror.peers.iter().for_each(|peer| peer.delay.set(MS));
+        let reads_at_depth = async |depth| {
+            let read =
+                async |index| volume.shard(0, index).expect("shard is open").read(index, blocks(0, 1)).await;
+            for _ in 0..3 {
+                futures_util::future::try_join_all((0..depth).map(read)).await.expect("read blocks");
+            }
+            [0, 1, 2].map(|index| mirror.peers[index].reads.take())
+        };
+        assert_eq!(reads_at_depth(1).await, [0, 0, 3]);
+        assert_eq!(reads_at_depth(5).await, [0, 6, 9]);
+        assert_eq!(reads_at_depth(96).await, [87, 99, 102]);
+    });
+}
+
+#[test]
+fn flush_visits_only_dirty_shards_with_volatile_caches() {
+    for (is_volatile, expected) in [(true, 1), (false, 0)] {
+        let world = TestWorld::default();
+        world.run(async {
+            let mirror = Mirror::new(&world, 2);
+            mirror.peers[0].is_volatile.set(is_volatile);
+            let (volume, flag) = (mirror.open_shards(96).await, crate::DirtyFlag::default());
+            volume.publish_dirty(flag.clone());
+            write(&world, volume.shard(0, 7).expect("shard is open"), 7, blocks(0, 1), 1).await;
+            assert_eq!(flag.is_set(), is_volatile);
+            for _ in 0..2 {
+                volume.flush().await.expect("flush volume");
+                assert_eq!((mirror.peers[0].flushes.get(), flag.is_set()), (expected, false));
+            }
+        });
+    }
+}
+
+#[test]
+fn shard_stays_dirty_after_a_concurrent_write_or_a_failed_flush() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 1);
+        let peer = &mirror.peers[0];
+        peer.is_volatile.set(true);
+        let volume = mirror.open().await;
+        write(&world, &shard(&volume), 0, blocks(0, 1), 1).await;
+        peer.delay.set(10 * MS);
+        let overtake = async {
+            peer.delay.set(MS);
+            write(&world, &shard(&volume), 0, blocks(0, 1), 2).await;
+        };
+        futures_util::future::join(volume.flush(), overtake).await.0.expect("flush volume");
+        peer.set_behavior(Behavior::Stopped);
+        volume.flush().await.expect_err("the second write is not flushed yet");
+        peer.set_behavior(Behavior::Healthy);
+        volume.flush().await.expect_err("the write may have been lost");
     });
 }
 

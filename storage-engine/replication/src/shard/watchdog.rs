@@ -1,21 +1,30 @@
 //! Detects replica timeouts (design §7).
 //!
-//! While requests are in flight, one task per shard checks the age of the oldest. This avoids a timer per request.
+//! While requests are in flight, one task per shard group checks the age of the oldest. This avoids a timer per
+//! request.
 
 use std::rc::Rc;
+use std::task::Context;
 use std::time::Duration;
 
 use ashlar_io::{Instant, World};
 
 use crate::peer::{Peer, PeerError};
-use crate::shard::ShardState;
+use crate::range_lock::{MemberBits, RangeLock};
+use crate::shard::ShardGroup;
 
-impl<W: World, P: Peer<W>> ShardState<W, P> {
-    /// Starts the watchdog task if it is not running.
-    pub(super) fn start_watchdog(self: &Rc<Self>) {
-        if self.watchdog_running.replace(true) {
-            return;
+impl<W: World, P: Peer<W>> ShardGroup<W, P> {
+    /// Records that the owner of `lock` is waiting for `members`, until [`RangeLock::clear_pending`].
+    #[inline]
+    pub(super) fn watch(self: &Rc<Self>, lock: &RangeLock, members: MemberBits, context: &Context<'_>) {
+        lock.set_pending(members, self.world.now(), context);
+        if !self.watchdog_running.replace(true) {
+            self.start_watchdog();
         }
+    }
+
+    #[cold]
+    fn start_watchdog(self: &Rc<Self>) {
         let weak = Rc::downgrade(self);
         let (world, timeout) = (self.world.clone(), self.limits.replica_timeout);
         // The maximum interval lets the task exit soon after the last request. A timeout is reported repeatedly at the
@@ -32,15 +41,15 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 if world.now().since(due) > interval_min {
                     resumed_at = world.now();
                 }
-                let Some(shard) = weak.upgrade() else { return };
-                let Some(oldest) = shard.locks.oldest_wait() else {
-                    shard.watchdog_running.set(false);
+                let Some(group) = weak.upgrade() else { return };
+                let Some(oldest) = group.locks.oldest_wait() else {
+                    group.watchdog_running.set(false);
                     return;
                 };
                 let now = world.now();
                 let waited = now.since(oldest.max(resumed_at));
                 interval = if waited >= timeout {
-                    shard.report_timeouts(now, timeout);
+                    group.report_timeouts(now, timeout);
                     interval_min
                 } else {
                     (timeout - waited).clamp(interval_min, interval_max)
@@ -54,9 +63,12 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     fn report_timeouts(&self, now: Instant, timeout: Duration) {
         let timeout_ns = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);
         let late = self.locks.pending_since(Instant::from_ns(now.as_ns().saturating_sub(timeout_ns)));
-        let members = self.members.borrow().clone();
-        for member in members.iter().filter(|member| member.bit & late != 0) {
-            self.member_failed(member, PeerError::TimedOut);
+        for (slot, late) in late {
+            let Some(shard) = self.shard(slot) else { continue };
+            let members = shard.members.borrow().clone();
+            for member in members.iter().filter(|member| member.bit & late != 0) {
+                shard.member_failed(member, PeerError::TimedOut);
+            }
         }
     }
 }

@@ -7,6 +7,7 @@ use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::{Origin, ReadData};
 use ashlar_store::{Blocks, Version};
 
+use super::request::SharedJob;
 use crate::member::Member;
 use crate::peer::{Checksums, DataOf, Peer, PeerError, Update, UpdateKind};
 use crate::range_lock::{LockMode, MemberBits, RangeLock};
@@ -32,9 +33,39 @@ pub(crate) struct CompletedUpdate {
 }
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
+    /// Assigns the next version to `kind`. `lock` must be exclusive. The caller must await the fanout immediately, so
+    /// that updates are sent in version order.
+    #[inline]
+    fn start_update(
+        self: &Rc<Self>,
+        lock: RangeLock,
+        extent: u32,
+        kind: UpdateKind<DataOf<W>>,
+        traced: &mut Option<Traced>,
+    ) -> Fanout<'_, W, P> {
+        if matches!(kind, UpdateKind::Write { .. }) {
+            self.set_present(extent, true);
+        }
+        let version = self.sequence.borrow_mut().assign();
+        lock.invalidate_readers();
+        let update = Update { extent, version, origin: Origin::Shard, order: self.order.get(), kind };
+        *traced = Traced::begin(&self.world, self.id, &update);
+        Fanout::start(self, lock, Job::Update(update), Recipients::All)
+    }
+
+    /// Returns the error of an update once its blocks are restored.
+    async fn wait_for_rollback(
+        self: &Rc<Self>,
+        extent: u32,
+        blocks: Blocks,
+        error: ShardError,
+    ) -> ShardError {
+        let _rolled_back = self.lock(extent, blocks, LockMode::Shared).await;
+        // A demoted primary cannot roll back, so the outcome is unknown.
+        self.check_primary().err().unwrap_or(error)
+    }
+
     /// Applies `kind` to all replicas under the next version. `lock` must be exclusive.
-    ///
-    /// There is no await between assigning the version and sending, so updates are sent in version order.
     pub(crate) async fn replicate(
         self: &Rc<Self>,
         lock: RangeLock,
@@ -42,28 +73,16 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         kind: UpdateKind<DataOf<W>>,
     ) -> Result<CompletedUpdate, ShardError> {
         self.check_primary()?;
-        let frees = matches!(kind, UpdateKind::Free);
-        if matches!(kind, UpdateKind::Write { .. }) {
-            self.set_present(extent, true);
+        let (frees, blocks, mut traced) = (matches!(kind, UpdateKind::Free), lock.blocks(), None);
+        let (lock, outcome) = self.start_update(lock, extent, kind, &mut traced).await;
+        match outcome {
+            Err(error) if lock.is_none() => return Err(self.wait_for_rollback(extent, blocks, error).await),
+            outcome => outcome?,
         }
-        let version = self.sequence.borrow_mut().assign();
-        lock.invalidate_readers();
-        let update = Update { extent, version, origin: Origin::Shard, order: self.order.get(), kind };
-        let traced = Traced::begin(&self.world, self.id, &update);
-        let job = Job::Update(Rc::new(update));
-        let blocks = lock.blocks();
-        let (lock, outcome) = Fanout::start(self, lock, job, Recipients::All, Some(version)).await;
-        if lock.is_none() {
-            // Wait for the rollback, so that the blocks are restored before the caller sees the error.
-            let _rolled_back = self.lock(extent, blocks, LockMode::Shared).await;
-            // A demoted primary cannot roll back, so the outcome is unknown.
-            self.check_primary()?;
-        }
-        outcome?;
         if frees {
             self.set_present(extent, false);
         }
-        if let Some(traced) = traced {
+        if let Some(traced) = &traced {
             traced.end(&self.world, Stage::Shard);
         }
         // A successful fanout always returns the lock.
@@ -83,13 +102,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let newest = self.sequence.borrow().newest();
         let version = if self.world.bug(Bug::AdoptWithoutVersion) { Version::ZERO } else { newest };
         let update = Update { extent, version, origin: Origin::Copy, order: self.order.get(), kind };
-        let job = Job::Update(Rc::new(update));
-        let result = Fanout::start(self, lock, job, Recipients::One(Rc::clone(member)), None).await;
-        self.record_repair();
-        result
+        Fanout::start(self, lock, Job::Update(update), Recipients::One(Rc::clone(member))).await
     }
 
     /// Builds a write update, computing its checksums.
+    #[inline]
     pub(crate) fn write_update(&self, extent: u32, blocks: Blocks, data: DataOf<W>) -> UpdateKind<DataOf<W>> {
         let checksums: Checksums =
             self.checksummer.for_extent(extent).checksums(blocks.first(), &data).collect();
@@ -104,11 +121,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(super) async fn roll_back(
         self: Rc<Self>,
         lock: RangeLock,
-        update: Rc<Update<DataOf<W>>>,
-        version: Version,
+        job: SharedJob<W>,
         without_space: MemberBits,
     ) {
-        let extent = update.extent;
+        let Some(update @ &Update { extent, version, .. }) = job.replicated() else { return };
         let lock = if self.world.bug(Bug::LeaveSequenceUnfilled) {
             self.finish(version);
             lock
@@ -122,8 +138,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             };
             let recipients =
                 if without_space == 0 { Recipients::All } else { Recipients::Some(without_space) };
-            let job = Job::Update(Rc::new(empty));
-            match Fanout::start(&self, lock, job, recipients, Some(version)).await {
+            match Fanout::start(&self, lock, Job::Update(empty), recipients).await {
                 (Some(lock), Ok(())) => lock,
                 // The full replica may have been removed. The others still need the rollback.
                 (Some(lock), Err(_)) if without_space != 0 => lock,
@@ -180,12 +195,21 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         blocks: Blocks,
         data: DataOf<W>,
     ) -> Result<Option<Traced>, ShardError> {
-        let started = self.0.world.now();
-        let lock = self.0.lock(extent, blocks, LockMode::Exclusive).await;
-        let kind = self.0.write_update(extent, blocks, data);
-        let outcome = self.0.replicate(lock, extent, kind).await.map(|completed| completed.traced);
-        self.0.load.record_request(started, self.0.world.now());
-        outcome
+        // Equivalent to `lock` and `replicate`, but without nested futures that would each store the update.
+        let (shard, started, mut traced) = (&self.0, self.0.world.now(), None);
+        let lock = shard.enqueue(extent, blocks, LockMode::Exclusive);
+        lock.granted().await;
+        shard.check_primary()?;
+        let kind = shard.write_update(extent, blocks, data);
+        let rollback = match shard.start_update(lock, extent, kind, &mut traced).await {
+            (_, Ok(())) => {
+                shard.group.load.record_request(started, shard.world.now());
+                return Ok(traced.inspect(|traced| traced.end(&shard.world, Stage::Shard)));
+            }
+            (Some(_), Err(error)) => return Err(error),
+            (None, Err(error)) => Box::pin(shard.wait_for_rollback(extent, blocks, error)),
+        };
+        Err(rollback.await)
     }
 
     /// Writes an unaligned range by read-modify-write. Each block is updated atomically.

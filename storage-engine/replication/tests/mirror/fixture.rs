@@ -197,7 +197,9 @@ impl Fixture {
         let layout = Layout::new(64 << 20, 64 << 20, SHARDS).expect("valid layout");
         let options = (self.epoch.get(), Limits::default());
         let membership = Rc::new(self.membership.clone());
-        let volume = Volume::open(world, (SEGMENT.volume, layout), options, &membership, vec![open]).await;
+        let volume =
+            Volume::open(world, Rc::default(), (SEGMENT.volume, layout), options, &membership, vec![open])
+                .await;
         OpenVolume { volume: Rc::new(volume.expect("open volume")), peers }
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use ashlar_io::{Link, World};
 use ashlar_replication::remote::{Identity, ReplicaServer, Session};
-use ashlar_replication::{Layout, OpenError, PeerError, ReplicaId, ResyncError};
+use ashlar_replication::{CoreResources, Layout, OpenError, PeerError, ReplicaId, ResyncError};
 use ashlar_store::ShardId;
 use ashlar_store::lane::Lane;
 use uuid::Uuid;
@@ -68,6 +68,7 @@ pub struct DataCore<C: CorePlatform> {
     pub(crate) platform: C,
     pub(super) lanes: RefCell<BTreeMap<LaneId, Lane<C::World>>>,
     pub(super) gates: RefCell<BTreeMap<Uuid, Rc<IoGate<C>>>>,
+    pub(super) resources: Rc<CoreResources<C::World, Peer<C>>>,
     pub(super) takeovers: RefCell<BTreeMap<Uuid, Takeover<C>>>,
     pub(super) sessions: RefCell<BTreeMap<CoreAddress, PeerSession<C>>>,
     server: RefCell<Option<(Identity, Server<C>)>>,
@@ -77,8 +78,9 @@ pub struct DataCore<C: CorePlatform> {
 impl<C: CorePlatform> DataCore<C> {
     /// Creates the state of core `id`. Must be called on that core.
     pub fn new(id: CoreId, platform: C) -> Rc<Self> {
-        let (lanes, gates, takeovers, sessions, server, stopped) = Default::default();
-        let core = Rc::new(Self { id, platform, lanes, gates, takeovers, sessions, server, stopped });
+        let (lanes, gates, resources, takeovers, sessions, server, stopped) = Default::default();
+        let core =
+            Rc::new(Self { id, platform, lanes, gates, resources, takeovers, sessions, server, stopped });
         let monitor = Rc::clone(&core);
         core.world().spawn(async move {
             monitor.stopped.run(monitor.monitor_leases()).await;

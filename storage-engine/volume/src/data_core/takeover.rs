@@ -164,9 +164,15 @@ impl<C: CorePlatform> DataCore<C> {
         let membership =
             Rc::new(CoreMembership { core: self.id, epoch, requests, instances: RefCell::default() });
         let (world, segments) = (self.world().clone(), segments.into_values().collect());
-        let shards =
-            Volume::open(world.clone(), (id, layout), (epoch, Limits::default()), &membership, segments)
-                .await?;
+        let shards = Volume::open(
+            world.clone(),
+            Rc::clone(&self.resources),
+            (id, layout),
+            (epoch, Limits::default()),
+            &membership,
+            segments,
+        )
+        .await?;
         let (peers, (resyncs, is_probing, has_failed, closed)) = (RefCell::new(peers), Default::default());
         let volume = OpenVolume { world, shards, membership, peers, resyncs, is_probing, has_failed, closed };
         self.advance_takeover(id, Takeover::Opened(Rc::new(volume)))

@@ -192,7 +192,16 @@ impl Node {
         let options = (self.mirror.next_epoch(), Limits::default());
         let membership = Rc::new(self.mirror.membership.clone());
         let world = self.world.clone();
-        match Volume::open(world, (SEGMENT.volume, layout), options, &membership, vec![segment]).await {
+        match Volume::open(
+            world,
+            Rc::default(),
+            (SEGMENT.volume, layout),
+            options,
+            &membership,
+            vec![segment],
+        )
+        .await
+        {
             Ok(volume) => {
                 self.world.simulation().note("the volume is open");
                 let volume = Rc::new(volume);

@@ -1,0 +1,66 @@
+//! State that shards share, so that timers, lock memory and flushes scale with the I/O in flight rather than with the
+//! size of the volume.
+
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
+
+use ashlar_io::World;
+
+use super::request::RequestPool;
+use super::{Limits, ShardState};
+use crate::dirty::DirtySet;
+use crate::host_load::HostLoad;
+use crate::range_lock::RangeLockTable;
+use crate::read_balance::ReadQueues;
+use crate::status::Counters;
+
+/// Request memory and read queue lengths, shared by all volumes on one core.
+pub struct CoreResources<W: World, P> {
+    pub(super) requests: RequestPool<W, P>,
+    pub(super) read_queues: ReadQueues,
+}
+
+impl<W: World, P> Default for CoreResources<W, P> {
+    fn default() -> Self {
+        Self { requests: RequestPool::new(), read_queues: ReadQueues::default() }
+    }
+}
+
+/// The state shared by the shards that one core owns in a volume. Each shard has a *slot* in the group.
+pub(crate) struct ShardGroup<W: World, P> {
+    pub(crate) world: W,
+    pub(super) core: Rc<CoreResources<W, P>>,
+    pub(super) limits: Limits,
+    pub(super) shards: RefCell<Vec<Weak<ShardState<W, P>>>>,
+    pub(super) locks: Rc<RangeLockTable>,
+    pub(crate) load: Rc<HostLoad>,
+    pub(crate) counters: Counters,
+    pub(crate) dirty: RefCell<DirtySet>,
+    /// Whether any shard has learned that another primary took over.
+    pub(crate) is_demoted: Cell<bool>,
+    pub(super) watchdog_running: Cell<bool>,
+    pub(super) flush_timer_running: Cell<bool>,
+}
+
+impl<W: World, P> ShardGroup<W, P> {
+    pub(crate) fn new(world: W, core: Rc<CoreResources<W, P>>, limits: Limits) -> Rc<Self> {
+        Rc::new(Self {
+            world,
+            core,
+            limits,
+            shards: RefCell::default(),
+            locks: Rc::default(),
+            load: Rc::default(),
+            counters: Counters::default(),
+            dirty: RefCell::default(),
+            is_demoted: Cell::new(false),
+            watchdog_running: Cell::new(false),
+            flush_timer_running: Cell::new(false),
+        })
+    }
+
+    /// Returns the shard in `slot`, unless the volume has been closed.
+    pub(crate) fn shard(&self, slot: u32) -> Option<Rc<ShardState<W, P>>> {
+        self.shards.borrow().get(slot as usize)?.upgrade()
+    }
+}
