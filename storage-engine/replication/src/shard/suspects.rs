@@ -15,34 +15,35 @@ use crate::digest::{chunks, max_read_blocks};
 use crate::peer::{Peer, ReplicaReport};
 use crate::shard::{Shard, ShardError, ShardState};
 
-/// Whether each block of an extent is unverified.
-type Unverified = Box<[bool; EXTENT_BLOCKS as usize]>;
+/// One bit for each verified block of an extent. `None` until the first is verified, because a crash can leave millions
+/// of extents suspect.
+type Verified = Option<Box<[u64; EXTENT_BLOCKS as usize / 64]>>;
 
 /// Suspect blocks that have not been verified since the shard opened, by extent.
 #[derive(Debug, Default)]
-pub(crate) struct Suspects(RefCell<BTreeMap<u32, Unverified>>);
+pub(crate) struct Suspects(RefCell<BTreeMap<u32, Verified>>);
 
 impl Suspects {
     /// Marks all blocks of the suspect extents in `report` as unverified.
     pub(crate) fn add(&self, report: &ReplicaReport) {
         let suspects = report.extents.iter().filter(|extent| extent.suspect);
-        self.0
-            .borrow_mut()
-            .extend(suspects.map(|extent| (extent.index, Box::new([true; EXTENT_BLOCKS as usize]))));
+        self.0.borrow_mut().extend(suspects.map(|extent| (extent.index, None)));
     }
 
     #[inline]
     pub(super) fn contains(&self, extent: u32, blocks: Blocks) -> bool {
         let suspects = self.0.borrow();
-        let unverified = suspects.get(&extent);
-        unverified.is_some_and(|unverified| unverified[blocks.indices()].contains(&true))
+        let Some(verified) = suspects.get(&extent) else { return false };
+        verified
+            .as_ref()
+            .is_none_or(|bits| blocks.indices().any(|block| bits[block / 64] & 1 << (block % 64) == 0))
     }
 
     fn mark_verified(&self, extent: u32, blocks: Blocks) {
         let mut suspects = self.0.borrow_mut();
-        let Some(unverified) = suspects.get_mut(&extent) else { return };
-        unverified[blocks.indices()].fill(false);
-        if !unverified.contains(&true) {
+        let Some(bits) = suspects.get_mut(&extent).map(Option::get_or_insert_default) else { return };
+        blocks.indices().for_each(|block| bits[block / 64] |= 1 << (block % 64));
+        if bits.iter().all(|word| *word == u64::MAX) {
             suspects.remove(&extent);
         }
     }
