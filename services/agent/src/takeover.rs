@@ -93,8 +93,7 @@ impl<E: Environment> Agent<E> {
     ) -> Result<PrimaryVolume, AgentError> {
         let locations = self.locate_replicas(id, volume).await?;
         let (owners, plans) = assign_shards(volume, &locations, self.platform().core_count());
-        let (epoch, route) =
-            (volume.primary_epoch, ShardRoute { layout: layout(volume)?, cores: owners.into() });
+        let (epoch, route) = (volume.primary_epoch, ShardRoute::new(layout(volume)?, owners));
         let proposer = in_sync_set::start(self, id, epoch, route.clone());
         let primary = PrimaryVolume {
             id,

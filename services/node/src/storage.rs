@@ -121,7 +121,7 @@ impl OpenBackend for Storage {
     async fn open(&self, core: CoreId) -> Result<NodeBackend, BackendError> {
         match &self.kind {
             Kind::Plain(opener) => opener.open(core).await.map(NodeBackend::Plain),
-            Kind::Volume(volume) => VolumeBackend::open(core, *volume).map(NodeBackend::Volume),
+            Kind::Volume(volume) => VolumeBackend::open(*volume).map(NodeBackend::Volume),
         }
     }
 }

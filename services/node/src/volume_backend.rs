@@ -1,28 +1,30 @@
-//! The namespace backend for volumes. Splits each request at extent boundaries and routes each piece to the core that
-//! owns its shard.
+//! The namespace backend for volumes. Splits each request at extent boundaries and submits the pieces to the volume's
+//! [`IoGate`], which routes them to the cores that own their shards.
 //!
-//! A local shard is called directly. A shard on another core costs one cross-core hop, and the I/O buffer is shared
-//! without copying.
+//! Almost every request is a single piece. The others take a boxed path, which keeps the future of a command small.
 
+use std::cell::{OnceCell, RefCell};
 use std::fmt;
 use std::rc::Rc;
-use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, World as _};
-use ashlar_reactor::stages::{self, Direction, Stage};
+use ashlar_io::{BLOCK_BYTES, Instant, World as _};
 use ashlar_reactor::world::ReactorWorld;
-use ashlar_reactor::{CoreId, FrozenBuf, IoBuf, call, core_count};
+use ashlar_reactor::{FrozenBuf, IoBuf, next_iteration};
 use ashlar_replication::layout::{Layout, Piece};
 use ashlar_target::backend::{
     Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Deallocated, Durability, ReadData,
     WriteData,
 };
 use ashlar_volume::data_core::{self, IoError, IoGate, ShardResponse};
+use futures_util::stream::{self, StreamExt as _};
 use uuid::Uuid;
 
 use crate::platform::{ReactorCore, current_core};
 
 type ShardRequest = data_core::ShardRequest<FrozenBuf>;
+
+/// Maximum number of pieces of one request in flight. Only clears have this many: one for each shard of a segment.
+const CONCURRENT_PIECES_MAX: usize = 32;
 
 /// Properties of every volume, except for its size.
 pub(crate) const VOLUME_INFO: BackendInfo = BackendInfo {
@@ -36,27 +38,13 @@ pub(crate) const VOLUME_INFO: BackendInfo = BackendInfo {
 
 /// One core's handle on a volume.
 pub struct VolumeBackend {
-    core: CoreId,
     id: Uuid,
     gate: Rc<IoGate<ReactorCore>>,
 }
 
 impl fmt::Debug for VolumeBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("VolumeBackend").field("core", &self.core).field("id", &self.id).finish()
-    }
-}
-
-/// Returns a volume's gate on the calling core.
-fn gate(id: Uuid) -> Result<Rc<IoGate<ReactorCore>>, IoError> {
-    current_core().and_then(|core| core.gate(id)).ok_or(IoError::NotPrimary)
-}
-
-fn direction(request: &ShardRequest) -> Option<Direction> {
-    match request {
-        ShardRequest::Read => Some(Direction::Read),
-        ShardRequest::Write(..) | ShardRequest::PartialWrite(..) => Some(Direction::Write),
-        ShardRequest::Clear(_) => None,
+        f.debug_struct("VolumeBackend").field("id", &self.id).finish()
     }
 }
 
@@ -69,6 +57,7 @@ fn shard_durability(durability: Durability) -> data_core::Durability {
 }
 
 /// Converts the error of a piece at namespace offset `offset`. `fault` wraps unclassified errors.
+#[cold]
 fn backend_error(error: IoError, offset: u64, fault: fn(std::io::Error) -> BackendError) -> BackendError {
     match error {
         IoError::NotReady => BackendError::NotReady,
@@ -80,72 +69,88 @@ fn backend_error(error: IoError, offset: u64, fault: fn(std::io::Error) -> Backe
     }
 }
 
-/// Executes a request on the shard's own core and records its latency.
-async fn execute_timed(
-    gate: &IoGate<ReactorCore>,
-    piece: &Piece,
-    request: ShardRequest,
-    cancel: Option<&CancelToken>,
-) -> Result<(ShardResponse<IoBuf>, Duration), IoError> {
-    let (start, direction) = (ashlar_reactor::now(), direction(&request));
-    let response = gate.execute(piece, request, || cancel.is_some_and(CancelToken::is_canceled)).await?;
-    let elapsed = ashlar_reactor::now().since(start);
-    if let Some(direction) = direction {
-        stages::record(Stage::Replication, direction, piece.range.len, elapsed);
+/// Submits pieces concurrently and returns the first error. No piece starts after an error, but those in flight are
+/// awaited, because a command must not modify data after it has completed.
+async fn submit_all(
+    pieces: impl Iterator<Item = Piece>,
+    submit: impl AsyncFn(Piece) -> Result<(), BackendError>,
+) -> Result<(), BackendError> {
+    let failure = OnceCell::new();
+    let submit = async |piece| {
+        if let Err(error) = submit(piece).await {
+            failure.get_or_init(|| error);
+        }
+    };
+    let pieces = stream::iter(pieces.take_while(|_| failure.get().is_none()));
+    pieces.for_each_concurrent(CONCURRENT_PIECES_MAX, submit).await;
+    failure.into_inner().map_or(Ok(()), Err)
+}
+
+/// Converts the result of a write or clear that started at `started`.
+#[inline]
+fn write_result(
+    result: Result<ShardResponse<IoBuf>, IoError>,
+    offset: u64,
+    started: Instant,
+) -> Result<(), BackendError> {
+    let response = result.map_err(|error| backend_error(error, offset, BackendError::WriteFault))?;
+    if let ShardResponse::Traced(traced) = response {
+        traced.end_host_request(&ReactorWorld, started);
     }
-    Ok((response, elapsed))
+    Ok(())
 }
 
 impl VolumeBackend {
-    pub(crate) fn open(core: CoreId, id: Uuid) -> Result<Self, BackendError> {
-        Ok(Self { core, id, gate: gate(id).map_err(|_| BackendError::NotReady)? })
+    pub(crate) fn open(id: Uuid) -> Result<Self, BackendError> {
+        Ok(Self { id, gate: current_core().and_then(|core| core.gate(id)).ok_or(BackendError::NotReady)? })
     }
 
-    /// Submits one piece of a request for `range`. Only reads have no `cancel` token.
-    async fn submit(
+    /// Returns the only piece of a read or write, if it needs no split.
+    #[inline]
+    fn single_piece(&self, range: ByteRange) -> Option<Piece> {
+        let piece = self.gate.layout().single_piece(range.offset, range.len)?;
+        (piece.range.blocks.count() as usize <= ReactorWorld::MAX_BUFFER_BLOCKS).then_some(piece)
+    }
+
+    async fn read_pieces(&self, range: ByteRange) -> Result<ReadData, BackendError> {
+        // Copy each piece to the heap as it arrives, because holding a pool buffer while another piece waits for one
+        // could deadlock. The per-queue read limit bounds this memory.
+        let buffer = RefCell::new(IoBuf::heap(range.len as usize));
+        buffer.borrow_mut().fill(0);
+        let read = async |piece: Piece| {
+            let result = self.gate.submit(&piece, &ShardRequest::Read, None).await;
+            let fault =
+                |error| backend_error(error, range.offset + piece.request_offset, BackendError::ReadFault);
+            if let ShardResponse::Blocks(blocks) = result.map_err(fault)? {
+                let bytes = &blocks[piece.range.skip..][..piece.range.len];
+                buffer.borrow_mut()[piece.request_offset as usize..][..bytes.len()].copy_from_slice(bytes);
+            }
+            Ok(())
+        };
+        submit_all(pieces(self.gate.layout(), range), read).await?;
+        Ok(ReadData::Buffer(buffer.into_inner()))
+    }
+
+    async fn write_pieces(
         &self,
-        (range, piece): (ByteRange, Piece),
-        request: impl Fn() -> ShardRequest,
-        cancel: Option<&CancelToken>,
-    ) -> Result<ShardResponse<IoBuf>, BackendError> {
-        let result =
-            self.gate.submit(&piece, |owner| self.dispatch(CoreId(owner), piece, request(), cancel)).await;
-        let fault = if cancel.is_some() { BackendError::WriteFault } else { BackendError::ReadFault };
-        result.map_err(|error| backend_error(error, range.offset + piece.request_offset, fault))
-    }
-
-    /// Executes a request on the core that owns the piece's shard.
-    async fn dispatch(
-        &self,
-        owner: CoreId,
-        piece: Piece,
-        request: ShardRequest,
-        cancel: Option<&CancelToken>,
-    ) -> Result<ShardResponse<IoBuf>, IoError> {
-        if owner == self.core {
-            return Ok(execute_timed(&self.gate, &piece, request, cancel).await?.0);
-        }
-        let (id, start, direction) = (self.id, ashlar_reactor::now(), direction(&request));
-        let call = self.run_on_core(owner, move || {
-            let (request, cancel) = (request.clone(), cancel.cloned());
-            move || async move { execute_timed(&*gate(id)?, &piece, request, cancel.as_ref()).await }
-        });
-        let (response, remote_elapsed) = call.await?;
-        if let Some(direction) = direction {
-            let elapsed = ashlar_reactor::now().since(start).saturating_sub(remote_elapsed);
-            stages::record(Stage::CrossCore, direction, piece.range.len, elapsed);
-        }
-        Ok(response)
-    }
-
-    /// Runs a task on another core.
-    async fn run_on_core<T, F, Fut>(&self, core: CoreId, make_task: impl Fn() -> F) -> Result<T, IoError>
-    where
-        T: Send + 'static,
-        F: FnOnce() -> Fut + Send + 'static,
-        Fut: Future<Output = Result<T, IoError>> + 'static,
-    {
-        call(core, make_task()).await.map_err(|_| IoError::NotReady)?
+        range: ByteRange,
+        data: FrozenBuf,
+        durability: data_core::Durability,
+        cancel: &CancelToken,
+    ) -> Result<(), BackendError> {
+        let started = ashlar_reactor::now();
+        let write = async |piece: Piece| {
+            let start = piece.request_offset as usize;
+            let part = data.subrange(start..start + piece.range.len);
+            // Direct I/O needs the piece to be block-aligned in the request's buffer too.
+            let request = match piece.is_aligned() && start.is_multiple_of(BLOCK_BYTES) {
+                true => ShardRequest::Write(part, durability),
+                false => ShardRequest::PartialWrite(part, durability),
+            };
+            let result = self.gate.submit(&piece, &request, Some(cancel)).await;
+            write_result(result, range.offset + piece.request_offset, started)
+        };
+        submit_all(pieces(self.gate.layout(), range), write).await
     }
 }
 
@@ -181,30 +186,12 @@ fn trim(mut blocks: IoBuf, piece: &Piece) -> IoBuf {
 
 impl Backend for VolumeBackend {
     async fn read(&self, range: ByteRange) -> Result<ReadData, BackendError> {
-        let mut pieces = pieces(self.gate.layout(), range);
-        let Some(first) = pieces.next() else { return Ok(ReadData::Zeroes) };
-        if first.range.len as u64 == range.len {
-            let response = self.submit((range, first), || ShardRequest::Read, None).await?;
-            return Ok(match response {
-                ShardResponse::Blocks(blocks) => ReadData::Buffer(trim(blocks, &first)),
-                ShardResponse::Done | ShardResponse::Traced(_) => ReadData::Zeroes,
-            });
+        let Some(piece) = self.single_piece(range) else { return Box::pin(self.read_pieces(range)).await };
+        match self.gate.submit(&piece, &ShardRequest::Read, None).await {
+            Ok(ShardResponse::Blocks(blocks)) => Ok(ReadData::Buffer(trim(blocks, &piece))),
+            Ok(ShardResponse::Done | ShardResponse::Traced(_)) => Ok(ReadData::Zeroes),
+            Err(error) => Err(backend_error(error, range.offset, BackendError::ReadFault)),
         }
-        // Allocate from the heap, because holding a pool buffer while the pieces wait for theirs could deadlock. The
-        // per-queue read limit bounds this memory.
-        let mut buffer = IoBuf::heap(range.len as usize);
-        let mut has_data = false;
-        for piece in std::iter::once(first).chain(pieces) {
-            let into = piece.request_offset as usize..piece.request_offset as usize + piece.range.len;
-            match self.submit((range, piece), || ShardRequest::Read, None).await? {
-                ShardResponse::Blocks(blocks) => {
-                    has_data = true;
-                    buffer[into].copy_from_slice(&blocks[piece.range.skip..][..piece.range.len]);
-                }
-                ShardResponse::Done | ShardResponse::Traced(_) => buffer[into].fill(0),
-            }
-        }
-        Ok(if has_data { ReadData::Buffer(buffer) } else { ReadData::Zeroes })
     }
 
     async fn write(
@@ -214,41 +201,17 @@ impl Backend for VolumeBackend {
         durability: Durability,
         cancel: &CancelToken,
     ) -> Result<(), BackendError> {
-        let start = ashlar_reactor::now();
+        let (started, durability) = (ashlar_reactor::now(), shard_durability(durability));
         let data = data.into_buffer().await.ok_or(BackendError::NotReady)?.freeze();
-        let mut traced = None;
-        for piece in pieces(self.gate.layout(), range) {
-            // The piece must be block-aligned both in the volume and in the request's buffer.
-            let aligned = piece.is_aligned() && (piece.request_offset as usize).is_multiple_of(BLOCK_BYTES);
-            let request = || {
-                let part = data
-                    .subrange(piece.request_offset as usize..piece.request_offset as usize + piece.range.len);
-                if aligned {
-                    ShardRequest::Write(part, shard_durability(durability))
-                } else {
-                    ShardRequest::PartialWrite(part, shard_durability(durability))
-                }
-            };
-            if let ShardResponse::Traced(change) = self.submit((range, piece), request, Some(cancel)).await? {
-                traced = Some(change);
-            }
-        }
-        if let Some(traced) = traced {
-            traced.end_host_request(&ReactorWorld, start);
-        }
-        Ok(())
+        let Some(piece) = self.single_piece(range) else {
+            return Box::pin(self.write_pieces(range, data, durability, cancel)).await;
+        };
+        let request = ShardRequest::Write(data, durability);
+        write_result(self.gate.submit(&piece, &request, Some(cancel)).await, range.offset, started)
     }
 
     async fn flush(&self) -> Result<(), BackendError> {
-        let id = self.id;
-        let others = (0..core_count() as u16).map(CoreId).filter(|core| *core != self.core);
-        let others = others.map(|core| self.run_on_core(core, move || move || flush(id)));
-        let (local, others) =
-            futures_util::future::join(flush(id), futures_util::future::join_all(others)).await;
-        others
-            .into_iter()
-            .fold(local, Result::and)
-            .map_err(|error| backend_error(error, 0, BackendError::WriteFault))
+        self.gate.flush().await.map_err(|error| backend_error(error, 0, BackendError::WriteFault))
     }
 
     async fn clear(
@@ -258,15 +221,13 @@ impl Backend for VolumeBackend {
         durability: Durability,
         cancel: &CancelToken,
     ) -> Result<(), BackendError> {
-        for piece in clear_pieces(self.gate.layout(), range) {
-            self.submit((range, piece), || ShardRequest::Clear(shard_durability(durability)), Some(cancel))
-                .await?;
+        let (started, request) = (ashlar_reactor::now(), ShardRequest::Clear(shard_durability(durability)));
+        let clear = async |piece| {
+            write_result(self.gate.submit(&piece, &request, Some(cancel)).await, range.offset, started)?;
+            // Clearing an unallocated extent never waits (NVME N10).
             next_iteration().await;
-        }
-        Ok(())
+            Ok(())
+        };
+        submit_all(clear_pieces(self.gate.layout(), range), clear).await
     }
-}
-
-async fn flush(id: Uuid) -> Result<(), IoError> {
-    gate(id)?.flush().await
 }

@@ -178,6 +178,8 @@ bugs! {
     CleanBeforeFlushed = "R20",
     /// A Flush succeeds without a valid lease if nothing is dirty.
     FlushWithoutLease = "R20",
+    /// A Flush visits only one of the cores that have dirty shards.
+    FlushOneCore = "R20",
     /// The agent does not give up a primary epoch in which the volume failed.
     AgentKeepsFailedEpoch = "R1",
     /// A replica is added to the in-sync set as soon as one core has resynced it.

@@ -10,11 +10,11 @@ use ashlar_sim::Random;
 use ashlar_sim::buffer::{SimBuffer, SimData};
 use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
-use ashlar_volume::data_core::{Durability, IoError, ShardRequest, ShardResponse};
-use futures_util::future::try_join_all;
+use ashlar_volume::data_core::{Durability, IoError, IoGate, ShardRequest, ShardResponse};
 
 use crate::cluster::{Cluster, Process};
 use crate::history::BLOCKS;
+use crate::platform::SimCore;
 use crate::rpc::run_in;
 
 /// Maximum number of requests in flight per node, which bounds the backlog of a stalled one.
@@ -159,18 +159,19 @@ impl HostPath {
 
     async fn flush(&self) -> Result<(), IoError> {
         let flush = self.cluster.history(self.volume).model.flush();
-        let gates: Option<Vec<_>> =
-            self.process.platform.cores.iter().map(|core| core.gate(self.volume.0)).collect();
-        let gates = gates.ok_or(IoError::NotPrimary)?;
-        let request = async move { try_join_all(gates.iter().map(|gate| gate.flush())).await };
-        if !self.cluster.is_volatile() {
-            // There is nothing to flush, so even a superseded primary may succeed.
-            return run_in(&self.process.world, request).await.ok_or(IoError::NotPrimary)?.map(drop);
-        }
-        self.on_node(request).await?;
+        let gate = self.random_gate()?;
+        self.on_node(async move { gate.flush().await }).await?;
         self.note("flushed".to_owned());
         self.cluster.history(self.volume).model.flushed(flush);
         Ok(())
+    }
+
+    /// Returns the volume's gate on a random core.
+    fn random_gate(&self) -> Result<Rc<IoGate<SimCore>>, IoError> {
+        let cores = &self.process.platform.cores;
+        cores[self.process.world.random() as usize % cores.len()]
+            .gate(self.volume.0)
+            .ok_or(IoError::NotPrimary)
     }
 
     /// Submits a request on a random core, which forwards it to the core that owns its shard.
@@ -180,20 +181,11 @@ impl HostPath {
         request: ShardRequest<SimData>,
         controller: Controller,
     ) -> Result<ShardResponse<SimBuffer>, IoError> {
-        let (process, volume) = (Rc::clone(&self.process), self.volume.0);
+        let gate = self.random_gate()?;
         let [start, end] = [blocks.start, blocks.end].map(|block| block * BLOCK_BYTES as u64);
         self.on_node(async move {
-            let (world, cores) = (&process.world, &process.platform.cores);
-            let gate_on = |core: usize| cores[core].gate(volume).ok_or(IoError::NotPrimary);
-            let gate = gate_on(world.random() as usize % cores.len())?;
             let piece = gate.layout().pieces(start, end - start).next().ok_or(IoError::NotReady)?;
-            let dispatch = async |owner: u16| {
-                world.yield_now().await;
-                gate_on(owner.into())?
-                    .execute(&piece, request.clone(), || controller == Controller::Ended)
-                    .await
-            };
-            gate.submit(&piece, dispatch).await
+            gate.submit(&piece, &request, Some(&(controller == Controller::Ended))).await
         })
         .await
     }

@@ -47,6 +47,11 @@ impl CorePlatform for SimCore {
     type World = SimWorld;
     type Device = LockedDrive;
     type Dialer = CoreDialer;
+    type CancelToken = bool;
+
+    fn is_canceled(token: &bool) -> bool {
+        *token
+    }
 
     fn world(&self) -> &SimWorld {
         &self.node.world

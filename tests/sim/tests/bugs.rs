@@ -57,6 +57,7 @@ fn detection(bug: Bug) -> Detection {
         | Bug::DropReplicaBeforeCommit
         | Bug::AddWhileResyncing
         | Bug::StartLateCommand
+        | Bug::FlushOneCore
         | Bug::LowerEpochAtRestore
         | Bug::ReadWithoutLease
         | Bug::CoverByLocalReplica

@@ -3,10 +3,15 @@
 use std::cell::RefCell;
 use std::io;
 use std::rc::{Rc, Weak};
+use std::time::Duration;
 
 use ashlar_reactor::CoreId;
+use ashlar_reactor::stages::{self, Direction, Stage};
 use ashlar_reactor::world::{AnyDevice, AnyDisk, DiskCounts, ReactorWorld};
-use ashlar_volume::data_core::{CoreAddress, CorePlatform, DataCore, OperationCounts};
+use ashlar_target::backend::CancelToken;
+use ashlar_volume::data_core::{
+    CoreAddress, CorePlatform, DataCore, OperationCounts, RequestOf, RequestStage, ShardRequest,
+};
 use futures_util::future::{FutureExt as _, OptionFuture};
 
 use super::peer_links::{CoreDialer, PeerConnector};
@@ -18,6 +23,26 @@ impl CorePlatform for ReactorCore {
     type World = ReactorWorld;
     type Device = AnyDevice;
     type Dialer = CoreDialer;
+    type CancelToken = CancelToken;
+
+    #[inline]
+    fn is_canceled(token: &CancelToken) -> bool {
+        token.is_canceled()
+    }
+
+    #[inline]
+    fn record_latency(stage: RequestStage, request: &RequestOf<Self>, bytes: usize, elapsed: Duration) {
+        let direction = match request {
+            ShardRequest::Read => Direction::Read,
+            ShardRequest::Write(..) | ShardRequest::PartialWrite(..) => Direction::Write,
+            ShardRequest::Clear(_) => return,
+        };
+        let stage = match stage {
+            RequestStage::CrossCore => Stage::CrossCore,
+            RequestStage::Replication => Stage::Replication,
+        };
+        stages::record(stage, direction, bytes, elapsed);
+    }
 
     fn world(&self) -> &ReactorWorld {
         &ReactorWorld
@@ -78,7 +103,6 @@ pub(super) fn start(id: CoreId, connector: PeerConnector) {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::time::Duration;
 
     use ashlar_control_server::data_links::LinkSecurity;
     use ashlar_reactor::world::MemoryDisk;

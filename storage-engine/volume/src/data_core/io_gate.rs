@@ -1,38 +1,74 @@
 //! The entry point of host I/O on one core. A volume's gate exists for as long as the volume is exported, and admits,
 //! holds or rejects requests as the volume is opened and closed.
+//!
+//! A request may enter on any core. If that core owns the shard, the request runs in the caller's future. Otherwise it
+//! costs one call to the owner's gate, and its buffer is shared without copying. A Flush calls only the owners that
+//! have dirty shards (PROTOCOL R20).
 
 use std::cell::{Cell, RefCell};
-use std::rc::Rc;
+use std::collections::BTreeSet;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{Buffer, Bug, World};
 use ashlar_replication::layout::Piece;
-use ashlar_replication::{Layout, PeerError, ShardError, Traced, VolumeError};
+use ashlar_replication::{DirtyFlag, Layout, PeerError, ShardError, Traced, VolumeError};
 use ashlar_store::lane::ReadData;
+use smallvec::SmallVec;
+use uuid::Uuid;
 
 use super::open_volume::OpenVolume;
-use super::platform::{BufferOf, CoreId, CorePlatform};
+use super::platform::{BufferOf, CoreId, CorePlatform, RequestStage};
+use super::state::DataCore;
 use crate::task::until;
 
 /// How long a request waits for a suspended volume. Shorter than the host's 30 s command timeout, so that the host gets
 /// a retryable error first.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Number of other cores that a Flush calls without allocating: all owners of a mirror of two devices.
+const INLINE_FLUSH_CALLS: usize = 8;
+
 /// Maps volume offsets to shards and their cores.
 #[derive(Debug, Clone)]
 pub struct ShardRoute {
     /// The volume's geometry.
     pub layout: Layout,
-    /// Owner core of each shard, indexed by `segment * shards + shard`. Empty if the volume is not open.
+    /// Owner core of each shard, indexed by [`Layout::shard_position`]. Empty if the volume is not open.
     pub cores: Arc<[CoreId]>,
+    /// The distinct owners and their dirty flags.
+    owners: Arc<[(CoreId, DirtyFlag)]>,
 }
 
 impl ShardRoute {
+    /// Creates the route for one primary epoch. All cores must use clones of the same route.
+    pub fn new(layout: Layout, cores: Vec<CoreId>) -> Self {
+        let owners: BTreeSet<_> = cores.iter().copied().collect();
+        let owners = owners.into_iter().map(|core| (core, DirtyFlag::default())).collect();
+        Self { layout, cores: cores.into(), owners }
+    }
+
+    /// Returns the dirty flag of a core, unless it owns no shard.
+    pub(super) fn dirty_flag(&self, core: CoreId) -> Option<&DirtyFlag> {
+        self.owners.iter().find(|(owner, _)| *owner == core).map(|(_, flag)| flag)
+    }
+
+    /// Returns the cores that a Flush on `core` must visit: the dirty owners, or else any owner for its leases.
+    fn cores_to_flush(&self, core: CoreId) -> SmallVec<[CoreId; INLINE_FLUSH_CALLS]> {
+        let owners = || self.owners.iter().map(|(owner, _)| *owner);
+        let dirty = self.owners.iter().filter(|(_, flag)| flag.is_set());
+        let mut cores: SmallVec<_> = dirty.map(|(owner, _)| *owner).collect();
+        if cores.is_empty() {
+            cores.extend(owners().find(|owner| *owner == core).or_else(|| owners().cycle().nth(core.into())));
+        }
+        cores
+    }
+
     /// Returns the core that owns a shard.
     pub fn owner(&self, segment: u32, shard: u32) -> Option<CoreId> {
-        self.cores.get(segment as usize * self.layout.shards() as usize + shard as usize).copied()
+        self.cores.get(self.layout.shard_position(segment, shard)).copied()
     }
 }
 
@@ -50,13 +86,16 @@ pub enum Durability {
 pub enum ShardRequest<D> {
     /// A read.
     Read,
-    /// A write of whole blocks.
+    /// A write from the start of a buffer, or from a block boundary within it.
     Write(D, Durability),
-    /// A write that is not block-aligned.
+    /// A write from any offset in a buffer. Always uses read-modify-write.
     PartialWrite(D, Durability),
     /// Deallocation or zeroing.
     Clear(Durability),
 }
+
+/// The [`ShardRequest`] type of a platform.
+pub type RequestOf<C> = ShardRequest<<BufferOf<C> as Buffer>::Data>;
 
 /// Result of a [`ShardRequest`].
 #[derive(Debug)]
@@ -108,6 +147,13 @@ fn note_failure<C: CorePlatform>(volume: &OpenVolume<C>, error: &VolumeError) {
     }
 }
 
+#[cold]
+fn request_failed<C: CorePlatform>(volume: &OpenVolume<C>, error: impl Into<VolumeError>) -> IoError {
+    let error = error.into();
+    note_failure(volume, &error);
+    error.into()
+}
+
 impl From<VolumeError> for IoError {
     fn from(error: VolumeError) -> Self {
         match error {
@@ -137,7 +183,11 @@ pub(super) enum GateState<C: CorePlatform> {
 
 /// See the [module documentation](self).
 pub struct IoGate<C: CorePlatform> {
+    id: Uuid,
     world: C::World,
+    core_id: CoreId,
+    /// Weak, because the core owns its gates.
+    core: Weak<DataCore<C>>,
     pub(super) route: RefCell<ShardRoute>,
     state: RefCell<GateState<C>>,
     /// Number of state changes.
@@ -146,9 +196,10 @@ pub struct IoGate<C: CorePlatform> {
 }
 
 impl<C: CorePlatform> IoGate<C> {
-    pub(super) fn new(world: C::World, route: ShardRoute) -> Self {
+    pub(super) fn new(core: &Rc<DataCore<C>>, id: Uuid, route: ShardRoute) -> Self {
+        let (world, core_id, core) = (core.world().clone(), core.id(), Rc::downgrade(core));
         let (route, state) = (RefCell::new(route), RefCell::new(GateState::Standby));
-        Self { world, route, state, generation: Cell::new(0), changed: Notify::new() }
+        Self { id, world, core_id, core, route, state, generation: Cell::new(0), changed: Notify::new() }
     }
 
     /// Returns the volume's geometry.
@@ -189,72 +240,104 @@ impl<C: CorePlatform> IoGate<C> {
         until(self.world.sleep(OPEN_TIMEOUT), wait).await.unwrap_or(Err(IoError::NotReady))
     }
 
-    /// Submits one piece of a request, retrying if the volume is reopened. `dispatch` must call [`IoGate::execute`] on
-    /// the core that it is given.
+    /// Executes one piece of a request on the core that owns its shard, retrying if the volume is reopened. `cancel` is
+    /// checked on that core, after the last wait before the shard orders the request (PROTOCOL R9).
     ///
     /// # Errors
     /// See [`IoError`].
-    pub async fn submit<T, F>(&self, piece: &Piece, dispatch: impl Fn(CoreId) -> F) -> Result<T, IoError>
-    where
-        F: Future<Output = Result<T, IoError>>,
-    {
+    pub async fn submit(
+        &self,
+        piece: &Piece,
+        request: &RequestOf<C>,
+        cancel: Option<&C::CancelToken>,
+    ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
         loop {
             let generation = self.generation.get();
             let owner = self.route.borrow().owner(piece.segment, piece.shard).ok_or(IoError::NotPrimary)?;
-            match dispatch(owner).await {
-                Err(IoError::NotReady) => {}
-                result => return result,
-            }
-            self.wait_for_open(generation).await?;
+            let result = if owner == self.core_id {
+                self.execute(piece, request, cancel).await
+            } else {
+                self.forward(owner, piece, request, cancel).await
+            };
+            let Err(IoError::NotReady) = result else { return result };
+            Box::pin(self.wait_for_open(generation)).await?;
         }
     }
 
-    /// Executes one piece on the core that owns its shard. `is_canceled` is checked after the last wait before the
-    /// shard orders the request (PROTOCOL R9).
-    ///
-    /// # Errors
-    /// See [`IoError`].
-    pub async fn execute(
+    /// Calls [`Self::execute`] on another core.
+    async fn forward(
+        &self,
+        owner: CoreId,
+        piece: &Piece,
+        request: &RequestOf<C>,
+        cancel: Option<&C::CancelToken>,
+    ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
+        let (id, started, arguments) =
+            (self.id, self.world.now(), (*piece, request.clone(), cancel.cloned()));
+        let call = self.core.upgrade().ok_or(IoError::NotReady)?.call(owner, move |core| async move {
+            let (started, (piece, request, cancel)) = (core.world().now(), &arguments);
+            let result = match core.gate(id) {
+                Some(gate) => gate.execute(piece, request, cancel.as_ref()).await,
+                None => Err(IoError::NotPrimary),
+            };
+            // Return the token, so that only the queue's core writes its reference count.
+            (result, core.world().now().since(started), arguments.2)
+        });
+        let (result, on_owner, _cancel) = call.await.ok_or(IoError::NotReady)?;
+        let elapsed = self.world.now().since(started).saturating_sub(on_owner);
+        result.inspect(|_| C::record_latency(RequestStage::CrossCore, request, piece.range.len, elapsed))
+    }
+
+    /// Executes one piece on a shard of this core.
+    async fn execute(
         &self,
         piece: &Piece,
-        request: ShardRequest<<BufferOf<C> as Buffer>::Data>,
-        is_canceled: impl FnOnce() -> bool,
+        request: &RequestOf<C>,
+        cancel: Option<&C::CancelToken>,
     ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
         let volume = self.volume().ok_or_else(|| self.closed_error())?;
-        if is_canceled() && !self.world.bug(Bug::StartLateCommand) {
+        if cancel.is_some_and(C::is_canceled) && !self.world.bug(Bug::StartLateCommand) {
             return Err(IoError::Canceled);
         }
-        let is_read = matches!(request, ShardRequest::Read);
-        let result = Self::execute_on(&volume, piece, request).await;
-        let response = result.inspect_err(|error| note_failure(&volume, error))?;
-        // The data may come from a joining replica, and include a write that the last in-sync replica lacks (D2).
-        if is_read && volume.has_failed.get() { Err(IoError::NotReady) } else { Ok(response) }
-    }
-
-    async fn execute_on(
-        volume: &OpenVolume<C>,
-        piece: &Piece,
-        request: ShardRequest<<BufferOf<C> as Buffer>::Data>,
-    ) -> Result<ShardResponse<BufferOf<C>>, VolumeError> {
-        let shards = &volume.shards;
+        let Some(shard) = volume.shards.shard(piece.segment, piece.shard) else {
+            return Err(IoError::NotReady);
+        };
+        let started = self.world.now();
+        let record_latency = || {
+            let elapsed = self.world.now().since(started);
+            C::record_latency(RequestStage::Replication, request, piece.range.len, elapsed);
+        };
+        // The rare operations are boxed, because this future is part of every host command.
         let (traced, durability) = match request {
             ShardRequest::Read => {
-                return Ok(match shards.read(piece).await? {
-                    ReadData::Zeroes => ShardResponse::Done,
-                    ReadData::Buffer(buffer) => ShardResponse::Blocks(buffer),
-                });
+                let read = shard.read(piece.extent, piece.range.blocks).await;
+                record_latency();
+                return match read {
+                    Err(error) => Err(request_failed(&volume, error)),
+                    // The data may come from a joining replica, and include a write that the last in-sync replica lacks
+                    // (D2).
+                    Ok(_) if volume.has_failed.get() => Err(IoError::NotReady),
+                    Ok(ReadData::Zeroes) => Ok(ShardResponse::Done),
+                    Ok(ReadData::Buffer(buffer)) => Ok(ShardResponse::Blocks(buffer)),
+                };
             }
-            ShardRequest::Write(data, durability) => (shards.write(piece, data).await?, durability),
-            ShardRequest::PartialWrite(data, durability) => {
-                (shards.write_unaligned(piece, &data).await?, durability)
+            ShardRequest::Write(data, durability) if piece.is_aligned() && data.len() == piece.range.len => {
+                let written = shard.write(piece.extent, piece.range.blocks, data.clone()).await;
+                (written.map_err(|error| request_failed(&volume, error))?, durability)
             }
-            ShardRequest::Clear(durability) => (shards.clear(piece).await.map(|()| None)?, durability),
+            ShardRequest::Write(data, durability) | ShardRequest::PartialWrite(data, durability) => {
+                let written = Box::pin(volume.shards.write_unaligned(piece, data)).await;
+                (written.map_err(|error| request_failed(&volume, error))?, durability)
+            }
+            ShardRequest::Clear(durability) => {
+                Box::pin(volume.shards.clear(piece)).await.map_err(|error| request_failed(&volume, error))?;
+                (None, durability)
+            }
         };
-        if durability == Durability::Durable
-            && let Some(shard) = shards.shard(piece.segment, piece.shard)
-        {
-            shard.flush().await?;
+        if *durability == Durability::Durable {
+            shard.flush().await.map_err(|error| request_failed(&volume, error))?;
         }
+        record_latency();
         Ok(traced.map_or(ShardResponse::Done, ShardResponse::Traced))
     }
 
@@ -266,19 +349,49 @@ impl<C: CorePlatform> IoGate<C> {
         }
     }
 
-    /// Flushes this core's shards. A host's Flush command must call this on every core.
+    /// Makes all completed writes durable, whichever core they entered on (PROTOCOL R20).
     ///
     /// # Errors
     /// A device failure is not retryable, because cached writes stay lost even if the device returns (NVME N16).
     pub async fn flush(&self) -> Result<(), IoError> {
-        let volume = match self.volume() {
-            Some(volume) => volume,
-            None => self.wait_for_open(0).await?,
+        // The flags are valid only while the volume is open. Opening it made the writes of earlier epochs durable.
+        self.open_volume().await?;
+        let mut cores = self.route.borrow().cores_to_flush(self.core_id);
+        if self.world.bug(Bug::FlushOneCore) {
+            cores.truncate(1);
+        }
+        let (id, core) = (self.id, self.core.upgrade().ok_or(IoError::NotReady)?);
+        let flush = move |core: Rc<DataCore<C>>| async move {
+            core.gate(id).ok_or(IoError::NotPrimary)?.flush_owned().await
         };
+        let others = cores.iter().filter(|owner| **owner != self.core_id);
+        let calls: SmallVec<[_; INLINE_FLUSH_CALLS]> = others.map(|owner| core.call(*owner, flush)).collect();
+        let mut result = if cores.contains(&self.core_id) { self.flush_owned().await } else { Ok(()) };
+        for call in calls {
+            result = match call.await.unwrap_or(Err(IoError::NotReady)) {
+                // A retryable error must not hide lost writes.
+                lost @ Err(IoError::Failed(_)) => lost,
+                other => result.and(other),
+            };
+        }
+        result
+    }
+
+    async fn open_volume(&self) -> Result<Rc<OpenVolume<C>>, IoError> {
+        match self.volume() {
+            Some(volume) => Ok(volume),
+            None => Box::pin(self.wait_for_open(0)).await,
+        }
+    }
+
+    /// Flushes this core's dirty shards and checks that this node is still the primary.
+    async fn flush_owned(&self) -> Result<(), IoError> {
+        let volume = self.open_volume().await?;
         let flushed = volume.shards.flush().await.inspect_err(|error| note_failure(&volume, error));
         flushed.map_err(|error| match is_demoted(&error) {
             true => IoError::NotPrimary,
             false => IoError::Failed(Box::new(error)),
-        })
+        })?;
+        volume.shards.confirm_primary().await.map_err(|error| request_failed(&volume, error))
     }
 }

@@ -10,7 +10,7 @@
 //! | `takeover` | opening and closing a volume as primary |
 //! | `lease_expiry` | evicting replicas whose lease has expired |
 //! | `resync` | starting resyncs |
-//! | `io_gate` | admitting, holding and executing host requests |
+//! | `io_gate` | admitting, holding, routing and executing host requests |
 //! | `open_volume` | an open volume and its background tasks |
 //! | `membership` | requests to change an in-sync set |
 //! | `epoch_ledger` | persisted primary epochs, for fencing |
@@ -26,10 +26,10 @@ mod resync;
 mod state;
 mod takeover;
 
-pub use io_gate::{Durability, IoError, IoGate, ShardRequest, ShardResponse, ShardRoute};
+pub use io_gate::{Durability, IoError, IoGate, RequestOf, ShardRequest, ShardResponse, ShardRoute};
 pub use membership::{MemberChange, MembershipRequest};
 pub use open_volume::{Eviction, OpenVolume};
-pub use platform::{BufferOf, CoreAddress, CoreId, CorePlatform, DiskOf, OperationCounts};
+pub use platform::{BufferOf, CoreAddress, CoreId, CorePlatform, DiskOf, OperationCounts, RequestStage};
 pub(crate) use state::LaneId;
 pub use state::{CoreError, DataCore};
 pub use takeover::{InSyncSets, ReplicaLocation, ShardPlan};

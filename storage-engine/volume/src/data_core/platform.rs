@@ -4,10 +4,12 @@ use std::fmt::Debug;
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_io::latency::Histogram;
 use ashlar_io::{Dial, DiskOperation, World};
 
+use super::io_gate::RequestOf;
 use super::state::DataCore;
 
 /// Index of a data core on its node.
@@ -33,6 +35,15 @@ pub struct OperationCounts {
     pub failed: u64,
 }
 
+/// A part of the latency of a host request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RequestStage {
+    /// The round trip to the core that owns the shard.
+    CrossCore,
+    /// The time on that core.
+    Replication,
+}
+
 /// The I/O buffer type of a data core.
 pub type BufferOf<C> = <<C as CorePlatform>::World as World>::Buffer;
 
@@ -47,6 +58,14 @@ pub trait CorePlatform: Sized + 'static {
     type Device: Clone + Debug + Send + 'static;
     /// Opens connections to a core of another node.
     type Dialer: Dial<Buffer = BufferOf<Self>>;
+    /// Cancels a host request whose controller has ended (PROTOCOL R9).
+    type CancelToken: Clone + Send + 'static;
+
+    /// Returns whether a request must no longer start.
+    fn is_canceled(token: &Self::CancelToken) -> bool;
+
+    /// Records the latency of one piece of a host request, if the platform collects it.
+    fn record_latency(_stage: RequestStage, _request: &RequestOf<Self>, _bytes: usize, _elapsed: Duration) {}
 
     /// Returns this core's world.
     fn world(&self) -> &Self::World;

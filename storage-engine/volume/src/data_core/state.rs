@@ -3,7 +3,6 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use ashlar_io::{Link, World};
 use ashlar_replication::remote::{Identity, ReplicaServer, Session};
@@ -144,9 +143,9 @@ impl<C: CorePlatform> DataCore<C> {
     }
 
     /// Creates the gate of a volume that is not open, or updates its size.
-    pub fn create_gate(&self, volume: Uuid, layout: Layout) {
-        let route = ShardRoute { layout, cores: Arc::from([]) };
-        let new = || Rc::new(IoGate::new(self.world().clone(), route.clone()));
+    pub fn create_gate(self: &Rc<Self>, volume: Uuid, layout: Layout) {
+        let route = ShardRoute::new(layout, Vec::new());
+        let new = || Rc::new(IoGate::new(self, volume, route.clone()));
         self.gates.borrow_mut().entry(volume).or_insert_with(new).route.replace(route);
     }
 

@@ -194,6 +194,9 @@ impl<C: CorePlatform> DataCore<C> {
         }
         sets.iter().for_each(|(segment, set)| volume.apply_set(*segment, set.clone()));
         volume.spawn(async |volume| volume.verify_suspects().await);
+        if let Some(flag) = route.dirty_flag(self.id) {
+            volume.shards.publish_dirty(flag.clone());
+        }
         gate.route.replace(route);
         gate.set_state(GateState::Open(volume));
         Ok(())
