@@ -18,6 +18,9 @@ pub const MDTS: u8 = 8;
 /// N14).
 pub const SLICE_BYTES: u32 = 128 * 1024;
 
+/// Maximum slices of one command that the backend reads or writes at a time.
+pub const CONCURRENT_SLICES: usize = 4;
+
 /// Maximum slices of one command requested by R2T at a time, if the host allows that many. Slices that have arrived but
 /// are not yet being written count too. 512 KiB keeps a 40 Gbit/s link busy for 100 µs (a round trip plus a write) and
 /// is an eighth of the per-queue budget.

@@ -3,7 +3,7 @@
 use ashlar_nvme::Status;
 
 use super::check::{Action, Request};
-use super::{DataPort, NamespaceCore, clear, compare};
+use super::{DataPort, NamespaceCore, clear, compare, pipeline};
 use crate::WriteCache;
 use crate::backend::{Backend, BackendError, ByteRange, Durability};
 use crate::limits::SLICE_BYTES;
@@ -18,16 +18,18 @@ pub async fn execute<B: Backend, P: DataPort>(
     port: &P,
     cache: WriteCache,
 ) -> Status {
-    let outcome = if request.range.end() > namespace.bytes() {
+    let range = request.range;
+    if range.end() > namespace.bytes() {
         // The namespace shrank after the command was validated.
-        Err(Status::LBA_OUT_OF_RANGE)
-    } else if let (Action::Read, false) = (request.action, request.force_unit_access) {
-        read(namespace, request.range, port).await
-    } else if let Action::Write = request.action {
-        write(namespace, request.range, port, durability(request, cache)).await
-    } else {
+        return Status::LBA_OUT_OF_RANGE;
+    }
+    let is_one_slice = range.len <= u64::from(SLICE_BYTES);
+    let outcome = match request.action {
+        Action::Read if is_one_slice && !request.force_unit_access => read(namespace, range, port).await,
+        Action::Write if is_one_slice => write(namespace, range, port, durability(request, cache)).await,
+        Action::Flush => namespace.backend().flush().await.map_err(error_status),
         // Boxed, so that the common commands' future stays small.
-        Box::pin(execute_slow_path(namespace, request, port, cache)).await
+        _ => Box::pin(execute_slow_path(namespace, request, port, cache)).await,
     };
     outcome.err().unwrap_or(Status::SUCCESS)
 }
@@ -46,8 +48,8 @@ async fn execute_slow_path<B: Backend, P: DataPort>(
     }
     let durability = durability(request, cache);
     match request.action {
-        Action::Read => read(namespace, range, port).await,
-        Action::Write => write(namespace, range, port, durability).await,
+        Action::Read => pipeline::read(namespace, range, port).await,
+        Action::Write => pipeline::write(namespace, range, port, durability).await,
         Action::Flush => namespace.backend().flush().await.map_err(error_status),
         Action::Compare => compare::compare(namespace, range, port).await,
         Action::Verify => compare::verify(namespace, range).await,
@@ -77,36 +79,31 @@ pub(super) fn slices(range: ByteRange, max_bytes: u64) -> impl Iterator<Item = (
     })
 }
 
+/// Reads a single slice.
 async fn read<B: Backend, P: DataPort>(
     namespace: &NamespaceCore<B>,
     range: ByteRange,
     port: &P,
 ) -> Result<(), Status> {
-    for (offset, slice) in slices(range, u64::from(SLICE_BYTES)) {
-        port.backend_started();
-        let data = namespace.backend().read(slice).await;
-        port.backend_finished();
-        port.deliver(offset as u32, slice.len as u32, data.map_err(error_status)?).await?;
-    }
-    Ok(())
+    port.backend_started();
+    let data = namespace.backend().read(range).await;
+    port.backend_finished();
+    port.deliver(0, range.len as u32, data.map_err(error_status)?).await
 }
 
+/// Writes a single slice.
 async fn write<B: Backend, P: DataPort>(
     namespace: &NamespaceCore<B>,
     range: ByteRange,
     port: &P,
     durability: Durability,
 ) -> Result<(), Status> {
-    for (offset, slice) in slices(range, u64::from(SLICE_BYTES)) {
-        let data = port.fetch(offset as u32, slice.len as u32).await?;
-        let running = port.wait(namespace.gate().enter(slice)).await?;
-        port.backend_started();
-        let written = namespace.backend().write(slice, data, durability, port.cancel_token()).await;
-        port.backend_finished();
-        drop(running);
-        written.map_err(error_status)?;
-    }
-    Ok(())
+    let data = port.fetch(0, range.len as u32).await?;
+    let _running = port.wait(namespace.gate().enter(range)).await?;
+    port.backend_started();
+    let written = namespace.backend().write(range, data, durability, port.cancel_token()).await;
+    port.backend_finished();
+    written.map_err(error_status)
 }
 
 pub(super) fn durability(request: &Request, cache: WriteCache) -> Durability {

@@ -10,6 +10,7 @@
 //! | `check` | validation of a submission entry against its namespace |
 //! | `namespace` | shared and per-core namespace state |
 //! | `execute` | Read, Write, Flush, and dispatch of the other commands |
+//! | `pipeline` | concurrent slices of a large Read or Write |
 //! | `compare` | Compare and Verify |
 //! | `clear` | Write Zeroes and Dataset Management |
 //! | `fused` | pairing and execution of Compare-and-Write |
@@ -28,6 +29,7 @@ mod execute;
 mod fused;
 mod gate;
 mod namespace;
+mod pipeline;
 
 pub use check::{NamespaceScope, Request, Transfer, absent_namespace, check, namespace_scope};
 pub use execute::execute;
@@ -51,10 +53,15 @@ pub trait DataPort {
         async { Ok(future.await) }
     }
 
-    /// Called before each backend read or write, for latency tracing.
+    /// Returns a permit to process one more slice concurrently, if the queue's budget allows it now (NVME N14).
+    fn try_reserve_slice(&self) -> Option<impl Sized> {
+        Some(())
+    }
+
+    /// Called when the command starts waiting for the backend, for latency tracing.
     fn backend_started(&self) {}
 
-    /// Called after each backend read or write.
+    /// Called when the command stops waiting for the backend.
     fn backend_finished(&self) {}
 
     /// Queues `len` bytes at `offset` for sending. Completes when the next slice may be queued, which can be before

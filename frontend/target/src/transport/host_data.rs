@@ -340,6 +340,11 @@ impl<F: OpenBackend> DataPort for HostData<'_, F> {
         Ok(output)
     }
 
+    fn try_reserve_slice(&self) -> Option<impl Sized> {
+        let budget = if self.to_host > 0 { &self.queue.read_budget } else { &self.queue.write_budget };
+        budget.try_acquire(SLICE_BYTES)
+    }
+
     fn backend_started(&self) {
         self.backend_ns.set(self.backend_ns.get().wrapping_sub(ashlar_reactor::now().as_ns()));
     }

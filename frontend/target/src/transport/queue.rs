@@ -99,6 +99,8 @@ pub(crate) struct Queue<F: OpenBackend> {
     pub(crate) cancel: CancelToken,
     /// Buffer budget for large reads.
     pub(crate) read_budget: Budget,
+    /// Limits the slices that large writes process in addition to their first.
+    pub(crate) write_budget: Budget,
     /// Number of error reports in transit to the controller.
     pub(crate) pending_reports: Cell<u32>,
     pub(crate) pairing: RefCell<Pairing<IncomingCommand<F>>>,
@@ -166,6 +168,7 @@ impl<F: OpenBackend> Queue<F> {
             transfers: Transfers::new(),
             aborts: Aborts::default(),
             read_budget: Budget::new(),
+            write_budget: Budget::new(),
             pending_reports: Cell::new(0),
             pairing: RefCell::default(),
             first_half: Cell::new(FirstHalf::None),

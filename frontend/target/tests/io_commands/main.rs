@@ -3,5 +3,6 @@
 mod fixture;
 mod fused;
 mod model;
+mod pipeline;
 mod raw;
 mod statuses;

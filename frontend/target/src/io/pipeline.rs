@@ -1,0 +1,138 @@
+//! Reads and writes of several slices, which the backend processes concurrently (NVME N14).
+//!
+//! Up to [`CONCURRENT_SLICES`] workers each take the next slice and process it. Data moves to and from the host in
+//! order, so a worker waits for its turn on the [`DataPort`]. The first worker always runs; the others only if the
+//! queue's budget has room. After an error no slice starts, but the command completes only when all workers have
+//! finished, so it modifies no data afterwards. The backend checks for cancellation in every slice (PROTOCOL R9).
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use ashlar_nvme::Status;
+use ashlar_reactor::{IoBuf, Notify, timeout};
+use futures_util::future::join4;
+
+use super::execute::error_status;
+use super::{DataPort, NamespaceCore};
+use crate::backend::{Backend, BackendError, ByteRange, Durability, ReadData};
+use crate::limits::{CONCURRENT_SLICES, SLICE_BYTES};
+
+/// How long a slice keeps its pool buffer while an earlier one is being read. That read may itself be waiting for a
+/// buffer, so the data is then moved to the heap. Longer than a healthy device takes, which makes the copy rare.
+const POOL_BUFFER_HOLD_MAX: Duration = Duration::from_millis(10);
+
+struct Pipeline<'a, P> {
+    port: &'a P,
+    range: ByteRange,
+    /// Transfer offset of the next slice to start.
+    next: Cell<u32>,
+    /// Transfer offset of the slice that may use the port.
+    turn: Cell<u32>,
+    /// Number of slices in the backend.
+    in_backend: Cell<u32>,
+    outcome: Cell<Result<(), Status>>,
+    changed: Notify,
+}
+
+impl<'a, P: DataPort> Pipeline<'a, P> {
+    fn new(port: &'a P, range: ByteRange) -> Self {
+        let (next, turn, in_backend, changed) = Default::default();
+        Self { port, range, next, turn, in_backend, outcome: Cell::new(Ok(())), changed }
+    }
+
+    /// Calls `process` with each slice and its offset in the transfer. Returns the first error.
+    async fn run(&self, process: impl AsyncFn(u32, ByteRange) -> Result<(), Status>) -> Result<(), Status> {
+        let worker = async |index: usize| {
+            let permit = (index > 0).then(|| self.port.try_reserve_slice());
+            if let Some(None) = permit {
+                return;
+            }
+            while let Some((offset, slice)) = self.next_slice() {
+                if let Err(status) = process(offset, slice).await {
+                    self.outcome.update(|first| first.and(Err(status)));
+                    self.changed.notify_all();
+                }
+            }
+        };
+        const { assert!(CONCURRENT_SLICES == 4) };
+        join4(worker(0), worker(1), worker(2), worker(3)).await;
+        self.outcome.get()
+    }
+
+    fn next_slice(&self) -> Option<(u32, ByteRange)> {
+        let offset = self.next.get();
+        let len = (self.range.len - u64::from(offset)).min(u64::from(SLICE_BYTES));
+        self.next.set(offset + len as u32);
+        let slice = ByteRange { offset: self.range.offset + u64::from(offset), len };
+        (len > 0 && self.outcome.get().is_ok()).then_some((offset, slice))
+    }
+
+    /// Waits until all slices before `offset` have used the port, or the command has failed.
+    async fn wait_for_turn(&self, offset: u32) -> Result<(), Status> {
+        while self.turn.get() != offset && self.outcome.get().is_ok() {
+            self.changed.notified().await;
+        }
+        self.outcome.get()
+    }
+
+    fn end_turn(&self) {
+        self.turn.update(|offset| offset + SLICE_BYTES);
+        self.changed.notify_all();
+    }
+
+    async fn call_backend<T>(
+        &self,
+        call: impl AsyncFnOnce() -> Result<T, BackendError>,
+    ) -> Result<T, Status> {
+        if self.in_backend.replace(self.in_backend.get() + 1) == 0 {
+            self.port.backend_started();
+        }
+        let result = call().await;
+        if self.in_backend.replace(self.in_backend.get() - 1) == 1 {
+            self.port.backend_finished();
+        }
+        result.map_err(error_status)
+    }
+}
+
+pub(super) async fn read<B: Backend, P: DataPort>(
+    namespace: &NamespaceCore<B>,
+    range: ByteRange,
+    port: &P,
+) -> Result<(), Status> {
+    let pipeline = Pipeline::new(port, range);
+    let read_slice = async |offset, slice: ByteRange| {
+        let mut data = pipeline.call_backend(async || namespace.backend().read(slice).await).await?;
+        if let ReadData::Buffer(buffer) = &mut data
+            && timeout(POOL_BUFFER_HOLD_MAX, pipeline.wait_for_turn(offset)).await.is_err()
+            && pipeline.in_backend.get() > 0
+        {
+            let pooled = std::mem::replace(buffer, IoBuf::heap(buffer.len()));
+            buffer.copy_from_slice(&pooled);
+        }
+        pipeline.wait_for_turn(offset).await?;
+        port.deliver(offset, slice.len as u32, data).await?;
+        pipeline.end_turn();
+        Ok(())
+    };
+    pipeline.run(read_slice).await
+}
+
+pub(super) async fn write<B: Backend, P: DataPort>(
+    namespace: &NamespaceCore<B>,
+    range: ByteRange,
+    port: &P,
+    durability: Durability,
+) -> Result<(), Status> {
+    let pipeline = Pipeline::new(port, range);
+    let write_slice = async |offset, slice: ByteRange| {
+        pipeline.wait_for_turn(offset).await?;
+        let data = port.fetch(offset, slice.len as u32).await?;
+        let _running = port.wait(namespace.gate().enter(slice)).await?;
+        pipeline.outcome.get()?;
+        pipeline.end_turn();
+        let write = async || namespace.backend().write(slice, data, durability, port.cancel_token()).await;
+        pipeline.call_backend(write).await
+    };
+    pipeline.run(write_slice).await
+}
