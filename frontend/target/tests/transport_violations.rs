@@ -204,6 +204,33 @@ fn duplicate_command_id_is_rejected_without_affecting_original() {
 }
 
 #[test]
+fn host_can_shut_down_with_the_command_ids_of_outstanding_event_requests() {
+    const ASYNC_EVENT_REQUEST: u8 = 0x0C;
+    const CC: u32 = 0x14;
+    const CSTS: u32 = 0x1C;
+    let fixture = Fixture::start(1);
+    let mut host = fixture.host();
+    let next = host.admin.cid() + 1;
+    for cid in next..next + 3 {
+        let mut request = flush(cid);
+        request[0] = ASYNC_EVENT_REQUEST;
+        request[4..8].fill(0);
+        let capsule = host.admin.capsule(&request, &[]);
+        host.admin.send(&capsule);
+    }
+    let configuration = host.admin.property_get(CC, false);
+    assert_eq!((configuration.response_cid(), configuration.status()), (next, 0));
+    assert_eq!(host.admin.property_set(CC, configuration.dw0() | 1 << 14).status(), 0);
+    fixture::eventually("shutdown is complete", || {
+        let response = host.admin.property_get(CSTS, false);
+        assert_eq!(response.status(), 0);
+        response.dw0() >> 2 & 3 == 2
+    });
+    drop(host);
+    fixture.stop();
+}
+
+#[test]
 fn more_commands_than_the_queue_has_entries_end_the_connection() {
     let fixture = Fixture::start(1);
     let host = fixture.host();

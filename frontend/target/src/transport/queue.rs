@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_nvme::command::FusedOperation;
-use ashlar_nvme::opcode::{DataDirection, FABRICS};
+use ashlar_nvme::opcode::{AdminOpcode, DataDirection, FABRICS};
 use ashlar_nvme::pdu::header::Framing;
 use ashlar_nvme::pdu::{HeaderError, HeaderRules};
 use ashlar_nvme::{CommandId, Cqe, Qid, Sqe, Status};
@@ -227,13 +227,21 @@ impl<F: OpenBackend> Queue<F> {
             return Ok(());
         }
         self.running.set(self.running.get() + 1);
+        // SPDK abandons its event requests before shutdown without aborting them, and reuses their IDs (NVME N11).
+        let reserves_cid = !(self.qid.is_admin() && sqe.opcode == AdminOpcode::AsyncEventRequest.code());
+        if !reserves_cid {
+            self.cids.end(cid);
+        }
         // Receive buffers are shared by the whole core, so only I/O commands that consume their data may borrow one.
         // Any other command could pin it indefinitely: an event request, for example, may never complete.
         if self.qid.is_admin() || DataDirection::of(sqe.opcode) != DataDirection::HostToController {
             capsule.bytes = capsule.bytes.into_owned();
         }
-        let incoming =
-            IncomingCommand { running: RunningCommand { queue: Rc::clone(self), cid }, sqe, capsule };
+        let incoming = IncomingCommand {
+            running: RunningCommand { queue: Rc::clone(self), cid, reserves_cid },
+            sqe,
+            capsule,
+        };
         match &self.role {
             QueueRole::Io => self.start_io(incoming),
             QueueRole::Admin(controller) => self.start_admin(Rc::clone(controller), incoming),
@@ -284,12 +292,6 @@ impl<F: OpenBackend> Queue<F> {
                 self.sqhd.get()
             }
         }
-    }
-
-    fn finish_command(&self, cid: CommandId) {
-        self.cids.end(cid);
-        self.aborts.notify_completed(cid);
-        self.decrement_running();
     }
 
     fn decrement_running(&self) {
@@ -420,6 +422,8 @@ impl<F: OpenBackend> Queue<F> {
 pub(crate) struct RunningCommand<F: OpenBackend> {
     pub(crate) queue: Rc<Queue<F>>,
     pub(crate) cid: CommandId,
+    /// Whether another command with the same ID is a conflict.
+    reserves_cid: bool,
 }
 
 impl<F: OpenBackend> RunningCommand<F> {
@@ -445,6 +449,10 @@ impl<F: OpenBackend> RunningCommand<F> {
 
 impl<F: OpenBackend> Drop for RunningCommand<F> {
     fn drop(&mut self) {
-        self.queue.finish_command(self.cid);
+        if self.reserves_cid {
+            self.queue.cids.end(self.cid);
+            self.queue.aborts.notify_completed(self.cid);
+        }
+        self.queue.decrement_running();
     }
 }
