@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_nvme::ids::{Nqn, Nsid};
+use ashlar_reactor::numa::Topology;
 use ashlar_reactor::{CoresHandle, Reply};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -332,7 +333,8 @@ impl<F: OpenBackend> Target<F> {
         if taken(&self.inventory(), &portal.listen) {
             return Err(ChangeError::PortalExists(portal.listen));
         }
-        let listen = move |state: Rc<CoreState<F>>| async move { accept::listen(&state, portal) };
+        let nic_nodes = Topology::system().address_nodes();
+        let listen = move |state: Rc<CoreState<F>>| async move { accept::listen(&state, portal, nic_nodes) };
         let bound = self.shared.run_on(ACCEPT_CORE, listen).await?.ok_or(ChangeError::Stopped)?;
         let listen = bound.map_err(|source| ChangeError::Listen { address: portal.listen, source })?;
         let replies = self.publish(|inventory, _| {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use ashlar_nvme::ids::Cntlid;
+use ashlar_reactor::numa::NumaNode;
 use ashlar_reactor::{CoreId, CoresHandle, Instant, Reply};
 
 use crate::backend::OpenBackend;
@@ -60,6 +61,12 @@ impl TargetShared {
         CoreId(cntlid.0 % cores)
     }
 
+    /// Chooses the core for a queue whose network interface is on the node `nic`.
+    pub(crate) fn assign_core(&self, kind: QueueKind, nic: Option<NumaNode>) -> CoreId {
+        let cost = |core| PlacementCost::new(self.cores.lane_count(core), self.cores.numa_node(core), nic);
+        self.connection_counts.assign_core(kind, cost)
+    }
+
     /// Runs `function` on a core with that core's state. Yields `None` if the target has stopped there.
     pub(crate) fn run_on<F, T, Fut>(
         &self,
@@ -78,6 +85,19 @@ impl TargetShared {
                 None => None,
             }
         })
+    }
+}
+
+/// Orders cores that have equally many queues. Lower is better, and earlier fields take precedence.
+#[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct PlacementCost {
+    lanes: usize,
+    far_from_nic: bool,
+}
+
+impl PlacementCost {
+    fn new(lanes: usize, node: Option<NumaNode>, nic: Option<NumaNode>) -> Self {
+        Self { lanes, far_from_nic: nic.is_some() && node != nic }
     }
 }
 
@@ -114,12 +134,15 @@ impl ConnectionCounts {
 
     /// Assigns a queue to the core with the fewest queues of its kind (NVME N14). Called only on the accepting core, so
     /// assignments never race. The count is decremented when the queue is removed.
-    pub(crate) fn assign_core(&self, kind: QueueKind) -> CoreId {
+    fn assign_core(&self, kind: QueueKind, cost: impl Fn(CoreId) -> PlacementCost) -> CoreId {
         let counts = match kind {
             QueueKind::Io => &self.io,
             QueueKind::Admin => &self.admin,
         };
-        let fewest = counts.iter().enumerate().min_by_key(|(_, count)| count.load(Ordering::Acquire));
+        let fewest = counts
+            .iter()
+            .enumerate()
+            .min_by_key(|(index, count)| (count.load(Ordering::Acquire), cost(CoreId(*index as u16))));
         let Some((index, count)) = fewest else { return ACCEPT_CORE };
         count.fetch_add(1, Ordering::AcqRel);
         CoreId(index as u16)
@@ -163,7 +186,7 @@ mod tests {
         for hosts in 1..=16 {
             let connection_counts = ConnectionCounts::new(3);
             for _ in 0..hosts * 4 {
-                connection_counts.assign_core(QueueKind::Io);
+                connection_counts.assign_core(QueueKind::Io, |_| PlacementCost::default());
                 let counts = connection_counts.per_core();
                 let (most, fewest) = (counts.iter().map(|c| c.io).max(), counts.iter().map(|c| c.io).min());
                 assert!(most.zip(fewest).is_some_and(|(most, fewest)| most - fewest <= 1), "{counts:?}");
@@ -172,11 +195,21 @@ mod tests {
     }
 
     #[test]
+    fn queues_prefer_cores_without_lanes_and_then_the_socket_of_the_nic() {
+        // Four sockets with two cores each. The even cores run a lane.
+        let cost = |CoreId(core)| {
+            PlacementCost::new(usize::from(core % 2 == 0), Some(NumaNode(core / 2)), Some(NumaNode(2)))
+        };
+        let counts = ConnectionCounts::new(8);
+        assert_eq!([(); 9].map(|()| counts.assign_core(QueueKind::Io, cost).0), [5, 1, 3, 7, 4, 0, 2, 6, 5]);
+    }
+
+    #[test]
     fn unassigned_core_is_chosen_next() {
         let connection_counts = ConnectionCounts::new(2);
-        assert_eq!(connection_counts.assign_core(QueueKind::Admin), CoreId(0));
-        assert_eq!(connection_counts.assign_core(QueueKind::Admin), CoreId(1));
+        assert_eq!(connection_counts.assign_core(QueueKind::Admin, |_| PlacementCost::default()), CoreId(0));
+        assert_eq!(connection_counts.assign_core(QueueKind::Admin, |_| PlacementCost::default()), CoreId(1));
         connection_counts.unassign(QueueKind::Admin, CoreId(1));
-        assert_eq!(connection_counts.assign_core(QueueKind::Admin), CoreId(1));
+        assert_eq!(connection_counts.assign_core(QueueKind::Admin, |_| PlacementCost::default()), CoreId(1));
     }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ashlar_reactor::net::{Listener, Stream, StreamOptions};
+use ashlar_reactor::numa::NumaNode;
 use ashlar_reactor::{Notify, first, now, timeout};
 
 use crate::backend::OpenBackend;
@@ -24,6 +25,8 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 #[derive(Default)]
 pub(crate) struct Acceptors {
     portals: RefCell<BTreeMap<SocketAddr, Rc<Notify>>>,
+    /// NUMA nodes of the local addresses, as of the last time a portal was added.
+    nic_nodes: RefCell<BTreeMap<IpAddr, NumaNode>>,
     unbound: RefCell<HashMap<IpAddr, usize>>,
     /// Rate-limits log messages about failed accepts.
     failure_log: LogLimiter,
@@ -32,6 +35,11 @@ pub(crate) struct Acceptors {
 }
 
 impl Acceptors {
+    /// Returns the NUMA node of the network interface that has the address `local`.
+    pub(super) fn nic_node(&self, local: SocketAddr) -> Option<NumaNode> {
+        self.nic_nodes.borrow().get(&local.ip()).copied()
+    }
+
     /// Stops listening on the portal that is bound to `address`.
     pub(crate) fn remove(&self, address: &SocketAddr) {
         if let Some(stop) = self.portals.borrow_mut().remove(address) {
@@ -51,7 +59,9 @@ impl Acceptors {
 pub(crate) fn listen<F: OpenBackend>(
     state: &Rc<CoreState<F>>,
     portal: Portal,
+    nic_nodes: BTreeMap<IpAddr, NumaNode>,
 ) -> std::io::Result<SocketAddr> {
+    state.acceptors.nic_nodes.replace(nic_nodes);
     let listener = Listener::bind(&portal.listen)?;
     let address = listener.local_address();
     let stop = Rc::new(Notify::new());

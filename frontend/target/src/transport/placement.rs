@@ -117,7 +117,7 @@ async fn place_admin<F: OpenBackend>(
         return Err((Some(handoff.fd), ConnectRejection::BUSY));
     }
     let counts = &state.shared.connection_counts;
-    let core = counts.assign_core(QueueKind::Admin);
+    let core = state.shared.assign_core(QueueKind::Admin, state.acceptors.nic_node(handoff.local));
     let open =
         move |remote_state: Rc<CoreState<F>>| async move { open_admin(&remote_state, handoff, admission) };
     let outcome = match state.shared.run_on(core, open).await {
@@ -216,7 +216,7 @@ async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) ->
         Err(rejection) => return Err((Some(handoff.fd), rejection)),
     };
     let counts = &state.shared.connection_counts;
-    let core = counts.assign_core(QueueKind::Io);
+    let core = state.shared.assign_core(QueueKind::Io, state.acceptors.nic_node(handoff.local));
     let key = controller.key();
     let open = move |remote_state: Rc<CoreState<F>>| async move {
         open_io(&remote_state, handoff, controller, admission)
