@@ -29,7 +29,7 @@ use crate::limits::{
     COMPLETION_ENTRIES, FIXED_FILES, IDLE_SENDER_ITERATIONS, LOCK_ATTEMPTS, LOCK_BACKOFF, SUBMISSION_ENTRIES,
     TASKS_PER_ITERATION,
 };
-use crate::net::provided::{BufferGroup, ProvidedBuffers};
+use crate::net::provided::ProvidedBuffers;
 use crate::ops::{self, Completion, OpTable};
 use crate::remote::Remote;
 use crate::spin::Spin;
@@ -82,9 +82,7 @@ pub(crate) struct Core {
     pub(crate) ops: RefCell<OpTable>,
     pub(crate) timers: RefCell<Timers>,
     pub(crate) pool: Pool,
-    /// Provided receive buffers, one field per buffer group.
-    pub(crate) retained_buffers: ProvidedBuffers,
-    pub(crate) transient_buffers: ProvidedBuffers,
+    pub(crate) receive_buffers: ProvidedBuffers,
     pub(crate) fixed_files: RefCell<Vec<u32>>,
     /// Notified on every iteration once shutdown has been requested.
     pub(crate) stop: Rc<Notify>,
@@ -161,15 +159,8 @@ impl Core {
             Err(_) => Vec::new(),
         };
         remote.ring_fd.store(std::os::fd::AsRawFd::as_raw_fd(&ring), Ordering::Release);
-        let register_group = |group| {
-            retry_on_enomem(|| ProvidedBuffers::register(&ring, group)).map_err(|source| Error::Start {
-                core: id,
-                operation: "register receive buffers",
-                source,
-            })
-        };
-        let (retained_buffers, transient_buffers) =
-            (register_group(BufferGroup::Retained)?, register_group(BufferGroup::Transient)?);
+        let receive_buffers = retry_on_enomem(|| ProvidedBuffers::register(&ring))
+            .map_err(|source| Error::Start { core: id, operation: "register receive buffers", source })?;
         Ok(Self {
             id,
             tasks: RefCell::new(Tasks::new(remote.key)),
@@ -181,8 +172,7 @@ impl Core {
             ops: RefCell::new(OpTable::new()),
             timers: RefCell::default(),
             pool,
-            retained_buffers,
-            transient_buffers,
+            receive_buffers,
             fixed_files: RefCell::new(fixed_files),
             stop: Rc::default(),
             next_iteration: RefCell::default(),

@@ -50,7 +50,7 @@ pub const LOCK_BACKOFF: Duration = Duration::from_millis(50);
 /// Slots in the ring's fixed file table. Additional files use plain descriptors.
 pub const FIXED_FILES: u32 = 1024;
 
-/// Buffers in each of a core's two provided-buffer rings. Must be a power of two.
+/// Buffers in a core's provided-buffer ring. Must be a power of two.
 pub const PROVIDED_BUFFERS: u16 = 256;
 
 /// Size of a provided buffer. Holds fifteen 4 KiB in-capsule writes and is small enough to stay in the L2 cache until

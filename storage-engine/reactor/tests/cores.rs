@@ -215,33 +215,6 @@ fn receives_into_provided_and_owned_buffers() {
 }
 
 #[test]
-fn multishot_receive_survives_buffer_exhaustion() {
-    let cores = cores(1);
-    on_core(&cores, 0, || async {
-        let (server, client) = pair().await;
-        let mut many = server.receive_many();
-        let mut held = Vec::new();
-        let mut sent = 0;
-        for _ in 0..ashlar_reactor::limits::PROVIDED_BUFFERS {
-            send_all(&client, &[1; 64]).await;
-            sent += 64;
-            held.push(many.next().await.expect("receive").expect("stream is open"));
-        }
-        let mut received: usize = held.iter().map(|bytes| bytes.len()).sum();
-        send_all(&client, &[2; 100_000]).await;
-        sent += 100_000;
-        held.clear();
-        while received < sent {
-            received += many.next().await.expect("receive").expect("stream is open").len();
-        }
-        assert_eq!(received, sent);
-        client.shut_down();
-        assert!(many.next().await.expect("receive").is_none(), "expected end of stream");
-    });
-    cores.stop(DRAIN).expect("stop cores without leaks");
-}
-
-#[test]
 fn run_on_stopped_core_fails() {
     let cores = cores(2);
     let handle = cores.handle();
@@ -259,10 +232,6 @@ fn receive_resumes_after_buffer_exhaustion() {
             send_all(&client, b"x").await;
             held.push(server.receive().await.expect("receive").expect("stream is open"));
         }
-        // Transient receives must still make progress, because the tasks holding buffers may depend on them.
-        let (other, other_client) = pair().await;
-        send_all(&other_client, b"z").await;
-        assert_eq!(other.receive_transient().await.expect("receive").expect("stream is open")[..], *b"z");
         send_all(&client, b"y").await;
         let waiting =
             spawn_join(

@@ -5,7 +5,6 @@ use std::mem;
 use std::rc::Rc;
 
 use crate::buffer::IoBuf;
-use crate::frozen::{FrozenBuf, StableBytes};
 use crate::limits::{GATHER_HEADER_BYTES, GATHER_SEGMENTS};
 
 /// Source buffer for [`Gather::zeroes`].
@@ -20,7 +19,6 @@ pub struct Gather {
     ends_with_header: bool,
     buffers: Vec<IoBuf>,
     shared: Vec<Rc<IoBuf>>,
-    frozen: Vec<FrozenBuf>,
     message: Box<libc::msghdr>,
     /// Number of fully sent segments.
     sent: usize,
@@ -54,7 +52,6 @@ impl Gather {
             ends_with_header: false,
             buffers: Vec::with_capacity(64),
             shared: Vec::with_capacity(64),
-            frozen: Vec::new(),
             message,
             sent: 0,
             remaining: 0,
@@ -133,18 +130,6 @@ impl Gather {
         Ok(())
     }
 
-    /// Appends a frozen buffer, which is kept until sent. The caller must check [`Gather::has_capacity`] first.
-    pub fn frozen(&mut self, bytes: FrozenBuf) {
-        let (base, len) = bytes.stable_bytes();
-        if len > 0 {
-            // The kernel only reads through this pointer.
-            self.segments.push(libc::iovec { iov_base: base.cast_mut().cast(), iov_len: len as usize });
-            self.ends_with_header = false;
-            self.remaining += len as usize;
-        }
-        self.frozen.push(bytes);
-    }
-
     /// Appends `len` zero bytes from a static buffer. Returns false if the list is full or `len` exceeds 128 KiB.
     #[must_use]
     pub fn zeroes(&mut self, len: usize) -> bool {
@@ -192,7 +177,6 @@ impl Gather {
         self.segments.clear();
         self.buffers.clear();
         self.shared.clear();
-        self.frozen.clear();
         self.used = 0;
         self.ends_with_header = false;
         self.sent = 0;

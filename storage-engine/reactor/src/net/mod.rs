@@ -8,4 +8,4 @@ mod stream;
 pub use gather::Gather;
 pub use listener::Listener;
 pub use provided::ReceivedBuf;
-pub use stream::{ReceiveMany, Stream, StreamOptions};
+pub use stream::{Stream, StreamOptions};

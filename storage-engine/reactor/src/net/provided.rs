@@ -4,9 +4,6 @@
 //! The kernel consumes buffers in FIFO order. Offering all of them would cycle through the whole pool and miss the CPU
 //! cache on every receive, so only the few most recently used are offered. That number doubles whenever the kernel runs
 //! out.
-//!
-//! There are two buffer groups to avoid deadlock: host commands can hold buffers while waiting for responses from other
-//! nodes, so those responses must be received into separate buffers.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -19,7 +16,6 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use io_uring::{IoUring, cqueue, types::BufRingEntry};
 
-use crate::core::{self, Core};
 use crate::limits::{PROVIDED_BUFFER_BYTES, PROVIDED_BUFFERS};
 use crate::ops::Completion;
 use crate::sync::Notify;
@@ -28,37 +24,10 @@ use crate::sys;
 /// Initial number of buffers offered: enough for a few connections, and small enough (256 KiB) to stay in the cache.
 const OFFERED_MIN: u16 = 4;
 
-/// A buffer group of a core's ring.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum BufferGroup {
-    /// For receivers that may hold a buffer while waiting for other work.
-    Retained = 0,
-    /// For receivers that release the buffer before waiting for anything else.
-    Transient = 1,
-}
+/// ID of the ring's only buffer group.
+pub(crate) const BUFFER_GROUP: u16 = 0;
 
-impl BufferGroup {
-    pub(crate) fn id(self) -> u16 {
-        self as u16
-    }
-
-    /// Returns the cleanup function that releases the buffer of a canceled receive.
-    pub(crate) fn clean_up(self) -> fn(&Core, Completion) {
-        match self {
-            BufferGroup::Retained => |core, completion| drop(core.retained_buffers.received(completion)),
-            BufferGroup::Transient => |core, completion| drop(core.transient_buffers.received(completion)),
-        }
-    }
-
-    pub(crate) fn buffers(self) -> ProvidedBuffers {
-        core::with(|core| match self {
-            BufferGroup::Retained => core.retained_buffers.clone(),
-            BufferGroup::Transient => core.transient_buffers.clone(),
-        })
-    }
-}
-
-/// The core's provided buffers of one group.
+/// The core's provided buffers.
 #[derive(Clone)]
 pub(crate) struct ProvidedBuffers(Rc<BufferRing>);
 
@@ -81,7 +50,7 @@ fn entries_bytes() -> usize {
 }
 
 impl ProvidedBuffers {
-    pub(crate) fn register(ring: &IoUring, group: BufferGroup) -> io::Result<Self> {
+    pub(crate) fn register(ring: &IoUring) -> io::Result<Self> {
         let entries = sys::map_memory(entries_bytes())?.cast::<BufRingEntry>();
         let memory = sys::map_memory(PROVIDED_BUFFERS as usize * PROVIDED_BUFFER_BYTES)?;
         let shared = BufferRing {
@@ -99,7 +68,7 @@ impl ProvidedBuffers {
         // SAFETY: the entries are page-aligned, zeroed, and stay mapped until after the ring is closed
         // (`Core` drops its ring first, and a `Received` cannot outlive the core's tasks).
         unsafe {
-            ring.submitter().register_buf_ring_with_flags(address, PROVIDED_BUFFERS, group.id(), 0)?;
+            ring.submitter().register_buf_ring_with_flags(address, PROVIDED_BUFFERS, BUFFER_GROUP, 0)?;
         }
         provided.0.refill();
         Ok(provided)
@@ -180,7 +149,7 @@ impl Drop for BufferRing {
     }
 }
 
-/// Received bytes in a provided buffer. Drop it promptly: a group has only [`PROVIDED_BUFFERS`] buffers.
+/// Received bytes in a provided buffer. Drop it promptly: a core has only [`PROVIDED_BUFFERS`] buffers.
 pub struct ReceivedBuf {
     shared: Rc<BufferRing>,
     index: u16,

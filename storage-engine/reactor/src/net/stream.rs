@@ -1,6 +1,5 @@
 //! TCP connections.
 
-use std::future::poll_fn;
 use std::io;
 use std::net::{Shutdown, SocketAddr};
 use std::ops::Range;
@@ -13,8 +12,8 @@ use socket2::{SockAddr, SockRef, TcpKeepalive};
 
 use crate::buffer::IoBuf;
 use crate::net::Gather;
-use crate::net::provided::{BufferGroup, ReceivedBuf};
-use crate::ops::{Op, StreamOp, no_cleanup};
+use crate::net::provided::{BUFFER_GROUP, ReceivedBuf};
+use crate::ops::{Cleanup, Op, no_cleanup};
 use crate::sys;
 
 /// Options of a connection.
@@ -30,47 +29,6 @@ pub struct StreamOptions {
 impl Default for StreamOptions {
     fn default() -> Self {
         Self { buffer_bytes: 2 * 1024 * 1024, user_timeout: Duration::from_secs(30) }
-    }
-}
-
-/// A multishot receive; see [`Stream::receive_many`]. Dropping it cancels the operation and discards unread data.
-pub struct ReceiveMany {
-    stream: Stream,
-    receiving: Option<StreamOp<Rc<OwnedFd>>>,
-    /// Buffer release count when the operation was submitted.
-    releases: u64,
-}
-
-impl std::fmt::Debug for ReceiveMany {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ReceiveMany").field("stream", &self.stream).finish_non_exhaustive()
-    }
-}
-
-impl ReceiveMany {
-    /// Returns the next received bytes, or `None` at the end of the stream.
-    pub async fn next(&mut self) -> io::Result<Option<ReceivedBuf>> {
-        let provided = BufferGroup::Retained.buffers();
-        loop {
-            let receiving = self.receiving.get_or_insert_with(|| {
-                self.releases = provided.releases();
-                // SAFETY: the kernel chooses buffers of the group, which outlives the ring.
-                unsafe {
-                    StreamOp::submit(Rc::clone(&self.stream.fd), BufferGroup::Retained.clean_up(), |fd| {
-                        opcode::RecvMulti::new(types::Fd(fd.as_raw_fd()), BufferGroup::Retained.id()).build()
-                    })
-                }
-            });
-            match poll_fn(|context| receiving.poll_next(context)).await {
-                // The kernel ended the operation after an error or the end of the stream: arm it again.
-                None => self.receiving = None,
-                Some(completion) if completion.result == -libc::ENOBUFS => provided.wait(self.releases).await,
-                Some(completion) => {
-                    let len = completion.value()?;
-                    return Ok(provided.received(completion).filter(|_| len > 0));
-                }
-            }
-        }
     }
 }
 
@@ -158,24 +116,15 @@ impl Stream {
 
     /// Receives into a provided buffer, waiting for one if all are in use. Returns `None` at the end of the stream.
     pub async fn receive(&self) -> io::Result<Option<ReceivedBuf>> {
-        self.receive_from_group(BufferGroup::Retained).await
-    }
-
-    /// Like [`Stream::receive`], but uses a separate buffer group, so it makes progress when the main group is
-    /// exhausted. The caller must release the buffer before waiting on any task that uses [`Stream::receive`].
-    pub async fn receive_transient(&self) -> io::Result<Option<ReceivedBuf>> {
-        self.receive_from_group(BufferGroup::Transient).await
-    }
-
-    async fn receive_from_group(&self, group: BufferGroup) -> io::Result<Option<ReceivedBuf>> {
-        let provided = group.buffers();
+        let provided = crate::core::with(|core| core.receive_buffers.clone());
+        let release: Cleanup = |core, completion| drop(core.receive_buffers.received(completion));
         loop {
             let releases = provided.releases();
             // SAFETY: the kernel chooses a buffer of the group, which outlives the ring.
             let op = unsafe {
-                Op::submit(Rc::clone(&self.fd), group.clean_up(), |fd| {
+                Op::submit(Rc::clone(&self.fd), release, |fd| {
                     opcode::Recv::new(types::Fd(fd.as_raw_fd()), std::ptr::null_mut(), 0)
-                        .buf_group(group.id())
+                        .buf_group(BUFFER_GROUP)
                         .build()
                         .flags(squeue::Flags::BUFFER_SELECT)
                 })
@@ -188,12 +137,6 @@ impl Stream {
             let len = completion.value()?;
             return Ok(provided.received(completion).filter(|_| len > 0));
         }
-    }
-
-    /// Starts a multishot receive. It keeps consuming provided buffers even when not polled, so use [`Stream::receive`]
-    /// where backpressure is needed.
-    pub fn receive_many(&self) -> ReceiveMany {
-        ReceiveMany { stream: self.clone(), receiving: None, releases: 0 }
     }
 
     /// Receives into `buffer[from..]`; returns the number of bytes, zero at the end of the stream.
