@@ -3,10 +3,8 @@
 //! Backends use byte offsets, not LBAs. The target validates every range against the namespace's size and LBA format
 //! first. Calls on one core may run concurrently; any required ordering is up to the backend.
 
-use std::fmt;
 use std::future::Future;
-use std::ops::{Deref, Range};
-use std::rc::Rc;
+use std::ops::Deref;
 
 use ashlar_nvme::Status;
 use ashlar_reactor::net::ReceivedBuf;
@@ -144,7 +142,7 @@ pub enum ReadData {
 pub enum WriteData {
     /// Unaligned bytes in a shared receive buffer. Receive buffers are scarce, so consume the bytes during the call or
     /// copy them with [`WriteData::into_buffer`].
-    Received(ReceivedSlice),
+    Received(ReceivedBuf),
     /// An aligned buffer of exactly the range's length.
     Buffer(IoBuf),
 }
@@ -180,36 +178,6 @@ impl WriteData {
                 Some(buffer)
             }
         }
-    }
-}
-
-/// A slice of a receive buffer that keeps the buffer alive.
-#[derive(Clone)]
-pub struct ReceivedSlice {
-    received: Rc<ReceivedBuf>,
-    range: Range<usize>,
-}
-
-impl ReceivedSlice {
-    /// Returns `range` of `received`, or `None` if it is out of bounds.
-    pub fn new(received: Rc<ReceivedBuf>, range: Range<usize>) -> Option<Self> {
-        received.get(range.clone())?;
-        Some(Self { received, range })
-    }
-}
-
-impl Deref for ReceivedSlice {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        // Checked at construction; a receive buffer is never changed behind an `Rc`.
-        self.received.get(self.range.clone()).unwrap_or_default()
-    }
-}
-
-impl fmt::Debug for ReceivedSlice {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReceivedSlice").field("range", &self.range).finish_non_exhaustive()
     }
 }
 

@@ -5,15 +5,16 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
-use std::task::Poll;
+use std::task::{Poll, Waker};
 
 use ashlar_nvme::{CommandId, Status};
-use ashlar_reactor::{Notify, first};
+use ashlar_reactor::Notify;
+use slab::Slab;
 
 /// Tracks the abortable waits of one queue.
 #[derive(Default)]
 pub(crate) struct Aborts {
-    waiting: RefCell<Vec<Rc<WaitingCommand>>>,
+    waiting: RefCell<Slab<WaitingCommand>>,
     /// Commands whose completion an Abort is waiting for.
     watched: RefCell<Vec<Rc<WatchedCommand>>>,
     ended: Notify,
@@ -21,8 +22,8 @@ pub(crate) struct Aborts {
 
 struct WaitingCommand {
     cid: CommandId,
-    aborted: Cell<bool>,
-    wake: Notify,
+    aborted: bool,
+    waker: Waker,
 }
 
 struct WatchedCommand {
@@ -34,31 +35,34 @@ impl Aborts {
     /// Awaits `future` on behalf of a command, failing if the command is aborted first.
     pub(crate) async fn wait<T>(&self, cid: CommandId, future: impl Future<Output = T>) -> Result<T, Status> {
         let mut future = pin!(future);
-        // Fast path: the future is usually ready immediately.
-        if let Poll::Ready(output) = poll_fn(|context| Poll::Ready(future.as_mut().poll(context))).await {
-            return Ok(output);
-        }
-        let waiting = Rc::new(WaitingCommand { cid, aborted: Cell::new(false), wake: Notify::new() });
-        self.waiting.borrow_mut().push(Rc::clone(&waiting));
-        let _guard = WaitGuard { aborts: self, waiting: &waiting };
-        let aborted = async {
-            while !waiting.aborted.get() {
-                waiting.wake.notified().await;
+        // The future is usually ready immediately, so the command is registered only once it has to wait.
+        let mut registration: Option<WaitGuard<'_>> = None;
+        poll_fn(|context| {
+            if let Some(guard) = &registration {
+                let waiting = &mut self.waiting.borrow_mut()[guard.key];
+                // An abort takes precedence even if the future has also become ready.
+                if waiting.aborted {
+                    return Poll::Ready(Err(Status::ABORT_REQUESTED));
+                }
+                waiting.waker.clone_from(context.waker());
             }
-        };
-        // An abort takes precedence even if the future has also become ready.
-        match first(aborted, future).await {
-            Ok(()) => Err(Status::ABORT_REQUESTED),
-            Err(output) => Ok(output),
-        }
+            let output = future.as_mut().poll(context);
+            if output.is_pending() && registration.is_none() {
+                let waiting = WaitingCommand { cid, aborted: false, waker: context.waker().clone() };
+                registration =
+                    Some(WaitGuard { aborts: self, key: self.waiting.borrow_mut().insert(waiting) });
+            }
+            output.map(Ok)
+        })
+        .await
     }
 
     /// Aborts a waiting command. Returns false if no command with this ID is waiting.
     pub(crate) fn abort(&self, cid: CommandId) -> bool {
         let mut stopped = false;
-        for waiting in self.waiting.borrow().iter().filter(|waiting| waiting.cid == cid) {
-            waiting.aborted.set(true);
-            waiting.wake.notify_one();
+        for (_, waiting) in self.waiting.borrow_mut().iter_mut().filter(|(_, waiting)| waiting.cid == cid) {
+            waiting.aborted = true;
+            waiting.waker.wake_by_ref();
             stopped = true;
         }
         stopped
@@ -86,12 +90,12 @@ impl Aborts {
 
 struct WaitGuard<'a> {
     aborts: &'a Aborts,
-    waiting: &'a Rc<WaitingCommand>,
+    key: usize,
 }
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        self.aborts.waiting.borrow_mut().retain(|existing| !Rc::ptr_eq(existing, self.waiting));
+        self.aborts.waiting.borrow_mut().remove(self.key);
     }
 }
 

@@ -1,7 +1,6 @@
 //! Data transfer for one command: in-capsule data or R2T from the host, C2HData to the host (NVME N1, N5, N14).
 
 use std::cell::Cell;
-use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_nvme::command::Psdt;
@@ -12,7 +11,7 @@ use ashlar_nvme::{CommandId, Sqe, Status};
 use ashlar_reactor::net::ReceivedBuf;
 use ashlar_reactor::{IoBuf, first};
 
-use crate::backend::{CancelToken, OpenBackend, ReadData, ReceivedSlice, WriteData};
+use crate::backend::{CancelToken, OpenBackend, ReadData, WriteData};
 use crate::controller::connect::FlowControl;
 use crate::io::DataPort;
 use crate::limits::{R2TS_PER_COMMAND, SLICE_BYTES};
@@ -26,7 +25,7 @@ pub(crate) enum CapsuleBytes {
     /// No data.
     None,
     /// Contiguous data, still in the receive buffer.
-    Received { received: Rc<ReceivedBuf>, start: usize, len: usize },
+    Received(ReceivedBuf),
     /// Data copied or reassembled into a separate buffer.
     Buffer(IoBuf),
 }
@@ -35,22 +34,17 @@ impl CapsuleBytes {
     pub(crate) fn len(&self) -> u32 {
         match self {
             CapsuleBytes::None => 0,
-            CapsuleBytes::Received { len, .. } => *len as u32,
+            CapsuleBytes::Received(received) => received.len() as u32,
             CapsuleBytes::Buffer(buffer) => buffer.len() as u32,
         }
     }
-}
 
-impl CapsuleBytes {
     /// Keeps only the data that `pointer` refers to, so that long-running commands do not pin scarce receive buffers.
+    #[inline]
     fn trim_to(self, pointer: DataPointer) -> CapsuleBytes {
         match (pointer, self) {
-            (
-                DataPointer::InCapsule { offset, len },
-                CapsuleBytes::Received { received, start, len: available },
-            ) => {
-                let end = (offset + len) as usize;
-                CapsuleBytes::Received { received, start, len: available.min(end) }
+            (DataPointer::InCapsule { offset, len }, CapsuleBytes::Received(received)) => {
+                CapsuleBytes::Received(received.slice(0..(offset + len) as usize).unwrap_or(received))
             }
             (DataPointer::InCapsule { .. }, owned) => owned,
             _ => CapsuleBytes::None,
@@ -60,10 +54,9 @@ impl CapsuleBytes {
     /// Copies the data out of the receive buffer, if it is still there.
     pub(crate) fn into_owned(self) -> CapsuleBytes {
         match self {
-            CapsuleBytes::Received { received, start, len } => {
-                let mut buffer = IoBuf::heap(len);
-                // The range was derived from this buffer, so it is in bounds.
-                buffer.copy_from_slice(&received[start..start + len]);
+            CapsuleBytes::Received(received) => {
+                let mut buffer = IoBuf::heap(received.len());
+                buffer.copy_from_slice(&received);
                 CapsuleBytes::Buffer(buffer)
             }
             owned => owned,
@@ -193,14 +186,11 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
     fn in_capsule(&self, offset: usize, len: usize) -> Result<WriteData, Status> {
         match self.capsule.replace(CapsuleBytes::None) {
             CapsuleBytes::None => Err(Status::INTERNAL_ERROR),
-            CapsuleBytes::Received { received, start, len: available } => {
-                let from = start + offset;
-                if offset + len < available {
-                    let rest =
-                        CapsuleBytes::Received { received: Rc::clone(&received), start, len: available };
-                    self.capsule.set(rest);
+            CapsuleBytes::Received(received) => {
+                let slice = received.slice(offset..offset + len).ok_or(Status::INTERNAL_ERROR)?;
+                if offset + len < received.len() {
+                    self.capsule.set(CapsuleBytes::Received(received));
                 }
-                let slice = ReceivedSlice::new(received, from..from + len).ok_or(Status::INTERNAL_ERROR)?;
                 Ok(WriteData::Received(slice))
             }
             CapsuleBytes::Buffer(buffer) if offset == 0 && len == buffer.len() => {

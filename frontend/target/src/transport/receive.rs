@@ -120,7 +120,7 @@ enum ParsePause {
 
 /// The buffer being parsed.
 enum Source {
-    Shared(Rc<ReceivedBuf>),
+    Shared(ReceivedBuf),
     /// Bytes left over from the handshake.
     Owned(Vec<u8>),
 }
@@ -151,7 +151,7 @@ pub(crate) async fn run<F: OpenBackend>(queue: &Rc<Queue<F>>, surplus: Vec<u8>) 
         let received = queue.stream.receive().await;
         queue.partial_since.set(None);
         match received {
-            Ok(Some(received)) => source = Source::Shared(Rc::new(received)),
+            Ok(Some(received)) => source = Source::Shared(received),
             Ok(None) | Err(_) => {
                 return ReceiveExit::Close(queue.reason().unwrap_or(CloseReason::ConnectionLost));
             }
@@ -249,7 +249,8 @@ impl<F: OpenBackend> Parser<'_, F> {
                 let bytes = match source {
                     _ if len == 0 => CapsuleBytes::None,
                     Source::Shared(received) => {
-                        CapsuleBytes::Received { received: Rc::clone(received), start: offset + from, len }
+                        let start = offset + from;
+                        received.slice(start..start + len).map_or(CapsuleBytes::None, CapsuleBytes::Received)
                     }
                     Source::Owned(_) => {
                         let mut buffer = self.capsule_buffer(len);

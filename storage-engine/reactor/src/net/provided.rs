@@ -8,7 +8,7 @@
 use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::io;
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 use std::ptr::NonNull;
 use std::rc::Rc;
 use std::slice;
@@ -37,6 +37,8 @@ struct BufferRing {
     tail: Cell<u16>,
     /// Free buffers that are not offered to the kernel, most recently used last.
     spare: RefCell<Vec<u16>>,
+    /// Number of [`ReceivedBuf`]s that refer to each buffer.
+    references: Box<[Cell<usize>]>,
     /// Offered to the kernel and not seen in a completion yet.
     offered: Cell<u16>,
     /// Number of buffers to keep offered.
@@ -58,6 +60,7 @@ impl ProvidedBuffers {
             memory,
             tail: Cell::new(0),
             spare: RefCell::new((0..PROVIDED_BUFFERS).rev().collect()),
+            references: (0..PROVIDED_BUFFERS).map(|_| Cell::new(0)).collect(),
             offered: Cell::new(0),
             offer_limit: Cell::new(OFFERED_MIN),
             releases: Cell::new(0),
@@ -80,7 +83,8 @@ impl ProvidedBuffers {
         self.0.offered.set(self.0.offered.get().saturating_sub(1));
         self.0.refill();
         let len = usize::try_from(completion.result).unwrap_or(0).min(PROVIDED_BUFFER_BYTES);
-        (index < PROVIDED_BUFFERS).then(|| ReceivedBuf { shared: Rc::clone(&self.0), index, start: 0, len })
+        self.0.references.get(usize::from(index))?.set(1);
+        Some(ReceivedBuf { shared: Rc::clone(&self.0), index, start: 0, len })
     }
 
     /// Returns the total number of buffer releases so far.
@@ -158,19 +162,26 @@ pub struct ReceivedBuf {
 }
 
 impl ReceivedBuf {
-    /// Discards the first `bytes` bytes.
-    pub fn consume(&mut self, bytes: usize) {
-        let bytes = bytes.min(self.len);
-        self.start += bytes;
-        self.len -= bytes;
+    /// Returns another reference to `range` of these bytes, or `None` if it is out of bounds.
+    #[inline]
+    pub fn slice(&self, range: Range<usize>) -> Option<Self> {
+        let (start, len) = (range.start, self.get(range)?.len());
+        self.references().update(|count| count + 1);
+        Some(Self { shared: Rc::clone(&self.shared), index: self.index, start: self.start + start, len })
+    }
+
+    #[inline]
+    fn references(&self) -> &Cell<usize> {
+        &self.shared.references[usize::from(self.index)]
     }
 }
 
 impl Deref for ReceivedBuf {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
-        // SAFETY: we own the buffer until it is released, and `start + len` is within it.
+        // SAFETY: the buffer is not offered to the kernel while it has references, and `start + len` is within it.
         unsafe { slice::from_raw_parts(self.shared.address(self.index).as_ptr().add(self.start), self.len) }
     }
 }
@@ -182,7 +193,11 @@ impl fmt::Debug for ReceivedBuf {
 }
 
 impl Drop for ReceivedBuf {
+    #[inline]
     fn drop(&mut self) {
-        self.shared.release(self.index);
+        self.references().update(|count| count - 1);
+        if self.references().get() == 0 {
+            self.shared.release(self.index);
+        }
     }
 }
