@@ -284,8 +284,12 @@ impl Backend for Memory {
             if local.shard_offset(core, range.offset) == local.shard_offset(core, range.end()) {
                 continue;
             }
-            let cancel = cancel.clone();
-            local.on_owner(core, async move |owner| owner.clear_local(range, &cancel).await).await?;
+            if core == local.core {
+                local.clear_local(range, cancel).await?;
+            } else {
+                let cancel = cancel.clone();
+                local.on_owner(core, async move |owner| owner.clear_local(range, &cancel).await).await?;
+            }
         }
         Ok(())
     }
