@@ -1,7 +1,6 @@
 //! Credential API handlers.
 
 use ashlar_control::Command;
-use ashlar_control::apply::Rejection;
 use ashlar_control::state::{self, CredentialRole};
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::pki::fingerprint;
@@ -11,12 +10,12 @@ use ashlar_proto::v1::{
     CreateCredentialRequest, CreateCredentialResponse, Credential, CredentialRole as ProtoRole,
     DeleteCredentialRequest, DeleteCredentialResponse, ListCredentialsRequest, ListCredentialsResponse,
 };
-use prost_types::Timestamp;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tonic::{Request, Response, Status};
 
 use crate::context::Api;
+use crate::convert::{resource_id, timestamp};
 
 /// Default and maximum lifetime of a credential.
 const TTL_S: i64 = 365 * 24 * 3600;
@@ -29,7 +28,6 @@ const NAME_MAX: usize = 63;
 const CERTIFICATE_BYTES_MAX: usize = 4096;
 
 fn to_proto(name: &str, credential: &state::Credential) -> Credential {
-    let seconds = i64::try_from(credential.expires_at_ms / 1000).unwrap_or(i64::MAX);
     Credential {
         name: format!("credentials/{name}"),
         display_name: name.to_owned(),
@@ -40,7 +38,7 @@ fn to_proto(name: &str, credential: &state::Credential) -> Credential {
             CredentialRole::CsiNode => ProtoRole::CsiNode,
         }
         .into(),
-        expire_time: Some(Timestamp { seconds, nanos: 0 }),
+        expire_time: Some(timestamp(credential.expires_at_ms / 1000)),
     }
 }
 
@@ -95,13 +93,7 @@ impl CredentialService for Api {
         let credential = parse_request(&request).map_err(|text| Reason::InvalidField.status(text))?;
         let ca = self.plane.ensure_ca().await?;
         let (name, created) = (request.display_name.clone(), to_proto(&request.display_name, &credential));
-        match self.plane.propose(Command::AddCredential { name, credential }).await? {
-            Ok(_) => {}
-            Err(rejection @ Rejection::AlreadyExists(_)) => {
-                return Err(Reason::NameTaken.status(rejection.to_string()));
-            }
-            Err(rejection) => return Err(Reason::InvalidField.status(rejection.to_string())),
-        }
+        self.plane.submit(Command::AddCredential { name, credential }).await?;
         let addresses = self
             .plane
             .read(|state| state.members.values().map(|member| member.address.clone()).collect())
@@ -115,12 +107,8 @@ impl CredentialService for Api {
         request: Request<DeleteCredentialRequest>,
     ) -> Result<Response<DeleteCredentialResponse>, Status> {
         self.check_caller(request.metadata()).await?;
-        let name = &request.get_ref().name;
-        let display_name =
-            name.strip_prefix("credentials/").filter(|rest| !rest.is_empty()).ok_or_else(|| {
-                Reason::InvalidField.status(format!("name: expected credentials/DISPLAY_NAME, got {name:?}"))
-            })?;
-        self.commit(Command::RemoveCredential { name: display_name.to_owned() }).await?;
+        let name = resource_id("credentials", &request.get_ref().name)?.to_owned();
+        self.commit(Command::RemoveCredential { name }).await?;
         Ok(Response::new(DeleteCredentialResponse {}))
     }
 }

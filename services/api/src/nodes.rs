@@ -1,7 +1,7 @@
 //! Node API handlers: list, cordon, drain, mark lost and remove.
 
 use ashlar_control::ids::NodeId;
-use ashlar_control::state::{SchedulingState, Volume};
+use ashlar_control::state::{SchedulingState, State, Volume};
 use ashlar_control::{Command, operator};
 use ashlar_control_server::split_brain::first_reachable;
 use ashlar_proto::reason::Reason;
@@ -15,14 +15,14 @@ use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use crate::context::Api;
+use crate::convert::resource_id;
 
 impl Api {
     /// Resolves a resource name to a node ID.
-    async fn resolve_node(&self, name: &str) -> Result<NodeId, Status> {
-        let name_or_id = name.strip_prefix("nodes/").filter(|rest| !rest.is_empty());
-        let name_or_id = name_or_id
-            .ok_or_else(|| Reason::InvalidField.status(format!("name: expected nodes/ID, got {name:?}")))?;
-        self.plane.node(name_or_id).await
+    pub(crate) async fn resolve_node(&self, name: &str) -> Result<NodeId, Status> {
+        let name_or_id = resource_id("nodes", name)?;
+        let node = self.plane.read(State::clone).await?.find_node(name_or_id);
+        node.ok_or_else(|| Reason::NoSuchResource.status(format!("node {name_or_id} not found")))
     }
 
     async fn set_scheduling(&self, name: &str, scheduling: SchedulingState) -> Result<(), Status> {

@@ -78,8 +78,7 @@ impl Api {
         if self.plane.is_unjoined() {
             return Ok(Vec::new());
         }
-        let (mut all, mut degraded) =
-            (self.plane.drain_operations().await?, self.list_cluster_volumes().await?);
+        let (mut all, mut degraded) = (self.plane.drain_operations().await?, self.all_volumes().await?);
         degraded.retain(has_out_of_sync_replicas);
         self.add_live_status(&mut degraded).await;
         all.extend(degraded.iter().filter_map(sync_operation));

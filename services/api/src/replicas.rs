@@ -1,9 +1,7 @@
 //! `ReplicaService`: requests from other nodes to open replicas, report volume status and confirm revocations.
 
-use std::collections::BTreeSet;
-
 use ashlar_control::ids::VolumeId;
-use ashlar_control_server::volumes::subsystem;
+use ashlar_control::state::subsystem;
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::control::v1::replica_service_server::ReplicaService;
 use ashlar_proto::control::v1::{
@@ -15,7 +13,6 @@ use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use crate::context::Api;
-use crate::volume_report::with_usage;
 
 impl Api {
     /// Returns why a revoked host might still write to the volume, or `None` if it cannot.
@@ -65,11 +62,7 @@ impl ReplicaService for Api {
         request: Request<DescribeRequest>,
     ) -> Result<Response<DescribeResponse>, Status> {
         self.check_caller(request.metadata()).await?;
-        let requested: BTreeSet<String> = request.into_inner().volumes.into_iter().collect();
-        let volumes = self.agent.volume_statuses().await;
-        let volumes = volumes.map_err(|error| Reason::NotReady.status(error.to_string()))?;
-        let volumes = volumes.into_iter().filter(|volume| requested.contains(&volume.id)).collect();
-        Ok(Response::new(DescribeResponse { volumes: with_usage(volumes, &*self.target).await }))
+        Ok(Response::new(DescribeResponse { volumes: self.report(request.into_inner().volumes).await? }))
     }
 
     async fn confirm_revoked(

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
 use ashlar_proto::control::v1::ConfirmRevokedRequest;
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
@@ -25,8 +26,14 @@ const PROBE_HOST_NQN: &str = "nqn.2026-01.io.ashlar:stranger";
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Api {
+    /// Waits until a revoked host is fenced, and records that.
+    pub(crate) async fn complete_revocation(&self, volume: VolumeId, host: String) -> Result<(), Status> {
+        self.wait_for_revocation(volume, &host).await?;
+        self.plane.submit(Command::CompleteRevocation { volume, host }).await
+    }
+
     /// Waits until the volume's primary confirms that `host` is disconnected and has no writes in flight.
-    pub(crate) async fn wait_for_revocation(&self, volume: VolumeId, host: &str) -> Result<(), Status> {
+    async fn wait_for_revocation(&self, volume: VolumeId, host: &str) -> Result<(), Status> {
         let mut reason = "the volume has no primary".to_owned();
         let confirmed = async {
             while let Some(pending_reason) = self.pending_reason(volume, host).await? {
@@ -55,8 +62,7 @@ impl Api {
         }
         let volume = self.get(id).await?;
         for host in &volume.revoking_host_nqns {
-            self.wait_for_revocation(id, host).await?;
-            self.plane.complete_revocation(id, host.clone()).await?;
+            self.complete_revocation(id, host.clone()).await?;
         }
         let is_revoked = |host: &&String| !volume.host_nqns.contains(host);
         for host in volume.connected_host_nqns.iter().filter(is_revoked) {

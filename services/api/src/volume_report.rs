@@ -46,12 +46,8 @@ fn status_to_proto(volume: VolumeStatus) -> Volume {
         Health::Unavailable => VolumeHealth::Unavailable,
     };
     Volume {
-        name: format!("volumes/{}", volume.id),
         uid: volume.id,
-        display_name: volume.name,
-        size_bytes: volume.provisioned_bytes,
         health: health.into(),
-        primary_epoch: volume.primary_epoch,
         replicas: volume.replicas.into_iter().map(replica).collect(),
         blocks: Some(BlockCounts {
             corrupted: volume.corrupted_blocks,

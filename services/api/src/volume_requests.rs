@@ -2,18 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::num::NonZeroU64;
-use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::apply::REPLICAS_MAX;
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
+use ashlar_control::operator::{NewVolume, Request, VolumeUpdate};
 use ashlar_control::scheduler::FailureDomain;
-use ashlar_control::state::{self, Adoption, BlockSize, Format, State};
-use ashlar_control_server::ControlPlane;
-use ashlar_control_server::volumes::{ANY_HOST, Access, NewVolume, VolumeUpdate, subsystem};
+use ashlar_control::state::{self, ANY_HOST, Adoption, BlockSize, State, subsystem};
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::reason::Reason;
-use ashlar_proto::v1::{CreateVolumeRequest, RecordFormatRequest, Replica, Volume, VolumeHealth};
+use ashlar_proto::v1::{CreateVolumeRequest, Replica, Volume, VolumeHealth};
 use tonic::Status;
 
 use crate::context::Api;
@@ -27,29 +25,29 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 const DEFAULT_REPLICA_COUNT: u32 = 2;
 
 impl Api {
-    /// Returns the control plane if the node has joined a cluster.
-    fn joined_plane(&self) -> Option<&Arc<ControlPlane>> {
-        Some(&self.plane).filter(|plane| !plane.is_unjoined())
-    }
-
     /// Lists volumes from local, possibly stale state. The list is empty outside a cluster.
-    pub(crate) async fn list_cluster_volumes(&self) -> Result<Vec<Volume>, Status> {
-        let Some(plane) = self.joined_plane() else { return Ok(Vec::new()) };
+    pub(crate) async fn all_volumes(&self) -> Result<Vec<Volume>, Status> {
+        if self.plane.is_unjoined() {
+            return Ok(Vec::new());
+        }
         let all = |state: &State| {
             let ids = state.volumes.keys().chain(state.adoptions.keys());
             ids.filter_map(|id| find(state, *id)).collect::<Vec<_>>()
         };
-        plane.read_local(all).await
+        self.plane.read_local(all).await
     }
 
-    async fn resolve(&self, name_or_id: &str) -> Result<VolumeId, Status> {
-        let Some(plane) = self.joined_plane() else { return Err(volume_not_found(name_or_id)) };
-        if let Some(id) = plane.volume(name_or_id).await? {
+    pub(crate) async fn resolve(&self, name_or_id: &str) -> Result<VolumeId, Status> {
+        if self.plane.is_unjoined() {
+            return Err(volume_not_found(name_or_id));
+        }
+        let state = self.plane.read(State::clone).await?;
+        if let Some(id) = state.find_volume(name_or_id) {
             return Ok(id);
         }
         // Callers treat "not found" as proof that no host can write to the volume, so it must not be returned while
         // recovery could still find the volume.
-        let pending_nodes = plane.read_local(State::unreported_nodes).await?;
+        let pending_nodes = state.unreported_nodes();
         if pending_nodes.is_empty() {
             return Err(volume_not_found(name_or_id));
         }
@@ -86,11 +84,7 @@ impl Api {
 
     /// Returns a volume. With `allow_stale`, falls back to local state when there is no quorum, so that hosts
     /// can still locate the volume. Local state is never used to report that a volume does not exist.
-    pub(crate) async fn get_cluster_volume(
-        &self,
-        name_or_id: &str,
-        allow_stale: bool,
-    ) -> Result<Volume, Status> {
+    pub(crate) async fn get_by_name(&self, name_or_id: &str, allow_stale: bool) -> Result<Volume, Status> {
         let request = async { self.get(self.resolve(name_or_id).await?).await };
         if !allow_stale {
             return request.await;
@@ -106,29 +100,13 @@ impl Api {
         Ok(self.with_live_status(cached.ok_or(error)?).await)
     }
 
-    pub(crate) async fn delete_cluster_volume(&self, name_or_id: &str) -> Result<(), Status> {
-        let id = self.resolve(name_or_id).await?;
-        self.plane.delete_volume(id).await
-    }
-
-    pub(crate) async fn create_cluster_volume(&self, request: CreateVolumeRequest) -> Result<Volume, Status> {
-        let plane = &self.plane;
-        self.get(plane.create_volume(&validate_create(request)?).await?).await
-    }
-
-    pub(crate) async fn check_cluster_volume(&self, request: CreateVolumeRequest) -> Result<Volume, Status> {
-        let volume = self.plane.dry_run_create(validate_create(request)?, find).await?.unwrap_or_default();
-        let (name, uid, subsystem_nqn, reason) = Default::default();
-        Ok(Volume { name, uid, subsystem_nqn, reason, ..volume })
-    }
-
-    pub(crate) async fn update_cluster_volume(
+    pub(crate) async fn update(
         &self,
         name_or_id: &str,
         desired: &Volume,
         mask: &[String],
     ) -> Result<Volume, Status> {
-        let (plane, id) = (&self.plane, self.resolve_mutable(name_or_id).await?);
+        let id = self.resolve_mutable(name_or_id).await?;
         let before = self.get(id).await?;
         let (mut nqns, mut any, mut changes) =
             (&before.host_nqns, before.allow_any_host, VolumeUpdate::default());
@@ -151,49 +129,11 @@ impl Api {
         if (nqns, any) != (&before.host_nqns, before.allow_any_host) {
             changes.hosts = Some(parse_hosts(nqns, any)?);
         }
-        plane.update_volume(id, changes).await?;
+        self.plane.execute(Request::UpdateVolume { volume: id, update: changes }).await?;
         if mask.iter().any(|path| ["host_nqns", "allow_any_host"].contains(&path.as_str())) && !any {
             self.wait_for_all_revocations(id, before.allow_any_host).await?;
         }
         self.get(id).await
-    }
-
-    pub(crate) async fn recover_cluster_volume(&self, name_or_id: &str, node: &str) -> Result<(), Status> {
-        self.plane.recover_volume(self.resolve(name_or_id).await?, node).await
-    }
-
-    pub(crate) async fn change_host(
-        &self,
-        name_or_id: &str,
-        nqn: &str,
-        access: Access,
-    ) -> Result<Volume, Status> {
-        Nqn::parse(nqn).map_err(|error| invalid(format!("host_nqn: {nqn:?}: {error}")))?;
-        let id = self.resolve_mutable(name_or_id).await?;
-        let (api, nqn) = (self.clone(), nqn.to_owned());
-        // Continue if the client disconnects, because nothing else would complete the revocation.
-        let changed = ashlar_telemetry::grpc::run_to_completion(async move {
-            api.plane.change_host(id, nqn.clone(), access).await?;
-            if access == Access::Revoked {
-                api.wait_for_revocation(id, &nqn).await?;
-                api.plane.complete_revocation(id, nqn).await?;
-            }
-            api.get(id).await
-        });
-        changed.await?
-    }
-
-    pub(crate) async fn record_cluster_volume_format(
-        &self,
-        name_or_id: &str,
-        request: RecordFormatRequest,
-    ) -> Result<(), Status> {
-        let format = Format { filesystem: request.filesystem, is_done: request.done };
-        self.plane.record_format(self.resolve_mutable(name_or_id).await?, request.host_nqn, format).await
-    }
-
-    pub(crate) async fn move_cluster_volume(&self, name_or_id: &str, node: &str) -> Result<(), Status> {
-        self.plane.move_volume(self.resolve_mutable(name_or_id).await?, node).await
     }
 }
 
@@ -202,7 +142,7 @@ pub(crate) fn volume_not_found(name_or_id: &str) -> Status {
 }
 
 /// Validates a create request and applies defaults.
-fn validate_create(request: CreateVolumeRequest) -> Result<NewVolume, Status> {
+pub(crate) fn validate_create(request: CreateVolumeRequest) -> Result<NewVolume, Status> {
     let name =
         Name::parse(&request.display_name).map_err(|error| invalid(format!("display_name: {error}")))?;
     if request.replica_count > REPLICAS_MAX {
@@ -260,7 +200,7 @@ fn parse_hosts(nqns: &[String], any: bool) -> Result<BTreeSet<String>, Status> {
     Ok(nqns.iter().cloned().chain(any.then(|| ANY_HOST.to_owned())).collect())
 }
 
-fn find(state: &State, id: VolumeId) -> Option<Volume> {
+pub(crate) fn find(state: &State, id: VolumeId) -> Option<Volume> {
     let pending = || {
         let adoption = state.adoptions.get(&id)?;
         Some(Volume {

@@ -1,8 +1,9 @@
-//! `VolumeService` handlers, pagination, and conversion of volume status to API types.
+//! `VolumeService` handlers and pagination.
 
-use ashlar_control::state::CredentialRole;
-use ashlar_control_server::volumes::Access;
-use ashlar_nvme::redact_host_nqn;
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::{CredentialRole, Format};
+use ashlar_control::{Command, operator};
+use ashlar_nvme::{Nqn, redact_host_nqn};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::volume_service_server::VolumeService;
 use ashlar_proto::v1::{
@@ -14,10 +15,11 @@ use ashlar_proto::v1::{
 };
 use prost::Message as _;
 use tonic::{Request, Response, Status};
+use uuid::Uuid;
 
 use crate::context::Api;
 use crate::convert::resource_id;
-use crate::volume_requests::volume_not_found;
+use crate::volume_requests::{find, validate_create, volume_not_found};
 
 /// Page limits in volumes and bytes. They keep a response below the 4 MiB gRPC message limit even after live status is
 /// added.
@@ -53,8 +55,16 @@ fn page(mut all: Vec<Volume>, request: &ListVolumesRequest) -> Result<ListVolume
 }
 
 impl Api {
-    async fn set_host_access(&self, name: &str, nqn: &str, access: Access) -> Result<Volume, Status> {
-        self.change_host(resource_id("volumes", name)?, nqn, access).await
+    /// Validates a request that grants or revokes one host's access.
+    async fn resolve_for_host(&self, name: &str, nqn: &str) -> Result<VolumeId, Status> {
+        Nqn::parse(nqn)
+            .map_err(|error| Reason::InvalidField.status(format!("host_nqn: {nqn:?}: {error}")))?;
+        let id = self.resolve_mutable(resource_id("volumes", name)?).await?;
+        if self.plane.read(move |state| find(state, id)).await?.is_some_and(|volume| volume.allow_any_host) {
+            let text = "the volume allows any host; per-host access does not apply";
+            return Err(Reason::AnyHostAllowed.status(text));
+        }
+        Ok(id)
     }
 }
 
@@ -64,7 +74,7 @@ impl VolumeService for Api {
         &self,
         request: Request<ListVolumesRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
-        let mut volumes = self.list_cluster_volumes().await?;
+        let mut volumes = self.all_volumes().await?;
         volumes.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
         let mut response = page(volumes, request.get_ref())?;
         self.add_live_status(&mut response.volumes).await;
@@ -78,7 +88,7 @@ impl VolumeService for Api {
     ) -> Result<Response<GetVolumeResponse>, Status> {
         let GetVolumeRequest { name, host_nqn, allow_stale } = request.get_ref();
         check_host(&request, host_nqn)?;
-        let mut volume = self.get_cluster_volume(resource_id("volumes", name)?, *allow_stale).await?;
+        let mut volume = self.get_by_name(resource_id("volumes", name)?, *allow_stale).await?;
         if !host_nqn.is_empty() {
             volume.revoking_host_nqns.clear();
             volume.host_nqns.retain(|host| host == host_nqn);
@@ -98,16 +108,21 @@ impl VolumeService for Api {
         &self,
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<CreateVolumeResponse>, Status> {
-        let volume = self.create_cluster_volume(request.into_inner()).await?;
-        Ok(Response::new(CreateVolumeResponse { volume: Some(volume) }))
+        let (volume, spec) = (VolumeId(Uuid::new_v4()), validate_create(request.into_inner())?);
+        self.plane.execute(operator::Request::CreateVolume { volume, spec }).await?;
+        Ok(Response::new(CreateVolumeResponse { volume: Some(self.get(volume).await?) }))
     }
 
     async fn check_volume(
         &self,
         request: Request<CheckVolumeRequest>,
     ) -> Result<Response<CheckVolumeResponse>, Status> {
-        let volume = self.check_cluster_volume(request.into_inner().request.unwrap_or_default()).await?;
-        Ok(Response::new(CheckVolumeResponse { volume: Some(volume) }))
+        let spec = validate_create(request.into_inner().request.unwrap_or_default())?;
+        let volume = VolumeId(Uuid::new_v4());
+        let state = self.plane.dry_run(operator::Request::CreateVolume { volume, spec }).await?;
+        let (name, uid, subsystem_nqn, reason) = Default::default();
+        let volume = find(&state, volume).map(|volume| Volume { name, uid, subsystem_nqn, reason, ..volume });
+        Ok(Response::new(CheckVolumeResponse { volume }))
     }
 
     async fn update_volume(
@@ -120,8 +135,7 @@ impl VolumeService for Api {
         if role == Some(CredentialRole::CsiController) && mask.paths.iter().any(|path| path != "size_bytes") {
             return Err(Reason::NotAllowed.status("this credential's role can only update size_bytes"));
         }
-        let volume =
-            self.update_cluster_volume(resource_id("volumes", &volume.name)?, &volume, &mask.paths).await?;
+        let volume = self.update(resource_id("volumes", &volume.name)?, &volume, &mask.paths).await?;
         Ok(Response::new(UpdateVolumeResponse { volume: Some(volume) }))
     }
 
@@ -129,19 +143,25 @@ impl VolumeService for Api {
         &self,
         request: Request<GrantHostRequest>,
     ) -> Result<Response<GrantHostResponse>, Status> {
-        let GrantHostRequest { name, host_nqn, exclusive } = request.get_ref();
-        let access = if *exclusive { Access::Exclusive } else { Access::Granted };
-        let volume = self.set_host_access(name, host_nqn, access).await?;
-        Ok(Response::new(GrantHostResponse { volume: Some(volume) }))
+        let GrantHostRequest { name, host_nqn: host, exclusive } = request.into_inner();
+        let volume = self.resolve_for_host(&name, &host).await?;
+        self.plane.submit(Command::GrantHost { volume, host, exclusive }).await?;
+        Ok(Response::new(GrantHostResponse { volume: Some(self.get(volume).await?) }))
     }
 
     async fn revoke_host(
         &self,
         request: Request<RevokeHostRequest>,
     ) -> Result<Response<RevokeHostResponse>, Status> {
-        let RevokeHostRequest { name, host_nqn } = request.get_ref();
-        let volume = self.set_host_access(name, host_nqn, Access::Revoked).await?;
-        Ok(Response::new(RevokeHostResponse { volume: Some(volume) }))
+        let RevokeHostRequest { name, host_nqn: host } = request.into_inner();
+        let (api, volume) = (self.clone(), self.resolve_for_host(&name, &host).await?);
+        // Continue if the client disconnects, because nothing else would complete the revocation.
+        let revoked = ashlar_telemetry::grpc::run_to_completion(async move {
+            api.plane.submit(Command::RevokeHost { volume, host: host.clone() }).await?;
+            api.complete_revocation(volume, host).await
+        });
+        revoked.await??;
+        Ok(Response::new(RevokeHostResponse { volume: Some(self.get(volume).await?) }))
     }
 
     async fn record_format(
@@ -149,8 +169,10 @@ impl VolumeService for Api {
         request: Request<RecordFormatRequest>,
     ) -> Result<Response<RecordFormatResponse>, Status> {
         check_host(&request, &request.get_ref().host_nqn)?;
-        let request = request.into_inner();
-        self.record_cluster_volume_format(resource_id("volumes", &request.name.clone())?, request).await?;
+        let RecordFormatRequest { name, host_nqn: host, filesystem, done } = request.into_inner();
+        let volume = self.resolve_mutable(resource_id("volumes", &name)?).await?;
+        let format = Format { filesystem, is_done: done };
+        self.plane.submit(Command::RecordFormat { volume, host, format }).await?;
         Ok(Response::new(RecordFormatResponse {}))
     }
 
@@ -159,7 +181,9 @@ impl VolumeService for Api {
         request: Request<MoveVolumeRequest>,
     ) -> Result<Response<MoveVolumeResponse>, Status> {
         let MoveVolumeRequest { name, node } = request.get_ref();
-        self.move_cluster_volume(resource_id("volumes", name)?, resource_id("nodes", node)?).await?;
+        let volume = self.resolve_mutable(resource_id("volumes", name)?).await?;
+        let to = self.resolve_node(node).await?;
+        self.plane.execute(operator::Request::MoveVolume { volume, to }).await?;
         Ok(Response::new(MoveVolumeResponse {}))
     }
 
@@ -172,7 +196,10 @@ impl VolumeService for Api {
             let text = "recovery can lose recent writes; set accept_data_loss to proceed";
             return Err(Reason::InvalidField.status(text));
         }
-        self.recover_cluster_volume(resource_id("volumes", name)?, resource_id("nodes", node)?).await?;
+        let volume = self.resolve(resource_id("volumes", name)?).await?;
+        let from = self.resolve_node(node).await?;
+        self.plane.execute(operator::Request::RecoverVolume { volume, from }).await?;
+        tracing::warn!(%volume, node = %from, "recovered volume from stale replicas with accepted data loss");
         Ok(Response::new(RecoverVolumeResponse {}))
     }
 
@@ -180,7 +207,8 @@ impl VolumeService for Api {
         &self,
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
-        self.delete_cluster_volume(resource_id("volumes", &request.get_ref().name)?).await?;
+        let volume = self.resolve(resource_id("volumes", &request.get_ref().name)?).await?;
+        self.plane.execute(operator::Request::DeleteVolume { volume }).await?;
         Ok(Response::new(DeleteVolumeResponse {}))
     }
 }
@@ -208,7 +236,6 @@ fn redact_host_nqns<T>(request: &Request<T>, volume: &mut Volume) {
     }
 }
 
-/// Converts a volume's status to its API form.
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,7 +12,7 @@
 //! | `rollback_guard` | detection of a rolled-back control directory |
 //! | [`recovery`], `split_brain` | backup, restore and recovery from quorum loss |
 //! | `clock` | cluster time |
-//! | [`volumes`] | volume operations |
+//! | `operator` | execution of operator requests |
 //! | [`devices`], `operations` | device drain and drain progress |
 //! | `nodes`, `probe` | status of nodes and members |
 //! | `upgrade` | feature level checks and upgrade finalization |
@@ -39,7 +39,6 @@ pub mod plane;
 pub mod raft_driver;
 pub mod recovery;
 pub mod split_brain;
-pub mod volumes;
 pub mod wire;
 
 mod address;
@@ -47,6 +46,7 @@ mod channels;
 mod member_record;
 mod nodes;
 mod operations;
+mod operator;
 mod peers;
 mod probe;
 mod rollback_guard;

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use ashlar_api::exporters;
 use ashlar_control::ids::MemberId;
+use ashlar_control::state::subsystem;
 use ashlar_control::state::{Node, Revision, State, Volume};
 use ashlar_control_server::ControlPlane;
-use ashlar_control_server::volumes::subsystem;
 use ashlar_nvme::ids::Nqn;
 use ashlar_target::Target;
 use ashlar_target::inventory::RemoteSubsystem;

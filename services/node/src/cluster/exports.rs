@@ -1,4 +1,4 @@
-//! NVMe-oF exports of cluster volumes.
+//! NVMe-oF exports of volumes.
 //!
 //! Every replica node exports a volume with the same NQN and namespace identity. The primary is the ANA optimized path
 //! (design §9, NVME N12).
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_agent::Export;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::BlockSize;
-use ashlar_control_server::volumes::{ANY_HOST, subsystem};
+use ashlar_control::state::{ANY_HOST, subsystem};
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_target::Target;
 use ashlar_target::inventory::{AnaState, HostAccess, LbaSize};

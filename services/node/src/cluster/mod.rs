@@ -5,7 +5,7 @@
 //! | `environment` | the agent's access to the control plane, peers and the target |
 //! | `status` | cluster-wide summary for metrics |
 //! | `discovery` | discovery log entries for other nodes' portals |
-//! | `exports` | NVMe subsystems and ANA state of cluster volumes |
+//! | `exports` | NVMe subsystems and ANA state of volumes |
 
 pub(crate) mod discovery;
 mod environment;
@@ -51,7 +51,7 @@ const LINK_BACKLOG: usize = 64;
 /// Maximum number of connections queued for the TLS handshake, and for the management API.
 const CLIENT_BACKLOG: usize = 64;
 
-/// How long startup waits for cluster volumes to be exported.
+/// How long startup waits for volumes to be exported.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Opens a member's databases.
@@ -203,7 +203,7 @@ impl Cluster {
         if self.plane.identity().is_some()
             && tokio::time::timeout(EXPORT_TIMEOUT, self.agent.wait_until_exported()).await.is_err()
         {
-            tracing::warn!("accepting host connections before all cluster volumes are exported");
+            tracing::warn!("accepting host connections before all volumes are exported");
         }
     }
 

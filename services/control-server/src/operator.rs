@@ -1,0 +1,91 @@
+//! Plans and commits operator requests, on any member (CONTROL C8, C9, C11).
+
+use std::collections::BTreeSet;
+
+use ashlar_control::apply::{Rejection, apply};
+use ashlar_control::ids::{IdGenerator, NodeId};
+use ashlar_control::operator::{self, PlanError, Request};
+use ashlar_control::state::State;
+use ashlar_control::{ClusterView, Command, Entry};
+use ashlar_proto::reason::Reason;
+use tonic::Status;
+
+use crate::clock::now_ms;
+use crate::plane::{ControlPlane, random_seed};
+
+/// Maximum number of attempts when a proposal loses a race.
+const ATTEMPTS_MAX: u32 = 10;
+
+fn plan(state: &State, live_nodes: &BTreeSet<NodeId>, request: &Request) -> Result<Command, Status> {
+    let view = ClusterView { state, live_nodes, now_ms: now_ms() };
+    operator::plan(view, request, &mut IdGenerator::new(random_seed())).map_err(|error| {
+        let reason = match &error {
+            PlanError::Rejected(rejection) => return rejection_status(rejection),
+            PlanError::InvalidSize(_) => Reason::InvalidField,
+            PlanError::NoCapacity(_) | PlanError::NoPlacement(_) | PlanError::PoolFull { .. } => {
+                Reason::NoSpace
+            }
+            PlanError::NodeDraining(_) => Reason::NodeDraining,
+            PlanError::NotInSync(_) => Reason::NotInSync,
+            PlanError::PathTooNew(_) => Reason::PathTooNew,
+        };
+        reason.status(error.to_string())
+    })
+}
+
+fn rejection_status(rejection: &Rejection) -> Status {
+    let reason = match rejection {
+        Rejection::AlreadyExists(_) => Reason::NameTaken,
+        Rejection::NotFound(_) => Reason::NoSuchResource,
+        Rejection::InUse(_) => Reason::VolumeInUse,
+        Rejection::NoSpace { .. } => Reason::NoSpace,
+        Rejection::AlreadyFormatted(..) => Reason::HasFilesystem,
+        Rejection::StaleEpoch { .. } => {
+            return Reason::Changed.status("the volume was modified concurrently; try again");
+        }
+        Rejection::TooManyRequests => return Status::resource_exhausted(rejection.to_string()),
+        _ => Reason::InvalidField,
+    };
+    reason.status(rejection.to_string())
+}
+
+impl ControlPlane {
+    /// Plans and commits an operator request. A plan that loses a race for capacity or an epoch is made again.
+    ///
+    /// # Errors
+    /// Fails if the request is refused or there is no quorum.
+    pub async fn execute(&self, request: Request) -> Result<(), Status> {
+        let mut attempt = 0;
+        loop {
+            let live_nodes =
+                if request.needs_liveness() { self.live_nodes().await? } else { BTreeSet::new() };
+            let command = plan(&self.read(State::clone).await?, &live_nodes, &request)?;
+            attempt += 1;
+            match self.propose(command).await? {
+                Ok(_) => return Ok(()),
+                Err(Rejection::NoSpace { .. } | Rejection::StaleEpoch { .. }) if attempt < ATTEMPTS_MAX => {}
+                Err(rejection) => return Err(rejection_status(&rejection)),
+            }
+        }
+    }
+
+    /// Commits a command that needs no planning.
+    ///
+    /// # Errors
+    /// Fails if the command is rejected or there is no quorum.
+    pub async fn submit(&self, command: Command) -> Result<(), Status> {
+        self.propose(command).await?.map(drop).map_err(|rejection| rejection_status(&rejection))
+    }
+
+    /// Returns the state that would result from a request that does not depend on node liveness.
+    ///
+    /// # Errors
+    /// Same as [`Self::execute`].
+    pub async fn dry_run(&self, request: Request) -> Result<State, Status> {
+        let mut state = self.read(State::clone).await?;
+        let command = plan(&state, &BTreeSet::new(), &request)?;
+        let entry = Entry { now_ms: now_ms(), request: None, command };
+        apply(&mut state, &entry).map_err(|rejection| rejection_status(&rejection))?;
+        Ok(state)
+    }
+}
