@@ -16,7 +16,7 @@ use ashlar_proto::v1::{
 };
 use prost_types::FieldMask;
 use tokio::sync::Mutex;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 use uuid::Uuid;
 
 use crate::node;
@@ -86,7 +86,10 @@ impl Cluster {
         Self { api, channel: Mutex::default(), connect_attempts: AtomicUsize::new(0) }
     }
 
-    async fn call<T>(&self, rpc: impl AsyncFnOnce(Channel) -> Result<T, Status>) -> Result<T, Status> {
+    async fn call<T>(
+        &self,
+        rpc: impl AsyncFnOnce(Channel) -> Result<Response<T>, Status>,
+    ) -> Result<T, Status> {
         let channel = {
             let mut cached = self.channel.lock().await;
             match &*cached {
@@ -110,7 +113,14 @@ impl Cluster {
         };
         let result = tokio::time::timeout(REQUEST_TIMEOUT, rpc(channel)).await.unwrap_or_else(timed_out);
         guard.keep_channel = result.as_ref().err().is_none_or(is_request_error);
-        result
+        result.map(Response::into_inner).map_err(|status| to_csi_status(&status))
+    }
+
+    async fn volumes<T>(
+        &self,
+        rpc: impl AsyncFnOnce(VolumeServiceClient<Channel>) -> Result<Response<T>, Status>,
+    ) -> Result<T, Status> {
+        self.call(async |channel| rpc(VolumeServiceClient::new(channel)).await).await
     }
 
     /// Checks connectivity and authorization by looking up a volume that cannot exist.
@@ -129,9 +139,8 @@ impl Cluster {
     /// Looks up a volume. Unless `host_nqn` is empty, that host must have access to it.
     async fn get(&self, name: &str, host_nqn: String) -> Result<Volume, Status> {
         let request = GetVolumeRequest { name: format!("volumes/{name}"), host_nqn, ..Default::default() };
-        let found =
-            self.call(async |channel| VolumeServiceClient::new(channel).get_volume(request).await).await;
-        Ok(found.map_err(|status| to_csi_status(&status))?.into_inner().volume.unwrap_or_default())
+        let response = self.volumes(async |mut client| client.get_volume(request).await).await?;
+        Ok(response.volume.unwrap_or_default())
     }
 
     /// Looks up a volume by ID.
@@ -139,69 +148,54 @@ impl Cluster {
         let not_found = || Status::not_found(format!("volume {id} not found"));
         let uid = Uuid::parse_str(id).map_err(|_| not_found())?;
         let volume = self.volume_by_name(id).await?;
-        // Exclude node-local volumes and volumes whose name merely looks like this ID.
-        let is_match = volume.uid == uid.to_string() && !volume.subsystem_nqn.is_empty();
-        if is_match { Ok(volume) } else { Err(not_found()) }
+        // Exclude a volume whose name merely looks like this ID.
+        if volume.uid == uid.to_string() { Ok(volume) } else { Err(not_found()) }
     }
 
     /// Creates a volume. Returns `None` if the name is taken.
     pub(crate) async fn create(&self, request: CreateVolumeRequest) -> Result<Option<Volume>, Status> {
-        let created =
-            self.call(async |channel| VolumeServiceClient::new(channel).create_volume(request).await).await;
-        match created {
-            Ok(created) => Ok(Some(created.into_inner().volume.unwrap_or_default())),
-            Err(status) if Reason::from_status(&status) == Some(Reason::NameTaken) => Ok(None),
-            Err(status) => Err(to_csi_status(&status)),
+        match self.volumes(async |mut client| client.create_volume(request).await).await {
+            Err(status) if status.code() == Code::AlreadyExists => Ok(None),
+            created => Ok(Some(created?.volume.unwrap_or_default())),
         }
     }
 
     pub(crate) async fn delete(&self, id: &str) -> Result<(), Status> {
         let request = DeleteVolumeRequest { name: format!("volumes/{id}") };
-        let deleted =
-            self.call(async |channel| VolumeServiceClient::new(channel).delete_volume(request).await).await;
-        deleted.map(drop).map_err(|status| to_csi_status(&status))
+        self.volumes(async |mut client| client.delete_volume(request).await).await.map(drop)
     }
 
     pub(crate) async fn resize(&self, id: &str, size_bytes: u64) -> Result<Volume, Status> {
         let volume = Volume { name: format!("volumes/{id}"), size_bytes, ..Volume::default() };
         let update_mask = Some(FieldMask { paths: vec!["size_bytes".to_owned()] });
         let request = UpdateVolumeRequest { volume: Some(volume), update_mask };
-        let resized =
-            self.call(async |channel| VolumeServiceClient::new(channel).update_volume(request).await).await;
-        Ok(resized.map_err(|status| to_csi_status(&status))?.into_inner().volume.unwrap_or_default())
+        let response = self.volumes(async |mut client| client.update_volume(request).await).await?;
+        Ok(response.volume.unwrap_or_default())
     }
 
     /// Grants a host access. With `exclusive`, fails if another host has access or is still being revoked.
     pub(crate) async fn grant(&self, id: &str, host_nqn: String, exclusive: bool) -> Result<(), Status> {
         let request = GrantHostRequest { name: format!("volumes/{id}"), host_nqn, exclusive };
-        let granted =
-            self.call(async |channel| VolumeServiceClient::new(channel).grant_host(request).await).await;
-        granted.map(drop).map_err(|status| to_csi_status(&status))
+        self.volumes(async |mut client| client.grant_host(request).await).await.map(drop)
     }
 
     /// Revokes a host's access and returns once the host is fenced.
     pub(crate) async fn revoke(&self, id: &str, host_nqn: String) -> Result<(), Status> {
         let request = RevokeHostRequest { name: format!("volumes/{id}"), host_nqn };
-        let revoked =
-            self.call(async |channel| VolumeServiceClient::new(channel).revoke_host(request).await).await;
-        revoked.map(drop).map_err(|status| to_csi_status(&status))
+        self.volumes(async |mut client| client.revoke_host(request).await).await.map(drop)
     }
 
-    /// Lists one page of volumes, including node-local ones.
+    /// Lists one page of volumes.
     pub(crate) async fn list_volumes(
         &self,
         request: ListVolumesRequest,
     ) -> Result<ListVolumesResponse, Status> {
-        let page =
-            self.call(async |channel| VolumeServiceClient::new(channel).list_volumes(request).await).await;
-        Ok(page.map_err(|status| to_csi_status(&status))?.into_inner())
+        self.volumes(async |mut client| client.list_volumes(request).await).await
     }
 
     pub(crate) async fn nodes(&self) -> Result<Vec<Node>, Status> {
-        let nodes = self
-            .call(async |channel| NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await)
-            .await;
-        Ok(nodes.map_err(|status| to_csi_status(&status))?.into_inner().nodes)
+        let list = async |channel| NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await;
+        Ok(self.call(list).await?.nodes)
     }
 }
 
@@ -213,8 +207,6 @@ impl node::Cluster for Arc<Cluster> {
     async fn record_format(&self, id: Uuid, host: &str, filesystem: &str, done: bool) -> Result<(), Status> {
         let (name, host_nqn, filesystem) = (format!("volumes/{id}"), host.to_owned(), filesystem.to_owned());
         let request = RecordFormatRequest { name, host_nqn, filesystem, done };
-        let recorded =
-            self.call(async |channel| VolumeServiceClient::new(channel).record_format(request).await).await;
-        recorded.map(drop).map_err(|status| to_csi_status(&status))
+        self.volumes(async |mut client| client.record_format(request).await).await.map(drop)
     }
 }

@@ -54,10 +54,9 @@ impl Controller {
             Code::InvalidArgument => Status::aborted(format!("starting_token: {}", status.message())),
             _ => status,
         })?;
-        let cluster_volumes = page.volumes.iter().filter(|volume| !volume.subsystem_nqn.is_empty());
-        let entries = cluster_volumes
-            .map(|volume| Entry { volume: Some(to_csi_volume(volume)), status: Some(status(volume)) });
-        Ok(ListVolumesResponse { entries: entries.collect(), next_token: page.next_page_token })
+        let entry = |volume| Entry { volume: Some(to_csi_volume(volume)), status: Some(status(volume)) };
+        let entries = page.volumes.iter().map(entry).collect();
+        Ok(ListVolumesResponse { entries, next_token: page.next_page_token })
     }
 
     pub(super) async fn get(&self, id: &str) -> Result<ControllerGetVolumeResponse, Status> {

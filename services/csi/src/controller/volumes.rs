@@ -77,7 +77,7 @@ impl Controller {
                 let (min, max) = bounds(request.capacity_range)?;
                 let is_within = min.unwrap_or(0).max(min_bytes) <= existing.size_bytes
                     && max.is_none_or(|max| existing.size_bytes <= max);
-                if existing.subsystem_nqn.is_empty() || !is_within || !settings.matches(&existing) {
+                if !is_within || !settings.matches(&existing) {
                     return Err(Status::already_exists(format!(
                         "volume {display_name} already exists with a different size or parameters: {} \
                          bytes, {} replicas, failure domain {}",
