@@ -21,8 +21,6 @@ pub struct PlacementRequest {
     pub class: Option<String>,
     /// Failure domain that replicas of a segment must not share.
     pub required: FailureDomain,
-    /// Failure domain that replicas should not share, if possible.
-    pub preferred: Option<FailureDomain>,
     /// Topology labels of the preferred location for one replica of each segment.
     pub preferred_topology: BTreeMap<String, String>,
 }
@@ -224,27 +222,24 @@ fn place_segment(
     bytes: u64,
 ) -> Result<Vec<PoolId>, InsufficientCapacity> {
     let mut chosen = Vec::<PoolId>::new();
-    let (mut taken, mut avoided) = (BTreeSet::new(), BTreeSet::new());
+    let mut taken = BTreeSet::new();
     for _ in 0..request.replica_count {
         let free = |candidate: &&mut Candidate<'_>| {
             let domain = candidate.domain_name(&request.required);
             candidate.free_bytes >= bytes && domain.is_some_and(|domain| !taken.contains(&domain))
         };
         let rank = |candidate: &&mut Candidate<'_>| {
-            let preferred = request.preferred.as_ref().and_then(|domain| candidate.domain_name(domain));
-            let spreads = preferred.is_some_and(|domain| !avoided.contains(&domain));
             let affinity =
                 if chosen.is_empty() { candidate.node.affinity(&request.preferred_topology) } else { 0 };
             let (free_ppm, id) = (candidate.free_ppm(bytes), std::cmp::Reverse(candidate.id));
             // Avoid nodes that are down: a replica there would be out of sync from the first write.
-            (!candidate.node.is_down, affinity, spreads, free_ppm, id)
+            (!candidate.node.is_down, affinity, free_ppm, id)
         };
         let Some(best) = candidates.iter_mut().filter(free).max_by_key(rank) else {
             return Err(shortage(candidates, request, bytes, &chosen));
         };
         best.free_bytes -= bytes;
         taken.extend(best.domain_name(&request.required));
-        avoided.extend(request.preferred.as_ref().and_then(|domain| best.domain_name(domain)));
         chosen.push(best.id);
     }
     Ok(chosen)
@@ -319,13 +314,12 @@ mod tests {
     }
 
     fn request(replica_count: u32, segments: usize, required: FailureDomain) -> PlacementRequest {
-        let (class, preferred, preferred_topology) = (Some("nvme".to_owned()), None, BTreeMap::new());
+        let (class, preferred_topology) = (Some("nvme".to_owned()), BTreeMap::new());
         PlacementRequest {
             replica_count,
             segments: vec![10 * GIB; segments],
             class,
             required,
-            preferred,
             preferred_topology,
         }
     }
@@ -391,16 +385,6 @@ mod tests {
             rejected.to_string(),
             "need 3 zones, but 2 have a pool of class nvme with 10 GiB of unprovisioned capacity: a, b"
         );
-    }
-
-    #[test]
-    fn preferred_domain_is_used_until_full() {
-        let state = cluster(&[("a", 80), ("a", 80), ("b", 20)]);
-        let preferred = Some(FailureDomain::Topology("zone".to_owned()));
-        let placed = place(&state, &PlacementRequest { preferred, ..request(2, 3, FailureDomain::Node) })
-            .expect("place replicas");
-        let zones: Vec<bool> = numbers(&placed).iter().map(|pools| pools.contains(&3)).collect();
-        assert_eq!(zones, [true, true, false], "zone b is full after two segments");
     }
 
     #[test]

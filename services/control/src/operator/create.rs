@@ -77,7 +77,6 @@ pub(super) fn plan(
         segments: segment_sizes(spec.bytes, spec.segment_bytes)?.collect(),
         class: spec.class.clone(),
         required: spec.domain.clone().unwrap_or(default),
-        preferred: None,
         preferred_topology: spec.preferred_topology.clone(),
     };
     Ok(Command::CreateVolume {

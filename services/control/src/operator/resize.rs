@@ -46,7 +46,6 @@ pub(super) fn plan(
         segments: sizes.collect(),
         class: volume.class.clone(),
         required: volume.domain.clone(),
-        preferred: None,
         preferred_topology: volume.preferred_topology.clone(),
     };
     Ok(Command::GrowVolume { volume: id, bytes, segments: place(&reserved, &request, ids)? })
