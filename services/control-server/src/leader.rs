@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::apply::{Outcome, Rejection};
-use ashlar_control::command::RequestKey;
 use ashlar_control::ids::MemberId;
 use ashlar_control::raft::{Envelope, Identity, MemberChangeError};
 use ashlar_control::state::{Revision, State};
@@ -190,12 +189,7 @@ impl ControlPlane {
     /// Fails if the node is not in a cluster or there is no leader.
     pub async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, Status> {
         self.check_feature_level(&command).await?;
-        let caller =
-            self.member()?.read_local(|member| member.identity().id).await.map_err(raft_error_status)?;
-        let id = Uuid::new_v4().to_string();
-        let key =
-            RequestKey { caller: format!("member {caller}"), method: "Propose".to_owned(), id, body_hash: 0 };
-        let request = (!command.is_idempotent()).then_some(key);
+        let request = (!command.is_idempotent()).then(|| Uuid::new_v4().to_string());
         let entry = Entry { now_ms: now_ms(), request, command };
         self.call_leader(false, |leader| {
             let entry = entry.clone();

@@ -21,31 +21,10 @@ use crate::state::{
 pub struct Entry {
     /// The proposer's time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
-    /// Deduplication key, for commands that may be retried.
-    pub request: Option<RequestKey>,
+    /// A unique ID that the proposer reuses for retries, so that they can be deduplicated (CONTROL C9).
+    pub request: Option<String>,
     /// The command to apply.
     pub command: Command,
-}
-
-/// Identifies a request so that retries can be deduplicated (CONTROL C9).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RequestKey {
-    /// The caller's identity.
-    pub caller: String,
-    /// The method name.
-    pub method: String,
-    /// A unique ID chosen by the caller and reused for retries.
-    pub id: String,
-    /// Hash of the request's body.
-    pub body_hash: u64,
-}
-
-impl RequestKey {
-    pub(crate) fn key(&self) -> String {
-        // Length prefixes keep the concatenation unambiguous.
-        format!("{}:{}{}:{}{}", self.caller.len(), self.caller, self.method.len(), self.method, self.id)
-    }
 }
 
 /// The location of a new replica.

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use ashlar_agent::{Agent, ControlError, Environment, Export, ExportError, NodeInfo, Snapshot};
 use ashlar_control::apply::{Outcome, Rejection};
-use ashlar_control::command::RequestKey;
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, VolumeId};
 use ashlar_control::raft::{
     Completion, Envelope, Identity, Member, MemberChange, Role, Settings, bootstrap_from_state,
@@ -486,8 +485,7 @@ impl Environment for SimEnvironment {
 
     async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, ControlError> {
         let id = self.world.random().to_string();
-        let key = RequestKey { caller: String::new(), method: String::new(), id, body_hash: 0 };
-        let request = (!command.is_idempotent()).then_some(key);
+        let request = (!command.is_idempotent()).then_some(id);
         let incarnation = self.identity().ok_or(ControlError::NotInCluster)?.incarnation;
         let is_duplicated =
             matches!(command, Command::ChangeInSyncSets { .. }) && self.world.random().is_multiple_of(2);

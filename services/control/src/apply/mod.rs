@@ -77,9 +77,6 @@ pub enum Rejection {
     /// The join token is unknown, expired or already used.
     #[error("join token is unknown, has expired or was used by another node")]
     InvalidToken,
-    /// The request ID was reused with a different body (CONTROL C9).
-    #[error("request ID was already used for a different request")]
-    RequestIdReused,
     /// The request cache is full (CONTROL C9).
     #[error("too many requests in the last 24 hours; try again later")]
     TooManyRequests,

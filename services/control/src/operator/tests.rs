@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::command::RequestKey;
 use crate::fixture::{SEGMENT_BYTES, add_pool, apply_ok, cluster, id, start, view};
 use crate::ids::{DiskId, MemberId, PoolId};
 use crate::state::{ANY_HOST, BlockSize, ClusterChange, ControlMember, FailureDomain};
@@ -114,12 +113,7 @@ fn removed_host_is_revoked() {
 #[test]
 fn retry_after_lost_response_reports_success() {
     let apply_twice = |state: &mut State, command: Command| {
-        let key = RequestKey {
-            caller: String::new(),
-            method: String::new(),
-            id: state.revision.to_string(),
-            body_hash: 0,
-        };
+        let key = state.revision.to_string();
         let entry = Entry { now_ms: 0, request: (!command.is_idempotent()).then_some(key), command };
         assert_eq!([apply(state, &entry), apply(state, &entry)], [const { Ok(Outcome::Done) }; 2]);
     };

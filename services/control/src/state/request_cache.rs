@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 use super::Table;
 use crate::apply::{Outcome, Rejection};
-use crate::command::RequestKey;
 
 /// Retention time of a result: 24 hours.
 const RETENTION_MS: u64 = 24 * 3600 * 1000;
@@ -18,8 +17,6 @@ const RESULTS_MAX: usize = 100_000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CachedResult {
-    /// Hash of the request body, used to detect reuse of a request ID.
-    pub body_hash: u64,
     /// Time of the request, in milliseconds since the Unix epoch.
     pub timestamp_ms: u64,
     /// The result.
@@ -35,14 +32,9 @@ pub struct RequestCache {
 }
 
 impl RequestCache {
-    /// Returns the cached result of a request, if any.
-    pub(crate) fn find(&self, request: &RequestKey) -> Option<Result<Outcome, Rejection>> {
-        let cached = self.results.get(&request.key())?;
-        Some(if cached.body_hash == request.body_hash {
-            cached.result.clone()
-        } else {
-            Err(Rejection::RequestIdReused)
-        })
+    /// Returns the result of an earlier request with this ID.
+    pub(crate) fn find(&self, request: &str) -> Option<Result<Outcome, Rejection>> {
+        Some(self.results.get(request)?.result.clone())
     }
 
     /// Returns whether the cache is at its size limit.
@@ -51,15 +43,9 @@ impl RequestCache {
     }
 
     /// Caches a result.
-    pub(crate) fn insert(
-        &mut self,
-        request: &RequestKey,
-        timestamp_ms: u64,
-        result: Result<Outcome, Rejection>,
-    ) {
-        let key = request.key();
-        self.order.insert((timestamp_ms, key.clone()));
-        self.results.insert(key, CachedResult { body_hash: request.body_hash, timestamp_ms, result });
+    pub(crate) fn insert(&mut self, request: &str, timestamp_ms: u64, result: Result<Outcome, Rejection>) {
+        self.order.insert((timestamp_ms, request.to_owned()));
+        self.results.insert(request.to_owned(), CachedResult { timestamp_ms, result });
     }
 
     /// Evicts results older than the retention time.
@@ -76,15 +62,5 @@ impl RequestCache {
     /// Rebuilds the age index, which is not persisted.
     pub(super) fn restore_order(&mut self) {
         self.order = self.results.iter().map(|(key, cached)| (cached.timestamp_ms, key.clone())).collect();
-    }
-
-    /// Returns the number of cached results.
-    pub fn len(&self) -> usize {
-        self.results.len()
-    }
-
-    /// Returns whether the cache is empty.
-    pub fn is_empty(&self) -> bool {
-        self.results.is_empty()
     }
 }

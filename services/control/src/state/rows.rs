@@ -312,19 +312,14 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Command, Entry, RequestKey};
+    use crate::command::{Command, Entry};
     use crate::ids::{Instance, NodeId};
 
     fn register(number: u128) -> Entry {
         let id = number.to_string();
         Entry {
             now_ms: 7,
-            request: Some(RequestKey {
-                caller: "ops".to_owned(),
-                method: "Add".to_owned(),
-                id,
-                body_hash: 1,
-            }),
+            request: Some(id),
             command: Command::RegisterNode {
                 member: MemberId(1),
                 node: NodeId(Uuid::from_u128(number)),

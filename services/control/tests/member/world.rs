@@ -5,7 +5,7 @@ use std::fmt;
 
 use ashlar_control::Entry;
 use ashlar_control::apply::Outcome;
-use ashlar_control::command::{Command, RequestKey};
+use ashlar_control::command::Command;
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId};
 use ashlar_control::raft::{
     Body, Completion, Envelope, FatalError, Identity, Member, Output, Role, SalvagedState, Settings, Ticket,
@@ -298,12 +298,7 @@ impl World {
             true => self.rng.below(self.commands + 1),
             false => self.commands,
         };
-        let request = RequestKey {
-            caller: "client".to_owned(),
-            method: "AddNode".to_owned(),
-            id: number.to_string(),
-            body_hash: number as u64,
-        };
+        let request = number.to_string();
         // Applying a retry a second time would fail, because the token exists.
         let command = Command::AddToken { hash: name(number), expires_at_ms: u64::MAX };
         if let Ok(ticket) = member.propose(&Entry { now_ms: self.now, request: Some(request), command }) {

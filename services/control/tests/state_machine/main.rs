@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
 use ashlar_control::apply::{Outcome, Rejection};
-use ashlar_control::command::{InSyncChange, Placement, PrimaryChange, PrimaryChangeCause, RequestKey};
+use ashlar_control::command::{InSyncChange, Placement, PrimaryChange, PrimaryChangeCause};
 use ashlar_control::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use ashlar_control::state::{BlockSize, FailureDomain, Format, Primary, SchedulingState};
 use ashlar_control::{Command, Entry, State, apply, takeover};
@@ -439,10 +439,8 @@ fn in_sync_changes_require_primary_and_current_instance() {
 fn retried_request_returns_cached_result() {
     let (mut state, volume, ..) = fixture();
     let moves = vec![PrimaryChange { volume, epoch: 1, primary: None, cause: PrimaryChangeCause::Requested }];
-    let request =
-        RequestKey { caller: "ops".to_owned(), method: "Stop".to_owned(), id: "7".to_owned(), body_hash: 1 };
-    let mut submit = |body, now_ms| {
-        let request = Some(RequestKey { body_hash: body, ..request.clone() });
+    let mut submit = |id: u32, now_ms| {
+        let request = Some(id.to_string());
         apply(
             &mut state,
             &Entry { now_ms, request, command: Command::ChangePrimaries { moves: moves.clone() } },
@@ -451,7 +449,7 @@ fn retried_request_returns_cached_result() {
     let first = submit(1, 10);
     assert_eq!(first, Ok(Outcome::Items(vec![Ok(2)])));
     assert_eq!(submit(1, 20), first, "the retry is not applied again");
-    assert_eq!(submit(2, 20), Err(Rejection::RequestIdReused));
+    assert_eq!(submit(2, 20), Ok(Outcome::Items(vec![Err(Rejection::StaleEpoch { epoch: 2 })])));
     let next_day = 25 * 3600 * 1000;
     assert_eq!(
         submit(1, next_day),
