@@ -24,6 +24,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let files = protox::compile(FILES, ["."])?;
     let out = std::env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?;
     std::fs::write(Path::new(&out).join("ashlar.bin"), files.encode_to_vec())?;
-    tonic_prost_build::configure().compile_fds(files)?;
+    let mut config = tonic_prost_build::Config::new();
+    config.enable_type_names();
+    tonic_prost_build::configure().compile_fds_with_config(files, config)?;
     Ok(())
 }

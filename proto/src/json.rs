@@ -1,16 +1,17 @@
 //! JSON encoding of API messages, with proto field names, 64-bit integers as numbers, and default values included.
 
-use prost::Message;
+use prost::Name;
 use prost_reflect::{DescriptorPool, DynamicMessage, SerializeOptions};
 use serde_json::Value;
 
 use crate::DESCRIPTORS;
 
-/// Converts `message` to JSON. `name` is its fully qualified proto type, such as `ashlar.v1.Volume`.
+/// Converts `message` to JSON.
 ///
 /// # Errors
-/// Fails if the type is unknown or `message` does not decode as that type.
-pub fn json<M: Message>(name: &str, message: &M) -> Result<Value, String> {
+/// Fails if the type is not part of the API.
+pub fn json<M: Name>(message: &M) -> Result<Value, String> {
+    let name = &M::full_name();
     let pool = DescriptorPool::decode(DESCRIPTORS).map_err(|error| error.to_string())?;
     let descriptor = pool.get_message_by_name(name).ok_or_else(|| format!("unknown message type {name}"))?;
     let dynamic = DynamicMessage::decode(descriptor, message.encode_to_vec().as_slice());
@@ -35,10 +36,10 @@ mod tests {
             health: VolumeHealth::Degraded.into(),
             ..Volume::default()
         };
-        let value = json("ashlar.v1.Volume", &volume).expect("convert to JSON");
+        let value = json(&volume).expect("convert to JSON");
         assert_eq!(value["size_bytes"], 1_u64 << 40);
         assert_eq!(value["health"], "VOLUME_HEALTH_DEGRADED");
         assert_eq!(value["primary_epoch"], 0);
-        assert!(json("ashlar.v1.Nothing", &volume).is_err());
+        assert!(json(&prost_types::Any::default()).is_err());
     }
 }

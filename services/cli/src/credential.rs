@@ -102,8 +102,7 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     let action = "listing credentials";
     let credentials = fetch_all(node, action)?;
     if format == Format::Structured {
-        let rendered =
-            credentials.iter().map(|credential| output::message(action, "ashlar.v1.Credential", credential));
+        let rendered = credentials.iter().map(output::message);
         return output::document(&json!({ "credentials": rendered.collect::<Outcome<Vec<_>>>()? }));
     }
     let mut rows = table(&[Column::Id("name"), Column::Text("role"), Column::Text("expires")]);

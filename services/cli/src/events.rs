@@ -33,18 +33,13 @@ pub(crate) struct EventsArgs {
 pub(crate) fn run(args: &EventsArgs, format: Format) -> Outcome {
     let action = "listing events";
     let recent = args.node.call(action, async |channel| fetch_recent(channel, args.count).await)?;
-    match format {
-        _ if args.follow => {}
-        Format::Structured => return output::print_message(action, "ashlar.v1.ListEventsResponse", &recent),
-        Format::Table => {
-            return output::print(&wrap_to_terminal(recent.events.iter().map(render_event).collect()));
-        }
+    if !args.follow {
+        let text = format.render(&recent, |all| all.events.iter().map(render_event).collect())?;
+        return output::print(&wrap_to_terminal(text));
     }
     let show = |event: &Event| match format {
         Format::Table => output::print_streaming(&wrap_to_terminal(render_event(event))),
-        Format::Structured => {
-            output::print_streaming(&output::stream_item(&output::message(action, "ashlar.v1.Event", event)?))
-        }
+        Format::Structured => output::print_streaming(&output::stream_item(&output::message(event)?)),
     };
     for event in &recent.events {
         if show(event)? == PipeState::Closed {

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use ashlar_proto::v1::Volume;
-use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use clap::Subcommand;
 use serde::Serialize;
 use serde_json::json;
@@ -65,8 +64,7 @@ fn attachments(volume: &Volume) -> BTreeSet<Attachment> {
 
 fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     let action = "listing hosts";
-    let volumes =
-        node.call(action, async |channel| all_volumes(&mut VolumeServiceClient::new(channel)).await)?;
+    let volumes = node.call(action, all_volumes)?;
     let attachments: BTreeSet<Attachment> = volumes.iter().flat_map(attachments).collect();
     match format {
         Format::Table => Ok(render(&attachments)),

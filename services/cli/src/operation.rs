@@ -54,23 +54,10 @@ pub(crate) fn run(command: &OperationCommand, format: Format) -> Outcome {
         OperationCommand::List(args) => args.watch.show(|| {
             let action = "listing operations";
             let operations = fetch_all(&args.node, action)?;
-            match format {
-                Format::Table => Ok(operations.iter().map(render).collect()),
-                Format::Structured => {
-                    let all = ListOperationsResponse { operations, ..ListOperationsResponse::default() };
-                    output::document(&output::message(action, "ashlar.v1.ListOperationsResponse", &all)?)
-                }
-            }
+            let all = ListOperationsResponse { operations, ..ListOperationsResponse::default() };
+            format.render(&all, |all| all.operations.iter().map(render).collect())
         }),
-        OperationCommand::Show(args) => args.watch.show(|| {
-            let (action, operation) = get(&args.named)?;
-            match format {
-                Format::Table => Ok(render(&operation)),
-                Format::Structured => {
-                    output::document(&output::message(&action, "ashlar.v1.Operation", &operation)?)
-                }
-            }
-        }),
+        OperationCommand::Show(args) => args.watch.show(|| format.render(&get(&args.named)?.1, render)),
         OperationCommand::Watch(args) => {
             let (action, Operation { name, message, .. }) = get(args)?;
             wait(&args.node, &action, "moving", |operation| operation.name == name)?;

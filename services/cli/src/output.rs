@@ -36,6 +36,20 @@ pub(crate) enum Format {
     Structured,
 }
 
+impl Format {
+    /// Renders an API message as a document, or with `text`.
+    pub(crate) fn render<M: prost::Name>(
+        self,
+        value: &M,
+        text: impl FnOnce(&M) -> String,
+    ) -> Outcome<String> {
+        match self {
+            Self::Table => Ok(text(value)),
+            Self::Structured => document(&message(value)?),
+        }
+    }
+}
+
 /// The `--output` value of this process.
 static OUTPUT_FORMAT: OnceLock<OutputFormat> = OnceLock::new();
 
@@ -132,16 +146,16 @@ pub(crate) fn print_success(summary: &str) -> Outcome {
 }
 
 /// Prints a success message, or the updated resource if the output is structured.
-pub(crate) fn print_updated<M: prost::Message>(
-    action: &str,
-    name: &str,
-    resource: &M,
-    summary: &str,
-) -> Outcome {
+pub(crate) fn print_updated(resource: &impl prost::Name, summary: &str) -> Outcome {
     match OUTPUT_FORMAT.get() {
         None | Some(OutputFormat::Table) => print_success(summary),
-        _ => print_message(action, name, resource),
+        _ => print_document(&message(resource)?),
     }
+}
+
+/// Converts an API message to a JSON value.
+pub(crate) fn message(message: &impl prost::Name) -> Outcome<Value> {
+    ashlar_proto::json(message).map_err(|error| Failure::new(Exit::Failed, "serializing the output", error))
 }
 
 /// Serializes `value` as an indented JSON or YAML document.
@@ -161,19 +175,9 @@ pub(crate) fn stream_item(value: &Value) -> String {
     }
 }
 
-/// Converts an API message to a JSON value. `name` is its fully qualified proto type.
-pub(crate) fn message<M: prost::Message>(action: &str, name: &str, message: &M) -> Outcome<Value> {
-    ashlar_proto::json(name, message).map_err(|error| Failure::new(Exit::Failed, action, error))
-}
-
 /// Prints `value` as a JSON or YAML document.
 pub(crate) fn print_document(value: &impl Serialize) -> Outcome {
     print(&document(value)?)
-}
-
-/// Prints an API message as a JSON or YAML document.
-pub(crate) fn print_message<M: prost::Message>(action: &str, name: &str, value: &M) -> Outcome {
-    print_document(&message(action, name, value)?)
 }
 
 #[cfg(test)]

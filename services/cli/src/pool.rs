@@ -68,7 +68,7 @@ pub(crate) fn run(command: &PoolCommand, format: Format) -> Outcome {
 /// Fetches all nodes and volumes.
 pub(crate) async fn nodes_and_volumes(channel: Channel) -> Result<(Vec<Node>, Vec<Volume>), Status> {
     let nodes = NodeServiceClient::new(channel.clone()).list_nodes(ListNodesRequest {}).await?;
-    Ok((nodes.into_inner().nodes, all_volumes(&mut VolumeServiceClient::new(channel)).await?))
+    Ok((nodes.into_inner().nodes, all_volumes(channel).await?))
 }
 
 /// Returns `NODE/POOL`, the form used in `Replica.pool`.
@@ -82,7 +82,7 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     let pools = || nodes.iter().flat_map(|node| node.pools.iter().map(move |pool| (node, pool)));
     if format == Format::Structured {
         let rendered = pools().map(|(node, pool)| {
-            let (name, pool) = (&node.display_name, output::message(action, "ashlar.v1.Pool", pool)?);
+            let (name, pool) = (&node.display_name, output::message(pool)?);
             Ok(json!({ "node": name, "unreachable": node.unreachable, "pool": pool }))
         });
         return output::document(&json!({ "pools": rendered.collect::<Outcome<Vec<_>>>()? }));
@@ -127,11 +127,11 @@ fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
     });
     if format == Format::Structured {
         let replicas = in_pool.map(|(volume, replica)| {
-            let replica = output::message(&action, "ashlar.v1.Replica", replica)?;
+            let replica = output::message(replica)?;
             Ok(json!({ "volume": volume.display_name, "replica": replica }))
         });
         let replicas = replicas.collect::<Outcome<Vec<_>>>()?;
-        let pool = output::message(&action, "ashlar.v1.Pool", pool)?;
+        let pool = output::message(pool)?;
         return output::document(&json!({ "node": node.display_name, "pool": pool, "replicas": replicas }));
     }
     let mut replicas =

@@ -1,6 +1,5 @@
 //! `ashlar replica`: location and state of volume replicas.
 
-use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{Replica, Volume};
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -44,8 +43,7 @@ pub(crate) fn run(command: &ReplicaCommand, format: Format) -> Outcome {
 
 fn list(args: &ListArgs, format: Format) -> Outcome<String> {
     let action = "listing replicas";
-    let mut volumes =
-        args.node.call(action, async |channel| all_volumes(&mut VolumeServiceClient::new(channel)).await)?;
+    let mut volumes = args.node.call(action, all_volumes)?;
     if let Some(name) = &args.volume {
         volumes.retain(|volume| volume.display_name == *name || volume.uid == *name);
         if volumes.is_empty() {
@@ -65,7 +63,7 @@ fn list(args: &ListArgs, format: Format) -> Outcome<String> {
         return Ok(replica_table(matching));
     }
     let rendered = matching.iter().map(|(volume, replica)| {
-        let replica = output::message(action, "ashlar.v1.Replica", *replica)?;
+        let replica = output::message(*replica)?;
         Ok(json!({ "volume": volume.display_name, "volume_uid": volume.uid, "replica": replica }))
     });
     output::document(&json!({ "replicas": rendered.collect::<Outcome<Vec<_>>>()? }))

@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{Volume, VolumeLoad};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
@@ -69,10 +68,7 @@ struct Sample {
 /// Runs `ashlar top` until interrupted or stdout is closed, unless `--once` is set.
 pub(crate) fn run(args: &TopArgs, format: Format) -> Outcome {
     let action = "getting I/O statistics";
-    let sample = || {
-        let work = async |channel| all_volumes(&mut VolumeServiceClient::new(channel)).await;
-        Ok(Sample { volumes: args.node.call(action, work)?, at: Instant::now() })
-    };
+    let sample = || Ok(Sample { volumes: args.node.call(action, all_volumes)?, at: Instant::now() });
     let last = RefCell::new(sample()?);
     std::thread::sleep(args.interval);
     let watch = if args.once { WatchArgs::default() } else { WatchArgs::every(args.interval) };

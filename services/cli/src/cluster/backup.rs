@@ -11,7 +11,7 @@ use ashlar_proto::v1::{BackupClusterRequest, Credential, RestoreClusterRequest};
 use clap::Args;
 use tempfile::NamedTempFile;
 
-use super::show;
+use super::render;
 use crate::api::ApiArgs;
 use crate::credential;
 use crate::exit::{Exit, Failure, Outcome};
@@ -86,7 +86,7 @@ pub(super) fn restore(args: &RestoreArgs, format: Format) -> Outcome {
     let response = args.node.call(action, async |channel| {
         LocalClusterServiceClient::new(channel).restore_cluster(tokio_stream::iter(chunks)).await
     })?;
-    output::print(&show(action, response.into_inner().cluster, format)?)?;
+    output::print(&format.render(&response.into_inner().cluster.unwrap_or_default(), render)?)?;
     let warning = credential_warning(&credential::fetch_all(&args.node, action).unwrap_or_default());
     match format {
         Format::Table => output::print(&output::wrap_to_terminal(warning)),

@@ -8,7 +8,6 @@ use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
-use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     CheckMembersRequest, Cluster, Credential, Device, DeviceHealth, GetClusterRequest,
     ListCredentialsRequest, ListDevicesRequest, ListNodesRequest, Member, MemberCheck, Node, Volume,
@@ -49,7 +48,7 @@ struct Resources {
 
 impl Resources {
     async fn fetch(channel: Channel, cluster: &Cluster) -> Result<Self, Status> {
-        let volumes = all_volumes(&mut VolumeServiceClient::new(channel.clone())).await?;
+        let volumes = all_volumes(channel.clone()).await?;
         let mut devices = DeviceServiceClient::new(channel.clone());
         let devices = devices.list_devices(ListDevicesRequest { local_only: false }).await;
         let devices = devices?.into_inner().devices;

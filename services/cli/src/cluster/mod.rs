@@ -21,7 +21,7 @@ use crate::exit::{Exit, Failure, Outcome};
 use crate::output::{self, Column, Format, render_table, table};
 use crate::units::parse_duration;
 use crate::wait::WaitArgs;
-use crate::watch::WatchArgs;
+use crate::watch::ListArgs;
 
 /// Create, join and maintain a cluster
 #[derive(Debug, Clone, Subcommand)]
@@ -36,11 +36,11 @@ pub(crate) enum ClusterCommand {
     Wait(wait::ClusterWaitArgs),
     /// Show the control plane's members, leader and fault tolerance
     #[command(visible_alias = "members")]
-    Status(StatusArgs),
+    Status(ListArgs),
     /// Check the health of members, nodes, clocks, devices and volumes
-    Check(PlainArgs),
+    Check(ApiArgs),
     /// Finalize a rolling upgrade: enable new features and prevent rollback
-    FinalizeUpgrade(PlainArgs),
+    FinalizeUpgrade(ApiArgs),
     /// Permanently remove a control plane member
     Remove(RemoveArgs),
     /// Back up the control plane state to a file
@@ -62,22 +62,6 @@ pub(crate) struct RecoverArgs {
     force_new_cluster: bool,
     #[command(flatten)]
     wait: WaitArgs,
-}
-
-/// Options of subcommands that take only an API endpoint.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct PlainArgs {
-    #[command(flatten)]
-    node: ApiArgs,
-}
-
-/// Options of `ashlar cluster status`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct StatusArgs {
-    #[command(flatten)]
-    watch: WatchArgs,
-    #[command(flatten)]
-    node: ApiArgs,
 }
 
 /// Options of `ashlar cluster token`.
@@ -121,12 +105,12 @@ fn parse_member_id(text: &str) -> Result<u64, String> {
 pub(crate) fn run(command: &ClusterCommand, format: Format) -> Outcome {
     match command {
         ClusterCommand::Init(args) => init(args, format),
-        ClusterCommand::Token(args) => token(args, format),
+        ClusterCommand::Token(args) => token(args),
         ClusterCommand::Join(args) => join(args),
         ClusterCommand::Wait(args) => wait::run(args),
         ClusterCommand::Status(args) => args.watch.show(|| status(&args.node, format)),
-        ClusterCommand::Check(args) => check::run(&args.node, format),
-        ClusterCommand::FinalizeUpgrade(args) => finalize_upgrade(&args.node, format),
+        ClusterCommand::Check(args) => check::run(args, format),
+        ClusterCommand::FinalizeUpgrade(args) => finalize_upgrade(args),
         ClusterCommand::Remove(args) => remove(args),
         ClusterCommand::Backup(args) => backup::back_up(args),
         ClusterCommand::Restore(args) => backup::restore(args, format),
@@ -141,7 +125,7 @@ fn init(args: &WaitArgs, format: Format) -> Outcome {
         LocalClusterServiceClient::new(channel).create_cluster(CreateClusterRequest {}).await
     })?;
     let cluster = waiter.poll("waiting for the new cluster to become ready", node_readiness)?;
-    output::print(&show(action, Some(cluster), format)?)
+    output::print(&format.render(&cluster, render)?)
 }
 
 fn recover(args: &RecoverArgs, format: Format) -> Outcome {
@@ -155,22 +139,17 @@ fn recover(args: &RecoverArgs, format: Format) -> Outcome {
         LocalClusterServiceClient::new(channel).recover_cluster(request).await
     })?;
     let cluster = waiter.poll("waiting for the recovered cluster to become ready", node_readiness)?;
-    output::print(&show(action, Some(cluster), format)?)
+    output::print(&format.render(&cluster, render)?)
 }
 
-fn finalize_upgrade(node: &ApiArgs, format: Format) -> Outcome {
+fn finalize_upgrade(node: &ApiArgs) -> Outcome {
     let action = "finalizing the upgrade";
     let response = node.call(action, async |channel| {
         ClusterServiceClient::new(channel).finalize_upgrade(FinalizeUpgradeRequest {}).await
     })?;
-    let response = response.into_inner();
-    match format {
-        Format::Table => output::print_success(&format!(
-            "upgrade finalized at feature level {}; older versions can no longer join",
-            response.feature_level
-        )),
-        Format::Structured => output::print_message(action, "ashlar.v1.FinalizeUpgradeResponse", &response),
-    }
+    let level = response.get_ref().feature_level;
+    let summary = format!("upgrade finalized at feature level {level}; older versions can no longer join");
+    output::print_updated(response.get_ref(), &summary)
 }
 
 fn status(node: &ApiArgs, format: Format) -> Outcome<String> {
@@ -178,21 +157,17 @@ fn status(node: &ApiArgs, format: Format) -> Outcome<String> {
     let response = node.call(action, async |channel| {
         ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await
     })?;
-    show(action, response.into_inner().cluster, format)
+    format.render(&response.into_inner().cluster.unwrap_or_default(), render)
 }
 
-fn token(args: &TokenArgs, format: Format) -> Outcome {
+fn token(args: &TokenArgs) -> Outcome {
     let action = "creating a join token";
     let seconds = i64::try_from(args.ttl.as_secs()).unwrap_or(i64::MAX);
     let request = CreateJoinTokenRequest { ttl: Some(prost_types::Duration { seconds, nanos: 0 }) };
     let response = args
         .node
         .call(action, async |channel| ClusterServiceClient::new(channel).create_join_token(request).await)?;
-    let response = response.into_inner();
-    match format {
-        Format::Table => output::print(&format!("{}\n", response.token)),
-        Format::Structured => output::print_message(action, "ashlar.v1.CreateJoinTokenResponse", &response),
-    }
+    output::print_updated(response.get_ref(), &response.get_ref().token)
 }
 
 fn join(args: &JoinArgs) -> Outcome {
@@ -235,14 +210,6 @@ fn remove(args: &RemoveArgs) -> Outcome {
             names.join(", ")
         )),
     })
-}
-
-fn show(action: &str, cluster: Option<Cluster>, format: Format) -> Outcome<String> {
-    let cluster = cluster.unwrap_or_default();
-    match format {
-        Format::Table => Ok(render(&cluster)),
-        Format::Structured => output::document(&output::message(action, "ashlar.v1.Cluster", &cluster)?),
-    }
 }
 
 fn render(cluster: &Cluster) -> String {

@@ -51,5 +51,5 @@ pub(super) fn run(args: &ClusterWaitArgs) -> Outcome {
         Condition::Ready => "cluster is ready",
         Condition::Recovered => "cluster recovery is complete",
     };
-    output::print_updated(action, "ashlar.v1.Cluster", &cluster, summary)
+    output::print_updated(&cluster, summary)
 }

@@ -109,12 +109,7 @@ pub(super) fn list(args: &ListArgs, format: Format) -> Outcome {
     let action = "listing devices";
     args.watch.show(|| {
         let response = fetch_all(&args.node, action, false)?;
-        match format {
-            Format::Table => Ok(render_table(&device_table(&response.devices))),
-            Format::Structured => {
-                output::document(&output::message(action, "ashlar.v1.ListDevicesResponse", &response)?)
-            }
-        }
+        format.render(&response, |all| render_table(&device_table(&all.devices)))
     })
 }
 
@@ -127,10 +122,7 @@ pub(super) fn show(args: &ShowArgs, format: Format) -> Outcome {
             Failure::new(Exit::NotFound, &action, "device not found")
                 .hint("run `ashlar device list` to see all devices")
         })?;
-        match format {
-            Format::Table => Ok(render_table(&details(&device))),
-            Format::Structured => output::document(&output::message(&action, "ashlar.v1.Device", &device)?),
-        }
+        format.render(&device, |device| render_table(&details(device)))
     })
 }
 
@@ -146,12 +138,7 @@ pub(super) fn add(args: &AddArgs, format: Format) -> Outcome {
         }
         added.devices.push(device);
     }
-    match format {
-        Format::Table => Ok(()),
-        Format::Structured => {
-            output::print_message("adding devices", "ashlar.v1.ListDevicesResponse", &added)
-        }
-    }
+    output::print(&format.render(&added, |_| String::new())?)
 }
 
 fn added_message(device: &Device) -> String {

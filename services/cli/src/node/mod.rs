@@ -100,14 +100,7 @@ pub(crate) fn fetch_all(node: &ApiArgs, action: &str) -> Outcome<ListNodesRespon
 }
 
 fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
-    let action = "listing nodes";
-    let response = fetch_all(node, action)?;
-    match format {
-        Format::Table => Ok(render(&response.nodes)),
-        Format::Structured => {
-            output::document(&output::message(action, "ashlar.v1.ListNodesResponse", &response)?)
-        }
-    }
+    format.render(&fetch_all(node, "listing nodes")?, |all| render(&all.nodes))
 }
 
 /// Renders one row per pool, or a single row for a node without pools.

@@ -39,7 +39,7 @@ fn describe(args: &ShowArgs, format: Format) -> Outcome<String> {
     let on_node: Vec<&Volume> = volumes.iter().filter(|volume| uses_node(volume, node)).collect();
     if format == Format::Structured {
         let names: Vec<&str> = on_node.iter().map(|volume| volume.display_name.as_str()).collect();
-        let node = output::message(&action, "ashlar.v1.Node", node)?;
+        let node = output::message(node)?;
         return output::document(&json!({ "node": node, "volumes": names }));
     }
     Ok(render_details(node, &on_node))

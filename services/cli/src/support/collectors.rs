@@ -7,20 +7,20 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
-use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     CheckMembersRequest, GetClusterRequest, ListDevicesRequest, ListNodesRequest, ListOperationsRequest,
     ListVolumesResponse,
 };
-use serde_json::Value;
+use tonic::Status;
 
 use super::SupportArgs;
+use crate::api::ApiArgs;
 use crate::events::fetch_recent;
-use crate::exit::Outcome;
 use crate::output::message;
 use crate::volume::list::all_volumes;
 
@@ -78,77 +78,51 @@ pub(super) fn all(args: &SupportArgs) -> Vec<(String, Collector)> {
     parts
 }
 
-fn document(value: Outcome<Value>) -> CollectResult {
-    let text = value.map(|value| serde_json::to_string_pretty(&value));
-    text.map_err(|failure| failure.reason().to_owned())?.map_err(|error| error.to_string())
-}
-
 /// Returns the collectors that query the management API.
 fn api_collectors(args: &SupportArgs) -> Vec<(String, Collector)> {
-    /// Builds a collector for one API call.
-    macro_rules! api_collector {
-        ($action:literal, $type:literal, $channel:ident => $call:expr) => {{
-            let node = args.node.clone();
-            let collect = move || {
-                let response = node.call($action, async |$channel| $call);
-                document(
-                    response.and_then(|response| message($action, concat!("ashlar.v1.", $type), &response)),
-                )
+    let node = &args.node;
+    vec![
+        api_collector(node, "cluster", async |channel| {
+            Ok(ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await?.into_inner())
+        }),
+        api_collector(node, "versions", async |channel| {
+            Ok(ClusterServiceClient::new(channel).check_members(CheckMembersRequest {}).await?.into_inner())
+        }),
+        api_collector(node, "nodes", async |channel| {
+            Ok(NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner())
+        }),
+        api_collector(node, "volumes", async |channel| {
+            Ok(ListVolumesResponse { volumes: all_volumes(channel).await?, ..Default::default() })
+        }),
+        api_collector(node, "devices", async |channel| {
+            let mut client = DeviceServiceClient::new(channel);
+            // Without a quorum, fall back to the node's local devices.
+            let response = match client.list_devices(ListDevicesRequest { local_only: false }).await {
+                Err(_) => client.list_devices(ListDevicesRequest { local_only: true }).await,
+                all => all,
             };
-            Box::new(collect) as Collector
-        }};
-    }
-    let parts = [
-        (
-            "cluster.json",
-            api_collector!("getting cluster status", "GetClusterResponse", channel => {
-                Ok(ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await?.into_inner())
-            }),
-        ),
-        (
-            "versions.json",
-            api_collector!("getting member versions", "CheckMembersResponse", channel => {
-                Ok(ClusterServiceClient::new(channel).check_members(CheckMembersRequest {}).await?.into_inner())
-            }),
-        ),
-        (
-            "nodes.json",
-            api_collector!("listing nodes", "ListNodesResponse", channel => {
-                Ok(NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner())
-            }),
-        ),
-        (
-            "volumes.json",
-            api_collector!("listing volumes", "ListVolumesResponse", channel => {
-                let volumes = all_volumes(&mut VolumeServiceClient::new(channel)).await?;
-                Ok(ListVolumesResponse { volumes, ..ListVolumesResponse::default() })
-            }),
-        ),
-        (
-            "devices.json",
-            api_collector!("listing devices", "ListDevicesResponse", channel => {
-                let mut client = DeviceServiceClient::new(channel);
-                // Without a quorum, fall back to the node's local devices.
-                let response = match client.list_devices(ListDevicesRequest { local_only: false }).await {
-                    Err(_) => client.list_devices(ListDevicesRequest { local_only: true }).await,
-                    all => all,
-                };
-                Ok(response?.into_inner())
-            }),
-        ),
-        (
-            "operations.json",
-            api_collector!("listing operations", "ListOperationsResponse", channel => {
-                let request = ListOperationsRequest::default();
-                Ok(OperationServiceClient::new(channel).list_operations(request).await?.into_inner())
-            }),
-        ),
-        (
-            "events.json",
-            api_collector!("listing events", "ListEventsResponse", channel => fetch_recent(channel, EVENTS).await),
-        ),
-    ];
-    parts.map(|(file, collect)| (file.to_owned(), collect)).into()
+            Ok(response?.into_inner())
+        }),
+        api_collector(node, "operations", async |channel| {
+            let request = ListOperationsRequest::default();
+            Ok(OperationServiceClient::new(channel).list_operations(request).await?.into_inner())
+        }),
+        api_collector(node, "events", async |channel| fetch_recent(channel, EVENTS).await),
+    ]
+}
+
+/// Collects the result of `call` as `NAME.json`.
+fn api_collector<M: prost::Name>(
+    node: &ApiArgs,
+    name: &str,
+    call: impl AsyncFnOnce(Channel) -> Result<M, Status> + Send + 'static,
+) -> (String, Collector) {
+    let (node, action) = (node.clone(), format!("getting {name}"));
+    let collect = move || match node.call(&action, call).and_then(|response| message(&response)) {
+        Ok(value) => Ok(format!("{value:#}")),
+        Err(failure) => Err(failure.reason().to_owned()),
+    };
+    (format!("{name}.json"), Box::new(collect))
 }
 
 fn system_info() -> String {

@@ -114,18 +114,18 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
     let (name, size, pools) = (&volume.display_name, format_bytes(volume.size_bytes), pools.join(", "));
     if args.dry_run {
         let summary = format!("volume {name} would be created: {size}, replicas in {pools} (dry run)");
-        return output::print_updated(&action, "ashlar.v1.Volume", &volume, &summary);
+        return output::print_updated(&volume, &summary);
     }
     let summary = format!(
         "volume {name} created: {size}, replicas in {pools}\n{ATTACH_COMMENT}\n{}",
         connect_commands(&volume)
     );
-    output::print_updated(&action, "ashlar.v1.Volume", &volume, summary.trim_end())
+    output::print_updated(&volume, summary.trim_end())
 }
 
 /// Fetches a volume with its subsystem NQN and path addresses.
 pub(crate) fn fetch_with_paths(name: &str, endpoint: &EndpointArgs, timeout: Duration) -> Outcome<Volume> {
-    let action = paths_action(name);
+    let action = format!("getting the paths of volume {name}");
     let request =
         GetVolumeRequest { name: format!("volumes/{name}"), allow_stale: true, ..Default::default() };
     let found = endpoint.call(timeout, &action, async |channel| {
@@ -134,18 +134,10 @@ pub(crate) fn fetch_with_paths(name: &str, endpoint: &EndpointArgs, timeout: Dur
     Ok(found.unwrap_or_default())
 }
 
-fn paths_action(name: &str) -> String {
-    format!("getting the paths of volume {name}")
-}
-
 /// Runs `ashlar volume connect`.
 pub(super) fn connect(args: &ConnectArgs, format: Format) -> Outcome {
     let volume = fetch_with_paths(&args.name, &args.node.endpoint, args.node.timeout)?;
-    let action = paths_action(&args.name);
-    match format {
-        Format::Structured => output::print_message(&action, "ashlar.v1.Volume", &volume),
-        Format::Table => output::print(&connect_commands(&volume)),
-    }
+    output::print(&format.render(&volume, connect_commands)?)
 }
 
 /// Returns one `nvme connect` command per path.

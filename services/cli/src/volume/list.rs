@@ -7,13 +7,13 @@ use tonic::Status;
 
 use super::health;
 use crate::exit::Outcome;
-use crate::output::{self, Column, Format, render_table, table};
+use crate::output::{Column, Format, render_table, table};
 use crate::units::format_bytes;
 use crate::watch::ListArgs;
 
 /// Fetches all pages of ListVolumes.
-pub(crate) async fn all_volumes(client: &mut VolumeServiceClient<Channel>) -> Result<Vec<Volume>, Status> {
-    let mut volumes = Vec::new();
+pub(crate) async fn all_volumes(channel: Channel) -> Result<Vec<Volume>, Status> {
+    let (mut client, mut volumes) = (VolumeServiceClient::new(channel), Vec::new());
     let mut page_token = String::new();
     loop {
         let page = client.list_volumes(ListVolumesRequest { page_size: 0, page_token }).await?.into_inner();
@@ -29,16 +29,8 @@ pub(crate) async fn all_volumes(client: &mut VolumeServiceClient<Channel>) -> Re
 pub(super) fn run(args: &ListArgs, format: Format) -> Outcome {
     let action = "listing volumes";
     args.watch.show(|| {
-        let volumes = args
-            .node
-            .call(action, async |channel| all_volumes(&mut VolumeServiceClient::new(channel)).await)?;
-        match format {
-            Format::Table => Ok(render(&volumes)),
-            Format::Structured => {
-                let all = ListVolumesResponse { volumes, ..ListVolumesResponse::default() };
-                output::document(&output::message(action, "ashlar.v1.ListVolumesResponse", &all)?)
-            }
-        }
+        let volumes = args.node.call(action, all_volumes)?;
+        format.render(&ListVolumesResponse { volumes, ..Default::default() }, |all| render(&all.volumes))
     })
 }
 

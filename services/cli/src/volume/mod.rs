@@ -135,7 +135,7 @@ fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
                 };
                 client.get_volume(request).await?.into_inner().volume.into_iter().collect()
             }
-            None => list::all_volumes(&mut client).await?,
+            None => list::all_volumes(channel.clone()).await?,
         };
         let devices =
             DeviceServiceClient::new(channel).list_devices(ListDevicesRequest { local_only: true }).await?;
@@ -144,10 +144,8 @@ fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
     match format {
         Format::Table => Ok(tables(&volumes, &devices)),
         Format::Structured => {
-            let to_json = |volume| output::message(&action, "ashlar.v1.Volume", volume);
-            let volumes = volumes.iter().map(to_json).collect::<Outcome<Vec<_>>>()?;
-            let to_json = |device| output::message(&action, "ashlar.v1.Device", device);
-            let devices = devices.iter().map(to_json).collect::<Outcome<Vec<_>>>()?;
+            let volumes = volumes.iter().map(output::message).collect::<Outcome<Vec<_>>>()?;
+            let devices = devices.iter().map(output::message).collect::<Outcome<Vec<_>>>()?;
             output::document(&json!({ "volumes": volumes, "devices": devices }))
         }
     }

@@ -118,7 +118,7 @@ pub(super) fn resize(args: &ResizeArgs) -> Outcome {
     let desired = Volume { name, size_bytes: args.size, ..Volume::default() };
     let volume = update(&args.node, &action, desired, &["size_bytes"])?;
     let summary = format!("volume {} resized to {}", args.name, format_bytes(volume.size_bytes));
-    output::print_updated(&action, "ashlar.v1.Volume", &volume, &summary)
+    output::print_updated(&volume, &summary)
 }
 
 /// Value of `--class` that matches any pool.
@@ -160,18 +160,13 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
          {name}` to see progress",
         volume.failure_domain
     );
-    output::print_updated(&action, "ashlar.v1.Volume", &volume, &summary)
+    output::print_updated(&volume, &summary)
 }
 
 /// Prints a volume's allowed hosts after an access change.
-fn print_allowed_hosts(action: &str, name: &str, volume: &Volume) -> Outcome {
+fn print_allowed_hosts(name: &str, volume: &Volume) -> Outcome {
     let hosts = if volume.host_nqns.is_empty() { "none".to_owned() } else { volume.host_nqns.join(", ") };
-    output::print_updated(
-        action,
-        "ashlar.v1.Volume",
-        volume,
-        &format!("volume {name} updated; allowed hosts: {hosts}"),
-    )
+    output::print_updated(volume, &format!("volume {name} updated; allowed hosts: {hosts}"))
 }
 
 /// Runs `ashlar volume grant`. Concurrent access changes are preserved unless `--only` is set.
@@ -182,13 +177,13 @@ pub(super) fn grant(args: &GrantArgs) -> Outcome {
     if *only {
         let desired = Volume { name: resource, host_nqns: vec![host_nqn], ..Volume::default() };
         let volume = update(node, &action, desired, &["host_nqns", "allow_any_host"])?;
-        return print_allowed_hosts(&action, name, &volume);
+        return print_allowed_hosts(name, &volume);
     }
     let volume = node.call(&action, async |channel| {
         let request = GrantHostRequest { name: resource, host_nqn, exclusive: false };
         Ok(VolumeServiceClient::new(channel).grant_host(request).await?.into_inner().volume)
     })?;
-    print_allowed_hosts(&action, name, &volume.unwrap_or_default())
+    print_allowed_hosts(name, &volume.unwrap_or_default())
 }
 
 /// Runs `ashlar volume revoke`. Fails if the host had no access, so that a mistyped NQN does not look like success.
@@ -209,7 +204,7 @@ pub(super) fn revoke(args: &HostArgs) -> Outcome {
         return Err(Failure::new(Exit::NotFound, action, "host does not have access")
             .hint("run `ashlar host list` to see the allowed hosts"));
     }
-    print_allowed_hosts(&action, name, &volume)
+    print_allowed_hosts(name, &volume)
 }
 
 /// Runs `ashlar volume move`.

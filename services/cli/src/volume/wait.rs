@@ -73,7 +73,7 @@ pub(super) fn run(args: &VolumeWaitArgs) -> Outcome {
             false => Readiness::Pending(describe(&volume)),
         })
     })?;
-    output::print_updated(&action, "ashlar.v1.Volume", &volume, &describe(&volume))
+    output::print_updated(&volume, &describe(&volume))
 }
 
 #[cfg(test)]
