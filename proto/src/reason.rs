@@ -56,6 +56,10 @@ reasons! {
     NotInCluster = "NOT_IN_CLUSTER", FailedPrecondition;
     /// The node is already in a cluster.
     AlreadyInCluster = "ALREADY_IN_CLUSTER", AlreadyExists;
+    /// The node's devices hold replicas of another cluster.
+    ForeignReplicas = "FOREIGN_REPLICAS", FailedPrecondition;
+    /// The node has records of several clusters, and the request names none.
+    AmbiguousCluster = "AMBIGUOUS_CLUSTER", FailedPrecondition;
     /// The join token is unknown, expired or already used by another node.
     BadToken = "BAD_TOKEN", PermissionDenied;
     /// The member is the only voter.

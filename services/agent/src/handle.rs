@@ -1,5 +1,6 @@
 //! Access to the agent from other threads.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 
@@ -14,6 +15,7 @@ use uuid::Uuid;
 use crate::agent::Agent;
 use crate::environment::Environment;
 use crate::error::AgentError;
+use crate::roster::StoredCluster;
 
 /// Maximum number of queued requests, and of requests in progress.
 const REQUESTS_MAX: usize = 1024;
@@ -26,7 +28,7 @@ enum Request {
     OpenEpoch(VolumeId, Reply<Option<u32>>),
     VolumeStatuses(Reply<Vec<VolumeStatus>>),
     DeviceStatuses(Reply<Vec<DeviceStatus>>),
-    Roster(Reply<Option<String>>),
+    StoredClusters(Reply<BTreeMap<Uuid, StoredCluster>>),
     AddDevice(PathBuf, String, Reply<Uuid>),
     RemoveDevice(Uuid, Reply<()>),
 }
@@ -81,9 +83,9 @@ impl AgentHandle {
         self.call(Request::DeviceStatuses).await
     }
 
-    /// See [`Agent::roster`].
-    pub async fn roster(&self) -> Result<Option<String>, AgentError> {
-        self.call(Request::Roster).await
+    /// See [`Agent::stored_clusters`].
+    pub async fn stored_clusters(&self) -> Result<BTreeMap<Uuid, StoredCluster>, AgentError> {
+        self.call(Request::StoredClusters).await
     }
 
     /// See [`Agent::add_device`].
@@ -106,7 +108,7 @@ async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
             drop(reply.send(agent.engine.device_statuses().await.map_err(Into::into)))
         }
         Request::AddDevice(path, pool, reply) => drop(reply.send(agent.add_device(&path, &pool).await)),
-        Request::Roster(reply) => drop(reply.send(agent.roster())),
+        Request::StoredClusters(reply) => drop(reply.send(agent.stored_clusters())),
         Request::RemoveDevice(device, reply) => drop(reply.send(agent.remove_device(device).await)),
     }
 }

@@ -48,3 +48,4 @@ pub use agent::{Agent, NodeInfo};
 pub use environment::{ControlError, Environment, Export, ExportError, Snapshot};
 pub use error::{AgentError, RebuildBlocker};
 pub use handle::AgentHandle;
+pub use roster::StoredCluster;

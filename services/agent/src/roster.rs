@@ -4,13 +4,25 @@
 //! roster tells the new control plane which nodes to wait for, and their reports supply the volumes (PROTOCOL R10). It
 //! contains no keys, so a discarded device gives no access to the cluster.
 
+use std::collections::BTreeMap;
+
 use ashlar_control::backup::Backup;
 use ashlar_control::state::{Node, Pool, State};
 use ashlar_volume::state::State as NodeState;
+use uuid::Uuid;
 
 use crate::agent::Agent;
 use crate::environment::Environment;
 use crate::error::AgentError;
+
+/// A node's record of a cluster that it has belonged to.
+#[derive(Debug, Default)]
+pub struct StoredCluster {
+    /// Number of volumes with a replica on the node.
+    pub volumes: usize,
+    /// The roster, as an encoded [`Backup`].
+    pub roster: Option<String>,
+}
 
 /// Extracts the roster, without the fields that change in normal operation.
 fn roster_of(state: &State) -> State {
@@ -57,15 +69,19 @@ impl<E: Environment> Agent<E> {
         Ok(self.engine.metadata().update(store).await?)
     }
 
-    /// Returns the encoded roster of the cluster whose volumes this node stores, if there is one.
+    /// Returns the clusters of which this node has a roster or replicas, by ID.
     ///
     /// # Errors
     /// Fails if the node is shutting down.
-    pub fn roster(&self) -> Result<Option<String>, AgentError> {
-        let local = self.engine.state()?;
-        // After a mistaken `cluster init`, all volumes belong to the previous cluster.
-        let all_foreign = local.replicas.keys().all(|id| local.foreign_volumes.contains_key(id));
-        let previous = local.foreign_volumes.values().next().filter(|_| all_foreign);
-        Ok(previous.or(local.cluster.as_ref()).and_then(|id| local.rosters.get(id)).map(ToString::to_string))
+    pub fn stored_clusters(&self) -> Result<BTreeMap<Uuid, StoredCluster>, AgentError> {
+        let (local, mut clusters) = (self.engine.state()?, BTreeMap::<_, StoredCluster>::new());
+        for (id, roster) in &local.rosters {
+            clusters.entry(*id).or_default().roster = Some(roster.to_string());
+        }
+        let owner = |volume| local.foreign_volumes.get(volume).copied().or(local.cluster);
+        for id in local.replicas.keys().filter_map(owner) {
+            clusters.entry(id).or_default().volumes += 1;
+        }
+        Ok(clusters)
     }
 }

@@ -375,8 +375,11 @@ fn cluster_status(member: &LocalMember) -> Cluster {
 impl LocalClusterService for Api {
     async fn create_cluster(
         &self,
-        _: Request<CreateClusterRequest>,
+        request: Request<CreateClusterRequest>,
     ) -> Result<Response<CreateClusterResponse>, Status> {
+        if self.plane.is_unjoined() && !request.get_ref().force {
+            self.check_no_stored_replicas().await?;
+        }
         let plane = Arc::clone(&self.plane);
         run_to_completion(async move { plane.bootstrap().await }).await?;
         Ok(Response::new(CreateClusterResponse { cluster: Some(self.wait_for_new_cluster().await?) }))
@@ -407,15 +410,7 @@ impl LocalClusterService for Api {
         &self,
         request: Request<RecoverClusterRequest>,
     ) -> Result<Response<RecoverClusterResponse>, Status> {
-        let roster = self.agent.roster().await.map_err(|error| crate::convert::to_status(&error))?;
-        let roster = roster.ok_or_else(|| {
-            Reason::NotInCluster.status(
-                "this node has no record of a cluster; attach its devices and restart ashlard, with --restore-from \
-                 if they are not in the configuration file",
-            )
-        })?;
-        let backup =
-            Backup::decode(roster.as_bytes()).map_err(|error| Status::internal(error.to_string()))?;
+        let backup = self.load_roster(&request.get_ref().cluster_uid).await?;
         let cluster = restore(self, backup, request.into_inner()).await?;
         Ok(Response::new(RecoverClusterResponse { cluster: Some(cluster) }))
     }

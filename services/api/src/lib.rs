@@ -12,6 +12,7 @@
 //! | `volume_requests` | volume lookups and changes through the control plane |
 //! | `volume_status`, `volume_report` | live volume status: fetching it, and producing it on the primary |
 //! | `revocation` | waiting for a revoked host's I/O to drain |
+//! | `stored_clusters` | the clusters recorded on this node's devices |
 //! | `device_format` | formatting of devices that are being added |
 //! | `request_metrics` | request counts and latency |
 //! | `context`, `target_view`, `convert`, `names` | handler state, conversions and validation |
@@ -33,6 +34,7 @@ mod request_metrics;
 mod revocation;
 pub mod roles;
 mod server;
+mod stored_clusters;
 mod target_view;
 mod volume_report;
 mod volume_requests;

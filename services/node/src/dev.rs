@@ -356,7 +356,7 @@ async fn form_cluster(nodes: &mut [NodeProcess]) -> Result<(), DevError> {
         match &first {
             None => {
                 if is_not_in_cluster(&cluster) {
-                    let created = local_client.create_cluster(CreateClusterRequest {}).await;
+                    let created = local_client.create_cluster(CreateClusterRequest::default()).await;
                     created.map_err(|status| node.error(status.message()))?;
                 }
                 first = Some(channel);

@@ -77,6 +77,8 @@ fn recovery_needs_consent_while_a_replica_is_missing() {
 fn recovery_survives_a_start_without_devices_and_a_mistaken_init() {
     let mut cluster = Cluster::start(1);
     create_volume(&cluster, "1");
+    let status = cluster.run(&["cluster", "status"]);
+    let original = status.split_whitespace().nth(1).expect("status starts with the cluster ID");
     reinstall(&mut cluster);
     let (path, aside) = (device(cluster.nodes[0].directory()), cluster.nodes[0].directory().join("aside"));
     fs::rename(&path, &aside).expect("detach device");
@@ -85,8 +87,15 @@ fn recovery_survives_a_start_without_devices_and_a_mistaken_init() {
     cluster.nodes[0].stop().expect("stop node");
     fs::rename(&aside, &path).expect("attach device");
     cluster.nodes[0].restart().expect("start node");
-    cluster.run(&["cluster", "init"]);
-    cluster.run(&["cluster", "recover", "--leave-current"]);
+    let error = cluster.expect_failure(&["cluster", "init"], 5);
+    assert!(error.contains(original) && error.contains("ashlar cluster recover"), "{error}");
+    cluster.run(&["cluster", "init", "--force"]);
+    cluster.run(&["volume", "create", "new", "--size", "4m", "--replicas", "1", "--allow-any-host"]);
+    cluster.wait_until_healthy("new");
+    let error = cluster.expect_failure(&["cluster", "recover", "--leave-current"], 5);
+    assert!(error.contains(original) && error.contains("--cluster"), "{error}");
+    cluster.expect_failure(&["cluster", "recover", "--leave-current", "--cluster", "unknown"], 5);
+    cluster.run(&["cluster", "recover", "--leave-current", "--cluster", original]);
     assert_recovered(&cluster);
 }
 

@@ -27,7 +27,7 @@ use crate::watch::ListArgs;
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Create a cluster with this node as its first member, and wait until it is ready
-    Init(WaitArgs),
+    Init(InitArgs),
     /// Create a single-use join token
     Token(TokenArgs),
     /// Join this node to a cluster, and wait until it is ready
@@ -51,9 +51,22 @@ pub(crate) enum ClusterCommand {
     Recover(RecoverArgs),
 }
 
+/// Options of `ashlar cluster init`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct InitArgs {
+    /// Proceed even if the devices hold another cluster's replicas. They stay hidden and keep using space
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
 /// Options of `ashlar cluster recover`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RecoverArgs {
+    /// Cluster to recover. Required if this node has belonged to more than one
+    #[arg(long, value_name = "UUID")]
+    cluster: Option<String>,
     /// Discard this node's current membership, for example after a mistaken `cluster init`
     #[arg(long)]
     leave_current: bool,
@@ -118,11 +131,13 @@ pub(crate) fn run(command: &ClusterCommand, format: Format) -> Outcome {
     }
 }
 
-fn init(args: &WaitArgs, format: Format) -> Outcome {
+fn init(args: &InitArgs, format: Format) -> Outcome {
     let action = "creating the cluster";
-    let waiter = args.start();
+    let waiter = args.wait.start();
     waiter.call(action, async |channel| {
-        LocalClusterServiceClient::new(channel).create_cluster(CreateClusterRequest {}).await
+        LocalClusterServiceClient::new(channel)
+            .create_cluster(CreateClusterRequest { force: args.force })
+            .await
     })?;
     let cluster = waiter.poll("waiting for the new cluster to become ready", node_readiness)?;
     output::print(&format.render(&cluster, render)?)
@@ -133,6 +148,7 @@ fn recover(args: &RecoverArgs, format: Format) -> Outcome {
     let request = RecoverClusterRequest {
         leave_current: args.leave_current,
         force_new_cluster: args.force_new_cluster,
+        cluster_uid: args.cluster.clone().unwrap_or_default(),
     };
     let waiter = args.wait.start();
     waiter.call(action, async |channel| {

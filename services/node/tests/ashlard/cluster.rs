@@ -57,8 +57,9 @@ impl Member {
 
     pub(crate) fn init_cluster(&self) -> Result<Cluster, Status> {
         api(&self.dir, async |channel| {
-            let response =
-                LocalClusterServiceClient::new(channel).create_cluster(CreateClusterRequest {}).await?;
+            let response = LocalClusterServiceClient::new(channel)
+                .create_cluster(CreateClusterRequest::default())
+                .await?;
             Ok(response.into_inner().cluster.unwrap_or_default())
         })
     }
