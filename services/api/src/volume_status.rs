@@ -7,6 +7,7 @@ use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{self, Primary, State};
 use ashlar_proto::control::v1::DescribeRequest;
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
+use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{Volume, VolumeHealth};
 use futures_util::future::join_all;
 use tonic::Status;
@@ -75,6 +76,23 @@ impl Api {
                 }
             }
         }
+    }
+
+    /// Fails if a host is or may be connected to a volume's primary. A host can still connect right after the check.
+    pub(crate) async fn check_no_connected_hosts(&self, id: VolumeId) -> Result<(), Status> {
+        let state = self.plane.read_local(State::clone).await?;
+        let has_hosts = |volume: &&state::Volume| volume.hosts.len() + volume.revoking_hosts.len() > 0;
+        let primary = state.volumes.get(&id).filter(has_hosts).and_then(|volume| volume.primary);
+        let Some(primary) = primary.filter(|primary| !state.is_down(primary.node)) else { return Ok(()) };
+        // The message omits the NQNs, which are enough to gain access.
+        let cause = match self.query_primary(&state, primary, vec![id.to_string()]).await {
+            Some(report) if report.iter().all(|volume| volume.connected_host_nqns.is_empty()) => {
+                return Ok(());
+            }
+            Some(_) => "hosts are connected; disconnect those that `ashlar host list` shows",
+            None => "the primary did not respond, so hosts may be connected; try again",
+        };
+        Err(Reason::VolumeInUse.status(format!("{cause}, or pass `--force`")))
     }
 
     /// Returns a primary's report on `volumes`, or `None` if it does not respond.

@@ -208,6 +208,9 @@ impl VolumeService for Api {
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
         let volume = self.resolve(resource_id("volumes", &request.get_ref().name)?).await?;
+        if !request.get_ref().force {
+            self.check_no_connected_hosts(volume).await?;
+        }
         self.plane.execute(operator::Request::DeleteVolume { volume }).await?;
         Ok(Response::new(DeleteVolumeResponse {}))
     }

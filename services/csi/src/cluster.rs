@@ -161,7 +161,7 @@ impl Cluster {
     }
 
     pub(crate) async fn delete(&self, id: &str) -> Result<(), Status> {
-        let request = DeleteVolumeRequest { name: format!("volumes/{id}") };
+        let request = DeleteVolumeRequest { name: format!("volumes/{id}"), force: false };
         self.volumes(async |mut client| client.delete_volume(request).await).await.map(drop)
     }
 

@@ -84,7 +84,7 @@ fn cli_manages_the_volume_lifecycle() {
     fixture.run(&["node", "uncordon", drained]);
     check_credential_roles(&fixture);
     cli_checks::check_adding_replica(&fixture);
-    assert!(fixture.expect_failure(&["volume", "delete", "db"], 2).contains("no hosts are connected"));
+    assert!(fixture.expect_failure(&["volume", "delete", "db"], 2).contains("all data will be lost"));
     fixture.run(&["volume", "delete", "db", "--yes"]);
     fixture.expect_failure(&["volume", "show", "db"], 3);
     assert!(

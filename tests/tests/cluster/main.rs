@@ -14,4 +14,5 @@ mod readiness;
 mod recovery;
 mod reinstall;
 mod resync;
+mod single_node;
 mod slow_disk;

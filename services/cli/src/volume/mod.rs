@@ -72,6 +72,9 @@ pub(crate) struct DeleteArgs {
     /// Confirm that the volume's data will be destroyed
     #[arg(long)]
     yes: bool,
+    /// Delete the volume even if hosts are connected
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     node: ApiArgs,
 }
@@ -96,27 +99,13 @@ pub(crate) fn run(command: &VolumeCommand, format: Format) -> Outcome {
 
 fn delete(args: &DeleteArgs) -> Outcome {
     let action = format!("deleting volume {}", args.name);
-    let name = format!("volumes/{}", args.name);
     if !args.yes {
-        let request = GetVolumeRequest { name, ..Default::default() };
-        let response = args
-            .node
-            .call(&action, async |channel| VolumeServiceClient::new(channel).get_volume(request).await)?;
-        let hosts = response.into_inner().volume.unwrap_or_default().connected_host_nqns;
-        return Err(Failure::usage(action, deletion_warning(&hosts)).hint("use --yes to confirm"));
+        return Err(Failure::usage(action, "all data will be lost").hint("use --yes to confirm"));
     }
-    let request = DeleteVolumeRequest { name };
+    let request = DeleteVolumeRequest { name: format!("volumes/{}", args.name), force: args.force };
     args.node
         .call(&action, async |channel| VolumeServiceClient::new(channel).delete_volume(request).await)?;
     output::print_success(&format!("volume {} deleted", args.name))
-}
-
-/// Returns the data loss warning for deleting a volume with these connected hosts.
-fn deletion_warning(hosts: &[String]) -> String {
-    match hosts {
-        [] => "all data will be lost (no hosts are connected)".to_owned(),
-        hosts => format!("all data will be lost, and these hosts are connected: {}", hosts.join(", ")),
-    }
 }
 
 fn show(args: &ShowArgs, format: Format) -> Outcome<String> {

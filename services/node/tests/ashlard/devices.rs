@@ -188,7 +188,7 @@ fn deleted_volume_is_freed_on_a_device_that_was_offline() {
     node.restart(Degraded);
     let delete = || {
         api(&node.member.dir, async |channel| {
-            let request = DeleteVolumeRequest { name: "volumes/db".to_owned() };
+            let request = DeleteVolumeRequest { name: "volumes/db".to_owned(), force: false };
             VolumeServiceClient::new(channel).delete_volume(request).await
         })
     };

@@ -200,7 +200,7 @@ fn volume_survives_repeated_primary_failures() {
         );
         eventually("all replicas are in sync", || volume(&members[primary]), is_healthy);
     }
-    let request = DeleteVolumeRequest { name: "volumes/db".to_owned() };
+    let request = DeleteVolumeRequest { name: "volumes/db".to_owned(), force: false };
     api(&members[0].dir, async |channel| {
         VolumeServiceClient::new(channel).delete_volume(request).await.map(drop)
     })

@@ -18,7 +18,7 @@ use crate::volumes::temp_dir;
 const SHORT_LIVED: u32 = 16;
 
 fn delete(member: &Member, name: &str) -> Result<(), Status> {
-    let request = DeleteVolumeRequest { name: format!("volumes/{name}") };
+    let request = DeleteVolumeRequest { name: format!("volumes/{name}"), force: false };
     api(&member.dir, async |channel| VolumeServiceClient::new(channel).delete_volume(request).await.map(drop))
 }
 

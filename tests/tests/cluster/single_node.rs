@@ -1,0 +1,54 @@
+//! Administration of a mirror on one node whose devices were added through the API.
+
+use std::fs;
+use std::process::Stdio;
+
+use ashlar_tests::cluster::{Cluster, configuration_with};
+use ashlar_tests::command::wait_until;
+use ashlar_tests::node::Node;
+use ashlar_tests::ports::free_ports;
+use serde_json::Value;
+
+/// Creates a sparse file and returns its path.
+fn disk(cluster: &Cluster, name: &str, gib: u64) -> String {
+    let path = cluster.nodes[0].directory().join(name);
+    fs::File::create(&path).and_then(|file| file.set_len(gib << 30)).expect("create device");
+    path.display().to_string()
+}
+
+/// Starts a node with the 16 MiB volume `db` on two devices of the given sizes, and returns their paths too.
+fn mirror(gib: [u64; 2]) -> (Cluster, [String; 2]) {
+    let ports = free_ports(2).expect("reserve ports");
+    let node = Node::start(&ports[..1], |directory| {
+        let text = configuration_with(directory, "a", (ports[0], ports[1]), "");
+        text.split_once("[[pool]]").expect("find the pool section").0.to_owned()
+    });
+    let cluster = Cluster { nodes: vec![node.expect("start node")] };
+    let paths = [disk(&cluster, "first", gib[0]), disk(&cluster, "second", gib[1])];
+    cluster.run(&["cluster", "init"]);
+    cluster.run(&["device", "add", &paths[0], &paths[1]]);
+    cluster.run(&["volume", "create", "db", "--size", "16m", "--allow-any-host"]);
+    cluster.run(&["volume", "wait", "db"]);
+    (cluster, paths)
+}
+
+fn query(cluster: &Cluster, args: &[&str]) -> Value {
+    serde_json::from_str(&cluster.run(&[args, &["-o", "json"]].concat())).expect("parse JSON")
+}
+
+#[test]
+fn volume_with_a_connected_host_is_deleted_only_if_forced() {
+    let (cluster, _) = mirror([1, 1]);
+    // The host stays connected while it waits for input.
+    let mut write = cluster.command(&["io", "write", "--volume", "db"]);
+    let mut host = write.stdin(Stdio::piped()).spawn().expect("start host");
+    wait_until("the host is connected", || {
+        query(&cluster, &["host", "list"])["hosts"][0]["connected"] == true
+    });
+    let error = cluster.expect_failure(&["volume", "delete", "db", "--yes"], 5);
+    assert!(error.contains("hosts are connected") && error.contains("--force"), "{error}");
+    cluster.run(&["volume", "delete", "db", "--yes", "--force"]);
+    host.kill().expect("kill host");
+    host.wait().expect("wait for host");
+    cluster.expect_failure(&["volume", "show", "db"], 3);
+}
