@@ -114,9 +114,12 @@ impl<E: Environment> Agent<E> {
         for (&device, record) in &devices {
             let (pool, path) = (PoolId(record.pool), record.path.display().to_string());
             let is_missing = !self.engine.is_attached(device.0) && !self.bug(Bug::AgentHidesMissingDevice);
-            let known = state.devices.get(&device).map(|known| (known.pool, &known.path, known.is_missing));
-            if known != Some((pool, &path, is_missing)) {
-                commands.push(Command::SetDevice { device, pool, path, is_missing });
+            let known = state.devices.get(&device);
+            let last_capacity = known.map_or(0, |known| known.capacity_bytes);
+            let capacity_bytes = self.engine.device_capacity(device.0).unwrap_or(last_capacity);
+            let known = known.map(|known| (known.pool, &known.path, known.is_missing, known.capacity_bytes));
+            if known != Some((pool, &path, is_missing, capacity_bytes)) {
+                commands.push(Command::SetDevice { device, pool, path, is_missing, capacity_bytes });
             }
         }
         let removed = state

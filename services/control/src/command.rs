@@ -188,6 +188,8 @@ pub enum Command {
         path: String,
         /// The device is absent or has failed.
         is_missing: bool,
+        /// Usable bytes when the device was last attached, or 0 if unknown.
+        capacity_bytes: u64,
     },
     /// Starts or cancels draining a device before its removal.
     DrainDevice {

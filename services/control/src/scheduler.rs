@@ -23,6 +23,8 @@ pub struct PlacementRequest {
     pub required: FailureDomain,
     /// Topology labels of the preferred location for one replica of each segment.
     pub preferred_topology: BTreeMap<String, String>,
+    /// Free bytes of offline pools that may be used as a last resort. One replica of each segment is always online.
+    pub offline_pools: BTreeMap<PoolId, u64>,
 }
 
 /// Too few failure domains have enough free capacity.
@@ -200,6 +202,9 @@ pub fn place(state: &State, request: &PlacementRequest) -> Result<Vec<Vec<PoolId
     let mut candidates: Vec<Candidate<'_>> = candidates(state)
         .filter(|candidate| request.class.as_ref().is_none_or(|class| *class == candidate.pool.class))
         .collect();
+    for candidate in &mut candidates {
+        candidate.free_bytes += request.offline_pools.get(&candidate.id).unwrap_or(&0);
+    }
     let mut placed = 0;
     let place = |bytes: &u64| {
         let chosen = place_segment(&mut candidates, request, *bytes);
@@ -223,17 +228,20 @@ fn place_segment(
 ) -> Result<Vec<PoolId>, InsufficientCapacity> {
     let mut chosen = Vec::<PoolId>::new();
     let mut taken = BTreeSet::new();
+    let is_online = |pool| !request.offline_pools.contains_key(&pool);
     for _ in 0..request.replica_count {
         let free = |candidate: &&mut Candidate<'_>| {
             let domain = candidate.domain_name(&request.required);
-            candidate.free_bytes >= bytes && domain.is_some_and(|domain| !taken.contains(&domain))
+            candidate.free_bytes >= bytes
+                && domain.is_some_and(|domain| !taken.contains(&domain))
+                && (is_online(candidate.id) || !chosen.is_empty())
         };
         let rank = |candidate: &&mut Candidate<'_>| {
             let affinity =
                 if chosen.is_empty() { candidate.node.affinity(&request.preferred_topology) } else { 0 };
             let (free_ppm, id) = (candidate.free_ppm(bytes), std::cmp::Reverse(candidate.id));
             // Avoid nodes that are down: a replica there would be out of sync from the first write.
-            (!candidate.node.is_down, affinity, free_ppm, id)
+            (is_online(candidate.id), !candidate.node.is_down, affinity, free_ppm, id)
         };
         let Some(best) = candidates.iter_mut().filter(free).max_by_key(rank) else {
             return Err(shortage(candidates, request, bytes, &chosen));
@@ -321,6 +329,7 @@ mod tests {
             class,
             required,
             preferred_topology,
+            offline_pools: BTreeMap::new(),
         }
     }
 

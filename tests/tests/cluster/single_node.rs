@@ -52,3 +52,33 @@ fn volume_with_a_connected_host_is_deleted_only_if_forced() {
     host.wait().expect("wait for host");
     cluster.expect_failure(&["volume", "show", "db"], 3);
 }
+
+fn verify(cluster: &Cluster, offset: &str, phase: &str) {
+    let options = ["--offset", offset, "--length", "2m", "--seed", "1", "--phase", phase];
+    cluster.run(&[&["io", "verify", "--volume", "db"], &options[..]].concat());
+}
+
+#[test]
+fn degraded_mirror_grows_and_is_resynced_when_its_device_returns() {
+    let (cluster, [first, second]) = mirror([48, 40]);
+    let aside = format!("{second}.aside");
+    fs::rename(&second, &aside).expect("unplug device");
+    wait_until("the device is reported missing", || {
+        let events = query(&cluster, &["events"]).to_string();
+        events.contains("DEVICE_FAILED") && events.contains("REPLICA_OUT_OF_SYNC")
+    });
+    cluster.expect_failure(&["volume", "resize", "db", "42g"], 5);
+    cluster.run(&["volume", "resize", "db", "33g"]);
+    wait_until("hosts see the new size", || {
+        let mut read =
+            cluster.command(&["io", "read", "--volume", "db", "--offset", "32g", "--length", "4k"]);
+        read.output().expect("run command").status.success()
+    });
+    // The range spans the segment that grew and the new one.
+    verify(&cluster, "32767m", "write");
+    fs::rename(&aside, &second).expect("plug in device");
+    cluster.run(&["volume", "wait", "db"]);
+    fs::remove_file(first).expect("unplug device");
+    cluster.run(&["volume", "wait", "db", "--for", "degraded"]);
+    verify(&cluster, "32767m", "check");
+}

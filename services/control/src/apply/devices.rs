@@ -10,7 +10,7 @@ pub(super) fn set(
     state: &mut State,
     id: DeviceId,
     pool: PoolId,
-    (path, is_missing): (&str, bool),
+    (path, is_missing, capacity_bytes): (&str, bool, u64),
 ) -> Result<(), Rejection> {
     if !state.pools.contains_key(&pool) {
         return Err(Rejection::NotFound(format!("pool {pool}")));
@@ -23,7 +23,7 @@ pub(super) fn set(
         _ => None,
     };
     let draining = before.and_then(|device| device.draining.clone());
-    state.devices.insert(id, Device { pool, path: path.to_owned(), is_missing, draining });
+    state.devices.insert(id, Device { pool, path: path.to_owned(), is_missing, capacity_bytes, draining });
     if let Some(change) = change {
         state.record_device_event(id, change);
     }

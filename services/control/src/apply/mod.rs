@@ -130,8 +130,8 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile } => {
             nodes::set_pool(state, *pool, *node, (name, class), (*capacity_bytes, *is_volatile))?;
         }
-        Command::SetDevice { device, pool, path, is_missing } => {
-            devices::set(state, *device, *pool, (path, *is_missing))?;
+        Command::SetDevice { device, pool, path, is_missing, capacity_bytes } => {
+            devices::set(state, *device, *pool, (path, *is_missing, *capacity_bytes))?;
         }
         Command::DrainDevice { device, replicas } => devices::drain(state, *device, replicas.clone())?,
         Command::RemoveDevice { device } => devices::remove(state, *device)?,

@@ -25,26 +25,31 @@ fn invalid<T>(message: String) -> Result<T, Rejection> {
     Err(Rejection::Invalid(message))
 }
 
-/// Additional bytes to provision, by pool.
+/// Capacity that a command needs.
 #[derive(Debug, Default)]
-pub(super) struct CapacityDemand(BTreeMap<PoolId, u64>);
+pub(super) struct CapacityDemand {
+    /// Additional bytes to provision, by pool.
+    bytes: BTreeMap<PoolId, u64>,
+    /// Offline pools that may be used; see [`State::offline_pools`].
+    offline_pools: BTreeMap<PoolId, u64>,
+}
 
 impl CapacityDemand {
     pub(super) fn add(&mut self, pool: PoolId, bytes: u64) {
-        let sum = self.0.entry(pool).or_default();
+        let sum = self.bytes.entry(pool).or_default();
         *sum = sum.saturating_add(bytes);
     }
 
     /// Provisions the bytes in all pools, or in none if any pool is too full.
     pub(super) fn provision(&self, state: &mut State) -> Result<(), Rejection> {
-        for (&id, &bytes) in &self.0 {
+        for (&id, &bytes) in &self.bytes {
             let pool = state.pools.get(&id).ok_or_else(|| Rejection::NotFound(format!("pool {id}")))?;
-            let free_bytes = pool.free_bytes();
+            let free_bytes = self.offline_pools.get(&id).copied().unwrap_or(pool.free_bytes());
             if bytes > free_bytes {
                 return Err(Rejection::NoSpace { pool: id, free_bytes });
             }
         }
-        for (id, bytes) in &self.0 {
+        for (id, bytes) in &self.bytes {
             if let Some(pool) = state.pools.get_mut(id) {
                 pool.provisioned_bytes += bytes;
             }
@@ -174,7 +179,8 @@ pub(super) fn set_resync_limit(
     Ok(())
 }
 
-/// Appends the segments required by the volume's size. Their replicas are all empty, so they start in sync.
+/// Appends the segments required by the volume's size. Their replicas are all empty, so they start in sync,
+/// except in offline pools.
 fn add_segments(
     state: &State,
     volume: &mut Volume,
@@ -209,10 +215,17 @@ fn add_segments(
             }
             let unknown = || Rejection::NotFound(format!("pool {pool}"));
             let node = state.pools.get(pool).ok_or_else(unknown)?.node;
-            let in_sync = state.nodes.get(&node).map(|node| node.instance);
+            let is_online = !demand.offline_pools.contains_key(pool);
+            let in_sync = state.nodes.get(&node).filter(|_| is_online).map(|node| node.instance);
             let since_ms = if existing == 0 { 0 } else { paths.get(&node).copied().unwrap_or(state.now_ms) };
-            replicas.insert(*replica, Replica { pool: *pool, in_sync, is_blank: false, since_ms });
+            replicas.insert(*replica, Replica { pool: *pool, in_sync, is_blank: !is_online, since_ms });
             demand.add(*pool, volume.segment_space(index));
+        }
+        // The last online pool may have failed since the command was planned.
+        if let Some(&pool) = pools.first()
+            && replicas.values().all(|replica| replica.in_sync.is_none())
+        {
+            return Err(Rejection::NoSpace { pool, free_bytes: 0 });
         }
         volume.segments.push(Segment { membership_epoch: 1, replicas });
     }
@@ -234,7 +247,7 @@ pub(super) fn grow(
     if bytes <= volume.bytes || !bytes.is_multiple_of(BLOCK_BYTES) {
         return invalid(format!("cannot expand volume {id} from {} to {bytes} bytes", volume.bytes));
     }
-    let mut demand = CapacityDemand::default();
+    let mut demand = CapacityDemand { offline_pools: state.offline_pools(&volume), ..Default::default() };
     // The current last segment may grow too.
     let last = volume.segments.len().saturating_sub(1) as u64;
     let before = volume.segment_space(last);

@@ -78,6 +78,7 @@ pub(super) fn plan(
         class: spec.class.clone(),
         required: spec.domain.clone().unwrap_or(default),
         preferred_topology: spec.preferred_topology.clone(),
+        offline_pools: BTreeMap::new(),
     };
     Ok(Command::CreateVolume {
         volume,

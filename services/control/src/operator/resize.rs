@@ -30,14 +30,12 @@ pub(super) fn plan(
     // The last segment grows in place, so reserve its space before placing the new ones.
     let last = volume.segments.len().saturating_sub(1);
     let growth = sizes.nth(last).unwrap_or(0).saturating_sub(volume.segment_space(last as u64));
-    let mut reserved = state.clone();
+    let (mut reserved, offline_pools) = (state.clone(), state.offline_pools(volume));
     for replica in volume.segments.last().into_iter().flat_map(|segment| segment.replicas.values()) {
         let Some(pool) = reserved.pools.get_mut(&replica.pool) else { continue };
-        if growth > pool.free_bytes() {
-            return Err(PlanError::PoolFull {
-                pool: state.pool_name(replica.pool),
-                free_bytes: pool.free_bytes(),
-            });
+        let free_bytes = offline_pools.get(&replica.pool).copied().unwrap_or(pool.free_bytes());
+        if growth > free_bytes {
+            return Err(PlanError::PoolFull { pool: state.pool_name(replica.pool), free_bytes });
         }
         pool.provisioned_bytes += growth;
     }
@@ -47,6 +45,7 @@ pub(super) fn plan(
         class: volume.class.clone(),
         required: volume.domain.clone(),
         preferred_topology: volume.preferred_topology.clone(),
+        offline_pools: reserved.offline_pools(volume),
     };
     Ok(Command::GrowVolume { volume: id, bytes, segments: place(&reserved, &request, ids)? })
 }

@@ -95,6 +95,41 @@ fn resize_accounts_for_the_growth_of_the_last_segment() {
         .expect("plan resize");
 }
 
+/// Reports the only device of a pool as missing. It has capacity for three segments.
+fn take_offline(state: &mut State, number: u128) {
+    let (device, pool) = (DeviceId(id(number)), PoolId(id(number)));
+    let (path, capacity_bytes) = (String::new(), 3 * SEGMENT_BYTES);
+    state.pools.get_mut(&pool).expect("pool exists").capacity_bytes = 0;
+    apply_ok(state, Command::SetDevice { device, pool, path, is_missing: true, capacity_bytes });
+}
+
+#[test]
+fn resize_uses_an_offline_pool_last_and_within_its_capacity() {
+    let mut state = cluster(0);
+    create(&mut state, 1, SEGMENT_BYTES / 2);
+    take_offline(&mut state, 2);
+    state.pools.get_mut(&PoolId(id(3))).expect("pool exists").capacity_bytes = SEGMENT_BYTES;
+    let resize = |count| VolumeUpdate { bytes: Some(count * SEGMENT_BYTES), ..VolumeUpdate::default() };
+    assert!(matches!(try_update(&state, resize(5)), Err(PlanError::NoCapacity(_))));
+    let commands = try_update(&state, resize(4)).expect("plan resize");
+    apply_ok(&mut state, Command::Batch { commands });
+    let added = state.volumes[&VolumeId(id(1))].segments[1..].iter();
+    assert_eq!(Vec::from_iter(added.map(|segment| segment.in_sync().count())), [2, 1, 1]);
+    assert_eq!(state.check_invariants(), Ok(()));
+}
+
+#[test]
+fn resize_never_adds_a_segment_that_is_only_in_offline_pools() {
+    let mut state = cluster(1);
+    state.pools.remove(&PoolId(id(3)));
+    let resize = VolumeUpdate { bytes: Some(2 * SEGMENT_BYTES), ..VolumeUpdate::default() };
+    let command = Command::Batch { commands: try_update(&state, resize.clone()).expect("plan resize") };
+    (1..=2).for_each(|pool| take_offline(&mut state, pool));
+    assert!(matches!(try_update(&state, resize), Err(PlanError::NoCapacity(_))));
+    let result = apply(&mut state, &Entry { now_ms: 0, request: None, command });
+    assert!(matches!(result, Err(Rejection::NoSpace { .. })), "{result:?}");
+}
+
 #[test]
 fn removed_host_is_revoked() {
     let mut state = cluster(1);

@@ -261,6 +261,19 @@ impl State {
         }
     }
 
+    /// Returns the pools of a volume whose devices are all missing, with the bytes that will be unprovisioned once the
+    /// devices return. The volume can grow into that space, because nothing is written to it until then (CONTROL C11).
+    pub(crate) fn offline_pools(&self, volume: &Volume) -> BTreeMap<PoolId, u64> {
+        let free_bytes = |id: PoolId| {
+            let pool = self.pools.get(&id).filter(|pool| pool.capacity_bytes == 0)?;
+            let devices =
+                self.devices.values().filter(|device| device.pool == id && device.draining.is_none());
+            let capacities = devices.map(|device| device.is_missing.then_some(device.capacity_bytes));
+            Some((id, capacities.sum::<Option<u64>>()?.saturating_sub(pool.provisioned_bytes)))
+        };
+        volume.pools().into_iter().filter_map(free_bytes).collect()
+    }
+
     /// Returns the pools that have lost devices and no longer have the capacity for their replicas.
     pub fn undersized_pools(&self) -> BTreeSet<PoolId> {
         let degraded = self.devices.values().filter(|device| device.is_missing).map(|device| device.pool);

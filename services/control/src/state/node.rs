@@ -77,7 +77,8 @@ pub struct Pool {
     /// The devices have a volatile write cache and may lose unflushed writes on power loss.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_volatile: bool,
-    /// Bytes provisioned to replicas, including those not yet freed. Exceeds the capacity only if the pool has shrunk.
+    /// Bytes provisioned to replicas, including those not yet freed. Exceeds the capacity only if the pool has shrunk
+    /// or is offline.
     pub provisioned_bytes: u64,
 }
 
@@ -91,6 +92,8 @@ pub struct Device {
     pub path: String,
     /// The device is absent or has failed.
     pub is_missing: bool,
+    /// Usable bytes when the device was last attached, or 0 if unknown.
+    pub capacity_bytes: u64,
     /// The replicas that must move before the device can be removed, or `None` if it is not being drained.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining: Option<BTreeSet<ReplicaId>>,

@@ -62,7 +62,10 @@ fn device_drain_triggers_switchover() {
     let mut state = cluster(2);
     assert_eq!(reconcile(&mut state, &[]), [1, 2]);
     let (device, pool) = (DeviceId(id(7)), PoolId(id(1)));
-    apply_ok(&mut state, Command::SetDevice { device, pool, path: "x".to_owned(), is_missing: false });
+    apply_ok(
+        &mut state,
+        Command::SetDevice { device, pool, path: "x".to_owned(), is_missing: false, capacity_bytes: 0 },
+    );
     let replicas = Some(BTreeSet::from([ReplicaId(id(11))]));
     apply_ok(&mut state, Command::DrainDevice { device, replicas });
     assert_eq!(reconcile(&mut state, &[2]), [1], "node 1 is the only candidate for volume 2");
@@ -74,7 +77,8 @@ fn volume_waits_for_missing_device_with_last_replica() {
     let mut state = cluster(1);
     assert_eq!(reconcile(&mut state, &[2]), [1]);
     let (device, pool) = (DeviceId(id(7)), PoolId(id(1)));
-    let set_device = |is_missing| Command::SetDevice { device, pool, path: "x".to_owned(), is_missing };
+    let set_device =
+        |is_missing| Command::SetDevice { device, pool, path: "x".to_owned(), is_missing, capacity_bytes: 0 };
     let demote = |state: &mut State| {
         let (volume, epoch) = (VolumeId(id(1)), state.volumes[&VolumeId(id(1))].primary_epoch);
         let moves =

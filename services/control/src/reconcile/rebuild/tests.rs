@@ -149,7 +149,7 @@ fn last_in_sync_replica_on_missing_device_is_kept() {
     set_primary(&mut state, 1, 1);
     change(&mut state, 1, ReplicaId(id(11)), None);
     let (device, pool, path) = (DeviceId(id(5)), PoolId(id(2)), "/dev/x".to_owned());
-    apply_ok(&mut state, Command::SetDevice { device, pool, path, is_missing: true });
+    apply_ok(&mut state, Command::SetDevice { device, pool, path, is_missing: true, capacity_bytes: 0 });
     apply_ok(&mut state, Command::DrainDevice { device, replicas: Some([ReplicaId(id(12))].into()) });
     let (live_nodes, expired) = (nodes([1, 2, 3]), ExpiredOutages::default());
     assert_eq!(plan_pass(&state, &live_nodes, &expired), []);
@@ -286,7 +286,8 @@ fn device_drain_moves_replicas() {
     let mut state = cluster(1);
     set_primary(&mut state, 1, 1);
     let (device, pool) = (DeviceId(id(7)), PoolId(id(2)));
-    let set_device = |is_missing| Command::SetDevice { device, pool, path: "x".to_owned(), is_missing };
+    let set_device =
+        |is_missing| Command::SetDevice { device, pool, path: "x".to_owned(), is_missing, capacity_bytes: 0 };
     apply_ok(&mut state, set_device(false));
     let replicas = Some(BTreeSet::from([ReplicaId(id(12))]));
     apply_ok(&mut state, Command::DrainDevice { device, replicas });
@@ -448,7 +449,10 @@ fn device_of_a_mirror_is_replaced_within_the_node() {
     let mut state = mirror();
     add_pool(&mut state, 21, 1);
     let (device, pool) = (DeviceId(id(7)), PoolId(id(1)));
-    apply_ok(&mut state, Command::SetDevice { device, pool, path: "x".to_owned(), is_missing: false });
+    apply_ok(
+        &mut state,
+        Command::SetDevice { device, pool, path: "x".to_owned(), is_missing: false, capacity_bytes: 0 },
+    );
     apply_ok(&mut state, Command::DrainDevice { device, replicas: Some([ReplicaId(id(11))].into()) });
     assert_eq!(converge(&mut state), [11, 21].into());
     apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 1 });
