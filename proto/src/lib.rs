@@ -39,3 +39,6 @@ pub const VOTERS_MAX: usize = 5;
 
 /// File name of the API socket in a node's state directory.
 pub const SOCKET: &str = "api.sock";
+
+/// Prefix of the names of pools that are created for devices added without a pool. A number follows.
+pub const DEFAULT_POOL_PREFIX: &str = "pool-";

@@ -13,7 +13,13 @@ pub(crate) fn to_status(error: &AgentError) -> Status {
         AgentError::Engine(EngineError::UnknownDevice(_)) | AgentError::Rejected(_) => Reason::NoSuchResource,
         AgentError::Engine(EngineError::Device(_)) => Reason::DeviceUnusable,
         AgentError::Rebuild(RebuildBlocker::LastReplica(_)) => Reason::LastCopy,
-        AgentError::Rebuild(RebuildBlocker::NoCapacity) | AgentError::Plan(_) => Reason::NoSpace,
+        AgentError::Rebuild(RebuildBlocker::NoCapacity) => Reason::NoSpace,
+        AgentError::Plan(_) => {
+            return Reason::NoSpace.status(format!(
+                "{error}. A device drains only to other pools of its class: add capacity with `ashlar device \
+                 add`, then run `ashlar device remove`"
+            ));
+        }
         AgentError::Control(ControlError::NotInCluster) => Reason::NotInCluster,
         AgentError::Control(ControlError::Unavailable(_)) => Reason::NoLeader,
         AgentError::Rebuild(RebuildBlocker::NotReported)

@@ -8,6 +8,7 @@ use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::state::State;
 use ashlar_control_server::ControlPlane;
 use ashlar_control_server::devices::removal;
+use ashlar_proto::DEFAULT_POOL_PREFIX;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::device_service_server::DeviceService;
@@ -67,7 +68,7 @@ fn remote_owner(state: &State, device: DeviceId, local: NodeId) -> Option<(Strin
 /// first `pool-N` without devices. The `device` failure domain keeps replicas in distinct pools.
 fn default_pool(devices: &[DeviceStatus], path: &str) -> String {
     let previous = devices.iter().find(|device| device.path == path).map(|device| device.pool.clone());
-    let mut names = (1..=devices.len() + 1).map(|number| format!("pool-{number}"));
+    let mut names = (1..=devices.len() + 1).map(|number| format!("{DEFAULT_POOL_PREFIX}{number}"));
     previous
         .or_else(|| names.find(|name| devices.iter().all(|device| device.pool != *name)))
         .unwrap_or_default()

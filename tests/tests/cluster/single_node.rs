@@ -82,3 +82,17 @@ fn degraded_mirror_grows_and_is_resynced_when_its_device_returns() {
     cluster.run(&["volume", "wait", "db", "--for", "degraded"]);
     verify(&cluster, "32767m", "check");
 }
+
+#[test]
+fn working_device_is_replaced() {
+    let (cluster, _) = mirror([1, 1]);
+    verify(&cluster, "0", "write");
+    let devices = query(&cluster, &["device", "list"]);
+    let old = devices["devices"][0]["uid"].as_str().expect("device has an ID");
+    let error = cluster.expect_failure(&["device", "remove", old], 5);
+    assert!(error.contains("ashlar device add"), "{error}");
+    cluster.run(&["device", "replace", old, &disk(&cluster, "third", 1)]);
+    cluster.run(&["volume", "wait", "db"]);
+    verify(&cluster, "0", "check");
+    assert!(cluster.run(&["replica", "list"]).contains("pool-3"));
+}

@@ -42,7 +42,7 @@ pub(crate) enum DeviceCommand {
     Add(online::AddArgs),
     /// Drain a device and remove it from its pool, or remove a missing device
     Remove(online::RemoveArgs),
-    /// Replace a device with a new one in the same pool
+    /// Replace a device with a new one on the same node
     Replace(online::ReplaceArgs),
 }
 

@@ -164,7 +164,11 @@ pub(super) fn replace(args: &ReplaceArgs) -> Outcome {
             .hint("find its node with `ashlar device list` and run the command there")
     })?;
     let action = format!("adding device {}", args.new.display());
-    let request = args.formatting.request(&action, &args.new, &old.pool)?;
+    // A working device drains only to other pools, so if it has a default pool to itself, the new device gets one too.
+    let needs_own_pool = old.health() != DeviceHealth::Missing
+        && old.pool.starts_with(ashlar_proto::DEFAULT_POOL_PREFIX)
+        && local.iter().all(|other| other.uid == old.uid || other.pool != old.pool);
+    let request = args.formatting.request(&action, &args.new, if needs_own_pool { "" } else { &old.pool })?;
     let new = args.node.call(&action, async |channel| add_device(channel, request).await)?;
     if let Err(failure) = begin_removal(&args.old, &args.node) {
         let was_in_pool = local.iter().any(|device| device.uid == new.uid);
