@@ -54,7 +54,7 @@ fn nodes(member: &LocalMember) -> Vec<Node> {
         reconcile_errors: state.node_failures(*id),
         unreachable: node.member != member.identity().id
             && followers.get(&node.member).is_none_or(|follower| !follower.is_reachable),
-        pools: state.pools.iter().filter(|(_, pool)| pool.node == *id).map(pool).collect(),
+        pools: state.nonempty_pools(*id).map(pool).collect(),
         drain: state.is_draining(*id).then(|| drain_progress(state, &live_nodes, *id)),
     };
     let mut nodes: Vec<Node> = state.nodes.iter().map(to_proto).collect();

@@ -95,4 +95,5 @@ fn working_device_is_replaced() {
     cluster.run(&["volume", "wait", "db"]);
     verify(&cluster, "0", "check");
     assert!(cluster.run(&["replica", "list"]).contains("pool-3"));
+    wait_until("the empty pool is gone", || !cluster.run(&["pool", "list"]).contains("pool-1"));
 }

@@ -170,6 +170,15 @@ impl State {
         self.pools.get(&pool).map(|pool| pool.node)
     }
 
+    /// Returns a node's pools, except those without devices and replicas. Their records are kept for reuse.
+    pub fn nonempty_pools(&self, node: NodeId) -> impl Iterator<Item = (&PoolId, &Pool)> {
+        let has_device = |id: PoolId| self.devices.values().any(|device| device.pool == id);
+        let pools = self.pools.iter().filter(move |(_, pool)| pool.node == node);
+        pools.filter(move |(id, pool)| {
+            pool.capacity_bytes > 0 || pool.provisioned_bytes > 0 || has_device(**id)
+        })
+    }
+
     /// Returns the node that runs a member, if it has registered.
     pub fn node_of_member(&self, member: MemberId) -> Option<(NodeId, &Node)> {
         self.nodes.iter().find(|(_, node)| node.member == member).map(|(id, node)| (*id, node))

@@ -53,7 +53,7 @@ fn status(state: &State, local: NodeId, after: u64) -> ClusterStatus {
     let failovers = new.filter(|(_, event)| {
         matches!(event.kind, EventKind::Primary { to: Some(_), cause: PrimaryChangeCause::NodeDown, .. })
     });
-    let pools = state.pools.iter().filter(|(_, pool)| pool.node == local);
+    let pools = state.nonempty_pools(local);
     let credentials =
         state.credentials.iter().map(|(name, credential)| (name.clone(), credential.expires_at_ms / 1000));
     ClusterStatus {
