@@ -10,7 +10,7 @@ const MIB: u64 = 1 << 20;
 pub const VOLUME_BYTES_MAX: u64 = 512 << 40;
 
 /// Returns an upper bound on the size of a new volume, in bytes rounded down to whole MiB, with replicas in distinct
-/// failure domains. An empty `class` matches any pool.
+/// failure domains. An empty `class` matches any pool, and an empty `failure_domain` selects the default.
 ///
 /// A volume of this size may still not fit, because segments are placed whole. CheckVolume gives the exact answer.
 pub fn max_volume_size(nodes: &[Node], replica_count: u32, failure_domain: &str, class: &str) -> u64 {
@@ -18,7 +18,8 @@ pub fn max_volume_size(nodes: &[Node], replica_count: u32, failure_domain: &str,
     for node in nodes.iter().filter(|node| !node.cordoned && !node.unreachable && node.drain.is_none()) {
         for pool in node.pools.iter().filter(|pool| class.is_empty() || pool.class == class) {
             let domain = match failure_domain {
-                "node" => Some(&node.uid),
+                "" if nodes.len() == 1 => Some(&pool.uid),
+                "" | "node" => Some(&node.uid),
                 "device" => Some(&pool.uid),
                 key => node.topology.get(key),
             };
@@ -71,6 +72,10 @@ mod tests {
             "the largest node holds one replica and the others share the second"
         );
         assert_eq!(max_mib(3, "node"), 30);
+        let mut single = node("a", "x", 100);
+        single.pools.extend(node("d", "x", 60).pools);
+        assert_eq!(max_volume_size(&[single.clone()], 2, "", "") / MIB, 60, "one node: device");
+        assert_eq!(max_volume_size(&[single, node("c", "y", 30)], 2, "", "") / MIB, 30, "two nodes: node");
         assert_eq!(max_mib(2, "zone"), 30);
         assert_eq!(max_mib(1, "rack"), 0, "no node has a rack label");
         assert_eq!(

@@ -35,9 +35,10 @@ pub(crate) struct QueryArgs {
     /// Number of replicas
     #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3))]
     replicas: u32,
-    /// Failure domain for replica placement: node, device or a topology key
-    #[arg(long, value_name = "DOMAIN", default_value = "node")]
-    failure_domain: String,
+    /// Failure domain for replica placement: node, device or a topology key [default: node, or device in a one-node
+    /// cluster]
+    #[arg(long, value_name = "DOMAIN")]
+    failure_domain: Option<String>,
     /// Only use pools of this class
     #[arg(long, value_name = "CLASS")]
     class: Option<String>,
@@ -152,13 +153,14 @@ fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
     ))
 }
 
-/// Finds the largest size that CheckVolume accepts, by binary search.
-async fn find_max_size(channel: Channel, args: &QueryArgs) -> Result<u64, Status> {
+/// Finds the largest size that CheckVolume accepts, by binary search. Also returns the failure domain used.
+async fn find_max_size(channel: Channel, args: &QueryArgs) -> Result<(u64, String), Status> {
     const MIB: u64 = 1 << 20;
     let nodes =
         NodeServiceClient::new(channel.clone()).list_nodes(ListNodesRequest {}).await?.into_inner().nodes;
     let class = args.class.clone().unwrap_or_default();
-    let upper_bound = max_volume_size(&nodes, args.replicas, &args.failure_domain, &class) / MIB;
+    let mut domain = args.failure_domain.clone().unwrap_or_default();
+    let upper_bound = max_volume_size(&nodes, args.replicas, &domain, &class) / MIB;
     let mut client = VolumeServiceClient::new(channel);
     // Try at least 1 MiB, so that the server gives a reason if nothing fits.
     let (mut low, mut high, mut next) = (0, upper_bound.max(1) + 1, upper_bound.max(1));
@@ -169,12 +171,14 @@ async fn find_max_size(channel: Channel, args: &QueryArgs) -> Result<u64, Status
             display_name: format!("size-{}", Uuid::new_v4()),
             size_bytes: next * MIB,
             replica_count: args.replicas,
-            failure_domain: args.failure_domain.clone(),
+            failure_domain: domain.clone(),
             class: class.clone(),
             ..CreateVolumeRequest::default()
         };
         match client.check_volume(CheckVolumeRequest { request: Some(request) }).await {
-            Ok(_) => low = next,
+            Ok(checked) => {
+                (low, domain) = (next, checked.into_inner().volume.unwrap_or_default().failure_domain)
+            }
             Err(status) if Reason::from_status(&status) == Some(Reason::NoSpace) => {
                 (high, shortage) = (next, Some(status));
             }
@@ -184,13 +188,13 @@ async fn find_max_size(channel: Channel, args: &QueryArgs) -> Result<u64, Status
     }
     match shortage {
         Some(status) if low == 0 => Err(status),
-        _ => Ok(low * MIB),
+        _ => Ok((low * MIB, domain)),
     }
 }
 
 fn query_size(args: &QueryArgs, format: Format) -> Outcome {
-    let QueryArgs { replicas, failure_domain, class, node } = args;
-    let bytes =
+    let QueryArgs { replicas, class, node, .. } = args;
+    let (bytes, failure_domain) =
         node.call("querying the maximum volume size", async |channel| find_max_size(channel, args).await)?;
     match format {
         Format::Table => output::print(&format!("{}: --size {}m\n", format_bytes(bytes), bytes >> 20)),

@@ -71,7 +71,7 @@ impl ConnectionParameters {
 pub(crate) struct VolumeParameters {
     /// `replicas`: the replica count, 1 to 3.
     pub(crate) replicas: u32,
-    /// `failureDomain`: the failure domain for replica placement.
+    /// `failureDomain`: the failure domain for replica placement. Empty means the cluster's default.
     pub(crate) failure_domain: String,
     /// `class`: the pool class for replicas. Empty means any class.
     pub(crate) class: String,
@@ -88,7 +88,7 @@ impl Default for VolumeParameters {
     fn default() -> Self {
         Self {
             replicas: 2,
-            failure_domain: "node".to_owned(),
+            failure_domain: String::new(),
             class: String::new(),
             block_size: DEFAULT_BLOCK_SIZE,
             connection: ConnectionParameters::default(),
@@ -136,8 +136,10 @@ impl VolumeParameters {
     /// Returns whether a volume has these parameters. Connection settings are not stored, so they are not compared.
     pub(crate) fn matches(&self, volume: &Volume) -> bool {
         let Self { replicas, failure_domain, class, block_size, connection: _ } = self;
-        (replicas, failure_domain, class, *block_size)
-            == (&volume.replica_count, &volume.failure_domain, &volume.class, volume.block_size)
+        // The default depends on the size of the cluster when the volume was created.
+        let is_default = failure_domain.is_empty() && ["node", "device"].contains(&&*volume.failure_domain);
+        (is_default || *failure_domain == volume.failure_domain)
+            && (replicas, class, *block_size) == (&volume.replica_count, &volume.class, volume.block_size)
     }
 }
 
@@ -161,6 +163,12 @@ mod tests {
         };
         let settings = parse(&[("class", "ssd")]).expect("parse parameters");
         assert!(settings.matches(&volume));
+        for (domain, is_default) in [("device", true), ("zone", false)] {
+            assert_eq!(
+                settings.matches(&Volume { failure_domain: domain.to_owned(), ..volume.clone() }),
+                is_default
+            );
+        }
         assert!(
             !parse(&[("class", "ssd"), ("blockSize", "512")]).expect("parse parameters").matches(&volume)
         );

@@ -97,3 +97,11 @@ fn working_device_is_replaced() {
     assert!(cluster.run(&["replica", "list"]).contains("pool-3"));
     wait_until("the empty pool is gone", || !cluster.run(&["pool", "list"]).contains("pool-1"));
 }
+
+#[test]
+fn query_size_uses_the_default_failure_domain() {
+    let (cluster, _) = mirror([1, 1]);
+    let largest = query(&cluster, &["pool", "query-size"]);
+    assert_eq!(largest["failure_domain"], "device");
+    cluster.run(&["volume", "create", "big", "--dry-run", "--size", &largest["size_bytes"].to_string()]);
+}
