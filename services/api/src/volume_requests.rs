@@ -7,7 +7,7 @@ use std::time::Duration;
 use ashlar_control::apply::REPLICAS_MAX;
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::operator::{NewVolume, Request, VolumeUpdate};
-use ashlar_control::scheduler::FailureDomain;
+use ashlar_control::scheduler::{FailureDomain, pending_segments};
 use ashlar_control::state::{self, ANY_HOST, Adoption, BlockSize, State, subsystem};
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::reason::Reason;
@@ -280,6 +280,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         preferred_topology: volume.preferred_topology.clone().into_iter().collect(),
         resync_limit: volume.resync_limit.map_or(0, NonZeroU64::get),
         failure_domain: volume.domain.to_string(),
+        pending_segments: pending_segments(state, volume),
         reconcile_errors: state.volume_failures(id),
         filesystem: volume.format.as_ref().map(|format| format.filesystem.clone()).unwrap_or_default(),
         formatting: volume.format.as_ref().is_some_and(|format| !format.is_done),

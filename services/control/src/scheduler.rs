@@ -8,7 +8,7 @@ use std::fmt;
 
 use crate::ids::{NodeId, PoolId};
 pub use crate::state::FailureDomain;
-use crate::state::{Node, Pool, SchedulingState, State};
+use crate::state::{Node, Pool, SchedulingState, Segment, State, Volume};
 
 /// Placement requirements for new segments.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -160,6 +160,20 @@ pub(crate) fn is_separate(
             label(pool).is_some_and(|own| others.all(|other| label(other) != Some(own)))
         }
     }
+}
+
+/// Counts the segments that do not have exactly the requested replicas, all in sync and correctly placed.
+pub fn pending_segments(state: &State, volume: &Volume) -> u64 {
+    let is_settled = |segment: &Segment| {
+        let pools = || segment.replicas.values().map(|replica| replica.pool);
+        segment.replicas.len() == volume.replica_count as usize
+            && segment.replicas.values().enumerate().all(|(index, replica)| {
+                replica.in_sync.is_some()
+                    && !state.is_misplaced(volume, replica)
+                    && is_separate(state, &volume.domain, replica.pool, pools().take(index))
+            })
+    };
+    volume.segments.iter().filter(|segment| !is_settled(segment)).count() as u64
 }
 
 /// A pool that may be chosen.

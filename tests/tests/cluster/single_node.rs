@@ -105,3 +105,11 @@ fn query_size_uses_the_default_failure_domain() {
     assert_eq!(largest["failure_domain"], "device");
     cluster.run(&["volume", "create", "big", "--dry-run", "--size", &largest["size_bytes"].to_string()]);
 }
+
+#[test]
+fn volume_wait_covers_a_replica_count_change() {
+    let (cluster, _) = mirror([1, 1]);
+    cluster.run(&["volume", "set", "db", "--replicas", "1"]);
+    let output = cluster.run(&["volume", "wait", "db"]);
+    assert!(output.contains("1 of 1 replicas in sync"), "{output}");
+}

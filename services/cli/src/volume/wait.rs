@@ -38,8 +38,8 @@ impl Condition {
         let is_degraded = matches!(volume.health(), VolumeHealth::Degraded | VolumeHealth::Resyncing);
         let is_healthy = volume.health() == VolumeHealth::Healthy;
         match self {
-            // A primary reports healthy until it learns of a replica that was just added.
-            Self::Healthy => is_healthy && in_sync(volume) >= volume.replica_count as usize,
+            // A primary reports healthy until the replicas start to change after `volume set`.
+            Self::Healthy => is_healthy && volume.pending_segments == 0,
             Self::Available => is_healthy || is_degraded,
             Self::Degraded => is_degraded,
         }
@@ -55,6 +55,9 @@ fn in_sync(volume: &Volume) -> usize {
 fn describe(volume: &Volume) -> String {
     let total = volume.replicas.len().max(volume.replica_count as usize);
     let detail = match volume.reason.as_str() {
+        "" if volume.health() == VolumeHealth::Healthy && volume.pending_segments > 0 => {
+            format!("replica changes are pending for {} segments", volume.pending_segments)
+        }
         "" => format!("{} of {total} replicas in sync", in_sync(volume)),
         reason => reason.to_owned(),
     };
@@ -81,20 +84,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conditions_depend_on_health_and_requested_replicas() {
+    fn conditions_depend_on_health_and_pending_segments() {
         use Condition::{Available, Degraded, Healthy};
-        for (health, replica_count, expected) in [
-            (VolumeHealth::Healthy, 2, &[Healthy, Available][..]),
+        for (health, pending_segments, expected) in [
+            (VolumeHealth::Healthy, 0, &[Healthy, Available][..]),
             (VolumeHealth::Healthy, 3, &[Available]),
             (VolumeHealth::Resyncing, 2, &[Available, Degraded]),
             (VolumeHealth::Degraded, 2, &[Available, Degraded]),
             (VolumeHealth::Unavailable, 2, &[]),
         ] {
-            let replicas = vec![Replica::default(); 2];
-            let volume = Volume { health: health.into(), replica_count, replicas, ..Volume::default() };
+            let volume = Volume { health: health.into(), pending_segments, ..Volume::default() };
             let all = Condition::value_variants().iter().copied();
             let met: Vec<_> = all.filter(|condition| condition.holds(&volume)).collect();
-            assert_eq!(met, expected, "{health:?} with {replica_count} requested");
+            assert_eq!(met, expected, "{health:?} with {pending_segments} pending");
         }
     }
 }

@@ -160,3 +160,20 @@ fn retry_after_lost_response_reports_success() {
     state.reset_for_recovery(1, (MemberId(9), member), ClusterChange::Restored);
     apply_twice(&mut state, Command::MarkNodeLost { node });
 }
+
+#[test]
+fn segments_are_pending_as_soon_as_a_placement_change_is_applied() {
+    let volume = VolumeId(id(1));
+    for (command, expected) in [
+        (Command::SetReplicaCount { volume, replica_count: 2 }, 0),
+        (Command::SetReplicaCount { volume, replica_count: 1 }, 1),
+        (Command::SetReplicaCount { volume, replica_count: 3 }, 1),
+        (Command::SetClass { volume, class: Some("hdd".to_owned()) }, 1),
+        (Command::SetFailureDomain { volume, domain: FailureDomain::Topology("zone".to_owned()) }, 1),
+    ] {
+        let mut state = cluster(1);
+        apply_ok(&mut state, command.clone());
+        let pending = crate::scheduler::pending_segments(&state, &state.volumes[&volume]);
+        assert_eq!(pending, expected, "{command:?}");
+    }
+}
