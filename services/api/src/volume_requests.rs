@@ -112,8 +112,8 @@ impl Api {
             (&before.host_nqns, before.allow_any_host, VolumeUpdate::default());
         for path in mask {
             match path.as_str() {
-                "size_bytes" if desired.size_bytes == before.size_bytes => {}
-                "size_bytes" => changes.bytes = Some(desired.size_bytes),
+                "size_bytes" if round_size(desired.size_bytes) == before.size_bytes => {}
+                "size_bytes" => changes.bytes = Some(round_size(desired.size_bytes)),
                 "replica_count" => changes.replica_count = Some(desired.replica_count),
                 "failure_domain" => {
                     let missing = || invalid("failure_domain: must not be empty".to_owned());
@@ -153,7 +153,7 @@ pub(crate) fn validate_create(request: CreateVolumeRequest) -> Result<NewVolume,
     }
     Ok(NewVolume {
         name: name.to_string(),
-        bytes: request.size_bytes,
+        bytes: round_size(request.size_bytes),
         segment_bytes: SEGMENT_BYTES,
         shards: SHARDS_PER_SEGMENT,
         replica_count: if request.replica_count == 0 { DEFAULT_REPLICA_COUNT } else { request.replica_count },
@@ -163,6 +163,11 @@ pub(crate) fn validate_create(request: CreateVolumeRequest) -> Result<NewVolume,
         preferred_topology: parse_topology(request.preferred_topology)?,
         hosts: parse_hosts(&request.host_nqns, request.allow_any_host)?,
     })
+}
+
+/// Rounds a volume size up to whole blocks. A size that would overflow is rejected later, as too large.
+fn round_size(bytes: u64) -> u64 {
+    bytes.checked_next_multiple_of(ashlar_io::BLOCK_BYTES as u64).unwrap_or(bytes)
 }
 
 /// Parses a pool class. An empty string means any class.

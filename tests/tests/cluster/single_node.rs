@@ -113,3 +113,13 @@ fn volume_wait_covers_a_replica_count_change() {
     let output = cluster.run(&["volume", "wait", "db"]);
     assert!(output.contains("1 of 1 replicas in sync"), "{output}");
 }
+
+#[test]
+fn decimal_sizes_are_rounded_up() {
+    let (cluster, _) = mirror([1, 1]);
+    let created = query(&cluster, &["volume", "create", "new", "--size", "10MB", "--allow-any-host"]);
+    assert_eq!(created["size_bytes"], 10_002_432);
+    for (size, bytes) in [("10MB", 10_002_432), ("20MB", 20_000_768)] {
+        assert_eq!(query(&cluster, &["volume", "resize", "new", size])["size_bytes"], bytes);
+    }
+}

@@ -95,10 +95,6 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
             format_bytes(args.size),
             status.message()
         )),
-        Some(Reason::InvalidField) if !args.size.is_multiple_of(ashlar_io::BLOCK_BYTES as u64) => {
-            Reason::InvalidField
-                .status(format!("{}; use a binary unit for --size, as in 16M", status.message()))
-        }
         _ => status,
     };
     let created = args.node.call(&action, async |channel| {

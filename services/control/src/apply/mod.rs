@@ -18,7 +18,6 @@ use crate::command::{Command, Entry};
 use crate::ids::{PoolId, VolumeId};
 use crate::state::State;
 
-pub(crate) use self::volumes::BLOCK_BYTES;
 pub use self::volumes::REPLICAS_MAX;
 
 /// The result of an accepted command.

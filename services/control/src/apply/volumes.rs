@@ -12,7 +12,7 @@ use crate::state::{
 };
 
 /// The store's block size. Volume sizes must be a multiple of it.
-pub(crate) const BLOCK_BYTES: u64 = 4096;
+const BLOCK_BYTES: u64 = 4096;
 
 /// Maximum replica count (design §7).
 pub const REPLICAS_MAX: u32 = 3;

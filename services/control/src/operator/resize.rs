@@ -3,7 +3,6 @@
 use super::create::{place, segment_sizes};
 use super::error::PlanError;
 use crate::Command;
-use crate::apply::BLOCK_BYTES;
 use crate::ids::{IdGenerator, VolumeId};
 use crate::scheduler::{PlacementRequest, Size};
 use crate::state::{State, Volume};
@@ -20,11 +19,6 @@ pub(super) fn plan(
         let (name, current, desired) = (&volume.name, Size(volume.bytes), Size(bytes));
         return Err(PlanError::InvalidSize(format!(
             "cannot shrink volume {name} from {current} to {desired}"
-        )));
-    }
-    if !bytes.is_multiple_of(BLOCK_BYTES) {
-        return Err(PlanError::InvalidSize(format!(
-            "{bytes} is not a multiple of {BLOCK_BYTES}; use a binary unit, as in 16M"
         )));
     }
     // The last segment grows in place, so reserve its space before placing the new ones.
