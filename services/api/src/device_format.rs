@@ -1,7 +1,8 @@
 //! Formats a device that is being added, if it is blank or the request allows overwriting it.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Seek as _, SeekFrom};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -16,9 +17,15 @@ use uuid::Uuid;
 /// Number of lanes (design §6). `ashlar device format --lanes` selects another.
 const LANES: u32 = 4;
 
-/// Leading bytes that must be erased for a device to count as blank. Signatures alone would miss data that has none,
-/// such as a plain dm-crypt volume.
-const BLANK_BYTES: u64 = 1 << 20;
+/// Bytes at each end that must be erased for a device to count as blank. Signatures alone would miss data that has
+/// none, such as a plain dm-crypt volume.
+const BLANK_END_BYTES: u64 = 1 << 20;
+
+/// Number of evenly spaced samples that must be erased too. A hard disk reads them in about two seconds.
+const BLANK_SAMPLES: u64 = 256;
+
+/// Size of each sample.
+const BLANK_SAMPLE_BYTES: u64 = 64 << 10;
 
 /// Time allowed for the kernel to release the device after formatting (PROTOCOL S18).
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -40,7 +47,7 @@ pub enum PrepareError {
     #[error("failed to scan for existing signatures: {0}")]
     Scan(#[from] ashlar_io::DiskError),
     /// The device has no known signature, but is not blank.
-    #[error("disk is not empty: its first MiB contains unrecognized data; use --force to overwrite it")]
+    #[error("disk is not empty: it contains unrecognized data; use --force to overwrite it")]
     NotBlank,
     /// Formatting was refused or failed.
     #[error(transparent)]
@@ -117,10 +124,19 @@ async fn blocking<T: Send + 'static>(path: &Path, work: fn(&Path) -> T) -> io::R
 }
 
 fn is_blank(path: &Path) -> io::Result<bool> {
-    let mut bytes = Vec::new();
-    File::open(path)?.take(BLANK_BYTES).read_to_end(&mut bytes)?;
-    // Deallocated NVMe blocks read as all zeros or all ones.
-    Ok([0x00, 0xFF].iter().any(|erased| bytes.iter().all(|byte| byte == erased)))
+    let mut file = File::open(path)?;
+    let size = file.seek(SeekFrom::End(0))?;
+    let ends = [0, size.saturating_sub(BLANK_END_BYTES)].map(|offset| (offset, BLANK_END_BYTES));
+    let samples = (0..BLANK_SAMPLES).map(|index| (size / BLANK_SAMPLES * index, BLANK_SAMPLE_BYTES));
+    for (offset, len) in ends.into_iter().chain(samples) {
+        let mut bytes = vec![0; len.min(size - offset) as usize];
+        file.read_exact_at(&mut bytes, offset)?;
+        // Deallocated NVMe blocks read as all zeros or all ones.
+        if [0x00, 0xFF].iter().all(|erased| bytes != vec![*erased; bytes.len()]) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 fn wait_until_released(path: &Path) {

@@ -22,9 +22,12 @@ fn first_mib(file: &File) -> Vec<u8> {
 #[test]
 fn device_with_data_is_formatted_only_if_forced() {
     let cluster = Cluster::start(1);
-    for (name, offset, data, expected) in
-        [("fs", 0, b"XFSB", "xfs"), ("raw", 700_000, b"data", "unrecognized")]
-    {
+    for (name, offset, data, expected) in [
+        ("fs", 0, b"XFSB", "xfs"),
+        ("raw", 700_000, b"data", "unrecognized"),
+        ("middle", 300 << 20, b"data", "unrecognized"),
+        ("end", (1 << 30) - 4, b"data", "unrecognized"),
+    ] {
         let (file, path) = disk(&cluster, name, offset, data);
         let before = first_mib(&file);
         let error = cluster.expect_failure(&["device", "add", &path], 5);
