@@ -65,7 +65,7 @@ pub fn raft_error_status(error: RaftError) -> Status {
         RaftError::NotLeader { .. } | RaftError::Busy(_) | RaftError::OutcomeUnknown => no_leader(text),
         RaftError::Stopped => Reason::NotReady.status(text),
         RaftError::MemberChange(MemberChangeError::WouldLoseQuorum { .. }) => Reason::QuorumLost.status(text),
-        RaftError::MemberChange(_) => Reason::InvalidField.status(text),
+        RaftError::MemberChange(_) | RaftError::TooLarge(_) => Reason::InvalidField.status(text),
     }
 }
 
@@ -265,5 +265,22 @@ impl ControlPlane {
             };
             reason.status(error.to_string())
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_control::raft::ProposeError;
+
+    use super::*;
+
+    #[test]
+    fn oversized_proposal_is_invalid_and_not_retried() {
+        let status = raft_error_status(ProposeError::TooLarge { bytes: 1 << 30 }.into());
+        assert_eq!(
+            (Reason::from_status(&status), is_transient(&status)),
+            (Some(Reason::InvalidField), false)
+        );
+        assert!(is_transient(&raft_error_status(ProposeError::Busy.into())));
     }
 }

@@ -61,6 +61,9 @@ pub enum RaftError {
     /// The membership change was rejected.
     #[error(transparent)]
     MemberChange(MemberChangeError),
+    /// The command can never be proposed, so a retry is pointless.
+    #[error("{0}; split the request into smaller ones")]
+    TooLarge(ProposeError),
     /// The request had no effect and can be retried.
     #[error("{0}")]
     Busy(String),
@@ -73,6 +76,16 @@ pub enum RaftError {
     /// The member has stopped.
     #[error("this node's control plane member has stopped")]
     Stopped,
+}
+
+impl From<ProposeError> for RaftError {
+    fn from(error: ProposeError) -> Self {
+        match error {
+            ProposeError::NotLeader { leader } => Self::NotLeader { leader },
+            ProposeError::TooLarge { .. } => Self::TooLarge(error),
+            other => Self::Busy(other.to_string()),
+        }
+    }
 }
 
 /// The reason the driver thread exited on its own.
@@ -360,10 +373,7 @@ impl RaftDriver {
             DriverRequest::TransferLeadership(member) => self.member.transfer_leadership(member),
             DriverRequest::Propose(entry, reply) => match self.member.propose(&entry) {
                 Ok(ticket) => self.track_proposal(ticket, reply),
-                Err(error) => drop(reply.send(Err(match error {
-                    ProposeError::NotLeader { leader } => RaftError::NotLeader { leader },
-                    other => RaftError::Busy(other.to_string()),
-                }))),
+                Err(error) => drop(reply.send(Err(error.into()))),
             },
             DriverRequest::ChangeMembers(change, reply) => match self.member.change_members(&change) {
                 Ok(ticket) => self.track_proposal(ticket, reply),
