@@ -26,6 +26,7 @@ type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
 enum Request {
     OpenReplicas(VolumeId, Reply<ShardCores>),
     OpenEpoch(VolumeId, Reply<Option<u32>>),
+    BackUpRecord(VolumeId, Reply<()>),
     VolumeStatuses(Reply<Vec<VolumeStatus>>),
     DeviceStatuses(Reply<Vec<DeviceStatus>>),
     StoredClusters(Reply<BTreeMap<Uuid, StoredCluster>>),
@@ -73,6 +74,11 @@ impl AgentHandle {
         self.call(|reply| Request::OpenEpoch(volume, reply)).await.ok()?
     }
 
+    /// See [`Agent::back_up_record`].
+    pub async fn back_up_record(&self, volume: VolumeId) -> Result<(), AgentError> {
+        self.call(|reply| Request::BackUpRecord(volume, reply)).await
+    }
+
     /// See [`Agent::volume_statuses`].
     pub async fn volume_statuses(&self) -> Result<Vec<VolumeStatus>, AgentError> {
         self.call(Request::VolumeStatuses).await
@@ -103,6 +109,7 @@ async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
     match request {
         Request::OpenReplicas(volume, reply) => drop(reply.send(agent.open_replicas(volume).await)),
         Request::OpenEpoch(volume, reply) => drop(reply.send(Ok(agent.open_epoch(volume)))),
+        Request::BackUpRecord(volume, reply) => drop(reply.send(agent.back_up_record(volume).await)),
         Request::VolumeStatuses(reply) => drop(reply.send(agent.volume_statuses().await)),
         Request::DeviceStatuses(reply) => {
             drop(reply.send(agent.engine.device_statuses().await.map_err(Into::into)))

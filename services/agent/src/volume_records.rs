@@ -72,6 +72,19 @@ impl<E: Environment> Agent<E> {
         Ok(())
     }
 
+    /// Stores a volume's latest record and waits for its backup to the devices, so that a recovery from them includes
+    /// every change committed before the call. A device that fails the write is logged and not waited for.
+    ///
+    /// # Errors
+    /// Fails without a quorum, or if the node state cannot be written.
+    pub async fn back_up_record(&self, id: VolumeId) -> Result<(), AgentError> {
+        let snapshot = self.env.read().await?;
+        self.save_records(snapshot.revision, snapshot.state.volumes.get(&id).map(|volume| (id, volume)))
+            .await?;
+        self.engine.wait_for_backup().await;
+        Ok(())
+    }
+
     /// Persists the current revision, so that a rollback of the state directory is detected even if no volume changed.
     pub(crate) async fn save_revision(&self) {
         let Ok(snapshot) = self.env.read_local().await else { return };

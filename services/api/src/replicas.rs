@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use crate::context::Api;
+use crate::convert::to_status;
 
 impl Api {
     /// Returns why a revoked host might still write to the volume, or `None` if it cannot.
@@ -74,9 +75,11 @@ impl ReplicaService for Api {
         let volume = Uuid::parse_str(volume).map(VolumeId);
         let volume = volume.map_err(|_| Reason::InvalidField.status("invalid volume: expected a UUID"))?;
         let host = Nqn::parse(host_nqn).map_err(|_| Reason::InvalidField.status("invalid host_nqn"))?;
-        match self.revocation_pending_reason(volume, *primary_epoch, &host).await {
-            Some(reason) => Err(Reason::HostRemains.status(reason)),
-            None => Ok(Response::new(ConfirmRevokedResponse {})),
+        if let Some(reason) = self.revocation_pending_reason(volume, *primary_epoch, &host).await {
+            return Err(Reason::HostRemains.status(reason));
         }
+        // Otherwise a recovery from the devices could admit the host again (CONTROL C13).
+        self.agent.back_up_record(volume).await.map_err(|error| to_status(&error))?;
+        Ok(Response::new(ConfirmRevokedResponse {}))
     }
 }

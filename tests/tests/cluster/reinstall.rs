@@ -127,3 +127,21 @@ fn devices_added_through_the_api_are_recovered_at_new_paths() {
     assert_recovered(&cluster);
     cluster.wait_until_healthy("db");
 }
+
+#[test]
+fn revocation_survives_an_immediate_crash() {
+    const OTHER: &str = "nqn.2026-01.io.x:other";
+    let mut cluster = Cluster::start(1);
+    create_volume(&cluster, "1");
+    cluster.run(&["volume", "grant", "db", OTHER]);
+    // A clean shutdown writes the grant to the device.
+    cluster.nodes[0].stop().and_then(|()| cluster.nodes[0].restart()).expect("restart node");
+    cluster.run(&["volume", "wait", "db"]);
+    cluster.run(&["volume", "revoke", "db", OTHER]);
+    let node = &mut cluster.nodes[0];
+    node.crash().expect("kill node");
+    fs::remove_dir_all(node.directory().join("state")).expect("remove state directory");
+    node.restart().expect("start node");
+    cluster.run(&["cluster", "recover"]);
+    assert_recovered(&cluster);
+}
