@@ -356,6 +356,16 @@ tests:
               summary: 'The control plane will lose quorum if one more voter fails'
               runbook_url: docs/runbooks/AshlarQuorumAtRisk.md
 
+  - name: A single node has no quorum to lose
+    interval: 1m
+    input_series:
+      - series: 'ashlar_control_tolerated_failures{cluster="main", instance="a"}'
+        values: '0x30'
+      - series: 'ashlar_control_members{cluster="main", instance="a", role="voter"}'
+        values: '1x30'
+    alert_rule_test:
+      - { alertname: AshlarQuorumAtRisk, eval_time: 20m }
+
   - name: AshlarMemberFailed (ticket)
     interval: 1m
     input_series:
