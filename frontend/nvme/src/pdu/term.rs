@@ -17,7 +17,8 @@ coded! {
         HeaderDigestError = 0x03,
         /// Data transfer out of range.
         DataOutOfRange = 0x04,
-        /// Data transfer limit exceeded (R2T limit exceeded, to a host).
+        /// In a C2HTermReq, Data Transfer Limit Exceeded: an H2CData PDU carried more than MAXH2CDATA bytes.
+        /// In an H2CTermReq, R2T Limit Exceeded: a command had more outstanding R2Ts than MAXR2T allows.
         LimitExceeded = 0x05,
         /// Unsupported parameter; FEI is its byte offset.
         UnsupportedParameter = 0x06,
