@@ -39,7 +39,7 @@ pub enum TornBlocks {
 pub struct FormatOptions {
     /// A new id, never used before.
     pub device: DeviceId,
-    /// Cluster ID, or `None` on a standalone node.
+    /// Reserved for a cluster ID. Nodes leave it `None` and record their cluster in the catalog.
     pub cluster: Option<Uuid>,
     /// The node.
     pub node: Uuid,

@@ -47,7 +47,7 @@ pub struct Superblock {
     pub generation: u64,
     /// The device.
     pub device: DeviceId,
-    /// Cluster ID, or `None` on a standalone node.
+    /// Reserved for a cluster ID. Nodes leave it `None` and record their cluster in the catalog.
     pub cluster: Option<Uuid>,
     /// The node.
     pub node: Uuid,
