@@ -43,7 +43,7 @@ pub struct Engine<P: Platform> {
     pub(crate) metadata: MetadataStore,
     /// Attached devices by ID.
     pub(crate) devices: RefCell<BTreeMap<Uuid, Device<P>>>,
-    /// Errors of devices that are present but fully or partly unusable.
+    /// Errors of devices that are present but failed to open.
     pub(crate) faults: RefCell<BTreeMap<Uuid, String>>,
     /// The lock also serializes opening and freeing replicas with attaching and detaching devices. It is never held
     /// while waiting for the control plane.

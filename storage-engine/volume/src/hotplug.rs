@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Instant};
 use ashlar_store::SegmentId;
-use ashlar_store::lane::{LaneConfig, LaneLocation, OpenError, SlabMap};
+use ashlar_store::lane::{LaneConfig, LaneLocation, SlabMap};
 use futures_util::future::join_all;
 use uuid::Uuid;
 
@@ -178,7 +178,8 @@ impl<P: Platform> Engine<P> {
         Ok(())
     }
 
-    /// Opens all lanes of a device and adds it to `map`, unless it is entirely unusable. Records any fault.
+    /// Opens all lanes of a device and adds it to `map`. If a lane fails to open, the device's contents are unknown,
+    /// so it stays detached with its fault recorded. A later poll retries, because the cause may be transient.
     async fn open_lanes(
         &self,
         device: &Device<P>,
@@ -207,20 +208,20 @@ impl<P: Platform> Engine<P> {
             })
         });
         let opened = join_all(opening).await.into_iter().collect::<Result<Vec<_>, _>>()?;
-        let (pool, is_usable) = (superblock.pool, opened.iter().all(Result::is_ok));
-        let (lanes, blocks) = (layout.lanes(), layout.device_blocks());
-        // A device that failed as a whole may recover, so leave it detached for a later poll to retry.
-        if !opened.iter().all(|lane| matches!(lane, Err(OpenError::Disk(_) | OpenError::Lane(_)))) {
-            map.add_device(id.0, DeviceCapacity { pool, lanes, blocks, shards: 0, is_usable });
+        if let Some((lane, Err(error))) = (0..).zip(&opened).find(|(_, opened)| opened.is_err()) {
+            tracing::error!(device = %id, lane, %error, "failed to open lane");
+            let reason = format!("failed to open lane {lane}: {error}");
+            self.faults.borrow_mut().insert(id.0, reason.clone());
+            self.stop_lanes(id.0, reason.clone()).await?;
+            return self
+                .on_all_cores(move |core| async move { core.detach_device(id.0, &reason) })
+                .await
+                .map(drop);
         }
-        for (lane, opened) in (0..).zip(opened) {
-            match opened {
-                Ok(shards) => shards.into_iter().for_each(|shard| map.record(shard, (id.0, lane))),
-                Err(error) => {
-                    tracing::error!(device = %id, lane, %error, "failed to open lane");
-                    self.faults.borrow_mut().insert(id.0, format!("failed to open lane {lane}: {error}"));
-                }
-            }
+        let (pool, lanes, blocks) = (superblock.pool, layout.lanes(), layout.device_blocks());
+        map.add_device(id.0, DeviceCapacity { pool, lanes, blocks, shards: 0, is_usable: true });
+        for (lane, shards) in (0..).zip(opened) {
+            shards.into_iter().flatten().for_each(|shard| map.record(shard, (id.0, lane)));
         }
         Ok(())
     }
