@@ -79,6 +79,8 @@ pub struct Agent<E: Environment> {
     pub(crate) unreachable: RefCell<BTreeSet<NodeId>>,
     /// Read-locked while replicas are being opened. Garbage collection takes the write lock to wait for those opens.
     pub(crate) open_barrier: RwLock<()>,
+    /// Serializes adding and retiring devices, so that a pool's last device is recognized as such.
+    pub(crate) device_changes: Mutex<()>,
     pub(crate) failures: RefCell<Failures>,
     pub(crate) corruption_log: RefCell<CorruptionLog>,
 }

@@ -29,14 +29,12 @@ fn check_capacity(state: &State, device: DeviceId, pool: PoolId) -> Result<(), R
     if state.undersized_pools().contains(&pool) { Err(RebuildBlocker::NoCapacity) } else { Ok(()) }
 }
 
-/// Returns all replicas in a device's pool if it has no other device. They depend on it even before they are created.
-fn dependent_replicas(state: &State, device: DeviceId) -> BTreeSet<ReplicaId> {
-    let is_alone =
-        |pool: &PoolId| state.devices.iter().all(|(id, other)| *id == device || other.pool != *pool);
-    let pool = state.devices.get(&device).map(|device| device.pool).filter(is_alone);
-    let replicas =
-        state.volumes.values().flat_map(|volume| &volume.segments).flat_map(|segment| &segment.replicas);
-    replicas.filter(|(_, replica)| Some(replica.pool) == pool).map(|(id, _)| *id).collect()
+/// Returns the replicas that are assigned to a pool, including those that its node has not created yet.
+fn replicas_in(state: &State, pool: PoolId) -> impl Iterator<Item = ReplicaId> {
+    let volumes =
+        state.volumes.values().chain(state.adoptions.values().map(|adoption| &adoption.newest.volume));
+    let replicas = volumes.flat_map(|volume| &volume.segments).flat_map(|segment| &segment.replicas);
+    replicas.filter(move |(_, replica)| replica.pool == pool).map(|(id, _)| *id)
 }
 
 impl<E: Environment> Agent<E> {
@@ -46,6 +44,7 @@ impl<E: Environment> Agent<E> {
     /// # Errors
     /// Fails if the device is unusable, or without a quorum.
     pub async fn add_device(&self, path: &Path, pool: &str) -> Result<Uuid, AgentError> {
+        let _exclusive = self.device_changes.lock().await;
         let device = DeviceId(self.engine.add_device(path, pool).await?);
         let state = match self.env.read().await {
             Err(ControlError::NotInCluster) => return Ok(device.0),
@@ -77,14 +76,45 @@ impl<E: Environment> Agent<E> {
         if !self.engine.is_attached(device) {
             return self.rebuild_in_pool(device).await;
         }
-        let is_needed = match self.env.read().await {
-            Err(ControlError::NotInCluster) => false,
-            snapshot => !dependent_replicas(&snapshot?.state, DeviceId(device)).is_empty(),
-        };
-        if is_needed {
+        let _exclusive = self.device_changes.lock().await;
+        if !self.withdraw_capacity(device).await? {
             return Err(EngineError::DeviceInUse(device).into());
         }
         Ok(self.engine.retire_device(device).await?)
+    }
+
+    /// Returns a device's pool if that has no other attached device.
+    fn dependent_pool(&self, device: Uuid) -> Result<Option<PoolId>, AgentError> {
+        let devices = &self.engine.state()?.devices;
+        let others = || devices.iter().filter(|(id, _)| **id != device && self.engine.is_attached(**id));
+        let pool = devices.get(&device).map(|record| record.pool);
+        Ok(pool.filter(|pool| others().all(|(_, other)| other.pool != *pool)).map(PoolId))
+    }
+
+    /// Stops placements in a pool that is about to lose its last device. Returns whether the pool can do without the
+    /// device. A new segment starts in sync, so it could be neither opened nor rebuilt in a pool without devices.
+    async fn withdraw_capacity(&self, device: Uuid) -> Result<bool, AgentError> {
+        let Some(pool) = self.dependent_pool(device)? else { return Ok(true) };
+        let mut state = match self.env.read().await {
+            Err(ControlError::NotInCluster) => return Ok(true),
+            snapshot => snapshot?.state,
+        };
+        let is_empty = |state: &State| replicas_in(state, pool).next().is_none();
+        let has_capacity = |state: &State| state.pools.get(&pool).is_some_and(|pool| pool.capacity_bytes > 0);
+        if is_empty(&state) && has_capacity(&state) {
+            if self.engine.is_attached(device) {
+                self.commit(Command::DrainDevice {
+                    device: DeviceId(device),
+                    replicas: Some(BTreeSet::new()),
+                })
+                .await?;
+                // The registration starts from the local state, which must include the drain.
+                self.env.read().await?;
+            }
+            self.register().await?;
+            state = self.env.read().await?.state;
+        }
+        Ok(is_empty(&state) && !has_capacity(&state))
     }
 
     /// Returns all replicas recorded on a device, including obsolete ones.
@@ -101,8 +131,8 @@ impl<E: Environment> Agent<E> {
     async fn assigned_on(&self, device: Uuid) -> Result<(State, BTreeSet<ReplicaId>), AgentError> {
         let (stored, state) = (self.stored_on(device)?, self.env.read().await?.state);
         let assigned = stored.into_iter().filter(|(segment, id)| state.replica(*segment, *id).is_some());
-        let assigned =
-            assigned.map(|(_, id)| id).chain(dependent_replicas(&state, DeviceId(device))).collect();
+        let dependent = self.dependent_pool(device)?.into_iter().flat_map(|pool| replicas_in(&state, pool));
+        let assigned = assigned.map(|(_, id)| id).chain(dependent).collect();
         Ok((state, assigned))
     }
 
@@ -166,6 +196,9 @@ impl<E: Environment> Agent<E> {
                 // A rejection means that a replica rejoined its in-sync set after the check.
                 verdict.map_err(|_| RebuildBlocker::NotReported)?;
             }
+        }
+        if !self.withdraw_capacity(device).await? {
+            return Err(RebuildBlocker::NoCapacity.into());
         }
         let replicas = lost.into_iter().map(|(_, replica)| replica.0).collect();
         self.engine.rebuild_device(device, LostReplicas { presence: record.presence, replicas }).await?;

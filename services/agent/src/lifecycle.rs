@@ -54,6 +54,7 @@ impl<E: Environment> Agent<E> {
             open_permits: Semaphore::new(CONCURRENT_OPENS_MAX),
             unreachable: Default::default(),
             open_barrier: Default::default(),
+            device_changes: Default::default(),
             failures: Default::default(),
             corruption_log: Default::default(),
         });

@@ -82,8 +82,12 @@ impl<E: Environment> Agent<E> {
             replicas.map(|(id, replica)| (id.0, replica.pool.0)).collect()
         });
         // If the whole pool is draining, a replica that was placed before the drain must still be created.
-        let has_alternative =
-            |pool| state.devices.values().any(|other| other.pool == pool && other.draining.is_none());
+        let has_alternative = |pool| {
+            state
+                .devices
+                .values()
+                .any(|other| other.pool == pool && other.draining.is_none() && !other.is_missing)
+        };
         let draining = state
             .devices
             .iter()
