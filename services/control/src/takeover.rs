@@ -2,7 +2,8 @@
 //!
 //! 1. [`begin`] removes replicas that are unreachable or have restarted since they joined the set.
 //! 2. The primary opens the volume, which makes the remaining replicas identical.
-//! 3. If all replicas had restarted, [`confirm`] records their new instances.
+//! 3. If all replicas had restarted, [`confirm`] records their new instances. It also records that the segments added
+//!    by a resize may now hold data.
 //!
 //! Confirming earlier would allow the removal of a replica that holds the only copy of a write.
 
@@ -85,7 +86,7 @@ pub fn confirm(id: VolumeId, volume: &Volume, reached: &ReachedReplicas) -> Vec<
     let segment_changes = |(index, segment): (u32, &Segment)| {
         let restarted = segment.replicas.iter().filter_map(|(id, replica)| {
             let instance = reached.get(&(index, *id)).copied()?;
-            (replica.in_sync? != instance).then_some((*id, Some(instance)))
+            (replica.in_sync? != instance || replica.is_blank).then_some((*id, Some(instance)))
         });
         let restarted: Vec<_> = (segment.membership_epoch..).zip(restarted).collect();
         restarted

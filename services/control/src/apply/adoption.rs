@@ -153,11 +153,17 @@ fn resolve(state: &State, adoption: &Adoption) -> Option<ResolvedVolume> {
     for (index, segment) in (0..).zip(&volume.segments) {
         let is_lost = |pool: &PoolId| status_by_pool.get(pool) == Some(&ReportStatus::Lost);
         let has_in_sync = segment.in_sync().any(|id| stored_replicas.contains(&id));
+        // A segment that was added by a resize and never served has no data, so its replicas need not exist yet.
+        let is_unwritten = segment
+            .replicas
+            .values()
+            .all(|replica| !is_lost(&replica.pool) && (replica.is_blank || replica.in_sync.is_none()));
         let mut retained = segment.replicas.clone();
         // An unreported replica was never created or is already freed. If no in-sync replica was reported, keep those
         // on lost nodes in case the nodes return (PROTOCOL R15).
-        retained
-            .retain(|id, replica| stored_replicas.contains(id) || (!has_in_sync && is_lost(&replica.pool)));
+        retained.retain(|id, replica| {
+            stored_replicas.contains(id) || (!has_in_sync && (is_unwritten || is_lost(&replica.pool)))
+        });
         if !retained.values().any(|replica| replica.in_sync.is_some()) {
             return None;
         }

@@ -106,7 +106,7 @@ pub(super) fn change_in_sync(
         return Err(Rejection::LastInSyncReplica);
     }
     let segment = segment_at_epoch(state, id, request.epoch)?;
-    let is_blank = replica.is_blank && request.joins.is_none();
+    let is_blank = replica.is_blank && replica.in_sync.is_none() && request.joins.is_none();
     segment.replicas.insert(request.replica, Replica { in_sync: request.joins, is_blank, ..replica });
     segment.membership_epoch += 1;
     let epoch = segment.membership_epoch;
@@ -228,7 +228,9 @@ pub(super) fn accept_data_loss(
         if state.latest_data(segment).is_available(|node| !lost.contains(&node)) {
             continue;
         }
-        let is_source = |replica: &Replica| !replica.is_blank && state.node_of(replica.pool) == Some(from);
+        let is_source = |replica: &Replica| {
+            (!replica.is_blank || replica.in_sync.is_some()) && state.node_of(replica.pool) == Some(from)
+        };
         let kept = segment.replicas.iter().find(|(_, replica)| is_source(replica));
         let Some((&kept, &replica)) = kept else {
             let name = state.node_name(from);

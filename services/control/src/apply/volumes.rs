@@ -218,7 +218,7 @@ fn add_segments(
             let is_online = !demand.offline_pools.contains_key(pool);
             let in_sync = state.nodes.get(&node).filter(|_| is_online).map(|node| node.instance);
             let since_ms = if existing == 0 { 0 } else { paths.get(&node).copied().unwrap_or(state.now_ms) };
-            replicas.insert(*replica, Replica { pool: *pool, in_sync, is_blank: !is_online, since_ms });
+            replicas.insert(*replica, Replica { pool: *pool, in_sync, is_blank: existing > 0, since_ms });
             demand.add(*pool, volume.segment_space(index));
         }
         // The last online pool may have failed since the command was planned.

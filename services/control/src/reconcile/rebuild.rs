@@ -127,7 +127,9 @@ fn active_rebuilds(classifier: &Classifier<'_>) -> usize {
     let segments = volumes.flat_map(|volume| &volume.segments).filter(|segment| has_source(view, segment));
     segments
         .flat_map(|segment| &segment.replicas)
-        .filter(|(id, replica)| replica.is_blank && !classifier.is_lost(**id, replica))
+        .filter(|(id, replica)| {
+            replica.is_blank && replica.in_sync.is_none() && !classifier.is_lost(**id, replica)
+        })
         .filter(|(_, replica)| view.is_pool_live(replica.pool) && !undersized.contains(&replica.pool))
         .count()
 }

@@ -167,7 +167,8 @@ pub struct Replica {
     pub pool: PoolId,
     /// The instance that holds every acknowledged write, or `None` if the replica is out of sync (PROTOCOL R3).
     pub in_sync: Option<Instance>,
-    /// The replica has never been complete or has lost data, so it is not a valid data source.
+    /// The replica has never been complete or has lost data, so it is not a valid data source. On an in-sync replica,
+    /// this means that a resize added the segment and no primary has served it yet (PROTOCOL R10).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_blank: bool,
     /// Time at which the node received its first replica of the volume; 0 means at volume creation.
