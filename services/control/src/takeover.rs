@@ -71,7 +71,7 @@ pub fn begin(
         }
         if let Some(&replica) = leaving.first()
             && !any_unrestarted
-            && state.latest_data(segment).needs_all
+            && state.may_diverge_on_restart(segment)
         {
             return Err(TakeoverBlocked::RequiredReplicaUnreachable { segment: index, replica });
         }

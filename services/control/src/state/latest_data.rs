@@ -40,16 +40,22 @@ impl State {
         let members = segment.replicas.values().filter_map(|replica| {
             let (instance, pool) = (replica.in_sync?, self.pools.get(&replica.pool)?);
             let same_instance = self.nodes.get(&pool.node)?.instance == instance;
-            Some((pool.node, same_instance, pool.is_volatile))
+            Some((pool.node, same_instance))
         });
-        let any_unrestarted = members.clone().any(|(_, same_instance, _)| same_instance);
-        let may_have_lost_writes = !any_unrestarted && members.clone().any(|(_, _, is_volatile)| is_volatile);
+        let any_unrestarted = members.clone().any(|(_, same_instance)| same_instance);
         let nodes: BTreeSet<NodeId> = members
-            .filter(|(_, same_instance, _)| *same_instance || !any_unrestarted)
+            .filter(|(_, same_instance)| *same_instance || !any_unrestarted)
             .map(|(node, ..)| node)
             .collect();
-        // Replicas on one node lose power together, so none of them is known to have more than another (PROTOCOL R19).
-        let needs_all = may_have_lost_writes && nodes.len() > 1;
-        LatestData { nodes, needs_all }
+        LatestData { nodes, needs_all: !any_unrestarted && self.may_diverge_on_restart(segment) }
+    }
+
+    /// Returns whether a restarted in-sync replica may have lost writes that another one still has. Replicas on one
+    /// node lose power together, so none of them is known to have more than another (PROTOCOL R19).
+    pub(crate) fn may_diverge_on_restart(&self, segment: &Segment) -> bool {
+        let in_sync = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
+        let mut pools = in_sync.filter_map(|replica| self.pools.get(&replica.pool));
+        let first = pools.clone().next().map(|pool| pool.node);
+        pools.clone().any(|pool| pool.is_volatile) && pools.any(|pool| Some(pool.node) != first)
     }
 }
