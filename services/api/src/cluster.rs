@@ -4,12 +4,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::apply::Rejection;
 use ashlar_control::backup::Backup;
 use ashlar_control::ids::{DiskId, MemberId, NodeId};
+use ashlar_control::membership::{self, JoinRequest, MembershipError, RemovalStep};
 use ashlar_control::raft::{MemberChange, MemberChangeError, RaftStatus};
-use ashlar_control::state::{CertificateAuthority, ControlMember, State, Volume};
-use ashlar_control::{Command, Entry, FeatureLevel};
+use ashlar_control::state::{CertificateAuthority, ControlMember};
+use ashlar_control::{ClusterView, Command, Entry, FeatureLevel};
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::dialer::endpoint;
 use ashlar_control_server::leader::{LEADER_WAIT_MAX, Leader, no_leader, raft_error_status};
@@ -152,19 +152,14 @@ impl ClusterService for Api {
         }
         let disk = DiskId(disk);
         if !is_forwarded {
-            let hash = fingerprint(request.secret.as_bytes());
-            // Check the token before proposing, so that unauthenticated callers cannot fill the log.
-            let (known, now_ms) = (hash.clone(), now_ms());
-            let is_token_valid = move |state: &State| {
-                let now_ms = now_ms.max(state.now_ms);
-                let token = state.tokens.get(&known).filter(|token| token.expires_at_ms > now_ms);
-                token.is_some_and(|token| token.disk.is_none_or(|item| item == disk))
+            let join = JoinRequest {
+                token_hash: fingerprint(request.secret.as_bytes()),
+                disk,
+                node: Uuid::parse_str(&request.node_uid).ok().map(NodeId),
+                name: request.node_name.clone(),
             };
-            if !self.plane.read(is_token_valid).await? {
-                return Err(Reason::BadToken.status(Rejection::InvalidToken.to_string()));
-            }
-            self.commit(Command::UseToken { hash, disk }).await?;
-            self.check_name(&request.node_name, &request.node_uid).await?;
+            let planned = self.plane.read(move |state| membership::plan_join(state, join, now_ms())).await?;
+            self.commit(planned.map_err(membership_status)?).await?;
             self.plane.check_joining_node(request.feature_level).await?;
         }
         let response = self.plane.call_leader(is_forwarded, |leader| {
@@ -196,17 +191,20 @@ impl ClusterService for Api {
         let node = raft.read_local(move |member| member.state().node_of_member(id).map(|(node, _)| node));
         let node = node.await.map_err(raft_error_status)?.filter(|_| !is_forwarded);
         if let Some(node) = node {
-            self.check_no_replicas(node).await?;
+            let live_nodes = self.plane.live_nodes().await?;
+            let checked = self.plane.read(move |state| {
+                membership::check_removal(
+                    ClusterView { state, live_nodes: &live_nodes, now_ms: now_ms() },
+                    node,
+                )
+            });
+            checked.await?.map_err(membership_status)?;
         }
         let response = self.plane.call_leader(is_forwarded, |leader| {
             let request = self.plane.peer_request(RemoveMemberRequest { member_id: id.0 });
             Box::pin(async move {
                 match leader {
-                    Leader::Local(raft) => {
-                        let response = remove(&raft, id).await?;
-                        remove_member_node(&raft, id).await;
-                        Ok(response)
-                    }
+                    Leader::Local(raft) => remove(&raft, id).await.map(|()| RemoveMemberResponse {}),
                     Leader::Remote(_, channel) => {
                         Ok(ClusterServiceClient::new(channel).remove_member(request).await?.into_inner())
                     }
@@ -226,51 +224,6 @@ impl Api {
             member.unreachable = !responders.iter().any(|item| item.id == member.id);
         }
         Ok(())
-    }
-
-    /// Refuses to remove a reachable node that holds in-sync replicas, which would leave hosts with dead paths.
-    async fn check_no_replicas(&self, node: NodeId) -> Result<(), Status> {
-        if !self.plane.live_nodes().await?.contains(&node) {
-            return Ok(());
-        }
-        let result = self.plane.read(move |state| {
-            let is_on_node = |volume: &&Volume| {
-                let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
-                replicas.any(|item| item.in_sync.is_some() && state.node_of(item.pool) == Some(node))
-            };
-            let names = state.volumes.values().filter(is_on_node).map(|volume| volume.name.clone());
-            (state.node_name(node), Vec::from_iter(names))
-        });
-        let (name, volumes) = result.await?;
-        let Some(first) = volumes.first() else { return Ok(()) };
-        let others = match volumes.len() - 1 {
-            0 => String::new(),
-            others => format!(" and {others} more"),
-        };
-        let text = format!(
-            "node {name} holds a replica of volume {first}{others}; run `ashlar node drain {name}` first, \
-             or stop the node if data that only it holds may be lost"
-        );
-        Err(Reason::NodeInUse.status(text))
-    }
-
-    /// Checks that no other node has this name, since the new node could not register otherwise.
-    async fn check_name(&self, name: &str, uid: &str) -> Result<(), Status> {
-        let (requested, uid) = (name.to_owned(), uid.to_owned());
-        let taken = self.plane.read(move |state| {
-            let (_, other) =
-                state.nodes.iter().find(|(id, node)| node.name == requested && id.to_string() != uid)?;
-            Some(state.members.contains_key(&other.member).then_some(other.member))
-        });
-        let Some(member) = taken.await? else { return Ok(()) };
-        let remove =
-            member.map_or_else(|| format!("node remove {name}"), |id| format!("cluster remove {id}"));
-        let text = format!(
-            "node name {name} is already in use; set a unique `name` in the [cluster] section of the \
-             configuration, restart ashlard and join again, or run `ashlar {remove}` first if this node is \
-             a replacement"
-        );
-        Err(Reason::NameTaken.status(text))
     }
 
     /// Waits until this node leads its new cluster and returns the cluster status.
@@ -299,12 +252,37 @@ async fn add_learner(raft: &RaftHandle, member: ControlMember) -> Result<AddMemb
     response.await.map_err(raft_error_status)
 }
 
-/// Removes the node of a removed member. This runs on the leader, because the caller may be the removed member.
-async fn remove_member_node(raft: &RaftHandle, id: MemberId) {
-    let node = raft.read_local(move |member| member.state().node_of_member(id).map(|(node, _)| node));
-    let Ok(Some(node)) = node.await else { return };
-    let entry = Entry { now_ms: now_ms(), request: None, command: Command::RemoveNode { node } };
-    match raft.propose(entry).await {
+fn membership_status(error: MembershipError) -> Status {
+    let reason = match error {
+        MembershipError::InvalidToken => Reason::BadToken,
+        MembershipError::NameTaken { .. } => Reason::NameTaken,
+        MembershipError::HoldsReplicas { .. } => Reason::NodeInUse,
+        MembershipError::LastVoter => Reason::LastMember,
+        MembershipError::NotFound(_) => Reason::NoSuchResource,
+    };
+    reason.status(error.to_string())
+}
+
+/// Removes a member and its node. This runs on the leader, because the caller may be the removed member.
+async fn remove(raft: &RaftHandle, id: MemberId) -> Result<(), Status> {
+    let node = loop {
+        let step = raft.read_local(move |leader| membership::next_removal_step(leader, id)).await;
+        match step.map_err(raft_error_status)?.map_err(membership_status)? {
+            Some(RemovalStep::TransferLeadership(next)) => {
+                raft.transfer_leadership(next);
+                // The retry reaches the new leader.
+                return Err(no_leader("leadership transfer in progress"));
+            }
+            Some(RemovalStep::RemoveMember) => match raft.change(MemberChange::Remove([id].into())).await {
+                Ok(_) | Err(RaftError::MemberChange(MemberChangeError::NotFound(_))) => {}
+                Err(error) => return Err(raft_error_status(error)),
+            },
+            Some(RemovalStep::RemoveNode(node)) => break node,
+            None => return Ok(()),
+        }
+    };
+    match raft.propose(Entry { now_ms: now_ms(), request: None, command: Command::RemoveNode { node } }).await
+    {
         Ok(Ok(_)) => {}
         Ok(Err(rejection)) => {
             tracing::info!(%node, %rejection, "removed member, but failed to remove its node")
@@ -312,33 +290,7 @@ async fn remove_member_node(raft: &RaftHandle, id: MemberId) {
         // Repeating the request completes the removal.
         Err(error) => tracing::info!(%node, %error, "removed member, but failed to remove its node"),
     }
-}
-
-async fn remove(raft: &RaftHandle, id: MemberId) -> Result<RemoveMemberResponse, Status> {
-    match raft.change(MemberChange::Remove([id].into())).await {
-        Ok(_) => Ok(RemoveMemberResponse {}),
-        Err(RaftError::MemberChange(MemberChangeError::IsLeader(_))) => {
-            // Transfer leadership; the retry then reaches the new leader.
-            let next = raft.transfer_candidate().await.map_err(raft_error_status)?;
-            let next = next.ok_or_else(|| {
-                Reason::LastMember.status("cannot remove the last reachable voter; add other members first")
-            })?;
-            raft.transfer_leadership(next);
-            Err(no_leader("leadership transfer in progress"))
-        }
-        Err(RaftError::MemberChange(MemberChangeError::NotFound(id))) => {
-            let was_member = raft
-                .read_local(move |member| id <= member.state().last_member)
-                .await
-                .map_err(raft_error_status)?;
-            match was_member && id.0 > 0 {
-                // An earlier request already removed the member.
-                true => Ok(RemoveMemberResponse {}),
-                false => Err(Reason::NoSuchResource.status(format!("member {id} not found"))),
-            }
-        }
-        Err(error) => Err(raft_error_status(error)),
-    }
+    Ok(())
 }
 
 /// Builds the cluster status from a member's local view.

@@ -224,12 +224,7 @@ impl RaftHandle {
 
     /// Returns a reachable voter to transfer leadership to, if this member is the leader.
     pub async fn transfer_candidate(&self) -> Result<Option<MemberId>, RaftError> {
-        let next = self.read_local(|member| {
-            let (voters, local) = (member.voters(), member.identity().id);
-            let reachable = member.followers().into_iter().filter(|(_, follower)| follower.is_reachable);
-            reachable.map(|(id, _)| id).find(|id| *id != local && voters.contains(id))
-        });
-        next.await
+        self.read_local(LocalMember::transfer_candidate).await
     }
 
     /// Requests a leadership transfer.

@@ -23,6 +23,7 @@ pub mod backup;
 pub mod command;
 pub mod feature_level;
 pub mod ids;
+pub mod membership;
 pub mod operator;
 pub mod raft;
 pub mod reconcile;

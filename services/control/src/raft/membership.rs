@@ -121,6 +121,13 @@ impl<S: Storage> Member<S> {
         self.applied.conf().voters.into_iter().map(MemberId).collect()
     }
 
+    /// Returns a reachable voter that could take over the leadership.
+    pub fn transfer_candidate(&self) -> Option<MemberId> {
+        let voters = self.voters();
+        let reachable = self.followers().into_iter().filter(|(_, follower)| follower.is_reachable);
+        reachable.map(|(id, _)| id).find(|id| *id != self.identity.id && voters.contains(id))
+    }
+
     fn check_new(&self, new: &ControlMember) -> Result<(), MemberChangeError> {
         let known = self.state.members.iter().find(|(_, member)| member.disk == new.disk);
         known.map_or(Ok(()), |(id, _)| Err(MemberChangeError::AlreadyExists(*id)))

@@ -1,0 +1,129 @@
+//! Decides on requests to join and to leave the cluster (CONTROL C7, C13).
+
+use crate::ids::{DiskId, MemberId, NodeId};
+use crate::raft::{Member, Role, Storage};
+use crate::state::{State, Volume};
+use crate::{ClusterView, Command, Rejection};
+
+/// A node's request to become a member.
+#[derive(Debug, Clone)]
+pub struct JoinRequest {
+    /// Hash of the join secret.
+    pub token_hash: String,
+    /// Identifies the node's control directory.
+    pub disk: DiskId,
+    /// The node's ID, if it has storage.
+    pub node: Option<NodeId>,
+    /// The node's configured name.
+    pub name: String,
+}
+
+/// A refused request to join or leave.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum MembershipError {
+    /// The token is unknown, expired or used.
+    #[error("{}", Rejection::InvalidToken)]
+    InvalidToken,
+    /// The joining node could not register under its name.
+    #[error(
+        "node name {name} is already in use; set a unique `name` in the [cluster] section of the configuration, \
+         restart ashlard and join again, or run `ashlar {}` first if this node is a replacement",
+        member.map_or_else(|| format!("node remove {name}"), |id| format!("cluster remove {id}"))
+    )]
+    NameTaken {
+        /// The name.
+        name: String,
+        /// The member of the node that has the name, unless it was removed.
+        member: Option<MemberId>,
+    },
+    /// Removing the node would leave hosts with dead paths.
+    #[error(
+        "node {name} holds a replica of volume {volume}{}; run `ashlar node drain {name}` first, or stop the node if \
+         data that only it holds may be lost",
+        if *others == 0 { String::new() } else { format!(" and {others} more") }
+    )]
+    HoldsReplicas {
+        /// The node's name.
+        name: String,
+        /// The name of one volume with an in-sync replica on the node.
+        volume: String,
+        /// Number of further such volumes.
+        others: usize,
+    },
+    /// No other voter can take over the leadership.
+    #[error("cannot remove the last reachable voter; add other members first")]
+    LastVoter,
+    /// The ID was never assigned.
+    #[error("member {0} not found")]
+    NotFound(MemberId),
+}
+
+/// Returns the command to commit before the node is added as a learner.
+///
+/// # Errors
+/// Fails if the name is taken or the token is invalid, so that unauthenticated callers cannot fill the log.
+pub fn plan_join(state: &State, request: JoinRequest, now_ms: u64) -> Result<Command, MembershipError> {
+    let JoinRequest { token_hash: hash, disk, node, name } = request;
+    let token = state.tokens.get(&hash).filter(|token| token.expires_at_ms > now_ms.max(state.now_ms));
+    token
+        .filter(|token| token.disk.is_none_or(|used_by| used_by == disk))
+        .ok_or(MembershipError::InvalidToken)?;
+    if let Some((_, other)) = state.nodes.iter().find(|(id, other)| other.name == name && Some(**id) != node)
+    {
+        let member = state.members.contains_key(&other.member).then_some(other.member);
+        return Err(MembershipError::NameTaken { name, member });
+    }
+    Ok(Command::UseToken { hash, disk })
+}
+
+/// Checks that the removal of a node's member may start.
+///
+/// # Errors
+/// Fails if the node is reachable and holds in-sync replicas.
+pub fn check_removal(view: ClusterView<'_>, node: NodeId) -> Result<(), MembershipError> {
+    let state = view.state;
+    let is_on_node = |volume: &&Volume| {
+        let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
+        replicas.any(|replica| replica.in_sync.is_some() && state.node_of(replica.pool) == Some(node))
+    };
+    let mut volumes = state.volumes.values().filter(is_on_node);
+    let Some(first) = volumes.next().filter(|_| view.is_live(node)) else { return Ok(()) };
+    Err(MembershipError::HoldsReplicas {
+        name: state.node_name(node),
+        volume: first.name.clone(),
+        others: volumes.count(),
+    })
+}
+
+/// A step in removing a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RemovalStep {
+    /// Make this member the leader, and continue there.
+    TransferLeadership(MemberId),
+    /// Remove the member from the Raft group.
+    RemoveMember,
+    /// Remove the member's node.
+    RemoveNode(NodeId),
+}
+
+/// Returns the next step in removing member `id`, or `None` when it is done. An interrupted removal can be resumed.
+///
+/// # Errors
+/// Fails if the member never existed or is the last reachable voter.
+pub fn next_removal_step<S: Storage>(
+    leader: &Member<S>,
+    id: MemberId,
+) -> Result<Option<RemovalStep>, MembershipError> {
+    let state = leader.state();
+    if id == leader.identity().id && leader.status().role == Role::Leader {
+        Ok(Some(RemovalStep::TransferLeadership(
+            leader.transfer_candidate().ok_or(MembershipError::LastVoter)?,
+        )))
+    } else if state.members.contains_key(&id) {
+        Ok(Some(RemovalStep::RemoveMember))
+    } else if (MemberId(1)..=state.last_member).contains(&id) {
+        Ok(state.node_of_member(id).map(|(node, _)| RemovalStep::RemoveNode(node)))
+    } else {
+        Err(MembershipError::NotFound(id))
+    }
+}
