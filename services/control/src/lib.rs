@@ -15,6 +15,7 @@
 //! | [`raft`] | the Raft member that replicates commands |
 //! | [`reconcile`] | the leader's reconcilers: failover, rebuild, drain |
 //! | [`operator`] | planning of operator requests: create, resize, update, move, delete |
+//! | [`membership`] | decisions on requests to join and to leave |
 //! | [`takeover`] | in-sync set changes made by a new primary |
 //! | [`scheduler`] | replica placement, run by the proposer |
 

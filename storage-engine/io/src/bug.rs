@@ -36,6 +36,8 @@ macro_rules! bugs {
 bugs! {
     /// A write counts as complete before every in-sync replica has accepted it.
     AcknowledgeBeforeAll = "S1",
+    /// The commit watermark passes a write that the last in-sync replica missed.
+    CommitWithoutLastReplica = "S1",
     /// The landed watermark covers records whose data write is still in flight.
     MarkLandedEarly = "S1",
     /// Recovery checks a block against its newest record only, instead of all records back to the last landed one.
@@ -158,6 +160,8 @@ bugs! {
     LowerEpochAtRestore = "R10",
     /// A read does not wait for an overlapping write in flight.
     ReadInFlight = "R11",
+    /// A joining replica serves reads after the last in-sync replica has failed.
+    ReadAfterLastReplicaFails = "R11",
     /// An out-of-sync replica serves reads.
     ReadStaleReplica = "R11",
     /// A read completes without a valid lease.

@@ -32,6 +32,8 @@ struct Inner {
     random: RefCell<Random>,
     /// Blocked routes as (source, destination).
     blocked: RefCell<BTreeSet<(Machine, Machine)>>,
+    /// The addresses of machines that have moved. Any other machine's address is its index.
+    addresses: RefCell<BTreeMap<Machine, usize>>,
     listening: RefCell<BTreeMap<Machine, Rc<Incoming>>>,
     connections: RefCell<Vec<Weak<Connection>>>,
     /// Notified when a partition heals or a listener starts.
@@ -77,6 +79,7 @@ impl Network {
             simulation: simulation.clone(),
             random: RefCell::new(simulation.random()),
             blocked: RefCell::default(),
+            addresses: RefCell::default(),
             listening: RefCell::default(),
             connections: RefCell::default(),
             changed: Notify::new(),
@@ -148,7 +151,29 @@ impl Network {
         Listener(incoming)
     }
 
-    /// Returns a dialer that connects a process on machine `from` to machine `to`.
+    /// Returns a machine's current address.
+    pub fn address(&self, machine: Machine) -> usize {
+        self.0.addresses.borrow().get(&machine).copied().unwrap_or(machine)
+    }
+
+    /// Changes a machine's address.
+    pub fn set_address(&self, machine: Machine, address: usize) {
+        self.0.simulation.note(format!("machine {machine} moves to address {address}"));
+        self.0.addresses.borrow_mut().insert(machine, address);
+    }
+
+    /// Returns the machine that currently has `address`.
+    pub fn resolve(&self, address: usize) -> Option<Machine> {
+        self.0
+            .addresses
+            .borrow()
+            .keys()
+            .copied()
+            .chain([address])
+            .find(|machine| self.address(*machine) == address)
+    }
+
+    /// Returns a dialer that connects a process on machine `from` to address `to`.
     pub fn dialer(&self, from: Machine, world: &SimWorld, to: Machine) -> SimDial {
         SimDial { network: self.clone(), from, world: world.clone(), to }
     }
@@ -203,12 +228,17 @@ impl Dial for SimDial {
     type Link = SimLink;
 
     async fn dial(&self) -> Result<SimLink, LinkError> {
-        let (network, routes) = (&self.network.0, [(self.from, self.to), (self.to, self.from)]);
+        let to = self
+            .network
+            .resolve(self.to)
+            .ok_or_else(|| LinkError(format!("no route to address {}", self.to)))?;
+        let (network, routes) = (&self.network.0, [(self.from, to), (to, self.from)]);
         while !routes.iter().all(|(from, to)| network.is_open(*from, *to)) {
             network.changed.notified().await;
         }
         self.world.sleep(std::time::Duration::from_nanos(network.latency_ns())).await;
-        let incoming = network.listening.borrow().get(&self.to).cloned();
+        let incoming =
+            network.listening.borrow().get(&to).filter(|_| self.network.address(to) == self.to).cloned();
         let incoming =
             incoming.ok_or_else(|| LinkError(format!("connection refused by machine {}", self.to)))?;
         let end = |machine, world: &SimWorld| Endpoint {
@@ -218,7 +248,7 @@ impl Dial for SimDial {
             inbox: RefCell::default(),
             waker: RefCell::default(),
         };
-        let ends = [end(self.from, &self.world), end(self.to, &incoming.world)];
+        let ends = [end(self.from, &self.world), end(to, &incoming.world)];
         let connection = Rc::new(Connection { network: Rc::downgrade(network), ends });
         network.connections.borrow_mut().push(Rc::downgrade(&connection));
         incoming.links.borrow_mut().push_back(SimLink { connection: Rc::clone(&connection), side: 1 });

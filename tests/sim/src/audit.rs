@@ -43,12 +43,31 @@ pub(crate) async fn check(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
                     compare(cluster, &lane, extent, first)
                         .await
                         .map_err(|error| format!("{location}: {error} (D3)"))?;
+                    check_sequence(cluster, &lane, extent, first)
+                        .map_err(|error| format!("{location}: {error} (R15)"))?;
                 }
             }
         }
     }
     match extents.into_keys().next() {
         Some((pool, extent)) => Err(format!("leaked {extent:?} on {}", state.pool_name(pool)).into()),
+        None => Ok(()),
+    }
+}
+
+/// Checks that sequence numbers were not reused. Each acknowledged write has consumed one, unless it was lost.
+fn check_sequence(
+    cluster: &Cluster,
+    lane: &Lane<SimWorld>,
+    extent: ExtentId,
+    first: u64,
+) -> Result<(), String> {
+    let history = cluster.history(VolumeId(extent.segment.volume));
+    let writes = history.writes.get(&first).copied().filter(|_| history.cache_losses == 0).unwrap_or(0);
+    let slots = lane.shards().into_iter().filter(|(_, shard)| shard.segment == extent.segment);
+    let mut stored = slots.flat_map(|(slot, _)| lane.extents(slot));
+    match stored.find(|stored| stored.index == extent.index && stored.last.sequence < writes) {
+        Some(stored) => Err(format!("version is {} after {writes} writes", stored.last)),
         None => Ok(()),
     }
 }

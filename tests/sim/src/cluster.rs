@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use ashlar_agent::{Agent, ControlError, Environment, Export, ExportError, NodeInfo, Snapshot};
 use ashlar_control::apply::{Outcome, Rejection};
-use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, VolumeId};
+use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, StartToken, VolumeId};
+use ashlar_control::membership::{JoinRequest, plan_join};
 use ashlar_control::raft::{
     Completion, Envelope, Identity, Member, MemberChange, Role, Settings, bootstrap_from_state,
 };
@@ -23,7 +24,7 @@ use ashlar_sim::model::Durability;
 use ashlar_sim::network::Network;
 use ashlar_sim::{ProcessSettings, Random, SimWorld, Simulation};
 use ashlar_volume::task::until;
-use ashlar_volume::{Engine, EngineSettings, PoolSettings, ShardCores};
+use ashlar_volume::{Engine, EngineSettings, PoolSettings, ScrubSettings, ShardCores};
 
 use crate::database::{MetadataDatabase, RaftDatabase, Rows};
 use crate::drive::Drive;
@@ -37,6 +38,11 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+const TOKEN_TTL_MS: u64 = 10_000;
+
+/// The time that a moved member spends probing its previous address.
+const ANNOUNCE_DELAY: Duration = Duration::from_secs(2);
+
 /// Maximum drift of each clock, so that two clocks differ by at most 1% (PROTOCOL R12).
 const DRIFT_PPM_MAX: u64 = 5_000;
 
@@ -46,7 +52,15 @@ pub(crate) struct ClusterSettings {
     pub(crate) drive: DeviceSettings,
     pub(crate) rebuild_after: Option<Duration>,
     pub(crate) raft: Settings,
+    /// Data cores per process, or `None` to vary them with every start.
+    pub(crate) cores: Cell<Option<u16>>,
+    /// Lanes per drive, or `None` to vary them by machine.
+    pub(crate) lanes: Option<u32>,
+    pub(crate) scrub: Option<ScrubSettings>,
 }
+
+/// Selects commands.
+pub(crate) type CommandFilter = fn(&Command) -> bool;
 
 /// The part of a node that survives a restart.
 pub(crate) struct Machine {
@@ -76,8 +90,8 @@ impl Machine {
         state.nodes.iter().find(|(_, node)| node.name == self.name).map(|(id, _)| *id)
     }
 
-    fn as_member(&self) -> ControlMember {
-        ControlMember { disk: self.disk.get(), address: address(self.index).to_string() }
+    fn as_member(&self, network: &Network) -> ControlMember {
+        ControlMember { disk: self.disk.get(), address: address(network, self.index).to_string() }
     }
 }
 
@@ -102,7 +116,10 @@ pub(crate) struct Cluster {
     pub(crate) histories: RefCell<BTreeMap<VolumeId, History>>,
     /// Notified when a volume's configuration changes.
     pub(crate) changed: Notify,
-    settings: ClusterSettings,
+    /// Proposals that match time out, and are kept in `delayed`.
+    pub(crate) delay_filter: Cell<Option<CommandFilter>>,
+    pub(crate) delayed: RefCell<Vec<Command>>,
+    pub(crate) settings: ClusterSettings,
     machines: RefCell<Vec<Rc<Machine>>>,
     /// The newest state that any member has applied.
     latest: RefCell<Snapshot>,
@@ -121,6 +138,8 @@ impl Cluster {
             control_blocked: RefCell::default(),
             histories: RefCell::default(),
             changed: Notify::new(),
+            delay_filter: Cell::new(None),
+            delayed: RefCell::default(),
             settings,
             machines: RefCell::default(),
             latest: RefCell::new(latest),
@@ -131,6 +150,10 @@ impl Cluster {
     /// Returns the machines that are not retired.
     pub(crate) fn machines(&self) -> Vec<Rc<Machine>> {
         self.machines.borrow().iter().filter(|machine| !machine.is_retired.get()).cloned().collect()
+    }
+
+    pub(crate) fn machine(&self, index: usize) -> Rc<Machine> {
+        Rc::clone(&self.machines.borrow()[index])
     }
 
     pub(crate) fn processes(&self) -> Vec<Rc<Process>> {
@@ -173,7 +196,7 @@ impl Cluster {
             drives: Drives::default(),
             is_retired: Cell::new(false),
             identity: Cell::new(None),
-            lanes: random.between(1, 2) as u32,
+            lanes: self.settings.lanes.unwrap_or(random.between(1, 2) as u32),
             pools: RefCell::default(),
             metadata: Rc::default(),
             raft: RefCell::default(),
@@ -217,12 +240,12 @@ impl Cluster {
         if let Some(backup) = backup {
             state.reset_for_recovery(
                 backup.revision.incarnation,
-                (id, founder.as_member()),
+                (id, founder.as_member(&self.network)),
                 ClusterChange::Restored,
             );
         } else {
             state.last_member = id;
-            state.members.insert(id, founder.as_member());
+            state.members.insert(id, founder.as_member(&self.network));
         }
         let incarnation = self.snapshot().revision.incarnation + 1;
         let identity = Identity { cluster: state.cluster, incarnation, id, disk: founder.disk.get() };
@@ -244,7 +267,10 @@ impl Cluster {
         let node = SimNode { world: world.clone(), machine: machine.index, network, drives };
         let process = Rc::new(Process {
             world: world.clone(),
-            platform: SimPlatform::start(node, random.between(1, 3) as u16),
+            platform: SimPlatform::start(
+                node,
+                self.settings.cores.get().unwrap_or(random.between(1, 3) as u16),
+            ),
             environment: SimEnvironment {
                 cluster: Rc::downgrade(self),
                 world: world.clone(),
@@ -263,7 +289,8 @@ impl Cluster {
         let world = &process.world;
         let store = MetadataDatabase { world: world.clone(), rows: Rc::clone(&machine.metadata) };
         let (pools, rebuild_after) = (machine.pools.borrow().clone(), self.settings.rebuild_after);
-        let settings = EngineSettings { pools, rebuild_after, ..EngineSettings::default() };
+        let settings =
+            EngineSettings { pools, rebuild_after, scrub: self.settings.scrub, ..EngineSettings::default() };
         let engine =
             Engine::start(process.platform.clone(), store, settings, || panic!("metadata was rolled back"));
         let agent = Agent::start(engine.await.expect("start engine"), process.environment.clone());
@@ -273,10 +300,12 @@ impl Cluster {
             topology: BTreeMap::new(),
         });
         machine.instances.borrow_mut().push(agent.local().instance);
-        process.agent.get_or_init(|| agent);
+        let node = process.agent.get_or_init(|| agent).local().node;
+        world.spawn(Rc::clone(&self).announce_address(Rc::clone(&machine), process.environment.clone()));
         loop {
             let Some(identity) = machine.identity.get() else {
-                self.join(&machine).await;
+                world.sleep(RETRY_DELAY).await;
+                self.join(&machine, node).await;
                 continue;
             };
             let member = Member::start(identity, machine.raft.borrow().clone(), self.settings.raft.clone());
@@ -288,21 +317,56 @@ impl Cluster {
         }
     }
 
-    /// Makes one attempt to add a machine to the Raft group.
-    async fn join(self: &Rc<Self>, machine: &Machine) {
-        if let Some(leader) = self.leader() {
-            let change = MemberChange::Add(vec![machine.as_member()]);
-            leader.environment.raft.submit(|member| member.change_members(&change).ok()).await;
+    /// Makes one attempt to add a machine to the Raft group, with a new join token.
+    async fn join(self: &Rc<Self>, machine: &Machine, node: NodeId) -> Option<()> {
+        let (new, hash) = (machine.as_member(&self.network), self.world.random().to_string());
+        let disk = new.disk;
+        let request =
+            JoinRequest { token_hash: hash.clone(), disk, node: Some(node), name: machine.name.clone() };
+        let handler = async move |leader: Rc<Process>| {
+            let (environment, now_ms) = (&leader.environment, now_ms(&leader.world));
+            let identity = environment.identity()?;
+            environment
+                .propose(Command::AddToken { hash, expires_at_ms: now_ms + TOKEN_TTL_MS })
+                .await
+                .ok()?
+                .ok()?;
+            let command = plan_join(&environment.read().await.ok()?.state, request, now_ms).ok()?;
+            environment.propose(command).await.ok()?.ok()?;
+            environment.raft.submit(|member| member.change_members(&MemberChange::Add(vec![new])).ok()).await;
+            let state = environment.raft.snapshot()?.state;
+            let (&id, _) = state.members.iter().find(|(_, member)| member.disk == disk)?;
+            Some(Identity { id, disk, ..identity })
+        };
+        let leader = self.leader()?.environment.machine;
+        let identity = self.call((machine.index, leader), handler).await?;
+        // A restore may have replaced the control directory meanwhile.
+        (machine.disk.get() == disk).then(|| machine.identity.set(Some(identity)))
+    }
+
+    /// Keeps a member's registered address up to date. Raft messages reach it meanwhile, as if by address hints.
+    async fn announce_address(self: Rc<Self>, machine: Rc<Machine>, environment: SimEnvironment) {
+        let mut seen = None;
+        loop {
+            let Snapshot { revision, state } = environment.wait_for_change(seen.take()).await;
+            let ControlMember { disk, address } = machine.as_member(&self.network);
+            match state.members.iter().find(|(_, known)| known.disk == disk && known.address != address) {
+                Some((&member, _)) => {
+                    environment.world.sleep(ANNOUNCE_DELAY).await;
+                    let token = StartToken(disk.0);
+                    _ = environment
+                        .propose(Command::SetAddress { member, disk, address, previous: None, token })
+                        .await;
+                }
+                None => seen = Some(revision),
+            }
         }
-        self.world.sleep(RETRY_DELAY).await;
-        let (Snapshot { revision, state }, disk) = (self.snapshot(), machine.disk.get());
-        let id = state.members.iter().find(|(_, member)| member.disk == disk).map(|(id, _)| *id);
-        machine.identity.set(id.map(|id| Identity {
-            cluster: state.cluster,
-            incarnation: revision.incarnation,
-            id,
-            disk,
-        }));
+    }
+
+    /// Powers a machine off and erases everything but its drives and its configuration file.
+    pub(crate) fn reinstall(&self, machine: &Machine) {
+        self.cut_power(machine);
+        drop((machine.identity.take(), machine.raft.take(), machine.metadata.take()));
     }
 
     /// Kills a machine's process.
@@ -378,7 +442,7 @@ impl Cluster {
         (from, to): (usize, usize),
         handler: impl AsyncFnOnce(Rc<Process>) -> Option<T> + 'static,
     ) -> Option<T> {
-        let (cluster, process) = (Rc::clone(self), self.machines.borrow()[to].process()?);
+        let (cluster, process) = (Rc::clone(self), self.machines.borrow().get(to)?.process()?);
         let exchange = async move {
             let transmit = async |from, to| {
                 cluster.world.sleep(cluster.latency()).await;
@@ -484,6 +548,11 @@ impl Environment for SimEnvironment {
     }
 
     async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, ControlError> {
+        if self.cluster().delay_filter.get().is_some_and(|matches| matches(&command)) {
+            self.cluster().delayed.borrow_mut().push(command);
+            self.world.sleep(RETRY_DELAY).await;
+            return Err(ControlError::Unavailable("timed out".to_owned()));
+        }
         let id = self.world.random().to_string();
         let request = (!command.is_idempotent()).then_some(id);
         let incarnation = self.identity().ok_or(ControlError::NotInCluster)?.incarnation;
@@ -522,15 +591,13 @@ impl Environment for SimEnvironment {
     async fn open_replicas(&self, address: &str, volume: VolumeId) -> Option<(SocketAddr, ShardCores)> {
         let address: SocketAddr = address.parse().ok()?;
         let handler = async move |process: Rc<Process>| process.agent.get()?.open_replicas(volume).await.ok();
-        Some((address, self.cluster().call((self.machine, address.port().into()), handler).await?))
+        let to = self.cluster().network.resolve(address.port().into())?;
+        Some((address, self.cluster().call((self.machine, to), handler).await?))
     }
 
     fn set_controller_ids(&self, _ids: Range<u16>) {}
 
     async fn export(&self, volume: VolumeId, export: &Export) -> Result<(), ExportError> {
-        if export.is_primary {
-            self.cluster().history(volume).opened_bytes = export.bytes;
-        }
         self.exports.borrow_mut().insert(volume, export.clone());
         Ok(())
     }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::SimWorld;
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
-use ashlar_sim::fault_matrix::Zone;
+use ashlar_sim::scenarios::zone;
 use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
 use ashlar_store::format::{CatalogImage, DeviceId, Layout, Root, Superblock};
 use uuid::Uuid;
@@ -33,8 +33,9 @@ impl Drive {
         lanes: u32,
         settings: DeviceSettings,
     ) -> Self {
-        let device = Device::new(world.simulation(), name, settings, Rc::new(|_| Zone::Data));
         let (id, layout) = (DeviceId(new_id(world)), layout(lanes));
+        let device =
+            Device::new(world.simulation(), name, settings, Rc::new(move |block| zone(&layout, block)));
         for lane in 0..lanes {
             let root = Root::empty(lane).encode(&layout, id).expect("encode empty root");
             device.poke(root.slot.first, Content::new(root.first));

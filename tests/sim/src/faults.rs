@@ -6,12 +6,37 @@ use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_sim::Random;
+use ashlar_sim::disk::{self, Injector};
+use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
 
 use crate::cluster::{Cluster, Machine};
 use crate::rpc::{run_in, timeout};
 
 /// Time after which the service manager kills a node that is shutting down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Media faults that destroy no data, and so may strike a last replica.
+const TRANSIENT_ERRORS: Injector = Injector {
+    zones: &Zone::ALL,
+    faults: &[Fault::ReadErrorOnce, Fault::WriteErrorOnce],
+    replicas: Replicas::One,
+    worst: Guarantee::Reported,
+    per_million: 100_000,
+    min_gap: 10,
+};
+
+/// Larger than any machine index, so that adding it to an address gives an unused one.
+const ADDRESS_STEP: usize = 100;
+
+/// Stops two machines and swaps their addresses. If they are the same machine, it gets an unused address.
+pub(crate) fn change_addresses(cluster: &Cluster, machines: &[Rc<Machine>; 2]) {
+    let [first, second] = machines.each_ref().map(|machine| cluster.network.address(machine.index));
+    let addresses = if first == second { [first + ADDRESS_STEP; 2] } else { [second, first] };
+    for (machine, address) in machines.iter().zip(addresses) {
+        cluster.kill(machine);
+        cluster.network.set_address(machine.index, address);
+    }
+}
 
 pub(crate) struct Faults {
     cluster: Rc<Cluster>,
@@ -52,7 +77,7 @@ impl Faults {
         // Shorter than a lease, about as long as a failover, or longer than the rebuild delay.
         let max_ms = *random.pick(&[300, 3_000, 5_000, 12_000]);
         let duration = Duration::from_millis(random.below(max_ms));
-        match random.below(16) {
+        match random.below(18) {
             0..4 => self.crash(&[machine], duration, random).await,
             4 => self.crash(&cluster.machines(), duration, random).await,
             5 | 6 => {
@@ -73,6 +98,17 @@ impl Faults {
                     .process()
                     .inspect(|process| cluster.simulation.suspend(process.world.process(), duration));
                 cluster.world.sleep(duration).await;
+            }
+            14 => {
+                let moving = [machine, self.victim(random)];
+                change_addresses(cluster, &moving);
+                self.crash(&moving, duration, random).await;
+            }
+            15 => {
+                let drive = Rc::clone(random.pick(&machine.drives.borrow()));
+                drive.device.set_faults(disk::Faults::random(TRANSIENT_ERRORS));
+                cluster.world.sleep(duration).await;
+                drive.device.set_faults(disk::Faults::NONE);
             }
             _ => {
                 let drive = Rc::clone(random.pick(&machine.drives.borrow()));

@@ -9,6 +9,7 @@ use ashlar_sim::model::{Durability, Model};
 /// Blocks used at the start of each extent. Kept small so that requests often overlap.
 pub(crate) const BLOCKS: u64 = 4;
 
+#[derive(Clone)]
 pub(crate) struct History {
     /// Addressed by block number within the volume.
     pub(crate) model: Model,
@@ -18,8 +19,8 @@ pub(crate) struct History {
     pub(crate) epochs: BTreeMap<Instance, u32>,
     /// The highest primary epoch whose takeover is known to have finished.
     pub(crate) served_epoch: u32,
-    /// The size with which the volume was last opened.
-    pub(crate) opened_bytes: u64,
+    /// Number of acknowledged data writes, by the first block of their extent.
+    pub(crate) writes: BTreeMap<u64, u64>,
     /// Whether the operator has requested the volume's deletion.
     pub(crate) may_be_deleted: bool,
 }
@@ -31,7 +32,7 @@ impl History {
             cache_losses: 0,
             epochs: BTreeMap::new(),
             served_epoch: 0,
-            opened_bytes: 0,
+            writes: BTreeMap::new(),
             may_be_deleted: false,
         }
     }

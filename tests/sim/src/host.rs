@@ -1,7 +1,10 @@
 //! The workload. Hosts reach every node and use any path that claims to be the primary, even a stale one.
+//! Like a multipath host, they retry a write that fails or times out, on another path if there is one.
 
 use std::ops::Range;
+use std::pin::pin;
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::EXTENT_BYTES;
@@ -11,21 +14,19 @@ use ashlar_sim::buffer::{SimBuffer, SimData};
 use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::data_core::{Durability, IoError, IoGate, ShardRequest, ShardResponse};
+use futures_util::future::{Either, select};
 
 use crate::cluster::{Cluster, Process};
+use crate::controller::Controller;
 use crate::history::BLOCKS;
 use crate::platform::SimCore;
-use crate::rpc::run_in;
+use crate::rpc::{run_in, timeout, wait_until};
 
 /// Maximum number of requests in flight per node, which bounds the backlog of a stalled one.
 const QUEUE_DEPTH: u32 = 24;
 
-/// The state of the NVMe controller when a command is about to start.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Controller {
-    Live,
-    Ended,
-}
+/// How long a host waits for a path on which to retry.
+const PATH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A host's path to a volume through one node.
 #[derive(Clone)]
@@ -70,7 +71,19 @@ pub(crate) fn submit(cluster: &Rc<Cluster>, count: u64, random: &mut Random) {
     }
 }
 
+/// Submits random requests forever, at intervals of up to `interval_ms`.
+pub(crate) async fn run_workload(cluster: &Rc<Cluster>, interval_ms: u64, mut random: Random) {
+    loop {
+        submit(cluster, 1, &mut random);
+        cluster.world.sleep(Duration::from_millis(random.below(interval_ms))).await;
+    }
+}
+
 impl HostPath {
+    pub(crate) fn machine(&self) -> usize {
+        self.process.environment.machine
+    }
+
     fn is_superseded(&self) -> bool {
         let served_epoch = self.cluster.history(self.volume).served_epoch;
         let epoch = self.process.agent.get().and_then(|agent| agent.open_epoch(self.volume));
@@ -86,14 +99,11 @@ impl HostPath {
         let first = extent + random.below(BLOCKS);
         let blocks = first..random.between(first + 1, extent + BLOCKS);
         match random.below(100) {
-            0..42 => self.write(blocks, Value::new(&mut random)).await,
+            0..14 => self.write_with_retry(blocks, &mut random).await,
+            14..42 => self.write(blocks, Value::new(&mut random)).await,
             42..46 => self.write(blocks, Value::Zero).await,
             46..47 => self.write(extent..extent + u64::from(EXTENT_BLOCKS), Value::Zero).await,
-            // The model never learns of this write, so no read may return it (PROTOCOL R9).
-            47..48 => self
-                .execute(&blocks, self.payload(&blocks, Value::new(&mut random)), Controller::Ended)
-                .await
-                .map(drop),
+            47..48 => self.write_late(blocks, Value::new(&mut random)).await,
             48..54 => self.flush().await,
             _ => self.read(blocks).await,
         }
@@ -127,24 +137,90 @@ impl HostPath {
         ShardRequest::Write(buffer.freeze(), Durability::Cached)
     }
 
-    async fn write(&self, blocks: Range<u64>, value: Value) -> Result<(), IoError> {
+    pub(crate) async fn write(&self, blocks: Range<u64>, value: Value) -> Result<(), IoError> {
+        self.record_write(
+            &blocks,
+            value,
+            self.execute(&blocks, self.payload(&blocks, value), Controller::default()),
+        )
+        .await
+    }
+
+    /// Sends a write that must have no effect. The model never learns of it, so no read may return it.
+    pub(crate) async fn write_unrecorded(&self, blocks: Range<u64>, value: Value) -> Result<(), IoError> {
+        self.execute(&blocks, self.payload(&blocks, value), Controller::default()).await.map(drop)
+    }
+
+    /// Like [`Self::write_unrecorded`], but the write arrives after its controller has ended (PROTOCOL R9).
+    pub(crate) async fn write_late(&self, blocks: Range<u64>, value: Value) -> Result<(), IoError> {
+        self.execute(&blocks, self.payload(&blocks, value), Controller::default().end()).await.map(drop)
+    }
+
+    /// Writes, and retries after an error or a timeout. Once the retry is acknowledged, the first attempt must not take
+    /// effect any more (PROTOCOL R6, R9).
+    async fn write_with_retry(&self, blocks: Range<u64>, random: &mut Random) -> Result<(), IoError> {
+        let (world, value, controller) = (&self.cluster.world, Value::new(random), Controller::default());
+        let limit = Duration::from_micros(*random.pick(&[1, 50, 1_000_000, 2_000_000]));
+        let mut first = pin!(self.execute(&blocks, self.payload(&blocks, value), controller.clone()));
+        let mut retry = pin!(async {
+            let paths = || {
+                optimized_paths(&self.cluster)
+                    .into_iter()
+                    .filter(|path| path.volume == self.volume && path.extents >= self.extents)
+            };
+            controller.end();
+            timeout(world, PATH_TIMEOUT, wait_until(world, || paths().next().is_some())).await;
+            let path =
+                paths().max_by_key(|path| path.machine() != self.machine()).ok_or(IoError::NotPrimary)?;
+            path.write(blocks.clone(), value).await
+        });
+        let mut retried = None;
+        let attempt = async {
+            if let Some(result) = timeout(world, limit, &mut first).await {
+                return result;
+            }
+            match select(&mut retry, &mut first).await {
+                Either::Left((result, first)) => {
+                    if retried.insert(result).is_err() {
+                        _ = first.await;
+                    }
+                }
+                Either::Right(_) => {}
+            }
+            Err(IoError::Canceled)
+        };
+        match (self.record_write(&blocks, value, attempt).await, retried) {
+            (result @ (Ok(()) | Err(IoError::NoSpace)), _) | (_, Some(result)) => result,
+            (Err(_), None) => retry.await,
+        }
+    }
+
+    /// Records the start and the outcome of `attempt` in the model.
+    async fn record_write<T>(
+        &self,
+        blocks: &Range<u64>,
+        value: Value,
+        attempt: impl Future<Output = Result<T, IoError>>,
+    ) -> Result<(), IoError> {
         let values = blocks.clone().take(BLOCKS as usize).map(|address| (address, value));
         let write = self.cluster.history(self.volume).model.write(values);
         self.note(format!("write {blocks:?} {value:?}"));
-        let result = self.execute(&blocks, self.payload(&blocks, value), Controller::Live).await.map(drop);
+        let result = attempt.await.map(drop);
         self.note(format!("wrote {blocks:?} {value:?}: {result:?}"));
-        let model = &mut self.cluster.history(self.volume).model;
+        let mut history = self.cluster.history(self.volume);
         if result.is_ok() {
-            model.acknowledge(write)
+            let extent = blocks.start - blocks.start % u64::from(EXTENT_BLOCKS);
+            *history.writes.entry(extent).or_default() += u64::from(value != Value::Zero);
+            history.model.acknowledge(write)
         } else {
-            model.mark_in_doubt(write)
+            history.model.mark_in_doubt(write)
         }
         result
     }
 
-    async fn read(&self, blocks: Range<u64>) -> Result<(), IoError> {
+    pub(crate) async fn read(&self, blocks: Range<u64>) -> Result<(), IoError> {
         let read = self.cluster.history(self.volume).model.read(blocks.clone());
-        let result = self.execute(&blocks, ShardRequest::Read, Controller::Live).await;
+        let result = self.execute(&blocks, ShardRequest::Read, Controller::default()).await;
         self.note(format!("read {blocks:?}: {result:?}"));
         let model = &mut self.cluster.history(self.volume).model;
         let checked = match result.inspect_err(|_| model.read_failed(read))? {
@@ -157,7 +233,7 @@ impl HostPath {
         Ok(())
     }
 
-    async fn flush(&self) -> Result<(), IoError> {
+    pub(crate) async fn flush(&self) -> Result<(), IoError> {
         let flush = self.cluster.history(self.volume).model.flush();
         let gate = self.random_gate()?;
         self.on_node(async move { gate.flush().await }).await?;
@@ -185,7 +261,7 @@ impl HostPath {
         let [start, end] = [blocks.start, blocks.end].map(|block| block * BLOCK_BYTES as u64);
         self.on_node(async move {
             let piece = gate.layout().pieces(start, end - start).next().ok_or(IoError::NotReady)?;
-            gate.submit(&piece, &request, Some(&(controller == Controller::Ended))).await
+            gate.submit(&piece, &request, Some(&controller)).await
         })
         .await
     }

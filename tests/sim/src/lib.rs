@@ -9,12 +9,14 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `scenario` | the phases of a run |
+//! | `scenario` | runs with random faults and operations |
+//! | `scripts` | runs that follow a script |
+//! | `harness` | the start and the final checks of a run |
 //! | `faults` | crashes, stalls, partitions and drive failures |
 //! | `operator` | random changes to volumes, drives, nodes and the control plane |
 //! | `liveness` | the definition of a converged cluster |
 //! | `audit` | offline checks of the drives |
-//! | `host` | the I/O workload |
+//! | `host`, `controller` | the I/O workload |
 //! | `cluster` | machines, their processes and the calls between them |
 //! | `history` | the consistency model of one volume |
 //! | `raft` | drives one Raft member and its reconcilers |
@@ -24,9 +26,11 @@
 
 mod audit;
 mod cluster;
+mod controller;
 mod database;
 mod drive;
 mod faults;
+mod harness;
 mod history;
 mod host;
 mod liveness;
@@ -35,13 +39,25 @@ mod platform;
 mod raft;
 mod rpc;
 mod scenario;
+mod scripts;
 
 use ashlar_sim::scenario::Scenario;
 pub use scenario::{ClusterScenario, Profile};
+pub use scripts::{SCRIPTS, Script};
+
+/// Returns the scenario or script with this name.
+pub fn find(name: &str) -> Option<&'static dyn Scenario> {
+    scenarios()
+        .chain(SCRIPTS.iter().map(|script| script as &dyn Scenario))
+        .find(|scenario| scenario.name() == name)
+}
 
 /// Returns every scenario, including those of the storage engine.
 pub fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
-    const CLUSTERS: [&dyn Scenario; 2] =
-        [&ClusterScenario::new(Profile::Operations), &ClusterScenario::new(Profile::Failover)];
+    const CLUSTERS: [&dyn Scenario; 3] = [
+        &ClusterScenario::new(Profile::Operations),
+        &ClusterScenario::new(Profile::Failover),
+        &scripts::AllScripts,
+    ];
     ashlar_sim::scenarios::ALL.iter().copied().chain(CLUSTERS)
 }

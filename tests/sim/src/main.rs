@@ -3,7 +3,7 @@
 use std::num::NonZeroUsize;
 use std::process::ExitCode;
 
-use ashlar_cluster_sim::scenarios;
+use ashlar_cluster_sim::{SCRIPTS, find, scenarios};
 use ashlar_io::Bug;
 use ashlar_sim::runner::{Plan, Summary, run_seeds};
 use ashlar_sim::scenario::{EVENTS_SHOWN, Scenario, capture_panics};
@@ -19,7 +19,7 @@ struct Arguments {
     /// First seed.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Run only this scenario.
+    /// Run only this scenario or script.
     #[arg(long)]
     scenario: Option<String>,
     /// Inject a protocol bug to check that the simulator detects it.
@@ -45,9 +45,10 @@ fn main() -> ExitCode {
         list();
         return ExitCode::SUCCESS;
     }
-    let is_selected =
-        |scenario: &&dyn Scenario| arguments.scenario.as_deref().is_none_or(|name| name == scenario.name());
-    let selected: Vec<_> = scenarios().filter(is_selected).collect();
+    let selected: Vec<_> = match &arguments.scenario {
+        Some(name) => find(name).into_iter().collect(),
+        None => scenarios().collect(),
+    };
     if selected.is_empty() {
         eprintln!("unknown scenario; use --list to see the available scenarios");
         return ExitCode::FAILURE;
@@ -71,6 +72,10 @@ fn list() {
     println!("scenarios:");
     for scenario in scenarios() {
         println!("  {:<16} {}", scenario.name(), scenario.description());
+    }
+    println!("scripts:");
+    for script in SCRIPTS {
+        println!("  {}", script.name());
     }
     println!("injectable bugs:");
     for bug in Bug::ALL {

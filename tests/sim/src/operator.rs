@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use ashlar_agent::{Agent, Environment, Snapshot};
 use ashlar_control::ids::{DeviceId, IdGenerator, NodeId, PoolId, VolumeId};
+use ashlar_control::membership::{RemovalStep, check_removal, next_removal_step};
 use ashlar_control::operator::{self, NewVolume, Request, VolumeUpdate};
 use ashlar_control::raft::MemberChange;
 use ashlar_control::reconcile::drain::{self, DrainSet};
@@ -187,16 +188,6 @@ impl Operator {
 
     /// Restores the control plane from the last backup, or takes a backup if there is none.
     pub(crate) fn back_up_or_restore(&self, random: &mut Random) {
-        // Known limitation: a volume is not recovered if it has grown and has not been opened since.
-        if self
-            .cluster
-            .state()
-            .volumes
-            .iter()
-            .any(|(id, volume)| (1..volume.bytes).contains(&self.cluster.history(*id).opened_bytes))
-        {
-            return;
-        }
         if let Some(backup) = self.backup.take() {
             let founder = Rc::clone(random.pick(&self.cluster.machines()));
             self.note(format!("restore {:?} on {}", backup.revision, founder.name));
@@ -240,7 +231,7 @@ impl Operator {
         }
     }
 
-    async fn propose(&self, command: Command) -> bool {
+    pub(crate) async fn propose(&self, command: Command) -> bool {
         let Some(leader) = self.cluster.leader() else { return false };
         let environment = leader.environment.clone();
         let result = run_in(&leader.world, async move { environment.propose(command).await }).await;
@@ -262,7 +253,7 @@ impl Operator {
     }
 
     /// Drains a node. Returns `false` if the drain is refused or blocked.
-    async fn drain(&self, machine: &Machine) -> bool {
+    pub(crate) async fn drain(&self, machine: &Machine) -> bool {
         let Some(node) = machine.node(&self.cluster.state()) else { return false };
         if !self.execute(&Request::DrainNode { node }).await {
             return false;
@@ -305,27 +296,43 @@ impl Operator {
         }
     }
 
-    /// Removes a node from the Raft group and the cluster, unless it is the only voter.
-    async fn remove_node(&self, machine: &Machine) {
-        let Some(id) = machine.identity.get().map(|identity| identity.id) else { return };
-        while self.cluster.state().members.contains_key(&id) {
+    /// Removes a node from the Raft group and the cluster, unless that is refused.
+    pub(crate) async fn remove_node(&self, machine: &Machine) {
+        let (Some(identity), Some(node)) = (machine.identity.get(), machine.node(&self.cluster.state()))
+        else {
+            return;
+        };
+        let (id, mut has_started) = (identity.id, machine.is_retired.get());
+        if let Err(error) = self.view(|view| check_removal(view, node)).await
+            && !has_started
+        {
+            return self.note(format!("refused: {error}"));
+        }
+        loop {
             self.pause().await;
             let Some(leader) = self.cluster.leader() else { continue };
             let raft = &leader.environment.raft;
-            let other =
-                raft.member().and_then(|member| member.voters().into_iter().find(|voter| *voter != id));
-            let Some(other) = other else { return };
-            raft.submit(|member| {
-                if member.identity().id == id {
-                    member.transfer_leadership(other);
+            let Some(step) = raft.member().map(|leader| next_removal_step(&leader, id)) else { continue };
+            match step {
+                Ok(Some(RemovalStep::TransferLeadership(next))) => {
+                    let transfer = raft.submit(|leader| {
+                        leader.transfer_leadership(next);
+                        None
+                    });
+                    transfer.await;
                 }
-                member.change_members(&MemberChange::Remove([id].into())).ok()
-            })
-            .await;
-        }
-        while let Some(node) = machine.node(&self.cluster.state()) {
-            self.propose(Command::RemoveNode { node }).await;
-            self.pause().await;
+                Ok(Some(RemovalStep::RemoveMember)) => {
+                    has_started = true;
+                    raft.submit(|leader| leader.change_members(&MemberChange::Remove([id].into())).ok())
+                        .await;
+                }
+                Ok(Some(RemovalStep::RemoveNode(node))) => {
+                    _ = self.propose(Command::RemoveNode { node }).await
+                }
+                Ok(None) => break,
+                Err(_) if has_started => {}
+                Err(error) => return self.note(format!("refused: {error}")),
+            }
         }
         machine.is_retired.set(true);
         self.cluster.kill(machine);
@@ -335,7 +342,7 @@ impl Operator {
         self.propose(Command::SetScheduling { node, scheduling }).await
     }
 
-    async fn add_drive(&self, machine: &Machine, pool: &str) {
+    pub(crate) async fn add_drive(&self, machine: &Machine, pool: &str) {
         let drive = self.cluster.insert_drive(machine, pool);
         while !machine.is_retired.get() && !self.has_drive(&drive) {
             let drive = Rc::clone(&drive);
@@ -353,7 +360,7 @@ impl Operator {
         self.cluster.state().devices.contains_key(&DeviceId(drive.id))
     }
 
-    async fn remove_drive(&self, machine: &Machine, drive: &Drive) {
+    pub(crate) async fn remove_drive(&self, machine: &Machine, drive: &Drive) {
         let id = drive.id;
         if self.on_agent(machine, async move |agent| agent.remove_device(id).await).await {
             while self.has_drive(drive) && !self.is_drain_blocked(DeviceId(id)).await {

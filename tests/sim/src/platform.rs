@@ -18,6 +18,7 @@ use ashlar_volume::data_core::{CoreAddress, CoreId, CorePlatform, DataCore};
 use ashlar_volume::{CoreStopped, Platform};
 use uuid::Uuid;
 
+use crate::controller::Controller;
 use crate::drive::Drive;
 use crate::rpc::{new_id, now_ms, run_in};
 
@@ -47,10 +48,10 @@ impl CorePlatform for SimCore {
     type World = SimWorld;
     type Device = LockedDrive;
     type Dialer = CoreDialer;
-    type CancelToken = bool;
+    type CancelToken = Controller;
 
-    fn is_canceled(token: &bool) -> bool {
-        *token
+    fn is_canceled(controller: &Controller) -> bool {
+        controller.has_ended()
     }
 
     fn world(&self) -> &SimWorld {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use ashlar_cluster_sim::{ClusterScenario, Profile, scenarios};
+use ashlar_cluster_sim::{SCRIPTS, find};
 use ashlar_control::Bug as ControlBug;
 use ashlar_io::Bug;
 use ashlar_sim::Bugs;
@@ -14,6 +14,8 @@ use ashlar_sim::scenario::{Scenario, run};
 enum Detection {
     /// By this scenario, within the seed budget.
     ByScenario(&'static str),
+    /// By this script within a few seeds, with a failure message that contains this text.
+    ByScript(&'static str, &'static str),
     /// By this scenario, but only with a second bug injected, because the two rules back each other up.
     ByScenarioWith(Bug, &'static str),
     /// Together with this bug, whose entry names the scenario.
@@ -22,7 +24,7 @@ enum Detection {
     ByTestFile(&'static str),
 }
 
-use Detection::{ByScenario, ByScenarioWith, ByTestFile, PairedWith};
+use Detection::{ByScenario, ByScenarioWith, ByScript, ByTestFile, PairedWith};
 
 const RESYNC: Detection = ByTestFile("replication/src/resync/tests.rs");
 const RULES: Detection = ByTestFile("replication/src/rule_tests.rs");
@@ -30,15 +32,16 @@ const IO_COST: Detection = ByTestFile("store/tests/lane/metadata_cost.rs");
 const LANE_TESTS: Detection = ByTestFile("store/tests/lane/main.rs");
 const LANE: Detection = ByScenario("lane");
 const MIRROR: Detection = ByScenario("mirror");
-const CLUSTER: Detection = ByScenario("cluster");
-const FAILOVER: Detection = ByScenario("failover");
 const REMOTE: Detection = ByTestFile("replication/src/remote/tests.rs");
 
 /// Seed budget per bug, several times the most that has been needed.
 const SEEDS: u64 = 3000;
 
-/// Seed budget for the slower multi-node scenarios.
-const MULTI_NODE_SEEDS: u64 = 1000;
+/// Seed budget of a script, which exposes its bugs with most seeds.
+const SCRIPT_SEEDS: u64 = 10;
+
+const NO_CONVERGENCE: &str = "no convergence";
+const NO_REMOVAL: &str = "waiting for the drive's removal";
 
 fn detection(bug: Bug) -> Detection {
     match bug {
@@ -53,23 +56,26 @@ fn detection(bug: Bug) -> Detection {
         | Bug::OpenBeforeEqual
         | Bug::ReadInFlight
         | Bug::ReadStaleReplica => MIRROR,
-        Bug::AcceptOldEpoch
-        | Bug::DropReplicaBeforeCommit
-        | Bug::AddWhileResyncing
-        | Bug::StartLateCommand
-        | Bug::FlushOneCore
-        | Bug::LowerEpochAtRestore
-        | Bug::ReadWithoutLease
-        | Bug::CoverByLocalReplica
-        | Bug::RestartSequence
-        | Bug::RejoinSilently
-        | Bug::AgentKeepsFailedEpoch
-        | Bug::AddReplicaOnFirstVote
-        | Bug::AgentSkipsResync => FAILOVER,
-        Bug::AgentHidesMissingDevice
-        | Bug::AgentNeverRetiresDevice
-        | Bug::AgentLeaksObsoleteReplicas
-        | Bug::AgentIgnoresResize => CLUSTER,
+        Bug::AcceptOldEpoch => ByScript("superseded_primary_writes", "(D5)"),
+        Bug::DropReplicaBeforeCommit | Bug::ReadWithoutLease | Bug::CoverByLocalReplica => {
+            ByScript("isolated_primary", "(D5)")
+        }
+        Bug::AddWhileResyncing | Bug::AddReplicaOnFirstVote => {
+            ByScript("source_dies_after_addition", "(D1, D2)")
+        }
+        Bug::StartLateCommand => ByScript("late_command", "(D1, D2)"),
+        Bug::FlushOneCore | Bug::CleanBeforeFlushed => ByScript("power_loss_after_flush", "(D1, D2)"),
+        Bug::FlushWithoutLease => ByScript("superseded_primary_flushes", "(D5)"),
+        Bug::ReadAfterLastReplicaFails => ByScript("source_fails_before_addition", "(D1, D2)"),
+        Bug::CommitWithoutLastReplica => ByScript("source_fails_before_addition", "is not in sync"),
+        Bug::LowerEpochAtRestore => ByScript("restore_after_replica_failure", "(R10)"),
+        Bug::RestartSequence => ByScript("switchover_and_resize", "(R15)"),
+        Bug::RejoinSilently => ByScript("unflushed_writes", "(R3)"),
+        Bug::AgentKeepsFailedEpoch => ByScript("source_fails_before_addition", "waiting for the resignation"),
+        Bug::AgentSkipsResync => ByScript("source_dies_after_addition", "waiting for the addition"),
+        Bug::AgentHidesMissingDevice => ByScript("drive_fails_during_resync", "reported missing"),
+        Bug::AgentNeverRetiresDevice | Bug::AgentLeaksObsoleteReplicas => ByScript("drain_drive", NO_REMOVAL),
+        Bug::AgentIgnoresResize => ByScript("switchover_and_resize", NO_CONVERGENCE),
         Bug::CountLeaseFromResponse
         | Bug::FenceBeforeLeaseEnds
         | Bug::ObjectToTakeover
@@ -82,8 +88,6 @@ fn detection(bug: Bug) -> Detection {
         Bug::AdoptWithoutVersion
         | Bug::LeaveSequenceUnfilled
         | Bug::RepairWithoutReread
-        | Bug::CleanBeforeFlushed
-        | Bug::FlushWithoutLease
         | Bug::ReadSuspectFromOneReplica
         | Bug::ServeIncomplete => RULES,
         Bug::ReadPageOnOverwrite | Bug::SerializeColdRead => IO_COST,
@@ -94,7 +98,7 @@ fn detection(bug: Bug) -> Detection {
 }
 
 fn scenario(name: &str) -> &'static dyn Scenario {
-    scenarios().find(|scenario| scenario.name() == name).expect("scenario exists")
+    find(name).expect("scenario exists")
 }
 
 /// Returns a seed known to expose `bug`. If it no longer does, the following seeds are tried.
@@ -104,9 +108,7 @@ fn first_seed(bug: Bug) -> u64 {
         Bug::SuspectInMemoryOnly => 236,
         Bug::ReuseBeforeFreeDurable => 84,
         Bug::AcknowledgeOutOfOrder => 61,
-        Bug::LowerEpochAtRestore => 38,
         Bug::MarkLandedEarly => 53,
-        Bug::DropReplicaBeforeCommit => 53,
         Bug::IgnoreGapBelowAcked => 41,
         Bug::FillJournalReserve => 3,
         Bug::FuaWithoutFlush => 28,
@@ -117,8 +119,7 @@ fn first_seed(bug: Bug) -> u64 {
 }
 
 fn fails(name: &str, bug: Bug, bugs: Bugs) -> bool {
-    let seeds = if ["lane", "mirror"].contains(&name) { SEEDS } else { MULTI_NODE_SEEDS };
-    let plan = Plan { bugs, events: 0, ..Plan::new(first_seed(bug), seeds) };
+    let plan = Plan { bugs, events: 0, ..Plan::new(first_seed(bug), SEEDS) };
     exposes(bug, scenario(name), &plan)
 }
 
@@ -130,37 +131,59 @@ fn exposes(bug: impl std::fmt::Debug, buggy: &dyn Scenario, plan: &Plan) -> bool
     })
 }
 
+/// Returns whether a script fails with `message` under a seed with which it passes without the bug.
+fn script_exposes(bug: impl std::fmt::Debug, buggy: &dyn Scenario, bugs: Bugs, message: &str) -> bool {
+    (1..=SCRIPT_SEEDS).any(|seed| {
+        let failure = run(buggy, seed, bugs, 0).failure;
+        println!("{bug:?}: seed {seed}: {failure:?}");
+        failure.is_some_and(|failure| failure.contains(message))
+            && run(scenario(buggy.name()), seed, Bugs::NONE, 0).failure.is_none()
+    })
+}
+
 /// The bugs in Raft storage are covered by the tests of `ashlar-control`.
 #[test]
 fn every_control_plane_bug_is_detected() {
     let cases = [
-        (ControlBug::KeepRestartedPrimary, Profile::Failover, 1),
-        (ControlBug::SkipRebuild, Profile::Operations, 1),
-        (ControlBug::KeepDrainedReplica, Profile::Operations, 1),
-        (ControlBug::SkipLearnerPromotion, Profile::Failover, 1),
-        (ControlBug::DecideUnderOldEpoch, Profile::Failover, 1),
-        (ControlBug::ForgetTombstone, Profile::Operations, 1),
+        (ControlBug::KeepRestartedPrimary, "repeated_power_loss", "waiting for a promotion"),
+        (ControlBug::SkipRebuild, "drain_drive", NO_REMOVAL),
+        (ControlBug::KeepDrainedReplica, "drain_drive", NO_REMOVAL),
+        (ControlBug::SkipLearnerPromotion, "replace_leader", "members vote"),
+        (ControlBug::DecideUnderOldEpoch, "late_addition", "(R15)"),
+        (ControlBug::ForgetTombstone, "delete_while_node_is_down", "leaked"),
     ];
     assert!(ControlBug::RECONCILERS.iter().all(|bug| cases.iter().any(|case| case.0 == *bug)));
-    let is_detected = |&(bug, profile, seed): &_| {
-        let plan = Plan { events: 0, ..Plan::new(seed, MULTI_NODE_SEEDS) };
-        exposes(bug, &ClusterScenario { profile, control_bug: Some(bug) }, &plan)
+    let is_detected = |&(bug, name, message): &(_, &str, &str)| {
+        let mut script = *SCRIPTS.iter().find(|script| script.name() == name).expect("script exists");
+        script.control_bug = Some(bug);
+        script_exposes(bug, &script, Bugs::NONE, message)
     };
     let undetected: Vec<_> = cases.into_iter().filter(|case| !is_detected(case)).collect();
     assert!(undetected.is_empty(), "undetected bugs: {undetected:?}");
 }
 
 #[test]
-fn every_injected_bug_is_detected() {
+fn every_cluster_bug_is_detected() {
+    assert_detected(|detection| matches!(detection, ByScript(..)));
+}
+
+#[test]
+fn every_storage_engine_bug_is_detected() {
+    assert_detected(|detection| !matches!(detection, ByScript(..)));
+}
+
+fn assert_detected(is_selected: fn(Detection) -> bool) {
     let is_detected = |bug: &Bug| match detection(*bug) {
         ByScenario(name) => fails(name, *bug, Bugs::NONE.with(*bug)),
         ByScenarioWith(other, name) => fails(name, *bug, Bugs::NONE.with(*bug).with(other)),
+        ByScript(name, message) => script_exposes(bug, scenario(name), Bugs::NONE.with(*bug), message),
         PairedWith(other) => matches!(detection(other), ByScenarioWith(this, _) if this == *bug),
         ByTestFile(file) => {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../storage-engine").join(file);
             fs::read_to_string(path).expect("read test file").contains(&format!("Bug::{bug:?}"))
         }
     };
-    let undetected: Vec<_> = Bug::ALL.iter().filter(|bug| !is_detected(bug)).collect();
+    let undetected: Vec<_> =
+        Bug::ALL.iter().filter(|bug| is_selected(detection(**bug)) && !is_detected(bug)).collect();
     assert!(undetected.is_empty(), "undetected bugs: {undetected:?}");
 }

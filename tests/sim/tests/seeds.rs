@@ -1,24 +1,29 @@
 //! Runs the cluster scenarios with a few fixed seeds. `make sim` runs more.
 
-use ashlar_cluster_sim::{ClusterScenario, Profile};
+use ashlar_cluster_sim::{ClusterScenario, Profile, SCRIPTS};
 use ashlar_sim::Bugs;
 use ashlar_sim::runner::{Plan, run_seeds};
-use ashlar_sim::scenario::run;
+use ashlar_sim::scenario::{Scenario, run};
 
-fn assert_passes(profile: Profile, seeds: u64) {
-    if let Some(outcome) = run_seeds(&ClusterScenario::new(profile), &Plan::new(1, seeds)).failures.first() {
-        panic!("{}seed {}: {:?}", outcome.trace, outcome.seed, outcome.failure);
+fn assert_passes(scenario: &dyn Scenario, seeds: u64) {
+    if let Some(outcome) = run_seeds(scenario, &Plan::new(1, seeds)).failures.first() {
+        panic!("{}{}, seed {}: {:?}", outcome.trace, scenario.name(), outcome.seed, outcome.failure);
     }
 }
 
 #[test]
 fn cluster_stays_consistent_and_converges_under_operations_and_faults() {
-    assert_passes(Profile::Operations, 12);
+    assert_passes(&ClusterScenario::new(Profile::Operations), 12);
 }
 
 #[test]
 fn acknowledged_writes_survive_failovers() {
-    assert_passes(Profile::Failover, 8);
+    assert_passes(&ClusterScenario::new(Profile::Failover), 8);
+}
+
+#[test]
+fn every_script_passes() {
+    SCRIPTS.iter().for_each(|script| assert_passes(script, 2));
 }
 
 #[test]

@@ -339,7 +339,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             member.is_unremovable.get()
                 && matches!(*member.failure.borrow(), Some(PeerError::Stopped { .. } | PeerError::Detached))
         };
-        if self.members.borrow().iter().any(has_stopped) {
+        if self.members.borrow().iter().any(has_stopped) && !self.world.bug(Bug::CommitWithoutLastReplica) {
             return;
         }
         self.committed.set(version);

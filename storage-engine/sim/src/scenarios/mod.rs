@@ -6,6 +6,8 @@ mod replica_device;
 mod tiny_layout;
 mod toy;
 
+pub use tiny_layout::zone;
+
 use crate::scenario::Scenario;
 
 /// Every scenario.

@@ -66,7 +66,7 @@ pub(super) fn write_roots(device: &Device, layout: &Layout, id: DeviceId) {
 }
 
 /// Returns the zone that contains `block`.
-pub(super) fn zone(layout: &Layout, block: u64) -> Zone {
+pub fn zone(layout: &Layout, block: u64) -> Zone {
     let within = |area: Area| area.range().contains(&block);
     let geometry = layout.geometry();
     if layout.superblocks().contains(&block) {

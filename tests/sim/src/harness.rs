@@ -1,0 +1,136 @@
+//! The start and the final checks that random and scripted runs share.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::raft::Settings;
+use ashlar_io::World;
+use ashlar_sim::disk::DeviceSettings;
+use ashlar_sim::{Random, Simulation};
+use ashlar_store::format::layout::MIN_DEVICE_BLOCKS;
+
+use crate::cluster::{Cluster, ClusterSettings};
+use crate::operator::Operator;
+use crate::rpc::timeout;
+use crate::{audit, host, liveness};
+
+/// Virtual time within which a cluster without faults must converge.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long the cluster must stay converged at the end. Longer than any failure detection timeout.
+const STABLE_TIME: Duration = Duration::from_secs(6);
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The write cache of all drives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cache {
+    Durable,
+    Volatile,
+    Random,
+}
+
+/// Returns the default settings of a run.
+pub(crate) fn settings(
+    cache: Cache,
+    bug: Option<ashlar_control::Bug>,
+    random: &mut Random,
+) -> ClusterSettings {
+    let is_volatile = cache == Cache::Volatile || cache == Cache::Random && random.one_in(3);
+    let drive = if is_volatile { DeviceSettings::volatile } else { DeviceSettings::durable };
+    ClusterSettings {
+        drive: DeviceSettings { late_max: Duration::from_secs(2), ..drive(MIN_DEVICE_BLOCKS) },
+        rebuild_after: None,
+        // A short log makes returning members need snapshots.
+        raft: Settings {
+            seed: random.bits(),
+            log_bytes_max: 20_000,
+            chunk_bytes: 8_000,
+            bug,
+            ..Settings::default()
+        },
+        cores: Cell::new(None),
+        lanes: None,
+        scrub: None,
+    }
+}
+
+/// A cluster and its operator.
+pub(crate) struct Harness {
+    pub(crate) cluster: Rc<Cluster>,
+    pub(crate) operator: Rc<Operator>,
+}
+
+impl Harness {
+    pub(crate) fn new(simulation: &Simulation, settings: ClusterSettings) -> Self {
+        simulation.note(format!("{settings:?}"));
+        let cluster = Cluster::new(simulation, settings);
+        Self { operator: Operator::new(&cluster), cluster }
+    }
+
+    pub(crate) fn random(&self) -> Random {
+        self.cluster.simulation.random()
+    }
+
+    /// Forms a cluster with one machine for each entry of `nodes`, which names the pool of each drive.
+    pub(crate) async fn boot(&self, nodes: &[&[&str]]) -> Result<(), String> {
+        let machines: Vec<_> =
+            nodes.iter().map(|pools| self.cluster.add_machine(pools, &mut self.random())).collect();
+        self.cluster.bootstrap(&machines[0], None);
+        machines.iter().for_each(|machine| self.cluster.start(machine));
+        self.converge(2 * CHECK_INTERVAL).await
+    }
+
+    /// Checks that the cluster converges and serves the right data, then stops it and audits its drives.
+    pub(crate) async fn finish(&self) -> Result<(), String> {
+        let cluster = &self.cluster;
+        cluster.simulation.note("all faults cleared");
+        self.converge(Duration::ZERO).await?;
+        // Only I/O reveals a brief outage of an idle drive. The host may then have to retry after a takeover.
+        for path in host::optimized_paths(cluster) {
+            timeout(&cluster.world, STABLE_TIME, path.verify(&mut self.random()))
+                .await
+                .map(drop)
+                .ok_or("I/O hangs after the last fault")?;
+        }
+        self.converge(STABLE_TIME).await?;
+        for path in host::optimized_paths(cluster) {
+            let verified = timeout(&cluster.world, STABLE_TIME, path.verify(&mut self.random())).await;
+            verified
+                .ok_or("I/O hangs in a converged cluster")?
+                .map_err(|error| format!("I/O failed in a converged cluster: {error}"))?;
+        }
+        self.converge(Duration::ZERO).await?;
+        audit::check(cluster).await.map_err(|error| error.to_string())
+    }
+
+    /// Waits until all operations have ended and the cluster has been converged for `stable_time`.
+    pub(crate) async fn converge(&self, stable_time: Duration) -> Result<(), String> {
+        let (world, mut last_problem) = (&self.cluster.world, String::new());
+        let wait = async {
+            let mut since = world.now();
+            loop {
+                let pending = self.operator.pending.borrow().first().cloned();
+                let result = match (pending, liveness::check(&self.cluster)) {
+                    (Some(operation), result) => {
+                        Err(format!("operation has not ended: {operation}; {result:?}"))
+                    }
+                    (None, result) => result,
+                };
+                match result {
+                    Ok(()) if world.now().since(since) >= stable_time => return,
+                    Ok(()) => {}
+                    Err(problem) => {
+                        last_problem = problem;
+                        self.operator.withdraw_unsatisfiable().await;
+                        since = world.now();
+                    }
+                }
+                world.sleep(CHECK_INTERVAL).await;
+            }
+        };
+        let converged = timeout(world, CONVERGENCE_TIMEOUT, wait).await;
+        converged.ok_or_else(|| format!("no convergence within {CONVERGENCE_TIMEOUT:?}: {last_problem}"))
+    }
+}

@@ -1,0 +1,139 @@
+//! Failures, corruption and removal of drives (PROTOCOL R4).
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::Command;
+use ashlar_control::ids::DeviceId;
+use ashlar_sim::disk::{Content, Faults, Injector};
+use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
+use ashlar_store::format::Slot;
+use ashlar_volume::ScrubSettings;
+
+use super::resync::is_addition;
+use crate::drive::Drive;
+use crate::harness::Harness;
+
+/// Frequent enough to repair all blocks before the final audit.
+pub(super) const SCRUB: ScrubSettings =
+    ScrubSettings { bytes_per_s: 1 << 30, interval: Duration::from_secs(3) };
+
+async fn wait_until_missing(h: &Harness, drive: &Drive) {
+    h.wait("the drive to be reported missing", || h.cluster.state().devices[&DeviceId(drive.id)].is_missing)
+        .await;
+}
+
+/// Restarts a node with both roots of one lane corrupt. Returns their addresses and original contents.
+async fn corrupt_lane(h: &Harness, node: usize) -> [(u64, Content); 2] {
+    let drive = h.drive(node, 0);
+    h.cut_power(node);
+    let roots = Slot::BOTH
+        .map(|slot| drive.layout.root(1, slot).first)
+        .map(|block| (block, drive.device.peek(block)));
+    roots.iter().for_each(|(block, _)| drive.device.corrupt(*block));
+    h.start(node);
+    wait_until_missing(h, &drive).await;
+    roots
+}
+
+/// One lane fails to open for a while, and the other opens.
+pub(super) async fn one_lane_fails_to_open(h: &Harness) {
+    let [primary, node] = h.roles().await;
+    h.write(primary, 0).await;
+    for (block, content) in corrupt_lane(h, node).await {
+        h.drive(node, 0).device.poke(block, content);
+    }
+}
+
+/// A drive with a lane that never opens again is replaced.
+pub(super) async fn corrupt_drive_is_replaced(h: &Harness) {
+    let [primary, node] = h.roles().await;
+    h.write(primary, 0).await;
+    corrupt_lane(h, node).await;
+    h.wait("the replica's removal", || !h.is_in_sync(node)).await;
+    h.operator.add_drive(&h.cluster.machine(node), "a").await;
+    h.operator.remove_drive(&h.cluster.machine(node), &h.drive(node, 0)).await;
+}
+
+/// A drive fails while its lanes replay their journals, and recovers.
+pub(super) async fn drive_fails_during_startup(h: &Harness) {
+    let [_, node] = h.roles().await;
+    h.make_stale(node).await;
+    let drive = h.drive(node, 0);
+    let journal_reads = || drive.device.counts().get(&Zone::Journal).map(|counts| counts.reads);
+    let before = journal_reads();
+    h.start(node);
+    while journal_reads() == before {
+        h.cluster.simulation.after_steps(1).await;
+    }
+    drive.device.fail();
+    wait_until_missing(h, &drive).await;
+}
+
+/// A local drive fails again before its resync has ended. It must be unlocked to be attached a third time.
+pub(super) async fn drive_fails_during_resync(h: &Harness) {
+    let drive = h.drive(0, 1);
+    h.delay(is_addition);
+    drive.device.fail();
+    h.write(0, 0).await;
+    wait_until_missing(h, &drive).await;
+    drive.device.recover();
+    h.wait_for_delayed().await;
+    drive.device.fail();
+    h.write(0, 0).await;
+    wait_until_missing(h, &drive).await;
+}
+
+/// Returns the only drive of the pool that has no replica.
+fn unused_drive(h: &Harness) -> Rc<Drive> {
+    let pool = h.cluster.state().devices[&DeviceId(h.drive(0, 0).id)].pool;
+    h.drive(0, h.volume().pools().contains(&pool).into())
+}
+
+/// Requests the removal of `drive`, and places a segment in its pool before the pool's capacity is updated.
+async fn remove_and_grow(h: &Harness, drive: &Drive) {
+    let process = h.cluster.machine(0).process().expect("the node is running");
+    let (agent, id) = (Rc::clone(process.agent.get().expect("the node has started")), drive.id);
+    crate::rpc::run_in(&process.world, async move { agent.remove_device(id).await }).await;
+    h.grow().await;
+    h.ensure(h.volume().pools().len() == 2, "the new segment avoided the drive's pool").await;
+}
+
+/// A segment is placed in a pool whose last drive is being removed (CONTROL C11).
+pub(super) async fn resize_races_drive_removal(h: &Harness) {
+    h.delay(|command| matches!(command, Command::SetPool { .. }));
+    remove_and_grow(h, &unused_drive(h)).await;
+}
+
+/// The same race with a drive that has failed and later recovers.
+pub(super) async fn resize_races_failed_drive_removal(h: &Harness) {
+    let drive = unused_drive(h);
+    h.delay(|command| matches!(command, Command::SetPool { .. }));
+    drive.device.fail();
+    h.wait_for_delayed().await;
+    remove_and_grow(h, &drive).await;
+}
+
+/// One drive corrupts, loses and misdirects data while each node is the primary in turn. No read fails (D4), and the
+/// scrub repairs what the reads do not.
+pub(super) async fn media_faults(h: &Harness) {
+    let drive = h.drive(0, 0);
+    let injector = Injector {
+        zones: &[Zone::Data, Zone::ChecksumPage],
+        faults: &Fault::ALL,
+        replicas: Replicas::Two,
+        worst: Guarantee::Masked,
+        per_million: 100_000,
+        min_gap: 4,
+    };
+    for node in 0..3 {
+        h.switch_over(node).await;
+        drive.device.set_faults(Faults::random(injector));
+        for round in 0..12 {
+            h.burst(200).await;
+            h.read(node, round % crate::history::BLOCKS).await;
+        }
+        drive.device.set_faults(Faults::NONE);
+        h.settle().await;
+    }
+}

@@ -1,0 +1,189 @@
+//! Scripted runs. A script drives a cluster with one volume into a specific situation, whatever the seed, which only
+//! varies the timing. Afterwards all faults are cleared, and the final checks of a random run apply.
+
+mod devices;
+mod failover;
+mod flush;
+mod operations;
+mod recovery;
+mod resync;
+mod steps;
+
+use std::time::Duration;
+
+use ashlar_control::operator::Request;
+use ashlar_control::state::EXTENT_BYTES;
+use ashlar_sim::scenario::Scenario;
+use ashlar_sim::{RunError, Simulation};
+use ashlar_volume::ScrubSettings;
+use ashlar_volume::task::until;
+use futures_util::future::LocalBoxFuture;
+
+use crate::harness::{self, Cache, Harness};
+use crate::host;
+use crate::rpc::timeout;
+
+/// Virtual time after which a script counts as hung.
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Maximum interval between background requests.
+const WORKLOAD_INTERVAL_MS: u64 = 200;
+
+/// The cluster and the volume with which a script starts.
+#[derive(Debug, Clone, Copy)]
+struct Setup {
+    /// The pool of each drive of each machine.
+    nodes: &'static [&'static [&'static str]],
+    replicas: u32,
+    /// The size of the volume.
+    extents: u64,
+    /// Shards, and also extents, per segment.
+    shards: u32,
+    /// Cores per node, or `None` for a random number.
+    cores: Option<u16>,
+    /// Lanes per drive, or `None` for a random number.
+    lanes: Option<u32>,
+    cache: Cache,
+    scrub: Option<ScrubSettings>,
+    /// Whether hosts issue random requests in the background.
+    is_busy: bool,
+}
+
+const ONE_DRIVE: &[&str] = &["a"];
+/// Three nodes and an idle volume with one segment and two replicas.
+const PAIR: Setup = Setup {
+    nodes: &[ONE_DRIVE; 3],
+    replicas: 2,
+    extents: 2,
+    shards: 2,
+    cores: None,
+    lanes: None,
+    cache: Cache::Random,
+    scrub: None,
+    is_busy: false,
+};
+const DURABLE_PAIR: Setup = Setup { cache: Cache::Durable, ..PAIR };
+const TWO_CORES: Setup = Setup { cores: Some(2), lanes: Some(2), ..PAIR };
+const BUSY_PAIR: Setup = Setup { is_busy: true, ..PAIR };
+const BUSY_TRIPLE: Setup = Setup { replicas: 3, ..BUSY_PAIR };
+/// Keeps its quorum when two replicas are down.
+const FIVE_NODES: Setup = Setup { nodes: &[ONE_DRIVE; 5], ..BUSY_TRIPLE };
+const SPARE_POOL: Setup = Setup { nodes: &[&["a", "b"]], replicas: 1, ..PAIR };
+
+macro_rules! scripts {
+    ($($module:ident::$name:ident: $setup:expr,)+) => {
+        /// All scripts.
+        pub static SCRIPTS: &[Script] = &[$(Script {
+            name: stringify!($name),
+            setup: $setup,
+            body: |harness| Box::pin($module::$name(harness)),
+            control_bug: None,
+        }),+];
+    };
+}
+
+scripts! {
+    failover::late_writes: BUSY_TRIPLE,
+    failover::stale_replica_returns_first: BUSY_PAIR,
+    failover::repeated_power_loss: BUSY_TRIPLE,
+    failover::partial_write_and_two_failovers: FIVE_NODES,
+    failover::crash_during_takeover: FIVE_NODES,
+    failover::unflushed_writes: Setup { cache: Cache::Volatile, ..PAIR },
+    failover::isolated_primary: DURABLE_PAIR,
+    failover::superseded_primary_writes: DURABLE_PAIR,
+    failover::late_command: PAIR,
+    flush::power_loss_after_flush: Setup { cache: Cache::Volatile, ..TWO_CORES },
+    flush::superseded_primary_flushes: PAIR,
+    resync::crash_during_resync: FIVE_NODES,
+    resync::flapping_replica: BUSY_TRIPLE,
+    resync::late_addition: PAIR,
+    resync::source_dies_after_addition: TWO_CORES,
+    resync::source_fails_before_addition: DURABLE_PAIR,
+    resync::restart_with_fewer_cores: TWO_CORES,
+    devices::one_lane_fails_to_open: TWO_CORES,
+    devices::drive_fails_during_startup: TWO_CORES,
+    devices::drive_fails_during_resync: Setup { nodes: &[&["a", "b"]], ..PAIR },
+    devices::corrupt_drive_is_replaced: TWO_CORES,
+    devices::resize_races_drive_removal: SPARE_POOL,
+    devices::resize_races_failed_drive_removal: SPARE_POOL,
+    devices::media_faults: Setup { scrub: Some(devices::SCRUB), ..BUSY_TRIPLE },
+    operations::switchover_and_resize: PAIR,
+    operations::delete_while_node_is_down: BUSY_PAIR,
+    operations::replace_leader: BUSY_TRIPLE,
+    operations::drain_drive: BUSY_PAIR,
+    operations::address_changes: BUSY_TRIPLE,
+    recovery::restore_after_resize: BUSY_PAIR,
+    recovery::restore_after_replica_failure: PAIR,
+    recovery::mark_node_lost: BUSY_PAIR,
+    recovery::forced_promotion: PAIR,
+    recovery::recover_from_drives: BUSY_PAIR,
+}
+
+/// A scripted scenario.
+#[derive(Debug, Clone, Copy)]
+pub struct Script {
+    name: &'static str,
+    setup: Setup,
+    body: fn(&Harness) -> LocalBoxFuture<'_, ()>,
+    /// A bug to inject into the control plane.
+    pub control_bug: Option<ashlar_control::Bug>,
+}
+
+impl Script {
+    async fn play(self, harness: Harness) -> Result<(), String> {
+        let (Harness { cluster, operator }, setup) = (&harness, self.setup);
+        harness.boot(setup.nodes).await?;
+        let mut request = operator.create_request(setup.replicas, None, &mut harness.random());
+        if let Request::CreateVolume { spec, .. } = &mut request {
+            (spec.bytes, spec.shards) = (setup.extents * EXTENT_BYTES, setup.shards);
+            spec.segment_bytes = u64::from(setup.shards) * EXTENT_BYTES;
+        }
+        harness.execute(request).await;
+        harness.converge(Duration::ZERO).await?;
+        let script = timeout(&cluster.world, SCRIPT_TIMEOUT, (self.body)(&harness));
+        let finished = match setup.is_busy {
+            true => until(host::run_workload(cluster, WORKLOAD_INTERVAL_MS, harness.random()), script)
+                .await
+                .flatten(),
+            false => script.await,
+        };
+        finished.ok_or("the script hangs")?;
+        harness.heal();
+        harness.finish().await
+    }
+}
+
+impl Scenario for Script {
+    fn name(&self) -> &'static str {
+        self.name
+    }
+
+    fn description(&self) -> &'static str {
+        "a scripted case on a whole cluster"
+    }
+
+    fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
+        let Setup { cores, lanes, cache, scrub, .. } = self.setup;
+        let mut settings = harness::settings(cache, self.control_bug, &mut simulation.random());
+        (settings.cores, settings.lanes, settings.scrub) = (cores.into(), lanes, scrub);
+        simulation.run(self.play(Harness::new(simulation, settings)))?.map_err(RunError::Failed)
+    }
+}
+
+/// Runs the script that the seed selects.
+pub(crate) struct AllScripts;
+
+impl Scenario for AllScripts {
+    fn name(&self) -> &'static str {
+        "scripts"
+    }
+
+    fn description(&self) -> &'static str {
+        "the scripted cases on whole clusters in turn, one per seed: D1-D5, liveness"
+    }
+
+    fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
+        let script = SCRIPTS[simulation.seed() as usize % SCRIPTS.len()];
+        script.run(simulation).map_err(|error| RunError::Failed(format!("{}: {error}", script.name)))
+    }
+}

@@ -1,0 +1,61 @@
+//! Routine operations on volumes, drives and nodes.
+
+use ashlar_control::operator::Request;
+
+use crate::faults::change_addresses;
+use crate::harness::Harness;
+
+/// A volume is reopened on another node and then with another size.
+pub(super) async fn switchover_and_resize(h: &Harness) {
+    let [old, new] = h.roles().await;
+    for _ in 0..10 {
+        h.write(old, 0).await;
+    }
+    h.switch_over(new).await;
+    h.grow().await;
+}
+
+/// A node returns with a replica of a deleted volume, and frees it (PROTOCOL R10).
+pub(super) async fn delete_while_node_is_down(h: &Harness) {
+    let nodes: [_; 2] = h.roles().await;
+    let node = *h.random().pick(&nodes);
+    h.write(nodes[0], 0).await;
+    h.kill(node);
+    h.wait("the node to be marked down", || h.cluster.state().is_down(h.node_id(node))).await;
+    h.cluster.history(h.volume_id()).may_be_deleted = true;
+    h.primary().await;
+    h.execute(Request::DeleteVolume { volume: h.volume_id() }).await;
+    h.wait("the other replica to be freed", || h.cluster.state().tombstones.len() <= 1).await;
+}
+
+/// A node joins, and the Raft leader is drained and removed (CONTROL C7).
+pub(super) async fn replace_leader(h: &Harness) {
+    h.cluster.add_machine(super::ONE_DRIVE, &mut h.random());
+    h.settle().await;
+    h.wait("the new drive", || h.cluster.state().devices.len() == 4).await;
+    let leader = h.cluster.machine(h.cluster.leader().expect("there is a leader").environment.machine);
+    h.operator.remove_node(&leader).await;
+    h.ensure(h.cluster.state().members.len() == 4, "a node with in-sync replicas was removed").await;
+    h.ensure(h.operator.drain(&leader).await, "the drain is blocked").await;
+    h.operator.remove_node(&leader).await;
+    h.ensure(leader.node(&h.cluster.state()).is_none(), "the drained node was not removed").await;
+}
+
+/// The only drive of the primary is drained and removed.
+pub(super) async fn drain_drive(h: &Harness) {
+    let node = h.primary().await;
+    h.write(node, 0).await;
+    let machine = h.cluster.machine(node);
+    let removed = h.wait("the drive's removal", || h.cluster.state().devices.len() == 2);
+    futures_util::future::join(h.operator.remove_drive(&machine, &h.drive(node, 0)), removed).await;
+}
+
+/// A replica node and then the primary move to new addresses, and two replica nodes swap theirs (CONTROL C7).
+pub(super) async fn address_changes(h: &Harness) {
+    for moving in [[1, 1], [0, 0], [1, 2]] {
+        let nodes: [_; 3] = h.roles().await;
+        h.burst(150).await;
+        change_addresses(&h.cluster, &moving.map(|role| h.cluster.machine(nodes[role])));
+        h.settle().await;
+    }
+}

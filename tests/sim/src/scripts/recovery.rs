@@ -1,0 +1,87 @@
+//! Disaster recovery (PROTOCOL R10, CONTROL C13).
+
+use ashlar_agent::Snapshot;
+use ashlar_control::Command;
+use ashlar_control::backup::Backup;
+use ashlar_control::operator::Request;
+use ashlar_control::state::Revision;
+
+use crate::harness::Harness;
+
+/// The control plane is restored after a resize, before any node has created the new segment.
+pub(super) async fn restore_after_resize(h: &Harness) {
+    let backup = h.cluster.snapshot();
+    h.delay(|command| matches!(command, Command::ChangePrimaries { .. }));
+    h.grow().await;
+    h.wait_for_delayed().await;
+    let bytes = h.volume().bytes;
+    h.cluster.bootstrap(&h.cluster.machine(0), Some(backup));
+    h.settle().await;
+    h.ensure(h.volume().bytes == bytes, "the resize was lost").await;
+    let is_blank = h.volume().segments[1].replicas.values().any(|replica| replica.is_blank);
+    h.ensure(!is_blank, "a served segment is still marked as blank (R10)").await;
+}
+
+/// The backup lists a replica as in sync that has missed writes since.
+pub(super) async fn restore_after_replica_failure(h: &Harness) {
+    let (backup, [primary, stale]) = (h.cluster.snapshot(), h.roles().await);
+    h.make_stale(stale).await;
+    h.drive(primary, 0).device.fail();
+    h.cluster.bootstrap(&h.cluster.machine(primary), Some(backup));
+    h.start(stale);
+    h.wait("the adoption", || !h.cluster.state().volumes.is_empty()).await;
+    h.ensure(!h.is_in_sync(stale), "a stale replica was adopted as in sync (R10)").await;
+}
+
+/// A replica node is destroyed along with the control plane. The volume is adopted once the node is marked lost.
+pub(super) async fn mark_node_lost(h: &Harness) {
+    let (backup, [first, second, spare]) = (h.cluster.snapshot(), h.roles().await);
+    h.switch_over(second).await;
+    h.burst(300).await;
+    let lost = *h.random().pick(&[first, second]);
+    let node = h.node_id(lost);
+    h.cut_power(lost);
+    h.cluster.machine(lost).is_retired.set(true);
+    h.cluster.bootstrap(&h.cluster.machine(spare), Some(backup));
+    h.wait("the other reports", || h.cluster.state().unreported_nodes().len() == 1).await;
+    h.ensure(h.cluster.state().volumes.is_empty(), "the volume was adopted without consent (R10)").await;
+    for command in [Command::MarkNodeLost { node }, Command::RemoveNode { node }] {
+        h.ensure(h.operator.propose(command).await, "failed to give up the node").await;
+    }
+}
+
+/// The operator promotes a stale replica. The abandoned writes stay lost when their node returns (PROTOCOL R15).
+pub(super) async fn forced_promotion(h: &Harness) {
+    let [last, stale] = h.roles().await;
+    let (volume, from) = (h.volume_id(), h.node_id(stale));
+    h.write(last, 0).await;
+    let before = h.cluster.history(volume).clone();
+    h.make_stale(stale).await;
+    h.write(last, 1).await;
+    h.kill(last);
+    h.start(stale);
+    h.ensure_unavailable("a stale replica is served without consent (R15)").await;
+    *h.cluster.history(volume) = before;
+    h.execute(Request::RecoverVolume { volume, from }).await;
+    h.read(h.primary().await, 0).await;
+}
+
+/// All state directories are lost, in some runs before the drives have recorded that a replica fell out of sync.
+/// `cluster recover` restores the roster from the drives.
+pub(super) async fn recover_from_drives(h: &Harness) {
+    // The first backup of the volume's record is asynchronous.
+    h.sleep_ms(1_000).await;
+    let nodes: [_; 3] = h.roles().await;
+    h.burst(300).await;
+    h.make_stale(*h.random().pick(&nodes)).await;
+    h.burst(300).await;
+    h.cluster.machines().iter().for_each(|machine| h.cluster.reinstall(machine));
+    h.heal();
+    let founder = h.cluster.machine(*h.random().pick(&nodes));
+    let roster = || founder.process()?.agent.get()?.stored_clusters().ok()?.pop_first()?.1.roster;
+    h.wait("the roster", || roster().is_some()).await;
+    let Backup { incarnation, state } =
+        Backup::decode(roster().unwrap_or_default().as_bytes()).expect("decode roster");
+    let revision = Revision { incarnation, revision: state.revision };
+    h.cluster.bootstrap(&founder, Some(Snapshot { revision, state }));
+}
