@@ -122,6 +122,8 @@ bugs! {
     GrowFrontFirst = "S17",
     /// A device is opened while I/O from the previous process may still be in flight.
     OpenBusyDevice = "S18",
+    /// A lane relies on a device flush that was already running when the lane requested one.
+    JoinRunningFlush = "S19",
     /// A replica accepts requests from a superseded primary.
     AcceptOldEpoch = "R1",
     /// The primary stops waiting for a failed replica before its removal is committed.

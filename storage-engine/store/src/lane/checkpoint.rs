@@ -11,7 +11,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Disk, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 
 use super::journal::SpaceClass;
 use super::tables::{OpenState, Uncommitted, UncommittedKind};
@@ -262,12 +262,12 @@ impl<W: World> Inner<W> {
         .await?;
         // PROTOCOL S4, S6: the referenced pages, their data and the carried records must be durable before the root.
         if !self.world.bug(Bug::CloseBeforeDataDurable) {
-            self.disk.flush().await?;
+            self.flush().await?;
         }
         let mut buffer = self.world.spare_buffer(1);
         buffer.copy_from_slice(&image.first);
         self.write_metadata(image.slot.first, buffer).await?;
-        self.disk.flush().await?;
+        self.flush().await?;
         self.root_generation.set(generation);
         Ok(())
     }

@@ -1,69 +1,143 @@
-//! Flush coalescing: one device cache flush serves all waiting callers (PROTOCOL S6).
+//! Flush coalescing: the lanes of a device have at most one cache flush in flight (PROTOCOL S6, S19).
+//!
+//! The lanes may be on different cores, so they share only a sequence counter, which is odd while a flush runs. A
+//! caller computes the value that the counter will have after a flush that has not started yet, and waits for it. The
+//! first lane that finds the counter even issues that flush for all of them. No core ever blocks.
+//!
+//! Each lane with waiting callers runs one task, so that canceling a caller never abandons a flush that others need.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
+use std::future::poll_fn;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
+use std::task::Poll;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Disk, World};
+use ashlar_io::{Bug, Disk, World};
+use futures_util::task::AtomicWaker;
 
-use super::journal::Journal;
 use super::types::LaneError;
+use crate::format::layout::MAX_LANES;
 
-/// Runs at most one device flush at a time.
-#[derive(Default)]
-pub(super) struct FlushCoalescer {
-    running: Cell<bool>,
-    started: Cell<u64>,
-    done: Cell<u64>,
-    finished: Notify,
-    failed: RefCell<Option<LaneError>>,
+/// Flush state shared by all lanes of a device.
+#[derive(Debug, Default)]
+pub(super) struct DeviceFlushes {
+    /// Incremented when a flush starts and when it succeeds. Stays odd after a failure.
+    sequence: AtomicU64,
+    /// Bitmask of the lanes that wait for the running flush to end.
+    waiting_lanes: AtomicU32,
+    wakers: [AtomicWaker; MAX_LANES as usize],
+    /// Only the lane that runs the flush sets this, so setting it never blocks.
+    failure: OnceLock<String>,
 }
 
-impl FlushCoalescer {
-    /// Makes all completed writes durable. Performs no I/O without a volatile cache. A failed flush stops the lane,
-    /// because a later success would not cover the writes that may have been lost.
-    pub(super) async fn flush<W: World>(
-        self: &Rc<Self>,
-        world: &W,
-        disk: &W::Disk,
-        journal: &Rc<Journal<W>>,
-    ) -> Result<(), LaneError> {
-        if !disk.geometry().volatile_cache {
-            return journal.check();
+impl DeviceFlushes {
+    /// Returns the cause if a flush has failed. This is permanent, because a later success would not cover the writes
+    /// that may have been lost.
+    #[inline]
+    pub(super) fn failure(&self) -> Option<&str> {
+        self.failure.get().map(String::as_str)
+    }
+
+    /// Waits until the flush that set the counter to `running` has ended.
+    async fn wait(&self, lane: u32, running: u64) {
+        poll_fn(|context| {
+            // Register first: either the flushing lane sees the bit, or this lane sees the result.
+            self.wakers[lane as usize].register(context.waker());
+            self.waiting_lanes.fetch_or(1 << lane, SeqCst);
+            let ended = self.sequence.load(SeqCst) != running || self.failure().is_some();
+            if ended { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+}
+
+/// The flush in flight. Dropping it publishes the result, even if the core shuts down first.
+struct RunningFlush<'a> {
+    device: &'a DeviceFlushes,
+    result: Option<Result<(), String>>,
+}
+
+impl Drop for RunningFlush<'_> {
+    fn drop(&mut self) {
+        match self.result.take().unwrap_or_else(|| Err("the data core has stopped".to_owned())) {
+            Ok(()) => {
+                self.device.sequence.fetch_add(1, SeqCst);
+            }
+            Err(cause) => {
+                self.device.failure.get_or_init(|| format!("failed to flush device cache: {cause}"));
+            }
         }
-        // A flush already in progress may not cover this caller's writes.
-        let required = self.started.get() + 1;
-        while self.done.get() < required {
-            journal.check()?;
-            if let Some(error) = &*self.failed.borrow() {
-                return Err(error.clone());
+        let waiting = self.device.waiting_lanes.swap(0, SeqCst);
+        for (lane, waker) in self.device.wakers.iter().enumerate() {
+            if waiting >> lane & 1 == 1 {
+                waker.wake();
             }
-            if !self.running.replace(true) {
-                self.begin(world, disk, journal);
+        }
+    }
+}
+
+/// One lane's access to the flushes of its device.
+pub(super) struct FlushCoalescer<W: World> {
+    world: W,
+    disk: W::Disk,
+    lane: u32,
+    device: Arc<DeviceFlushes>,
+    /// The highest counter value that a caller has waited for.
+    required: Cell<u64>,
+    task_running: Cell<bool>,
+    /// Notified when the counter may have advanced or a flush has failed.
+    progressed: Notify,
+}
+
+impl<W: World> FlushCoalescer<W> {
+    pub(super) fn new(world: W, disk: W::Disk, lane: u32, device: Arc<DeviceFlushes>) -> Rc<Self> {
+        let (required, task_running, progressed) = Default::default();
+        Rc::new(Self { world, disk, lane, device, required, task_running, progressed })
+    }
+
+    /// Makes all writes durable that completed before the first poll. Performs no I/O without a volatile cache.
+    pub(super) async fn flush(self: &Rc<Self>) -> Result<(), LaneError> {
+        if !self.disk.geometry().volatile_cache {
+            return Ok(());
+        }
+        let sequence = self.device.sequence.load(SeqCst);
+        let required = match self.world.bug(Bug::JoinRunningFlush) {
+            true => (sequence + 1).next_multiple_of(2),
+            // A flush that is already running may not cover the caller's writes.
+            false => sequence.next_multiple_of(2) + 2,
+        };
+        self.required.set(required);
+        if !self.task_running.replace(true) {
+            self.world.spawn(Rc::clone(self).run());
+        }
+        while self.device.sequence.load(SeqCst) < required {
+            if let Some(cause) = self.device.failure() {
+                return Err(LaneError::Stopped(cause.to_owned()));
             }
-            self.finished.notified().await;
+            self.progressed.notified().await;
         }
         Ok(())
     }
 
-    /// Starts a flush in its own task, so that canceling a caller does not cancel it.
-    fn begin<W: World>(self: &Rc<Self>, world: &W, disk: &W::Disk, journal: &Rc<Journal<W>>) {
-        self.started.set(self.started.get() + 1);
-        let (flushes, disk, journal) = (Rc::clone(self), disk.clone(), Rc::clone(journal));
-        world.spawn(async move {
-            let before = journal.before_flush();
-            match disk.flush().await {
-                Ok(()) => {
-                    journal.after_flush(before);
-                    flushes.done.set(flushes.started.get());
-                }
-                Err(error) => {
-                    journal.stop(&format!("failed to flush device cache: {error}"));
-                    *flushes.failed.borrow_mut() = Some(error.into());
-                }
+    /// Issues or waits for flushes until all callers are served.
+    async fn run(self: Rc<Self>) {
+        let device = &*self.device;
+        loop {
+            let sequence = device.sequence.load(SeqCst);
+            let is_done = sequence >= self.required.get() || device.failure().is_some();
+            self.progressed.notify_all();
+            if is_done {
+                return self.task_running.set(false);
             }
-            flushes.running.set(false);
-            flushes.finished.notify_all();
-        });
+            if !sequence.is_multiple_of(2) {
+                device.wait(self.lane, sequence).await;
+            } else if device.sequence.compare_exchange(sequence, sequence + 1, SeqCst, SeqCst).is_ok() {
+                let mut flush = RunningFlush { device, result: None };
+                flush.result = Some(self.disk.flush().await.map_err(|error| error.to_string()));
+                drop(flush);
+            }
+        }
     }
 }

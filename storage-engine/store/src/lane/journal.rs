@@ -8,11 +8,13 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 
 use ashlar_io::sync::{Event, Notify};
 use ashlar_io::{Buffer, Bug, Disk, World};
 
 use super::DataOf;
+use super::flush::DeviceFlushes;
 use super::types::{LaneError, LaneLocation};
 use crate::format::journal::RECORD_BYTES;
 use crate::format::{JournalBuilder, JournalHeader, Record};
@@ -229,6 +231,7 @@ pub(super) struct Journal<W: World> {
     pub(super) freed: Notify,
     /// Notified when a checkpoint is due.
     pub(super) checkpoint_due: Notify,
+    flushes: Arc<DeviceFlushes>,
     stopped: RefCell<Option<String>>,
     /// Notified when the lane stops.
     pub(super) on_stop: Notify,
@@ -241,6 +244,7 @@ impl<W: World> Journal<W> {
         world: W,
         disk: W::Disk,
         (site, early_bytes): (LaneLocation, usize),
+        flushes: Arc<DeviceFlushes>,
         resume: ResumePoint,
     ) -> Rc<Self> {
         let volatile = disk.geometry().volatile_cache;
@@ -279,6 +283,7 @@ impl<W: World> Journal<W> {
             write_scheduled: Cell::new(false),
             freed: Notify::new(),
             checkpoint_due: Notify::new(),
+            flushes,
             stopped: RefCell::new(None),
             on_stop: Notify::new(),
             blocks_written: Cell::new(0),
@@ -356,8 +361,12 @@ impl<W: World> Journal<W> {
         }
     }
 
-    /// Returns an error if the lane has stopped.
+    /// Returns an error if the lane has stopped. A failed flush on any lane of the device stops it (S19).
+    #[inline]
     pub(super) fn check(&self) -> Result<(), LaneError> {
+        if let Some(cause) = self.flushes.failure() {
+            self.stop(cause);
+        }
         match &*self.stopped.borrow() {
             Some(cause) => Err(LaneError::Stopped(cause.clone())),
             None => Ok(()),
@@ -365,6 +374,7 @@ impl<W: World> Journal<W> {
     }
 
     /// Stops the lane and fails all waiters.
+    #[cold]
     pub(super) fn stop(&self, cause: &str) {
         let mut stopped = self.stopped.borrow_mut();
         if stopped.is_some() {

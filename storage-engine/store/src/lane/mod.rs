@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `write`, `read` | the I/O path |
 //! | `journal` | group commit, watermarks and journal space |
-//! | `flush` | coalesced cache flushes |
+//! | `flush` | cache flushes, coalesced across a device's lanes |
 //! | `tables` | in-memory slab, extent and shard state |
 //! | `checksum_cache`, `checksum_io` | caching, loading and writing checksum pages |
 //! | `checkpoint` | writes dirty metadata and advances the journal tail |
@@ -101,7 +101,7 @@ struct Inner<W: World> {
     journal: Rc<Journal<W>>,
     tables: RefCell<Tables>,
     cache: RefCell<ChecksumCache>,
-    flushes: Rc<FlushCoalescer>,
+    flushes: Rc<FlushCoalescer<W>>,
     suspects: RefCell<Suspects>,
     first_writes: RefCell<FirstWrites>,
     /// Whether writes are staged before being written in place (PROTOCOL S9).
@@ -152,8 +152,13 @@ impl<W: World> Inner<W> {
         });
     }
 
+    /// Flushes the device, then advances the watermarks to their positions before the flush (PROTOCOL S19).
     async fn flush(&self) -> Result<(), LaneError> {
-        self.flushes.flush(&self.world, &self.disk, &self.journal).await
+        self.journal.check()?;
+        let before = self.journal.before_flush();
+        let flushed = self.flushes.flush().await;
+        self.journal.check()?;
+        flushed.map(|()| self.journal.after_flush(before))
     }
 
     /// Checks that the device responds by reading a root slot. Falls back to the other slot after a delay, so that one

@@ -1,11 +1,13 @@
 //! Slab ownership map, shared across cores by all lanes of a device (PROTOCOL S7).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Disk, World};
 
 use crate::format::{BadBlock, BlockLocation, DeviceId, Layout, Slab, SlabHeader, Slot};
 
+use super::flush::DeviceFlushes;
 use super::retry;
 use super::types::LaneError;
 
@@ -20,6 +22,7 @@ pub struct SlabMap {
     words: Vec<AtomicU64>,
     /// Bitmask of lanes waiting for a free slab.
     waiting_lanes: AtomicU32,
+    pub(super) flushes: Arc<DeviceFlushes>,
 }
 
 /// Owning lane and owner generation of a slab.
@@ -69,7 +72,13 @@ impl SlabMap {
     ) -> Result<Self, LaneError> {
         let count = layout.slabs();
         let words: Vec<_> = (0..count).map(|_| AtomicU64::new(0)).collect();
-        let map = Self { device, layout: *layout, words, waiting_lanes: AtomicU32::new(0) };
+        let map = Self {
+            device,
+            layout: *layout,
+            words,
+            waiting_lanes: AtomicU32::new(0),
+            flushes: Arc::default(),
+        };
         let slabs: Vec<_> = (0..count).map(Slab).collect();
         super::try_for_each_concurrent(&slabs, READS_IN_FLIGHT, async |slab: &Slab| {
             map.read_one(world, disk, *slab).await
@@ -178,7 +187,7 @@ impl SlabMap {
         self.waiting_lanes.load(Ordering::Relaxed) & !(1 << lane) != 0
     }
 
-    /// Durably writes a slab's owner to its header.
+    /// Writes a slab's owner to its header. The caller must flush.
     pub(super) async fn write_header<W: World>(
         &self,
         world: &W,
@@ -190,8 +199,7 @@ impl SlabMap {
         let mut buffer = world.spare_buffer(1);
         let header = SlabHeader { slab, owner: owner.lane, generation: owner.generation };
         header.encode(&mut buffer, BlockLocation { device: self.device, address });
-        retry::write(world, disk, address, &buffer.freeze()).await?;
-        Ok(disk.flush().await?)
+        Ok(retry::write(world, disk, address, &buffer.freeze()).await?)
     }
 }
 
@@ -203,8 +211,13 @@ mod tests {
     fn waiting_lane_is_visible_to_others_until_it_acquires_a_slab() {
         let layout = Layout::plan(1 << 18, 3).expect("plan layout");
         let words = vec![AtomicU64::new(Owner { lane: Some(1), generation: 1 }.word())];
-        let map =
-            SlabMap { device: DeviceId(uuid::Uuid::nil()), layout, words, waiting_lanes: AtomicU32::new(0) };
+        let map = SlabMap {
+            device: DeviceId(uuid::Uuid::nil()),
+            layout,
+            words,
+            waiting_lanes: AtomicU32::new(0),
+            flushes: Arc::default(),
+        };
         assert_eq!(map.acquire(0), None);
         for _ in 0..2 {
             assert_eq!([0, 1, 2].map(|lane| map.has_other_waiters(lane)), [false, true, true]);

@@ -466,13 +466,15 @@ impl<W: World> Inner<W> {
         Ok(())
     }
 
-    async fn write_owner(&self, slab: Slab, owner: Owner) -> Result<(), LaneError> {
+    /// Durably records the owner of a slab.
+    pub(super) async fn write_owner(&self, slab: Slab, owner: Owner) -> Result<(), LaneError> {
         let written = self.slabs.write_header(&self.world, &self.disk, slab, owner).await;
         if let Err(error) = &written {
             // Ownership is now unknown. Stop the lane, or each further write would leak another slab.
             self.journal.stop(&format!("failed to write slab header: {error}"));
         }
-        written
+        written?;
+        self.flush().await
     }
 
     /// Discards a freed extent. Best effort: errors are only logged.

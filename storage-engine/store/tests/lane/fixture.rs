@@ -23,7 +23,7 @@ const DEVICE: DeviceId = DeviceId(Uuid::from_u128(77));
 const SEGMENT: SegmentId = SegmentId { volume: Uuid::from_u128(5), index: 0 };
 
 /// Device size in blocks (1 GiB).
-const DEVICE_BLOCKS: u64 = 1 << 18;
+pub(crate) const DEVICE_BLOCKS: u64 = 1 << 18;
 
 pub(crate) fn extent(index: u32) -> ExtentId {
     ExtentId { segment: SEGMENT, index }
@@ -34,7 +34,7 @@ pub(crate) fn filled(count: u32, byte: u8) -> Vec<u8> {
     vec![byte; count as usize * BLOCK_BYTES]
 }
 
-/// A simulated two-lane device and the process that uses it.
+/// A simulated device and the process that uses it.
 #[derive(Clone)]
 pub(crate) struct Fixture {
     pub(crate) simulation: Simulation,
@@ -62,14 +62,23 @@ pub(crate) fn run_sparse(test: impl AsyncFnOnce(Fixture) + 'static) {
 }
 
 fn run_on(settings: DeviceSettings, bugs: Bugs, test: impl AsyncFnOnce(Fixture) + 'static) {
-    let simulation = Simulation::new(1, bugs);
-    let layout = Layout::plan(DEVICE_BLOCKS, 2).expect("plan layout");
+    run_in(&Simulation::new(1, bugs), settings, 2, test);
+}
+
+/// Runs a test on a formatted device with `lanes` lanes.
+pub(crate) fn run_in<T: 'static>(
+    simulation: &Simulation,
+    settings: DeviceSettings,
+    lanes: u32,
+    test: impl AsyncFnOnce(Fixture) -> T + 'static,
+) -> T {
+    let layout = Layout::plan(settings.geometry.blocks, lanes).expect("plan layout");
     let journal = layout.journal(0);
     let zone = move |block| match (journal.first..journal.first + journal.blocks).contains(&block) {
         true => Zone::Journal,
         false => Zone::Data,
     };
-    let device = Device::new(&simulation, "disk", settings, Rc::new(zone));
+    let device = Device::new(simulation, "disk", settings, Rc::new(zone));
     for lane in 0..layout.lanes() {
         let image = Root::empty(lane).encode(&layout, DEVICE).expect("data fits in the slot or block");
         device.poke(image.slot.first, Content::new(image.first));
@@ -84,7 +93,9 @@ fn run_on(settings: DeviceSettings, bugs: Bugs, test: impl AsyncFnOnce(Fixture) 
         version: Rc::default(),
         order: Rc::new(Cell::new(Order::Parallel)),
     };
-    simulation.run(async move { test(fixture).await }).expect("simulation completes");
+    let result = simulation.run(async move { test(fixture).await }).expect("simulation completes");
+    simulation.finish();
+    result
 }
 
 impl Fixture {

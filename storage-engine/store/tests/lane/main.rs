@@ -1,6 +1,7 @@
 //! Lane tests on a simulated disk: normal operation, faults and crash recovery.
 
 mod fixture;
+mod flush;
 mod metadata_cost;
 
 use std::pin::pin;

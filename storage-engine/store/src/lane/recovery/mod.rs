@@ -117,9 +117,8 @@ impl<W: World> Lane<W> {
     ) -> Result<Self, OpenError> {
         // A killed process may have left unflushed writes in the device cache. Recovery reads them and the first new
         // journal block declares them durable, so flush first (PROTOCOL S5, S6).
-        if disk.geometry().volatile_cache {
-            disk.flush().await?;
-        }
+        let flushes = FlushCoalescer::new(world.clone(), disk.clone(), site.lane, Arc::clone(&slabs.flushes));
+        flushes.flush().await?;
         let root = read_root(&world, &disk, &site).await?;
         let (mut tables, lost_headers) = read_tables(&world, &disk, &site, &slabs, &root).await?;
         for entry in &root.shards {
@@ -143,7 +142,13 @@ impl<W: World> Lane<W> {
             oldest_incarnation: root.incarnation,
             previous_crc: end.crc,
         };
-        let journal = Journal::new(world.clone(), disk.clone(), (site, config.early_bytes), resume);
+        let journal = Journal::new(
+            world.clone(),
+            disk.clone(),
+            (site, config.early_bytes),
+            Arc::clone(&slabs.flushes),
+            resume,
+        );
         journal.set_first_records(end.first_records);
         let Replay { tables, cache, window, tails, released, lost_headers, conflict: disputed, .. } = replay;
         if let Some((slab, other)) = disputed {
@@ -159,7 +164,7 @@ impl<W: World> Lane<W> {
             journal,
             tables: RefCell::new(tables),
             cache: RefCell::new(cache),
-            flushes: Rc::new(FlushCoalescer::default()),
+            flushes,
             suspects: RefCell::new(Suspects::default()),
             first_writes: RefCell::default(),
             stage_writes,
@@ -226,7 +231,7 @@ impl<W: World> Inner<W> {
             let kept = self.tables.borrow().slabs.get(slab).is_some_and(|kept| kept.generation == generation);
             if kept {
                 let owner = Owner { lane: Some(self.site.lane), generation };
-                self.slabs.write_header(&self.world, &self.disk, slab, owner).await?;
+                self.write_owner(slab, owner).await?;
                 restored += 1;
             }
         }
@@ -255,7 +260,7 @@ impl<W: World> Inner<W> {
         // Finish releases that were journaled but not yet written to the slab header (S7).
         for (slab, generation) in released {
             let owner = Owner { lane: None, generation: generation + 1 };
-            self.slabs.write_header(&self.world, &self.disk, slab, owner).await?;
+            self.write_owner(slab, owner).await?;
             self.slabs.release(slab, generation + 1);
         }
         Ok(())

@@ -1,0 +1,111 @@
+//! Tests for flushes that the lanes of a device share (PROTOCOL S19).
+
+use std::cell::RefCell;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{Bug, World};
+use ashlar_sim::disk::DeviceSettings;
+use ashlar_sim::{Bugs, SimWorld, Simulation};
+use ashlar_store::lane::{Lane, LaneConfig, ReadData};
+use futures_util::future::{join_all, poll_immediate};
+
+use crate::blocks;
+use crate::fixture::{DEVICE_BLOCKS, Fixture, extent, run_in};
+
+fn run_volatile<T: 'static>(
+    bugs: Bugs,
+    count: u32,
+    test: impl AsyncFnOnce(Fixture, Vec<Lane<SimWorld>>) -> T + 'static,
+) -> T {
+    let settings = DeviceSettings::volatile(DEVICE_BLOCKS);
+    run_in(&Simulation::new(1, bugs), settings, count, async move |fixture: Fixture| {
+        let lanes = fixture.open_lanes(&Vec::from_iter(0..count), LaneConfig::default()).await;
+        test(fixture, lanes).await
+    })
+}
+
+/// Starts a flush on an idle device and cancels the caller, which must not affect the flush.
+async fn start_flush(fixture: &Fixture, lane: &Lane<SimWorld>) {
+    assert_eq!(fixture.device.in_flight(), 0);
+    assert_eq!(poll_immediate(lane.flush()).await, None);
+    while fixture.device.in_flight() == 0 {
+        fixture.world().yield_now().await;
+    }
+}
+
+#[test]
+fn requests_of_16_lanes_during_a_flush_cause_one_more() {
+    run_volatile(Bugs::NONE, 16, async |fixture, lanes| {
+        let before = fixture.device.flushes();
+        start_flush(&fixture, &lanes[0]).await;
+        let mut flushes = pin!(join_all(lanes.iter().map(async |lane| lane.flush().await.expect("flush"))));
+        while poll_immediate(flushes.as_mut()).await.is_none() {
+            assert!(fixture.device.in_flight() <= 1);
+            fixture.world().sleep(Duration::from_micros(10)).await;
+        }
+        assert_eq!(fixture.device.flushes() - before, 2);
+    });
+}
+
+#[test]
+fn failed_flush_stops_waiting_and_idle_lanes() {
+    run_volatile(Bugs::NONE, 3, async |fixture, lanes| {
+        start_flush(&fixture, &lanes[0]).await;
+        let mut waiting = pin!(lanes[1].flush());
+        assert_eq!(poll_immediate(waiting.as_mut()).await, None);
+        fixture.device.fail();
+        waiting.await.expect_err("the shared flush failed");
+        fixture.device.recover();
+        for lane in &lanes {
+            assert!(lane.stopped().is_some());
+            lane.flush().await.expect_err("a later flush proves nothing");
+        }
+    });
+}
+
+/// Writes and flushes on each lane during another flush, and cuts the power after `steps`. Returns the number of
+/// flushes that had completed, and whether their writes survived.
+fn cut_power_after(steps: u64, bugs: Bugs) -> (usize, bool) {
+    run_volatile(bugs, 2, async move |fixture, lanes| {
+        let mut shards = Vec::new();
+        for (index, lane) in (0..).zip(&lanes) {
+            let shard = fixture.shard(lane).await;
+            fixture.write(lane, shard, extent(index), blocks(0, 1), 1).await.expect("allocate extent");
+            shards.push((index, lane.clone(), shard));
+        }
+        start_flush(&fixture, &lanes[0]).await;
+        let flushed = Rc::new(RefCell::new(Vec::new()));
+        for (index, lane, shard) in shards {
+            let (writer, flushed) = (fixture.clone(), Rc::clone(&flushed));
+            fixture.world().spawn(async move {
+                writer.write(&lane, shard, extent(index), blocks(1, 8), 2).await.expect("write blocks");
+                lane.flush().await.expect("flush");
+                flushed.borrow_mut().push(index);
+            });
+        }
+        fixture.simulation.after_steps(steps).await;
+        fixture.simulation.power_loss(&[fixture.world().process()], std::slice::from_ref(&fixture.device));
+        fixture.kill(lanes).await;
+        let lanes = fixture.open_lanes(&[0, 1], LaneConfig::default()).await;
+        let (flushed, mut survived) = (flushed.take(), true);
+        for index in &flushed {
+            let read = lanes[*index as usize].read(extent(*index), blocks(1, 8)).await;
+            survived &= matches!(read, Ok(ReadData::Buffer(data)) if data.iter().all(|byte| *byte == 2));
+        }
+        (flushed.len(), survived)
+    })
+}
+
+#[test]
+fn flushed_writes_survive_power_loss_at_every_step() {
+    let survives = |bugs| {
+        let last = (1..)
+            .map(|steps| cut_power_after(steps, bugs))
+            .find(|(flushed, survived)| *flushed == 2 || !survived);
+        last == Some((2, true))
+    };
+    assert!(survives(Bugs::NONE));
+    assert!(!survives(Bugs::NONE.with(Bug::JoinRunningFlush)));
+}
