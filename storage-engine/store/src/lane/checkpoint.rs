@@ -71,7 +71,8 @@ impl<W: World> Inner<W> {
     /// Writes one checkpoint.
     pub(super) async fn checkpoint(self: &Rc<Self>, close: CloseExtents) -> Result<(), LaneError> {
         let target = self.journal.next_tail();
-        self.write_checksum_pages().await?;
+        let dirty = self.cache.borrow().dirty();
+        self.write_checksum_pages(&dirty).await?;
         self.close_extents(close);
         if self.world.bug(Bug::RootBeforePages) {
             self.write_root(target.0, target.1).await?;

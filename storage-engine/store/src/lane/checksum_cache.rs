@@ -1,13 +1,11 @@
 //! Cache of checksum pages (PROTOCOL S4, S10, S11).
 //!
-//! An entry holds either a full page or only the deltas since the page was last written, so an overwrite never has to
-//! read its page. Dirty entries are pinned until a checkpoint writes them. Clean pages are evicted with the CLOCK
-//! algorithm.
+//! An entry holds either a full page or only the *deltas*, the checksums that changed since the page was last written.
+//! An overwrite therefore never reads its page. Full pages are evicted with the CLOCK algorithm, and evicting a dirty
+//! page keeps its deltas. The memory that only a checkpoint can release thus depends on the number of changed blocks
+//! and not on how many extents they are spread over.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
-
-use rustc_hash::FxHashMap;
+use std::collections::VecDeque;
 
 use crate::checksum::Checksum;
 use crate::format::Extent;
@@ -17,115 +15,179 @@ use crate::ids::Blocks;
 /// All stored checksums of an extent.
 pub(super) type PageChecksums = Box<[Checksum; PAGE_CHECKSUMS]>;
 
-/// Number of deltas that count as one full page toward the cache limit.
-const DELTAS_PER_PAGE: usize = 64;
+/// Number of deltas that count as one page toward the limit: 8 bytes each, in vectors that are at least half full.
+const DELTAS_PER_PAGE: usize = 256;
 
-struct Page {
-    full: Option<PageChecksums>,
-    /// Updated checksums, while the full page is not loaded.
-    deltas: BTreeMap<u16, Checksum>,
-    /// [`ChecksumCache::version`] at the last modification.
-    changed: u64,
-    /// Value of `changed` in the last image written to the device.
-    written: u64,
-    /// CLOCK reference bit.
-    referenced: bool,
+/// Entries are allocated in chunks of this many adjacent extents, because a lane owns only part of its device.
+const CHUNK_ENTRIES: usize = 64;
+
+/// Maximum CLOCK steps per call, which bounds the stall after the limit is lowered.
+const EVICTION_STEPS: usize = 1024;
+
+/// A block index and its new checksum.
+type Delta = (u32, Checksum);
+
+struct FullPage {
+    /// Bitmap of the blocks that changed since the page was last written.
+    changed: [u64; PAGE_CHECKSUMS / 64],
+    checksums: [Checksum; PAGE_CHECKSUMS],
 }
 
-impl Page {
-    fn empty(version: u64) -> Self {
-        Self { full: None, deltas: BTreeMap::new(), changed: version, written: version, referenced: true }
+impl FullPage {
+    /// Sets a checksum. Returns the previous one, and whether the block was unchanged until now.
+    #[inline]
+    fn set(&mut self, (block, checksum): Delta) -> (Option<Checksum>, bool) {
+        let (word, bit) = (&mut self.changed[block as usize / 64], 1 << (block % 64));
+        let is_new = *word & bit == 0;
+        *word |= bit;
+        (Some(std::mem::replace(&mut self.checksums[block as usize], checksum)), is_new)
     }
 
-    fn is_dirty(&self) -> bool {
-        self.changed != self.written
+    fn deltas(&self) -> Vec<Delta> {
+        let mut deltas = Vec::new();
+        for (first, mut word) in (0..).step_by(64).zip(self.changed) {
+            while word != 0 {
+                let block = first + word.trailing_zeros();
+                deltas.push((block, self.checksums[block as usize]));
+                word &= word - 1;
+            }
+        }
+        deltas
+    }
+}
+
+enum Contents {
+    /// Sorted by block.
+    Deltas(Vec<Delta>),
+    Full(Box<FullPage>),
+}
+
+impl Default for Contents {
+    fn default() -> Self {
+        Self::Deltas(Vec::new())
+    }
+}
+
+#[derive(Default)]
+struct Entry {
+    contents: Contents,
+    /// Number of blocks that changed since the page was last written.
+    changed: u16,
+    /// CLOCK reference bit.
+    referenced: bool,
+    /// Whether the extent is in [`ChecksumCache::clock`].
+    queued: bool,
+    /// A checkpoint is writing the page, so the copy that the table refers to may be outdated.
+    pinned: bool,
+}
+
+impl Entry {
+    fn is_full(&self) -> bool {
+        matches!(self.contents, Contents::Full(_))
+    }
+
+    /// Returns whether the entry is a full page that may be replaced by its deltas, and is larger than they are.
+    fn is_evictable(&self) -> bool {
+        self.is_full() && !self.pinned && usize::from(self.changed) < DELTAS_PER_PAGE
+    }
+}
+
+/// Entries, indexed by extent.
+#[derive(Default)]
+struct Entries(Vec<Option<Box<[Entry; CHUNK_ENTRIES]>>>);
+
+impl Entries {
+    #[inline]
+    fn get(&self, extent: Extent) -> Option<&Entry> {
+        let index = extent.0 as usize;
+        Some(&self.0.get(index / CHUNK_ENTRIES)?.as_ref()?[index % CHUNK_ENTRIES])
+    }
+
+    #[inline]
+    fn entry(&mut self, extent: Extent) -> &mut Entry {
+        #[cold]
+        fn new_chunk() -> Box<[Entry; CHUNK_ENTRIES]> {
+            Box::new(std::array::from_fn(|_| Entry::default()))
+        }
+        let (chunk, index) = (extent.0 as usize / CHUNK_ENTRIES, extent.0 as usize % CHUNK_ENTRIES);
+        if self.0.len() <= chunk {
+            self.0.resize_with(chunk + 1, || None);
+        }
+        &mut self.0[chunk].get_or_insert_with(new_chunk)[index]
     }
 }
 
 /// Per-lane cache of checksum pages.
+#[derive(Default)]
 pub(super) struct ChecksumCache {
-    pages: FxHashMap<Extent, Page>,
-    /// Full pages in CLOCK order.
+    entries: Entries,
+    /// Eviction candidates in CLOCK order. A page that cannot be evicted leaves until a checkpoint has written it.
     clock: VecDeque<Extent>,
+    /// Limit in pages, for full pages and deltas together.
+    limit: usize,
     full_pages: usize,
     deltas: usize,
-    dirty: usize,
-    limit: usize,
-    /// Cache-wide modification counter, so that a stamp from a removed page is never mistaken for one from its
-    /// replacement.
-    version: u64,
+    /// Sum of [`Entry::changed`].
+    changed_blocks: usize,
+    dirty_pages: usize,
 }
 
 impl ChecksumCache {
-    /// Creates a cache for `limit` pages (at least 16). Dirty pages may exceed the limit.
+    /// Creates a cache for `limit` pages. Changes and pinned pages may exceed the limit until a checkpoint ends.
     pub(super) fn new(limit: usize) -> Self {
-        Self {
-            pages: FxHashMap::default(),
-            clock: VecDeque::new(),
-            full_pages: 0,
-            deltas: 0,
-            dirty: 0,
-            limit: limit.max(16),
-            version: 0,
-        }
+        Self { limit: limit.max(1), ..Self::default() }
     }
 
-    /// Changes the limit. Excess pages are evicted when the next one is installed.
+    /// Changes the limit. [`ChecksumCache::evict`] removes the excess.
     pub(super) fn set_limit(&mut self, limit: usize) {
-        self.limit = limit.max(16);
+        self.limit = limit.max(1);
     }
 
-    /// Returns whether dirty entries fill more than three quarters of the cache.
+    /// Returns whether the changes alone would fill more than half of the cache.
+    #[inline]
     pub(super) fn is_checkpoint_due(&self) -> bool {
-        self.dirty + self.deltas / DELTAS_PER_PAGE > self.limit * 3 / 4
+        self.changed_blocks / (DELTAS_PER_PAGE / 2) >= self.limit
     }
 
     /// Returns the checksum of one block, if cached.
     pub(super) fn get(&mut self, extent: Extent, block: u32) -> Option<Checksum> {
-        let mut known = None;
-        self.for_each(extent, block..block + 1, |_, checksum| known = checksum);
-        known
+        self.get_all(extent, Blocks::new(block, 1)?)?.next()
     }
 
-    /// Calls `f` with each block and its checksum, if cached.
-    pub(super) fn for_each(
+    /// Returns the checksums of `blocks` if all of them are cached.
+    #[inline]
+    pub(super) fn get_all(
         &mut self,
         extent: Extent,
-        blocks: Range<u32>,
-        mut f: impl FnMut(u32, Option<Checksum>),
-    ) {
-        let Some(page) = self.pages.get_mut(&extent) else { return blocks.for_each(|block| f(block, None)) };
-        page.referenced = true;
-        match &page.full {
-            Some(checksums) => blocks.for_each(|block| f(block, checksums.get(block as usize).copied())),
-            None => blocks.for_each(|block| f(block, page.deltas.get(&(block as u16)).copied())),
-        }
+        blocks: Blocks,
+    ) -> Option<impl Iterator<Item = Checksum>> {
+        let entry = self.entries.entry(extent);
+        entry.referenced = true;
+        let (full, deltas): (&[Checksum], &[Delta]) = match &entry.contents {
+            Contents::Full(page) => (&page.checksums[blocks.indices()], &[]),
+            Contents::Deltas(deltas) => {
+                let first = deltas.partition_point(|(block, _)| *block < blocks.first());
+                let deltas = deltas.get(first..first + blocks.count() as usize)?;
+                if deltas.last()?.0 >= blocks.end() {
+                    return None;
+                }
+                (&[], deltas)
+            }
+        };
+        Some(full.iter().copied().chain(deltas.iter().map(|(_, checksum)| *checksum)))
     }
 
-    /// Copies the cached checksums of `blocks` into `checksums`. Returns whether all were cached.
-    pub(super) fn get_all(&mut self, extent: Extent, blocks: Blocks, checksums: &mut Vec<Checksum>) -> bool {
-        checksums.clear();
-        let Some(page) = self.pages.get_mut(&extent) else { return false };
-        page.referenced = true;
-        match &page.full {
-            Some(full) => {
-                checksums.extend_from_slice(&full[blocks.indices()]);
-                true
-            }
-            None => {
-                checksums.extend(
-                    page.deltas
-                        .range(blocks.first() as u16..blocks.end() as u16)
-                        .map(|(_, checksum)| *checksum),
-                );
-                checksums.len() == blocks.count() as usize
-            }
+    /// Returns the full page, if cached.
+    pub(super) fn page(&self, extent: Extent) -> Option<&[Checksum; PAGE_CHECKSUMS]> {
+        match &self.entries.get(extent)?.contents {
+            Contents::Full(page) => Some(&page.checksums),
+            Contents::Deltas(_) => None,
         }
     }
 
     /// Returns whether the full page is cached.
     pub(super) fn has_full_page(&self, extent: Extent) -> bool {
-        self.pages.get(&extent).is_some_and(|page| page.full.is_some())
+        self.page(extent).is_some()
     }
 
     /// Sets the checksum of a block.
@@ -134,6 +196,7 @@ impl ChecksumCache {
     }
 
     /// Sets checksums starting at block `first`, and calls `f` with each block and its previous cached value.
+    #[inline]
     pub(super) fn set_all(
         &mut self,
         extent: Extent,
@@ -141,123 +204,136 @@ impl ChecksumCache {
         checksums: &[Checksum],
         mut f: impl FnMut(u32, Option<Checksum>),
     ) {
-        let page = self.pages.entry(extent).or_insert_with(|| Page::empty(self.version));
-        if !page.is_dirty() {
-            self.dirty += 1;
-        }
-        self.version += 1;
-        page.changed = self.version;
-        page.referenced = true;
-        for (block, checksum) in (first..).zip(checksums) {
-            let before = match &mut page.full {
-                Some(full) => Some(std::mem::replace(&mut full[block as usize], *checksum)),
-                None => page.deltas.insert(block as u16, *checksum),
+        let entry = self.entries.entry(extent);
+        for delta in (first..).zip(checksums.iter().copied()) {
+            let (before, is_new) = match &mut entry.contents {
+                Contents::Full(page) => page.set(delta),
+                Contents::Deltas(deltas) => {
+                    let before = set_delta(deltas, delta);
+                    self.deltas += usize::from(before.is_none());
+                    (before, before.is_none())
+                }
             };
-            self.deltas += usize::from(before.is_none());
-            f(block, before);
+            self.dirty_pages += usize::from(entry.changed == 0);
+            self.changed_blocks += usize::from(is_new);
+            entry.changed += u16::from(is_new);
+            f(delta.0, before);
         }
     }
 
-    /// Inserts a full page, loaded from disk or newly initialized, and applies pending deltas to it.
-    pub(super) fn install(&mut self, extent: Extent, mut checksums: PageChecksums) {
-        let page = self.pages.entry(extent).or_insert_with(|| Page::empty(self.version));
-        if page.full.is_some() {
-            return;
+    /// Inserts a full page, loaded from disk or newly initialized, and applies pending deltas to it. Does nothing if
+    /// the page is already cached.
+    pub(super) fn install(&mut self, extent: Extent, checksums: &[Checksum; PAGE_CHECKSUMS]) {
+        let entry = self.entries.entry(extent);
+        let Contents::Deltas(deltas) = &entry.contents else { return };
+        let mut page = Box::new(FullPage { changed: [0; _], checksums: *checksums });
+        for delta in deltas {
+            page.set(*delta);
         }
-        self.deltas -= page.deltas.len();
-        for (block, checksum) in std::mem::take(&mut page.deltas) {
-            checksums[block as usize] = checksum;
-        }
-        page.full = Some(checksums);
-        page.referenced = true;
+        self.deltas -= deltas.len();
         self.full_pages += 1;
-        self.clock.push_back(extent);
-        if self.clock.len() > self.full_pages * 2 + self.limit {
-            // Drop stale CLOCK entries left by removed pages.
-            let mut seen = std::collections::HashSet::new();
-            let pages = &self.pages;
-            self.clock.retain(|extent| {
-                pages.get(extent).is_some_and(|page| page.full.is_some()) && seen.insert(*extent)
-            });
+        entry.contents = Contents::Full(page);
+        if !entry.pinned {
+            // The caller needs this page, which may be the only candidate.
+            entry.pinned = true;
+            entry.referenced = true;
+            self.evict();
+            self.unpin(extent);
         }
-        self.evict(extent);
     }
 
     /// Inserts a dirty replacement for a lost page. Blocks without a pending delta are marked [`Checksum::LOST`].
     pub(super) fn install_lost(&mut self, extent: Extent) {
-        self.install(extent, Box::new([Checksum::LOST; PAGE_CHECKSUMS]));
-        if let Some(page) = self.pages.get_mut(&extent) {
-            if !page.is_dirty() {
-                self.dirty += 1;
-            }
-            self.version += 1;
-            page.changed = self.version;
+        self.install(extent, &[Checksum::LOST; PAGE_CHECKSUMS]);
+        if let Some(checksums) = self.page(extent).copied() {
+            self.set_all(extent, 0, &checksums, |_, _| {});
         }
     }
 
-    /// Returns the stamp that [`ChecksumCache::image`] would return, without copying the page.
-    pub(super) fn stamp(&self, extent: Extent) -> Option<u64> {
-        let page = self.pages.get(&extent)?;
-        page.full.as_ref().map(|_| page.changed)
+    /// Prevents eviction of a page, whether it is cached now or later.
+    pub(super) fn pin(&mut self, extent: Extent) {
+        self.entries.entry(extent).pinned = true;
     }
 
-    /// Returns a copy of the page and a stamp for [`ChecksumCache::mark_written`], or `None` if the full page is not
-    /// cached.
-    pub(super) fn image(&self, extent: Extent) -> Option<(PageChecksums, u64)> {
-        let page = self.pages.get(&extent)?;
-        Some((page.full.clone()?, page.changed))
-    }
-
-    /// Records that the image with this stamp was written to the device.
-    pub(super) fn mark_written(&mut self, extent: Extent, stamp: u64) {
-        let Some(page) = self.pages.get_mut(&extent).filter(|page| page.written < stamp) else { return };
-        let was_dirty = page.is_dirty();
-        page.written = stamp;
-        if was_dirty && !page.is_dirty() {
-            self.dirty -= 1;
+    /// Allows eviction again. A page that was loaded only for a checkpoint does not displace pages that reads use.
+    pub(super) fn unpin(&mut self, extent: Extent) {
+        let is_over_limit = self.is_over_limit();
+        let entry = self.entries.entry(extent);
+        entry.pinned = false;
+        if entry.queued || !entry.is_evictable() {
+            return;
         }
+        if is_over_limit && !entry.referenced {
+            self.keep_only_deltas(extent);
+        } else {
+            entry.queued = true;
+            self.clock.push_back(extent);
+        }
+    }
+
+    /// Marks a full page as clean and returns it for writing. It must stay pinned until the table refers to the
+    /// written copy.
+    pub(super) fn begin_write(&mut self, extent: Extent) -> Option<&[Checksum; PAGE_CHECKSUMS]> {
+        let entry = self.entries.entry(extent);
+        debug_assert!(entry.pinned, "only pinned pages are written");
+        let Contents::Full(page) = &mut entry.contents else { return None };
+        self.dirty_pages -= usize::from(entry.changed > 0);
+        self.changed_blocks -= usize::from(std::mem::take(&mut entry.changed));
+        page.changed.fill(0);
+        Some(&page.checksums)
     }
 
     /// Returns the extents with dirty pages, in disk order.
     pub(super) fn dirty(&self) -> Vec<Extent> {
-        let dirty = self.pages.iter().filter(|(_, page)| page.is_dirty());
-        let mut extents: Vec<_> = dirty.map(|(extent, _)| *extent).collect();
-        extents.sort_unstable();
+        let mut extents = Vec::with_capacity(self.dirty_pages);
+        for (first, chunk) in (0..).step_by(CHUNK_ENTRIES).zip(&self.entries.0) {
+            let entries = (first..).zip(chunk.iter().flat_map(|chunk| chunk.iter()));
+            extents.extend(entries.filter(|(_, entry)| entry.changed > 0).map(|(extent, _)| Extent(extent)));
+        }
         extents
     }
 
     /// Removes the page of a freed or reallocated extent.
     pub(super) fn remove(&mut self, extent: Extent) {
-        let Some(page) = self.pages.remove(&extent) else { return };
-        self.deltas -= page.deltas.len();
-        if page.is_dirty() {
-            self.dirty -= 1;
-        }
-        if page.full.is_some() {
-            self.full_pages -= 1;
+        let entry = self.entries.entry(extent);
+        self.dirty_pages -= usize::from(entry.changed > 0);
+        self.changed_blocks -= usize::from(std::mem::take(&mut entry.changed));
+        match std::mem::take(&mut entry.contents) {
+            Contents::Full(_) => self.full_pages -= 1,
+            Contents::Deltas(deltas) => self.deltas -= deltas.len(),
         }
     }
 
-    /// Evicts clean, unreferenced pages until the cache is within its limit. Never evicts `keep`, which the caller
-    /// needs and which may be the only clean page.
-    fn evict(&mut self, keep: Extent) {
-        let mut visits = self.clock.len() * 2;
-        while self.full_pages > self.limit && visits > 0 {
-            visits -= 1;
-            let Some(extent) = self.clock.pop_front() else { return };
-            match self.pages.get_mut(&extent) {
-                // The page was removed or has only deltas: drop its CLOCK entry.
-                None => {}
-                Some(page) if page.full.is_none() => {}
-                Some(page) if page.referenced || page.is_dirty() || extent == keep => {
-                    page.referenced = false;
-                    self.clock.push_back(extent);
-                }
-                Some(_) => {
-                    self.pages.remove(&extent);
-                    self.full_pages -= 1;
-                }
+    fn is_over_limit(&self) -> bool {
+        self.full_pages + self.deltas / DELTAS_PER_PAGE > self.limit
+    }
+
+    /// Evicts pages while the cache exceeds its limit. Returns true if another call may evict more.
+    pub(super) fn evict(&mut self) -> bool {
+        for _ in 0..EVICTION_STEPS {
+            if !self.is_over_limit() {
+                return false;
             }
+            let Some(extent) = self.clock.pop_front() else { return false };
+            let entry = self.entries.entry(extent);
+            if !entry.is_evictable() {
+                entry.queued = false;
+            } else if std::mem::take(&mut entry.referenced) {
+                self.clock.push_back(extent);
+            } else {
+                entry.queued = false;
+                self.keep_only_deltas(extent);
+            }
+        }
+        true
+    }
+
+    fn keep_only_deltas(&mut self, extent: Extent) {
+        let entry = self.entries.entry(extent);
+        if let Contents::Full(page) = &entry.contents {
+            entry.contents = Contents::Deltas(page.deltas());
+            self.deltas += usize::from(entry.changed);
+            self.full_pages -= 1;
         }
     }
 
@@ -267,77 +343,78 @@ impl ChecksumCache {
     }
 }
 
+/// Inserts or replaces a delta and returns the replaced checksum.
+fn set_delta(deltas: &mut Vec<Delta>, delta: Delta) -> Option<Checksum> {
+    match deltas.binary_search_by_key(&delta.0, |(block, _)| *block) {
+        Ok(index) => Some(std::mem::replace(&mut deltas[index], delta).1),
+        Err(index) => {
+            deltas.insert(index, delta);
+            None
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn unwritten_page() -> PageChecksums {
-        Box::new([Checksum::UNWRITTEN; PAGE_CHECKSUMS])
+    const UNWRITTEN: [Checksum; PAGE_CHECKSUMS] = [Checksum::UNWRITTEN; PAGE_CHECKSUMS];
+
+    fn install_many(cache: &mut ChecksumCache) {
+        (100..200).for_each(|extent| cache.install(Extent(extent), &UNWRITTEN));
     }
 
     #[test]
-    fn deltas_survive_page_load() {
+    fn changes_survive_eviction_and_reload() {
         let mut cache = ChecksumCache::new(16);
-        cache.set(Extent(1), 7, Checksum(99));
-        assert_eq!(cache.get(Extent(1), 7), Some(Checksum(99)));
-        assert_eq!(cache.get(Extent(1), 8), None);
-        let mut checksums = unwritten_page();
-        checksums[7] = Checksum(5);
-        checksums[8] = Checksum(6);
-        cache.install(Extent(1), checksums);
-        assert_eq!(cache.get(Extent(1), 7), Some(Checksum(99)));
-        assert_eq!(cache.get(Extent(1), 8), Some(Checksum(6)));
-    }
-
-    #[test]
-    fn stamp_of_removed_page_does_not_clean_its_replacement() {
-        let mut cache = ChecksumCache::new(16);
-        cache.install(Extent(1), unwritten_page());
-        cache.set(Extent(1), 0, Checksum(10));
-        let (_, stamp) = cache.image(Extent(1)).expect("full page is cached");
+        cache.set(Extent(1), 7, Checksum(97));
+        cache.install(Extent(1), &[Checksum(5); _]);
+        cache.set(Extent(1), 999, Checksum(99));
+        install_many(&mut cache);
+        let get =
+            |cache: &mut ChecksumCache| [7, 8, 999].map(|block| cache.get(Extent(1), block).map(|sum| sum.0));
+        assert_eq!(get(&mut cache), [Some(97), None, Some(99)]);
+        assert!(cache.get_all(Extent(1), Blocks::new(7, 2).expect("valid range")).is_none());
+        assert_eq!((cache.len(), cache.dirty()), (16, vec![Extent(1)]));
+        cache.install(Extent(1), &[Checksum(5); _]);
+        assert_eq!(get(&mut cache), [Some(97), Some(5), Some(99)]);
         cache.remove(Extent(1));
-        cache.install(Extent(1), unwritten_page());
-        cache.mark_written(Extent(1), stamp);
-        assert!(cache.dirty().is_empty());
-        cache.set(Extent(1), 0, Checksum(11));
-        cache.mark_written(Extent(1), stamp);
-        assert_eq!((cache.dirty(), cache.dirty), (vec![Extent(1)], 1));
+        assert_eq!((cache.deltas, cache.changed_blocks, cache.dirty_pages), (0, 0, 0));
     }
 
     #[test]
-    fn a_page_that_changed_after_its_image_stays_dirty() {
+    fn page_stays_cached_during_its_write_and_dirty_after_a_concurrent_change() {
         let mut cache = ChecksumCache::new(16);
-        cache.install(Extent(1), unwritten_page());
+        cache.install(Extent(1), &UNWRITTEN);
         cache.set(Extent(1), 0, Checksum(10));
-        let (_, stamp) = cache.image(Extent(1)).expect("full page is cached");
-        cache.set(Extent(1), 1, Checksum(11));
-        cache.mark_written(Extent(1), stamp);
+        cache.pin(Extent(1));
+        cache.begin_write(Extent(1)).expect("full page is cached");
+        assert_eq!(cache.dirty(), []);
+        install_many(&mut cache);
+        assert_eq!(cache.get(Extent(1), 0), Some(Checksum(10)));
+        cache.set(Extent(1), 0, Checksum(11));
+        cache.unpin(Extent(1));
         assert_eq!(cache.dirty(), [Extent(1)]);
-        let (_, stamp) = cache.image(Extent(1)).expect("full page is cached");
-        cache.mark_written(Extent(1), stamp);
-        assert!(cache.dirty().is_empty());
+        install_many(&mut cache);
+        assert!(!cache.has_full_page(Extent(1)));
     }
 
     #[test]
-    fn newly_installed_page_is_not_evicted() {
-        let mut cache = ChecksumCache::new(16);
-        for extent in 0..16 {
-            cache.install(Extent(extent), unwritten_page());
-            cache.set(Extent(extent), 0, Checksum(10));
-        }
-        cache.install(Extent(99), unwritten_page());
-        assert!(cache.has_full_page(Extent(99)));
+    fn newly_installed_and_lost_pages_are_not_evicted() {
+        let mut cache = ChecksumCache::new(1);
+        cache.install_lost(Extent(0));
+        install_many(&mut cache);
+        assert!(cache.has_full_page(Extent(0)) && cache.has_full_page(Extent(199)));
+        assert!(cache.is_checkpoint_due());
     }
 
     #[test]
-    fn only_clean_pages_are_dropped() {
-        let mut cache = ChecksumCache::new(16);
-        cache.install(Extent(0), unwritten_page());
-        cache.set(Extent(0), 0, Checksum(10));
-        for extent in 1..100 {
-            cache.install(Extent(extent), unwritten_page());
-        }
-        assert!(cache.has_full_page(Extent(0)));
-        assert_eq!(cache.len(), 16);
+    fn checkpoint_does_not_displace_cached_pages() {
+        let mut cache = ChecksumCache::new(1);
+        cache.install(Extent(0), &UNWRITTEN);
+        cache.pin(Extent(1));
+        cache.install(Extent(1), &UNWRITTEN);
+        cache.unpin(Extent(1));
+        assert!(cache.has_full_page(Extent(0)) && cache.len() == 1);
     }
 }

@@ -22,8 +22,6 @@ struct PageIo {
     /// The expected page for a read, or the new generation for a write.
     page: PageRef,
     id: ExtentId,
-    /// Cache stamp of the image being written.
-    stamp: u64,
 }
 
 impl<W: World> Inner<W> {
@@ -31,9 +29,7 @@ impl<W: World> Inner<W> {
     pub(super) async fn load_page(&self, extent: Extent) -> Result<(), LaneError> {
         while !self.cache.borrow().has_full_page(extent) {
             match self.page_to_load(extent) {
-                None => {
-                    self.cache.borrow_mut().install(extent, Box::new([Checksum::UNWRITTEN; PAGE_CHECKSUMS]))
-                }
+                None => self.cache.borrow_mut().install(extent, &[Checksum::UNWRITTEN; PAGE_CHECKSUMS]),
                 Some(io) => self.load_run(&[io]).await?,
             }
         }
@@ -46,7 +42,7 @@ impl<W: World> Inner<W> {
         let info = tables.info(extent);
         let page = info.page()?;
         let address = self.site.layout.checksum_page(extent, Slot::of(page.generation));
-        Some(PageIo { extent, address, page, id: info.id, stamp: 0 })
+        Some(PageIo { extent, address, page, id: info.id })
     }
 
     /// Reads a run of adjacent pages into the cache.
@@ -66,9 +62,9 @@ impl<W: World> Inner<W> {
             let location = BlockLocation { device: self.site.device, address: io.address };
             let mut cache = self.cache.borrow_mut();
             match checksum_page::decode(bytes, location, io.page) {
-                Ok(checksums) => cache.install(io.extent, checksums),
+                Ok(checksums) => cache.install(io.extent, &checksums),
                 Err(_) if self.world.bug(Bug::AcceptStaleChecksumPage) => {
-                    cache.install(io.extent, decode_unverified(bytes));
+                    cache.install(io.extent, &decode_unverified(bytes));
                 }
                 Err(error) => {
                     drop(cache);
@@ -110,10 +106,9 @@ impl<W: World> Inner<W> {
         self.cache.borrow_mut().install_lost(io.extent);
     }
 
-    /// Writes all dirty pages in disk order.
-    pub(super) async fn write_checksum_pages(&self) -> Result<(), LaneError> {
-        let dirty = self.cache.borrow().dirty();
-        for batch in dirty.chunks(BATCH_PAGES) {
+    /// Writes the pages of `extents`, which are in disk order.
+    pub(super) async fn write_checksum_pages(&self, extents: &[Extent]) -> Result<(), LaneError> {
+        for batch in extents.chunks(BATCH_PAGES) {
             let mut pinned = Vec::with_capacity(batch.len());
             {
                 let mut tables = self.tables.borrow_mut();
@@ -121,34 +116,35 @@ impl<W: World> Inner<W> {
                     // The extent may have been freed, and its slab released, since the list was built.
                     if tables.owns(*extent) && has_page(tables.info(*extent).state) {
                         tables.begin_io(*extent);
+                        self.cache.borrow_mut().pin(*extent);
                         pinned.push(*extent);
                     }
                 }
             }
-            let result = self.write_batch(&pinned).await;
-            let mut tables = self.tables.borrow_mut();
+            // After an error the pages stay pinned, because the cache has their only current copy.
+            self.write_batch(&pinned).await?;
             for extent in pinned {
-                tables.end_io(extent);
+                self.cache.borrow_mut().unpin(extent);
+                self.tables.borrow_mut().end_io(extent);
             }
-            result?;
+            self.world.yield_now().await;
         }
         Ok(())
     }
 
     async fn write_batch(&self, extents: &[Extent]) -> Result<(), LaneError> {
-        let absent: Vec<PageIo> = extents
+        let mut absent: Vec<PageIo> = extents
             .iter()
             .filter(|extent| !self.cache.borrow().has_full_page(**extent))
             .filter_map(|extent| self.page_to_load(*extent))
             .collect();
-        let runs = adjacent_runs::<W>(absent);
-        try_for_each_concurrent(&runs, PAGES_IN_FLIGHT, async |run: &Vec<PageIo>| self.load_run(run).await)
+        let runs = adjacent_runs::<W>(&mut absent);
+        try_for_each_concurrent(&runs, PAGES_IN_FLIGHT, async |run: &&[PageIo]| self.load_run(run).await)
             .await?;
         let mut images = Vec::with_capacity(extents.len());
         for extent in extents {
             // Covers pages that the batch skipped: reallocated extents and those without an on-disk page.
             self.load_page(*extent).await?;
-            let Some(stamp) = self.cache.borrow().stamp(*extent) else { continue };
             let (id, old) = {
                 let tables = self.tables.borrow();
                 let info = tables.info(*extent);
@@ -160,10 +156,10 @@ impl<W: World> Inner<W> {
             };
             let address = self.site.layout.checksum_page(*extent, Slot::of(generation));
             let page = PageRef { generation, crc: 0 };
-            images.push(PageIo { extent: *extent, address, page, id, stamp });
+            images.push(PageIo { extent: *extent, address, page, id });
         }
-        let runs = adjacent_runs::<W>(images);
-        try_for_each_concurrent(&runs, PAGES_IN_FLIGHT, async |run: &Vec<PageIo>| self.write_run(run).await)
+        let runs = adjacent_runs::<W>(&mut images);
+        try_for_each_concurrent(&runs, PAGES_IN_FLIGHT, async |run: &&[PageIo]| self.write_run(run).await)
             .await
     }
 
@@ -173,28 +169,26 @@ impl<W: World> Inner<W> {
         let mut buffer = self.world.spare_buffer(run.len());
         let mut written = Vec::with_capacity(run.len());
         {
-            let cache = self.cache.borrow();
+            let mut cache = self.cache.borrow_mut();
             for (io, bytes) in run.iter().zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
                 // The extent was freed in the meantime, so the page contents are irrelevant.
-                let Some((checksums, stamp)) = cache.image(io.extent) else {
+                let Some(checksums) = cache.begin_write(io.extent) else {
                     bytes.fill(0);
                     continue;
                 };
                 let location = BlockLocation { device: self.site.device, address: io.address };
-                let page = checksum_page::encode(bytes, location, io.page.generation, &checksums);
-                written.push(PageIo { page, stamp, ..*io });
+                let page = checksum_page::encode(bytes, location, io.page.generation, checksums);
+                written.push(PageIo { page, ..*io });
             }
         }
         self.write_metadata(first.address, buffer).await?;
         let mut tables = self.tables.borrow_mut();
-        let mut cache = self.cache.borrow_mut();
         for io in written {
             let info = tables.modify(io.extent);
             // The generation is consumed even if the extent was reallocated.
             info.page_generation = io.page.generation;
             if info.id == io.id && has_page(info.state) {
                 info.page_crc = Some(io.page.crc);
-                cache.mark_written(io.extent, io.stamp);
             }
         }
         Ok(())
@@ -208,21 +202,10 @@ fn has_page(state: ExtentState) -> bool {
 }
 
 /// Groups pages into runs of adjacent addresses that each fit in one buffer.
-fn adjacent_runs<W: World>(mut pages: Vec<PageIo>) -> Vec<Vec<PageIo>> {
+fn adjacent_runs<W: World>(pages: &mut [PageIo]) -> Vec<&[PageIo]> {
     pages.sort_unstable_by_key(|io| io.address);
-    let mut runs: Vec<Vec<PageIo>> = Vec::new();
-    for io in pages {
-        match runs.last_mut() {
-            Some(run)
-                if run.len() < W::MAX_BUFFER_BLOCKS
-                    && run.last().is_some_and(|last| last.address + 1 == io.address) =>
-            {
-                run.push(io);
-            }
-            _ => runs.push(vec![io]),
-        }
-    }
-    runs
+    let runs = pages.chunk_by(|io, next| io.address + 1 == next.address);
+    runs.flat_map(|run| run.chunks(W::MAX_BUFFER_BLOCKS)).collect()
 }
 
 /// Decodes a page without verifying it. Used only by [`Bug::AcceptStaleChecksumPage`].

@@ -184,7 +184,7 @@ impl<W: World> Inner<W> {
         }
     }
 
-    /// Periodically flushes, journals pending watermarks and releases slabs that other lanes need.
+    /// Periodically flushes, journals pending watermarks, trims the cache and releases slabs that other lanes need.
     async fn tick(self: Rc<Self>) {
         while !self.closing.get() && self.journal.check().is_ok() {
             self.world.sleep(TICK).await;
@@ -192,6 +192,9 @@ impl<W: World> Inner<W> {
                 return;
             }
             self.journal.mark_idle();
+            while self.cache.borrow_mut().evict() {
+                self.world.yield_now().await;
+            }
             if self.slabs.has_other_waiters(self.site.lane) && self.release_slab().await.is_err() {
                 return;
             }
@@ -433,7 +436,8 @@ impl<W: World> Lane<W> {
             inner.task_finished.notified().await;
         }
         inner.journal.check()?;
-        inner.checkpoint(checkpoint::CloseExtents::All).await
+        let written = inner.checkpoint(checkpoint::CloseExtents::All).await;
+        written.inspect_err(|error| inner.journal.stop(&error.to_string()))
     }
 
     /// Returns all shards by slot.

@@ -2,11 +2,11 @@
 
 use std::cell::RefCell;
 
-use ashlar_io::{BLOCK_BYTES, Bug, Disk, World};
+use ashlar_io::{BLOCK_BYTES, Bug, Disk, DiskError, World};
 use futures_util::future::join;
 
 use super::checksum_cache::PageChecksums;
-use super::tables::Tables;
+use super::tables::{ExtentInfo, ExtentState, Tables};
 use super::types::{BufferSource, LaneError, ReadData};
 use super::{Inner, Lane};
 use crate::checksum::{Checksum, Checksummer};
@@ -36,42 +36,13 @@ impl<W: World> Lane<W> {
     ///
     /// # Errors
     /// Fails on a checksum mismatch or an I/O error.
-    pub async fn read_into(
+    pub fn read_into(
         &self,
         id: ExtentId,
         blocks: Blocks,
         source: BufferSource<W::Buffer>,
-    ) -> Result<ReadData<W::Buffer>, LaneError> {
-        let raw = self.0.read_raw(id, blocks, source).await?;
-        let Some(extent) = self.0.tables.borrow().find(id) else { return Ok(ReadData::Zeroes) };
-        let Some(Unverified { buffer, checksums }) = raw else {
-            // Zero blocks have nothing to verify.
-            self.0.mark_verified(extent, blocks);
-            return Ok(ReadData::Zeroes);
-        };
-        let checksummer = Checksummer::new(id);
-        let bad: Vec<u32> = (blocks.first()..)
-            .zip(buffer.chunks_exact(BLOCK_BYTES))
-            .zip(&checksums)
-            .filter(|((block, bytes), checksum)| {
-                checksum.has_data() && checksummer.checksum(*block, bytes) != **checksum
-            })
-            .map(|((block, _), _)| block)
-            .collect();
-        let suspect = self.0.tables.borrow().info(extent).suspect;
-        if bad.is_empty() {
-            if suspect {
-                self.0.mark_verified(extent, blocks);
-            }
-            return Ok(ReadData::Buffer(buffer));
-        }
-        // A crash can explain unrecorded data, but not a lost checksum.
-        let suspects = self.0.suspects.borrow();
-        let checksum_of = |block: u32| checksums.get((block - blocks.first()) as usize).copied();
-        let explained =
-            |block: &u32| suspects.contains(extent, *block) && checksum_of(*block) != Some(Checksum::LOST);
-        let suspect = suspect && bad.iter().all(explained);
-        Err(LaneError::Mismatch { extent: id, blocks: bad, suspect })
+    ) -> impl Future<Output = Result<ReadData<W::Buffer>, LaneError>> {
+        self.0.read_with(id, blocks, source, Inner::verify)
     }
 
     /// Reads blocks and their expected checksums without verifying them, for arbitration between replicas (PROTOCOL S2)
@@ -84,7 +55,11 @@ impl<W: World> Lane<W> {
         id: ExtentId,
         blocks: Blocks,
     ) -> Result<Option<Unverified<W::Buffer>>, LaneError> {
-        self.0.read_raw(id, blocks, BufferSource::Spare).await
+        self.0
+            .read_with(id, blocks, BufferSource::Spare, |inner, blocks, read| {
+                Ok(inner.unverified(blocks, read))
+            })
+            .await
     }
 
     /// Returns all checksums of an extent. For an unallocated extent they are all [`Checksum::UNWRITTEN`].
@@ -98,8 +73,8 @@ impl<W: World> Lane<W> {
             let Some(extent) = inner.tables.borrow().find(id) else {
                 return Ok(Box::new([Checksum::UNWRITTEN; PAGE_CHECKSUMS]));
             };
-            if let Some((checksums, _)) = inner.cache.borrow().image(extent) {
-                return Ok(checksums);
+            if let Some(checksums) = inner.cache.borrow().page(extent) {
+                return Ok(Box::new(*checksums));
             }
             let _guard = inner.io_guard(extent);
             inner.load_page(extent).await?;
@@ -112,6 +87,16 @@ impl<W: World> Lane<W> {
         let suspects = self.0.suspects.borrow();
         suspects.extents().into_iter().map(|extent| tables.info(extent).id).collect()
     }
+}
+
+/// Result of a read before verification.
+enum RawRead<B> {
+    /// The extent is not allocated.
+    Unallocated,
+    /// None of the blocks holds data.
+    Zeroes(Extent),
+    /// Device contents. The checksums of all blocks are cached.
+    Data(Extent, B),
 }
 
 /// Counts an I/O as in flight until dropped, which prevents reuse of the extent (PROTOCOL S7). Cancel-safe.
@@ -129,69 +114,116 @@ impl<W: World> Inner<W> {
         IoGuard(&self.tables, extent)
     }
 
-    /// Reads blocks and returns them with their checksums as of read completion (PROTOCOL S8).
-    async fn read_raw(
+    /// Returns whether any of `blocks` holds data, or `None` if their checksums are not cached.
+    #[inline]
+    fn has_data(&self, extent: Extent, blocks: Blocks) -> Option<bool> {
+        Some(self.cache.borrow_mut().get_all(extent, blocks)?.any(Checksum::has_data))
+    }
+
+    /// Reads blocks and calls `finish` while the cache has their checksums as of read completion (PROTOCOL S8).
+    /// Uncommon paths are boxed, because this future is part of every read command.
+    async fn read_with<T>(
         &self,
         id: ExtentId,
         blocks: Blocks,
         source: BufferSource<W::Buffer>,
-    ) -> Result<Option<Unverified<W::Buffer>>, LaneError> {
+        finish: impl FnOnce(&Self, Blocks, RawRead<W::Buffer>) -> Result<T, LaneError>,
+    ) -> Result<T, LaneError> {
         self.journal.check()?;
-        let Some(extent) = self.tables.borrow().find(id) else { return Ok(None) };
-        let mut checksums = Vec::with_capacity(blocks.count() as usize);
-        let cached = self.cache.borrow_mut().get_all(extent, blocks, &mut checksums);
-        if cached && !checksums.iter().any(|checksum| checksum.has_data()) {
-            return Ok(None);
+        let Some(extent) = self.tables.borrow().find(id) else {
+            return finish(self, blocks, RawRead::Unallocated);
+        };
+        let has_data = self.has_data(extent, blocks);
+        if has_data == Some(false) {
+            return finish(self, blocks, RawRead::Zeroes(extent));
         }
-        let guard = self.io_guard(extent);
-        let mut buffer = self.read_pinned((extent, blocks), source, cached, &mut checksums).await?;
-        drop(guard);
-        // The extent may have been freed during the read. The shard detects the concurrent change.
-        if self.tables.borrow().find(id) != Some(extent)
-            || !checksums.iter().any(|checksum| checksum.has_data())
+        let _guard = self.io_guard(extent);
+        let buffer = match source {
+            BufferSource::Pool => self.world.buffer(blocks.count() as usize).await,
+            BufferSource::Spare => self.world.spare_buffer(blocks.count() as usize),
+            BufferSource::Provided(buffer) => buffer,
+        };
+        let address = self.site.layout.extent_block(extent, blocks.first());
+        let (result, buffer) = match has_data {
+            Some(_) => self.disk.read(address, buffer).await,
+            None => Box::pin(self.read_cold(extent, address, buffer)).await?,
+        };
+        if let Err(error) = result {
+            return Err(Box::pin(self.read_failed(error)).await);
+        }
+        let read = loop {
+            // The extent may have been freed during the read. The shard detects the concurrent change.
+            let state = self.tables.borrow().info(extent).state;
+            if !matches!(state, ExtentState::Allocated | ExtentState::Allocating) {
+                break RawRead::Unallocated;
+            }
+            match self.has_data(extent, blocks) {
+                Some(true) => break RawRead::Data(extent, buffer),
+                Some(false) => break RawRead::Zeroes(extent),
+                None => Box::pin(self.load_page(extent)).await?,
+            }
+        };
+        finish(self, blocks, read)
+    }
+
+    /// Reads the checksum page and the data in parallel (PROTOCOL S11).
+    async fn read_cold(
+        &self,
+        extent: Extent,
+        address: u64,
+        buffer: W::Buffer,
+    ) -> Result<(Result<(), DiskError>, W::Buffer), LaneError> {
+        if self.world.bug(Bug::SerializeColdRead) {
+            self.load_page(extent).await?;
+        }
+        let (data, page) = join(self.disk.read(address, buffer), self.load_page(extent)).await;
+        page.map(|()| data)
+    }
+
+    fn verify(&self, blocks: Blocks, read: RawRead<W::Buffer>) -> Result<ReadData<W::Buffer>, LaneError> {
+        let (extent, mut buffer) = match read {
+            RawRead::Unallocated => return Ok(ReadData::Zeroes),
+            RawRead::Zeroes(extent) => {
+                self.mark_verified(extent, blocks);
+                return Ok(ReadData::Zeroes);
+            }
+            RawRead::Data(extent, buffer) => (extent, buffer),
+        };
+        let &ExtentInfo { id, suspect, .. } = self.tables.borrow().info(extent);
+        let checksummer = Checksummer::new(id);
+        let (mut bad, mut is_explained) = (Vec::new(), suspect);
+        let mut cache = self.cache.borrow_mut();
+        let checksums = cache.get_all(extent, blocks).expect("read_with has loaded the checksums");
+        for ((block, bytes), checksum) in
+            (blocks.first()..).zip(buffer.chunks_exact_mut(BLOCK_BYTES)).zip(checksums)
         {
-            return Ok(None);
+            if !checksum.has_data() {
+                bytes.fill(0);
+            } else if checksummer.checksum(block, bytes) != checksum {
+                bad.push(block);
+                // A crash can explain unrecorded data, but not a lost checksum.
+                is_explained &= checksum != Checksum::LOST && self.suspects.borrow().contains(extent, block);
+            }
         }
+        if !bad.is_empty() {
+            return Err(LaneError::Mismatch { extent: id, blocks: bad, suspect: is_explained });
+        }
+        if suspect {
+            self.mark_verified(extent, blocks);
+        }
+        Ok(ReadData::Buffer(buffer))
+    }
+
+    fn unverified(&self, blocks: Blocks, read: RawRead<W::Buffer>) -> Option<Unverified<W::Buffer>> {
+        let RawRead::Data(extent, mut buffer) = read else { return None };
+        let mut cache = self.cache.borrow_mut();
+        let checksums: Vec<_> =
+            cache.get_all(extent, blocks).expect("read_with has loaded the checksums").collect();
         for (bytes, checksum) in buffer.chunks_exact_mut(BLOCK_BYTES).zip(&checksums) {
             if !checksum.has_data() {
                 bytes.fill(0);
             }
         }
-        Ok(Some(Unverified { buffer, checksums }))
-    }
-
-    async fn read_pinned(
-        &self,
-        (extent, blocks): (Extent, Blocks),
-        source: BufferSource<W::Buffer>,
-        cached: bool,
-        checksums: &mut Vec<Checksum>,
-    ) -> Result<W::Buffer, LaneError> {
-        let address = self.site.layout.extent_block(extent, blocks.first());
-        let count = blocks.count() as usize;
-        let buffer = match source {
-            BufferSource::Pool => self.world.buffer(count).await,
-            BufferSource::Spare => self.world.spare_buffer(count),
-            BufferSource::Provided(buffer) => buffer,
-        };
-        let data = self.disk.read(address, buffer);
-        let (result, buffer) = if cached {
-            data.await
-        } else if self.world.bug(Bug::SerializeColdRead) {
-            self.load_page(extent).await?;
-            data.await
-        } else {
-            // PROTOCOL S11: read the checksum page and the data in parallel.
-            let (data, page) = join(data, self.load_page(extent)).await;
-            page?;
-            data
-        };
-        if let Err(error) = result {
-            return Err(self.read_failed(error).await);
-        }
-        while !self.cache.borrow_mut().get_all(extent, blocks, checksums) {
-            self.load_page(extent).await?;
-        }
-        Ok(buffer)
+        Some(Unverified { buffer, checksums })
     }
 }

@@ -315,11 +315,10 @@ impl<W: World> Inner<W> {
     /// Returns whether all `blocks` are known to be unwritten. Such blocks need no open record, because their data is
     /// invisible without its write record (PROTOCOL S12).
     fn were_never_written(&self, extent: Extent, blocks: Blocks) -> bool {
-        let (mut unwritten, blocks) = (true, blocks.first()..blocks.end());
-        self.cache
-            .borrow_mut()
-            .for_each(extent, blocks, |_, checksum| unwritten &= checksum == Some(Checksum::UNWRITTEN));
-        unwritten
+        let mut cache = self.cache.borrow_mut();
+        cache
+            .get_all(extent, blocks)
+            .is_some_and(|mut all| all.all(|checksum| checksum == Checksum::UNWRITTEN))
     }
 
     async fn open_extent(&self, extent: Extent) -> Result<(), LaneError> {
@@ -375,7 +374,7 @@ impl<W: World> Inner<W> {
                 if !self.world.bug(Bug::KeepChecksumsAtAllocation) {
                     cache.remove(extent);
                 }
-                cache.install(extent, Box::new([Checksum::UNWRITTEN; PAGE_CHECKSUMS]));
+                cache.install(extent, &[Checksum::UNWRITTEN; PAGE_CHECKSUMS]);
                 return Ok(Some(WritableExtent { extent, allocation: Some(ticket) }));
             }
             if self.world.bug(Bug::CapacityBeforeHandover) && self.slabs.unowned() == 0 {

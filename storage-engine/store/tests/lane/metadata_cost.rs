@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_io::{Bug, World};
 use ashlar_sim::world::SimWorld;
-use ashlar_store::lane::{Lane, LaneConfig};
+use ashlar_store::lane::{Lane, LaneConfig, ReadData};
 
 use crate::blocks;
 use crate::fixture::{Fixture, extent, run, run_with_bug};
@@ -67,4 +67,24 @@ fn cold_read_fetches_page_and_data_in_parallel() {
     };
     run(expect(2));
     run_with_bug(Bug::SerializeColdRead, expect(1));
+}
+
+#[test]
+fn cache_limit_changes_at_run_time_without_losing_checksums() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.open().await;
+        let shard = fixture.shard(&lane).await;
+        for index in 0..EXTENTS {
+            fixture.write(&lane, shard, extent(index), blocks(0, 1), 7).await.expect("write to new extent");
+        }
+        lane.set_cache_pages(8);
+        fixture.world().sleep(Duration::from_secs(1)).await;
+        assert_eq!(lane.counters().cached_pages, 8);
+        lane.set_cache_pages(32);
+        for index in 0..EXTENTS {
+            let read = lane.read(extent(index), blocks(0, 2)).await;
+            assert!(matches!(read, Ok(ReadData::Buffer(data)) if data[0] == 7));
+        }
+        assert_eq!(lane.counters().cached_pages, 32);
+    });
 }
