@@ -109,8 +109,8 @@ impl ReplicaDevice {
             device.set_faults(Faults::random(injector));
         }
         let config = LaneConfig {
-            cache_pages: random.between(1, 16) as usize,
-            open_extents: random.between(1, u64::from(EXTENTS)) as usize,
+            cache_pages: random.between(1, u64::from(EXTENTS)) as usize,
+            close_after: Duration::from_millis(*random.pick(&[0, 0, 500, 60_000])),
             early_bytes: random.between(1, 200) as usize,
             non_atomic_writes: false,
         };

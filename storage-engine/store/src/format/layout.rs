@@ -384,6 +384,7 @@ impl Layout {
     ///
     /// # Panics
     /// If the device has no such slab. Decoders validate slab numbers with [`Layout::has_slab`].
+    #[inline]
     pub const fn slab(&self, slab: Slab) -> SlabLayout {
         assert!(self.has_slab(slab), "slab out of range");
         SlabLayout {
@@ -393,6 +394,7 @@ impl Layout {
     }
 
     /// Returns the slab that contains `extent` and the extent's index within it.
+    #[inline]
     pub const fn slab_of(&self, extent: Extent) -> (Slab, u32) {
         let extents = self.geometry.extents_per_slab;
         (Slab(extent.0 / extents), extent.0 % extents)
@@ -413,6 +415,7 @@ impl Layout {
     ///
     /// # Panics
     /// If `extent` or `block` is out of range.
+    #[inline]
     pub const fn extent_block(&self, extent: Extent, block: u32) -> u64 {
         let (slab, index) = self.slab_of(extent);
         self.slab(slab).extent_block(index, block)
@@ -495,6 +498,7 @@ impl SlabLayout {
     ///
     /// # Panics
     /// If `index` or `block` is out of range.
+    #[inline]
     pub const fn extent_block(&self, index: u32, block: u32) -> u64 {
         assert!(index < self.extents && block < EXTENT_BLOCKS, "extent index or block out of range");
         let offset = 2 + 2 * self.table_pages() as u64 + 2 * self.extents as u64;

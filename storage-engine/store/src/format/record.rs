@@ -68,6 +68,7 @@ impl<'a> RecordChecksums<'a> {
     }
 
     /// Iterates over the checksums in block order.
+    #[inline]
     pub fn iter(&self) -> impl Iterator<Item = Checksum> + use<'a> {
         let (native, encoded): (&[Checksum], &[U32]) = match self.0 {
             ChecksumSlice::Native(checksums) => (checksums, &[]),
@@ -350,6 +351,7 @@ impl RawVersion {
 
 impl<'a> Record<'a> {
     /// Returns the encoded size in bytes.
+    #[inline]
     pub fn encoded_bytes(&self) -> usize {
         HEAD_BYTES
             + match self {
@@ -372,6 +374,7 @@ impl<'a> Record<'a> {
 
     /// Encodes the record at the start of `out` and returns its length. Returns `None`, leaving `out` unchanged, if it
     /// does not fit. A write must have one checksum per block.
+    #[inline]
     pub fn encode(&self, out: &mut [u8]) -> Option<usize> {
         let length = self.encoded_bytes();
         let out = out.get_mut(..length)?;
@@ -383,6 +386,7 @@ impl<'a> Record<'a> {
         Some(length)
     }
 
+    #[inline]
     fn encode_body(&self, out: &mut [u8]) {
         match self {
             Record::Write { subject, blocks, checksums } => {
@@ -441,6 +445,7 @@ impl<'a> Record<'a> {
         }
     }
 
+    #[inline]
     const fn kind(&self) -> u8 {
         match self {
             Record::Write { .. } => kind::WRITE,
@@ -460,6 +465,7 @@ impl<'a> Record<'a> {
         }
     }
 
+    #[inline]
     fn flags(&self) -> u8 {
         match self {
             Record::Write { subject, .. }

@@ -16,7 +16,7 @@ use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use super::journal::SpaceClass;
 use super::tables::{OpenState, Uncommitted, UncommittedKind};
 use super::types::{LaneError, ShardSlot};
-use super::{Inner, retry, try_for_each_concurrent};
+use super::{Inner, TICK, retry, try_for_each_concurrent};
 use crate::format::layout::ENTRIES_PER_PAGE;
 use crate::format::{
     BlockLocation, ChangeSubject, Entry, Extent, Record, Root, Slab, SlabEntry, Slot, table,
@@ -28,13 +28,17 @@ pub(super) const PAGES_IN_FLIGHT: usize = 16;
 /// Delay after a checkpoint that did not advance the tail.
 const BACKOFF: Duration = Duration::from_millis(10);
 
-/// Number of checkpoints for which an idle extent stays open (design §6).
-const OPEN_CHECKPOINTS: u64 = 2;
+/// Up to this many extents (128 GiB) stay open until two checkpoints have passed without a write, so that a light load
+/// does not keep reopening them.
+pub(super) const LINGERING_EXTENTS: usize = 32_768;
 
-/// Selects the extents that a checkpoint closes.
+/// Slabs searched for idle extents between two yields.
+const SLABS_PER_YIELD: usize = 32;
+
+/// Selects the extents to close.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CloseExtents {
-    /// Extents that have been idle long enough, plus the oldest ones if too many are open.
+    /// Extents that were not written for [`super::LaneConfig::close_after`].
     Idle,
     /// All idle extents, at shutdown.
     All,
@@ -56,7 +60,7 @@ impl<W: World> Inner<W> {
                 return;
             }
             if self.is_checkpoint_due() && self.journal.tail() == before {
-                // No progress: in-flight or uncommitted records pin the tail, or suspect extents cannot be closed.
+                // No progress: in-flight or uncommitted records pin the tail.
                 self.world.sleep(BACKOFF).await;
             }
         }
@@ -65,15 +69,21 @@ impl<W: World> Inner<W> {
     fn is_checkpoint_due(&self) -> bool {
         self.journal.is_checkpoint_due()
             || self.cache.borrow().is_checkpoint_due()
-            || self.tables.borrow().open.len() > self.config.open_extents
+            || self.checkpoint_requested.get()
+    }
+
+    pub(super) fn request_checkpoint(&self) {
+        self.checkpoint_requested.set(true);
+        self.journal.checkpoint_due.notify_one();
     }
 
     /// Writes one checkpoint.
     pub(super) async fn checkpoint(self: &Rc<Self>, close: CloseExtents) -> Result<(), LaneError> {
+        self.checkpoint_requested.set(false);
         let target = self.journal.next_tail();
         let dirty = self.cache.borrow().dirty();
         self.write_checksum_pages(&dirty).await?;
-        self.close_extents(close);
+        self.close_extents(close).await;
         if self.world.bug(Bug::RootBeforePages) {
             self.write_root(target.0, target.1).await?;
         }
@@ -84,6 +94,7 @@ impl<W: World> Inner<W> {
         };
         self.write_root(tail, first_record).await?;
         self.checkpoints.set(self.checkpoints.get() + 1);
+        self.checkpoint_ticks.update(|[_, last]| [last, self.ticks.get()]);
         self.journal.move_tail(tail);
         Ok(())
     }
@@ -95,36 +106,32 @@ impl<W: World> Inner<W> {
 
     /// Closes the idle extents selected by `close`. Their data is flushed before the root references a table that marks
     /// them closed (PROTOCOL S6), and each close record follows all of the extent's write records.
-    fn close_extents(&self, close: CloseExtents) {
-        for extent in self.extents_to_close(close) {
-            // A checkpoint must not wait for journal space, which only it can free. A later one closes the rest.
-            if !self.journal.has_space(SpaceClass::Reserve) {
-                return;
-            }
-            {
-                let mut tables = self.tables.borrow_mut();
-                tables.modify(extent).open = OpenState::Closed;
-                tables.open.remove(&extent);
-            }
-            self.journal.append(&Record::Close { extent }).done();
+    pub(super) async fn close_extents(&self, close: CloseExtents) {
+        if self.tables.borrow().open_extents == 0 {
+            return;
         }
-    }
-
-    fn extents_to_close(&self, close: CloseExtents) -> Vec<Extent> {
-        let tables = self.tables.borrow();
-        let idle = tables.open.iter().map(|extent| (tables.info(*extent), *extent));
-        let mut idle: Vec<(u64, Extent)> =
-            idle.filter(|(info, _)| info.is_idle()).map(|(info, extent)| (info.last_write, extent)).collect();
-        idle.sort_unstable();
-        let excess = match tables.open.len() > self.config.open_extents {
-            true => tables.open.len() - self.config.open_extents / 2,
-            false => 0,
+        let idle_ticks = self.config.close_after.as_millis().div_ceil(TICK.as_millis()) as u64;
+        let is_due = |extent: &Extent| {
+            let tables = self.tables.borrow();
+            // The slab may have been released during a yield.
+            let info = tables.owns(*extent).then(|| tables.info(*extent));
+            let Some(info) = info.filter(|info| info.is_idle()) else { return false };
+            let lingers =
+                tables.open_extents <= LINGERING_EXTENTS && info.last_write > self.checkpoint_ticks.get()[0];
+            close == CloseExtents::All || (self.ticks.get() - info.last_write >= idle_ticks && !lingers)
         };
-        let is_old = |last_write: u64| last_write + OPEN_CHECKPOINTS <= self.checkpoints.get();
-        let due = idle.into_iter().enumerate().filter(|(index, (last_write, _))| {
-            close == CloseExtents::All || *index < excess || is_old(*last_write)
-        });
-        due.map(|(_, (_, extent))| extent).collect()
+        let slabs: Vec<Slab> = self.tables.borrow().slabs.iter().map(|(slab, _)| slab).collect();
+        for slabs in slabs.chunks(SLABS_PER_YIELD) {
+            for extent in slabs.iter().flat_map(|slab| self.site.layout.extents_of(*slab)).filter(is_due) {
+                // A checkpoint must not wait for journal space, which only it can free. A later call closes the rest.
+                if !self.journal.has_space(SpaceClass::Reserve) {
+                    return;
+                }
+                self.tables.borrow_mut().set_open(extent, OpenState::Closed);
+                self.journal.append(&Record::Close { extent }).done();
+            }
+            self.world.yield_now().await;
+        }
     }
 
     async fn write_table_pages(&self) -> Result<(), LaneError> {
@@ -183,7 +190,7 @@ impl<W: World> Inner<W> {
     /// Re-appends uncommitted records at the journal head so that the tail can pass them (PROTOCOL S1). Returns the new
     /// tail and its first record number, as close to `target` as journal space allows.
     async fn carry_forward(&self, target: (u64, u64)) -> Result<(u64, u64), LaneError> {
-        let slots: Vec<_> = self.tables.borrow().shards.keys().copied().collect();
+        let slots = self.tables.borrow().slots();
         let mut sizes: Vec<(u64, usize)> = {
             let tables = self.tables.borrow();
             let old = tables.shards.values().flat_map(|shard| &shard.uncommitted);
@@ -231,7 +238,7 @@ impl<W: World> Inner<W> {
                 owner_generation: state.generation,
                 pages: state.pages.clone(),
             });
-            let shards = tables.shards.iter().map(|(slot, shard)| shard.entry(*slot));
+            let shards = tables.slots().into_iter().map(|slot| tables.shards[&slot].entry(slot));
             Root {
                 generation,
                 lane: self.site.lane,

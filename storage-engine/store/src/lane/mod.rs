@@ -47,7 +47,7 @@ use self::flush::FlushCoalescer;
 use self::journal::{Journal, SpaceClass};
 use self::staging::Staging;
 use self::suspects::Suspects;
-use self::tables::{ExtentState, ShardState, Tables, Uncommitted};
+use self::tables::{ExtentInfo, ExtentState, ShardState, Tables, Uncommitted};
 use crate::format::{JournalBuilder, Record, Root, Slot};
 use crate::ids::{ShardId, Version};
 
@@ -63,6 +63,9 @@ type DataOf<W> = <<W as World>::Buffer as Buffer>::Data;
 
 /// Interval of the periodic task that journals pending watermarks, flushes and releases slabs (S1, S6).
 const TICK: Duration = Duration::from_millis(500);
+
+/// Ticks between two searches for idle extents, which visit every extent of the lane.
+const CLOSE_TICKS: u64 = 16;
 
 /// Delay before the second probe read. Well below host I/O timeouts.
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -108,12 +111,14 @@ struct Inner<W: World> {
     stage_writes: bool,
     staging: Staging,
     reports: Vec<ShardReport>,
-    /// Notified when an extent is opened, freed or verified.
-    changed: Notify,
     /// Serializes slab acquisition and release, and space reservation on sparse devices.
     allocation_lock: FifoMutex,
-    /// Checkpoint counter. Each extent records its value at the last write.
+    /// Number of [`TICK`] intervals since the lane was opened. Each extent records its value at the last write.
+    ticks: Cell<u64>,
     checkpoints: Cell<u64>,
+    /// Values of `ticks` at the last two checkpoints, oldest first.
+    checkpoint_ticks: Cell<[u64; 2]>,
+    checkpoint_requested: Cell<bool>,
     root_generation: Cell<u64>,
     closing: Cell<bool>,
     /// Notified when a background task finishes.
@@ -130,7 +135,7 @@ pub struct LaneCounters {
     pub journal_writes: u64,
     /// Reads and writes of tables, checksum pages and roots.
     pub metadata_writes: u64,
-    /// Checkpoint counter.
+    /// Checkpoints written.
     pub checkpoints: u64,
     /// Checksum pages in memory.
     pub cached_pages: u64,
@@ -184,7 +189,7 @@ impl<W: World> Inner<W> {
         }
     }
 
-    /// Periodically flushes, journals pending watermarks, trims the cache and releases slabs that other lanes need.
+    /// Periodically flushes, journals pending watermarks, closes idle extents, trims the cache and releases slabs.
     async fn tick(self: Rc<Self>) {
         while !self.closing.get() && self.journal.check().is_ok() {
             self.world.sleep(TICK).await;
@@ -192,6 +197,12 @@ impl<W: World> Inner<W> {
                 return;
             }
             self.journal.mark_idle();
+            self.ticks.update(|ticks| ticks + 1);
+            if self.ticks.get().is_multiple_of(CLOSE_TICKS)
+                && self.tables.borrow().open_extents > checkpoint::LINGERING_EXTENTS
+            {
+                self.close_extents(checkpoint::CloseExtents::Idle).await;
+            }
             while self.cache.borrow_mut().evict() {
                 self.world.yield_now().await;
             }
@@ -281,11 +292,11 @@ impl<W: World> Lane<W> {
     /// Returns the extents allocated to a shard.
     pub fn extents(&self, shard: ShardSlot) -> Vec<ExtentReport> {
         let tables = self.0.tables.borrow();
-        let report = |(index, extent)| {
-            let info = tables.info(extent);
-            ExtentReport { index, last: info.last, suspect: info.suspect }
-        };
-        tables.extents_of(shard).into_iter().map(report).collect()
+        let report =
+            |info: &ExtentInfo| ExtentReport { index: info.id.index, last: info.last, suspect: info.suspect };
+        let mut extents: Vec<_> = tables.extents_of(shard).map(report).collect();
+        extents.sort_unstable_by_key(|extent| extent.index);
+        extents
     }
 
     /// Records that the shard's changes up to `version` are durable on every in-sync replica (PROTOCOL S1). The
@@ -370,6 +381,11 @@ impl<W: World> Lane<W> {
     pub fn set_cache_pages(&self, pages: usize) {
         self.0.cache.borrow_mut().set_limit(pages);
         self.0.journal.checkpoint_due.notify_one();
+    }
+
+    /// Starts a checkpoint in the background even if none is due.
+    pub fn request_checkpoint(&self) {
+        self.0.request_checkpoint();
     }
 
     /// Returns the underlying disk.

@@ -27,7 +27,8 @@ pub(super) async fn write<W: World>(
     }
 }
 
-async fn retry_write<W: World>(
+/// Retries a write whose first attempt failed with `error`.
+pub(super) async fn retry_write<W: World>(
     world: &W,
     disk: &W::Disk,
     block: u64,

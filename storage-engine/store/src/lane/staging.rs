@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use ashlar_io::sync::FifoMutex;
 use ashlar_io::{Bug, Disk, World};
-use futures_util::future::join;
 
 use super::journal::Ticket;
 use super::types::{Change, LaneError};
@@ -130,7 +129,7 @@ impl<W: World> Inner<W> {
         Ok(StagedWrite { address, record })
     }
 
-    /// Writes the staged copy. On return the copy and the write record are durable, so the in-place write may start.
+    /// Writes the staged copy. The in-place write may start once the copy and the write record are flushed.
     pub(super) async fn copy(
         &self,
         copy: &StagedWrite,
@@ -141,14 +140,8 @@ impl<W: World> Inner<W> {
         if self.world.bug(Bug::SkipStaging) {
             return Ok(());
         }
-        let copying = retry::write(&self.world, &self.disk, copy.address, data);
-        let (copied, durable) = join(copying, self.journal.wait_durable(write)).await;
-        if let Err(error) = copied {
-            self.journal.stop(&error.to_string());
-            return Err(error.into());
-        }
-        durable?;
-        self.flush().await
+        let copied = retry::write(&self.world, &self.disk, copy.address, data).await;
+        Ok(copied.inspect_err(|error| self.journal.stop(&error.to_string()))?)
     }
 }
 

@@ -2,15 +2,21 @@
 //!
 //! This state may be ahead of the durable journal. Checkpoints write only [`ExtentInfo::entry`], which never is.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 use smallvec::SmallVec;
 
 use super::types::{ShardSlot, TailKind, TailRecord, Verdict};
 use crate::checksum::Checksum;
 use crate::format::{Allocation, ChangeSubject, Entry, Extent, Layout, PageRef, ShardEntry, Slab};
 use crate::ids::{Blocks, ExtentId, ShardId, Version};
+
+/// Maximum number of checksum vectors kept for reuse by large writes.
+const SPARE_CHECKSUM_VECTORS: usize = 1024;
+
+/// The checksums of one write, stored inline for up to 16 KiB of data.
+pub(super) type WriteChecksums = SmallVec<[Checksum; 4]>;
 
 /// Allocation state of a physical extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +61,7 @@ pub(super) struct ExtentInfo {
     pub(super) page_crc: Option<u32>,
     /// Number of I/Os in flight.
     pub(super) in_flight: u32,
-    /// Checkpoint counter at the last write.
+    /// The lane's tick counter at the last write.
     pub(super) last_write: u64,
 }
 
@@ -103,14 +109,13 @@ impl ExtentInfo {
 
     /// Returns whether the extent can be closed: open, not suspect and without I/O in flight.
     pub(super) fn is_idle(&self) -> bool {
-        self.open == OpenState::Open
+        self.open != OpenState::Closed
             && self.in_flight == 0
             && !self.suspect
             && self.state == ExtentState::Allocated
     }
 
     fn clear(&mut self) {
-        self.open = OpenState::Closed;
         self.suspect = false;
         self.page_crc = None;
         self.last = Version::ZERO;
@@ -136,10 +141,12 @@ pub(super) struct SlabState {
 pub(super) struct Slabs(Vec<Option<SlabState>>);
 
 impl Slabs {
+    #[inline]
     pub(super) fn get(&self, slab: Slab) -> Option<&SlabState> {
         self.0.get(slab.0 as usize)?.as_ref()
     }
 
+    #[inline]
     pub(super) fn get_mut(&mut self, slab: Slab) -> Option<&mut SlabState> {
         self.0.get_mut(slab.0 as usize)?.as_mut()
     }
@@ -164,7 +171,7 @@ impl Slabs {
 pub(super) enum UncommittedKind {
     Write {
         blocks: Blocks,
-        checksums: SmallVec<[Checksum; 4]>,
+        checksums: WriteChecksums,
     },
     Zero {
         blocks: Blocks,
@@ -243,18 +250,29 @@ impl ShardState {
 
     /// Advances the commit watermark to `version`. Returns whether it moved.
     pub(super) fn commit(&mut self, version: Version) -> bool {
+        self.commit_with(version, drop)
+    }
+
+    /// Like [`ShardState::commit`], and passes the checksums of the committed writes to `release`.
+    #[inline]
+    fn commit_with(&mut self, version: Version, mut release: impl FnMut(WriteChecksums)) -> bool {
         if version <= self.committed {
             return false;
         }
         self.committed = version;
         while self.uncommitted.front().is_some_and(|record| record.subject.version <= version) {
-            self.uncommitted.pop_front();
+            if let Some(Uncommitted { kind: UncommittedKind::Write { checksums, .. }, .. }) =
+                self.uncommitted.pop_front()
+            {
+                release(checksums);
+            }
         }
         true
     }
 
     /// Retains a record, sorted by version, until it is committed. Records usually arrive in order, except those that
-    /// waited for an extent to be allocated or opened.
+    /// waited for an extent to be allocated.
+    #[inline]
     pub(super) fn track_uncommitted(&mut self, record: Uncommitted) {
         let version = record.subject.version;
         if version <= self.committed {
@@ -268,26 +286,25 @@ impl ShardState {
     }
 }
 
-/// Maps logical to physical extents and counts the extents of each shard.
+/// Maps logical to physical extents and lists the extents of each shard.
 #[derive(Debug, Default)]
 struct ExtentIndex {
     by_id: FxHashMap<ExtentId, Extent>,
-    counts: FxHashMap<ShardSlot, u64>,
+    by_shard: FxHashMap<ShardSlot, FxHashSet<Extent>>,
 }
 
 impl ExtentIndex {
     fn insert(&mut self, id: ExtentId, shard: ShardSlot, extent: Extent) {
-        if self.by_id.insert(id, extent).is_none() {
-            *self.counts.entry(shard).or_default() += 1;
-        }
+        self.by_id.insert(id, extent);
+        self.by_shard.entry(shard).or_default().insert(extent);
     }
 
     /// Removes the mapping for `id` if it still points to `extent`.
     fn remove(&mut self, id: ExtentId, shard: ShardSlot, extent: Extent) {
         if self.by_id.get(&id) == Some(&extent) {
             self.by_id.remove(&id);
-            *self.counts.entry(shard).or_default() -= 1;
         }
+        self.by_shard.entry(shard).or_default().remove(&extent);
     }
 }
 
@@ -298,12 +315,13 @@ pub(super) struct Tables {
     pub(super) slabs: Slabs,
     index: ExtentIndex,
     free: BTreeSet<Extent>,
-    pub(super) shards: BTreeMap<ShardSlot, ShardState>,
+    pub(super) shards: FxHashMap<ShardSlot, ShardState>,
     by_shard: FxHashMap<ShardId, ShardSlot>,
     /// Shards whose commit watermark has yet to be journaled.
     pub(super) pending_marks: VecDeque<ShardSlot>,
-    /// Open extents.
-    pub(super) open: BTreeSet<Extent>,
+    /// Number of extents that are not closed.
+    pub(super) open_extents: usize,
+    spare_checksums: Vec<WriteChecksums>,
     /// Number of extents reserved for staging.
     staging_extents: u64,
 }
@@ -315,10 +333,11 @@ impl Tables {
             slabs: Slabs::default(),
             index: ExtentIndex::default(),
             free: BTreeSet::new(),
-            shards: BTreeMap::new(),
+            shards: FxHashMap::default(),
             by_shard: FxHashMap::default(),
             pending_marks: VecDeque::new(),
-            open: BTreeSet::new(),
+            open_extents: 0,
+            spare_checksums: Vec::new(),
             staging_extents: 0,
         }
     }
@@ -342,9 +361,7 @@ impl Tables {
                 }
                 _ => {
                     self.index.insert(info.id, info.shard, extent);
-                    if info.open != OpenState::Closed {
-                        self.open.insert(extent);
-                    }
+                    self.open_extents += usize::from(info.open != OpenState::Closed);
                 }
             }
         }
@@ -361,11 +378,13 @@ impl Tables {
     }
 
     /// Returns whether the lane owns the slab that contains `extent`.
+    #[inline]
     pub(super) fn owns(&self, extent: Extent) -> bool {
         self.layout.has_extent(extent) && self.slabs.get(self.layout.slab_of(extent).0).is_some()
     }
 
     /// Returns the physical extent that stores `id`.
+    #[inline]
     pub(super) fn find(&self, id: ExtentId) -> Option<Extent> {
         self.index.by_id.get(&id).copied()
     }
@@ -374,6 +393,7 @@ impl Tables {
     ///
     /// # Panics
     /// If the lane does not own the extent's slab.
+    #[inline]
     pub(super) fn info(&self, extent: Extent) -> &ExtentInfo {
         let (slab, index) = self.layout.slab_of(extent);
         let state = self.slabs.get(slab).expect("extent belongs to a slab of this lane");
@@ -384,6 +404,7 @@ impl Tables {
     ///
     /// # Panics
     /// See [`Tables::info`].
+    #[inline]
     pub(super) fn modify(&mut self, extent: Extent) -> &mut ExtentInfo {
         let (slab, index) = self.layout.slab_of(extent);
         let state = self.slabs.get_mut(slab).expect("extent belongs to a slab of this lane");
@@ -395,6 +416,7 @@ impl Tables {
     ///
     /// # Panics
     /// See [`Tables::info`].
+    #[inline]
     pub(super) fn info_mut(&mut self, extent: Extent) -> &mut ExtentInfo {
         let (slab, index) = self.layout.slab_of(extent);
         let state = self.slabs.get_mut(slab).expect("extent belongs to a slab of this lane");
@@ -424,7 +446,7 @@ impl Tables {
     /// Assigns `extent` to `id`, with all blocks unwritten.
     pub(super) fn assign(&mut self, extent: Extent, id: ExtentId, shard: ShardSlot, state: ExtentState) {
         self.free.remove(&extent);
-        self.open.remove(&extent);
+        self.set_open(extent, OpenState::Closed);
         let &ExtentInfo { state: before, id: old, shard: old_shard, .. } = self.info(extent);
         if matches!(before, ExtentState::Allocated | ExtentState::Allocating) {
             self.index.remove(old, old_shard, extent);
@@ -449,7 +471,6 @@ impl Tables {
     pub(super) fn begin_free(&mut self, extent: Extent) {
         let &ExtentInfo { id, shard, .. } = self.info(extent);
         self.index.remove(id, shard, extent);
-        self.open.remove(&extent);
         self.info_mut(extent).state = ExtentState::Freeing;
     }
 
@@ -458,7 +479,7 @@ impl Tables {
     pub(super) fn finish_free(&mut self, extent: Extent) {
         let &ExtentInfo { id, shard, .. } = self.info(extent);
         self.index.remove(id, shard, extent);
-        self.open.remove(&extent);
+        self.set_open(extent, OpenState::Closed);
         let info = self.modify(extent);
         info.clear();
         info.state = if info.in_flight == 0 { ExtentState::Free } else { ExtentState::Draining };
@@ -467,20 +488,38 @@ impl Tables {
         }
     }
 
+    /// Sets the open state of an extent.
+    pub(super) fn set_open(&mut self, extent: Extent, open: OpenState) {
+        let before = std::mem::replace(&mut self.modify(extent).open, open);
+        self.open_extents += usize::from(open != OpenState::Closed);
+        self.open_extents -= usize::from(before != OpenState::Closed);
+    }
+
+    /// Allows parallel overwrites once the open record is durable.
+    pub(super) fn finish_opening(&mut self, extent: Extent) {
+        let info = self.info_mut(extent);
+        if info.open == OpenState::Opening {
+            info.open = OpenState::Open;
+        }
+    }
+
     /// Counts an I/O as in flight on the extent.
+    #[inline]
     pub(super) fn begin_io(&mut self, extent: Extent) {
         self.info_mut(extent).in_flight += 1;
     }
 
-    /// Records a write at `version` and the current checkpoint counter. Returns whether the extent is suspect.
-    pub(super) fn record_write(&mut self, extent: Extent, version: Version, checkpoints: u64) -> bool {
+    /// Records a write at `version` and the current tick. Returns whether the extent is suspect.
+    #[inline]
+    pub(super) fn record_write(&mut self, extent: Extent, version: Version, tick: u64) -> bool {
         let info = self.modify(extent);
         info.last = info.last.max(version);
-        info.last_write = checkpoints;
+        info.last_write = tick;
         info.suspect
     }
 
     /// Counts an I/O on the extent as finished.
+    #[inline]
     pub(super) fn end_io(&mut self, extent: Extent) {
         let info = self.info_mut(extent);
         info.in_flight -= 1;
@@ -517,16 +556,35 @@ impl Tables {
         self.shards.insert(slot, state);
     }
 
-    /// Returns the lowest unused shard slot.
+    /// Returns an unused shard slot, without a search unless shards have been removed.
     pub(super) fn unused_slot(&self) -> ShardSlot {
-        let mut slot = 0;
-        for used in self.shards.keys() {
-            if used.0 != slot {
-                break;
-            }
-            slot += 1;
+        let mut slot = ShardSlot(self.shards.len() as u32);
+        while self.shards.contains_key(&slot) {
+            slot.0 -= 1;
         }
-        ShardSlot(slot)
+        slot
+    }
+
+    /// Returns the slots of all shards in ascending order.
+    pub(super) fn slots(&self) -> Vec<ShardSlot> {
+        let mut slots: Vec<_> = self.shards.keys().copied().collect();
+        slots.sort_unstable();
+        slots
+    }
+
+    /// Copies the checksums of a write, reusing the memory of a committed one if they do not fit inline.
+    #[inline]
+    pub(super) fn copy_checksums(&mut self, checksums: &[Checksum]) -> WriteChecksums {
+        let mut copy = WriteChecksums::new();
+        if checksums.len() > copy.inline_size() {
+            copy = self.spare_checksums.pop().unwrap_or_default();
+            copy.clear();
+        }
+        match checksums {
+            [checksum] => copy.push(*checksum),
+            _ => copy.extend_from_slice(checksums),
+        }
+        copy
     }
 
     /// Removes a shard.
@@ -539,29 +597,29 @@ impl Tables {
     /// Advances a shard's commit watermark and queues it for journaling.
     pub(super) fn mark_committed(&mut self, slot: ShardSlot, version: Version) {
         let Some(shard) = self.shards.get_mut(&slot) else { return };
-        if shard.commit(version) && !std::mem::replace(&mut shard.mark_pending, true) {
+        let release = |checksums: WriteChecksums| {
+            if checksums.spilled() && self.spare_checksums.len() < SPARE_CHECKSUM_VECTORS {
+                self.spare_checksums.push(checksums);
+            }
+        };
+        if shard.commit_with(version, release) && !std::mem::replace(&mut shard.mark_pending, true) {
             self.pending_marks.push_back(slot);
         }
     }
 
     /// Returns the number of extents allocated to a shard.
     pub(super) fn extent_count(&self, slot: ShardSlot) -> u64 {
-        self.index.counts.get(&slot).copied().unwrap_or(0)
+        self.index.by_shard.get(&slot).map_or(0, |extents| extents.len() as u64)
     }
 
-    /// Returns a shard's extents, keyed by index within the segment.
-    pub(super) fn extents_of(&self, slot: ShardSlot) -> BTreeMap<u32, Extent> {
-        let mut found = BTreeMap::new();
-        for (slab, state) in self.slabs.iter() {
-            for (extent, info) in self.layout.extents_of(slab).zip(&state.extents) {
-                if matches!(info.state, ExtentState::Allocated | ExtentState::Allocating)
-                    && info.shard == slot
-                {
-                    found.insert(info.id.index, extent);
-                }
-            }
-        }
-        found
+    /// Iterates over a shard's extents in no particular order.
+    pub(super) fn extents_of(&self, slot: ShardSlot) -> impl Iterator<Item = &ExtentInfo> {
+        self.index.by_shard.get(&slot).into_iter().flatten().map(|extent| self.info(*extent))
+    }
+
+    /// Iterates over all extents of the lane's slabs in disk order.
+    pub(super) fn extents(&self) -> impl Iterator<Item = (Extent, &ExtentInfo)> {
+        self.slabs.iter().flat_map(|(slab, state)| self.layout.extents_of(slab).zip(&state.extents))
     }
 }
 

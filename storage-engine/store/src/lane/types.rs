@@ -1,5 +1,7 @@
 //! Request, result and configuration types of a lane.
 
+use std::time::Duration;
+
 use ashlar_io::{DiskError, DiskFull};
 
 use crate::checksum::Checksum;
@@ -212,8 +214,9 @@ pub struct Space {
 pub struct LaneConfig {
     /// Checksum pages kept in memory, 4 KiB each (S11).
     pub cache_pages: usize,
-    /// Soft limit on open extents, which bounds the verification scan after a crash (S2).
-    pub open_extents: usize,
+    /// Minimum time without writes before an extent closes. Open extents must be verified after a crash (S2), and the
+    /// first overwrite of a closed one waits for its record (S12).
+    pub close_after: Duration,
     /// Fill level in bytes at which a journal block is submitted even though others are in flight (S10).
     pub early_bytes: usize,
     /// Stage writes even if the disk does not report that it tears blocks (S9).
@@ -221,9 +224,14 @@ pub struct LaneConfig {
 }
 
 impl Default for LaneConfig {
-    /// Caches 16 MiB of checksums, covering 16 GiB of data, and allows 128 GiB of open extents.
+    /// Caches 16 MiB of checksums, covering 16 GiB of data, and closes extents after a minute.
     fn default() -> Self {
-        Self { cache_pages: 4096, open_extents: 32_768, early_bytes: 2048, non_atomic_writes: false }
+        Self {
+            cache_pages: 4096,
+            close_after: Duration::from_secs(60),
+            early_bytes: 2048,
+            non_atomic_writes: false,
+        }
     }
 }
 

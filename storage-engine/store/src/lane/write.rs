@@ -1,9 +1,11 @@
 //! Write path of a lane: writing, zeroing and freeing blocks, and allocating extents and slabs.
+//!
+//! The future of [`Lane::write`] is part of every write command, so it contains only the waits of an overwrite. The
+//! bookkeeping before and after them is synchronous, and allocation, staging and retries are boxed.
 
 use std::rc::Rc;
 
-use ashlar_io::{Bug, Disk, World};
-use smallvec::SmallVec;
+use ashlar_io::{Bug, Disk, DiskError, World};
 
 use super::journal::{SpaceClass, Ticket};
 use super::slabs::Owner;
@@ -21,10 +23,23 @@ const SLAB_CLAIM_ATTEMPTS: u32 = 4;
 /// Checksums of blocks that read as zeroes.
 const ZEROES: &[Checksum] = &[Checksum::ZERO; PAGE_CHECKSUMS];
 
-/// An extent that is ready for a write and has the write counted as in flight, with its allocation record if it is new.
+/// An extent that is ready for a write and has the write counted as in flight.
 struct WritableExtent {
     extent: Extent,
+    /// The write needs the extent's open record, which is not durable yet.
+    is_opening: bool,
+    /// The allocation record, if the extent is new.
     allocation: Option<Ticket>,
+}
+
+/// A write whose record has been appended.
+struct JournaledWrite {
+    target: WritableExtent,
+    ticket: Ticket,
+    /// Whether the data has to wait for the record.
+    order: Order,
+    /// The record of the staged copy (PROTOCOL S9).
+    staged: Option<Ticket>,
 }
 
 impl<W: World> Lane<W> {
@@ -35,22 +50,28 @@ impl<W: World> Lane<W> {
     /// Fails if the device is full, the write fails or the lane has stopped.
     pub async fn write(&self, write: &Write<'_, DataOf<W>>) -> Result<(), LaneError> {
         let inner = &self.0;
-        if inner.stage_writes && !inner.staging.is_reserved.get() {
-            Box::pin(inner.reserve_staging_extents()).await?;
-        }
-        let WritableExtent { extent, allocation } = match inner.try_begin_write(write.change, write.blocks) {
-            Some(extent) => WritableExtent { extent, allocation: None },
-            // Box the slow path to keep the future small.
-            None => Box::pin(inner.begin_write(write.change, write.blocks)).await?,
+        let journaled = match inner.try_journal_write(write) {
+            Some(journaled) => journaled,
+            None => Box::pin(inner.prepare_and_journal_write(write)).await?,
         };
-        let result = inner.write_to_extent(write, extent).await;
-        let mut tables = inner.tables.borrow_mut();
-        if let Some(allocation) = allocation {
-            tables.finish_allocation(extent);
-            allocation.mark_applied();
+        // Any error from here on has stopped the lane, so nothing needs to be undone.
+        if journaled.order == Order::RecordFirst {
+            inner.journal.wait_durable(&journaled.ticket).await?;
+            if !(journaled.target.is_opening && inner.world.bug(Bug::OpenNotFlushed)) {
+                inner.flush().await?;
+            }
         }
-        tables.end_io(extent);
-        result
+        let address = inner.before_data_write(write, &journaled);
+        if let Err(error) = inner.disk.write(address, write.data.clone()).await {
+            Box::pin(inner.retry_data_write(address, write.data, error)).await?;
+        }
+        journaled.ticket.mark_completed();
+        if journaled.order == Order::Parallel {
+            inner.journal.end_parallel_write(&journaled.ticket);
+        }
+        inner.journal.wait_durable(&journaled.ticket).await?;
+        inner.finish_write(write, &journaled);
+        Ok(())
     }
 
     /// Marks blocks as zero without writing them. Completes when the record is written.
@@ -111,7 +132,6 @@ impl<W: World> Lane<W> {
                 }
                 freeing.tables.borrow_mut().finish_free(extent);
                 ticket.mark_applied();
-                freeing.changed.notify_all();
             }
         });
         Ok(())
@@ -166,56 +186,107 @@ fn subject(change: Change, extent: Extent) -> ChangeSubject {
 }
 
 impl<W: World> Inner<W> {
-    async fn write_to_extent(&self, write: &Write<'_, DataOf<W>>, extent: Extent) -> Result<(), LaneError> {
-        let (blocks, checksums) = (write.blocks, write.checksums);
-        if self.world.bug(Bug::ReadPageOnOverwrite) {
-            self.load_page(extent).await?;
+    /// Appends the record of a write, unless that requires waiting.
+    #[inline]
+    fn try_journal_write(&self, write: &Write<'_, DataOf<W>>) -> Option<JournaledWrite> {
+        if self.stage_writes || self.world.bug(Bug::ReadPageOnOverwrite) {
+            return None;
         }
+        Some(self.journal_write(write, self.try_begin_write(write.change, write.blocks)?))
+    }
+
+    /// Waits for journal space, allocates the extent and stages the data as needed, and appends the write's record.
+    async fn prepare_and_journal_write(
+        self: &Rc<Self>,
+        write: &Write<'_, DataOf<W>>,
+    ) -> Result<JournaledWrite, LaneError> {
+        if self.stage_writes && !self.staging.is_reserved.get() {
+            self.reserve_staging_extents().await?;
+        }
+        let target = self.begin_write(write.change, write.blocks).await?;
+        if self.world.bug(Bug::ReadPageOnOverwrite) {
+            self.load_page(target.extent).await?;
+        }
+        if !self.stage_writes {
+            return Ok(self.journal_write(write, target));
+        }
+        let staged = self.begin_staging(write.change, target.extent, write.blocks).await;
+        let staged = staged.inspect_err(|_| self.end_write(&target))?;
+        let journaled = self.journal_write(write, target);
+        self.copy(&staged, write.data, &journaled.ticket).await?;
+        Ok(JournaledWrite { order: Order::RecordFirst, staged: Some(staged.record), ..journaled })
+    }
+
+    #[inline]
+    fn journal_write(&self, write: &Write<'_, DataOf<W>>, target: WritableExtent) -> JournaledWrite {
+        let (blocks, checksums) = (write.blocks, write.checksums);
         // Call unconditionally: this also prunes first writes that have landed.
-        let overlaps_first_write = self.overlaps_first_write(extent, blocks);
-        let record_first = match write.order {
-            // PROTOCOL S2: with a single in-sync replica an unrecorded mismatch must be corruption.
-            Order::RecordFirst if !self.world.bug(Bug::RecordAfterDataWhenSingle) => true,
-            _ => overlaps_first_write,
+        let overlaps_first_write = self.overlaps_first_write(target.extent, blocks);
+        let order = if overlaps_first_write || target.is_opening {
+            Order::RecordFirst
+        } else if self.world.bug(Bug::RecordAfterDataWhenSingle) {
+            Order::Parallel
+        } else {
+            write.order
         };
-        let staged = match self.stage_writes {
-            true => Some(Box::pin(self.begin_staging(write.change, extent, write.blocks)).await?),
-            false => None,
-        };
-        let subject = subject(write.change, extent);
+        let subject = subject(write.change, target.extent);
         let ticket = self.journal.append(&Record::Write { subject, blocks, checksums: checksums.into() });
-        let checksums = SmallVec::from_slice(checksums);
+        let checksums = self.tables.borrow_mut().copy_checksums(checksums);
         self.track_uncommitted(&ticket, subject, UncommittedKind::Write { blocks, checksums });
-        if let Some(staged) = &staged {
-            Box::pin(self.copy(staged, write.data, &ticket)).await?;
-        } else if record_first {
-            self.journal.wait_durable(&ticket).await?;
-            self.flush().await?;
+        JournaledWrite { target, ticket, order, staged: None }
+    }
+
+    /// Returns the device address for the data, once all records that must precede it are durable.
+    #[inline]
+    fn before_data_write(&self, write: &Write<'_, DataOf<W>>, journaled: &JournaledWrite) -> u64 {
+        let extent = journaled.target.extent;
+        if journaled.order == Order::Parallel {
+            self.journal.begin_parallel_write(&journaled.ticket);
+        }
+        if journaled.target.is_opening {
+            self.tables.borrow_mut().finish_opening(extent);
         }
         if self.world.bug(Bug::ShowChecksumEarly) {
-            self.publish_write(write, extent, &ticket);
+            self.publish_write(write, extent, &journaled.ticket);
         }
-        let address = self.site.layout.extent_block(extent, blocks.first());
-        // The journal write was already started by `append`.
-        let written = retry::write(&self.world, &self.disk, address, write.data).await;
-        if let Err(error) = &written {
-            // The block contents are now undefined, so the lane cannot continue.
-            self.journal.stop(&error.to_string());
+        self.site.layout.extent_block(extent, write.blocks.first())
+    }
+
+    async fn retry_data_write(
+        &self,
+        address: u64,
+        data: &DataOf<W>,
+        error: DiskError,
+    ) -> Result<(), DiskError> {
+        let written = retry::retry_write(&self.world, &self.disk, address, data, error).await;
+        // The block contents are now undefined, so the lane cannot continue.
+        written.inspect_err(|error| self.journal.stop(&error.to_string()))
+    }
+
+    #[inline]
+    fn finish_write(&self, write: &Write<'_, DataOf<W>>, journaled: &JournaledWrite) {
+        self.publish_write(write, journaled.target.extent, &journaled.ticket);
+        journaled.ticket.mark_applied();
+        if let Some(staged) = &journaled.staged {
+            staged.done();
         }
-        ticket.mark_completed();
-        if let Some(staged) = &staged {
-            staged.record.done();
+        self.end_write(&journaled.target);
+    }
+
+    #[inline]
+    fn end_write(&self, target: &WritableExtent) {
+        let mut tables = self.tables.borrow_mut();
+        if let Some(allocation) = &target.allocation {
+            tables.finish_allocation(target.extent);
+            allocation.mark_applied();
         }
-        written?;
-        self.journal.wait_durable(&ticket).await?;
-        self.publish_write(write, extent, &ticket);
-        ticket.mark_applied();
-        Ok(())
+        tables.end_io(target.extent);
     }
 
     /// Returns whether `blocks` overlaps a first write that is not yet durably marked as landed (PROTOCOL S12). The
     /// overwrite's record must then be flushed before its data is written, because the first write may be reported
     /// durable to the host in the meantime.
+    #[inline]
     fn overlaps_first_write(&self, extent: Extent, blocks: Blocks) -> bool {
         let mut first_writes = self.first_writes.borrow_mut();
         if first_writes.is_empty() {
@@ -226,6 +297,7 @@ impl<W: World> Inner<W> {
     }
 
     /// Publishes the checksums of a write and tracks the blocks that previously read as zeroes.
+    #[inline]
     fn publish_write(&self, write: &Write<'_, DataOf<W>>, extent: Extent, ticket: &Ticket) {
         let first = write.blocks.first();
         self.cache.borrow_mut().set_all(extent, first, write.checksums, |block, before| {
@@ -243,17 +315,19 @@ impl<W: World> Inner<W> {
         self.after_publish(extent, version, blocks);
     }
 
+    #[inline]
     fn after_publish(&self, extent: Extent, version: Version, blocks: Blocks) {
         if self.cache.borrow().is_checkpoint_due() {
             self.journal.checkpoint_due.notify_one();
         }
-        let suspect = self.tables.borrow_mut().record_write(extent, version, self.checkpoints.get());
+        let suspect = self.tables.borrow_mut().record_write(extent, version, self.ticks.get());
         if suspect {
             self.mark_verified(extent, blocks);
         }
     }
 
     /// Retains a record so that it can be carried forward until it is committed (PROTOCOL S1).
+    #[inline]
     fn track_uncommitted(&self, ticket: &Ticket, subject: ChangeSubject, kind: UncommittedKind) {
         // Resync copies and repairs have no sequence number of their own; the next resync compares them anyway (R5).
         if subject.origin == Origin::Copy {
@@ -264,26 +338,23 @@ impl<W: World> Inner<W> {
         }
     }
 
-    /// Fast path: if the extent is allocated and writable, counts an I/O as in flight on it and returns it.
-    fn try_begin_write(&self, change: Change, blocks: Blocks) -> Option<Extent> {
+    /// Counts a write as in flight if the extent is allocated and the journal has space.
+    #[inline]
+    fn try_begin_write(&self, change: Change, blocks: Blocks) -> Option<WritableExtent> {
         if !self.journal.has_space(SpaceClass::Ordinary) || self.journal.check().is_err() {
             return None;
         }
         let mut tables = self.tables.borrow_mut();
         let extent = tables.find(change.extent)?;
         let info = tables.info_mut(extent);
-        let ready = match info.open {
-            OpenState::Open => true,
-            OpenState::Closed => {
-                self.world.bug(Bug::SkipOpenRecord) || self.were_never_written(extent, blocks)
-            }
-            OpenState::Opening => false,
-        };
-        info.in_flight += u32::from(ready);
-        ready.then_some(extent)
+        info.in_flight += 1;
+        let is_open = info.open == OpenState::Open;
+        drop(tables);
+        let is_opening = !is_open && self.begin_opening(extent, blocks);
+        Some(WritableExtent { extent, is_opening, allocation: None })
     }
 
-    /// Slow path: allocates or opens the extent as needed, then counts an I/O as in flight on it (design §6).
+    /// Like [`Inner::try_begin_write`], but waits for journal space and allocates the extent (design §6).
     async fn begin_write(
         self: &Rc<Self>,
         change: Change,
@@ -291,23 +362,11 @@ impl<W: World> Inner<W> {
     ) -> Result<WritableExtent, LaneError> {
         loop {
             self.journal.wait_for_space(SpaceClass::Ordinary).await?;
-            if let Some(extent) = self.try_begin_write(change, blocks) {
-                return Ok(WritableExtent { extent, allocation: None });
+            if let Some(target) = self.try_begin_write(change, blocks) {
+                return Ok(target);
             }
-            let found = {
-                let tables = self.tables.borrow();
-                tables.find(change.extent).map(|extent| (extent, tables.info(extent).open))
-            };
-            match found {
-                None => {
-                    if let Some(ready) = self.allocate(change).await? {
-                        return Ok(ready);
-                    }
-                }
-                Some((extent, OpenState::Closed)) => self.open_extent(extent).await?,
-                Some((_, OpenState::Opening)) => self.changed.notified().await,
-                // The lane has stopped; the next iteration returns the error.
-                Some((_, OpenState::Open)) => {}
+            if let Some(target) = self.allocate(change).await? {
+                return Ok(target);
             }
         }
     }
@@ -321,33 +380,18 @@ impl<W: World> Inner<W> {
             .is_some_and(|mut all| all.all(|checksum| checksum == Checksum::UNWRITTEN))
     }
 
-    async fn open_extent(&self, extent: Extent) -> Result<(), LaneError> {
-        {
-            let mut tables = self.tables.borrow_mut();
-            tables.modify(extent).open = OpenState::Opening;
-            tables.open.insert(extent);
-            if tables.open.len() > self.config.open_extents {
-                self.journal.checkpoint_due.notify_one();
-            }
-            // Keep a checkpoint from closing the extent before the pending write starts.
-            tables.info_mut(extent).last_write = self.checkpoints.get();
+    /// Returns whether writing `blocks` needs an open record, and appends it unless another write already has. The
+    /// write's own record follows it, so waiting for that one makes both durable (PROTOCOL S6, S12).
+    #[inline(never)]
+    fn begin_opening(&self, extent: Extent, blocks: Blocks) -> bool {
+        if self.world.bug(Bug::SkipOpenRecord) || self.were_never_written(extent, blocks) {
+            return false;
         }
-        let ticket = self.journal.append(&Record::Open { extent });
-        ticket.done();
-        let result = self.journal.wait_durable(&ticket).await;
-        // PROTOCOL S6: flush the open record before writing data.
-        let result = match result {
-            Ok(()) if !self.world.bug(Bug::OpenNotFlushed) => self.flush().await,
-            other => other,
-        };
-        let mut tables = self.tables.borrow_mut();
-        let info = tables.info_mut(extent);
-        if info.open == OpenState::Opening {
-            info.open = if result.is_ok() { OpenState::Open } else { OpenState::Closed };
+        if self.tables.borrow().info(extent).open == OpenState::Closed {
+            self.tables.borrow_mut().set_open(extent, OpenState::Opening);
+            self.journal.append(&Record::Open { extent }).done();
         }
-        drop(tables);
-        self.changed.notify_all();
-        result
+        true
     }
 
     /// Allocates an extent, acquiring a slab if necessary. Returns `None` if another task allocated it concurrently.
@@ -375,7 +419,7 @@ impl<W: World> Inner<W> {
                     cache.remove(extent);
                 }
                 cache.install(extent, &[Checksum::UNWRITTEN; PAGE_CHECKSUMS]);
-                return Ok(Some(WritableExtent { extent, allocation: Some(ticket) }));
+                return Ok(Some(WritableExtent { extent, is_opening: false, allocation: Some(ticket) }));
             }
             if self.world.bug(Bug::CapacityBeforeHandover) && self.slabs.unowned() == 0 {
                 break;
@@ -490,16 +534,13 @@ impl<W: World> Inner<W> {
 
     /// Marks blocks of a suspect extent as verified, and clears the suspect flag once all are.
     pub(super) fn mark_verified(&self, extent: Extent, blocks: Blocks) {
-        if !self.suspects.borrow_mut().mark_verified(extent, blocks) {
-            return;
-        }
+        let mut tables = self.tables.borrow_mut();
+        let info = tables.info(extent);
+        if info.suspect
+            && info.state == ExtentState::Allocated
+            && self.suspects.borrow_mut().mark_verified(extent, blocks)
         {
-            let mut tables = self.tables.borrow_mut();
-            if tables.info(extent).state != ExtentState::Allocated {
-                return;
-            }
             tables.modify(extent).suspect = false;
         }
-        self.changed.notify_all();
     }
 }

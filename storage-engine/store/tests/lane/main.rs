@@ -212,8 +212,7 @@ fn slab_release_interrupted_by_crash_is_completed() {
 
 #[test]
 fn verification_clears_suspect_flag() {
-    // Each write makes a checkpoint due.
-    let config = LaneConfig { cache_pages: 1, open_extents: 1, ..LaneConfig::default() };
+    let config = LaneConfig { cache_pages: 1, close_after: Duration::ZERO, ..LaneConfig::default() };
     run(async move |fixture: Fixture| {
         for delay in 0..200 {
             let lane = fixture.open_with(config).await;
@@ -233,6 +232,7 @@ fn verification_clears_suspect_flag() {
             assert_eq!(lane.suspects(), []);
             assert!(lane.extents(shard).iter().all(|extent| !extent.suspect));
             // Crash during the checkpoint that closes the extents.
+            lane.request_checkpoint();
             let (writing, writer) = (lane.clone(), fixture.clone());
             fixture.world().spawn(async move {
                 drop(writer.write(&writing, shard, extent(5), blocks(0, 1), 1).await);
@@ -251,8 +251,7 @@ fn verification_clears_suspect_flag() {
 
 #[test]
 fn extent_keeps_data_until_free_record_is_durable() {
-    // Each write makes a checkpoint due.
-    let config = LaneConfig { cache_pages: 1, open_extents: 1, ..LaneConfig::default() };
+    let config = LaneConfig { cache_pages: 1, close_after: Duration::ZERO, ..LaneConfig::default() };
     run(async move |fixture: Fixture| {
         for delay in 0..300 {
             let lane = Rc::new(fixture.open_with(config).await);
@@ -262,6 +261,7 @@ fn extent_keeps_data_until_free_record_is_durable() {
                 // Commit, so that the checkpoint carries nothing forward and does not wait for the journal.
                 lane.mark_committed(shard, version.expect("write blocks"));
             }
+            lane.request_checkpoint();
             fixture.world().sleep(Duration::from_micros(delay)).await;
             fixture.delay_journal();
             let (freeing, change) = (Rc::clone(&lane), fixture.change(shard, extent(1)));

@@ -143,8 +143,8 @@ impl Engine {
         device.set_faults(medium.faults(random));
         let shards = (0..SHARDS).map(|index| Shard::new(index, lanes, medium, random)).collect();
         let config = LaneConfig {
-            cache_pages: random.between(1, 16) as usize,
-            open_extents: random.between(1, u64::from(EXTENTS)) as usize,
+            cache_pages: random.between(1, u64::from(EXTENTS)) as usize,
+            close_after: Duration::from_millis(*random.pick(&[0, 0, 500, 60_000])),
             // Use the default, or a small value that keeps several journal blocks in flight at any load.
             early_bytes: if random.coin() { 2048 } else { random.between(1, 200) as usize },
             non_atomic_writes: false,

@@ -23,7 +23,7 @@ use super::journal::{Journal, ResumePoint};
 use super::slabs::{Claim, Owner, SlabMap};
 use super::staging::Staging;
 use super::suspects::Suspects;
-use super::tables::{ShardState, Tables};
+use super::tables::{OpenState, ShardState, Tables};
 use super::types::{LaneConfig, LaneError, LaneLocation};
 use super::{Inner, Lane, retry, try_for_each_concurrent};
 use crate::format::{
@@ -170,10 +170,11 @@ impl<W: World> Lane<W> {
             stage_writes,
             staging: Staging::default(),
             reports: Vec::new(),
-            changed: Notify::new(),
             allocation_lock: FifoMutex::new(),
-            // Recovered extents have `last_write` 0, so they already count as idle for one checkpoint.
-            checkpoints: Cell::new(1),
+            ticks: Cell::new(0),
+            checkpoints: Cell::new(0),
+            checkpoint_ticks: Cell::default(),
+            checkpoint_requested: Cell::new(false),
             root_generation: Cell::new(root.generation),
             closing: Cell::new(false),
             task_finished: Notify::new(),
@@ -211,7 +212,8 @@ impl<W: World> Inner<W> {
         }
         let mut tables = self.tables.borrow_mut();
         let mut suspects = self.suspects.borrow_mut();
-        let open: Vec<_> = tables.open.iter().copied().collect();
+        let open = tables.extents().filter(|(_, info)| info.open != OpenState::Closed);
+        let open: Vec<_> = open.map(|(extent, _)| extent).collect();
         for extent in open {
             let info = tables.info(extent);
             let single = tables.shards.get(&info.shard).is_some_and(|shard| shard.single);

@@ -293,14 +293,9 @@ pub(super) fn apply(
             tables.finish_free(extent);
         }
         PendingRecord::SetOpen { open, .. } => {
-            let info = tables.modify(extent);
-            info.open = *open;
+            tables.set_open(extent, *open);
             // An extent is closed only after it has been verified.
-            info.suspect &= *open != OpenState::Closed;
-            match open {
-                OpenState::Open => tables.open.insert(extent),
-                _ => tables.open.remove(&extent),
-            };
+            tables.modify(extent).suspect &= *open != OpenState::Closed;
         }
         PendingRecord::Verified { .. } => tables.modify(extent).suspect = false,
         PendingRecord::Write { subject, blocks, checksums } => {

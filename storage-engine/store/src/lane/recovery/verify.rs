@@ -171,7 +171,7 @@ impl<W: World> Inner<W> {
         corrupt: &CorruptBlocks,
     ) -> Result<Vec<ShardReport>, LaneError> {
         let mut tails = tails;
-        let slots: Vec<ShardSlot> = self.tables.borrow().shards.keys().copied().collect();
+        let slots = self.tables.borrow().slots();
         let mut reports = Vec::with_capacity(slots.len());
         for slot in slots {
             let tail = tails.remove(&slot).unwrap_or_default();

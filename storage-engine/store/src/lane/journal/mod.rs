@@ -1,26 +1,50 @@
 //! Journal writer: group commit, watermarks and space accounting (PROTOCOL S1, S5, S10, S15).
 //!
-//! Records accumulate in a block while earlier blocks are being written. A block is submitted when no other is in
-//! flight or when it is full enough. Each block counts its *completed* records (data written) and its *applied* records
-//! (also visible in the tables). The oldest block with incomplete records holds back the landed watermark, and the
-//! oldest with unapplied records holds back the tail.
+//! Records accumulate in a block until it is submitted. Every write waits for its block, so a block is delayed only
+//! when the delay costs less than another journal write would:
+//!
+//! - With an idle core and device, a block is submitted together with the data of its first record.
+//! - While the core keeps receiving writes, the block collects them for a short time.
+//! - While another block is in flight, the block waits for that one, or until it is about half full.
+//! - On a saturated device, where each journal write displaces a data write, the block waits until it is full or half
+//!   of its data writes have completed.
+
+mod progress;
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
 
-use ashlar_io::sync::{Event, Notify};
+use ashlar_io::sync::Notify;
 use ashlar_io::{Buffer, Bug, Disk, World};
 
+use self::progress::{BlockState, Progress};
 use super::DataOf;
 use super::flush::DeviceFlushes;
 use super::types::{LaneError, LaneLocation};
 use crate::format::journal::RECORD_BYTES;
 use crate::format::{JournalBuilder, JournalHeader, Record};
 
+pub(super) use self::progress::Ticket;
+
 /// Maximum concurrent journal writes. More would shrink group commit batches (S10); fewer would underuse the device.
 const BLOCKS_IN_FLIGHT: usize = 4;
+
+/// The device counts as saturated if the last journal write took this many times longer than the fastest.
+const SATURATION_FACTOR: u32 = 8;
+
+/// Minimum number of data writes in flight for which a block waits on a saturated device. Shallow queues never wait.
+const SATURATED_WRITES_MIN: u32 = 4;
+
+/// A block stops collecting writes from further reactor iterations at this count, which meets the target of S10.
+const COLLECT_WRITES: u32 = 20;
+
+/// Maximum time for which a block collects writes from further reactor iterations.
+const COLLECT_TIME: Duration = Duration::from_micros(200);
 
 /// Bytes per block reserved for commit watermark records.
 const MARK_BYTES: usize = 512;
@@ -65,52 +89,6 @@ pub(super) enum SpaceClass {
     Reserve,
 }
 
-/// Progress of a journal block until all its records are applied.
-#[derive(Debug)]
-struct BlockState {
-    /// Number of its first record.
-    first_record: u64,
-    records: Cell<u32>,
-    completed: Cell<u32>,
-    applied: Cell<u32>,
-    durable: Cell<bool>,
-    /// Set when the block is durable or the lane stops.
-    resolved: Event,
-}
-
-impl BlockState {
-    fn new(first_record: u64) -> Self {
-        let (records, completed, applied) = (Cell::new(0), Cell::new(0), Cell::new(0));
-        Self { first_record, records, completed, applied, durable: Cell::new(false), resolved: Event::new() }
-    }
-}
-
-/// Handle to an appended record, which may not be durable yet.
-#[derive(Debug, Clone)]
-pub(super) struct Ticket {
-    /// Number of the record.
-    pub(super) record: u64,
-    block: Rc<BlockState>,
-}
-
-impl Ticket {
-    /// Marks the record's data as written. Call exactly once.
-    pub(super) fn mark_completed(&self) {
-        self.block.completed.set(self.block.completed.get() + 1);
-    }
-
-    /// Marks the record as applied to the tables. Call exactly once.
-    pub(super) fn mark_applied(&self) {
-        self.block.applied.set(self.block.applied.get() + 1);
-    }
-
-    /// Marks a record that has no data as both completed and applied.
-    pub(super) fn done(&self) {
-        self.mark_completed();
-        self.mark_applied();
-    }
-}
-
 /// A journal block that has not been submitted yet.
 struct PendingBlock<B> {
     builder: JournalBuilder<B>,
@@ -123,48 +101,6 @@ struct InFlightBlock {
     written: bool,
     /// Landed watermark in the block's header.
     landed: u64,
-}
-
-/// Tracks the completed and applied watermarks.
-struct Progress {
-    /// The oldest block with unapplied records, and all later blocks.
-    blocks: VecDeque<Rc<BlockState>>,
-    /// Number of the next record.
-    next: u64,
-    /// All records below have completed.
-    completed: u64,
-    /// All records below are applied.
-    applied: u64,
-}
-
-impl Progress {
-    fn begin_block(&mut self) -> Rc<BlockState> {
-        let state = Rc::new(BlockState::new(self.next));
-        self.blocks.push_back(Rc::clone(&state));
-        state
-    }
-
-    /// Assigns the next record number to a record in the newest block.
-    fn push(&mut self, block: &BlockState) -> u64 {
-        block.records.set(block.records.get() + 1);
-        self.next += 1;
-        self.next - 1
-    }
-
-    /// Advances each watermark to the first record of the oldest unfinished block. Watermarks never move backward.
-    fn advance(&mut self) {
-        let is_applied = |block: &Rc<BlockState>| block.applied.get() == block.records.get();
-        while self.blocks.len() > 1 && self.blocks.front().is_some_and(is_applied) {
-            self.blocks.pop_front();
-        }
-        let frontier = |done: fn(&BlockState) -> &Cell<u32>| {
-            let open = self.blocks.iter().find(|block| done(block).get() < block.records.get());
-            open.map_or(self.next, |block| block.first_record)
-        };
-        let (completed, applied) = (frontier(|block| &block.completed), frontier(|block| &block.applied));
-        self.completed = self.completed.max(completed);
-        self.applied = self.applied.max(applied);
-    }
 }
 
 struct JournalState<B> {
@@ -227,6 +163,9 @@ pub(super) struct Journal<W: World> {
     state: RefCell<JournalState<W::Buffer>>,
     marks: RefCell<Option<Weak<dyn MarkSource<W::Buffer>>>>,
     write_scheduled: Cell<bool>,
+    /// Lowest latency of a journal write so far.
+    min_latency: Cell<Duration>,
+    saturated: Cell<bool>,
     /// Notified when the tail advances.
     pub(super) freed: Notify,
     /// Notified when a checkpoint is due.
@@ -259,12 +198,7 @@ impl<W: World> Journal<W> {
             in_flight: VecDeque::new(),
             written: resume.sequence,
             flushed: resume.sequence,
-            progress: Progress {
-                blocks: VecDeque::new(),
-                next: resume.record,
-                completed: resume.record,
-                applied: resume.record,
-            },
+            progress: Progress::new(resume.record),
             landed: resume.landed,
             landed_sent: resume.landed,
             landed_written: resume.landed,
@@ -281,6 +215,8 @@ impl<W: World> Journal<W> {
             state: RefCell::new(state),
             marks: RefCell::new(None),
             write_scheduled: Cell::new(false),
+            min_latency: Cell::new(Duration::MAX),
+            saturated: Cell::new(false),
             freed: Notify::new(),
             checkpoint_due: Notify::new(),
             flushes,
@@ -305,6 +241,7 @@ impl<W: World> Journal<W> {
     }
 
     /// Returns the number of blocks in use, including those not yet submitted.
+    #[inline]
     fn used(&self) -> u64 {
         let state = self.state.borrow();
         state.next_sequence + state.queue.len() as u64 - state.tail
@@ -316,6 +253,7 @@ impl<W: World> Journal<W> {
     }
 
     /// Returns whether records of this class may be appended.
+    #[inline]
     pub(super) fn has_space(&self, class: SpaceClass) -> bool {
         let reserve = match class {
             SpaceClass::Ordinary if self.world.bug(Bug::FillJournalReserve) => 0,
@@ -387,13 +325,14 @@ impl<W: World> Journal<W> {
             let queued = state.queue.iter().map(|block| Rc::clone(&block.state));
             state.in_flight.iter().map(|sent| Rc::clone(&sent.state)).chain(queued).collect()
         };
-        waiting.iter().for_each(|block| block.resolved.set());
+        waiting.iter().for_each(|block| block.wake_all());
         self.freed.notify_all();
         self.checkpoint_due.notify_all();
         self.on_stop.notify_all();
     }
 
     /// Appends a record without checking for space. Callers that can block call [`Journal::wait_for_space`] first.
+    #[inline]
     pub(super) fn append(self: &Rc<Self>, record: &Record<'_>) -> Ticket {
         let ticket = {
             let mut state = self.state.borrow_mut();
@@ -411,6 +350,20 @@ impl<W: World> Journal<W> {
         };
         self.schedule_write();
         ticket
+    }
+
+    /// Records that the data of `ticket` is being written without waiting for the record.
+    pub(super) fn begin_parallel_write(&self, ticket: &Ticket) {
+        ticket.block.parallel_writes.update(|count| count + 1);
+    }
+
+    /// Records the completion of a write that was passed to [`Journal::begin_parallel_write`].
+    #[inline]
+    pub(super) fn end_parallel_write(self: &Rc<Self>, ticket: &Ticket) {
+        ticket.block.parallel_writes_done.update(|count| count + 1);
+        if self.saturated.get() {
+            self.schedule_write();
+        }
     }
 
     /// Appends pending commit watermarks as the last records of the current block.
@@ -459,12 +412,16 @@ impl<W: World> Journal<W> {
     }
 
     /// Waits until a record and all before it are on the device (S5).
-    pub(super) async fn wait_durable(&self, ticket: &Ticket) -> Result<(), LaneError> {
-        if !ticket.block.durable.get() {
+    pub(super) fn wait_durable(&self, ticket: &Ticket) -> impl Future<Output = Result<(), LaneError>> {
+        let mut waiter = None;
+        poll_fn(move |context| {
+            if ticket.block.durable.get() {
+                return Poll::Ready(Ok(()));
+            }
             self.check()?;
-            ticket.block.resolved.wait().await;
-        }
-        if ticket.block.durable.get() { Ok(()) } else { self.check() }
+            ticket.block.register(&mut waiter, context.waker());
+            Poll::Pending
+        })
     }
 
     /// Updates the completed, applied and landed watermarks.
@@ -475,25 +432,49 @@ impl<W: World> Journal<W> {
         }
     }
 
-    /// Schedules a block write if one is due. The task runs after all currently ready tasks, so records from one
-    /// reactor iteration share a block.
+    /// Schedules a block write if one is due.
+    #[inline]
     fn schedule_write(self: &Rc<Self>) {
-        if self.write_scheduled.get() || !self.should_write() {
-            return;
+        if !self.write_scheduled.get() && self.should_write() {
+            self.spawn_writer();
         }
+    }
+
+    #[inline(never)]
+    fn spawn_writer(self: &Rc<Self>) {
         self.write_scheduled.set(true);
         let journal = Rc::clone(self);
         self.world.spawn(async move {
+            journal.collect_writes().await;
             journal.write_scheduled.set(false);
             let Some((sequence, data)) = journal.seal() else { return };
             // The next block may be due as well.
             journal.schedule_write();
             let address = journal.site.layout.journal_block(journal.site.lane, sequence);
+            let started = journal.world.now();
             match super::retry::write(&journal.world, &journal.disk, address, &data).await {
-                Ok(()) => journal.block_written(sequence),
+                Ok(()) => journal.block_written(sequence, journal.world.now().since(started)),
                 Err(error) => journal.stop(&format!("failed to write journal: {error}")),
             }
         });
+    }
+
+    /// Waits for the writes of this reactor iteration, and for those of the next as long as more keep arriving. A
+    /// single write is never delayed beyond its own iteration.
+    async fn collect_writes(&self) {
+        let deadline = self.world.now() + COLLECT_TIME;
+        self.world.drained().await;
+        let mut collected = 1;
+        loop {
+            let writes =
+                self.state.borrow().queue.front().map_or(0, |block| block.state.parallel_writes.get());
+            if writes <= collected || writes >= COLLECT_WRITES || self.world.now() >= deadline {
+                return;
+            }
+            collected = writes;
+            self.world.yield_now().await;
+            self.world.drained().await;
+        }
     }
 
     fn should_write(&self) -> bool {
@@ -502,10 +483,14 @@ impl<W: World> Journal<W> {
         if self.stopped.borrow().is_some() || state.next_sequence - state.tail >= self.blocks {
             return false;
         }
+        let done = block.state.parallel_writes_done.get();
+        let writing = block.state.parallel_writes.get() - done;
         match state.in_flight.len() {
-            0 => true,
             BLOCKS_IN_FLIGHT.. => false,
-            _ => state.queue.len() > 1 || RECORD_BYTES - block.builder.remaining() >= self.early_bytes,
+            _ if state.queue.len() > 1 => true,
+            _ if self.saturated.get() && writing >= SATURATED_WRITES_MIN && writing > done => false,
+            0 => true,
+            _ => RECORD_BYTES - block.builder.remaining() >= self.early_bytes,
         }
     }
 
@@ -548,33 +533,27 @@ impl<W: World> Journal<W> {
     }
 
     /// Handles a completed block write. Blocks are acknowledged in sequence order (S5).
-    fn block_written(self: &Rc<Self>, sequence: u64) {
-        let durable: Vec<_> = {
-            let mut state = self.state.borrow_mut();
-            let index = (sequence - state.written) as usize;
-            if let Some(sent) = state.in_flight.get_mut(index) {
-                sent.written = true;
-                if self.world.bug(Bug::AcknowledgeOutOfOrder) {
-                    sent.state.durable.set(true);
-                    sent.state.resolved.set();
-                }
+    fn block_written(self: &Rc<Self>, sequence: u64, latency: Duration) {
+        self.min_latency.update(|min| min.min(latency));
+        self.saturated.set(latency > self.min_latency.get().saturating_mul(SATURATION_FACTOR));
+        let mut state = self.state.borrow_mut();
+        let index = (sequence - state.written) as usize;
+        if let Some(sent) = state.in_flight.get_mut(index) {
+            sent.written = true;
+            if self.world.bug(Bug::AcknowledgeOutOfOrder) {
+                sent.state.mark_durable();
             }
-            let mut durable = Vec::new();
-            while state.in_flight.front().is_some_and(|sent| sent.written) {
-                let Some(sent) = state.in_flight.pop_front() else { break };
-                durable.push(sent.state);
-                state.written += 1;
-                state.landed_written = sent.landed;
-            }
-            if !self.volatile {
-                state.landed_durable = state.landed_written;
-            }
-            durable
-        };
-        for block in durable {
-            block.durable.set(true);
-            block.resolved.set();
         }
+        while state.in_flight.front().is_some_and(|sent| sent.written) {
+            let Some(sent) = state.in_flight.pop_front() else { break };
+            sent.state.mark_durable();
+            state.written += 1;
+            state.landed_written = sent.landed;
+        }
+        if !self.volatile {
+            state.landed_durable = state.landed_written;
+        }
+        drop(state);
         self.schedule_write();
     }
 
@@ -659,47 +638,5 @@ impl<W: World> Journal<W> {
     pub(super) fn incarnation_from(&self, tail: u64) -> u32 {
         let state = self.state.borrow();
         if tail >= state.incarnation_start.0 { state.incarnation } else { state.incarnation_start.1 }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unfinished_record_holds_back_watermarks() {
-        let mut progress = Progress { blocks: VecDeque::new(), next: 10, completed: 10, applied: 10 };
-        let mut append =
-            |block: &Rc<BlockState>| Ticket { record: progress.push(block), block: Rc::clone(block) };
-        let first = Rc::new(BlockState::new(10));
-        let records = [append(&first), append(&first)];
-        let second = Rc::new(BlockState::new(12));
-        let last = append(&second);
-        progress.blocks.extend([first, second]);
-        let marks = |progress: &mut Progress| {
-            progress.advance();
-            (progress.completed, progress.applied)
-        };
-        records[1].done();
-        last.mark_completed();
-        assert_eq!(marks(&mut progress), (10, 10));
-        records[0].mark_completed();
-        assert_eq!(marks(&mut progress), (13, 10));
-        records[0].mark_applied();
-        assert_eq!(marks(&mut progress), (13, 12));
-        last.mark_applied();
-        assert_eq!(marks(&mut progress), (13, 13));
-    }
-
-    #[test]
-    fn watermarks_do_not_regress_when_block_gains_records() {
-        let mut progress = Progress { blocks: VecDeque::new(), next: 1, completed: 1, applied: 1 };
-        let block = progress.begin_block();
-        Ticket { record: progress.push(&block), block: Rc::clone(&block) }.done();
-        progress.advance();
-        assert_eq!((progress.completed, progress.applied), (2, 2));
-        progress.push(&block);
-        progress.advance();
-        assert_eq!((progress.completed, progress.applied), (2, 2));
     }
 }
