@@ -46,6 +46,8 @@ bugs! {
     TailPassesUncommitted = "S1",
     /// Recovery reports only records whose data is valid.
     HideInvalidTail = "S1",
+    /// The landed watermark passes in-doubt records although recovery has not journaled which of them did not land.
+    ForgetRecoveryResult = "S1",
     /// Extents that were open at a crash are not marked suspect.
     ForgetSuspect = "S2",
     /// Suspect marks do not survive a second crash.

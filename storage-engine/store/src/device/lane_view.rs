@@ -265,8 +265,16 @@ impl Replay<'_> {
                 }
             }
             Record::Open { extent } => self.mark(*extent, |allocation| allocation.open = true),
-            Record::Close { extent } => self.mark(*extent, |allocation| allocation.open = false),
-            Record::Verified { extent } => self.mark(*extent, |allocation| allocation.suspect = false),
+            Record::Close { extent } => {
+                self.mark(*extent, |allocation| (allocation.open, allocation.suspect) = (false, false));
+            }
+            Record::Suspect { extent } => self.mark(*extent, |allocation| allocation.suspect = allocation.open),
+            Record::Resolved { extent, block, checksum } => {
+                if self.landed && self.entry(*extent).is_some_and(|entry| entry.allocation.is_some()) {
+                    let chains = self.view.chains.entry(*extent).or_default();
+                    chains.entry((*block).into()).or_default().floor = Some(*checksum);
+                }
+            }
             Record::Committed { shard, version } => {
                 if let Some(shard) = self.view.shards.get_mut(shard) {
                     shard.committed = shard.committed.max(*version);

@@ -133,8 +133,18 @@ pub enum Record<'a> {
         /// The extent.
         extent: Extent,
     },
-    /// Every block of a suspect extent was verified (PROTOCOL S2).
-    Verified {
+    /// Recovery found that an in-doubt block does not hold its newest record's data. Takes effect only below the landed
+    /// watermark (PROTOCOL S1).
+    Resolved {
+        /// The extent.
+        extent: Extent,
+        /// Index of the block within the extent.
+        block: u16,
+        /// The block's checksum.
+        checksum: Checksum,
+    },
+    /// Recovery marked an open extent as suspect (PROTOCOL S2).
+    Suspect {
         /// The extent.
         extent: Extent,
     },
@@ -316,6 +326,14 @@ struct RawStaged {
     address: U64,
 }
 
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+struct RawResolved {
+    extent: U32,
+    block: U16,
+    checksum: U32,
+}
+
 /// On-disk values of the record kinds.
 mod kind {
     pub(super) const WRITE: u8 = 1;
@@ -324,7 +342,7 @@ mod kind {
     pub(super) const FREE: u8 = 4;
     pub(super) const OPEN: u8 = 5;
     pub(super) const CLOSE: u8 = 6;
-    pub(super) const VERIFIED: u8 = 7;
+    pub(super) const SUSPECT: u8 = 7;
     pub(super) const COMMITTED: u8 = 8;
     pub(super) const SHARD: u8 = 9;
     pub(super) const SHARD_REMOVED: u8 = 10;
@@ -332,6 +350,7 @@ mod kind {
     pub(super) const SLAB_RELEASED: u8 = 12;
     pub(super) const EMPTY: u8 = 13;
     pub(super) const STAGED: u8 = 14;
+    pub(super) const RESOLVED: u8 = 15;
 }
 
 /// Size of a write record in bytes, excluding checksums.
@@ -363,12 +382,13 @@ impl<'a> Record<'a> {
                 Record::Free { .. } => size_of::<RawFree>(),
                 Record::Open { .. }
                 | Record::Close { .. }
-                | Record::Verified { .. }
+                | Record::Suspect { .. }
                 | Record::ShardRemoved { .. } => size_of::<U32>(),
                 Record::Committed { .. } | Record::Empty { .. } => size_of::<RawMark>(),
                 Record::Shard(_) => size_of::<RawShard>(),
                 Record::SlabAcquired { .. } | Record::SlabReleased { .. } => size_of::<RawSlab>(),
                 Record::Staged { .. } => size_of::<RawStaged>(),
+                Record::Resolved { .. } => size_of::<RawResolved>(),
             }
     }
 
@@ -420,7 +440,7 @@ impl<'a> Record<'a> {
                 };
                 out.copy_from_slice(raw.as_bytes());
             }
-            Record::Open { extent } | Record::Close { extent } | Record::Verified { extent } => {
+            Record::Open { extent } | Record::Close { extent } | Record::Suspect { extent } => {
                 out.copy_from_slice(&extent.0.to_le_bytes());
             }
             Record::ShardRemoved { shard } => out.copy_from_slice(&shard.0.to_le_bytes()),
@@ -431,6 +451,14 @@ impl<'a> Record<'a> {
             Record::Shard(entry) => out.copy_from_slice(raw_shard(entry).as_bytes()),
             Record::SlabAcquired { slab, generation } | Record::SlabReleased { slab, generation } => {
                 let raw = RawSlab { slab: slab.0.into(), generation: (*generation).into() };
+                out.copy_from_slice(raw.as_bytes());
+            }
+            Record::Resolved { extent, block, checksum } => {
+                let raw = RawResolved {
+                    extent: extent.0.into(),
+                    block: (*block).into(),
+                    checksum: checksum.0.into(),
+                };
                 out.copy_from_slice(raw.as_bytes());
             }
             Record::Staged { extent, blocks, address } => {
@@ -454,7 +482,7 @@ impl<'a> Record<'a> {
             Record::Free { .. } => kind::FREE,
             Record::Open { .. } => kind::OPEN,
             Record::Close { .. } => kind::CLOSE,
-            Record::Verified { .. } => kind::VERIFIED,
+            Record::Suspect { .. } => kind::SUSPECT,
             Record::Committed { .. } => kind::COMMITTED,
             Record::Shard(_) => kind::SHARD,
             Record::ShardRemoved { .. } => kind::SHARD_REMOVED,
@@ -462,6 +490,7 @@ impl<'a> Record<'a> {
             Record::SlabReleased { .. } => kind::SLAB_RELEASED,
             Record::Empty { .. } => kind::EMPTY,
             Record::Staged { .. } => kind::STAGED,
+            Record::Resolved { .. } => kind::RESOLVED,
         }
     }
 
@@ -555,7 +584,7 @@ impl<'a> Body<'a, '_> {
             }
             kind::OPEN => Record::Open { extent: self.extent(*self.exact()?)? },
             kind::CLOSE => Record::Close { extent: self.extent(*self.exact()?)? },
-            kind::VERIFIED => Record::Verified { extent: self.extent(*self.exact()?)? },
+            kind::SUSPECT => Record::Suspect { extent: self.extent(*self.exact()?)? },
             kind::COMMITTED => {
                 let raw: &RawMark = self.exact()?;
                 Record::Committed { shard: ShardSlot(raw.shard.get()), version: raw.version.get() }
@@ -582,6 +611,12 @@ impl<'a> Body<'a, '_> {
                 }
             }
             kind::STAGED => self.staged()?,
+            kind::RESOLVED => {
+                let raw: &RawResolved = self.exact()?;
+                let (block, checksum) = (raw.block.get(), Checksum(raw.checksum.get()));
+                Blocks::new(block.into(), 1).ok_or(BadRecord::Blocks { first: block, count: 1 })?;
+                Record::Resolved { extent: self.extent(raw.extent)?, block, checksum }
+            }
             kind => return Err(BadRecord::Kind(kind)),
         })
     }

@@ -32,6 +32,15 @@ const BACKOFF: Duration = Duration::from_millis(10);
 /// does not keep reopening them.
 pub(super) const LINGERING_EXTENTS: usize = 32_768;
 
+/// Cost of reading and verifying a journal block during replay, in units of one checksum update.
+const REPLAY_COST_PER_BLOCK: u64 = 16;
+
+/// Replay cost below which a checkpoint is not worthwhile: about a tenth of a second.
+const REPLAY_COST_MIN: u64 = 1 << 19;
+
+/// Replay cost per dirty page at which a checkpoint starts. With full journal blocks, ten writes then share a page.
+const REPLAY_COST_PER_PAGE: u64 = 12;
+
 /// Slabs searched for idle extents between two yields.
 const SLABS_PER_YIELD: usize = 32;
 
@@ -70,6 +79,14 @@ impl<W: World> Inner<W> {
         self.journal.is_checkpoint_due()
             || self.cache.borrow().is_checkpoint_due()
             || self.checkpoint_requested.get()
+            || self.is_replay_long()
+    }
+
+    /// Returns whether a checkpoint is cheap compared with the replay that it would save after a crash (PROTOCOL S15).
+    pub(super) fn is_replay_long(&self) -> bool {
+        let cache = self.cache.borrow();
+        let cost = cache.updates + self.journal.used() * REPLAY_COST_PER_BLOCK;
+        cost >= REPLAY_COST_MIN.max(cache.dirty_pages as u64 * REPLAY_COST_PER_PAGE)
     }
 
     pub(super) fn request_checkpoint(&self) {
@@ -80,6 +97,7 @@ impl<W: World> Inner<W> {
     /// Writes one checkpoint.
     pub(super) async fn checkpoint(self: &Rc<Self>, close: CloseExtents) -> Result<(), LaneError> {
         self.checkpoint_requested.set(false);
+        self.cache.borrow_mut().updates = 0;
         let target = self.journal.next_tail();
         let dirty = self.cache.borrow().dirty();
         self.write_checksum_pages(&dirty).await?;

@@ -129,7 +129,9 @@ pub(super) struct ChecksumCache {
     deltas: usize,
     /// Sum of [`Entry::changed`].
     changed_blocks: usize,
-    dirty_pages: usize,
+    pub(super) dirty_pages: usize,
+    /// Checksums set since the last checkpoint began, including repeated changes to one block.
+    pub(super) updates: u64,
 }
 
 impl ChecksumCache {
@@ -205,6 +207,7 @@ impl ChecksumCache {
         mut f: impl FnMut(u32, Option<Checksum>),
     ) {
         let entry = self.entries.entry(extent);
+        self.updates += checksums.len() as u64;
         for delta in (first..).zip(checksums.iter().copied()) {
             let (before, is_new) = match &mut entry.contents {
                 Contents::Full(page) => page.set(delta),

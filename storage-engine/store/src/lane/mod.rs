@@ -64,6 +64,9 @@ type DataOf<W> = <<W as World>::Buffer as Buffer>::Data;
 /// Interval of the periodic task that journals pending watermarks, flushes and releases slabs (S1, S6).
 const TICK: Duration = Duration::from_millis(500);
 
+/// Tick by which a lane starts its first checkpoint, late enough not to compete with volumes that are opening.
+const FIRST_CHECKPOINT_TICK: u64 = 20;
+
 /// Ticks between two searches for idle extents, which visit every extent of the lane.
 const CLOSE_TICKS: u64 = 16;
 
@@ -197,7 +200,13 @@ impl<W: World> Inner<W> {
                 return;
             }
             self.journal.mark_idle();
+            if self.is_replay_long() {
+                self.journal.checkpoint_due.notify_one();
+            }
             self.ticks.update(|ticks| ticks + 1);
+            if self.ticks.get() == FIRST_CHECKPOINT_TICK && self.checkpoints.get() == 0 {
+                self.request_checkpoint();
+            }
             if self.ticks.get().is_multiple_of(CLOSE_TICKS)
                 && self.tables.borrow().open_extents > checkpoint::LINGERING_EXTENTS
             {

@@ -84,8 +84,9 @@ impl<W: World> Lane<W> {
     /// Returns the extents that still have suspect blocks, for the verification scan (PROTOCOL S2).
     pub fn suspects(&self) -> Vec<ExtentId> {
         let tables = self.0.tables.borrow();
-        let suspects = self.0.suspects.borrow();
-        suspects.extents().into_iter().map(|extent| tables.info(extent).id).collect()
+        let suspects =
+            tables.extents().filter(|(_, info)| info.suspect && info.state == ExtentState::Allocated);
+        suspects.map(|(_, info)| info.id).collect()
     }
 }
 
@@ -202,7 +203,8 @@ impl<W: World> Inner<W> {
             } else if checksummer.checksum(block, bytes) != checksum {
                 bad.push(block);
                 // A crash can explain unrecorded data, but not a lost checksum.
-                is_explained &= checksum != Checksum::LOST && self.suspects.borrow().contains(extent, block);
+                is_explained &=
+                    checksum != Checksum::LOST && !self.suspects.borrow().is_verified(extent, block);
             }
         }
         if !bad.is_empty() {

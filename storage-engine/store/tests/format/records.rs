@@ -102,7 +102,9 @@ fn record() -> impl Strategy<Value = OwnedRecord> {
         }),
         1 => extent().prop_map(move |extent| plain(Record::Open { extent })),
         1 => extent().prop_map(move |extent| plain(Record::Close { extent })),
-        1 => extent().prop_map(move |extent| plain(Record::Verified { extent })),
+        1 => extent().prop_map(move |extent| plain(Record::Suspect { extent })),
+        1 => (extent(), 0..EXTENT_BLOCKS as u16, any::<u32>().prop_map(Checksum))
+            .prop_map(move |(extent, block, checksum)| plain(Record::Resolved { extent, block, checksum })),
         1 => mark().prop_map(move |(shard, version, _)| plain(Record::Committed { shard, version })),
         1 => mark()
             .prop_map(move |(shard, version, carried)| plain(Record::Empty { shard, version, carried })),
@@ -125,7 +127,7 @@ fn encoded(record: &Record<'_>) -> Vec<u8> {
 #[test]
 fn every_kind_has_its_documented_length() {
     let lengths: Vec<_> = samples::records().iter().map(Record::encoded_bytes).collect();
-    assert_eq!(lengths, [32 + 3 * 4, 32, 48, 28, 8, 8, 8, 20, 60, 8, 16, 16, 20, 20]);
+    assert_eq!(lengths, [32 + 3 * 4, 32, 48, 28, 8, 8, 8, 14, 20, 60, 8, 16, 16, 20, 20]);
 }
 
 #[test]

@@ -39,7 +39,7 @@ pub(crate) fn filled(count: u32, byte: u8) -> Vec<u8> {
 pub(crate) struct Fixture {
     pub(crate) simulation: Simulation,
     pub(crate) device: Device,
-    layout: Layout,
+    pub(crate) layout: Layout,
     world: Rc<RefCell<SimWorld>>,
     version: Rc<Cell<u64>>,
     /// Ordering used for writes.
@@ -190,6 +190,15 @@ impl Fixture {
         extent: ExtentId,
     ) -> Result<(), LaneError> {
         lane.free(self.change(shard, extent)).await
+    }
+
+    /// Requests a checkpoint and waits until one has ended.
+    pub(crate) async fn checkpoint(&self, lane: &Lane<SimWorld>) {
+        let before = lane.counters().checkpoints;
+        lane.request_checkpoint();
+        while lane.counters().checkpoints == before {
+            self.world().sleep(Duration::from_millis(1)).await;
+        }
     }
 
     /// Returns the number of device reads so far.

@@ -3,6 +3,7 @@
 mod fixture;
 mod flush;
 mod metadata_cost;
+mod recovery;
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -73,8 +74,9 @@ fn loss_of_last_block_with_carried_record_is_detected() {
         let shard = fixture.shard(&lane).await;
         fixture.write(&lane, shard, extent(0), blocks(0, 1), 1).await.expect("write blocks");
         fixture.kill(lane).await;
-        // Recovery advances the tail, which carries the uncommitted record into the last block.
+        // The checkpoint advances the tail, which carries the uncommitted record into the last block.
         let lane = fixture.open().await;
+        fixture.checkpoint(&lane).await;
         fixture.kill(lane).await;
         fixture.lose_journal_end();
         let opened = fixture.try_open(&[0], LaneConfig::default()).await.map(drop);
@@ -180,6 +182,7 @@ fn slab_release_interrupted_by_crash_is_completed() {
         }
         // Overwrite the extent so that the root records it as open.
         fixture.write(&lane, shard, extent(1), blocks(0, 1), 2).await.expect("write blocks");
+        fixture.checkpoint(&lane).await;
         fixture.kill(lane).await;
         let lanes = fixture.open_lanes(&[0, 1], LaneConfig::default()).await;
         let shards = [fixture.shard(&lanes[0]).await, fixture.shard(&lanes[1]).await];
@@ -411,6 +414,7 @@ fn corrupt_slab_header_loses_no_data() {
             let read = lane.read(extent(0), blocks(0, 8)).await.expect("read blocks");
             let ReadData::Buffer(buffer) = read else { panic!("expected data, got zeroes") };
             assert_eq!(&buffer[..], &filled(8, 7)[..]);
+            fixture.checkpoint(&lane).await;
         }
         // The header was rewritten, so the slab is not allocated again.
         fixture.kill(lane).await;

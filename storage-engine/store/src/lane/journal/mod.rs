@@ -123,7 +123,7 @@ struct JournalState<B> {
     /// All records below have landed: completed and, on a volatile device, flushed.
     landed: u64,
     /// Whether in-doubt records from an earlier incarnation are still in the journal. The landed watermark is held
-    /// until a checkpoint moves the tail past them; otherwise the next recovery would trust them without verification.
+    /// until their outcome is durable or the tail has passed them; otherwise the next recovery would trust them.
     in_doubt: bool,
     /// Landed watermark in the newest submitted block.
     landed_sent: u64,
@@ -242,7 +242,7 @@ impl<W: World> Journal<W> {
 
     /// Returns the number of blocks in use, including those not yet submitted.
     #[inline]
-    fn used(&self) -> u64 {
+    pub(super) fn used(&self) -> u64 {
         let state = self.state.borrow();
         state.next_sequence + state.queue.len() as u64 - state.tail
     }
@@ -255,12 +255,18 @@ impl<W: World> Journal<W> {
     /// Returns whether records of this class may be appended.
     #[inline]
     pub(super) fn has_space(&self, class: SpaceClass) -> bool {
+        self.has_space_for(class, 0)
+    }
+
+    /// Returns whether records of this class may still be appended after `blocks` more blocks.
+    #[inline]
+    pub(super) fn has_space_for(&self, class: SpaceClass, blocks: u64) -> bool {
         let reserve = match class {
             SpaceClass::Ordinary if self.world.bug(Bug::FillJournalReserve) => 0,
             SpaceClass::Ordinary => RESERVE_PERCENT,
             SpaceClass::Reserve => CHECKPOINT_RESERVE_PERCENT,
         };
-        self.used() < self.blocks * (100 - reserve) / 100
+        self.used() + blocks < self.blocks * (100 - reserve) / 100
     }
 
     /// Returns the furthest tail up to `target`, as (block, first record), for which there is space to carry forward
@@ -573,6 +579,14 @@ impl<W: World> Journal<W> {
         if self.volatile && !state.in_doubt {
             state.landed = state.landed.max(completed);
         }
+    }
+
+    /// Lets the landed watermark pass the in-doubt records. Their outcome and all records so far must be flushed.
+    pub(super) fn end_doubt(&self) {
+        let mut state = self.state.borrow_mut();
+        state.progress.advance();
+        state.in_doubt = false;
+        state.landed = state.progress.completed;
     }
 
     /// Returns the durable landed watermark.

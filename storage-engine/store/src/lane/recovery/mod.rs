@@ -2,13 +2,15 @@
 //!
 //! Recovery loads the tables from the newest root and replays the journal from its tail. Records below the landed
 //! watermark are trusted; the rest are verified against the data on disk. It then starts a new journal incarnation and
-//! checkpoints the result before serving I/O.
+//! journals the result. A checkpoint would have to read and write a page for every recently written extent, so it runs
+//! later, while the lane serves I/O.
 
 mod replay;
 mod scan;
 mod verify;
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -19,7 +21,7 @@ use self::replay::Replay;
 use super::checkpoint::CloseExtents;
 use super::checksum_cache::ChecksumCache;
 use super::flush::FlushCoalescer;
-use super::journal::{Journal, ResumePoint};
+use super::journal::{Journal, ResumePoint, SpaceClass};
 use super::slabs::{Claim, Owner, SlabMap};
 use super::staging::Staging;
 use super::suspects::Suspects;
@@ -27,11 +29,14 @@ use super::tables::{OpenState, ShardState, Tables};
 use super::types::{LaneConfig, LaneError, LaneLocation};
 use super::{Inner, Lane, retry, try_for_each_concurrent};
 use crate::format::{
-    BadBlock, BlockLocation, Entry, PageRef, Root, RootHeader, Slab, SlabEntry, Slot, table,
+    BadBlock, BlockLocation, Entry, PageRef, Record, Root, RootHeader, Slab, SlabEntry, Slot, table,
 };
 
 /// Maximum concurrent table page reads.
 const PAGES_IN_FLIGHT: usize = 32;
+
+/// Records of the recovery result that are appended at once: at most 32 journal blocks.
+const RECORDS_IN_FLIGHT: usize = 7000;
 
 /// Error from recovering a lane.
 #[derive(Debug, thiserror::Error)]
@@ -182,14 +187,15 @@ impl<W: World> Lane<W> {
             metadata_writes: Cell::new(0),
             lost_pages: Cell::new(0),
         };
-        let bad = inner.resolve_in_doubt(window).await?;
+        let (bad, mut result) = inner.resolve_in_doubt(window).await?;
         inner.reports = inner.report(tails, &bad).await?;
-        inner.mark_open_extents_suspect();
+        inner.mark_open_extents_suspect(&mut result);
+        inner.list_new_slabs(&root, &mut result);
         let inner = Rc::new(inner);
         let marks: Rc<dyn super::journal::MarkSource<W::Buffer>> = Rc::clone(&inner) as _;
         inner.journal.set_marks(&marks);
         inner.restore_headers(lost_headers).await?;
-        inner.begin_incarnation(released).await?;
+        inner.begin_incarnation(&result, released).await?;
         if stage_writes {
             match inner.reserve_staging_extents().await {
                 // Reads and frees need no staging space.
@@ -206,24 +212,34 @@ impl<W: World> Lane<W> {
 impl<W: World> Inner<W> {
     /// Marks open extents as suspect, because data may have been written without its record (PROTOCOL S2). This cannot
     /// happen in single-replica mode, where records are written first.
-    fn mark_open_extents_suspect(&self) {
+    fn mark_open_extents_suspect(&self, result: &mut Vec<Record<'_>>) {
         if self.world.bug(Bug::ForgetSuspect) {
             return;
         }
         let mut tables = self.tables.borrow_mut();
-        let mut suspects = self.suspects.borrow_mut();
         let open = tables.extents().filter(|(_, info)| info.open != OpenState::Closed);
         let open: Vec<_> = open.map(|(extent, _)| extent).collect();
         for extent in open {
             let info = tables.info(extent);
             let single = tables.shards.get(&info.shard).is_some_and(|shard| shard.single);
-            let suspect = info.suspect && !self.world.bug(Bug::SuspectInMemoryOnly);
-            if single && !suspect {
-                continue;
+            if !single && !info.suspect {
+                tables.modify(extent).suspect = true;
+                result.push(Record::Suspect { extent });
+            } else if single && self.world.bug(Bug::SuspectInMemoryOnly) {
+                tables.modify(extent).suspect = false;
             }
-            tables.modify(extent).suspect = true;
-            suspects.add(extent);
         }
+    }
+
+    /// Repeats the acquisition of each slab that the root does not list. The crash may have lost its record, and then
+    /// nothing would back up its header (PROTOCOL S7).
+    fn list_new_slabs(&self, root: &Root, result: &mut Vec<Record<'_>>) {
+        let listed: BTreeSet<_> =
+            root.slabs.iter().map(|entry| (entry.slab, entry.owner_generation)).collect();
+        let tables = self.tables.borrow();
+        let owned = tables.slabs.iter().map(|(slab, state)| (slab, state.generation));
+        let new = owned.filter(|slab| !listed.contains(slab));
+        result.extend(new.map(|(slab, generation)| Record::SlabAcquired { slab, generation }));
     }
 
     /// Rewrites lost headers of slabs that the lane owns according to its root or journal (PROTOCOL S7).
@@ -244,20 +260,44 @@ impl<W: World> Inner<W> {
         Ok(())
     }
 
-    /// Writes the first block of a new incarnation (PROTOCOL S5), then checkpoints until the tail has passed the
-    /// recovered blocks.
-    async fn begin_incarnation(self: &Rc<Self>, released: Vec<(Slab, u64)>) -> Result<(), OpenError> {
-        let barrier = self.journal.barrier();
-        self.journal.wait_durable(&barrier).await?;
-        self.flush().await?;
-        loop {
+    /// Writes a journal block with the current watermarks, and makes it and all earlier blocks durable.
+    async fn sync_journal(&self) -> Result<(), LaneError> {
+        self.journal.wait_durable(&self.journal.barrier()).await?;
+        self.flush().await
+    }
+
+    /// Journals the result of recovery, then advances the landed watermark past the in-doubt records and that result in
+    /// one step (PROTOCOL S1). Returns false if the journal has too little space.
+    async fn journal_result(&self, result: &[Record<'_>]) -> Result<bool, LaneError> {
+        // A checkpoint must not leave part of the result in the journal, so append all of it or nothing. Blocks are more
+        // than half full, apart from the last two.
+        let bytes: usize = result.iter().map(Record::encoded_bytes).sum();
+        if !self.journal.has_space_for(SpaceClass::Ordinary, (2 * bytes / BLOCK_BYTES) as u64 + 2) {
+            return Ok(false);
+        }
+        for records in result.chunks(RECORDS_IN_FLIGHT) {
+            records.iter().for_each(|record| self.journal.append(record).done());
+            self.sync_journal().await?;
+        }
+        self.journal.end_doubt();
+        self.sync_journal().await.map(|()| true)
+    }
+
+    /// Writes the first block of a new incarnation (PROTOCOL S5) and makes the result of recovery durable: in the
+    /// journal or, if that is full, by checkpointing until the tail has passed the recovered blocks.
+    async fn begin_incarnation(
+        self: &Rc<Self>,
+        result: &[Record<'_>],
+        released: Vec<(Slab, u64)>,
+    ) -> Result<(), OpenError> {
+        self.sync_journal().await?;
+        let mut is_done = self.journal_result(result).await?;
+        while !is_done {
             let before = self.journal.tail();
             self.checkpoint(CloseExtents::Idle).await?;
             // A nearly full journal needs several checkpoints to carry all uncommitted records forward. If none fit,
             // stop: space becomes available as records are committed.
-            if self.journal.tail_in_current_incarnation() || self.journal.tail() == before {
-                break;
-            }
+            is_done = self.journal.tail_in_current_incarnation() || self.journal.tail() == before;
         }
         // Finish releases that were journaled but not yet written to the slab header (S7).
         for (slab, generation) in released {

@@ -1,8 +1,9 @@
 //! Journal replay. Records are applied to the tables as soon as the landed watermark covers them (PROTOCOL S1).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
+use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::super::checksum_cache::ChecksumCache;
@@ -35,8 +36,13 @@ pub(super) enum PendingRecord {
         extent: Extent,
         open: OpenState,
     },
-    Verified {
+    Suspect {
         extent: Extent,
+    },
+    Resolved {
+        extent: Extent,
+        block: u32,
+        checksum: Checksum,
     },
     /// Staged copy of blocks that may be torn (PROTOCOL S9).
     Staged {
@@ -53,7 +59,7 @@ pub(super) struct Replay {
     /// Records whose data is not known to have landed, with their numbers.
     pub(super) window: VecDeque<(u64, PendingRecord)>,
     /// Records above the commit watermark, by shard.
-    pub(super) tails: BTreeMap<ShardSlot, Vec<Uncommitted>>,
+    pub(super) tails: FxHashMap<ShardSlot, Vec<Uncommitted>>,
     /// Slabs with a journaled release, and their generations before it.
     pub(super) released: Vec<(Slab, u64)>,
     /// Owned slabs whose headers were lost, and their generations.
@@ -76,7 +82,7 @@ impl Replay {
             tables,
             cache,
             window: VecDeque::new(),
-            tails: BTreeMap::new(),
+            tails: FxHashMap::default(),
             released: Vec::new(),
             lost_headers,
             conflict: None,
@@ -147,12 +153,17 @@ impl Replay {
             }
             Record::Open { extent } => self.set_open(number, *extent, OpenState::Open),
             Record::Close { extent } => self.set_open(number, *extent, OpenState::Closed),
-            Record::Verified { extent } => {
-                self.window.push_back((number, PendingRecord::Verified { extent: *extent }));
+            Record::Suspect { extent } => {
+                self.window.push_back((number, PendingRecord::Suspect { extent: *extent }));
             }
             Record::Staged { extent, blocks, address } => {
                 let staged = PendingRecord::Staged { extent: *extent, blocks: *blocks, address: *address };
                 self.window.push_back((number, staged));
+            }
+            Record::Resolved { extent, block, checksum } => {
+                let resolved =
+                    PendingRecord::Resolved { extent: *extent, block: (*block).into(), checksum: *checksum };
+                self.window.push_back((number, resolved));
             }
             Record::Committed { shard, version } => self.mark_committed(*shard, *version),
             Record::Shard(entry) => {
@@ -250,7 +261,8 @@ impl PendingRecord {
             | PendingRecord::Allocate { subject, .. }
             | PendingRecord::Free { subject } => subject.extent,
             PendingRecord::SetOpen { extent, .. }
-            | PendingRecord::Verified { extent }
+            | PendingRecord::Suspect { extent }
+            | PendingRecord::Resolved { extent, .. }
             | PendingRecord::Staged { extent, .. } => *extent,
         }
     }
@@ -297,12 +309,19 @@ pub(super) fn apply(
             // An extent is closed only after it has been verified.
             tables.modify(extent).suspect &= *open != OpenState::Closed;
         }
-        PendingRecord::Verified { .. } => tables.modify(extent).suspect = false,
+        PendingRecord::Suspect { .. } => {
+            // If the extent is closed, the table is newer than this record and the extent has since been verified.
+            let info = tables.modify(extent);
+            info.suspect = info.open != OpenState::Closed;
+        }
+        PendingRecord::Resolved { block, checksum, .. } => {
+            if write_state == WriteState::Landed {
+                cache.set(extent, *block, *checksum);
+            }
+        }
         PendingRecord::Write { subject, blocks, checksums } => {
             if write_state == WriteState::Landed {
-                for (block, checksum) in (blocks.first()..).zip(checksums) {
-                    cache.set(extent, block, *checksum);
-                }
+                cache.set_all(extent, blocks.first(), checksums, |_, _| {});
             }
             let info = tables.modify(extent);
             info.last = info.last.max(subject.version);

@@ -5,14 +5,20 @@ use std::collections::VecDeque;
 use ashlar_io::{BLOCK_BYTES, Bug, DiskError, World};
 use futures_util::stream::{self, StreamExt};
 
-use super::super::retry;
 use super::super::types::LaneLocation;
+use super::super::{retry, try_for_each_concurrent};
 use super::OpenError;
 use super::replay::Replay;
 use crate::format::{JournalBlock, Root};
 
 /// Maximum concurrent journal reads.
 const READS_IN_FLIGHT: usize = 8;
+
+/// Blocks after the end of the chain (16 MiB) that are all searched for evidence of a missing block.
+const SEARCHED_BLOCKS: u64 = 4096;
+
+/// In the rest of the ring, one block in this many is read. Reading all of it would dominate recovery.
+const SAMPLE_INTERVAL: usize = 256;
 
 /// Position after the last valid journal block.
 pub(super) struct JournalEnd {
@@ -35,7 +41,7 @@ struct Chunk<B> {
     read: Result<B, DiskError>,
 }
 
-/// Replays the chain of valid blocks, then scans the rest of the ring for evidence that a durable block is missing.
+/// Replays the chain of valid blocks, then searches the rest of the ring for evidence that a durable block is missing.
 pub(super) async fn journal<W: World>(
     world: &W,
     disk: &W::Disk,
@@ -93,8 +99,25 @@ pub(super) async fn journal<W: World>(
                 return Err(OpenError::Gap { lane: site.lane, missing: end.sequence });
             }
         }
+        if chunk.sequence >= end.sequence + SEARCHED_BLOCKS {
+            break;
+        }
         world.yield_now().await;
     }
+    drop(reads);
+    let samples: Vec<u64> =
+        (end.sequence + SEARCHED_BLOCKS..root.tail + ring).step_by(SAMPLE_INTERVAL).collect();
+    try_for_each_concurrent(&samples, READS_IN_FLIGHT, async |sequence: &u64| {
+        let address = site.layout.journal_block(site.lane, *sequence);
+        let (bytes, _) = retry::read_lossy(world, disk, address, world.spare_buffer(1)).await?;
+        match JournalBlock::open(&bytes, &site.layout, site.device, site.lane, address) {
+            Ok(block) if block.header.acked_through >= end.sequence => {
+                Err(OpenError::Gap { lane: site.lane, missing: end.sequence })
+            }
+            _ => Ok(()),
+        }
+    })
+    .await?;
     // The root guarantees that the blocks from its tail to `acked_through`, which include carried records, were
     // durable.
     let tail_missing = end.first_records.is_empty() && root.incarnation > 0;

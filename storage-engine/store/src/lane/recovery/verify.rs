@@ -1,8 +1,10 @@
 //! Resolves in-doubt writes by comparing each block's data with all of its journaled checksums (PROTOCOL S1).
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
+use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::super::tables::{ExtentState, Uncommitted, UncommittedKind};
@@ -10,7 +12,7 @@ use super::super::types::{LaneError, Origin, ShardReport, ShardSlot, TailKind, T
 use super::super::{Inner, retry, try_for_each_concurrent};
 use super::replay::{PendingRecord, WriteState, apply};
 use crate::checksum::{Checksum, Checksummer};
-use crate::format::{ChangeSubject, Extent};
+use crate::format::{ChangeSubject, Extent, Record};
 use crate::ids::ExtentId;
 
 /// Maximum concurrent block reads.
@@ -26,6 +28,8 @@ struct Chain {
     /// Checksum of the newest committed write, if it is among the in-doubt records (PROTOCOL S1).
     floor: Option<Checksum>,
     candidates: SmallVec<[Checksum; 4]>,
+    /// The checksum that replay would assign if all these records counted as landed.
+    replayed: Option<Checksum>,
     /// Addresses of staged copies, oldest first (PROTOCOL S9).
     staged: SmallVec<[u64; 1]>,
 }
@@ -35,11 +39,12 @@ pub(super) type CorruptBlocks = BTreeSet<BlockKey>;
 
 impl<W: World> Inner<W> {
     /// Applies the in-doubt records, choosing for each block the checksum that matches its data. A block that matches
-    /// none gets the newest checksum, so that reads report a mismatch.
+    /// none gets the newest checksum, so that reads report a mismatch. Also returns the records that a later
+    /// replay needs to reach the same result without reading the data.
     pub(super) async fn resolve_in_doubt(
         &self,
         window: VecDeque<(u64, PendingRecord)>,
-    ) -> Result<CorruptBlocks, LaneError> {
+    ) -> Result<(CorruptBlocks, Vec<Record<'static>>), LaneError> {
         let mut chains: BTreeMap<BlockKey, Chain> = BTreeMap::new();
         {
             let mut tables = self.tables.borrow_mut();
@@ -59,7 +64,12 @@ impl<W: World> Inner<W> {
                             } else {
                                 chain.candidates.push(*checksum);
                             }
+                            chain.replayed = Some(*checksum);
                         }
+                    }
+                    // Left by an interrupted recovery, whose result may differ from this one's.
+                    PendingRecord::Resolved { block, checksum, .. } if allocated => {
+                        chains.entry((extent, *block)).or_default().replayed = Some(*checksum);
                     }
                     PendingRecord::Staged { blocks, address, .. } if allocated => {
                         for (block, address) in (blocks.first()..blocks.end()).zip(*address..) {
@@ -84,30 +94,53 @@ impl<W: World> Inner<W> {
                 apply(&mut tables, &mut cache, record, WriteState::InDoubt);
             }
         }
-        let corrupt = std::cell::RefCell::new(CorruptBlocks::new());
+        let (corrupt, resolved) = (RefCell::new(CorruptBlocks::new()), RefCell::new(Vec::new()));
         let chains: Vec<(BlockKey, Chain)> = chains.into_iter().collect();
         try_for_each_concurrent(&chains, READS_IN_FLIGHT, async |(key, chain): &(BlockKey, Chain)| {
-            if !self.resolve_block(*key, chain).await? {
+            let (extent, block) = *key;
+            let (checksum, is_intact) = self.resolve_block(*key, chain).await?;
+            self.cache.borrow_mut().set(extent, block, checksum);
+            if chain.replayed != Some(checksum) && !self.world.bug(Bug::ForgetRecoveryResult) {
+                resolved.borrow_mut().push(Record::Resolved { extent, block: block as u16, checksum });
+            }
+            if !is_intact {
                 corrupt.borrow_mut().insert(*key);
             }
             Ok::<_, LaneError>(())
         })
         .await?;
-        Ok(corrupt.into_inner())
+        Ok((corrupt.into_inner(), resolved.into_inner()))
     }
 
-    /// Determines the checksum of one block. Returns false if the block is corrupt.
-    async fn resolve_block(&self, (extent, block): BlockKey, chain: &Chain) -> Result<bool, LaneError> {
-        let cached = self.cache.borrow_mut().get(extent, block);
-        if cached.is_none() {
+    /// Returns the stored checksum of a block, loading its page if necessary.
+    async fn stored_checksum(&self, (extent, block): BlockKey) -> Result<Checksum, LaneError> {
+        loop {
+            if let Some(checksum) = self.cache.borrow_mut().get(extent, block) {
+                return Ok(checksum);
+            }
             self.load_page(extent).await?;
         }
-        let cached = self.cache.borrow_mut().get(extent, block).unwrap_or(Checksum::UNWRITTEN);
-        let floor = chain.floor.unwrap_or(cached);
+    }
+
+    /// Determines the checksum of one block, and whether the data on disk is valid for it.
+    async fn resolve_block(
+        &self,
+        (extent, block): BlockKey,
+        chain: &Chain,
+    ) -> Result<(Checksum, bool), LaneError> {
         let id = self.tables.borrow().info(extent).id;
         let address = self.site.layout.extent_block(extent, block);
         let (result, buffer) =
             retry::read(&self.world, &self.disk, address, self.world.spare_buffer(1)).await;
+        let found = Checksummer::new(id).checksum(block, &buffer[..BLOCK_BYTES]);
+        // Most writes have landed, and then the checksum page is not needed.
+        if result.is_ok() && chain.candidates.last() == Some(&found) {
+            return Ok((found, true));
+        }
+        let floor = match chain.floor {
+            Some(floor) => floor,
+            None => self.stored_checksum((extent, block)).await?,
+        };
         let newest = chain.candidates.last().copied().unwrap_or(floor);
         if let Err(error) = result {
             // A bad sector must not prevent the lane from opening; only a device failure does.
@@ -116,10 +149,8 @@ impl<W: World> Inner<W> {
             }
             // A power failure during the write can leave the sector unreadable.
             let repaired = self.repair_torn(address, (id, block), chain).await?;
-            self.cache.borrow_mut().set(extent, block, repaired.unwrap_or(newest));
-            return Ok(repaired.is_some());
+            return Ok((repaired.unwrap_or(newest), repaired.is_some()));
         }
-        let found = Checksummer::new(id).checksum(block, &buffer[..BLOCK_BYTES]);
         let matching = || chain.candidates.iter().rev().copied().find(|checksum| *checksum == found);
         let chosen = match self.world.bug(Bug::CheckNewestRecordOnly) {
             true => (found == newest).then_some(newest),
@@ -134,8 +165,7 @@ impl<W: World> Inner<W> {
         };
         // If the previous checksum was lost, keep it so: the mismatch must not be attributed to the crash.
         let fallback = if floor == Checksum::LOST { floor } else { newest };
-        self.cache.borrow_mut().set(extent, block, chosen.unwrap_or(fallback));
-        Ok(chosen.is_some())
+        Ok((chosen.unwrap_or(fallback), chosen.is_some()))
     }
 
     /// Restores a torn block from its newest intact staged copy, if any, and returns the checksum (PROTOCOL S9).
@@ -167,7 +197,7 @@ impl<W: World> Inner<W> {
     /// journal until they are committed.
     pub(super) async fn report(
         &self,
-        tails: BTreeMap<ShardSlot, Vec<Uncommitted>>,
+        tails: FxHashMap<ShardSlot, Vec<Uncommitted>>,
         corrupt: &CorruptBlocks,
     ) -> Result<Vec<ShardReport>, LaneError> {
         let mut tails = tails;
@@ -229,14 +259,7 @@ impl<W: World> Inner<W> {
                 false => Verdict::NotLanded,
                 true if corrupt.contains(&(subject.extent, block)) => Verdict::Corrupt,
                 true => {
-                    let cached = self.cache.borrow_mut().get(subject.extent, block);
-                    let stored = match cached {
-                        Some(stored) => stored,
-                        None => {
-                            self.load_page(subject.extent).await?;
-                            self.cache.borrow_mut().get(subject.extent, block).unwrap_or(Checksum::UNWRITTEN)
-                        }
-                    };
+                    let stored = self.stored_checksum((subject.extent, block)).await?;
                     if stored == *checksum { Verdict::Valid } else { Verdict::NotLanded }
                 }
             };
