@@ -16,6 +16,7 @@
 //! | [`trace`] | the event trace |
 //! | [`scenario`], [`scenarios`] | workloads and fault schedules |
 //! | [`runner`] | parallel execution of many seeds |
+//! | [`write_cost`] | device I/Os per random write on large devices |
 
 pub mod buffer;
 pub mod bugs;
@@ -35,6 +36,7 @@ pub mod scenarios;
 pub mod trace;
 pub mod value;
 pub mod world;
+pub mod write_cost;
 
 pub use bugs::Bugs;
 pub use executor::{RunError, Simulation};

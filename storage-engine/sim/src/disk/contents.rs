@@ -21,7 +21,7 @@ impl Content {
     pub const ZERO: Self = Self(None);
 
     pub(crate) fn shared(bytes: Arc<Vec<u8>>, offset: usize) -> Self {
-        if bytes[offset..offset + BLOCK_BYTES].iter().all(|byte| *byte == 0) {
+        if bytes[offset..offset + BLOCK_BYTES] == [0; BLOCK_BYTES] {
             return Self::ZERO;
         }
         Self(Some((bytes, offset)))

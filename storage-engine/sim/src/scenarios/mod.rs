@@ -3,7 +3,7 @@
 mod lane;
 mod mirror;
 mod replica_device;
-mod tiny_layout;
+pub(crate) mod tiny_layout;
 mod toy;
 
 pub use tiny_layout::zone;

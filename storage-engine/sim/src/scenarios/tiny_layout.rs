@@ -50,12 +50,12 @@ pub(super) fn generate(used: u32, capacity: Capacity, random: &mut Random) -> La
 }
 
 /// Returns a random device ID.
-pub(super) fn device_id(random: &mut Random) -> DeviceId {
+pub(crate) fn device_id(random: &mut Random) -> DeviceId {
     DeviceId(Uuid::from_u64_pair(random.bits(), random.bits()))
 }
 
 /// Formats a device by writing an empty root for each lane.
-pub(super) fn write_roots(device: &Device, layout: &Layout, id: DeviceId) {
+pub(crate) fn write_roots(device: &Device, layout: &Layout, id: DeviceId) {
     for lane in 0..layout.lanes() {
         let image = Root::empty(lane).encode(layout, id).expect("encode empty root");
         device.poke(image.slot.first, Content::new(image.first));

@@ -5,6 +5,7 @@
 //! 3. Flush, making this metadata and the data it describes durable.
 //! 4. Write the root and flush again.
 //! 5. Advance the tail.
+//! 6. If stray checksum pages split the I/O of a busy slab, move them to the other slot and write another root.
 //!
 //! Pages and roots alternate between two slots, so the device always has one complete checkpoint.
 
@@ -114,6 +115,12 @@ impl<W: World> Inner<W> {
         self.checkpoints.set(self.checkpoints.get() + 1);
         self.checkpoint_ticks.update(|[_, last]| [last, self.ticks.get()]);
         self.journal.move_tail(tail);
+        let strays = self.stray_pages(&dirty);
+        if !strays.is_empty() && !self.closing.get() {
+            self.write_checksum_pages(&strays).await?;
+            self.write_table_pages().await?;
+            self.write_root(tail, first_record).await?;
+        }
         Ok(())
     }
 

@@ -14,6 +14,9 @@ use crate::ids::ExtentId;
 /// Pages that a checkpoint loads and writes per batch. Bounds memory use beyond the cache limit.
 const BATCH_PAGES: usize = 1024;
 
+/// Share of its pages that a checkpoint must have written for a slab to count as busy.
+const BUSY_SLAB_PERCENT: usize = 88;
+
 /// A pending read or write of one checksum page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct PageIo {
@@ -130,6 +133,30 @@ impl<W: World> Inner<W> {
             self.world.yield_now().await;
         }
         Ok(())
+    }
+
+    /// Returns the pages of busy slabs that are not in the same slot as most of their neighbors, given the pages that a
+    /// checkpoint has written, in disk order.
+    ///
+    /// Only pages in the same slot are adjacent. A page that is clean at one checkpoint would stay out of step from
+    /// then on, and eventually only two pages would share an I/O on average. Writing it once more realigns it.
+    pub(super) fn stray_pages(&self, written: &[Extent]) -> Vec<Extent> {
+        let (layout, tables) = (&self.site.layout, self.tables.borrow());
+        let mut strays = Vec::new();
+        for written in written.chunk_by(|a, b| layout.slab_of(*a).0 == layout.slab_of(*b).0) {
+            let slab = layout.slab_of(written[0]).0;
+            let is_busy = written.len() * 100 >= layout.extents_per_slab() as usize * BUSY_SLAB_PERCENT;
+            let Some(state) = tables.slabs.get(slab).filter(|_| is_busy) else { continue };
+            let pages_in = |slot| {
+                let extents = layout.extents_of(slab).zip(&state.extents);
+                extents.filter_map(move |(extent, info)| {
+                    (Slot::of(info.page()?.generation) == slot).then_some(extent)
+                })
+            };
+            let is_mostly_even = pages_in(Slot::Even).count() >= pages_in(Slot::Odd).count();
+            strays.extend(pages_in(if is_mostly_even { Slot::Odd } else { Slot::Even }));
+        }
+        strays
     }
 
     async fn write_batch(&self, extents: &[Extent]) -> Result<(), LaneError> {

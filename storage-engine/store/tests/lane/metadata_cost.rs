@@ -5,11 +5,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{Bug, World};
-use ashlar_sim::world::SimWorld;
+use ashlar_sim::disk::DeviceSettings;
+use ashlar_sim::{Bugs, SimWorld, Simulation};
 use ashlar_store::lane::{Lane, LaneConfig, ReadData};
 
 use crate::blocks;
-use crate::fixture::{Fixture, extent, run, run_with_bug};
+use crate::fixture::{Fixture, extent, run, run_in, run_with_bug};
 
 /// More extents than the smallest cache has pages for.
 const EXTENTS: u32 = 64;
@@ -86,5 +87,43 @@ fn cache_limit_changes_at_run_time_without_losing_checksums() {
             assert!(matches!(read, Ok(ReadData::Buffer(data)) if data[0] == 7));
         }
         assert_eq!(lane.counters().cached_pages, 32);
+    });
+}
+
+#[test]
+fn checkpoints_realign_checksum_pages_so_that_they_share_an_io() {
+    // A 32 GiB device has 32 extents per slab.
+    run_in(
+        &Simulation::new(1, Bugs::NONE),
+        DeviceSettings::durable(1 << 23),
+        16,
+        async |fixture: Fixture| {
+            let lane = fixture.open().await;
+            let shard = fixture.shard(&lane).await;
+            let checkpoint_cost = async |step| {
+                let before = lane.counters().metadata_writes;
+                for index in (0..32).step_by(step) {
+                    fixture.write(&lane, shard, extent(index), blocks(0, 1), 7).await.expect("write block");
+                }
+                lane.request_checkpoint();
+                fixture.world().sleep(Duration::from_secs(1)).await;
+                lane.counters().metadata_writes - before
+            };
+            let aligned = checkpoint_cost(1).await;
+            checkpoint_cost(2).await;
+            assert!(checkpoint_cost(1).await > 32);
+            assert_eq!(checkpoint_cost(1).await, aligned);
+        },
+    );
+}
+
+#[test]
+fn opening_an_extent_needs_no_journal_write_of_its_own() {
+    run(async |fixture: Fixture| {
+        let lane = cold_lane(&fixture).await;
+        let shard = fixture.shard(&lane).await;
+        let before = lane.counters().journal_writes;
+        fixture.write(&lane, shard, extent(0), blocks(2, 1), 8).await.expect("overwrite block");
+        assert_eq!(lane.counters().journal_writes - before, 1);
     });
 }
