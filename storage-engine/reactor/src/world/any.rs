@@ -1,10 +1,10 @@
 //! A disk that dispatches to a file or memory backend and records metrics.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::ops::Range;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use ashlar_io::{Disk, DiskError, DiskFull, DiskGeometry, DiskOperation};
 
@@ -109,30 +109,33 @@ impl Disk for AnyDisk {
         }
     }
 
+    #[inline]
     fn read(&self, block: u64, buffer: IoBuf) -> impl Future<Output = (Result<(), DiskError>, IoBuf)> {
         let timer = self.counters.begin(DiskOperation::Read, buffer.len());
-        let reading = match &self.backend {
+        let mut reading = match &self.backend {
             Backend::File(disk) => Either::File(disk.read(block, buffer)),
             Backend::Memory(disk) => Either::Memory(disk.read(block, buffer)),
         };
-        async move {
-            let (result, buffer) = reading.await;
+        // An async block would store the operation twice.
+        poll_fn(move |context| {
+            let (result, buffer) = ready!(Pin::new(&mut reading).poll(context));
             timer.end(&result);
-            (result, buffer)
-        }
+            Poll::Ready((result, buffer))
+        })
     }
 
+    #[inline]
     fn write(&self, block: u64, data: FrozenBuf) -> impl Future<Output = Result<(), DiskError>> {
         let timer = self.counters.begin(DiskOperation::Write, data.len());
-        let writing = match &self.backend {
+        let mut writing = match &self.backend {
             Backend::File(disk) => Either::File(disk.write(block, data)),
             Backend::Memory(disk) => Either::Memory(disk.write(block, data)),
         };
-        async move {
-            let result = writing.await;
+        poll_fn(move |context| {
+            let result = ready!(Pin::new(&mut writing).poll(context));
             timer.end(&result);
-            result
-        }
+            Poll::Ready(result)
+        })
     }
 
     async fn flush(&self) -> Result<(), DiskError> {

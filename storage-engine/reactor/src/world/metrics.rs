@@ -34,16 +34,17 @@ pub struct DiskCounts {
 }
 
 /// Times one in-flight operation. Canceled operations are not recorded.
-pub(super) struct OperationTimer {
-    counters: Counters,
+pub(super) struct OperationTimer<'a> {
+    counters: &'a Counters,
     operation: DiskOperation,
     bytes: usize,
     start: Instant,
 }
 
 impl Counters {
-    pub(super) fn begin(&self, operation: DiskOperation, bytes: usize) -> OperationTimer {
-        OperationTimer { counters: self.clone(), operation, bytes, start: crate::now() }
+    #[inline]
+    pub(super) fn begin(&self, operation: DiskOperation, bytes: usize) -> OperationTimer<'_> {
+        OperationTimer { counters: self, operation, bytes, start: crate::now() }
     }
 
     pub(super) fn counts(&self) -> Vec<DiskCounts> {
@@ -57,8 +58,8 @@ impl Counters {
     }
 }
 
-impl OperationTimer {
-    pub(super) fn end(self, result: &Result<(), DiskError>) {
+impl OperationTimer<'_> {
+    pub(super) fn end(&self, result: &Result<(), DiskError>) {
         let elapsed = crate::now().since(self.start);
         match self.operation {
             DiskOperation::Read => stages::record(Stage::Device, Direction::Read, self.bytes, elapsed),
