@@ -55,7 +55,7 @@ impl<E: Environment> Agent<E> {
         Ok(())
     }
 
-    /// Opens this node's replicas of a volume and returns the owner core of each available shard.
+    /// Opens this node's replicas of a volume and returns the core that runs the lane of each available shard.
     ///
     /// # Errors
     /// Fails if the volume does not exist or the storage engine fails.

@@ -8,7 +8,7 @@ use ashlar_io::Bug;
 use ashlar_replication::{InSyncSet, ReplicaId};
 use ashlar_store::SegmentId;
 use ashlar_volume::Platform;
-use ashlar_volume::data_core::{CoreId, Eviction, ReplicaLocation};
+use ashlar_volume::data_core::{CoreId, Eviction, ReplicaLocation, ShardRoute};
 use futures_util::future::join_all;
 
 use crate::agent::Agent;
@@ -16,28 +16,19 @@ use crate::environment::Environment;
 use crate::error::AgentError;
 use crate::in_sync_set::in_sync_set_of;
 use crate::replicas::Locations;
-use crate::takeover::PrimaryVolume;
+use crate::takeover::{PrimaryVolume, assign_shards};
 
-/// How to resync one replica.
-enum ResyncPlan {
-    /// Each core's shards and their locations.
-    Start(BTreeMap<CoreId, Vec<(u32, ReplicaLocation)>>),
-    /// Some shard is unavailable (PROTOCOL R4).
-    Wait,
-    /// A local shard is stored on a different core than the one that orders its writes.
-    Reopen,
-}
+/// Each owner core's shards of a replica, with their locations.
+type ResyncPlan = BTreeMap<CoreId, Vec<(u32, ReplicaLocation)>>;
 
-fn plan(primary: &PrimaryVolume, locations: &Locations, segment: u32, replica: ReplicaId) -> ResyncPlan {
-    let mut by_core = BTreeMap::<_, Vec<_>>::new();
-    for shard in 0..primary.spec.shards {
-        match primary.route.owner(segment, shard).zip(locations.shards.get(&(segment, replica, shard))) {
-            Some((owner, ReplicaLocation::Local(core))) if owner != *core => return ResyncPlan::Reopen,
-            Some((owner, location)) => by_core.entry(owner).or_default().push((shard, *location)),
-            None => return ResyncPlan::Wait,
-        }
+/// Returns `None` if some shard is unavailable (PROTOCOL R4).
+fn plan(route: &ShardRoute, locations: &Locations, segment: u32, replica: ReplicaId) -> Option<ResyncPlan> {
+    let mut by_core = ResyncPlan::new();
+    for shard in 0..route.layout.shards() {
+        let location = *locations.shards.get(&(segment, replica, shard))?;
+        by_core.entry(route.owner(segment, shard)?).or_default().push((shard, location));
     }
-    ResyncPlan::Start(by_core)
+    Some(by_core)
 }
 
 impl<E: Environment> Agent<E> {
@@ -101,15 +92,16 @@ impl<E: Environment> Agent<E> {
             return Ok(());
         }
         let locations = self.locate_replicas(primary.id, &primary.spec).await?;
+        let mut route = primary.route.clone();
+        if self.bug(Bug::ReassignOwnersInEpoch) {
+            route.cores =
+                assign_shards(primary.id, &primary.spec, &locations, self.platform().core_count()).0.into();
+        }
         let mut outcome = Ok(());
         for (index, segment) in (0..).zip(&primary.spec.segments) {
             for (replica, _) in segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_none()) {
                 let (id, replica) = (SegmentId { volume: primary.id.0, index }, ReplicaId(replica.0));
-                let by_core = match plan(primary, &locations, index, replica) {
-                    ResyncPlan::Start(by_core) => by_core,
-                    ResyncPlan::Wait => continue,
-                    ResyncPlan::Reopen => return self.request_reopen(primary).await,
-                };
+                let Some(by_core) = plan(&route, &locations, index, replica) else { continue };
                 let starts = by_core.into_iter().map(|(core, shards)| {
                     let set = in_sync_set_of(segment);
                     self.platform().run_on(core, move |core| async move {

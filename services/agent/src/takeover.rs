@@ -42,24 +42,29 @@ pub(crate) struct PrimaryVolume {
     proposer: ProposerHandle,
 }
 
-/// Returns the owner core of each shard, and each core's shards.
-fn assign_shards(
+/// Returns the owner core of each shard, and each core's shards (PROTOCOL C3).
+///
+/// Of the cores that run a shard's local replicas, or of all cores if it has none, the one that owns the fewest shards
+/// so far is chosen. Ties start at a core that depends on the volume, so that small volumes use different cores.
+pub(crate) fn assign_shards(
+    id: VolumeId,
     volume: &Volume,
     locations: &Locations,
     cores: CoreId,
 ) -> (Vec<CoreId>, BTreeMap<CoreId, Vec<ShardPlan>>) {
     let (mut owners, mut plans) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+    let first = (id.0.as_u128() % u128::from(cores)) as CoreId;
     for (index, segment) in (0..).zip(&volume.segments) {
         for shard in 0..volume.shards {
             let locate = |id: ids::ReplicaId| {
                 Some((ReplicaId(id.0), *locations.shards.get(&(index, ReplicaId(id.0), shard))?))
             };
-            // A local replica can be used only by the core that owns its lane.
-            let local = segment.replicas.keys().find_map(|id| match locate(*id)? {
+            let local = segment.replicas.keys().filter_map(|id| match locate(*id)? {
                 (_, ReplicaLocation::Local(core)) => Some(core),
                 (_, ReplicaLocation::Remote(_)) => None,
             });
-            let core = local.unwrap_or((shard % u32::from(cores)) as CoreId);
+            let rank = |core: &CoreId| (plans.get(core).map_or(0, Vec::len), core.wrapping_sub(first));
+            let core = local.min_by_key(rank).or_else(|| (0..cores).min_by_key(rank)).unwrap_or(first);
             let replicas = segment.in_sync().filter_map(locate).collect();
             plans.entry(core).or_default().push(ShardPlan { segment: index, shard, replicas });
             owners.push(core);
@@ -92,7 +97,7 @@ impl<E: Environment> Agent<E> {
         volume: &Rc<Volume>,
     ) -> Result<PrimaryVolume, AgentError> {
         let locations = self.locate_replicas(id, volume).await?;
-        let (owners, plans) = assign_shards(volume, &locations, self.platform().core_count());
+        let (owners, plans) = assign_shards(id, volume, &locations, self.platform().core_count());
         let (epoch, route) = (volume.primary_epoch, ShardRoute::new(layout(volume)?, owners));
         let proposer = in_sync_set::start(self, id, epoch, route.clone());
         let primary = PrimaryVolume {

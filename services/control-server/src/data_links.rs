@@ -29,10 +29,10 @@ pub enum LinkSecurity {
     Plaintext,
 }
 
-/// The start of a data link's preamble. The core number follows.
+/// The start of a data link's preamble. The connection key follows.
 const PREAMBLE_PREFIX: &[u8] = b"ashlar link, core ";
 
-/// Length of the preamble, including the six-digit core number.
+/// Length of the preamble, including the six-digit connection key.
 pub(crate) const PREAMBLE_BYTES: usize = 24;
 
 /// An accepted connection for one of this node's data cores.
@@ -40,23 +40,23 @@ pub(crate) const PREAMBLE_BYTES: usize = 24;
 pub struct Link {
     /// The socket, positioned after the preamble.
     pub stream: TcpStream,
-    /// The destination core.
-    pub core: u16,
+    /// Identifies the source. Connections with equal keys must be served by the same core.
+    pub connection_key: u16,
     /// Encryption keys, or `None` for plaintext.
     pub keys: Option<LinkKeys>,
     /// The listener slot, to be held until the connection closes.
     pub slot: ConnectionSlot,
 }
 
-/// Returns the preamble for a connection to `core`.
-pub fn preamble(core: u16) -> [u8; PREAMBLE_BYTES] {
+/// Returns the preamble for a connection with this key.
+pub fn preamble(connection_key: u16) -> [u8; PREAMBLE_BYTES] {
     let mut preamble = [b' '; PREAMBLE_BYTES];
     preamble[..PREAMBLE_PREFIX.len()].copy_from_slice(PREAMBLE_PREFIX);
-    preamble[PREAMBLE_PREFIX.len()..].copy_from_slice(format!("{core:06}").as_bytes());
+    preamble[PREAMBLE_PREFIX.len()..].copy_from_slice(format!("{connection_key:06}").as_bytes());
     preamble
 }
 
-/// Parses the core number from a preamble.
+/// Parses the connection key from a preamble.
 pub(crate) fn parse_preamble(preamble: &[u8]) -> Option<u16> {
     let number = preamble.strip_prefix(PREAMBLE_PREFIX)?;
     std::str::from_utf8(number).ok()?.parse().ok()
@@ -91,14 +91,14 @@ fn detach(stream: tokio::net::TcpStream) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Opens an authenticated connection to a data core of another member.
+/// Opens an authenticated connection to another member.
 ///
 /// # Errors
 /// Fails if the peer is unreachable, or with `InvalidData` if the TLS handshake fails.
 pub async fn connect(
     plane: &ControlPlane,
     address: SocketAddr,
-    core: u16,
+    connection_key: u16,
 ) -> io::Result<(TcpStream, LinkKeys)> {
     let connecting = async {
         let unknown =
@@ -108,7 +108,7 @@ pub async fn connect(
         let stream = tokio::net::TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         let mut stream = TlsConnector::from(config).connect(name, stream).await?;
-        stream.write_all(&preamble(core)).await?;
+        stream.write_all(&preamble(connection_key)).await?;
         stream.flush().await?;
         stream.read_exact(&mut [0]).await?;
         let (stream, session) = stream.into_inner();
@@ -122,25 +122,25 @@ pub async fn connect(
 pub(crate) async fn accept(mut stream: TlsStream<Connection>) -> io::Result<Link> {
     let mut preamble = [0; PREAMBLE_BYTES];
     stream.read_exact(&mut preamble).await?;
-    let core = parse_preamble(&preamble).ok_or(ErrorKind::InvalidData)?;
+    let connection_key = parse_preamble(&preamble).ok_or(ErrorKind::InvalidData)?;
     // The client waits for this byte, so TLS cannot have buffered anything meant for the data core.
     stream.write_all(&[READY]).await?;
     stream.flush().await?;
     let (connection, session) = stream.into_inner();
     let [received, sent] = export_keys(&session).map_err(io::Error::other)?;
     let (stream, slot) = connection.into_parts();
-    Ok(Link { stream: detach(stream)?, core, keys: Some(LinkKeys { sent, received }), slot })
+    Ok(Link { stream: detach(stream)?, connection_key, keys: Some(LinkKeys { sent, received }), slot })
 }
 
 /// Accepts a plaintext data link and consumes its preamble.
 pub(crate) async fn accept_plaintext(
     mut stream: tokio::net::TcpStream,
-    core: u16,
+    connection_key: u16,
     mut slot: ConnectionSlot,
 ) -> io::Result<Link> {
     slot.classify(ConnectionClass::DataLink)?;
     stream.read_exact(&mut [0; PREAMBLE_BYTES]).await?;
-    Ok(Link { stream: detach(stream)?, core, keys: None, slot })
+    Ok(Link { stream: detach(stream)?, connection_key, keys: None, slot })
 }
 
 #[cfg(test)]
@@ -149,8 +149,8 @@ mod tests {
 
     #[test]
     fn preamble_round_trips() {
-        for core in [0, 7, u16::MAX] {
-            assert_eq!(parse_preamble(&preamble(core)), Some(core));
+        for connection_key in [0, 7, u16::MAX] {
+            assert_eq!(parse_preamble(&preamble(connection_key)), Some(connection_key));
         }
         assert!(
             is_preamble_prefix(b"") && is_preamble_prefix(b"ashlar") && !is_preamble_prefix(b"PRI * HTTP")

@@ -76,8 +76,8 @@ pub async fn accept_loop(listener: TcpListener, acceptor: Acceptor) {
                 Ok(Some(Protocol::Tls)) => {
                     drop(tls.send(Connection { stream, slot }).await);
                 }
-                Ok(Some(Protocol::DataLink(core))) if link_security == LinkSecurity::Plaintext => {
-                    if let Ok(link) = data_links::accept_plaintext(stream, core, slot).await {
+                Ok(Some(Protocol::DataLink(key))) if link_security == LinkSecurity::Plaintext => {
+                    if let Ok(link) = data_links::accept_plaintext(stream, key, slot).await {
                         drop(links.send(link).await);
                     }
                 }

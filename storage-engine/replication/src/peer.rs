@@ -1,7 +1,7 @@
 //! The interface between a shard and one of its replicas.
 //!
-//! A peer is either a lane on the same core ([`crate::LocalPeer`]) or a replica on another node
-//! ([`crate::remote::RemotePeer`]). The shard treats both alike.
+//! A peer is a lane on the same core ([`crate::LocalPeer`]), on any core of this node ([`crate::remote::FencedPeer`])
+//! or on another node ([`crate::remote::RemotePeer`]).
 
 use std::future::Future;
 
@@ -21,7 +21,7 @@ pub type DataOf<W> = <<W as World>::Buffer as Buffer>::Data;
 pub type Checksums = SmallVec<[Checksum; 8]>;
 
 /// The operation that an [`Update`] performs.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub enum UpdateKind<D> {
     /// Writes data to a block range.
     Write {
@@ -41,7 +41,7 @@ pub enum UpdateKind<D> {
 }
 
 /// A modification of a shard's data, as sent to its replicas.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Update<D> {
     /// Index of the extent in the segment.
     pub extent: u32,

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Instant};
-use ashlar_store::SegmentId;
 use ashlar_store::lane::{LaneConfig, LaneLocation, SlabMap};
+use ashlar_store::{SegmentId, ShardId};
 use futures_util::future::join_all;
 use uuid::Uuid;
 
-use crate::data_core::CorePlatform as _;
+use crate::data_core::{CoreId, CorePlatform as _};
 use crate::device_discovery::ScanScope;
 use crate::engine::{Device, Engine};
 use crate::error::EngineError;
@@ -86,6 +86,9 @@ impl Poller {
         engine.attach_devices(found).await?;
         ids.into_iter().filter(|id| !engine.is_attached(*id)).for_each(|id| self.back_off(id, now));
         if scope == ScanScope::AllBlockDevices {
+            if let Ok(mut map) = engine.placement.try_lock() {
+                engine.update_budgets(&mut map).await?;
+            }
             for device in engine.device_statuses().await? {
                 let (capacity, free_bytes) = (device.used_bytes + device.free_bytes, device.free_bytes);
                 if device.used_bytes < capacity / 100 * NEARLY_FULL_PERCENT {
@@ -126,14 +129,16 @@ impl<P: Platform> Engine<P> {
         self.stop_lanes(device, reason.clone()).await?;
         let mut map = self.placement.lock().await;
         map.devices.remove(&device);
+        self.platform.core_allocator().release_lanes(device);
         self.devices.borrow_mut().remove(&device);
         self.faults.borrow_mut().remove(&device);
         self.devices_changed.notify_one();
-        self.on_all_cores(move |core| async move { core.detach_device(device, &reason) }).await.map(drop)
+        self.on_all_cores(move |core| async move { core.detach_device(device, &reason) }).await?;
+        self.update_budgets(&mut map).await
     }
 
     /// Opens the lanes of `devices`, and persists which devices are present and missing.
-    pub(crate) async fn attach_devices(&self, devices: Vec<Device<P>>) -> Result<(), EngineError> {
+    pub(crate) async fn attach_devices(&self, mut devices: Vec<Device<P>>) -> Result<(), EngineError> {
         // Only hotplug can release a lock holder that is blocked on a hung device, so a poll must not wait for the
         // lock.
         let mut map = match self.placement.try_lock() {
@@ -143,24 +148,11 @@ impl<P: Platform> Engine<P> {
                 .await
                 .ok_or(EngineError::Busy)?,
         };
-        let lanes = devices.iter().map(|device| device.superblock.layout.lanes());
-        let lanes: u32 = map.devices.values().map(|device| device.lanes).chain(lanes).sum();
-        for device in devices {
-            let id = device.id();
-            // The device may have been marked lost since it was opened.
-            if self.claim_rules()?.removed.contains(&id) || self.is_attached(id) {
-                continue;
-            }
-            self.faults.borrow_mut().remove(&id);
-            self.open_lanes(&device, self.platform.lane_config(lanes.into()), &mut map).await?;
-            if map.devices.contains_key(&id) {
-                self.devices.borrow_mut().insert(id, device);
-                if let Err(error) = self.delete_stale_segments(&mut map, id).await {
-                    // New replicas must not mistake the stale data for their own. The next poll detaches the device.
-                    map.devices.remove(&id);
-                    self.stop_lanes(id, format!("failed to delete stale segments: {error}")).await?;
-                }
-            }
+        // A device may have been marked lost since it was opened.
+        let removed = self.claim_rules()?.removed;
+        devices.retain(|device| !removed.contains(&device.id()) && !self.is_attached(device.id()));
+        if !devices.is_empty() {
+            self.recover_devices(devices, &mut map).await?;
         }
         let record = |device: &Device<P>| DeviceState {
             pool: device.superblock.pool,
@@ -178,52 +170,86 @@ impl<P: Platform> Engine<P> {
         Ok(())
     }
 
-    /// Opens all lanes of a device and adds it to `map`. If a lane fails to open, the device's contents are unknown,
-    /// so it stays detached with its fault recorded. A later poll retries, because the cause may be transient.
+    /// Recovers all lanes of `devices` in parallel, and attaches the devices that are usable.
+    async fn recover_devices(
+        &self,
+        mut devices: Vec<Device<P>>,
+        map: &mut PlacementMap,
+    ) -> Result<(), CoreStopped> {
+        // Pool by pool, so that each pool spreads over the cores and the replicas of a shard can share one.
+        devices.sort_by_key(|device| device.superblock.pool);
+        let allocator = self.platform.core_allocator();
+        let assign = |device: &Device<P>| {
+            let numa_node = self.platform.numa_node(&device.handle);
+            (0..device.superblock.layout.lanes())
+                .map(|_| allocator.assign_lane(device.id(), numa_node))
+                .collect()
+        };
+        let cores: Vec<Vec<CoreId>> = devices.iter().map(assign).collect();
+        let cache_pages = self.initial_cache_pages();
+        let opening =
+            devices.iter().zip(&cores).map(|(device, cores)| self.open_lanes(device, cores, cache_pages));
+        let opened = join_all(opening).await;
+        for ((device, lane_cores), opened) in devices.into_iter().zip(cores).zip(opened) {
+            let (id, pool) = (device.id(), device.superblock.pool);
+            let lanes = match opened? {
+                Ok(lanes) => lanes,
+                Err(reason) => {
+                    // The device may recover, so leave it detached for a later poll to retry.
+                    tracing::error!(device = %id, path = %device.path.display(), reason, "failed to open device");
+                    self.faults.borrow_mut().insert(id, reason.clone());
+                    self.stop_lanes(id, reason.clone()).await?;
+                    self.on_all_cores(move |core| async move { core.detach_device(id, &reason) }).await?;
+                    allocator.release_lanes(id);
+                    continue;
+                }
+            };
+            self.faults.borrow_mut().remove(&id);
+            map.devices.insert(id, DeviceCapacity { pool, lane_cores, free_extents: 0 });
+            for (lane, shards) in (0..).zip(lanes) {
+                shards.into_iter().for_each(|shard| map.record(shard, (id, lane)));
+            }
+            self.devices.borrow_mut().insert(id, device);
+            if let Err(error) = self.delete_stale_segments(map, id).await {
+                // New replicas must not mistake the stale data for their own. The next poll detaches the device.
+                map.devices.remove(&id);
+                self.stop_lanes(id, format!("failed to delete stale segments: {error}")).await?;
+            }
+        }
+        self.update_budgets(map).await
+    }
+
+    /// Opens each lane of a device on its core. Returns the shards of each lane, or the first fault.
     async fn open_lanes(
         &self,
         device: &Device<P>,
-        config: LaneConfig,
-        map: &mut PlacementMap,
-    ) -> Result<(), CoreStopped> {
+        cores: &[CoreId],
+        cache_pages: usize,
+    ) -> Result<Result<Vec<Vec<ShardId>>, String>, CoreStopped> {
         let (superblock, handle) = (&device.superblock, device.handle.clone());
         let (id, layout) = (superblock.device, superblock.layout);
-        let slabs = self.platform.run_on(0, move |core| async move {
+        let slabs = self.platform.run_on(cores.first().copied().unwrap_or(0), move |core| async move {
             let disk = core.platform.open_disk(&handle).map_err(|error| error.to_string())?;
             SlabMap::read(core.world(), &disk, id, &layout).await.map_err(|error| error.to_string())
         });
         let slabs = match slabs.await? {
             Ok(slabs) => Arc::new(slabs),
-            Err(reason) => {
-                tracing::error!(device = %id, path = %device.path.display(), reason, "failed to open device");
-                self.faults.borrow_mut().insert(id.0, reason);
-                return Ok(());
-            }
+            Err(reason) => return Ok(Err(reason)),
         };
-        let config = LaneConfig { non_atomic_writes: superblock.non_atomic_writes, ..config };
-        let opening = (0..layout.lanes()).map(|lane| {
+        let config = LaneConfig {
+            non_atomic_writes: superblock.non_atomic_writes,
+            cache_pages,
+            ..LaneConfig::default()
+        };
+        let opening = (0..).zip(cores).map(|(lane, core)| {
             let (handle, slabs) = (device.handle.clone(), Arc::clone(&slabs));
-            self.platform.run_on(map.owner_core(lane), move |core| async move {
-                core.open_lane(handle, LaneLocation { device: id, layout, lane }, slabs, config).await
+            self.platform.run_on(*core, move |core| async move {
+                let opened =
+                    core.open_lane(handle, LaneLocation { device: id, layout, lane }, slabs, config).await;
+                opened.map_err(|error| format!("failed to open lane {lane}: {error}"))
             })
         });
-        let opened = join_all(opening).await.into_iter().collect::<Result<Vec<_>, _>>()?;
-        if let Some((lane, Err(error))) = (0..).zip(&opened).find(|(_, opened)| opened.is_err()) {
-            tracing::error!(device = %id, lane, %error, "failed to open lane");
-            let reason = format!("failed to open lane {lane}: {error}");
-            self.faults.borrow_mut().insert(id.0, reason.clone());
-            self.stop_lanes(id.0, reason.clone()).await?;
-            return self
-                .on_all_cores(move |core| async move { core.detach_device(id.0, &reason) })
-                .await
-                .map(drop);
-        }
-        let (pool, lanes, blocks) = (superblock.pool, layout.lanes(), layout.device_blocks());
-        map.add_device(id.0, DeviceCapacity { pool, lanes, blocks, shards: 0, is_usable: true });
-        for (lane, shards) in (0..).zip(opened) {
-            shards.into_iter().flatten().for_each(|shard| map.record(shard, (id.0, lane)));
-        }
-        Ok(())
+        join_all(opening).await.into_iter().collect()
     }
 
     /// Deletes from a returning device the segments that were reassigned to other devices of its pool.

@@ -11,6 +11,8 @@
 //! | `device_discovery` | finding, locking and claiming devices |
 //! | `hotplug` | device failure and return |
 //! | `device_admin` | adding, retiring and replacing devices |
+//! | `core_allocator` | assigning lanes and connections to cores |
+//! | `budgets` | dividing cache memory among lanes |
 //! | `placement` | assigning shards to lanes |
 //! | `replicas` | opening and freeing local replicas |
 //! | `scrub_scheduler` | scheduling and resuming scrubs |
@@ -20,6 +22,8 @@
 //! | [`data_core`] | lanes, takeover, leases, resync and host I/O on one core |
 //! | [`task`] | timeouts and cancellation for any executor |
 
+mod budgets;
+mod core_allocator;
 pub mod data_core;
 mod device_admin;
 mod device_discovery;
@@ -37,6 +41,7 @@ mod state_backup;
 pub mod status;
 pub mod task;
 
+pub use core_allocator::{ConnectionKey, CoreAllocator, NumaNode};
 pub use engine::Engine;
 pub use error::{DeviceError, EngineError, RecoverError};
 pub use platform::{CoreStopped, DeviceOf, Platform};

@@ -1,13 +1,14 @@
-//! Assigns shards to lanes.
+//! Assigns shards to lanes (PROTOCOL C2).
 //!
-//! Existing shards keep their lanes. A new shard gets the same lane number in every pool, on the device with the most
-//! capacity per shard. Placement is computed when a volume is opened but persisted only by the shard's first write, so
-//! an unwritten shard can move on the next open.
+//! Existing shards keep their lanes. Each pool places a new shard independently: first the device, then the lane.
+//! Placement is computed when a volume is opened but persisted only by the shard's first write, so an unwritten shard
+//! can move after a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{RangeBounds, RangeInclusive};
 
 use ashlar_replication::ReplicaId;
-use ashlar_store::{SegmentId, ShardId};
+use ashlar_store::{EXTENT_BLOCKS, SegmentId, ShardId};
 use uuid::Uuid;
 
 use crate::data_core::{CoreId, LaneId};
@@ -17,49 +18,75 @@ use crate::state::{ReplicaState, UsableDevices};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DeviceCapacity {
     pub(crate) pool: Uuid,
-    pub(crate) lanes: u32,
-    /// Device size in blocks. Shards are distributed in proportion to it.
-    pub(crate) blocks: u64,
-    /// Number of shards placed on the device.
-    pub(crate) shards: u64,
-    /// False if a lane failed to open, which leaves the contents unknown.
-    pub(crate) is_usable: bool,
+    /// The core that runs each lane.
+    pub(crate) lane_cores: Vec<CoreId>,
+    /// Number of unallocated extents, as of the last measurement.
+    pub(crate) free_extents: u64,
+}
+
+/// Number of shards in each lane.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ShardCounts(BTreeMap<LaneId, u64>);
+
+impl ShardCounts {
+    fn add(&mut self, lane: LaneId) {
+        *self.0.entry(lane).or_default() += 1;
+    }
+
+    fn in_lane(&self, lane: LaneId) -> u64 {
+        self.0.get(&lane).copied().unwrap_or(0)
+    }
+
+    fn on_device(&self, device: Uuid) -> u64 {
+        self.0.range((device, 0)..=(device, u32::MAX)).map(|(_, count)| count).sum()
+    }
+}
+
+fn shards_of(volume: Uuid) -> RangeInclusive<ShardId> {
+    let shard = |index| ShardId { segment: SegmentId { volume, index }, index };
+    shard(0)..=shard(u32::MAX)
 }
 
 /// In-memory map of the shards on this node's devices.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PlacementMap {
-    /// Number of data cores. Lane numbers that are equal modulo this share a core.
-    pub(crate) cores: u32,
+    /// The attached devices. The placements on a detached device are kept for its return.
     pub(crate) devices: BTreeMap<Uuid, DeviceCapacity>,
     /// The lanes that store each shard, at most one per pool.
-    pub(crate) lanes: BTreeMap<ShardId, BTreeSet<LaneId>>,
+    lanes: BTreeMap<ShardId, BTreeSet<LaneId>>,
+    counts: ShardCounts,
 }
 
 impl PlacementMap {
-    /// Returns the core that owns this lane number on every device.
-    pub(crate) fn owner_core(&self, lane: u32) -> CoreId {
-        (lane % self.cores.max(1)) as CoreId
+    /// Returns the core that runs a lane, if its device is attached.
+    pub(crate) fn core_of(&self, (device, lane): LaneId) -> Option<CoreId> {
+        self.devices.get(&device)?.lane_cores.get(lane as usize).copied()
     }
 
-    /// Adds a device. A returning device keeps its earlier placements.
-    pub(crate) fn add_device(&mut self, id: Uuid, device: DeviceCapacity) {
-        let shards = self.lanes.values().flatten().filter(|(device, _)| *device == id).count() as u64;
-        self.devices.insert(id, DeviceCapacity { shards, ..device });
+    /// Counts the shards of one volume.
+    pub(crate) fn volume_counts(&self, volume: Uuid) -> ShardCounts {
+        let mut counts = ShardCounts::default();
+        self.lanes.range(shards_of(volume)).flat_map(|(_, lanes)| lanes).for_each(|lane| counts.add(*lane));
+        counts
     }
 
-    /// Returns the fully usable devices by pool.
+    /// Returns the usable devices by pool.
     pub(crate) fn usable_devices(&self) -> UsableDevices {
         let mut usable = UsableDevices::new();
-        for (id, device) in self.devices.iter().filter(|(_, device)| device.is_usable) {
+        for (id, device) in &self.devices {
             usable.entry(device.pool).or_default().insert(*id);
         }
         usable
     }
 
-    /// Returns the lane of each available replica of `shard`, placing replicas that have none. All returned lanes are
-    /// on the same core.
-    pub(crate) fn place(&mut self, shard: ShardId, replicas: &[ReplicaState]) -> Vec<(ReplicaId, LaneId)> {
+    /// Returns the lane of each available replica of `shard`, placing replicas that have none. `volume` must
+    /// come from [`Self::volume_counts`] and is kept up to date.
+    pub(crate) fn place(
+        &mut self,
+        shard: ShardId,
+        replicas: &[ReplicaState],
+        volume: &mut ShardCounts,
+    ) -> Vec<(ReplicaId, LaneId)> {
         let mut placed = Vec::new();
         let mut new = Vec::new();
         for replica in replicas {
@@ -70,76 +97,61 @@ impl PlacementMap {
                 None => {}
             }
         }
-        let recorded = self.lanes.get(&shard).and_then(BTreeSet::first).map(|(_, number)| *number);
-        let number = placed.first().map(|(_, (_, number))| *number).or(recorded);
-        let number = number.unwrap_or_else(|| self.lane_number(shard, replicas));
         for replica in new {
-            if let Some(lane) = self.least_loaded_lane(replica.pool, number, &replica.devices) {
+            let cores: Vec<_> = placed.iter().filter_map(|(_, lane)| self.core_of(*lane)).collect();
+            if let Some(lane) = self.select_lane(replica, volume, &cores) {
                 self.record(shard, lane);
+                volume.add(lane);
                 placed.push((ReplicaId(replica.id), lane));
             }
         }
-        let cores = self.cores.max(1);
-        placed.retain(|(_, (_, lane))| lane % cores == number % cores);
         placed
     }
 
     /// Records that a lane stores a shard.
     pub(crate) fn record(&mut self, shard: ShardId, lane: LaneId) {
-        if self.lanes.entry(shard).or_default().insert(lane)
-            && let Some(device) = self.devices.get_mut(&lane.0)
-        {
-            device.shards += 1;
+        if self.lanes.entry(shard).or_default().insert(lane) {
+            self.counts.add(lane);
         }
+    }
+
+    /// Removes the placements of `shards` whose segment and device match.
+    fn remove(&mut self, shards: impl RangeBounds<ShardId>, matches: impl Fn(SegmentId, Uuid) -> bool) {
+        let emptied = self.lanes.extract_if(shards, |shard, lanes| {
+            for lane in lanes.extract_if(.., |(device, _)| matches(shard.segment, *device)) {
+                self.counts.0.entry(lane).and_modify(|count| *count -= 1);
+            }
+            lanes.is_empty()
+        });
+        emptied.for_each(drop);
+        self.counts.0.retain(|_, count| *count > 0);
     }
 
     /// Removes a device and all placements on it.
     pub(crate) fn remove_device(&mut self, device: Uuid) {
         self.devices.remove(&device);
-        for lanes in self.lanes.values_mut() {
-            lanes.retain(|(lane_device, _)| *lane_device != device);
-        }
+        self.remove(.., |_, id| id == device);
     }
 
     /// Removes a segment's placements on one device.
     pub(crate) fn remove_segment_from_device(&mut self, device: Uuid, segment: SegmentId) {
-        let Self { devices, lanes, .. } = self;
-        for lanes in lanes.iter_mut().filter(|(shard, _)| shard.segment == segment).map(|(_, lanes)| lanes) {
-            let before = lanes.len();
-            lanes.retain(|(lane_device, _)| *lane_device != device);
-            if let Some(capacity) = devices.get_mut(&device).filter(|_| lanes.len() < before) {
-                capacity.shards = capacity.shards.saturating_sub(1);
-            }
-        }
+        self.remove(shards_of(segment.volume), |stored, id| (stored, id) == (segment, device));
     }
 
     /// Removes a segment's placements in one pool.
     pub(crate) fn remove_replica(&mut self, segment: SegmentId, pool: Uuid) {
-        let Self { devices, lanes, .. } = self;
-        for lanes in lanes.iter_mut().filter(|(shard, _)| shard.segment == segment).map(|(_, lanes)| lanes) {
-            lanes.retain(|(id, _)| {
-                let device = devices.get_mut(id).filter(|device| device.pool == pool);
-                let is_removed = device.is_some();
-                if let Some(device) = device {
-                    device.shards = device.shards.saturating_sub(1);
-                }
-                !is_removed
-            });
-        }
+        let devices: Vec<_> =
+            self.devices.iter().filter(|(_, device)| device.pool == pool).map(|(id, _)| *id).collect();
+        self.remove(shards_of(segment.volume), |stored, id| stored == segment && devices.contains(&id));
     }
 
     /// Removes all placements of a volume.
     pub(crate) fn remove_volume(&mut self, volume: Uuid) {
-        let removed = self.lanes.extract_if(.., |shard, _| shard.segment.volume == volume);
-        for device in removed.flat_map(|(_, lanes)| lanes).map(|(device, _)| device).collect::<Vec<_>>() {
-            if let Some(device) = self.devices.get_mut(&device) {
-                device.shards = device.shards.saturating_sub(1);
-            }
-        }
+        self.remove(shards_of(volume), |_, _| true);
     }
 
     pub(crate) fn is_usable(&self, device: &Uuid) -> bool {
-        self.devices.get(device).is_some_and(|device| device.is_usable)
+        self.devices.contains_key(device)
     }
 
     pub(crate) fn lane_in(&self, shard: ShardId, pool: Uuid) -> Option<LaneId> {
@@ -147,104 +159,100 @@ impl PlacementMap {
         self.lanes.get(&shard)?.iter().find(in_pool).copied()
     }
 
-    /// Picks, round-robin by shard index, a lane number that exists on every device in the segment's pools.
-    fn lane_number(&self, shard: ShardId, replicas: &[ReplicaState]) -> u32 {
-        let pools: BTreeSet<Uuid> = replicas.iter().map(|replica| replica.pool).collect();
-        let lanes =
-            self.devices.values().filter(|device| pools.contains(&device.pool)).map(|device| device.lanes);
-        shard.index % lanes.min().unwrap_or(1).max(1)
-    }
-
-    /// Selects lane `number`, or another lane of the same core, on the allowed device with the most capacity per shard.
-    fn least_loaded_lane(&self, pool: Uuid, number: u32, allowed: &BTreeSet<Uuid>) -> Option<LaneId> {
-        // On a device with fewer lanes, fall back to a lane on the same core.
-        let lane = |device: &DeviceCapacity| match number {
-            number if number < device.lanes => Some(number),
-            number => Some(number % self.cores.max(1)).filter(|number| *number < device.lanes),
-        };
-        let fits = |(id, device): &(&Uuid, &DeviceCapacity)| {
-            device.pool == pool && device.is_usable && allowed.contains(id) && lane(device).is_some()
-        };
-        // Blocks per shard, including the new shard.
-        let capacity = |(_, device): &(&Uuid, &DeviceCapacity)| device.blocks / (device.shards + 1);
-        let (id, device) = self.devices.iter().filter(fits).max_by_key(capacity)?;
-        Some((*id, lane(device)?))
+    /// Selects the replica's device with the most free space per shard, then its lane with the fewest shards of the
+    /// volume, then of all volumes. Ties go to the `cores` of the shard's other replicas, which saves a crossing.
+    fn select_lane(&self, replica: &ReplicaState, volume: &ShardCounts, cores: &[CoreId]) -> Option<LaneId> {
+        let devices = self
+            .devices
+            .iter()
+            .filter(|(id, device)| device.pool == replica.pool && replica.devices.contains(id));
+        // In blocks, so that the quotient keeps its precision. Full devices are ranked by shard count alone.
+        let (id, device) = devices.max_by_key(|(id, device)| {
+            (device.free_extents + 1) * u64::from(EXTENT_BLOCKS) / (self.counts.on_device(**id) + 1)
+        })?;
+        let lanes = (0..).map(|number| (*id, number)).zip(&device.lane_cores);
+        let best = lanes.min_by_key(|&(lane, core)| {
+            (volume.in_lane(lane), self.counts.in_lane(lane), !cores.contains(core))
+        });
+        best.map(|(lane, _)| lane)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use ashlar_store::SegmentId;
-
     use super::*;
+
+    const VOLUME: Uuid = Uuid::from_u128(9);
 
     fn id(number: u128) -> Uuid {
         Uuid::from_u128(number)
     }
 
     fn shard(index: u32) -> ShardId {
-        ShardId { segment: SegmentId { volume: id(9), index: 0 }, index }
+        ShardId { segment: SegmentId { volume: VOLUME, index: 0 }, index }
     }
 
-    /// Pool 1 has devices 11 and 12, the second three times as large; pool 2 has device 21.
-    fn map() -> PlacementMap {
-        let device = |pool, lanes, blocks| DeviceCapacity {
-            pool: id(pool),
-            lanes,
-            blocks,
-            shards: 0,
-            is_usable: true,
-        };
-        let devices =
-            [(id(11), device(1, 4, 1000)), (id(12), device(1, 4, 3000)), (id(21), device(2, 2, 4000))];
-        PlacementMap { cores: 2, devices: devices.into(), lanes: BTreeMap::new() }
-    }
-
-    fn segment() -> Vec<ReplicaState> {
-        let replica = |number, pool, devices: &[u128]| ReplicaState {
-            id: id(number),
-            pool: id(pool),
-            devices: devices.iter().map(|device| id(*device)).collect(),
-        };
-        vec![replica(101, 1, &[11, 12]), replica(102, 2, &[21])]
-    }
-
-    #[test]
-    fn replicas_share_lane_number_and_spread_by_capacity() {
-        let mut map = map();
-        let mut numbers = BTreeSet::new();
-        for index in 0..32 {
-            let placed = map.place(shard(index), &segment());
-            assert_eq!(placed.len(), 2);
-            assert_eq!(placed[0].1.1, placed[1].1.1);
-            numbers.insert(placed[0].1.1);
+    /// Takes the pool, lane cores and free extents of devices 0, 1 and so on. Returns one replica per pool.
+    fn node(devices: &[(u128, &[CoreId], u64)]) -> (PlacementMap, Vec<ReplicaState>) {
+        let mut map = PlacementMap::default();
+        for (number, &(pool, cores, free_extents)) in (0..).zip(devices) {
+            map.devices.insert(
+                id(number),
+                DeviceCapacity { pool: id(pool), lane_cores: cores.to_vec(), free_extents },
+            );
         }
-        assert_eq!(numbers, BTreeSet::from([0, 1]), "limited by the device with the fewest lanes");
-        assert_eq!((map.devices[&id(11)].shards, map.devices[&id(12)].shards), (8, 24));
+        let pools = map.usable_devices().into_iter();
+        (map, pools.map(|(pool, devices)| ReplicaState { id: pool, pool, devices }).collect())
+    }
+
+    fn place(map: &mut PlacementMap, replicas: &[ReplicaState], shards: u32) -> Vec<Vec<LaneId>> {
+        let mut counts = map.volume_counts(VOLUME);
+        let lanes = |index| {
+            map.place(shard(index), replicas, &mut counts).into_iter().map(|(_, lane)| lane).collect()
+        };
+        (0..shards).map(lanes).collect()
     }
 
     #[test]
-    fn existing_placement_is_kept() {
-        let mut map = map();
-        map.record(shard(0), (id(11), 3));
-        let placed = map.place(shard(0), &segment());
-        assert_eq!(placed[0], (ReplicaId(id(101)), (id(11), 3)));
-        assert_eq!(
-            placed[1],
-            (ReplicaId(id(102)), (id(21), 1)),
-            "device 21 has no lane 3, so another lane of the same core is used"
-        );
-        assert_eq!(map.place(shard(1), &segment()), map.place(shard(1), &segment()));
+    fn one_segment_uses_every_lane_of_up_to_eight_devices() {
+        for devices in 1..=8 {
+            let (mut map, replicas) = node(&vec![(1, &[0, 1, 2, 3][..], 1000); devices]);
+            place(&mut map, &replicas, 32);
+            assert_eq!(map.counts.0.len(), 4 * devices);
+            map.remove_volume(VOLUME);
+            assert!(map.counts.0.is_empty() && map.lanes.is_empty());
+        }
+    }
+
+    #[test]
+    fn shards_spread_by_free_space() {
+        let (mut map, replicas) = node(&[(1, &[0, 1], 1000), (1, &[2, 3], 3000)]);
+        place(&mut map, &replicas, 32);
+        assert_eq!([0, 1].map(|device| map.counts.on_device(id(device))), [8, 24]);
+    }
+
+    #[test]
+    fn replicas_share_a_core_if_the_lanes_stay_balanced() {
+        let (mut map, replicas) = node(&[(1, &[0, 1, 2, 3], 1000), (2, &[2, 3, 1, 0], 1000)]);
+        for lanes in place(&mut map, &replicas, 32) {
+            assert_eq!(map.core_of(lanes[0]), map.core_of(lanes[1]));
+        }
+    }
+
+    #[test]
+    fn existing_shard_keeps_its_lane_and_gets_a_replica_on_any_core() {
+        let (mut map, replicas) = node(&[(1, &[0, 1, 2, 3], 1000), (2, &[4], 1000)]);
+        map.record(shard(0), (id(0), 3));
+        let placed = place(&mut map, &replicas, 8);
+        assert_eq!(placed[0], [(id(0), 3), (id(1), 0)]);
+        assert_eq!(place(&mut map, &replicas, 8), placed);
     }
 
     #[test]
     fn replica_with_missing_device_gets_no_new_shards() {
-        let mut map = map();
-        map.record(shard(0), (id(12), 0));
-        map.devices.remove(&id(11));
-        let replicas =
-            |placed: Vec<(ReplicaId, LaneId)>| placed.into_iter().map(|(id, _)| id).collect::<Vec<_>>();
-        assert_eq!(replicas(map.place(shard(0), &segment())), [ReplicaId(id(101)), ReplicaId(id(102))]);
-        assert_eq!(replicas(map.place(shard(1), &segment())), [ReplicaId(id(102))]);
+        let (mut map, replicas) = node(&[(1, &[0], 1000), (1, &[0], 1000), (2, &[0], 1000)]);
+        map.record(shard(0), (id(1), 0));
+        map.devices.remove(&id(0));
+        assert_eq!(place(&mut map, &replicas, 2), [vec![(id(1), 0), (id(2), 0)], vec![(id(2), 0)]]);
     }
 }

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use ashlar_io::{Bug, Instant};
 use ashlar_store::format::Superblock;
-use ashlar_store::lane::LaneConfig;
 use uuid::Uuid;
 
+use crate::core_allocator::{CoreAllocator, NumaNode};
 use crate::data_core::{CoreId, CorePlatform, DataCore};
 
 /// The locked device type of a platform.
@@ -29,6 +29,17 @@ pub trait Platform: Clone + 'static {
 
     /// Returns the number of data cores, which is at least 1.
     fn core_count(&self) -> CoreId;
+
+    /// Returns the process's allocator, with which the platform must also route incoming replication connections.
+    fn core_allocator(&self) -> &CoreAllocator;
+
+    /// Returns the NUMA node to which a device is attached.
+    fn numa_node(&self, _device: &DeviceOf<Self>) -> NumaNode {
+        None
+    }
+
+    /// Called whenever [`CoreAllocator::lane_counts`] may have changed.
+    fn lanes_changed(&self) {}
 
     /// Runs a task on a data core. Once started, the task completes even if the returned future is dropped.
     fn run_on<T, F, Fut>(&self, core: CoreId, task: F) -> impl Future<Output = Result<T, CoreStopped>>
@@ -65,8 +76,8 @@ pub trait Platform: Clone + 'static {
     /// Returns the current size of a device in bytes, or an error if it has disappeared.
     fn device_bytes(&self, device: &DeviceOf<Self>) -> impl Future<Output = io::Result<u64>>;
 
-    /// Returns the configuration of each lane on a node that has `lanes` lanes in total.
-    fn lane_config(&self, lanes: u64) -> LaneConfig;
+    /// Returns the memory that the checksum caches of all lanes may use together, in bytes.
+    fn cache_bytes(&self) -> u64;
 
     /// Returns whether `bug` is injected. Only the simulator overrides this.
     fn bug(&self, _bug: Bug) -> bool {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_replication::ReplicaId;
 use ashlar_store::{SegmentId, ShardId};
+use futures_util::future::join_all;
 use uuid::Uuid;
 
 use crate::data_core::CoreId;
@@ -12,7 +13,7 @@ use crate::error::EngineError;
 use crate::platform::Platform;
 use crate::state::ReplicaState;
 
-/// The owner core of each shard replica on a node, keyed by (segment, replica, shard).
+/// The core that runs the lane of each shard replica on a node, keyed by (segment, replica, shard).
 pub type ShardCores = BTreeMap<(u32, ReplicaId, u32), CoreId>;
 
 /// The replicas of a volume that are assigned to this node.
@@ -43,18 +44,22 @@ impl<P: Platform> Engine<P> {
         let stored =
             self.metadata.update(move |state| state.record_replicas(volume, &segments, &usable)).await?;
         let (mut cores, mut by_core) = (ShardCores::new(), BTreeMap::<CoreId, Vec<_>>::new());
+        let mut counts = map.volume_counts(volume);
         for (index, replicas) in (0..).zip(&stored) {
             for shard in 0..shards {
                 let shard = ShardId { segment: SegmentId { volume, index }, index: shard };
-                for (replica, lane) in map.place(shard, replicas) {
-                    let core = map.owner_core(lane.1);
+                for (replica, lane) in map.place(shard, replicas, &mut counts) {
+                    let Some(core) = map.core_of(lane) else { continue };
                     cores.insert((index, replica, shard.index), core);
                     by_core.entry(core).or_default().push((replica, shard, lane));
                 }
             }
         }
-        for (core, shards) in by_core {
-            self.platform.run_on(core, move |core| async move { core.open_replicas(shards).await }).await??;
+        let opening = by_core.into_iter().map(|(core, shards)| {
+            self.platform.run_on(core, move |core| async move { core.open_replicas(shards).await })
+        });
+        for opened in join_all(opening).await {
+            opened??;
         }
         Ok(cores)
     }

@@ -67,7 +67,7 @@ impl<P: Platform> Engine<P> {
             metadata,
             devices: Default::default(),
             faults: Default::default(),
-            placement: Mutex::new(PlacementMap { cores: platform.core_count().into(), ..Default::default() }),
+            placement: Mutex::new(PlacementMap::default()),
             devices_changed: Default::default(),
             backup_revision: Default::default(),
             backup_finished: Default::default(),

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use ashlar_io::Instant;
-use ashlar_replication::Layout;
 use ashlar_replication::scrub::{Position, ScrubStatus};
 use ashlar_replication::status::{Counts, ReplicaState};
+use ashlar_replication::{Layout, ReplicaId};
 
 use uuid::Uuid;
 
@@ -148,10 +148,13 @@ pub struct DeviceStatus {
 }
 
 /// Extent size in bytes.
-const EXTENT_BYTES: u64 = ashlar_store::EXTENT_BLOCKS as u64 * ashlar_io::BLOCK_BYTES as u64;
+pub(crate) const EXTENT_BYTES: u64 = ashlar_store::EXTENT_BLOCKS as u64 * ashlar_io::BLOCK_BYTES as u64;
 
 /// One core's status of a volume.
 type CoreStatus = ashlar_replication::status::VolumeStatus;
+
+/// One core's status of a volume, and the number of extents of each replica in its lanes.
+type CoreReport = (CoreStatus, BTreeMap<ReplicaId, u64>);
 
 /// The control plane's description of a volume.
 #[derive(Debug)]
@@ -192,7 +195,10 @@ impl<P: Platform> Engine<P> {
     /// Fails if the node is shutting down.
     pub async fn volume_statuses(&self, specs: &[VolumeSpec]) -> Result<Vec<VolumeStatus>, EngineError> {
         let cores = self.on_all_cores(|core| async move {
-            core.map_volumes(|volume| (volume.shards.status(), volume.extents())).await
+            let statuses = core.map_volumes(|volume| volume.shards.status()).await;
+            BTreeMap::from_iter(
+                statuses.into_iter().map(|(id, status)| (id, (status, core.extent_counts(id)))),
+            )
         });
         let (cores, state) = (cores.await?, self.state()?);
         let status = |spec: &VolumeSpec| {
@@ -270,8 +276,20 @@ impl<P: Platform> Engine<P> {
 }
 
 impl VolumeSpec {
-    /// `cores` holds each core's status and number of allocated extents.
-    fn status(&self, cores: &[&(CoreStatus, u64)], saved_scrub: ScrubState, now: Instant) -> VolumeStatus {
+    /// Counts the allocated extents, using the largest local replica of each segment and preferring in-sync ones.
+    fn extents(&self, cores: &[&CoreReport]) -> u64 {
+        let mut by_segment = BTreeMap::<u32, (bool, u64)>::new();
+        for replica in &self.replicas {
+            let counts = cores.iter().filter_map(|(_, counts)| counts.get(&ReplicaId(replica.id)).copied());
+            if let Some(count) = counts.reduce(|sum, count| sum + count) {
+                let best = by_segment.entry(replica.segment).or_default();
+                *best = (replica.in_sync, count).max(*best);
+            }
+        }
+        by_segment.into_values().map(|(_, count)| count).sum()
+    }
+
+    fn status(&self, cores: &[&CoreReport], saved_scrub: ScrubState, now: Instant) -> VolumeStatus {
         let statuses: Vec<_> = cores.iter().map(|(status, _)| status).collect();
         let mut replicas: BTreeMap<&str, ReplicaStatus> = BTreeMap::new();
         let mut in_sync_counts: BTreeMap<u32, u64> = BTreeMap::new();
@@ -282,7 +300,7 @@ impl VolumeSpec {
             let segments = statuses.iter().flat_map(|core| &core.segments);
             let states: Vec<_> = segments
                 .filter(|segment| segment.index == replica.segment)
-                .filter_map(|segment| segment.replicas.get(&ashlar_replication::ReplicaId(replica.id)))
+                .filter_map(|segment| segment.replicas.get(&ReplicaId(replica.id)))
                 .collect();
             let is_leaving = states.iter().any(|state| matches!(state, ReplicaState::RemovalPending(_)));
             let in_sync = in_sync_counts.entry(replica.segment).or_default();
@@ -306,7 +324,7 @@ impl VolumeSpec {
             id: self.id.to_string(),
             health,
             provisioned_bytes: self.bytes,
-            used_bytes: cores.iter().map(|(_, extents)| extents).sum::<u64>() * EXTENT_BYTES,
+            used_bytes: self.extents(cores) * EXTENT_BYTES,
             primary_epoch: self.primary_epoch,
             replica_count: self.replica_count,
             replicas_in_sync: in_sync_counts.into_values().min().unwrap_or(0),

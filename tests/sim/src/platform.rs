@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -13,9 +14,8 @@ use ashlar_sim::cores::CoreQueues;
 use ashlar_sim::disk::{DeviceLock, SimDisk};
 use ashlar_sim::network::{Network, SimDial, SimLink};
 use ashlar_store::format::Superblock;
-use ashlar_store::lane::LaneConfig;
-use ashlar_volume::data_core::{CoreAddress, CoreId, CorePlatform, DataCore};
-use ashlar_volume::{CoreStopped, Platform};
+use ashlar_volume::data_core::{CoreId, CorePlatform, DataCore};
+use ashlar_volume::{ConnectionKey, CoreAllocator, CoreStopped, Platform};
 use uuid::Uuid;
 
 use crate::controller::Controller;
@@ -80,16 +80,13 @@ impl CorePlatform for SimCore {
         Ok(self.node.drives.borrow()[*index].device.open_locked(lock))
     }
 
-    fn dialer(&self, to: CoreAddress) -> CoreDialer {
-        CoreDialer(
-            self.node.network.dialer(self.node.machine, &self.node.world, to.address.port().into()),
-            to.core,
-        )
+    fn dialer(&self, address: SocketAddr, key: ConnectionKey) -> CoreDialer {
+        CoreDialer(self.node.network.dialer(self.node.machine, &self.node.world, address.port().into()), key)
     }
 }
 
-/// Connects to a machine and names the destination core in the first message.
-pub(crate) struct CoreDialer(SimDial, CoreId);
+/// Connects to a machine and sends the connection key in the first message.
+pub(crate) struct CoreDialer(SimDial, ConnectionKey);
 
 impl Dial for CoreDialer {
     type Buffer = SimBuffer;
@@ -97,7 +94,7 @@ impl Dial for CoreDialer {
 
     async fn dial(&self) -> Result<SimLink, LinkError> {
         let link = self.0.dial().await?;
-        link.send(&[self.1 as u8], None).await?;
+        link.send(&self.1.0.to_le_bytes(), None).await?;
         Ok(link)
     }
 }
@@ -106,6 +103,7 @@ impl Dial for CoreDialer {
 pub(crate) struct SimPlatform {
     node: SimNode,
     pub(crate) cores: Rc<[Rc<DataCore<SimCore>>]>,
+    allocator: CoreAllocator,
 }
 
 impl SimPlatform {
@@ -117,21 +115,22 @@ impl SimPlatform {
         let cores: Rc<[_]> = (0..cores).map(|id| DataCore::new(id, platform(id))).collect();
         registry.replace(cores.iter().map(Rc::downgrade).collect());
         let listener = node.network.listen(node.machine, &node.world);
-        let (world, serving) = (node.world.clone(), Rc::clone(&cores));
-        node.world.spawn(async move {
+        let allocator = CoreAllocator::new(cores.iter().map(|_| None), |bug| node.world.bug(bug));
+        let platform = Self { node, cores, allocator };
+        let acceptor = platform.clone();
+        platform.spawn(async move {
             loop {
-                let (link, cores) = (listener.accept().await, Rc::clone(&serving));
-                world.spawn(async move {
-                    let mut preamble = Vec::new();
-                    if link.receive(&mut preamble).await.is_ok()
-                        && let Some(core) = cores.get(usize::from(preamble[0]))
-                    {
-                        core.serve(link).await;
-                    }
-                });
+                acceptor.spawn(acceptor.clone().serve(listener.accept().await));
             }
         });
-        Self { node, cores }
+        platform
+    }
+
+    async fn serve(self, link: SimLink) {
+        let mut preamble = Vec::new();
+        let Ok(_) = link.receive(&mut preamble).await else { return };
+        let key = ConnectionKey(u16::from_le_bytes([preamble[0], preamble[1]]));
+        self.cores[usize::from(self.allocator.connection_core(key, None))].serve(link).await;
     }
 
     fn find(&self, path: &Path) -> Option<(usize, Rc<Drive>)> {
@@ -144,6 +143,10 @@ impl Platform for SimPlatform {
 
     fn core_count(&self) -> CoreId {
         self.cores.len() as CoreId
+    }
+
+    fn core_allocator(&self) -> &CoreAllocator {
+        &self.allocator
     }
 
     async fn run_on<T, F, Fut>(&self, id: CoreId, task: F) -> Result<T, CoreStopped>
@@ -193,8 +196,8 @@ impl Platform for SimPlatform {
         Ok(self.node.drives.borrow()[*index].layout.device_blocks() * BLOCK_BYTES as u64)
     }
 
-    fn lane_config(&self, _lanes: u64) -> LaneConfig {
-        LaneConfig { cache_pages: 16, ..LaneConfig::default() }
+    fn cache_bytes(&self) -> u64 {
+        64 * BLOCK_BYTES as u64
     }
 
     fn bug(&self, bug: Bug) -> bool {

@@ -81,6 +81,11 @@ fn detection(bug: Bug) -> Detection {
         | Bug::ObjectToTakeover
         | Bug::FenceWithRequestsInFlight
         | Bug::ReleaseBeforePromotion => REMOTE,
+        Bug::ReassignOwnersInEpoch => CLUSTER,
+        Bug::FenceEntryCoreOnly => FAILOVER,
+        Bug::CallOvertakesWatermark | Bug::ForgetAbandonedCall => {
+            ByTestFile("replication/src/remote/cross_core_tests.rs")
+        }
         Bug::KeepOldIncarnation => ByScenarioWith(Bug::IgnoreBrokenChain, "lane"),
         Bug::IgnoreBrokenChain => PairedWith(Bug::KeepOldIncarnation),
         Bug::SkipHashProof | Bug::FreeRacingWrite => RESYNC,

@@ -28,10 +28,14 @@ use ashlar_control_server::data_links::Link;
 use ashlar_control_server::listener::{Acceptor, accept_loop};
 use ashlar_control_server::{ControlPlane, DynStorage, Settings};
 use ashlar_control_store::RocksStorage;
+use ashlar_reactor::numa::Topology;
 use ashlar_reactor::world::{AnyDevice, MemoryDisk};
 use ashlar_reactor::{CoreId, CoresHandle};
 use ashlar_target::Target;
-use ashlar_volume::{Engine, EngineError, EngineSettings, PoolSettings, RestoreSettings};
+use ashlar_volume::{
+    ConnectionKey, CoreAllocator, Engine, EngineError, EngineSettings, Platform as _, PoolSettings,
+    RestoreSettings,
+};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
@@ -119,7 +123,8 @@ async fn start_engine(
         }
         pools.insert(name.to_string(), pool);
     }
-    let platform = NodePlatform::start(cores.clone(), connector, memory_devices).await?;
+    let platform =
+        NodePlatform::start(cores.clone(), config.cores.buffers, connector, memory_devices).await?;
     let settings =
         EngineSettings { pools, scrub: config.scrub, rebuild_after: config.rebuild_after, restore };
     let on_rollback =
@@ -128,9 +133,13 @@ async fn start_engine(
 }
 
 /// Passes incoming replication connections to their destination cores.
-async fn route_links(cores: CoresHandle, mut links: mpsc::Receiver<Link>) {
-    while let Some(Link { core, stream, keys, slot }) = links.recv().await {
-        // If the core does not exist or cannot take the connection, it is closed and the peer dials again.
+async fn route_links(cores: CoresHandle, allocator: CoreAllocator, mut links: mpsc::Receiver<Link>) {
+    let numa_nodes =
+        tokio::task::spawn_blocking(|| Topology::system().address_nodes()).await.unwrap_or_default();
+    while let Some(Link { connection_key, stream, keys, slot }) = links.recv().await {
+        let numa_node = stream.local_addr().ok().and_then(|local| numa_nodes.get(&local.ip().to_canonical()));
+        let core = allocator.connection_core(ConnectionKey(connection_key), numa_node.map(|node| node.0));
+        // If the core cannot take the connection, it is closed and the peer dials again.
         drop(cores.run_on(CoreId(core), move || async move {
             if let (Some(core), Ok(link)) = (current_core(), accept_link(stream.into(), keys)) {
                 core.serve(link).await;
@@ -179,7 +188,8 @@ impl Cluster {
             TlsRoutes { members, clients, links: links.clone() },
         ));
         tokio::spawn(accept_loop(listener, Acceptor { links, link_security: settings.data, tls }));
-        tokio::spawn(route_links(cores.clone(), incoming_links));
+        let allocator = cluster.agent.engine().platform().core_allocator().clone();
+        tokio::spawn(route_links(cores.clone(), allocator, incoming_links));
         let api = Api::new(Arc::clone(&cluster.plane), cluster.handle.clone(), target.clone(), cores);
         let listeners = Listeners { socket, clients: incoming_clients, members: incoming_members };
         ashlar_api::serve(api, listeners, request_metrics);

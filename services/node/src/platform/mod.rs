@@ -1,6 +1,7 @@
 //! The production [`Platform`]: a tokio `LocalSet` as the control thread, and the io_uring reactor as the data cores.
 
 pub mod devices;
+mod memory;
 mod peer_links;
 mod reactor_core;
 
@@ -12,25 +13,22 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_io::Instant;
 use ashlar_reactor::world::AnyDevice;
-use ashlar_reactor::{CoreId, CoresHandle, Error as ReactorError};
+use ashlar_reactor::{BufferCounts, CoreId, CoresHandle, Error as ReactorError};
 use ashlar_store::format::Superblock;
-use ashlar_store::lane::LaneConfig;
 use ashlar_volume::data_core::DataCore;
-use ashlar_volume::{CoreStopped, Platform};
-use procfs_core::{FromRead, Meminfo};
+use ashlar_volume::{CoreAllocator, CoreStopped, NumaNode, Platform};
 use tokio::task::spawn_blocking;
 use uuid::Uuid;
 
 pub(crate) use peer_links::{PeerConnector, accept_link};
 pub(crate) use reactor_core::{ReactorCore, current_core};
 
-/// The checksum caches of all lanes together may use total memory divided by this value (PROTOCOL S11).
-const CACHE_MEMORY_DIVISOR: u64 = 4;
-
 /// See the [module documentation](self).
 #[derive(Debug, Clone)]
 pub(crate) struct NodePlatform {
     cores: CoresHandle,
+    allocator: CoreAllocator,
+    cache_bytes: u64,
     /// In-memory devices by their synthetic paths.
     memory_devices: Rc<BTreeMap<PathBuf, AnyDevice>>,
 }
@@ -39,6 +37,7 @@ impl NodePlatform {
     /// Creates the state of each data core.
     pub(crate) async fn start(
         cores: CoresHandle,
+        buffers: BufferCounts,
         connector: &PeerConnector,
         memory_devices: BTreeMap<PathBuf, AnyDevice>,
     ) -> Result<Self, ReactorError> {
@@ -46,7 +45,10 @@ impl NodePlatform {
             let connector = connector.clone();
             cores.run_on(core, move || async move { reactor_core::start(core, connector) }).await?;
         }
-        Ok(Self { cores, memory_devices: Rc::new(memory_devices) })
+        let allocator = CoreAllocator::new(cores.ids().map(|core| Some(cores.numa_node(core)?.0)), |_| false);
+        let cache_bytes =
+            memory::cache_bytes(memory::limit_bytes(), (buffers.bytes() * cores.count()) as u64);
+        Ok(Self { cores, allocator, cache_bytes, memory_devices: Rc::new(memory_devices) })
     }
 }
 
@@ -55,6 +57,20 @@ impl Platform for NodePlatform {
 
     fn core_count(&self) -> u16 {
         self.cores.count() as u16
+    }
+
+    fn core_allocator(&self) -> &CoreAllocator {
+        &self.allocator
+    }
+
+    fn numa_node(&self, device: &AnyDevice) -> NumaNode {
+        Some(device.numa_node()?.0)
+    }
+
+    fn lanes_changed(&self) {
+        for (core, lanes) in self.cores.ids().zip(self.allocator.lane_counts()) {
+            self.cores.set_lane_count(core, lanes);
+        }
     }
 
     async fn run_on<T, F, Fut>(&self, core: u16, task: F) -> Result<T, CoreStopped>
@@ -110,10 +126,7 @@ impl Platform for NodePlatform {
         spawn_blocking(move || devices::current_bytes(&device)).await?
     }
 
-    fn lane_config(&self, lanes: u64) -> LaneConfig {
-        let (default, memory) = (LaneConfig::default(), Meminfo::from_file("/proc/meminfo").ok());
-        let bytes = memory.map(|memory| memory.mem_total / CACHE_MEMORY_DIVISOR / lanes.max(1));
-        let pages = bytes.map_or(default.cache_pages, |bytes| bytes as usize / ashlar_io::BLOCK_BYTES);
-        LaneConfig { cache_pages: pages.max(default.cache_pages / 4), ..default }
+    fn cache_bytes(&self) -> u64 {
+        self.cache_bytes
     }
 }

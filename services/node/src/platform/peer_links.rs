@@ -1,8 +1,9 @@
 //! Replication connections between data cores of different nodes. They use the cluster port and start with a preamble
-//! that selects the destination core.
+//! whose key the receiving node maps to one of its cores (PROTOCOL C5).
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock, Weak};
@@ -13,7 +14,7 @@ use ashlar_io::{Dial, LinkError, LinkKeys};
 use ashlar_reactor::IoBuf;
 use ashlar_reactor::net::{Gather, Stream, StreamOptions};
 use ashlar_reactor::world::TcpLink;
-use ashlar_volume::data_core::CoreAddress;
+use ashlar_volume::ConnectionKey;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -36,12 +37,12 @@ impl PeerConnector {
         self.plane.get_or_init(|| Arc::downgrade(plane));
     }
 
-    async fn connect_encrypted(&self, CoreAddress { address, core }: CoreAddress) -> io::Result<TcpLink> {
+    async fn connect_encrypted(&self, address: SocketAddr, key: ConnectionKey) -> io::Result<TcpLink> {
         let plane = self.plane.get().and_then(Weak::upgrade).ok_or(ErrorKind::NotConnected)?;
         let (sender, receiver) = oneshot::channel();
         // If the core has stopped, the connection is dropped.
         self.runtime
-            .spawn(async move { drop(sender.send(data_links::connect(&plane, address, core).await)) });
+            .spawn(async move { drop(sender.send(data_links::connect(&plane, address, key.0).await)) });
         let (stream, keys) = receiver.await.map_err(io::Error::other)??;
         accept_link(stream.into(), Some(keys))
     }
@@ -57,9 +58,9 @@ pub(crate) fn accept_link(socket: OwnedFd, keys: Option<LinkKeys>) -> io::Result
     }
 }
 
-async fn connect_plaintext(CoreAddress { address, core }: CoreAddress) -> io::Result<TcpLink> {
+async fn connect_plaintext(address: SocketAddr, key: ConnectionKey) -> io::Result<TcpLink> {
     let stream = Stream::connect(&address, StreamOptions::default()).await?;
-    let preamble = data_links::preamble(core);
+    let preamble = data_links::preamble(key.0);
     let mut gather = Box::new(Gather::new());
     if let Some(space) = gather.header(preamble.len()) {
         space.copy_from_slice(&preamble);
@@ -72,10 +73,11 @@ async fn connect_plaintext(CoreAddress { address, core }: CoreAddress) -> io::Re
     Ok(TcpLink::new(stream))
 }
 
-/// Dials a data core of another node. The connection is encrypted unless both nodes allow plaintext.
+/// Dials another node. The connection is encrypted unless both nodes allow plaintext.
 #[derive(Debug)]
 pub(crate) struct CoreDialer {
-    to: CoreAddress,
+    address: SocketAddr,
+    key: ConnectionKey,
     connector: PeerConnector,
     /// Whether the last attempt used encryption.
     was_encrypted: Cell<bool>,
@@ -84,9 +86,9 @@ pub(crate) struct CoreDialer {
 }
 
 impl CoreDialer {
-    pub(super) fn new(to: CoreAddress, connector: PeerConnector) -> Self {
+    pub(super) fn new(address: SocketAddr, key: ConnectionKey, connector: PeerConnector) -> Self {
         let mode_accepted = RefCell::new(Rc::new(Cell::new(true)));
-        Self { to, connector, was_encrypted: Cell::new(false), mode_accepted }
+        Self { address, key, connector, was_encrypted: Cell::new(false), mode_accepted }
     }
 
     /// Returns whether the next attempt should use encryption.
@@ -104,14 +106,14 @@ impl Dial for CoreDialer {
         let should_encrypt = self.should_encrypt();
         self.was_encrypted.set(should_encrypt);
         let result = if should_encrypt {
-            self.connector.connect_encrypted(self.to).await
+            self.connector.connect_encrypted(self.address, self.key).await
         } else {
-            connect_plaintext(self.to).await
+            connect_plaintext(self.address, self.key).await
         };
         *self.mode_accepted.borrow_mut() = match &result {
             Ok(link) => link.has_received(),
             Err(_) => Rc::new(Cell::new(true)),
         };
-        result.map_err(|error| LinkError(format!("{}: {error}", self.to.address)))
+        result.map_err(|error| LinkError(format!("{}: {error}", self.address)))
     }
 }

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::io;
+use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -9,8 +10,9 @@ use ashlar_reactor::CoreId;
 use ashlar_reactor::stages::{self, Direction, Stage};
 use ashlar_reactor::world::{AnyDevice, AnyDisk, DiskCounts, ReactorWorld};
 use ashlar_target::backend::CancelToken;
+use ashlar_volume::ConnectionKey;
 use ashlar_volume::data_core::{
-    CoreAddress, CorePlatform, DataCore, OperationCounts, RequestOf, RequestStage, ShardRequest,
+    CorePlatform, DataCore, OperationCounts, RequestOf, RequestStage, ShardRequest,
 };
 use futures_util::future::{FutureExt as _, OptionFuture};
 
@@ -70,8 +72,8 @@ impl CorePlatform for ReactorCore {
         device.open()
     }
 
-    fn dialer(&self, to: CoreAddress) -> CoreDialer {
-        CoreDialer::new(to, self.0.clone())
+    fn dialer(&self, address: SocketAddr, key: ConnectionKey) -> CoreDialer {
+        CoreDialer::new(address, key, self.0.clone())
     }
 
     fn disk_counts(&self, disk: &AnyDisk) -> Vec<OperationCounts> {
@@ -109,7 +111,7 @@ mod tests {
     use ashlar_reactor::{Cores, CoresConfig};
     use ashlar_replication::ReplicaId;
     use ashlar_store::lane::{LaneConfig, LaneLocation, SlabMap};
-    use ashlar_volume::data_core::{ReplicaLocation, ShardPlan};
+    use ashlar_volume::data_core::{CoreAddress, ReplicaLocation, ShardPlan};
     use uuid::Uuid;
 
     use super::*;

@@ -13,11 +13,11 @@ use ashlar_io::{Link, World};
 use futures_util::future::{Either, select};
 
 use super::codec::{self, Codec};
-use super::fencing::{LeaseHolder, TakeoverLedger};
+use super::fencing::LeaseHolder;
 use super::message::{
     Envelope, Hello, HelloResponse, PROTOCOL, Response, Watermark, decode_request, to_bytes,
 };
-use super::server::ReplicaServer;
+use super::server::{ReplicaServer, ServerNode};
 use crate::peer::DataOf;
 
 /// Maximum number of requests per connection that are running or have an unsent response. Further requests wait in the
@@ -84,7 +84,7 @@ impl<W: World> ResponseQueue<W> {
     }
 }
 
-impl<W: World, L: TakeoverLedger> ReplicaServer<W, L> {
+impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     /// Serves requests on `link` until the connection closes.
     pub async fn serve<K: Link<Buffer = W::Buffer>>(self: Rc<Self>, link: K) {
         let mut header = Vec::new();

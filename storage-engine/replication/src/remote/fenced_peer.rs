@@ -1,49 +1,128 @@
-//! Epoch checks for requests to a local replica (PROTOCOL R6).
+//! Epoch checks for requests to a replica on this node, on the core where they enter (PROTOCOL R6, C6).
 
 use std::rc::Rc;
 
 use ashlar_io::{Instant, World};
 use ashlar_store::lane::{BufferSource, ReadData};
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
+use uuid::Uuid;
 
+use super::cross_core::CrossCorePeer;
 use super::fencing::Fence;
+use super::server::ServerNode;
 use crate::digest::Digest;
 use crate::local::LocalPeer;
 use crate::peer::{DataOf, Location, Peer, PeerError, ReplicaReport, Update};
 
-/// A local replica bound to one primary epoch. Requests fail once a newer primary has taken over.
-#[derive(Debug)]
-pub struct FencedPeer<W: World> {
-    peer: Rc<LocalPeer<W>>,
+/// How a core reaches the lane of a shard replica.
+#[derive(Clone)]
+pub(super) enum LaneRoute<W: World, N> {
+    SameCore(Rc<LocalPeer<W>>),
+    CrossCore(Rc<CrossCorePeer<W, N>>),
+}
+
+impl<W: World, N> LaneRoute<W, N> {
+    pub(super) fn device(&self) -> Uuid {
+        match self {
+            Self::SameCore(peer) => peer.lane().device().0,
+            Self::CrossCore(peer) => peer.registration.device,
+        }
+    }
+
+    /// Reports to the route's users that its shard is no longer registered.
+    pub(super) fn close(&self) {
+        if let Self::CrossCore(peer) = self {
+            peer.stopped.set();
+        }
+    }
+}
+
+/// A replica on any core of this node, bound to one primary epoch. Requests fail once a newer primary has taken over.
+pub struct FencedPeer<W: World, N> {
+    route: LaneRoute<W, N>,
     fence: Rc<Fence>,
     epoch: u32,
 }
 
-impl<W: World> FencedPeer<W> {
-    pub(super) fn new(peer: Rc<LocalPeer<W>>, fence: Rc<Fence>, epoch: u32) -> Self {
-        Self { peer, fence, epoch }
+/// Runs a read-only request on the lane's core. Its result counts only if the epoch is still current afterwards.
+macro_rules! query {
+    ($self:ident, $peer:ident => $request:expr) => {{
+        let _permit = $self.fence.admit($self.epoch)?;
+        let response = match &$self.route {
+            LaneRoute::SameCore($peer) => $request.await,
+            LaneRoute::CrossCore(peer) => peer.call(move |$peer| async move { $request.await }).await,
+        }?;
+        $self.fence.check($self.epoch).map(|()| response)
+    }};
+}
+
+/// Runs a modification on the lane's core.
+macro_rules! modify {
+    ($self:ident, $peer:ident => $request:expr) => {{
+        let permit = $self.fence.admit($self.epoch)?;
+        match &$self.route {
+            LaneRoute::SameCore($peer) => $request.await,
+            LaneRoute::CrossCore(peer) => {
+                peer.modify(permit, move |$peer| async move { $request.await }).await
+            }
+        }
+    }};
+}
+
+impl<W: World, N: ServerNode<W>> FencedPeer<W, N> {
+    pub(super) fn new(route: LaneRoute<W, N>, fence: Rc<Fence>, epoch: u32) -> Self {
+        Self { route, fence, epoch }
     }
 
-    /// Returns the underlying replica.
-    pub fn local(&self) -> &LocalPeer<W> {
-        &self.peer
+    /// Returns the ID of the device that stores the replica.
+    pub fn device(&self) -> Uuid {
+        self.route.device()
     }
 
-    /// Returns `response` only if the epoch is still current.
-    fn recheck_epoch<T>(&self, response: T) -> Result<T, PeerError> {
-        self.fence.admit(self.epoch).map(|_permit| response)
+    /// Returns whether the lane is known to have stopped. For a lane on another core, that is the case from
+    /// [`super::ReplicaServer::remove_device`] on.
+    pub fn is_stopped(&self) -> bool {
+        match &self.route {
+            LaneRoute::SameCore(peer) => peer.lane().stopped().is_some(),
+            LaneRoute::CrossCore(peer) => peer.stopped.is_set(),
+        }
+    }
+
+    /// Waits until [`Self::is_stopped`] holds.
+    pub async fn stopped(&self) {
+        match &self.route {
+            LaneRoute::SameCore(peer) => drop(peer.lane().failure().await),
+            LaneRoute::CrossCore(peer) => peer.stopped.wait().await,
+        }
+    }
+
+    /// See [`LocalPeer::suspects`].
+    ///
+    /// # Errors
+    /// Fails if the primary was fenced or the replica was closed.
+    pub async fn suspects(&self) -> Result<Vec<u32>, PeerError> {
+        query!(self, peer => std::future::ready(Ok(peer.suspects())))
     }
 }
 
-impl<W: World> Peer<W> for FencedPeer<W> {
+impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
     async fn report(&self) -> Result<ReplicaReport, PeerError> {
-        let _permit = self.fence.admit(self.epoch)?;
-        self.peer.report().await
+        if let LaneRoute::CrossCore(peer) = &self.route {
+            // An abandoned request could otherwise invalidate the report (PROTOCOL R6).
+            peer.drain().await;
+        }
+        query!(self, peer => peer.report())
     }
 
     async fn apply(&self, update: &Update<DataOf<W>>) -> Result<(), PeerError> {
-        let _permit = self.fence.admit(self.epoch)?;
-        self.peer.apply(update).await
+        let permit = self.fence.admit(self.epoch)?;
+        match &self.route {
+            LaneRoute::SameCore(peer) => peer.apply(update).await,
+            LaneRoute::CrossCore(peer) => {
+                let update = update.clone();
+                peer.modify(permit, move |peer| async move { peer.apply(&update).await }).await
+            }
+        }
     }
 
     async fn read(
@@ -52,8 +131,7 @@ impl<W: World> Peer<W> for FencedPeer<W> {
         blocks: Blocks,
         memory: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
-        let _permit = self.fence.admit(self.epoch)?;
-        self.recheck_epoch(self.peer.read(extent, blocks, memory).await?)
+        query!(self, peer => peer.read(extent, blocks, memory))
     }
 
     async fn read_unverified(
@@ -61,59 +139,60 @@ impl<W: World> Peer<W> for FencedPeer<W> {
         extent: u32,
         blocks: Blocks,
     ) -> Result<(W::Buffer, Vec<Checksum>), PeerError> {
-        let _permit = self.fence.admit(self.epoch)?;
-        self.recheck_epoch(self.peer.read_unverified(extent, blocks).await?)
+        query!(self, peer => peer.read_unverified(extent, blocks))
     }
 
     async fn checksums(&self, extent: u32) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
-        let _permit = self.fence.admit(self.epoch)?;
-        self.peer.checksums(extent).await
+        query!(self, peer => peer.checksums(extent))
     }
 
     async fn digest(&self, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
-        let _permit = self.fence.admit(self.epoch)?;
-        self.peer.digest(extent, blocks).await
+        query!(self, peer => peer.digest(extent, blocks))
     }
 
     fn set_committed(&self, version: Version) {
-        if self.fence.epoch() == self.epoch {
-            self.peer.set_committed(version);
+        match &self.route {
+            _ if self.fence.epoch() != self.epoch => {}
+            LaneRoute::SameCore(peer) => peer.set_committed(version),
+            LaneRoute::CrossCore(peer) => peer.set_committed(version),
         }
     }
 
     async fn set_base(&self, base: Option<Version>) -> Result<(), PeerError> {
-        let _permit = self.fence.admit(self.epoch)?;
-        self.peer.set_base(base).await
+        modify!(self, peer => peer.set_base(base))
     }
 
     async fn set_single(&self, single: bool) -> Result<(), PeerError> {
-        let _permit = self.fence.admit(self.epoch)?;
-        self.peer.set_single(single).await
+        modify!(self, peer => peer.set_single(single))
     }
 
     async fn flush(&self) -> Result<(), PeerError> {
-        let _permit = self.fence.admit(self.epoch)?;
-        self.peer.flush().await
+        modify!(self, peer => peer.flush())
     }
 
     async fn delete(&self) -> Result<(), PeerError> {
-        let _permit = self.fence.admit(self.epoch)?;
-        self.peer.delete().await
+        modify!(self, peer => peer.delete())
     }
 
     fn location(&self) -> Location {
-        self.peer.location()
+        match &self.route {
+            LaneRoute::SameCore(peer) => peer.location(),
+            LaneRoute::CrossCore(peer) => Location::Node { device: peer.registration.device },
+        }
     }
 
     fn volatile(&self) -> bool {
-        self.peer.volatile()
+        match &self.route {
+            LaneRoute::SameCore(peer) => peer.volatile(),
+            LaneRoute::CrossCore(peer) => peer.registration.is_volatile,
+        }
     }
 
     fn has_lease(&self, _now: Instant) -> bool {
-        self.fence.admit(self.epoch).is_ok()
+        self.fence.accepts(self.epoch)
     }
 
     async fn renew_lease(&self) -> Result<(), PeerError> {
-        self.recheck_epoch(())
+        self.fence.check(self.epoch)
     }
 }

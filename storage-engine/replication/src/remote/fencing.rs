@@ -1,5 +1,5 @@
 //! Replica-side fencing and leases: a core accepts requests for a volume only from the newest primary epoch it has seen
-//! (PROTOCOL R1, R6, R13).
+//! (PROTOCOL R1, R6, R13). `server` applies each takeover to all cores of the node (C6).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -196,6 +196,7 @@ impl Fence {
     }
 
     /// Returns the newest primary epoch seen.
+    #[inline]
     pub(super) fn epoch(&self) -> u32 {
         self.epoch.get()
     }
@@ -204,29 +205,41 @@ impl Fence {
         PeerError::Fenced { epoch: self.epoch.get() }
     }
 
-    /// Admits a request from the primary of `epoch`. Takeovers wait until the permit is dropped.
-    pub(super) fn admit(self: &Rc<Self>, epoch: u32) -> Result<RequestPermit, PeerError> {
+    /// Returns whether requests from the primary of `epoch` are admitted. After a restart the primary must repeat its
+    /// takeover, because this process has not granted it a lease.
+    #[inline]
+    pub(super) fn accepts(&self, epoch: u32) -> bool {
         let current = self.epoch.get();
-        if epoch < current && !self.accepts_stale {
-            return Err(self.fenced());
+        (epoch == current || epoch < current && self.accepts_stale) && self.lease_holder.borrow().is_some()
+    }
+
+    /// Fails unless requests from the primary of `epoch` are admitted.
+    #[inline]
+    pub(super) fn check(&self, epoch: u32) -> Result<(), PeerError> {
+        if self.accepts(epoch) { Ok(()) } else { Err(self.rejection(epoch)) }
+    }
+
+    #[cold]
+    fn rejection(&self, epoch: u32) -> PeerError {
+        if epoch < self.epoch.get() {
+            return self.fenced();
         }
-        // After a restart the primary must repeat its takeover, because this process has not granted it a lease.
-        if epoch > current || self.lease_holder.borrow().is_none() {
-            return Err(PeerError::Stopped {
-                cause: format!("node has not seen a takeover for primary epoch {epoch}"),
-            });
-        }
+        PeerError::Stopped { cause: format!("node has not seen a takeover for primary epoch {epoch}") }
+    }
+
+    /// Admits a request from the primary of `epoch`. Takeovers wait until the permit is dropped.
+    #[inline]
+    pub(super) fn admit(self: &Rc<Self>, epoch: u32) -> Result<RequestPermit, PeerError> {
+        self.check(epoch)?;
         let count = self.request_count(epoch);
         count.set(count.get() + 1);
         Ok(RequestPermit { fence: Rc::clone(self), epoch })
     }
 
-    /// Makes `lease_holder` the primary under `epoch`. On return, all requests of older epochs have finished and the
-    /// leases of previous primaries have expired.
-    pub(super) async fn take_over<W: World, L: TakeoverLedger>(
+    /// Makes `lease_holder` the primary under `epoch`, and rejects older epochs from now on. Idempotent.
+    pub(super) fn advance<W: World>(
         &self,
         world: &W,
-        ledger: &L,
         epoch: u32,
         lease_holder: &Rc<LeaseHolder>,
     ) -> Result<(), PeerError> {
@@ -246,10 +259,18 @@ impl Fence {
             self.previous_leases.borrow_mut().remove(&lease_holder.node);
             lease_holder.add_volume(self.volume, epoch);
         }
-        if epoch < self.epoch.get() {
-            return Err(self.fenced());
-        }
-        ledger.record(self.volume, TakeoverRecord { epoch, node: lease_holder.node }).await?;
+        if epoch < self.epoch.get() { Err(self.fenced()) } else { Ok(()) }
+    }
+
+    /// Calls [`Self::advance`], then waits until all requests of older epochs that entered on this core have finished
+    /// and the leases that it granted to previous primaries have expired.
+    pub(super) async fn take_over<W: World>(
+        &self,
+        world: &W,
+        epoch: u32,
+        lease_holder: &Rc<LeaseHolder>,
+    ) -> Result<(), PeerError> {
+        self.advance(world, epoch, lease_holder)?;
         while self.stale_requests.get() > 0 && !world.bug(Bug::FenceWithRequestsInFlight) {
             self.changed.notified().await;
         }
@@ -274,16 +295,20 @@ impl Fence {
     }
 
     /// Returns the in-flight counter for requests of `epoch`.
+    #[inline]
     fn request_count(&self, epoch: u32) -> &Cell<u32> {
         if epoch == self.epoch.get() { &self.current_requests } else { &self.stale_requests }
     }
 
-    /// Ends the lease on this volume early, because `lease_holder` has stopped serving under `epoch`.
-    pub(super) fn release(&self, lease_holder: &LeaseHolder, epoch: u32) {
-        if lease_holder.release_volume(self.volume, epoch) {
+    /// Ends the lease on this volume early, because `lease_holder` has stopped serving under `epoch`. Returns
+    /// `false` if there was nothing to release.
+    pub(super) fn release(&self, lease_holder: &LeaseHolder, epoch: u32) -> bool {
+        let is_released = lease_holder.release_volume(self.volume, epoch);
+        if is_released {
             self.previous_leases.borrow_mut().remove(&lease_holder.node);
             self.changed.notify_all();
         }
+        is_released
     }
 }
 
@@ -295,10 +320,13 @@ pub(super) struct RequestPermit {
 }
 
 impl Drop for RequestPermit {
+    #[inline]
     fn drop(&mut self) {
         let fence = &self.fence;
         let count = fence.request_count(self.epoch);
         count.set(count.get() - 1);
-        fence.changed.notify_all();
+        if self.epoch != fence.epoch.get() {
+            fence.changed.notify_all();
+        }
     }
 }

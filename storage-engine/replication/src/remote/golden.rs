@@ -114,7 +114,11 @@ fn encoding_matches_golden_file() {
     add_request("renew", Request::Renew);
     add_request(
         "take-over",
-        Request::TakeOver { volume: id(4), epoch: 4, shards: vec![(ReplicaId(id(5)), 6)] },
+        Request::TakeOver {
+            volume: id(4),
+            epoch: 4,
+            shards: vec![super::ShardLocation { replica: ReplicaId(id(5)), shard: 6, core: 7 }],
+        },
     );
     add_request("release", Request::Release { volume: id(4), epoch: 4 });
     for (name, request) in shard_requests() {

@@ -5,6 +5,7 @@ use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
 use super::codec::{Codec, decode_exact, impl_codec};
+use super::server::ShardLocation;
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
 use crate::peer::{Checksums, PeerError, ReplicaReport};
@@ -20,7 +21,7 @@ pub(crate) struct Hello {
     pub(crate) node: Uuid,
     /// Process instance ID, which changes on every restart (PROTOCOL R3).
     pub(crate) instance: Uuid,
-    /// Index of the connecting core. Each pair of cores has its own session.
+    /// Index of the connecting core. Each core has one session per peer node (PROTOCOL C5).
     pub(crate) core: u16,
 }
 
@@ -49,7 +50,7 @@ pub(crate) enum Request {
     /// Renews the lease (PROTOCOL R12).
     Renew,
     /// Fences primaries older than `epoch` (PROTOCOL R1, R6) and looks up `shards`.
-    TakeOver { volume: Uuid, epoch: u32, shards: Vec<(ReplicaId, u32)> },
+    TakeOver { volume: Uuid, epoch: u32, shards: Vec<ShardLocation> },
     /// Releases the lease on a volume that the primary of `epoch` has stopped serving (PROTOCOL R13, R16).
     Release { volume: Uuid, epoch: u32 },
     /// Performs an operation on one replica shard.
@@ -144,6 +145,7 @@ impl_codec!(enum HelloResponse { 0 => Accepted { instance }, 1 => Rejected { rea
 impl_codec!(struct Address { volume, replica, shard, epoch });
 impl_codec!(struct Watermark { address, version });
 impl_codec!(struct CallId { sequence, slot });
+impl_codec!(struct ShardLocation { replica, shard, core });
 impl_codec!(enum Request {
     0 => Renew,
     1 => TakeOver { volume, epoch, shards },

@@ -1,11 +1,12 @@
-//! Replicas on other nodes (design §7, PROTOCOL R1, R3, R6, R12, R13, R15).
+//! Replicas on other cores and nodes (design §7, PROTOCOL R1, R3, R6, R12, R13, R15, C4–C6).
 //!
 //! | module | contents |
 //! |---|---|
-//! | `server` | serves a core's replicas to primaries |
+//! | `server` | serves the node's replicas to primaries |
 //! | `connection` | the server's handshake and its request and response loop |
 //! | `fencing` | epoch checks and lease grants on the replica side |
 //! | `fenced_peer` | a local replica behind an epoch check |
+//! | `cross_core` | forwards requests to a lane on another core |
 //! | `session` | the primary's connection to a replica server, and lease renewal |
 //! | `calls` | a session's outstanding requests and unsent commit watermarks |
 //! | `peer` | client for a replica on another node |
@@ -15,6 +16,7 @@
 mod calls;
 mod codec;
 mod connection;
+mod cross_core;
 mod fenced_peer;
 mod fencing;
 mod message;
@@ -27,9 +29,11 @@ pub use fenced_peer::FencedPeer;
 pub use fencing::{LEASE, TakeoverLedger, TakeoverRecord};
 pub use node_peer::NodePeer;
 pub use peer::{RemotePeer, release};
-pub use server::{Identity, ReplicaServer};
+pub use server::{Identity, ReplicaServer, ServerNode, ShardLocation};
 pub use session::Session;
 
+#[cfg(test)]
+mod cross_core_tests;
 #[cfg(test)]
 mod golden;
 #[cfg(test)]

@@ -6,14 +6,14 @@ use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 
 use super::fenced_peer::FencedPeer;
 use super::peer::RemotePeer;
+use super::server::ServerNode;
 use crate::digest::Digest;
-use crate::local::LocalPeer;
 use crate::peer::{DataOf, Location, Peer, PeerError, ReplicaReport, Update};
 
 /// A replica on this node or on another one.
-pub enum NodePeer<W: World, D: Dial<Buffer = W::Buffer>> {
-    /// A replica on this node.
-    Local(FencedPeer<W>),
+pub enum NodePeer<W: World, D: Dial<Buffer = W::Buffer>, N> {
+    /// A replica on any core of this node.
+    Local(FencedPeer<W, N>),
     /// A replica on another node.
     Remote(RemotePeer<W, D>),
 }
@@ -27,17 +27,17 @@ macro_rules! either {
     };
 }
 
-impl<W: World, D: Dial<Buffer = W::Buffer>> NodePeer<W, D> {
-    /// Returns the underlying replica if it is local.
-    pub fn local(&self) -> Option<&LocalPeer<W>> {
+impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> NodePeer<W, D, N> {
+    /// Returns the replica if it is on this node.
+    pub fn local(&self) -> Option<&FencedPeer<W, N>> {
         match self {
-            NodePeer::Local(peer) => Some(peer.local()),
+            NodePeer::Local(peer) => Some(peer),
             NodePeer::Remote(_) => None,
         }
     }
 }
 
-impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for NodePeer<W, D> {
+impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePeer<W, D, N> {
     async fn report(&self) -> Result<ReplicaReport, PeerError> {
         either!(self, peer => peer.report().await)
     }

@@ -9,10 +9,9 @@ use uuid::Uuid;
 
 use super::calls::{CallResult, PendingCall, ShardWatermark};
 use super::message::{Address, Change, Request, Response, ShardRequest};
-use super::server::shard_not_found;
+use super::server::{ShardLocation, shard_not_found};
 use super::session::{Session, unexpected_response};
 use crate::digest::Digest;
-use crate::membership::ReplicaId;
 use crate::peer::{DataOf, Location, Peer, PeerError, ReplicaReport, Update, UpdateKind};
 
 /// A [`Peer`] that forwards requests over a [`Session`].
@@ -28,7 +27,7 @@ pub struct RemotePeer<W: World, D: Dial<Buffer = W::Buffer>> {
 }
 
 impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
-    /// Takes over the volume on the remote core under `epoch`, fencing all other primaries (PROTOCOL R1, R6, R13).
+    /// Takes over the volume on the remote node under `epoch`, fencing all other primaries (PROTOCOL R1, R6, R13).
     /// Returns a peer for each of `shards`, or an error for each that was not found. Waits indefinitely if the node is
     /// unreachable.
     ///
@@ -37,7 +36,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
     pub async fn take_over(
         session: &Rc<Session<W, D>>,
         (volume, epoch): (Uuid, u32),
-        shards: &[(ReplicaId, u32)],
+        shards: &[ShardLocation],
     ) -> Result<Vec<Result<Self, PeerError>>, PeerError> {
         let request = Request::TakeOver { volume, epoch, shards: shards.to_vec() };
         let (Response::TakenOver { instance, shards: found }, _) = session.call(None, request, None).await?
@@ -48,7 +47,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
             return Err(unexpected_response());
         }
         let first_call_id = session.next_call_id();
-        let peers = shards.iter().zip(found).map(|(&(replica, shard), volatile)| {
+        let peers = shards.iter().zip(found).map(|(&ShardLocation { replica, shard, .. }, volatile)| {
             let is_volatile = volatile.ok_or_else(|| shard_not_found(replica, shard))?;
             session.add_peer();
             let address = Address { volume, replica, shard, epoch };

@@ -1,17 +1,27 @@
-//! Serves a core's replicas to primaries: over sessions for other nodes, and by direct call for this node. Both paths
-//! are subject to fencing (PROTOCOL R1, R6).
+//! Serves a node's replicas to primaries: over sessions for other nodes, and by direct call for this node.
+//!
+//! Each core has a server. A shard is *registered* with the server of its lane's core, but its requests can enter on
+//! any core: the shard's owner, or the core that has the primary's connection. A takeover gives that core a *route* to
+//! the lane. The entry core checks the epoch and counts the request until the lane answers.
+//!
+//! Successive primaries can enter on different cores, so a takeover must fence them all (PROTOCOL R1, R6, C6). Every
+//! owner core of the primary requests it. One core per volume, its *coordinator*, performs it once for all of them.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ops::RangeBounds;
 use std::rc::Rc;
 
+use ashlar_io::sync::FifoMutex;
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Instant, World};
 use ashlar_store::lane::{BufferSource, ReadData};
 use ashlar_store::{ShardId, Version};
+use futures_util::future::{join_all, try_join_all};
 use uuid::Uuid;
 
-use super::fenced_peer::FencedPeer;
-use super::fencing::{Fence, LeaseHolder, TakeoverLedger};
+use super::cross_core::{CrossCorePeer, Registration};
+use super::fenced_peer::{FencedPeer, LaneRoute};
+use super::fencing::{Fence, LeaseHolder, TakeoverLedger, TakeoverRecord};
 use super::message::{Address, Change, Request, Response, ShardRequest};
 use crate::local::LocalPeer;
 use crate::membership::ReplicaId;
@@ -31,71 +41,165 @@ pub struct Identity {
     pub instance: Uuid,
 }
 
+/// A shard replica and the core that runs its lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ShardLocation {
+    /// The replica.
+    pub replica: ReplicaId,
+    /// Index of the shard in its segment.
+    pub shard: u32,
+    /// Index of the core on the replica's node.
+    pub core: u16,
+}
+
+/// A server's access to the rest of its node.
+pub trait ServerNode<W: World>: TakeoverLedger + Clone {
+    /// Returns the index of the server's core.
+    fn core(&self) -> u16;
+
+    /// Returns the number of cores, which is at least 1.
+    fn core_count(&self) -> u16;
+
+    /// Queues a task for the server of `core`. Tasks for one core are first polled in order, and finish even if the
+    /// returned future is dropped. Resolves to `None` if that server is not running.
+    fn call<T, F, Fut>(
+        &self,
+        core: u16,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + Unpin + use<Self, W, T, F, Fut> + 'static
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<ReplicaServer<W, Self>>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static;
+}
+
+/// Replica ID and shard index.
+type ShardKey = (ReplicaId, u32);
+
 /// The replica side of the replication protocol, one per core.
-pub struct ReplicaServer<W: World, L> {
+pub struct ReplicaServer<W: World, N> {
     pub(super) world: W,
-    ledger: L,
+    node: N,
     pub(super) identity: Identity,
     started: Instant,
-    replicas: RefCell<BTreeMap<(ReplicaId, u32), RegisteredShard<W>>>,
-    fences: RefCell<BTreeMap<Uuid, Rc<Fence>>>,
+    /// The shards in this core's lanes, by registration ID.
+    registered: RefCell<BTreeMap<u64, Rc<LocalPeer<W>>>>,
+    next_registration: Cell<u64>,
+    /// Number of calls to [`Self::remove_device`].
+    removed_devices: Cell<u64>,
+    volumes: RefCell<BTreeMap<Uuid, Rc<ServedVolume<W, N>>>>,
     /// Keyed by node and instance, so that a late handshake from a dead process cannot displace the running one's
     /// lease.
     lease_holders: RefCell<BTreeMap<(Uuid, Uuid), Rc<LeaseHolder>>>,
 }
 
-struct RegisteredShard<W: World> {
-    shard: ShardId,
-    peer: Rc<LocalPeer<W>>,
+/// One server's state for a volume.
+struct ServedVolume<W: World, N> {
+    fence: Rc<Fence>,
+    /// The shards in this core's lanes.
+    registrations: RefCell<BTreeMap<ShardKey, Registration>>,
+    /// The shards whose requests enter on this core.
+    routes: RefCell<BTreeMap<ShardKey, LaneRoute<W, N>>>,
+    /// Held by the coordinator during a takeover.
+    takeover: FifoMutex,
+    /// On the coordinator, the last epoch for which all cores were fenced.
+    completed_epoch: Cell<Option<u32>>,
 }
 
-impl<W: World, L: TakeoverLedger> ReplicaServer<W, L> {
+impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     /// Creates a server with no replicas.
-    pub fn new(world: W, ledger: L, identity: Identity) -> Rc<Self> {
-        let started = world.now();
+    pub fn new(world: W, node: N, identity: Identity) -> Rc<Self> {
         Rc::new(Self {
+            started: world.now(),
+            // Calls for an earlier server of this core must not match a registration.
+            next_registration: Cell::new(world.random() >> 1),
             world,
-            ledger,
+            node,
             identity,
-            started,
-            replicas: RefCell::default(),
-            fences: RefCell::default(),
+            registered: RefCell::default(),
+            removed_devices: Cell::default(),
+            volumes: RefCell::default(),
             lease_holders: RefCell::default(),
         })
     }
 
-    /// Makes a shard of a replica available to primaries.
+    /// Makes a shard in one of this core's lanes available to primaries, unless it already is.
     pub fn register(&self, replica: ReplicaId, shard: ShardId, peer: Rc<LocalPeer<W>>) {
-        self.replicas.borrow_mut().insert((replica, shard.index), RegisteredShard { shard, peer });
+        let volume = self.volume(shard.segment.volume);
+        volume.registrations.borrow_mut().entry((replica, shard.index)).or_insert_with(|| {
+            let id = self.next_registration.replace(self.next_registration.get() + 1);
+            let (device, is_volatile) = (peer.lane().device().0, peer.volatile());
+            self.registered.borrow_mut().insert(id, peer);
+            Registration { core: self.node.core(), id, device, is_volatile }
+        });
     }
 
-    /// Returns whether a shard of a replica is registered.
-    pub fn contains(&self, replica: ReplicaId, shard: u32) -> bool {
-        self.replicas.borrow().contains_key(&(replica, shard))
+    /// Returns whether a shard of a replica is registered on this core.
+    pub fn contains(&self, replica: ReplicaId, shard: ShardId) -> bool {
+        self.registration(shard.segment.volume, (replica, shard.index)).is_some()
     }
 
-    /// Unregisters the shards that match `predicate`. Later requests for them fail.
-    pub fn unregister_if(&self, predicate: impl Fn(ReplicaId, ShardId, &LocalPeer<W>) -> bool) {
-        let removed: Vec<_> = {
-            let mut replicas = self.replicas.borrow_mut();
-            replicas
-                .extract_if(.., |(replica, _), entry| predicate(*replica, entry.shard, &entry.peer))
-                .collect()
-        };
-        drop(removed);
+    fn registration(&self, volume: Uuid, key: ShardKey) -> Option<Registration> {
+        self.volumes.borrow().get(&volume)?.registrations.borrow().get(&key).copied()
     }
 
-    /// Drops the shards and fencing state of a deleted volume. The ledger is not modified.
+    pub(super) fn registered(&self, id: u64) -> Option<Rc<LocalPeer<W>>> {
+        self.registered.borrow().get(&id).cloned()
+    }
+
+    /// Returns the number of extents that each replica of a volume has in this core's lanes.
+    pub fn extent_counts(&self, volume: Uuid) -> BTreeMap<ReplicaId, u64> {
+        let mut counts = BTreeMap::new();
+        if let Some(volume) = self.volumes.borrow().get(&volume) {
+            for ((replica, _), registration) in volume.registrations.borrow().iter() {
+                *counts.entry(*replica).or_default() +=
+                    self.registered(registration.id).map_or(0, |peer| peer.extent_count());
+            }
+        }
+        counts
+    }
+
+    /// Removes the registrations and routes whose replica and device match.
+    fn remove_shards(&self, volume: &ServedVolume<W, N>, matches: impl Fn(ReplicaId, Uuid) -> bool) {
+        let mut registrations = volume.registrations.borrow_mut();
+        for (_, removed) in
+            registrations.extract_if(.., |(replica, _), entry| matches(*replica, entry.device))
+        {
+            self.registered.borrow_mut().remove(&removed.id);
+        }
+        let mut routes = volume.routes.borrow_mut();
+        routes
+            .extract_if(.., |(replica, _), route| matches(*replica, route.device()))
+            .for_each(|(_, route)| route.close());
+    }
+
+    /// Stops serving the shards on a device. Must be called on every core, after all of its lanes have stopped.
+    pub fn remove_device(&self, device: Uuid) {
+        self.removed_devices.update(|count| count + 1);
+        self.volumes.borrow().values().for_each(|volume| self.remove_shards(volume, |_, id| id == device));
+    }
+
+    /// Stops serving a replica. Must be called on every core.
+    pub fn remove_replica(&self, volume: Uuid, replica: ReplicaId) {
+        if let Some(volume) = self.volumes.borrow().get(&volume) {
+            self.remove_shards(volume, |id, _| id == replica);
+        }
+    }
+
+    /// Drops the shards and fencing state of a deleted volume, but not its ledger entry. Must be called on every core.
     pub fn remove_volume(&self, volume: Uuid) {
-        self.unregister_if(|_, shard, _| shard.segment.volume == volume);
-        self.fences.borrow_mut().remove(&volume);
+        if let Some(volume) = self.volumes.borrow_mut().remove(&volume) {
+            self.remove_shards(&volume, |_, _| true);
+        }
     }
 
-    fn fence(&self, volume: Uuid) -> Rc<Fence> {
-        let mut fences = self.fences.borrow_mut();
-        let accepts_stale = self.world.bug(Bug::AcceptOldEpoch);
-        let new = || Fence::new(volume, self.ledger.last(volume), self.started, accepts_stale);
-        Rc::clone(fences.entry(volume).or_insert_with(new))
+    fn volume(&self, id: Uuid) -> Rc<ServedVolume<W, N>> {
+        let new = || {
+            let fence = Fence::new(id, self.node.last(id), self.started, self.world.bug(Bug::AcceptOldEpoch));
+            let (registrations, routes, takeover, completed_epoch) = Default::default();
+            Rc::new(ServedVolume { fence, registrations, routes, takeover, completed_epoch })
+        };
+        Rc::clone(self.volumes.borrow_mut().entry(id).or_insert_with(new))
     }
 
     pub(super) fn lease_holder(&self, node: Uuid, instance: Uuid) -> Rc<LeaseHolder> {
@@ -114,30 +218,182 @@ impl<W: World, L: TakeoverLedger> ReplicaServer<W, L> {
         new
     }
 
-    /// Takes over a volume for this node. On return, all other primaries are fenced on this core.
+    /// Takes over a volume for this node. On return, all other primaries are fenced on all of its cores.
     ///
     /// # Errors
-    /// Fails if another primary has a newer epoch, or the takeover cannot be persisted.
+    /// Fails if another primary has a newer epoch, the takeover cannot be persisted, or the node is shutting down.
     pub async fn take_over(&self, volume: Uuid, epoch: u32) -> Result<(), PeerError> {
-        let lease_holder = self.lease_holder(self.identity.node, self.identity.instance);
-        self.fence(volume).take_over(&self.world, &self.ledger, epoch, &lease_holder).await
+        self.take_over_for((self.identity.node, self.identity.instance), volume, epoch).await
     }
 
-    /// Returns a handle to a local shard for the primary of `epoch`.
-    ///
-    /// # Errors
-    /// Fails if the shard is not registered.
-    pub fn peer(&self, replica: ReplicaId, shard: u32, epoch: u32) -> Result<FencedPeer<W>, PeerError> {
-        let replicas = self.replicas.borrow();
-        let Some(entry) = replicas.get(&(replica, shard)) else {
-            return Err(shard_not_found(replica, shard));
+    /// Takes over a volume for the process with the given node and instance IDs.
+    pub(super) async fn take_over_for(
+        &self,
+        primary: (Uuid, Uuid),
+        volume: Uuid,
+        epoch: u32,
+    ) -> Result<(), PeerError> {
+        let coordinator = match self.world.bug(Bug::FenceEntryCoreOnly) {
+            true => self.node.core(),
+            false => (volume.as_u128() % u128::from(self.node.core_count())) as u16,
         };
-        Ok(FencedPeer::new(Rc::clone(&entry.peer), self.fence(entry.shard.segment.volume), epoch))
+        let call = self.node.call(coordinator, move |server| async move {
+            server.coordinate_takeover(primary, volume, epoch).await
+        });
+        call.await.ok_or(PeerError::Detached)?
+    }
+
+    async fn coordinate_takeover(
+        &self,
+        (node, instance): (Uuid, Uuid),
+        id: Uuid,
+        epoch: u32,
+    ) -> Result<(), PeerError> {
+        let volume = self.volume(id);
+        // Advance before locking, so that an older takeover that holds the lock fails.
+        volume.fence.advance(&self.world, epoch, &self.lease_holder(node, instance))?;
+        let _guard = volume.takeover.lock().await;
+        if volume.completed_epoch.get() != Some(epoch) {
+            let fence = move |server: Rc<Self>| async move {
+                server
+                    .volume(id)
+                    .fence
+                    .take_over(&server.world, epoch, &server.lease_holder(node, instance))
+                    .await?;
+                server.drain(id..=id).await;
+                Ok(())
+            };
+            let cores = (0..self.node.core_count())
+                .filter(|core| *core == self.node.core() || !self.world.bug(Bug::FenceEntryCoreOnly));
+            let calls = cores.map(|core| self.node.call(core, fence));
+            try_join_all(calls.map(async |call| call.await.ok_or(PeerError::Detached)?)).await?;
+            // Record last. After a restart, the ledger must name the primary that may still hold a lease (R13).
+            self.node.record(id, TakeoverRecord { epoch, node }).await?;
+            volume.completed_epoch.set(Some(epoch));
+        }
+        volume.fence.check(epoch)
+    }
+
+    /// Ends a primary's lease on a volume on all cores.
+    fn release(&self, lease_holder: &LeaseHolder, volume: Uuid, epoch: u32) {
+        let (node, instance) = (lease_holder.node, lease_holder.instance);
+        let release = move |server: &Self| {
+            let lease_holder = server.lease_holder(node, instance);
+            server
+                .volumes
+                .borrow()
+                .get(&volume)
+                .is_some_and(|volume| volume.fence.release(&lease_holder, epoch))
+        };
+        if release(self) {
+            for core in 0..self.node.core_count() {
+                drop(self.node.call(core, move |server| async move { release(&server) }));
+            }
+        }
+    }
+
+    /// Waits until the lanes on other cores have received this core's commit watermarks for `volumes`, and have
+    /// answered its abandoned requests or stopped.
+    pub async fn drain(&self, volumes: impl RangeBounds<Uuid>) {
+        let mut peers = Vec::new();
+        for (_, volume) in self.volumes.borrow().range(volumes) {
+            peers.extend(volume.routes.borrow().values().filter_map(|route| match route {
+                LaneRoute::SameCore(_) => None,
+                LaneRoute::CrossCore(peer) => Some(Rc::clone(peer)),
+            }));
+        }
+        join_all(peers.iter().map(|peer| peer.drain())).await;
+    }
+
+    /// Routes this core's requests for `shards` to their lanes, and returns a peer for the primary of `epoch` for each.
+    /// A shard yields an error unless it is registered in a working lane at its location.
+    pub async fn open_routes(
+        &self,
+        (id, epoch): (Uuid, u32),
+        shards: &[ShardLocation],
+    ) -> Vec<Result<FencedPeer<W, N>, PeerError>> {
+        let look_up = async |&ShardLocation { replica, shard, core }: &ShardLocation| {
+            // The location may come from the network.
+            let core = (core < self.node.core_count()).then_some(core)?;
+            let call = self.node.call(core, move |server| async move {
+                let registration = server.registration(id, (replica, shard))?;
+                server.registered(registration.id)?.lane().stopped().is_none().then_some(registration)
+            });
+            call.await?
+        };
+        let registrations = loop {
+            let removed_devices = self.removed_devices.get();
+            let registrations = join_all(shards.iter().map(look_up)).await;
+            // A route that is added after its device was removed would never be closed.
+            if self.removed_devices.get() == removed_devices {
+                break registrations;
+            }
+        };
+        let volume = self.volume(id);
+        let peers = shards.iter().zip(registrations).map(|(&ShardLocation { replica, shard, .. }, found)| {
+            let route =
+                found.and_then(|registration| self.add_route(&volume, (replica, shard), registration));
+            Ok(FencedPeer::new(
+                route.ok_or_else(|| shard_not_found(replica, shard))?,
+                Rc::clone(&volume.fence),
+                epoch,
+            ))
+        });
+        peers.collect()
+    }
+
+    fn add_route(
+        &self,
+        volume: &ServedVolume<W, N>,
+        key: ShardKey,
+        registration: Registration,
+    ) -> Option<LaneRoute<W, N>> {
+        let mut routes = volume.routes.borrow_mut();
+        let route = match routes.get(&key) {
+            // Keep the peer, which tracks the requests of its earlier users.
+            Some(route @ LaneRoute::CrossCore(peer)) if peer.registration == registration => {
+                return Some(route.clone());
+            }
+            _ if registration.core == self.node.core() => {
+                LaneRoute::SameCore(self.registered(registration.id)?)
+            }
+            _ => {
+                LaneRoute::CrossCore(CrossCorePeer::new(self.world.clone(), self.node.clone(), registration))
+            }
+        };
+        routes.insert(key, route.clone()).inspect(LaneRoute::close);
+        Some(route)
+    }
+
+    fn peer(
+        &self,
+        Address { volume, replica, shard, epoch }: Address,
+    ) -> Result<FencedPeer<W, N>, PeerError> {
+        let volumes = self.volumes.borrow();
+        let peer = volumes.get(&volume).and_then(|volume| {
+            let route = volume.routes.borrow().get(&(replica, shard))?.clone();
+            Some(FencedPeer::new(route, Rc::clone(&volume.fence), epoch))
+        });
+        peer.ok_or_else(|| shard_not_found(replica, shard))
+    }
+
+    async fn handle_takeover(
+        &self,
+        primary: &LeaseHolder,
+        (volume, epoch): (Uuid, u32),
+        shards: Vec<ShardLocation>,
+    ) -> Response {
+        if let Err(error) = self.take_over_for((primary.node, primary.instance), volume, epoch).await {
+            return Response::Failed { error };
+        }
+        let peers = self.open_routes((volume, epoch), &shards).await;
+        let shards = peers.into_iter().map(|peer| Some(peer.ok()?.volatile())).collect();
+        Response::TakenOver { instance: self.identity.instance, shards }
     }
 
     /// Advances the commit watermark of a shard, unless the shard is unknown or the sender is fenced.
     pub(super) fn set_committed(&self, address: Address, version: Version) {
-        if let Ok(peer) = self.peer(address.replica, address.shard, address.epoch) {
+        if let Ok(peer) = self.peer(address) {
             peer.set_committed(version);
         }
     }
@@ -154,16 +410,10 @@ impl<W: World, L: TakeoverLedger> ReplicaServer<W, L> {
                 (Response::Renewed { fenced: lease_holder.grant_lease(self.world.now()) }, None)
             }
             Request::TakeOver { volume, epoch, shards } => {
-                let fence = self.fence(volume);
-                if let Err(error) = fence.take_over(&self.world, &self.ledger, epoch, lease_holder).await {
-                    return (Response::Failed { error }, None);
-                }
-                let replicas = self.replicas.borrow();
-                let shards = shards.iter().map(|key| replicas.get(key).map(|entry| entry.peer.volatile()));
-                (Response::TakenOver { instance: self.identity.instance, shards: shards.collect() }, None)
+                (Box::pin(self.handle_takeover(lease_holder, (volume, epoch), shards)).await, None)
             }
             Request::Release { volume, epoch } => {
-                self.fence(volume).release(lease_holder, epoch);
+                self.release(lease_holder, volume, epoch);
                 (Response::Done, None)
             }
             Request::Shard { address, request } => {
@@ -181,7 +431,7 @@ impl<W: World, L: TakeoverLedger> ReplicaServer<W, L> {
         request: ShardRequest,
         data: Option<W::Buffer>,
     ) -> Result<(Response, Option<DataOf<W>>), PeerError> {
-        let peer = self.peer(address.replica, address.shard, address.epoch)?;
+        let peer = self.peer(address)?;
         let response = match request {
             ShardRequest::Report => Response::Report { report: peer.report().await? },
             ShardRequest::Apply { extent, version, origin, order, change } => {

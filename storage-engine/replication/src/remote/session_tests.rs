@@ -14,13 +14,14 @@ use futures_util::future::join;
 use uuid::Uuid;
 
 use super::connection::REQUESTS_MAX;
+use super::cross_core_tests::TestNode;
 use super::message::{
     CallId, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, decode_request, encode_request,
     to_bytes,
 };
 use super::session::WATERMARK_DELAY;
 use super::tests::{MemoryLedger, VOLUME, identity, simulate};
-use super::{RemotePeer, ReplicaServer, Session};
+use super::{RemotePeer, Session};
 use crate::membership::ReplicaId;
 use crate::peer::{DataOf, Peer, PeerError, Update, UpdateKind};
 
@@ -78,7 +79,7 @@ fn run(test: impl AsyncFnOnce(&Fixture) + 'static) {
         let listener = network.listen(1, &world);
         let session = Session::new(world.clone(), network.dialer(0, &world, 1), (identity(1), 0));
         let server = ScriptedServer::accept(&listener, INSTANCE).await;
-        let shards = [0, 1].map(|shard| (ReplicaId(VOLUME), shard));
+        let shards = [0, 1].map(|shard| super::ShardLocation { replica: ReplicaId(VOLUME), shard, core: 0 });
         let found = Response::TakenOver { instance: INSTANCE, shards: vec![Some(false); 2] };
         let (peers, _) =
             join(RemotePeer::take_over(&session, (VOLUME, 1), &shards), server.respond(found)).await;
@@ -218,7 +219,7 @@ impl Link for FloodingClient {
 fn server_stops_receiving_from_a_client_that_does_not_read() {
     simulate(Bugs::NONE, async |world: SimWorld| {
         let received = Rc::new(Cell::new(0));
-        let server = ReplicaServer::new(world.clone(), MemoryLedger::default(), identity(1));
+        let server = TestNode::start(&world, MemoryLedger::default(), identity(1), 1).1.remove(0);
         world.spawn(server.serve(FloodingClient(Rc::clone(&received))));
         world.sleep(Duration::from_secs(1)).await;
         assert_eq!(received.get(), 1 + REQUESTS_MAX + 1, "the handshake, the limit and one waiting request");

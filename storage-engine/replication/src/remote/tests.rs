@@ -10,9 +10,10 @@ use ashlar_sim::network::Network;
 use ashlar_sim::{Bugs, ProcessSettings, SimWorld, Simulation};
 use uuid::Uuid;
 
+use super::cross_core_tests::TestNode;
 use super::fencing::{Fence, LeaseHolder, TakeoverLedger, TakeoverRecord};
 use super::message::{Address, Request, ShardRequest};
-use super::server::{Identity, ReplicaServer};
+use super::server::Identity;
 use super::session::Session;
 use crate::membership::ReplicaId;
 use crate::peer::PeerError;
@@ -62,7 +63,7 @@ pub(super) fn simulate<T: 'static>(bugs: Bugs, test: impl AsyncFnOnce(SimWorld) 
 }
 
 /// Asserts that a property holds normally and is violated when `bug` is injected.
-fn assert_detects(bug: Bug, property: impl AsyncFnOnce(SimWorld) -> bool + Copy + 'static) {
+pub(super) fn assert_detects(bug: Bug, property: impl AsyncFnOnce(SimWorld) -> bool + Copy + 'static) {
     assert!(simulate(Bugs::NONE, property), "property is violated without an injected bug");
     assert!(!simulate(Bugs::NONE.with(bug), property), "injected bug {bug} was not detected");
 }
@@ -74,7 +75,7 @@ fn start_server(local: &SimWorld, network: &Network) -> Rc<Cell<u32>> {
     let accepted = Rc::new(Cell::new(0));
     let counted = Rc::clone(&accepted);
     remote.spawn(async move {
-        let server = ReplicaServer::new(world.clone(), MemoryLedger::default(), identity(2));
+        let server = TestNode::start(&world, MemoryLedger::default(), identity(2), 1).1.remove(0);
         loop {
             let link = listener.accept().await;
             counted.set(counted.get() + 1);
@@ -160,16 +161,12 @@ fn takeover_waits_for_in_flight_requests() {
         let fence = Fence::new(VOLUME, None, world.now(), false);
         let [old_primary, new_primary] =
             [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
-        let ledger = MemoryLedger::default();
-        fence.take_over(&world, &ledger, 1, &old_primary).await.expect("initial takeover");
+        fence.take_over(&world, 1, &old_primary).await.expect("initial takeover");
         let permit = fence.admit(1).expect("admit request of the current epoch");
         let is_complete = Rc::new(Cell::new(false));
         let (done, task_fence, task_world) = (Rc::clone(&is_complete), Rc::clone(&fence), world.clone());
         world.spawn(async move {
-            task_fence
-                .take_over(&task_world, &ledger, 2, &new_primary)
-                .await
-                .expect("take over with a newer epoch");
+            task_fence.take_over(&task_world, 2, &new_primary).await.expect("take over with a newer epoch");
             done.set(true);
         });
         world.sleep(Duration::from_secs(10)).await;
@@ -194,7 +191,7 @@ fn lease_is_honored_after_replica_restart() {
             let started = world.now();
             let fence = Fence::new(VOLUME, ledger.last(VOLUME), started, false);
             let lease_holder = LeaseHolder::new(identity(node).node, identity(9).instance);
-            fence.take_over(&world, &ledger, 4, &lease_holder).await.expect("take over with a newer epoch");
+            fence.take_over(&world, 4, &lease_holder).await.expect("take over with a newer epoch");
             world.now().since(started)
         })
     };
@@ -215,14 +212,11 @@ fn takeover_waits_for_lease_regranted_after_restart() {
             .expect("record takeover");
         let fence = Fence::new(VOLUME, ledger.last(VOLUME), world.now(), false);
         assert!(fence.admit(3).is_err(), "no takeover since the restart");
-        fence
-            .take_over(&world, &ledger, 3, &old_primary)
-            .await
-            .expect("repeat takeover with the current epoch");
+        fence.take_over(&world, 3, &old_primary).await.expect("repeat takeover with the current epoch");
         world.sleep(Duration::from_secs(60)).await;
         assert_eq!(old_primary.grant_lease(world.now()), [], "no volume is fenced yet");
         let started = world.now();
-        fence.take_over(&world, &ledger, 4, &new_primary).await.expect("take over with a newer epoch");
+        fence.take_over(&world, 4, &new_primary).await.expect("take over with a newer epoch");
         assert_eq!(old_primary.grant_lease(world.now()), [(VOLUME, 4)]);
         world.now().since(started) >= super::LEASE
     });
@@ -231,16 +225,15 @@ fn takeover_waits_for_lease_regranted_after_restart() {
 #[test]
 fn takeover_does_not_wait_for_released_lease() {
     let waited = simulate(Bugs::NONE, async |world: SimWorld| {
-        let ledger = MemoryLedger::default();
         let fence = Fence::new(VOLUME, None, world.now(), false);
         let [old_primary, new_primary] =
             [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
-        fence.take_over(&world, &ledger, 1, &old_primary).await.expect("initial takeover");
+        fence.take_over(&world, 1, &old_primary).await.expect("initial takeover");
         // The lease covers all of the primary's volumes, so it remains valid after one is released.
         old_primary.grant_lease(world.now());
         fence.release(&old_primary, 1);
         let started = world.now();
-        fence.take_over(&world, &ledger, 2, &new_primary).await.expect("take over with a newer epoch");
+        fence.take_over(&world, 2, &new_primary).await.expect("take over with a newer epoch");
         world.now().since(started)
     });
     assert!(waited < Duration::from_millis(10), "switchover must not wait for lease expiry");
@@ -249,18 +242,17 @@ fn takeover_does_not_wait_for_released_lease() {
 #[test]
 fn lease_is_held_until_switchover_is_committed() {
     assert_detects(Bug::ReleaseBeforePromotion, async |world: SimWorld| {
-        let ledger = MemoryLedger::default();
         let fence = Fence::new(VOLUME, None, world.now(), false);
         let [old_primary, new_primary] =
             [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
-        fence.take_over(&world, &ledger, 1, &old_primary).await.expect("initial takeover");
+        fence.take_over(&world, 1, &old_primary).await.expect("initial takeover");
         old_primary.grant_lease(world.now());
         if world.bug(Bug::ReleaseBeforePromotion) {
             fence.release(&old_primary, 1);
         }
         // The old primary is unaware of this takeover and serves reads until its lease expires.
         let started = world.now();
-        fence.take_over(&world, &ledger, 2, &new_primary).await.expect("take over with a newer epoch");
+        fence.take_over(&world, 2, &new_primary).await.expect("take over with a newer epoch");
         world.now().since(started) >= super::LEASE
     });
 }
@@ -269,7 +261,7 @@ fn lease_is_held_until_switchover_is_committed() {
 fn removing_volume_clears_its_fence() {
     let is_removed = simulate(Bugs::NONE, async |world: SimWorld| {
         let ledger = MemoryLedger::default();
-        let server = ReplicaServer::new(world, ledger.clone(), identity(1));
+        let server = TestNode::start(&world, ledger.clone(), identity(1), 1).1.remove(0);
         server.take_over(VOLUME, 5).await.expect("initial takeover");
         let rejected = server.take_over(VOLUME, 4).await;
         assert!(matches!(rejected, Err(PeerError::Fenced { epoch: 5 })), "{rejected:?}");
@@ -284,7 +276,7 @@ fn removing_volume_clears_its_fence() {
 #[test]
 fn late_handshakes_do_not_evict_active_lease() {
     simulate(Bugs::NONE, async |world: SimWorld| {
-        let server = ReplicaServer::new(world.clone(), MemoryLedger::default(), identity(1));
+        let server = TestNode::start(&world, MemoryLedger::default(), identity(1), 1).1.remove(0);
         let lease_holder = |process| server.lease_holder(identity(2).node, Uuid::from_u128(process));
         let running = lease_holder(100);
         for process in 0..10 {

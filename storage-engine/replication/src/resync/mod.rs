@@ -76,7 +76,9 @@ impl ResyncError {
             self,
             ResyncError::Replica(PeerError::Stopped { .. } | PeerError::Fenced { .. })
                 | ResyncError::SourceRolledBack { .. }
-                | ResyncError::Source(ShardError::Demoted { .. })
+                | ResyncError::Source(
+                    ShardError::Demoted { .. } | ShardError::Failed { cause: PeerError::Stopped { .. }, .. }
+                )
                 | ResyncError::Membership(MembershipError::NotPrimary { .. })
         )
     }

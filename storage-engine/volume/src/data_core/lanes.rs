@@ -61,6 +61,16 @@ impl<C: CorePlatform> DataCore<C> {
         self.lanes.borrow().range((device, 0)..=(device, u32::MAX)).map(|(_, lane)| lane.clone()).collect()
     }
 
+    pub(crate) fn used_extents(&self) -> Vec<(LaneId, u64)> {
+        self.lanes.borrow().iter().map(|(id, lane)| (*id, lane.space().used)).collect()
+    }
+
+    pub(crate) fn resize_caches(&self, pages: &BTreeMap<LaneId, usize>) {
+        for (id, lane) in self.lanes.borrow().iter() {
+            pages.get(id).inspect(|pages| lane.set_cache_pages(**pages));
+        }
+    }
+
     /// Probes a device through this core's lanes. Returns the reason if it has failed.
     pub(crate) async fn probe(&self, device: Uuid) -> Option<String> {
         let lanes = self.lanes_of(device);
@@ -80,13 +90,13 @@ impl<C: CorePlatform> DataCore<C> {
     pub(crate) fn detach_device(&self, device: Uuid, reason: &str) {
         self.lanes.borrow_mut().retain(|(lane_device, _), _| *lane_device != device);
         if let Ok((_, server)) = self.server() {
-            server.unregister_if(|_, _, peer| peer.lane().device().0 == device);
+            server.remove_device(device);
         }
         for gate in self.gates.borrow().values() {
             let Some(volume) = gate.volume() else { continue };
             let mut evictions = BTreeMap::new();
             volume.for_each_local(|(segment, replica, shard), peer| {
-                if peer.lane().device().0 == device {
+                if peer.device() == device {
                     let new = || Eviction { segment, replica, shards: Vec::new(), reason: reason.to_owned() };
                     evictions.entry((segment, replica)).or_insert_with(new).shards.push(shard);
                 }
@@ -113,7 +123,7 @@ impl<C: CorePlatform> DataCore<C> {
         let (_, server) = self.server()?;
         for (replica, shard, lane) in shards {
             let lane = self.lanes.borrow().get(&lane).cloned();
-            let Some(lane) = lane.filter(|_| !server.contains(replica, shard.index)) else { continue };
+            let Some(lane) = lane.filter(|_| !server.contains(replica, shard)) else { continue };
             match LocalPeer::open(self.world().clone(), lane.clone(), shard).await {
                 Ok(peer) => server.register(replica, shard, Rc::new(peer)),
                 // One failed device must not make the node's other replicas unavailable.
@@ -124,13 +134,16 @@ impl<C: CorePlatform> DataCore<C> {
         Ok(())
     }
 
+    /// Returns the number of extents that each replica of a volume has in this core's lanes.
+    pub(crate) fn extent_counts(&self, volume: Uuid) -> BTreeMap<ReplicaId, u64> {
+        self.server().map(|(_, server)| server.extent_counts(volume)).unwrap_or_default()
+    }
+
     /// Stops serving one replica of a volume, or all of them if the volume was deleted.
     pub(crate) fn close_replicas(&self, volume: Uuid, replica: Option<ReplicaId>) {
         let Ok((_, server)) = self.server() else { return };
         match replica {
-            Some(replica) => {
-                server.unregister_if(|id, shard, _| (shard.segment.volume, id) == (volume, replica))
-            }
+            Some(replica) => server.remove_replica(volume, replica),
             None => server.remove_volume(volume),
         }
     }

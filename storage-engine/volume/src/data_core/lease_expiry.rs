@@ -21,7 +21,7 @@ const RENEW_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl<C: CorePlatform> DataCore<C> {
     /// Closes the broken sessions of instances that are not `registered`, which fails their requests. A session cannot
-    /// learn of a restart by reconnecting if the node now has fewer cores or another address.
+    /// learn of a restart by reconnecting if the node now has another address.
     pub fn close_stale_sessions(&self, registered: &BTreeSet<Uuid>) {
         self.sessions.borrow_mut().retain(|_, session| {
             let is_broken = !session.is_connected() && session.is_unreachable(self.world().now());

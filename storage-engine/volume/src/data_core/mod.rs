@@ -1,7 +1,7 @@
 //! The part of the runtime that runs on each data core.
 //!
-//! Lane *i* of every device belongs to core *i* modulo the core count. A shard's local replicas use lanes of the same
-//! core, and on the primary that core also orders the shard's writes.
+//! A core has three independent roles (PROTOCOL C1–C6). It runs lanes, it owns shards of the volumes for which this
+//! node is the primary, and it serves connections from other primaries. Owners and connections reach lanes on any core.
 //!
 //! | module | contents |
 //! |---|---|
@@ -13,9 +13,8 @@
 //! | `io_gate` | admitting, holding, routing and executing host requests |
 //! | `open_volume` | an open volume and its background tasks |
 //! | `membership` | requests to change an in-sync set |
-//! | `epoch_ledger` | persisted primary epochs, for fencing |
+//! | `server_node` | the replica server's access to other cores and persisted primary epochs |
 
-mod epoch_ledger;
 mod io_gate;
 mod lanes;
 mod lease_expiry;
@@ -23,6 +22,7 @@ mod membership;
 mod open_volume;
 mod platform;
 mod resync;
+mod server_node;
 mod state;
 mod takeover;
 

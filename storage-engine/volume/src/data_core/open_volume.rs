@@ -6,13 +6,14 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_io::World;
-use ashlar_replication::remote::NodePeer;
+use ashlar_replication::remote::{FencedPeer, NodePeer};
 use ashlar_replication::status::Counts;
-use ashlar_replication::{InSyncSet, LocalPeer, MembershipError, ReplicaId, ResyncError, Volume};
+use ashlar_replication::{InSyncSet, MembershipError, ReplicaId, ResyncError, Volume};
 use futures_util::{StreamExt as _, stream};
 
 use super::membership::CoreMembership;
 use super::platform::CorePlatform;
+use super::server_node::CoreNode;
 use crate::task::CancelSignal;
 
 /// Maximum number of concurrent evictions per volume. Each is a separate Raft proposal.
@@ -22,7 +23,7 @@ const CONCURRENT_EVICTIONS_MAX: usize = 32;
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Handle to one local or remote replica of a shard.
-pub(crate) type Peer<C> = NodePeer<<C as CorePlatform>::World, <C as CorePlatform>::Dialer>;
+pub(crate) type Peer<C> = NodePeer<<C as CorePlatform>::World, <C as CorePlatform>::Dialer, CoreNode<C>>;
 
 /// Segment index, replica ID and shard index.
 pub(super) type PeerKey = (u32, ReplicaId, u32);
@@ -119,7 +120,7 @@ impl<C: CorePlatform> OpenVolume<C> {
     }
 
     /// Calls `visit` for each local shard replica that is in use.
-    pub(super) fn for_each_local(&self, mut visit: impl FnMut(PeerKey, &LocalPeer<C::World>)) {
+    pub(super) fn for_each_local(&self, mut visit: impl FnMut(PeerKey, &FencedPeer<C::World, CoreNode<C>>)) {
         for (key, peer) in self.peers.borrow().iter() {
             if let Some(local) = peer.upgrade().as_deref().and_then(NodePeer::local) {
                 visit(*key, local);
@@ -127,22 +128,17 @@ impl<C: CorePlatform> OpenVolume<C> {
         }
     }
 
-    /// Counts the extents allocated to this core's shards, using the largest local replica of each.
-    pub(crate) fn extents(&self) -> u64 {
-        let mut by_shard = BTreeMap::<_, u64>::new();
-        self.for_each_local(|(segment, _, shard), peer| {
-            let extents = by_shard.entry((segment, shard)).or_default();
-            *extents = peer.extent_count().max(*extents);
-        });
-        by_shard.into_values().sum()
-    }
-
     /// Verifies every local extent that was open during a crash (PROTOCOL S2).
     pub(super) async fn verify_suspects(&self) {
         let mut suspects = BTreeSet::new();
-        self.for_each_local(|(segment, _, shard), peer| {
-            suspects.extend(peer.suspects().into_iter().map(|extent| (segment, shard, extent)));
-        });
+        let peers = self.peers.borrow().clone();
+        for ((segment, _, shard), peer) in peers {
+            if let Some(local) = peer.upgrade().as_deref().and_then(NodePeer::local) {
+                // A replica that has failed is verified by its resync.
+                let extents = local.suspects().await.unwrap_or_default();
+                suspects.extend(extents.into_iter().map(|extent| (segment, shard, extent)));
+            }
+        }
         for (segment, shard, extent) in suspects {
             let Some(shard) = self.shards.shard(segment, shard) else { continue };
             // Lost blocks are counted and logged with the volume's other block errors.
@@ -159,7 +155,7 @@ impl<C: CorePlatform> OpenVolume<C> {
         }
         let failure = async |peer: &Peer<C>| {
             if let Some(local) = peer.local() {
-                local.lane().failure().await;
+                local.stopped().await;
             }
         };
         self.shards.drained(failure).await;

@@ -11,6 +11,7 @@ use ashlar_io::{Dial, DiskOperation, World};
 
 use super::io_gate::RequestOf;
 use super::state::DataCore;
+use crate::core_allocator::ConnectionKey;
 
 /// Index of a data core on its node.
 pub type CoreId = u16;
@@ -56,7 +57,7 @@ pub trait CorePlatform: Sized + 'static {
     type World: World;
     /// An exclusively locked device. The lock is held until all clones, and all disks opened from them, are dropped.
     type Device: Clone + Debug + Send + 'static;
-    /// Opens connections to a core of another node.
+    /// Opens connections to another node.
     type Dialer: Dial<Buffer = BufferOf<Self>>;
     /// Cancels a host request whose controller has ended (PROTOCOL R9).
     type CancelToken: Clone + Send + 'static;
@@ -93,8 +94,8 @@ pub trait CorePlatform: Sized + 'static {
     /// Fails if the process has no resources for another handle.
     fn open_disk(&self, device: &Self::Device) -> io::Result<DiskOf<Self>>;
 
-    /// Returns a dialer for a remote core.
-    fn dialer(&self, to: CoreAddress) -> Self::Dialer;
+    /// Returns a dialer for the node at `address`, which selects the receiving core by `key`.
+    fn dialer(&self, address: SocketAddr, key: ConnectionKey) -> Self::Dialer;
 
     /// Returns a disk's I/O statistics, if the platform collects them.
     fn disk_counts(&self, _disk: &DiskOf<Self>) -> Vec<OperationCounts> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use ashlar_replication::{InSyncSet, PeerError, ReplicaId};
+use ashlar_replication::{InSyncSet, PeerError, ReplicaId, ResyncError, ShardError};
 use ashlar_store::SegmentId;
 
 use super::open_volume::{Eviction, Resync};
@@ -53,7 +53,7 @@ impl<C: CorePlatform> DataCore<C> {
             // A retry may have reattached a device that was detached meanwhile, which would keep it locked.
             let mut shards = Vec::new();
             volume.for_each_local(|(_, id, shard), peer| {
-                shards.extend((id == replica && peer.lane().stopped().is_some()).then_some(shard))
+                shards.extend((id == replica && peer.is_stopped()).then_some(shard))
             });
             if let Err(error) = &result
                 && !shards.is_empty()
@@ -61,6 +61,12 @@ impl<C: CorePlatform> DataCore<C> {
                 volume
                     .evict_stopped(vec![Eviction { segment, replica, shards, reason: error.to_string() }])
                     .await;
+            }
+            // Without host I/O, nothing else notices that the source's device was reopened (PROTOCOL R3).
+            if let Err(ResyncError::Source(ShardError::Failed { cause: PeerError::Stopped { .. }, .. })) =
+                result
+            {
+                volume.has_failed.set(true);
             }
             match result {
                 Ok(()) => volume.resyncs.borrow_mut().remove(&replica),

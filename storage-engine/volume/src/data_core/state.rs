@@ -2,24 +2,30 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_io::{Link, World};
 use ashlar_replication::remote::{Identity, ReplicaServer, Session};
 use ashlar_replication::{CoreResources, Layout, OpenError, PeerError, ReplicaId, ResyncError};
 use ashlar_store::ShardId;
 use ashlar_store::lane::Lane;
+use futures_util::future::join_all;
 use uuid::Uuid;
 
-use super::epoch_ledger::PersistentLedger;
 use super::io_gate::{GateState, IoGate, ShardRoute};
 use super::open_volume::{OpenVolume, Peer};
-use super::platform::{BufferOf, CoreAddress, CoreId, CorePlatform};
+use super::platform::{BufferOf, CoreId, CorePlatform};
+use super::server_node::CoreNode;
 use crate::state::MetadataStore;
-use crate::task::CancelSignal;
+use crate::task::{CancelSignal, until};
 
 /// Number of volumes to inspect before yielding to host I/O.
 const VOLUMES_PER_YIELD: usize = 16;
+
+/// How long shutdown waits for the commit watermarks of other cores. Without them, the next open has more to recover.
+const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Device ID and lane number.
 pub(crate) type LaneId = (Uuid, u32);
@@ -27,7 +33,7 @@ pub(crate) type LaneId = (Uuid, u32);
 /// The reachable replicas of each shard, by segment and shard index.
 pub(super) type ShardPeers<C> = BTreeMap<(u32, u32), Vec<(ReplicaId, Rc<Peer<C>>)>>;
 
-type Server<C> = Rc<ReplicaServer<<C as CorePlatform>::World, PersistentLedger>>;
+type Server<C> = Rc<ReplicaServer<<C as CorePlatform>::World, CoreNode<C>>>;
 type PeerSession<C> = Rc<Session<<C as CorePlatform>::World, <C as CorePlatform>::Dialer>>;
 
 /// Error in an operation on a data core.
@@ -64,12 +70,12 @@ pub(super) enum Takeover<C: CorePlatform> {
 /// The lanes, volumes and peer connections of one data core.
 pub struct DataCore<C: CorePlatform> {
     pub(super) id: CoreId,
-    pub(crate) platform: C,
+    pub(crate) platform: Rc<C>,
     pub(super) lanes: RefCell<BTreeMap<LaneId, Lane<C::World>>>,
     pub(super) gates: RefCell<BTreeMap<Uuid, Rc<IoGate<C>>>>,
     pub(super) resources: Rc<CoreResources<C::World, Peer<C>>>,
     pub(super) takeovers: RefCell<BTreeMap<Uuid, Takeover<C>>>,
-    pub(super) sessions: RefCell<BTreeMap<CoreAddress, PeerSession<C>>>,
+    pub(super) sessions: RefCell<BTreeMap<SocketAddr, PeerSession<C>>>,
     server: RefCell<Option<(Identity, Server<C>)>>,
     pub(super) stopped: CancelSignal,
 }
@@ -77,6 +83,7 @@ pub struct DataCore<C: CorePlatform> {
 impl<C: CorePlatform> DataCore<C> {
     /// Creates the state of core `id`. Must be called on that core.
     pub fn new(id: CoreId, platform: C) -> Rc<Self> {
+        let platform = Rc::new(platform);
         let (lanes, gates, resources, takeovers, sessions, server, stopped) = Default::default();
         let core =
             Rc::new(Self { id, platform, lanes, gates, resources, takeovers, sessions, server, stopped });
@@ -113,6 +120,13 @@ impl<C: CorePlatform> DataCore<C> {
 
     /// Cancels all tasks and closes all lanes cleanly.
     pub async fn shut_down(&self) {
+        let drain = |core: Rc<Self>| async move {
+            if let Ok((_, server)) = core.server() {
+                server.drain(..).await;
+            }
+        };
+        let drains = join_all((0..self.platform.core_count()).map(|core| self.call(core, drain)));
+        until(self.world().sleep(SHUTDOWN_DRAIN_TIMEOUT), drains).await;
         self.stopped.cancel();
         self.gates.take().into_values().for_each(|gate| drop(gate.set_state(GateState::Standby)));
         self.sessions.take().into_values().for_each(|session| session.close());
@@ -127,7 +141,8 @@ impl<C: CorePlatform> DataCore<C> {
         }
         // Existing sessions carry the identity from the previous cluster.
         self.sessions.take().into_values().for_each(|session| session.close());
-        let server = ReplicaServer::new(self.world().clone(), PersistentLedger(metadata), identity);
+        let node = CoreNode { id: self.id, platform: Rc::clone(&self.platform), metadata: Rc::new(metadata) };
+        let server = ReplicaServer::new(self.world().clone(), node, identity);
         self.server.replace(Some((identity, server)));
     }
 

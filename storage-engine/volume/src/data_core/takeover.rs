@@ -5,11 +5,12 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::World;
-use ashlar_replication::remote::{self, NodePeer, RemotePeer, Session};
+use ashlar_replication::remote::{self, NodePeer, RemotePeer, Session, ShardLocation};
 use ashlar_replication::{InSyncSet, Layout, Limits, OpenSegment, PeerError, ReplicaId, Volume};
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
@@ -20,6 +21,7 @@ use super::membership::{CoreMembership, MembershipRequest};
 use super::open_volume::{OpenVolume, Peer};
 use super::platform::{CoreAddress, CoreId, CorePlatform};
 use super::state::{CoreError, DataCore, ShardPeers, Takeover};
+use crate::core_allocator::ConnectionKey;
 use crate::task::until;
 
 /// Timeout for fencing a replica, after which it counts as unreachable. Longer than any lease (PROTOCOL R13).
@@ -55,19 +57,25 @@ pub struct ShardPlan {
 }
 
 impl<C: CorePlatform> DataCore<C> {
-    /// Fences shard replicas, with one concurrent request per location so that a dead node costs only one timeout.
+    /// Fences shard replicas, with one concurrent request per node so that a dead node costs only one timeout.
     pub(super) async fn fence_replicas(
         &self,
         volume: Uuid,
         epoch: u32,
         shards: impl Iterator<Item = (ReplicaShard, ReplicaLocation)>,
     ) -> BTreeMap<ReplicaShard, FenceResult<C>> {
-        let mut by_location: BTreeMap<ReplicaLocation, Vec<ReplicaShard>> = BTreeMap::new();
-        shards.for_each(|(shard, location)| by_location.entry(location).or_default().push(shard));
-        let calls = by_location.into_iter().map(|(location, shards)| async move {
-            let results = self.fence_at(volume, epoch, location, &shards).await;
+        let mut by_node = BTreeMap::<_, Vec<_>>::new();
+        for ((replica, shard), location) in shards {
+            let (node, core) = match location {
+                ReplicaLocation::Local(core) => (None, core),
+                ReplicaLocation::Remote(CoreAddress { address, core }) => (Some(address), core),
+            };
+            by_node.entry(node).or_default().push(ShardLocation { replica, shard, core });
+        }
+        let calls = by_node.into_iter().map(|(node, shards)| async move {
+            let results = self.fence_at(volume, epoch, node, &shards).await;
             let results = results.unwrap_or_else(|error| shards.iter().map(|_| Err(error.clone())).collect());
-            shards.into_iter().zip(results)
+            shards.into_iter().map(|location| (location.replica, location.shard)).zip(results)
         });
         join_all(calls).await.into_iter().flatten().collect()
     }
@@ -76,18 +84,20 @@ impl<C: CorePlatform> DataCore<C> {
         &self,
         volume: Uuid,
         epoch: u32,
-        location: ReplicaLocation,
-        shards: &[ReplicaShard],
+        remote: Option<SocketAddr>,
+        shards: &[ShardLocation],
     ) -> Result<Vec<FenceResult<C>>, PeerError> {
         // There is no server after shutdown, so no session is created that would never be closed.
         let (identity, server) = self.server().map_err(|_| PeerError::Detached)?;
-        let ReplicaLocation::Remote(to) = location else {
-            let local = |&(replica, shard): &ReplicaShard| {
-                Ok((identity.instance, NodePeer::Local(server.peer(replica, shard, epoch)?)))
-            };
-            return Ok(shards.iter().map(local).collect());
+        let Some(to) = remote else {
+            let peers = server.open_routes((volume, epoch), shards).await;
+            return Ok(peers
+                .into_iter()
+                .map(|peer| Ok((identity.instance, NodePeer::Local(peer?))))
+                .collect());
         };
-        let new = || Session::new(self.world().clone(), self.platform.dialer(to), (identity, self.id));
+        let key = ConnectionKey::new(identity.node, self.id);
+        let new = || Session::new(self.world().clone(), self.platform.dialer(to, key), (identity, self.id));
         let session = Rc::clone(self.sessions.borrow_mut().entry(to).or_insert_with(new));
         let call = RemotePeer::take_over(&session, (volume, epoch), shards);
         let peers = until(self.world().sleep(FENCE_TIMEOUT), call).await.ok_or(PeerError::TimedOut)??;
@@ -188,7 +198,7 @@ impl<C: CorePlatform> DataCore<C> {
             return Err(CoreError::NotRunning);
         };
         let mut has_failed = false;
-        volume.for_each_local(|_, peer| has_failed |= peer.lane().stopped().is_some());
+        volume.for_each_local(|_, peer| has_failed |= peer.is_stopped());
         if has_failed {
             return Err(CoreError::DeviceFailed);
         }
@@ -207,6 +217,9 @@ impl<C: CorePlatform> DataCore<C> {
         self.takeovers.borrow_mut().remove(&volume);
         if let Some(volume) = self.gate(volume).and_then(|gate| gate.set_state(GateState::Standby)) {
             volume.drain().await;
+        }
+        if let Ok((_, server)) = self.server() {
+            server.drain(volume..=volume).await;
         }
     }
 

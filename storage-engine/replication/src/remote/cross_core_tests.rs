@@ -1,0 +1,244 @@
+//! Tests of forwarding and fencing on a node with several cores (PROTOCOL C4, C6).
+
+use std::cell::{Cell, RefCell};
+use std::pin::pin;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_io::{Bug, World};
+use ashlar_sim::cores::CoreQueues;
+use ashlar_sim::disk::{Content, Device, DeviceSettings};
+use ashlar_sim::fault_matrix::Zone;
+use ashlar_sim::{Bugs, SimWorld};
+use ashlar_store::format::{DeviceId, Layout, Root};
+use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, SlabMap};
+use ashlar_store::{SegmentId, ShardId, Version};
+use futures_util::future::{Either, FutureExt as _, join_all, select};
+use uuid::Uuid;
+
+use super::tests::{MemoryLedger, VOLUME, assert_detects, identity, simulate};
+use super::{
+    FencedPeer, Identity, LEASE, ReplicaServer, ServerNode, ShardLocation, TakeoverLedger, TakeoverRecord,
+};
+use crate::{LocalPeer, Peer, PeerError, ReplicaId};
+
+const DEVICE: Uuid = Uuid::from_u128(8);
+const SHARD: ShardId = ShardId { segment: SegmentId { volume: VOLUME, index: 0 }, index: 0 };
+const LOCATION: ShardLocation = ShardLocation { replica: ReplicaId(Uuid::from_u128(9)), shard: 0, core: 2 };
+const VERSION: Version = Version { epoch: 1, sequence: 5 };
+
+type Server = ReplicaServer<SimWorld, TestNode>;
+
+#[derive(Clone)]
+pub(super) struct TestNode {
+    core: u16,
+    ledger: MemoryLedger,
+    records: Rc<Cell<u32>>,
+    queues: Rc<CoreQueues>,
+    servers: Rc<RefCell<Vec<Weak<Server>>>>,
+}
+
+impl TestNode {
+    /// Starts one server per core.
+    pub(super) fn start(
+        world: &SimWorld,
+        ledger: MemoryLedger,
+        identity: Identity,
+        cores: u16,
+    ) -> (Self, Vec<Rc<Server>>) {
+        let queues = CoreQueues::new(world.clone());
+        let node = Self { core: 0, ledger, records: Rc::default(), queues, servers: Rc::default() };
+        let servers = Vec::from_iter(
+            (0..cores).map(|core| Server::new(world.clone(), Self { core, ..node.clone() }, identity)),
+        );
+        node.servers.replace(servers.iter().map(Rc::downgrade).collect());
+        (node, servers)
+    }
+}
+
+impl TakeoverLedger for TestNode {
+    fn last(&self, volume: Uuid) -> Option<TakeoverRecord> {
+        self.ledger.last(volume)
+    }
+
+    async fn record(&self, volume: Uuid, takeover: TakeoverRecord) -> Result<(), PeerError> {
+        self.records.update(|count| count + 1);
+        self.ledger.record(volume, takeover).await
+    }
+}
+
+impl ServerNode<SimWorld> for TestNode {
+    fn core(&self) -> u16 {
+        self.core
+    }
+
+    fn core_count(&self) -> u16 {
+        self.servers.borrow().len() as u16
+    }
+
+    fn call<T, F, Fut>(
+        &self,
+        core: u16,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + Unpin + use<T, F, Fut> + 'static
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<Server>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static,
+    {
+        let server = Weak::clone(&self.servers.borrow()[usize::from(core)]);
+        self.queues.call((self.core, core), async move { Some(task(server.upgrade()?).await) })
+    }
+}
+
+/// A shard whose owner in epoch 1 is core 0 and whose lane is on core 2. Core 1 coordinates takeovers.
+struct Fixture {
+    node: TestNode,
+    servers: Vec<Rc<Server>>,
+    lane: Rc<LocalPeer<SimWorld>>,
+    peer: FencedPeer<SimWorld, TestNode>,
+}
+
+async fn fixture(world: &SimWorld) -> Fixture {
+    let (id, layout) = (DeviceId(DEVICE), Layout::plan(1 << 18, 1).expect("plan layout"));
+    let device =
+        Device::new(world.simulation(), "disk", DeviceSettings::volatile(1 << 18), Rc::new(|_| Zone::Data));
+    let root = Root::empty(0).encode(&layout, id).expect("encode root");
+    device.poke(root.slot.first, Content::new(root.first));
+    let disk = device.open(world).expect("open device");
+    let slabs = Arc::new(SlabMap::read(world, &disk, id, &layout).await.expect("read slab headers"));
+    let location = LaneLocation { device: id, layout, lane: 0 };
+    let lane =
+        Lane::open(world.clone(), disk, location, slabs, LaneConfig::default()).await.expect("open lane");
+    let lane = Rc::new(LocalPeer::open(world.clone(), lane, SHARD).await.expect("open shard"));
+    let (node, servers) = TestNode::start(world, MemoryLedger::default(), identity(1), 3);
+    servers[2].register(LOCATION.replica, SHARD, Rc::clone(&lane));
+    servers[0].take_over(VOLUME, 1).await.expect("take over");
+    let peer = servers[0].open_routes((VOLUME, 1), &[LOCATION]).await.remove(0).expect("open route");
+    Fixture { node, servers, lane, peer }
+}
+
+async fn is_blocked(world: &SimWorld, future: impl Future) -> bool {
+    matches!(select(pin!(future), pin!(world.sleep(Duration::from_secs(5)))).await, Either::Right(_))
+}
+
+#[test]
+fn watermark_is_applied_before_the_next_call() {
+    assert_detects(Bug::CallOvertakesWatermark, async |world: SimWorld| {
+        let Fixture { node, lane, peer, servers: _servers } = fixture(&world).await;
+        let calls = node.queues.calls();
+        peer.set_committed(VERSION);
+        peer.set_base(None).await.expect("set base");
+        assert_eq!(node.queues.calls() - calls, 1);
+        lane.report().await.expect("report").committed == VERSION
+    });
+}
+
+#[test]
+fn watermark_of_an_idle_shard_reaches_the_lane() {
+    simulate(Bugs::NONE, async |world: SimWorld| {
+        let Fixture { lane, peer, servers, .. } = fixture(&world).await;
+        peer.set_committed(VERSION);
+        world.sleep(Duration::from_secs(1)).await;
+        assert_eq!(lane.report().await.expect("report").committed, VERSION);
+        peer.set_committed(Version { sequence: 6, ..VERSION });
+        servers[1].take_over(VOLUME, 2).await.expect("take over");
+        assert_eq!(lane.report().await.expect("report").committed.sequence, 6);
+    });
+}
+
+#[test]
+fn report_through_a_new_peer_waits_for_abandoned_calls() {
+    assert_detects(Bug::ForgetAbandonedCall, async |world: SimWorld| {
+        let Fixture { servers, peer, .. } = fixture(&world).await;
+        let new = servers[0].open_routes((VOLUME, 1), &[LOCATION]).await.remove(0).expect("open route");
+        assert_eq!(peer.set_single(true).now_or_never(), None);
+        new.report().await.expect("report").single
+    });
+}
+
+#[test]
+fn takeover_waits_for_a_call_that_entered_on_another_core() {
+    for bug in [Bug::FenceEntryCoreOnly, Bug::ForgetAbandonedCall] {
+        assert_detects(bug, async |world: SimWorld| {
+            let Fixture { node, servers, peer, lane } = fixture(&world).await;
+            node.queues.pause((0, 2));
+            assert_eq!(peer.set_single(true).now_or_never(), None);
+            if !is_blocked(&world, servers[1].take_over(VOLUME, 2)).await {
+                return false;
+            }
+            assert_eq!(peer.flush().await, Err(PeerError::Fenced { epoch: 2 }));
+            node.queues.resume();
+            servers[1].take_over(VOLUME, 2).await.expect("take over");
+            lane.report().await.expect("report").single
+        });
+    }
+}
+
+#[test]
+fn takeover_waits_for_a_lease_that_another_core_granted() {
+    assert_detects(Bug::FenceEntryCoreOnly, async |world: SimWorld| {
+        let (_, servers) = TestNode::start(&world, MemoryLedger::default(), identity(1), 3);
+        let (Identity { node, instance, .. }, granted) = (identity(2), world.now());
+        servers[0].take_over_for((node, instance), VOLUME, 1).await.expect("take over");
+        servers[0].lease_holder(node, instance).grant_lease(granted);
+        servers[2].take_over(VOLUME, 2).await.expect("take over");
+        world.now().since(granted) >= LEASE
+    });
+}
+
+#[test]
+fn restart_during_a_takeover_does_not_cut_the_previous_lease_short() {
+    simulate(Bugs::NONE, async |world: SimWorld| {
+        let (ledger, Identity { node, instance, .. }) = (MemoryLedger::default(), identity(2));
+        let (_, servers) = TestNode::start(&world, ledger.clone(), identity(1), 1);
+        servers[0].take_over_for((node, instance), VOLUME, 1).await.expect("take over");
+        let granted = world.now();
+        servers[0].lease_holder(node, instance).grant_lease(granted);
+        select(pin!(servers[0].take_over(VOLUME, 2)), pin!(world.sleep(LEASE / 4))).await;
+        let (_, restarted) = TestNode::start(&world, ledger, identity(1), 1);
+        restarted[0].take_over(VOLUME, 3).await.expect("take over");
+        assert!(world.now().since(granted) >= LEASE);
+    });
+}
+
+#[test]
+fn takeover_from_all_cores_is_performed_once() {
+    simulate(Bugs::NONE, async |world: SimWorld| {
+        let (node, servers) = TestNode::start(&world, MemoryLedger::default(), identity(1), 32);
+        assert!(
+            join_all(servers.iter().map(|server| server.take_over(VOLUME, 1)))
+                .await
+                .iter()
+                .all(Result::is_ok)
+        );
+        assert_eq!((node.records.get(), node.queues.calls()), (1, 2 * 31));
+    });
+}
+
+#[test]
+fn delayed_call_neither_holds_a_failed_device_nor_reaches_it_after_reopening() {
+    simulate(Bugs::NONE, async |world: SimWorld| {
+        let Fixture { node, servers, peer, lane } = fixture(&world).await;
+        node.queues.pause((0, 2));
+        let mut call = pin!(peer.set_single(true));
+        assert!(is_blocked(&world, &mut call).await && !peer.is_stopped());
+        servers.iter().for_each(|server| server.remove_device(DEVICE));
+        assert!(peer.is_stopped() && Rc::strong_count(&lane) == 1);
+        servers[2].register(LOCATION.replica, SHARD, lane);
+        node.queues.resume();
+        assert!(matches!(call.await, Err(PeerError::Stopped { .. })));
+    });
+}
+
+#[test]
+fn shard_is_not_found_on_a_wrong_or_nonexistent_core() {
+    simulate(Bugs::NONE, async |world: SimWorld| {
+        let Fixture { servers, .. } = fixture(&world).await;
+        let peers = servers[0]
+            .open_routes((VOLUME, 1), &[1, 2, 3].map(|core| ShardLocation { core, ..LOCATION }))
+            .await;
+        assert_eq!(Vec::from_iter(peers.iter().map(Result::is_ok)), [false, true, false]);
+    });
+}

@@ -1,0 +1,160 @@
+//! Assigns lanes and incoming replication connections to data cores (PROTOCOL C1, C5).
+//!
+//! Assignments exist only in memory, so a node can restart with any number of cores.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use ashlar_io::Bug;
+use parking_lot::Mutex;
+use uuid::Uuid;
+
+use crate::data_core::CoreId;
+
+/// Index of a NUMA node, or `None` if it is unknown.
+pub type NumaNode = Option<u16>;
+
+/// Identifies the source of a replication connection. Sources with equal keys share a receiving core.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ConnectionKey(pub u16);
+
+impl ConnectionKey {
+    /// The bits that hold the source core. The others are taken from the source node's ID.
+    const CORE_MASK: u16 = 0xff;
+
+    pub(crate) fn new(node: Uuid, core: CoreId) -> Self {
+        Self(node.as_u128() as u16 & !Self::CORE_MASK | core & Self::CORE_MASK)
+    }
+}
+
+#[derive(Debug)]
+struct CoreLoad {
+    id: CoreId,
+    numa_node: NumaNode,
+    /// The device of each lane.
+    lanes: Vec<Uuid>,
+    connections: usize,
+}
+
+#[derive(Debug)]
+struct Assignments {
+    cores: Vec<CoreLoad>,
+    /// Never shrinks. The key space limits its size.
+    connections: BTreeMap<ConnectionKey, CoreId>,
+    /// Injected bug: assign every connection anew.
+    forgets_connections: bool,
+}
+
+/// The assignments of one process. Clones share them. Data cores must not use it, because it takes a lock.
+#[derive(Debug, Clone)]
+pub struct CoreAllocator(Arc<Mutex<Assignments>>);
+
+impl CoreAllocator {
+    /// Creates an allocator for at least one core, given the NUMA node of each and the injected bugs.
+    pub fn new(cores: impl IntoIterator<Item = NumaNode>, bug: impl Fn(Bug) -> bool) -> Self {
+        let cores = (0..).zip(cores).map(|(id, numa_node)| CoreLoad {
+            id,
+            numa_node,
+            lanes: Vec::new(),
+            connections: 0,
+        });
+        let forgets_connections = bug(Bug::ReconnectToOtherCore);
+        Self(Arc::new(Mutex::new(Assignments {
+            cores: cores.collect(),
+            connections: BTreeMap::new(),
+            forgets_connections,
+        })))
+    }
+
+    /// Assigns a lane of `device` to a core with the fewest lanes, preferably on the device's NUMA node.
+    pub(crate) fn assign_lane(&self, device: Uuid, numa_node: NumaNode) -> CoreId {
+        let mut state = self.0.lock();
+        let best = state.cores.iter_mut().min_by_key(|core| {
+            let is_remote = numa_node.is_some() && core.numa_node != numa_node;
+            (
+                core.lanes.len(),
+                is_remote,
+                core.lanes.iter().filter(|id| **id == device).count(),
+                core.connections,
+            )
+        });
+        let core = best.expect("a node has at least one core");
+        core.lanes.push(device);
+        core.id
+    }
+
+    /// Removes the assignments of a device's lanes.
+    pub(crate) fn release_lanes(&self, device: Uuid) {
+        self.0.lock().cores.iter_mut().for_each(|core| core.lanes.retain(|id| *id != device));
+    }
+
+    /// Returns the number of lanes on each core.
+    pub fn lane_counts(&self) -> Vec<usize> {
+        self.0.lock().cores.iter().map(|core| core.lanes.len()).collect()
+    }
+
+    /// Returns the core that serves connections with this key. It never changes, because only that core can drain the
+    /// requests of an earlier connection. A new key gets the least loaded core, preferably one without lanes and on the
+    /// NUMA node of the network interface.
+    pub fn connection_core(&self, key: ConnectionKey, numa_node: NumaNode) -> CoreId {
+        let mut state = self.0.lock();
+        if let Some(core) = state.connections.get(&key).filter(|_| !state.forgets_connections) {
+            return *core;
+        }
+        let best = state.cores.iter_mut().min_by_key(|core| {
+            let is_remote = numa_node.is_some() && core.numa_node != numa_node;
+            // Identical nodes place shards alike, so the core with the source's index often has the right lanes.
+            let differs = core.id != key.0 & ConnectionKey::CORE_MASK;
+            (core.lanes.len() + core.connections, core.lanes.len(), is_remote, differs)
+        });
+        let core = best.expect("a node has at least one core");
+        core.connections += 1;
+        let id = core.id;
+        state.connections.insert(key, id);
+        id
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Four NUMA nodes with eight cores each.
+    fn four_sockets() -> CoreAllocator {
+        CoreAllocator::new((0..32).map(|core| Some(core / 8)), |_| false)
+    }
+
+    fn attach(allocator: &CoreAllocator, device: u16, numa_node: u16) -> [CoreId; 4] {
+        [(); 4].map(|()| allocator.assign_lane(Uuid::from_u128(device.into()), Some(numa_node)))
+    }
+
+    #[test]
+    fn lanes_leave_their_numa_node_only_for_an_idle_core() {
+        for (devices, expected) in [([3, 1, 0, 2, 2, 3, 1, 0], 0), ([2; 8], 24)] {
+            let (allocator, mut remote_lanes) = (four_sockets(), 0);
+            for (device, node) in (0..).zip(devices) {
+                remote_lanes +=
+                    attach(&allocator, device, node).iter().filter(|core| **core / 8 != node).count();
+            }
+            assert_eq!((remote_lanes, allocator.lane_counts()), (expected, vec![1; 32]));
+        }
+    }
+
+    #[test]
+    fn replacement_device_gets_the_released_cores() {
+        let allocator = four_sockets();
+        let cores: Vec<_> = (0..8).map(|device| attach(&allocator, device, 0)).collect();
+        allocator.release_lanes(Uuid::from_u128(5));
+        assert_eq!(attach(&allocator, 8, 0), cores[5]);
+    }
+
+    #[test]
+    fn connections_prefer_idle_cores_near_the_interface_and_never_move() {
+        let allocator = four_sockets();
+        assert_eq!(attach(&allocator, 0, 1), [8, 9, 10, 11]);
+        let connect = |core| allocator.connection_core(ConnectionKey::new(Uuid::max(), core), Some(1));
+        assert_eq!([0, 1, 2, 3, 4].map(connect), [12, 13, 14, 15, 4]);
+        attach(&allocator, 1, 1);
+        assert_eq!([4, 3, 2, 1, 0].map(connect), [4, 15, 14, 13, 12]);
+    }
+}

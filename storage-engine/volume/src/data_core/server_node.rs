@@ -1,0 +1,71 @@
+//! Connects a core's replica server to the servers of the other cores, and to the persisted primary epochs with which
+//! fencing survives a restart (PROTOCOL R1, C6).
+
+use std::rc::Rc;
+
+use ashlar_replication::PeerError;
+use ashlar_replication::remote::{ReplicaServer, ServerNode, TakeoverLedger, TakeoverRecord};
+use futures_util::future::{FutureExt as _, OptionFuture};
+use uuid::Uuid;
+
+use super::platform::{CoreId, CorePlatform};
+use crate::state::{MetadataStore, TakeoverState};
+
+/// The node as one core's replica server sees it.
+pub(crate) struct CoreNode<C> {
+    pub(super) id: CoreId,
+    pub(super) platform: Rc<C>,
+    pub(super) metadata: Rc<MetadataStore>,
+}
+
+impl<C> Clone for CoreNode<C> {
+    fn clone(&self) -> Self {
+        Self { id: self.id, platform: Rc::clone(&self.platform), metadata: Rc::clone(&self.metadata) }
+    }
+}
+
+impl<C: CorePlatform> ServerNode<C::World> for CoreNode<C> {
+    fn core(&self) -> CoreId {
+        self.id
+    }
+
+    fn core_count(&self) -> CoreId {
+        self.platform.core_count()
+    }
+
+    fn call<T, F, Fut>(
+        &self,
+        core: CoreId,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + Unpin + use<C, T, F, Fut> + 'static
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<ReplicaServer<C::World, Self>>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static,
+    {
+        let call = self
+            .platform
+            .call(core, |core| OptionFuture::from(core.server().ok().map(|(_, server)| task(server))));
+        call.map(Option::flatten)
+    }
+}
+
+impl<C: CorePlatform> TakeoverLedger for CoreNode<C> {
+    fn last(&self, volume: Uuid) -> Option<TakeoverRecord> {
+        let state = self.metadata.state().ok()?;
+        state
+            .takeovers
+            .get(&volume)
+            .map(|takeover| TakeoverRecord { epoch: takeover.epoch, node: takeover.node })
+    }
+
+    async fn record(&self, volume: Uuid, takeover: TakeoverRecord) -> Result<(), PeerError> {
+        let update = self.metadata.update(move |state| {
+            let last = state.takeovers.get(&volume).map_or(0, |last| last.epoch);
+            if last < takeover.epoch {
+                state.takeovers.insert(volume, TakeoverState { epoch: takeover.epoch, node: takeover.node });
+            }
+        });
+        update.await.map_err(|error| PeerError::Stopped { cause: error.to_string() })
+    }
+}
