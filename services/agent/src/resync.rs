@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use ashlar_control::state::Volume;
 use ashlar_io::Bug;
-use ashlar_replication::{InSyncSet, ReplicaId};
+use ashlar_replication::{InSyncSet, RateLimit, ReplicaId};
 use ashlar_store::SegmentId;
 use ashlar_volume::Platform;
 use ashlar_volume::data_core::{CoreId, Eviction, ReplicaLocation, ShardRoute};
@@ -74,10 +74,9 @@ impl<E: Environment> Agent<E> {
         Ok(())
     }
 
-    /// Applies the volume's resync rate limit, divided equally among the cores.
+    /// Applies the volume's resync rate limit, which all cores share.
     pub(crate) async fn apply_resync_limit(&self, primary: &PrimaryVolume) -> Result<(), AgentError> {
-        let (id, cores) = (primary.id.0, u64::from(self.platform().core_count()));
-        let limit = primary.spec.resync_limit.map(|limit| (limit.get() / cores).max(1));
+        let (id, limit) = (primary.id.0, primary.spec.resync_limit.map(|limit| RateLimit::from(limit.get())));
         self.engine
             .on_all_cores(
                 move |core| async move { core.volume(id).map(|volume| volume.set_resync_limit(limit)) },

@@ -51,7 +51,7 @@ pub use membership::{InSyncSet, Membership, MembershipEpoch, MembershipError, Re
 pub use peer::{Location, Peer, PeerError, ReplicaReport, Update};
 pub use recovery::OpenError;
 pub use resync::ResyncError;
-pub use resync::throttle::Throttle;
+pub use resync::throttle::{RateLimit, Throttle};
 pub use shard::{ByteRange, CoreResources, Limits, Shard, ShardError};
 pub use trace::Traced;
 pub use volume::{OpenSegment, Volume, VolumeError};

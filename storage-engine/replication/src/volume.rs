@@ -24,7 +24,7 @@ use crate::membership::{InSyncSet, Membership, MembershipError, RemovalReason, R
 use crate::peer::{DataOf, Peer, PeerError};
 use crate::recovery::{self, OpenError};
 use crate::resync::progress::Progress;
-use crate::resync::throttle::Throttle;
+use crate::resync::throttle::{RateLimit, Throttle};
 use crate::resync::{self, ResyncError};
 use crate::scrub::{Position, Scrub};
 use crate::shard::{ByteRange, CoreResources, Limits, Shard, ShardError, ShardGroup};
@@ -263,12 +263,12 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     }
 
     /// Verifies and repairs all in-sync replicas of this core's shards, starting at `from`. Reads at most
-    /// `bytes_per_s`, and less if host latency suffers. If the future is dropped, [`ScrubStatus::position`] is the
+    /// `limit`, and less if host latency suffers. If the future is dropped, [`ScrubStatus::position`] is the
     /// resume point. Must not be called concurrently.
     ///
     /// [`ScrubStatus::position`]: crate::scrub::ScrubStatus::position
-    pub async fn scrub(&self, from: Position, bytes_per_s: u64) {
-        let pass = self.scrub.begin(from, bytes_per_s);
+    pub async fn scrub(&self, from: Position, limit: impl Into<RateLimit>) {
+        let pass = self.scrub.begin(from, limit.into());
         for (&index, segment) in self.segments.range(from.segment..) {
             let first = if index == from.segment { from.extent } else { 0 };
             for extent in first..self.layout.extents(index) {

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_replication::RateLimit;
 use ashlar_replication::scrub::Position;
 use uuid::Uuid;
 
@@ -82,10 +83,10 @@ impl<P: Platform> Engine<P> {
                 .await?;
         }
         tracing::info!(volume = %id, segment = from.segment, extent = from.extent, "scrub started");
-        let bytes_per_s = (settings.bytes_per_s / u64::from(self.platform.core_count())).max(1);
+        let limit = RateLimit::from(settings.bytes_per_s);
         let mut pass = pin!(self.on_all_cores(move |core| async move {
             let volume = core.volume(id)?;
-            volume.closed.run(volume.shards.scrub(from, bytes_per_s)).await
+            volume.closed.run(volume.shards.scrub(from, limit)).await
         }));
         let completed = loop {
             if let Some(completed) = until(self.platform.sleep(CHECKPOINT_INTERVAL), &mut pass).await {

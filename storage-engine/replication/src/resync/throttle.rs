@@ -3,8 +3,10 @@
 //! While hosts are idle, only the configured limit applies. Under load, the rate adapts to host latency by additive
 //! increase and multiplicative decrease.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use ashlar_io::{Instant, World};
@@ -20,13 +22,36 @@ const SLOWDOWN_MAX: f64 = 1.15;
 /// Interval between rate adjustments.
 const ADJUST_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A configured rate, created from bytes per second. Clones share it, so the cores that have work divide it among
+/// themselves and idle cores waste none of it.
+#[derive(Debug, Clone)]
+pub struct RateLimit {
+    bytes_per_s: u64,
+    /// Earliest start time of the next operation on any core.
+    next_start_ns: Arc<AtomicU64>,
+}
+
+impl From<u64> for RateLimit {
+    fn from(bytes_per_s: u64) -> Self {
+        Self { bytes_per_s: bytes_per_s.max(1), next_start_ns: Arc::default() }
+    }
+}
+
+impl RateLimit {
+    /// Reserves `bytes` and returns the time at which they may be used.
+    fn reserve(&self, bytes: u64, now: Instant) -> Instant {
+        let duration_ns = bytes.saturating_mul(1_000_000_000) / self.bytes_per_s;
+        self.next_start_ns.fetch_max(now.as_ns(), Ordering::Relaxed);
+        Instant::from_ns(self.next_start_ns.fetch_add(duration_ns, Ordering::Relaxed))
+    }
+}
+
 /// Adaptive rate limiter for background I/O of one volume on one core.
 #[derive(Debug)]
 pub struct Throttle<W> {
     world: W,
     load: Rc<HostLoad>,
-    /// Configured limit in bytes per second.
-    limit: Cell<Option<u64>>,
+    limit: RefCell<Option<RateLimit>>,
     /// Adaptive rate under host load, in bytes per second.
     rate: Cell<u64>,
     adjusted_at: Cell<Instant>,
@@ -40,16 +65,16 @@ impl<W: World> Throttle<W> {
         Self {
             world,
             load,
-            limit: Cell::new(None),
+            limit: RefCell::new(None),
             rate: Cell::new(RATE_MIN * 8),
             adjusted_at: Cell::default(),
             next_start: Cell::default(),
         }
     }
 
-    /// Sets the limit in bytes per second, effective immediately. With `None`, only the adaptive rate applies.
-    pub fn set_limit(&self, bytes_per_s: Option<u64>) {
-        self.limit.set(bytes_per_s.map(|limit| limit.max(1)));
+    /// Sets the configured limit, effective immediately. With `None`, only the adaptive rate applies.
+    pub fn set_limit(&self, limit: Option<RateLimit>) {
+        self.limit.replace(limit);
     }
 
     fn adjust_rate(&self, now: Instant) {
@@ -65,20 +90,30 @@ impl<W: World> Throttle<W> {
     /// Waits until the rate allows another `bytes` of I/O.
     pub(crate) async fn acquire(&self, bytes: u64) {
         let now = self.world.now();
-        let rate = if self.load.is_idle(now) {
-            self.limit.get()
-        } else {
+        let mut start = self.limit.borrow().as_ref().map_or(now, |limit| limit.reserve(bytes, now));
+        if !self.load.is_idle(now) {
             self.adjust_rate(now);
-            Some(self.limit.get().unwrap_or(u64::MAX).min(self.rate.get()))
-        };
-        let Some(rate) = rate else { return self.world.yield_now().await };
-        let start = self.next_start.get().max(now);
-        let duration = Duration::from_secs_f64(bytes as f64 / rate as f64);
-        self.next_start.set(start + duration);
+            start = start.max(self.next_start.get());
+            self.next_start.set(start + Duration::from_secs_f64(bytes as f64 / self.rate.get() as f64));
+        }
         if start > now {
             self.world.sleep(start - now).await;
         } else {
             self.world.yield_now().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busy_cores_share_the_whole_limit() {
+        for busy in [1, 4, 32] {
+            let (cores, now) = (vec![RateLimit::from(1 << 20); 32], Instant::from_ns(7));
+            let starts = (0..=64).map(|turn| cores[turn % busy].reserve(1 << 16, now));
+            assert_eq!(starts.max(), Some(now + Duration::from_secs(4)));
         }
     }
 }

@@ -13,7 +13,7 @@ use ashlar_store::Blocks;
 use crate::digest::{chunks, max_read_blocks};
 use crate::host_load::HostLoad;
 use crate::peer::Peer;
-use crate::resync::throttle::Throttle;
+use crate::resync::throttle::{RateLimit, Throttle};
 use crate::shard::{Shard, ShardError};
 use crate::status::Counter;
 
@@ -88,8 +88,8 @@ impl<W: World> Scrub<W> {
         }
     }
 
-    pub(crate) fn begin(&self, from: Position, bytes_per_s: u64) -> Pass<'_, W> {
-        self.throttle.set_limit(Some(bytes_per_s));
+    pub(crate) fn begin(&self, from: Position, limit: RateLimit) -> Pass<'_, W> {
+        self.throttle.set_limit(Some(limit));
         self.position.set(Some(from));
         Pass { scrub: self, visited: Cell::new(0) }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_io::World;
 use ashlar_replication::remote::{FencedPeer, NodePeer};
 use ashlar_replication::status::Counts;
-use ashlar_replication::{InSyncSet, MembershipError, ReplicaId, ResyncError, Volume};
+use ashlar_replication::{InSyncSet, MembershipError, RateLimit, ReplicaId, ResyncError, Volume};
 use futures_util::{StreamExt as _, stream};
 
 use super::membership::CoreMembership;
@@ -72,8 +72,8 @@ impl<C: CorePlatform> OpenVolume<C> {
         self.shards.apply_set(segment, set);
     }
 
-    /// Limits this core's resync rate, in bytes per second.
-    pub fn set_resync_limit(&self, limit: Option<u64>) {
+    /// Limits the resync rate.
+    pub fn set_resync_limit(&self, limit: Option<RateLimit>) {
         self.shards.throttle().set_limit(limit);
     }
 
