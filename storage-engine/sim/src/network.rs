@@ -116,8 +116,13 @@ impl Network {
     /// Resets a random subset of connections, dropping their undelivered messages.
     pub fn reset_random_connections(&self) {
         self.0.simulation.note("resetting random connections");
+        self.reset_connections(|| self.0.random.borrow_mut().coin());
+    }
+
+    /// Resets each connection for which `select` returns true.
+    pub fn reset_connections(&self, select: impl Fn() -> bool) {
         self.for_each_connection(|connection| {
-            if self.0.random.borrow_mut().coin() {
+            if select() {
                 connection.ends.iter().for_each(|end| end.closed.set(true));
             }
         });

@@ -195,7 +195,7 @@ impl<P: Platform> Engine<P> {
             let lanes = match opened? {
                 Ok(lanes) => lanes,
                 Err(reason) => {
-                    // The device may recover, so leave it detached for a later poll to retry.
+                    // The device's contents are unknown. A later poll retries, because the cause may be transient.
                     tracing::error!(device = %id, path = %device.path.display(), reason, "failed to open device");
                     self.faults.borrow_mut().insert(id, reason.clone());
                     self.stop_lanes(id, reason.clone()).await?;

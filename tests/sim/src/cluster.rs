@@ -22,7 +22,7 @@ use ashlar_io::sync::Notify;
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::model::Durability;
 use ashlar_sim::network::Network;
-use ashlar_sim::{ProcessSettings, Random, SimWorld, Simulation};
+use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use ashlar_volume::task::until;
 use ashlar_volume::{Engine, EngineSettings, PoolSettings, ScrubSettings, ShardCores};
 
@@ -55,7 +55,7 @@ pub(crate) struct ClusterSettings {
     /// Data cores per process, or `None` to vary them with every start.
     pub(crate) cores: Cell<Option<u16>>,
     /// Lanes per drive, or `None` to vary them by machine.
-    pub(crate) lanes: Option<u32>,
+    pub(crate) lanes: Cell<Option<u32>>,
     pub(crate) scrub: Option<ScrubSettings>,
 }
 
@@ -70,7 +70,6 @@ pub(crate) struct Machine {
     /// Set if the machine stays down when faults are cleared.
     pub(crate) is_retired: Cell<bool>,
     pub(crate) identity: Cell<Option<Identity>>,
-    lanes: u32,
     /// The pools in the configuration file.
     pools: RefCell<BTreeMap<String, PoolSettings>>,
     metadata: Rc<RefCell<Rows>>,
@@ -188,7 +187,7 @@ impl Cluster {
     }
 
     /// Adds a stopped machine with one drive for each entry of `pools`.
-    pub(crate) fn add_machine(&self, pools: &[&str], random: &mut Random) -> Rc<Machine> {
+    pub(crate) fn add_machine(&self, pools: &[&str]) -> Rc<Machine> {
         let index = self.machines.borrow().len();
         let machine = Rc::new(Machine {
             index,
@@ -196,7 +195,6 @@ impl Cluster {
             drives: Drives::default(),
             is_retired: Cell::new(false),
             identity: Cell::new(None),
-            lanes: self.settings.lanes.unwrap_or(random.between(1, 2) as u32),
             pools: RefCell::default(),
             metadata: Rc::default(),
             raft: RefCell::default(),
@@ -221,7 +219,8 @@ impl Cluster {
     /// Plugs in a new drive without telling the node.
     pub(crate) fn insert_drive(&self, machine: &Machine, pool: &str) -> Rc<Drive> {
         let name = format!("{}/d{}", machine.name, machine.drives.borrow().len());
-        let drive = Rc::new(Drive::new(&self.world, &name, pool, machine.lanes, self.settings.drive.clone()));
+        let lanes = self.settings.lanes.get().unwrap_or(self.simulation.random().between(1, 3) as u32);
+        let drive = Rc::new(Drive::new(&self.world, &name, pool, lanes, self.settings.drive.clone()));
         self.simulation.note(format!("drive {name} for pool {pool} is {}", drive.id));
         machine.drives.borrow_mut().push(Rc::clone(&drive));
         drive
@@ -269,7 +268,7 @@ impl Cluster {
             world: world.clone(),
             platform: SimPlatform::start(
                 node,
-                self.settings.cores.get().unwrap_or(random.between(1, 3) as u16),
+                self.settings.cores.get().unwrap_or(random.between(1, 4) as u16),
             ),
             environment: SimEnvironment {
                 cluster: Rc::downgrade(self),

@@ -51,7 +51,7 @@ pub(crate) fn settings(
             ..Settings::default()
         },
         cores: Cell::new(None),
-        lanes: None,
+        lanes: Cell::new(None),
         scrub: None,
     }
 }
@@ -75,8 +75,7 @@ impl Harness {
 
     /// Forms a cluster with one machine for each entry of `nodes`, which names the pool of each drive.
     pub(crate) async fn boot(&self, nodes: &[&[&str]]) -> Result<(), String> {
-        let machines: Vec<_> =
-            nodes.iter().map(|pools| self.cluster.add_machine(pools, &mut self.random())).collect();
+        let machines: Vec<_> = nodes.iter().map(|pools| self.cluster.add_machine(pools)).collect();
         self.cluster.bootstrap(&machines[0], None);
         machines.iter().for_each(|machine| self.cluster.start(machine));
         self.converge(2 * CHECK_INTERVAL).await

@@ -99,8 +99,7 @@ impl Operator {
         match random.below(20) {
             0 if machines.len() < NODES_MAX => {
                 self.note("add a node");
-                self.cluster
-                    .start(&self.cluster.add_machine(DRIVE_SETS[random.index(DRIVE_SETS.len())], random));
+                self.cluster.start(&self.cluster.add_machine(DRIVE_SETS[random.index(DRIVE_SETS.len())]));
             }
             1 => self.spawn_removal(format!("drain {name}"), async move |operator| {
                 _ = operator.drain(&machine).await

@@ -103,6 +103,9 @@ impl Dial for CoreDialer {
 pub(crate) struct SimPlatform {
     node: SimNode,
     pub(crate) cores: Rc<[Rc<DataCore<SimCore>>]>,
+    pub(crate) queues: Rc<CoreQueues>,
+    /// The core of every replication connection accepted so far.
+    pub(crate) connection_cores: Rc<RefCell<Vec<CoreId>>>,
     allocator: CoreAllocator,
 }
 
@@ -116,7 +119,7 @@ impl SimPlatform {
         registry.replace(cores.iter().map(Rc::downgrade).collect());
         let listener = node.network.listen(node.machine, &node.world);
         let allocator = CoreAllocator::new(cores.iter().map(|_| None), |bug| node.world.bug(bug));
-        let platform = Self { node, cores, allocator };
+        let platform = Self { node, cores, queues, connection_cores: Rc::default(), allocator };
         let acceptor = platform.clone();
         platform.spawn(async move {
             loop {
@@ -130,7 +133,9 @@ impl SimPlatform {
         let mut preamble = Vec::new();
         let Ok(_) = link.receive(&mut preamble).await else { return };
         let key = ConnectionKey(u16::from_le_bytes([preamble[0], preamble[1]]));
-        self.cores[usize::from(self.allocator.connection_core(key, None))].serve(link).await;
+        let core = self.allocator.connection_core(key, None);
+        self.connection_cores.borrow_mut().push(core);
+        self.cores[usize::from(core)].serve(link).await;
     }
 
     fn find(&self, path: &Path) -> Option<(usize, Rc<Drive>)> {

@@ -135,7 +135,7 @@ impl<C: CorePlatform> DataCore<C> {
     }
 
     /// Returns the number of extents that each replica of a volume has in this core's lanes.
-    pub(crate) fn extent_counts(&self, volume: Uuid) -> BTreeMap<ReplicaId, u64> {
+    pub fn extent_counts(&self, volume: Uuid) -> BTreeMap<ReplicaId, u64> {
         self.server().map(|(_, server)| server.extent_counts(volume)).unwrap_or_default()
     }
 

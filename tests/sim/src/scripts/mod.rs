@@ -1,6 +1,7 @@
 //! Scripted runs. A script drives a cluster with one volume into a specific situation, whatever the seed, which only
 //! varies the timing. Afterwards all faults are cleared, and the final checks of a random run apply.
 
+mod cores;
 mod devices;
 mod failover;
 mod flush;
@@ -69,6 +70,12 @@ const BUSY_TRIPLE: Setup = Setup { replicas: 3, ..BUSY_PAIR };
 /// Keeps its quorum when two replicas are down.
 const FIVE_NODES: Setup = Setup { nodes: &[ONE_DRIVE; 5], ..BUSY_TRIPLE };
 const SPARE_POOL: Setup = Setup { nodes: &[&["a", "b"]], replicas: 1, ..PAIR };
+/// One node with a mirror of two drives.
+const MIRROR: Setup = Setup { nodes: &[&["a", "b"]], ..DURABLE_PAIR };
+/// The default numbers of shards and lanes on a large machine.
+const MANY_CORES: Setup = Setup { extents: 32, shards: 32, cores: Some(32), lanes: Some(4), ..MIRROR };
+/// Connections are served by other cores than the lane's.
+const ONE_LANE: Setup = Setup { cores: Some(4), lanes: Some(1), ..DURABLE_PAIR };
 
 macro_rules! scripts {
     ($($module:ident::$name:ident: $setup:expr,)+) => {
@@ -107,6 +114,15 @@ scripts! {
     devices::resize_races_drive_removal: SPARE_POOL,
     devices::resize_races_failed_drive_removal: SPARE_POOL,
     devices::media_faults: Setup { scrub: Some(devices::SCRUB), ..BUSY_TRIPLE },
+    cores::two_drives_use_8_cores: MANY_CORES,
+    cores::four_drives_use_16_cores: Setup { nodes: &[&["a", "b", "b", "b"]], ..MANY_CORES },
+    cores::eight_drives_use_32_cores: Setup { nodes: &[&["a", "a", "a", "a", "b", "b", "b", "b"]], ..MANY_CORES },
+    cores::remote_replica_uses_32_cores: Setup { nodes: &[&["a"; 8], &["a"; 8]], ..MANY_CORES },
+    cores::drives_recover_in_parallel: Setup { nodes: &[&["a", "a", "b", "b"]], ..MIRROR },
+    cores::replacement_has_fewer_lanes: Setup { extents: 8, shards: 8, is_busy: true, ..MANY_CORES },
+    cores::power_fails_after_resync: Setup { nodes: MIRROR.nodes, ..ONE_LANE },
+    cores::forwarded_write_outlives_connection: ONE_LANE,
+    cores::forwarded_write_outlives_primary: ONE_LANE,
     operations::switchover_and_resize: PAIR,
     operations::delete_while_node_is_down: BUSY_PAIR,
     operations::replace_leader: BUSY_TRIPLE,
@@ -165,7 +181,7 @@ impl Scenario for Script {
     fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
         let Setup { cores, lanes, cache, scrub, .. } = self.setup;
         let mut settings = harness::settings(cache, self.control_bug, &mut simulation.random());
-        (settings.cores, settings.lanes, settings.scrub) = (cores.into(), lanes, scrub);
+        (settings.cores, settings.lanes, settings.scrub) = (cores.into(), lanes.into(), scrub);
         simulation.run(self.play(Harness::new(simulation, settings)))?.map_err(RunError::Failed)
     }
 }

@@ -30,7 +30,7 @@ pub(super) async fn delete_while_node_is_down(h: &Harness) {
 
 /// A node joins, and the Raft leader is drained and removed (CONTROL C7).
 pub(super) async fn replace_leader(h: &Harness) {
-    h.cluster.add_machine(super::ONE_DRIVE, &mut h.random());
+    h.cluster.add_machine(super::ONE_DRIVE);
     h.settle().await;
     h.wait("the new drive", || h.cluster.state().devices.len() == 4).await;
     let leader = h.cluster.machine(h.cluster.leader().expect("there is a leader").environment.machine);
