@@ -47,7 +47,7 @@ pub(crate) struct PerfArgs {
     target: TargetArgs,
     #[command(flatten)]
     connection: ConnectionArgs,
-    /// I/O type. The write and mixed types destroy existing data
+    /// I/O type. All types except read destroy existing data
     #[arg(long, value_enum, default_value = "read")]
     rw: Rw,
     /// Percentage of reads for --rw mixed

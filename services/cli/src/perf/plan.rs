@@ -26,6 +26,8 @@ pub(crate) enum Rw {
     Write,
     /// Reads and writes, in the ratio set by `--read-percent`.
     Mixed,
+    /// Each write is followed by a Flush, and both count as one operation.
+    Commit,
 }
 
 /// Access pattern.
@@ -62,7 +64,7 @@ impl Workload {
     pub(crate) fn reads(&self) -> u8 {
         match self.rw {
             Rw::Read => 100,
-            Rw::Write => 0,
+            Rw::Write | Rw::Commit => 0,
             Rw::Mixed => self.read_percent,
         }
     }

@@ -8,15 +8,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ashlar_initiator::{
-    CompletedCommand, Handler, HostError, IoQueue, Payload, Sink, SubmitError, Submitter, Token,
+    CompletedCommand, Data, Handler, HostError, IoQueue, Payload, Sink, SubmitError, Submitter, Token,
 };
-use ashlar_nvme::{Lba, Nsid};
+use ashlar_nvme::{CommandId, Lba, Nsid, nvm};
 use ashlar_reactor::{Instant, IoBuf, now, sleep_until, spawn_join};
 use rand::{RngCore, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
 use super::offsets::{Offsets, RateLimiter};
-use super::plan::QueuePlan;
+use super::plan::{QueuePlan, Rw};
 use super::progress::LiveCounters;
 use super::report::QueueStats;
 
@@ -109,6 +109,7 @@ enum Kind {
     #[default]
     Read,
     Write,
+    Flush,
 }
 
 /// Generates the I/O for one queue.
@@ -116,6 +117,7 @@ struct Generator {
     range: LbaRange,
     size: u32,
     blocks: u32,
+    rw: Rw,
     offsets: Offsets,
     mix: SplitMix64,
     /// Read probability, scaled to 2^32.
@@ -169,6 +171,7 @@ impl Generator {
             range,
             size: load.size,
             blocks,
+            rw: load.rw,
             offsets: Offsets::new(load.pattern, plan.partition, units, seed),
             mix: random,
             read_threshold: (u64::from(load.reads()) << 32) / 100,
@@ -250,12 +253,19 @@ impl Generator {
             self.fail(done);
             return;
         }
-        let Some(slot) = self.slots.get(number as usize).copied() else { return };
+        let Some(slot) = self.slots.get_mut(number as usize) else { return };
+        if self.rw == Rw::Commit && slot.kind == Kind::Write {
+            slot.kind = Kind::Flush;
+            if queue.submit(done.token, nvm::flush(CommandId(0), self.range.nsid), Data::None).is_err() {
+                self.idle.push(number);
+            }
+            return;
+        }
         if clock >= self.window.measure && clock < self.window.end {
             let ns = clock.as_ns().saturating_sub(slot.sent_ns);
             match slot.kind {
                 Kind::Read => self.stats.read.record(ns),
-                Kind::Write => self.stats.write.record(ns),
+                Kind::Write | Kind::Flush => self.stats.write.record(ns),
             }
         }
         self.batch_ops += 1;
