@@ -3,6 +3,7 @@
 pub mod built;
 pub mod cluster;
 pub mod command;
+pub mod core_spread;
 pub mod dissect;
 pub mod guest;
 pub mod loop_device;
@@ -12,12 +13,14 @@ pub mod nvmet;
 pub mod ports;
 pub mod relay;
 pub mod replicas;
+pub mod testbed;
 pub mod tidy;
 
 use std::path::PathBuf;
 
 /// Returns cargo's target directory, which also holds test logs and scratch files.
-fn target_directory() -> PathBuf {
+#[must_use]
+pub fn target_directory() -> PathBuf {
     match std::env::var_os("CARGO_TARGET_DIR") {
         Some(directory) => PathBuf::from(directory),
         None => PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../target")),

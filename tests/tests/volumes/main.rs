@@ -5,4 +5,5 @@ mod disruptions;
 mod fixture;
 mod growth;
 mod linux;
+mod scaling;
 mod state_disk;

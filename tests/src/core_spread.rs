@@ -1,0 +1,85 @@
+//! Measures how storage work spreads over 32 data cores and 8 devices.
+//!
+//! The cores are unpinned threads that never poll, and one rate-limited host queue supplies the load. Work is counted
+//! per thread, so the result does not depend on the number of CPUs.
+
+use crate::testbed::{Build, Endpoint, Pair, Server, pools};
+
+const CORES: &str =
+    "count = 32\npin = false\nspin_us = 0\n[buffers]\nblocks = 256\ncapsules = 16\nslices = 32";
+const DEVICES: usize = 8;
+const DEVICE_OPTIONS: &str = "--create 4g --sparse";
+/// Enough extents for every shard to have the same number.
+const VOLUME_SIZE: &str = "1g";
+/// Writes before the measurement, which allocate nearly all extents.
+const WARMUP_WRITES: f64 = 1000.0;
+/// Writes per measurement: enough for random offsets to load all shards about equally.
+const WRITES: f64 = 6000.0;
+
+/// Reads a cumulative measure of work for each data core.
+pub type WorkCounter = fn(&Server) -> Vec<f64>;
+
+/// Work per write on each data core, in descending order.
+#[derive(Debug)]
+pub struct Spread {
+    /// One value per core, in the unit of the [`WorkCounter`].
+    pub work: Vec<f64>,
+    /// Number of leading cores that also serve a host queue, and are excluded from the mean.
+    host_cores: usize,
+}
+
+impl Spread {
+    /// Measures one node that mirrors a volume on two pools of four devices.
+    #[must_use]
+    pub fn of_mirror(build: &Build, counter: WorkCounter) -> Self {
+        let (_directory, files) = build.create_files(DEVICES, DEVICE_OPTIONS);
+        let server = Server::start_cluster(build, CORES, &pools(2, &files));
+        Self { work: measure(&server, &server.create_mirror("db", VOLUME_SIZE), counter), host_cores: 1 }
+    }
+
+    /// Measures a node that only stores a replica for a primary on another node.
+    #[must_use]
+    pub fn of_secondary(build: &Build, counter: WorkCounter) -> Self {
+        let (_directory, files) = build.create_files(2 * DEVICES, DEVICE_OPTIONS);
+        let tables = [pools(1, &files[..DEVICES]), pools(1, &files[DEVICES..])];
+        let pair = Pair::start(build, CORES, tables, VOLUME_SIZE);
+        Self { work: measure(&pair.secondary, &pair.volume, counter), host_cores: 0 }
+    }
+
+    /// Returns the number of cores with at least a quarter of the work of the busiest storage core.
+    #[must_use]
+    pub fn working_cores(&self) -> usize {
+        self.work.iter().filter(|&&work| work > self.work[self.host_cores] / 4.0).count()
+    }
+
+    /// Returns the work of the busiest storage core divided by the mean.
+    #[must_use]
+    pub fn peak_to_mean(&self) -> f64 {
+        let storage = &self.work[self.host_cores..];
+        storage[0] * storage.len() as f64 / storage.iter().sum::<f64>()
+    }
+}
+
+fn measure(server: &Server, volume: &Endpoint, counter: WorkCounter) -> Vec<f64> {
+    write_at_least(volume, WARMUP_WRITES, || ());
+    let mut before = Vec::new();
+    let writes = write_at_least(volume, WRITES, || before = counter(server));
+    let mut work: Vec<_> =
+        counter(server).iter().zip(before).map(|(after, before)| (after - before) / writes).collect();
+    work.sort_by(|a, b| b.total_cmp(a));
+    work
+}
+
+/// Repeats the load for longer until a single run, and hence a single connection, completes `minimum` writes.
+fn write_at_least(volume: &Endpoint, minimum: f64, mut before_run: impl FnMut()) -> f64 {
+    const RATE: f64 = 3000.0;
+    const ATTEMPTS_MAX: u32 = 6;
+    let shortest_s = (1.25 * minimum / RATE).ceil() as u64;
+    let mut runs = (0..ATTEMPTS_MAX).map(|attempt| {
+        before_run();
+        volume
+            .perf(&format!("--rw write -d 32 --rate {RATE} --warmup 0s -t {}s", shortest_s << attempt))
+            .operations()
+    });
+    runs.find(|&writes| writes >= minimum).expect("complete enough writes")
+}

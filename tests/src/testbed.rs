@@ -1,0 +1,284 @@
+//! Daemons under load, for benchmarks and for tests that count work.
+//!
+//! Everything here also works with version 0.2, which benchmarks use as their baseline. The load generator always comes
+//! from the current build. All functions panic if a process fails.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::LazyLock;
+
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::command::{ashlar, succeed, wait_until};
+use crate::node::Node;
+use crate::ports::free_ports;
+use crate::{built, metrics};
+
+/// NQN of the subsystem that holds a server's static namespaces.
+const STATIC_SUBSYSTEM: &str = "nqn.2026-01.io.ashlar:bench";
+
+/// A directory that contains `ashlard` and `ashlar`.
+#[derive(Debug, Clone)]
+pub struct Build(pub PathBuf);
+
+impl Build {
+    /// Returns the build of this source tree.
+    #[must_use]
+    pub fn current() -> Self {
+        static DAEMON: LazyLock<PathBuf> = LazyLock::new(|| built::binary("ashlard").expect("build ashlard"));
+        Self(DAEMON.with_file_name(""))
+    }
+
+    /// Runs `ashlar device format` with `options` and returns the path.
+    pub fn format(&self, device: &Path, options: &str) -> PathBuf {
+        succeed(self.cli(&format!("device format {options}")).arg(device));
+        device.to_owned()
+    }
+
+    /// Creates `count` device files with the given format options. They are deleted with the returned directory.
+    #[must_use]
+    pub fn create_files(&self, count: usize, options: &str) -> (TempDir, Vec<PathBuf>) {
+        let directory = tempfile::tempdir_in(crate::target_directory()).expect("create device directory");
+        let files = (0..count).map(|index| self.format(&directory.path().join(index.to_string()), options));
+        let files = files.collect();
+        (directory, files)
+    }
+
+    fn cli(&self, arguments: &str) -> Command {
+        let mut command = Command::new(self.0.join("ashlar"));
+        command.args(arguments.split_whitespace());
+        command
+    }
+}
+
+/// Returns configuration tables that assign `devices` round-robin to `count` pools.
+#[must_use]
+pub fn pools(count: usize, devices: &[impl AsRef<OsStr>]) -> String {
+    let mut text = String::new();
+    for pool in 0..count {
+        let _ = writeln!(text, "[[pool]]\nname = \"p{pool}\"");
+    }
+    for (index, device) in devices.iter().enumerate() {
+        let _ = writeln!(text, "[[device]]\npath = {:?}\npool = \"p{}\"", device.as_ref(), index % count);
+    }
+    text
+}
+
+/// Returns configuration tables for a static 256 MiB namespace of the given kind; see [`Server::static_namespace`].
+#[must_use]
+pub fn static_namespace(kind: &str) -> String {
+    format!(
+        "[[subsystem]]\nnqn = \"{STATIC_SUBSYSTEM}\"\nallow_any_host = true\n\
+         [[subsystem.namespace]]\nnsid = 1\nbackend = {{ kind = \"{kind}\", size = \"256 MiB\" }}\n"
+    )
+}
+
+/// A daemon with one portal and a metrics endpoint.
+#[derive(Debug)]
+pub struct Server {
+    /// The process.
+    pub node: Node,
+    build: Build,
+    name: String,
+    portal: SocketAddr,
+    metrics: SocketAddr,
+}
+
+impl Server {
+    /// Starts a daemon. `cores` is the body of its `[cores]` table, and `tables` is appended to its configuration.
+    #[must_use]
+    pub fn start(build: &Build, cores: &str, tables: &str) -> Self {
+        let ports = free_ports(3).expect("reserve ports");
+        let (portal, metrics, peers) = (ports[0], ports[1], ports[2]);
+        let name = format!("node-{}", portal.port());
+        let node = Node::start_binary(build.0.join("ashlard"), &[portal, metrics], |directory| {
+            format!(
+                "[state]\ndirectory = {:?}\n[metrics]\nlisten = \"{metrics}\"\n[[portal]]\nlisten = \"{portal}\"\n\
+                 [cluster]\nname = \"{name}\"\nlisten = \"{peers}\"\ninsecure = false\n[scrub]\nenabled = false\n\
+                 [cores]\n{cores}\n{tables}",
+                directory.join("state")
+            )
+        });
+        Self { node: node.expect("start ashlard"), build: build.clone(), name, portal, metrics }
+    }
+
+    /// Like [`Server::start`], and creates a one-node cluster.
+    #[must_use]
+    pub fn start_cluster(build: &Build, cores: &str, tables: &str) -> Self {
+        let server = Self::start(build, cores, tables);
+        succeed(&mut server.cli("cluster init"));
+        server
+    }
+
+    /// Builds a CLI command addressed to this server. `arguments` is split at whitespace.
+    #[must_use]
+    pub fn cli(&self, arguments: &str) -> Command {
+        let mut command = self.build.cli(arguments);
+        command.env("ASHLAR_API", self.node.directory().join("state/api.sock"));
+        command
+    }
+
+    /// Returns the namespace configured by [`static_namespace`].
+    #[must_use]
+    pub fn static_namespace(&self) -> Endpoint {
+        Endpoint { portal: self.portal, subsystem: STATIC_SUBSYSTEM.to_owned() }
+    }
+
+    /// Creates a volume that is mirrored on two of this server's pools.
+    #[must_use]
+    pub fn create_mirror(&self, name: &str, size: &str) -> Endpoint {
+        self.endpoint(&self.create_volume(name, size, "device"))
+    }
+
+    /// Returns the volume's description once it is healthy.
+    fn create_volume(&self, name: &str, size: &str, domain: &str) -> Value {
+        let create = format!("volume create {name} --size {size} --failure-domain {domain} --allow-any-host");
+        wait_until("the pools have capacity for the volume", || {
+            self.cli(&create).output().is_ok_and(|output| output.status.success())
+        });
+        let mut volume = Value::Null;
+        wait_until("the volume is healthy", || {
+            volume = json(&mut self.cli(&format!("volume show {name} -o json")))["volumes"][0].take();
+            volume["health"] == "VOLUME_HEALTH_HEALTHY"
+        });
+        volume
+    }
+
+    fn endpoint(&self, volume: &Value) -> Endpoint {
+        let subsystem = volume["subsystem_nqn"].as_str().expect("volume has an NQN").to_owned();
+        let endpoint = Endpoint { portal: self.portal, subsystem };
+        endpoint.wait_until_readable();
+        endpoint
+    }
+
+    /// Returns the value of each series of a metric whose labels contain `label`, ordered by labels.
+    #[must_use]
+    pub fn series(&self, name: &str, label: &str) -> Vec<f64> {
+        let page = metrics::scrape(self.metrics).expect("scrape metrics");
+        let series = page.lines().filter_map(|line| line.strip_prefix(name));
+        let series: BTreeSet<_> =
+            series.filter(|rest| rest.starts_with(['{', ' ']) && rest.contains(label)).collect();
+        assert!(!series.is_empty(), "no series of {name} has the label {label}");
+        series.iter().filter_map(|rest| rest.rsplit(' ').next()?.parse().ok()).collect()
+    }
+
+    /// Returns the number of `read`, `write` or `flush` operations that all devices have completed.
+    #[must_use]
+    pub fn device_operations(&self, operation: &str) -> f64 {
+        self.series("ashlar_device_latency_seconds_count", &format!("operation=\"{operation}\"")).iter().sum()
+    }
+
+    /// Returns the CPU time of the process, in seconds.
+    #[must_use]
+    pub fn cpu_seconds(&self) -> f64 {
+        self.node.cpu_seconds().expect("read CPU time")
+    }
+}
+
+/// A volume replicated on two nodes over encrypted connections.
+#[derive(Debug)]
+pub struct Pair {
+    /// The node that serves hosts.
+    pub primary: Server,
+    /// The node that only stores a replica.
+    pub secondary: Server,
+    /// The volume on the primary.
+    pub volume: Endpoint,
+}
+
+impl Pair {
+    /// Starts one node for each element of `tables` and creates the volume. See [`Server::start`].
+    #[must_use]
+    pub fn start(build: &Build, cores: &str, tables: [String; 2], size: &str) -> Self {
+        let first = Server::start_cluster(build, cores, &tables[0]);
+        let second = Server::start(build, cores, &tables[1]);
+        let token = succeed(&mut first.cli("cluster token"));
+        succeed(second.cli("cluster join").arg(token.trim()));
+        let volume = first.create_volume("db", size, "node");
+        // Version 0.2 uses the second name.
+        let first_is_primary =
+            ["primary_node", "target_node"].iter().any(|field| volume[field] == *first.name);
+        let (primary, secondary) = if first_is_primary { (first, second) } else { (second, first) };
+        Self { volume: primary.endpoint(&volume), primary, secondary }
+    }
+}
+
+/// An exported namespace.
+#[derive(Debug, Clone)]
+pub struct Endpoint {
+    portal: SocketAddr,
+    subsystem: String,
+}
+
+impl Endpoint {
+    /// Builds an `ashlar perf` command that prints JSON. `arguments` is split at whitespace.
+    #[must_use]
+    pub fn perf_command(&self, arguments: &str) -> Command {
+        let mut command = ashlar();
+        command.args(["perf", "-o", "json", "-a", &self.portal.to_string(), "-n", &self.subsystem]);
+        command.args(arguments.split_whitespace());
+        command
+    }
+
+    /// Runs `ashlar perf`.
+    pub fn perf(&self, arguments: &str) -> PerfReport {
+        PerfReport(json(&mut self.perf_command(arguments)))
+    }
+
+    /// Waits until a read succeeds.
+    pub fn wait_until_readable(&self) {
+        let mut read = self.perf_command("--rw read --depth 1 --warmup 0s --time 1ms");
+        wait_until("the namespace is readable", || read.output().is_ok_and(|output| output.status.success()));
+    }
+
+    /// Writes the first `mib` MiB, so that reads reach the devices and writes need no allocation.
+    pub fn fill(&self, mib: u64) {
+        const WRITE_KIB: u64 = 128;
+        let mut kib = 0;
+        while kib < mib << 10 {
+            let report = self.perf(&format!(
+                "--rw write --pattern sequential --size {WRITE_KIB}k --depth 8 --warmup 0s --time 500ms \
+                 --offset {kib}k --length {}k",
+                (mib << 10) - kib
+            ));
+            kib += report.operations() as u64 * WRITE_KIB;
+        }
+    }
+}
+
+/// The output of `ashlar perf`.
+#[derive(Debug)]
+pub struct PerfReport(Value);
+
+impl PerfReport {
+    /// Returns the number at a JSON pointer.
+    #[must_use]
+    pub fn number(&self, pointer: &str) -> f64 {
+        self.0
+            .pointer(pointer)
+            .and_then(Value::as_f64)
+            .unwrap_or_else(|| panic!("no {pointer} in {}", self.0))
+    }
+
+    /// Returns the operations per second.
+    #[must_use]
+    pub fn iops(&self) -> f64 {
+        self.number("/total/all/iops")
+    }
+
+    /// Returns the number of operations, excluding the warm-up.
+    #[must_use]
+    pub fn operations(&self) -> f64 {
+        (self.iops() * self.number("/seconds")).round()
+    }
+}
+
+/// Runs a command and parses its output.
+pub fn json(command: &mut Command) -> Value {
+    serde_json::from_str(&succeed(command)).expect("parse JSON")
+}

@@ -1,0 +1,39 @@
+//! Counts the work that daemons do under load. Nothing here depends on speed.
+
+use ashlar_tests::core_spread::Spread;
+use ashlar_tests::testbed::{Build, Server, pools};
+
+/// Device I/O, network I/O and wakeups of other cores are all io_uring submissions.
+fn submissions(server: &Server) -> Vec<f64> {
+    server.series("ashlar_core_submissions_total", "")
+}
+
+fn assert_even(spread: &Spread) {
+    assert!(spread.working_cores() >= 24, "{spread:?}");
+    assert!(spread.peak_to_mean() <= 2.5, "{spread:?}");
+}
+
+#[test]
+fn mirror_on_eight_devices_uses_most_of_32_cores() {
+    assert_even(&Spread::of_mirror(&Build::current(), submissions));
+}
+
+#[test]
+fn secondary_with_eight_devices_uses_most_of_32_cores() {
+    assert_even(&Spread::of_secondary(&Build::current(), submissions));
+}
+
+#[test]
+fn every_commit_flushes_both_devices() {
+    let build = Build::current();
+    let (_directory, files) = build.create_files(2, "--create 1g --sparse");
+    let server = Server::start_cluster(&build, "count = 3\npin = false", &pools(2, &files));
+    let volume = server.create_mirror("db", "16m");
+    let before = server.device_operations("flush");
+    let mut commits = 0.0;
+    while commits < 200.0 {
+        commits += volume.perf("--rw commit --depth 1 --warmup 0s --time 500ms").operations();
+    }
+    let flushes = server.device_operations("flush") - before;
+    assert!(flushes >= 2.0 * commits, "{flushes} flushes for {commits} commits");
+}
