@@ -9,6 +9,9 @@ FUZZ_SECONDS ?= 60
 SEEDS ?= 1000
 SEED ?= 1
 SIM ?=
+# Blank devices that `make bench` may overwrite, and the largest number of data cores to try.
+DEVICES =
+CORES =
 
 .PHONY: help setup toolchain build deb check test test-long lint clippy demo demo-full bench sim fuzz clean
 # Prerequisites install packages and share one target directory.
@@ -48,9 +51,9 @@ test-long: toolchain ## run the slow tests: a second kernel, packaging and long 
 	@ops/scripts/setup test long
 	@ops/scripts/run-long-tests
 
-bench: toolchain ## run the benchmarks of docs/performance.md
+bench: toolchain ## run the benchmarks of docs/performance.md, or compare with fio on blank DEVICES="..."
 	@ops/scripts/setup bench
-	@ops/scripts/bench
+	@ops/scripts/bench $(if $(DEVICES),--devices $(abspath $(DEVICES)) $(if $(CORES),--cores $(CORES)))
 
 sim: ## run SEEDS seeds of each simulator scenario, starting at SEED
 	$(CARGO) run --locked --profile sim -p ashlar-cluster-sim -- --seeds $(SEEDS) --seed $(SEED) $(SIM)

@@ -1,97 +1,104 @@
-//! End-to-end benchmarks: `ashlard` on one core and `ashlar perf` on another, over loopback NVMe/TCP. Prints tables for
-//! `docs/performance.md`.
+//! End-to-end benchmarks: `ashlard` under `ashlar perf` over loopback NVMe/TCP. Run them with `ops/scripts/bench`.
 //!
-//! Runs are interleaved (A B C A B C …) so that drift in machine speed affects all points equally. Results are medians.
-//!
-//! Usage: `product [table|fairness|idle|raw|ceiling|mirror]… [--rounds N] [--seconds N]`.
+//! Prints the table of `docs/performance.md` and writes its plots to `target/bench`.
 
-mod ceiling;
-mod daemon;
-mod error;
-mod fairness;
-mod idle;
-mod load;
-mod mirror;
-mod raw;
-mod reference;
-mod table;
+mod capped;
+mod cpu_cost;
+mod devices;
+mod fio;
+mod large;
+mod measure;
+mod plot;
+mod report;
+mod sharing;
+mod spread;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use error::BenchError;
+use ashlar_tests::testbed::Build;
+use clap::{Parser, ValueEnum, value_parser};
 
-/// Command-line options.
-#[derive(Debug, Clone)]
-pub(crate) struct Settings {
-    /// Measurements per data point.
-    pub(crate) rounds: usize,
-    /// Duration of each measurement.
-    pub(crate) seconds: u64,
-    /// CPU of the daemon's data core.
-    pub(crate) target_cpu: usize,
-    /// CPU of the load generator.
-    pub(crate) load_cpu: usize,
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Suite {
+    /// Distribution of work over 32 data cores
+    Spread,
+    /// A mirror of memory devices against a plain memory namespace
+    Mirror,
+    /// The NVMe/TCP target alone
+    Null,
+    /// A mirror of two files
+    Files,
+    /// Replication between two nodes
+    Remote,
+    /// Flush and crash recovery with 4 TiB devices (needs root)
+    Large,
+    /// Device writes per random write on a simulated 8 TiB device (needs 7 GiB of memory)
+    Amplification,
+    /// Throttled devices against fio (needs root and the cgroup v1 blkio controller)
+    Capped,
+    /// Light readers beside a deep queue
+    Fairness,
+    /// CPU usage of an idle node
+    Idle,
 }
 
-const BENCHMARKS: [&str; 6] = ["ceiling", "table", "fairness", "idle", "raw", "mirror"];
-
-fn settings(arguments: &[String]) -> Result<(Settings, Vec<&str>), BenchError> {
-    let mut settings = Settings { rounds: 3, seconds: 3, target_cpu: 0, load_cpu: 1 };
-    let mut benchmarks = Vec::new();
-    let mut rest = arguments.iter().map(String::as_str);
-    while let Some(argument) = rest.next() {
-        let mut number = || {
-            rest.next()
-                .and_then(|text| text.parse::<u64>().ok())
-                .filter(|&number| number > 0)
-                .ok_or_else(|| BenchError::Usage(format!("{argument} takes a number above 0")))
-        };
-        match argument {
-            "--rounds" => settings.rounds = number()? as usize,
-            "--seconds" => settings.seconds = number()?,
-            // Cargo passes this to every bench.
-            "--bench" => {}
-            benchmark if BENCHMARKS.contains(&benchmark) => benchmarks.push(benchmark),
-            other => {
-                return Err(BenchError::Usage(format!(
-                    "unknown benchmark {other}; expected one of {}",
-                    BENCHMARKS.join(", ")
-                )));
-            }
-        }
-    }
-    if benchmarks.is_empty() {
-        benchmarks = BENCHMARKS.to_vec();
-    }
-    Ok((settings, benchmarks))
+#[derive(Debug, Parser)]
+#[command(bin_name = "ops/scripts/bench")]
+struct Settings {
+    /// Suites to run [default: all]
+    #[arg(conflicts_with = "devices")]
+    suites: Vec<Suite>,
+    /// Measurements per data point
+    #[arg(long, default_value_t = 5, value_parser = value_parser!(u64).range(1..))]
+    rounds: u64,
+    /// Duration of each measurement
+    #[arg(long, default_value_t = 1, value_parser = value_parser!(u64).range(1..))]
+    seconds: u64,
+    /// Directory with the binaries of version 0.2
+    #[arg(long, env = "ASHLAR_BASELINE_DIR", required_unless_present = "devices")]
+    baseline: Option<PathBuf>,
+    /// Instead of the suites, compare a mirror on these blank devices with fio
+    #[arg(long, num_args = 1..)]
+    devices: Vec<PathBuf>,
+    /// With --devices: the largest number of data cores [default: two thirds of the CPUs]
+    #[arg(long, requires = "devices", value_parser = value_parser!(u8).range(1..=128))]
+    cores: Option<u8>,
+    /// Passed by Cargo
+    #[arg(long = "bench", hide = true)]
+    _bench: bool,
 }
 
-fn run() -> Result<(), BenchError> {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let (settings, benchmarks) = settings(&arguments)?;
-    println!(
-        "{} rounds of {} s per point, interleaved; medians. Target on CPU {}, load on CPU {}.\n",
-        settings.rounds, settings.seconds, settings.target_cpu, settings.load_cpu
-    );
-    for benchmark in benchmarks {
-        match benchmark {
-            "ceiling" => ceiling::run(&settings)?,
-            "table" => table::run(&settings)?,
-            "fairness" => fairness::run(&settings)?,
-            "idle" => idle::run(&settings)?,
-            "mirror" => mirror::run(&settings)?,
-            _ => raw::run(&settings)?,
-        }
+impl Settings {
+    /// Returns the baseline and the current build, in the order of [`BUILD_NAMES`].
+    fn builds(&self) -> [Build; 2] {
+        [Build(self.baseline.clone().expect("clap requires a baseline")), Build::current()]
     }
-    Ok(())
 }
+
+const BUILD_NAMES: [&str; 2] = ["0.2", "current"];
 
 fn main() -> ExitCode {
-    match run() {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("bench: {error}");
-            ExitCode::FAILURE
+    let settings = Settings::parse();
+    if !settings.devices.is_empty() {
+        let Err(error) = devices::run(&settings) else { return ExitCode::SUCCESS };
+        eprintln!("bench: {error}");
+        return ExitCode::FAILURE;
+    }
+    report::header();
+    for suite in if settings.suites.is_empty() { Suite::value_variants() } else { &settings.suites } {
+        match suite {
+            Suite::Spread => spread::run(&settings),
+            Suite::Mirror => cpu_cost::mirror(&settings),
+            Suite::Null => cpu_cost::null(&settings),
+            Suite::Files => cpu_cost::files(&settings),
+            Suite::Remote => cpu_cost::remote(&settings),
+            Suite::Large => report::or_skipped("4 TiB devices", large::run(&settings)),
+            Suite::Amplification => large::amplification(),
+            Suite::Capped => report::or_skipped("throttled devices", capped::run(&settings)),
+            Suite::Fairness => sharing::fairness(&settings),
+            Suite::Idle => sharing::idle(),
         }
     }
+    ExitCode::SUCCESS
 }

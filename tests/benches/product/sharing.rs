@@ -1,0 +1,40 @@
+//! How a data core is shared: between queues, and with other processes while it is idle.
+
+use std::thread;
+use std::time::Duration;
+
+use ashlar_tests::command::wait_until;
+use ashlar_tests::testbed::{Build, Server, static_namespace};
+
+use crate::Settings;
+use crate::cpu_cost::memory_mirror;
+use crate::measure::ONE_CORE;
+use crate::report::{Goal, row};
+
+const IDLE_PERIOD: Duration = Duration::from_secs(10);
+
+pub(crate) fn fairness(settings: &Settings) {
+    let (_server, volume) = memory_mirror(&Build::current());
+    let load = "--rw read --group readers:queues=6,depth=4 --group deep:queues=1,depth=1023";
+    let [fairness] = settings.interleave(|_| settings.perf(&volume, load).number("/groups/0/fairness"));
+    let details = "depth 4, beside one queue of depth 1023";
+    row("slowest ÷ fastest of six readers", fairness.median(), Goal::AtLeast(0.95), details);
+}
+
+pub(crate) fn idle() {
+    let server = Server::start(&Build::current(), ONE_CORE, &static_namespace("null"));
+    let load = format!("--rw read --depth 1 --rate 1 --queues 24 --time {}s", IDLE_PERIOD.as_secs() + 2);
+    thread::scope(|scope| {
+        // Four controllers, each with 24 I/O queues and an admin queue.
+        for _ in 0..4 {
+            scope.spawn(|| server.static_namespace().perf(&load));
+        }
+        wait_until("all queues are connected", || {
+            server.series("ashlar_connections", "").iter().sum::<f64>() >= 100.0
+        });
+        let before = server.cpu_seconds();
+        thread::sleep(IDLE_PERIOD);
+        let percent = 100.0 * (server.cpu_seconds() - before) / IDLE_PERIOD.as_secs_f64();
+        row("idle node: % of a core", percent, Goal::AtMost(1.0), "100 connections");
+    });
+}
