@@ -180,6 +180,8 @@ fn takeover_waits_for_a_call_that_entered_on_another_core() {
 fn takeover_waits_for_a_lease_that_another_core_granted() {
     assert_detects(Bug::FenceEntryCoreOnly, async |world: SimWorld| {
         let (_, servers) = TestNode::start(&world, MemoryLedger::default(), identity(1), 3);
+        // Outlast the lease that every core assumes after a start.
+        world.sleep(2 * LEASE).await;
         let (Identity { node, instance, .. }, granted) = (identity(2), world.now());
         servers[0].take_over_for((node, instance), VOLUME, 1).await.expect("take over");
         servers[0].lease_holder(node, instance).grant_lease(granted);
