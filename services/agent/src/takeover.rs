@@ -42,7 +42,7 @@ pub(crate) struct PrimaryVolume {
     proposer: ProposerHandle,
 }
 
-/// Returns the owner core of each shard, and each core's shards (PROTOCOL C3).
+/// Returns the owner core of each shard, and each core's shards (PROTOCOL M3).
 ///
 /// Of the cores that run a shard's local replicas, or of all cores if it has none, the one that owns the fewest shards
 /// so far is chosen. Ties start at a core that depends on the volume, so that small volumes use different cores.

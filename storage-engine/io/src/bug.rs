@@ -197,15 +197,15 @@ bugs! {
     /// The agent does not remove a drained device from its pool.
     AgentNeverRetiresDevice = "R4",
     /// A resync assigns the shards to cores anew, although the primary epoch has not changed.
-    ReassignOwnersInEpoch = "C3",
+    ReassignOwnersInEpoch = "M3",
     /// A call to another core starts before an earlier commit watermark is applied.
-    CallOvertakesWatermark = "C4",
+    CallOvertakesWatermark = "M4",
     /// A call to another core stops counting as in flight when its caller gives up.
-    ForgetAbandonedCall = "C4",
+    ForgetAbandonedCall = "M4",
     /// A session that reconnects is served by another core, which does not wait for its earlier requests.
-    ReconnectToOtherCore = "C5",
+    ReconnectToOtherCore = "M5",
     /// A takeover fences only the cores through which the new primary enters.
-    FenceEntryCoreOnly = "C6",
+    FenceEntryCoreOnly = "M6",
     /// The agent does not resync out-of-sync replicas.
     AgentSkipsResync = "R5",
     /// The agent does not free replicas that were deleted or replaced.

@@ -1,4 +1,4 @@
-//! Calls between the data cores of a simulated process (PROTOCOL C4).
+//! Calls between the data cores of a simulated process (PROTOCOL M4).
 //!
 //! Each ordered pair of cores has a FIFO queue for calls and replies. Queues are delayed independently, so a call can
 //! be overtaken by one that takes another route.

@@ -1,4 +1,4 @@
-//! Assigns shards to lanes (PROTOCOL C2).
+//! Assigns shards to lanes (PROTOCOL M2).
 //!
 //! Existing shards keep their lanes. Each pool places a new shard independently: first the device, then the lane.
 //! Placement is computed when a volume is opened but persisted only by the shard's first write, so an unwritten shard

@@ -82,7 +82,7 @@ fn detection(bug: Bug) -> Detection {
         | Bug::FenceWithRequestsInFlight
         | Bug::ReleaseBeforePromotion => REMOTE,
         Bug::ReassignOwnersInEpoch => ByScript("replacement_has_fewer_lanes", "waiting for the rebuild"),
-        Bug::FenceEntryCoreOnly => ByScript("forwarded_write_outlives_primary", "(C6)"),
+        Bug::FenceEntryCoreOnly => ByScript("forwarded_write_outlives_primary", "(M6)"),
         Bug::ReconnectToOtherCore => ByScript("forwarded_write_outlives_connection", "(D1, D2)"),
         Bug::CallOvertakesWatermark => ByScript("power_fails_after_resync", "cost a replica"),
         Bug::ForgetAbandonedCall => ByTestFile("replication/src/remote/cross_core_tests.rs"),

@@ -1,4 +1,4 @@
-//! Requests to a replica whose lane is on another core of this node (PROTOCOL C4).
+//! Requests to a replica whose lane is on another core of this node (PROTOCOL M4).
 //!
 //! Each request is one call to the lane's core. Calls start in order and cannot be canceled, which has two effects:
 //!

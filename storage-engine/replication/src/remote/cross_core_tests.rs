@@ -1,4 +1,4 @@
-//! Tests of forwarding and fencing on a node with several cores (PROTOCOL C4, C6).
+//! Tests of forwarding and fencing on a node with several cores (PROTOCOL M4, M6).
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;

@@ -1,4 +1,4 @@
-//! Epoch checks for requests to a replica on this node, on the core where they enter (PROTOCOL R6, C6).
+//! Epoch checks for requests to a replica on this node, on the core where they enter (PROTOCOL R6, M6).
 
 use std::rc::Rc;
 

@@ -1,5 +1,5 @@
 //! Replica-side fencing and leases: a core accepts requests for a volume only from the newest primary epoch it has seen
-//! (PROTOCOL R1, R6, R13). `server` applies each takeover to all cores of the node (C6).
+//! (PROTOCOL R1, R6, R13). `server` applies each takeover to all cores of the node (M6).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -21,7 +21,7 @@ pub(crate) struct Hello {
     pub(crate) node: Uuid,
     /// Process instance ID, which changes on every restart (PROTOCOL R3).
     pub(crate) instance: Uuid,
-    /// Index of the connecting core. Each core has one session per peer node (PROTOCOL C5).
+    /// Index of the connecting core. Each core has one session per peer node (PROTOCOL M5).
     pub(crate) core: u16,
 }
 

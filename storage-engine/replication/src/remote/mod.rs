@@ -1,4 +1,4 @@
-//! Replicas on other cores and nodes (design §7, PROTOCOL R1, R3, R6, R12, R13, R15, C4–C6).
+//! Replicas on other cores and nodes (design §7, PROTOCOL R1, R3, R6, R12, R13, R15, M4–M6).
 //!
 //! | module | contents |
 //! |---|---|

@@ -4,7 +4,7 @@
 //! any core: the shard's owner, or the core that has the primary's connection. A takeover gives that core a *route* to
 //! the lane. The entry core checks the epoch and counts the request until the lane answers.
 //!
-//! Successive primaries can enter on different cores, so a takeover must fence them all (PROTOCOL R1, R6, C6). Every
+//! Successive primaries can enter on different cores, so a takeover must fence them all (PROTOCOL R1, R6, M6). Every
 //! owner core of the primary requests it. One core per volume, its *coordinator*, performs it once for all of them.
 
 use std::cell::{Cell, RefCell};

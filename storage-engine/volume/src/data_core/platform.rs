@@ -77,7 +77,7 @@ pub trait CorePlatform: Sized + 'static {
     /// Runs a task on a data core, which may be this one. Resolves to `None` if that core has stopped.
     ///
     /// The task is queued by this call, not by polling, and runs to completion even if the future is dropped. Tasks
-    /// from one core to another are first polled in the order of the calls (PROTOCOL C4).
+    /// from one core to another are first polled in the order of the calls (PROTOCOL M4).
     fn call<T, F, Fut>(
         &self,
         core: CoreId,

@@ -1,5 +1,5 @@
 //! Connects a core's replica server to the servers of the other cores, and to the persisted primary epochs with which
-//! fencing survives a restart (PROTOCOL R1, C6).
+//! fencing survives a restart (PROTOCOL R1, M6).
 
 use std::rc::Rc;
 

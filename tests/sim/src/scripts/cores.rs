@@ -1,4 +1,4 @@
-//! The distribution of work over cores, and delayed calls between them (PROTOCOL C1–C6).
+//! The distribution of work over cores, and delayed calls between them (PROTOCOL M1–M6).
 
 use std::rc::Rc;
 
@@ -34,7 +34,7 @@ async fn ensure_spread(h: &Harness, node: usize, cores: u64) {
         process.platform.cores.iter().map(|core| core.extent_counts(h.volume_id().0).into_values().sum());
     let counts: Vec<u64> = counts.filter(|count| *count > 0).collect();
     let is_even = counts.iter().all(|count| 2 * count * cores <= 5 * counts.iter().sum::<u64>());
-    h.ensure(counts.len() as u64 == cores && is_even, &format!("extents per core are {counts:?} (C1, C2)"))
+    h.ensure(counts.len() as u64 == cores && is_even, &format!("extents per core are {counts:?} (M1, M2)"))
         .await;
 }
 
@@ -51,7 +51,7 @@ async fn replace_drive(h: &Harness, lanes: u32) {
     h.operator.add_drive(&machine, &drive.pool).await;
     h.operator.remove_drive(&machine, &drive).await;
     h.wait("the rebuild", || in_sync_count(h) == 2).await;
-    h.ensure(h.volume().primary_epoch == epoch, "the volume was reopened for a rebuild (C3)").await;
+    h.ensure(h.volume().primary_epoch == epoch, "the volume was reopened for a rebuild (M3)").await;
 }
 
 /// Starts a single node, and checks that the takeover keeps both replicas.
@@ -73,7 +73,7 @@ pub(super) async fn two_drives_use_8_cores(h: &Harness) {
     }
     // The margin is for the watermark timer.
     let calls = queues.calls() - before;
-    h.ensure((100..=210).contains(&calls), &format!("100 writes took {calls} calls (C4)")).await;
+    h.ensure((100..=210).contains(&calls), &format!("100 writes took {calls} calls (M4)")).await;
 }
 
 /// A mirror of one and three drives, which then restarts with fewer and with more cores.
@@ -103,7 +103,7 @@ pub(super) async fn remote_replica_uses_32_cores(h: &Harness) {
     ensure_spread(h, node, 32).await;
     let mut cores = process(h, node).platform.connection_cores.take();
     cores.sort_unstable();
-    h.ensure(cores.iter().copied().eq(0..32), &format!("connections are on cores {cores:?} (C5)")).await;
+    h.ensure(cores.iter().copied().eq(0..32), &format!("connections are on cores {cores:?} (M5)")).await;
 }
 
 /// The first drive that replays a journal hangs, which does not keep the others from recovering.
@@ -164,7 +164,7 @@ pub(super) async fn forwarded_write_outlives_connection(h: &Harness) {
         process(h, node).platform.queues.resume();
     };
     join(writes, reconnect).await;
-    h.ensure(h.is_in_sync(node), "the reconnect cost a replica (C5)").await;
+    h.ensure(h.is_in_sync(node), "the reconnect cost a replica (M5)").await;
     h.switch_over(node).await;
     h.read(node, 0).await;
 }
@@ -178,7 +178,7 @@ pub(super) async fn forwarded_write_outlives_primary(h: &Harness) {
     pause_forwarding(&process(h, new));
     h.cluster.world.spawn(async move { drop(path.write(0..1, value).await) });
     h.wait("the promotion", || h.assigned() == Some(new)).await;
-    h.ensure_unavailable("the takeover did not wait for a forwarded write (C6)").await;
+    h.ensure_unavailable("the takeover did not wait for a forwarded write (M6)").await;
     process(h, new).platform.queues.resume();
     h.wait_for_failover(old).await;
     h.write(new, 0).await;
