@@ -27,7 +27,7 @@ use crate::local::LocalPeer;
 use crate::membership::ReplicaId;
 use crate::peer::{DataOf, Peer, PeerError, Update, UpdateKind};
 
-/// Number of process instances tracked per node: the running one, plus earlier ones whose messages may arrive late.
+/// Number of process instances tracked per node, in addition to those that a fence or connection refers to.
 const INSTANCES_MAX: usize = 4;
 
 /// Identity of a node process.
@@ -209,7 +209,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         }
         let new = LeaseHolder::new(node, instance);
         let node_range = (node, Uuid::nil())..=(node, Uuid::max());
-        let previous = lease_holders.range(node_range).map(|(key, previous)| (previous.lease_expiry(), *key));
+        // A fence or connection that kept an evicted holder would not see the leases granted through its replacement.
+        let unused = lease_holders.range(node_range).filter(|(_, previous)| Rc::strong_count(previous) == 1);
+        let previous = unused.map(|(key, previous)| (previous.lease_expiry(), *key));
         // Evict the instance with the oldest lease, which has long since exited.
         if let (INSTANCES_MAX.., Some((_, oldest))) = (previous.clone().count(), previous.min()) {
             lease_holders.remove(&oldest);

@@ -291,6 +291,21 @@ fn late_handshakes_do_not_evict_active_lease() {
     });
 }
 
+/// A takeover reaches every core, including those that the primary connects to only later.
+#[test]
+fn late_handshakes_do_not_evict_primary_that_has_no_lease_yet() {
+    simulate(Bugs::NONE, async |world: SimWorld| {
+        let server = TestNode::start(&world, MemoryLedger::default(), identity(1), 1).1.remove(0);
+        let lease_holder = |process| server.lease_holder(identity(2).node, Uuid::from_u128(process));
+        server.take_over_for((identity(2).node, Uuid::nil()), VOLUME, 1).await.expect("initial takeover");
+        (1..10).for_each(|process| drop(lease_holder(process)));
+        let started = world.now();
+        lease_holder(0).grant_lease(started);
+        server.take_over(VOLUME, 2).await.expect("take over with a newer epoch");
+        assert!(world.now().since(started) >= super::LEASE, "takeover did not wait for the lease");
+    });
+}
+
 /// Only the control plane decides who is primary (PROTOCOL R14).
 #[test]
 fn takeover_succeeds_while_previous_primary_holds_a_lease() {
