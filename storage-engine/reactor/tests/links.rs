@@ -157,6 +157,7 @@ fn encrypted_wire_bytes(count: usize) -> Vec<u8> {
         let block = block.freeze();
         for _ in 0..count {
             client.send(b"secret", Some(block.clone())).await.expect("send message");
+            ashlar_reactor::sync::yield_now().await;
         }
         let mut seen = Vec::new();
         // Record length, content and tag.
