@@ -21,11 +21,13 @@ const LANES: u32 = 4;
 const WRITES: u64 = 20_000;
 /// Journal fill level at the crash, just below the checkpoint threshold of 50%.
 const JOURNAL_PERCENT: u64 = 45;
+/// Limit on that level in blocks, just below the length at which a small working set is checkpointed (PROTOCOL S15).
+const JOURNAL_BLOCKS_MAX: u64 = 24_000;
 
 /// Extents written while filling the journals; few enough that dirty pages do not trigger a checkpoint.
 const HOT_EXTENTS: u64 = 64;
-/// Random writes across the whole device before the second crash.
-const SPREAD_WRITES: u64 = 400_000;
+/// Random writes per extent before the second crash, which is then late in a checkpoint interval.
+const SPREAD_WRITES_PER_EXTENT: u64 = 5;
 
 /// Internal subcommands, run in order as child processes.
 pub(crate) const STAGES: [&str; 4] = ["startup-fill", "startup-stopped", "startup-killed", "startup-spread"];
@@ -58,6 +60,7 @@ pub(crate) fn run(settings: &Settings) -> Result<(), String> {
 pub(crate) async fn stage(settings: Settings, stage: usize) -> Result<(), String> {
     let path = settings.devices.first().ok_or("a device is needed")?;
     let shape = shape(&settings, path)?;
+    let spread_writes = SPREAD_WRITES_PER_EXTENT * settings.extents;
     match stage {
         0 => {
             let fixture: Fixture = Fixture::open(&shape, 1).await?;
@@ -69,15 +72,15 @@ pub(crate) async fn stage(settings: Settings, stage: usize) -> Result<(), String
                 .map_err(error_context("compute the layout"))?;
             let few = Span { blocks: HOT_EXTENTS, ..shape.span };
             let fixture = open(&FixtureConfig { span: few, ..shape }, 2, "after a stop").await?;
-            fill_journals(&fixture, layout.journal(0).blocks * JOURNAL_PERCENT / 100).await
+            fill_journals(&fixture, JOURNAL_BLOCKS_MAX.min(layout.journal(0).blocks * JOURNAL_PERCENT / 100))
+                .await
         }
         2 => {
-            let after = format!("after a kill, journals filled to {JOURNAL_PERCENT}%");
-            let fixture = open(&shape, 3, &after).await?;
-            load::run(&fixture, Workload::MirroredWrites, 128, Until::Count(SPREAD_WRITES)).await.map(drop)
+            let fixture = open(&shape, 3, "after a kill, small working set").await?;
+            load::run(&fixture, Workload::MirroredWrites, 128, Until::Count(spread_writes)).await.map(drop)
         }
         _ => {
-            let after = format!("after a kill, {SPREAD_WRITES} random writes across the device");
+            let after = format!("after a kill, {spread_writes} random writes across the device");
             open(&shape, 4, &after).await?.close().await
         }
     }
