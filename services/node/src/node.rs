@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use ashlar_api::RequestMetrics;
-use ashlar_reactor::{Cores, CoresConfig, Error as ReactorError};
+use ashlar_reactor::{Cores, CoresConfig, CoresHandle, Error as ReactorError};
 use ashlar_target::Target;
 use ashlar_target::inventory::Portal;
 use ashlar_target::target::ChangeError;
@@ -141,6 +141,16 @@ impl Node {
             Addresses { portals, metrics, cluster: cluster.as_ref().map(|cluster| cluster.listen_address) };
         let node = Self { source: source.clone(), cores, target, cluster, applier, observer, level };
         Ok((node, addresses))
+    }
+
+    /// Returns the data cores.
+    pub fn cores(&self) -> CoresHandle {
+        self.cores.handle()
+    }
+
+    /// Returns the source of the node's metrics.
+    pub fn observer(&self) -> &Observer {
+        &self.observer
     }
 
     /// Returns the currently applied configuration.

@@ -30,7 +30,7 @@ pub(super) fn current_bytes(device: &AnyDevice) -> io::Result<u64> {
 }
 
 /// Formats a blank device. The first node that opens it claims it.
-pub(crate) async fn format_unowned(cores: &CoresHandle, device: AnyDevice) -> io::Result<Superblock> {
+pub async fn format_unowned(cores: &CoresHandle, device: AnyDevice) -> io::Result<Superblock> {
     ashlar_api::format_unowned(cores, device, ExistingData::Refuse, TornBlocks::Refuse)
         .await
         .map_err(io::Error::other)

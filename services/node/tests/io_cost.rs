@@ -1,0 +1,302 @@
+//! Counts the allocations and device operations of host I/O, through NVMe/TCP on complete nodes.
+//!
+//! The nodes run in this process, so that the allocator can count. Timers and checkpoints add to any count at
+//! unpredictable times, so the tests assert the minimum over several rounds. `make bench` reports the printed means.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use ashlar_initiator::{Controller, Fua, HostConfig, IoQueue, Payload};
+use ashlar_io::{BLOCK_BYTES, DiskOperation};
+use ashlar_node::config::ConfigSource;
+use ashlar_node::metrics::server::Source as _;
+use ashlar_node::node::Node;
+use ashlar_node::platform::devices;
+use ashlar_nvme::ids::{HostId, Lba, Nqn, Nsid, Qid};
+use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
+use ashlar_proto::v1::local_cluster_service_client::LocalClusterServiceClient;
+use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
+use ashlar_proto::v1::{
+    CreateClusterRequest, CreateJoinTokenRequest, CreateVolumeRequest, GetVolumeRequest, JoinClusterRequest,
+    Volume, VolumeHealth,
+};
+use ashlar_reactor::allocations::{self, CountingAllocator};
+use ashlar_reactor::stages::{Direction, Size, Stage};
+use ashlar_reactor::world::{AnyDevice, FileDevice};
+use ashlar_reactor::{CoreId, Cores, CoresConfig, IoBuf};
+use ashlar_store::EXTENT_BLOCKS;
+use ashlar_tests::command::TIMEOUT;
+use ashlar_tests::ports::free_port;
+use futures_util::{StreamExt as _, stream};
+use tempfile::TempDir;
+use tokio::sync::{mpsc, oneshot};
+use tonic::transport::{Channel, Endpoint};
+
+#[global_allocator]
+static ALLOCATOR: CountingAllocator = CountingAllocator;
+
+const NSID: Nsid = Nsid(1);
+const MEMORY: &str = "memory:1 GiB";
+const EXTENTS: u64 = 32;
+const ROUNDS: u64 = 24;
+/// Enough to fill several journal blocks and network records per round.
+const REQUESTS: u64 = 256;
+const DEPTH: usize = 32;
+
+fn run(test: impl Future<Output = ()>) {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    tokio::task::LocalSet::new().block_on(&runtime.expect("create runtime"), test);
+}
+
+async fn eventually<T>(description: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+    let started = Instant::now();
+    loop {
+        if let Some(value) = attempt().await {
+            return value;
+        }
+        assert!(started.elapsed() < TIMEOUT, "timed out waiting until {description}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+struct Server {
+    node: Node,
+    portal: SocketAddr,
+    api: Channel,
+    _directory: TempDir,
+}
+
+impl Server {
+    /// Starts a node with one pool per device.
+    async fn start(name: &str, cores: u16, devices: &[impl AsRef<Path>]) -> Self {
+        let (directory, port) =
+            (tempfile::tempdir().expect("create directory"), free_port().expect("reserve port"));
+        let (state, file) = (directory.path().join("state"), directory.path().join("ashlard.toml"));
+        let mut text = format!(
+            "[cores]\ncount = {cores}\npin = false\n[buffers]\nblocks = 512\ncapsules = 32\nslices = 32\n\
+             [log]\nlevel = 'error'\n[metrics]\nenabled = false\n[scrub]\nenabled = false\n\
+             [state]\ndirectory = {state:?}\n[[portal]]\nlisten = '127.0.0.1:0'\n\
+             [cluster]\nname = '{name}'\nlisten = '{port}'\ninsecure = false\n"
+        );
+        for (pool, path) in devices.iter().map(AsRef::as_ref).enumerate() {
+            text += &format!("[[pool]]\nname = 'p{pool}'\n[[device]]\npath = {path:?}\npool = 'p{pool}'\n");
+        }
+        std::fs::write(&file, text).expect("write configuration");
+        let source = ConfigSource::File(file);
+        let config = source.load().expect("load configuration");
+        let level = ashlar_node::log::start(config.log, None, None);
+        let (node, addresses) =
+            Node::start(&source, &config, level, Default::default()).await.expect("start node");
+        let socket = Endpoint::from_shared(format!("unix:{}", state.join(ashlar_proto::SOCKET).display()));
+        let api = socket.expect("valid address").connect().await.expect("connect to API");
+        Self { node, portal: addresses.portals[0], api, _directory: directory }
+    }
+
+    async fn create_mirror(&self, failure_domain: &str) -> Volume {
+        let mut client = VolumeServiceClient::new(self.api.clone());
+        let request = CreateVolumeRequest {
+            display_name: "db".to_owned(),
+            size_bytes: EXTENTS * u64::from(EXTENT_BLOCKS) * BLOCK_BYTES as u64,
+            replica_count: 2,
+            failure_domain: failure_domain.to_owned(),
+            allow_any_host: true,
+            ..Default::default()
+        };
+        eventually("the pools are registered", async || client.create_volume(request.clone()).await.ok())
+            .await;
+        let request = GetVolumeRequest { name: "volumes/db".to_owned(), ..Default::default() };
+        let healthy = async || {
+            let volume = client.get_volume(request.clone()).await.ok()?.into_inner().volume;
+            volume.filter(|volume| volume.health() == VolumeHealth::Healthy)
+        };
+        eventually("the volume is healthy", healthy).await
+    }
+
+    async fn device_operations(&self, operation: DiskOperation) -> u64 {
+        let snapshot =
+            async || Some(self.node.observer().snapshot().await.devices).filter(|all| !all.is_empty());
+        let devices = eventually("the devices report their counters", snapshot).await;
+        let counts = devices.iter().flat_map(|device| &device.operations);
+        counts.filter(|counts| counts.operation == operation).flat_map(|counts| counts.latency.buckets).sum()
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Command {
+    Read,
+    Write,
+    Flush,
+    /// A write followed by a Flush.
+    Commit,
+}
+
+/// A command, the number of times to send it, and the queue depth.
+type Load = (Command, u64, usize);
+
+/// Runs loads on one I/O queue and reports whether each succeeded. Consecutive commands go to different shards.
+async fn host(
+    portal: SocketAddr,
+    subsystem: Nqn,
+    mut loads: mpsc::Receiver<(Load, oneshot::Sender<bool>)>,
+) -> Option<()> {
+    let config = HostConfig::new(Nqn::parse("nqn.2026-01.io.x:host").ok()?, HostId([7; 16]));
+    let controller = Controller::connect(portal, &subsystem, &config).await.ok()?;
+    let queue = IoQueue::connect(&controller.connector(), Qid(1)).await.ok()?;
+    while let Some(((command, count, depth), done)) = loads.recv().await {
+        let send = async |index: u64| {
+            let lba = Lba(index % EXTENTS * u64::from(EXTENT_BLOCKS) + index / EXTENTS);
+            let write = || queue.write(NSID, lba, 1, Payload::copy_of(&[1; BLOCK_BYTES]), Fua::No);
+            match command {
+                Command::Read => queue.read(NSID, lba, 1, IoBuf::heap(BLOCK_BYTES)).await.is_ok(),
+                Command::Write => write().await.is_ok(),
+                Command::Flush => queue.flush(NSID).await.is_ok(),
+                Command::Commit => write().await.is_ok() && queue.flush(NSID).await.is_ok(),
+            }
+        };
+        let results = stream::iter(0..count).map(send).buffer_unordered(depth);
+        done.send(results.fold(true, async |all, is_ok| all && is_ok).await).ok()?;
+    }
+    queue.close();
+    controller.shut_down().await.ok()
+}
+
+/// A cluster with a mirrored volume and a connected host.
+struct Testbed {
+    /// The primary comes first.
+    servers: Vec<Server>,
+    loads: mpsc::Sender<(Load, oneshot::Sender<bool>)>,
+    host_core: Cores,
+}
+
+impl Testbed {
+    /// Starts one node with two devices, or two nodes with one.
+    async fn start(cores: u16, devices: &[impl AsRef<Path>]) -> Self {
+        let mut servers = vec![Server::start("a", cores, devices).await];
+        let local = |server: &Server| LocalClusterServiceClient::new(server.api.clone());
+        local(&servers[0]).create_cluster(CreateClusterRequest::default()).await.expect("create cluster");
+        if devices.len() == 1 {
+            servers.push(Server::start("b", cores, devices).await);
+            let mut cluster = ClusterServiceClient::new(servers[0].api.clone());
+            let token =
+                cluster.create_join_token(CreateJoinTokenRequest::default()).await.expect("create token");
+            let request = JoinClusterRequest { token: token.into_inner().token, ..Default::default() };
+            local(&servers[1]).join_cluster(request).await.expect("join cluster");
+        }
+        let volume = servers[0].create_mirror(if servers.len() == 1 { "device" } else { "node" }).await;
+        if volume.primary_node == "b" {
+            servers.reverse();
+        }
+        let host_core = Cores::start(&CoresConfig::unpinned(1)).expect("start core");
+        let connect = async || {
+            let (portal, subsystem) =
+                (servers[0].portal, Nqn::parse(&volume.subsystem_nqn).expect("valid NQN"));
+            let ((loads, receiver), (done, result)) = (mpsc::channel(1), oneshot::channel());
+            drop(host_core.handle().run_on(CoreId(0), move || host(portal, subsystem, receiver)));
+            loads.send(((Command::Write, REQUESTS, DEPTH), done)).await.ok()?;
+            result.await.ok()?.then_some(loads)
+        };
+        let loads = eventually("the volume is writable", connect).await;
+        Self { servers, loads, host_core }
+    }
+
+    /// Returns by how much `counter` increases in each of several rounds of `load`.
+    async fn count(&self, load: Load, counter: impl AsyncFn() -> u64) -> Vec<u64> {
+        let mut counts = Vec::new();
+        for _ in 0..ROUNDS {
+            let (before, (done, result)) = (counter().await, oneshot::channel());
+            self.loads.send((load, done)).await.expect("host is running");
+            assert_eq!(result.await, Ok(true), "{load:?} failed");
+            counts.push(counter().await - before);
+        }
+        counts
+    }
+
+    /// Returns the number of allocations on the data cores of all nodes.
+    async fn allocations(&self) -> u64 {
+        let mut sum = 0;
+        for cores in self.servers.iter().map(|server| server.node.cores()) {
+            for core in cores.ids() {
+                sum += cores.run_on(core, async || allocations::count()).await.expect("run on core");
+            }
+        }
+        sum
+    }
+
+    async fn assert_allocation_free(&self, case: &str) {
+        for (command, name) in [(Command::Write, "write"), (Command::Read, "read"), (Command::Flush, "flush")]
+        {
+            let counts = self.count((command, REQUESTS, DEPTH), async || self.allocations().await).await;
+            // The first rounds fill the pools.
+            let steady = &counts[counts.len() / 2..];
+            let mean = steady.iter().sum::<u64>() as f64 / (steady.len() as u64 * REQUESTS) as f64;
+            println!("allocations per {case} {name}: {mean:.3}");
+            assert!(counts.contains(&0), "every round of {REQUESTS} {case} {name}s allocated: {counts:?}");
+        }
+    }
+
+    async fn stop(self) {
+        drop(self.loads);
+        self.host_core.stop(TIMEOUT).expect("stop host");
+        let stop = async |server: Server| server.node.stop().await.expect("stop node");
+        futures_util::future::join_all(self.servers.into_iter().map(stop)).await;
+    }
+}
+
+#[test]
+fn local_io_does_not_allocate() {
+    run(async {
+        let testbed = Testbed::start(1, &[MEMORY; 2]).await;
+        testbed.assert_allocation_free("local").await;
+        testbed.stop().await;
+    });
+}
+
+#[test]
+fn cross_core_io_does_not_allocate() {
+    run(async {
+        // With a core for each lane, the replicas of a shard are on different cores too.
+        let testbed = Testbed::start(8, &[MEMORY; 2]).await;
+        testbed.assert_allocation_free("cross-core").await;
+        let stages = testbed.servers[0].node.cores().stages();
+        let crossings: u64 = stages.get(Stage::CrossCore, Direction::Write, Size::Block).buckets.iter().sum();
+        assert!(crossings > ROUNDS * REQUESTS / 2, "only {crossings} writes crossed cores");
+        testbed.stop().await;
+    });
+}
+
+#[test]
+fn two_node_io_does_not_allocate_and_reads_locally() {
+    run(async {
+        let testbed = Testbed::start(1, &[MEMORY]).await;
+        testbed.assert_allocation_free("two-node").await;
+        for (server, expected) in testbed.servers.iter().zip([EXTENTS, 0]) {
+            let reads = async || server.device_operations(DiskOperation::Read).await;
+            let counts = testbed.count((Command::Read, EXTENTS, 1), reads).await;
+            assert_eq!(counts.iter().min(), Some(&expected), "{counts:?}");
+        }
+        testbed.stop().await;
+    });
+}
+
+#[test]
+fn commit_flushes_each_device_once_and_a_clean_flush_none() {
+    run(async {
+        let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create directory");
+        let formatter = Cores::start(&CoresConfig::unpinned(1)).expect("start core");
+        let paths = ["a", "b"].map(|name| directory.path().join(name));
+        for path in &paths {
+            std::fs::File::create(path).and_then(|file| file.set_len(1 << 30)).expect("create file");
+            let device = AnyDevice::File(FileDevice::claim(path).expect("lock device"));
+            devices::format_unowned(&formatter.handle(), device).await.expect("format device");
+        }
+        formatter.stop(TIMEOUT).expect("stop core");
+        let testbed = Testbed::start(4, &paths).await;
+        let flushes = async || testbed.servers[0].device_operations(DiskOperation::Flush).await;
+        for (command, expected) in [(Command::Commit, 2), (Command::Flush, 0)] {
+            let counts = testbed.count((command, 4, 1), flushes).await;
+            assert_eq!(counts.iter().min(), Some(&(4 * expected)), "{command:?}: {counts:?}");
+        }
+        testbed.stop().await;
+    });
+}
