@@ -63,6 +63,12 @@ pub trait World: Clone + 'static {
     /// Maximum buffer size in blocks; at least 32.
     const MAX_BUFFER_BLOCKS: usize;
 
+    /// Continues a CRC-32C over `bytes`, if the platform has a faster way than the portable library for this length.
+    #[inline]
+    fn accelerated_crc32c(_crc: u32, _bytes: &[u8]) -> Option<u32> {
+        None
+    }
+
     /// Returns whether changes with this sequence number are sampled for tracing.
     #[inline(always)]
     fn is_traced(&self, _sequence: u64) -> bool {

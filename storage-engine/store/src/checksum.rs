@@ -1,6 +1,6 @@
 //! Per-block checksums: CRC-32C seeded with the block's logical address (PROTOCOL S4, S7).
 
-use ashlar_io::BLOCK_BYTES;
+use ashlar_io::{BLOCK_BYTES, World};
 
 use crate::ids::ExtentId;
 
@@ -24,8 +24,10 @@ impl Checksum {
 }
 
 /// Computes the checksums of one extent's blocks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy)]
 pub struct Checksummer {
+    /// Continues a CRC-32C.
+    append: fn(u32, &[u8]) -> u32,
     /// CRC of the segment ID.
     segment: u32,
     extent: u32,
@@ -34,9 +36,21 @@ pub struct Checksummer {
 impl Checksummer {
     /// Creates a checksummer for the blocks of `extent`.
     pub fn new(extent: ExtentId) -> Self {
-        let crc = crc32c::crc32c(extent.segment.volume.as_bytes());
-        let segment = crc32c::crc32c_append(crc, &extent.segment.index.to_le_bytes());
-        Self { segment, extent: extent.index }
+        Self::with(extent, crc32c::crc32c_append)
+    }
+
+    /// Like [`Checksummer::new`], but uses [`World::accelerated_crc32c`]. The checksums are the same.
+    #[inline]
+    pub fn accelerated<W: World>(extent: ExtentId) -> Self {
+        Self::with(extent, |crc, bytes| {
+            W::accelerated_crc32c(crc, bytes).unwrap_or_else(|| crc32c::crc32c_append(crc, bytes))
+        })
+    }
+
+    #[inline]
+    fn with(extent: ExtentId, append: fn(u32, &[u8]) -> u32) -> Self {
+        let volume = append(0, extent.segment.volume.as_bytes());
+        Self { append, segment: append(volume, &extent.segment.index.to_le_bytes()), extent: extent.index }
     }
 
     /// Returns a checksummer for another extent of the same segment.
@@ -45,12 +59,13 @@ impl Checksummer {
     }
 
     /// Computes the checksum of `bytes` as block number `block` of the extent.
+    #[inline]
     pub fn checksum(self, block: u32, bytes: &[u8]) -> Checksum {
         debug_assert_eq!(bytes.len(), BLOCK_BYTES);
         // Extent and block number, four bytes each, little-endian.
         let position = u64::from(block) << 32 | u64::from(self.extent);
-        let crc = crc32c::crc32c_append(self.segment, &position.to_le_bytes());
-        match crc32c::crc32c_append(crc, bytes) {
+        let crc = (self.append)(self.segment, &position.to_le_bytes());
+        match (self.append)(crc, bytes) {
             // Values 0 to 2 are reserved (S4).
             crc @ 0..=2 => Checksum(crc + 3),
             crc => Checksum(crc),

@@ -185,7 +185,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let shard = Rc::new(Self {
             world: group.world.clone(),
             id,
-            checksummer: Checksummer::new(ExtentId { segment: id.segment, index: 0 }),
+            checksummer: Checksummer::accelerated::<W>(ExtentId { segment: id.segment, index: 0 }),
             stride: stride.max(1),
             group: Rc::clone(group),
             slot: shards.len() as u32,

@@ -191,7 +191,7 @@ impl<W: World> Inner<W> {
             RawRead::Data(extent, buffer) => (extent, buffer),
         };
         let &ExtentInfo { id, suspect, .. } = self.tables.borrow().info(extent);
-        let checksummer = Checksummer::new(id);
+        let checksummer = Checksummer::accelerated::<W>(id);
         let (mut bad, mut is_explained) = (Vec::new(), suspect);
         let mut cache = self.cache.borrow_mut();
         let checksums = cache.get_all(extent, blocks).expect("read_with has loaded the checksums");
