@@ -69,6 +69,10 @@ pub trait World: Clone + 'static {
         None
     }
 
+    /// Starts loading `value` into the CPU cache. Only a hint.
+    #[inline]
+    fn prefetch<T>(_value: &T) {}
+
     /// Returns whether changes with this sequence number are sampled for tracing.
     #[inline(always)]
     fn is_traced(&self, _sequence: u64) -> bool {

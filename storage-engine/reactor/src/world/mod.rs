@@ -118,6 +118,14 @@ impl World for ReactorWorld {
         if cfg!(debug_assertions) { None } else { crc::append(crc, bytes) }
     }
 
+    #[cfg(target_arch = "x86_64")]
+    #[inline]
+    fn prefetch<T>(value: &T) {
+        use std::arch::x86_64::{_MM_HINT_T1, _mm_prefetch};
+        // SAFETY: every x86-64 CPU has SSE, and a prefetch has no visible effect.
+        unsafe { _mm_prefetch::<_MM_HINT_T1>(std::ptr::from_ref(value).cast()) }
+    }
+
     fn record_step(&self, step: Step) {
         crate::trace::record(step);
     }

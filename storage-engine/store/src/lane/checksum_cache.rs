@@ -7,6 +7,8 @@
 
 use std::collections::VecDeque;
 
+use ashlar_io::World;
+
 use crate::checksum::Checksum;
 use crate::format::Extent;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
@@ -177,6 +179,15 @@ impl ChecksumCache {
             }
         };
         Some(full.iter().copied().chain(deltas.iter().map(|(_, checksum)| *checksum)))
+    }
+
+    /// Prefetches the memory that setting a block's checksum will touch. Random writes usually miss the CPU cache.
+    #[inline]
+    pub(super) fn prefetch<W: World>(&self, extent: Extent, block: u32) {
+        if let Some(Entry { contents: Contents::Full(page), .. }) = self.entries.get(extent) {
+            W::prefetch(&page.checksums[block as usize]);
+            W::prefetch(&page.changed[block as usize / 64]);
+        }
     }
 
     /// Returns the full page, if cached.

@@ -249,6 +249,7 @@ impl<W: World> Inner<W> {
         if self.world.bug(Bug::ShowChecksumEarly) {
             self.publish_write(write, extent, &journaled.ticket);
         }
+        self.cache.borrow().prefetch::<W>(extent, write.blocks.first());
         self.site.layout.extent_block(extent, write.blocks.first())
     }
 
