@@ -33,24 +33,32 @@ impl MemoryChunk {
         // SAFETY: as above, and `self` is borrowed mutably.
         let bytes = unsafe { self.0.as_mut() };
         let destination = &mut bytes[offset..offset + data.len()];
+        // Without optimization, the loop is far slower than `memcpy`.
         #[cfg(target_arch = "x86_64")]
-        // SAFETY: every x86-64 CPU has SSE2, and any bytes are a valid vector. Both slices have the same length, and
-        // only the stores need alignment. The fence orders the stores before any later access.
-        unsafe {
-            use std::arch::x86_64::{__m128i, _mm_sfence, _mm_stream_si128};
-            // Without optimization, the loop is far slower than `memcpy`.
-            if !cfg!(debug_assertions) || cfg!(test) {
-                let (head, vectors, tail) = destination.align_to_mut::<__m128i>();
-                if head.is_empty() && tail.is_empty() {
-                    for (index, vector) in vectors.iter_mut().enumerate() {
-                        _mm_stream_si128(vector, data.as_ptr().cast::<__m128i>().add(index).read_unaligned());
-                    }
-                    return _mm_sfence();
-                }
-            }
+        if (!cfg!(debug_assertions) || cfg!(test)) && is_x86_feature_detected!("avx") {
+            // SAFETY: the CPU has AVX.
+            return unsafe { copy_uncached(destination, data) };
         }
         destination.copy_from_slice(data);
     }
+}
+
+/// Like `copy_from_slice`, but bypasses the cache if `destination` is aligned.
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx")]
+fn copy_uncached(destination: &mut [u8], data: &[u8]) {
+    use std::arch::x86_64::{__m256i, _mm_sfence, _mm256_loadu_si256, _mm256_stream_si256};
+    // SAFETY: any bytes are a valid vector.
+    let ([], groups, []) = (unsafe { destination.align_to_mut::<[__m256i; 4]>() }) else {
+        return destination.copy_from_slice(data);
+    };
+    for (group, sources) in groups.iter_mut().zip(data.as_chunks::<32>().0.as_chunks::<4>().0) {
+        for (vector, source) in group.iter_mut().zip(sources) {
+            // SAFETY: both have 32 bytes, and only the store needs alignment. The fence precedes any later access.
+            unsafe { _mm256_stream_si256(vector, _mm256_loadu_si256(source.as_ptr().cast())) };
+        }
+    }
+    _mm_sfence();
 }
 
 impl Drop for MemoryChunk {
