@@ -136,6 +136,7 @@ pub enum NodeBackend {
 }
 
 impl Backend for NodeBackend {
+    #[inline]
     async fn read(&self, range: ByteRange) -> Result<ReadData, BackendError> {
         match self {
             NodeBackend::Plain(backend) => backend.read(range).await,
@@ -143,6 +144,7 @@ impl Backend for NodeBackend {
         }
     }
 
+    #[inline]
     async fn write(
         &self,
         range: ByteRange,

@@ -175,6 +175,7 @@ fn clear_pieces(layout: Layout, range: ByteRange) -> impl Iterator<Item = Piece>
 }
 
 /// Trims whole blocks to the requested byte range.
+#[inline]
 fn trim(mut blocks: IoBuf, piece: &Piece) -> IoBuf {
     let (skip, len) = (piece.range.skip, piece.range.len);
     if skip > 0 {
@@ -185,6 +186,7 @@ fn trim(mut blocks: IoBuf, piece: &Piece) -> IoBuf {
 }
 
 impl Backend for VolumeBackend {
+    #[inline]
     async fn read(&self, range: ByteRange) -> Result<ReadData, BackendError> {
         let Some(piece) = self.single_piece(range) else { return Box::pin(self.read_pieces(range)).await };
         match self.gate.submit(&piece, &ShardRequest::Read, None).await {
@@ -194,6 +196,7 @@ impl Backend for VolumeBackend {
         }
     }
 
+    #[inline]
     async fn write(
         &self,
         range: ByteRange,

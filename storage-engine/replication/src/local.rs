@@ -135,6 +135,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         })
     }
 
+    #[inline]
     async fn apply(&self, update: &Update<DataOf<W>>) -> Result<(), PeerError> {
         let extent = self.extent(update.extent);
         let change = Change { shard: self.slot, extent, version: update.version, origin: update.origin };
@@ -157,6 +158,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         applied.map_err(error)
     }
 
+    #[inline]
     async fn read(
         &self,
         extent: u32,
@@ -188,6 +190,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         digest::compute(self, extent, blocks).await
     }
 
+    #[inline]
     fn set_committed(&self, version: Version) {
         self.committed.set(version.max(self.committed.get()));
         self.lane.mark_committed(self.slot, version);
@@ -228,6 +231,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         Location::Core { device: self.lane.device().0 }
     }
 
+    #[inline]
     fn volatile(&self) -> bool {
         self.lane.is_volatile()
     }

@@ -80,6 +80,7 @@ pub(super) fn slices(range: ByteRange, max_bytes: u64) -> impl Iterator<Item = (
 }
 
 /// Reads a single slice.
+#[inline]
 async fn read<B: Backend, P: DataPort>(
     namespace: &NamespaceCore<B>,
     range: ByteRange,
@@ -92,6 +93,7 @@ async fn read<B: Backend, P: DataPort>(
 }
 
 /// Writes a single slice.
+#[inline]
 async fn write<B: Backend, P: DataPort>(
     namespace: &NamespaceCore<B>,
     range: ByteRange,

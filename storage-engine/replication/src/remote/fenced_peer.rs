@@ -114,6 +114,7 @@ impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
         query!(self, peer => peer.report())
     }
 
+    #[inline]
     async fn apply(&self, update: &Update<DataOf<W>>) -> Result<(), PeerError> {
         let permit = self.fence.admit(self.epoch)?;
         match &self.route {
@@ -125,6 +126,7 @@ impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
         }
     }
 
+    #[inline]
     async fn read(
         &self,
         extent: u32,
@@ -150,6 +152,7 @@ impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
         query!(self, peer => peer.digest(extent, blocks))
     }
 
+    #[inline]
     fn set_committed(&self, version: Version) {
         match &self.route {
             _ if self.fence.epoch() != self.epoch => {}
@@ -181,6 +184,7 @@ impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
         }
     }
 
+    #[inline]
     fn volatile(&self) -> bool {
         match &self.route {
             LaneRoute::SameCore(peer) => peer.volatile(),
@@ -188,6 +192,7 @@ impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
         }
     }
 
+    #[inline]
     fn has_lease(&self, _now: Instant) -> bool {
         self.fence.accepts(self.epoch)
     }

@@ -42,10 +42,12 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
         either!(self, peer => peer.report().await)
     }
 
+    #[inline]
     async fn apply(&self, update: &Update<DataOf<W>>) -> Result<(), PeerError> {
         either!(self, peer => peer.apply(update).await)
     }
 
+    #[inline]
     async fn read(
         &self,
         extent: u32,
@@ -71,6 +73,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
         either!(self, peer => peer.digest(extent, blocks).await)
     }
 
+    #[inline]
     fn set_committed(&self, version: Version) {
         either!(self, peer => peer.set_committed(version));
     }
@@ -95,10 +98,12 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
         either!(self, peer => peer.location())
     }
 
+    #[inline]
     fn volatile(&self) -> bool {
         either!(self, peer => peer.volatile())
     }
 
+    #[inline]
     fn has_lease(&self, now: Instant) -> bool {
         either!(self, peer => peer.has_lease(now))
     }

@@ -146,7 +146,7 @@ impl<W: World, P: Peer<W>> ReplicaRequest<W, P> {
 
 impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
     /// Creates the replica requests. They are sent when the returned future is first polled.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn start(
         shard: &'a Rc<ShardState<W, P>>,
         lock: RangeLock,

@@ -57,7 +57,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Polls the request of a [`Self::call`] that started while `member` had `role`.
-    #[inline]
+    #[inline(always)]
     fn poll_call<T>(
         &self,
         (member, role): (&Member<P>, Role),
@@ -132,6 +132,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
 impl<W: World, P: Peer<W>> Shard<W, P> {
     /// Reads up to [`World::MAX_BUFFER_BLOCKS`] whole blocks from one of the shard's extents.
+    #[inline]
     pub async fn read(&self, extent: u32, blocks: Blocks) -> Result<ReadData<W::Buffer>, ShardError> {
         let (shard, started) = (&self.0, self.0.world.now());
         shard.check_size(blocks)?;

@@ -35,7 +35,7 @@ pub(crate) struct CompletedUpdate {
 impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Assigns the next version to `kind`. `lock` must be exclusive. The caller must await the fanout immediately, so
     /// that updates are sent in version order.
-    #[inline]
+    #[inline(always)]
     fn start_update(
         self: &Rc<Self>,
         lock: RangeLock,
@@ -189,6 +189,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
     /// Writes whole blocks. On return the data is on all in-sync replicas, possibly in a volatile write cache.
     ///
     /// `extent` is an index in the segment and must belong to this shard. `data` must have the length of `blocks`.
+    #[inline]
     pub async fn write(
         &self,
         extent: u32,

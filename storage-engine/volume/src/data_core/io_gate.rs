@@ -67,6 +67,7 @@ impl ShardRoute {
     }
 
     /// Returns the core that owns a shard.
+    #[inline]
     pub fn owner(&self, segment: u32, shard: u32) -> Option<CoreId> {
         self.cores.get(self.layout.shard_position(segment, shard)).copied()
     }
@@ -245,6 +246,7 @@ impl<C: CorePlatform> IoGate<C> {
     ///
     /// # Errors
     /// See [`IoError`].
+    #[inline]
     pub async fn submit(
         &self,
         piece: &Piece,
@@ -265,6 +267,7 @@ impl<C: CorePlatform> IoGate<C> {
     }
 
     /// Calls [`Self::execute`] on another core.
+    #[inline]
     async fn forward(
         &self,
         owner: CoreId,
@@ -289,6 +292,7 @@ impl<C: CorePlatform> IoGate<C> {
     }
 
     /// Executes one piece on a shard of this core.
+    #[inline]
     async fn execute(
         &self,
         piece: &Piece,
