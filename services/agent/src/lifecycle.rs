@@ -26,7 +26,7 @@ const CONCURRENT_OPENS_MAX: usize = 32;
 /// Interval of garbage collection, device reconciliation and failure reports.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Interval for collecting block error counters, which visits every shard.
+/// Interval for collecting block error counters.
 const CORRUPTION_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Timeout for collecting those counters at shutdown.
