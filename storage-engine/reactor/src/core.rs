@@ -287,6 +287,11 @@ impl Core {
             self.remote.inbox.deactivate_idle_senders();
         }
         self.calls.receive(self);
+        if self.calls.has_received() {
+            // The core may have stalled since it read the clock. A forwarded read or flush must not be checked against
+            // a lease at a time before it arrived (PROTOCOL R12).
+            self.read_clock();
+        }
         // Run control closures before the calls just received: a calling core may already have applied an update that
         // was broadcast to all cores.
         while let Some(closure) = self.remote.pop_control_closure() {

@@ -164,3 +164,27 @@ fn calls_timers_and_waits_do_not_allocate_in_steady_state() {
         }
     });
 }
+
+#[test]
+fn call_that_arrives_during_a_stall_sees_the_time_after_it() {
+    let cores = cores(2);
+    let handle = cores.handle();
+    let test = move || async move {
+        let ((stalled, start), (published, stall)) = (std::sync::mpsc::channel(), std::sync::mpsc::channel());
+        let times = handle.run_on(CoreId(1), move || async move {
+            start.recv().expect("wait for the stall");
+            let (sent, seen) =
+                (ashlar_reactor::clock::read(), call(CoreId(0), || async { ashlar_reactor::now() }));
+            ashlar_reactor::next_iteration().await;
+            published.send(()).expect("end stall");
+            (sent, seen.await.expect("call"))
+        });
+        ashlar_reactor::next_iteration().await;
+        stalled.send(()).expect("start stall");
+        stall.recv().expect("wait for the call");
+        times.await.expect("run on core")
+    };
+    let (sent, seen) = cores.handle().run_on(CoreId(0), test).wait().expect("run on core");
+    assert!(seen >= sent);
+    cores.stop(DRAIN).expect("stop cores without leaks");
+}
