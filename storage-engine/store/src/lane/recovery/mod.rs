@@ -5,6 +5,7 @@
 //! journals the result. A checkpoint would have to read and write a page for every recently written extent, so it runs
 //! later, while the lane serves I/O.
 
+mod landed_writes;
 mod replay;
 mod scan;
 mod verify;
@@ -132,6 +133,7 @@ impl<W: World> Lane<W> {
         let cache = ChecksumCache::new(config.cache_pages);
         let mut replay = Replay::new(tables, cache, site.lane, Arc::clone(&slabs), lost_headers);
         let end = scan::journal(&world, &disk, &site, &root, &mut replay).await?;
+        replay.finish(&world).await;
         if end.sequence - root.tail >= site.layout.journal(site.lane).blocks {
             return Err(OpenError::JournalFull { lane: site.lane });
         }

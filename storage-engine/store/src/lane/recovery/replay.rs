@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use ashlar_io::World;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
@@ -10,6 +11,7 @@ use super::super::checksum_cache::ChecksumCache;
 use super::super::slabs::{Claim, SlabMap};
 use super::super::tables::{ExtentState, OpenState, ShardState, Tables, Uncommitted, UncommittedKind};
 use super::super::types::ShardSlot;
+use super::landed_writes::LandedWrites;
 use crate::checksum::Checksum;
 use crate::format::{ChangeSubject, Extent, JournalBlock, Record, Slab};
 use crate::ids::{Blocks, ExtentId, Version};
@@ -66,6 +68,7 @@ pub(super) struct Replay {
     pub(super) lost_headers: Vec<(Slab, u64)>,
     /// A slab that is also owned by another lane, and that lane.
     pub(super) conflict: Option<(Slab, u32)>,
+    landed_writes: LandedWrites,
     lane: u32,
     slabs: Arc<SlabMap>,
 }
@@ -86,6 +89,7 @@ impl Replay {
             released: Vec::new(),
             lost_headers,
             conflict: None,
+            landed_writes: LandedWrites::default(),
             lane,
             slabs,
         }
@@ -106,9 +110,31 @@ impl Replay {
             if *number >= landed {
                 break;
             }
-            if let Some((_, record)) = self.window.pop_front() {
-                apply(&mut self.tables, &mut self.cache, &record, WriteState::Landed);
+            let Some((_, record)) = self.window.pop_front() else { break };
+            let Self { tables, cache, landed_writes, .. } = self;
+            match &record {
+                PendingRecord::Write { subject, blocks, checksums } => {
+                    if landed_writes.push(subject, *blocks, checksums) {
+                        landed_writes.apply_region(subject.extent, tables, cache);
+                    }
+                }
+                // These commute with writes.
+                PendingRecord::SetOpen { .. } | PendingRecord::Suspect { .. } => {
+                    apply(tables, cache, &record, WriteState::Landed)
+                }
+                PendingRecord::Staged { .. } => {}
+                _ => {
+                    landed_writes.apply_region(record.extent(), tables, cache);
+                    apply(tables, cache, &record, WriteState::Landed);
+                }
             }
+        }
+    }
+
+    /// Applies the remaining landed writes after the last block.
+    pub(super) async fn finish(&mut self, world: &impl World) {
+        while self.landed_writes.apply_next(&mut self.tables, &mut self.cache) {
+            world.yield_now().await;
         }
     }
 
@@ -268,7 +294,7 @@ impl PendingRecord {
     }
 }
 
-/// Whether a write record's checksums can be trusted.
+/// Whether a record's checksums can be trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WriteState {
     /// The data has landed.
@@ -319,10 +345,8 @@ pub(super) fn apply(
                 cache.set(extent, *block, *checksum);
             }
         }
-        PendingRecord::Write { subject, blocks, checksums } => {
-            if write_state == WriteState::Landed {
-                cache.set_all(extent, blocks.first(), checksums, |_, _| {});
-            }
+        // The checksums are set by `LandedWrites` or, if in doubt, by the `verify` module.
+        PendingRecord::Write { subject, .. } => {
             let info = tables.modify(extent);
             info.last = info.last.max(subject.version);
         }
