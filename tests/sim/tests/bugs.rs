@@ -16,15 +16,11 @@ enum Detection {
     ByScenario(&'static str),
     /// By this script within a few seeds, with a failure message that contains this text.
     ByScript(&'static str, &'static str),
-    /// By this scenario, but only with a second bug injected, because the two rules back each other up.
-    ByScenarioWith(Bug, &'static str),
-    /// Together with this bug, whose entry names the scenario.
-    PairedWith(Bug),
     /// By a dedicated test in this file, relative to `storage-engine/`.
     ByTestFile(&'static str),
 }
 
-use Detection::{ByScenario, ByScenarioWith, ByScript, ByTestFile, PairedWith};
+use Detection::{ByScenario, ByScript, ByTestFile};
 
 const RESYNC: Detection = ByTestFile("replication/src/resync/tests.rs");
 const RULES: Detection = ByTestFile("replication/src/rule_tests.rs");
@@ -86,8 +82,9 @@ fn detection(bug: Bug) -> Detection {
         Bug::ReconnectToOtherCore => ByScript("forwarded_write_outlives_connection", "(D1, D2)"),
         Bug::CallOvertakesWatermark => ByScript("power_fails_after_resync", "cost a replica"),
         Bug::ForgetAbandonedCall => ByTestFile("replication/src/remote/cross_core_tests.rs"),
-        Bug::KeepOldIncarnation => ByScenarioWith(Bug::IgnoreBrokenChain, "lane"),
-        Bug::IgnoreBrokenChain => PairedWith(Bug::KeepOldIncarnation),
+        Bug::KeepOldIncarnation | Bug::IgnoreBrokenChain | Bug::ReuseBeforeFreeDurable => {
+            ByTestFile("store/tests/lane/recovery.rs")
+        }
         Bug::SkipHashProof | Bug::FreeRacingWrite => RESYNC,
         Bug::CommitBeforeEqual | Bug::ReconcileWritesOnly => ByTestFile("replication/src/recovery/tests.rs"),
         Bug::AdoptWithoutVersion
@@ -109,9 +106,7 @@ fn scenario(name: &str) -> &'static dyn Scenario {
 /// Returns a seed known to expose `bug`. If it no longer does, the following seeds are tried.
 fn first_seed(bug: Bug) -> u64 {
     match bug {
-        Bug::KeepOldIncarnation => 914,
         Bug::SuspectInMemoryOnly => 236,
-        Bug::ReuseBeforeFreeDurable => 84,
         Bug::AcknowledgeOutOfOrder => 61,
         Bug::MarkLandedEarly => 53,
         Bug::IgnoreGapBelowAcked => 41,
@@ -180,9 +175,6 @@ fn every_storage_engine_bug_is_detected() {
 fn assert_detected(is_selected: fn(Detection) -> bool) {
     let is_detected = |bug: &Bug| match detection(*bug) {
         ByScenario(name) => fails(name, *bug, Bugs::NONE.with(*bug)),
-        ByScenarioWith(other, name) => fails(name, *bug, Bugs::NONE.with(*bug).with(other)),
-        ByScript(name, message) => script_exposes(bug, scenario(name), Bugs::NONE.with(*bug), message),
-        PairedWith(other) => matches!(detection(other), ByScenarioWith(this, _) if this == *bug),
         ByTestFile(file) => {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../storage-engine").join(file);
             fs::read_to_string(path).expect("read test file").contains(&format!("Bug::{bug:?}"))

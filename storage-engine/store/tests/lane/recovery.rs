@@ -1,13 +1,16 @@
-//! Tests for recovery without a checkpoint, and on large journals (PROTOCOL S1, S2, S5).
+//! Recovery tests for crashes that random schedules rarely produce, and for large journals (PROTOCOL S1, S2, S5, S7).
 
-use ashlar_io::Bug;
+use std::time::Duration;
+
+use ashlar_io::{Bug, World};
 use ashlar_sim::disk::{Content, DeviceSettings};
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::{Bugs, Simulation};
 use ashlar_store::lane::{LaneConfig, OpenError, ReadData};
+use futures_util::future::join;
 
 use crate::blocks;
-use crate::fixture::{Fixture, extent, filled, run, run_in, run_with_bug};
+use crate::fixture::{DEVICE_BLOCKS, Fixture, extent, filled, run, run_in, run_with_bug};
 
 #[test]
 fn recovery_result_survives_a_second_crash_before_any_checkpoint() {
@@ -54,4 +57,64 @@ fn large_journal_is_not_read_in_full_but_a_long_gap_is_detected() {
         let opened = fixture.try_open(&[0], LaneConfig::default()).await;
         assert!(matches!(opened, Err(OpenError::Gap { missing: 100, .. })), "{opened:?}");
     });
+}
+
+#[test]
+fn extent_is_not_reused_before_its_free_record_is_durable() {
+    let is_readable = async |fixture: Fixture| {
+        let lane = fixture.open().await;
+        let shard = fixture.shard(&lane).await;
+        for index in [0, 1] {
+            fixture.write(&lane, shard, extent(index), blocks(0, 1), 1).await.expect("allocate extent");
+        }
+        fixture.free(&lane, shard, extent(1)).await.expect("free extent");
+        fixture.world().sleep(Duration::from_millis(700)).await;
+        let writer = fixture.clone();
+        fixture.world().spawn(async move {
+            drop(
+                join(
+                    writer.free(&lane, shard, extent(0)),
+                    writer.write(&lane, shard, extent(2), blocks(0, 1), 2),
+                )
+                .await,
+            );
+        });
+        // Of the new data and the journal block, a random subset reaches the medium.
+        while fixture.device.in_flight() < 2 {
+            fixture.world().yield_now().await;
+        }
+        fixture.simulation.power_loss(&[fixture.world().process()], std::slice::from_ref(&fixture.device));
+        fixture.kill(()).await;
+        fixture.open().await.read(extent(0), blocks(0, 1)).await.is_ok()
+    };
+    let always_readable = |bugs| {
+        (0..32).all(|seed| {
+            run_in(&Simulation::new(seed, bugs), DeviceSettings::durable(DEVICE_BLOCKS), 2, is_readable)
+        })
+    };
+    assert!(always_readable(Bugs::NONE));
+    assert!(!always_readable(Bugs::NONE.with(Bug::ReuseBeforeFreeDurable)));
+}
+
+/// The incarnation and the predecessor CRC each suffice to reject the leftover blocks.
+#[test]
+fn blocks_behind_a_lost_one_do_not_reappear_after_a_second_crash() {
+    let recovered_records = |bugs: &[Bug]| {
+        let simulation = Simulation::new(1, bugs.iter().copied().collect());
+        run_in(&simulation, DeviceSettings::volatile(DEVICE_BLOCKS), 2, async |fixture: Fixture| {
+            let lane = fixture.open().await;
+            let shard = fixture.shard(&lane).await;
+            let second = lane.counters().journal_writes + 2;
+            for _ in 0..10 {
+                fixture.zero(&lane, shard, extent(0), blocks(0, 1)).await.expect("append a record");
+            }
+            fixture.kill(lane).await;
+            fixture.device.overwrite(fixture.layout.journal_block(0, second), Content::ZERO);
+            fixture.kill(fixture.open().await).await;
+            fixture.open().await.reports()[0].tail.len()
+        })
+    };
+    assert_eq!(recovered_records(&[Bug::KeepOldIncarnation]), 1);
+    assert_eq!(recovered_records(&[Bug::IgnoreBrokenChain]), 1);
+    assert!(recovered_records(&[Bug::KeepOldIncarnation, Bug::IgnoreBrokenChain]) > 1);
 }
