@@ -106,13 +106,15 @@ fn scenario(name: &str) -> &'static dyn Scenario {
 /// Returns a seed known to expose `bug`. If it no longer does, the following seeds are tried.
 fn first_seed(bug: Bug) -> u64 {
     match bug {
-        Bug::SuspectInMemoryOnly => 236,
-        Bug::AcknowledgeOutOfOrder => 61,
-        Bug::MarkLandedEarly => 53,
+        Bug::SuspectInMemoryOnly => 30,
+        Bug::AcknowledgeOutOfOrder => 19,
+        Bug::MarkLandedEarly => 41,
+        Bug::ForgetRecoveryResult => 37,
+        Bug::CloseBeforeDataDurable => 27,
         Bug::IgnoreGapBelowAcked => 41,
-        Bug::FillJournalReserve => 3,
-        Bug::FuaWithoutFlush => 28,
-        Bug::OpenNotFlushed => 24,
+        Bug::FillJournalReserve => 48,
+        Bug::FuaWithoutFlush => 11,
+        Bug::OpenNotFlushed => 72,
         Bug::CopyOvertakesWrite => 18,
         _ => 1,
     }
