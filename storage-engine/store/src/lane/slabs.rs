@@ -14,7 +14,8 @@ use super::types::LaneError;
 /// Number of low bits that encode the owner: 0 if unowned, otherwise the lane index plus one.
 const OWNER_BITS: u32 = 8;
 
-/// Owners of all slabs of a device.
+/// Owners of all slabs of a device. All its lanes must be opened with the same map, through which they also share their
+/// flushes (PROTOCOL S19).
 #[derive(Debug)]
 pub struct SlabMap {
     device: DeviceId,
