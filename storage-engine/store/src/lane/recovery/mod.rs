@@ -271,8 +271,8 @@ impl<W: World> Inner<W> {
     /// Journals the result of recovery, then advances the landed watermark past the in-doubt records and that result in
     /// one step (PROTOCOL S1). Returns false if the journal has too little space.
     async fn journal_result(&self, result: &[Record<'_>]) -> Result<bool, LaneError> {
-        // A checkpoint must not leave part of the result in the journal, so append all of it or nothing. Blocks are more
-        // than half full, apart from the last two.
+        // A checkpoint must not leave part of the result in the journal, so append all of it or nothing. Blocks are
+        // more than half full, apart from the last two.
         let bytes: usize = result.iter().map(Record::encoded_bytes).sum();
         if !self.journal.has_space_for(SpaceClass::Ordinary, (2 * bytes / BLOCK_BYTES) as u64 + 2) {
             return Ok(false);
