@@ -112,7 +112,16 @@ pub fn spawn(future: impl Future<Output = ()> + 'static) {
 /// If called outside a data core.
 #[inline(always)]
 pub fn spawn_now(future: impl Future<Output = ()> + 'static) {
-    core::with(|core| core.spawn_now(|| future));
+    spawn_now_with(|| future);
+}
+
+/// Like [`spawn_now`], but creates the future directly in the task's memory, which saves copying a large one.
+///
+/// # Panics
+/// If called outside a data core.
+#[inline(always)]
+pub fn spawn_now_with<F: Future<Output = ()> + 'static>(create: impl FnOnce() -> F) {
+    core::with(|core| core.spawn_now(create));
 }
 
 /// Waits until shutdown is requested. Long-running tasks select on this to exit.

@@ -33,9 +33,9 @@ impl<F: OpenBackend> Queue<F> {
     pub(super) fn start_single(self: &Rc<Self>, incoming: IncomingCommand<F>) {
         let IncomingCommand { running, sqe, capsule } = incoming;
         match self.prepare(&sqe, &capsule) {
-            Ok(prepared) => ashlar_reactor::spawn_now(execute(running, prepared, capsule.bytes)),
+            Ok(prepared) => ashlar_reactor::spawn_now_with(|| execute(running, prepared, capsule.bytes)),
             Err(NotPrepared::Rejected(status)) => running.reject(CommandLocation::from_sqe(&sqe), status),
-            Err(NotPrepared::BroadcastFlush) => ashlar_reactor::spawn_now(flush_all(running, sqe)),
+            Err(NotPrepared::BroadcastFlush) => ashlar_reactor::spawn_now_with(|| flush_all(running, sqe)),
         }
     }
 
@@ -93,7 +93,7 @@ impl<F: OpenBackend> Queue<F> {
     }
 
     fn start_pair(self: &Rc<Self>, first: IncomingCommand<F>, second: IncomingCommand<F>) {
-        ashlar_reactor::spawn_now(execute_pair(Rc::clone(self), first, second));
+        ashlar_reactor::spawn_now_with(|| execute_pair(Rc::clone(self), first, second));
     }
 }
 
