@@ -19,6 +19,7 @@ use crate::target::association::Association;
 use crate::target::metrics::{CoreCounts, NamespaceCounts, Operation};
 use crate::target::shared::TargetShared;
 use crate::transport::accept::Acceptors;
+use crate::transport::batch_limit::BatchLimit;
 use crate::transport::budget::R2tQuota;
 use crate::transport::gather_pool::GatherPool;
 use crate::transport::queue::{CloseReason, Queue};
@@ -146,6 +147,7 @@ pub(crate) struct CoreState<F: OpenBackend> {
     pub(crate) id: CoreId,
     pub(crate) shared: Arc<TargetShared>,
     pub(crate) gathers: GatherPool,
+    pub(crate) batch_limit: Rc<BatchLimit>,
     /// Limits the buffers reserved for outstanding R2Ts on this core.
     pub(crate) r2t_quota: R2tQuota,
     pub(crate) inventory: RefCell<Arc<Inventory>>,
@@ -175,6 +177,7 @@ impl<F: OpenBackend> CoreState<F> {
         let state = Rc::new(Self {
             id,
             gathers: GatherPool::default(),
+            batch_limit: Rc::default(),
             r2t_quota: R2tQuota::for_current_core(),
             inventory: RefCell::default(),
             queues: RefCell::default(),

@@ -149,6 +149,7 @@ async fn execute<F: OpenBackend>(
         Transfer::FromHost(bytes) => (0, bytes),
     };
     let queue = &running.queue;
+    queue.core.batch_limit.record_command(to_host as usize);
     let port = HostData::new(queue, running.cid, pointer, capsule, to_host);
     let read = request.read_buffer_bytes();
     let status = if read as usize > SMALL_BYTES {

@@ -8,6 +8,7 @@
 mod aborts;
 pub(crate) mod accept;
 mod admin;
+pub(crate) mod batch_limit;
 pub(crate) mod budget;
 mod cids;
 mod commands;

@@ -4,12 +4,13 @@
 //! other ready tasks, so their PDUs join the batch. The next list fills while the previous one is being sent. Payloads
 //! are sent in place (design §11).
 //!
-//! A gather list has a fixed number of segments and holds at most one slice of payloads larger than [`SMALL_BYTES`], so
-//! a small read waits behind at most one slice (NVME N14). Above [`UNSENT_BYTES_MAX`] unsent bytes, all payloads wait.
+//! A gather list has a fixed number of segments, and [`BatchLimit`] bounds its payloads larger than [`SMALL_BYTES`], so
+//! that a small read does not wait long (NVME N14). Above [`UNSENT_BYTES_MAX`] unsent bytes, all payloads wait.
 //! Waiters are served in FIFO order.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
+use std::rc::Rc;
 use std::task::{Poll, Waker};
 
 use ashlar_nvme::digest::{Crc32c, DIGEST_SIZE, crc32c};
@@ -21,7 +22,8 @@ use ashlar_reactor::net::{Gather, Stream};
 use ashlar_reactor::{FifoMutex, Instant, Notify};
 
 use crate::backend::ReadData;
-use crate::limits::{SLICE_BYTES, UNSENT_BYTES_MAX};
+use crate::limits::UNSENT_BYTES_MAX;
+use crate::transport::batch_limit::BatchLimit;
 use crate::transport::gather_pool::GatherPool;
 
 /// Payloads up to this size do not queue behind larger ones.
@@ -47,6 +49,7 @@ enum OutboxState {
 pub(crate) struct Outbox {
     framing: Framing,
     gathers: GatherPool,
+    batch_limit: Rc<BatchLimit>,
     filling: RefCell<Option<Box<Gather>>>,
     /// Bytes of large payloads in `filling`.
     bulk: Cell<usize>,
@@ -66,10 +69,11 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    pub(crate) fn new(framing: Framing, gathers: GatherPool) -> Self {
+    pub(crate) fn new(framing: Framing, gathers: GatherPool, batch_limit: Rc<BatchLimit>) -> Self {
         Self {
             framing,
             gathers,
+            batch_limit,
             filling: RefCell::new(None),
             bulk: Cell::new(0),
             sending: Cell::new(0),
@@ -106,7 +110,7 @@ impl Outbox {
             && self.sending.get() + gather.remaining() <= UNSENT_BYTES_MAX
             && (payload <= SMALL_BYTES
                 || self.bulk.get() == 0
-                || self.bulk.get() + payload <= SLICE_BYTES as usize)
+                || self.bulk.get() + payload <= self.batch_limit.bytes())
     }
 
     /// Waits for space for a data PDU with `payload` bytes. The caller must append it before its next await. Small and

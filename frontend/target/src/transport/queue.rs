@@ -152,7 +152,7 @@ impl<F: OpenBackend> Queue<F> {
     pub(crate) fn new(parts: QueueParts<F>) -> Rc<Self> {
         let QueueParts { core, controller, subsystem, role, qid, entries, flow_control, params, stream } =
             parts;
-        let outbox = Outbox::new(params.framing, core.gathers.clone());
+        let outbox = Outbox::new(params.framing, core.gathers.clone(), Rc::clone(&core.batch_limit));
         Rc::new(Self {
             cancel: controller.new_queue_token(),
             core,
