@@ -53,9 +53,9 @@ pub const FIXED_FILES: u32 = 1024;
 /// Buffers in a core's provided-buffer ring. Must be a power of two.
 pub const PROVIDED_BUFFERS: u16 = 256;
 
-/// Size of a provided buffer. Holds fifteen 4 KiB in-capsule writes and is small enough to stay in the L2 cache until
-/// parsed.
-pub const PROVIDED_BUFFER_BYTES: usize = 64 * 1024;
+/// Size of a provided buffer. Holds 62 in-capsule writes of 4 KiB, which share the cost of one receive and one send,
+/// and is small enough to stay in the L2 cache until parsed. Pages are allocated on first use.
+pub const PROVIDED_BUFFER_BYTES: usize = 256 * 1024;
 
 /// Segments of one gathered send: the kernel's `UIO_MAXIOV`.
 pub const GATHER_SEGMENTS: usize = 1024;

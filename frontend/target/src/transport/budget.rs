@@ -81,6 +81,11 @@ impl Budget {
         Self { limit, used, waiters: FifoMutex::new(), released: Notify::new(), closed }
     }
 
+    /// Returns whether any permit is held.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.used.get() > 0
+    }
+
     /// Waits, in FIFO order, for a [`BudgetPermit`] to hold a buffer of `bytes` bytes.
     pub(crate) async fn acquire(&self, bytes: u32) -> Result<BudgetPermit<'_>, Status> {
         self.acquire_units(size_class(bytes).1).await

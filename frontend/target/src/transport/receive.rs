@@ -27,6 +27,9 @@ const COMMANDS_PER_ROUND: u32 = 128;
 /// than a copy.
 const DIRECT_BYTES_MIN: usize = 16 * 1024;
 
+/// Largest receive while R2T data is expected, so that the rest of a slice can go directly into its buffer.
+const R2T_RECEIVE_BYTES_MAX: usize = 64 * 1024;
+
 /// Longest header with digest and padding: PDO is one byte.
 const HEADER_BYTES_MAX: usize = 256;
 
@@ -148,7 +151,8 @@ pub(crate) async fn run<F: OpenBackend>(queue: &Rc<Queue<F>>, surplus: Vec<u8>) 
         }
         let partial = !matches!(&parser.state, ParseState::Header(head) if head.len == 0);
         queue.partial_since.set(partial.then(ashlar_reactor::now));
-        let received = queue.stream.receive().await;
+        let limit = if queue.transfers.budget.is_in_use() { R2T_RECEIVE_BYTES_MAX } else { usize::MAX };
+        let received = queue.stream.receive_at_most(limit).await;
         queue.partial_since.set(None);
         match received {
             Ok(Some(received)) => source = Source::Shared(received),

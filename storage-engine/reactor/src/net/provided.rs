@@ -21,8 +21,8 @@ use crate::ops::Completion;
 use crate::sync::Notify;
 use crate::sys;
 
-/// Initial number of buffers offered: enough for a few connections, and small enough (256 KiB) to stay in the cache.
-const OFFERED_MIN: u16 = 4;
+/// Initial number of buffers offered. A single busy connection then alternates between two.
+const OFFERED_MIN: u16 = 1;
 
 /// ID of the ring's only buffer group.
 pub(crate) const BUFFER_GROUP: u16 = 0;

@@ -11,6 +11,7 @@ use io_uring::{opcode, squeue, types};
 use socket2::{SockAddr, SockRef, TcpKeepalive};
 
 use crate::buffer::IoBuf;
+use crate::limits::PROVIDED_BUFFER_BYTES;
 use crate::net::Gather;
 use crate::net::provided::{BUFFER_GROUP, ReceivedBuf};
 use crate::ops::{Cleanup, Op, no_cleanup};
@@ -116,6 +117,12 @@ impl Stream {
 
     /// Receives into a provided buffer, waiting for one if all are in use. Returns `None` at the end of the stream.
     pub async fn receive(&self) -> io::Result<Option<ReceivedBuf>> {
+        self.receive_at_most(PROVIDED_BUFFER_BYTES).await
+    }
+
+    /// Like [`Stream::receive`], but receives at most `limit` bytes (at least one).
+    pub async fn receive_at_most(&self, limit: usize) -> io::Result<Option<ReceivedBuf>> {
+        let limit = limit.clamp(1, PROVIDED_BUFFER_BYTES) as u32;
         let provided = crate::core::with(|core| core.receive_buffers.clone());
         let release: Cleanup = |core, completion| drop(core.receive_buffers.received(completion));
         loop {
@@ -123,7 +130,7 @@ impl Stream {
             // SAFETY: the kernel chooses a buffer of the group, which outlives the ring.
             let op = unsafe {
                 Op::submit(Rc::clone(&self.fd), release, |fd| {
-                    opcode::Recv::new(types::Fd(fd.as_raw_fd()), std::ptr::null_mut(), 0)
+                    opcode::Recv::new(types::Fd(fd.as_raw_fd()), std::ptr::null_mut(), limit)
                         .buf_group(BUFFER_GROUP)
                         .build()
                         .flags(squeue::Flags::BUFFER_SELECT)
