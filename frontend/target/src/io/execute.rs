@@ -101,7 +101,11 @@ async fn write<B: Backend, P: DataPort>(
     durability: Durability,
 ) -> Result<(), Status> {
     let data = port.fetch(0, range.len as u32).await?;
-    let _running = port.wait(namespace.gate().enter(range)).await?;
+    let _running = match namespace.gate().try_enter(range) {
+        Some(running) => running,
+        None => port.wait(namespace.gate().enter(range)).await?,
+    };
+    port.cancel_token().check().map_err(error_status)?;
     port.backend_started();
     let written = namespace.backend().write(range, data, durability, port.cancel_token()).await;
     port.backend_finished();

@@ -92,13 +92,23 @@ impl Drop for WriteGuard<'_> {
 impl Gate {
     /// Waits until the gate is open for `range`, then registers an in-flight write.
     pub(super) async fn enter(&self, range: ByteRange) -> WriteGuard<'_> {
-        while self.closed.get().is_some_and(|closed| closed.overlaps(range)) {
-            self.opened.notified().await;
+        loop {
+            match self.try_enter(range) {
+                Some(guard) => return guard,
+                None => self.opened.notified().await,
+            }
+        }
+    }
+
+    /// Registers an in-flight write if the gate is open for `range`.
+    #[inline]
+    pub(super) fn try_enter(&self, range: ByteRange) -> Option<WriteGuard<'_>> {
+        if self.closed.get().is_some_and(|closed| closed.overlaps(range)) {
+            return None;
         }
         let parity = self.parity.get();
-        let count = &self.running[parity];
-        count.set(count.get() + 1);
-        WriteGuard { gate: self, parity }
+        self.running[parity].update(|count| count + 1);
+        Some(WriteGuard { gate: self, parity })
     }
 
     /// Closes the gate for `range` and waits for the writes already in flight.

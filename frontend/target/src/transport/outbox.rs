@@ -117,6 +117,9 @@ impl Outbox {
     /// large payloads wait in separate queues.
     pub(crate) async fn wait_for_data_space(&self, payload: usize) -> Result<(), Closed> {
         let waiters = if payload <= SMALL_BYTES { &self.small } else { &self.large };
+        if self.state.get() == OutboxState::Open && !waiters.is_locked() && self.fits(payload) {
+            return Ok(());
+        }
         let _guard = waiters.lock().await;
         self.wait_until(|| self.fits(payload)).await
     }

@@ -429,7 +429,7 @@ pub(crate) struct RunningCommand<F: OpenBackend> {
 impl<F: OpenBackend> RunningCommand<F> {
     /// Sends the completion that `complete` builds from the command ID and SQHD.
     pub(crate) async fn respond(self, complete: impl FnOnce(CommandId, u16) -> Cqe) {
-        if self.queue.outbox.wait_for_header_space().await.is_ok() {
+        if self.queue.outbox.has_header_space() || self.queue.outbox.wait_for_header_space().await.is_ok() {
             let sqhd = self.queue.advance_sqhd();
             // If the outbox is closed, no response is needed.
             let _ = self.queue.outbox.response(complete(self.cid, sqhd));
