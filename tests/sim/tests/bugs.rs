@@ -152,7 +152,7 @@ fn every_control_plane_bug_is_detected() {
         (ControlBug::KeepDrainedReplica, "drain_drive", NO_REMOVAL),
         (ControlBug::SkipLearnerPromotion, "replace_leader", "members vote"),
         (ControlBug::DecideUnderOldEpoch, "late_addition", "(R15)"),
-        (ControlBug::ForgetTombstone, "delete_while_node_is_down", "leaked"),
+        (ControlBug::ForgetTombstone, "delete_while_node_is_down", "provisioned bytes"),
     ];
     assert!(ControlBug::RECONCILERS.iter().all(|bug| cases.iter().any(|case| case.0 == *bug)));
     let is_detected = |&(bug, name, message): &(_, &str, &str)| {

@@ -51,6 +51,7 @@ struct Setup {
 }
 
 const ONE_DRIVE: &[&str] = &["a"];
+const TWO_DRIVES: &[&str] = &["a", "a"];
 /// Three nodes and an idle volume with one segment and two replicas.
 const PAIR: Setup = Setup {
     nodes: &[ONE_DRIVE; 3],
@@ -99,7 +100,9 @@ scripts! {
     failover::isolated_primary: DURABLE_PAIR,
     failover::superseded_primary_writes: DURABLE_PAIR,
     failover::late_command: PAIR,
-    flush::power_loss_after_flush: Setup { cache: Cache::Volatile, ..TWO_CORES },
+    // A flush covers a whole drive, so each shard needs its own.
+    flush::power_loss_after_flush:
+        Setup { nodes: &[TWO_DRIVES; 3], lanes: Some(1), cache: Cache::Volatile, ..TWO_CORES },
     flush::superseded_primary_flushes: PAIR,
     resync::crash_during_resync: FIVE_NODES,
     resync::flapping_replica: BUSY_TRIPLE,

@@ -1,6 +1,10 @@
 //! Failures while a replica returns (design §7).
 
+use std::num::NonZeroU64;
+
 use ashlar_control::Command;
+use ashlar_control::state::EXTENT_BYTES;
+use ashlar_store::EXTENT_BLOCKS;
 use futures_util::future::join;
 
 use crate::harness::Harness;
@@ -71,11 +75,10 @@ pub(super) async fn late_addition(h: &Harness) {
 pub(super) async fn source_dies_after_addition(h: &Harness) {
     let [source, node] = h.roles().await;
     h.make_stale(node).await;
-    // Late in the extent, so that it is copied last.
-    let block = u64::from(ashlar_store::EXTENT_BLOCKS) - 1;
-    for block in (1..=block).rev().step_by(64) {
-        h.write(source, block).await;
-    }
+    // The last block of the extent is copied after a second.
+    let (block, bytes_per_s) = (u64::from(EXTENT_BLOCKS) - 1, NonZeroU64::new(EXTENT_BYTES));
+    h.operator.propose(Command::SetResyncLimit { volume: h.volume_id(), bytes_per_s }).await;
+    h.write(source, block).await;
     h.start(node);
     h.wait("the addition", || h.is_in_sync(node)).await;
     h.kill(source);
