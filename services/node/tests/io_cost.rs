@@ -1,7 +1,7 @@
 //! Counts the allocations and device operations of host I/O, through NVMe/TCP on complete nodes.
 //!
 //! The nodes run in this process, so that the allocator can count. Timers and checkpoints add to any count at
-//! unpredictable times, so the tests assert the minimum over several rounds. `make bench` reports the printed means.
+//! unpredictable times, so the tests assert the minimum over several rounds. `make bench` reports the printed values.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -228,9 +228,12 @@ impl Testbed {
         {
             let counts = self.count((command, REQUESTS, DEPTH), async || self.allocations().await).await;
             // The first rounds fill the pools.
-            let steady = &counts[counts.len() / 2..];
+            let mut steady = counts[counts.len() / 2..].to_vec();
+            steady.sort_unstable();
+            let median = steady[steady.len() / 2] as f64 / REQUESTS as f64;
             let mean = steady.iter().sum::<u64>() as f64 / (steady.len() as u64 * REQUESTS) as f64;
-            println!("allocations per {case} {name}: {mean:.3}");
+            println!("allocations per {case} {name}: {median:.3}");
+            println!("  mean, including checkpoints and timers: {mean:.3}");
             assert!(counts.contains(&0), "every round of {REQUESTS} {case} {name}s allocated: {counts:?}");
         }
     }
