@@ -74,12 +74,16 @@ pub(super) async fn late_addition(h: &Harness) {
 /// A replica is on its own from the moment of its addition. Only one of its shards had data to copy (PROTOCOL R2).
 pub(super) async fn source_dies_after_addition(h: &Harness) {
     let [source, node] = h.roles().await;
-    h.make_stale(node).await;
+    // Without a restart, the addition does not have to wait for the node's registration.
+    h.isolate(node);
+    h.wait("the replica's removal", || !h.is_in_sync(node)).await;
+    // This write may still be sent to the replica and arrive late. The next one is not sent.
+    h.write(source, 0).await;
     // The last block of the extent is copied after a second.
     let (block, bytes_per_s) = (u64::from(EXTENT_BLOCKS) - 1, NonZeroU64::new(EXTENT_BYTES));
     h.operator.propose(Command::SetResyncLimit { volume: h.volume_id(), bytes_per_s }).await;
     h.write(source, block).await;
-    h.start(node);
+    h.heal();
     h.wait("the addition", || h.is_in_sync(node)).await;
     h.kill(source);
     h.read(h.wait_for_failover(source).await, block).await;
