@@ -15,7 +15,7 @@ const DEVICE_MIB: u64 = 40 << 10;
 /// The written part of the volume, to which reads are confined.
 const FILLED_MIB: u64 = 512;
 /// The throttle admits I/O in bursts of about 100 ms, so measurements are longer by this factor.
-const TIME_FACTOR: u64 = 4;
+const TIME_FACTOR: u64 = 8;
 
 /// A 32 GiB volume, with the daemon and devices in the order in which they must be dropped.
 struct Mirror {
@@ -28,6 +28,8 @@ fn create_devices(count: usize) -> io::Result<Vec<LoopDevice>> {
     let create = |_| {
         let device = LoopDevice::sparse(DEVICE_MIB)?;
         device.without_cache()?;
+        // A request that finds the queue full is resubmitted, and the throttle would count it twice.
+        device.with_deep_queue()?;
         Ok(device)
     };
     (0..count).map(create).collect()
