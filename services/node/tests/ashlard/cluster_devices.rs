@@ -290,9 +290,9 @@ fn a_lost_device_can_be_removed_at_once() {
         || devices(&members[0]),
         |all| all.as_ref().is_ok_and(|all| all.len() == 2),
     );
+    // A pool without devices is listed until nothing is provisioned in it.
     let is_free = |nodes: &Result<Vec<Node>, Status>| {
-        let mut pools = nodes.iter().flatten().flat_map(|node| &node.pools);
-        pools.any(|pool| pool.provisioned_bytes == 0)
+        nodes.iter().flatten().any(|node| node.display_name == NAMES[primary] && node.pools.is_empty())
     };
     eventually("the pool's space is released", || members[0].nodes(), is_free);
     use_volume(&members, subsystem, (1, 2));
