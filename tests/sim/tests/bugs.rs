@@ -177,6 +177,7 @@ fn every_storage_engine_bug_is_detected() {
 fn assert_detected(is_selected: fn(Detection) -> bool) {
     let is_detected = |bug: &Bug| match detection(*bug) {
         ByScenario(name) => fails(name, *bug, Bugs::NONE.with(*bug)),
+        ByScript(name, message) => script_exposes(bug, scenario(name), Bugs::NONE.with(*bug), message),
         ByTestFile(file) => {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../storage-engine").join(file);
             fs::read_to_string(path).expect("read test file").contains(&format!("Bug::{bug:?}"))
