@@ -134,6 +134,16 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> Result<(), Rejection> {
     if let Some(volume) = state.volumes.values().find(serves) {
         return Err(Rejection::InUse(format!("node {name} is the primary of volume {}", volume.name)));
     }
+    // Without its pools, the node's report could no longer be attributed, and the volume would wait for it forever.
+    let is_on_node = |pool: &PoolId| state.node_of(*pool) == Some(id);
+    let pending =
+        state.adoptions.values().find(|adoption| adoption.newest.volume.pools().iter().any(is_on_node));
+    if let Some(adoption) = pending {
+        return Err(Rejection::InUse(format!(
+            "volume {} is awaiting recovery and has a replica on node {name}; recover or delete the volume first",
+            adoption.newest.volume.name
+        )));
+    }
     let member_removed = state.nodes.get(&id).is_some_and(|node| !state.members.contains_key(&node.member));
     if member_removed {
         discard_replicas(state, id)?;

@@ -194,6 +194,8 @@ fn adoption_waits_until_nodes_report_or_are_marked_lost() {
     assert!(state.volumes.is_empty() && state.adoptions.contains_key(&volume));
     let delete = apply(&mut state, &entry(Command::DeleteVolume { volume }));
     assert!(matches!(delete, Err(Rejection::InUse(_))), "{delete:?}");
+    let remove = apply(&mut state, &entry(Command::RemoveNode { node: first }));
+    assert!(matches!(remove, Err(Rejection::InUse(_))), "{remove:?}");
     assert_eq!(apply(&mut state, &entry(Command::MarkNodeLost { node: second })), Ok(Outcome::Done));
     assert_eq!(state.check_invariants(), Ok(()));
     let (old, new) = (&last.volumes[&volume], &state.volumes[&volume]);
