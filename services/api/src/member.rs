@@ -1,7 +1,7 @@
 //! `MemberService`: Raft messages, forwarded proposals and probes from other members.
 
 use ashlar_control::Entry;
-use ashlar_control_server::leader::{commit, raft_error_status};
+use ashlar_control_server::leader::raft_error_status;
 use ashlar_control_server::wire;
 use ashlar_proto::control::v1::member_service_server::MemberService;
 use ashlar_proto::control::v1::{
@@ -63,7 +63,7 @@ impl MemberService for Api {
         let entry = Entry::decode(&request.get_ref().entry).map_err(|error| {
             Reason::InvalidField.status(format!("{error}; the members run different versions"))
         })?;
-        let result = commit(&*self.plane.member()?, entry).await?;
+        let result = self.plane.propose_for_peer(request.metadata(), entry).await?;
         let result = serde_json::to_vec(&result).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(ProposeResponse { result }))
     }

@@ -209,6 +209,29 @@ impl ControlPlane {
         .await
     }
 
+    /// Commits an entry that a peer has sent to this member.
+    ///
+    /// A follower relays only the sender's own address change. If the leader has moved as well, the two have no other
+    /// way to find each other (CONTROL C7).
+    ///
+    /// # Errors
+    /// Fails if this member is not the leader and does not relay the entry.
+    pub async fn propose_for_peer(
+        &self,
+        metadata: &MetadataMap,
+        entry: Entry,
+    ) -> Result<Result<Outcome, Rejection>, Status> {
+        let sender = metadata.get(MEMBER_HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let raft = self.member()?;
+        if let Command::SetAddress { member, disk, .. } = &entry.command
+            && sender.ends_with(&format!("/{member}/{disk}"))
+            && raft.read_local(|local| local.status().leader.is_some()).await.map_err(raft_error_status)?
+        {
+            return self.propose(entry.command).await;
+        }
+        commit(&raft, entry).await
+    }
+
     /// Performs a linearizable read of the state.
     ///
     /// # Errors
