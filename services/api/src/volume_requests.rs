@@ -25,11 +25,8 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 const DEFAULT_REPLICA_COUNT: u32 = 2;
 
 impl Api {
-    /// Lists volumes from local, possibly stale state. The list is empty outside a cluster.
+    /// Lists volumes from local, possibly stale state. Fails outside a cluster, where they are unknown.
     pub(crate) async fn all_volumes(&self) -> Result<Vec<Volume>, Status> {
-        if self.plane.is_unjoined() {
-            return Ok(Vec::new());
-        }
         let all = |state: &State| {
             let ids = state.volumes.keys().chain(state.adoptions.keys());
             ids.filter_map(|id| find(state, *id)).collect::<Vec<_>>()
