@@ -26,7 +26,7 @@ pub enum MembershipError {
     InvalidToken,
     /// The joining node could not register under its name.
     #[error(
-        "node name {name} is already in use; set a unique `name` in the [cluster] section of the configuration, \
+        "node name {name} is already in use; set a unique one with `--name` or `cluster.name`, \
          restart ashlard and join again, or run `ashlar {}` first if this node is a replacement",
         member.map_or_else(|| format!("node remove {name}"), |id| format!("cluster remove {id}"))
     )]

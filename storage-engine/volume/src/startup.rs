@@ -31,7 +31,9 @@ impl<P: Platform> Engine<P> {
             state.cluster.is_some() || !state.devices.is_empty() || !state.added_devices.is_empty()
         });
         if used.is_some() && !settings.restore.devices.is_empty() {
-            tracing::warn!("ignoring --restore-from, because the state directory is already in use");
+            tracing::warn!(
+                "ignoring --restore-from, because the node has state; move the state directory aside to restore"
+            );
         }
         let initial = match used {
             Some(current) => match state_backup::find_newer(&platform, &settings, &current).await {

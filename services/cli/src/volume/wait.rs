@@ -56,7 +56,7 @@ fn describe(volume: &Volume) -> String {
     let total = volume.replicas.len().max(volume.replica_count as usize);
     let detail = match volume.reason.as_str() {
         "" if volume.health() == VolumeHealth::Healthy && volume.pending_segments > 0 => {
-            format!("replica changes are pending for {} segments", volume.pending_segments)
+            format!("segments with pending replica changes: {}", volume.pending_segments)
         }
         "" => format!("{} of {total} replicas in sync", in_sync(volume)),
         reason => reason.to_owned(),
