@@ -1,4 +1,4 @@
-//! Calls between data cores (docs/design/decisions/0030-cross-core-calls.md).
+//! Calls between data cores (docs/design/decisions/0020-cross-core-calls.md).
 //!
 //! A call takes a *slot* from its core's allocation cache. The slot holds the function and space for the result, and is
 //! itself the queue entry in both directions. No queue can therefore be full: a call is never refused, reordered or
