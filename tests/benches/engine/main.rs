@@ -5,7 +5,6 @@
 //! | `overhead` | engine overhead relative to raw I/O, on memory or on `--device` |
 //! | `writes` | mirrored writes to saturated devices, relative to fio |
 //! | `paced` | the same on emulated devices with a constant service time |
-//! | `amplification` | device I/Os per random write on a simulated 8 TiB device |
 //! | `reads` | verified reads from one to eight saturated devices |
 //! | `cpu`, `latency` | cost of a mirrored write, relative to raw writes |
 //! | `startup` | time and memory to reopen a volume after a clean stop or a crash |
@@ -36,8 +35,7 @@ use std::time::Duration;
 
 use ashlar_reactor::{BufferCounts, Cores, CoresConfig, Error};
 
-const BENCHMARKS: [&str; 9] =
-    ["overhead", "writes", "paced", "amplification", "reads", "cpu", "latency", "startup", "resync"];
+const BENCHMARKS: [&str; 8] = ["overhead", "writes", "paced", "reads", "cpu", "latency", "startup", "resync"];
 
 /// Command-line options.
 #[derive(Debug, Clone)]
@@ -155,7 +153,6 @@ fn run() -> Result<(), String> {
         match benchmark.as_str() {
             "writes" => on_core(|| writes::throttled(settings))?,
             "paced" => on_core(|| writes::paced(settings))?,
-            "amplification" => writes::amplification()?,
             "reads" => on_core(|| reads::run(settings))?,
             "cpu" => on_core(|| costs::cpu(settings))?,
             "latency" => on_core(|| costs::latency(settings))?,

@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 
-use ashlar_sim::write_cost;
 use ashlar_tests::loop_device::RateLimit;
 
 use crate::Settings;
@@ -90,17 +89,5 @@ pub(crate) async fn paced(settings: Settings) -> Result<(), String> {
         fixture.close().await?;
     }
     println!();
-    Ok(())
-}
-
-/// Counts the device I/O of random writes on one full-size lane of a simulated 8 TiB device. Needs 7 GiB of memory.
-pub(crate) fn amplification() -> Result<(), String> {
-    let workload = write_cost::Workload { lanes: 1, scale: 1, warmup_checkpoints: 1, checkpoints: 1 };
-    let cost = workload.measure().map_err(fixture::error_context("run the simulation"))?;
-    println!("Per mirrored random write to two full 8 TiB devices with 1 GiB of checksum cache each:\n");
-    println!("| device writes | of these to the journal | blocks written | device reads |");
-    println!("|---|---|---|---|");
-    let counts = [cost.writes, cost.journal_writes, cost.blocks_written, cost.reads];
-    println!("| {} |\n", counts.map(|count| format!("{:.3}", 2.0 * count)).join(" | "));
     Ok(())
 }
