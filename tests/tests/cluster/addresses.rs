@@ -140,6 +140,26 @@ fn quorum_forms_after_two_of_three_addresses_change() {
     });
 }
 
+/// Node 2 can reach only node 0, which is a follower.
+#[test]
+fn moved_member_finds_a_leader_that_moved_in_its_absence() {
+    let ports = free_ports(8).expect("reserve ports");
+    let mut cluster =
+        Cluster::form((0..3).map(|index| node(index, ports[index], ports[3 + index])).collect());
+    cluster.nodes[1..].iter_mut().for_each(|node| node.crash().expect("kill node"));
+    start_at(&mut cluster.nodes[1], ports[4], ports[6]);
+    wait_until("node 1 has moved", || member_address(&cluster, 1) == ports[6].to_string());
+    wait_until("node 1 is the leader", || {
+        let leader = cluster.leader();
+        if leader == Some(0) {
+            cluster.nodes[0].crash_and_restart().expect("restart node");
+        }
+        leader == Some(1)
+    });
+    start_at(&mut cluster.nodes[2], ports[5], ports[7]);
+    wait_until("node 2 has moved", || member_address(&cluster, 2) == ports[7].to_string());
+}
+
 /// Returns a node's start token, unless a rotation is in progress.
 fn start_token(node: &Node) -> Option<String> {
     let record = fs::read(node.directory().join("state/control/member.json")).expect("read member record");
