@@ -149,6 +149,7 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
         Column::Number("corrupted"),
         Column::Number("repaired"),
         Column::Number("lost"),
+        Column::Text("failure domain"),
     ]);
     let mut scrubs = table(&[
         Column::Text("volume"),
@@ -169,6 +170,7 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
             blocks.corrupted.to_string(),
             blocks.repaired.to_string(),
             blocks.lost.to_string(),
+            volume.failure_domain.clone(),
         ]);
         // Scrub status is not available for every volume.
         if volume.scrub.is_some() {
