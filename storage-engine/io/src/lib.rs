@@ -43,7 +43,7 @@ pub trait World: Clone + 'static {
     /// Yields to other ready tasks. Long-running work calls this periodically.
     fn yield_now(&self) -> impl Future<Output = ()>;
 
-    /// Waits until this core has run its ready tasks and the calls from other cores, without waiting for any I/O. Use it
+    /// Waits until this core has run its ready tasks and the calls from other cores, without waiting for I/O. Use it
     /// to let a batch fill before submitting it. A saturated core resumes the caller earlier.
     fn drained(&self) -> impl Future<Output = ()> {
         self.yield_now()

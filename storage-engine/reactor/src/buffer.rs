@@ -221,7 +221,7 @@ impl Pool {
 
     fn take(&self, class: usize) -> Option<IoBuf> {
         let returned = &self.arena.cores[self.core.index()].returned[class];
-        // Reuse returned buffers first. Otherwise the whole pool ends up in that FIFO queue and never stays in the cache.
+        // Reuse returned buffers first. Otherwise the whole pool ends up in that FIFO queue and misses the cache.
         let index = if returned.is_empty() { None } else { returned.pop() };
         Some(self.buffer(class, index.or_else(|| self.free.borrow_mut()[class].pop())?))
     }

@@ -1,7 +1,7 @@
 //! Golden test of the wire format, which must stay stable because adjacent releases replicate to each other during a
 //! rolling upgrade.
 //!
-//! Each line of `golden.txt` has a message name and its encoding in hex. `ASHLAR_WRITE_GOLDEN=1` regenerates it.
+//! Each line of `golden.txt` has a message name and its encoding in hex.
 
 use std::fmt::Write as _;
 
@@ -132,10 +132,7 @@ fn encoding_matches_golden_file() {
     for (name, body) in responses() {
         line(&mut text, &format!("answer-{name}"), &Envelope { id: CALL, body });
     }
-    if std::env::var_os("ASHLAR_WRITE_GOLDEN").is_some() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/remote/golden.txt");
-        return std::fs::write(path, text).expect("write golden file");
-    }
+    // For a new message, copy its line from the assertion output into `golden.txt`.
     for (actual, golden) in text.lines().zip(include_str!("golden.txt").lines()) {
         assert_eq!(actual, golden);
     }
