@@ -248,8 +248,12 @@ test('every expression returns data', async () => {
   ashlar('io', 'read', '--volume', 'db', '--length', String(WRITTEN), '--to', '/dev/null');
   // After the failed node restarts, make it the primary again so that it scrubs the volume.
   appendFileSync(file(dead, 'ashlard.toml'), '[scrub]\ninterval_h = 0\nrate = "1 GiB"\n');
+  // At full speed, the resync could end between two scrapes.
+  ashlar('volume', 'set', 'db', '--resync-limit', '1m');
   process.kill(pidOf(dead), 'SIGKILL');
   await eventually('the volume fails over', () => value('max(ashlar_cluster_failovers_total)'));
+  await eventually('a resync is seen', () => value('sum(max_over_time(ashlar_volume_resync_bytes_per_second[5m]))'));
+  ashlar('volume', 'set', 'db', '--resync-limit', '1g');
   await eventually('the volume is healthy again', isHealthy);
   ashlar('volume', 'move', 'db', dead);
   await eventually('the volume is scrubbed', () => value('sum(ashlar_volume_last_scrub_timestamp_seconds)'));
