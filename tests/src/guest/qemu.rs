@@ -10,6 +10,8 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use procfs_core::{CpuInfo, FromRead};
+
 use super::console::{GuestRequest, Line, Report};
 use super::error::GuestError;
 use super::initramfs::{self, TestFiles};
@@ -375,8 +377,7 @@ impl Builder {
         command.args(["-serial", &format!("file:{}", kernel_log_path(log_path).display())]);
         command.args(["-chardev", "stdio,id=script,signal=off", "-serial", "chardev:script"]);
         command.arg("-kernel").arg(image).arg("-initrd").arg(root);
-        // Without tsc=reliable, Linux 6.1 falls back to the HPET and runs several times slower.
-        command.args(["-append", "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable"]);
+        command.args(["-append", &kernel_command_line()]);
         let forwards: String = forwarded
             .iter()
             .map(|(guest, local)| format!(",hostfwd=tcp:{}:{}-:{guest}", local.ip(), local.port()))
@@ -427,6 +428,19 @@ fn send_lines(stream: impl Read, prefix: &str, mut log: File, to: &mpsc::Sender<
         let _ = to.send(text);
         line.clear();
     }
+}
+
+fn kernel_command_line() -> String {
+    // Without tsc=reliable, Linux 6.1 falls back to the HPET and runs several times slower.
+    let options = "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable";
+    // The guest reads the host's TSC. On a busy host, its own calibration can be off by a factor of ten.
+    host_tsc_khz().map_or_else(|| options.to_owned(), |khz| format!("{options} tsc_early_khz={khz:.0}"))
+}
+
+/// Returns the TSC frequency of an x86 host, where BogoMIPS is twice that frequency in MHz.
+fn host_tsc_khz() -> Option<f64> {
+    let cpus = CpuInfo::from_file("/proc/cpuinfo").ok().filter(|_| cfg!(target_arch = "x86_64"))?;
+    Some(cpus.get_field(0, "bogomips")?.parse::<f64>().ok()? * 500.0)
 }
 
 /// Returns the path of the kernel console log.
