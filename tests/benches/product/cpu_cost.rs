@@ -100,12 +100,13 @@ pub(crate) fn remote(settings: &Settings) {
         let report = pair.volume.perf(&format!("{load} --warmup 0s --time {}s", settings.seconds));
         (counter(pair) - before) / report.operations()
     };
+    // This includes the few background reads of the secondary, hence the tolerance.
     let remote_reads = |pair: &Pair| pair.secondary.device_operations("read");
     let [old, new] = pairs.each_ref().map(|pair| 100.0 * per_operation(pair, "--rw read -d 1", remote_reads));
     row(
         "two nodes: % of reads sent over the network, depth 1",
         new,
-        Goal::AtMost(0.0),
+        Goal::AtMost(0.1),
         &format!("0.2: {old:.0}"),
     );
     let cpu_us = |pair: &Pair| (pair.primary.cpu_seconds() + pair.secondary.cpu_seconds()) * 1e6;

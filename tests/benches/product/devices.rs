@@ -118,7 +118,7 @@ impl Point<'_> {
             build.format(device, "--force --non-atomic-writes");
         }
         let cores = format!("cpus = [{}]", self.cpus.join(","));
-        let server = Server::start_cluster(&build, &cores, &pools(2, self.devices));
+        let mut server = Server::start_cluster(&build, &cores, &pools(2, self.devices));
         let mib = self.span_mib * self.devices.len() as u64 / 2;
         let volume = server.create_mirror("db", &format!("{mib}m"));
         volume.fill(mib);
@@ -126,6 +126,8 @@ impl Point<'_> {
         let load = format!("--queues {} --cpus {load_cpus} --time {}s", self.queues(), settings.seconds);
         let iops =
             settings.interleave(|index| volume.perf(&format!("{load} --rw {}", DIRECTIONS[index])).iops());
+        // After a kill, the kernel would keep the devices locked while it tears down the rings.
+        server.node.stop().expect("stop ashlard");
         iops.map(|samples| samples.median())
     }
 }
