@@ -17,18 +17,18 @@ enum Detection {
     /// By this script within a few seeds, with a failure message that contains this text.
     ByScript(&'static str, &'static str),
     /// By a dedicated test in this file, relative to `storage-engine/`.
-    ByTestFile(&'static str),
+    InTestFile(&'static str),
 }
 
-use Detection::{ByScenario, ByScript, ByTestFile};
+use Detection::{ByScenario, ByScript, InTestFile};
 
-const RESYNC: Detection = ByTestFile("replication/src/resync/tests.rs");
-const RULES: Detection = ByTestFile("replication/src/rule_tests.rs");
-const IO_COST: Detection = ByTestFile("store/tests/lane/metadata_cost.rs");
-const LANE_TESTS: Detection = ByTestFile("store/tests/lane/main.rs");
+const RESYNC: Detection = InTestFile("replication/src/resync/tests.rs");
+const RULES: Detection = InTestFile("replication/src/rule_tests.rs");
+const IO_COST: Detection = InTestFile("store/tests/lane/metadata_cost.rs");
+const LANE_TESTS: Detection = InTestFile("store/tests/lane/main.rs");
 const LANE: Detection = ByScenario("lane");
 const MIRROR: Detection = ByScenario("mirror");
-const REMOTE: Detection = ByTestFile("replication/src/remote/tests.rs");
+const REMOTE: Detection = InTestFile("replication/src/remote/tests.rs");
 
 /// Seed budget per bug, several times the most that has been needed.
 const SEEDS: u64 = 3000;
@@ -81,12 +81,12 @@ fn detection(bug: Bug) -> Detection {
         Bug::FenceEntryCoreOnly => ByScript("forwarded_write_outlives_primary", "(M6)"),
         Bug::ReconnectToOtherCore => ByScript("forwarded_write_outlives_connection", "(D1, D2)"),
         Bug::CallOvertakesWatermark => ByScript("power_fails_after_resync", "cost a replica"),
-        Bug::ForgetAbandonedCall => ByTestFile("replication/src/remote/cross_core_tests.rs"),
+        Bug::ForgetAbandonedCall => InTestFile("replication/src/remote/cross_core_tests.rs"),
         Bug::KeepOldIncarnation | Bug::IgnoreBrokenChain | Bug::ReuseBeforeFreeDurable => {
-            ByTestFile("store/tests/lane/recovery.rs")
+            InTestFile("store/tests/lane/recovery.rs")
         }
         Bug::SkipHashProof | Bug::FreeRacingWrite => RESYNC,
-        Bug::CommitBeforeEqual | Bug::ReconcileWritesOnly => ByTestFile("replication/src/recovery/tests.rs"),
+        Bug::CommitBeforeEqual | Bug::ReconcileWritesOnly => InTestFile("replication/src/recovery/tests.rs"),
         Bug::AdoptWithoutVersion
         | Bug::LeaveSequenceUnfilled
         | Bug::RepairWithoutReread
@@ -94,7 +94,7 @@ fn detection(bug: Bug) -> Detection {
         | Bug::ServeIncomplete => RULES,
         Bug::ReadPageOnOverwrite | Bug::SerializeColdRead => IO_COST,
         Bug::ShowChecksumEarly | Bug::CapacityBeforeHandover => LANE_TESTS,
-        Bug::GrowFrontFirst => ByTestFile("store/tests/device/grow.rs"),
+        Bug::GrowFrontFirst => InTestFile("store/tests/device/grow.rs"),
         _ => LANE,
     }
 }
@@ -178,7 +178,7 @@ fn assert_detected(is_selected: fn(Detection) -> bool) {
     let is_detected = |bug: &Bug| match detection(*bug) {
         ByScenario(name) => fails(name, *bug, Bugs::NONE.with(*bug)),
         ByScript(name, message) => script_exposes(bug, scenario(name), Bugs::NONE.with(*bug), message),
-        ByTestFile(file) => {
+        InTestFile(file) => {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../storage-engine").join(file);
             fs::read_to_string(path).expect("read test file").contains(&format!("Bug::{bug:?}"))
         }
