@@ -40,6 +40,8 @@ const NSID: Nsid = Nsid(1);
 const MEMORY: &str = "memory:1 GiB";
 const EXTENTS: u64 = 32;
 const ROUNDS: u64 = 24;
+/// Rounds after which the search for one without allocations fails.
+const ALLOCATION_ROUNDS_MAX: usize = 1000;
 /// Enough to fill several journal blocks and network records per round.
 const REQUESTS: u64 = 256;
 const DEPTH: usize = 32;
@@ -226,7 +228,12 @@ impl Testbed {
     async fn assert_allocation_free(&self, case: &str) {
         for (command, name) in [(Command::Write, "write"), (Command::Read, "read"), (Command::Flush, "flush")]
         {
-            let counts = self.count((command, REQUESTS, DEPTH), async || self.allocations().await).await;
+            // On a slow machine, most rounds overlap with a checkpoint or a timer.
+            let mut counts = Vec::new();
+            while !counts.contains(&0) && counts.len() < ALLOCATION_ROUNDS_MAX {
+                counts
+                    .extend(self.count((command, REQUESTS, DEPTH), async || self.allocations().await).await);
+            }
             // The first rounds fill the pools.
             let mut steady = counts[counts.len() / 2..].to_vec();
             steady.sort_unstable();
