@@ -51,7 +51,7 @@ impl Plot {
             .margin(14)
             .x_label_area_size(44)
             .y_label_area_size(60)
-            .build_cartesian_2d(0..x_max as i32, 0.0..y_max * 1.45)?;
+            .build_cartesian_2d(0..x_max as i32, 0.0..y_max * 1.6)?;
         let [x_axis, y_axis] = self.axes;
         chart.configure_mesh().max_light_lines(1).label_style(FONT).x_desc(x_axis).y_desc(y_axis).draw()?;
         for ((name, points), color) in self.series.iter().zip(COLORS.iter().cycle()) {
