@@ -120,11 +120,12 @@ impl<P: Platform> Engine<P> {
                 if !is_usable(device).await {
                     continue;
                 }
-                // Deleted volumes get no new placements, so the map need not stay locked.
+                // The volume gets no new placements until it is marked as freed, so the map need not stay locked.
                 self.free(device, volume, None).await?;
-                if is_usable(device).await {
+                let mut map = self.placement.lock().await;
+                if map.is_usable(&device) {
                     self.metadata.update(move |state| state.mark_freed(volume, device)).await?;
-                    self.placement.lock().await.remove_volume(volume);
+                    map.remove_volume(volume);
                 }
             }
         }

@@ -80,7 +80,8 @@ impl State {
         assigned: &[Vec<(Uuid, Uuid)>],
         usable: &UsableDevices,
     ) -> Vec<Vec<ReplicaState>> {
-        if assigned.iter().all(Vec::is_empty) {
+        // A restored control plane can revive a deleted volume. Freeing its old replicas would also erase new ones.
+        if assigned.iter().all(Vec::is_empty) || self.deleted.contains_key(&volume) {
             return Vec::new();
         }
         let stored = self.replicas.entry(volume).or_default();
@@ -284,5 +285,16 @@ mod tests {
         assert_eq!(state.deleted[&VOLUME], [DEVICE].into());
         state.reassign_replicas(DEVICE, &lost(100, &[]), &UsableDevices::new());
         assert!(state.deleted.is_empty());
+    }
+
+    #[test]
+    fn revived_volume_gets_no_replica_until_its_old_data_is_freed() {
+        let [pool, old, new] = [11, 12, 13].map(Uuid::from_u128);
+        let (mut state, usable) = (State::new(Uuid::nil()), [(pool, [DEVICE].into())].into());
+        state.record_replicas(VOLUME, &[vec![(old, pool)]], &usable);
+        state.delete_volume(VOLUME);
+        assert!(state.record_replicas(VOLUME, &[vec![(new, pool)]], &usable).is_empty());
+        state.mark_freed(VOLUME, DEVICE);
+        assert_eq!(state.record_replicas(VOLUME, &[vec![(new, pool)]], &usable)[0][0].id, new);
     }
 }
