@@ -37,7 +37,8 @@ fn full_state_disk_blocks_writes_only_after_a_replica_fails() {
     let device = mirror.device(POOLS[1]);
     fs::rename(&device, device.with_extension("aside")).expect("unplug device");
     wait_until("the failure is detected", || mirror.node.log().contains("device failed"));
-    let before = mirror.writes();
+    let before = mirror.core_writes();
+    assert!(before > 0.0, "earlier writes were not counted");
     let mut writer = mirror.verify(&["--phase", "write", "--order", "random"]).spawn().expect("start writer");
     wait_until("the API explains the problem", || {
         let output = mirror.node.cli(&["volume", "show", "db"]).output().expect("run command");
@@ -45,7 +46,7 @@ fn full_state_disk_blocks_writes_only_after_a_replica_fails() {
     });
     // Writes must not complete until the replica's removal is durable (PROTOCOL R2).
     wait_until("a restart fails", || mirror.node.log().contains("failed to restart control plane member"));
-    assert_eq!(mirror.writes(), before);
+    assert_eq!(mirror.core_writes(), before);
     fs::remove_file(&full).expect("free space");
     assert!(writer.wait().expect("wait for writer").success(), "the host saw an error");
     assert!(mirror.has_health("DEGRADED"));
