@@ -196,7 +196,7 @@ bugs! {
     AgentHidesMissingDevice = "R4",
     /// The agent does not remove a drained device from its pool.
     AgentNeverRetiresDevice = "R4",
-    /// A resync assigns the shards to cores anew, although the primary epoch has not changed.
+    /// A resync reassigns the shards to cores, although the primary epoch has not changed.
     ReassignOwnersInEpoch = "M3",
     /// A call to another core starts before an earlier commit watermark is applied.
     CallOvertakesWatermark = "M4",

@@ -41,7 +41,7 @@ struct Assignments {
     cores: Vec<CoreLoad>,
     /// Never shrinks. The key space limits its size.
     connections: BTreeMap<ConnectionKey, CoreId>,
-    /// Injected bug: assign every connection anew.
+    /// Injected bug: reassign the core on every reconnect.
     forgets_connections: bool,
 }
 
