@@ -37,14 +37,14 @@ fn orphans(state: &State, local: &NodeState) -> BTreeSet<Uuid> {
     local.all_replicas().filter(is_orphan).map(|(_, replica)| replica.id).collect()
 }
 
-/// Returns the deleted volumes that have metadata on this node but no replica. A control plane restored later would try
-/// to recover them. `state` must be newer than `local`.
+/// Returns the deleted volumes that have metadata on this node but no replica on any node. Until then, the metadata
+/// keeps a restored control plane from adopting another node's stale replica. `state` must be newer than `local`.
 fn stale_records(state: &State, local: &NodeState) -> BTreeSet<Uuid> {
+    let unfreed = state.unfreed_volumes();
     let all = local.volume_records.keys().chain(local.takeovers.keys()).chain(local.scrubs.keys()).copied();
-    all.filter(|id| {
-        !local.replicas.contains_key(id) && !local.foreign_volumes.contains_key(id) && !exists(state, *id)
-    })
-    .collect()
+    all.filter(|id| !local.replicas.contains_key(id) && !local.foreign_volumes.contains_key(id))
+        .filter(|id| !exists(state, *id) && !unfreed.contains(&VolumeId(*id)))
+        .collect()
 }
 
 impl<E: Environment> Agent<E> {
@@ -74,7 +74,8 @@ impl<E: Environment> Agent<E> {
             return Ok(());
         }
         let (local, orphans) = (self.engine.state()?, orphans(state, &before));
-        let mut deleted = &stale_records(state, &before) & &stale_records(state, &local);
+        let mut forgotten = &stale_records(state, &before) & &stale_records(state, &local);
+        let mut deleted = forgotten.clone();
         let mut outcome = Ok(());
         for (segment, replica) in local.all_replicas() {
             if !has_tombstone(state, replica) && !orphans.contains(&replica.id) {
@@ -90,6 +91,12 @@ impl<E: Environment> Agent<E> {
         }
         deleted.retain(|id| self.phase(VolumeId(*id)).is_none());
         self.engine.delete_volumes(deleted.clone()).await?;
+        forgotten =
+            if self.bug(Bug::ForgetDeletedVolumeEarly) { deleted.clone() } else { &forgotten & &deleted };
+        self.engine
+            .metadata()
+            .update(|local| forgotten.into_iter().for_each(|id| local.forget_volume(id)))
+            .await?;
         for id in deleted.iter().filter(|id| local.replicas.contains_key(*id)) {
             tracing::info!(%id, "released local replicas of deleted volume");
         }
@@ -121,6 +128,7 @@ impl<E: Environment> Agent<E> {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_control::state::Tombstone;
     use ashlar_volume::state::TakeoverState;
 
     use super::*;
@@ -137,7 +145,10 @@ mod tests {
         local.foreign_volumes.insert(foreign, Uuid::max());
         assert_eq!(stale_records(&state, &local), [metadata_only].into());
         assert!(orphans(&state, &local).is_empty() && !has_tombstone(&state, &replica));
-        state.tombstones.insert(PoolId(pool), [(ReplicaId(id), 1)].into());
+        state.tombstones.insert(
+            PoolId(pool),
+            [(ReplicaId(id), Tombstone { volume: VolumeId(with_replica), bytes: 1 })].into(),
+        );
         assert!(has_tombstone(&state, &replica));
         assert!(!has_tombstone(&state, &ReplicaState { id: Uuid::max(), ..replica }));
     }

@@ -162,6 +162,8 @@ bugs! {
     StartLateCommand = "R9",
     /// A control plane restored from a backup does not query replicas for newer configurations.
     LowerEpochAtRestore = "R10",
+    /// A node drops its record of a deleted volume while another node still has a replica.
+    ForgetDeletedVolumeEarly = "R10",
     /// A read does not wait for an overlapping write in flight.
     ReadInFlight = "R11",
     /// A joining replica serves reads after the last in-sync replica has failed.

@@ -65,6 +65,7 @@ fn detection(bug: Bug) -> Detection {
         Bug::ReadAfterLastReplicaFails => ByScript("source_fails_before_addition", "(D1, D2)"),
         Bug::CommitWithoutLastReplica => ByScript("source_fails_before_addition", "is not in sync"),
         Bug::LowerEpochAtRestore => ByScript("restore_after_replica_failure", "(R10)"),
+        Bug::ForgetDeletedVolumeEarly => ByScript("restore_after_deletion", "(R10)"),
         Bug::RestartSequence => ByScript("switchover_and_resize", "(R15)"),
         Bug::RejoinSilently => ByScript("unflushed_writes", "(R3)"),
         Bug::AgentKeepsFailedEpoch => ByScript("source_fails_before_addition", "waiting for the resignation"),

@@ -24,7 +24,8 @@ pub(super) fn report_volumes(
     if !state.awaits_report(node) {
         return Err(Rejection::Invalid(format!("no volume report is expected from node {node}")));
     }
-    for report in reports {
+    let deleted = state.unfreed_volumes();
+    for report in reports.iter().filter(|report| !deleted.contains(&report.volume)) {
         merge_report(state, report);
     }
     if is_last {
@@ -74,7 +75,7 @@ pub(super) fn delete_pending(state: &mut State, id: VolumeId) -> Result<(), Reje
         for (replica, info) in
             segment.replicas.iter().filter(|(replica, _)| stored_replicas.contains(replica))
         {
-            add_tombstone(state, info.pool, *replica, volume.segment_space(index));
+            add_tombstone(state, id, info.pool, *replica, volume.segment_space(index));
         }
     }
     state.recompute_provisioned();
@@ -93,12 +94,6 @@ fn merge_report(state: &mut State, report: &VolumeReport) {
     let adoption = match (known, record) {
         (None, None) => return,
         (None, Some(record)) => {
-            let has_tombstone =
-                |id: &ReplicaId| state.tombstones.values().any(|tombstones| tombstones.contains_key(id));
-            // The volume was deleted, and the node has not freed its replicas yet.
-            if stored_replicas.iter().any(has_tombstone) {
-                return;
-            }
             // Keep the report even if the node has no replica left: it may be the only record of where the replica
             // moved, without which a stale replica would be taken for the newest.
             Adoption { newest: record.clone(), epoch: 0, stored_replicas: BTreeSet::new() }
@@ -196,7 +191,7 @@ fn adopt(state: &mut State, id: VolumeId, resolved: ResolvedVolume) {
     }
     state.volumes.insert(id, volume);
     for (pool, replica, bytes) in discarded {
-        add_tombstone(state, pool, replica, bytes);
+        add_tombstone(state, id, pool, replica, bytes);
         state.record_replica_event(id, pool, ReplicaChange::Removed);
     }
 }

@@ -119,7 +119,7 @@ fn discard_replicas(state: &mut State, id: NodeId) -> Result<(), Rejection> {
         let removed: Vec<_> = segment.replicas.extract_if(.., |_, replica| is_on_node(replica)).collect();
         segment.membership_epoch += 1;
         for (replica, info) in removed {
-            volumes::add_tombstone(state, info.pool, replica, bytes);
+            volumes::add_tombstone(state, volume, info.pool, replica, bytes);
         }
     }
     Ok(())

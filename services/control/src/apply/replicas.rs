@@ -154,7 +154,7 @@ pub(super) fn place(
     segment.membership_epoch += 1;
     if let Some((old, pool)) = replaced {
         segment.replicas.remove(&old);
-        add_tombstone(state, pool, old, bytes);
+        add_tombstone(state, id.volume, pool, old, bytes);
         state.record_replica_event(id.volume, pool, ReplicaChange::Removed);
     }
     state.record_replica_event(id.volume, new.pool, ReplicaChange::Placed);
@@ -200,7 +200,7 @@ pub(super) fn remove(
     let segment = segment_at_epoch(state, id, epoch)?;
     segment.replicas.remove(&replica);
     segment.membership_epoch += 1;
-    add_tombstone(state, known.pool, replica, bytes);
+    add_tombstone(state, id.volume, known.pool, replica, bytes);
     state.record_replica_event(id.volume, known.pool, ReplicaChange::Removed);
     Ok(())
 }
@@ -250,7 +250,7 @@ pub(super) fn accept_data_loss(
     state.volumes.insert(id, volume);
     state.record_volume_event(id, VolumeChange::Recovered);
     for (pool, replica, bytes) in discarded {
-        add_tombstone(state, pool, replica, bytes);
+        add_tombstone(state, id, pool, replica, bytes);
         state.record_replica_event(id, pool, ReplicaChange::Removed);
     }
     Ok(())

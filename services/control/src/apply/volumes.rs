@@ -8,7 +8,7 @@ use crate::Bug;
 use crate::command::{Command, Placement};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
 use crate::state::{
-    EXTENT_BYTES, FailureDomain, List, Replica, SEGMENTS_MAX, Segment, State, Volume, VolumeChange,
+    EXTENT_BYTES, FailureDomain, List, Replica, SEGMENTS_MAX, Segment, State, Tombstone, Volume, VolumeChange,
 };
 
 /// The store's block size. Volume sizes must be a multiple of it.
@@ -276,19 +276,25 @@ pub(super) fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     let Some(volume) = state.volumes.remove(&id) else { return Ok(()) };
     for (index, segment) in (0..).zip(&volume.segments) {
         for (replica, info) in &segment.replicas {
-            add_tombstone(state, info.pool, *replica, volume.segment_space(index));
+            add_tombstone(state, id, info.pool, *replica, volume.segment_space(index));
         }
     }
     Ok(())
 }
 
 /// Marks a replica for garbage collection. Its space stays provisioned until the node frees it (PROTOCOL R10).
-pub(super) fn add_tombstone(state: &mut State, pool: PoolId, replica: ReplicaId, bytes: u64) {
+pub(super) fn add_tombstone(
+    state: &mut State,
+    volume: VolumeId,
+    pool: PoolId,
+    replica: ReplicaId,
+    bytes: u64,
+) {
     if state.bug == Some(Bug::ForgetTombstone) && state.node_of(pool).is_some_and(|node| state.is_down(node))
     {
         return;
     }
-    state.tombstones.get_or_default(pool).insert(replica, bytes);
+    state.tombstones.get_or_default(pool).insert(replica, Tombstone { volume, bytes });
 }
 
 pub(super) fn clear_tombstones(
@@ -299,7 +305,7 @@ pub(super) fn clear_tombstones(
     let pool = state.pools.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("pool {id}")))?;
     if let Some(tombstones) = state.tombstones.get_mut(&id) {
         // Replicas without a tombstone were already reported as freed.
-        let bytes: u64 = replicas.iter().filter_map(|replica| tombstones.remove(replica)).sum();
+        let bytes: u64 = replicas.iter().filter_map(|replica| Some(tombstones.remove(replica)?.bytes)).sum();
         pool.provisioned_bytes = pool.provisioned_bytes.saturating_sub(bytes);
         if tombstones.is_empty() {
             state.tombstones.remove(&id);

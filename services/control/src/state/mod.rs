@@ -35,7 +35,7 @@ pub use rows::{Changes, Row, RowError};
 pub use table::Table;
 pub use volume::{
     ANY_HOST, BlockSize, EXTENT_BYTES, FailureDomain, Format, Primary, Replica, SEGMENTS_MAX, Segment,
-    Volume, round_up_to_extents, subsystem,
+    Tombstone, Volume, round_up_to_extents, subsystem,
 };
 
 use crate::Bug;
@@ -73,9 +73,9 @@ pub struct State {
     pub devices: Table<DeviceId, Device>,
     /// Volumes, except those awaiting adoption.
     pub volumes: Table<VolumeId, Volume>,
-    /// Deleted or replaced replicas that have not been freed yet, with their sizes, by pool. Nodes need a tombstone to
+    /// Deleted or replaced replicas that have not been freed yet, by pool. Nodes need a tombstone to
     /// free a replica (PROTOCOL R10), and its space stays provisioned until they do.
-    pub tombstones: Table<PoolId, BTreeMap<ReplicaId, u64>>,
+    pub tombstones: Table<PoolId, BTreeMap<ReplicaId, Tombstone>>,
     /// Volumes that are waiting for node reports after a restore or recovery.
     pub adoptions: Table<VolumeId, Adoption>,
     /// Report status by node. `None` if the control plane was never restored or recovered.
@@ -155,6 +155,12 @@ impl State {
     pub fn pool_name(&self, id: PoolId) -> String {
         let Some(pool) = self.pools.get(&id) else { return id.to_string() };
         format!("{}/{}", self.node_name(pool.node), pool.name)
+    }
+
+    /// Returns the deleted volumes that still have a replica on some node.
+    pub fn unfreed_volumes(&self) -> BTreeSet<VolumeId> {
+        let volumes = self.tombstones.values().flat_map(BTreeMap::values).map(|tombstone| tombstone.volume);
+        volumes.filter(|id| !self.volumes.contains_key(id) && !self.adoptions.contains_key(id)).collect()
     }
 
     /// Returns the first of `ids` that a segment or tombstone already uses. Replica IDs must be unique (PROTOCOL R15).
@@ -287,7 +293,13 @@ impl State {
     pub fn undersized_pools(&self) -> BTreeSet<PoolId> {
         let degraded = self.devices.values().filter(|device| device.is_missing).map(|device| device.pool);
         let is_undersized = |id: &PoolId| {
-            let unfreed: u64 = self.tombstones.get(id).into_iter().flat_map(BTreeMap::values).sum();
+            let unfreed: u64 = self
+                .tombstones
+                .get(id)
+                .into_iter()
+                .flat_map(BTreeMap::values)
+                .map(|tombstone| tombstone.bytes)
+                .sum();
             self.pools.get(id).is_some_and(|pool| pool.provisioned_bytes - unfreed > pool.capacity_bytes)
         };
         let has_device = |id: &PoolId| self.devices.values().any(|device| device.pool == *id);
@@ -301,8 +313,13 @@ impl State {
             (0..).zip(&volume.segments).map(|(index, segment)| (volume.segment_space(index), segment))
         });
         let in_pool = segments.filter(|(_, segment)| segment.replicas.values().any(|item| item.pool == pool));
-        let unfreed = self.tombstones.get(&pool).into_iter().flat_map(BTreeMap::values);
-        in_pool.map(|(bytes, _)| bytes).chain(unfreed.copied()).sum()
+        let unfreed = self
+            .tombstones
+            .get(&pool)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .map(|tombstone| tombstone.bytes);
+        in_pool.map(|(bytes, _)| bytes).chain(unfreed).sum()
     }
 
     /// Checks the invariants that must hold after every command.

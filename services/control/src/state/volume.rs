@@ -180,6 +180,16 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
+/// A deleted or replaced replica that its node has not freed yet (PROTOCOL R10).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Tombstone {
+    /// The volume that the replica belonged to.
+    pub volume: VolumeId,
+    /// The capacity that stays provisioned for the replica.
+    pub bytes: u64,
+}
+
 impl Volume {
     /// Returns a clone without the segments, which are stored in separate rows.
     pub(super) fn without_segments(&self) -> Self {

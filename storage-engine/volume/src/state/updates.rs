@@ -117,12 +117,18 @@ impl State {
         }
     }
 
-    /// Removes all records of a deleted volume, leaving a tombstone that lists the devices to free (PROTOCOL R10).
-    pub(crate) fn delete_volume(&mut self, id: Uuid) {
+    /// Removes the remaining records of a deleted volume, once no node has a replica of it (PROTOCOL R10).
+    pub fn forget_volume(&mut self, id: Uuid) {
         self.volume_records.remove(&id);
         self.takeovers.remove(&id);
         self.scrubs.remove(&id);
-        self.foreign_volumes.remove(&id);
+    }
+
+    /// Replaces the replicas of a deleted volume with a tombstone that lists the devices to free (PROTOCOL R10).
+    pub(crate) fn delete_volume(&mut self, id: Uuid) {
+        if self.foreign_volumes.remove(&id).is_some() {
+            self.forget_volume(id);
+        }
         for device in
             self.replicas.remove(&id).into_iter().flatten().flatten().flat_map(|replica| replica.devices)
         {

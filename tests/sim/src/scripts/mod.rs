@@ -133,6 +133,7 @@ scripts! {
     operations::address_changes: BUSY_TRIPLE,
     recovery::restore_after_resize: BUSY_PAIR,
     recovery::restore_after_replica_failure: PAIR,
+    recovery::restore_after_deletion: PAIR,
     recovery::mark_node_lost: BUSY_PAIR,
     recovery::forced_promotion: PAIR,
     recovery::recover_from_drives: BUSY_PAIR,

@@ -33,6 +33,24 @@ pub(super) async fn restore_after_replica_failure(h: &Harness) {
     h.ensure(!h.is_in_sync(stale), "a stale replica was adopted as in sync (R10)").await;
 }
 
+/// The backup lists a volume that has been deleted since, and of which only a stale replica is left.
+pub(super) async fn restore_after_deletion(h: &Harness) {
+    let (backup, volume, [primary, stale]) = (h.cluster.snapshot(), h.volume_id(), h.roles().await);
+    h.make_stale(stale).await;
+    h.cluster.history(volume).may_be_deleted = true;
+    h.execute(Request::DeleteVolume { volume }).await;
+    h.wait("the current replica to be freed", || h.cluster.state().tombstones.len() == 1).await;
+    h.cluster.bootstrap(&h.cluster.machine(primary), Some(backup));
+    h.start(stale);
+    h.wait("the reports", || {
+        let state = h.cluster.state();
+        state.node_reports.is_some() && state.unreported_nodes().is_empty()
+    })
+    .await;
+    h.ensure(h.cluster.state().volumes.is_empty(), "a stale replica of a deleted volume was adopted (R10)")
+        .await;
+}
+
 /// A replica node is destroyed along with the control plane. The volume is adopted once the node is marked lost.
 pub(super) async fn mark_node_lost(h: &Harness) {
     let (backup, [first, second, spare]) = (h.cluster.snapshot(), h.roles().await);
