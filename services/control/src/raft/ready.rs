@@ -37,6 +37,7 @@ impl<S: Storage> Member<S> {
         self.drain_ready()?;
         if std::mem::take(&mut self.is_tick_due) {
             // Tick only after persisting: raft-rs assumes that a candidate's log is stable.
+            self.campaign_if_sole_voter()?;
             self.handle_tick();
             self.drain_ready()?;
         }
@@ -55,6 +56,14 @@ impl<S: Storage> Member<S> {
             completions: std::mem::take(&mut self.completions),
             status: status_changed.then_some(status),
         })
+    }
+
+    /// A sole voter has no leader to wait for, so it skips the election timeout.
+    fn campaign_if_sole_voter(&mut self) -> Result<(), raft::Error> {
+        if self.node.raft.leader_id == raft::INVALID_ID && self.applied.is_sole_voter(self.identity.id) {
+            self.node.campaign()?;
+        }
+        Ok(())
     }
 
     fn handle_tick(&mut self) {

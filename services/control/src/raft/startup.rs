@@ -76,6 +76,10 @@ impl AppliedState {
         self.auto_leave = conf.auto_leave;
     }
 
+    pub(super) fn is_sole_voter(&self, member: MemberId) -> bool {
+        self.voters == [member.0] && self.voters_outgoing.is_empty()
+    }
+
     pub(super) fn conf(&self) -> ConfState {
         ConfState {
             voters: self.voters.clone(),
