@@ -46,6 +46,7 @@ fn run_lifecycle(plugin: &Plugin, worker: &mut Worker, name: &str) -> ([String; 
 }
 
 #[test]
+#[ignore = "make test-long: restarts the plugin about 20 times in a guest"]
 fn plugin_killed_at_every_step_converges_to_the_same_state() {
     let cluster = cluster(2, IPV6);
     let plugin = Plugin::start(&api(&cluster));

@@ -22,6 +22,7 @@ const DISK_BYTES: u64 = 1 << 30;
 const SHELL_LIBRARIES: [&str; 2] = [include_str!("../linux_host/lib.sh"), include_str!("lib.sh")];
 
 #[test]
+#[ignore = "make test-long: make test kills nodes of a cluster under a Linux host"]
 fn linux_verifies_its_data_while_the_node_is_killed_twice() -> Result<(), Box<dyn Error>> {
     let mut mirror = Mirror::start();
     let guest = Guest::builder(Kernel::V6_1, "volume-kills")
