@@ -49,7 +49,7 @@ test: toolchain ## run the test suite, including Linux hosts in QEMU
 
 test-long: toolchain ## run the slow tests: a second kernel, packaging and long fault injection
 	@ops/scripts/setup test long
-	@ops/scripts/run-long-tests
+	@ops/scripts/run-tests --profile long --run-ignored only
 
 bench: toolchain ## run the benchmarks of docs/performance.md, or compare with fio on blank DEVICES="..."
 	@ops/scripts/setup bench

@@ -10,14 +10,18 @@ use ashlar_tests::command::{succeed, wait_until};
 use ashlar_tests::node::Node;
 use serde_json::Value;
 
-/// Returns the outage duration. Set `ASHLAR_OUTAGE_SECONDS=600` for the long variant.
-fn outage() -> Duration {
-    let seconds = std::env::var("ASHLAR_OUTAGE_SECONDS");
-    Duration::from_secs(seconds.map_or(15, |text| text.parse().expect("ASHLAR_OUTAGE_SECONDS is a number")))
+#[test]
+fn io_continues_without_quorum() {
+    verify_io_without_quorum(Duration::from_secs(15));
 }
 
 #[test]
-fn io_continues_without_quorum() {
+#[ignore = "make test-long: make test runs a shorter outage"]
+fn io_continues_without_quorum_for_ten_minutes() {
+    verify_io_without_quorum(Duration::from_mins(10));
+}
+
+fn verify_io_without_quorum(outage: Duration) {
     let mut cluster = Cluster::start(4);
     let voters = || {
         let response: Value =
@@ -34,7 +38,7 @@ fn io_continues_without_quorum() {
     cluster.wait_until_healthy("db");
     let directory = tempfile::tempdir().expect("create temp directory");
     let state = directory.path().join("state");
-    let time = format!("{}s", outage().as_secs() + 5);
+    let time = format!("{}s", outage.as_secs() + 5);
     let verify =
         ["io", "verify", "--volume", "db", "--state", state.to_str().expect("valid UTF-8"), "-o", "json"];
     let write = [&verify[..], &["--order", "random", "--size", "16k", "--time", &time]].concat();
@@ -42,7 +46,7 @@ fn io_continues_without_quorum() {
     let writer = cluster.command_on(survivor, &write).stdout(Stdio::piped()).spawn().expect("start process");
     wait_until("the host has started writing", || fs::metadata(&state).is_ok_and(|state| state.len() > 4096));
     killed.iter().for_each(|index| cluster.nodes[*index].crash().expect("kill node"));
-    thread::sleep(outage());
+    thread::sleep(outage);
     // Operators rely on this status when deciding which nodes to mark as lost.
     wait_until("all survivors report no leader", || {
         let status = |index: usize| cluster.command_on(index, &["cluster", "status"]).output();
@@ -74,8 +78,8 @@ fn io_continues_without_quorum() {
     assert!(output.status.success(), "{report}");
     assert_eq!(report["check"]["wrong_blocks"], 0, "{report}");
     let pause = report["longest_pause_seconds"].as_f64().expect("value is a number");
-    assert!(pause < outage().as_secs_f64(), "I/O stalled for the whole outage: {report}");
-    println!("longest pause of a host in {:?} without a quorum: {pause} s", outage());
+    assert!(pause < outage.as_secs_f64(), "I/O stalled for the whole outage: {report}");
+    println!("longest pause of a host in {:?} without a quorum: {pause} s", outage);
     killed.iter().try_for_each(|index| Node::restart(&mut cluster.nodes[*index])).expect("restart nodes");
     wait_until("changes are accepted again", || {
         cluster

@@ -35,7 +35,12 @@ pub(crate) fn run_isolated(name: &str, body: impl FnOnce()) {
     // `ip netns` needs a writable /run.
     let script = "mount -t tmpfs none /run && exec \"$0\" \"$@\" 2>&1";
     unshare.args(UNSHARE.split(' ')).args(["sh", "-c", script]);
-    unshare.arg(std::env::current_exe().expect("locate test binary")).args([name, "--exact", "--nocapture"]);
+    unshare.arg(std::env::current_exe().expect("locate test binary")).args([
+        name,
+        "--exact",
+        "--include-ignored",
+        "--nocapture",
+    ]);
     let process = unshare.env(ISOLATED_VARIABLE, "1").stdout(Stdio::piped()).spawn();
     let mut process = process.expect("the tests need `unshare` (package util-linux)");
     let lines = BufReader::new(process.stdout.take().expect("stream is piped")).lines();

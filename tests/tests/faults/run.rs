@@ -18,9 +18,6 @@ const SEED_VARIABLE: &str = "ASHLAR_FAULT_SEED";
 /// Environment variable that sets the duration of fault injection, in seconds.
 const SECONDS_VARIABLE: &str = "ASHLAR_FAULT_SECONDS";
 
-/// Default duration. With setup and checking, a run takes about two minutes.
-const SECONDS: u64 = 80;
-
 /// Start time and faults of a round.
 struct RoundRecord {
     start_us: u64,
@@ -51,14 +48,20 @@ fn pauses<'a>(operations: &[Operation], rounds: &'a [RoundRecord]) -> BTreeMap<&
 
 #[test]
 fn blocks_are_linearizable_under_node_faults() {
-    run_isolated("run::blocks_are_linearizable_under_node_faults", run);
+    run_isolated("run::blocks_are_linearizable_under_node_faults", || run(80));
 }
 
-fn run() {
+#[test]
+#[ignore = "make test-long: make test runs a shorter schedule"]
+fn blocks_stay_linearizable_for_fifteen_minutes() {
+    run_isolated("run::blocks_stay_linearizable_for_fifteen_minutes", || run(900));
+}
+
+fn run(default_seconds: u64) {
     let number = |variable| std::env::var(variable).ok().map(|text| text.parse().expect("value is a number"));
     let now_ns = SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |time| time.as_nanos() as u64);
     let seed = number(SEED_VARIABLE).unwrap_or(now_ns);
-    let time = Duration::from_secs(number(SECONDS_VARIABLE).unwrap_or(SECONDS));
+    let time = Duration::from_secs(number(SECONDS_VARIABLE).unwrap_or(default_seconds));
     println!("{SEED_VARIABLE}={seed} {SECONDS_VARIABLE}={}", time.as_secs());
 
     let mut fixture = Fixture::start();
