@@ -9,6 +9,7 @@ use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::command::{PrimaryChange, PrimaryChangeCause};
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
+use ashlar_control::report::NodeReport;
 use ashlar_control::state::{Primary, State, Volume};
 use ashlar_io::Bug;
 use ashlar_io::sync::Notify;
@@ -81,6 +82,8 @@ pub struct Agent<E: Environment> {
     pub(crate) open_barrier: RwLock<()>,
     /// Serializes adding and retiring devices, so that a pool's last device is recognized as such.
     pub(crate) device_changes: Mutex<()>,
+    pub(crate) report: RefCell<NodeReport>,
+    pub(crate) report_due: Notify,
     pub(crate) failures: RefCell<Failures>,
     pub(crate) corruption_log: RefCell<CorruptionLog>,
 }

@@ -140,6 +140,7 @@ impl<E: Environment> Agent<E> {
         let live_nodes = self.env.live_nodes().await?;
         let (state, replicas) = self.assigned_on(device).await?;
         let view = ClusterView {
+            reports: &self.env.reports().await,
             state: &state,
             live_nodes: &live_nodes,
             now_ms: self.platform().unix_time_s() * 1000,

@@ -8,6 +8,7 @@ use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::raft::Identity;
+use ashlar_control::report::{NodeReport, Reports};
 use ashlar_control::state::{BlockSize, Revision, State};
 use ashlar_volume::{Platform, ShardCores};
 
@@ -74,6 +75,12 @@ pub trait Environment: 'static {
 
     /// Returns the nodes that the leader can currently reach.
     fn live_nodes(&self) -> impl Future<Output = Result<BTreeSet<NodeId>, ControlError>>;
+
+    /// Sends this node's report to all members. Best effort.
+    fn submit_report(&self, node: NodeId, report: NodeReport);
+
+    /// Returns the latest report of each node, or none if the local member is not running.
+    fn reports(&self) -> impl Future<Output = Reports>;
 
     /// Calls `Agent::open_replicas` on the node at `address`. Returns the resolved address with the response, or `None`
     /// on failure. The agent applies the timeout.

@@ -19,6 +19,7 @@
 //! | `device_drain` | draining and rebuilding local devices |
 //! | `garbage_collection` | freeing obsolete replicas and deleted volumes |
 //! | `volume_records`, `roster` | local records for control plane recovery |
+//! | `report` | volatile observations for the other members |
 //! | `failures` | backoff, logging and reporting of failed reconciliations |
 //! | `corruption_log` | logging of corrupt and lost blocks |
 //! | `handle` | requests from other threads |
@@ -37,6 +38,7 @@ mod lifecycle;
 mod missing_devices;
 mod registration;
 mod replicas;
+mod report;
 mod resize;
 mod resync;
 mod roster;

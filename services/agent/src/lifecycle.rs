@@ -19,6 +19,7 @@ use crate::dispatcher;
 use crate::environment::Environment;
 use crate::error::AgentError;
 use crate::failures::Task;
+use crate::report;
 
 /// Maximum number of volumes without connected hosts that are opened concurrently during failover.
 const CONCURRENT_OPENS_MAX: usize = 32;
@@ -55,11 +56,15 @@ impl<E: Environment> Agent<E> {
             unreachable: Default::default(),
             open_barrier: Default::default(),
             device_changes: Default::default(),
+            report: Default::default(),
+            report_due: Default::default(),
             failures: Default::default(),
             corruption_log: Default::default(),
         });
         agent.spawn(dispatcher::watch_cluster);
         agent.spawn(dispatcher::watch_cores);
+        agent.spawn(report::submit_updates);
+        agent.spawn(report::poll);
         agent.spawn(async |agent| agent.repeat(Task::Devices, Self::reconcile_devices).await);
         agent.spawn(async |agent| agent.repeat(Task::GarbageCollection, Self::collect_garbage).await);
         agent.spawn(async |agent| {
@@ -165,8 +170,9 @@ impl<E: Environment> Agent<E> {
             .map(async |(node, id)| self.open_remote(&state, *node, *id).await.map(|_| *node));
         let live_nodes: BTreeSet<NodeId> = join_all(probes).await.into_iter().flatten().collect();
         let (state, now_ms) = (self.env.read().await?.state, self.platform().unix_time_s() * 1000);
+        let reports = &self.env.reports().await;
         for command in
-            plan_shutdown(ClusterView { state: &state, live_nodes: &live_nodes, now_ms }, self.local)
+            plan_shutdown(ClusterView { state: &state, live_nodes: &live_nodes, reports, now_ms }, self.local)
         {
             // A rejected volume has a new primary already, or fails over later.
             let _ = self.env.propose(command).await?;

@@ -192,9 +192,10 @@ impl ClusterService for Api {
         let node = node.await.map_err(raft_error_status)?.filter(|_| !is_forwarded);
         if let Some(node) = node {
             let live_nodes = self.plane.live_nodes().await?;
+            let reports = self.plane.reports().await;
             let checked = self.plane.read(move |state| {
                 membership::check_removal(
-                    ClusterView { state, live_nodes: &live_nodes, now_ms: now_ms() },
+                    ClusterView { state, live_nodes: &live_nodes, reports: &reports, now_ms: now_ms() },
                     node,
                 )
             });

@@ -9,6 +9,7 @@ use std::time::Duration;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::MemberId;
 use ashlar_control::raft::{Envelope, Identity, MemberChangeError};
+use ashlar_control::report::Reports;
 use ashlar_control::state::{Revision, State};
 use ashlar_control::{Command, Entry};
 use ashlar_proto::control::v1::ProposeRequest;
@@ -252,6 +253,12 @@ impl ControlPlane {
         query: impl FnOnce(&State) -> T + Send + 'static,
     ) -> Result<T, Status> {
         self.member()?.read_local(|member| query(member.state())).await.map_err(raft_error_status)
+    }
+
+    /// Returns the latest report of each node, or none if the member is not running.
+    pub async fn reports(&self) -> Reports {
+        let Ok(raft) = self.raft() else { return Reports::default() };
+        raft.read_local(|member| member.reports().clone()).await.unwrap_or_default()
     }
 
     /// Subscribes to the local state's revision.

@@ -1,11 +1,9 @@
 //! Node status as seen by the leader: reachability, pools and drain progress.
 
-use std::collections::BTreeSet;
-
 use ashlar_control::ClusterView;
 use ashlar_control::ids::{NodeId, PoolId};
 use ashlar_control::reconcile::drain;
-use ashlar_control::state::{self, SchedulingState, State};
+use ashlar_control::state::{self, SchedulingState};
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::{Drain, ListNodesRequest, Node, Pool};
 use tonic::Status;
@@ -36,6 +34,7 @@ impl ControlPlane {
 fn nodes(member: &LocalMember) -> Vec<Node> {
     let (state, followers) = (member.state(), member.followers());
     let live_nodes = member.live_nodes().unwrap_or_default();
+    let view = ClusterView { state, live_nodes: &live_nodes, reports: member.reports(), now_ms: now_ms() };
     let pool = |(id, pool): (&PoolId, &state::Pool)| Pool {
         uid: id.to_string(),
         display_name: pool.name.clone(),
@@ -55,7 +54,7 @@ fn nodes(member: &LocalMember) -> Vec<Node> {
         unreachable: node.member != member.identity().id
             && followers.get(&node.member).is_none_or(|follower| !follower.is_reachable),
         pools: state.nonempty_pools(*id).map(pool).collect(),
-        drain: state.is_draining(*id).then(|| drain_progress(state, &live_nodes, *id)),
+        drain: state.is_draining(*id).then(|| drain_progress(view, *id)),
     };
     let mut nodes: Vec<Node> = state.nodes.iter().map(to_proto).collect();
     nodes.sort_by(|node, other| node.display_name.cmp(&other.display_name));
@@ -63,8 +62,8 @@ fn nodes(member: &LocalMember) -> Vec<Node> {
 }
 
 /// Returns the progress of a node drain.
-pub(crate) fn drain_progress(state: &State, live_nodes: &BTreeSet<NodeId>, node: NodeId) -> Drain {
-    let progress = drain::node_progress(ClusterView { state, live_nodes, now_ms: now_ms() }, node);
+pub(crate) fn drain_progress(view: ClusterView<'_>, node: NodeId) -> Drain {
+    let progress = drain::node_progress(view, node);
     Drain {
         primary_volumes: progress.primary_volumes,
         replicas: progress.replicas,

@@ -1,12 +1,10 @@
 //! Long-running drain operations. They are derived from the cluster state, so there is no separate record to keep
 //! consistent (CONTROL C10, C14).
 
-use std::collections::BTreeSet;
-
 use ashlar_control::ClusterView;
-use ashlar_control::ids::{DeviceId, NodeId};
+use ashlar_control::ids::DeviceId;
 use ashlar_control::reconcile::drain::{self, DrainSet};
-use ashlar_control::state::{Device, State};
+use ashlar_control::state::Device;
 use ashlar_proto::v1::{Drain, Operation, OperationType};
 use tonic::Status;
 
@@ -21,13 +19,23 @@ impl ControlPlane {
     /// Fails if there is no quorum.
     pub async fn drain_operations(&self) -> Result<Vec<Operation>, Status> {
         let live_nodes = self.live_nodes().await?;
-        self.read(move |state| drain_operations(state, &live_nodes)).await
+        let reports = self.reports().await;
+        self.read(move |state| {
+            drain_operations(ClusterView {
+                state,
+                live_nodes: &live_nodes,
+                reports: &reports,
+                now_ms: now_ms(),
+            })
+        })
+        .await
     }
 }
 
-fn drain_operations(state: &State, live_nodes: &BTreeSet<NodeId>) -> Vec<Operation> {
+fn drain_operations(view: ClusterView<'_>) -> Vec<Operation> {
+    let state = view.state;
     let drained = state.nodes.keys().filter(|node| state.is_draining(**node)).filter_map(|node| {
-        let Drain { replica_bytes, blocked_reason, done, .. } = drain_progress(state, live_nodes, *node);
+        let Drain { replica_bytes, blocked_reason, done, .. } = drain_progress(view, *node);
         let name = state.node_name(*node);
         (!done).then(|| Operation {
             name: format!("operations/drain-{node}"),
@@ -39,11 +47,12 @@ fn drain_operations(state: &State, live_nodes: &BTreeSet<NodeId>) -> Vec<Operati
             ..Operation::default()
         })
     });
-    let removed = state.devices.iter().filter_map(|(id, device)| removal(state, live_nodes, *id, device));
+    let removed = state.devices.iter().filter_map(|(id, device)| removal(view, *id, device));
     drained.chain(removed).collect()
 }
 
-fn removal(state: &State, live_nodes: &BTreeSet<NodeId>, id: DeviceId, device: &Device) -> Option<Operation> {
+fn removal(view: ClusterView<'_>, id: DeviceId, device: &Device) -> Option<Operation> {
+    let state = view.state;
     let draining = DrainSet::replicas(device.draining.clone()?);
     let node = state.node_of(device.pool).map(|node| state.node_name(node)).unwrap_or_default();
     Some(Operation {
@@ -53,7 +62,7 @@ fn removal(state: &State, live_nodes: &BTreeSet<NodeId>, id: DeviceId, device: &
         node,
         device_uid: id.to_string(),
         remaining_bytes: draining.remaining(state).1,
-        blocked_reason: drain::check_capacity(ClusterView { state, live_nodes, now_ms: now_ms() }, &draining)
+        blocked_reason: drain::check_capacity(view, &draining)
             .err()
             .map(|error| error.to_string())
             .unwrap_or_default(),

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use ashlar_control::apply::{Rejection, apply};
 use ashlar_control::ids::{IdGenerator, NodeId};
 use ashlar_control::operator::{self, PlanError, Request};
+use ashlar_control::report::Reports;
 use ashlar_control::state::State;
 use ashlar_control::{ClusterView, Command, Entry};
 use ashlar_proto::reason::Reason;
@@ -16,8 +17,13 @@ use crate::plane::{ControlPlane, random_seed};
 /// Maximum number of attempts when a proposal loses a race.
 const ATTEMPTS_MAX: u32 = 10;
 
-fn plan(state: &State, live_nodes: &BTreeSet<NodeId>, request: &Request) -> Result<Command, Status> {
-    let view = ClusterView { state, live_nodes, now_ms: now_ms() };
+fn plan(
+    state: &State,
+    live_nodes: &BTreeSet<NodeId>,
+    reports: &Reports,
+    request: &Request,
+) -> Result<Command, Status> {
+    let view = ClusterView { state, live_nodes, reports, now_ms: now_ms() };
     operator::plan(view, request, &mut IdGenerator::new(random_seed())).map_err(|error| {
         let reason = match &error {
             PlanError::Rejected(rejection) => return rejection_status(rejection),
@@ -59,7 +65,8 @@ impl ControlPlane {
         loop {
             let live_nodes =
                 if request.needs_liveness() { self.live_nodes().await? } else { BTreeSet::new() };
-            let command = plan(&self.read(State::clone).await?, &live_nodes, &request)?;
+            let command =
+                plan(&self.read(State::clone).await?, &live_nodes, &self.reports().await, &request)?;
             attempt += 1;
             match self.propose(command).await? {
                 Ok(_) => return Ok(()),
@@ -83,7 +90,7 @@ impl ControlPlane {
     /// Same as [`Self::execute`].
     pub async fn dry_run(&self, request: Request) -> Result<State, Status> {
         let mut state = self.read(State::clone).await?;
-        let command = plan(&state, &BTreeSet::new(), &request)?;
+        let command = plan(&state, &BTreeSet::new(), &self.reports().await, &request)?;
         let entry = Entry { now_ms: now_ms(), request: None, command };
         apply(&mut state, &entry).map_err(|rejection| rejection_status(&rejection))?;
         Ok(state)

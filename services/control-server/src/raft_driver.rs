@@ -9,12 +9,13 @@ use std::time::Instant;
 
 use ashlar_control::Entry;
 use ashlar_control::apply::{Outcome, Rejection};
-use ashlar_control::ids::MemberId;
+use ashlar_control::ids::{MemberId, NodeId};
 use ashlar_control::raft::{
     Completion, Envelope, FatalError, Member, MemberChange, MemberChangeError, MessageError, Output,
     ProposeError, RaftStatus, TICK, Ticket,
 };
 use ashlar_control::reconcile::Reconcilers;
+use ashlar_control::report::NodeReport;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
@@ -39,6 +40,7 @@ type Reply<T> = oneshot::Sender<Result<T, RaftError>>;
 enum DriverRequest {
     Message(Envelope),
     Peer(PeerEvent),
+    Report(NodeId, Box<NodeReport>),
     Advertise(String),
     AddressHint(MemberId, String),
     TransferLeadership(MemberId),
@@ -212,6 +214,11 @@ impl RaftHandle {
         let _ = self.submit(DriverRequest::Message(envelope));
     }
 
+    /// Replaces the local node's report. Best effort: the caller repeats it.
+    pub fn submit_report(&self, node: NodeId, report: NodeReport) {
+        let _ = self.submit(DriverRequest::Report(node, Box::new(report)));
+    }
+
     /// Lets peers fall back to `address` for this member. Best effort: the caller repeats it.
     pub(crate) fn advertise(&self, address: &str) {
         let _ = self.submit(DriverRequest::Advertise(address.to_owned()));
@@ -363,6 +370,7 @@ impl RaftDriver {
             }
             DriverRequest::Peer(PeerEvent::Unreachable(member)) => self.member.report_unreachable(member),
             DriverRequest::Peer(PeerEvent::Removed) => return Err(ExitReason::Removed),
+            DriverRequest::Report(node, report) => self.member.submit_report(node, *report),
             DriverRequest::Advertise(address) => self.peers.lock().advertise(&address),
             DriverRequest::AddressHint(member, address) => self.peers.lock().add_hint(member, address),
             DriverRequest::TransferLeadership(member) => self.member.transfer_leadership(member),

@@ -18,6 +18,7 @@ fn decode_position(position: wire::Position) -> Position {
 pub(crate) fn encode(envelope: Envelope) -> wire::DeliverRequest {
     let Envelope { cluster, incarnation, from, disk, to, body } = envelope;
     let body = match body {
+        Body::Report(bytes) => wire::deliver_request::Body::Report(bytes),
         Body::Raft(bytes) => wire::deliver_request::Body::Raft(bytes),
         Body::ChunkRequest { position, chunk } => {
             wire::deliver_request::Body::ChunkRequest(wire::ChunkRequest {
@@ -52,6 +53,7 @@ pub(crate) fn encode(envelope: Envelope) -> wire::DeliverRequest {
 pub fn decode(request: wire::DeliverRequest) -> Option<Envelope> {
     let body = match request.body? {
         wire::deliver_request::Body::Raft(bytes) => Body::Raft(bytes),
+        wire::deliver_request::Body::Report(bytes) => Body::Report(bytes),
         wire::deliver_request::Body::ChunkRequest(wire::ChunkRequest { position, chunk }) => {
             Body::ChunkRequest { position: decode_position(position?), chunk }
         }
@@ -82,9 +84,11 @@ mod tests {
         let position = Position { index: 7, term: 3 };
         let rows = vec![Row { key: vec![1], value: vec![2, 3] }];
         let chunks = [Body::ChunkRequest { position, chunk: 2 }, Body::Chunk { position, chunk: 1, rows }];
-        for body in
-            chunks.into_iter().chain([Body::Raft(vec![5; 9]), Body::Digest { position, checksum: u64::MAX }])
-        {
+        for body in chunks.into_iter().chain([
+            Body::Raft(vec![5; 9]),
+            Body::Report(vec![6]),
+            Body::Digest { position, checksum: u64::MAX },
+        ]) {
             let envelope = Envelope {
                 cluster: Uuid::from_u128(1),
                 incarnation: 2,

@@ -6,6 +6,7 @@ use uuid::Uuid;
 
 use crate::command::Placement;
 use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
+use crate::report::Reports;
 use crate::state::{BlockSize, FailureDomain, SchedulingState};
 use crate::{ClusterView, Command, Entry, State, apply};
 
@@ -77,5 +78,5 @@ pub(crate) fn add_pool(state: &mut State, pool: u128, node: u128) {
 }
 
 pub(crate) fn view<'a>(state: &'a State, live_nodes: &'a BTreeSet<NodeId>) -> ClusterView<'a> {
-    ClusterView { state, live_nodes, now_ms: 0 }
+    ClusterView { state, live_nodes, reports: Reports::NONE, now_ms: 0 }
 }

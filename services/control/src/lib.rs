@@ -14,6 +14,7 @@
 //! | [`feature_level`] | feature gating for rolling upgrades |
 //! | [`raft`] | the Raft member that replicates commands |
 //! | [`reconcile`] | the leader's reconcilers: failover, rebuild, drain |
+//! | [`report`] | volatile observations of nodes |
 //! | [`operator`] | planning of operator requests: create, resize, update, move, delete |
 //! | [`membership`] | decisions on requests to join and to leave |
 //! | [`takeover`] | in-sync set changes made by a new primary |
@@ -28,6 +29,7 @@ pub mod membership;
 pub mod operator;
 pub mod raft;
 pub mod reconcile;
+pub mod report;
 pub mod scheduler;
 pub mod state;
 pub mod takeover;

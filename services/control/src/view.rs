@@ -1,8 +1,9 @@
-//! The input to all planning: the replicated state, node liveness and the time.
+//! The input to all planning: the replicated state, node liveness, node reports and the time.
 
 use std::collections::BTreeSet;
 
 use crate::ids::{NodeId, PoolId};
+use crate::report::{NodeReport, PoolUsage, Reports, STALE_AFTER};
 use crate::state::State;
 
 /// The cluster as observed at one moment.
@@ -12,11 +13,32 @@ pub struct ClusterView<'a> {
     pub state: &'a State,
     /// The nodes that the leader can reach.
     pub live_nodes: &'a BTreeSet<NodeId>,
+    /// The latest report of each node.
+    pub reports: &'a Reports,
     /// Cluster time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
 }
 
-impl ClusterView<'_> {
+impl<'a> ClusterView<'a> {
+    /// Returns a node's report, unless it is stale or not from the node's registered instance.
+    pub fn report(&self, node: NodeId) -> Option<&'a NodeReport> {
+        let ((report, age), node) = (self.reports.latest(node)?, self.state.nodes.get(&node)?);
+        (age < STALE_AFTER && report.summary.instance == Some(node.instance)).then_some(report)
+    }
+
+    /// Returns a pool's physical usage, or `None` if there is no current report on any of its devices.
+    pub fn pool_usage(&self, pool: PoolId) -> Option<PoolUsage> {
+        let mut usage = None::<PoolUsage>;
+        for (id, report) in &self.report(self.state.node_of(pool)?)?.summary.devices {
+            if self.state.devices.get(id).is_some_and(|device| device.pool == pool) {
+                let usage = usage.get_or_insert_default();
+                usage.used_bytes = usage.used_bytes.saturating_add(report.used_bytes);
+                usage.free_bytes = usage.free_bytes.saturating_add(report.free_bytes);
+            }
+        }
+        usage
+    }
+
     pub(crate) fn is_live(&self, node: NodeId) -> bool {
         self.live_nodes.contains(&node)
     }

@@ -15,6 +15,7 @@ use ashlar_control::raft::{
     Completion, Envelope, Identity, Member, MemberChange, Role, Settings, bootstrap_from_state,
 };
 use ashlar_control::reconcile::Reconcilers;
+use ashlar_control::report::{NodeReport, Reports};
 use ashlar_control::state::{ClusterChange, ControlMember, Revision, State};
 use ashlar_control::{Command, Entry};
 use ashlar_io::World;
@@ -585,6 +586,14 @@ impl Environment for SimEnvironment {
 
     async fn live_nodes(&self) -> Result<BTreeSet<NodeId>, ControlError> {
         self.call_leader(async |leader: Rc<Process>| leader.environment.raft.member()?.live_nodes()).await
+    }
+
+    fn submit_report(&self, node: NodeId, report: NodeReport) {
+        self.raft.submit_report(node, report);
+    }
+
+    async fn reports(&self) -> Reports {
+        self.raft.member().map(|member| member.reports().clone()).unwrap_or_default()
     }
 
     async fn open_replicas(&self, address: &str, volume: VolumeId) -> Option<(SocketAddr, ShardCores)> {

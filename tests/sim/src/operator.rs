@@ -213,6 +213,7 @@ impl Operator {
                 return query(ClusterView {
                     state: &state,
                     live_nodes: &live_nodes,
+                    reports: &leader.environment.reports().await,
                     now_ms: now_ms(&leader.world),
                 });
             }

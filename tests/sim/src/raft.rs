@@ -4,8 +4,10 @@ use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeMap;
 
 use ashlar_agent::Snapshot;
+use ashlar_control::ids::NodeId;
 use ashlar_control::raft::{Completion, Envelope, Member, TICK, Ticket};
 use ashlar_control::reconcile::Reconcilers;
+use ashlar_control::report::NodeReport;
 use ashlar_control::state::Revision;
 use ashlar_io::World;
 use ashlar_io::sync::Notify;
@@ -52,6 +54,12 @@ impl RaftDriver {
     pub(crate) fn receive(&self, envelope: Envelope) {
         self.inbox.borrow_mut().push(envelope);
         self.wakeup.notify_one();
+    }
+
+    pub(crate) fn submit_report(&self, node: NodeId, report: NodeReport) {
+        if let Some(member) = self.member.borrow_mut().as_mut() {
+            member.submit_report(node, report);
+        }
     }
 
     /// Submits a request and waits for its completion. Returns `None` if it is refused or the member stops.

@@ -52,6 +52,8 @@ pub enum Body {
         /// The state checksum at that position.
         checksum: u64,
     },
+    /// A JSON-encoded update of the sender's node report, or a request for a full one (CONTROL C15).
+    Report(Vec<u8>),
 }
 
 /// Message priority. Each peer has one queue per priority to avoid head-of-line blocking (CONTROL C6).
@@ -59,7 +61,7 @@ pub enum Body {
 pub enum Priority {
     /// Votes, heartbeats and reads: small messages whose delay can trigger an election.
     Urgent,
-    /// Entries and snapshots.
+    /// Entries, snapshots and node reports.
     Bulk,
 }
 

@@ -10,6 +10,7 @@ use super::digest::Digest;
 use super::envelope::{Body, Envelope, Outgoing, Priority};
 use super::log::{Log, Position};
 use super::pending::{Completions, PendingRequests, Ticket};
+use super::report_exchange::ReportExchange;
 use super::settings::{COMMAND_BYTES_MAX, Identity, Settings};
 use super::snapshot::{SnapshotCounts, SnapshotTransfers};
 use super::startup::AppliedState;
@@ -94,6 +95,7 @@ pub struct Member<S: Storage> {
     pub(super) pending: PendingRequests,
     pub(super) snapshots: SnapshotTransfers,
     pub(super) digest: Digest,
+    pub(super) exchange: ReportExchange,
     /// Ticks since the last message from each peer.
     pub(super) ticks_since_contact: BTreeMap<MemberId, usize>,
     /// The last leader that this member followed.
@@ -126,6 +128,7 @@ impl<S: Storage> Member<S> {
             pending: PendingRequests::default(),
             snapshots: SnapshotTransfers::default(),
             digest,
+            exchange: ReportExchange::default(),
             ticks_since_contact: BTreeMap::new(),
             previous_leader: None,
             completions: Vec::new(),
@@ -152,7 +155,11 @@ impl<S: Storage> Member<S> {
     pub fn receive(&mut self, envelope: Envelope) -> Result<(), MessageError> {
         validation::check_sender(&envelope, &self.identity, &self.state)?;
         let from = envelope.from;
-        let previous_ticks = self.ticks_since_contact.insert(from, 0);
+        let previous_ticks = match envelope.body {
+            // Reports are unsolicited, so they do not show that the sender can receive.
+            Body::Report(_) => None,
+            _ => self.ticks_since_contact.insert(from, 0),
+        };
         match envelope.body {
             Body::Raft(bytes) => {
                 let message = validation::decode_message(&bytes, from, &self.node)?;
@@ -162,6 +169,7 @@ impl<S: Storage> Member<S> {
             }
             Body::ChunkRequest { position, chunk } => self.send_chunk(from, position, chunk),
             Body::Chunk { position, chunk, rows } => self.receive_chunk(position, chunk, rows),
+            Body::Report(bytes) => self.receive_report(from, &bytes),
             Body::Digest { position, checksum } => {
                 self.compare_digest(from, position, checksum);
                 Ok(())

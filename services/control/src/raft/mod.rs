@@ -18,6 +18,7 @@
 //! | `snapshot` | chunked snapshot transfer |
 //! | `pending` | in-flight proposals and reads |
 //! | `failure_detector` | peer reachability |
+//! | `report_exchange` | delivery of node reports |
 //! | `digest` | state divergence detection |
 //! | `salvage` | offline state extraction after quorum loss |
 
@@ -32,6 +33,7 @@ mod member;
 mod membership;
 mod pending;
 mod ready;
+mod report_exchange;
 mod salvage;
 mod snapshot;
 mod startup;

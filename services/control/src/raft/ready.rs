@@ -73,6 +73,7 @@ impl<S: Storage> Member<S> {
         self.tick_snapshots();
         self.tick_failure_detector();
         self.send_digest();
+        self.tick_reports();
         self.pending.tick(self.settings.request_timeout_ticks, &mut self.completions);
     }
 

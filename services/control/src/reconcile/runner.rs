@@ -50,7 +50,7 @@ pub(super) struct Plan {
     pub(super) commands: Vec<Command>,
     /// Volumes that cannot be reconciled, with the reason.
     pub(super) blocked: BTreeMap<VolumeId, String>,
-    /// Whether elapsed time alone can change the plan.
+    /// Whether elapsed time or a node summary alone can change the plan.
     pub(super) is_waiting: bool,
 }
 
@@ -69,8 +69,8 @@ pub(super) trait Reconciler {
 /// The outcome of the latest pass.
 #[derive(Debug, PartialEq, Eq)]
 enum PassOutcome {
-    /// There was nothing to do at this revision.
-    Idle(u64),
+    /// There was nothing to do at these revisions of the state and the reports.
+    Idle(u64, u64),
     /// No command has completed.
     Waiting,
     /// At least one command was applied.
@@ -116,23 +116,25 @@ impl<R: Reconciler> Runner<R> {
         (now_ms, elapsed): (u64, Duration),
         ids: &mut IdGenerator,
     ) {
-        let state = member.state();
+        let (state, reports_revision) = (member.state(), member.reports().revision());
         let (failed_passes, error) = match &self.outcome {
             PassOutcome::Failed(error) => (self.failed_passes.saturating_add(1), Some(error)),
             _ => (0, None),
         };
-        let is_due = self.outcome != PassOutcome::Idle(state.revision)
+        let is_due = self.outcome != PassOutcome::Idle(state.revision, reports_revision)
             && elapsed >= self.last_pass + backoff(R::INTERVAL, failed_passes);
         if !self.pending.is_empty() || (!is_due && self.live_nodes == *live_nodes) {
             return;
         }
-        let plan = self.reconciler.plan(ClusterView { state, live_nodes, now_ms }, elapsed, ids);
+        let view = ClusterView { state, live_nodes, reports: member.reports(), now_ms };
+        let plan = self.reconciler.plan(view, elapsed, ids);
         let blocked = plan.blocked.into_iter().map(|(volume, reason)| (Some(volume), reason));
         let failures: BTreeMap<_, _> = blocked.chain(error.map(|error| (None, error.clone()))).collect();
         let reports = self.plan_reports(state, &failures, elapsed);
         let is_idle =
             !plan.is_waiting && plan.commands.is_empty() && failures.is_empty() && reports.is_empty();
-        self.outcome = if is_idle { PassOutcome::Idle(state.revision) } else { PassOutcome::Waiting };
+        self.outcome =
+            if is_idle { PassOutcome::Idle(state.revision, reports_revision) } else { PassOutcome::Waiting };
         (self.last_pass, self.failed_passes) = (elapsed, failed_passes);
         self.live_nodes.clone_from(live_nodes);
         let mut propose = |command| member.propose(&Entry { now_ms, request: None, command });

@@ -1,4 +1,4 @@
-//! The replicated cluster state. Usage and progress are not stored here; nodes report them on request (CONTROL C10).
+//! The replicated cluster state. Usage and progress are not stored here; nodes report them (CONTROL C10, C15).
 
 mod adoption;
 mod credential;

@@ -11,6 +11,7 @@ use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::raft::Identity;
+use ashlar_control::report::{NodeReport, Reports};
 use ashlar_control::state::{Revision, State};
 use ashlar_control_server::ControlPlane;
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
@@ -80,6 +81,16 @@ impl Environment for NodeEnvironment {
 
     async fn live_nodes(&self) -> Result<BTreeSet<NodeId>, ControlError> {
         self.plane.live_nodes().await.map_err(control_error)
+    }
+
+    fn submit_report(&self, node: NodeId, report: NodeReport) {
+        if let Ok(raft) = self.plane.member() {
+            raft.submit_report(node, report);
+        }
+    }
+
+    async fn reports(&self) -> Reports {
+        self.plane.reports().await
     }
 
     async fn open_replicas(&self, address: &str, volume: VolumeId) -> Option<(SocketAddr, ShardCores)> {

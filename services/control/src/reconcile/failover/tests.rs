@@ -13,7 +13,7 @@ fn reconcile(state: &mut State, dead: &[u128]) -> Vec<u128> {
 
 pub(crate) fn reconcile_at(state: &mut State, now_ms: u64, dead: &[u128]) -> Vec<u128> {
     let live_nodes = &state.nodes.keys().copied().filter(|node| !dead.contains(&node.0.as_u128())).collect();
-    let view = ClusterView { state, live_nodes, now_ms };
+    let view = ClusterView { now_ms, ..crate::fixture::view(state, live_nodes) };
     let (moves, _) = Failover::default().plan_primaries(view, Duration::ZERO, |_| true);
     let nodes = moves.iter().filter_map(|item| Some(item.primary?.node.0.as_u128())).collect();
     apply_ok(state, Command::ChangePrimaries { moves });

@@ -1,0 +1,194 @@
+//! Delivers each node's report to all members (CONTROL C15).
+//!
+//! An update carries the node's summary and the volumes that changed since the previous update. A receiver that has
+//! missed a change requests a full update, and its copy keeps aging until that arrives. Updates are sent only when the
+//! agent submits a report, so the report of a node whose agent is stuck becomes stale although its member is running.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use imbl::ordmap::DiffItem;
+use serde::{Deserialize, Serialize};
+
+use super::envelope::{Body, Priority};
+use super::member::Member;
+use super::settings::TICK;
+use super::storage::Storage;
+use super::validation::MessageError;
+use crate::ids::{MemberId, NodeId, VolumeId};
+use crate::report::{NodeReport, NodeSummary, Reports, VolumeReport};
+
+/// Orders the updates of a member: the number of its starts, and a counter.
+type Sequence = (u64, u64);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Message {
+    Update(Box<Update>),
+    FullUpdateRequest,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Update {
+    node: NodeId,
+    sequence: Sequence,
+    /// The last update that changed a volume, or `None` if `volumes` is complete.
+    base: Option<Sequence>,
+    summary: NodeSummary,
+    /// `None` removes an entry.
+    volumes: BTreeMap<VolumeId, Option<VolumeReport>>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ReportExchange {
+    reports: Reports,
+    /// The local report to send on the next tick.
+    submitted: Option<(NodeId, NodeReport)>,
+    /// The last local report that was sent, and the number of reports sent.
+    sent: NodeReport,
+    sent_count: u64,
+    /// The base of the next update.
+    base: Option<Sequence>,
+    /// Members whose next update must be a full one.
+    requesters: BTreeSet<MemberId>,
+    /// The last update applied from each member.
+    applied: BTreeMap<MemberId, Sequence>,
+}
+
+impl ReportExchange {
+    /// Returns the update for the submitted report, if there is one.
+    fn next_update(&mut self, starts: u64) -> Option<Update> {
+        let (node, report) = self.submitted.take()?;
+        let changes = self.sent.volumes.diff(&report.volumes).map(|change| match change {
+            DiffItem::Add(id, volume) | DiffItem::Update { new: (id, volume), .. } => {
+                (*id, Some(volume.clone()))
+            }
+            DiffItem::Remove(id, _) => (*id, None),
+        });
+        let volumes: BTreeMap<_, _> = changes.collect();
+        self.sent_count += 1;
+        let (sequence, base) = ((starts, self.sent_count), self.base);
+        if base.is_none() || !volumes.is_empty() {
+            self.base = Some(sequence);
+        }
+        self.sent = report;
+        Some(Update { node, sequence, base, summary: self.sent.summary.clone(), volumes })
+    }
+
+    /// Converts the latest update to a full one.
+    fn full_update(&self, latest: &Update) -> Update {
+        let volumes = self.sent.volumes.iter().map(|(id, volume)| (*id, Some(volume.clone()))).collect();
+        Update { base: None, volumes, summary: latest.summary.clone(), ..*latest }
+    }
+
+    /// Applies an update. Returns false if a full update is needed.
+    fn apply(&mut self, from: MemberId, update: Update) -> bool {
+        let applied = self.applied.get(&from).copied();
+        if applied >= Some(update.sequence) {
+            return true;
+        }
+        let volumes = match self.reports.latest(update.node) {
+            _ if update.base.is_none() => Default::default(),
+            Some((report, _)) if applied >= update.base => report.volumes.clone(),
+            _ => return false,
+        };
+        let mut report = NodeReport { summary: update.summary, volumes };
+        update.volumes.into_iter().for_each(|(id, volume)| report.set_volume(id, volume));
+        self.reports.insert(update.node, report);
+        self.applied.insert(from, update.sequence);
+        true
+    }
+}
+
+impl<S: Storage> Member<S> {
+    /// Replaces the local node's report. It is sent to all members on the next tick.
+    pub fn submit_report(&mut self, node: NodeId, report: NodeReport) {
+        self.exchange.reports.insert(node, report.clone());
+        self.exchange.submitted = Some((node, report));
+    }
+
+    /// Returns the latest report of each node.
+    pub fn reports(&self) -> &Reports {
+        &self.exchange.reports
+    }
+
+    pub(super) fn tick_reports(&mut self) {
+        self.exchange.reports.advance(TICK, |node| self.state.nodes.contains_key(&node));
+        let Some(update) = self.exchange.next_update(self.starts) else { return };
+        self.exchange.applied.retain(|member, _| self.state.members.contains_key(member));
+        let requesters = std::mem::take(&mut self.exchange.requesters);
+        let peers = self.state.members.keys().copied().filter(|id| *id != self.identity.id);
+        let (full, partial): (Vec<_>, Vec<_>) = peers.partition(|id| requesters.contains(id));
+        if !full.is_empty() {
+            self.send_report(&full, &Message::Update(Box::new(self.exchange.full_update(&update))));
+        }
+        self.send_report(&partial, &Message::Update(Box::new(update)));
+    }
+
+    pub(super) fn receive_report(&mut self, from: MemberId, bytes: &[u8]) -> Result<(), MessageError> {
+        match serde_json::from_slice(bytes).map_err(|_| MessageError::Invalid("malformed node report"))? {
+            Message::FullUpdateRequest => _ = self.exchange.requesters.insert(from),
+            Message::Update(update) => {
+                if !self.exchange.apply(from, *update) {
+                    self.send_report(&[from], &Message::FullUpdateRequest);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn send_report(&mut self, recipients: &[MemberId], message: &Message) {
+        match serde_json::to_vec(message) {
+            Ok(bytes) => {
+                recipients.iter().for_each(|to| self.send(*to, Priority::Bulk, Body::Report(bytes.clone())))
+            }
+            Err(error) => tracing::error!(%error, "failed to encode node report"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::fixture::id;
+
+    const NODE: NodeId = NodeId(Uuid::nil());
+    const SENDER: MemberId = MemberId(1);
+
+    fn open(sender: &mut ReportExchange, volumes: std::ops::Range<u128>, epoch: Option<u32>) -> Update {
+        let mut report = sender.sent.clone();
+        volumes.for_each(|volume| {
+            report.update_volume(VolumeId(id(volume)), |volume| volume.open_epoch = epoch)
+        });
+        sender.submitted = Some((NODE, report));
+        sender.next_update(1).expect("a report was submitted")
+    }
+
+    #[test]
+    fn update_size_does_not_depend_on_the_number_of_volumes() {
+        let (mut sender, mut receiver) = <(ReportExchange, ReportExchange)>::default();
+        assert!(receiver.apply(SENDER, open(&mut sender, 0..10_000, Some(1))));
+        for (volumes, epoch) in [(0..10_000, Some(1)), (7..8, Some(2)), (8..9, None)] {
+            let update = open(&mut sender, volumes, epoch);
+            assert!(serde_json::to_vec(&update).expect("encode update").len() < 1000);
+            assert!(receiver.apply(SENDER, update));
+            assert_eq!(receiver.reports.latest(NODE).map(|(report, _)| report), Some(&sender.sent));
+        }
+    }
+
+    #[test]
+    fn report_keeps_aging_after_a_lost_change_until_a_full_update_arrives() {
+        let (mut sender, mut receiver) = <(ReportExchange, ReportExchange)>::default();
+        assert!(receiver.apply(SENDER, open(&mut sender, 0..2, Some(1))));
+        open(&mut sender, 0..0, None);
+        assert!(receiver.apply(SENDER, open(&mut sender, 0..0, None)), "the lost update had no changes");
+        let delayed = open(&mut sender, 0..2, Some(2));
+        let latest = open(&mut sender, 0..1, None);
+        receiver.reports.advance(TICK, |_| true);
+        assert!(!receiver.apply(SENDER, latest.clone()));
+        assert_eq!(receiver.reports.latest(NODE).map(|(_, age)| age), Some(TICK));
+        assert!(receiver.apply(SENDER, sender.full_update(&latest)) && receiver.apply(SENDER, delayed));
+        assert_eq!(receiver.reports.latest(NODE), Some((&sender.sent, Default::default())));
+    }
+}

@@ -1,0 +1,128 @@
+//! Volatile observations of nodes, which reach every member without entering the Raft log (CONTROL C15).
+//!
+//! Reports are advisory: they can be late or missing, so no safety rule may depend on one. Unknown fields are ignored
+//! and missing ones take their default, so adding a field needs no feature level.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{DeviceId, Instance, NodeId, VolumeId};
+
+/// Maximum time between two reports of a node.
+pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The age at which a report is no longer used. Tolerates a few lost messages.
+pub const STALE_AFTER: Duration = Duration::from_secs(5);
+
+/// Everything that one node observes.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct NodeReport {
+    /// Sent in full with every report, so its size must not depend on the number of volumes.
+    pub summary: NodeSummary,
+    /// Only changed entries are sent, so those of idle volumes must not change. Default entries are omitted.
+    pub volumes: OrdMap<VolumeId, VolumeReport>,
+}
+
+/// Observations about a node and its devices.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeSummary {
+    /// The reporting process.
+    pub instance: Option<Instance>,
+    /// The attached and the missing devices.
+    pub devices: BTreeMap<DeviceId, DeviceReport>,
+}
+
+/// Observations about a device.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DeviceReport {
+    /// Bytes of extents that hold data.
+    pub used_bytes: u64,
+    /// Bytes of free extents.
+    pub free_bytes: u64,
+    /// Why the device or one of its lanes is unusable.
+    pub failure: Option<String>,
+}
+
+/// One node's observations about a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeReport {
+    /// The primary epoch in which this node has the volume open.
+    pub open_epoch: Option<u32>,
+}
+
+/// Physical usage of a pool's attached devices.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct PoolUsage {
+    /// Bytes of extents that hold data.
+    pub used_bytes: u64,
+    /// Bytes of free extents.
+    pub free_bytes: u64,
+}
+
+impl NodeReport {
+    /// Changes a volume's entry. An unchanged entry stays shared with earlier clones, which keeps comparisons cheap.
+    pub fn update_volume(&mut self, id: VolumeId, update: impl FnOnce(&mut VolumeReport)) {
+        let mut volume = self.volumes.get(&id).cloned().unwrap_or_default();
+        update(&mut volume);
+        let volume = Some(volume).filter(|volume| *volume != VolumeReport::default());
+        if self.volumes.get(&id) != volume.as_ref() {
+            self.set_volume(id, volume);
+        }
+    }
+
+    pub(crate) fn set_volume(&mut self, id: VolumeId, volume: Option<VolumeReport>) {
+        match volume {
+            Some(volume) => self.volumes.insert(id, volume),
+            None => self.volumes.remove(&id),
+        };
+    }
+}
+
+/// The latest report of each node, as known to one member. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct Reports {
+    nodes: BTreeMap<NodeId, (Arc<NodeReport>, Duration)>,
+    revision: u64,
+}
+
+impl Reports {
+    /// No reports, for plans that do not depend on them.
+    pub const NONE: &Self = &Self { nodes: BTreeMap::new(), revision: 0 };
+
+    /// Returns a node's latest report and its age, even if it is stale. See also [`crate::ClusterView::report`].
+    pub fn latest(&self, node: NodeId) -> Option<(&NodeReport, Duration)> {
+        self.nodes.get(&node).map(|(report, age)| (&**report, *age))
+    }
+
+    /// Records a report that has just arrived.
+    pub fn insert(&mut self, node: NodeId, report: NodeReport) {
+        let is_unchanged = self.latest(node).is_some_and(|(before, age)| {
+            age < STALE_AFTER
+                && before.summary.instance == report.summary.instance
+                && before.volumes == report.volumes
+        });
+        self.revision += u64::from(!is_unchanged);
+        self.nodes.insert(node, (Arc::new(report), Duration::ZERO));
+    }
+
+    /// Returns a number that changes when a [`VolumeReport`] changes, or a report becomes stale or fresh.
+    pub(crate) fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Ages all reports, and drops those of removed nodes.
+    pub(crate) fn advance(&mut self, elapsed: Duration, exists: impl Fn(NodeId) -> bool) {
+        self.nodes.retain(|node, (_, age)| {
+            self.revision += u64::from(*age < STALE_AFTER && *age + elapsed >= STALE_AFTER);
+            *age += elapsed;
+            *age < STALE_AFTER || exists(*node)
+        });
+    }
+}
