@@ -15,6 +15,7 @@
 //! | [`raft`] | the Raft member that replicates commands |
 //! | [`reconcile`] | the leader's reconcilers: failover, rebuild, drain |
 //! | [`report`] | volatile observations of nodes |
+//! | [`health`] | health conditions |
 //! | [`operator`] | planning of operator requests: create, resize, update, move, delete |
 //! | [`membership`] | decisions on requests to join and to leave |
 //! | [`takeover`] | in-sync set changes made by a new primary |
@@ -24,6 +25,7 @@ pub mod apply;
 pub mod backup;
 pub mod command;
 pub mod feature_level;
+pub mod health;
 pub mod ids;
 pub mod membership;
 pub mod operator;

@@ -1,0 +1,36 @@
+//! Conditions of devices and pools.
+
+use super::{Condition, Kind, Object};
+use crate::ClusterView;
+use crate::report::PoolUsage;
+
+/// Free space below which a pool is nearly full. Leaves time to add a device.
+const NEAR_FULL_FREE_PERCENT: u64 = 10;
+
+/// Free space below which writes are about to fail.
+const FULL_FREE_PERCENT: u64 = 3;
+
+pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    for (id, device) in &view.state.devices {
+        let report = view.state.node_of(device.pool).and_then(|node| view.report(node));
+        let failure = report.and_then(|report| report.summary.devices.get(id)?.failure.as_deref());
+        if device.is_missing || failure.is_some() {
+            let kind = if device.is_missing { Kind::DeviceMissing } else { Kind::DeviceDamaged };
+            let remedy = format!("reattach the device, or add another and run `ashlar device remove {id}`");
+            found.push(kind.on(Object::Device(*id), failure.unwrap_or("missing"), remedy));
+        }
+    }
+    for (id, pool) in &view.state.pools {
+        let Some(PoolUsage { used_bytes, free_bytes }) = view.pool_usage(*id) else { continue };
+        let total_bytes = used_bytes.saturating_add(free_bytes);
+        let is_below = |percent| free_bytes < total_bytes / 100 * percent;
+        if is_below(NEAR_FULL_FREE_PERCENT) {
+            let is_full = is_below(FULL_FREE_PERCENT) && pool.provisioned_bytes > total_bytes;
+            found.push((if is_full { Kind::PoolFull } else { Kind::PoolNearFull }).on(
+                Object::Pool(*id),
+                format!("{} MiB of {} MiB are free", free_bytes >> 20, total_bytes >> 20),
+                "add a device with `ashlar device add`, delete volumes, or run `fstrim` on their hosts",
+            ));
+        }
+    }
+}
