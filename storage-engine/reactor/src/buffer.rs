@@ -100,7 +100,7 @@ unsafe impl Sync for Arena {}
 
 impl Arena {
     pub(crate) fn new(counts: BufferCounts, remotes: &[Arc<Remote>]) -> std::io::Result<Self> {
-        let base = sys::map_memory((counts.bytes() * remotes.len()).max(ALIGNMENT))?;
+        let base = sys::map_huge_pages((counts.bytes() * remotes.len()).max(ALIGNMENT))?;
         let queue = |class| ArrayQueue::new(counts.for_class(class).max(1) as usize);
         let cores = remotes
             .iter()

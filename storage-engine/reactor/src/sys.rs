@@ -63,6 +63,15 @@ pub(crate) fn map_memory(bytes: usize) -> io::Result<NonNull<u8>> {
     NonNull::new(address.cast()).ok_or_else(|| io::Error::from_raw_os_error(libc::ENOMEM))
 }
 
+/// Like [`map_memory`], but asks for transparent huge pages, which make TLB misses rarer and cheaper. Only for memory
+/// that is used densely.
+pub(crate) fn map_huge_pages(bytes: usize) -> io::Result<NonNull<u8>> {
+    let address = map_memory(bytes)?;
+    // SAFETY: the advice does not change the contents. If it is unsupported, the mapping keeps small pages.
+    unsafe { libc::madvise(address.as_ptr().cast(), bytes, libc::MADV_HUGEPAGE) };
+    Ok(address)
+}
+
 /// # Safety
 /// `address` and `bytes` must describe a mapping returned by [`map_memory`] that is no longer in use.
 pub(crate) unsafe fn unmap_memory(address: NonNull<u8>, bytes: usize) {

@@ -54,7 +54,7 @@ fn entries_bytes() -> usize {
 impl ProvidedBuffers {
     pub(crate) fn register(ring: &IoUring) -> io::Result<Self> {
         let entries = sys::map_memory(entries_bytes())?.cast::<BufRingEntry>();
-        let memory = sys::map_memory(PROVIDED_BUFFERS as usize * PROVIDED_BUFFER_BYTES)?;
+        let memory = sys::map_huge_pages(PROVIDED_BUFFERS as usize * PROVIDED_BUFFER_BYTES)?;
         let shared = BufferRing {
             entries,
             memory,
