@@ -145,6 +145,11 @@ impl Gather {
         true
     }
 
+    /// Returns the unsent bytes if they are contiguous.
+    pub(crate) fn only_segment(&self) -> Option<libc::iovec> {
+        if let [segment] = self.segments[self.sent..] { Some(segment) } else { None }
+    }
+
     /// Returns a `msghdr` that describes the unsent segments.
     pub(crate) fn message(&mut self) -> *const libc::msghdr {
         let unsent = &mut self.segments[self.sent..];

@@ -187,14 +187,19 @@ impl Stream {
     /// Sends some or all of `gather`, advances it, and returns the number of bytes sent. Call repeatedly until it is
     /// empty.
     pub async fn send(&self, mut gather: Box<Gather>) -> (io::Result<usize>, Box<Gather>) {
-        let message = gather.message();
+        let (only_segment, message) = (gather.only_segment(), gather.message());
         // SAFETY: message, segments, headers and buffers are on the heap, owned by the gather that the
         // operation owns, and do not move with it.
         let op = unsafe {
             Op::submit((gather, Rc::clone(&self.fd)), no_cleanup, |(_, fd)| {
-                opcode::SendMsg::new(types::Fd(fd.as_raw_fd()), message)
-                    .flags(libc::MSG_NOSIGNAL as u32)
-                    .build()
+                let fd = types::Fd(fd.as_raw_fd());
+                match only_segment {
+                    // Spares the kernel from importing a message header.
+                    Some(bytes) => opcode::Send::new(fd, bytes.iov_base.cast(), bytes.iov_len as u32)
+                        .flags(libc::MSG_NOSIGNAL)
+                        .build(),
+                    None => opcode::SendMsg::new(fd, message).flags(libc::MSG_NOSIGNAL as u32).build(),
+                }
             })
         };
         let (completion, (mut gather, _)) = op.await;
