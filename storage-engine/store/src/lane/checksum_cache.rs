@@ -38,11 +38,11 @@ struct FullPage {
 impl FullPage {
     /// Sets a checksum. Returns the previous one, and whether the block was unchanged until now.
     #[inline]
-    fn set(&mut self, (block, checksum): Delta) -> (Option<Checksum>, bool) {
+    fn set(&mut self, (block, checksum): Delta) -> (Checksum, bool) {
         let (word, bit) = (&mut self.changed[block as usize / 64], 1 << (block % 64));
         let is_new = *word & bit == 0;
         *word |= bit;
-        (Some(std::mem::replace(&mut self.checksums[block as usize], checksum)), is_new)
+        (std::mem::replace(&mut self.checksums[block as usize], checksum), is_new)
     }
 
     fn deltas(&self) -> Vec<Delta> {
@@ -75,6 +75,8 @@ struct Entry {
     contents: Contents,
     /// Number of blocks that changed since the page was last written.
     changed: u16,
+    /// Number of blocks of a full page that read as zeroes.
+    holes: u16,
     /// CLOCK reference bit.
     referenced: bool,
     /// Whether the extent is in [`ChecksumCache::clock`].
@@ -181,6 +183,19 @@ impl ChecksumCache {
         Some(full.iter().copied().chain(deltas.iter().map(|(_, checksum)| *checksum)))
     }
 
+    /// Returns whether any of `blocks` holds data, or `None` if their checksums are not cached. For a fully written
+    /// extent, the checksums are only prefetched, so that the CPU cache miss overlaps with the device read.
+    #[inline]
+    pub(super) fn has_data<W: World>(&mut self, extent: Extent, blocks: Blocks) -> Option<bool> {
+        if let Entry { contents: Contents::Full(page), holes: 0, referenced, .. } = self.entries.entry(extent)
+        {
+            *referenced = true;
+            W::prefetch(&page.checksums[blocks.first() as usize]);
+            return Some(true);
+        }
+        Some(self.get_all(extent, blocks)?.any(Checksum::has_data))
+    }
+
     /// Prefetches the memory that setting a block's checksum will touch. Random writes usually miss the CPU cache.
     #[inline]
     pub(super) fn prefetch<W: World>(&self, extent: Extent, block: u32) {
@@ -221,7 +236,12 @@ impl ChecksumCache {
         self.updates += checksums.len() as u64;
         for delta in (first..).zip(checksums.iter().copied()) {
             let (before, is_new) = match &mut entry.contents {
-                Contents::Full(page) => page.set(delta),
+                Contents::Full(page) => {
+                    let (before, is_new) = page.set(delta);
+                    entry.holes += u16::from(!delta.1.has_data());
+                    entry.holes -= u16::from(!before.has_data());
+                    (Some(before), is_new)
+                }
                 Contents::Deltas(deltas) => {
                     let before = set_delta(deltas, delta);
                     self.deltas += usize::from(before.is_none());
@@ -246,6 +266,7 @@ impl ChecksumCache {
         }
         self.deltas -= deltas.len();
         self.full_pages += 1;
+        entry.holes = page.checksums.iter().map(|checksum| u16::from(!checksum.has_data())).sum();
         entry.contents = Contents::Full(page);
         if !entry.pinned {
             // The caller needs this page, which may be the only candidate.

@@ -118,7 +118,7 @@ impl<W: World> Inner<W> {
     /// Returns whether any of `blocks` holds data, or `None` if their checksums are not cached.
     #[inline]
     fn has_data(&self, extent: Extent, blocks: Blocks) -> Option<bool> {
-        Some(self.cache.borrow_mut().get_all(extent, blocks)?.any(Checksum::has_data))
+        self.cache.borrow_mut().has_data::<W>(extent, blocks)
     }
 
     /// Reads blocks and calls `finish` while the cache has their checksums as of read completion (PROTOCOL S8).
