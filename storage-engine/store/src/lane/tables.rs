@@ -267,6 +267,10 @@ impl ShardState {
                 release(checksums);
             }
         }
+        if self.uncommitted.is_empty() {
+            // Rewinds the ring, so that the next records reuse memory that is in the CPU cache.
+            self.uncommitted.clear();
+        }
         true
     }
 
