@@ -92,8 +92,8 @@ async fn exercise(disk: AnyDisk) {
         }
     }
     // Crosses a chunk boundary and is larger than any registered buffer.
-    disk.write(240, Buffer::freeze(filled(64, 0xcd).await)).await.expect("write");
-    assert!(read(&disk, 240, 64).await.iter().all(|&byte| byte == 0xcd));
+    disk.write(496, Buffer::freeze(filled(64, 0xcd).await)).await.expect("write");
+    assert!(read(&disk, 496, 64).await.iter().all(|&byte| byte == 0xcd));
     // The last block is accessible; anything past it is not.
     disk.write(last, Buffer::freeze(filled(1, 0xab).await)).await.expect("write");
     assert_eq!(read(&disk, last, 1).await[4095], 0xab);
@@ -168,13 +168,15 @@ fn file_disk_round_trips_data() {
 
 #[test]
 fn memory_disk_round_trips_data_and_frees_discarded_chunks() {
-    let memory = MemoryDisk::new(BLOCKS);
+    let memory = MemoryDisk::new(2 * BLOCKS);
     let device = AnyDevice::Memory(memory.clone());
     on_core(move || async move { exercise(device.open().expect("open")).await });
-    // Three 1 MiB chunks were written: the first two and the last.
-    assert_eq!(memory.memory_bytes(), 3 << 20);
-    on_core(|| async move { memory.discard(0..BLOCKS).await.map(|()| assert_eq!(memory.memory_bytes(), 0)) })
-        .expect("discard");
+    // Three 2 MiB chunks were written: the first two and the last.
+    assert_eq!(memory.memory_bytes(), 6 << 20);
+    on_core(
+        || async move { memory.discard(0..2 * BLOCKS).await.map(|()| assert_eq!(memory.memory_bytes(), 0)) },
+    )
+    .expect("discard");
 }
 
 /// A loop device that is detached on drop.

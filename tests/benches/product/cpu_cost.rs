@@ -29,6 +29,8 @@ pub(crate) fn memory_mirror(build: &Build) -> (Server, Endpoint) {
 pub(crate) fn mirror(settings: &Settings) {
     let [(old_server, old), (new_server, new)] = settings.builds().map(|build| memory_mirror(&build));
     let (old_plain, new_plain) = (old_server.static_namespace(), new_server.static_namespace());
+    // Memory devices move to huge pages during the first overwrites.
+    new.perf("--rw write --time 4s");
     old_plain.fill(VOLUME_MIB);
     new_plain.fill(VOLUME_MIB);
     let mut plot =

@@ -1,7 +1,7 @@
 //! A non-persistent in-memory disk for tests, demos and benchmarks. Memory is allocated in chunks on first write and
 //! freed on discard.
 //!
-//! All cores share the disk, with one lock per chunk. Lanes never share a chunk, so the locks are uncontended.
+//! All cores share the disk, with one lock per chunk. Lanes share few chunks, so the locks are rarely contended.
 
 use std::fmt;
 use std::future::{Future, ready};

@@ -3,17 +3,34 @@
 //! A real device moves data by DMA, so a memory disk should cost its core as little as possible. Chunks are
 //! page-aligned, because `memcpy` to the 16-byte page offset that `malloc` returns is three times slower on some CPUs.
 //! Writes bypass the CPU cache, which avoids reading the old contents and evicting the engine's working set.
+//! A chunk moves to a huge page once it has received as many bytes as it holds, so sparse writes waste no memory.
 
 use std::alloc::{Layout, handle_alloc_error};
+use std::cell::Cell;
 use std::ptr::NonNull;
 
+use io_uring::opcode;
+
+use crate::ops::{Op, no_cleanup};
 use crate::sys;
 
-/// Bytes per chunk: less than an extent, so that lanes never share a chunk.
-pub(super) const CHUNK_BYTES: usize = 1024 * 1024;
+/// Bytes per chunk: one huge page on x86-64.
+pub(super) const CHUNK_BYTES: usize = 2 * 1024 * 1024;
+
+/// See madvise(2). Not every C library defines it.
+const MADV_COLLAPSE: i32 = 25;
+
+thread_local! {
+    /// Whether the kernel is moving a chunk to a huge page for this core.
+    static IS_COLLAPSING: Cell<bool> = const { Cell::new(false) };
+}
 
 /// Initially zeroed memory whose pages are allocated when they are first written.
-pub(super) struct MemoryChunk(NonNull<[u8; CHUNK_BYTES]>);
+pub(super) struct MemoryChunk {
+    memory: NonNull<[u8; CHUNK_BYTES]>,
+    /// Bytes written so far, or `None` once a huge page has been requested.
+    written: Option<usize>,
+}
 
 // SAFETY: the chunk owns its mapping.
 unsafe impl Send for MemoryChunk {}
@@ -21,17 +38,40 @@ unsafe impl Send for MemoryChunk {}
 impl MemoryChunk {
     pub(super) fn new() -> Self {
         let memory = sys::map_memory(CHUNK_BYTES);
-        Self(memory.unwrap_or_else(|_| handle_alloc_error(Layout::new::<[u8; CHUNK_BYTES]>())).cast())
+        let memory = memory.unwrap_or_else(|_| handle_alloc_error(Layout::new::<[u8; CHUNK_BYTES]>()));
+        Self { memory: memory.cast(), written: Some(0) }
+    }
+
+    /// Asks the kernel to move the chunk to a huge page, unless it is still moving another. That can take
+    /// milliseconds, so it runs in the background. If it fails, the chunk keeps its small pages.
+    #[cold]
+    fn request_huge_page(&mut self) {
+        if crate::current_core().is_none() || IS_COLLAPSING.replace(true) {
+            return;
+        }
+        self.written = None;
+        let advice = opcode::Madvise::new(self.memory.as_ptr().cast(), CHUNK_BYTES as _, MADV_COLLAPSE);
+        // SAFETY: the advice changes no contents, so it is harmless even after the chunk has been unmapped.
+        let collapse = unsafe { Op::submit((), no_cleanup, |_| advice.build()) };
+        crate::spawn(async {
+            let _best_effort = collapse.await;
+            IS_COLLAPSING.set(false);
+        });
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
         // SAFETY: the chunk owns the mapping, which is initialized.
-        unsafe { self.0.as_ref() }
+        unsafe { self.memory.as_ref() }
     }
 
     pub(super) fn write(&mut self, offset: usize, data: &[u8]) {
+        match &mut self.written {
+            Some(CHUNK_BYTES..) => self.request_huge_page(),
+            Some(written) => *written += data.len(),
+            None => {}
+        }
         // SAFETY: as above, and `self` is borrowed mutably.
-        let bytes = unsafe { self.0.as_mut() };
+        let bytes = unsafe { self.memory.as_mut() };
         let destination = &mut bytes[offset..offset + data.len()];
         // Without optimization, the loop is far slower than `memcpy`.
         #[cfg(target_arch = "x86_64")]
@@ -64,7 +104,7 @@ fn copy_uncached(destination: &mut [u8], data: &[u8]) {
 impl Drop for MemoryChunk {
     fn drop(&mut self) {
         // SAFETY: this is the mapping created in `new`.
-        unsafe { sys::unmap_memory(self.0.cast(), CHUNK_BYTES) };
+        unsafe { sys::unmap_memory(self.memory.cast(), CHUNK_BYTES) };
     }
 }
 
