@@ -84,7 +84,7 @@ impl Slot {
 }
 
 /// A contiguous range of device blocks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Area {
     /// First block.
     pub first: u64,

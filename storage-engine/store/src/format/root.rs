@@ -63,7 +63,7 @@ pub struct ShardEntry {
 }
 
 /// An encoded root. Write order: body, flush, first block, flush.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RootImage {
     /// Destination slot.
     pub slot: Area,
@@ -219,13 +219,25 @@ impl Root {
     /// # Panics
     /// If the device has no such lane.
     pub fn encode(&self, layout: &Layout, device: DeviceId) -> Result<RootImage, RootTooLarge> {
+        self.encode_reusing(RootImage::default(), layout, device)
+    }
+
+    /// Like [`Root::encode`], but reuses the memory of `old`.
+    pub(crate) fn encode_reusing(
+        &self,
+        old: RootImage,
+        layout: &Layout,
+        device: DeviceId,
+    ) -> Result<RootImage, RootTooLarge> {
         let slot = layout.root(self.lane, Slot::of(self.generation));
         let bytes = Self::body_bytes(layout, self.slabs.len(), self.shards.len());
         let capacity = Self::capacity(layout);
         if bytes > capacity {
             return Err(RootTooLarge { lane: self.lane, bytes, capacity });
         }
-        let mut body = Vec::with_capacity((bytes as usize).next_multiple_of(BLOCK_BYTES));
+        let RootImage { mut first, mut body, .. } = old;
+        body.clear();
+        body.reserve((bytes as usize).next_multiple_of(BLOCK_BYTES));
         self.slabs.iter().for_each(|slab| push_slab(&mut body, slab, layout.table_pages()));
         self.shards.iter().for_each(|shard| push_shard(&mut body, shard));
         let raw = Raw {
@@ -240,7 +252,8 @@ impl Root {
             acked_through: self.acked_through.into(),
         };
         body.resize(body.len().next_multiple_of(BLOCK_BYTES), 0);
-        let mut first = vec![0; BLOCK_BYTES];
+        first.clear();
+        first.resize(BLOCK_BYTES, 0);
         first[HEADER_BYTES..HEADER_BYTES + size_of::<Raw>()].copy_from_slice(raw.as_bytes());
         block::seal(
             &mut first,

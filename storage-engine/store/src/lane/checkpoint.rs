@@ -9,22 +9,23 @@
 //!
 //! Pages and roots alternate between two slots, so the device always has one complete checkpoint.
 
+use std::cell::Cell;
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 
+use super::checksum_io::PageIo;
 use super::journal::SpaceClass;
+use super::scratch::{Scratch, ScratchList};
 use super::tables::{OpenState, Uncommitted, UncommittedKind};
 use super::types::{LaneError, ShardSlot};
 use super::{Inner, TICK, retry, try_for_each_concurrent};
 use crate::format::layout::ENTRIES_PER_PAGE;
 use crate::format::{
-    BlockLocation, ChangeSubject, Entry, Extent, Record, Root, Slab, SlabEntry, Slot, table,
+    BlockLocation, ChangeSubject, Entry, Extent, Record, Root, RootImage, Slab, SlabEntry, Slot, table,
 };
-
-/// Maximum concurrent metadata I/Os: bounds memory use while keeping the device busy.
-pub(super) const PAGES_IN_FLIGHT: usize = 16;
 
 /// Delay after a checkpoint that did not advance the tail.
 const BACKOFF: Duration = Duration::from_millis(10);
@@ -44,6 +45,22 @@ const REPLAY_COST_PER_PAGE: u64 = 12;
 
 /// Slabs searched for idle extents between two yields.
 const SLABS_PER_YIELD: usize = 32;
+
+/// Memory that each checkpoint of a lane reuses.
+#[derive(Default)]
+pub(super) struct CheckpointScratch {
+    dirty: Scratch<Extent>,
+    pub(super) strays: Scratch<Extent>,
+    pub(super) pinned: Scratch<Extent>,
+    pub(super) page_ios: Scratch<PageIo>,
+    slabs: Scratch<Slab>,
+    table_pages: Scratch<(Slab, u32)>,
+    entries: Scratch<Entry>,
+    slots: Scratch<ShardSlot>,
+    record_sizes: Scratch<(u64, usize)>,
+    root: Cell<Option<Root>>,
+    root_image: Cell<RootImage>,
+}
 
 /// Selects the extents to close.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,7 +117,7 @@ impl<W: World> Inner<W> {
         self.checkpoint_requested.set(false);
         self.cache.borrow_mut().updates = 0;
         let target = self.journal.next_tail();
-        let dirty = self.cache.borrow().dirty();
+        let dirty = self.scratch.dirty.collect(self.cache.borrow().dirty());
         self.write_checksum_pages(&dirty).await?;
         self.close_extents(close).await;
         if self.world.bug(Bug::RootBeforePages) {
@@ -145,7 +162,7 @@ impl<W: World> Inner<W> {
                 tables.open_extents <= LINGERING_EXTENTS && info.last_write > self.checkpoint_ticks.get()[0];
             close == CloseExtents::All || (self.ticks.get() - info.last_write >= idle_ticks && !lingers)
         };
-        let slabs: Vec<Slab> = self.tables.borrow().slabs.iter().map(|(slab, _)| slab).collect();
+        let slabs = self.scratch.slabs.collect(self.tables.borrow().slabs.iter().map(|(slab, _)| slab));
         for slabs in slabs.chunks(SLABS_PER_YIELD) {
             for extent in slabs.iter().flat_map(|slab| self.site.layout.extents_of(*slab)).filter(is_due) {
                 // A checkpoint must not wait for journal space, which only it can free. A later call closes the rest.
@@ -160,15 +177,15 @@ impl<W: World> Inner<W> {
     }
 
     async fn write_table_pages(&self) -> Result<(), LaneError> {
-        let dirty: Vec<(Slab, u32)> = {
+        let dirty = {
             let tables = self.tables.borrow();
             let pages = tables.slabs.iter().flat_map(|(slab, state)| {
                 let dirty = (0u32..).zip(&state.dirty).filter(|(_, dirty)| **dirty);
                 dirty.map(move |(page, _)| (slab, page))
             });
-            pages.collect()
+            self.scratch.table_pages.collect(pages)
         };
-        try_for_each_concurrent(&dirty, PAGES_IN_FLIGHT, async |(slab, page): &(Slab, u32)| {
+        try_for_each_concurrent(dirty.iter(), async |(slab, page): &(Slab, u32)| {
             self.write_table_page(*slab, *page).await
         })
         .await
@@ -183,14 +200,11 @@ impl<W: World> Inner<W> {
             state.writing += 1;
             let generation = state.pages[page as usize].map_or(0, |old| old.generation) + 1;
             let address = self.site.layout.slab(slab).table_page(page, Slot::of(generation));
-            let entries: Vec<_> = state
-                .extents
-                .chunks(ENTRIES_PER_PAGE as usize)
-                .nth(page as usize)
-                .map(|infos| infos.iter().map(|info| self.entry(info)).collect())
-                .unwrap_or_default();
+            let infos =
+                state.extents.chunks(ENTRIES_PER_PAGE as usize).nth(page as usize).unwrap_or_default();
+            let entries = self.scratch.entries.collect(infos.iter().map(|info| self.entry(info)));
             let location = BlockLocation { device: self.site.device, address };
-            (address, table::encode_page(&mut buffer, location, generation, (slab, page), &entries))
+            (address, table::encode_page(&mut buffer, location, generation, (slab, page), entries.iter()))
         };
         self.write_metadata(address, buffer).await?;
         if let Some(state) = self.tables.borrow_mut().slabs.get_mut(slab) {
@@ -215,33 +229,32 @@ impl<W: World> Inner<W> {
     /// Re-appends uncommitted records at the journal head so that the tail can pass them (PROTOCOL S1). Returns the new
     /// tail and its first record number, as close to `target` as journal space allows.
     async fn carry_forward(&self, target: (u64, u64)) -> Result<(u64, u64), LaneError> {
-        let slots = self.tables.borrow().slots();
-        let mut sizes: Vec<(u64, usize)> = {
+        let mut sizes = {
             let tables = self.tables.borrow();
             let old = tables.shards.values().flat_map(|shard| &shard.uncommitted);
-            old.filter(|old| old.record < target.1)
-                .map(|old| (old.record, carried(old).encoded_bytes()))
-                .collect()
+            let old = old.filter(|old| old.record < target.1);
+            self.scratch.record_sizes.collect(old.map(|old| (old.record, carried(old).encoded_bytes())))
         };
         sizes.sort_unstable();
         let (tail, first_record) = self.journal.reachable_tail(target, &sizes);
         let mut newest = None;
-        for slot in slots {
-            // No await in this loop, so the free space and the set of records stay as computed above.
-            let mut index = 0;
-            while let Some(old) = self.uncommitted(slot, index) {
-                if old.record < first_record {
-                    let ticket = self.journal.append(&carried(&old));
-                    ticket.done();
-                    let mut tables = self.tables.borrow_mut();
-                    let shard = tables.shards.get_mut(&slot);
-                    if let Some(old) = shard.and_then(|shard| shard.uncommitted.get_mut(index)) {
-                        old.record = ticket.record;
-                    }
-                    newest = Some(ticket);
+        for slot in self.shard_slots().iter() {
+            // No await in this loop, so the free space and the set of records stay as computed above. The records
+            // leave the tables meanwhile, because appending borrows those.
+            let swap = |records: &mut VecDeque<Uncommitted>| {
+                if let Some(shard) = self.tables.borrow_mut().shards.get_mut(slot) {
+                    std::mem::swap(&mut shard.uncommitted, records);
                 }
-                index += 1;
+            };
+            let mut records = VecDeque::new();
+            swap(&mut records);
+            for old in records.iter_mut().filter(|old| old.record < first_record) {
+                let ticket = self.journal.append(&carried(old));
+                ticket.done();
+                old.record = ticket.record;
+                newest = Some(ticket);
             }
+            swap(&mut records);
         }
         if let Some(ticket) = newest {
             self.journal.wait_durable(&ticket).await?;
@@ -249,48 +262,47 @@ impl<W: World> Inner<W> {
         Ok((tail, first_record))
     }
 
-    /// Returns a shard's uncommitted record at `index`.
-    fn uncommitted(&self, slot: ShardSlot, index: usize) -> Option<Uncommitted> {
-        self.tables.borrow().shards.get(&slot)?.uncommitted.get(index).cloned()
+    /// Returns the slots of all shards in ascending order.
+    pub(super) fn shard_slots(&self) -> ScratchList<'_, ShardSlot> {
+        let mut slots = self.scratch.slots.collect(self.tables.borrow().shards.keys().copied());
+        slots.sort_unstable();
+        slots
+    }
+
+    fn encode_root(&self, generation: u64, tail: u64, first_record: u64) -> Result<RootImage, LaneError> {
+        let (tables, lane) = (self.tables.borrow(), self.site.lane);
+        let Root { mut slabs, mut shards, .. } =
+            self.scratch.root.take().unwrap_or_else(|| Root::empty(lane));
+        slabs.resize(
+            tables.slabs.iter().count(),
+            SlabEntry { slab: Slab(0), owner_generation: 0, pages: Vec::new() },
+        );
+        for (entry, (slab, state)) in slabs.iter_mut().zip(tables.slabs.iter()) {
+            let mut pages = std::mem::take(&mut entry.pages);
+            pages.clone_from(&state.pages);
+            *entry = SlabEntry { slab, owner_generation: state.generation, pages };
+        }
+        shards.clear();
+        shards.extend(self.shard_slots().iter().map(|slot| tables.shards[slot].entry(*slot)));
+        let incarnation = self.journal.incarnation_from(tail);
+        // Durable with the flush that precedes the root's first block.
+        let acked_through = self.journal.written_through();
+        let root = Root { generation, lane, incarnation, tail, first_record, acked_through, slabs, shards };
+        let image = root.encode_reusing(self.scratch.root_image.take(), &self.site.layout, self.site.device);
+        self.scratch.root.set(Some(root));
+        image.map_err(|error| LaneError::Stopped(format!("failed to encode root: {error}")))
     }
 
     async fn write_root(&self, tail: u64, first_record: u64) -> Result<(), LaneError> {
         let generation = self.root_generation.get() + 1;
-        let root = {
-            let tables = self.tables.borrow();
-            let slabs = tables.slabs.iter().map(|(slab, state)| SlabEntry {
-                slab,
-                owner_generation: state.generation,
-                pages: state.pages.clone(),
-            });
-            let shards = tables.slots().into_iter().map(|slot| tables.shards[&slot].entry(slot));
-            Root {
-                generation,
-                lane: self.site.lane,
-                incarnation: self.journal.incarnation_from(tail),
-                tail,
-                first_record,
-                // Durable with the flush below.
-                acked_through: self.journal.written_through(),
-                slabs: slabs.collect(),
-                shards: shards.collect(),
-            }
-        };
-        let image = root
-            .encode(&self.site.layout, self.site.device)
-            .map_err(|error| LaneError::Stopped(format!("failed to encode root: {error}")))?;
-        let chunk = W::MAX_BUFFER_BLOCKS * BLOCK_BYTES;
-        let parts: Vec<(u64, &[u8])> = image
-            .body
-            .chunks(chunk)
-            .enumerate()
-            .map(|(index, part)| (image.slot.first + 1 + (index * W::MAX_BUFFER_BLOCKS) as u64, part))
-            .collect();
-        try_for_each_concurrent(&parts, PAGES_IN_FLIGHT, async |(address, part): &(u64, &[u8])| {
+        let image = self.encode_root(generation, tail, first_record)?;
+        let addresses = (image.slot.first + 1..).step_by(W::MAX_BUFFER_BLOCKS);
+        let parts = addresses.zip(image.body.chunks(W::MAX_BUFFER_BLOCKS * BLOCK_BYTES));
+        try_for_each_concurrent(parts, async |(address, part): (u64, &[u8])| {
             let mut buffer = self.world.spare_buffer(part.len().div_ceil(BLOCK_BYTES));
             buffer[..part.len()].copy_from_slice(part);
             buffer[part.len()..].fill(0);
-            self.write_metadata(*address, buffer).await
+            self.write_metadata(address, buffer).await
         })
         .await?;
         // PROTOCOL S4, S6: the referenced pages, their data and the carried records must be durable before the root.
@@ -302,6 +314,7 @@ impl<W: World> Inner<W> {
         self.write_metadata(image.slot.first, buffer).await?;
         self.flush().await?;
         self.root_generation.set(generation);
+        self.scratch.root_image.set(image);
         Ok(())
     }
 }

@@ -319,13 +319,11 @@ impl ChecksumCache {
     }
 
     /// Returns the extents with dirty pages, in disk order.
-    pub(super) fn dirty(&self) -> Vec<Extent> {
-        let mut extents = Vec::with_capacity(self.dirty_pages);
-        for (first, chunk) in (0..).step_by(CHUNK_ENTRIES).zip(&self.entries.0) {
+    pub(super) fn dirty(&self) -> impl Iterator<Item = Extent> {
+        (0..).step_by(CHUNK_ENTRIES).zip(&self.entries.0).flat_map(|(first, chunk)| {
             let entries = (first..).zip(chunk.iter().flat_map(|chunk| chunk.iter()));
-            extents.extend(entries.filter(|(_, entry)| entry.changed > 0).map(|(extent, _)| Extent(extent)));
-        }
-        extents
+            entries.filter(|(_, entry)| entry.changed > 0).map(|(extent, _)| Extent(extent))
+        })
     }
 
     /// Removes the page of a freed or reallocated extent.
@@ -410,7 +408,7 @@ mod tests {
             |cache: &mut ChecksumCache| [7, 8, 999].map(|block| cache.get(Extent(1), block).map(|sum| sum.0));
         assert_eq!(get(&mut cache), [Some(97), None, Some(99)]);
         assert!(cache.get_all(Extent(1), Blocks::new(7, 2).expect("valid range")).is_none());
-        assert_eq!((cache.len(), cache.dirty()), (16, vec![Extent(1)]));
+        assert_eq!((cache.len(), Vec::from_iter(cache.dirty())), (16, vec![Extent(1)]));
         cache.install(Extent(1), &[Checksum(5); _]);
         assert_eq!(get(&mut cache), [Some(97), Some(5), Some(99)]);
         cache.remove(Extent(1));
@@ -424,12 +422,12 @@ mod tests {
         cache.set(Extent(1), 0, Checksum(10));
         cache.pin(Extent(1));
         cache.begin_write(Extent(1)).expect("full page is cached");
-        assert_eq!(cache.dirty(), []);
+        assert_eq!(Vec::from_iter(cache.dirty()), []);
         install_many(&mut cache);
         assert_eq!(cache.get(Extent(1), 0), Some(Checksum(10)));
         cache.set(Extent(1), 0, Checksum(11));
         cache.unpin(Extent(1));
-        assert_eq!(cache.dirty(), [Extent(1)]);
+        assert_eq!(Vec::from_iter(cache.dirty()), [Extent(1)]);
         install_many(&mut cache);
         assert!(!cache.has_full_page(Extent(1)));
     }

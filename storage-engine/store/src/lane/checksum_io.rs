@@ -1,8 +1,9 @@
 //! Loads and writes checksum pages, merging adjacent pages into one I/O (PROTOCOL S4, S10).
 
 use ashlar_io::{BLOCK_BYTES, Bug, DiskError, World};
+use smallvec::SmallVec;
 
-use super::checkpoint::PAGES_IN_FLIGHT;
+use super::scratch::ScratchList;
 use super::tables::ExtentState;
 use super::types::LaneError;
 use super::{Inner, retry, try_for_each_concurrent};
@@ -19,7 +20,7 @@ const BUSY_SLAB_PERCENT: usize = 88;
 
 /// A pending read or write of one checksum page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct PageIo {
+pub(super) struct PageIo {
     extent: Extent,
     address: u64,
     /// The expected page for a read, or the new generation for a write.
@@ -112,7 +113,7 @@ impl<W: World> Inner<W> {
     /// Writes the pages of `extents`, which are in disk order.
     pub(super) async fn write_checksum_pages(&self, extents: &[Extent]) -> Result<(), LaneError> {
         for batch in extents.chunks(BATCH_PAGES) {
-            let mut pinned = Vec::with_capacity(batch.len());
+            let mut pinned = self.scratch.pinned.collect([]);
             {
                 let mut tables = self.tables.borrow_mut();
                 for extent in batch {
@@ -126,7 +127,7 @@ impl<W: World> Inner<W> {
             }
             // After an error the pages stay pinned, because the cache has their only current copy.
             self.write_batch(&pinned).await?;
-            for extent in pinned {
+            for &extent in pinned.iter() {
                 self.cache.borrow_mut().unpin(extent);
                 self.tables.borrow_mut().end_io(extent);
             }
@@ -140,9 +141,9 @@ impl<W: World> Inner<W> {
     ///
     /// Only pages in the same slot are adjacent. A page that is clean at one checkpoint would stay out of step from
     /// then on, and eventually only two pages would share an I/O on average. Writing it once more realigns it.
-    pub(super) fn stray_pages(&self, written: &[Extent]) -> Vec<Extent> {
+    pub(super) fn stray_pages(&self, written: &[Extent]) -> ScratchList<'_, Extent> {
         let (layout, tables) = (&self.site.layout, self.tables.borrow());
-        let mut strays = Vec::new();
+        let mut strays = self.scratch.strays.collect([]);
         for written in written.chunk_by(|a, b| layout.slab_of(*a).0 == layout.slab_of(*b).0) {
             let slab = layout.slab_of(written[0]).0;
             let is_busy = written.len() * 100 >= layout.extents_per_slab() as usize * BUSY_SLAB_PERCENT;
@@ -160,15 +161,10 @@ impl<W: World> Inner<W> {
     }
 
     async fn write_batch(&self, extents: &[Extent]) -> Result<(), LaneError> {
-        let mut absent: Vec<PageIo> = extents
-            .iter()
-            .filter(|extent| !self.cache.borrow().has_full_page(**extent))
-            .filter_map(|extent| self.page_to_load(*extent))
-            .collect();
-        let runs = adjacent_runs::<W>(&mut absent);
-        try_for_each_concurrent(&runs, PAGES_IN_FLIGHT, async |run: &&[PageIo]| self.load_run(run).await)
-            .await?;
-        let mut images = Vec::with_capacity(extents.len());
+        let absent = extents.iter().filter(|extent| !self.cache.borrow().has_full_page(**extent));
+        let mut ios = self.scratch.page_ios.collect(absent.filter_map(|extent| self.page_to_load(*extent)));
+        try_for_each_concurrent(adjacent_runs::<W>(&mut ios), async |run| self.load_run(run).await).await?;
+        ios.clear();
         for extent in extents {
             // Covers pages that the batch skipped: reallocated extents and those without an on-disk page.
             self.load_page(*extent).await?;
@@ -183,39 +179,38 @@ impl<W: World> Inner<W> {
             };
             let address = self.site.layout.checksum_page(*extent, Slot::of(generation));
             let page = PageRef { generation, crc: 0 };
-            images.push(PageIo { extent: *extent, address, page, id });
+            ios.push(PageIo { extent: *extent, address, page, id });
         }
-        let runs = adjacent_runs::<W>(&mut images);
-        try_for_each_concurrent(&runs, PAGES_IN_FLIGHT, async |run: &&[PageIo]| self.write_run(run).await)
-            .await
+        try_for_each_concurrent(adjacent_runs::<W>(&mut ios), async |run| self.write_run(run).await).await
     }
 
     /// Writes the cached contents of a run of adjacent pages.
     async fn write_run(&self, run: &[PageIo]) -> Result<(), LaneError> {
         let Some(first) = run.first() else { return Ok(()) };
         let mut buffer = self.world.spare_buffer(run.len());
-        let mut written = Vec::with_capacity(run.len());
+        let mut crcs = SmallVec::<[Option<u32>; 32]>::new();
         {
             let mut cache = self.cache.borrow_mut();
             for (io, bytes) in run.iter().zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
                 // The extent was freed in the meantime, so the page contents are irrelevant.
                 let Some(checksums) = cache.begin_write(io.extent) else {
                     bytes.fill(0);
+                    crcs.push(None);
                     continue;
                 };
                 let location = BlockLocation { device: self.site.device, address: io.address };
                 let page = checksum_page::encode(bytes, location, io.page.generation, checksums);
-                written.push(PageIo { page, ..*io });
+                crcs.push(Some(page.crc));
             }
         }
         self.write_metadata(first.address, buffer).await?;
         let mut tables = self.tables.borrow_mut();
-        for io in written {
+        for (io, crc) in run.iter().zip(crcs).filter(|(_, crc)| crc.is_some()) {
             let info = tables.modify(io.extent);
             // The generation is consumed even if the extent was reallocated.
             info.page_generation = io.page.generation;
             if info.id == io.id && has_page(info.state) {
-                info.page_crc = Some(io.page.crc);
+                info.page_crc = crc;
             }
         }
         Ok(())
@@ -229,10 +224,10 @@ fn has_page(state: ExtentState) -> bool {
 }
 
 /// Groups pages into runs of adjacent addresses that each fit in one buffer.
-fn adjacent_runs<W: World>(pages: &mut [PageIo]) -> Vec<&[PageIo]> {
+fn adjacent_runs<W: World>(pages: &mut [PageIo]) -> impl Iterator<Item = &[PageIo]> {
     pages.sort_unstable_by_key(|io| io.address);
     let runs = pages.chunk_by(|io, next| io.address + 1 == next.address);
-    runs.flat_map(|run| run.chunks(W::MAX_BUFFER_BLOCKS)).collect()
+    runs.flat_map(|run| run.chunks(W::MAX_BUFFER_BLOCKS))
 }
 
 /// Decodes a page without verifying it. Used only by [`Bug::AcceptStaleChecksumPage`].

@@ -24,6 +24,7 @@ mod journal;
 mod read;
 mod recovery;
 pub(crate) mod retry;
+mod scratch;
 mod slabs;
 mod staging;
 mod suspects;
@@ -39,7 +40,7 @@ use std::time::Duration;
 
 use ashlar_io::sync::{FifoMutex, Notify};
 use ashlar_io::{Buffer, Bug, Disk, DiskError, World};
-use futures_util::stream::{self, StreamExt, TryStreamExt};
+use futures_util::future::try_join4;
 
 use self::checksum_cache::ChecksumCache;
 use self::first_writes::FirstWrites;
@@ -73,14 +74,22 @@ const CLOSE_TICKS: u64 = 16;
 /// Delay before the second probe read. Well below host I/O timeouts.
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Runs `work` on `items`, at most `limit` at a time, and stops at the first error.
-async fn try_for_each_concurrent<'a, T: 'a, E>(
-    items: &'a [T],
-    limit: usize,
-    work: impl AsyncFn(&'a T) -> Result<(), E>,
+/// Runs `work` on `items` and stops at the first error. Sixteen run at a time, which keeps a device busy and bounds
+/// memory use. They are part of the returned future, so nothing is allocated.
+async fn try_for_each_concurrent<T, E>(
+    items: impl IntoIterator<Item = T>,
+    work: impl AsyncFn(T) -> Result<(), E>,
 ) -> Result<(), E> {
-    let work = &work;
-    stream::iter(items.iter().map(|item| work(item))).buffer_unordered(limit).try_collect().await
+    let items = RefCell::new(items.into_iter().fuse());
+    let next = || items.borrow_mut().next();
+    let one = || async {
+        while let Some(item) = next() {
+            work(item).await?;
+        }
+        Ok::<(), E>(())
+    };
+    let four = || try_join4(one(), one(), one(), one());
+    try_join4(four(), four(), four(), four()).await.map(drop)
 }
 
 /// Handle to a lane opened on one core. Clones refer to the same lane.
@@ -122,6 +131,7 @@ struct Inner<W: World> {
     /// Values of `ticks` at the last two checkpoints, oldest first.
     checkpoint_ticks: Cell<[u64; 2]>,
     checkpoint_requested: Cell<bool>,
+    scratch: checkpoint::CheckpointScratch,
     root_generation: Cell<u64>,
     closing: Cell<bool>,
     /// Notified when a background task finishes.
@@ -461,7 +471,7 @@ impl<W: World> Lane<W> {
             inner.task_finished.notified().await;
         }
         inner.journal.check()?;
-        let written = inner.checkpoint(checkpoint::CloseExtents::All).await;
+        let written = Box::pin(inner.checkpoint(checkpoint::CloseExtents::All)).await;
         written.inspect_err(|error| inner.journal.stop(&error.to_string()))
     }
 

@@ -57,9 +57,6 @@ pub(super) enum Claim {
     Conflict(u32),
 }
 
-/// Maximum concurrent slab header reads.
-const READS_IN_FLIGHT: usize = 32;
-
 impl SlabMap {
     /// Reads all slab headers of a device.
     ///
@@ -81,10 +78,8 @@ impl SlabMap {
             flushes: Arc::default(),
         };
         let slabs: Vec<_> = (0..count).map(Slab).collect();
-        super::try_for_each_concurrent(&slabs, READS_IN_FLIGHT, async |slab: &Slab| {
-            map.read_one(world, disk, *slab).await
-        })
-        .await?;
+        super::try_for_each_concurrent(&slabs, async |slab: &Slab| map.read_one(world, disk, *slab).await)
+            .await?;
         Ok(map)
     }
 

@@ -569,13 +569,6 @@ impl Tables {
         slot
     }
 
-    /// Returns the slots of all shards in ascending order.
-    pub(super) fn slots(&self) -> Vec<ShardSlot> {
-        let mut slots: Vec<_> = self.shards.keys().copied().collect();
-        slots.sort_unstable();
-        slots
-    }
-
     /// Copies the checksums of a write, reusing the memory of a committed one if they do not fit inline.
     #[inline]
     pub(super) fn copy_checksums(&mut self, checksums: &[Checksum]) -> WriteChecksums {

@@ -33,9 +33,6 @@ use crate::format::{
     BadBlock, BlockLocation, Entry, PageRef, Record, Root, RootHeader, Slab, SlabEntry, Slot, table,
 };
 
-/// Maximum concurrent table page reads.
-const PAGES_IN_FLIGHT: usize = 32;
-
 /// Records of the recovery result that are appended at once: at most 32 journal blocks.
 const RECORDS_IN_FLIGHT: usize = 7000;
 
@@ -182,6 +179,7 @@ impl<W: World> Lane<W> {
             checkpoints: Cell::new(0),
             checkpoint_ticks: Cell::default(),
             checkpoint_requested: Cell::new(false),
+            scratch: Default::default(),
             root_generation: Cell::new(root.generation),
             closing: Cell::new(false),
             task_finished: Notify::new(),
@@ -296,7 +294,7 @@ impl<W: World> Inner<W> {
         let mut is_done = self.journal_result(result).await?;
         while !is_done {
             let before = self.journal.tail();
-            self.checkpoint(CloseExtents::Idle).await?;
+            Box::pin(self.checkpoint(CloseExtents::Idle)).await?;
             // A nearly full journal needs several checkpoints to carry all uncommitted records forward. If none fit,
             // stop: space becomes available as records are committed.
             is_done = self.journal.tail_in_current_incarnation() || self.journal.tail() == before;
@@ -376,7 +374,7 @@ async fn read_tables<W: World>(
             }
         }
     }
-    try_for_each_concurrent(&entries, PAGES_IN_FLIGHT, async |entry: &&SlabEntry| {
+    try_for_each_concurrent(&entries, async |entry: &&SlabEntry| {
         let table_entries = read_slab(world, disk, site, entry).await?;
         tables.borrow_mut().add_slab(entry.slab, entry.owner_generation, entry.pages.clone(), &table_entries);
         Ok::<_, OpenError>(())

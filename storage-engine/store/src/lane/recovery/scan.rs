@@ -107,7 +107,7 @@ pub(super) async fn journal<W: World>(
     drop(reads);
     let samples: Vec<u64> =
         (end.sequence + SEARCHED_BLOCKS..root.tail + ring).step_by(SAMPLE_INTERVAL).collect();
-    try_for_each_concurrent(&samples, READS_IN_FLIGHT, async |sequence: &u64| {
+    try_for_each_concurrent(&samples, async |sequence: &u64| {
         let address = site.layout.journal_block(site.lane, *sequence);
         let (bytes, _) = retry::read_lossy(world, disk, address, world.spare_buffer(1)).await?;
         match JournalBlock::open(&bytes, &site.layout, site.device, site.lane, address) {

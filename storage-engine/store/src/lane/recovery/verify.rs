@@ -15,9 +15,6 @@ use crate::checksum::{Checksum, Checksummer};
 use crate::format::{ChangeSubject, Extent, Record};
 use crate::ids::ExtentId;
 
-/// Maximum concurrent block reads.
-const READS_IN_FLIGHT: usize = 32;
-
 /// A physical extent and a block index within it.
 type BlockKey = (Extent, u32);
 
@@ -96,7 +93,7 @@ impl<W: World> Inner<W> {
         }
         let (corrupt, resolved) = (RefCell::new(CorruptBlocks::new()), RefCell::new(Vec::new()));
         let chains: Vec<(BlockKey, Chain)> = chains.into_iter().collect();
-        try_for_each_concurrent(&chains, READS_IN_FLIGHT, async |(key, chain): &(BlockKey, Chain)| {
+        try_for_each_concurrent(&chains, async |(key, chain): &(BlockKey, Chain)| {
             let (extent, block) = *key;
             let (checksum, is_intact) = self.resolve_block(*key, chain).await?;
             self.cache.borrow_mut().set(extent, block, checksum);
@@ -201,7 +198,7 @@ impl<W: World> Inner<W> {
         corrupt: &CorruptBlocks,
     ) -> Result<Vec<ShardReport>, LaneError> {
         let mut tails = tails;
-        let slots = self.tables.borrow().slots();
+        let slots = self.shard_slots().to_vec();
         let mut reports = Vec::with_capacity(slots.len());
         for slot in slots {
             let tail = tails.remove(&slot).unwrap_or_default();
