@@ -17,8 +17,8 @@ use crate::digest::Digest;
 /// The immutable write payload type of a [`World`].
 pub type DataOf<W> = <<W as World>::Buffer as Buffer>::Data;
 
-/// Per-block checksums. Stored inline for small requests, which are the most frequent.
-pub type Checksums = SmallVec<[Checksum; 8]>;
+/// Per-block checksums. Stored inline for up to 128 KiB, the size of the largest I/O buffer.
+pub type Checksums = SmallVec<[Checksum; 32]>;
 
 /// The operation that an [`Update`] performs.
 #[derive(Debug, Clone)]
