@@ -3,13 +3,13 @@
 //! A shard becomes *dirty* before it completes an update that a volatile cache may hold. It becomes clean when a flush
 //! that started after the last such update has succeeded. Host flushes and the flush timer visit only dirty shards.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, World};
 use ashlar_store::{Blocks, Version};
-use futures_util::stream::{self, StreamExt};
 
 use crate::peer::Peer;
 use crate::range_lock::LockMode;
@@ -21,6 +21,19 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of shards that one host flush has in flight on a core. Large, because shards that are flushed
 /// together share a device flush.
 const CONCURRENT_FLUSHES_MAX: usize = 1024;
+
+/// Maximum number of finished batches that a group keeps for reuse: one host queue full of flushes.
+const SPARE_BATCHES_MAX: usize = 128;
+
+/// Progress of a flush of several shards, shared by the tasks that perform it.
+#[derive(Default)]
+pub(super) struct FlushBatch {
+    /// Shards that no task has started to flush.
+    slots: RefCell<Vec<u32>>,
+    tasks: Cell<usize>,
+    first_error: RefCell<Option<ShardError>>,
+    finished: Notify,
+}
 
 /// Flush state of a shard.
 #[derive(Debug, Default)]
@@ -40,7 +53,7 @@ pub(super) struct FlushState {
 
 impl<W: World, P: Peer<W>> ShardGroup<W, P> {
     /// Flushes the dirty shards.
-    pub(crate) async fn flush(&self) -> Result<(), ShardError> {
+    pub(crate) async fn flush(self: &Rc<Self>) -> Result<(), ShardError> {
         let only = match self.dirty.borrow().slots() {
             [] => return Ok(()),
             &[slot] => self.shard(slot),
@@ -49,11 +62,34 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
         if let Some(shard) = only {
             return shard.flush().await;
         }
-        let shards: Vec<_> =
-            self.dirty.borrow().slots().iter().filter_map(|slot| self.shard(*slot)).collect();
-        let results = stream::iter(&shards).map(ShardState::flush).buffer_unordered(CONCURRENT_FLUSHES_MAX);
-        // Await all of them, because a dropped flush would not record its failure.
-        results.fold(Ok(()), async |first, result| first.and(result)).await
+        let batch = self.spare_flush_batches.borrow_mut().pop().unwrap_or_default();
+        batch.slots.borrow_mut().extend_from_slice(self.dirty.borrow().slots());
+        batch.tasks.set(batch.slots.borrow().len().min(CONCURRENT_FLUSHES_MAX));
+        // Unlike a set of futures, tasks need no allocation.
+        for _ in 0..batch.tasks.get() {
+            self.world.spawn(Rc::clone(self).flush_batch(Rc::clone(&batch)));
+        }
+        while batch.tasks.get() > 0 {
+            batch.finished.notified().await;
+        }
+        let (error, mut spare) = (batch.first_error.take(), self.spare_flush_batches.borrow_mut());
+        if spare.len() < SPARE_BATCHES_MAX {
+            spare.push(batch);
+        }
+        error.map_or(Ok(()), Err)
+    }
+
+    async fn flush_batch(self: Rc<Self>, batch: Rc<FlushBatch>) {
+        let slots = std::iter::from_fn(|| batch.slots.borrow_mut().pop());
+        for shard in slots.filter_map(|slot| self.shard(slot)) {
+            if let Err(error) = shard.flush().await {
+                batch.first_error.borrow_mut().get_or_insert(error);
+            }
+        }
+        batch.tasks.update(|tasks| tasks - 1);
+        if batch.tasks.get() == 0 {
+            batch.finished.notify_all();
+        }
     }
 
     fn start_flush_timer(self: &Rc<Self>) {

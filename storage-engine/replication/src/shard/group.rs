@@ -6,6 +6,7 @@ use std::rc::{Rc, Weak};
 
 use ashlar_io::World;
 
+use super::flush::FlushBatch;
 use super::request::RequestPool;
 use super::{Limits, ShardState};
 use crate::dirty::DirtySet;
@@ -40,6 +41,7 @@ pub(crate) struct ShardGroup<W: World, P> {
     pub(crate) is_demoted: Cell<bool>,
     pub(super) watchdog_running: Cell<bool>,
     pub(super) flush_timer_running: Cell<bool>,
+    pub(super) spare_flush_batches: RefCell<Vec<Rc<FlushBatch>>>,
 }
 
 impl<W: World, P> ShardGroup<W, P> {
@@ -56,6 +58,7 @@ impl<W: World, P> ShardGroup<W, P> {
             is_demoted: Cell::new(false),
             watchdog_running: Cell::new(false),
             flush_timer_running: Cell::new(false),
+            spare_flush_batches: RefCell::default(),
         })
     }
 
