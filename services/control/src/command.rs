@@ -11,8 +11,8 @@ use crate::ids::{
     DeviceId, DiskId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, StartToken, VolumeId,
 };
 use crate::state::{
-    BlockSize, CertificateAuthority, Credential, FailureDomain, FailureKey, Format, Primary, SchedulingState,
-    VolumeRecord,
+    BlockSize, CertificateAuthority, Credential, FailureDomain, FailureKey, Format, Impairment, Primary,
+    SchedulingState, VolumeRecord,
 };
 
 /// The payload of a Raft log entry. An unknown command or field halts the member; it is never skipped (CONTROL C8).
@@ -221,6 +221,20 @@ pub enum Command {
         node: NodeId,
         /// Whether the node is down.
         is_down: bool,
+    },
+    /// Records the start or end of a node's gray failure (CONTROL C19).
+    SetImpairment {
+        /// The node.
+        node: NodeId,
+        /// The cause, or `None` if the node has recovered.
+        impairment: Option<Impairment>,
+    },
+    /// Records that a device has become slow or has recovered (CONTROL C19).
+    SetDeviceSlow {
+        /// The device.
+        device: DeviceId,
+        /// Whether the device is slow.
+        is_slow: bool,
     },
     /// Removes a node that no longer holds needed data.
     RemoveNode {
@@ -443,6 +457,8 @@ impl Command {
             | Self::InvalidateReplicas { .. }
             | Self::SetScheduling { .. }
             | Self::SetNodeDown { .. }
+            | Self::SetImpairment { .. }
+            | Self::SetDeviceSlow { .. }
             | Self::SetCa { .. }
             | Self::SetReplicaCount { .. }
             | Self::SetClass { .. }

@@ -73,6 +73,8 @@ impl Command {
             | Self::InvalidateReplicas { .. }
             | Self::SetScheduling { .. }
             | Self::SetNodeDown { .. }
+            | Self::SetImpairment { .. }
+            | Self::SetDeviceSlow { .. }
             | Self::RemoveNode { .. }
             | Self::CreateVolume { .. }
             | Self::GrowVolume { .. }

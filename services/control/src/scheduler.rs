@@ -319,6 +319,7 @@ mod tests {
                     topology,
                     scheduling: SchedulingState::Ready,
                     is_down: false,
+                    impairment: None,
                     controller_slot: 0,
                 },
             );

@@ -22,8 +22,11 @@ pub(super) fn set(
         (Some(true), false) => Some(DeviceChange::Recovered),
         _ => None,
     };
+    let is_slow = before.is_some_and(|device| device.is_slow);
     let draining = before.and_then(|device| device.draining.clone());
-    state.devices.insert(id, Device { pool, path: path.to_owned(), is_missing, capacity_bytes, draining });
+    state
+        .devices
+        .insert(id, Device { pool, path: path.to_owned(), is_missing, is_slow, capacity_bytes, draining });
     if let Some(change) = change {
         state.record_device_event(id, change);
     }
@@ -46,6 +49,11 @@ pub(super) fn drain(
             if is_draining { DeviceChange::Draining } else { DeviceChange::RemovalCanceled },
         );
     }
+    Ok(())
+}
+
+pub(super) fn set_slow(state: &mut State, id: DeviceId, is_slow: bool) -> Result<(), Rejection> {
+    state.devices.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("device {id}")))?.is_slow = is_slow;
     Ok(())
 }
 

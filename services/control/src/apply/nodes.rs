@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Rejection, adoption, volumes};
 use crate::ids::{Instance, MemberId, NodeId, PoolId};
-use crate::state::{NODES_MAX, Node, NodeChange, Pool, Replica, SchedulingState, State};
+use crate::state::{Impairment, NODES_MAX, Node, NodeChange, Pool, Replica, SchedulingState, State};
 
 pub(super) fn register(
     state: &mut State,
@@ -25,6 +25,7 @@ pub(super) fn register(
     };
     let (scheduling, is_down) =
         before.map_or((SchedulingState::Ready, false), |node| (node.scheduling, node.is_down));
+    let impairment = before.and_then(|node| node.impairment);
     let change = match before {
         None => Some(NodeChange::Added),
         Some(node) => (node.instance != instance).then_some(NodeChange::Started),
@@ -32,7 +33,17 @@ pub(super) fn register(
     let (name, addresses, topology) = (name.to_owned(), addresses.to_vec(), topology.clone());
     state.nodes.insert(
         id,
-        Node { name, instance, member, addresses, topology, scheduling, is_down, controller_slot },
+        Node {
+            name,
+            instance,
+            member,
+            addresses,
+            topology,
+            scheduling,
+            is_down,
+            impairment,
+            controller_slot,
+        },
     );
     if let Some(change) = change {
         state.record_node_event(id, change);
@@ -88,6 +99,16 @@ pub(super) fn set_down(state: &mut State, id: NodeId, is_down: bool) -> Result<(
             state.unblock_volumes(id);
         }
     }
+    Ok(())
+}
+
+pub(super) fn set_impairment(
+    state: &mut State,
+    id: NodeId,
+    impairment: Option<Impairment>,
+) -> Result<(), Rejection> {
+    state.nodes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("node {id}")))?.impairment =
+        impairment;
     Ok(())
 }
 

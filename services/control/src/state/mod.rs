@@ -5,6 +5,7 @@ mod credential;
 mod diff;
 mod event;
 mod failure;
+mod impairment;
 mod latest_data;
 mod list;
 mod member;
@@ -26,6 +27,7 @@ pub use event::{
     VolumeRef,
 };
 pub use failure::FailureKey;
+pub use impairment::Impairment;
 pub use latest_data::LatestData;
 pub use list::List;
 pub use member::{ControlMember, JoinToken};

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use super::Impairment;
 use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId};
 
 /// Maximum number of nodes. Together, their controller ID ranges stay below the reserved IDs from 0xFFF0 on.
@@ -45,6 +46,9 @@ pub struct Node {
     pub scheduling: SchedulingState,
     /// Whether the leader last recorded the node as unreachable.
     pub is_down: bool,
+    /// The node's gray failure, if the leader has found one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub impairment: Option<Impairment>,
     /// Index of the node's controller ID range. Unique in the cluster, and reused only after the node is removed.
     pub controller_slot: u16,
 }
@@ -92,6 +96,9 @@ pub struct Device {
     pub path: String,
     /// The device is absent or has failed.
     pub is_missing: bool,
+    /// The device is much slower than the others of its class.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_slow: bool,
     /// Usable bytes when the device was last attached, or 0 if unknown.
     pub capacity_bytes: u64,
     /// The replicas that must move before the device can be removed, or `None` if it is not being drained.
