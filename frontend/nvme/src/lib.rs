@@ -14,6 +14,7 @@
 
 pub mod admin;
 pub mod command;
+mod connect_options;
 pub mod digest;
 pub mod event;
 pub mod fabrics;
@@ -30,6 +31,7 @@ pub mod status;
 pub mod wire;
 
 pub use command::{Cqe, Sqe};
+pub use connect_options::{NVME_CONNECT_OPTIONS, connect_command};
 pub use ids::{Cntlid, CommandId, HostId, Lba, Nqn, Nsid, Qid, redact_host_nqn};
 pub use status::Status;
 pub use wire::{DecodeError, Wire};

@@ -191,10 +191,6 @@ impl DataCores {
     }
 }
 
-/// Recommended `nvme connect` options for multipath hosts: detect an unreachable node within 2 s (PROTOCOL R18),
-/// reconnect as soon as it returns, and queue I/O indefinitely while all paths are down.
-pub(crate) const NVME_CONNECT_OPTIONS: &str = "--keep-alive-tmo=1 --reconnect-delay=1 --ctrl-loss-tmo=-1";
-
 /// Converts the error from a stopped data core to a failure.
 pub(crate) fn core_failure(error: ashlar_reactor::Error) -> Failure {
     Failure::new(Exit::Failed, "running on a data core", error)

@@ -124,7 +124,7 @@ fn command(verb: &str, subsystem: &str, address: &str, service: &str, config: &H
     let HostId(id) = config.host_id;
     let (nqn, options) = match verb {
         "connect" => {
-            (format!(" -n {}", shell_quote(subsystem)), format!(" {}", connect::NVME_CONNECT_OPTIONS))
+            (format!(" -n {}", shell_quote(subsystem)), format!(" {}", ashlar_nvme::NVME_CONNECT_OPTIONS))
         }
         _ => Default::default(),
     };
@@ -248,7 +248,7 @@ mod tests {
         let text = decode(&log, &config()).render();
         let line = "nvme connect -t tcp -a 192.0.2.7 -s 4420 -n nqn.2024-01.io.ashlar:demo \
                     --hostnqn=nqn.2024-01.example:host --hostid=07070707-0707-0707-0707-070707070707";
-        assert!(text.contains(&format!("{line} {}\n", connect::NVME_CONNECT_OPTIONS)), "{text}");
+        assert!(text.contains(&format!("{line} {}\n", ashlar_nvme::NVME_CONNECT_OPTIONS)), "{text}");
         assert_eq!(text.matches("nvme connect").count(), 1, "{text}");
         assert!(text.contains("2 entries, generation 3"), "{text}");
         // The well-known discovery NQN is not wrapped.

@@ -1,8 +1,8 @@
 //! `ashlar volume create|connect`: creates volumes and prints their connect commands.
 
-use std::fmt::Write;
 use std::time::Duration;
 
+use ashlar_nvme::connect_command;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{CheckVolumeRequest, CreateVolumeRequest, GetVolumeRequest, Volume};
@@ -10,7 +10,6 @@ use clap::Args;
 use tonic::Status;
 
 use crate::api::{ApiArgs, EndpointArgs};
-use crate::connect::NVME_CONNECT_OPTIONS;
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format};
 use crate::units::{format_bytes, parse_size};
@@ -138,19 +137,15 @@ pub(super) fn connect(args: &ConnectArgs, format: Format) -> Outcome {
 
 /// Returns one `nvme connect` command per path.
 fn connect_commands(volume: &Volume) -> String {
-    let mut text = String::new();
-    for address in &volume.addresses {
-        let Some((host, port)) = address.rsplit_once(':') else { continue };
-        let host = host.trim_start_matches('[').trim_end_matches(']');
-        // Writing to a `String` cannot fail.
-        let nqn = &volume.subsystem_nqn;
-        let _ = writeln!(text, "nvme connect -t tcp -a {host} -s {port} -n {nqn} {NVME_CONNECT_OPTIONS}");
-    }
-    text
+    let commands =
+        volume.addresses.iter().filter_map(|address| connect_command(address, &volume.subsystem_nqn));
+    commands.map(|command| command + "\n").collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use ashlar_nvme::NVME_CONNECT_OPTIONS;
+
     use super::*;
 
     #[test]
