@@ -123,6 +123,7 @@ impl<F: OpenBackend> Association<F> {
         let shared = self.controller.shared();
         let removed = state.associations.borrow_mut().remove(&shared.key());
         drop(removed);
+        state.shared.record_connection_change();
         let host = shared.host_nqn.clone();
         let release =
             move |remote_state: Rc<CoreState<F>>| async move { remote_state.release_host_slot(&host) };

@@ -357,6 +357,11 @@ impl<F: OpenBackend> Target<F> {
         self.shared.run_on(ACCEPT_CORE, close).await?.ok_or(ChangeError::Stopped)
     }
 
+    /// Returns a number that changes after the result of [`Self::connected`] has changed. Wakes no core.
+    pub fn connection_generation(&self) -> u64 {
+        self.shared.connection_generation()
+    }
+
     /// Returns the (subsystem, host) pairs that have I/O queues, regardless of ANA state.
     pub async fn connected(&self) -> Result<BTreeSet<(Nqn, Nqn)>, ChangeError> {
         let query =

@@ -28,6 +28,8 @@ pub(crate) struct TargetShared {
     pub(crate) limits: Limits,
     /// Range of controller IDs to allocate: start in the low 16 bits, exclusive end in the high 16 bits.
     cntlids: AtomicU32,
+    /// Incremented after an association gains or loses an I/O queue.
+    connection_generation: AtomicU64,
 }
 
 impl TargetShared {
@@ -40,8 +42,17 @@ impl TargetShared {
             connection_counts,
             started: ashlar_reactor::clock::read(),
             limits,
+            connection_generation: AtomicU64::new(0),
             cntlids: AtomicU32::new(u32::from(Cntlid::RESERVED_FROM) << 16),
         })
+    }
+
+    pub(crate) fn connection_generation(&self) -> u64 {
+        self.connection_generation.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn record_connection_change(&self) {
+        self.connection_generation.fetch_add(1, Ordering::Release);
     }
 
     /// Returns the range from which controller IDs are allocated.

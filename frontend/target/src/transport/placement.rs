@@ -229,6 +229,7 @@ async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) ->
     let finish = move |remote_state: Rc<CoreState<F>>| async move {
         if let Some(association) = remote_state.association(&key) {
             association.finish_placement(qid, placed_on);
+            remote_state.shared.record_connection_change();
         }
     };
     let _stopped = state.shared.run_on(owner, finish).await;

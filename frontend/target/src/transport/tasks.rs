@@ -75,6 +75,7 @@ async fn release_queue<F: OpenBackend>(queue: Rc<Queue<F>>) {
     let release = move |remote_state: Rc<crate::target::core_state::CoreState<F>>| async move {
         if let Some(association) = remote_state.association_of(&controller) {
             association.release(qid);
+            remote_state.shared.record_connection_change();
         }
     };
     let owner = shared.owner_of(cntlid);
