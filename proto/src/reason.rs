@@ -80,12 +80,14 @@ reasons! {
     NodeDraining = "NODE_DRAINING", FailedPrecondition;
     /// The request came from a different cluster.
     OtherCluster = "OTHER_CLUSTER", PermissionDenied;
-    /// The node does not have an in-sync replica of every segment.
+    /// Some segment has no reachable in-sync replica.
     NotInSync = "NOT_IN_SYNC", FailedPrecondition;
     /// The existing control plane still has a leader.
     ClusterLives = "CLUSTER_LIVES", FailedPrecondition;
-    /// Hosts may not have connected to the node yet.
-    PathTooNew = "PATH_TOO_NEW", FailedPrecondition;
+    /// A connected host has no path to the node.
+    HostPathMissing = "HOST_PATH_MISSING", FailedPrecondition;
+    /// The node is unreachable.
+    NodeDown = "NODE_DOWN", FailedPrecondition;
     /// The volume allows any host to connect.
     AnyHostAllowed = "ANY_HOST_ALLOWED", FailedPrecondition;
     /// The volume already has a file system.

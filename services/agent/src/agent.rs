@@ -20,7 +20,7 @@ use ashlar_volume::{Engine, Platform};
 use tokio::sync::{Mutex, RwLock, Semaphore};
 
 use crate::corruption_log::CorruptionLog;
-use crate::environment::Environment;
+use crate::environment::{ConnectedHosts, Environment};
 use crate::error::AgentError;
 use crate::failures::{Failures, Task};
 
@@ -72,8 +72,8 @@ pub struct Agent<E: Environment> {
     pub(crate) volumes: RefCell<BTreeMap<VolumeId, Rc<VolumeTask>>>,
     /// Notified when `dispatched`, `volumes` or a volume's phase changes.
     pub(crate) progress: Notify,
-    /// Volumes that had connected hosts at the last check.
-    pub(crate) connected: RefCell<BTreeSet<VolumeId>>,
+    /// The connected hosts at the last check.
+    pub(crate) connected: RefCell<ConnectedHosts>,
     /// Limits concurrent takeovers of volumes without connected hosts.
     pub(crate) open_permits: Semaphore,
     /// Nodes that are marked down and also failed to respond to this node.

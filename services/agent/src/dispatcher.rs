@@ -1,6 +1,6 @@
 //! Watches the cluster state and the data cores, and wakes the task of each affected volume (CONTROL C12).
 //!
-//! A volume has a task while this node is its primary or has one of its replicas, so a slow volume blocks no other.
+//! A volume has a task while this node exports it (CONTROL C17), so a slow volume blocks no other.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ashlar_control::ids::{Instance, MemberId, PoolId, VolumeId};
 use ashlar_control::state::{State, Volume};
+use ashlar_io::Bug;
 use ashlar_volume::Platform;
 
 use crate::agent::{Agent, Phase, VolumeTask};
@@ -25,6 +26,8 @@ struct Dispatcher {
     /// Baseline for finding changed volumes, with the local pools at that time. `None` forces a full scan.
     baseline: Option<(Rc<State>, BTreeSet<PoolId>)>,
     missing: MissingStorage,
+    /// Volumes that stay exported only for a connection that the cluster state does not show yet.
+    unreported: BTreeSet<VolumeId>,
     /// The local member, the registered instance and the number of draining devices. Each affects the registration.
     registration: Option<(Option<MemberId>, Option<Instance>, usize)>,
 }
@@ -34,8 +37,9 @@ pub(crate) async fn watch_cluster<E: Environment>(agent: &Rc<Agent<E>>) {
     loop {
         let snapshot = agent.env.wait_for_change(seen).await;
         seen = Some(snapshot.revision);
-        if let Some(backoff) = agent.record(Task::VolumeRecords, dispatcher.process(agent, snapshot).await) {
-            agent.timeout(backoff, agent.env.wait_for_change(seen.take())).await;
+        let backoff = agent.record(Task::VolumeRecords, dispatcher.process(agent, snapshot).await);
+        if let Some(delay) = backoff.or((!dispatcher.unreported.is_empty()).then_some(CORE_CHECK_INTERVAL)) {
+            agent.timeout(delay, agent.env.wait_for_change(seen.take())).await;
         }
     }
 }
@@ -49,7 +53,6 @@ fn registered_instances(state: &State) -> Option<BTreeSet<uuid::Uuid>> {
 pub(crate) async fn watch_cores<E: Environment>(agent: &Rc<Agent<E>>) {
     loop {
         agent.platform().sleep(CORE_CHECK_INTERVAL).await;
-        agent.connected.replace(agent.env.connected_volumes().await);
         let registered = agent.dispatched.borrow().as_deref().and_then(registered_instances);
         let cores = agent.engine.on_all_cores(|core| async move {
             if let Some(registered) = registered {
@@ -68,6 +71,39 @@ pub(crate) async fn watch_cores<E: Environment>(agent: &Rc<Agent<E>>) {
 }
 
 impl Dispatcher {
+    /// Starts, updates or ends the tasks of `changed` volumes.
+    async fn dispatch<E: Environment>(
+        &mut self,
+        agent: &Rc<Agent<E>>,
+        state: &State,
+        mut changed: BTreeSet<VolumeId>,
+    ) {
+        changed.append(&mut self.unreported);
+        let mut obsolete = Vec::new();
+        for id in changed {
+            match state.volumes.get(&id) {
+                Some(volume)
+                    if agent.bug(Bug::AgentDropsConnectedExport)
+                        && !state.advertised_nodes(id, volume).contains(&agent.local.node) =>
+                {
+                    set_desired(agent, id, None)
+                }
+                Some(volume) if state.exporting_nodes(id, volume).contains(&agent.local.node) => {
+                    set_desired(agent, id, Some(volume))
+                }
+                Some(volume) => obsolete.extend(agent.phase(id).map(|_| (id, volume))),
+                // A volume that is pending control plane recovery is left unchanged.
+                None if state.adoptions.contains_key(&id) => {}
+                None => set_desired(agent, id, None),
+            }
+        }
+        for (id, volume) in obsolete {
+            let is_connected = agent.env.connected_hosts().await.contains_key(&id);
+            self.unreported.extend(is_connected.then_some(id));
+            set_desired(agent, id, is_connected.then_some(volume));
+        }
+    }
+
     async fn process<E: Environment>(
         &mut self,
         agent: &Rc<Agent<E>>,
@@ -103,13 +139,7 @@ impl Dispatcher {
         // Dispatch even if this fails: closing a volume or revoking a host must not depend on the state directory.
         let saved = agent.save_records(snapshot.revision, records).await;
         agent.dispatched.replace(Some(Rc::clone(&state)));
-        // A volume that is pending control plane recovery is left unchanged.
-        for id in changed
-            .into_iter()
-            .filter(|id| state.volumes.contains_key(id) || !state.adoptions.contains_key(id))
-        {
-            set_desired(agent, id, state.volumes.get(&id).filter(is_relevant));
-        }
+        self.dispatch(agent, &state, changed).await;
         let missing = MissingStorage::from_state(&state, node);
         if self.missing != missing {
             self.missing = missing;

@@ -1,8 +1,9 @@
 //! The agent's interfaces to the control plane, to other nodes and to the NVMe-oF target.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
+use std::rc::Rc;
 
 use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
@@ -49,6 +50,9 @@ pub struct Export {
     /// Whether this node is the ANA optimized path. Otherwise the path is inaccessible.
     pub is_primary: bool,
 }
+
+/// The NQNs of the hosts that have I/O queues on this node, for each volume that has any.
+pub type ConnectedHosts = Rc<BTreeMap<VolumeId, BTreeSet<String>>>;
 
 /// See the [module documentation](self). All methods are called on the control thread.
 pub trait Environment: 'static {
@@ -99,6 +103,6 @@ pub trait Environment: 'static {
     /// Removes a volume's export, if it has one.
     fn unexport(&self, volume: VolumeId) -> impl Future<Output = Result<(), ExportError>>;
 
-    /// Returns the volumes that have a host connected to this node.
-    fn connected_volumes(&self) -> impl Future<Output = BTreeSet<VolumeId>>;
+    /// Returns the hosts that are connected to this node. Called several times per second.
+    fn connected_hosts(&self) -> impl Future<Output = ConnectedHosts>;
 }

@@ -25,6 +25,7 @@ const REPORT_AFTER: u32 = 3;
 pub(crate) enum Task {
     Registration,
     VolumeRecords,
+    HostPaths,
     Volume(VolumeId),
     Devices,
     GarbageCollection,
@@ -35,6 +36,7 @@ impl Task {
         match self {
             Task::Registration => "register node",
             Task::VolumeRecords => "synchronize volume records",
+            Task::HostPaths => "report host paths",
             Task::Volume(_) => "reconcile volume",
             Task::Devices => "drain or rebuild device",
             Task::GarbageCollection => "free obsolete replicas",

@@ -20,6 +20,7 @@
 //! | `garbage_collection` | freeing obsolete replicas and deleted volumes |
 //! | `volume_records`, `roster` | local records for control plane recovery |
 //! | `report` | volatile observations for the other members |
+//! | `host_paths` | reports of connected hosts |
 //! | `failures` | backoff, logging and reporting of failed reconciliations |
 //! | `corruption_log` | logging of corrupt and lost blocks |
 //! | `handle` | requests from other threads |
@@ -33,6 +34,7 @@ mod error;
 mod failures;
 mod garbage_collection;
 mod handle;
+mod host_paths;
 mod in_sync_set;
 mod lifecycle;
 mod missing_devices;
@@ -47,7 +49,7 @@ mod volume_reconciler;
 mod volume_records;
 
 pub use agent::{Agent, NodeInfo};
-pub use environment::{ControlError, Environment, Export, ExportError, Snapshot};
+pub use environment::{ConnectedHosts, ControlError, Environment, Export, ExportError, Snapshot};
 pub use error::{AgentError, RebuildBlocker};
 pub use handle::AgentHandle;
 pub use roster::StoredCluster;

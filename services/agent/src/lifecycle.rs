@@ -15,11 +15,11 @@ use futures_util::future::join_all;
 use tokio::sync::Semaphore;
 
 use crate::agent::{Agent, Phase, layout};
-use crate::dispatcher;
 use crate::environment::Environment;
 use crate::error::AgentError;
 use crate::failures::Task;
 use crate::report;
+use crate::{dispatcher, host_paths};
 
 /// Maximum number of volumes without connected hosts that are opened concurrently during failover.
 const CONCURRENT_OPENS_MAX: usize = 32;
@@ -63,6 +63,7 @@ impl<E: Environment> Agent<E> {
         });
         agent.spawn(dispatcher::watch_cluster);
         agent.spawn(dispatcher::watch_cores);
+        agent.spawn(host_paths::report);
         agent.spawn(report::submit_updates);
         agent.spawn(report::poll);
         agent.spawn(async |agent| agent.repeat(Task::Devices, Self::reconcile_devices).await);
@@ -157,8 +158,8 @@ impl<E: Environment> Agent<E> {
         let mut candidates = BTreeMap::new();
         for &(id, epoch) in &open {
             let nodes =
-                state.volumes.get(&id).into_iter().flat_map(|volume| self.remote_nodes(&state, volume));
-            candidates.extend(nodes.map(|node| (node, id)));
+                state.volumes.get(&id).into_iter().flat_map(|volume| state.exporting_nodes(id, volume));
+            candidates.extend(nodes.filter(|node| *node != self.local.node).map(|node| (node, id)));
             if self.bug(Bug::ReleaseBeforePromotion) {
                 self.engine
                     .on_all_cores(move |core| async move { core.release_leases(id.0, epoch).await })

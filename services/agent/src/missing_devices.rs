@@ -162,7 +162,6 @@ mod tests {
             pool: PoolId(Uuid::from_u128(pool)),
             in_sync: is_in_sync.then_some(ids::Instance(Uuid::from_u128(9))),
             is_blank: false,
-            since_ms: 0,
         }
     }
 

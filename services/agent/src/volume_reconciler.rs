@@ -164,7 +164,7 @@ impl<E: Environment> Reconciler<'_, E> {
 
     async fn open(&mut self, volume: &Rc<Volume>) -> Result<(), AgentError> {
         // Volumes with connected hosts bypass the concurrency limit.
-        let has_hosts = self.agent.connected.borrow().contains(&self.id);
+        let has_hosts = self.agent.connected.borrow().contains_key(&self.id);
         let permit = if has_hosts { None } else { self.agent.open_permits.acquire().await.ok() };
         self.set_phase(Phase::Opening(volume.primary_epoch));
         let opened = self.agent.take_over(self.id, volume).await;
@@ -215,6 +215,10 @@ impl<E: Environment> Reconciler<'_, E> {
         self.export = None;
         // Close the volume first, to unblock host commands that are waiting on it.
         self.close(Role::Standby).await?;
+        // Closing can take long. If the export is wanted again, hosts may already have connected to it.
+        if self.task.desired.borrow().is_some() {
+            return Ok(());
+        }
         self.agent.env.unexport(self.id).await?;
         let id = self.id.0;
         self.agent.engine.on_all_cores(move |core| async move { core.remove_gate(id) }).await?;

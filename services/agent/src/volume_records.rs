@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use ashlar_control::Command;
 use ashlar_control::command::VolumeReport;
-use ashlar_control::ids::{ReplicaId, VolumeId};
+use ashlar_control::ids::{NodeId, ReplicaId, VolumeId};
 use ashlar_control::state::{self as control, Revision, Volume};
 use ashlar_io::Bug;
 use ashlar_volume::state::{State as NodeState, VolumeRecord};
@@ -43,6 +43,10 @@ fn report(local: &NodeState, id: Uuid) -> Result<VolumeReport, AgentError> {
     Ok(VolumeReport {
         volume: VolumeId(id),
         epoch,
+        fence: local
+            .takeovers
+            .get(&id)
+            .map(|takeover| control::Fence { epoch: takeover.epoch, node: NodeId(takeover.node) }),
         record,
         stored_replicas: stored.map(|replica| ReplicaId(replica.id)).collect(),
     })

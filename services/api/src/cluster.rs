@@ -257,7 +257,7 @@ fn membership_status(error: MembershipError) -> Status {
     let reason = match error {
         MembershipError::InvalidToken => Reason::BadToken,
         MembershipError::NameTaken { .. } => Reason::NameTaken,
-        MembershipError::HoldsReplicas { .. } => Reason::NodeInUse,
+        MembershipError::HoldsReplicas { .. } | MembershipError::ServesVolume { .. } => Reason::NodeInUse,
         MembershipError::LastVoter => Reason::LastMember,
         MembershipError::NotFound(_) => Reason::NoSuchResource,
     };

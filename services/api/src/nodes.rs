@@ -1,7 +1,7 @@
 //! Node API handlers: list, cordon, drain, mark lost and remove.
 
 use ashlar_control::ids::NodeId;
-use ashlar_control::state::{SchedulingState, State, Volume};
+use ashlar_control::state::{Adoption, PathPolicy, SchedulingState, State};
 use ashlar_control::{Command, operator};
 use ashlar_control_server::split_brain::first_reachable;
 use ashlar_proto::reason::Reason;
@@ -57,7 +57,8 @@ impl NodeService for Api {
     ) -> Result<Response<DrainNodeResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let node = self.resolve_node(&request.get_ref().name).await?;
-        self.plane.execute(operator::Request::DrainNode { node }).await?;
+        let paths = if request.get_ref().force { PathPolicy::Force } else { PathPolicy::Preserve };
+        self.plane.execute(operator::Request::DrainNode { node, paths }).await?;
         Ok(Response::new(DrainNodeResponse {}))
     }
 
@@ -113,12 +114,11 @@ impl NodeService for Api {
         }
         // Removing the node's pools would leave its volumes awaiting adoption forever.
         let pending = self.plane.read(move |state| {
-            let mut volumes = state.adoptions.values().map(|adoption| &adoption.newest.volume);
-            let depends_on_node = |volume: &&Volume| {
-                volume.pools().iter().any(|pool| state.node_of(*pool) == Some(node))
-                    || state.pending_nodes_for(volume).contains(&state.node_name(node))
+            let depends_on_node = |adoption: &&Adoption| {
+                adoption.newest.volume.pools().iter().any(|pool| state.node_of(*pool) == Some(node))
+                    || state.pending_nodes_for(adoption).contains(&state.node_name(node))
             };
-            volumes.find(depends_on_node).map(|volume| volume.name.clone())
+            state.adoptions.values().find(depends_on_node).map(|adoption| adoption.newest.volume.name.clone())
         });
         if let Some(name) = pending.await? {
             let text = format!(

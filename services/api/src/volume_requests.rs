@@ -5,7 +5,7 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use ashlar_control::apply::REPLICAS_MAX;
-use ashlar_control::ids::{NodeId, PoolId, VolumeId};
+use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::operator::{NewVolume, Request, VolumeUpdate};
 use ashlar_control::scheduler::{FailureDomain, pending_segments};
 use ashlar_control::state::{self, ANY_HOST, Adoption, BlockSize, State, subsystem};
@@ -215,7 +215,7 @@ pub(crate) fn find(state: &State, id: VolumeId) -> Option<Volume> {
 
 /// Explains why a volume is still pending after a control plane recovery or restore.
 fn blocked_reason(state: &State, id: VolumeId, adoption: &Adoption) -> String {
-    let pending_nodes = state.pending_nodes_for(&adoption.newest.volume);
+    let pending_nodes = state.pending_nodes_for(adoption);
     if pending_nodes.is_empty() {
         // Suggest the ID, because another volume may have taken the name.
         return format!(
@@ -240,12 +240,6 @@ fn parse_failure_domain(text: &str) -> Option<FailureDomain> {
     }
 }
 
-/// Returns the nodes that export a volume: its replica nodes and its primary.
-pub fn exporters(state: &State, volume: &state::Volume) -> BTreeSet<NodeId> {
-    let replica_nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool));
-    replica_nodes.chain(volume.primary.map(|primary| primary.node)).collect()
-}
-
 /// Converts a control plane volume to its API form. Health is unavailable until live status is added.
 fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
     let mut replicas = BTreeMap::<PoolId, Replica>::new();
@@ -260,7 +254,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         replica.pool = state.pool_name(*id);
     }
     let primary = volume.primary.and_then(|primary| state.nodes.get(&primary.node));
-    let exporters = exporters(state, volume).into_iter().filter_map(|node| state.nodes.get(&node));
+    let exporters = state.advertised_nodes(id, volume).into_iter().filter_map(|node| state.nodes.get(&node));
     let addresses: BTreeSet<String> = exporters.flat_map(|node| node.addresses.clone()).collect();
     Volume {
         name: format!("volumes/{id}"),

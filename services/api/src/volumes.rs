@@ -1,7 +1,7 @@
 //! `VolumeService` handlers and pagination.
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{CredentialRole, Format};
+use ashlar_control::state::{CredentialRole, Format, PathPolicy};
 use ashlar_control::{Command, operator};
 use ashlar_nvme::{Nqn, redact_host_nqn};
 use ashlar_proto::reason::Reason;
@@ -180,10 +180,10 @@ impl VolumeService for Api {
         &self,
         request: Request<MoveVolumeRequest>,
     ) -> Result<Response<MoveVolumeResponse>, Status> {
-        let MoveVolumeRequest { name, node } = request.get_ref();
+        let MoveVolumeRequest { name, node, force } = request.get_ref();
         let volume = self.resolve_mutable(resource_id("volumes", name)?).await?;
         let to = self.resolve_node(node).await?;
-        self.plane.execute(operator::Request::MoveVolume { volume, to }).await?;
+        self.switch_over(volume, to, if *force { PathPolicy::Force } else { PathPolicy::Preserve }).await?;
         Ok(Response::new(MoveVolumeResponse {}))
     }
 

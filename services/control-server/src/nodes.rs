@@ -13,6 +13,9 @@ use crate::leader::{Leader, raft_error_status};
 use crate::plane::ControlPlane;
 use crate::raft_driver::LocalMember;
 
+/// Maximum number of missing host paths that a blocked drain lists.
+const LISTED_PATHS_MAX: usize = 8;
+
 impl ControlPlane {
     /// Lists all nodes through the leader, which knows their reachability.
     pub async fn nodes(&self, is_forwarded: bool) -> Result<Vec<Node>, Status> {
@@ -64,11 +67,17 @@ fn nodes(member: &LocalMember) -> Vec<Node> {
 /// Returns the progress of a node drain.
 pub(crate) fn drain_progress(view: ClusterView<'_>, node: NodeId) -> Drain {
     let progress = drain::node_progress(view, node);
+    let mut reasons = Vec::from_iter(progress.blocked.map(|error| error.to_string()));
+    reasons.extend(progress.missing_paths.iter().take(LISTED_PATHS_MAX).map(ToString::to_string));
+    if !progress.missing_paths.is_empty() {
+        let (name, count) = (view.state.node_name(node), progress.missing_paths.len());
+        reasons.push(format!("`ashlar node drain {name} --force` ignores missing paths ({count} in total)"));
+    }
     Drain {
         primary_volumes: progress.primary_volumes,
         replicas: progress.replicas,
         replica_bytes: progress.replica_bytes,
-        blocked_reason: progress.blocked.map(|error| error.to_string()).unwrap_or_default(),
+        blocked_reason: reasons.join("; "),
         done: progress.is_done,
     }
 }

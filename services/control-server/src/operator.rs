@@ -33,7 +33,8 @@ fn plan(
             }
             PlanError::NodeDraining(_) => Reason::NodeDraining,
             PlanError::NotInSync(_) => Reason::NotInSync,
-            PlanError::PathTooNew(_) => Reason::PathTooNew,
+            PlanError::NodeDown(_) => Reason::NodeDown,
+            PlanError::MissingPath(_) => Reason::HostPathMissing,
         };
         reason.status(error.to_string())
     })

@@ -9,6 +9,12 @@ pub enum Bug {
     SkipRebuild,
     /// A drained replica is kept after its replacement is in sync (CONTROL C11).
     KeepDrainedReplica,
+    /// Primary selection and drains disregard host paths (CONTROL C18).
+    IgnoreHostPaths,
+    /// The primary moves to a stranded host even if that strands another (CONTROL C18).
+    RerouteForAnyHost,
+    /// Adoption does not wait for a primary that has no replica (CONTROL C13).
+    AdoptWithoutPrimary,
     /// Learners never become voters (CONTROL C7).
     SkipLearnerPromotion,
     /// Segment changes skip the membership epoch check (PROTOCOL R15).

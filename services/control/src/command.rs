@@ -11,8 +11,8 @@ use crate::ids::{
     DeviceId, DiskId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, StartToken, VolumeId,
 };
 use crate::state::{
-    BlockSize, CertificateAuthority, Credential, FailureDomain, FailureKey, Format, Impairment, Primary,
-    SchedulingState, VolumeRecord,
+    BlockSize, CertificateAuthority, Credential, FailureDomain, FailureKey, Fence, Format, Impairment,
+    PathPolicy, PathState, Primary, SchedulingState, VolumeRecord,
 };
 
 /// The payload of a Raft log entry. An unknown command or field halts the member; it is never skipped (CONTROL C8).
@@ -49,6 +49,12 @@ pub enum PrimaryChangeCause {
     NodeDown,
     /// The previous primary's node or replicas are being drained.
     Drain,
+    /// A connected host had no path to the previous primary.
+    HostPath,
+    /// The previous primary's node is impaired (CONTROL C19).
+    Impaired,
+    /// The previous primary has no replica of the volume.
+    Locality,
     /// The previous primary is shutting down.
     Shutdown,
     /// The previous primary failed to serve the volume.
@@ -98,10 +104,25 @@ pub struct VolumeReport {
     pub volume: VolumeId,
     /// The highest primary epoch the node has seen.
     pub epoch: u32,
+    /// The last takeover of the node's replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fence: Option<Fence>,
     /// The latest volume configuration the node has persisted.
     pub record: Option<VolumeRecord>,
     /// The replicas stored on the node.
     pub stored_replicas: BTreeSet<ReplicaId>,
+}
+
+/// A change to a host's path through the reporting node (CONTROL C17).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PathChange {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The host's NQN.
+    pub host: String,
+    /// The new state, or `None` to remove the path.
+    pub state: Option<PathState>,
 }
 
 /// A change to the cluster state. Batched primary and in-sync changes succeed or fail per item (CONTROL C2).
@@ -428,6 +449,22 @@ pub enum Command {
         /// Whether this is the node's final batch.
         is_last: bool,
     },
+    /// Records which hosts have connected to a node or disconnected from it. Unknown volumes are skipped.
+    ReportPaths {
+        /// The node.
+        node: NodeId,
+        /// At most [`ITEMS_MAX`] changes.
+        changes: Vec<PathChange>,
+    },
+    /// Records an operator's choice of a primary, which makes the node export the volume. Does not promote it.
+    RequestPrimary {
+        /// The volume.
+        volume: VolumeId,
+        /// The node.
+        node: NodeId,
+        /// Whether the choice overrides hosts that have no path to the node.
+        paths: PathPolicy,
+    },
     /// Marks a node as permanently lost, so that recovery stops waiting for its report.
     MarkNodeLost {
         /// The node.
@@ -474,6 +511,8 @@ impl Command {
             | Self::PlaceReplica { .. }
             | Self::RemoveReplica { .. }
             | Self::ReportVolumes { .. }
+            | Self::ReportPaths { .. }
+            | Self::RequestPrimary { .. }
             | Self::SetFailure { .. }
             | Self::SetFailureDomain { .. }
             | Self::ClearTombstones { .. } => true,

@@ -94,6 +94,8 @@ impl Command {
             | Self::RemoveReplica { .. }
             | Self::AcceptDataLoss { .. }
             | Self::ReportVolumes { .. }
+            | Self::ReportPaths { .. }
+            | Self::RequestPrimary { .. }
             | Self::MarkNodeLost { .. }
             | Self::ClearTombstones { .. } => FeatureLevel::FIRST,
         }

@@ -37,6 +37,7 @@ pub mod state;
 pub mod takeover;
 
 mod bug;
+mod connectivity;
 #[cfg(test)]
 mod fixture;
 mod view;
@@ -44,6 +45,7 @@ mod view;
 pub use apply::{Outcome, Rejection, apply};
 pub use bug::Bug;
 pub use command::{Command, Entry};
+pub use connectivity::MissingPath;
 pub use feature_level::FeatureLevel;
 pub use state::State;
 pub use view::ClusterView;

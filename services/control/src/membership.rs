@@ -50,6 +50,14 @@ pub enum MembershipError {
         /// Number of further such volumes.
         others: usize,
     },
+    /// The node has no replica, but hosts depend on it.
+    #[error("node {name} still serves volume {volume}; run `ashlar node drain {name}` first")]
+    ServesVolume {
+        /// The node's name.
+        name: String,
+        /// The name of one volume of which the node is the primary, or a host's last path.
+        volume: String,
+    },
     /// No other voter can take over the leadership.
     #[error("cannot remove the last reachable voter; add other members first")]
     LastVoter,
@@ -87,7 +95,19 @@ pub fn check_removal(view: ClusterView<'_>, node: NodeId) -> Result<(), Membersh
         replicas.any(|replica| replica.in_sync.is_some() && state.node_of(replica.pool) == Some(node))
     };
     let mut volumes = state.volumes.values().filter(is_on_node);
-    let Some(first) = volumes.next().filter(|_| view.is_live(node)) else { return Ok(()) };
+    if !view.is_live(node) {
+        return Ok(());
+    }
+    let Some(first) = volumes.next() else {
+        let served =
+            state.volumes.values().find(|volume| volume.primary.is_some_and(|primary| primary.node == node));
+        let served = served
+            .map(|volume| volume.name.clone())
+            .or_else(|| Some(view.replacement_paths(node).pop()?.volume));
+        return served.map_or(Ok(()), |volume| {
+            Err(MembershipError::ServesVolume { name: state.node_name(node), volume })
+        });
+    };
     Err(MembershipError::HoldsReplicas {
         name: state.node_name(node),
         volume: first.name.clone(),

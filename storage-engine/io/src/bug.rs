@@ -210,6 +210,8 @@ bugs! {
     FenceEntryCoreOnly = "M6",
     /// The agent does not resync out-of-sync replicas.
     AgentSkipsResync = "R5",
+    /// The agent removes an export along with its last replica, although a host is connected.
+    AgentDropsConnectedExport = "C17",
     /// The agent does not free replicas that were deleted or replaced.
     AgentLeaksObsoleteReplicas = "R10",
     /// The agent does not reopen a resized volume.

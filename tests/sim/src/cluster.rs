@@ -7,7 +7,9 @@ use std::ops::Range;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use ashlar_agent::{Agent, ControlError, Environment, Export, ExportError, NodeInfo, Snapshot};
+use ashlar_agent::{
+    Agent, ConnectedHosts, ControlError, Environment, Export, ExportError, NodeInfo, Snapshot,
+};
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, StartToken, VolumeId};
 use ashlar_control::membership::{JoinRequest, plan_join};
@@ -30,6 +32,7 @@ use ashlar_volume::{Engine, EngineSettings, PoolSettings, ScrubSettings, ShardCo
 use crate::database::{MetadataDatabase, RaftDatabase, Rows};
 use crate::drive::Drive;
 use crate::history::History;
+use crate::multipath::{Associations, Host};
 use crate::platform::{Drives, SimNode, SimPlatform};
 use crate::raft::RaftDriver;
 use crate::rpc::{address, new_id, now_ms, run_in, timeout, wait_until};
@@ -113,6 +116,7 @@ pub(crate) struct Cluster {
     pub(crate) network: Network,
     /// Machines whose control traffic is blocked while replication still works.
     pub(crate) control_blocked: RefCell<BTreeSet<usize>>,
+    pub(crate) hosts: RefCell<Vec<Rc<Host>>>,
     pub(crate) histories: RefCell<BTreeMap<VolumeId, History>>,
     /// Notified when a volume's configuration changes.
     pub(crate) changed: Notify,
@@ -136,6 +140,7 @@ impl Cluster {
             world,
             network: Network::new(simulation),
             control_blocked: RefCell::default(),
+            hosts: RefCell::default(),
             histories: RefCell::default(),
             changed: Notify::new(),
             delay_filter: Cell::new(None),
@@ -277,6 +282,7 @@ impl Cluster {
                 machine: machine.index,
                 raft: Rc::default(),
                 exports: Rc::default(),
+                associations: Rc::default(),
             },
             agent: OnceCell::new(),
             requests: Cell::new(0),
@@ -492,6 +498,7 @@ pub(crate) struct SimEnvironment {
     pub(crate) raft: Rc<RaftDriver>,
     /// Stands in for the NVMe-oF target.
     pub(crate) exports: Rc<RefCell<BTreeMap<VolumeId, Export>>>,
+    associations: Rc<RefCell<Associations>>,
 }
 
 impl SimEnvironment {
@@ -612,10 +619,11 @@ impl Environment for SimEnvironment {
 
     async fn unexport(&self, volume: VolumeId) -> Result<(), ExportError> {
         self.exports.borrow_mut().remove(&volume);
+        self.associations.borrow_mut().close(&self.cluster(), volume);
         Ok(())
     }
 
-    async fn connected_volumes(&self) -> BTreeSet<VolumeId> {
-        BTreeSet::new()
+    async fn connected_hosts(&self) -> ConnectedHosts {
+        self.associations.borrow_mut().poll(&self.cluster(), self)
     }
 }

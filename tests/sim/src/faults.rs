@@ -10,6 +10,7 @@ use ashlar_sim::disk::{self, Injector};
 use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
 
 use crate::cluster::{Cluster, Machine};
+use crate::multipath;
 use crate::rpc::{run_in, timeout};
 
 /// Time after which the service manager kills a node that is shutting down.
@@ -77,6 +78,16 @@ impl Faults {
         // Shorter than a lease, about as long as a failover, or longer than the rebuild delay.
         let max_ms = *random.pick(&[300, 3_000, 5_000, 12_000]);
         let duration = Duration::from_millis(random.below(max_ms));
+        if !cluster.hosts.borrow().is_empty() && random.one_in(5) {
+            multipath::cut_links(cluster, machine.index, random);
+            cluster.world.sleep(2 * duration).await;
+            cluster.simulation.note(format!("restored the host links of {}", machine.name));
+            return cluster
+                .hosts
+                .borrow()
+                .iter()
+                .for_each(|host| _ = host.blocked.borrow_mut().remove(&machine.index));
+        }
         match random.below(18) {
             0..4 => self.crash(&[machine], duration, random).await,
             4 => self.crash(&cluster.machines(), duration, random).await,

@@ -13,7 +13,7 @@ use ashlar_store::format::layout::MIN_DEVICE_BLOCKS;
 use crate::cluster::{Cluster, ClusterSettings};
 use crate::operator::Operator;
 use crate::rpc::timeout;
-use crate::{audit, host, liveness};
+use crate::{audit, host, liveness, multipath};
 
 /// Virtual time within which a cluster without faults must converge.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -84,6 +84,7 @@ impl Harness {
     /// Checks that the cluster converges and serves the right data, then stops it and audits its drives.
     pub(crate) async fn finish(&self) -> Result<(), String> {
         let cluster = &self.cluster;
+        multipath::heal(cluster);
         cluster.simulation.note("all faults cleared");
         self.converge(Duration::ZERO).await?;
         // Only I/O reveals a brief outage of an idle drive. The host may then have to retry after a takeover.

@@ -17,6 +17,7 @@
 //! | `liveness` | the definition of a converged cluster |
 //! | `audit` | offline checks of the drives |
 //! | `host`, `controller` | the I/O workload |
+//! | `multipath` | host connections and links |
 //! | `cluster` | machines, their processes and the calls between them |
 //! | `history` | the consistency model of one volume |
 //! | `raft` | drives one Raft member and its reconcilers |
@@ -34,6 +35,7 @@ mod harness;
 mod history;
 mod host;
 mod liveness;
+mod multipath;
 mod operator;
 mod platform;
 mod raft;

@@ -7,6 +7,7 @@ use ashlar_control::reconcile::VOTERS_MAX;
 use ashlar_control::state::{FailureDomain, SchedulingState, State, Volume};
 
 use crate::cluster::{Cluster, Machine, describe};
+use crate::multipath;
 
 macro_rules! ensure {
     ($condition:expr, $($message:tt)+) => {
@@ -37,6 +38,7 @@ pub(crate) fn check(cluster: &Cluster) -> Result<(), String> {
     for machine in cluster.machines() {
         check_node(&state, &machine).map_err(|problem| format!("{} {problem}", machine.name))?;
     }
+    multipath::check_served(cluster)?;
     // The tombstones of a removed node are kept in case it rejoins.
     for (pool, replicas) in state.tombstones.iter().filter(|(pool, _)| state.pools.contains_key(*pool)) {
         ensure!(replicas.is_empty(), "{} has not freed {replicas:?}", state.pool_name(*pool));
@@ -82,8 +84,11 @@ fn check_node(state: &State, machine: &Machine) -> Result<(), String> {
     for id in state.volumes.keys().chain(exports.keys()).copied().collect::<BTreeSet<VolumeId>>() {
         let expected = state.volumes.get(&id).and_then(|volume| {
             let epoch = (volume.primary == Some(local)).then_some(volume.primary_epoch);
-            let has_replica = volume.pools().iter().any(|pool| state.node_of(*pool) == Some(local.node));
-            (has_replica || epoch.is_some()).then_some((volume.bytes, epoch.is_some(), epoch))
+            state.exporting_nodes(id, volume).contains(&local.node).then_some((
+                volume.bytes,
+                epoch.is_some(),
+                epoch,
+            ))
         });
         let actual = exports.get(&id).map(|export| (export.bytes, export.is_primary, agent.open_epoch(id)));
         ensure!(

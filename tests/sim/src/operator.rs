@@ -14,7 +14,7 @@ use ashlar_control::membership::{RemovalStep, check_removal, next_removal_step};
 use ashlar_control::operator::{self, NewVolume, Request, VolumeUpdate};
 use ashlar_control::raft::MemberChange;
 use ashlar_control::reconcile::drain::{self, DrainSet};
-use ashlar_control::state::{EXTENT_BYTES, FailureDomain, SchedulingState, State};
+use ashlar_control::state::{ANY_HOST, EXTENT_BYTES, FailureDomain, PathPolicy, SchedulingState, State};
 use ashlar_control::{ClusterView, Command};
 use ashlar_io::World;
 use ashlar_sim::Random;
@@ -147,7 +147,7 @@ impl Operator {
             class: None,
             block_size: Default::default(),
             preferred_topology: BTreeMap::new(),
-            hosts: BTreeSet::new(),
+            hosts: [ANY_HOST.to_owned()].into(),
         };
         Request::CreateVolume { volume: VolumeId(new_id(&self.cluster.world)), spec }
     }
@@ -179,9 +179,19 @@ impl Operator {
 
     pub(crate) fn move_volume(self: &Rc<Self>, random: &mut Random) {
         let state = self.cluster.state();
-        if let Some((&volume, current)) = state.volumes.iter().nth(random.index(state.volumes.len())) {
-            let nodes: Vec<_> = current.pools().into_iter().filter_map(|pool| state.node_of(pool)).collect();
-            self.spawn_request(Request::MoveVolume { volume, to: *random.pick(&nodes) });
+        if let Some(&volume) = state.volumes.keys().nth(random.index(state.volumes.len())) {
+            let (to, paths) =
+                (*random.pick(&Vec::from_iter(state.nodes.keys().copied())), PathPolicy::Preserve);
+            let request = Request::MoveVolume { volume, to, paths };
+            self.spawn(format!("{request:?}"), async move |operator| {
+                // Like the API, let hosts connect to the node and try again.
+                if !operator.execute(&request).await
+                    && operator.propose(Command::RequestPrimary { volume, node: to, paths }).await
+                {
+                    operator.pause().await;
+                    operator.execute(&request).await;
+                }
+            });
         }
     }
 
@@ -203,7 +213,7 @@ impl Operator {
     }
 
     /// Evaluates `query` on the leader, waiting for one if necessary.
-    async fn view<T>(&self, query: impl Fn(ClusterView<'_>) -> T) -> T {
+    pub(crate) async fn view<T>(&self, query: impl Fn(ClusterView<'_>) -> T) -> T {
         loop {
             if let Some(leader) = self.cluster.leader()
                 && let Ok(Snapshot { state, .. }) = leader.environment.read().await
@@ -255,7 +265,7 @@ impl Operator {
     /// Drains a node. Returns `false` if the drain is refused or blocked.
     pub(crate) async fn drain(&self, machine: &Machine) -> bool {
         let Some(node) = machine.node(&self.cluster.state()) else { return false };
-        if !self.execute(&Request::DrainNode { node }).await {
+        if !self.execute(&Request::DrainNode { node, paths: PathPolicy::Preserve }).await {
             return false;
         }
         loop {

@@ -11,8 +11,12 @@ use ashlar_volume::task::until;
 use crate::faults::Faults;
 use crate::harness::{self, Cache, Harness};
 use crate::host;
+use crate::multipath::{self, Host};
 use crate::operator::{DRIVE_SETS, NODES_MAX};
 use crate::rpc::{timeout, wait_until};
+
+/// Time for a host to resume I/O after losing links. It includes the hold-down time of an earlier switchover.
+const REROUTE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The mix of events in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,6 +81,15 @@ impl Run {
         let interval_ms =
             if self.profile == Profile::Failover { 60 } else { *random.pick(&[100, 300, 5_000]) };
         until(host::run_workload(&cluster, interval_ms, random), self.disturb()).await;
+        if !cluster.hosts.borrow().is_empty() {
+            multipath::heal(&cluster);
+            self.harness.converge(Duration::ZERO).await?;
+            for _ in 0..2 {
+                let machine = self.random.pick(&cluster.machines()).index;
+                multipath::cut_links(&cluster, machine, &mut self.random);
+            }
+            multipath::check_progress(&cluster, REROUTE_TIMEOUT).await?;
+        }
         self.harness.finish().await
     }
 
@@ -95,6 +108,9 @@ impl Run {
         }
         if cluster.state().volumes.is_empty() {
             return Err("failed to create a volume in a new cluster".to_owned());
+        }
+        for _ in 0..random.below(3) {
+            Host::attach(cluster).has_discovery.set(random.coin());
         }
         operator.back_up_or_restore(random);
         harness.converge(Duration::ZERO).await

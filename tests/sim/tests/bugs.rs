@@ -72,6 +72,7 @@ fn detection(bug: Bug) -> Detection {
         Bug::AgentSkipsResync => ByScript("source_dies_after_addition", "waiting for the addition"),
         Bug::AgentHidesMissingDevice => ByScript("drive_fails_during_resync", "reported missing"),
         Bug::AgentNeverRetiresDevice | Bug::AgentLeaksObsoleteReplicas => ByScript("drain_drive", NO_REMOVAL),
+        Bug::AgentDropsConnectedExport => ByScript("host_outlives_replicas", "(C17)"),
         Bug::AgentIgnoresResize => ByScript("switchover_and_resize", NO_CONVERGENCE),
         Bug::CountLeaseFromResponse
         | Bug::FenceBeforeLeaseEnds
@@ -149,6 +150,10 @@ fn script_exposes(bug: impl std::fmt::Debug, buggy: &dyn Scenario, bugs: Bugs, m
 fn every_control_plane_bug_is_detected() {
     let cases = [
         (ControlBug::KeepRestartedPrimary, "repeated_power_loss", "waiting for a promotion"),
+        (ControlBug::IgnoreHostPaths, "host_loses_link", "despite a working path"),
+        (ControlBug::IgnoreHostPaths, "drain_waits_for_host", "(C18)"),
+        (ControlBug::RerouteForAnyHost, "hosts_conflict", "(C18)"),
+        (ControlBug::AdoptWithoutPrimary, "restore_waits_for_primary", "(R10)"),
         (ControlBug::SkipRebuild, "drain_drive", NO_REMOVAL),
         (ControlBug::KeepDrainedReplica, "drain_drive", NO_REMOVAL),
         (ControlBug::SkipLearnerPromotion, "replace_leader", "members vote"),

@@ -23,7 +23,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-target", &["ashlar-nvme", "ashlar-reactor"]),
     ("ashlar-initiator", &["ashlar-nvme", "ashlar-reactor"]),
     ("ashlar-telemetry", &["ashlar-proto"]),
-    ("ashlar-control", &["ashlar-proto"]),
+    ("ashlar-control", &["ashlar-nvme", "ashlar-proto"]),
     ("ashlar-control-store", &["ashlar-control"]),
     ("ashlar-control-server", &["ashlar-control", "ashlar-io", "ashlar-proto", "ashlar-telemetry"]),
     (

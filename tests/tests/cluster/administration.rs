@@ -70,9 +70,9 @@ fn cli_manages_the_volume_lifecycle() {
     };
     let (with, without): (Vec<usize>, Vec<usize>) =
         (0..3).filter(|index| *index != primary).partition(|index| has_replica(NAMES[*index]));
-    assert!(
-        fixture.expect_failure(&["volume", "move", "db", NAMES[without[0]]], 5).contains("in-sync replica")
-    );
+    fixture.run(&["volume", "move", "db", NAMES[without[0]]]);
+    fixture.wait_until_healthy();
+    assert_eq!(fixture.primary(), without[0], "a primary needs no replica");
     fixture.run(&["volume", "move", "db", NAMES[with[0]]]);
     wait_until("the primary has moved", || fixture.primary() == with[0]);
     fixture.expect_failure(&["volume", "move", "db", "missing"], 3);

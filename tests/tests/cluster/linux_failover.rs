@@ -3,7 +3,6 @@
 use std::error::Error;
 use std::time::Duration;
 
-use ashlar_tests::command::wait_until;
 use ashlar_tests::guest::{Guest, Kernel};
 use ashlar_tests::node::NodeError;
 
@@ -27,13 +26,7 @@ fn inject_fault(fixture: &mut Fixture, args: &[&str]) -> Result<(), NodeError> {
         }
         ["suspend", "primary"] => fixture.node(primary).suspend_for(Duration::from_secs(5))?,
         ["replace", "primary"] => fixture.replace(primary),
-        // Switch over to the new node, which is rejected until hosts have had time to connect to it.
-        ["move"] => {
-            let mut command = fixture.command(&["volume", "move", "db", NAMES[3]]);
-            wait_until("the switchover is accepted", || {
-                command.output().expect("run command").status.success()
-            });
-        }
+        ["move"] => _ = fixture.run(&["volume", "move", "db", NAMES[3]]),
         ["restart", "all"] => fixture.restart()?,
         other => panic!("unexpected {other:?}"),
     }

@@ -17,15 +17,18 @@ pub(crate) struct DrainArgs {
     /// Return without waiting for the drain to complete
     #[arg(long)]
     no_wait: bool,
+    /// Do not wait for hosts that have no other path. Their I/O stalls until they connect to another node
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     node: ApiArgs,
 }
 
 /// Starts the drain and waits for it to complete, unless `--no-wait` is set.
 pub(super) fn run(args: &DrainArgs) -> Outcome {
-    let DrainArgs { name, no_wait, node } = args;
+    let DrainArgs { name, no_wait, force, node } = args;
     let action = format!("draining node {name}");
-    let request = DrainNodeRequest { name: format!("nodes/{name}") };
+    let request = DrainNodeRequest { name: format!("nodes/{name}"), force: *force };
     node.call(&action, async |channel| NodeServiceClient::new(channel).drain_node(request).await)?;
     if *no_wait {
         return output::print_success(&format!("drain of node {name} started"));

@@ -80,8 +80,11 @@ pub(crate) struct HostArgs {
 pub(crate) struct MoveArgs {
     /// Volume name or ID
     name: String,
-    /// Node to become the primary. It must have an in-sync replica
+    /// Node to become the primary. It needs no replica
     to: String,
+    /// Move even if hosts have no path to the node. Their I/O stalls until they connect to it
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     node: ApiArgs,
 }
@@ -210,8 +213,11 @@ pub(super) fn revoke(args: &HostArgs) -> Outcome {
 /// Runs `ashlar volume move`.
 pub(super) fn move_primary(args: &MoveArgs) -> Outcome {
     let action = format!("moving volume {} to {}", args.name, args.to);
-    let request =
-        MoveVolumeRequest { name: format!("volumes/{}", args.name), node: format!("nodes/{}", args.to) };
+    let request = MoveVolumeRequest {
+        name: format!("volumes/{}", args.name),
+        node: format!("nodes/{}", args.to),
+        force: args.force,
+    };
     args.node.call(&action, async |channel| VolumeServiceClient::new(channel).move_volume(request).await)?;
     output::print_success(&format!("node {} is now the primary of volume {}", args.to, args.name))
 }

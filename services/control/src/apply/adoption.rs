@@ -38,7 +38,8 @@ pub(super) fn report_volumes(
 /// Marks a node as permanently lost, so that adoption proceeds without its report.
 pub(super) fn mark_lost(state: &mut State, node: NodeId) -> Result<(), Rejection> {
     let involves_node = |adoption: &Adoption| {
-        adoption.newest.volume.pools().into_iter().any(|pool| state.reporter_of(pool) == node)
+        adoption.primary() == Some(node)
+            || adoption.newest.volume.pools().into_iter().any(|pool| state.reporter_of(pool) == node)
     };
     let may_be_unknown = state.adoptions.values().any(involves_node);
     if !state.nodes.contains_key(&node) && !may_be_unknown {
@@ -63,7 +64,8 @@ pub(super) fn delete_pending(state: &mut State, id: VolumeId) -> Result<(), Reje
         return Err(Rejection::NotFound(format!("volume {id}")));
     };
     let is_pending = |pool| state.awaits_report(state.reporter_of(pool));
-    let others_pending = !state.extra_pending_nodes_for(&volume).is_empty();
+    let others_pending =
+        state.adoptions.get(&id).is_some_and(|adoption| !state.extra_pending_nodes_for(adoption).is_empty());
     if others_pending || volume.pools().into_iter().any(is_pending) {
         return Err(Rejection::InUse(format!(
             "volume {} is still waiting for nodes to report their replicas",
@@ -71,6 +73,7 @@ pub(super) fn delete_pending(state: &mut State, id: VolumeId) -> Result<(), Reje
         )));
     }
     state.adoptions.remove(&id);
+    state.paths.remove(&id);
     for (index, segment) in (0..).zip(&volume.segments) {
         for (replica, info) in
             segment.replicas.iter().filter(|(replica, _)| stored_replicas.contains(replica))
@@ -85,7 +88,7 @@ pub(super) fn delete_pending(state: &mut State, id: VolumeId) -> Result<(), Reje
 }
 
 fn merge_report(state: &mut State, report: &VolumeReport) {
-    let VolumeReport { volume, epoch, record, stored_replicas } = report;
+    let VolumeReport { volume, epoch, fence, record, stored_replicas } = report;
     // The state of an already adopted volume takes precedence over reports.
     if state.volumes.contains_key(volume) {
         return;
@@ -96,7 +99,7 @@ fn merge_report(state: &mut State, report: &VolumeReport) {
         (None, Some(record)) => {
             // Keep the report even if the node has no replica left: it may be the only record of where the replica
             // moved, without which a stale replica would be taken for the newest.
-            Adoption { newest: record.clone(), epoch: 0, stored_replicas: BTreeSet::new() }
+            Adoption { newest: record.clone(), epoch: 0, fence: None, stored_replicas: BTreeSet::new() }
         }
         (Some(known), Some(record)) if record.as_of > known.newest.as_of => {
             Adoption { newest: record.clone(), ..known }
@@ -105,7 +108,9 @@ fn merge_report(state: &mut State, report: &VolumeReport) {
     };
     let epoch = adoption.epoch.max(*epoch).max(adoption.newest.volume.primary_epoch);
     let stored_replicas = adoption.stored_replicas.union(stored_replicas).copied().collect();
-    state.adoptions.insert(*volume, Adoption { epoch, stored_replicas, ..adoption });
+    state
+        .adoptions
+        .insert(*volume, Adoption { epoch, fence: adoption.fence.max(*fence), stored_replicas, ..adoption });
 }
 
 fn set_report_status(state: &mut State, node: NodeId, status: ReportStatus) {
@@ -132,14 +137,13 @@ struct ResolvedVolume {
 
 /// Computes a volume's adopted state. Returns `None` if reports are pending or a segment has no in-sync replica.
 fn resolve(state: &State, adoption: &Adoption) -> Option<ResolvedVolume> {
-    let Adoption { newest: VolumeRecord { volume, .. }, epoch, stored_replicas } = adoption;
+    let Adoption { newest: VolumeRecord { volume, .. }, epoch, stored_replicas, .. } = adoption;
     let node_reports = state.node_reports.as_ref()?;
     let mut status_by_pool = BTreeMap::new();
     for pool in volume.pools() {
         status_by_pool.insert(pool, *node_reports.get(&state.reporter_of(pool))?);
     }
-    // A lost node may have known that the replicas moved, so wait for all other nodes.
-    if !state.extra_pending_nodes_for(volume).is_empty() {
+    if !state.extra_pending_nodes_for(adoption).is_empty() {
         return None;
     }
     let mut resolved = ResolvedVolume { volume: volume.clone(), discarded: Vec::new() };

@@ -9,6 +9,7 @@ mod filesystems;
 mod hosts;
 mod join_tokens;
 mod nodes;
+mod paths;
 mod replicas;
 mod volumes;
 
@@ -169,6 +170,10 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         }
         Command::ReportVolumes { node, volumes, is_last } => {
             adoption::report_volumes(state, *node, volumes, *is_last)?
+        }
+        Command::ReportPaths { node, changes } => paths::report(state, *node, changes)?,
+        Command::RequestPrimary { volume, node, paths } => {
+            paths::request_primary(state, *volume, *node, *paths)?
         }
         Command::MarkNodeLost { node } => adoption::mark_lost(state, *node)?,
         Command::ChangePrimaries { moves } => {

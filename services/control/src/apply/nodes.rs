@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Rejection, adoption, volumes};
+use super::{Rejection, adoption, paths, volumes};
 use crate::ids::{Instance, MemberId, NodeId, PoolId};
 use crate::state::{Impairment, NODES_MAX, Node, NodeChange, Pool, Replica, SchedulingState, State};
 
@@ -177,6 +177,7 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> Result<(), Rejection> {
     let State { devices, pools, .. } = state;
     devices.retain(|_, device| pools.contains_key(&device.pool));
     state.nodes.remove(&id);
+    paths::remove_node(state, id);
     state.failures.retain(|key, _| key.node != Some(id));
     // Adoption no longer waits for this node's report.
     adoption::adopt_ready(state);

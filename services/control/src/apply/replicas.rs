@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Rejection;
 use super::volumes::{self, CapacityDemand, add_tombstone};
+use super::{Rejection, paths};
 use crate::Bug;
 use crate::command::{InSyncChange, Placement, PrimaryChange, PrimaryChangeCause};
 use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
@@ -43,6 +43,9 @@ pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Resu
     volume.primary_epoch += 1;
     let epoch = volume.primary_epoch;
     let [from, to] = [before, request.primary].map(|primary| primary.map(|primary| primary.node));
+    if let Some(node) = to.filter(|_| from != to) {
+        paths::record_promotion(state, request.volume, node, request.cause);
+    }
     // Block the node only if the device is still missing; it may have recovered since the proposal.
     if let (PrimaryChangeCause::DeviceMissing, Some(node), Some(volume)) =
         (request.cause, from, state.volumes.get(&request.volume))
@@ -146,11 +149,8 @@ pub(super) fn place(
     let mut demand = CapacityDemand::default();
     demand.add(new.pool, bytes);
     demand.provision(state)?;
-    let paths = state.volumes.get(&id.volume).map(|volume| state.paths_since_ms(volume)).unwrap_or_default();
-    let known = state.node_of(new.pool).and_then(|node| paths.get(&node).copied());
-    let since_ms = known.unwrap_or(state.now_ms);
     let segment = segment_at_epoch(state, id, epoch)?;
-    segment.replicas.insert(new.replica, Replica { pool: new.pool, in_sync: None, is_blank: true, since_ms });
+    segment.replicas.insert(new.replica, Replica { pool: new.pool, in_sync: None, is_blank: true });
     segment.membership_epoch += 1;
     if let Some((old, pool)) = replaced {
         segment.replicas.remove(&old);
@@ -187,13 +187,7 @@ pub(super) fn remove(
         );
         return Err(Rejection::InUse(text));
     }
-    if let Some(volume) = state.volumes.get(&id.volume)
-        && let Some(segment) = volume.segments.get(id.index as usize)
-        && state.is_on_primary(volume, &known)
-    {
-        if state.is_needed_by_primary(volume, segment, replica) {
-            return Err(Rejection::InUse(format!("replica {replica} is on the volume's primary node")));
-        }
+    if state.volumes.get(&id.volume).is_some_and(|volume| state.is_on_primary(volume, &known)) {
         // The primary uses its local replicas until it closes the volume.
         volumes::find(state, id.volume)?.primary_epoch += 1;
     }

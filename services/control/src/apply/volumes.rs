@@ -195,7 +195,6 @@ fn add_segments(
     if existing + new.len() as u64 != count {
         return invalid(format!("expected {count} segments, got {existing} existing and {} new", new.len()));
     }
-    let paths = state.paths_since_ms(volume);
     let mut ids = BTreeSet::new();
     for (index, placements) in (existing..).zip(new) {
         if placements.len() != volume.replica_count as usize {
@@ -217,8 +216,7 @@ fn add_segments(
             let node = state.pools.get(pool).ok_or_else(unknown)?.node;
             let is_online = !demand.offline_pools.contains_key(pool);
             let in_sync = state.nodes.get(&node).filter(|_| is_online).map(|node| node.instance);
-            let since_ms = if existing == 0 { 0 } else { paths.get(&node).copied().unwrap_or(state.now_ms) };
-            replicas.insert(*replica, Replica { pool: *pool, in_sync, is_blank: existing > 0, since_ms });
+            replicas.insert(*replica, Replica { pool: *pool, in_sync, is_blank: existing > 0 });
             demand.add(*pool, volume.segment_space(index));
         }
         // The last online pool may have failed since the command was planned.
@@ -273,6 +271,7 @@ pub(super) fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     }
     state.record_volume_event(id, VolumeChange::Deleted);
     state.failures.retain(|key, _| key.volume != Some(id));
+    state.paths.remove(&id);
     let Some(volume) = state.volumes.remove(&id) else { return Ok(()) };
     for (index, segment) in (0..).zip(&volume.segments) {
         for (replica, info) in &segment.replicas {

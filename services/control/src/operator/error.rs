@@ -1,8 +1,8 @@
 //! Reasons for refusing an operator request.
 
-use crate::Rejection;
 use crate::reconcile::PlacementError;
 use crate::scheduler::{InsufficientCapacity, Size};
+use crate::{MissingPath, Rejection};
 
 /// An operator request cannot be carried out.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -33,10 +33,13 @@ pub enum PlanError {
     /// The destination node is being drained.
     #[error("node {0} is being drained; cancel the drain with `ashlar node uncordon`")]
     NodeDraining(String),
-    /// The destination node does not have the latest data.
-    #[error("node {0} does not have an in-sync replica of every segment")]
+    /// The destination node is unreachable.
+    #[error("node {0} is down")]
+    NodeDown(String),
+    /// The nodes that have the latest data are unreachable.
+    #[error("the volume's latest data is unavailable; it is on {0}")]
     NotInSync(String),
-    /// Hosts have not had time to connect to the destination node.
-    #[error("the replica on node {0} is new, and hosts may have no path to it yet; try again in 10 seconds")]
-    PathTooNew(String),
+    /// A host of the current primary is not connected to the destination node.
+    #[error("{0} and try again, or pass --force to stall the host's I/O")]
+    MissingPath(Box<MissingPath>),
 }

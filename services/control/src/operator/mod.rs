@@ -14,9 +14,10 @@ pub use error::PlanError;
 pub use update::VolumeUpdate;
 
 use crate::command::{PrimaryChange, PrimaryChangeCause};
+use crate::connectivity::Connectivity;
 use crate::ids::{DeviceId, IdGenerator, NodeId, ReplicaId, VolumeId};
 use crate::reconcile::drain::{self, DrainSet};
-use crate::state::{Primary, SchedulingState, Volume};
+use crate::state::{PathPolicy, Primary, SchedulingState, Volume};
 use crate::{ClusterView, Command, Rejection};
 
 /// An operator request that needs planning. Simpler ones map directly to a [`Command`].
@@ -40,8 +41,10 @@ pub enum Request {
     MoveVolume {
         /// The volume.
         volume: VolumeId,
-        /// A node with in-sync replicas of all segments.
+        /// The new primary, which needs no replica.
         to: NodeId,
+        /// Whether hosts may lose their last usable path.
+        paths: PathPolicy,
     },
     /// Recovers a volume from stale replicas, accepting the loss of newer data on unreachable nodes.
     RecoverVolume {
@@ -59,6 +62,8 @@ pub enum Request {
     DrainNode {
         /// The node.
         node: NodeId,
+        /// Whether hosts may lose their last usable path.
+        paths: PathPolicy,
     },
     /// Starts moving replicas off a device.
     DrainDevice {
@@ -73,9 +78,12 @@ impl Request {
     /// Returns whether [`plan`] reads the view's live nodes, which only the leader knows.
     pub fn needs_liveness(&self) -> bool {
         match self {
-            Self::CreateVolume { .. } | Self::MoveVolume { .. } | Self::DeleteVolume { .. } => false,
+            Self::CreateVolume { .. } | Self::DeleteVolume { .. } => false,
             Self::UpdateVolume { update, .. } => update.moves_replicas(),
-            Self::RecoverVolume { .. } | Self::DrainNode { .. } | Self::DrainDevice { .. } => true,
+            Self::MoveVolume { .. }
+            | Self::RecoverVolume { .. }
+            | Self::DrainNode { .. }
+            | Self::DrainDevice { .. } => true,
         }
     }
 }
@@ -92,7 +100,7 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
         Request::UpdateVolume { volume, ref update } => {
             update::plan(view, (volume, find(volume)?), update, ids)?
         }
-        Request::MoveVolume { volume, to } => plan_move(view, (volume, find(volume)?), to)?,
+        Request::MoveVolume { volume, to, paths } => plan_move(view, (volume, find(volume)?), to, paths)?,
         Request::RecoverVolume { volume, from } => Command::AcceptDataLoss {
             volume,
             epoch: find(volume)?.primary_epoch,
@@ -106,11 +114,15 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
         Request::DeleteVolume { volume } => Command::Batch {
             commands: vec![set_primary((volume, find(volume)?), None), Command::DeleteVolume { volume }],
         },
-        Request::DrainNode { node } => {
+        Request::DrainNode { node, paths } => {
             if !state.is_draining(node) {
                 drain::check_capacity(view, &DrainSet::node(node))?;
             }
-            Command::SetScheduling { node, scheduling: SchedulingState::Draining }
+            let scheduling = match paths {
+                PathPolicy::Preserve => SchedulingState::Draining,
+                PathPolicy::Force => SchedulingState::ForceDraining,
+            };
+            Command::SetScheduling { node, scheduling }
         }
         Request::DrainDevice { device, ref replicas } => {
             drain::check_capacity(view, &DrainSet::replicas(replicas.clone()))?;
@@ -130,24 +142,35 @@ fn plan_move(
     view: ClusterView<'_>,
     (id, volume): (VolumeId, &Volume),
     to: NodeId,
+    paths: PathPolicy,
 ) -> Result<Command, PlanError> {
     let state = view.state;
     let node = state.nodes.get(&to).ok_or_else(|| Rejection::NotFound(format!("node {to}")))?;
     if state.is_draining(to) {
         return Err(PlanError::NodeDraining(node.name.clone()));
     }
-    if !volume.segments.iter().all(|segment| state.latest_data(segment).nodes.contains(&to)) {
-        return Err(PlanError::NotInSync(node.name.clone()));
+    if !view.is_live(to) {
+        return Err(PlanError::NodeDown(node.name.clone()));
     }
+    if !volume
+        .segments
+        .iter()
+        .all(|segment| state.latest_data(segment).is_available(|node| view.is_live(node)))
+    {
+        return Err(PlanError::NotInSync(state.describe_required_nodes(volume)));
+    }
+    let request = Command::RequestPrimary { volume: id, node: to, paths };
     let primary = Some(Primary { node: to, instance: node.instance });
     if volume.primary == primary {
-        return Ok(Command::Batch { commands: Vec::new() });
+        return Ok(request);
     }
-    if !state.established_paths(volume, view.now_ms).contains(&to) {
-        return Err(PlanError::PathTooNew(node.name.clone()));
+    if let (PathPolicy::Preserve, Some(from)) = (paths, volume.primary)
+        && let Some(path) = Connectivity::new(view, id, volume).missing_path(from.node, to)
+    {
+        return Err(PlanError::MissingPath(Box::new(path)));
     }
     // Unlike a bare primary change, a batch is deduplicated, so a retry does not fail on the epoch that it raised.
-    Ok(Command::Batch { commands: vec![set_primary((id, volume), primary)] })
+    Ok(Command::Batch { commands: vec![request, set_primary((id, volume), primary)] })
 }
 
 #[cfg(test)]

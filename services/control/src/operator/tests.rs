@@ -153,7 +153,8 @@ fn retry_after_lost_response_reports_success() {
         assert_eq!([apply(state, &entry), apply(state, &entry)], [const { Ok(Outcome::Done) }; 2]);
     };
     let (mut state, volume, node) = (cluster(1), VolumeId(id(1)), NodeId(id(2)));
-    let command = try_plan(&state, &Request::MoveVolume { volume, to: node }).expect("plan move");
+    let command = try_plan(&state, &Request::MoveVolume { volume, to: node, paths: PathPolicy::Preserve })
+        .expect("plan move");
     apply_twice(&mut state, command);
     assert_eq!(state.volumes[&volume].primary_epoch, 1);
     let member = ControlMember { disk: DiskId(id(9)), address: String::new() };

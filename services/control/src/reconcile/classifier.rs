@@ -118,8 +118,7 @@ impl ClassifiedSegment<'_> {
     ) -> Result<(), PlacementError> {
         while self.needs_replica() {
             let pool = self.reserve(state, capacity)?;
-            self.keep
-                .push((ReplicaId(Uuid::nil()), Replica { pool, in_sync: None, is_blank: true, since_ms: 0 }));
+            self.keep.push((ReplicaId(Uuid::nil()), Replica { pool, in_sync: None, is_blank: true }));
         }
         Ok(())
     }

@@ -4,8 +4,8 @@
 
 pub use super::classifier::DrainSet;
 use super::classifier::{Classifier, PlacementError};
-use crate::ClusterView;
 use crate::ids::{NodeId, PoolId};
+use crate::{ClusterView, MissingPath};
 
 /// The work that remains in a drain.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,7 +18,9 @@ pub struct DrainProgress {
     pub replica_bytes: u64,
     /// The reason that a replica cannot move, if any.
     pub blocked: Option<PlacementError>,
-    /// Whether everything has moved and the space has been freed.
+    /// The paths that hosts must connect, because they depend on the node (CONTROL C17).
+    pub missing_paths: Vec<MissingPath>,
+    /// Whether everything has moved, the space has been freed and no host depends on the node.
     pub is_done: bool,
 }
 
@@ -52,12 +54,14 @@ pub fn node_progress(view: ClusterView<'_>, node: NodeId) -> DrainProgress {
     let mut pools = state.pools.iter().filter(|(_, pool)| pool.node == node);
     let is_free =
         !view.is_live(node) || pools.all(|(id, pool)| pool.provisioned_bytes == 0 || has_missing_device(id));
+    let missing_paths = view.replacement_paths(node);
     DrainProgress {
         primary_volumes,
         replicas,
         replica_bytes,
         blocked: check_capacity(view, &draining).err(),
-        is_done: primary_volumes + replicas == 0 && is_free,
+        is_done: primary_volumes + replicas == 0 && is_free && missing_paths.is_empty(),
+        missing_paths,
     }
 }
 

@@ -1,13 +1,13 @@
-//! Failover and switchover: the leader assigns each volume a live primary that holds in-sync replicas (PROTOCOL R1, R5,
-//! R14; CONTROL C1, C2).
+//! Failover and switchover: the leader assigns each volume a live primary that its hosts can reach (PROTOCOL R1, R5,
+//! R14; CONTROL C1, C2, C18).
 //!
 //! A node counts as down once the failure detector times out. Leases need no handling here: replicas refuse the new
 //! primary's fence until the old primary's lease has expired (R13).
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::candidates::Candidates;
 use super::classifier::Classifier;
 use super::runner::{Plan, Reconciler, backoff};
 use crate::command::{ITEMS_MAX, InSyncChange, PrimaryChange, PrimaryChangeCause};
@@ -18,15 +18,29 @@ use crate::{Bug, ClusterView, Command};
 /// Time after the last attempt at which the backoff resets.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(30);
 
-/// Maximum number of switchovers per scan, since each volume takes time to open.
+/// Maximum number of switchovers per scan, since each volume takes time to open. Stalled hosts are exempt.
 const SWITCHOVERS_MAX: usize = 32;
 
 /// Recent promotion attempts for one volume.
 #[derive(Debug, Default)]
 struct Attempts {
-    primaries: BTreeSet<Primary>,
+    /// The instance that was promoted last, unless it has resigned.
+    promoted: Option<Primary>,
+    /// The instances that resigned, with the time of their promotion.
+    failed: BTreeMap<Primary, Duration>,
     count: u32,
     last: Duration,
+}
+
+impl Attempts {
+    /// Picks the best instance that has not failed, since it may reach replicas that the others could not. If all have
+    /// failed, they take turns with a backoff.
+    fn pick(&self, candidates: impl Iterator<Item = Primary>, elapsed: Duration) -> Option<Primary> {
+        let is_due = elapsed >= self.last + backoff(Failover::INTERVAL, self.count);
+        candidates
+            .min_by_key(|primary| self.failed.get(primary))
+            .filter(|primary| is_due || !self.failed.contains_key(primary))
+    }
 }
 
 /// The reconciler for node liveness and primaries.
@@ -41,6 +55,11 @@ impl Reconciler for Failover {
 
     fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, _: &mut IdGenerator) -> Plan {
         self.attempts.retain(|_, attempts| elapsed < attempts.last + BACKOFF_RESET_AFTER);
+        for (id, attempts) in &mut self.attempts {
+            if view.state.volumes.get(id).is_some_and(|volume| volume.primary.is_none()) {
+                attempts.failed.extend(attempts.promoted.take().map(|primary| (primary, attempts.last)));
+            }
+        }
         let (mut moves, mut plan) = self.plan_primaries(view, elapsed, |_| true);
         // Record liveness first, so that a new primary does not wait for nodes that are down.
         let changed = view.state.nodes.iter().filter(|(id, node)| node.is_down == view.is_live(**id));
@@ -49,7 +68,8 @@ impl Reconciler for Failover {
         moves.truncate(ITEMS_MAX);
         for change in &moves {
             let attempts = self.attempts.entry(change.volume).or_default();
-            attempts.primaries.extend(change.primary);
+            attempts.promoted = change.primary;
+            attempts.failed.retain(|primary, _| Some(*primary) != change.primary);
             (attempts.count, attempts.last) = (attempts.count.saturating_add(1), elapsed);
         }
         if !moves.is_empty() {
@@ -61,8 +81,8 @@ impl Reconciler for Failover {
 }
 
 impl Failover {
-    /// Plans failovers for volumes without a live primary, and switchovers for volumes whose primary is on a draining
-    /// node or holds a replica that must move. The returned plan has no commands yet.
+    /// Plans failovers for volumes without a live primary, and switchovers for volumes that have a better
+    /// one. The returned plan has no commands yet.
     fn plan_primaries(
         &self,
         view: ClusterView<'_>,
@@ -82,79 +102,42 @@ impl Failover {
         }
         let (mut moves, mut plan, mut switchovers) = (Vec::new(), Plan::default(), 0);
         for (&id, volume) in state.volumes.iter().filter(|(_, volume)| is_selected(volume)) {
-            let unsettled: Vec<_> = classifier.unsettled(id, volume).collect();
-            let must_vacate = |node| {
-                state.is_draining(node) || unsettled.iter().any(|segment| segment.vacates(state, node))
-            };
-            let cause = match volume.primary {
-                None => PrimaryChangeCause::Unassigned,
-                Some(primary) if !is_serving(&primary) => PrimaryChangeCause::NodeDown,
-                Some(primary) if switchovers < SWITCHOVERS_MAX && must_vacate(primary.node) => {
-                    PrimaryChangeCause::Drain
+            let candidates = Candidates::new(&classifier, id, volume);
+            let (cause, mut nodes) = match volume.primary {
+                None => (PrimaryChangeCause::Unassigned, candidates.failover_targets()),
+                Some(primary) if !is_serving(&primary) => {
+                    (PrimaryChangeCause::NodeDown, candidates.failover_targets())
                 }
-                Some(_) => continue,
+                Some(_) => match candidates.switchover() {
+                    Some(switchover) => switchover,
+                    None => continue,
+                },
             };
             plan.is_waiting = true;
-            let is_switchover = cause == PrimaryChangeCause::Drain;
-            let established = state.established_paths(volume, view.now_ms);
-            let mut candidates = rank_candidates(view, volume, &established, &load);
-            if is_switchover {
-                // Switch over only to a node that hosts are connected to and that is not also being drained.
-                candidates.retain(|node| established.contains(node) && !must_vacate(*node));
-            } else if candidates.is_empty() {
+            let is_failover = matches!(cause, PrimaryChangeCause::Unassigned | PrimaryChangeCause::NodeDown);
+            let is_limited = !is_failover && cause != PrimaryChangeCause::HostPath;
+            if is_limited && switchovers >= SWITCHOVERS_MAX {
+                continue;
+            }
+            if is_failover && nodes.is_empty() {
                 let nodes = state.describe_required_nodes(volume);
                 plan.blocked
                     .insert(id, format!("no node can serve the volume; its latest data is on {nodes}"));
             }
-            let mut candidates = candidates.into_iter().filter_map(instance_on);
+            candidates.sort(&mut nodes, &load);
+            let mut instances = nodes.into_iter().filter_map(instance_on);
             let primary = match self.attempts.get(&id) {
-                None => candidates.next(),
-                // Prefer an untried instance, which may reach replicas that the others could not.
-                Some(Attempts { primaries, count, last }) => {
-                    let retry = candidates
-                        .clone()
-                        .next()
-                        .filter(|_| elapsed >= *last + backoff(Self::INTERVAL, *count));
-                    candidates.find(|primary| !primaries.contains(primary)).or(retry)
-                }
+                None => instances.next(),
+                Some(attempts) => attempts.pick(instances, elapsed),
             };
             if let Some(Primary { node, .. }) = primary {
                 *load.entry(node).or_default() += 1;
-                switchovers += usize::from(is_switchover);
+                switchovers += usize::from(is_limited);
                 moves.push(PrimaryChange { volume: id, epoch: volume.primary_epoch, primary, cause });
             }
         }
         (moves, plan)
     }
-}
-
-/// Returns the nodes that can become the primary, best first. Empty if the latest data of any segment is unavailable.
-///
-/// Candidates are ranked by established host path, scheduling state, topology affinity, number of in-sync segments and
-/// lowest load, in that order.
-fn rank_candidates(
-    view: ClusterView<'_>,
-    volume: &Volume,
-    established: &BTreeSet<NodeId>,
-    load: &BTreeMap<NodeId, u32>,
-) -> Vec<NodeId> {
-    let mut segments: BTreeMap<NodeId, usize> = BTreeMap::new();
-    for segment in &volume.segments {
-        let latest = view.state.latest_data(segment);
-        if !latest.is_available(|node| view.is_live(node)) {
-            return Vec::new();
-        }
-        latest.nodes.into_iter().for_each(|node| *segments.entry(node).or_default() += 1);
-    }
-    let mut candidates: Vec<NodeId> = segments.keys().copied().collect();
-    candidates.retain(|node| view.is_live(*node) && !volume.blocked_nodes.contains(node));
-    candidates.sort_by_key(|id| {
-        let node = view.state.nodes.get(id);
-        let preference =
-            node.map(|node| (node.scheduling, Reverse(node.affinity(&volume.preferred_topology))));
-        (!established.contains(id), preference, Reverse(segments.get(id)), load.get(id))
-    });
-    candidates
 }
 
 /// Plans the switchover of every volume of a primary that is shutting down. Propose the commands in order; a rejection

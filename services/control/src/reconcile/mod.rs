@@ -13,12 +13,14 @@
 //! | `rebuild` | adding and removing replicas |
 //! | [`drain`] | capacity checks and progress of node and device drains |
 //! | `learner_promotion` | promotion of Raft learners to voters |
+//! | `candidates` | the ranking of possible primaries |
 //! | `classifier` | which replicas stay, must move or are lost |
 //! | `runner` | scheduling, backoff and failure reports |
 
 pub mod drain;
 pub mod failover;
 
+mod candidates;
 pub(crate) mod classifier;
 mod learner_promotion;
 mod rebuild;

@@ -4,9 +4,10 @@
 //! lost replica is replaced in one step; an evicted one is removed only after its replacement is in sync. Removed
 //! replicas stay provisioned until their node frees them (PROTOCOL R10).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::candidates::Candidates;
 use super::classifier::{ClassifiedSegment, Classifier, ExpiredOutages};
 use super::runner::{Plan, Reconciler, Timers};
 use crate::command::Placement;
@@ -64,7 +65,7 @@ impl Reconciler for Rebuild {
 fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGenerator) -> Plan {
     let (state, mut classifier) = (view.state, Classifier::new(view));
     classifier.expired = expired;
-    let (mut plan, mut incomplete, mut paths) = (Plan::default(), Vec::new(), BTreeMap::new());
+    let (mut plan, mut incomplete, mut switchovers) = (Plan::default(), Vec::new(), BTreeMap::new());
     for segment in classifier.all_unsettled() {
         plan.is_waiting = true;
         if segment.needs_replica() && !has_source(view, segment.all) {
@@ -75,11 +76,14 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
             incomplete.push(segment);
             continue;
         }
-        let established = paths
-            .entry(segment.id.volume)
-            .or_insert_with(|| state.established_paths(segment.volume, view.now_ms));
+        let can_switch_over = *switchovers.entry(segment.id.volume).or_insert_with(|| {
+            let switchover = Candidates::new(&classifier, segment.id.volume, segment.volume).switchover();
+            switchover.is_some_and(|(_, nodes)| !nodes.is_empty())
+        });
+        // A switchover keeps I/O local. A primary that cannot move continues without its replica (CONTROL C18).
+        let must_wait = |id| can_switch_over && state.is_needed_by_primary(segment.volume, segment.all, id);
         if plan.commands.len() < REMOVALS_MAX
-            && let Some(replica) = removable_replica(state, &segment, established)
+            && let Some(replica) = removable_replica(state, &segment, must_wait)
         {
             tracing::info!(segment = %segment.id, %replica, "removing surplus replica");
             plan.commands.push(Command::RemoveReplica {
@@ -134,21 +138,19 @@ fn active_rebuilds(classifier: &Classifier<'_>) -> usize {
         .count()
 }
 
-/// Picks a replica to remove. Enough in-sync replicas must remain on nodes with `established` host paths, so that hosts
-/// do not lose a path before they have its replacement.
+/// Picks a replica to remove. Hosts keep their paths to its node (CONTROL C17).
 fn removable_replica(
     state: &State,
     segment: &ClassifiedSegment<'_>,
-    established: &BTreeSet<NodeId>,
+    must_wait: impl Fn(ReplicaId) -> bool,
 ) -> Option<ReplicaId> {
     let usable = |replicas: &[(ReplicaId, Replica)]| {
-        let has_path = |pool| state.node_of(pool).is_some_and(|node| established.contains(&node));
-        replicas.iter().filter(|(_, replica)| replica.in_sync.is_some() && has_path(replica.pool)).count()
+        replicas.iter().filter(|(_, replica)| replica.in_sync.is_some()).count()
     };
     let pick = |replicas: &[(ReplicaId, Replica)], may_be_in_sync: bool| {
         let candidates =
             replicas.iter().rev().filter(|(_, replica)| may_be_in_sync || replica.in_sync.is_none());
-        candidates.map(|(id, _)| *id).find(|id| !state.is_needed_by_primary(segment.volume, segment.all, *id))
+        candidates.map(|(id, _)| *id).find(|id| !must_wait(*id))
     };
     let (desired, kept) = (segment.desired(), usable(&segment.keep));
     if segment.needs_replica() {

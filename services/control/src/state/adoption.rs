@@ -2,8 +2,8 @@
 //! CONTROL C13).
 //!
 //! The restored state may be older than what the nodes know. A volume therefore cannot be changed until every node with
-//! a replica has reported its persisted record. The newest record wins, and epochs never decrease. The existing primary
-//! keeps serving I/O in the meantime.
+//! a replica, and the primary, has reported its persisted record. The newest record wins, and epochs never decrease.
+//! The existing primary keeps serving I/O in the meantime.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{ClusterChange, ControlMember, EventKind, Node, State, Volume};
+use crate::Bug;
 use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
 
 /// A state revision that is ordered across cluster incarnations.
@@ -33,6 +34,16 @@ pub struct VolumeRecord {
     pub volume: Volume,
 }
 
+/// A takeover, as recorded by a node whose replicas it fenced (PROTOCOL R6).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Fence {
+    /// The primary epoch.
+    pub epoch: u32,
+    /// The primary's node.
+    pub node: NodeId,
+}
+
 /// A volume that is waiting for node reports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -41,8 +52,21 @@ pub struct Adoption {
     pub newest: VolumeRecord,
     /// The highest primary epoch reported by any node.
     pub epoch: u32,
+    /// The newest takeover reported by any node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fence: Option<Fence>,
     /// The replicas that nodes have reported.
     pub stored_replicas: BTreeSet<ReplicaId>,
+}
+
+impl Adoption {
+    /// Returns the last known primary. Replica nodes record its fence before it serves I/O, even if their volume
+    /// records lag behind.
+    pub(crate) fn primary(&self) -> Option<NodeId> {
+        let volume = &self.newest.volume;
+        let newer = self.fence.filter(|fence| fence.epoch > volume.primary_epoch);
+        newer.map(|fence| fence.node).or(volume.primary.map(|primary| primary.node))
+    }
 }
 
 /// The reason adoption no longer waits for a node.
@@ -80,7 +104,8 @@ impl State {
         for (id, volume) in volumes {
             self.volumes.remove(&id);
             let (epoch, newest) = (volume.primary_epoch, VolumeRecord { as_of, volume });
-            self.adoptions.insert(id, Adoption { newest, epoch, stored_replicas: BTreeSet::new() });
+            self.adoptions
+                .insert(id, Adoption { newest, epoch, fence: None, stored_replicas: BTreeSet::new() });
         }
         self.node_reports = Some(BTreeMap::new());
         self.record_event(EventKind::Cluster { change });
@@ -116,26 +141,33 @@ impl State {
 
     /// Returns the names of the nodes whose missing reports block the adoption of any volume.
     pub fn pending_nodes(&self) -> BTreeSet<String> {
-        self.adoptions.values().flat_map(|adoption| self.pending_nodes_for(&adoption.newest.volume)).collect()
+        self.adoptions.values().flat_map(|adoption| self.pending_nodes_for(adoption)).collect()
     }
 
-    /// Returns the names of the nodes whose missing reports block the adoption of `volume`.
-    pub fn pending_nodes_for(&self, volume: &Volume) -> BTreeSet<String> {
-        let nodes = volume.pools().into_iter().map(|pool| self.reporter_of(pool));
+    /// Returns the names of the nodes whose missing reports block the adoption of one volume.
+    pub fn pending_nodes_for(&self, adoption: &Adoption) -> BTreeSet<String> {
+        let nodes = adoption.newest.volume.pools().into_iter().map(|pool| self.reporter_of(pool));
         let mut pending_nodes: BTreeSet<String> =
             nodes.filter(|node| self.awaits_report(*node)).map(|node| self.node_name(node)).collect();
-        pending_nodes.extend(self.extra_pending_nodes_for(volume));
+        pending_nodes.extend(self.extra_pending_nodes_for(adoption));
         pending_nodes
     }
 
-    /// Returns all unreported nodes if one of the volume's nodes is lost, because the replicas may have moved to any of
-    /// them.
-    pub(crate) fn extra_pending_nodes_for(&self, volume: &Volume) -> BTreeSet<String> {
-        let status = |pool| self.node_reports.as_ref()?.get(&self.reporter_of(pool));
-        let is_lost = |pool| status(pool) == Some(&ReportStatus::Lost);
-        match volume.pools().into_iter().any(is_lost) {
+    /// Returns the unreported nodes that matter even without a replica. The primary may be the only node that knows of
+    /// a change to an in-sync set. If one of the volume's nodes is lost, the replicas may have moved to any node.
+    pub(crate) fn extra_pending_nodes_for(&self, adoption: &Adoption) -> BTreeSet<String> {
+        let pools = adoption.newest.volume.pools();
+        // A node that joined after the backup and has a replica is already awaited under the ID of its pool.
+        let has_unknown_pool = pools.iter().any(|pool| !self.pools.contains_key(pool));
+        let primary = adoption.primary().filter(|node| self.nodes.contains_key(node) || !has_unknown_pool);
+        let primary = primary.filter(|_| self.bug != Some(Bug::AdoptWithoutPrimary));
+        let status = |node| self.node_reports.as_ref()?.get(&node);
+        let mut nodes = pools.into_iter().map(|pool| self.reporter_of(pool)).chain(primary);
+        let mut pending = match nodes.any(|node| status(node) == Some(&ReportStatus::Lost)) {
             true => self.unreported_nodes(),
             false => BTreeSet::new(),
-        }
+        };
+        pending.extend(primary.filter(|node| self.awaits_report(*node)).map(|node| self.node_name(node)));
+        pending
     }
 }

@@ -16,10 +16,11 @@ fn changed<V: PartialEq>(before: &OrdMap<VolumeId, V>, after: &OrdMap<VolumeId, 
 }
 
 impl State {
-    /// Returns the volumes that were added, modified or removed since `before`.
+    /// Returns the volumes that were added, modified or removed since `before`, or whose paths changed.
     pub fn changed_volumes(&self, before: &State) -> BTreeSet<VolumeId> {
         let mut volumes = changed(&before.volumes, &self.volumes);
         volumes.extend(changed(&before.adoptions, &self.adoptions));
+        volumes.extend(changed(&before.paths, &self.paths));
         volumes
     }
 }
@@ -63,7 +64,9 @@ mod tests {
         assert!(after.volumes.get_mut(&id(31)).is_some(), "mutable access alone is not a change");
         after.volumes.remove(&id(50));
         let newest = VolumeRecord { as_of: Revision::default(), volume: volume.clone() };
-        after.adoptions.insert(id(50), Adoption { newest, epoch: 1, stored_replicas: BTreeSet::new() });
+        after
+            .adoptions
+            .insert(id(50), Adoption { newest, epoch: 1, fence: None, stored_replicas: BTreeSet::new() });
         after.volumes.insert(id(200), volume);
         assert_eq!(after.changed_volumes(&before), BTreeSet::from([7, 30, 50, 200].map(id)));
         assert_eq!(after.changed_volumes(&after.clone()), BTreeSet::new());

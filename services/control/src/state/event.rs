@@ -195,7 +195,7 @@ impl From<SchedulingState> for NodeChange {
         match scheduling {
             SchedulingState::Ready => Self::Uncordoned,
             SchedulingState::Cordoned => Self::Cordoned,
-            SchedulingState::Draining => Self::Draining,
+            SchedulingState::Draining | SchedulingState::ForceDraining => Self::Draining,
         }
     }
 }
@@ -230,6 +230,11 @@ impl fmt::Display for EventKind {
                     PrimaryChangeCause::Requested | PrimaryChangeCause::Unassigned => Ok(()),
                     PrimaryChangeCause::NodeDown => f.write_str(": previous primary went down"),
                     PrimaryChangeCause::Drain => f.write_str(": previous primary is being drained"),
+                    PrimaryChangeCause::HostPath => {
+                        f.write_str(": a host had no path to the previous primary")
+                    }
+                    PrimaryChangeCause::Impaired => f.write_str(": previous primary is impaired"),
+                    PrimaryChangeCause::Locality => f.write_str(": previous primary has no replica"),
                     PrimaryChangeCause::Shutdown => f.write_str(": previous primary is shutting down"),
                     PrimaryChangeCause::Failed => {
                         f.write_str(": previous primary failed to serve the volume")

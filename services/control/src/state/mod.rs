@@ -1,4 +1,4 @@
-//! The replicated cluster state. Usage and progress are not stored here; nodes report them (CONTROL C10, C15).
+//! The replicated cluster state. Usage and progress are not stored here; nodes report them (CONTROL C10, C17).
 
 mod adoption;
 mod credential;
@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
-pub use adoption::{Adoption, ReportStatus, Revision, VolumeRecord};
+pub use adoption::{Adoption, Fence, ReportStatus, Revision, VolumeRecord};
 pub use credential::{CertificateAuthority, Credential, CredentialRole, Secret};
 pub use event::{
     ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, NodeChange, ReplicaChange, VolumeChange,
@@ -32,6 +32,7 @@ pub use latest_data::LatestData;
 pub use list::List;
 pub use member::{ControlMember, JoinToken};
 pub use node::{Device, NODES_MAX, Node, Pool, SchedulingState};
+pub use paths::{HostPath, PathPolicy, PathState, VolumePaths};
 pub use request_cache::{CachedResult, RequestCache};
 pub use rows::{Changes, Row, RowError};
 pub use table::Table;
@@ -75,6 +76,8 @@ pub struct State {
     pub devices: Table<DeviceId, Device>,
     /// Volumes, except those awaiting adoption.
     pub volumes: Table<VolumeId, Volume>,
+    /// The host paths of the volumes that have any (CONTROL C17).
+    pub paths: Table<VolumeId, VolumePaths>,
     /// Deleted or replaced replicas that have not been freed yet, by pool. Nodes need a tombstone to
     /// free a replica (PROTOCOL R10), and its space stays provisioned until they do.
     pub tombstones: Table<PoolId, BTreeMap<ReplicaId, Tombstone>>,
@@ -110,6 +113,7 @@ impl State {
             pools: Table::default(),
             devices: Table::default(),
             volumes: Table::default(),
+            paths: Table::default(),
             tombstones: Table::default(),
             adoptions: Table::default(),
             node_reports: None,
@@ -199,7 +203,7 @@ impl State {
 
     /// Returns whether a node is being drained.
     pub fn is_draining(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|node| node.scheduling == SchedulingState::Draining)
+        self.nodes.get(&node).is_some_and(|node| node.scheduling >= SchedulingState::Draining)
     }
 
     /// Returns whether a node is down or unknown.
@@ -238,8 +242,7 @@ impl State {
         volume.primary.is_some_and(|primary| self.node_of(replica.pool) == Some(primary.node))
     }
 
-    /// Returns whether a replica is on the primary's node, which has no other in-sync replica of the segment. Removing
-    /// it requires a switchover first.
+    /// Returns whether a replica is on the primary's node, which has no other in-sync replica of the segment.
     pub(crate) fn is_needed_by_primary(&self, volume: &Volume, segment: &Segment, id: ReplicaId) -> bool {
         let local = || segment.replicas.iter().filter(|(_, replica)| self.is_on_primary(volume, replica));
         local().any(|(other, _)| *other == id)

@@ -25,6 +25,8 @@ pub enum SchedulingState {
     Cordoned,
     /// No new placements; existing ones move to other nodes.
     Draining,
+    /// Like `Draining`, but without waiting for hosts that have no other path.
+    ForceDraining,
 }
 
 /// A machine that runs `ashlard`.

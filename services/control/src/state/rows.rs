@@ -114,6 +114,7 @@ impl State {
         changes.take("pool", &mut self.pools)?;
         changes.take("device", &mut self.devices)?;
         self.take_volumes(&mut changes)?;
+        changes.take("paths", &mut self.paths)?;
         changes.take("tombstone", &mut self.tombstones)?;
         changes.take("adoption", &mut self.adoptions)?;
         changes.take("failure", &mut self.failures)?;
@@ -165,6 +166,7 @@ impl State {
                 rows.push(segment_row(*id, index, segment)?);
             }
         }
+        put_all("paths", &self.paths, &mut rows)?;
         put_all("tombstone", &self.tombstones, &mut rows)?;
         put_all("adoption", &self.adoptions, &mut rows)?;
         put_all("failure", &self.failures, &mut rows)?;
@@ -212,6 +214,7 @@ impl State {
                 b"device" => restore(&mut state.devices, key, value),
                 b"volume" => restore(&mut state.volumes, key, value),
                 b"segment" => restore_segment(&mut segments, key, value),
+                b"paths" => restore(&mut state.paths, key, value),
                 b"tombstone" => restore(&mut state.tombstones, key, value),
                 b"adoption" => restore(&mut state.adoptions, key, value),
                 b"failure" => restore(&mut state.failures, key, value),

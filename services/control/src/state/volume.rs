@@ -171,13 +171,6 @@ pub struct Replica {
     /// this means that a resize added the segment and no primary has served it yet (PROTOCOL R10).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_blank: bool,
-    /// Time at which the node received its first replica of the volume; 0 means at volume creation.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub since_ms: u64,
-}
-
-fn is_zero(number: &u64) -> bool {
-    *number == 0
 }
 
 /// A deleted or replaced replica that its node has not freed yet (PROTOCOL R10).

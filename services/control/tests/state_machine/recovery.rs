@@ -63,7 +63,13 @@ impl NodeModel {
         let report = |((_, volume), stored_replicas): (&(NodeId, VolumeId), &BTreeSet<ReplicaId>)| {
             let record = self.records.get(&(node, *volume)).filter(|_| bug == Bug::None).cloned();
             let epoch = record.as_ref().map_or(0, |record| record.volume.primary_epoch);
-            VolumeReport { volume: *volume, epoch, record, stored_replicas: stored_replicas.clone() }
+            VolumeReport {
+                volume: *volume,
+                epoch,
+                fence: None,
+                record,
+                stored_replicas: stored_replicas.clone(),
+            }
         };
         own.map(report).collect()
     }
@@ -242,7 +248,8 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
         |state: &mut State, node, (revision, known): (u64, &Volume), stored_replicas: Option<ReplicaId>| {
             let record = VolumeRecord { as_of: Revision { incarnation: 0, revision }, volume: known.clone() };
             let (epoch, stored_replicas) = (known.primary_epoch, stored_replicas.into_iter().collect());
-            let volumes = vec![VolumeReport { volume, epoch, record: Some(record), stored_replicas }];
+            let volumes =
+                vec![VolumeReport { volume, epoch, fence: None, record: Some(record), stored_replicas }];
             assert_eq!(
                 apply(state, &entry(Command::ReportVolumes { node, volumes, is_last: true })),
                 Ok(Outcome::Done)

@@ -15,7 +15,7 @@ use crate::host::{ConnectParams, Controller, Disk, Host};
 use crate::parameters::ConnectionParameters;
 use ashlar_proto::v1::Volume;
 
-/// Interval between path reconciliations. A moving volume keeps its old path for longer than this.
+/// Interval between path reconciliations. `ashlar volume move` waits longer than this for a new path.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Number of volumes reconciled concurrently. An unhealthy volume can take seconds.

@@ -6,8 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_api::exporters;
-use ashlar_control::ids::MemberId;
+use ashlar_control::ids::{MemberId, VolumeId};
 use ashlar_control::state::subsystem;
 use ashlar_control::state::{Node, Revision, State, Volume};
 use ashlar_control_server::ControlPlane;
@@ -85,7 +84,7 @@ impl DiscoveryView {
             let pending = || state.adoptions.get(&id).map(|adoption| &adoption.newest.volume);
             let volume = state.volumes.get(&id).or_else(pending);
             match volume
-                .map(|volume| remote_export(&state, volume, local))
+                .map(|volume| remote_export(&state, id, volume, local))
                 .filter(|export| !export.portals.is_empty())
             {
                 Some(export) => remote.insert(nqn, export),
@@ -97,8 +96,8 @@ impl DiscoveryView {
 }
 
 /// Returns a volume's allowed hosts and its portals on nodes other than `local`.
-fn remote_export(state: &State, volume: &Volume, local: MemberId) -> RemoteSubsystem {
-    let others = exporters(state, volume).into_iter().filter_map(|id| state.nodes.get(&id));
+fn remote_export(state: &State, id: VolumeId, volume: &Volume, local: MemberId) -> RemoteSubsystem {
+    let others = state.advertised_nodes(id, volume).into_iter().filter_map(|id| state.nodes.get(&id));
     let portals = others.filter(|node| node.member != local).flat_map(portals).collect();
     RemoteSubsystem { hosts: host_access(&volume.hosts), portals }
 }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_agent::{ControlError, Environment, Export, ExportError, Snapshot};
+use ashlar_agent::{ConnectedHosts, ControlError, Environment, Export, ExportError, Snapshot};
 use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{NodeId, VolumeId};
@@ -116,7 +116,7 @@ impl Environment for NodeEnvironment {
         self.exports.remove(volume).await.map_err(|error| ExportError(error.to_string()))
     }
 
-    async fn connected_volumes(&self) -> BTreeSet<VolumeId> {
+    async fn connected_hosts(&self) -> ConnectedHosts {
         self.exports.connected().await
     }
 }

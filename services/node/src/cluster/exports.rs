@@ -1,12 +1,12 @@
 //! NVMe-oF exports of volumes.
 //!
-//! Every replica node exports a volume with the same NQN and namespace identity. The primary is the ANA optimized path
+//! All nodes export a volume with the same NQN and namespace identity. The primary is the ANA optimized path
 //! (design §9, NVME N12).
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_agent::Export;
+use ashlar_agent::{ConnectedHosts, Export};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::BlockSize;
 use ashlar_control::state::{ANY_HOST, subsystem};
@@ -27,6 +27,8 @@ const MODEL: &str = "Ashlar volume";
 pub(super) struct Exports {
     pub(super) target: Target<Storage>,
     pub(super) exported: RefCell<BTreeMap<Nqn, (VolumeId, Storage, Export)>>,
+    /// The last result of [`Exports::connected`], and the connection generation for which it is valid.
+    pub(super) connected: RefCell<(Option<u64>, ConnectedHosts)>,
 }
 
 fn nqn(volume: VolumeId) -> Result<Nqn, ChangeError> {
@@ -82,6 +84,8 @@ impl Exports {
             return Err(error);
         }
         self.exported.borrow_mut().insert(nqn, (id, storage, export.clone()));
+        // A host may have connected before the subsystem was listed here.
+        self.connected.borrow_mut().0 = None;
         Ok(())
     }
 
@@ -94,9 +98,19 @@ impl Exports {
         Ok(())
     }
 
-    /// Returns the volumes that have a connected host.
-    pub(super) async fn connected(&self) -> BTreeSet<VolumeId> {
-        let connected = self.target.connected().await.unwrap_or_default();
-        connected.iter().filter_map(|(nqn, _)| Some(self.exported.borrow().get(nqn)?.0)).collect()
+    /// Returns the connected hosts. The data cores are queried only after a change.
+    pub(super) async fn connected(&self) -> ConnectedHosts {
+        let generation = Some(self.target.connection_generation());
+        let is_current = self.connected.borrow().0 == generation;
+        if !is_current {
+            let (mut hosts, pairs) = (BTreeMap::<_, BTreeSet<_>>::new(), self.target.connected().await);
+            for (subsystem, host) in pairs.unwrap_or_default() {
+                if let Some((id, ..)) = self.exported.borrow().get(&subsystem) {
+                    hosts.entry(*id).or_default().insert(host.as_str().to_owned());
+                }
+            }
+            self.connected.replace((generation, hosts.into()));
+        }
+        ConnectedHosts::clone(&self.connected.borrow().1)
     }
 }

@@ -173,7 +173,8 @@ impl Cluster {
         .await;
         connector.set_plane(&plane);
         engine.spawn(discovery::run(Arc::clone(&plane), target.clone()));
-        let exports = Exports { target: target.clone(), exported: Default::default() };
+        let exports =
+            Exports { target: target.clone(), exported: Default::default(), connected: Default::default() };
         let agent = Agent::start(engine, NodeEnvironment { plane: Arc::clone(&plane), exports });
         let cluster = Self { plane, handle: AgentHandle::new(&agent), listen_address, agent };
         let socket = ashlar_api::listen(&config.state_directory)

@@ -75,7 +75,7 @@ fn nodes(state: &State) -> NodeCount {
             _ if node.is_down => count.unreachable += 1,
             SchedulingState::Ready => count.ready += 1,
             SchedulingState::Cordoned => count.cordoned += 1,
-            SchedulingState::Draining => count.draining += 1,
+            SchedulingState::Draining | SchedulingState::ForceDraining => count.draining += 1,
         }
     }
     count

@@ -41,7 +41,7 @@ fn watch_reports_the_start_and_end_of_a_drain() {
         let mut operations = OperationServiceClient::new(channel.clone());
         let mut responses = operations.watch_operations(WatchOperationsRequest {}).await?.into_inner();
         wait_for(&mut responses, "no operation is running", <[_]>::is_empty).await?;
-        let request = DrainNodeRequest { name: format!("nodes/{node}") };
+        let request = DrainNodeRequest { force: false, name: format!("nodes/{node}") };
         NodeServiceClient::new(channel).drain_node(request).await?;
         let is_drained = |operation: &Operation| {
             operation.r#type() == OperationType::DrainNode

@@ -92,24 +92,11 @@ pub(crate) fn update(member: &Member, desired: Volume, field: &str) -> Result<Vo
     })
 }
 
-/// Switches the primary to `node`, retrying until hosts have had time to connect to it.
+/// Switches the primary to `node`.
 pub(crate) fn move_to(member: &Member, node: &str) -> Result<(), Status> {
-    let request = MoveVolumeRequest { name: "volumes/db".to_owned(), node: format!("nodes/{node}") };
-    let attempt = || {
-        let request = request.clone();
-        api(&member.dir, async |channel| VolumeServiceClient::new(channel).move_volume(request).await)
-    };
-    let is_too_early = |response: &Result<_, _>| {
-        response.as_ref().err().and_then(Reason::from_status) == Some(Reason::PathTooNew)
-    };
-    let start_time = Instant::now();
-    loop {
-        let response = attempt();
-        if !is_too_early(&response) || start_time.elapsed() >= TIMEOUT {
-            return response.map(drop);
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    let request =
+        MoveVolumeRequest { name: "volumes/db".to_owned(), node: format!("nodes/{node}"), force: false };
+    api(&member.dir, async |channel| VolumeServiceClient::new(channel).move_volume(request).await).map(drop)
 }
 
 /// Polls until `predicate` accepts the result.
@@ -381,8 +368,6 @@ fn a_volume_grows_moves_and_is_rebuilt_elsewhere() {
     );
 
     eventually("all replicas are in sync", || volume(&members[0]), is_healthy);
-    let rejection = move_to(&members[0], ["a", "b", "c"][third]).expect_err("the node has no replica");
-    assert_eq!(Reason::from_status(&rejection), Some(Reason::NotInSync), "{rejection}");
     move_to(&members[0], ["a", "b", "c"][other]).expect("switch over");
     // The old primary may briefly keep serving.
     eventually("the primary has moved", || use_volume(&members, subsystem, (1, 2)), |node| *node == other);
@@ -420,7 +405,7 @@ fn a_volume_grows_moves_and_is_rebuilt_elsewhere() {
 }
 
 pub(crate) fn drain(member: &Member, node: usize) -> Result<(), Status> {
-    let request = DrainNodeRequest { name: format!("nodes/{}", ["a", "b", "c"][node]) };
+    let request = DrainNodeRequest { force: false, name: format!("nodes/{}", ["a", "b", "c"][node]) };
     api(&member.dir, async |channel| NodeServiceClient::new(channel).drain_node(request).await.map(drop))
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ashlar_control::operator::Request;
+use ashlar_control::state::PathPolicy;
 use futures_util::future::{join, join_all};
 
 use crate::harness::Harness;
@@ -16,7 +17,13 @@ pub(super) async fn late_writes(h: &Harness) {
     for _ in 0..5 {
         let [old, next] = h.roles().await;
         if h.random().coin() {
-            h.operator.execute(&Request::MoveVolume { volume: h.volume_id(), to: h.node_id(next) }).await;
+            h.operator
+                .execute(&Request::MoveVolume {
+                    volume: h.volume_id(),
+                    to: h.node_id(next),
+                    paths: PathPolicy::Preserve,
+                })
+                .await;
         }
         h.burst(100).await;
         h.isolate(old);

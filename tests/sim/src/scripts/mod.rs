@@ -6,6 +6,7 @@ mod devices;
 mod failover;
 mod flush;
 mod operations;
+mod paths;
 mod recovery;
 mod resync;
 mod steps;
@@ -131,6 +132,12 @@ scripts! {
     operations::replace_leader: BUSY_TRIPLE,
     operations::drain_drive: BUSY_PAIR,
     operations::address_changes: BUSY_TRIPLE,
+    paths::host_loses_link: BUSY_TRIPLE,
+    paths::hosts_conflict: Setup { replicas: 3, ..PAIR },
+    paths::host_outlives_replicas: Setup { replicas: 2, ..FIVE_NODES },
+    paths::drain_waits_for_host: Setup { replicas: 1, ..BUSY_PAIR },
+    paths::move_without_replica: BUSY_PAIR,
+    paths::restore_waits_for_primary: Setup { nodes: FIVE_NODES.nodes, ..PAIR },
     recovery::restore_after_resize: BUSY_PAIR,
     recovery::restore_after_replica_failure: PAIR,
     recovery::restore_after_deletion: PAIR,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::operator::{Request, VolumeUpdate};
-use ashlar_control::state::{Replica, Volume};
+use ashlar_control::state::{PathPolicy, Replica, Volume};
 use ashlar_io::World;
 use ashlar_sim::value::Value;
 
@@ -221,7 +221,12 @@ impl Harness {
     }
 
     pub(super) async fn switch_over(&self, node: usize) {
-        self.execute(Request::MoveVolume { volume: self.volume_id(), to: self.node_id(node) }).await;
+        self.execute(Request::MoveVolume {
+            volume: self.volume_id(),
+            to: self.node_id(node),
+            paths: PathPolicy::Preserve,
+        })
+        .await;
         self.wait("the switchover", || self.serving() == Some(node)).await;
     }
 

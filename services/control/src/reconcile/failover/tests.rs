@@ -1,9 +1,12 @@
 //! Tests of failover and switchover planning.
 
+use std::collections::BTreeSet;
+
 use super::*;
-use crate::command::Placement;
-use crate::fixture::{apply_ok, cluster, id, nodes, start, view};
+use crate::command::PathChange;
+use crate::fixture::{apply_ok, cluster, id, nodes, set_scheduling, start, view};
 use crate::ids::{DeviceId, Instance, PoolId};
+use crate::state::PathState::{self, Connected, Disconnected};
 use crate::state::SchedulingState;
 use crate::{Entry, apply};
 
@@ -16,7 +19,8 @@ pub(crate) fn reconcile_at(state: &mut State, now_ms: u64, dead: &[u128]) -> Vec
     let view = ClusterView { now_ms, ..crate::fixture::view(state, live_nodes) };
     let (moves, _) = Failover::default().plan_primaries(view, Duration::ZERO, |_| true);
     let nodes = moves.iter().filter_map(|item| Some(item.primary?.node.0.as_u128())).collect();
-    apply_ok(state, Command::ChangePrimaries { moves });
+    let command = Command::ChangePrimaries { moves };
+    apply(state, &Entry { now_ms, request: None, command }).expect("change primaries");
     nodes
 }
 
@@ -96,33 +100,103 @@ fn volume_waits_for_missing_device_with_last_replica() {
     assert_eq!(reconcile(&mut state, &[2]), [1]);
 }
 
-#[test]
-fn switchover_requires_established_host_path() {
+fn report(state: &mut State, now_ms: u64, host: &str, node: u128, path: PathState) {
+    let changes = vec![PathChange { volume: VolumeId(id(1)), host: host.to_owned(), state: Some(path) }];
+    let command = Command::ReportPaths { node: NodeId(id(node)), changes };
+    apply(state, &Entry { now_ms, request: None, command }).expect("report path");
+}
+
+/// Builds a volume with its primary on node 1, and hosts that connected to the given nodes at time 0.
+fn connected(paths: &[(&str, u128)]) -> State {
     let mut state = cluster(1);
     assert_eq!(reconcile(&mut state, &[]), [1]);
-    // Add a third replica one minute after the others.
-    let segment = SegmentId { volume: VolumeId(id(1)), index: 0 };
-    let new = Placement { replica: ReplicaId(id(13)), pool: PoolId(id(3)) };
-    let command = Command::PlaceReplica { segment, epoch: 1, new, old: None };
-    apply(&mut state, &Entry { now_ms: 60_000, request: None, command }).expect("place replica");
-    let (replica, joins) = (new.replica, Some(Instance(id(3))));
-    let change = InSyncChange { segment, epoch: 2, primary_epoch: 1, replica, joins, is_incomplete: false };
-    let primary = Primary { node: NodeId(id(1)), instance: Instance(id(1)) };
-    apply_ok(&mut state, Command::ChangeInSyncSets { primary, changes: vec![change] });
-    for node in [1, 2] {
+    for &(host, node) in paths {
         apply_ok(
             &mut state,
-            Command::SetScheduling { node: NodeId(id(node)), scheduling: SchedulingState::Draining },
+            Command::GrantHost { volume: VolumeId(id(1)), host: host.to_owned(), exclusive: false },
         );
+        report(&mut state, 0, host, node, Connected);
     }
-    assert_eq!(reconcile_at(&mut state.clone(), 61_000, &[]), [0; 0], "hosts may have no path yet");
-    assert_eq!(reconcile_at(&mut state.clone(), 61_000, &[1]), [2], "failover prefers an established path");
-    assert_eq!(
-        reconcile_at(&mut state.clone(), 61_000, &[1, 2]),
-        [3],
-        "failover uses a new path as a last resort"
-    );
-    assert_eq!(reconcile_at(&mut state, 70_000, &[]), [3]);
+    state
+}
+
+/// Checks that the primary moves to `node` at `now_ms` and no earlier.
+#[track_caller]
+fn assert_moves_at(state: &mut State, now_ms: u64, node: u128) {
+    assert_eq!(reconcile_at(state, now_ms - 1, &[]), [0; 0]);
+    assert_eq!(reconcile_at(state, now_ms, &[]), [node]);
+}
+
+fn rebalance_targets(state: &State, now_ms: u64) -> Vec<NodeId> {
+    let (volume, live_nodes) = (VolumeId(id(1)), nodes([1, 2, 3]));
+    let classifier = Classifier::new(ClusterView { now_ms, ..view(state, &live_nodes) });
+    Candidates::new(&classifier, volume, &state.volumes[&volume]).rebalance_targets()
+}
+
+#[test]
+fn new_host_has_time_to_connect_to_the_primary() {
+    assert_moves_at(&mut connected(&[("a", 2)]), 3_000, 2);
+}
+
+#[test]
+fn failover_prefers_a_host_path_to_local_data() {
+    let mut state = connected(&[("a", 1), ("a", 3)]);
+    assert_eq!(reconcile(&mut state.clone(), &[1, 2]), [0; 0], "no replica is available");
+    assert_eq!(reconcile(&mut state, &[1]), [3]);
+    assert_eq!(reconcile(&mut state, &[]), [1], "the primary returns to its data");
+}
+
+#[test]
+fn flapping_path_is_avoided_until_it_is_stable() {
+    let mut state = connected(&[("a", 1), ("a", 2)]);
+    report(&mut state, 5_000, "a", 1, Disconnected);
+    assert_moves_at(&mut state, 6_000, 2);
+    assert_eq!(rebalance_targets(&state, 60_000), []);
+    report(&mut state, 7_000, "a", 1, Connected);
+    assert_eq!([36_999, 37_000].map(|now_ms| rebalance_targets(&state, now_ms).len()), [0, 1]);
+    set_scheduling(&mut state, 2, SchedulingState::Draining);
+    assert_moves_at(&mut state, 37_000, 1);
+}
+
+#[test]
+fn flapping_host_rarely_pauses_the_others() {
+    let mut state = connected(&[("a", 1), ("a", 2), ("b", 2)]);
+    assert_moves_at(&mut state, 3_000, 2);
+    report(&mut state, 4_000, "b", 1, Connected);
+    report(&mut state, 4_000, "b", 2, Disconnected);
+    assert_moves_at(&mut state, 13_000, 1);
+}
+
+#[test]
+fn served_host_keeps_the_primary_until_it_is_revoked() {
+    let mut state = connected(&[("a", 1), ("b", 2), ("c", 2)]);
+    assert_eq!((reconcile_at(&mut state, 60_000, &[]), rebalance_targets(&state, 60_000)), (vec![], vec![]));
+    apply_ok(&mut state, Command::RevokeHost { volume: VolumeId(id(1)), host: "a".to_owned() });
+    assert_eq!(reconcile_at(&mut state, 60_000, &[]), [2]);
+}
+
+#[test]
+fn drain_gives_a_host_time_to_reconnect() {
+    let mut state = connected(&[("a", 1)]);
+    set_scheduling(&mut state, 1, SchedulingState::Draining);
+    report(&mut state, 60_000, "a", 1, Disconnected);
+    assert_moves_at(&mut state, 65_000, 2);
+}
+
+#[test]
+fn failed_switchover_returns_to_the_previous_primary_at_once() {
+    let (mut state, mut failover, volume) = (connected(&[("a", 3)]), Failover::default(), VolumeId(id(1)));
+    let mut pass = |state: &mut State| {
+        let live_nodes = nodes([1, 2, 3]);
+        let view = ClusterView { now_ms: 60_000, ..view(state, &live_nodes) };
+        let plan = failover.plan(view, Duration::ZERO, &mut IdGenerator::new(0));
+        plan.commands.into_iter().for_each(|command| apply_ok(state, command));
+        state.volumes[&volume].primary.map(|primary| primary.node.0.as_u128())
+    };
+    assert_eq!(pass(&mut state), Some(3));
+    let moves = vec![PrimaryChange { volume, epoch: 2, primary: None, cause: PrimaryChangeCause::Failed }];
+    apply_ok(&mut state, Command::ChangePrimaries { moves });
+    assert_eq!([pass(&mut state), pass(&mut state)], [Some(1); 2], "node 3 is in backoff");
 }
 
 #[test]
@@ -149,7 +223,11 @@ fn backoff_does_not_apply_to_new_instance() {
     let mut state = cluster(1);
     let volume = VolumeId(id(1));
     let primaries = [1, 2].map(|item| Primary { node: NodeId(id(item)), instance: Instance(id(item)) });
-    let attempts = Attempts { primaries: primaries.into(), count: 2, last: Duration::ZERO };
+    let attempts = Attempts {
+        failed: primaries.map(|primary| (primary, Duration::ZERO)).into(),
+        count: 2,
+        ..Attempts::default()
+    };
     let failover = Failover { attempts: [(volume, attempts)].into() };
     let planned = |state: &State| {
         let (moves, _) = failover.plan_primaries(view(state, &nodes([1, 2, 3])), Duration::ZERO, |_| true);

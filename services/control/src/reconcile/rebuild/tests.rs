@@ -1,5 +1,7 @@
 //! Tests of the replica reconciler's planning.
 
+use std::collections::BTreeSet;
+
 use super::*;
 use crate::command::{InSyncChange, PrimaryChange, PrimaryChangeCause};
 use crate::fixture::{add_pool, apply_ok, cluster, id, nodes, set_scheduling, start, view};
@@ -214,8 +216,7 @@ fn lost_replica_on_primary_is_removed_after_switchover() {
     let (live_nodes, expired) =
         (nodes([1, 2, 3]), ExpiredOutages { pools: [PoolId(id(1))].into(), ..ExpiredOutages::default() });
     apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 2 });
-    // Use a time at which all host paths are established.
-    assert_ne!(reconcile_at(&mut state, u64::MAX / 2, &[]), [] as [u128; 0]);
+    assert_ne!(reconcile_at(&mut state, 0, &[]), [] as [u128; 0]);
     let commands = plan_pass(&state, &live_nodes, &expired);
     commands.into_iter().for_each(|command| apply_ok(&mut state, command));
     assert_eq!(pools(&state), [2, 3].into());
@@ -261,7 +262,7 @@ fn concurrent_drains_respect_replica_limit() {
 }
 
 #[test]
-fn replica_on_primary_is_not_removed() {
+fn replica_on_primary_waits_for_switchover() {
     let mut state = cluster(1);
     set_primary(&mut state, 1, 1);
     set_scheduling(&mut state, 1, SchedulingState::Draining);
@@ -275,7 +276,9 @@ fn replica_on_primary_is_not_removed() {
         epoch: state.volumes[&VolumeId(id(1))].segments[0].membership_epoch,
         replica: ReplicaId(id(11)),
     };
-    assert!(apply(&mut state, &Entry { now_ms: 0, request: None, command: remove }).is_err());
+    let mut raced = state.clone();
+    apply_ok(&mut raced, remove);
+    assert_eq!(raced.volumes[&VolumeId(id(1))].primary_epoch, 2, "a primary reopens without its replica");
     set_primary(&mut state, 1, 2);
     steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
     assert_eq!(pools(&state), [2, 3].into());

@@ -1,0 +1,93 @@
+//! Keeps the control plane's record of the hosts connected to this node up to date (CONTROL C17).
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::Command;
+use ashlar_control::command::{ITEMS_MAX, PathChange};
+use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::state::{PathState, State};
+use ashlar_io::Instant;
+use ashlar_volume::Platform;
+
+use crate::agent::Agent;
+use crate::environment::{ConnectedHosts, Environment};
+use crate::failures::Task;
+
+/// Interval for checking the connections. It adds to the stall of a host that has lost its path to the primary.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long a disconnected path keeps its export: as long as Linux tries to reconnect by default.
+const RETENTION: Duration = Duration::from_mins(10);
+
+/// When each disconnected path expires. A restart of the node restarts the timers.
+#[derive(Default)]
+struct Deadlines(BTreeMap<(VolumeId, String), Instant>);
+
+impl Deadlines {
+    /// Returns the changes that make the recorded paths of `node` match `connected`.
+    fn plan(
+        &mut self,
+        state: &State,
+        node: NodeId,
+        connected: &ConnectedHosts,
+        now: Instant,
+    ) -> Vec<PathChange> {
+        let mut paths = BTreeMap::new();
+        for (id, hosts) in connected.iter() {
+            paths.extend(hosts.iter().map(|host| ((*id, host), None)));
+        }
+        for (id, recorded) in &state.paths {
+            paths.extend(
+                recorded
+                    .hosts
+                    .iter()
+                    .filter_map(|(host, nodes)| Some(((*id, host), Some(nodes.get(&node)?.state)))),
+            );
+        }
+        let (previous, mut changes) = (std::mem::take(&mut self.0), Vec::new());
+        for ((id, host), recorded) in paths {
+            let Some(volume) = state.volumes.get(&id) else { continue };
+            let observed = if !volume.allows(host) {
+                None
+            } else if connected.get(&id).is_some_and(|hosts| hosts.contains(host)) {
+                Some(PathState::Connected)
+            } else {
+                let key = (id, host.clone());
+                let deadline = previous.get(&key).copied().unwrap_or(now + RETENTION);
+                self.0.insert(key, deadline);
+                (now < deadline).then_some(PathState::Disconnected)
+            };
+            if observed != recorded {
+                changes.push(PathChange { volume: id, host: host.clone(), state: observed });
+            }
+        }
+        changes
+    }
+}
+
+pub(crate) async fn report<E: Environment>(agent: &Rc<Agent<E>>) {
+    let (node, mut deadlines, mut reported) = (agent.local.node, Deadlines::default(), None);
+    let mut backoff: Option<Duration> = None;
+    loop {
+        agent.platform().sleep(backoff.take().unwrap_or(CHECK_INTERVAL)).await;
+        let connected = agent.env.connected_hosts().await;
+        agent.connected.replace(Rc::clone(&connected));
+        let (state, now) = (agent.dispatched.borrow().clone(), agent.platform().now());
+        let Some(state) = state.filter(|state| state.nodes.contains_key(&node)) else { continue };
+        let inputs = Some((state.revision, Rc::clone(&connected)));
+        if reported == inputs && deadlines.0.values().all(|deadline| now < *deadline) {
+            continue;
+        }
+        let changes = deadlines.plan(&state, node, &connected, now);
+        let commit = async {
+            for changes in changes.chunks(ITEMS_MAX) {
+                agent.commit(Command::ReportPaths { node, changes: changes.to_vec() }).await?;
+            }
+            Ok(())
+        };
+        backoff = agent.record(Task::HostPaths, commit.await);
+        reported = inputs.filter(|_| backoff.is_none());
+    }
+}

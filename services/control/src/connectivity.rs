@@ -1,0 +1,217 @@
+//! Evaluates the recorded host paths: which hosts a node can serve, and which depend on it (CONTROL C17, C18).
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use ashlar_nvme::{connect_command, redact_host_nqn};
+
+use crate::ids::{NodeId, VolumeId};
+use crate::state::{HostPath, PathState, SchedulingState, Volume, VolumePaths, subsystem};
+use crate::{Bug, ClusterView};
+
+/// How long a path to the primary must be down before the primary moves. A host that disconnects or crashes loses its
+/// other paths within this time. With 2 s of keep-alive timeout (NVME N7), it leaves 2 s of the 5 s goal for the rest.
+const PATH_LOSS_DELAY_MS: u64 = 1_000;
+
+/// Time that a host has to connect its remaining paths after the first.
+const CONNECT_DELAY_MS: u64 = 3_000;
+
+/// How long a host without any connection still holds up drains and moves: several attempts to reconnect.
+const RECONNECT_WINDOW_MS: u64 = 5_000;
+
+/// Age at which a connection no longer counts as flapping.
+const STABLE_AFTER_MS: u64 = 30_000;
+
+/// A path that a host needs and does not have.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MissingPath {
+    /// The host's NQN, without any secret part.
+    pub host: String,
+    /// The volume's name.
+    pub volume: String,
+    /// The name of the node to connect to.
+    pub node: String,
+    /// The command that connects the path.
+    pub command: String,
+}
+
+impl fmt::Display for MissingPath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { host, volume, node, command } = self;
+        write!(f, "host {host} has no path to volume {volume} on node {node}; on that host, run `{command}`")
+    }
+}
+
+/// One host's paths.
+struct Host<'a> {
+    nqn: &'a str,
+    paths: BTreeMap<NodeId, HostPath>,
+    now_ms: u64,
+}
+
+impl Host<'_> {
+    /// A clock that jumps backward must not block anything, so it makes paths older too.
+    fn age_ms(&self, path: &HostPath) -> u64 {
+        self.now_ms.abs_diff(path.since_ms)
+    }
+
+    /// Returns the node and the age of each connection.
+    fn connections(&self) -> impl Iterator<Item = (NodeId, u64)> {
+        let connected = self.paths.iter().filter(|(_, path)| path.state == PathState::Connected);
+        connected.map(|(node, path)| (*node, self.age_ms(path)))
+    }
+
+    fn is_connected(&self) -> bool {
+        self.connections().next().is_some()
+    }
+
+    fn reaches(&self, node: NodeId) -> bool {
+        self.reached_within(node, 0)
+    }
+
+    fn reached_within(&self, node: NodeId, window_ms: u64) -> bool {
+        self.paths
+            .get(&node)
+            .is_some_and(|path| path.state == PathState::Connected || self.age_ms(path) < window_ms)
+    }
+
+    /// Like [`Self::reaches`], but a host that has just lost all its paths is expected back on them.
+    fn uses(&self, node: NodeId) -> bool {
+        self.reached_within(node, if self.is_connected() { 0 } else { RECONNECT_WINDOW_MS })
+    }
+
+    fn is_stranded(&self, primary: NodeId) -> bool {
+        !self.reached_within(primary, PATH_LOSS_DELAY_MS)
+            && self.connections().any(|(_, age_ms)| age_ms >= CONNECT_DELAY_MS)
+    }
+}
+
+/// The paths of one volume's allowed hosts. Paths through nodes that are down or drained by force do not count.
+pub(crate) struct Connectivity<'a> {
+    view: ClusterView<'a>,
+    id: VolumeId,
+    volume: &'a Volume,
+    record: Option<&'a VolumePaths>,
+    hosts: Vec<Host<'a>>,
+}
+
+impl<'a> Connectivity<'a> {
+    pub(crate) fn new(view: ClusterView<'a>, id: VolumeId, volume: &'a Volume) -> Self {
+        let state = view.state;
+        let hosts = state.host_paths(id, volume).map(|(nqn, paths)| {
+            let mut paths = paths.clone();
+            paths.retain(|node, _| view.has_usable_paths(*node) && state.bug != Some(Bug::IgnoreHostPaths));
+            Host { nqn, paths, now_ms: view.now_ms }
+        });
+        Self { view, id, volume, record: state.paths.get(&id), hosts: hosts.collect() }
+    }
+
+    /// Returns the node of every connection.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.hosts.iter().flat_map(|host| host.connections().map(|(node, _)| node))
+    }
+
+    /// Returns the number of hosts that are connected, but not to `node`.
+    pub(crate) fn unserved(&self, node: NodeId) -> usize {
+        self.hosts.iter().filter(|host| host.is_connected() && !host.reaches(node)).count()
+    }
+
+    /// Returns whether an operator chose `node` as the primary.
+    pub(crate) fn is_requested(&self, node: NodeId) -> bool {
+        self.record.is_some_and(|record| record.requested_primary == Some(node))
+    }
+
+    /// Returns whether the primary has recently moved because a host had no path to it.
+    pub(crate) fn was_rerouted_within(&self, window_ms: u64) -> bool {
+        self.record
+            .and_then(|record| record.rerouted_ms)
+            .is_some_and(|at_ms| self.view.now_ms.abs_diff(at_ms) < window_ms)
+    }
+
+    /// Returns whether no connection to `node` is new.
+    pub(crate) fn is_stable(&self, node: NodeId) -> bool {
+        self.hosts
+            .iter()
+            .all(|host| host.connections().all(|(to, age_ms)| to != node || age_ms >= STABLE_AFTER_MS))
+    }
+
+    fn stranded(&self, primary: NodeId) -> impl Iterator<Item = &Host<'a>> {
+        self.hosts.iter().filter(move |host| self.view.has_usable_paths(primary) && host.is_stranded(primary))
+    }
+
+    /// Returns whether a switchover would resume the I/O of a host, other than one that an operator has cut off.
+    pub(crate) fn gains_host(&self, from: NodeId, to: NodeId) -> bool {
+        let forced_ms = self.record.and_then(|record| record.forced_ms);
+        self.stranded(from)
+            .any(|host| host.reaches(to) && host.paths.values().any(|path| Some(path.since_ms) > forced_ms))
+    }
+
+    /// Returns whether a switchover would stall the I/O of a host.
+    pub(crate) fn loses_host(&self, from: NodeId, to: NodeId) -> bool {
+        self.hosts.iter().any(|host| host.reached_within(from, PATH_LOSS_DELAY_MS) && !host.reaches(to))
+    }
+
+    fn dependents(&self, from: NodeId, to: NodeId) -> impl Iterator<Item = &Host<'a>> {
+        self.hosts.iter().filter(move |host| host.uses(from) && !host.uses(to))
+    }
+
+    /// Returns a path that must exist before a planned switchover.
+    pub(crate) fn missing_path(&self, from: NodeId, to: NodeId) -> Option<MissingPath> {
+        self.dependents(from, to).next().map(|host| self.describe(host, to))
+    }
+
+    /// Returns the paths that must exist before `node` can be taken out of service.
+    fn replacements(&self, node: NodeId) -> Vec<MissingPath> {
+        let (state, primary) = (self.view.state, self.volume.primary.map(|primary| primary.node));
+        if !self.hosts.iter().any(|host| host.uses(node)) {
+            return Vec::new();
+        }
+        let stays = |other: NodeId| other != node && self.view.is_live(other) && !state.is_draining(other);
+        let others = state.advertised_nodes(self.id, self.volume).into_iter().chain(self.nodes());
+        let best = others.filter(|other| *other != node).min_by_key(|other| {
+            (!stays(*other), Some(*other) != primary, self.dependents(node, *other).count())
+        });
+        let Some(best) = best else { return Vec::new() };
+        let is_dependent = |host: &&Host<'a>| match primary == Some(node) {
+            // The hosts of a primary need one node in common.
+            true => !host.uses(best),
+            false => !host.paths.keys().any(|other| stays(*other) && host.uses(*other)),
+        };
+        self.hosts
+            .iter()
+            .filter(|host| host.uses(node))
+            .filter(is_dependent)
+            .map(|host| self.describe(host, best))
+            .collect()
+    }
+
+    fn describe(&self, host: &Host<'_>, node: NodeId) -> MissingPath {
+        let (state, volume) = (self.view.state, self.volume.name.clone());
+        let portal = state.nodes.get(&node).and_then(|node| node.addresses.first());
+        let command = portal.and_then(|portal| connect_command(portal, &subsystem(self.id)));
+        let command = command.unwrap_or_else(|| format!("ashlar volume connect {volume} | sh"));
+        MissingPath { host: redact_host_nqn(host.nqn), volume, node: state.node_name(node), command }
+    }
+}
+
+impl ClusterView<'_> {
+    fn has_usable_paths(&self, id: NodeId) -> bool {
+        self.is_live(id)
+            && self.state.nodes.get(&id).is_some_and(|node| node.scheduling != SchedulingState::ForceDraining)
+    }
+
+    /// Returns the missing path of each host that is connected to a volume, but not to its primary.
+    pub fn stranded_hosts(&self, id: VolumeId) -> Vec<MissingPath> {
+        let Some(volume @ Volume { primary: Some(primary), .. }) = self.state.volumes.get(&id) else {
+            return Vec::new();
+        };
+        let hosts = Connectivity::new(*self, id, volume);
+        hosts.stranded(primary.node).map(|host| hosts.describe(host, primary.node)).collect()
+    }
+
+    /// Returns the paths that hosts must connect before `node` can be taken out of service.
+    pub(crate) fn replacement_paths(&self, node: NodeId) -> Vec<MissingPath> {
+        let volumes = self.state.paths.keys().filter_map(|id| Some((*id, self.state.volumes.get(id)?)));
+        volumes.flat_map(|(id, volume)| Connectivity::new(*self, id, volume).replacements(node)).collect()
+    }
+}

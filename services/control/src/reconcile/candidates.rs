@@ -1,0 +1,164 @@
+//! The one ranking of a volume's possible primaries (CONTROL C18).
+//!
+//! Host connectivity, drains, impaired nodes and rebalancing all move primaries. Two rules keep them from undoing each
+//! other's work:
+//!
+//! 1. A switchover never disconnects a host from the primary. Of hosts that have no node in common, the ones that are
+//!    being served keep the volume.
+//! 2. A switchover goes to a node with a strictly better [`Rank`]. Rebalancing may also choose an equal one.
+//!
+//! The primary therefore comes to rest unless connectivity keeps changing, which the delays below dampen.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::classifier::Classifier;
+use crate::command::PrimaryChangeCause;
+use crate::connectivity::Connectivity;
+use crate::ids::{NodeId, VolumeId};
+use crate::state::{SchedulingState, Volume};
+use crate::{Bug, ClusterView};
+
+/// Minimum time between two switchovers for host paths, if they pause the I/O of other hosts.
+const HOLD_DOWN_MS: u64 = 10_000;
+
+/// For how long after a switchover for host paths other switchovers require stable paths.
+const DAMPING_MS: u64 = 600_000;
+
+/// The suitability of a node as primary. Lower is better, and earlier fields take precedence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// Hosts that are connected to the volume, but not through this node.
+    unserved_hosts: usize,
+    /// The node has the latest data of no segment, so all I/O takes another network hop.
+    lacks_data: bool,
+    /// The node is being drained, or has a replica that must move.
+    is_leaving: bool,
+    is_impaired: bool,
+    scheduling: Option<SchedulingState>,
+    affinity: Reverse<usize>,
+}
+
+/// The nodes that can be a volume's primary.
+pub(super) struct Candidates<'a> {
+    view: ClusterView<'a>,
+    volume: &'a Volume,
+    hosts: Connectivity<'a>,
+    /// Number of segments whose latest data each candidate has. Empty if the data of any segment is unavailable.
+    segments: BTreeMap<NodeId, usize>,
+    /// Nodes with a replica that must move.
+    vacating: BTreeSet<NodeId>,
+}
+
+impl<'a> Candidates<'a> {
+    pub(super) fn new(classifier: &Classifier<'a>, id: VolumeId, volume: &'a Volume) -> Self {
+        let (view, state) = (classifier.view, classifier.view.state);
+        let (mut segments, mut vacating) = (BTreeMap::<NodeId, usize>::new(), BTreeSet::new());
+        for segment in &volume.segments {
+            let latest = state.latest_data(segment);
+            if !latest.is_available(|node| view.is_live(node)) {
+                segments.clear();
+                break;
+            }
+            latest.nodes.into_iter().for_each(|node| *segments.entry(node).or_default() += 1);
+        }
+        let is_eligible = |node: &NodeId| view.is_live(*node) && !volume.blocked_nodes.contains(node);
+        segments.retain(|node, _| is_eligible(node));
+        let hosts = Connectivity::new(view, id, volume);
+        // Only a connected host makes a node without data worth promoting.
+        if !segments.is_empty() {
+            hosts.nodes().filter(is_eligible).for_each(|node| _ = segments.entry(node).or_default());
+        }
+        for segment in classifier.unsettled(id, volume) {
+            let nodes = segment.all.replicas.values().filter_map(|replica| state.node_of(replica.pool));
+            vacating.extend(nodes.filter(|node| segment.vacates(state, *node)));
+        }
+        Self { view, volume, hosts, segments, vacating }
+    }
+
+    fn rank(&self, id: NodeId) -> Rank {
+        let node = self.view.state.nodes.get(&id);
+        Rank {
+            unserved_hosts: self.hosts.unserved(id),
+            lacks_data: self.segments.get(&id).is_none_or(|count| *count == 0),
+            is_leaving: self.view.state.is_draining(id) || self.vacating.contains(&id),
+            is_impaired: self.view.state.is_impaired(id),
+            scheduling: node.map(|node| node.scheduling),
+            affinity: Reverse(node.map_or(0, |node| node.affinity(&self.volume.preferred_topology))),
+        }
+    }
+
+    fn select(&self, is_selected: impl Fn(NodeId, Rank) -> bool) -> Vec<NodeId> {
+        self.segments.keys().copied().filter(|node| is_selected(*node, self.rank(*node))).collect()
+    }
+
+    /// Sorts nodes, best first. Ties go to the most local segments, and then to the fewest primaries in `load`.
+    pub(super) fn sort(&self, nodes: &mut [NodeId], load: &BTreeMap<NodeId, u32>) {
+        nodes.sort_by_cached_key(|node| {
+            (self.rank(*node), Reverse(self.segments.get(node).copied()), load.get(node).copied())
+        });
+    }
+
+    /// Returns the nodes that can replace a failed primary.
+    pub(super) fn failover_targets(&self) -> Vec<NodeId> {
+        self.segments.keys().copied().collect()
+    }
+
+    /// Returns why a working primary should move, with the nodes that it may move to now. There may be none yet.
+    pub(super) fn switchover(&self) -> Option<(PrimaryChangeCause, Vec<NodeId>)> {
+        let (state, primary) = (self.view.state, self.volume.primary?.node);
+        let current = self.rank(primary);
+        let reroute = (current.unserved_hosts > 0)
+            .then(|| (PrimaryChangeCause::HostPath, self.reroute_targets(primary)));
+        let has_replica = || self.volume.pools().into_iter().any(|pool| state.node_of(pool) == Some(primary));
+        let (cause, is_remedy): (_, fn(Rank) -> bool) =
+            if reroute.as_ref().is_some_and(|(_, nodes)| !nodes.is_empty()) {
+                return reroute;
+            } else if current.is_leaving {
+                (PrimaryChangeCause::Drain, |_| true)
+            } else if current.is_impaired {
+                (PrimaryChangeCause::Impaired, |rank| !rank.is_impaired)
+            } else if current.lacks_data && !self.hosts.is_requested(primary) && !has_replica() {
+                (PrimaryChangeCause::Locality, |rank| !rank.is_impaired && !rank.lacks_data)
+            } else {
+                return reroute;
+            };
+        Some((
+            cause,
+            self.select(|node, rank| {
+                rank < current && !rank.is_leaving && is_remedy(rank) && self.is_safe(primary, node)
+            }),
+        ))
+    }
+
+    /// Returns the nodes to which the primary may move to even out the load. No other policy would move it back.
+    #[cfg(test)]
+    pub(super) fn rebalance_targets(&self) -> Vec<NodeId> {
+        let primary = self.volume.primary.map(|primary| primary.node);
+        let Some(primary) = primary.filter(|node| !self.hosts.is_requested(*node)) else { return Vec::new() };
+        let current = self.rank(primary);
+        self.select(|node, rank| {
+            node != primary
+                && rank <= current
+                && !(rank.lacks_data || rank.is_leaving || rank.is_impaired)
+                && self.is_safe(primary, node)
+        })
+    }
+
+    /// Returns the nodes that would serve a stranded host in addition to all hosts of `primary`.
+    fn reroute_targets(&self, primary: NodeId) -> Vec<NodeId> {
+        if self.hosts.was_rerouted_within(HOLD_DOWN_MS) && self.hosts.nodes().any(|node| node == primary) {
+            return Vec::new();
+        }
+        let ignores_others = self.view.state.bug == Some(Bug::RerouteForAnyHost);
+        self.select(|node, _| {
+            self.hosts.gains_host(primary, node) && (ignores_others || !self.hosts.loses_host(primary, node))
+        })
+    }
+
+    /// Returns whether a switchover that is not urgent leaves every host with a reliable path.
+    fn is_safe(&self, from: NodeId, to: NodeId) -> bool {
+        self.hosts.missing_path(from, to).is_none()
+            && (!self.hosts.was_rerouted_within(DAMPING_MS) || self.hosts.is_stable(to))
+    }
+}

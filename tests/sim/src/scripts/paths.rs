@@ -1,0 +1,149 @@
+//! Host connectivity, and primaries without replicas (CONTROL C17, C18).
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::Command;
+use ashlar_control::operator::Request;
+use ashlar_control::reconcile::drain::{DrainProgress, node_progress};
+use ashlar_control::state::{PathPolicy, SchedulingState};
+
+use crate::harness::Harness;
+use crate::multipath::{self, Host};
+
+/// The time within which I/O resumes after the loss of a link.
+const RESUME_LIMIT: Duration = Duration::from_secs(5);
+
+/// Attaches a host without persistent discovery that has no link to the `blocked` nodes.
+async fn attach(h: &Harness, blocked: &[usize]) -> Rc<Host> {
+    let host = Host::attach(&h.cluster);
+    host.blocked.borrow_mut().extend(blocked);
+    h.sleep_ms(1_500).await;
+    host
+}
+
+async fn ensure_progress(h: &Harness) {
+    if let Err(problem) = multipath::check_progress(&h.cluster, RESUME_LIMIT).await {
+        h.ensure(false, &problem).await;
+    }
+}
+
+/// Checks that `node` remains the primary for longer than the hold-down time.
+async fn ensure_stays(h: &Harness, node: usize) {
+    for _ in 0..120 {
+        h.ensure(h.assigned() == Some(node), "the primary moved needlessly (C18)").await;
+        h.sleep_ms(100).await;
+    }
+}
+
+async fn progress(h: &Harness, node: usize) -> DrainProgress {
+    h.operator.view(|view| node_progress(view, h.node_id(node))).await
+}
+
+async fn drain(h: &Harness, node: usize, paths: PathPolicy) {
+    h.execute(Request::DrainNode { node: h.node_id(node), paths }).await;
+    while !progress(h, node).await.is_done {
+        h.sleep_ms(200).await;
+    }
+}
+
+fn exports(h: &Harness, node: usize) -> bool {
+    h.cluster.machine(node).process().is_some_and(|process| !process.environment.exports.borrow().is_empty())
+}
+
+/// A host loses its link to one primary after another. The primary does not fail back.
+pub(super) async fn host_loses_link(h: &Harness) {
+    let host = attach(h, &[]).await;
+    for _ in 0..4 {
+        host.blocked.replace([h.primary().await].into());
+        ensure_progress(h).await;
+    }
+    host.blocked.take();
+    ensure_stays(h, h.primary().await).await;
+}
+
+/// Two hosts have no node in common, until one link returns.
+pub(super) async fn hosts_conflict(h: &Harness) {
+    let [first, second, third] = h.roles().await;
+    attach(h, &[second]).await;
+    let stranded = attach(h, &[first, third]).await;
+    ensure_stays(h, first).await;
+    let missing = h.operator.view(|view| view.stranded_hosts(h.volume_id())).await;
+    h.ensure(missing.iter().map(|path| &path.host).eq([&stranded.nqn]), "the stranded host is not named")
+        .await;
+    stranded.blocked.borrow_mut().remove(&third);
+    ensure_progress(h).await;
+    ensure_stays(h, third).await;
+}
+
+/// Both nodes that a host knows lose their replicas, and each restarts.
+pub(super) async fn host_outlives_replicas(h: &Harness) {
+    let [first, second] = h.roles().await;
+    attach(h, &[]).await;
+    drain(h, first, PathPolicy::Preserve).await;
+    h.crash(second);
+    ensure_progress(h).await;
+    h.start(second);
+    h.operator
+        .propose(Command::SetScheduling { node: h.node_id(first), scheduling: SchedulingState::Cordoned })
+        .await;
+    drain(h, second, PathPolicy::Preserve).await;
+    h.crash(first);
+    ensure_progress(h).await;
+    h.start(first);
+    h.wait("the switchover from the drained node", || h.serving() == Some(first)).await;
+    h.operator.propose(Command::SetHosts { volume: h.volume_id(), hosts: [].into() }).await;
+    h.wait("the revocation to end the exports", || !exports(h, first) && !exports(h, second)).await;
+}
+
+/// A drain waits for a host that has no other path, unless it is forced.
+pub(super) async fn drain_waits_for_host(h: &Harness) {
+    let (first, host) = (h.primary().await, attach(h, &[]).await);
+    h.execute(Request::DrainNode { node: h.node_id(first), paths: PathPolicy::Preserve }).await;
+    ensure_stays(h, first).await;
+    let DrainProgress { is_done, replicas, missing_paths, .. } = progress(h, first).await;
+    let is_named = missing_paths.iter().map(|path| &path.host).eq([&host.nqn]);
+    h.ensure(!is_done && replicas == 0 && is_named, "the drain does not wait for just the host (C17)").await;
+    host.has_discovery.set(true);
+    drain(h, first, PathPolicy::Preserve).await;
+    ensure_progress(h).await;
+    host.has_discovery.set(false);
+    host.blocked.borrow_mut().insert(first);
+    h.sleep_ms(3_000).await;
+    drain(h, h.primary().await, PathPolicy::Force).await;
+    ensure_stays(h, h.primary().await).await;
+}
+
+/// An operator moves the primary to a node without a replica, which survives the restart of all replicas.
+pub(super) async fn move_without_replica(h: &Harness) {
+    let ([first, second, third], host) = (h.roles().await, attach(h, &[]).await);
+    let request = |paths| Request::MoveVolume { volume: h.volume_id(), to: h.node_id(third), paths };
+    h.ensure(!h.operator.execute(&request(PathPolicy::Preserve)).await, "the move cut off a host (C18)")
+        .await;
+    h.execute(request(PathPolicy::Force)).await;
+    ensure_stays(h, third).await;
+    host.has_discovery.set(true);
+    ensure_stays(h, third).await;
+    host.blocked.borrow_mut().extend([first, second]);
+    h.crash(first);
+    h.crash(second);
+    h.settle().await;
+    ensure_progress(h).await;
+}
+
+/// Only a primary without a replica knows that a replica is stale, and it reports last after a restore.
+pub(super) async fn restore_waits_for_primary(h: &Harness) {
+    let (backup, [current, stale, primary]) = (h.cluster.snapshot(), h.roles().await);
+    h.switch_over(primary).await;
+    h.cluster.control_blocked.borrow_mut().insert(current);
+    h.make_stale(stale).await;
+    h.kill(primary);
+    h.cluster.bootstrap(&h.cluster.machine(current), Some(backup));
+    h.cluster.control_blocked.take();
+    h.start(stale);
+    h.wait("the reports", || {
+        [current, stale].iter().all(|node| !h.cluster.state().awaits_report(h.node_id(*node)))
+    })
+    .await;
+    h.ensure(h.cluster.state().volumes.is_empty(), "the volume was adopted without its primary (R10)").await;
+}
