@@ -96,6 +96,16 @@ pub struct InSyncChange {
     pub is_incomplete: bool,
 }
 
+/// The new in-sync set of unwritten segments that have their replicas in the same pools (PROTOCOL R21).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct UnwrittenSet {
+    /// The pool and instance of each member. Not empty.
+    pub members: BTreeMap<PoolId, Instance>,
+    /// The expected membership epoch (compare-and-set) by segment index.
+    pub segments: BTreeMap<u32, u64>,
+}
+
 /// A node's report about one volume after a control plane restore or recovery (PROTOCOL R10).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -408,6 +418,18 @@ pub enum Command {
         /// The changes; at most [`ITEMS_MAX`].
         changes: Vec<InSyncChange>,
     },
+    /// Atomically replaces the in-sync sets of any number of unwritten segments. All empty replicas are identical, so
+    /// the new sets need not overlap the old ones (PROTOCOL R21).
+    ReplaceUnwrittenSets {
+        /// The volume.
+        volume: VolumeId,
+        /// The proposer, which must be the current primary.
+        primary: Primary,
+        /// The proposer's primary epoch.
+        primary_epoch: u32,
+        /// The new sets.
+        sets: Vec<UnwrittenSet>,
+    },
     /// Adds a blank replica to a segment, optionally replacing an out-of-sync one.
     PlaceReplica {
         /// The segment.
@@ -508,6 +530,7 @@ impl Command {
             | Self::RecordFormat { .. }
             | Self::ChangePrimaries { .. }
             | Self::ChangeInSyncSets { .. }
+            | Self::ReplaceUnwrittenSets { .. }
             | Self::PlaceReplica { .. }
             | Self::RemoveReplica { .. }
             | Self::ReportVolumes { .. }

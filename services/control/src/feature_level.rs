@@ -90,6 +90,7 @@ impl Command {
             | Self::DeleteVolume { .. }
             | Self::ChangePrimaries { .. }
             | Self::ChangeInSyncSets { .. }
+            | Self::ReplaceUnwrittenSets { .. }
             | Self::PlaceReplica { .. }
             | Self::RemoveReplica { .. }
             | Self::AcceptDataLoss { .. }

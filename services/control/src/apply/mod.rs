@@ -11,6 +11,7 @@ mod join_tokens;
 mod nodes;
 mod paths;
 mod replicas;
+mod unwritten;
 mod volumes;
 
 use serde::{Deserialize, Serialize};
@@ -159,6 +160,9 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::RecordFormat { volume, host, format } => filesystems::record(state, *volume, host, format)?,
         Command::DeleteVolume { volume } => volumes::delete(state, *volume)?,
         Command::ClearTombstones { pool, replicas } => volumes::clear_tombstones(state, *pool, replicas)?,
+        Command::ReplaceUnwrittenSets { volume, primary, primary_epoch, sets } => {
+            unwritten::replace_sets(state, *volume, (*primary, *primary_epoch), sets)?;
+        }
         Command::PlaceReplica { segment, epoch, new, old } => {
             replicas::place(state, *segment, *epoch, *new, *old)?;
         }

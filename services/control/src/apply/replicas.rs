@@ -10,7 +10,7 @@ use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{EventKind, Primary, Replica, ReplicaChange, Segment, State, VolumeChange};
 
 /// Checks that `instance` is the node's current instance.
-fn check_instance(state: &State, node: NodeId, instance: Instance) -> Result<(), Rejection> {
+pub(super) fn check_instance(state: &State, node: NodeId, instance: Instance) -> Result<(), Rejection> {
     match state.nodes.get(&node) {
         None => Err(Rejection::NotFound(format!("node {node}"))),
         Some(known) if known.instance != instance => Err(Rejection::StaleInstance),

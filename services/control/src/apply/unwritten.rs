@@ -1,0 +1,69 @@
+//! In-sync sets of segments that have never been written (PROTOCOL R21).
+
+use std::collections::BTreeMap;
+
+use super::replicas::check_instance;
+use super::{Rejection, volumes};
+use crate::command::UnwrittenSet;
+use crate::ids::{PoolId, VolumeId};
+use crate::state::{EventKind, Primary, ReplicaChange, State, Volume};
+
+fn check_set(state: &State, volume: &Volume, set: &UnwrittenSet) -> Result<(), Rejection> {
+    if set.members.is_empty() {
+        return Err(Rejection::LastInSyncReplica);
+    }
+    for (pool, instance) in &set.members {
+        let node = state.node_of(*pool).ok_or_else(|| Rejection::NotFound(format!("pool {pool}")))?;
+        check_instance(state, node, *instance)?;
+    }
+    for (&index, &epoch) in &set.segments {
+        let segment = volume.segments.get(index as usize);
+        let segment = segment.ok_or_else(|| Rejection::NotFound(format!("segment {index}")))?;
+        if segment.membership_epoch != epoch {
+            return Err(Rejection::StaleEpoch { epoch: segment.membership_epoch });
+        }
+        let is_unused = |pool: &&PoolId| segment.replicas.values().all(|replica| replica.pool != **pool);
+        if let Some(pool) = set.members.keys().find(is_unused) {
+            return Err(Rejection::NotFound(format!("replica of segment {index} in pool {pool}")));
+        }
+    }
+    Ok(())
+}
+
+/// Raises the membership epoch of every listed segment even if its set is unchanged, which cancels an earlier command
+/// whose outcome is unknown (PROTOCOL R2).
+pub(super) fn replace_sets(
+    state: &mut State,
+    id: VolumeId,
+    (primary, epoch): (Primary, u32),
+    sets: &[UnwrittenSet],
+) -> Result<(), Rejection> {
+    let volume = state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
+    if volume.primary != Some(primary) || volume.primary_epoch != epoch {
+        return Err(Rejection::NotPrimary(id));
+    }
+    sets.iter().try_for_each(|set| check_set(state, volume, set))?;
+    let (volume, mut counts) = (volumes::find(state, id)?, BTreeMap::new());
+    for set in sets {
+        for index in set.segments.keys() {
+            let Some(segment) = volume.segments.get_mut(*index as usize) else { continue };
+            segment.membership_epoch += 1;
+            for replica in segment.replicas.values_mut() {
+                let in_sync = set.members.get(&replica.pool).copied();
+                if in_sync.is_some() != replica.in_sync.is_some() {
+                    *counts.entry((replica.pool, in_sync.is_some())).or_insert(0) += 1;
+                }
+                replica.is_blank &= in_sync.or(replica.in_sync).is_none();
+                replica.in_sync = in_sync;
+            }
+        }
+    }
+    for ((pool, has_joined), segments) in counts {
+        let node = state.node_of(pool).map(|node| state.node_name(node)).unwrap_or_default();
+        let change = if has_joined { ReplicaChange::InSync } else { ReplicaChange::OutOfSync };
+        if let Some(volume) = state.volume_ref(id) {
+            state.record_event(EventKind::Replica { volume, node, change, segments });
+        }
+    }
+    Ok(())
+}
