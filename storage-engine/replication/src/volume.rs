@@ -3,7 +3,7 @@
 //! The node routes each [`Piece`] of a request to the core that owns its shard. In-sync set changes apply to whole
 //! segments, so the node broadcasts them to every core ([`Volume::apply_set`]).
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
@@ -13,7 +13,7 @@ use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, SegmentId, ShardId};
 use futures_util::future::select;
-use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 use uuid::Uuid;
 
 use crate::dirty::DirtyFlag;
@@ -33,6 +33,8 @@ use crate::trace::Traced;
 
 /// Number of shards that open or resync concurrently: enough to keep devices busy without exhausting buffers.
 const CONCURRENT_SHARDS: usize = 8;
+/// Number of segments that open concurrently. Most have nothing to recover and only wait for round trips.
+const CONCURRENT_SEGMENTS: usize = 8;
 /// Initial and maximum backoff between resync attempts.
 const RESYNC_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 
@@ -54,6 +56,8 @@ pub struct OpenSegment<P> {
 struct Segment<W: World, P, M> {
     members: Rc<InSyncTracker<W, M>>,
     shards: BTreeMap<u32, Shard<W, P>>,
+    /// The shards again, indexed for host I/O.
+    by_index: Box<[Option<Shard<W, P>>]>,
     resyncing: RefCell<BTreeMap<ReplicaId, Rc<Progress>>>,
 }
 
@@ -61,9 +65,8 @@ struct Segment<W: World, P, M> {
 pub struct Volume<W: World, P, M> {
     world: W,
     layout: Layout,
-    segments: BTreeMap<u32, Segment<W, P, M>>,
-    /// The shards again, indexed by [`Layout::shard_position`] for host I/O.
-    by_position: Vec<Option<Shard<W, P>>>,
+    /// One slot per segment. It is empty if the segment is unwritten or has no shard on this core.
+    segments: Box<[OnceCell<Segment<W, P, M>>]>,
     group: Rc<ShardGroup<W, P>>,
     throttle: Throttle<W>,
     scrub: Scrub<W>,
@@ -83,29 +86,66 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         let group = ShardGroup::new(world.clone(), core, limits);
         let throttle = Throttle::new(world.clone(), Rc::clone(&group.load));
         let scrub = Scrub::new(world.clone(), Rc::clone(&group.load));
-        let (mut segments, mut by_position) = (BTreeMap::new(), Vec::new());
-        for OpenSegment { index, set, shards } in open {
-            let segment = SegmentId { volume: id, index };
-            let members = InSyncTracker::new(world.clone(), segment, Rc::clone(membership), set);
-            remove_absent(&members, segment, &shards).await?;
-            let opening = shards.into_iter().map(|(index, peers)| {
-                let shard = ShardId { segment, index };
-                recovery::open(&group, &members, (shard, layout.shards()), epoch, peers)
-            });
-            let mut opened = BTreeMap::new();
-            let mut opening = stream::iter(opening).buffer_unordered(CONCURRENT_SHARDS);
-            while let Some(shard) = opening.next().await {
-                let shard = shard?;
-                let position = layout.shard_position(index, shard.id().index);
-                by_position.resize(by_position.len().max(position + 1), None);
-                by_position[position] = Some(shard.clone());
-                opened.insert(shard.id().index, shard);
-            }
-            drop(opening);
-            let segment = Segment { members, shards: opened, resyncing: RefCell::default() };
-            segments.insert(index, segment);
+        let segments = (0..layout.segments()).map(|_| OnceCell::new()).collect();
+        let volume = Self { world, layout, segments, group, throttle, scrub };
+        stream::iter(open)
+            .map(|segment| volume.recover_segment((id, epoch), membership, segment))
+            .buffer_unordered(CONCURRENT_SEGMENTS)
+            .try_collect::<()>()
+            .await?;
+        Ok(volume)
+    }
+
+    async fn recover_segment(
+        &self,
+        (volume, epoch): (Uuid, u32),
+        membership: &Rc<M>,
+        OpenSegment { index, set, shards }: OpenSegment<P>,
+    ) -> Result<(), OpenError> {
+        let segment = SegmentId { volume, index };
+        let members = InSyncTracker::new(self.world.clone(), segment, Rc::clone(membership), set);
+        remove_absent(&members, segment, &shards).await?;
+        let opening = shards.into_iter().map(|(index, peers)| {
+            recovery::open(
+                &self.group,
+                &members,
+                (ShardId { segment, index }, self.layout.shards()),
+                epoch,
+                peers,
+            )
+        });
+        let shards = stream::iter(opening).buffer_unordered(CONCURRENT_SHARDS).try_collect().await?;
+        self.insert_segment(index, members, shards);
+        Ok(())
+    }
+
+    /// Opens an unwritten segment of an open volume. Each shard must have a peer for every in-sync replica, and those
+    /// replicas must have been empty after they accepted `epoch` (PROTOCOL R21).
+    pub fn open_unwritten(&self, (volume, epoch): (Uuid, u32), membership: &Rc<M>, open: OpenSegment<P>) {
+        let segment = SegmentId { volume, index: open.index };
+        let members = InSyncTracker::new(self.world.clone(), segment, Rc::clone(membership), open.set);
+        let shards = Vec::from_iter(open.shards.into_iter().map(|(index, peers)| {
+            let id = ShardId { segment, index };
+            recovery::open_empty(&self.group, &members, (id, self.layout.shards()), epoch, peers)
+        }));
+        self.insert_segment(open.index, members, shards);
+    }
+
+    fn insert_segment(&self, index: u32, members: Rc<InSyncTracker<W, M>>, shards: Vec<Shard<W, P>>) {
+        let shards = BTreeMap::from_iter(shards.into_iter().map(|shard| (shard.id().index, shard)));
+        let by_index = (0..self.layout.shards()).map(|index| shards.get(&index).cloned()).collect();
+        if let Some(slot) = self.segments.get(index as usize) {
+            slot.get_or_init(|| Segment { members, shards, by_index, resyncing: RefCell::default() });
         }
-        Ok(Self { world, layout, segments, by_position, group, throttle, scrub })
+    }
+
+    #[inline]
+    fn segment(&self, index: u32) -> Option<&Segment<W, P, M>> {
+        self.segments.get(index as usize)?.get()
+    }
+
+    fn open_segments(&self) -> impl Iterator<Item = (u32, &Segment<W, P, M>)> {
+        (0..).zip(&self.segments).filter_map(|(index, slot)| Some((index, slot.get()?)))
     }
 
     /// Returns the volume's layout.
@@ -115,10 +155,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 
     /// Returns a shard, or `None` if this core does not own it.
     pub fn shard(&self, segment: u32, shard: u32) -> Option<&Shard<W, P>> {
-        self.by_position
-            .get(self.layout.shard_position(segment, shard))?
-            .as_ref()
-            .filter(|_| shard < self.layout.shards())
+        self.segment(segment)?.by_index.get(shard as usize)?.as_ref()
     }
 
     fn shard_of(&self, piece: &Piece) -> Result<&Shard<W, P>, VolumeError> {
@@ -210,7 +247,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 
     /// Applies an in-sync set committed at the request of another core or node. Stale sets are ignored.
     pub fn apply_set(&self, segment: u32, set: InSyncSet) {
-        if let Some(segment) = self.segments.get(&segment) {
+        if let Some(segment) = self.segment(segment) {
             segment.members.apply_set(set);
         }
     }
@@ -227,7 +264,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         shards: &[u32],
         reason: &str,
     ) -> Result<(), MembershipError> {
-        let Some(segment) = self.segments.get(&segment) else { return Ok(()) };
+        let Some(segment) = self.segment(segment) else { return Ok(()) };
         let affected_shards = || shards.iter().filter_map(|shard| segment.shards.get(shard));
         let is_required = |shard: &Shard<W, P>| {
             shard.0.member(replica).is_some_and(|member| member.role.get().is_required())
@@ -244,7 +281,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// must resolve when the given replica fails, which may happen during the wait. Afterwards the volume can be
     /// reopened under a new epoch (PROTOCOL R1, R6).
     pub async fn drained(&self, failure: impl AsyncFn(&P)) {
-        for shard in self.segments.values().flat_map(|segment| segment.shards.values()) {
+        for shard in self.open_segments().flat_map(|(_, segment)| segment.shards.values()) {
             // Updates sent to a dead last replica never complete.
             let in_sync = shard.0.in_sync();
             let mut failures: FuturesUnordered<_> =
@@ -269,7 +306,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// [`ScrubStatus::position`]: crate::scrub::ScrubStatus::position
     pub async fn scrub(&self, from: Position, limit: impl Into<RateLimit>) {
         let pass = self.scrub.begin(from, limit.into());
-        for (&index, segment) in self.segments.range(from.segment..) {
+        for (index, segment) in self.open_segments().skip_while(|(index, _)| *index < from.segment) {
             let first = if index == from.segment { from.extent } else { 0 };
             for extent in first..self.layout.extents(index) {
                 pass.advance(Position { segment: index, extent }).await;
@@ -284,7 +321,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Returns the status and counters of this core's shards.
     pub fn status(&self) -> VolumeStatus {
         let mut status = VolumeStatus { scrub: self.scrub.status(), ..VolumeStatus::default() };
-        for (&index, segment) in &self.segments {
+        for (index, segment) in self.open_segments() {
             let set = segment.members.set();
             let failures = segment.members.failures();
             let mut replicas: BTreeMap<ReplicaId, ReplicaState> = BTreeMap::new();
@@ -326,7 +363,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         replica: ReplicaId,
         peers: Vec<(u32, Rc<P>)>,
     ) -> Result<(), ResyncError> {
-        let Some(segment) = self.segments.get(&segment) else { return Ok(()) };
+        let Some(segment) = self.segment(segment) else { return Ok(()) };
         let _background = self.group.load.background();
         let _progress_guard = ProgressGuard(&segment.resyncing, replica);
         let mut backoff = RESYNC_BACKOFF.0;

@@ -73,6 +73,40 @@ struct MemberReport<P> {
     report: ReplicaReport,
 }
 
+/// Creates a shard with those of `peers` that are in sync.
+fn attach<W: World, P: Peer<W>, M: Membership>(
+    group: &Rc<ShardGroup<W, P>>,
+    segment: &Rc<InSyncTracker<W, M>>,
+    (id, stride): (ShardId, u32),
+    epoch: u32,
+    peers: Vec<(ReplicaId, Rc<P>)>,
+) -> Rc<ShardState<W, P>> {
+    let failures: Rc<dyn FailureSink> = Rc::clone(segment) as Rc<dyn FailureSink>;
+    let shard = ShardState::new(group, (id, stride), failures, Sequence::new(epoch, 0));
+    for (replica, peer) in peers {
+        if segment.set().contains(replica) {
+            shard.add_member(replica, peer, Role::InSync);
+        }
+    }
+    shard.subscribe(segment);
+    shard
+}
+
+/// Opens a shard that was just created on every in-sync replica, and so has nothing to recover (PROTOCOL R21).
+pub(crate) fn open_empty<W: World, P: Peer<W>, M: Membership>(
+    group: &Rc<ShardGroup<W, P>>,
+    segment: &Rc<InSyncTracker<W, M>>,
+    (id, stride): (ShardId, u32),
+    epoch: u32,
+    peers: Vec<(ReplicaId, Rc<P>)>,
+) -> Shard<W, P> {
+    let shard = attach(group, segment, (id, stride), epoch, peers);
+    shard.init_marker(false);
+    shard.update_mode();
+    shard.recovery_end.set(Some(Version { epoch, sequence: 0 }));
+    Shard(shard)
+}
+
 /// Opens shard `id` under the previously unused primary epoch `epoch` (PROTOCOL R1). `peers` are the available
 /// replicas; those outside the in-sync set are ignored.
 pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
@@ -82,14 +116,7 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
     epoch: u32,
     peers: Vec<(ReplicaId, Rc<P>)>,
 ) -> Result<Shard<W, P>, OpenError> {
-    let failures: Rc<dyn FailureSink> = Rc::clone(segment) as Rc<dyn FailureSink>;
-    let shard = ShardState::new(group, (id, stride), failures, Sequence::new(epoch, 0));
-    for (replica, peer) in peers {
-        if segment.set().contains(replica) {
-            shard.add_member(replica, peer, Role::InSync);
-        }
-    }
-    shard.subscribe(segment);
+    let shard = attach(group, segment, (id, stride), epoch, peers);
     let reports = collect_reports(&shard, segment).await?;
     // Detach replicas that left the set before reporting. They may be missing writes and must not receive the commit
     // watermark.
