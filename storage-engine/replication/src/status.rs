@@ -171,7 +171,7 @@ pub struct SegmentStatus {
 /// One core's view of a volume.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct VolumeStatus {
-    /// The segments that have shards on this core.
+    /// The segments that have shards on this core, in index order.
     pub segments: Vec<SegmentStatus>,
     /// Counters summed over this core's shards.
     pub counts: Counts,

@@ -297,11 +297,12 @@ impl VolumeSpec {
             let status = replicas
                 .entry(&replica.pool)
                 .or_insert_with(|| ReplicaStatus { pool: replica.pool.clone(), ..Default::default() });
-            let segments = statuses.iter().flat_map(|core| &core.segments);
-            let states: Vec<_> = segments
-                .filter(|segment| segment.index == replica.segment)
-                .filter_map(|segment| segment.replicas.get(&ReplicaId(replica.id)))
-                .collect();
+            let segments = statuses.iter().filter_map(|core| {
+                core.segments
+                    .get(core.segments.binary_search_by_key(&replica.segment, |segment| segment.index).ok()?)
+            });
+            let states: Vec<_> =
+                segments.filter_map(|segment| segment.replicas.get(&ReplicaId(replica.id))).collect();
             let is_leaving = states.iter().any(|state| matches!(state, ReplicaState::RemovalPending(_)));
             let in_sync = in_sync_counts.entry(replica.segment).or_default();
             if replica.in_sync && !is_leaving {
