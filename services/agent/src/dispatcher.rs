@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::ids::{Instance, MemberId, PoolId, VolumeId};
+use ashlar_control::ids::{DeviceId, Instance, MemberId, PoolId, VolumeId};
 use ashlar_control::state::{State, Volume};
 use ashlar_io::Bug;
 use ashlar_volume::Platform;
@@ -28,6 +28,8 @@ struct Dispatcher {
     missing: MissingStorage,
     /// Volumes that stay exported only for a connection that the cluster state does not show yet.
     unreported: BTreeSet<VolumeId>,
+    /// The instances of all nodes, and all missing devices. No I/O reveals their effect on unwritten segments.
+    availability: (Vec<Instance>, Vec<DeviceId>),
     /// The local member, the registered instance and the number of draining devices. Each affects the registration.
     registration: Option<(Option<MemberId>, Option<Instance>, usize)>,
 }
@@ -141,8 +143,12 @@ impl Dispatcher {
         agent.dispatched.replace(Some(Rc::clone(&state)));
         self.dispatch(agent, &state, changed).await;
         let missing = MissingStorage::from_state(&state, node);
-        if self.missing != missing {
-            self.missing = missing;
+        let availability = (
+            state.nodes.values().map(|node| node.instance).collect(),
+            state.devices.iter().filter(|(_, device)| device.is_missing).map(|(id, _)| *id).collect(),
+        );
+        if self.missing != missing || self.availability != availability {
+            (self.missing, self.availability) = (missing, availability);
             agent.volumes.borrow().values().for_each(|task| task.wake.notify_one());
         }
         agent.progress.notify_all();

@@ -7,11 +7,13 @@ use std::rc::Rc;
 
 use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
-use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::ids::{Instance, NodeId, VolumeId};
 use ashlar_control::raft::Identity;
 use ashlar_control::report::{NodeReport, Reports};
 use ashlar_control::state::{BlockSize, Revision, State};
-use ashlar_volume::{Platform, ShardCores};
+use ashlar_volume::{OpenedReplicas, Platform};
+
+use crate::replicas::OpenScope;
 
 /// A control plane request failed. A failed proposal may still be committed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -86,13 +88,14 @@ pub trait Environment: 'static {
     /// Returns the latest report of each node, or none if the local member is not running.
     fn reports(&self) -> impl Future<Output = Reports>;
 
-    /// Calls `Agent::open_replicas` on the node at `address`. Returns the resolved address with the response, or `None`
-    /// on failure. The agent applies the timeout.
+    /// Calls `Agent::open_replicas` on the node at `address`. Returns the resolved address and the responding instance
+    /// with the response, or `None` on failure. The agent applies the timeout.
     fn open_replicas(
         &self,
         address: &str,
         volume: VolumeId,
-    ) -> impl Future<Output = Option<(SocketAddr, ShardCores)>>;
+        scope: OpenScope,
+    ) -> impl Future<Output = Option<(SocketAddr, Instance, OpenedReplicas)>>;
 
     /// Selects the node's range of NVMe controller IDs. Called before any volume is exported.
     fn set_controller_ids(&self, ids: Range<u16>);

@@ -49,6 +49,12 @@ pub enum AgentError {
     /// The volume does not exist.
     #[error("volume not found")]
     VolumeNotFound,
+    /// The first write to a segment is waiting for a replica.
+    #[error(
+        "failed to open segment {0} for its first write: an in-sync replica is unavailable and cannot be removed; \
+         check its node and devices"
+    )]
+    FirstWriteBlocked(u32),
     /// The volume has a newer primary epoch.
     #[error("another primary was promoted")]
     Superseded,

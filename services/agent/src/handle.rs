@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::Primary;
-use ashlar_volume::ShardCores;
+use ashlar_volume::OpenedReplicas;
 use ashlar_volume::status::{DeviceStatus, VolumeStatus};
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::{mpsc, oneshot};
@@ -15,6 +15,7 @@ use uuid::Uuid;
 use crate::agent::Agent;
 use crate::environment::Environment;
 use crate::error::AgentError;
+use crate::replicas::OpenScope;
 use crate::roster::StoredCluster;
 
 /// Maximum number of queued requests, and of requests in progress.
@@ -24,7 +25,7 @@ type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
 
 #[derive(Debug)]
 enum Request {
-    OpenReplicas(VolumeId, Reply<ShardCores>),
+    OpenReplicas(VolumeId, OpenScope, Reply<OpenedReplicas>),
     OpenEpoch(VolumeId, Reply<Option<u32>>),
     BackUpRecord(VolumeId, Reply<()>),
     VolumeStatuses(Reply<Vec<VolumeStatus>>),
@@ -65,8 +66,12 @@ impl AgentHandle {
     }
 
     /// See [`Agent::open_replicas`].
-    pub async fn open_replicas(&self, volume: VolumeId) -> Result<ShardCores, AgentError> {
-        self.call(|reply| Request::OpenReplicas(volume, reply)).await
+    pub async fn open_replicas(
+        &self,
+        volume: VolumeId,
+        scope: OpenScope,
+    ) -> Result<OpenedReplicas, AgentError> {
+        self.call(|reply| Request::OpenReplicas(volume, scope, reply)).await
     }
 
     /// See [`Agent::open_epoch`].
@@ -107,7 +112,9 @@ impl AgentHandle {
 
 async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
     match request {
-        Request::OpenReplicas(volume, reply) => drop(reply.send(agent.open_replicas(volume).await)),
+        Request::OpenReplicas(volume, scope, reply) => {
+            drop(reply.send(agent.open_replicas(volume, scope).await))
+        }
         Request::OpenEpoch(volume, reply) => drop(reply.send(Ok(agent.open_epoch(volume)))),
         Request::BackUpRecord(volume, reply) => drop(reply.send(agent.back_up_record(volume).await)),
         Request::VolumeStatuses(reply) => drop(reply.send(agent.volume_statuses().await)),

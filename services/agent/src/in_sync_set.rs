@@ -89,6 +89,8 @@ impl Ballots {
 /// Keeps a volume's proposer running. Dropping it fails all pending and future requests.
 pub(crate) struct ProposerHandle {
     pub(crate) requests: mpsc::Sender<MembershipRequest>,
+    /// Determines which cores vote on an addition.
+    pub(crate) route: Rc<RefCell<ShardRoute>>,
     closed: Rc<CancelSignal>,
 }
 
@@ -102,7 +104,7 @@ struct Proposer<'a, E: Environment> {
     agent: &'a Agent<E>,
     volume: VolumeId,
     epoch: u32,
-    route: ShardRoute,
+    route: Rc<RefCell<ShardRoute>>,
     ballots: RefCell<Ballots>,
 }
 
@@ -114,7 +116,8 @@ pub(crate) fn start<E: Environment>(
     route: ShardRoute,
 ) -> ProposerHandle {
     let ((requests, mut receiver), closed) = (mpsc::channel(REQUESTS_MAX), Rc::<CancelSignal>::default());
-    let handle = ProposerHandle { requests, closed: Rc::clone(&closed) };
+    let route = Rc::new(RefCell::new(route));
+    let handle = ProposerHandle { requests, route: Rc::clone(&route), closed: Rc::clone(&closed) };
     agent.spawn(async move |agent| {
         let proposer = Proposer { agent, volume, epoch, route, ballots: RefCell::default() };
         let requests = stream::poll_fn(|context| receiver.poll_recv(context));
@@ -131,8 +134,9 @@ impl<E: Environment> Proposer<'_, E> {
         let (joins, replies) = match change {
             MemberChange::Remove(_) => (None, vec![reply]),
             MemberChange::Add(core, instance) => {
+                let route = self.route.borrow().clone();
                 let voters: BTreeSet<_> =
-                    (0..self.route.layout.shards()).map(|shard| self.route.owner(segment, shard)).collect();
+                    (0..route.layout.shards()).map(|shard| route.owner(segment, shard)).collect();
                 let required = if self.agent.bug(Bug::AddReplicaOnFirstVote) { 1 } else { voters.len() };
                 let replies = self.ballots.borrow_mut().vote(
                     (segment, replica),

@@ -12,6 +12,7 @@
 //! | `volume_reconciler` | the state machine of one volume |
 //! | `replicas` | opening local replicas and locating remote ones |
 //! | `takeover` | opening and closing a volume as primary |
+//! | `unwritten` | segments that open on their first write |
 //! | `in_sync_set` | in-sync set changes while a volume is open |
 //! | `resync` | starting resyncs and evicting removed replicas |
 //! | `resize` | growing a volume |
@@ -45,11 +46,14 @@ mod resize;
 mod resync;
 mod roster;
 mod takeover;
+mod unwritten;
 mod volume_reconciler;
 mod volume_records;
 
 pub use agent::{Agent, NodeInfo};
+pub use ashlar_replication::ReplicaId;
 pub use environment::{ConnectedHosts, ControlError, Environment, Export, ExportError, Snapshot};
 pub use error::{AgentError, RebuildBlocker};
 pub use handle::AgentHandle;
+pub use replicas::OpenScope;
 pub use roster::StoredCluster;

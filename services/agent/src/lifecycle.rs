@@ -18,6 +18,7 @@ use crate::agent::{Agent, Phase, layout};
 use crate::environment::Environment;
 use crate::error::AgentError;
 use crate::failures::Task;
+use crate::replicas::OpenScope;
 use crate::report;
 use crate::{dispatcher, host_paths};
 
@@ -166,9 +167,9 @@ impl<E: Environment> Agent<E> {
                     .await?;
             }
         }
-        let probes = candidates
-            .iter()
-            .map(async |(node, id)| self.open_remote(&state, *node, *id).await.map(|_| *node));
+        let probes = candidates.iter().map(async |(node, id)| {
+            self.open_remote(&state, *node, *id, OpenScope::Assigned).await.map(|_| *node)
+        });
         let live_nodes: BTreeSet<NodeId> = join_all(probes).await.into_iter().flatten().collect();
         let (state, now_ms) = (self.env.read().await?.state, self.platform().unix_time_s() * 1000);
         let reports = &self.env.reports().await;

@@ -16,7 +16,7 @@ use ashlar_volume::data_core::Eviction;
 use crate::agent::Agent;
 use crate::environment::Environment;
 use crate::error::AgentError;
-use crate::replicas::Locations;
+use crate::replicas::{Locations, OpenScope};
 use crate::takeover::PrimaryVolume;
 
 /// Unavailable devices and pools on other nodes.
@@ -75,8 +75,10 @@ fn lacks_shards(state: &State, volume: &Volume, locations: &Locations) -> bool {
     (0..).zip(&volume.segments).any(|(index, segment)| {
         segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some()).all(|(id, replica)| {
             let is_located = |shard| locations.shards.contains_key(&(index, ReplicaId(id.0), shard));
-            let is_certain = |node| locations.nodes.contains(&node) || state.is_down(node);
-            !(0..volume.shards).all(is_located) && state.node_of(replica.pool).is_none_or(is_certain)
+            let is_certain = |node| locations.nodes.contains_key(&node) || state.is_down(node);
+            !(0..volume.shards).all(is_located)
+                && !locations.unwritten.contains_key(&ReplicaId(id.0))
+                && state.node_of(replica.pool).is_none_or(is_certain)
         })
     })
 }
@@ -122,11 +124,14 @@ impl<E: Environment> Agent<E> {
             if primary.handled_devices.contains(device) || !primary.spec.pools().contains(pool) {
                 continue;
             }
-            let Some((_, stored)) = self.open_remote(state, *node, primary.id).await else {
+            let Some((.., opened)) = self.open_remote(state, *node, primary.id, OpenScope::Assigned).await
+            else {
                 all_checked = false;
                 continue;
             };
-            self.evict(primary, Vec::new(), incomplete_replicas(&primary.spec, *pool, &stored)).await?;
+            let mut evictions = incomplete_replicas(&primary.spec, *pool, &opened.shards);
+            evictions.retain(|eviction| !primary.unwritten.contains(eviction.segment));
+            self.evict(primary, Vec::new(), evictions).await?;
             primary.handled_devices.insert(*device);
         }
         Ok(all_checked)

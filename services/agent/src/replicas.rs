@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ashlar_control::ids::{NodeId, PoolId, VolumeId};
+use ashlar_control::ids::{Instance, NodeId, PoolId, VolumeId};
 use ashlar_control::state::{State, Volume};
 use ashlar_replication::ReplicaId;
 use ashlar_replication::remote::Identity;
 use ashlar_volume::data_core::{CoreAddress, ReplicaLocation};
-use ashlar_volume::{Assignment, ShardCores};
+use ashlar_volume::{Assignment, OpenedReplicas};
 use futures_util::future::join_all;
 use uuid::Uuid;
 
-use crate::agent::Agent;
+use crate::agent::{Agent, layout};
 use crate::environment::Environment;
 use crate::error::AgentError;
 
@@ -26,13 +26,31 @@ const DOWN_NODE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long to wait for a new volume to appear in the local cluster state, which can lag behind the primary's.
 const STATE_LAG_MAX: Duration = Duration::from_millis(500);
 
+/// The replicas that [`Agent::open_replicas`] opens.
+#[derive(Debug, Clone)]
+pub enum OpenScope {
+    /// All that are assigned to the node. Unwritten ones are only listed.
+    Assigned,
+    /// These, given with their segment indices, even if they are unwritten. Needs no control plane.
+    Listed(BTreeMap<ReplicaId, u32>),
+}
+
 /// The available shard replicas of a volume.
 #[derive(Debug, Default)]
 pub(crate) struct Locations {
     /// Keyed by (segment, replica, shard).
     pub(crate) shards: BTreeMap<(u32, ReplicaId, u32), ReplicaLocation>,
-    /// The nodes that responded, including this one.
-    pub(crate) nodes: BTreeSet<NodeId>,
+    /// The node of each unwritten replica (PROTOCOL R21).
+    pub(crate) unwritten: BTreeMap<ReplicaId, NodeId>,
+    /// The nodes that responded, with their instances and, except for this node, their addresses.
+    pub(crate) nodes: BTreeMap<NodeId, (Instance, Option<SocketAddr>)>,
+}
+
+impl Locations {
+    /// Returns the number of available shards of a replica.
+    pub(crate) fn shard_count(&self, segment: u32, replica: ReplicaId) -> u32 {
+        self.shards.range((segment, replica, 0)..=(segment, replica, u32::MAX)).count() as u32
+    }
 }
 
 impl<E: Environment> Agent<E> {
@@ -59,7 +77,19 @@ impl<E: Environment> Agent<E> {
     ///
     /// # Errors
     /// Fails if the volume does not exist or the storage engine fails.
-    pub async fn open_replicas(&self, id: VolumeId) -> Result<ShardCores, AgentError> {
+    pub async fn open_replicas(&self, id: VolumeId, scope: OpenScope) -> Result<OpenedReplicas, AgentError> {
+        let OpenScope::Listed(replicas) = scope else { return self.open_assigned(id).await };
+        // During a control plane recovery, only the volume's task has its description.
+        let current =
+            self.env.read_local().await.ok().and_then(|snapshot| snapshot.state.volumes.get(&id).map(layout));
+        let known =
+            current.or_else(|| self.volumes.borrow().get(&id)?.desired.borrow().as_deref().map(layout));
+        let shards =
+            self.engine.create_shards((id.0, known.ok_or(AgentError::VolumeNotFound)??), &replicas).await?;
+        Ok(OpenedReplicas { shards, unwritten: BTreeSet::new() })
+    }
+
+    async fn open_assigned(&self, id: VolumeId) -> Result<OpenedReplicas, AgentError> {
         // Lock before reading the assignment, so that garbage collection cannot miss this open.
         let _barrier = self.open_barrier.read().await;
         let mut snapshot = self.env.read_local().await?;
@@ -113,17 +143,19 @@ impl<E: Environment> Agent<E> {
         state: &State,
         node: NodeId,
         id: VolumeId,
-    ) -> Option<(SocketAddr, ShardCores)> {
+        scope: OpenScope,
+    ) -> Option<(SocketAddr, Instance, OpenedReplicas)> {
         let address = state.address(node)?;
         if !state.is_down(node) {
             self.unreachable.borrow_mut().remove(&node);
-            return self.timeout(REMOTE_TIMEOUT, self.env.open_replicas(&address, id)).await?;
+            return self.timeout(REMOTE_TIMEOUT, self.env.open_replicas(&address, id, scope)).await?;
         }
         // Avoid repeating the timeout for every volume.
         if self.unreachable.borrow().contains(&node) {
             return None;
         }
-        let response = self.timeout(DOWN_NODE_TIMEOUT, self.env.open_replicas(&address, id)).await.flatten();
+        let response =
+            self.timeout(DOWN_NODE_TIMEOUT, self.env.open_replicas(&address, id, scope)).await.flatten();
         self.unreachable.borrow_mut().extend(response.is_none().then_some(node));
         response
     }
@@ -134,17 +166,54 @@ impl<E: Environment> Agent<E> {
         id: VolumeId,
         volume: &Volume,
     ) -> Result<Locations, AgentError> {
-        let local =
-            self.open_replicas(id).await?.into_iter().map(|(key, core)| (key, ReplicaLocation::Local(core)));
-        let mut locations = Locations { shards: local.collect(), nodes: [self.local.node].into() };
         let state = self.env.read_local().await?.state;
-        let nodes = self.remote_nodes(&state, volume);
-        let responses = join_all(nodes.iter().map(|node| self.open_remote(&state, *node, id))).await;
-        for (node, response) in nodes.into_iter().zip(responses) {
-            let Some((address, cores)) = response else { continue };
-            let remote = |core| ReplicaLocation::Remote(CoreAddress { address, core });
-            locations.shards.extend(cores.into_iter().map(|(key, core)| (key, remote(core))));
-            locations.nodes.insert(node);
+        let nodes = self.remote_nodes(&state, volume).into_iter().chain([self.local.node]);
+        self.open_on(&state, id, nodes.map(|node| (node, OpenScope::Assigned)).collect()).await
+    }
+
+    /// Opens replicas, given by node, segment index and ID, and creates their shards if they are unwritten.
+    pub(crate) async fn create_shards(
+        &self,
+        state: &State,
+        id: VolumeId,
+        replicas: Vec<(NodeId, u32, ReplicaId)>,
+    ) -> Result<Locations, AgentError> {
+        let mut by_node = BTreeMap::<_, BTreeMap<_, _>>::new();
+        for (node, segment, replica) in replicas {
+            by_node.entry(node).or_default().insert(replica, segment);
+        }
+        let scopes = by_node.into_iter().map(|(node, replicas)| (node, OpenScope::Listed(replicas)));
+        self.open_on(state, id, scopes.collect()).await
+    }
+
+    /// Opens replicas on several nodes concurrently. Other nodes that fail are omitted from the result.
+    pub(crate) async fn open_on(
+        &self,
+        state: &State,
+        id: VolumeId,
+        scopes: Vec<(NodeId, OpenScope)>,
+    ) -> Result<Locations, AgentError> {
+        let calls = scopes.into_iter().map(|(node, scope)| async move {
+            if node == self.local.node {
+                return Some(
+                    self.open_replicas(id, scope)
+                        .await
+                        .map(|opened| (node, self.local.instance, None, opened)),
+                );
+            }
+            let (address, instance, opened) = self.open_remote(state, node, id, scope).await?;
+            Some(Ok((node, instance, Some(address), opened)))
+        });
+        let mut locations = Locations::default();
+        for response in join_all(calls).await.into_iter().flatten() {
+            let (node, instance, address, OpenedReplicas { shards, unwritten }) = response?;
+            let location = |core| match address {
+                Some(address) => ReplicaLocation::Remote(CoreAddress { address, core }),
+                None => ReplicaLocation::Local(core),
+            };
+            locations.shards.extend(shards.into_iter().map(|(key, core)| (key, location(core))));
+            locations.unwritten.extend(unwritten.into_iter().map(|replica| (replica, node)));
+            locations.nodes.insert(node, (instance, address));
         }
         Ok(locations)
     }

@@ -16,7 +16,7 @@ use crate::environment::Environment;
 use crate::error::AgentError;
 use crate::in_sync_set::in_sync_set_of;
 use crate::replicas::Locations;
-use crate::takeover::{PrimaryVolume, assign_shards};
+use crate::takeover::{PrimaryVolume, assign_shards, set_owners};
 
 /// Each owner core's shards of a replica, with their locations.
 type ResyncPlan = BTreeMap<CoreId, Vec<(u32, ReplicaLocation)>>;
@@ -90,14 +90,17 @@ impl<E: Environment> Agent<E> {
         if self.bug(Bug::AgentSkipsResync) {
             return Ok(());
         }
-        let locations = self.locate_replicas(primary.id, &primary.spec).await?;
+        let mut locations = self.locate_replicas(primary.id, &primary.spec).await?;
+        self.complete_written(primary.id, &primary.spec, &primary.unwritten, &mut locations).await?;
         let mut route = primary.route.clone();
         if self.bug(Bug::ReassignOwnersInEpoch) {
-            route.cores =
-                assign_shards(primary.id, &primary.spec, &locations, self.platform().core_count()).0.into();
+            let written = primary.unwritten.others(&primary.spec);
+            let plans =
+                assign_shards((primary.id, route.layout), written, &locations, self.platform().core_count());
+            set_owners(&mut route, &plans);
         }
         let mut outcome = Ok(());
-        for (index, segment) in (0..).zip(&primary.spec.segments) {
+        for (index, segment) in primary.unwritten.others(&primary.spec) {
             for (replica, _) in segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_none()) {
                 let (id, replica) = (SegmentId { volume: primary.id.0, index }, ReplicaId(replica.0));
                 let Some(by_core) = plan(&route, &locations, index, replica) else { continue };

@@ -7,7 +7,8 @@
 //! 5. If all of them had restarted, record their new instances.
 //! 6. Admit host I/O.
 //!
-//! `ashlar_control::takeover` computes the changes of steps 3 and 5.
+//! `ashlar_control::takeover` computes the changes of steps 3 and 5. Unwritten segments only have their in-sync sets
+//! updated; see `unwritten`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -16,10 +17,10 @@ use std::sync::Arc;
 use ashlar_control::apply::Rejection;
 use ashlar_control::command::{Command, ITEMS_MAX, InSyncChange, PrimaryChangeCause};
 use ashlar_control::ids::{self, DeviceId, Instance, VolumeId};
-use ashlar_control::state::{State, Volume};
+use ashlar_control::state::{Segment, State, Volume};
 use ashlar_control::takeover::{self, ReachedReplicas};
 use ashlar_io::Bug;
-use ashlar_replication::ReplicaId;
+use ashlar_replication::{Layout, ReplicaId};
 use ashlar_volume::Platform;
 use ashlar_volume::data_core::{CoreId, InSyncSets, ReplicaLocation, ShardPlan, ShardRoute};
 use futures_util::future::join_all;
@@ -29,6 +30,7 @@ use crate::environment::Environment;
 use crate::error::AgentError;
 use crate::in_sync_set::{self, ProposerHandle, in_sync_set_of};
 use crate::replicas::Locations;
+use crate::unwritten::UnwrittenSegments;
 
 /// A volume that is open on this node.
 pub(crate) struct PrimaryVolume {
@@ -39,23 +41,24 @@ pub(crate) struct PrimaryVolume {
     pub(crate) spec: Rc<Volume>,
     /// Missing remote devices whose effect on this volume has been handled.
     pub(crate) handled_devices: BTreeSet<DeviceId>,
-    proposer: ProposerHandle,
+    pub(crate) unwritten: UnwrittenSegments,
+    pub(crate) proposer: ProposerHandle,
 }
 
-/// Returns the owner core of each shard, and each core's shards (PROTOCOL M3).
+/// Returns each owner core's shards of `segments` (PROTOCOL M3).
 ///
 /// Of the cores that run a shard's local replicas, or of all cores if it has none, the one that owns the fewest shards
 /// so far is chosen. Ties start at a core that depends on the volume, so that small volumes use different cores.
-pub(crate) fn assign_shards(
-    id: VolumeId,
-    volume: &Volume,
+pub(crate) fn assign_shards<'a>(
+    (id, layout): (VolumeId, Layout),
+    segments: impl Iterator<Item = (u32, &'a Segment)>,
     locations: &Locations,
     cores: CoreId,
-) -> (Vec<CoreId>, BTreeMap<CoreId, Vec<ShardPlan>>) {
-    let (mut owners, mut plans) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+) -> BTreeMap<CoreId, Vec<ShardPlan>> {
+    let mut plans = BTreeMap::<_, Vec<_>>::new();
     let first = (id.0.as_u128() % u128::from(cores)) as CoreId;
-    for (index, segment) in (0..).zip(&volume.segments) {
-        for shard in 0..volume.shards {
+    for (index, segment) in segments {
+        for shard in 0..layout.shards() {
             let locate = |id: ids::ReplicaId| {
                 Some((ReplicaId(id.0), *locations.shards.get(&(index, ReplicaId(id.0), shard))?))
             };
@@ -67,10 +70,29 @@ pub(crate) fn assign_shards(
             let core = local.min_by_key(rank).or_else(|| (0..cores).min_by_key(rank)).unwrap_or(first);
             let replicas = segment.in_sync().filter_map(locate).collect();
             plans.entry(core).or_default().push(ShardPlan { segment: index, shard, replicas });
-            owners.push(core);
         }
     }
-    (owners, plans)
+    plans
+}
+
+/// Routes the shards in `plans` to their owners.
+pub(crate) fn set_owners(route: &mut ShardRoute, plans: &BTreeMap<CoreId, Vec<ShardPlan>>) {
+    let owners = Arc::make_mut(&mut route.cores);
+    for (core, plans) in plans {
+        plans.iter().for_each(|plan| owners[route.layout.shard_position(plan.segment, plan.shard)] = *core);
+    }
+}
+
+/// Routes the shards in `plans` to their owners, and those of unwritten segments like the shards of segment 0.
+fn initial_route(layout: Layout, plans: &BTreeMap<CoreId, Vec<ShardPlan>>) -> ShardRoute {
+    let mut first = vec![0; layout.shards() as usize];
+    for (core, plans) in plans {
+        plans.iter().filter(|plan| plan.segment == 0).for_each(|plan| first[plan.shard as usize] = *core);
+    }
+    let mut route = ShardRoute::new(layout, first.clone());
+    route.cores = first.repeat(layout.segments() as usize).into();
+    set_owners(&mut route, plans);
+    route
 }
 
 /// Returns the replicas for which one instance accepted the fence on all `shards` shards (PROTOCOL R4).
@@ -84,7 +106,10 @@ fn fully_fenced(fenced: impl Iterator<Item = (u32, ReplicaId, uuid::Uuid)>, shar
         .collect()
 }
 
-fn volume_at_epoch<'a>(state: &'a State, primary: &PrimaryVolume) -> Result<&'a Volume, AgentError> {
+pub(crate) fn volume_at_epoch<'a>(
+    state: &'a State,
+    primary: &PrimaryVolume,
+) -> Result<&'a Volume, AgentError> {
     let volume = state.volumes.get(&primary.id).ok_or(AgentError::VolumeNotFound)?;
     if volume.primary_epoch == primary.epoch { Ok(volume) } else { Err(AgentError::Superseded) }
 }
@@ -96,19 +121,24 @@ impl<E: Environment> Agent<E> {
         id: VolumeId,
         volume: &Rc<Volume>,
     ) -> Result<PrimaryVolume, AgentError> {
-        let locations = self.locate_replicas(id, volume).await?;
-        let (owners, plans) = assign_shards(id, volume, &locations, self.platform().core_count());
-        let (epoch, route) = (volume.primary_epoch, ShardRoute::new(layout(volume)?, owners));
+        let (epoch, layout, cores) = (volume.primary_epoch, layout(volume)?, self.platform().core_count());
+        let (unwritten, locations) = self.find_unwritten(id, volume).await?;
+        let plans = assign_shards((id, layout), unwritten.others(volume), &locations, cores);
+        let mut route = initial_route(layout, &plans);
+        if layout.segments() > 1 {
+            route.add_spare_owners(cores);
+        }
         let proposer = in_sync_set::start(self, id, epoch, route.clone());
-        let primary = PrimaryVolume {
+        let mut primary = PrimaryVolume {
             id,
             epoch,
             route,
             spec: Rc::clone(volume),
             handled_devices: BTreeSet::new(),
+            unwritten,
             proposer,
         };
-        if let Err(error) = self.open(&primary, plans).await {
+        if let Err(error) = self.open(&mut primary, plans, &locations).await {
             self.close(primary).await?;
             return Err(error);
         }
@@ -118,23 +148,25 @@ impl<E: Environment> Agent<E> {
 
     async fn open(
         &self,
-        primary: &PrimaryVolume,
+        primary: &mut PrimaryVolume,
         plans: BTreeMap<CoreId, Vec<ShardPlan>>,
+        locations: &Locations,
     ) -> Result<(), AgentError> {
         let (id, epoch, layout) = (primary.id.0, primary.epoch, primary.route.layout);
         let reached = self.fence(primary, plans).await?;
         let state = self.env.read().await?.state;
-        self.commit_members(takeover::begin(
-            &state,
-            primary.id,
-            volume_at_epoch(&state, primary)?,
-            &reached,
-        )?)
-        .await?;
+        // An empty replica proves that a segment is unwritten only if it would suffice to open the segment.
+        let (volume, mut all_reached) = (volume_at_epoch(&state, primary)?, reached.clone());
+        all_reached.extend(primary.unwritten.reached(&state, volume, locations));
+        let mut removals = takeover::begin(&state, primary.id, volume, &all_reached)?;
+        removals.retain(|removal| !primary.unwritten.contains(removal.segment.index));
+        self.commit_members(removals).await?;
+        self.commit_unwritten_sets(primary, &state, locations).await?;
+        let first_writes = primary.unwritten.sender();
         let (mut restarted, mut sets) = self.read_members(primary, &reached).await?;
         let (initial, requests) = (Arc::clone(&sets), primary.proposer.requests.clone());
         let opened = self.engine.on_all_cores(move |core| async move {
-            core.open((id, layout), epoch, &initial, requests).await
+            core.open((id, layout), epoch, &initial, requests, first_writes).await
         });
         opened.await?.into_iter().collect::<Result<(), _>>()?;
         // A stale epoch means that a member was removed concurrently, which can happen only once per member.
@@ -151,7 +183,7 @@ impl<E: Environment> Agent<E> {
         self.apply_resync_limit(primary).await
     }
 
-    async fn fence(
+    pub(crate) async fn fence(
         &self,
         primary: &PrimaryVolume,
         plans: BTreeMap<CoreId, Vec<ShardPlan>>,
@@ -188,7 +220,11 @@ impl<E: Environment> Agent<E> {
         let snapshot = self.env.read().await?;
         let volume = volume_at_epoch(&snapshot.state, primary)?;
         self.save_records(snapshot.revision, [(primary.id, volume)]).await?;
-        let sets = (0..).zip(volume.segments.iter().map(in_sync_set_of)).collect();
+        let sets = primary
+            .unwritten
+            .others(volume)
+            .map(|(index, segment)| (index, in_sync_set_of(segment)))
+            .collect();
         Ok((takeover::confirm(primary.id, volume, reached), Arc::new(sets)))
     }
 

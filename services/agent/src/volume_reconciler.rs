@@ -14,6 +14,7 @@
 //! control plane assigns a new epoch, possibly to the same node. The volume is exported in every state, and its path is
 //! accessible only in `Primary`.
 
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use ashlar_control::command::PrimaryChangeCause;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::Volume;
 use ashlar_io::Bug;
+use ashlar_volume::task::until;
 
 use crate::agent::{Agent, Phase, VolumeTask};
 use crate::environment::{Environment, Export};
@@ -81,7 +83,7 @@ pub(crate) async fn run<E: Environment>(agent: &Rc<Agent<E>>, id: VolumeId, task
             Ok(Progress::Unassigned) => IDLE_INTERVAL,
             Ok(Progress::Pending) | Err(_) => record(result.map(drop)).unwrap_or(PENDING_INTERVAL),
         };
-        agent.timeout(delay, task.wake.notified()).await;
+        reconciler.wait(delay).await;
     }
     record(Ok(()));
     agent.volumes.borrow_mut().remove(&id);
@@ -112,6 +114,24 @@ impl<E: Environment> Reconciler<'_, E> {
         self.maintain(volume).await
     }
 
+    /// Waits until the next pass is due, and meanwhile opens segments for their first writes.
+    async fn wait(&mut self, delay: Duration) {
+        let (agent, task) = (self.agent, self.task);
+        let Role::Primary(primary) = &mut self.role else {
+            agent.timeout(delay, task.wake.notified()).await;
+            return;
+        };
+        let delay = if primary.unwritten.has_waiters() { delay.min(PENDING_INTERVAL) } else { delay };
+        let mut due = pin!(agent.timeout(delay, task.wake.notified()));
+        while until(primary.unwritten.wait_for_write(), &mut due).await.is_none() {
+            let Some(state) = agent.dispatched.borrow().clone() else { return };
+            // A pass removes the replicas that are unavailable, and reports what still fails.
+            if agent.open_wanted(primary, &state).await.is_err() {
+                return;
+            }
+        }
+    }
+
     /// Applies changes to an open volume and repairs its redundancy.
     async fn maintain(&mut self, volume: &Rc<Volume>) -> Result<Progress, AgentError> {
         let (agent, state) = (self.agent, self.agent.dispatched.borrow().clone());
@@ -122,13 +142,19 @@ impl<E: Environment> Reconciler<'_, E> {
             return Ok(Progress::Pending);
         }
         agent.apply_replica_changes(primary, volume).await?;
+        // A failure here must not hold up the written segments.
+        let are_sets_current = agent.reconcile_unwritten(primary, &state).await;
         let missing = MissingStorage::from_state(&state, agent.local.node);
         let all_checked = agent.evict_incomplete(primary, &state, &missing).await?;
         let can_resync = missing.can_resync(volume);
         if can_resync {
             agent.start_resyncs(primary).await?;
         }
-        Ok(if all_checked && !can_resync { Progress::Converged } else { Progress::Pending })
+        Ok(if are_sets_current? && all_checked && !can_resync {
+            Progress::Converged
+        } else {
+            Progress::Pending
+        })
     }
 
     fn set_phase(&self, phase: Phase) {

@@ -1,5 +1,6 @@
 //! `ReplicaService`: requests from other nodes to open replicas, report volume status and confirm revocations.
 
+use ashlar_agent::{OpenScope, ReplicaId};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::subsystem;
 use ashlar_nvme::ids::Nqn;
@@ -47,15 +48,26 @@ impl ReplicaService for Api {
         self.check_caller(request.metadata()).await?;
         let volume = Uuid::parse_str(&request.get_ref().volume);
         let volume = volume.map_err(|_| Reason::InvalidField.status("invalid volume: expected a UUID"))?;
-        let locations = self.agent.open_replicas(VolumeId(volume)).await;
-        let locations = locations.map_err(|error| Reason::NotReady.status(error.to_string()))?;
-        let shards = locations.into_iter().map(|((segment, replica, shard), core)| ShardLocation {
+        let listed = &request.get_ref().replicas;
+        let replicas =
+            listed.iter().map(|(id, segment)| Uuid::parse_str(id).map(|id| (ReplicaId(id), *segment)));
+        let replicas = replicas.collect::<Result<_, _>>();
+        let replicas =
+            replicas.map_err(|_| Reason::InvalidField.status("invalid replicas: expected UUIDs"))?;
+        let scope = if listed.is_empty() { OpenScope::Assigned } else { OpenScope::Listed(replicas) };
+        let opened = self.agent.open_replicas(VolumeId(volume), scope).await;
+        let opened = opened.map_err(|error| Reason::NotReady.status(error.to_string()))?;
+        let shards = opened.shards.into_iter().map(|((segment, replica, shard), core)| ShardLocation {
             segment,
             replica: replica.to_string(),
             shard,
             core: core.into(),
         });
-        Ok(Response::new(OpenReplicasResponse { shards: shards.collect() }))
+        Ok(Response::new(OpenReplicasResponse {
+            shards: shards.collect(),
+            unwritten_replicas: opened.unwritten.iter().map(ToString::to_string).collect(),
+            instance: self.agent.local().instance.0.to_string(),
+        }))
     }
 
     async fn describe(

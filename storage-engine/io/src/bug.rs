@@ -194,6 +194,14 @@ bugs! {
     AgentKeepsFailedEpoch = "R1",
     /// A replica is added to the in-sync set as soon as one core has resynced it.
     AddReplicaOnFirstVote = "R3",
+    /// An unwritten segment is read without checking any lease.
+    ReadUnwrittenWithoutLease = "R21",
+    /// A replica counts as unwritten although one of its devices is missing.
+    MissingShardsAreUnwritten = "R21",
+    /// A takeover relies on a node's list of unwritten replicas from before the node was fenced.
+    ListUnwrittenBeforeFence = "R21",
+    /// An unwritten segment is opened although a change of its in-sync set may still commit.
+    OpenUnwrittenInDoubt = "R21",
     /// The agent does not report a missing device to the control plane.
     AgentHidesMissingDevice = "R4",
     /// The agent does not remove a drained device from its pool.

@@ -38,6 +38,7 @@ struct Inner {
     connections: RefCell<Vec<Weak<Connection>>>,
     /// Notified when a partition heals or a listener starts.
     changed: Notify,
+    sent_messages: Cell<u64>,
 }
 
 struct Incoming {
@@ -83,7 +84,13 @@ impl Network {
             listening: RefCell::default(),
             connections: RefCell::default(),
             changed: Notify::new(),
+            sent_messages: Cell::new(0),
         }))
+    }
+
+    /// Returns the number of messages sent on all connections so far.
+    pub fn sent_messages(&self) -> u64 {
+        self.0.sent_messages.get()
     }
 
     /// Blocks traffic from `from` to `to`.
@@ -336,6 +343,7 @@ impl Link for SimLink {
         let at_ns = earliest.max(network.simulation.now_ns() + network.latency_ns());
         inbox.push_back(QueuedMessage { at_ns, head: head.to_vec(), data: data.map(|data| data.to_vec()) });
         drop(inbox);
+        network.sent_messages.update(|count| count + 1);
         remote.wake();
         Ok(())
     }

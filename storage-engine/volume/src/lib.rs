@@ -45,5 +45,5 @@ pub use core_allocator::{ConnectionKey, CoreAllocator, NumaNode};
 pub use engine::Engine;
 pub use error::{DeviceError, EngineError, RecoverError};
 pub use platform::{CoreStopped, DeviceOf, Platform};
-pub use replicas::{Assignment, ShardCores};
+pub use replicas::{Assignment, OpenedReplicas, ShardCores};
 pub use settings::{EngineSettings, MissingDevices, PoolSettings, RestoreSettings, ScrubSettings};

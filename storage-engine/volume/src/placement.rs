@@ -63,6 +63,14 @@ impl PlacementMap {
         self.devices.get(&device)?.lane_cores.get(lane as usize).copied()
     }
 
+    /// Returns whether any device, attached or not, is known to have a shard of a segment.
+    pub(crate) fn has_segment(&self, segment: SegmentId) -> bool {
+        self.lanes
+            .range(ShardId { segment, index: 0 }..=ShardId { segment, index: u32::MAX })
+            .next()
+            .is_some()
+    }
+
     /// Counts the shards of one volume.
     pub(crate) fn volume_counts(&self, volume: Uuid) -> ShardCounts {
         let mut counts = ShardCounts::default();

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_replication::ReplicaId;
+use ashlar_io::Bug;
+use ashlar_replication::{Layout, ReplicaId};
 use ashlar_store::{SegmentId, ShardId};
 use futures_util::future::join_all;
 use uuid::Uuid;
@@ -10,11 +11,21 @@ use uuid::Uuid;
 use crate::data_core::CoreId;
 use crate::engine::Engine;
 use crate::error::EngineError;
+use crate::placement::PlacementMap;
 use crate::platform::Platform;
 use crate::state::ReplicaState;
 
 /// The core that runs the lane of each shard replica on a node, keyed by (segment, replica, shard).
 pub type ShardCores = BTreeMap<(u32, ReplicaId, u32), CoreId>;
+
+/// A node's available replicas of a volume.
+#[derive(Debug, Clone, Default)]
+pub struct OpenedReplicas {
+    /// The open shards.
+    pub shards: ShardCores,
+    /// The replicas that have no shards although all their devices are attached (PROTOCOL R21).
+    pub unwritten: BTreeSet<ReplicaId>,
+}
 
 /// The replicas of a volume that are assigned to this node.
 #[derive(Debug, Clone)]
@@ -28,7 +39,8 @@ pub struct Assignment {
 }
 
 impl<P: Platform> Engine<P> {
-    /// Records, places and opens the local replicas of a volume. Shards on missing devices are omitted from the result.
+    /// Records the local replicas of a volume, and opens those of segment 0 and of the segments that have shards on
+    /// this node. Shards on missing devices are omitted from the result.
     ///
     /// # Errors
     /// Fails if the node state cannot be written or a shard cannot be opened.
@@ -36,16 +48,56 @@ impl<P: Platform> Engine<P> {
         &self,
         volume: Uuid,
         assignment: Assignment,
-    ) -> Result<ShardCores, EngineError> {
+    ) -> Result<OpenedReplicas, EngineError> {
         let Assignment { shards, segments, excluded_devices } = assignment;
         let mut map = self.placement.lock().await;
         let mut usable = map.usable_devices();
         usable.values_mut().for_each(|devices| devices.retain(|device| !excluded_devices.contains(device)));
         let stored =
             self.metadata.update(move |state| state.record_replicas(volume, &segments, &usable)).await?;
+        let (used, empty): (Vec<_>, Vec<_>) = (0..)
+            .zip(stored)
+            .partition(|&(index, _)| index == 0 || map.has_segment(SegmentId { volume, index }));
+        // A missing device may hold shards (PROTOCOL R4).
+        let is_complete = |replica: &&ReplicaState| {
+            !replica.devices.is_empty() && replica.devices.iter().all(|device| map.is_usable(device))
+                || self.platform.bug(Bug::MissingShardsAreUnwritten)
+        };
+        let unwritten = empty.iter().flat_map(|(_, replicas)| replicas).filter(is_complete);
+        let unwritten = unwritten.map(|replica| ReplicaId(replica.id)).collect();
+        Ok(OpenedReplicas { shards: self.open_shards(&mut map, (volume, shards), &used).await?, unwritten })
+    }
+
+    /// Opens replicas, given with their segment indices, that [`Engine::open_replicas`] has recorded, and creates their
+    /// shards if they are unwritten. Does not write the node state.
+    ///
+    /// # Errors
+    /// Fails if a shard cannot be opened.
+    pub async fn create_shards(
+        &self,
+        (volume, layout): (Uuid, Layout),
+        replicas: &BTreeMap<ReplicaId, u32>,
+    ) -> Result<ShardCores, EngineError> {
+        let mut map = self.placement.lock().await;
+        let state = self.state()?;
+        let segments = BTreeSet::from_iter(replicas.values()).into_iter().filter_map(|&index| {
+            let mut stored = state.replicas.get(&volume)?.get(index as usize)?.clone();
+            stored.retain(|replica| replicas.contains_key(&ReplicaId(replica.id)));
+            Some((index, stored))
+        });
+        self.open_shards(&mut map, (volume, layout.shards()), &Vec::from_iter(segments)).await
+    }
+
+    /// Places and opens all shards of the given replicas of each segment.
+    async fn open_shards(
+        &self,
+        map: &mut PlacementMap,
+        (volume, shards): (Uuid, u32),
+        segments: &[(u32, Vec<ReplicaState>)],
+    ) -> Result<ShardCores, EngineError> {
         let (mut cores, mut by_core) = (ShardCores::new(), BTreeMap::<CoreId, Vec<_>>::new());
         let mut counts = map.volume_counts(volume);
-        for (index, replicas) in (0..).zip(&stored) {
+        for &(index, ref replicas) in segments {
             for shard in 0..shards {
                 let shard = ShardId { segment: SegmentId { volume, index }, index: shard };
                 for (replica, lane) in map.place(shard, replicas, &mut counts) {
@@ -103,6 +155,8 @@ impl<P: Platform> Engine<P> {
     /// # Errors
     /// Fails if the node state cannot be written.
     pub async fn delete_volumes(&self, volumes: BTreeSet<Uuid>) -> Result<(), EngineError> {
+        // The lock keeps `create_shards` from reopening a replica before its record is removed.
+        let _map = self.placement.lock().await;
         let ids = volumes.clone();
         self.on_all_cores(|core| async move { ids.into_iter().for_each(|id| core.close_replicas(id, None)) })
             .await?;

@@ -8,7 +8,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_agent::{
-    Agent, ConnectedHosts, ControlError, Environment, Export, ExportError, NodeInfo, Snapshot,
+    Agent, ConnectedHosts, ControlError, Environment, Export, ExportError, NodeInfo, OpenScope, Snapshot,
 };
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, StartToken, VolumeId};
@@ -27,7 +27,7 @@ use ashlar_sim::model::Durability;
 use ashlar_sim::network::Network;
 use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use ashlar_volume::task::until;
-use ashlar_volume::{Engine, EngineSettings, PoolSettings, ScrubSettings, ShardCores};
+use ashlar_volume::{Engine, EngineSettings, OpenedReplicas, PoolSettings, ScrubSettings};
 
 use crate::database::{MetadataDatabase, RaftDatabase, Rows};
 use crate::drive::Drive;
@@ -123,6 +123,10 @@ pub(crate) struct Cluster {
     /// Proposals that match time out, and are kept in `delayed`.
     pub(crate) delay_filter: Cell<Option<CommandFilter>>,
     pub(crate) delayed: RefCell<Vec<Command>>,
+    /// While set, the lists of a node's replicas arrive late.
+    pub(crate) is_listing_delayed: Cell<bool>,
+    /// A machine whose agent is not notified of changes to the cluster state.
+    pub(crate) frozen_machine: Cell<Option<usize>>,
     pub(crate) settings: ClusterSettings,
     machines: RefCell<Vec<Rc<Machine>>>,
     /// The newest state that any member has applied.
@@ -145,6 +149,8 @@ impl Cluster {
             changed: Notify::new(),
             delay_filter: Cell::new(None),
             delayed: RefCell::default(),
+            is_listing_delayed: Cell::new(false),
+            frozen_machine: Cell::new(None),
             settings,
             machines: RefCell::default(),
             latest: RefCell::new(latest),
@@ -543,7 +549,9 @@ impl Environment for SimEnvironment {
     }
 
     async fn wait_for_change(&self, seen: Option<Revision>) -> Snapshot {
-        self.raft.wait_for_change(seen).await
+        let snapshot = self.raft.wait_for_change(seen).await;
+        wait_until(&self.world, || self.cluster().frozen_machine.get() != Some(self.machine)).await;
+        snapshot
     }
 
     async fn read(&self) -> Result<Snapshot, ControlError> {
@@ -603,11 +611,22 @@ impl Environment for SimEnvironment {
         self.raft.member().map(|member| member.reports().clone()).unwrap_or_default()
     }
 
-    async fn open_replicas(&self, address: &str, volume: VolumeId) -> Option<(SocketAddr, ShardCores)> {
-        let address: SocketAddr = address.parse().ok()?;
-        let handler = async move |process: Rc<Process>| process.agent.get()?.open_replicas(volume).await.ok();
+    async fn open_replicas(
+        &self,
+        address: &str,
+        volume: VolumeId,
+        scope: OpenScope,
+    ) -> Option<(SocketAddr, Instance, OpenedReplicas)> {
+        let (address, is_listing): (SocketAddr, _) =
+            (address.parse().ok()?, matches!(scope, OpenScope::Assigned));
+        let handler = async move |process: Rc<Process>| {
+            let agent = process.agent.get()?;
+            Some((address, agent.local().instance, agent.open_replicas(volume, scope).await.ok()?))
+        };
         let to = self.cluster().network.resolve(address.port().into())?;
-        Some((address, self.cluster().call((self.machine, to), handler).await?))
+        let response = self.cluster().call((self.machine, to), handler).await;
+        wait_until(&self.world, || !(is_listing && self.cluster().is_listing_delayed.get())).await;
+        response
     }
 
     fn set_controller_ids(&self, _ids: Range<u16>) {}

@@ -6,10 +6,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_agent::{ConnectedHosts, ControlError, Environment, Export, ExportError, Snapshot};
+use ashlar_agent::{ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope, Snapshot};
 use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
-use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::ids::{Instance, NodeId, VolumeId};
 use ashlar_control::raft::Identity;
 use ashlar_control::report::{NodeReport, Reports};
 use ashlar_control::state::{Revision, State};
@@ -18,11 +18,14 @@ use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
 use ashlar_proto::control::v1::{OpenReplicasRequest, ShardLocation};
 use ashlar_proto::reason::Reason;
 use ashlar_replication::ReplicaId;
-use ashlar_volume::ShardCores;
+use ashlar_volume::OpenedReplicas;
 use tonic::Status;
 
 use super::exports::Exports;
 use crate::platform::NodePlatform;
+
+/// Size limit of an `OpenReplicas` response: 50 bytes for each shard of four replicas of the largest volume.
+const LOCATIONS_BYTES_MAX: usize = 128 << 20;
 
 /// Interval for polling the cluster state. Small compared with the duration of a takeover.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -93,15 +96,27 @@ impl Environment for NodeEnvironment {
         self.plane.reports().await
     }
 
-    async fn open_replicas(&self, address: &str, volume: VolumeId) -> Option<(SocketAddr, ShardCores)> {
+    async fn open_replicas(
+        &self,
+        address: &str,
+        volume: VolumeId,
+        scope: OpenScope,
+    ) -> Option<(SocketAddr, Instance, OpenedReplicas)> {
         let resolved = tokio::net::lookup_host(address).await.ok()?.next()?;
-        let request = self.plane.peer_request(OpenReplicasRequest { volume: volume.to_string() });
-        let response =
-            ReplicaServiceClient::new(self.plane.channel(address)?).open_replicas(request).await.ok()?;
+        let mut request = OpenReplicasRequest { volume: volume.to_string(), ..Default::default() };
+        if let OpenScope::Listed(replicas) = scope {
+            request.replicas.extend(replicas.into_iter().map(|(id, segment)| (id.to_string(), segment)));
+        }
+        let client = ReplicaServiceClient::new(self.plane.channel(address)?);
+        let mut client = client.max_decoding_message_size(LOCATIONS_BYTES_MAX);
+        let response = client.open_replicas(self.plane.peer_request(request)).await.ok()?.into_inner();
         let decode = |ShardLocation { segment, replica, shard, core }| {
             Some(((segment, ReplicaId(replica.parse().ok()?), shard), core.try_into().ok()?))
         };
-        Some((resolved, response.into_inner().shards.into_iter().filter_map(decode).collect()))
+        let unwritten =
+            response.unwritten_replicas.iter().filter_map(|id| id.parse().ok().map(ReplicaId)).collect();
+        let shards = response.shards.into_iter().filter_map(decode).collect();
+        Some((resolved, Instance(response.instance.parse().ok()?), OpenedReplicas { shards, unwritten }))
     }
 
     fn set_controller_ids(&self, ids: Range<u16>) {

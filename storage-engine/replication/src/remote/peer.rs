@@ -98,6 +98,18 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Drop for RemotePeer<W, D> {
     }
 }
 
+/// Fences `volume` like [`RemotePeer::take_over`], and returns the ID of the instance that accepted `epoch`.
+pub async fn fence<W: World, D: Dial<Buffer = W::Buffer>>(
+    session: &Session<W, D>,
+    volume: Uuid,
+    epoch: u32,
+) -> Result<Uuid, PeerError> {
+    match session.call(None, Request::TakeOver { volume, epoch, shards: Vec::new() }, None).await? {
+        (Response::TakenOver { instance, .. }, _) => Ok(instance),
+        _ => Err(unexpected_response()),
+    }
+}
+
 /// Releases the lease on `volume`. The primary of `epoch` must have permanently stopped serving it (PROTOCOL R13, R16).
 pub async fn release<W: World, D: Dial<Buffer = W::Buffer>>(
     session: &Session<W, D>,

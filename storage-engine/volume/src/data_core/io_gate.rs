@@ -40,24 +40,34 @@ pub struct ShardRoute {
     pub cores: Arc<[CoreId]>,
     /// The distinct owners and their dirty flags.
     owners: Arc<[(CoreId, DirtyFlag)]>,
+    /// Number of leading `owners` that are certain to have open shards, and so leases.
+    initial_owners: usize,
 }
 
 impl ShardRoute {
     /// Creates the route for one primary epoch. All cores must use clones of the same route.
     pub fn new(layout: Layout, cores: Vec<CoreId>) -> Self {
         let owners: BTreeSet<_> = cores.iter().copied().collect();
+        let initial_owners = owners.len();
         let owners = owners.into_iter().map(|core| (core, DirtyFlag::default())).collect();
-        Self { layout, cores: cores.into(), owners }
+        Self { layout, cores: cores.into(), owners, initial_owners }
     }
 
-    /// Returns the dirty flag of a core, unless it owns no shard.
+    /// Allows any of `core_count` cores to be assigned in [`Self::cores`] (PROTOCOL R21). Call this before cloning.
+    pub fn add_spare_owners(&mut self, core_count: CoreId) {
+        let spare = (0..core_count).filter(|core| self.dirty_flag(*core).is_none());
+        self.owners =
+            self.owners.iter().cloned().chain(spare.map(|core| (core, DirtyFlag::default()))).collect();
+    }
+
+    /// Returns the dirty flag of a core, unless it cannot own a shard.
     pub(super) fn dirty_flag(&self, core: CoreId) -> Option<&DirtyFlag> {
         self.owners.iter().find(|(owner, _)| *owner == core).map(|(_, flag)| flag)
     }
 
     /// Returns the cores that a Flush on `core` must visit: the dirty owners, or else any owner for its leases.
     fn cores_to_flush(&self, core: CoreId) -> SmallVec<[CoreId; INLINE_FLUSH_CALLS]> {
-        let owners = || self.owners.iter().map(|(owner, _)| *owner);
+        let owners = || self.owners.iter().take(self.initial_owners).map(|(owner, _)| *owner);
         let dirty = self.owners.iter().filter(|(_, flag)| flag.is_set());
         let mut cores: SmallVec<_> = dirty.map(|(owner, _)| *owner).collect();
         if cores.is_empty() {
@@ -149,7 +159,10 @@ fn note_failure<C: CorePlatform>(volume: &OpenVolume<C>, error: &VolumeError) {
 }
 
 #[cold]
-fn request_failed<C: CorePlatform>(volume: &OpenVolume<C>, error: impl Into<VolumeError>) -> IoError {
+pub(super) fn request_failed<C: CorePlatform>(
+    volume: &OpenVolume<C>,
+    error: impl Into<VolumeError>,
+) -> IoError {
     let error = error.into();
     note_failure(volume, &error);
     error.into()
@@ -191,7 +204,7 @@ pub struct IoGate<C: CorePlatform> {
     core: Weak<DataCore<C>>,
     pub(super) route: RefCell<ShardRoute>,
     state: RefCell<GateState<C>>,
-    /// Number of state changes.
+    /// Number of state and route changes.
     generation: Cell<u64>,
     changed: Notify,
 }
@@ -222,6 +235,13 @@ impl<C: CorePlatform> IoGate<C> {
         let GateState::Open(volume) = self.state.replace(state) else { return None };
         volume.closed.cancel();
         Some(volume)
+    }
+
+    /// Replaces the route of an open volume, and retries the requests that are waiting for a segment to open.
+    pub fn update_route(&self, route: ShardRoute) {
+        self.route.replace(route);
+        self.generation.set(self.generation.get() + 1);
+        self.changed.notify_all();
     }
 
     /// Waits until the volume is open in a generation later than `generation`.
@@ -304,7 +324,7 @@ impl<C: CorePlatform> IoGate<C> {
             return Err(IoError::Canceled);
         }
         let Some(shard) = volume.shards.shard(piece.segment, piece.shard) else {
-            return Err(IoError::NotReady);
+            return Box::pin(volume.execute_unwritten(piece.segment, request)).await;
         };
         let started = self.world.now();
         let record_latency = || {

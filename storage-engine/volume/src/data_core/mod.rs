@@ -8,6 +8,7 @@
 //! | `state` | [`DataCore`]: lanes, gates, sessions and the replica server |
 //! | `lanes` | attaching, probing and detaching devices; local replicas |
 //! | `takeover` | opening and closing a volume as primary |
+//! | `unwritten` | I/O on segments that are not open yet |
 //! | `lease_expiry` | evicting replicas whose lease has expired |
 //! | `resync` | starting resyncs |
 //! | `io_gate` | admitting, holding, routing and executing host requests |
@@ -25,6 +26,7 @@ mod resync;
 mod server_node;
 mod state;
 mod takeover;
+mod unwritten;
 
 pub use io_gate::{Durability, IoError, IoGate, RequestOf, ShardRequest, ShardResponse, ShardRoute};
 pub use membership::{MemberChange, MembershipRequest};

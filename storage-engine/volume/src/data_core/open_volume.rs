@@ -14,6 +14,7 @@ use futures_util::{StreamExt as _, stream};
 use super::membership::CoreMembership;
 use super::platform::CorePlatform;
 use super::server_node::CoreNode;
+use super::unwritten::FirstWrites;
 use crate::task::CancelSignal;
 
 /// Maximum number of concurrent evictions per volume. Each is a separate Raft proposal.
@@ -29,7 +30,7 @@ pub(crate) type Peer<C> = NodePeer<<C as CorePlatform>::World, <C as CorePlatfor
 pub(super) type PeerKey = (u32, ReplicaId, u32);
 
 /// A key can repeat, because a shard keeps its old peer until a resync replaces it.
-type TrackedPeers<C> = Vec<(PeerKey, Weak<Peer<C>>)>;
+pub(super) type TrackedPeers<C> = Vec<(PeerKey, Weak<Peer<C>>)>;
 
 /// A replica to stop using.
 #[derive(Debug, Clone)]
@@ -58,6 +59,7 @@ pub struct OpenVolume<C: CorePlatform> {
     /// The peers that the shards use. Weak, so that an evicted peer does not keep its device locked.
     pub(super) peers: RefCell<TrackedPeers<C>>,
     pub(super) resyncs: RefCell<BTreeMap<ReplicaId, Resync>>,
+    pub(super) first_writes: FirstWrites,
     /// Whether expired leases are being probed.
     pub(super) is_probing: Cell<bool>,
     /// Set once the last in-sync replica of a segment has restarted or lost its device.

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::World;
-use ashlar_replication::remote::{self, NodePeer, RemotePeer, Session, ShardLocation};
+use ashlar_replication::remote::{self, Identity, NodePeer, RemotePeer, Session, ShardLocation};
 use ashlar_replication::{InSyncSet, Layout, Limits, OpenSegment, PeerError, ReplicaId, Volume};
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
@@ -18,9 +18,10 @@ use uuid::Uuid;
 
 use super::io_gate::{GateState, ShardRoute};
 use super::membership::{CoreMembership, MembershipRequest};
-use super::open_volume::{OpenVolume, Peer};
+use super::open_volume::{OpenVolume, Peer, TrackedPeers};
 use super::platform::{CoreAddress, CoreId, CorePlatform};
 use super::state::{CoreError, DataCore, ShardPeers, Takeover};
+use super::unwritten::FirstWrites;
 use crate::core_allocator::ConnectionKey;
 use crate::task::until;
 
@@ -96,9 +97,7 @@ impl<C: CorePlatform> DataCore<C> {
                 .map(|peer| Ok((identity.instance, NodePeer::Local(peer?))))
                 .collect());
         };
-        let key = ConnectionKey::new(identity.node, self.id);
-        let new = || Session::new(self.world().clone(), self.platform.dialer(to, key), (identity, self.id));
-        let session = Rc::clone(self.sessions.borrow_mut().entry(to).or_insert_with(new));
+        let session = self.session(identity, to);
         let call = RemotePeer::take_over(&session, (volume, epoch), shards);
         let peers = until(self.world().sleep(FENCE_TIMEOUT), call).await.ok_or(PeerError::TimedOut)??;
         Ok(peers.into_iter().map(|peer| peer.map(|peer| (peer.instance(), NodePeer::Remote(peer)))).collect())
@@ -146,17 +145,29 @@ impl<C: CorePlatform> DataCore<C> {
         Ok(())
     }
 
-    /// Opens this core's shards with the fenced replicas that are in `sets`, which makes those replicas identical.
-    ///
-    /// # Errors
-    /// Fails if a shard has no usable replica.
-    pub async fn open(
+    /// Fences a volume on another node, or on this one, without looking up any shard. Returns the instance that
+    /// accepted the epoch, or `None` if none did in time.
+    pub async fn fence_node(&self, volume: Uuid, epoch: u32, remote: Option<SocketAddr>) -> Option<Uuid> {
+        let (identity, server) = self.server().ok()?;
+        let Some(to) = remote else {
+            return server.take_over(volume, epoch).await.ok().map(|()| identity.instance);
+        };
+        let session = self.session(identity, to);
+        until(self.world().sleep(FENCE_TIMEOUT), remote::fence(&session, volume, epoch)).await?.ok()
+    }
+
+    fn session(&self, identity: Identity, to: SocketAddr) -> Rc<Session<C::World, C::Dialer>> {
+        let key = ConnectionKey::new(identity.node, self.id);
+        let new = || Session::new(self.world().clone(), self.platform.dialer(to, key), (identity, self.id));
+        Rc::clone(self.sessions.borrow_mut().entry(to).or_insert_with(new))
+    }
+
+    /// Returns the fenced replicas that are in `sets`, and drops the others.
+    pub(super) fn take_fenced(
         &self,
-        (id, layout): (Uuid, Layout),
-        epoch: u32,
+        id: Uuid,
         sets: &InSyncSets,
-        requests: mpsc::Sender<MembershipRequest>,
-    ) -> Result<(), CoreError> {
+    ) -> (Vec<OpenSegment<Peer<C>>>, TrackedPeers<C>) {
         let fenced = match self.takeovers.borrow_mut().remove(&id) {
             Some(Takeover::Fenced(shards)) => shards,
             _ => ShardPeers::<C>::new(),
@@ -171,9 +182,26 @@ impl<C: CorePlatform> DataCore<C> {
             let new = || OpenSegment { index, set: set.clone(), shards: Vec::new() };
             segments.entry(index).or_insert_with(new).shards.push((shard, replicas));
         }
+        (segments.into_values().collect(), peers)
+    }
+
+    /// Opens this core's shards with the fenced replicas that are in `sets`, which makes those replicas identical.
+    /// Segments that are not in `sets` are unwritten, and the first write to one sends its index to `first_writes`.
+    ///
+    /// # Errors
+    /// Fails if a shard has no usable replica.
+    pub async fn open(
+        &self,
+        (id, layout): (Uuid, Layout),
+        epoch: u32,
+        sets: &InSyncSets,
+        requests: mpsc::Sender<MembershipRequest>,
+        first_writes: mpsc::UnboundedSender<u32>,
+    ) -> Result<(), CoreError> {
+        let (segments, peers) = self.take_fenced(id, sets);
         let membership =
             Rc::new(CoreMembership { core: self.id, epoch, requests, instances: RefCell::default() });
-        let (world, segments) = (self.world().clone(), segments.into_values().collect());
+        let (world, first_writes) = (self.world().clone(), FirstWrites::new(sets, first_writes));
         let shards = Volume::open(
             world.clone(),
             Rc::clone(&self.resources),
@@ -184,7 +212,17 @@ impl<C: CorePlatform> DataCore<C> {
         )
         .await?;
         let (peers, (resyncs, is_probing, has_failed, closed)) = (RefCell::new(peers), Default::default());
-        let volume = OpenVolume { world, shards, membership, peers, resyncs, is_probing, has_failed, closed };
+        let volume = OpenVolume {
+            world,
+            shards,
+            membership,
+            peers,
+            resyncs,
+            first_writes,
+            is_probing,
+            has_failed,
+            closed,
+        };
         self.advance_takeover(id, Takeover::Opened(Rc::new(volume)))
     }
 

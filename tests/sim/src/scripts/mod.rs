@@ -10,6 +10,7 @@ mod paths;
 mod recovery;
 mod resync;
 mod steps;
+mod unwritten;
 
 use std::time::Duration;
 
@@ -69,6 +70,8 @@ const DURABLE_PAIR: Setup = Setup { cache: Cache::Durable, ..PAIR };
 const TWO_CORES: Setup = Setup { cores: Some(2), lanes: Some(2), ..PAIR };
 const BUSY_PAIR: Setup = Setup { is_busy: true, ..PAIR };
 const BUSY_TRIPLE: Setup = Setup { replicas: 3, ..BUSY_PAIR };
+/// Three segments, each with a replica on every node.
+const SPARSE: Setup = Setup { extents: 6, replicas: 3, ..DURABLE_PAIR };
 /// Keeps its quorum when two replicas are down.
 const FIVE_NODES: Setup = Setup { nodes: &[ONE_DRIVE; 5], ..BUSY_TRIPLE };
 const SPARE_POOL: Setup = Setup { nodes: &[&["a", "b"]], replicas: 1, ..PAIR };
@@ -127,6 +130,13 @@ scripts! {
     cores::power_fails_after_resync: Setup { nodes: MIRROR.nodes, ..ONE_LANE },
     cores::forwarded_write_outlives_connection: ONE_LANE,
     cores::forwarded_write_outlives_primary: ONE_LANE,
+    unwritten::cost_is_independent_of_size: Setup { extents: 6, replicas: 3, cache: Cache::Durable, ..TWO_CORES },
+    unwritten::first_write_without_quorum: SPARSE,
+    unwritten::first_write_with_unreachable_replica: SPARSE,
+    unwritten::first_write_races_takeover: SPARSE,
+    unwritten::first_write_races_addition: SPARSE,
+    unwritten::superseded_primary_reads_zeroes: SPARSE,
+    unwritten::segment_on_missing_drive: Setup { extents: 1, shards: 1, ..SPARE_POOL },
     operations::switchover_and_resize: PAIR,
     operations::delete_while_node_is_down: BUSY_PAIR,
     operations::replace_leader: BUSY_TRIPLE,

@@ -1,0 +1,76 @@
+//! Host I/O on segments that have never been written, and so have no shards (PROTOCOL R21).
+//!
+//! Their requests are routed like those of segment 0, whose leases cover them. Opening such a segment takes
+//! [`DataCore::fence`], [`DataCore::open_unwritten`] and [`super::IoGate::update_route`]. Each step must finish on all
+//! cores before the next starts, so that no core returns zeroes after another has accepted a write.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+
+use ashlar_io::{Bug, World as _};
+use tokio::sync::mpsc;
+use uuid::Uuid;
+
+use super::io_gate::{IoError, RequestOf, ShardRequest, ShardResponse, request_failed};
+use super::open_volume::{Eviction, OpenVolume};
+use super::platform::{BufferOf, CorePlatform};
+use super::state::DataCore;
+use super::takeover::InSyncSets;
+
+/// One core's record of which segments are open, and which it has asked the agent to open.
+pub(super) struct FirstWrites {
+    /// The segments that are open on any core.
+    open: RefCell<BTreeSet<u32>>,
+    /// Each segment is sent once, which bounds the channel.
+    requested: RefCell<BTreeSet<u32>>,
+    requests: mpsc::UnboundedSender<u32>,
+}
+
+impl FirstWrites {
+    pub(super) fn new(open: &InSyncSets, requests: mpsc::UnboundedSender<u32>) -> Self {
+        Self { open: RefCell::new(open.keys().copied().collect()), requested: RefCell::default(), requests }
+    }
+}
+
+impl<C: CorePlatform> OpenVolume<C> {
+    /// Executes a request whose shard is not open on this core. [`IoError::NotReady`] makes it wait for a new route.
+    pub(super) async fn execute_unwritten(
+        &self,
+        segment: u32,
+        request: &RequestOf<C>,
+    ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
+        let FirstWrites { open, requested, requests } = &self.first_writes;
+        if open.borrow().contains(&segment) {
+            return Err(IoError::NotReady);
+        }
+        let has_data = !matches!(request, ShardRequest::Read | ShardRequest::Clear(_));
+        if has_data && requested.borrow_mut().insert(segment) {
+            // Fails only if the volume is closing, which also wakes the request.
+            let _ = requests.send(segment);
+        }
+        if !self.world.bug(Bug::ReadUnwrittenWithoutLease) {
+            self.shards.confirm_primary().await.map_err(|error| request_failed(self, error))?;
+        }
+        if has_data { Err(IoError::NotReady) } else { Ok(ShardResponse::Done) }
+    }
+}
+
+impl<C: CorePlatform> DataCore<C> {
+    /// Opens this core's shards of the unwritten segments in `sets`, all of whose members must have been fenced.
+    pub fn open_unwritten(&self, id: Uuid, sets: &InSyncSets) {
+        let (segments, peers) = self.take_fenced(id, sets);
+        let Some(volume) = self.volume(id) else { return };
+        volume.first_writes.open.borrow_mut().extend(sets.keys());
+        for segment in segments {
+            volume.shards.open_unwritten((id, volume.membership.epoch), &volume.membership, segment);
+        }
+        // Detaching a device that has failed since the fence did not see these peers.
+        let stopped = peers.iter().filter_map(|&((segment, replica, shard), ref peer)| {
+            let eviction =
+                || Eviction { segment, replica, shards: vec![shard], reason: "device failed".to_owned() };
+            peer.upgrade()?.local()?.is_stopped().then(eviction)
+        });
+        volume.start_evictions(stopped.collect());
+        volume.peers.borrow_mut().extend(peers);
+    }
+}

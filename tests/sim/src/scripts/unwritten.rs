@@ -1,0 +1,165 @@
+//! Segments that open on their first write (PROTOCOL R21).
+
+use std::time::Duration;
+
+use ashlar_control::Command;
+use ashlar_control::ids::DeviceId;
+use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::state::Pool;
+use ashlar_io::BLOCK_BYTES;
+use ashlar_sim::fault_matrix::Zone;
+use ashlar_sim::value::Value;
+
+use crate::harness::Harness;
+use crate::rpc::timeout;
+
+const STALL_TIME: Duration = Duration::from_secs(3);
+
+/// The capacity that pools appear to have, so that a volume can be much larger than the drives.
+const LARGE_CAPACITY_BYTES: u64 = 1 << 40;
+
+fn first_block(h: &Harness, segment: u64) -> u64 {
+    segment * h.volume().segment_bytes / BLOCK_BYTES as u64
+}
+
+fn members(h: &Harness, segment: usize) -> usize {
+    h.volume().segments[segment].in_sync().count()
+}
+
+/// Returns the numbers of replication messages, journal writes and committed commands so far.
+fn counts(h: &Harness) -> [u64; 3] {
+    let writes =
+        |node| h.drive(node, 0).device.counts().get(&Zone::Journal).map_or(0, |counts| counts.writes);
+    [h.cluster.network.sent_messages(), (0..3).map(writes).sum(), h.cluster.state().revision]
+}
+
+async fn cost(h: &Harness, action: impl Future<Output = ()>) -> [u64; 3] {
+    let before = counts(h);
+    action.await;
+    let after = counts(h);
+    std::array::from_fn(|index| after[index] - before[index])
+}
+
+/// Fails over, uses the last segment without writing data, and resyncs the old primary.
+async fn fail_over_and_resync(h: &Harness) {
+    let (old, last) = (h.primary().await, h.volume().segments.len() - 1);
+    h.kill(old);
+    let (new, block) = (h.wait_for_failover(old).await, first_block(h, last as u64));
+    h.read(new, block).await;
+    h.ensure(h.path(new).write(block..block + 1, Value::Zero).await.is_ok(), "a deallocation failed").await;
+    h.start(old);
+    h.wait("the resync", || h.volume().segments.iter().all(|segment| segment.in_sync().count() == 3)).await;
+}
+
+/// Opening, failover, resync and deletion cost no more with 200 segments than failover and resync do with 3.
+pub(super) async fn cost_is_independent_of_size(h: &Harness) {
+    let volume = h.volume_id();
+    h.write(h.primary().await, first_block(h, 1)).await;
+    let small = cost(h, fail_over_and_resync(h)).await;
+    h.delay(|command| matches!(command, Command::SetPool { capacity_bytes: ..LARGE_CAPACITY_BYTES, .. }));
+    for (&pool, record) in &h.cluster.state().pools {
+        let (Pool { node, name, class, is_volatile, .. }, capacity_bytes) =
+            (record.clone(), LARGE_CAPACITY_BYTES);
+        h.operator.propose(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile }).await;
+    }
+    let opening = cost(h, async {
+        let epoch = h.volume().primary_epoch;
+        let update = VolumeUpdate { bytes: Some(200 * h.volume().segment_bytes), ..VolumeUpdate::default() };
+        h.execute(Request::UpdateVolume { volume, update }).await;
+        h.wait("the reopening", || h.volume().primary_epoch > epoch && h.serving().is_some()).await;
+    })
+    .await;
+    let failover = cost(h, fail_over_and_resync(h)).await;
+    h.read(h.primary().await, first_block(h, 1)).await;
+    let deletion = cost(h, async {
+        h.cluster.history(volume).may_be_deleted = true;
+        h.execute(Request::DeleteVolume { volume }).await;
+        h.wait("the deletion", || h.cluster.state().tombstones.is_empty()).await;
+    })
+    .await;
+    for (what, large) in [("opening", opening), ("failover", failover), ("deletion", deletion)] {
+        let text =
+            format!("{what} took {large:?} messages, journal writes and commands; the baseline is {small:?}");
+        h.cluster.simulation.note(&text);
+        // The margin covers lease renewals and elections, which depend on the timing.
+        h.ensure(large.iter().zip(small).all(|(large, small)| *large <= 3 * small), &text).await;
+    }
+}
+
+/// The first write to a segment needs no command.
+pub(super) async fn first_write_without_quorum(h: &Harness) {
+    let primary = h.primary().await;
+    h.delay(|_| true);
+    h.write(primary, first_block(h, 2)).await;
+    h.kill(primary);
+    h.settle().await;
+    h.read(h.primary().await, first_block(h, 2)).await;
+}
+
+/// A replica becomes unreachable just before the first write, and is resynced later.
+pub(super) async fn first_write_with_unreachable_replica(h: &Harness) {
+    let [primary, node] = h.roles().await;
+    h.isolate(node);
+    h.write(primary, first_block(h, 1)).await;
+}
+
+/// The old primary writes to a segment after the new one has first listed it as unwritten.
+pub(super) async fn first_write_races_takeover(h: &Harness) {
+    let [old, new] = h.roles().await;
+    let (path, block) = (h.path(old), first_block(h, 1));
+    h.cluster.is_listing_delayed.set(true);
+    // The old primary does not learn of the switchover.
+    h.cluster.frozen_machine.set(Some(old));
+    let write = async {
+        h.wait("the promotion", || h.assigned() == Some(new)).await;
+        h.sleep_ms(200).await;
+        _ = path.write(block..block + 1, h.value()).await;
+        h.cluster.is_listing_delayed.take();
+        h.cluster.frozen_machine.take();
+    };
+    futures_util::future::join(h.switch_over(new), write).await;
+    h.read(new, block).await;
+}
+
+/// The addition of an empty replica commits late, after a host has sent the first write.
+pub(super) async fn first_write_races_addition(h: &Harness) {
+    let [_, node] = h.roles().await;
+    h.kill(node);
+    h.wait("the replica's removal", || members(h, 0) == 2 && members(h, 1) == 2).await;
+    h.delay(|command| {
+        matches!(command, Command::ReplaceUnwrittenSets { .. } | Command::ChangeInSyncSets { .. })
+    });
+    h.start(node);
+    let addition = || {
+        let delayed = h.cluster.delayed.borrow();
+        delayed.iter().find(|command| matches!(command, Command::ReplaceUnwrittenSets { .. })).cloned()
+    };
+    h.wait("the addition", || addition().is_some()).await;
+    let (path, block) = (h.path(h.primary().await), first_block(h, 1));
+    let written = path.write(block..block + 1, h.value()).await;
+    h.cluster.delay_filter.take();
+    let is_added = h.operator.propose(addition().expect("the addition was delayed")).await;
+    h.ensure(written.is_err() || !is_added, "a replica was added as empty after a write (R21)").await;
+}
+
+/// An isolated primary must not return zeroes for a segment that its successor has written.
+pub(super) async fn superseded_primary_reads_zeroes(h: &Harness) {
+    let (old, block) = (h.primary().await, first_block(h, 1));
+    h.isolate(old);
+    h.write(h.wait_for_failover(old).await, block).await;
+    timeout(&h.cluster.world, STALL_TIME, h.path(old).read(block..block + 1)).await;
+}
+
+/// A node restarts without the drive that has all shards of a written segment.
+pub(super) async fn segment_on_missing_drive(h: &Harness) {
+    h.grow().await;
+    h.settle().await;
+    h.ensure(h.volume().pools().len() == 2, "both segments are in one pool").await;
+    h.write(0, first_block(h, 1)).await;
+    let first = h.cluster.state().devices[&DeviceId(h.drive(0, 0).id)].pool;
+    let is_on_second = h.volume().segments[1].replicas.values().all(|replica| replica.pool != first);
+    h.kill(0);
+    h.drive(0, is_on_second.into()).device.fail();
+    h.start(0);
+    h.ensure_unavailable("a segment on a missing drive is served as unwritten (R21)").await;
+}
