@@ -25,7 +25,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 /// Start position of a pass.
 const START: Position = Position { segment: 0, extent: 0 };
 
-/// Returns the state of a volume that this node opens for the first time. It counts as just scrubbed.
+/// Returns the state of a volume that is new on this node. It counts as just scrubbed.
 fn initial_state(now_s: u64) -> ScrubState {
     ScrubState { started_s: Some(now_s), ended_s: None, position: None }
 }
@@ -53,7 +53,8 @@ impl<P: Platform> Engine<P> {
     async fn scrub_next(&self, settings: ScrubSettings) -> Result<(), EngineError> {
         let open = self.platform.run_on(0, |core| async move { core.map_volumes(|_| ()).await }).await?;
         let (state, now_s) = (self.state()?, self.platform.unix_time_s());
-        let new = open.keys().filter(|id| !state.scrubs.contains_key(*id));
+        // Include volumes with another primary, so that a failover to this node does not restart the interval.
+        let new = open.keys().chain(state.volume_records.keys()).filter(|id| !state.scrubs.contains_key(*id));
         let new: Vec<_> = new.map(|id| (*id, initial_state(now_s))).collect();
         if !new.is_empty() {
             self.metadata.update(|state| state.scrubs.extend(new)).await?;

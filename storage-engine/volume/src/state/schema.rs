@@ -66,7 +66,7 @@ pub struct State {
     /// Devices that the operator declared lost at the restore, until a control plane has seen the restored state.
     #[serde(default)]
     pub abandoned_devices: BTreeSet<Uuid>,
-    /// Scrub progress of volumes for which this node has been primary.
+    /// Scrub progress of the volumes that this node has served or may serve as primary.
     #[serde(default)]
     pub scrubs: OrdMap<Uuid, ScrubState>,
 }
