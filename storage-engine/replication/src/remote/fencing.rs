@@ -116,10 +116,10 @@ impl LeaseHolder {
         is_leased
     }
 
-    /// Releases the lease on `volume`. Returns `false` unless `epoch` is this process's latest takeover of it.
-    fn release_volume(&self, volume: Uuid, epoch: u32) -> bool {
+    /// Releases the lease on `volume`. Returns `false` unless the process holds one from `epoch` or earlier.
+    pub(super) fn release_volume(&self, volume: Uuid, epoch: u32) -> bool {
         let mut volumes = self.volumes.borrow_mut();
-        let is_last = volumes.get(&volume) == Some(&epoch);
+        let is_last = volumes.get(&volume).is_some_and(|last| *last <= epoch);
         if is_last {
             volumes.remove(&volume);
             self.fenced.borrow_mut().remove(&volume);

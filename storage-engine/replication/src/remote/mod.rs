@@ -28,7 +28,7 @@ mod session;
 pub use fenced_peer::FencedPeer;
 pub use fencing::{LEASE, TakeoverLedger, TakeoverRecord};
 pub use node_peer::NodePeer;
-pub use peer::{RemotePeer, fence, release};
+pub use peer::{RemotePeer, fence};
 pub use server::{Identity, ReplicaServer, ServerNode, ShardLocation};
 pub use session::Session;
 

@@ -110,15 +110,6 @@ pub async fn fence<W: World, D: Dial<Buffer = W::Buffer>>(
     }
 }
 
-/// Releases the lease on `volume`. The primary of `epoch` must have permanently stopped serving it (PROTOCOL R13, R16).
-pub async fn release<W: World, D: Dial<Buffer = W::Buffer>>(
-    session: &Session<W, D>,
-    volume: Uuid,
-    epoch: u32,
-) -> Result<(), PeerError> {
-    session.call(None, Request::Release { volume, epoch }, None).await.map(drop)
-}
-
 /// Returns the payload if its length matches `blocks`.
 fn checked_payload<B: std::ops::Deref<Target = [u8]>>(
     data: Option<B>,

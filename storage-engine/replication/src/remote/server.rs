@@ -281,11 +281,11 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         let (node, instance) = (lease_holder.node, lease_holder.instance);
         let release = move |server: &Self| {
             let lease_holder = server.lease_holder(node, instance);
-            server
-                .volumes
-                .borrow()
-                .get(&volume)
-                .is_some_and(|volume| volume.fence.release(&lease_holder, epoch))
+            match server.volumes.borrow().get(&volume) {
+                Some(served) => served.fence.release(&lease_holder, epoch),
+                // The volume was deleted first.
+                None => lease_holder.release_volume(volume, epoch),
+            }
         };
         if release(self) {
             for core in 0..self.node.core_count() {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, Dial, Instant, Link, LinkError, World};
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join_all, select};
 use uuid::Uuid;
 
 use super::calls::{Calls, PendingCall, restarted};
@@ -48,6 +48,8 @@ pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
     lease_expiry: Cell<Instant>,
     /// Volumes excluded from the lease, with the epochs that fenced them.
     fenced: RefCell<BTreeMap<Uuid, u32>>,
+    /// Volumes that were closed while the session had no connection, with their last epochs.
+    unreleased: RefCell<BTreeMap<Uuid, u32>>,
     /// Number of peers that use this session.
     peers: Cell<u32>,
     is_closed: Cell<bool>,
@@ -67,6 +69,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             calls: Calls::new(),
             lease_expiry: Cell::default(),
             fenced: RefCell::default(),
+            unreleased: RefCell::default(),
             peers: Cell::default(),
             is_closed: Cell::default(),
             closed: Notify::new(),
@@ -237,9 +240,27 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         Ok(())
     }
 
+    /// Releases the lease on a volume that this process has stopped serving in `epoch` and has not reopened (PROTOCOL
+    /// R13, R16). Without a connection, returns immediately and sends the release later.
+    pub async fn release(&self, volume: Uuid, epoch: u32) {
+        self.fenced.borrow_mut().remove(&volume);
+        if self.is_connected() {
+            // Best effort: an unreleased lease only delays the next takeover.
+            let _ = self.call(None, Request::Release { volume, epoch }, None).await;
+        } else {
+            self.unreleased.borrow_mut().insert(volume, epoch);
+        }
+    }
+
     async fn renew_leases(&self) {
         loop {
             self.world.sleep(RENEW_INTERVAL).await;
+            if self.is_connected() && !self.unreleased.borrow().is_empty() {
+                // Otherwise every renewal would list these volumes as excluded.
+                let release = |(volume, epoch)| self.call(None, Request::Release { volume, epoch }, None);
+                let releases = join_all(self.unreleased.take().into_iter().map(release));
+                select(pin!(releases), pin!(self.world.sleep(RENEW_INTERVAL))).await;
+            }
             let Some(link) = self.link.borrow().clone().filter(|_| self.peers.get() > 0) else { continue };
             if let Either::Right(_) = select(pin!(self.renew()), pin!(self.world.sleep(RENEW_TIMEOUT))).await
             {

@@ -240,6 +240,21 @@ fn takeover_does_not_wait_for_released_lease() {
 }
 
 #[test]
+fn release_ends_the_exclusion_even_if_the_node_missed_the_last_epoch() {
+    let excluded = simulate(Bugs::NONE, async |world: SimWorld| {
+        let fence = Fence::new(VOLUME, None, world.now(), false);
+        let [old, new] = [1, 2].map(|node| LeaseHolder::new(identity(node).node, identity(node).instance));
+        fence.take_over(&world, 2, &old).await.expect("initial takeover");
+        fence.take_over(&world, 4, &new).await.expect("take over with a newer epoch");
+        [1, 3].map(|epoch| {
+            fence.release(&old, epoch);
+            old.grant_lease(world.now()).len()
+        })
+    });
+    assert_eq!(excluded, [1, 0]);
+}
+
+#[test]
 fn lease_is_held_until_switchover_is_committed() {
     assert_detects(Bug::ReleaseBeforePromotion, async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);

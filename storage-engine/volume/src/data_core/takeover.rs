@@ -263,10 +263,8 @@ impl<C: CorePlatform> DataCore<C> {
 
     /// Releases a volume's leases for the whole node, so that the next primary need not wait for them to expire.
     pub async fn release_leases(&self, volume: Uuid, epoch: u32) {
-        // Skip disconnected nodes, which would use the full timeout and delay a reopen.
-        let sessions: Vec<_> =
-            self.sessions.borrow().values().filter(|session| session.is_connected()).cloned().collect();
-        let releases = join_all(sessions.iter().map(|session| remote::release(session, volume, epoch)));
+        let sessions: Vec<_> = self.sessions.borrow().values().cloned().collect();
+        let releases = join_all(sessions.iter().map(|session| session.release(volume, epoch)));
         // Best effort: an unreleased lease expires on its own.
         until(self.world().sleep(FENCE_TIMEOUT), releases).await;
     }
