@@ -13,6 +13,7 @@ pub mod device;
 pub mod format;
 pub mod ids;
 pub mod lane;
+pub mod qos;
 
 pub use checksum::{Checksum, Checksummer};
 pub use ids::{Blocks, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};

@@ -51,6 +51,7 @@ use self::suspects::Suspects;
 use self::tables::{ExtentInfo, ExtentState, ShardState, Tables, Uncommitted};
 use crate::format::{JournalBuilder, Record, Root, Slot};
 use crate::ids::{ShardId, Version};
+use crate::qos::{BackgroundThrottle, FairQueue};
 
 pub use self::recovery::OpenError;
 pub use self::slabs::SlabMap;
@@ -113,6 +114,7 @@ struct Inner<W: World> {
     site: LaneLocation,
     config: LaneConfig,
     slabs: Arc<SlabMap>,
+    queue: FairQueue,
     journal: Rc<Journal<W>>,
     tables: RefCell<Tables>,
     cache: RefCell<ChecksumCache>,
@@ -410,6 +412,18 @@ impl<W: World> Lane<W> {
     /// Returns the underlying disk.
     pub fn disk(&self) -> &W::Disk {
         &self.0.disk
+    }
+
+    /// Returns the queue that host requests must pass before they use the lane (PROTOCOL Q1).
+    #[inline]
+    pub fn queue(&self) -> &FairQueue {
+        &self.0.queue
+    }
+
+    /// Returns the device's throttle for background I/O (PROTOCOL Q3).
+    #[inline]
+    pub fn throttle(&self) -> &BackgroundThrottle {
+        &self.0.slabs.throttle
     }
 
     /// Returns the device ID.

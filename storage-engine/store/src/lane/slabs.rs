@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use ashlar_io::{BLOCK_BYTES, Buffer, Disk, World};
 
 use crate::format::{BadBlock, BlockLocation, DeviceId, Layout, Slab, SlabHeader, Slot};
+use crate::qos::{BackgroundThrottle, Contention};
 
 use super::flush::DeviceFlushes;
 use super::retry;
@@ -15,7 +16,7 @@ use super::types::LaneError;
 const OWNER_BITS: u32 = 8;
 
 /// Owners of all slabs of a device. All its lanes must be opened with the same map, through which they also share their
-/// flushes (PROTOCOL S19).
+/// flushes (PROTOCOL S19) and their scheduling state (Q1, Q3).
 #[derive(Debug)]
 pub struct SlabMap {
     device: DeviceId,
@@ -24,6 +25,8 @@ pub struct SlabMap {
     /// Bitmask of lanes waiting for a free slab.
     waiting_lanes: AtomicU32,
     pub(super) flushes: Arc<DeviceFlushes>,
+    pub(super) contention: Arc<Contention>,
+    pub(super) throttle: BackgroundThrottle,
 }
 
 /// Owning lane and owner generation of a slab.
@@ -76,6 +79,8 @@ impl SlabMap {
             words,
             waiting_lanes: AtomicU32::new(0),
             flushes: Arc::default(),
+            contention: Arc::default(),
+            throttle: BackgroundThrottle::default(),
         };
         let slabs: Vec<_> = (0..count).map(Slab).collect();
         super::try_for_each_concurrent(&slabs, async |slab: &Slab| map.read_one(world, disk, *slab).await)
@@ -213,6 +218,8 @@ mod tests {
             words,
             waiting_lanes: AtomicU32::new(0),
             flushes: Arc::default(),
+            contention: Arc::default(),
+            throttle: BackgroundThrottle::default(),
         };
         assert_eq!(map.acquire(0), None);
         for _ in 0..2 {

@@ -32,6 +32,7 @@ use super::{Inner, Lane, retry, try_for_each_concurrent};
 use crate::format::{
     BadBlock, BlockLocation, Entry, PageRef, Record, Root, RootHeader, Slab, SlabEntry, Slot, table,
 };
+use crate::qos::{FairQueue, Scope};
 
 /// Records of the recovery result that are appended at once: at most 32 journal blocks.
 const RECORDS_IN_FLIGHT: usize = 7000;
@@ -160,6 +161,7 @@ impl<W: World> Lane<W> {
         }
         let stage_writes = config.non_atomic_writes || disk.geometry().tearing == Tearing::Torn;
         let mut inner = Inner {
+            queue: FairQueue::new(Scope::Lane { device: Arc::clone(&slabs.contention) }),
             world: world.clone(),
             disk,
             site,

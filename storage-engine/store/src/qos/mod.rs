@@ -1,0 +1,29 @@
+//! Quality of service: decides when I/O may start (PROTOCOL Q1–Q3, docs/design/qos.md).
+//!
+//! | module | contents |
+//! |---|---|
+//! | `fair_queue` | a bounded queue that orders requests fairly by cost |
+//! | `contention` | how the queues of different cores learn that they compete |
+//! | `window` | how much a contended queue keeps in flight |
+//! | `token_bucket` | a configured rate that all cores share |
+//! | `throttle` | the rate of background I/O on one device |
+//!
+//! State that is shared between cores is in atomics with relaxed ordering. It affects only timing, so a lost update is
+//! harmless.
+
+mod contention;
+mod fair_queue;
+#[cfg(test)]
+mod tests;
+mod throttle;
+mod token_bucket;
+mod window;
+
+pub use contention::{Contention, FlowId};
+pub use fair_queue::{Cost, FairQueue, Permit, Scope};
+pub use throttle::{BackgroundThrottle, Reservation};
+pub use token_bucket::TokenBucket;
+
+/// Times are in nanoseconds, because `Duration` arithmetic is too slow for the request path.
+const MILLISECOND_NS: u64 = 1_000_000;
+const SECOND_NS: u64 = 1000 * MILLISECOND_NS;
