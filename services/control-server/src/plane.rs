@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ashlar_control::FeatureLevel;
 use ashlar_control::ids::{DiskId, MemberId};
-use ashlar_control::raft::{FatalError, Identity, Member, Role, Storage, StorageFailure, bootstrap};
+use ashlar_control::raft::{FatalError, Identity, Member, Storage, StorageFailure, bootstrap};
 use ashlar_control::reconcile::Reconcilers;
 use ashlar_control::state::{CertificateAuthority, ControlMember, Secret};
 use ashlar_proto::reason::Reason;
@@ -54,7 +54,7 @@ pub struct Settings {
 }
 
 /// Time allowed for the leadership transfer at shutdown.
-const LEADER_TRANSFER_MAX: Duration = Duration::from_secs(1);
+const LEADER_TRANSFER_MAX: Duration = Duration::from_secs(3);
 
 /// Polling interval during a leadership transfer.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -216,19 +216,27 @@ impl ControlPlane {
 
     /// Stops the member at node shutdown. The databases are closed on return.
     pub async fn stop(&self) {
-        // Transfer leadership first, so that the others need not wait for an election timeout.
-        let _timed_out = tokio::time::timeout(LEADER_TRANSFER_MAX, self.step_down()).await;
+        self.step_down().await;
         self.stop_member(Lifecycle::Stopping).await;
     }
 
-    /// Transfers leadership if this member is the leader and another voter is reachable.
-    async fn step_down(&self) {
+    /// Transfers the leadership, so that the others need not wait for an election timeout after a shutdown. The only
+    /// voter also transfers its vote.
+    pub async fn step_down(&self) {
         let Ok(raft) = self.member() else { return };
-        let Ok(Some(next)) = raft.transfer_candidate().await else { return };
-        raft.transfer_leadership(next);
-        let is_leader = || raft.read_local(|member| member.status().role == Role::Leader);
-        while is_leader().await.unwrap_or(false) {
-            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+        let observe = || raft.read_local(|member| (member.can_stop(), member.transfer_candidate()));
+        let transfer = async {
+            while let Ok((false, candidate)) = observe().await {
+                if let Some(next) = candidate {
+                    raft.transfer_leadership(next);
+                }
+                tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            }
+        };
+        if tokio::time::timeout(LEADER_TRANSFER_MAX, transfer).await.is_err() {
+            tracing::warn!(
+                "leadership transfer timed out; a two-node cluster has no quorum until this node returns"
+            );
         }
     }
 

@@ -229,11 +229,6 @@ impl RaftHandle {
         self.submit(DriverRequest::AddressHint(member, address.to_owned()))
     }
 
-    /// Returns a reachable voter to transfer leadership to, if this member is the leader.
-    pub async fn transfer_candidate(&self) -> Result<Option<MemberId>, RaftError> {
-        self.read_local(LocalMember::transfer_candidate).await
-    }
-
     /// Requests a leadership transfer.
     pub fn transfer_leadership(&self, to: MemberId) {
         // Best effort: callers poll the status and retry.

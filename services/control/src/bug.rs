@@ -17,6 +17,8 @@ pub enum Bug {
     AdoptWithoutPrimary,
     /// Learners never become voters (CONTROL C7).
     SkipLearnerPromotion,
+    /// The only voter keeps its vote when it shuts down (CONTROL C7).
+    KeepOnlyVote,
     /// Segment changes skip the membership epoch check (PROTOCOL R15).
     DecideUnderOldEpoch,
     /// Replicas on a node that is down get no tombstone (PROTOCOL R10).

@@ -39,6 +39,21 @@ pub(crate) fn change_addresses(cluster: &Cluster, machines: &[Rc<Machine>; 2]) {
     }
 }
 
+/// Runs a node's graceful shutdown. The caller then kills the process.
+pub(crate) async fn shut_down(cluster: &Cluster, machine: &Machine) {
+    let Some(process) = machine.process() else { return };
+    let Some(agent) = process.agent.get().cloned() else { return };
+    cluster.simulation.note(format!("{} shuts down", machine.name));
+    let shutdown = run_in(&process.world.clone(), async move {
+        process.environment.raft.step_down(&process.world).await;
+        agent.stop().await;
+        for core in process.platform.cores.iter() {
+            core.shut_down().await;
+        }
+    });
+    timeout(&cluster.world, SHUTDOWN_TIMEOUT, shutdown).await;
+}
+
 pub(crate) struct Faults {
     cluster: Rc<Cluster>,
     active: Cell<u32>,
@@ -92,7 +107,7 @@ impl Faults {
             0..4 => self.crash(&[machine], duration, random).await,
             4 => self.crash(&cluster.machines(), duration, random).await,
             5 | 6 => {
-                self.shut_down(&machine).await;
+                shut_down(cluster, &machine).await;
                 self.crash(&[machine], duration, random).await;
             }
             7..11 => self.partition(machine.index, duration, random).await,
@@ -148,20 +163,6 @@ impl Faults {
             self.cluster.world.sleep(duration / machines.len() as u32).await;
             self.cluster.start(&down.swap_remove(random.index(down.len())));
         }
-    }
-
-    async fn shut_down(&self, machine: &Machine) {
-        let Some(process) = machine.process() else { return };
-        let Some(agent) = process.agent.get().cloned() else { return };
-        self.cluster.simulation.note(format!("{} shuts down", machine.name));
-        let cores = Rc::clone(&process.platform.cores);
-        let shutdown = run_in(&process.world, async move {
-            agent.stop().await;
-            for core in cores.iter() {
-                core.shut_down().await;
-            }
-        });
-        timeout(&self.cluster.world, SHUTDOWN_TIMEOUT, shutdown).await;
     }
 
     /// Blocks a machine's incoming traffic, outgoing traffic or both, for one peer or for all.

@@ -25,6 +25,7 @@ pub(crate) fn check(cluster: &Cluster) -> Result<(), String> {
     let (voters, members) = (voters.ok_or("there is no leader")?, state.members.len());
     // Learners are promoted up to the largest odd number of voters.
     ensure!(voters >= ((members.min(VOTERS_MAX) - 1) | 1), "only {voters} of {members} members vote");
+    ensure!(voters != 2, "neither of two voters can be stopped");
     ensure!(state.adoptions.is_empty(), "volumes await reports of {:?}", state.pending_nodes());
     for (id, history) in cluster.histories.borrow().iter() {
         ensure!(history.may_be_deleted || state.volumes.contains_key(id), "volume {id} has disappeared");

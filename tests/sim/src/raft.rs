@@ -74,6 +74,18 @@ impl RaftDriver {
         receiver.await.ok()
     }
 
+    /// Transfers the leadership and the only vote before a shutdown.
+    pub(crate) async fn step_down(&self, world: &SimWorld) {
+        while self.member().is_some_and(|member| !member.can_stop()) {
+            self.submit(|member| {
+                member.transfer_leadership(member.transfer_candidate()?);
+                None
+            })
+            .await;
+            world.sleep(TICK).await;
+        }
+    }
+
     pub(crate) fn stop(&self) {
         drop((self.member.take(), self.waiters.take(), self.revision.take()));
     }

@@ -161,6 +161,7 @@ fn every_control_plane_bug_is_detected() {
         (ControlBug::SkipRebuild, "drain_drive", NO_REMOVAL),
         (ControlBug::KeepDrainedReplica, "drain_drive", NO_REMOVAL),
         (ControlBug::SkipLearnerPromotion, "replace_leader", "members vote"),
+        (ControlBug::KeepOnlyVote, "two_nodes_stop_in_turn", "waiting for the other node"),
         (ControlBug::DecideUnderOldEpoch, "late_addition", "(R15)"),
         (ControlBug::ForgetTombstone, "delete_while_node_is_down", "provisioned bytes"),
     ];

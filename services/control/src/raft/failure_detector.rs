@@ -50,7 +50,7 @@ impl<S: Storage> Member<S> {
         }
     }
 
-    fn idle_ticks(&self, member: MemberId) -> usize {
+    pub(super) fn idle_ticks(&self, member: MemberId) -> usize {
         self.ticks_since_contact.get(&member).copied().unwrap_or(0)
     }
 

@@ -15,6 +15,7 @@ use super::settings::{COMMAND_BYTES_MAX, Identity, Settings};
 use super::snapshot::{SnapshotCounts, SnapshotTransfers};
 use super::startup::AppliedState;
 use super::storage::Storage;
+use super::transfer::VoteTransfer;
 use super::validation::{self, MessageError};
 use crate::command::Entry;
 use crate::ids::MemberId;
@@ -100,6 +101,7 @@ pub struct Member<S: Storage> {
     pub(super) ticks_since_contact: BTreeMap<MemberId, usize>,
     /// The last leader that this member followed.
     pub(super) previous_leader: Option<MemberId>,
+    pub(super) vote_transfer: Option<VoteTransfer>,
     /// Completions and messages buffered for the next output.
     pub(super) completions: Completions,
     pub(super) messages: Vec<Outgoing>,
@@ -131,6 +133,7 @@ impl<S: Storage> Member<S> {
             exchange: ReportExchange::default(),
             ticks_since_contact: BTreeMap::new(),
             previous_leader: None,
+            vote_transfer: None,
             completions: Vec::new(),
             messages: Vec::new(),
             is_tick_due: false,
@@ -249,11 +252,6 @@ impl<S: Storage> Member<S> {
     /// Reports that a message to `member` was dropped. Raft probes that peer until it responds.
     pub fn report_unreachable(&mut self, member: MemberId) {
         self.node.report_unreachable(member.0);
-    }
-
-    /// Starts a leadership transfer to another voter. This member remains the leader if the transfer times out.
-    pub fn transfer_leadership(&mut self, to: MemberId) {
-        self.node.transfer_leader(to.0);
     }
 
     /// Checks that this member is the leader. The error holds the current leader, if known.

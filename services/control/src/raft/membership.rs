@@ -20,6 +20,8 @@ pub enum MemberChange {
     Add(Vec<ControlMember>),
     /// Promotes learners to voters.
     Promote(BTreeSet<MemberId>),
+    /// Makes a voter a learner.
+    Demote(MemberId),
     /// Removes members permanently.
     Remove(BTreeSet<MemberId>),
 }
@@ -96,6 +98,12 @@ impl<S: Storage> Member<S> {
                 ids.iter().try_for_each(|id| self.check_caught_up(*id))?;
                 (ConfChangeType::AddNode, ids.clone())
             }
+            MemberChange::Demote(id) => {
+                let ids = BTreeSet::from([*id]);
+                self.check_removable(*id)?;
+                self.check_quorum_without(&ids)?;
+                (ConfChangeType::AddLearnerNode, ids)
+            }
             MemberChange::Remove(ids) => {
                 ids.iter().try_for_each(|id| self.check_removable(*id))?;
                 self.check_quorum_without(ids)?;
@@ -119,13 +127,6 @@ impl<S: Storage> Member<S> {
     /// Returns the current voters.
     pub fn voters(&self) -> BTreeSet<MemberId> {
         self.applied.conf().voters.into_iter().map(MemberId).collect()
-    }
-
-    /// Returns a reachable voter that could take over the leadership.
-    pub fn transfer_candidate(&self) -> Option<MemberId> {
-        let voters = self.voters();
-        let reachable = self.followers().into_iter().filter(|(_, follower)| follower.is_reachable);
-        reachable.map(|(id, _)| id).find(|id| *id != self.identity.id && voters.contains(id))
     }
 
     fn check_new(&self, new: &ControlMember) -> Result<(), MemberChangeError> {
@@ -196,10 +197,11 @@ impl<S: Storage> Member<S> {
         let Ok(conf) = self.node.apply_conf_change(&change) else { return Ok(Completion::Dropped) };
         let lists = [&conf.voters, &conf.learners, &conf.voters_outgoing, &conf.learners_next];
         let present: BTreeSet<MemberId> = lists.into_iter().flatten().copied().map(MemberId).collect();
+        let is_voter = conf.voters.iter().chain(&conf.voters_outgoing).any(|id| *id == self.identity.id.0);
         self.applied.set_conf(conf);
-        // A previous leader proposed this member's removal. Step down: raft-rs would keep leading and expect to find
-        // itself in the configuration.
-        if !present.contains(&self.identity.id) && self.check_leader().is_ok() {
+        // A previous leader proposed this member's removal or demotion. Step down: raft-rs would keep leading and
+        // expect to find itself in the configuration.
+        if !is_voter && self.check_leader().is_ok() {
             self.node.raft.become_follower(self.node.raft.term, raft::INVALID_ID);
             self.pin_timeout();
         }

@@ -15,6 +15,7 @@
 //! | `startup` | cluster bootstrap and member restart |
 //! | `validation` | checks on incoming messages |
 //! | `membership` | configuration changes |
+//! | `transfer` | transfer of the leadership and of the only vote |
 //! | `snapshot` | chunked snapshot transfer |
 //! | `pending` | in-flight proposals and reads |
 //! | `failure_detector` | peer reachability |
@@ -37,6 +38,7 @@ mod report_exchange;
 mod salvage;
 mod snapshot;
 mod startup;
+mod transfer;
 mod validation;
 
 pub use envelope::{Body, Envelope, Outgoing, Priority};

@@ -71,6 +71,7 @@ impl<S: Storage> Member<S> {
         self.pin_timeout();
         self.leave_joint();
         self.tick_snapshots();
+        self.tick_vote_transfer();
         self.tick_failure_detector();
         self.send_digest();
         self.tick_reports();

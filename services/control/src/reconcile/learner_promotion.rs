@@ -13,9 +13,20 @@ pub const VOTERS_MAX: usize = 5;
 /// Maximum lag for promotion. Nonzero because new entries are proposed continuously.
 const LAG_ENTRIES_MAX: u64 = 100;
 
-/// Proposes the promotion of all learners that are ready.
+/// Proposes the promotion of all learners that are ready, or else the demotion of one of two voters.
 pub(super) fn tick<S: Storage>(member: &mut Member<S>) {
-    let ready = promotable(member);
+    if member.is_transferring_vote() {
+        return;
+    }
+    let (ready, voters) = (promotable(member), member.voters());
+    // With two voters, neither could be stopped.
+    if ready.is_empty()
+        && voters.len() == 2
+        && let Some(other) = member.transfer_candidate()
+        && member.change_members(&MemberChange::Demote(other)).is_ok()
+    {
+        tracing::info!(member = %other, "demoting the second of two voters to a learner");
+    }
     // A refusal means that a learner is still catching up or that another change is in progress.
     if !ready.is_empty()
         && member.state().bug != Some(Bug::SkipLearnerPromotion)

@@ -227,6 +227,8 @@ impl Cluster {
 
     /// Switches this node's volumes over to other primaries, then stops the control plane member.
     pub(crate) async fn stop(&self) {
+        // A leader change during the takeovers would prolong the pause in host I/O.
+        self.plane.step_down().await;
         self.agent.stop().await;
         self.plane.stop().await;
     }

@@ -1,9 +1,12 @@
 //! Routine operations on volumes, drives and nodes.
 
+use std::time::Duration;
+
 use ashlar_control::operator::Request;
 
-use crate::faults::change_addresses;
+use crate::faults::{change_addresses, shut_down};
 use crate::harness::Harness;
+use crate::rpc::timeout;
 
 /// A volume is reopened on another node and then with another size.
 pub(super) async fn switchover_and_resize(h: &Harness) {
@@ -56,6 +59,34 @@ pub(super) async fn address_changes(h: &Harness) {
         let nodes: [_; 3] = h.roles().await;
         h.burst(150).await;
         change_addresses(&h.cluster, &moving.map(|role| h.cluster.machine(nodes[role])));
+        h.settle().await;
+    }
+}
+
+/// Each of two nodes is stopped as the voter and as the learner, and the other serves the volume alone (CONTROL C7).
+pub(super) async fn two_nodes_stop_in_turn(h: &Harness) {
+    for node in [0, 0, 1, 1] {
+        shut_down(&h.cluster, &h.cluster.machine(node)).await;
+        h.kill(node);
+        h.wait("the other node to serve alone", || h.serving() == Some(1 - node) && !h.is_in_sync(node))
+            .await;
+        h.write(1 - node, 0).await;
+        h.wait("the other node to lead", || h.cluster.leader().is_some()).await;
+        h.settle().await;
+    }
+}
+
+/// One of two nodes crashes at a random point of the vote transfer (CONTROL C7).
+pub(super) async fn crash_during_vote_transfer(h: &Harness) {
+    for _ in 0..4 {
+        let voter = h.cluster.leader().expect("the cluster has converged").environment.machine;
+        let limit = Duration::from_millis(h.random().below(700));
+        timeout(&h.cluster.world, limit, shut_down(&h.cluster, &h.cluster.machine(voter))).await;
+        if h.random().coin() {
+            h.crash(1 - voter);
+            h.sleep_ms(300).await;
+        }
+        h.crash(voter);
         h.settle().await;
     }
 }
