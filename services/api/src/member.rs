@@ -5,7 +5,8 @@ use ashlar_control_server::leader::raft_error_status;
 use ashlar_control_server::wire;
 use ashlar_proto::control::v1::member_service_server::MemberService;
 use ashlar_proto::control::v1::{
-    DeliverRequest, DeliverResponse, ProbeRequest, ProbeResponse, ProposeRequest, ProposeResponse,
+    DeliverRequest, DeliverResponse, ExchangeAddressesRequest, ExchangeAddressesResponse, ProbeRequest,
+    ProbeResponse, ProposeRequest, ProposeResponse,
 };
 use ashlar_proto::reason::Reason;
 use tonic::{Request, Response, Status, Streaming};
@@ -56,6 +57,14 @@ impl MemberService for Api {
     async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         Ok(Response::new(self.plane.probe_response()))
+    }
+
+    async fn exchange_addresses(
+        &self,
+        request: Request<ExchangeAddressesRequest>,
+    ) -> Result<Response<ExchangeAddressesResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        self.plane.exchange_addresses(request.into_inner()).await.map(Response::new)
     }
 
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {

@@ -32,7 +32,7 @@ pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Op
     if let Some(listen) = listen {
         validator.reject_portal_conflict(span.clone(), listen, &document.portal, "cluster traffic");
     }
-    let advertise = table.advertise.as_ref().and_then(|text| advertised(validator, text));
+    let advertise = table.advertise.as_ref().and_then(|text| peer_address(validator, text));
     let is_wildcard = listen.is_some_and(|listen| listen.ip().is_unspecified());
     if is_wildcard && table.advertise.is_none() {
         validator
@@ -41,7 +41,8 @@ pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Op
     let name =
         table.name.as_ref().and_then(|name| validator.accept(name.span(), Name::parse(name.get_ref())));
     let topology = topology(validator, &table.topology);
-    Some(ClusterSettings { listen: listen?, advertise, data, name, topology })
+    let seeds = table.seeds.iter().filter_map(|text| peer_address(validator, text)).collect();
+    Some(ClusterSettings { listen: listen?, advertise, seeds, data, name, topology })
 }
 
 fn insecure(validator: &mut Validator<'_>, value: &Spanned<Value>) -> Option<LinkSecurity> {
@@ -62,7 +63,7 @@ fn insecure(validator: &mut Validator<'_>, value: &Spanned<Value>) -> Option<Lin
 }
 
 /// Validates `HOST:PORT`, where the host is an IP address or a DNS name.
-fn advertised(validator: &mut Validator<'_>, text: &Spanned<String>) -> Option<String> {
+fn peer_address(validator: &mut Validator<'_>, text: &Spanned<String>) -> Option<String> {
     let address = text.get_ref();
     let is_valid = match address.parse::<SocketAddr>() {
         Ok(address) => !address.ip().is_unspecified() && address.port() != 0,

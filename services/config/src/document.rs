@@ -181,6 +181,8 @@ pub(super) struct ClusterTable {
     pub(super) listen: Option<Spanned<String>>,
     pub(super) advertise: Option<Spanned<String>>,
     pub(super) name: Option<Spanned<String>>,
+    #[serde(default)]
+    pub(super) seeds: Vec<Spanned<String>>,
     pub(super) insecure: Option<Spanned<toml::Value>>,
     #[serde(default)]
     pub(super) topology: BTreeMap<String, Spanned<String>>,

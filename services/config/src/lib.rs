@@ -117,6 +117,8 @@ pub struct ClusterSettings {
     pub listen: SocketAddr,
     /// The `HOST:PORT` that other nodes connect to, if different from `listen`.
     pub advertise: Option<String>,
+    /// Addresses or DNS names, as `HOST:PORT`, at which to look for nodes that have moved.
+    pub seeds: Vec<String>,
     /// Whether replication traffic is encrypted.
     pub data: LinkSecurity,
     /// Node name. Defaults to the hostname.

@@ -63,7 +63,12 @@ pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, ident
         }
         if has_moved || !is_registered || leaderless_polls >= LEADERLESS_POLLS_MAX {
             leaderless_polls = 0;
-            match register(&plane, &raft, identity, addresses.into_values().collect()).await {
+            // Hints come first, because each outdated address can cost a timeout.
+            let mut peers =
+                Vec::from_iter(addresses.keys().filter_map(|id| raft.address_book.lock().hint(*id)));
+            addresses.retain(|_, address| !peers.contains(address));
+            peers.extend(addresses.into_values());
+            match register(&plane, &raft, identity, peers).await {
                 Some(Err(Rejection::StaleInstance)) => {
                     return plane
                         .stop_duplicate("the cluster has seen a newer copy of this control directory")
@@ -74,7 +79,7 @@ pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, ident
             }
         }
         // Advertise even without a quorum, which may be unable to form until peers know this address.
-        raft.advertise(plane.address());
+        raft.advertise(identity.id, plane.address());
     }
 }
 

@@ -117,7 +117,8 @@ impl ControlPlane {
         let Some(address) = metadata.get(ADDRESS_HEADER).and_then(|value| value.to_str().ok()) else {
             return Ok(());
         };
-        self.member()?.add_address_hint(first.from, address).map_err(raft_error_status)
+        self.member()?.address_book.lock().add_hint(first.from, address.to_owned());
+        Ok(())
     }
 
     /// Waits for a leader.

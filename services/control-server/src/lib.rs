@@ -22,6 +22,7 @@
 //! | [`connection_limits`] | separate connection budgets for Raft, replication and clients |
 //! | [`data_links`] | handshake for connections between data cores |
 //! | `dialer`, `channels` | outgoing gRPC connections |
+//! | `address`, `peer_discovery` | address changes of this and other members |
 //! | `peers`, `wire` | Raft message transport and encoding |
 //! | [`metrics`] | Raft metrics |
 
@@ -47,6 +48,7 @@ mod member_record;
 mod nodes;
 mod operations;
 mod operator;
+mod peer_discovery;
 mod peers;
 mod probe;
 mod rollback_guard;

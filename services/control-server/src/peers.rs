@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use ashlar_control::ids::MemberId;
-use ashlar_control::raft::{Envelope, Outgoing, Priority};
+use ashlar_control::raft::{AddressBook, Envelope, Outgoing, Priority};
 use ashlar_proto::control::v1::DeliverRequest;
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
 use ashlar_proto::reason::Reason;
@@ -57,8 +57,8 @@ pub(crate) enum PeerEvent {
 /// The callback for transport events.
 type EventCallback = Arc<dyn Fn(PeerEvent) + Send + Sync>;
 
-/// The addresses that peers have named in their own streams.
-type Hints = Arc<Mutex<BTreeMap<MemberId, String>>>;
+/// The addresses that peers have named for themselves.
+type Hints = Arc<Mutex<AddressBook>>;
 
 /// The outgoing queues and sender tasks for all peers.
 pub(crate) struct Peers {
@@ -110,9 +110,8 @@ impl Peers {
         }
     }
 
-    /// Records the address that a peer has named.
-    pub(crate) fn add_hint(&self, member: MemberId, address: String) {
-        self.hints.lock().insert(member, address);
+    pub(crate) fn address_book(&self) -> Hints {
+        Arc::clone(&self.hints)
     }
 
     /// Records that the driver has completed an iteration.
@@ -136,7 +135,7 @@ impl Peers {
         let queue = match self.queues.entry((member, priority)) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
-                let hint = || self.hints.lock().get(&member).cloned();
+                let hint = || self.hints.lock().hint(member);
                 let Some(address) = self.addresses.get(&member).cloned().or_else(hint) else { return false };
                 let (messages, receiver) = mpsc::channel(QUEUE_MAX);
                 let (from, to) = (self.local_address.clone(), (member, address, Arc::clone(&self.hints)));
@@ -203,7 +202,8 @@ async fn send_loop(
         tokio::time::sleep(RECONNECT_DELAY).await;
         // Discard stale messages. Raft retransmits what is still needed.
         while receiver.try_recv().is_ok() {}
-        address = hints.lock().get(&member).filter(|_| address == registered).unwrap_or(&registered).clone();
+        address =
+            hints.lock().hint(member).filter(|_| address == registered).unwrap_or_else(|| registered.clone());
     }
 }
 

@@ -28,7 +28,7 @@ use crate::pki::Pki;
 use crate::raft_driver::{ExitReason, LocalMember, RaftHandle, rollback_error};
 use crate::recovery::OpenStorage;
 use crate::rollback_guard::RollbackGuard;
-use crate::{address, clock, pki, recovery};
+use crate::{address, clock, peer_discovery, pki, recovery};
 
 /// Initial and maximum delay before restarting a member whose storage failed. The delay doubles with each attempt.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
@@ -43,6 +43,8 @@ pub struct Settings {
     pub directory: PathBuf,
     /// The advertised peer address, as `HOST:PORT`.
     pub address: String,
+    /// Addresses or DNS names, as `HOST:PORT`, at which to look for members that have moved.
+    pub seeds: Vec<String>,
     /// The node name.
     pub name: String,
     /// The node ID recorded on its devices. A node without devices uses its member's disk ID.
@@ -477,6 +479,7 @@ impl ControlPlane {
         let running = Arc::downgrade(&raft);
         *lifecycle = Lifecycle::Running(raft, identity);
         tokio::spawn(address::run(Arc::downgrade(self), running.clone(), identity));
+        tokio::spawn(peer_discovery::run(Arc::downgrade(self), running.clone()));
         tokio::spawn(pki::initialize(Arc::downgrade(self)));
         tokio::spawn(clock::run(Arc::downgrade(self), running, identity));
         tracing::info!(%cluster, member = %id, "control plane member started");

@@ -11,8 +11,8 @@ use ashlar_control::Entry;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{MemberId, NodeId};
 use ashlar_control::raft::{
-    Completion, Envelope, FatalError, Member, MemberChange, MemberChangeError, MessageError, Output,
-    ProposeError, RaftStatus, TICK, Ticket,
+    AddressBook, Completion, Envelope, FatalError, Member, MemberChange, MemberChangeError, MessageError,
+    Output, ProposeError, RaftStatus, TICK, Ticket,
 };
 use ashlar_control::reconcile::Reconcilers;
 use ashlar_control::report::NodeReport;
@@ -42,7 +42,6 @@ enum DriverRequest {
     Peer(PeerEvent),
     Report(NodeId, Box<NodeReport>),
     Advertise(String),
-    AddressHint(MemberId, String),
     TransferLeadership(MemberId),
     Propose(Box<Entry>, Reply<Completion>),
     ChangeMembers(MemberChange, Reply<Completion>),
@@ -101,6 +100,7 @@ pub(crate) enum ExitReason {
 
 /// A handle for sending requests to the driver thread.
 pub struct RaftHandle {
+    pub(crate) address_book: Arc<Mutex<AddressBook>>,
     requests: SyncSender<DriverRequest>,
     raft_status: watch::Receiver<RaftStatus>,
     revision: watch::Receiver<u64>,
@@ -168,6 +168,7 @@ impl RaftHandle {
         let peers = Peers::new((runtime.clone(), dialer), move |event| {
             drop(sender.try_send(DriverRequest::Peer(event)))
         });
+        let address_book = peers.address_book();
         let peers = Arc::new(Mutex::new(peers));
         runtime.spawn(peers::keep_alive(Arc::downgrade(&peers)));
         let (proposals, reads) = (BTreeMap::new(), BTreeMap::new());
@@ -192,6 +193,7 @@ impl RaftHandle {
             }
         })?;
         Ok(Self {
+            address_book,
             requests,
             raft_status: status_receiver,
             revision: revisions,
@@ -220,13 +222,9 @@ impl RaftHandle {
     }
 
     /// Lets peers fall back to `address` for this member. Best effort: the caller repeats it.
-    pub(crate) fn advertise(&self, address: &str) {
+    pub(crate) fn advertise(&self, local: MemberId, address: &str) {
+        self.address_book.lock().add_hint(local, address.to_owned());
         let _ = self.submit(DriverRequest::Advertise(address.to_owned()));
-    }
-
-    /// Records the address that a peer has named.
-    pub(crate) fn add_address_hint(&self, member: MemberId, address: &str) -> Result<(), RaftError> {
-        self.submit(DriverRequest::AddressHint(member, address.to_owned()))
     }
 
     /// Requests a leadership transfer.
@@ -367,7 +365,6 @@ impl RaftDriver {
             DriverRequest::Peer(PeerEvent::Removed) => return Err(ExitReason::Removed),
             DriverRequest::Report(node, report) => self.member.submit_report(node, *report),
             DriverRequest::Advertise(address) => self.peers.lock().advertise(&address),
-            DriverRequest::AddressHint(member, address) => self.peers.lock().add_hint(member, address),
             DriverRequest::TransferLeadership(member) => self.member.transfer_leadership(member),
             DriverRequest::Propose(entry, reply) => match self.member.propose(&entry) {
                 Ok(ticket) => self.track_proposal(ticket, reply),

@@ -19,6 +19,8 @@ pub enum Bug {
     SkipLearnerPromotion,
     /// The only voter keeps its vote when it shuts down (CONTROL C7).
     KeepOnlyVote,
+    /// Members do not look for peers that have moved (CONTROL C7).
+    IgnoreSeeds,
     /// Segment changes skip the membership epoch check (PROTOCOL R15).
     DecideUnderOldEpoch,
     /// Replicas on a node that is down get no tombstone (PROTOCOL R10).

@@ -313,6 +313,7 @@ impl Cluster {
         });
         machine.instances.borrow_mut().push(agent.local().instance);
         let node = process.agent.get_or_init(|| agent).local().node;
+        world.spawn(Rc::clone(&self).discover_peers(Rc::clone(&process)));
         world.spawn(Rc::clone(&self).announce_address(Rc::clone(&machine), process.environment.clone()));
         loop {
             let Some(identity) = machine.identity.get() else {
@@ -356,7 +357,7 @@ impl Cluster {
         (machine.disk.get() == disk).then(|| machine.identity.set(Some(identity)))
     }
 
-    /// Keeps a member's registered address up to date. Raft messages reach it meanwhile, as if by address hints.
+    /// Keeps a member's registered address up to date.
     async fn announce_address(self: Rc<Self>, machine: Rc<Machine>, environment: SimEnvironment) {
         let mut seen = None;
         loop {
@@ -440,16 +441,19 @@ impl Cluster {
     }
 
     fn send(&self, from: usize, envelope: Envelope) {
-        let to = self.machine_of(envelope.to).filter(|to| self.is_open(from, to.index));
+        let to = self
+            .machine_of(envelope.to)
+            .filter(|to| self.is_open(from, to.index) && self.knows_address(from, envelope.to, to.index));
         if let Some(process) = to.and_then(|to| to.process()) {
             let raft = Rc::clone(&process.environment.raft);
+            raft.address_book.borrow_mut().add_hint(envelope.from, address(&self.network, from).to_string());
             self.simulation.after(self.latency(), move || raft.receive(envelope));
         }
     }
 
     /// Runs `handler` on another machine. A partition delays the request, which may arrive after the caller has given
     /// up or died.
-    async fn call<T: 'static>(
+    pub(crate) async fn call<T: 'static>(
         self: &Rc<Self>,
         (from, to): (usize, usize),
         handler: impl AsyncFnOnce(Rc<Process>) -> Option<T> + 'static,

@@ -39,6 +39,13 @@ pub(crate) fn change_addresses(cluster: &Cluster, machines: &[Rc<Machine>; 2]) {
     }
 }
 
+/// Stops all machines and gives each an unused address.
+pub(crate) fn change_all_addresses(cluster: &Cluster) {
+    for machine in cluster.machines() {
+        change_addresses(cluster, &[Rc::clone(&machine), machine]);
+    }
+}
+
 /// Runs a node's graceful shutdown. The caller then kills the process.
 pub(crate) async fn shut_down(cluster: &Cluster, machine: &Machine) {
     let Some(process) = machine.process() else { return };
@@ -124,6 +131,10 @@ impl Faults {
                     .process()
                     .inspect(|process| cluster.simulation.suspend(process.world.process(), duration));
                 cluster.world.sleep(duration).await;
+            }
+            14 if random.one_in(3) => {
+                change_all_addresses(cluster);
+                self.crash(&cluster.machines(), duration, random).await;
             }
             14 => {
                 let moving = [machine, self.victim(random)];

@@ -25,6 +25,7 @@
 //! | `drive`, `database` | storage that survives a process |
 //! | `rpc` | calls into a process and across the network |
 
+mod addresses;
 mod audit;
 mod cluster;
 mod controller;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use ashlar_agent::Snapshot;
 use ashlar_control::ids::NodeId;
-use ashlar_control::raft::{Completion, Envelope, Member, TICK, Ticket};
+use ashlar_control::raft::{AddressBook, Completion, Envelope, Member, TICK, Ticket};
 use ashlar_control::reconcile::Reconcilers;
 use ashlar_control::report::NodeReport;
 use ashlar_control::state::Revision;
@@ -23,6 +23,7 @@ pub(crate) type SimMember = Member<RaftDatabase>;
 #[derive(Default)]
 pub(crate) struct RaftDriver {
     member: RefCell<Option<SimMember>>,
+    pub(crate) address_book: RefCell<AddressBook>,
     inbox: RefCell<Vec<Envelope>>,
     waiters: RefCell<BTreeMap<Ticket, oneshot::Sender<Completion>>>,
     wakeup: Notify,
@@ -115,6 +116,8 @@ impl RaftDriver {
             if member.is_removed() {
                 break;
             }
+            drop(slot);
+            let Some(member) = &self.member() else { break };
             output.messages.into_iter().for_each(|message| send(message.envelope));
             for (ticket, completion) in output.completions {
                 reconcilers.on_completion(ticket, &completion);

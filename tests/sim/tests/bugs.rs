@@ -162,6 +162,7 @@ fn every_control_plane_bug_is_detected() {
         (ControlBug::KeepDrainedReplica, "drain_drive", NO_REMOVAL),
         (ControlBug::SkipLearnerPromotion, "replace_leader", "members vote"),
         (ControlBug::KeepOnlyVote, "two_nodes_stop_in_turn", "waiting for the other node"),
+        (ControlBug::IgnoreSeeds, "all_addresses_change", "waiting for a leader"),
         (ControlBug::DecideUnderOldEpoch, "late_addition", "(R15)"),
         (ControlBug::ForgetTombstone, "delete_while_node_is_down", "provisioned bytes"),
     ];

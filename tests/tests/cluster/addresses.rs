@@ -140,6 +140,24 @@ fn quorum_forms_after_two_of_three_addresses_change() {
     });
 }
 
+#[test]
+fn quorum_forms_through_one_seed_after_all_addresses_change() {
+    let ports = free_ports(9).expect("reserve ports");
+    let mut cluster =
+        Cluster::form((0..3).map(|index| node(index, ports[index], ports[3 + index])).collect());
+    cluster.nodes.iter_mut().for_each(|node| node.crash().expect("kill node"));
+    let seeded = format!("[cluster]\nseeds = [\"localhost:{}\"]", ports[8].port());
+    for (index, node) in cluster.nodes.iter_mut().enumerate() {
+        let file = node.directory().join("ashlar.toml");
+        let text = fs::read_to_string(&file).expect("read configuration");
+        fs::write(&file, text.replace("[cluster]", &seeded)).expect("write file");
+        start_at(node, ports[3 + index], ports[6 + index]);
+    }
+    wait_until("all addresses are registered", || {
+        (0..3).all(|index| member_address(&cluster, index) == ports[6 + index].to_string())
+    });
+}
+
 /// Node 2 can reach only node 0, which is a follower.
 #[test]
 fn moved_member_finds_a_leader_that_moved_in_its_absence() {

@@ -20,6 +20,7 @@
 //! | `pending` | in-flight proposals and reads |
 //! | `failure_detector` | peer reachability |
 //! | `report_exchange` | delivery of node reports |
+//! | `address_book` | addresses of members that have moved |
 //! | `digest` | state divergence detection |
 //! | `salvage` | offline state extraction after quorum loss |
 
@@ -27,6 +28,7 @@ pub mod envelope;
 pub mod settings;
 pub mod storage;
 
+mod address_book;
 mod digest;
 mod failure_detector;
 mod log;
@@ -41,6 +43,7 @@ mod startup;
 mod transfer;
 mod validation;
 
+pub use address_book::{AddressBook, EXCHANGE_INTERVAL};
 pub use envelope::{Body, Envelope, Outgoing, Priority};
 pub use failure_detector::FollowerStatus;
 pub use log::Position;

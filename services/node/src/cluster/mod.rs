@@ -165,6 +165,7 @@ impl Cluster {
         let plane = ControlPlane::start(Settings {
             directory: config.state_directory.join(CONTROL_DIRECTORY),
             address: settings.advertise.clone().unwrap_or_else(|| listen_address.to_string()),
+            seeds: settings.seeds.clone(),
             name: node_name(Some(settings)),
             node: Some(engine.node()),
             rebuild_after: config.rebuild_after,

@@ -148,6 +148,7 @@ scripts! {
     paths::drain_waits_for_host: Setup { replicas: 1, ..BUSY_PAIR },
     paths::move_without_replica: BUSY_PAIR,
     paths::restore_waits_for_primary: Setup { nodes: FIVE_NODES.nodes, ..PAIR },
+    operations::all_addresses_change: FIVE_NODES,
     operations::two_nodes_stop_in_turn: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
     operations::crash_during_vote_transfer: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
     recovery::restore_after_resize: BUSY_PAIR,

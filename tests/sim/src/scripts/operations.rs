@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ashlar_control::operator::Request;
 
-use crate::faults::{change_addresses, shut_down};
+use crate::faults::{change_addresses, change_all_addresses, shut_down};
 use crate::harness::Harness;
 use crate::rpc::timeout;
 
@@ -61,6 +61,14 @@ pub(super) async fn address_changes(h: &Harness) {
         change_addresses(&h.cluster, &moving.map(|role| h.cluster.machine(nodes[role])));
         h.settle().await;
     }
+}
+
+/// All nodes return at new addresses, and one seed leads to one of them (CONTROL C7).
+pub(super) async fn all_addresses_change(h: &Harness) {
+    h.burst(150).await;
+    change_all_addresses(&h.cluster);
+    h.heal();
+    h.wait("a leader", || h.cluster.leader().is_some()).await;
 }
 
 /// Each of two nodes is stopped as the voter and as the learner, and the other serves the volume alone (CONTROL C7).

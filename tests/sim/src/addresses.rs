@@ -1,0 +1,58 @@
+//! Address exchanges between members, which gRPC carries in production (CONTROL C7).
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use ashlar_agent::Environment;
+use ashlar_control::ids::MemberId;
+use ashlar_control::raft::EXCHANGE_INTERVAL;
+use ashlar_io::World;
+use futures_util::future::join_all;
+
+use crate::cluster::{Cluster, Process};
+use crate::rpc::{address, timeout};
+
+impl Cluster {
+    /// Returns whether machine `from` knows that `member` is at the current address of machine `to`.
+    pub(crate) fn knows_address(&self, from: usize, member: MemberId, to: usize) -> bool {
+        let Some(process) = self.machine(from).process() else { return false };
+        let (raft, actual) = (&process.environment.raft, Some(address(&self.network, to).to_string()));
+        raft.address_book.borrow().hint(member) == actual
+            || raft.member().and_then(|local| Some(local.state().members.get(&member)?.address.clone()))
+                == actual
+    }
+
+    /// Runs a process's rounds of exchanges. Its only seed is a name of the first machine that is a member.
+    pub(crate) async fn discover_peers(self: Rc<Self>, process: Rc<Process>) {
+        let raft = &process.environment.raft;
+        loop {
+            process.world.sleep(EXCHANGE_INTERVAL).await;
+            let round = raft.member().filter(|member| member.is_missing_peers()).map(|member| {
+                let members =
+                    self.processes().into_iter().filter(|peer| peer.environment.identity().is_some());
+                let seeds =
+                    members.take(1).map(|seed| address(&self.network, seed.environment.machine).to_string());
+                raft.address_book.borrow_mut().next_round(&member, seeds.collect())
+            });
+            let exchanges = round.into_iter().flatten().map(|peer| self.exchange(&process, peer));
+            timeout(&process.world, EXCHANGE_INTERVAL, join_all(exchanges)).await;
+        }
+    }
+
+    async fn exchange(self: &Rc<Self>, process: &Process, peer: String) -> Option<()> {
+        let (from, local) = (process.environment.machine, process.environment.identity()?.id);
+        let to = self.network.resolve(peer.parse::<SocketAddr>().ok()?.port().into())?;
+        let local_address = address(&self.network, from).to_string();
+        let handler = async move |remote: Rc<Process>| {
+            let raft = &remote.environment.raft;
+            let (member, mut book) = (raft.member()?, raft.address_book.borrow_mut());
+            book.add_hint(local, local_address);
+            Some((member.identity().id, book.known(&member)))
+        };
+        let (member, referrals) = self.call((from, to), handler).await?;
+        let mut book = process.environment.raft.address_book.borrow_mut();
+        book.add_hint(member, peer);
+        book.add_referrals(referrals);
+        Some(())
+    }
+}
