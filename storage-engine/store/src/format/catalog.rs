@@ -45,6 +45,11 @@ pub struct CatalogHeader {
     crc: u32,
 }
 
+/// Returns the maximum body length. The first block is the header, and the last is [`Layout::scratch_block`] or unused.
+fn capacity_bytes(slot: Area) -> u64 {
+    (slot.blocks - 2) * BLOCK_BYTES as u64
+}
+
 impl CatalogImage {
     /// Encodes `bytes` for the slot selected by `generation`.
     ///
@@ -57,7 +62,7 @@ impl CatalogImage {
         bytes: &[u8],
     ) -> Result<Self, CatalogTooLarge> {
         let slot = layout.catalog(Slot::of(generation));
-        let capacity = (slot.blocks - 1) * BLOCK_BYTES as u64;
+        let capacity = capacity_bytes(slot);
         if bytes.len() as u64 > capacity {
             return Err(CatalogTooLarge { bytes: bytes.len() as u64, capacity });
         }
@@ -89,7 +94,7 @@ impl CatalogHeader {
             return Err(bad_field("generation", header.generation));
         }
         let bytes = raw.bytes.get();
-        if bytes > (area.blocks - 1) * BLOCK_BYTES as u64 {
+        if bytes > capacity_bytes(area) {
             return Err(bad_field("length", bytes));
         }
         Ok(Self { generation: header.generation, bytes, crc: raw.crc.get() })

@@ -351,6 +351,11 @@ impl Layout {
         Area { first: first + slot.index() * blocks, blocks }
     }
 
+    /// Returns a block that holds no data, and that latency probes overwrite.
+    pub const fn scratch_block(&self) -> u64 {
+        self.catalog(Slot::Odd).end() - 1
+    }
+
     /// Returns the area of a lane's root slot.
     ///
     /// # Panics

@@ -13,13 +13,14 @@ fn bytes(length: usize, first: u8) -> Vec<u8> {
 #[test]
 fn catalog_round_trips() {
     let (disk, superblock) = formatted();
-    let capacity = (superblock.layout.catalog(Slot::Even).blocks - 1) as usize * 4096;
+    let capacity = (superblock.layout.catalog(Slot::Even).blocks - 2) as usize * 4096;
     let mut generation = 1;
     for length in [0, 1, 4095, 4096, 4097, capacity] {
         let content = bytes(length, generation as u8);
         let written = run(write_catalog(&MemoryWorld, &disk, &superblock, generation, &content))
             .expect("data fits in the slot or block");
         disk.power_loss(|| false);
+        disk.poke(superblock.layout.scratch_block() * 4096, b"probe");
         let read = run(read_catalog(&MemoryWorld, &disk, &superblock)).expect("read back metadata");
         assert_eq!(read, written);
         assert_eq!(read.bytes, content);
