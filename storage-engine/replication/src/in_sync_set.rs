@@ -4,7 +4,7 @@
 //! once the removal is committed. Until then, I/O that needs the replica neither fails nor completes (PROTOCOL R2).
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -60,6 +60,8 @@ pub(crate) struct InSyncTracker<W, M> {
     pending_removals: RefCell<Vec<ReplicaId>>,
     shards: RefCell<Vec<Weak<dyn SetListener>>>,
     changed: Notify,
+    /// Replicas whose resync must not be retried.
+    pub(crate) suspended: RefCell<BTreeSet<ReplicaId>>,
     /// Number of completed removals.
     pub(crate) removals: Cell<u64>,
 }
@@ -76,6 +78,7 @@ impl<W: World, M: Membership> InSyncTracker<W, M> {
             pending_removals: RefCell::default(),
             shards: RefCell::default(),
             changed: Notify::new(),
+            suspended: RefCell::default(),
             removals: Cell::new(0),
         })
     }

@@ -277,6 +277,19 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         Ok(())
     }
 
+    /// Stops writing to a slow replica that has left the in-sync set, and ends its resync. Unlike [`Self::detach`],
+    /// this keeps track of its updates in flight, which the next resync must wait for (PROTOCOL R6).
+    pub fn suspend(&self, segment: u32, replica: ReplicaId, reason: &str) {
+        let Some(segment) = self.segment(segment) else { return };
+        segment.members.suspended.borrow_mut().insert(replica);
+        segment.members.record_resync_failure(replica, reason.to_owned());
+        for shard in segment.shards.values() {
+            if let Some(member) = shard.0.member(replica).filter(|member| member.role.get() != Role::Out) {
+                shard.0.member_failed(&member, PeerError::TimedOut);
+            }
+        }
+    }
+
     /// Waits until no updates are in flight to working replicas. The caller must have stopped submitting I/O. `failure`
     /// must resolve when the given replica fails, which may happen during the wait. Afterwards the volume can be
     /// reopened under a new epoch (PROTOCOL R1, R6).
@@ -367,8 +380,11 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         let _background = self.group.load.background();
         let _progress_guard = ProgressGuard(&segment.resyncing, replica);
         let mut backoff = RESYNC_BACKOFF.0;
+        segment.members.suspended.borrow_mut().remove(&replica);
         loop {
-            if segment.members.set().contains(replica) {
+            if segment.members.set().contains(replica)
+                || segment.members.suspended.borrow().contains(&replica)
+            {
                 return Ok(());
             }
             let error = match self.try_resync(segment, replica, &peers).await {

@@ -15,6 +15,7 @@
 //! | `budgets` | dividing cache memory among lanes |
 //! | `placement` | assigning shards to lanes |
 //! | `replicas` | opening and freeing local replicas |
+//! | `probes` | measuring devices and links |
 //! | `scrub_scheduler` | scheduling and resuming scrubs |
 //! | [`state`] | persistent node metadata |
 //! | `state_backup` | backups of that metadata on the devices |
@@ -32,6 +33,7 @@ mod error;
 mod hotplug;
 mod placement;
 mod platform;
+mod probes;
 mod replicas;
 mod scrub_scheduler;
 mod settings;
@@ -45,5 +47,6 @@ pub use core_allocator::{ConnectionKey, CoreAllocator, NumaNode};
 pub use engine::Engine;
 pub use error::{DeviceError, EngineError, RecoverError};
 pub use platform::{CoreStopped, DeviceOf, Platform};
+pub use probes::ProbeResult;
 pub use replicas::{Assignment, OpenedReplicas, ShardCores};
 pub use settings::{EngineSettings, MissingDevices, PoolSettings, RestoreSettings, ScrubSettings};

@@ -265,6 +265,7 @@ impl<P: Platform> Engine<P> {
                 match status.operations.iter_mut().find(|sum| sum.operation == counts.operation) {
                     Some(sum) => {
                         sum.latency += counts.latency;
+                        sum.bytes += counts.bytes;
                         sum.failed += counts.failed;
                     }
                     None => status.operations.push(counts),

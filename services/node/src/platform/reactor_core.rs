@@ -76,9 +76,17 @@ impl CorePlatform for ReactorCore {
         CoreDialer::new(address, key, self.0.clone())
     }
 
+    fn cpu_time(&self) -> Duration {
+        rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+    }
+
     fn disk_counts(&self, disk: &AnyDisk) -> Vec<OperationCounts> {
-        let convert =
-            |DiskCounts { operation, latency, failed }| OperationCounts { operation, latency, failed };
+        let convert = |DiskCounts { operation, latency, bytes, failed }| OperationCounts {
+            operation,
+            latency,
+            bytes,
+            failed,
+        };
         disk.counts().into_iter().map(convert).collect()
     }
 }

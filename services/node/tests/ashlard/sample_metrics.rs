@@ -113,7 +113,12 @@ fn device() -> DeviceStatus {
         free_bytes: 8192,
         journal_writes: 11,
         metadata_writes: 12,
-        operations: vec![OperationCounts { operation: DiskOperation::Write, latency, failed: 2 }],
+        operations: vec![OperationCounts {
+            operation: DiskOperation::Write,
+            latency,
+            bytes: 4096,
+            failed: 2,
+        }],
         failure: Some("I/O timed out".to_owned()),
     }
 }

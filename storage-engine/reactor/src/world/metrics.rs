@@ -15,6 +15,7 @@ const OPERATIONS: [DiskOperation; 4] =
 #[derive(Debug, Default)]
 struct OperationCounters {
     latency: Latencies,
+    bytes: Cell<u64>,
     failed: Cell<u64>,
 }
 
@@ -29,6 +30,8 @@ pub struct DiskCounts {
     pub operation: DiskOperation,
     /// Time from submission to completion, including failed operations.
     pub latency: Histogram,
+    /// Bytes read or written.
+    pub bytes: u64,
     /// Number of failed operations.
     pub failed: u64,
 }
@@ -52,6 +55,7 @@ impl Counters {
         let counts = operations.map(|(operation, counters)| DiskCounts {
             operation,
             latency: counters.latency.snapshot(),
+            bytes: counters.bytes.get(),
             failed: counters.failed.get(),
         });
         counts.collect()
@@ -68,6 +72,7 @@ impl OperationTimer<'_> {
         }
         if let Some(counters) = self.counters.0.get(self.operation as usize) {
             counters.latency.record(elapsed);
+            counters.bytes.set(counters.bytes.get().wrapping_add(self.bytes as u64));
             counters.failed.set(counters.failed.get() + u64::from(result.is_err()));
         }
     }

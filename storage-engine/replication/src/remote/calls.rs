@@ -213,6 +213,11 @@ impl<W: World> Calls<W> {
         self.next_sequence.get()
     }
 
+    /// Returns whether a call with a sequence number below `before` is outstanding.
+    pub(super) fn has_calls(&self, before: u64) -> bool {
+        self.slots.borrow().iter().any(|(_, call)| call.request.id.sequence < before)
+    }
+
     /// Waits for all calls to `shard` with a sequence number below `before`.
     pub(super) async fn drain(&self, shard: (ReplicaId, u32), before: u64) {
         let is_earlier = |call: &Call<W>| call.request.id.sequence < before && call.addresses(shard);

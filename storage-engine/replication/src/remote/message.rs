@@ -49,6 +49,8 @@ pub(crate) struct Address {
 pub(crate) enum Request {
     /// Renews the lease (PROTOCOL R12).
     Renew,
+    /// Does nothing, and ignores its payload. Measures the link (CONTROL C19).
+    Ping,
     /// Fences primaries older than `epoch` (PROTOCOL R1, R6) and looks up `shards`.
     TakeOver { volume: Uuid, epoch: u32, shards: Vec<ShardLocation> },
     /// Releases the lease on a volume that the primary of `epoch` has stopped serving (PROTOCOL R13, R16).
@@ -151,6 +153,7 @@ impl_codec!(enum Request {
     1 => TakeOver { volume, epoch, shards },
     2 => Release { volume, epoch },
     3 => Shard { address, request },
+    4 => Ping,
 });
 impl_codec!(enum ShardRequest {
     0 => Report,

@@ -30,7 +30,7 @@ pub use fencing::{LEASE, TakeoverLedger, TakeoverRecord};
 pub use node_peer::NodePeer;
 pub use peer::{RemotePeer, fence};
 pub use server::{Identity, ReplicaServer, ServerNode, ShardLocation};
-pub use session::Session;
+pub use session::{Session, SessionActivity};
 
 #[cfg(test)]
 mod cross_core_tests;

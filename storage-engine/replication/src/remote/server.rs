@@ -408,6 +408,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         data: Option<W::Buffer>,
     ) -> (Response, Option<DataOf<W>>) {
         match request {
+            Request::Ping => (Response::Done, None),
             Request::Renew => {
                 (Response::Renewed { fenced: lease_holder.grant_lease(self.world.now()) }, None)
             }

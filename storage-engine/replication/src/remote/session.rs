@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Bug, Dial, Instant, Link, LinkError, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Dial, Instant, Link, LinkError, World};
 use futures_util::future::{Either, join_all, select};
 use uuid::Uuid;
 
@@ -32,6 +32,17 @@ const RENEW_TIMEOUT: Duration = LEASE.saturating_mul(2);
 /// Time without a new request after which commit watermarks are sent on their own. Far longer than the gap between the
 /// writes of a busy host, and far shorter than the second that an idle lane takes to journal them (PROTOCOL S1).
 pub(super) const WATERMARK_DELAY: Duration = Duration::from_millis(5);
+/// Duration of a sampled call that counts as a stall.
+const STALL_TIME: Duration = Duration::from_millis(10);
+
+/// A session's traffic over some period.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct SessionActivity {
+    /// Payload blocks sent and received, without those of pings.
+    pub blocks: u64,
+    /// Number of samples that found a call taking 10 ms or more. A session in use takes up to eight per second.
+    pub stalls: u32,
+}
 
 /// A session from one local core to one remote core. Reconnects automatically until closed.
 pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
@@ -52,6 +63,9 @@ pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
     unreleased: RefCell<BTreeMap<Uuid, u32>>,
     /// Number of peers that use this session.
     peers: Cell<u32>,
+    payload_bytes: Cell<usize>,
+    pings: Cell<usize>,
+    stalls: Cell<u32>,
     is_closed: Cell<bool>,
     closed: Notify,
 }
@@ -71,6 +85,9 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             fenced: RefCell::default(),
             unreleased: RefCell::default(),
             peers: Cell::default(),
+            payload_bytes: Cell::default(),
+            pings: Cell::default(),
+            stalls: Cell::default(),
             is_closed: Cell::default(),
             closed: Notify::new(),
         });
@@ -115,6 +132,28 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     /// Returns the remote process instance, as of the last handshake.
     pub fn instance(&self) -> Option<Uuid> {
         self.remote_instance.get()
+    }
+
+    /// Returns the traffic since the previous call.
+    pub fn take_activity(&self) -> SessionActivity {
+        let blocks = (self.payload_bytes.take() / BLOCK_BYTES).saturating_sub(self.pings.take());
+        SessionActivity { blocks: blocks as u64, stalls: self.stalls.take() }
+    }
+
+    #[inline]
+    fn count_payload(&self, payload: Option<&[u8]>) {
+        self.payload_bytes.update(|bytes| bytes.wrapping_add(payload.map_or(0, <[u8]>::len)));
+    }
+
+    /// Sends one block to the remote core and waits for its response.
+    ///
+    /// # Errors
+    /// Fails if the session is closed.
+    pub async fn ping(&self) -> Result<(), PeerError> {
+        let mut payload = self.world.spare_buffer(1);
+        payload.fill(0);
+        self.pings.update(|pings| pings + 1);
+        self.call(None, Request::Ping, Some(payload.freeze())).await.map(drop)
     }
 
     async fn connect(&self) {
@@ -163,6 +202,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         let mut header = Vec::new();
         loop {
             while let Some(data) = self.calls.next_message(&mut header) {
+                self.count_payload(data.as_deref());
                 // If the send fails, the request is resent after the reconnect.
                 let _sent = link.send(&header, data).await;
             }
@@ -192,6 +232,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
                 tracing::warn!("received malformed replication response");
                 return;
             };
+            self.count_payload(data.as_deref());
             let result = match body {
                 Response::Failed { error } => Err(error),
                 response => Ok((response, data)),
@@ -252,9 +293,19 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         }
     }
 
+    /// Waits for the next renewal, and meanwhile samples the calls in flight. This costs nothing per call.
+    async fn sample_calls(&self) {
+        self.world.sleep(RENEW_INTERVAL.saturating_sub(STALL_TIME)).await;
+        let sampled = self.calls.next_sequence();
+        if self.calls.has_calls(sampled) {
+            self.world.sleep(STALL_TIME).await;
+            self.stalls.update(|stalls| stalls.saturating_add(self.calls.has_calls(sampled).into()));
+        }
+    }
+
     async fn renew_leases(&self) {
         loop {
-            self.world.sleep(RENEW_INTERVAL).await;
+            self.sample_calls().await;
             if self.is_connected() && !self.unreleased.borrow().is_empty() {
                 // Otherwise every renewal would list these volumes as excluded.
                 let release = |(volume, epoch)| self.call(None, Request::Release { volume, epoch }, None);
@@ -262,10 +313,12 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
                 select(pin!(releases), pin!(self.world.sleep(RENEW_INTERVAL))).await;
             }
             let Some(link) = self.link.borrow().clone().filter(|_| self.peers.get() > 0) else { continue };
+            let stalled_at = self.world.now() + STALL_TIME;
             if let Either::Right(_) = select(pin!(self.renew()), pin!(self.world.sleep(RENEW_TIMEOUT))).await
             {
                 link.close();
             }
+            self.stalls.update(|stalls| stalls.saturating_add((self.world.now() >= stalled_at).into()));
         }
     }
 

@@ -13,7 +13,7 @@ use super::platform::CorePlatform;
 use super::state::DataCore;
 use crate::task::until;
 
-/// Interval for checking for expired leases.
+/// Maximum interval for checking for expired leases.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Timeout of a last renewal attempt before eviction. The lease may have expired only because this process stalled.
@@ -37,7 +37,7 @@ impl<C: CorePlatform> DataCore<C> {
     pub(super) async fn monitor_leases(&self) {
         let mut probed_instances = Vec::new();
         loop {
-            self.world().sleep(CHECK_INTERVAL).await;
+            self.sleep_and_measure(CHECK_INTERVAL).await;
             let now = self.world().now();
             // A node can restart so quickly that its session never becomes unreachable.
             let instances: Vec<_> =

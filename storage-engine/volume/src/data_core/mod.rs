@@ -10,12 +10,14 @@
 //! | `takeover` | opening and closing a volume as primary |
 //! | `unwritten` | I/O on segments that are not open yet |
 //! | `lease_expiry` | evicting replicas whose lease has expired |
+//! | `activity` | samples of latency, load and scheduling delay |
 //! | `resync` | starting resyncs |
 //! | `io_gate` | admitting, holding, routing and executing host requests |
 //! | `open_volume` | an open volume and its background tasks |
 //! | `membership` | requests to change an in-sync set |
 //! | `server_node` | the replica server's access to other cores and persisted primary epochs |
 
+mod activity;
 mod io_gate;
 mod lanes;
 mod lease_expiry;
@@ -28,6 +30,7 @@ mod state;
 mod takeover;
 mod unwritten;
 
+pub use activity::{CoreActivity, LaneActivity};
 pub use io_gate::{Durability, IoError, IoGate, RequestOf, ShardRequest, ShardResponse, ShardRoute};
 pub use membership::{MemberChange, MembershipRequest};
 pub use open_volume::{Eviction, OpenVolume};

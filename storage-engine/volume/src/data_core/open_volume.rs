@@ -79,6 +79,11 @@ impl<C: CorePlatform> OpenVolume<C> {
         self.shards.throttle().set_limit(limit);
     }
 
+    /// Stops writing to an out-of-sync replica and resyncing it, until the next resync is started.
+    pub fn suspend_replica(&self, segment: u32, replica: ReplicaId, reason: &str) {
+        self.shards.suspend(segment, replica, reason);
+    }
+
     /// Returns whether the volume was fenced or has lost a last in-sync replica. Only a takeover can make it usable.
     pub fn needs_takeover(&self) -> bool {
         self.shards.is_demoted() || self.has_failed.get()

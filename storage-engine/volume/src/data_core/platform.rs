@@ -32,6 +32,8 @@ pub struct OperationCounts {
     pub operation: DiskOperation,
     /// Latency of completed operations.
     pub latency: Histogram,
+    /// Bytes read or written.
+    pub bytes: u64,
     /// Number of failed operations.
     pub failed: u64,
 }
@@ -61,6 +63,9 @@ pub trait CorePlatform: Sized + 'static {
     type Dialer: Dial<Buffer = BufferOf<Self>>;
     /// Cancels a host request whose controller has ended (PROTOCOL R9).
     type CancelToken: Clone + Send + 'static;
+
+    /// Maximum number of operations in a latency probe. Enough to use up the burst allowance of a throttled device.
+    const PROBE_OPERATIONS: u32 = 256;
 
     /// Returns whether a request must no longer start.
     fn is_canceled(token: &Self::CancelToken) -> bool;
@@ -96,6 +101,11 @@ pub trait CorePlatform: Sized + 'static {
 
     /// Returns a dialer for the node at `address`, which selects the receiving core by `key`.
     fn dialer(&self, address: SocketAddr, key: ConnectionKey) -> Self::Dialer;
+
+    /// Returns the CPU time that this core's thread has used, if the platform measures it.
+    fn cpu_time(&self) -> Duration {
+        Duration::ZERO
+    }
 
     /// Returns a disk's I/O statistics, if the platform collects them.
     fn disk_counts(&self, _disk: &DiskOf<Self>) -> Vec<OperationCounts> {

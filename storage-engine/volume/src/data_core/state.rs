@@ -14,6 +14,7 @@ use ashlar_store::lane::Lane;
 use futures_util::future::join_all;
 use uuid::Uuid;
 
+use super::activity::Baseline;
 use super::io_gate::{GateState, IoGate, ShardRoute};
 use super::open_volume::{OpenVolume, Peer};
 use super::platform::{BufferOf, CoreId, CorePlatform};
@@ -76,6 +77,7 @@ pub struct DataCore<C: CorePlatform> {
     pub(super) resources: Rc<CoreResources<C::World, Peer<C>>>,
     pub(super) takeovers: RefCell<BTreeMap<Uuid, Takeover<C>>>,
     pub(super) sessions: RefCell<BTreeMap<SocketAddr, PeerSession<C>>>,
+    pub(super) baseline: RefCell<Baseline>,
     server: RefCell<Option<(Identity, Server<C>)>>,
     pub(super) stopped: CancelSignal,
 }
@@ -84,9 +86,19 @@ impl<C: CorePlatform> DataCore<C> {
     /// Creates the state of core `id`. Must be called on that core.
     pub fn new(id: CoreId, platform: C) -> Rc<Self> {
         let platform = Rc::new(platform);
-        let (lanes, gates, resources, takeovers, sessions, server, stopped) = Default::default();
-        let core =
-            Rc::new(Self { id, platform, lanes, gates, resources, takeovers, sessions, server, stopped });
+        let (lanes, gates, resources, takeovers, sessions, baseline, server, stopped) = Default::default();
+        let core = Rc::new(Self {
+            id,
+            platform,
+            lanes,
+            gates,
+            resources,
+            takeovers,
+            sessions,
+            baseline,
+            server,
+            stopped,
+        });
         let monitor = Rc::clone(&core);
         core.world().spawn(async move {
             monitor.stopped.run(monitor.monitor_leases()).await;
@@ -146,7 +158,7 @@ impl<C: CorePlatform> DataCore<C> {
         self.server.replace(Some((identity, server)));
     }
 
-    pub(super) fn server(&self) -> Result<(Identity, Server<C>), CoreError> {
+    pub(crate) fn server(&self) -> Result<(Identity, Server<C>), CoreError> {
         self.server.borrow().clone().ok_or(CoreError::NotRunning)
     }
 

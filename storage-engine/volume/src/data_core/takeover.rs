@@ -156,7 +156,7 @@ impl<C: CorePlatform> DataCore<C> {
         until(self.world().sleep(FENCE_TIMEOUT), remote::fence(&session, volume, epoch)).await?.ok()
     }
 
-    fn session(&self, identity: Identity, to: SocketAddr) -> Rc<Session<C::World, C::Dialer>> {
+    pub(crate) fn session(&self, identity: Identity, to: SocketAddr) -> Rc<Session<C::World, C::Dialer>> {
         let key = ConnectionKey::new(identity.node, self.id);
         let new = || Session::new(self.world().clone(), self.platform.dialer(to, key), (identity, self.id));
         Rc::clone(self.sessions.borrow_mut().entry(to).or_insert_with(new))

@@ -26,6 +26,7 @@ type DurableState = RwLock<Arc<State>>;
 pub struct MetadataStore {
     changes: mpsc::Sender<Change>,
     durable: Arc<DurableState>,
+    errors: Arc<RwLock<WriteErrorLog>>,
 }
 
 impl MetadataStore {
@@ -34,8 +35,9 @@ impl MetadataStore {
     pub fn new(store: impl KeyValueStore, state: State) -> (MetadataStore, impl Future<Output = ()>) {
         let (changes, requests) = mpsc::channel(BATCH_MAX);
         let durable = Arc::new(RwLock::new(Arc::new(state)));
-        let writer = run(store, requests, Arc::clone(&durable));
-        (MetadataStore { changes, durable }, writer)
+        let errors = Arc::default();
+        let writer = run(store, requests, Arc::clone(&durable), Arc::clone(&errors));
+        (MetadataStore { changes, durable, errors }, writer)
     }
 
     /// Applies `change` and returns its result once the new state is durable. Nothing is written if the state is
@@ -56,6 +58,11 @@ impl MetadataStore {
         });
         self.changes.send(boxed).await.map_err(|_| StateError::Stopped)?;
         response.await.map_err(|_| StateError::Stopped)?
+    }
+
+    /// Returns the error of the latest write, if it failed.
+    pub fn write_error(&self) -> Option<String> {
+        self.errors.read().last_error.as_ref().map(|(error, _)| error.clone())
     }
 
     /// Returns the last durable state, even while writes are failing.
@@ -115,8 +122,13 @@ async fn persist(
     written
 }
 
-async fn run(store: impl KeyValueStore, mut requests: mpsc::Receiver<Change>, durable: Arc<DurableState>) {
-    let (mut error_log, mut undo) = (WriteErrorLog::default(), ChangedRows::default());
+async fn run(
+    store: impl KeyValueStore,
+    mut requests: mpsc::Receiver<Change>,
+    durable: Arc<DurableState>,
+    errors: Arc<RwLock<WriteErrorLog>>,
+) {
+    let mut undo = ChangedRows::default();
     let mut batch = Vec::new();
     while requests.recv_many(&mut batch, BATCH_MAX).await > 0 {
         let state = Arc::clone(&durable.read());
@@ -126,7 +138,7 @@ async fn run(store: impl KeyValueStore, mut requests: mpsc::Receiver<Change>, du
         if next != *state {
             next.revision += 1;
             saved = persist(&store, &mut undo, &state, &next).await;
-            error_log.record(&saved);
+            errors.write().record(&saved);
             if saved.is_ok() {
                 *durable.write() = Arc::new(next);
             }

@@ -1,0 +1,101 @@
+//! Samples a core's counters to find signs of gray failures (CONTROL C19).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use ashlar_io::{BLOCK_BYTES, DiskOperation, World};
+use ashlar_replication::remote::SessionActivity;
+use uuid::Uuid;
+
+use super::platform::{CorePlatform, OperationCounts};
+use super::state::{DataCore, LaneId};
+
+/// A flush may take this many times as long as a write before it is suspicious.
+const FLUSH_WEIGHT: u64 = 10;
+
+/// A lane's I/O over some period.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LaneActivity {
+    /// Blocks read and written.
+    pub blocks: u64,
+    /// Mean latency of the slowest type of operation, without the wait in the device queue.
+    pub latency: Duration,
+}
+
+/// A core's work over some period.
+#[derive(Debug, Clone, Default)]
+pub struct CoreActivity {
+    /// Mean lateness of a timer.
+    pub scheduling_delay: Duration,
+    /// CPU time used.
+    pub cpu_time: Duration,
+    /// The lanes, with their device IDs.
+    pub lanes: Vec<(Uuid, LaneActivity)>,
+    /// The sessions, with the instance IDs of their remote processes.
+    pub sessions: Vec<(Uuid, SessionActivity)>,
+}
+
+/// The counters at the previous sample, and the timers measured since.
+#[derive(Debug, Default)]
+pub(super) struct Baseline {
+    cpu_time: Duration,
+    lanes: BTreeMap<LaneId, Vec<OperationCounts>>,
+    timers: u32,
+    lateness: Duration,
+}
+
+/// Saturates, because the counters restart when a device is reattached.
+fn lane_activity(before: &[OperationCounts], after: &[OperationCounts]) -> LaneActivity {
+    let count = |counts: &OperationCounts| counts.latency.buckets.iter().sum::<u64>();
+    let mut activity = LaneActivity::default();
+    for (before, after) in before.iter().zip(after) {
+        let weight = match after.operation {
+            DiskOperation::Read | DiskOperation::Write => 1,
+            DiskOperation::Flush => FLUSH_WEIGHT,
+            DiskOperation::Discard => continue,
+        };
+        let total_ns = after.latency.sum_ns.saturating_sub(before.latency.sum_ns);
+        let mean_ns = total_ns.checked_div(count(after).saturating_sub(count(before)) * weight);
+        activity.latency = activity.latency.max(Duration::from_nanos(mean_ns.unwrap_or(0)));
+        activity.blocks += after.bytes.saturating_sub(before.bytes) / BLOCK_BYTES as u64;
+    }
+    activity
+}
+
+impl<C: CorePlatform> DataCore<C> {
+    /// Sleeps for half to all of `limit`, and records how late the core wakes up. A fixed duration could stay in phase
+    /// with the period of a CPU quota.
+    pub(super) async fn sleep_and_measure(&self, limit: Duration) {
+        let world = self.world();
+        let duration = limit * (100 + (world.random() % 100) as u32) / 200;
+        let due = world.now() + duration;
+        world.sleep(duration).await;
+        let mut baseline = self.baseline.borrow_mut();
+        baseline.timers = baseline.timers.saturating_add(1);
+        baseline.lateness += world.now().since(due);
+    }
+
+    /// Returns the core's work since the previous call.
+    pub fn take_activity(&self) -> CoreActivity {
+        let (lanes, sessions) = (self.lanes.borrow(), self.sessions.borrow());
+        let lanes = lanes.iter().map(|(id, lane)| (*id, self.platform.disk_counts(lane.disk()))).collect();
+        let before = self.baseline.replace(Baseline {
+            cpu_time: self.platform.cpu_time(),
+            lanes,
+            ..Baseline::default()
+        });
+        let after = self.baseline.borrow();
+        let lanes = after
+            .lanes
+            .iter()
+            .filter_map(|(id, counts)| Some((id.0, lane_activity(before.lanes.get(id)?, counts))));
+        let sessions =
+            sessions.values().filter_map(|session| Some((session.instance()?, session.take_activity())));
+        CoreActivity {
+            scheduling_delay: before.lateness / before.timers.max(1),
+            cpu_time: after.cpu_time.saturating_sub(before.cpu_time),
+            lanes: lanes.collect(),
+            sessions: sessions.collect(),
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Measures a device or link with a short series of 4 KiB operations, one at a time (CONTROL C19).
+//!
+//! Every probe does the same work, so the results of an idle and a loaded device can be compared.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use ashlar_io::{Buffer as _, Disk as _, World};
+use uuid::Uuid;
+
+use crate::data_core::{CoreId, CorePlatform};
+use crate::engine::{Device, Engine};
+use crate::platform::Platform;
+use crate::task::until;
+
+/// Time after which a probe starts no further operation.
+const PROBE_TIME: Duration = Duration::from_millis(250);
+
+/// Time after which a probe stops waiting for an operation.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Writes per flush, so that a slow flush is noticed but a normal one does not dominate.
+const WRITES_PER_FLUSH: u32 = 64;
+
+/// The result of a probe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProbeResult {
+    /// Mean latency of the operation that is in flight at a random moment. Unlike the plain mean, it reflects rare long
+    /// stalls, such as TCP retransmission timeouts.
+    pub latency: Duration,
+    /// Completed operations per second, rounded up.
+    pub rate: u64,
+}
+
+/// Repeats `operation`. Returns `None` if it fails.
+async fn measure<C: CorePlatform>(
+    world: &C::World,
+    operation: impl AsyncFn(u32) -> Option<()>,
+) -> Option<ProbeResult> {
+    let (mut completed, mut total_ns, mut squares) = (0, 0, 0);
+    while completed < C::PROBE_OPERATIONS && total_ns < PROBE_TIME.as_nanos() {
+        let start = world.now();
+        if let Some(result) = until(world.sleep(OPERATION_TIMEOUT), operation(completed)).await {
+            result?;
+            completed += 1;
+        }
+        let latency_ns = world.now().since(start).as_nanos().max(1);
+        total_ns += latency_ns;
+        squares += latency_ns * latency_ns;
+    }
+    let rate = Duration::from_secs(completed.into()).as_nanos().div_ceil(total_ns);
+    Some(ProbeResult { latency: Duration::from_nanos((squares / total_ns) as u64), rate: rate as u64 })
+}
+
+impl<P: Platform> Engine<P> {
+    /// Probes writes and reads of a device's scratch block, and returns the worse result. The I/O bypasses the device
+    /// queue and the metrics. Returns `None` if the device is detached or fails.
+    pub async fn probe_device(&self, id: Uuid) -> Option<ProbeResult> {
+        let Device { superblock, handle, is_volatile, .. } = self.devices.borrow().get(&id)?.clone();
+        let block = superblock.layout.scratch_block();
+        let core = (id.as_u128() % u128::from(self.platform.core_count())) as CoreId;
+        let probe = self.platform.run_on(core, move |core| async move {
+            let (world, disk) = (core.world(), core.platform.open_disk(&handle).ok()?);
+            let write = async |index: u32| {
+                // Some devices elide writes of zeroes.
+                let mut data = world.spare_buffer(1);
+                data.fill(0xa5);
+                disk.write(block, data.freeze()).await.ok()?;
+                if is_volatile && (index + 1).is_multiple_of(WRITES_PER_FLUSH) {
+                    disk.flush().await.ok()?;
+                }
+                Some(())
+            };
+            let read = async |_| disk.read(block, world.spare_buffer(1)).await.0.ok();
+            let writes = measure::<P::Core>(world, write).await?;
+            let reads = measure::<P::Core>(world, read).await?;
+            Some(if reads.rate < writes.rate { reads } else { writes })
+        });
+        probe.await.ok()?
+    }
+
+    /// Probes a replication connection to the node at `address`. Returns `None` if that node does not respond at all,
+    /// which is not a gray failure.
+    pub async fn probe_link(&self, address: SocketAddr) -> Option<ProbeResult> {
+        let probe = self.platform.run_on(0, move |core| async move {
+            let session = core.session(core.server().ok()?.0, address);
+            if !session.is_connected() {
+                until(core.world().sleep(OPERATION_TIMEOUT), session.ping()).await?.ok()?;
+            }
+            measure::<P::Core>(core.world(), async |_| session.ping().await.ok()).await
+        });
+        probe.await.ok()?.filter(|result| result.rate > 0)
+    }
+}
