@@ -21,6 +21,12 @@ pub enum Bug {
     KeepOnlyVote,
     /// Members do not look for peers that have moved (CONTROL C7).
     IgnoreSeeds,
+    /// A poor probe result counts as slow even if the peers are no faster (CONTROL C19).
+    IgnoreSlowPeers,
+    /// A slow device stays on record after it has recovered (CONTROL C19).
+    KeepRecoveredDeviceSlow,
+    /// An impaired node stays the leader (CONTROL C19).
+    KeepImpairedLeader,
     /// Segment changes skip the membership epoch check (PROTOCOL R15).
     DecideUnderOldEpoch,
     /// Replicas on a node that is down get no tombstone (PROTOCOL R10).

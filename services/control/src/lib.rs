@@ -16,6 +16,7 @@
 //! | [`reconcile`] | the leader's reconcilers: failover, rebuild, drain |
 //! | [`report`] | volatile observations of nodes |
 //! | [`health`] | health conditions |
+//! | [`gray_failure`] | comparison of devices, nodes and links with their peers |
 //! | [`operator`] | planning of operator requests: create, resize, update, move, delete |
 //! | [`membership`] | decisions on requests to join and to leave |
 //! | [`takeover`] | in-sync set changes made by a new primary |
@@ -25,6 +26,7 @@ pub mod apply;
 pub mod backup;
 pub mod command;
 pub mod feature_level;
+pub mod gray_failure;
 pub mod health;
 pub mod ids;
 pub mod membership;

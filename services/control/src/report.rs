@@ -10,6 +10,7 @@ use std::time::Duration;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
+use crate::gray_failure::Measurements;
 use crate::ids::{DeviceId, Instance, NodeId, VolumeId};
 
 /// Maximum time between two reports of a node.
@@ -33,6 +34,8 @@ pub struct NodeReport {
 pub struct NodeSummary {
     /// The reporting process.
     pub instance: Option<Instance>,
+    /// The input to gray failure detection.
+    pub measurements: Measurements,
     /// The attached and the missing devices.
     pub devices: BTreeMap<DeviceId, DeviceReport>,
 }

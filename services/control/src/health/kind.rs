@@ -43,6 +43,14 @@ kinds! {
     DeviceMissing: Warning,
     /// Part of an attached device is unusable.
     DeviceDamaged: Warning,
+    /// A device is much slower than the others of its class. The replicas in its pool are avoided.
+    DeviceSlow: Warning,
+    /// A node is starved of CPU time. It is avoided as primary and as replica.
+    NodeSlow: Warning,
+    /// One or more links of a node are much slower than other links, or lose packets. They are avoided.
+    NetworkSlow: Warning,
+    /// A node's state directory is full or cannot be written. The node is avoided as primary.
+    StateDiskFull: Warning,
     /// Less than 10% of a pool is physically free.
     PoolNearFull: Warning,
     /// Less than 3% of a pool is physically free, and its volumes can still write more than that.

@@ -12,6 +12,7 @@
 //! | [`failover`] | node liveness, failover and switchover |
 //! | `rebuild` | adding and removing replicas |
 //! | [`drain`] | capacity checks and progress of node and device drains |
+//! | `impairments` | gray failures of nodes and devices |
 //! | `learner_promotion` | promotion of Raft learners to voters |
 //! | `candidates` | the ranking of possible primaries |
 //! | `classifier` | which replicas stay, must move or are lost |
@@ -22,6 +23,7 @@ pub mod failover;
 
 mod candidates;
 pub(crate) mod classifier;
+mod impairments;
 mod learner_promotion;
 mod rebuild;
 mod runner;
@@ -32,6 +34,7 @@ pub use classifier::PlacementError;
 pub use learner_promotion::VOTERS_MAX;
 
 use self::failover::Failover;
+use self::impairments::{Impairments, relieve_leader};
 use self::rebuild::Rebuild;
 use self::runner::Runner;
 #[cfg(doc)]
@@ -53,6 +56,7 @@ struct Leadership {
     term: u64,
     elapsed: Duration,
     failover: Runner<Failover>,
+    impairments: Runner<Impairments>,
     rebuild: Runner<Rebuild>,
 }
 
@@ -71,23 +75,27 @@ impl Reconcilers {
         };
         let term = member.status().term;
         self.leadership.take_if(|leadership| leadership.term != term);
-        let Leadership { elapsed, failover, rebuild, .. } =
+        let Leadership { elapsed, failover, impairments, rebuild, .. } =
             self.leadership.get_or_insert_with(|| Leadership {
                 term,
                 elapsed: Duration::ZERO,
                 failover: Runner::new(Failover::default()),
+                impairments: Runner::new(Impairments::default()),
                 rebuild: Runner::new(Rebuild::new(self.rebuild_after)),
             });
         *elapsed += TICK;
         failover.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
+        impairments.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
         rebuild.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
+        relieve_leader(member, *elapsed);
         learner_promotion::tick(member);
     }
 
     /// Records the result of a proposal. Tickets of other callers are ignored.
     pub fn on_completion(&mut self, ticket: Ticket, completion: &Completion) {
-        if let Some(Leadership { failover, rebuild, .. }) = &mut self.leadership {
+        if let Some(Leadership { failover, impairments, rebuild, .. }) = &mut self.leadership {
             failover.on_completion(ticket, completion);
+            impairments.on_completion(ticket, completion);
             rebuild.on_completion(ticket, completion);
         }
     }

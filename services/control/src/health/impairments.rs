@@ -1,0 +1,55 @@
+//! Conditions for gray failures (CONTROL C19).
+
+use super::{Condition, Kind, Object};
+use crate::ClusterView;
+use crate::state::Impairment;
+
+const NETWORK_REMEDY: &str = "check interfaces, cables and switches for errors and drops; if the latency is expected, \
+    raise `cluster.slow_threshold_ms` on the node";
+
+pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    let state = view.state;
+    for (&id, node) in state.nodes.iter().filter(|(id, _)| view.is_live(**id)) {
+        let name = &node.name;
+        let mut raise =
+            |kind: Kind, cause: String, remedy: &str| found.push(kind.on(Object::Node(id), cause, remedy));
+        match node.impairment {
+            Some(Impairment::CpuStarved) => raise(
+                Kind::NodeSlow,
+                format!("node {name} is starved of CPU time compared with its peers"),
+                "check CPU limits, competing processes and swapping on the node",
+            ),
+            Some(Impairment::Network) => raise(
+                Kind::NetworkSlow,
+                format!("the links of node {name} are slow or lossy compared with those of its peers"),
+                NETWORK_REMEDY,
+            ),
+            Some(Impairment::Link(peer)) => raise(
+                Kind::NetworkSlow,
+                format!("the link between nodes {name} and {} is slow or lossy", state.node_name(peer)),
+                NETWORK_REMEDY,
+            ),
+            Some(Impairment::StateDisk) | None => {}
+        }
+    }
+    // The last report is used even if it is stale, because the error may since have halted the node's member.
+    for (&id, node) in &state.nodes {
+        if let Some((report, _)) = view.reports.latest(id)
+            && let Some(error) = &report.summary.measurements.state_disk_error
+        {
+            found.push(Kind::StateDiskFull.on(
+                Object::Node(id),
+                format!("the state directory of node {} is full or not writable: {error}", node.name),
+                "free space on that file system, or repair it",
+            ));
+        }
+    }
+    for (&id, device) in state.devices.iter().filter(|(_, device)| device.is_slow && !device.is_missing) {
+        let pool = state.pool_name(device.pool);
+        found.push(Kind::DeviceSlow.on(
+            Object::Device(id),
+            format!("device {} in pool {pool} is much slower than the others of its class", device.path),
+            "check the device and its I/O limits, or replace it; put slower models in a pool class of their own",
+        ));
+    }
+}

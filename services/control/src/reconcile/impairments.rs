@@ -1,0 +1,145 @@
+//! Records gray failures that persist, and clears them after a hold-down time (CONTROL C19).
+//!
+//! Time is counted in the rounds of the affected node, so a missing or repeated report is no evidence either way.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::runner::{Plan, Reconciler};
+use crate::gray_failure::diagnosis::{Diagnosis, Verdict};
+use crate::ids::{DeviceId, IdGenerator, NodeId};
+use crate::raft::{Member, Storage};
+use crate::state::Impairment;
+use crate::{Bug, ClusterView, Command};
+
+/// The score at which a failure is recorded. A slow round adds two and any other subtracts one, so this takes 10 s, or
+/// longer if the failure is intermittent.
+const SCORE_MAX: u32 = 10;
+
+/// Normal rounds after which the first, second and later failures are cleared: 30 s to 30 minutes. A failure that shows
+/// only under host load would otherwise flap.
+const HOLD_DOWN_ROUNDS: [u32; 5] = [15, 45, 150, 450, 900];
+
+/// Number of normal rounds that one slow round cancels.
+const RELAPSE_ROUNDS: u32 = 5;
+
+/// Rounds without a failure after which earlier ones are forgotten: one hour.
+const FORGET_ROUNDS: u32 = 1800;
+
+/// Time between attempts to transfer the leadership, each of which can block proposals for a second.
+const TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The recent verdicts on one node or device.
+#[derive(Debug, Default)]
+struct History {
+    /// Evidence for a cause that is not on record.
+    score: u32,
+    /// Rounds toward the end of the hold-down time or, without a failure, toward [`FORGET_ROUNDS`].
+    good_rounds: u32,
+    recoveries: usize,
+}
+
+impl History {
+    /// Adds the verdict of a round, and returns the cause that should be on record.
+    fn update<Cause: Copy + Eq>(
+        &mut self,
+        recorded: Option<Cause>,
+        verdict: Verdict<Cause>,
+    ) -> Option<Cause> {
+        self.good_rounds = match verdict {
+            Verdict::Slow(_) => self.good_rounds.saturating_sub(RELAPSE_ROUNDS),
+            Verdict::Unknown if recorded.is_some() => self.good_rounds,
+            Verdict::Unknown | Verdict::Normal => self.good_rounds.saturating_add(1),
+        };
+        match verdict {
+            Verdict::Slow(cause) if recorded != Some(cause) => {
+                self.score += 2;
+                if self.score >= SCORE_MAX {
+                    (self.score, self.good_rounds) = (0, 0);
+                    return Some(cause);
+                }
+            }
+            _ => self.score = self.score.saturating_sub(1),
+        }
+        if recorded.is_some() && self.good_rounds >= HOLD_DOWN_ROUNDS[self.recoveries] {
+            self.recoveries = (self.recoveries + 1).min(HOLD_DOWN_ROUNDS.len() - 1);
+            return None;
+        }
+        if self.good_rounds >= FORGET_ROUNDS {
+            self.recoveries = 0;
+        }
+        recorded
+    }
+}
+
+/// The reconciler for impaired nodes and slow devices.
+#[derive(Debug, Default)]
+pub(super) struct Impairments {
+    /// The last round that was counted for each node, and the node's history.
+    nodes: BTreeMap<NodeId, (u64, History)>,
+    devices: BTreeMap<DeviceId, History>,
+}
+
+impl Reconciler for Impairments {
+    const TASK: &str = "gray failure detection";
+    const INTERVAL: Duration = Duration::from_secs(1);
+
+    fn plan(&mut self, view: ClusterView<'_>, _: Duration, _: &mut IdGenerator) -> Plan {
+        let (state, diagnosis, mut commands) = (view.state, Diagnosis::new(view), Vec::new());
+        self.nodes.retain(|id, _| state.nodes.contains_key(id));
+        self.devices.retain(|id, _| state.devices.contains_key(id));
+        let mut advanced = BTreeMap::new();
+        for (&node, &measured) in &diagnosis.nodes {
+            let (round, history) = self.nodes.entry(node).or_default();
+            if std::mem::replace(round, measured.round) == measured.round {
+                continue;
+            }
+            advanced.insert(node, measured);
+            // A state disk error is certain, so it needs neither a comparison nor a delay.
+            let recorded = state.impairment(node);
+            let impairment = history
+                .update(
+                    recorded.filter(|cause| *cause != Impairment::StateDisk),
+                    diagnosis.node(node, measured),
+                )
+                .or(measured.state_disk_error.is_some().then_some(Impairment::StateDisk));
+            if impairment != recorded {
+                tracing::info!(
+                    node = state.node_name(node),
+                    ?impairment,
+                    ?measured,
+                    "node impairment changed"
+                );
+                commands.push(Command::SetImpairment { node, impairment });
+            }
+        }
+        for (&device, known) in &state.devices {
+            let Some(measured) = state.node_of(known.pool).and_then(|node| advanced.get(&node)) else {
+                continue;
+            };
+            let history = self.devices.entry(device).or_default();
+            let is_slow =
+                history.update(known.is_slow.then_some(()), diagnosis.device(device, measured)).is_some();
+            if is_slow != known.is_slow && (is_slow || state.bug != Some(Bug::KeepRecoveredDeviceSlow)) {
+                tracing::info!(%device, is_slow, probe = ?measured.devices.get(&device), "device speed changed");
+                commands.push(Command::SetDeviceSlow { device, is_slow });
+            }
+        }
+        Plan { commands, is_waiting: true, ..Plan::default() }
+    }
+}
+
+/// Transfers the leadership away from an impaired node. `elapsed` is the time as leader, in whole ticks.
+pub(super) fn relieve_leader<S: Storage>(member: &mut Member<S>, elapsed: Duration) {
+    if elapsed.as_millis().is_multiple_of(TRANSFER_INTERVAL.as_millis())
+        && member.is_impaired(member.identity().id)
+        && member.state().bug != Some(Bug::KeepImpairedLeader)
+        && let Some(next) = member.transfer_candidate().filter(|next| !member.is_impaired(*next))
+    {
+        tracing::info!(to = %next, "transferring leadership away from this impaired node");
+        member.transfer_leadership(next);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,118 @@
+//! Tests of the comparison with peers and of the hysteresis.
+
+use super::*;
+use crate::fixture::{apply_ok, cluster, id, nodes, view};
+use crate::gray_failure::{Measurements, Probe};
+use crate::ids::{Instance, PoolId};
+use crate::report::{NodeReport, Reports};
+
+const FAST: Probe = Probe { latency_us: 50, rate: 20_000 };
+const SLOW: Probe = Probe { latency_us: 100_000, rate: 20 };
+
+/// Returns the commands after five rounds in which three healthy nodes report the same, as modified by `change`.
+fn commands(change: impl Fn(u128, &mut Measurements)) -> Vec<Command> {
+    let (mut state, live, mut reconciler) = (cluster(0), nodes([1, 2, 3]), Impairments::default());
+    for number in 1..=3 {
+        let (device, pool, path) = (DeviceId(id(number)), PoolId(id(number)), String::new());
+        apply_ok(&mut state, Command::SetDevice { device, pool, path, is_missing: false, capacity_bytes: 0 });
+    }
+    // Each round is seen twice and must count once.
+    let plans = (2..12).flat_map(|pass| {
+        let mut reports = Reports::default();
+        for number in 1..=3 {
+            let mut report = NodeReport::default();
+            report.summary.instance = Some(Instance(id(number)));
+            report.summary.measurements = Measurements {
+                round: pass / 2,
+                threshold_us: 10_000,
+                devices: [(DeviceId(id(number)), FAST)].into(),
+                links: live.iter().filter(|peer| peer.0 != id(number)).map(|peer| (*peer, FAST)).collect(),
+                ..Measurements::default()
+            };
+            change(number, &mut report.summary.measurements);
+            reports.insert(NodeId(id(number)), report);
+        }
+        let view = ClusterView { reports: &reports, ..view(&state, &live) };
+        reconciler.plan(view, Duration::ZERO, &mut IdGenerator::new(0)).commands
+    });
+    plans.collect()
+}
+
+fn impaired(node: u128, cause: Impairment) -> [Command; 1] {
+    [Command::SetImpairment { node: NodeId(id(node)), impairment: Some(cause) }]
+}
+
+fn slow_down_links(from: u128, node: &mut Measurements, links: &[[u128; 2]]) {
+    for [first, second] in links.iter().filter(|ends| ends.contains(&from)) {
+        node.links.insert(NodeId(id(first + second - from)), SLOW);
+    }
+}
+
+#[test]
+fn device_is_slow_only_if_peers_are_faster_and_it_is_not_busy() {
+    let with = |probes: [Probe; 3]| {
+        commands(|number, node| node.devices = [(DeviceId(id(number)), probes[number as usize - 1])].into())
+    };
+    let slow = |number| Command::SetDeviceSlow { device: DeviceId(id(number)), is_slow: true };
+    assert_eq!(with([SLOW, FAST, FAST]), [slow(1)]);
+    assert_eq!(with([SLOW, SLOW, FAST]), [slow(1), slow(2)]);
+    assert_eq!(with([SLOW; 3]), []);
+    assert_eq!(with([Probe { rate: 2_100, ..SLOW }, FAST, FAST]), []);
+    assert_eq!(with([Probe { latency_us: 2_000, rate: 500 }, FAST, FAST]), []);
+}
+
+#[test]
+fn poor_links_are_attributed_to_their_common_node_unless_it_is_busy() {
+    let with = |links: &[[u128; 2]], load| {
+        commands(|number, node| {
+            slow_down_links(number, node, links);
+            node.load = if number == 1 { load } else { 0 };
+        })
+    };
+    assert_eq!(with(&[[1, 2], [1, 3]], 0), impaired(1, Impairment::Network));
+    assert_eq!(with(&[[1, 2]], 0), impaired(2, Impairment::Link(NodeId(id(1)))));
+    assert_eq!(with(&[[1, 2], [1, 3]], 30_000), []);
+    assert_eq!(with(&[[1, 2], [1, 3], [2, 3]], 0), []);
+}
+
+#[test]
+fn late_node_is_starved_unless_it_is_busy_or_its_peers_stall_too() {
+    let with = |late_nodes, cpu_percent, links: &[[u128; 2]]| {
+        commands(|number, node| {
+            slow_down_links(number, node, links);
+            if number <= late_nodes {
+                (node.scheduling_delay_us, node.cpu_percent) = (50_000, cpu_percent);
+                node.devices.insert(DeviceId(id(number)), SLOW);
+            }
+        })
+    };
+    assert_eq!(with(1, 5, &[[1, 2], [1, 3]]), impaired(1, Impairment::CpuStarved));
+    assert_eq!(with(1, 90, &[[1, 2], [1, 3]]), []);
+    assert_eq!(with(3, 5, &[]), []);
+    assert_eq!(with(1, 5, &[[1, 2], [1, 3], [2, 3]]), []);
+}
+
+#[test]
+fn hold_down_grows_with_each_relapse_and_is_forgotten_later() {
+    let mut history = History::default();
+    let mut rounds =
+        |recorded, verdict| (1..=FORGET_ROUNDS).find(|_| history.update(recorded, verdict) != recorded);
+    for hold_down in [15, 45, 150, 450, 900, 900] {
+        assert_eq!(rounds(None, Verdict::Slow(())), Some(5));
+        assert_eq!(rounds(Some(()), Verdict::Unknown), None);
+        assert_eq!(rounds(Some(()), Verdict::Normal), Some(hold_down));
+    }
+    assert_eq!(rounds(None, Verdict::Normal), None);
+    assert_eq!((rounds(None, Verdict::Slow(())), rounds(Some(()), Verdict::Normal)), (Some(5), Some(15)));
+}
+
+#[test]
+fn occasional_slow_rounds_change_nothing() {
+    for recorded in [None, Some(())] {
+        let mut history = History::default();
+        for round in 0..1000 {
+            let verdict = if round % 12 < 3 { Verdict::Slow(()) } else { Verdict::Normal };
+            assert_eq!(history.update(recorded, verdict), recorded);
+        }
+    }
+}
