@@ -33,6 +33,8 @@ pub struct NodeInfo {
     pub addresses: Vec<String>,
     /// Topology labels.
     pub topology: BTreeMap<String, String>,
+    /// The latency below which the node, its devices and its links never count as slow.
+    pub slow_threshold: Duration,
 }
 
 /// How far this node is involved with a volume.

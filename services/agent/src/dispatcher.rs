@@ -16,6 +16,7 @@ use crate::environment::{Environment, Snapshot};
 use crate::error::AgentError;
 use crate::failures::Task;
 use crate::missing_devices::MissingStorage;
+use crate::slow_replicas::SlowPools;
 use crate::volume_reconciler;
 
 /// Interval for detecting suspended and fenced volumes.
@@ -26,6 +27,7 @@ struct Dispatcher {
     /// Baseline for finding changed volumes, with the local pools at that time. `None` forces a full scan.
     baseline: Option<(Rc<State>, BTreeSet<PoolId>)>,
     missing: MissingStorage,
+    slow: SlowPools,
     /// Volumes that stay exported only for a connection that the cluster state does not show yet.
     unreported: BTreeSet<VolumeId>,
     /// The instances of all nodes, and all missing devices. No I/O reveals their effect on unwritten segments.
@@ -143,12 +145,13 @@ impl Dispatcher {
         agent.dispatched.replace(Some(Rc::clone(&state)));
         self.dispatch(agent, &state, changed).await;
         let missing = MissingStorage::from_state(&state, node);
+        let slow = SlowPools::new(&state, node);
         let availability = (
             state.nodes.values().map(|node| node.instance).collect(),
             state.devices.iter().filter(|(_, device)| device.is_missing).map(|(id, _)| *id).collect(),
         );
-        if self.missing != missing || self.availability != availability {
-            (self.missing, self.availability) = (missing, availability);
+        if self.missing != missing || self.slow != slow || self.availability != availability {
+            (self.missing, self.slow, self.availability) = (missing, slow, availability);
             agent.volumes.borrow().values().for_each(|task| task.wake.notify_one());
         }
         agent.progress.notify_all();

@@ -97,6 +97,12 @@ pub trait Environment: 'static {
         scope: OpenScope,
     ) -> impl Future<Output = Option<(SocketAddr, Instance, OpenedReplicas)>>;
 
+    /// Resolves a peer address.
+    fn resolve(&self, address: &str) -> impl Future<Output = Option<SocketAddr>>;
+
+    /// Returns a description of the shortage if the state directory's file system is almost full.
+    fn check_state_disk(&self) -> impl Future<Output = Option<String>>;
+
     /// Selects the node's range of NVMe controller IDs. Called before any volume is exported.
     fn set_controller_ids(&self, ids: Range<u16>);
 

@@ -16,6 +16,7 @@
 //! | `in_sync_set` | in-sync set changes while a volume is open |
 //! | `resync` | starting resyncs and evicting removed replicas |
 //! | `resize` | growing a volume |
+//! | `gray_monitor`, `slow_replicas` | measuring this node; avoiding slow replicas |
 //! | `missing_devices` | the effect of missing devices on volumes |
 //! | `device_drain` | draining and rebuilding local devices |
 //! | `garbage_collection` | freeing obsolete replicas and deleted volumes |
@@ -34,6 +35,7 @@ mod environment;
 mod error;
 mod failures;
 mod garbage_collection;
+mod gray_monitor;
 mod handle;
 mod host_paths;
 mod in_sync_set;
@@ -45,6 +47,7 @@ mod report;
 mod resize;
 mod resync;
 mod roster;
+mod slow_replicas;
 mod takeover;
 mod unwritten;
 mod volume_reconciler;

@@ -40,10 +40,14 @@ impl MissingStorage {
         Self { devices: devices.collect(), pools: pools.map(|(id, _)| *id).collect() }
     }
 
-    /// Returns whether the volume has an out-of-sync replica on a node that is up.
-    pub(crate) fn can_resync(&self, volume: &Volume) -> bool {
-        let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
-        replicas.any(|replica| replica.in_sync.is_none() && !self.pools.contains(&replica.pool))
+    /// Returns whether the volume has an out-of-sync replica on a node that is up, other than the `avoided` ones.
+    pub(crate) fn can_resync(&self, volume: &Volume, avoided: &BTreeSet<ReplicaId>) -> bool {
+        let mut replicas = volume.segments.iter().flat_map(|segment| &segment.replicas);
+        replicas.any(|(id, replica)| {
+            replica.in_sync.is_none()
+                && !self.pools.contains(&replica.pool)
+                && !avoided.contains(&ReplicaId(id.0))
+        })
     }
 }
 
@@ -220,7 +224,10 @@ mod tests {
         let volume = volume(segments);
         for is_down in [true, false] {
             let state = execute(Command::SetNodeDown { node: NodeId(id(2)), is_down });
-            assert_eq!(MissingStorage::from_state(&state, NodeId(id(1))).can_resync(&volume), !is_down);
+            assert_eq!(
+                MissingStorage::from_state(&state, NodeId(id(1))).can_resync(&volume, &BTreeSet::new()),
+                !is_down
+            );
         }
     }
 

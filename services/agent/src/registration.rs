@@ -14,6 +14,7 @@ use crate::agent::{Agent, NodeInfo};
 use crate::environment::{ControlError, Environment};
 use crate::error::AgentError;
 use crate::failures::Task;
+use crate::gray_monitor;
 
 /// Interval for checking the registration when nothing has changed locally.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -22,8 +23,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const DEFAULT_CLASS: &str = "any";
 
 impl<E: Environment> Agent<E> {
-    /// Starts registering the node. Call this once hosts can connect.
+    /// Starts registering and measuring the node. Call this once hosts can connect.
     pub fn start_registration(self: &Rc<Self>, info: NodeInfo) {
+        let slow_threshold = info.slow_threshold;
+        self.spawn(async move |agent| gray_monitor::run(agent, slow_threshold).await);
         self.spawn(async |agent| {
             *agent.info.lock().await = Some(info);
             loop {

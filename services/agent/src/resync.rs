@@ -1,6 +1,6 @@
 //! Keeps an open volume's replicas in line with the control plane: resyncs out-of-sync replicas and drops removed ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use ashlar_control::state::Volume;
@@ -86,7 +86,11 @@ impl<E: Environment> Agent<E> {
     }
 
     /// Starts resyncing all available out-of-sync replicas. One replica's failure does not block the others.
-    pub(crate) async fn start_resyncs(&self, primary: &PrimaryVolume) -> Result<(), AgentError> {
+    pub(crate) async fn start_resyncs(
+        &self,
+        primary: &PrimaryVolume,
+        avoided: &BTreeSet<ReplicaId>,
+    ) -> Result<(), AgentError> {
         if self.bug(Bug::AgentSkipsResync) {
             return Ok(());
         }
@@ -101,7 +105,11 @@ impl<E: Environment> Agent<E> {
         }
         let mut outcome = Ok(());
         for (index, segment) in primary.unwritten.others(&primary.spec) {
-            for (replica, _) in segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_none()) {
+            for (replica, _) in segment
+                .replicas
+                .iter()
+                .filter(|(id, replica)| replica.in_sync.is_none() && !avoided.contains(&ReplicaId(id.0)))
+            {
                 let (id, replica) = (SegmentId { volume: primary.id.0, index }, ReplicaId(replica.0));
                 let Some(by_core) = plan(&route, &locations, index, replica) else { continue };
                 let starts = by_core.into_iter().map(|(core, shards)| {

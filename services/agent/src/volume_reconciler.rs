@@ -146,11 +146,12 @@ impl<E: Environment> Reconciler<'_, E> {
         let are_sets_current = agent.reconcile_unwritten(primary, &state).await;
         let missing = MissingStorage::from_state(&state, agent.local.node);
         let all_checked = agent.evict_incomplete(primary, &state, &missing).await?;
-        let can_resync = missing.can_resync(volume);
+        let avoided = agent.avoid_slow_replicas(primary, &state).await?;
+        let can_resync = missing.can_resync(volume, &avoided);
         if can_resync {
-            agent.start_resyncs(primary).await?;
+            agent.start_resyncs(primary, &avoided).await?;
         }
-        Ok(if are_sets_current? && all_checked && !can_resync {
+        Ok(if are_sets_current? && all_checked && !can_resync && avoided.is_empty() {
             Progress::Converged
         } else {
             Progress::Pending

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use ashlar_api::check_topology;
 use ashlar_control_server::data_links::LinkSecurity;
@@ -14,6 +15,12 @@ use super::{CLUSTER_PORT, ClusterSettings, DEFAULT_IP, Name};
 
 /// Maximum address length: a DNS name plus a port.
 const ADDRESS_BYTES_MAX: usize = 253 + 6;
+
+/// Default gray failure threshold, far above the latency of an SSD or a data center network.
+const SLOW_THRESHOLD_MS: u32 = 10;
+
+/// Maximum gray failure threshold. It exceeds every timeout, and so disables the detection.
+const SLOW_THRESHOLD_MS_MAX: u32 = 60_000;
 
 /// Returns `None` if the file has neither `[cluster]` nor `[[pool]]`, and so serves only static namespaces.
 pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Option<ClusterSettings> {
@@ -42,7 +49,10 @@ pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Op
         table.name.as_ref().and_then(|name| validator.accept(name.span(), Name::parse(name.get_ref())));
     let topology = topology(validator, &table.topology);
     let seeds = table.seeds.iter().filter_map(|text| peer_address(validator, text)).collect();
-    Some(ClusterSettings { listen: listen?, advertise, seeds, data, name, topology })
+    let threshold_ms =
+        validator.integer(table.slow_threshold_ms.as_ref(), 1..=SLOW_THRESHOLD_MS_MAX, SLOW_THRESHOLD_MS);
+    let slow_threshold = Duration::from_millis(threshold_ms.into());
+    Some(ClusterSettings { listen: listen?, advertise, seeds, slow_threshold, data, name, topology })
 }
 
 fn insecure(validator: &mut Validator<'_>, value: &Spanned<Value>) -> Option<LinkSecurity> {

@@ -183,6 +183,7 @@ pub(super) struct ClusterTable {
     pub(super) name: Option<Spanned<String>>,
     #[serde(default)]
     pub(super) seeds: Vec<Spanned<String>>,
+    pub(super) slow_threshold_ms: Option<Spanned<i64>>,
     pub(super) insecure: Option<Spanned<toml::Value>>,
     #[serde(default)]
     pub(super) topology: BTreeMap<String, Spanned<String>>,

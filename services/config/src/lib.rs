@@ -119,6 +119,8 @@ pub struct ClusterSettings {
     pub advertise: Option<String>,
     /// Addresses or DNS names, as `HOST:PORT`, at which to look for nodes that have moved.
     pub seeds: Vec<String>,
+    /// The latency below which the node, its devices and its links never count as slow.
+    pub slow_threshold: Duration,
     /// Whether replication traffic is encrypted.
     pub data: LinkSecurity,
     /// Node name. Defaults to the hostname.

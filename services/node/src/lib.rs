@@ -21,6 +21,7 @@
 //! | [`storage`], [`volume_backend`] | namespace backends |
 //! | [`traces`] | OpenTelemetry trace export |
 
+mod ballast;
 pub mod cluster;
 pub mod config_apply;
 pub mod config_diff;

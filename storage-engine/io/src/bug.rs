@@ -220,6 +220,10 @@ bugs! {
     AgentSkipsResync = "R5",
     /// The agent removes an export along with its last replica, although a host is connected.
     AgentDropsConnectedExport = "C17",
+    /// A slow replica keeps receiving writes after it has left the in-sync set.
+    AgentWritesToSlowReplica = "C19",
+    /// The agent does not report that its state directory is full.
+    AgentHidesFullStateDisk = "C19",
     /// The agent does not free replicas that were deleted or replaced.
     AgentLeaksObsoleteReplicas = "R10",
     /// The agent does not reopen a resized volume.

@@ -7,6 +7,7 @@ use std::fmt;
 use std::future::poll_fn;
 use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{BLOCK_BYTES, Dial, Link, LinkError, World};
@@ -20,6 +21,9 @@ use crate::world::SimWorld;
 const LATENCY_NS: u64 = 50_000;
 const SLOW_ONE_IN: u64 = 200;
 
+/// Linux's minimum TCP retransmission timeout.
+const RETRANSMISSION_NS: u64 = 200_000_000;
+
 /// Index of a machine on the network.
 pub type Machine = usize;
 
@@ -32,6 +36,8 @@ struct Inner {
     random: RefCell<Random>,
     /// Blocked routes as (source, destination).
     blocked: RefCell<BTreeSet<(Machine, Machine)>>,
+    /// The percentage of messages that need a retransmission, by route.
+    loss: RefCell<BTreeMap<(Machine, Machine), u64>>,
     /// The addresses of machines that have moved. Any other machine's address is its index.
     addresses: RefCell<BTreeMap<Machine, usize>>,
     listening: RefCell<BTreeMap<Machine, Rc<Incoming>>>,
@@ -80,6 +86,7 @@ impl Network {
             simulation: simulation.clone(),
             random: RefCell::new(simulation.random()),
             blocked: RefCell::default(),
+            loss: RefCell::default(),
             addresses: RefCell::default(),
             listening: RefCell::default(),
             connections: RefCell::default(),
@@ -105,6 +112,17 @@ impl Network {
         self.0.blocked.borrow_mut().remove(&(from, to));
         self.0.changed.notify_all();
         self.for_each_connection(|_| {});
+    }
+
+    /// Makes `percent` of the messages from `from` to `to` wait for a retransmission.
+    pub fn set_loss(&self, from: Machine, to: Machine, percent: u64) {
+        self.0.simulation.note(format!("{percent}% loss from machine {from} to {to}"));
+        self.0.loss.borrow_mut().insert((from, to), percent);
+    }
+
+    /// Draws the delay that packet loss adds to one message.
+    pub fn retransmission_delay(&self, from: Machine, to: Machine) -> Duration {
+        Duration::from_nanos(self.0.retransmission_ns(from, to))
     }
 
     /// Returns whether traffic from `from` reaches `to`.
@@ -196,6 +214,12 @@ impl Inner {
         !self.blocked.borrow().contains(&(from, to))
     }
 
+    fn retransmission_ns(&self, from: Machine, to: Machine) -> u64 {
+        let percent = self.loss.borrow().get(&(from, to)).copied();
+        let is_lost = percent.is_some_and(|percent| self.random.borrow_mut().below(100) < percent);
+        if is_lost { RETRANSMISSION_NS } else { 0 }
+    }
+
     fn latency_ns(&self) -> u64 {
         let mut random = self.random.borrow_mut();
         let max_ns = if random.one_in(SLOW_ONE_IN) { LATENCY_NS * 1000 } else { LATENCY_NS };
@@ -248,7 +272,7 @@ impl Dial for SimDial {
         while !routes.iter().all(|(from, to)| network.is_open(*from, *to)) {
             network.changed.notified().await;
         }
-        self.world.sleep(std::time::Duration::from_nanos(network.latency_ns())).await;
+        self.world.sleep(Duration::from_nanos(network.latency_ns())).await;
         let incoming =
             network.listening.borrow().get(&to).filter(|_| self.network.address(to) == self.to).cloned();
         let incoming =
@@ -340,7 +364,8 @@ impl Link for SimLink {
         }
         let mut inbox = remote.inbox.borrow_mut();
         let earliest = inbox.back().map_or(0, |message| message.at_ns);
-        let at_ns = earliest.max(network.simulation.now_ns() + network.latency_ns());
+        let delay_ns = network.latency_ns() + network.retransmission_ns(local.machine, remote.machine);
+        let at_ns = earliest.max(network.simulation.now_ns() + delay_ns);
         inbox.push_back(QueuedMessage { at_ns, head: head.to_vec(), data: data.map(|data| data.to_vec()) });
         drop(inbox);
         network.sent_messages.update(|count| count + 1);

@@ -29,7 +29,7 @@ use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use ashlar_volume::task::until;
 use ashlar_volume::{Engine, EngineSettings, OpenedReplicas, PoolSettings, ScrubSettings};
 
-use crate::database::{MetadataDatabase, RaftDatabase, Rows};
+use crate::database::{MetadataDatabase, RaftDatabase, Rows, StateDisk};
 use crate::drive::Drive;
 use crate::history::History;
 use crate::multipath::{Associations, Host};
@@ -74,6 +74,9 @@ pub(crate) struct Machine {
     /// Set if the machine stays down when faults are cleared.
     pub(crate) is_retired: Cell<bool>,
     pub(crate) identity: Cell<Option<Identity>>,
+    pub(crate) state_disk: Rc<Cell<StateDisk>>,
+    /// Set while the process gets only a small share of a CPU.
+    pub(crate) is_starved: Cell<bool>,
     /// The pools in the configuration file.
     pools: RefCell<BTreeMap<String, PoolSettings>>,
     metadata: Rc<RefCell<Rows>>,
@@ -208,6 +211,8 @@ impl Cluster {
             is_retired: Cell::new(false),
             identity: Cell::new(None),
             pools: RefCell::default(),
+            state_disk: Rc::default(),
+            is_starved: Cell::new(false),
             metadata: Rc::default(),
             raft: RefCell::default(),
             disk: Cell::new(DiskId(new_id(&self.world))),
@@ -299,7 +304,13 @@ impl Cluster {
 
     async fn run_node(self: Rc<Self>, machine: Rc<Machine>, process: Rc<Process>) {
         let world = &process.world;
-        let store = MetadataDatabase { world: world.clone(), rows: Rc::clone(&machine.metadata) };
+        // The service manager restarts the daemon until it can open its databases.
+        wait_until(world, || machine.state_disk.get() < StateDisk::Full).await;
+        let store = MetadataDatabase {
+            world: world.clone(),
+            rows: Rc::clone(&machine.metadata),
+            disk: Rc::clone(&machine.state_disk),
+        };
         let (pools, rebuild_after) = (machine.pools.borrow().clone(), self.settings.rebuild_after);
         let settings =
             EngineSettings { pools, rebuild_after, scrub: self.settings.scrub, ..EngineSettings::default() };
@@ -310,6 +321,7 @@ impl Cluster {
             name: machine.name.clone(),
             addresses: Vec::new(),
             topology: BTreeMap::new(),
+            slow_threshold: Duration::from_millis(10),
         });
         machine.instances.borrow_mut().push(agent.local().instance);
         let node = process.agent.get_or_init(|| agent).local().node;
@@ -321,12 +333,20 @@ impl Cluster {
                 self.join(&machine, node).await;
                 continue;
             };
+            if machine.state_disk.get() == StateDisk::Exhausted {
+                world.sleep(RETRY_DELAY).await;
+                continue;
+            }
+            machine.raft.borrow().mount(&machine.state_disk);
             let member = Member::start(identity, machine.raft.borrow().clone(), self.settings.raft.clone());
             let member = (member.expect("start member"), Reconcilers::new(rebuild_after, world.random()));
             let send = |envelope| self.send(machine.index, envelope);
             process.environment.raft.run(world, member, send, |snapshot| self.observe(snapshot)).await;
             // A member that was removed stays stopped.
-            wait_until(world, || machine.identity.get() != Some(identity)).await;
+            wait_until(world, || {
+                process.environment.raft.has_failed.take() || machine.identity.get() != Some(identity)
+            })
+            .await;
         }
     }
 
@@ -447,7 +467,8 @@ impl Cluster {
         if let Some(process) = to.and_then(|to| to.process()) {
             let raft = Rc::clone(&process.environment.raft);
             raft.address_book.borrow_mut().add_hint(envelope.from, address(&self.network, from).to_string());
-            self.simulation.after(self.latency(), move || raft.receive(envelope));
+            let delay = self.latency() + self.network.retransmission_delay(from, process.environment.machine);
+            self.simulation.after(delay, move || raft.receive(envelope));
         }
     }
 
@@ -461,7 +482,7 @@ impl Cluster {
         let (cluster, process) = (Rc::clone(self), self.machines.borrow().get(to)?.process()?);
         let exchange = async move {
             let transmit = async |from, to| {
-                cluster.world.sleep(cluster.latency()).await;
+                cluster.world.sleep(cluster.latency() + cluster.network.retransmission_delay(from, to)).await;
                 timeout(
                     &cluster.world,
                     CALL_TIMEOUT,
@@ -631,6 +652,15 @@ impl Environment for SimEnvironment {
         let response = self.cluster().call((self.machine, to), handler).await;
         wait_until(&self.world, || !(is_listing && self.cluster().is_listing_delayed.get())).await;
         response
+    }
+
+    async fn resolve(&self, address: &str) -> Option<SocketAddr> {
+        address.parse().ok()
+    }
+
+    async fn check_state_disk(&self) -> Option<String> {
+        let state_disk = self.cluster().machine(self.machine).state_disk.get();
+        (state_disk != StateDisk::Healthy).then(|| "no space left".to_owned())
     }
 
     fn set_controller_ids(&self, _ids: Range<u16>) {}

@@ -1,6 +1,6 @@
 //! In-memory replacements for a node's RocksDB databases.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -14,10 +14,24 @@ use ashlar_volume::state::{KeyValueStore, StateError};
 
 pub(crate) type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
+/// The free space in a machine's state directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) enum StateDisk {
+    #[default]
+    Healthy,
+    /// Only the space of the ballast file is left.
+    Low,
+    /// Metadata writes fail, but the Raft log still has preallocated space.
+    Full,
+    /// Writes to the Raft log fail too.
+    Exhausted,
+}
+
 /// Node metadata, as opened by one process.
 pub(crate) struct MetadataDatabase {
     pub(crate) world: SimWorld,
     pub(crate) rows: Rc<RefCell<Rows>>,
+    pub(crate) disk: Rc<Cell<StateDisk>>,
 }
 
 impl MetadataDatabase {
@@ -35,6 +49,9 @@ impl KeyValueStore for MetadataDatabase {
     async fn write(&self, batch: Vec<(Vec<u8>, Option<Vec<u8>>)>) -> Result<(), StateError> {
         // A crash can strike before or after the batch becomes durable.
         self.delay().await;
+        if self.disk.get() >= StateDisk::Full {
+            return Err(StateError::Storage("no space left".to_owned()));
+        }
         for (key, value) in batch {
             match value {
                 Some(value) => self.rows.borrow_mut().insert(key, value),
@@ -56,9 +73,15 @@ struct RaftContents {
     log: BTreeMap<u64, Vec<u8>>,
     rows: Rows,
     unsynced: Vec<Changes>,
+    disk: Rc<Cell<StateDisk>>,
 }
 
 impl RaftDatabase {
+    /// Makes log writes depend on the free space of `disk`.
+    pub(crate) fn mount(&self, disk: &Rc<Cell<StateDisk>>) {
+        self.0.borrow_mut().disk = Rc::clone(disk);
+    }
+
     /// Discards a random suffix of the unsynced state updates.
     pub(crate) fn lose_power(&self, random: &mut Random) {
         let unsynced = &mut self.0.borrow_mut().unsynced;
@@ -78,7 +101,13 @@ impl Storage for RaftDatabase {
     }
 
     fn write_log(&mut self, write: &LogWrite) -> Result<(), StorageFailure> {
-        let RaftContents { header, log, .. } = &mut *self.0.borrow_mut();
+        let RaftContents { header, log, disk, .. } = &mut *self.0.borrow_mut();
+        if disk.get() == StateDisk::Exhausted {
+            return Err(StorageFailure {
+                operation: "write the log".to_owned(),
+                source: "no space left".into(),
+            });
+        }
         *header = Some(write.header.clone());
         if let Some(before) = write.drop_before {
             *log = log.split_off(&before);

@@ -10,11 +10,15 @@ use ashlar_sim::disk::{self, Injector};
 use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
 
 use crate::cluster::{Cluster, Machine};
+use crate::gray_faults::GrayFault;
 use crate::multipath;
 use crate::rpc::{run_in, timeout};
 
 /// Time after which the service manager kills a node that is shutting down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// About the time that it takes to detect a gray failure.
+const DETECTION_TIME: Duration = Duration::from_secs(18);
 
 /// Media faults that destroy no data, and so may strike a last replica.
 const TRANSIENT_ERRORS: Injector = Injector {
@@ -109,6 +113,12 @@ impl Faults {
                 .borrow()
                 .iter()
                 .for_each(|host| _ = host.blocked.borrow_mut().remove(&machine.index));
+        }
+        if random.one_in(8) {
+            let fault = GrayFault::random(cluster, random);
+            fault.start(cluster, &machine);
+            cluster.world.sleep(if random.one_in(4) { DETECTION_TIME + duration } else { duration }).await;
+            return fault.end(cluster, &machine);
         }
         match random.below(18) {
             0..4 => self.crash(&[machine], duration, random).await,

@@ -32,6 +32,7 @@ mod controller;
 mod database;
 mod drive;
 mod faults;
+mod gray_faults;
 mod harness;
 mod history;
 mod host;

@@ -26,6 +26,7 @@ pub(crate) fn check(cluster: &Cluster) -> Result<(), String> {
     // Learners are promoted up to the largest odd number of voters.
     ensure!(voters >= ((members.min(VOTERS_MAX) - 1) | 1), "only {voters} of {members} members vote");
     ensure!(voters != 2, "neither of two voters can be stopped");
+    ensure!(state.slow_pools().is_empty(), "pools are slow: {:?}", state.slow_pools());
     ensure!(state.adoptions.is_empty(), "volumes await reports of {:?}", state.pending_nodes());
     for (id, history) in cluster.histories.borrow().iter() {
         ensure!(history.may_be_deleted || state.volumes.contains_key(id), "volume {id} has disappeared");
@@ -80,6 +81,7 @@ fn check_node(state: &State, machine: &Machine) -> Result<(), String> {
         .filter(|node| node.instance == local.instance)
         .ok_or("has not registered")?;
     ensure!(!node.is_down && node.scheduling == SchedulingState::Ready, "is not ready");
+    ensure!(node.impairment.is_none(), "is impaired: {:?}", node.impairment);
     ensure!(process.requests.get() == 0, "has unfinished host requests");
     let exports = process.environment.exports.borrow();
     for id in state.volumes.keys().chain(exports.keys()).copied().collect::<BTreeSet<VolumeId>>() {

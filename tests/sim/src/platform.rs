@@ -14,7 +14,7 @@ use ashlar_sim::cores::CoreQueues;
 use ashlar_sim::disk::{DeviceLock, SimDisk};
 use ashlar_sim::network::{Network, SimDial, SimLink};
 use ashlar_store::format::Superblock;
-use ashlar_volume::data_core::{CoreId, CorePlatform, DataCore};
+use ashlar_volume::data_core::{CoreId, CorePlatform, DataCore, OperationCounts};
 use ashlar_volume::{ConnectionKey, CoreAllocator, CoreStopped, Platform};
 use uuid::Uuid;
 
@@ -50,6 +50,9 @@ impl CorePlatform for SimCore {
     type Dialer = CoreDialer;
     type CancelToken = Controller;
 
+    // Simulated devices have no burst allowance.
+    const PROBE_OPERATIONS: u32 = 12;
+
     fn is_canceled(controller: &Controller) -> bool {
         controller.has_ended()
     }
@@ -78,6 +81,12 @@ impl CorePlatform for SimCore {
 
     fn open_disk(&self, (index, lock): &LockedDrive) -> io::Result<SimDisk> {
         Ok(self.node.drives.borrow()[*index].device.open_locked(lock))
+    }
+
+    fn disk_counts(&self, disk: &SimDisk) -> Vec<OperationCounts> {
+        disk.counts()
+            .map(|(operation, latency, bytes)| OperationCounts { operation, latency, bytes, failed: 0 })
+            .into()
     }
 
     fn dialer(&self, address: SocketAddr, key: ConnectionKey) -> CoreDialer {

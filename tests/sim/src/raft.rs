@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use ashlar_agent::Snapshot;
 use ashlar_control::ids::NodeId;
-use ashlar_control::raft::{AddressBook, Completion, Envelope, Member, TICK, Ticket};
+use ashlar_control::raft::{AddressBook, Completion, Envelope, FatalError, Member, TICK, Ticket};
 use ashlar_control::reconcile::Reconcilers;
 use ashlar_control::report::NodeReport;
 use ashlar_control::state::Revision;
@@ -24,6 +24,8 @@ pub(crate) type SimMember = Member<RaftDatabase>;
 pub(crate) struct RaftDriver {
     member: RefCell<Option<SimMember>>,
     pub(crate) address_book: RefCell<AddressBook>,
+    /// Set when a storage error halts the member.
+    pub(crate) has_failed: Cell<bool>,
     inbox: RefCell<Vec<Envelope>>,
     waiters: RefCell<BTreeMap<Ticket, oneshot::Sender<Completion>>>,
     wakeup: Notify,
@@ -112,7 +114,13 @@ impl RaftDriver {
                 member.tick();
                 reconcilers.tick(member, now_ms(world));
             }
-            let output = member.process().expect("Raft member has no fatal error");
+            let output = match member.process() {
+                Err(FatalError::Storage(_)) => {
+                    self.has_failed.set(true);
+                    break;
+                }
+                result => result.expect("Raft member has no fatal error"),
+            };
             if member.is_removed() {
                 break;
             }

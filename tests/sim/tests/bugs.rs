@@ -69,6 +69,8 @@ fn detection(bug: Bug) -> Detection {
         Bug::RestartSequence => ByScript("switchover_and_resize", "(R15)"),
         Bug::RejoinSilently => ByScript("unflushed_writes", "(R3)"),
         Bug::AgentKeepsFailedEpoch => ByScript("source_fails_before_addition", "waiting for the resignation"),
+        Bug::AgentWritesToSlowReplica => ByScript("slow_drive", "I/O is still slow"),
+        Bug::AgentHidesFullStateDisk => ByScript("full_state_disk", "waiting for the switchover"),
         Bug::AgentSkipsResync => ByScript("source_dies_after_addition", "waiting for the addition"),
         Bug::ReadUnwrittenWithoutLease => ByScript("superseded_primary_reads_zeroes", "(D5)"),
         Bug::MissingShardsAreUnwritten => ByScript("segment_on_missing_drive", "(R21)"),
@@ -163,6 +165,9 @@ fn every_control_plane_bug_is_detected() {
         (ControlBug::SkipLearnerPromotion, "replace_leader", "members vote"),
         (ControlBug::KeepOnlyVote, "two_nodes_stop_in_turn", "waiting for the other node"),
         (ControlBug::IgnoreSeeds, "all_addresses_change", "waiting for a leader"),
+        (ControlBug::IgnoreSlowPeers, "all_drives_slow", "a drive is no slower"),
+        (ControlBug::KeepRecoveredDeviceSlow, "slow_drive", "waiting for the replica's return"),
+        (ControlBug::KeepImpairedLeader, "starved_leader", "waiting for another leader"),
         (ControlBug::DecideUnderOldEpoch, "late_addition", "(R15)"),
         (ControlBug::ForgetTombstone, "delete_while_node_is_down", "provisioned bytes"),
     ];

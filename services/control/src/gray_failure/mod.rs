@@ -24,9 +24,6 @@ use crate::ids::{DeviceId, NodeId};
 /// Time between two rounds of measurements.
 pub const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Default latency below which nothing counts as slow.
-pub const DEFAULT_THRESHOLD: Duration = Duration::from_millis(10);
-
 /// Blocks per second from which a device or probe is not slow, whatever its latency. A probe is too short to notice a
 /// higher rate limit, so an idle peer with the same limit would look faster.
 pub const BUSY_DEVICE_RATE: u64 = 2_000;

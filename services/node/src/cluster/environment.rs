@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use ashlar_volume::OpenedReplicas;
 use tonic::Status;
 
 use super::exports::Exports;
+use crate::ballast;
 use crate::platform::NodePlatform;
 
 /// Size limit of an `OpenReplicas` response: 50 bytes for each shard of four replicas of the largest volume.
@@ -33,6 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct NodeEnvironment {
     pub(super) plane: Arc<ControlPlane>,
     pub(super) exports: Exports,
+    pub(super) state_directory: PathBuf,
 }
 
 fn control_error(status: Status) -> ControlError {
@@ -102,7 +105,7 @@ impl Environment for NodeEnvironment {
         volume: VolumeId,
         scope: OpenScope,
     ) -> Option<(SocketAddr, Instance, OpenedReplicas)> {
-        let resolved = tokio::net::lookup_host(address).await.ok()?.next()?;
+        let resolved = self.resolve(address).await?;
         let mut request = OpenReplicasRequest { volume: volume.to_string(), ..Default::default() };
         if let OpenScope::Listed(replicas) = scope {
             request.replicas.extend(replicas.into_iter().map(|(id, segment)| (id.to_string(), segment)));
@@ -117,6 +120,16 @@ impl Environment for NodeEnvironment {
             response.unwritten_replicas.iter().filter_map(|id| id.parse().ok().map(ReplicaId)).collect();
         let shards = response.shards.into_iter().filter_map(decode).collect();
         Some((resolved, Instance(response.instance.parse().ok()?), OpenedReplicas { shards, unwritten }))
+    }
+
+    async fn resolve(&self, address: &str) -> Option<SocketAddr> {
+        tokio::net::lookup_host(address).await.ok()?.next()
+    }
+
+    async fn check_state_disk(&self) -> Option<String> {
+        let directory = self.state_directory.clone();
+        let result = tokio::task::spawn_blocking(move || ballast::maintain(&directory)).await;
+        result.ok()?.err().map(|error| error.to_string())
     }
 
     fn set_controller_ids(&self, ids: Range<u16>) {

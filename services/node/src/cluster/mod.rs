@@ -100,8 +100,10 @@ async fn start_engine(
     (cores, connector): (&CoresHandle, &PeerConnector),
     restore: RestoreSettings,
 ) -> Result<Rc<Engine<NodePlatform>>, ClusterError> {
-    let database =
-        StateDirectory::lock(&config.state_directory)?.open_database().map_err(EngineError::from)?;
+    let directory = StateDirectory::lock(&config.state_directory)?;
+    // Opening a database needs space. The agent reports a shortage.
+    let _ = crate::ballast::maintain(&config.state_directory);
+    let database = directory.open_database().map_err(EngineError::from)?;
     let (mut pools, mut memory_devices) = (BTreeMap::new(), BTreeMap::new());
     for (name, sources) in &config.pools {
         let mut pool =
@@ -176,7 +178,9 @@ impl Cluster {
         engine.spawn(discovery::run(Arc::clone(&plane), target.clone()));
         let exports =
             Exports { target: target.clone(), exported: Default::default(), connected: Default::default() };
-        let agent = Agent::start(engine, NodeEnvironment { plane: Arc::clone(&plane), exports });
+        let state_directory = config.state_directory.clone();
+        let agent =
+            Agent::start(engine, NodeEnvironment { plane: Arc::clone(&plane), exports, state_directory });
         let cluster = Self { plane, handle: AgentHandle::new(&agent), listen_address, agent };
         let socket = ashlar_api::listen(&config.state_directory)
             .map_err(|error| ClusterError::Socket(config.state_directory.clone(), error))?;
@@ -223,7 +227,12 @@ impl Cluster {
     pub(crate) fn start_registration(&self, settings: &ClusterSettings, portals: &[SocketAddr]) {
         let (name, addresses) =
             (node_name(Some(settings)), portals.iter().map(SocketAddr::to_string).collect());
-        self.agent.start_registration(NodeInfo { name, addresses, topology: settings.topology.clone() });
+        self.agent.start_registration(NodeInfo {
+            name,
+            addresses,
+            topology: settings.topology.clone(),
+            slow_threshold: settings.slow_threshold,
+        });
     }
 
     /// Switches this node's volumes over to other primaries, then stops the control plane member.

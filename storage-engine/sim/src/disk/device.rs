@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use ashlar_io::DiskFull;
 
@@ -68,6 +69,7 @@ impl Device {
             counts: BTreeMap::new(),
             flushes: 0,
             full: false,
+            slowdown_ns: (0, 0),
             random: simulation.random(),
         };
         let inner = Inner {
@@ -178,6 +180,16 @@ impl Device {
     /// Returns a hash of the device's contents.
     pub fn fingerprint(&self) -> u64 {
         self.inner.state.borrow().contents.fingerprint()
+    }
+
+    /// Adds latency to future reads and writes.
+    pub fn set_slowdown(&self, read: Duration, write: Duration) {
+        self.trace_fault(format!("delays reads by {read:?} and writes by {write:?}"));
+        self.inner.state.borrow_mut().slowdown_ns = (nanos(read), nanos(write));
+    }
+
+    pub(super) fn now_ns(&self) -> u64 {
+        self.inner.simulation.now_ns()
     }
 
     /// Stops completing operations, which stay in flight.

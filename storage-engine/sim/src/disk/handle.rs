@@ -1,14 +1,21 @@
 //! The [`Disk`] implementation for an open simulated device.
 
+use std::cell::RefCell;
 use std::fmt;
 use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskFull, DiskGeometry};
+use ashlar_io::latency::Histogram;
+use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskFull, DiskGeometry, DiskOperation};
 
 use super::contents::Content;
 use super::device::{Device, DeviceLock};
 use super::operation::Request;
 use crate::buffer::{SimBuffer, SimData};
+
+/// The type, latencies and total bytes of completed operations.
+type Transfers = (DiskOperation, Histogram, u64);
 
 /// An open disk.
 #[derive(Clone)]
@@ -16,6 +23,7 @@ pub struct SimDisk {
     device: Device,
     lock: DeviceLock,
     geometry: DiskGeometry,
+    counts: Rc<RefCell<[Transfers; 2]>>,
 }
 
 impl fmt::Debug for SimDisk {
@@ -26,7 +34,22 @@ impl fmt::Debug for SimDisk {
 
 impl SimDisk {
     pub(super) fn new(device: Device, lock: DeviceLock, geometry: DiskGeometry) -> Self {
-        Self { device, lock, geometry }
+        let counts = [DiskOperation::Read, DiskOperation::Write].map(|kind| (kind, Histogram::default(), 0));
+        Self { device, lock, geometry, counts: Rc::new(RefCell::new(counts)) }
+    }
+
+    /// Returns the latencies and bytes of the reads and of the writes through this handle and its clones.
+    pub fn counts(&self) -> [Transfers; 2] {
+        *self.counts.borrow()
+    }
+
+    async fn transfer(&self, request: Request, bytes: usize) -> Result<Vec<Content>, DiskError> {
+        let (start_ns, is_write) = (self.device.now_ns(), request.operation() == DiskOperation::Write);
+        let result = self.device.submit(*self.lock.0, request).await;
+        let (_, latency, total_bytes) = &mut self.counts.borrow_mut()[usize::from(is_write)];
+        latency.record(Duration::from_nanos(self.device.now_ns() - start_ns));
+        *total_bytes += bytes as u64;
+        result
     }
 
     /// Returns the underlying device.
@@ -45,7 +68,7 @@ impl Disk for SimDisk {
     async fn read(&self, block: u64, mut buffer: SimBuffer) -> (Result<(), DiskError>, SimBuffer) {
         let count = buffer.len() / BLOCK_BYTES;
         let request = Request::Read { blocks: block..block + count as u64, early: vec![None; count] };
-        match self.device.submit(*self.lock.0, request).await {
+        match self.transfer(request, buffer.len()).await {
             Ok(contents) => {
                 for (target, content) in buffer.chunks_exact_mut(BLOCK_BYTES).zip(contents) {
                     content.copy_to(target);
@@ -69,7 +92,7 @@ impl Disk for SimDisk {
         };
         let pieces = (0..count).map(piece).collect();
         let request = Request::Write { blocks: block..block + count as u64, pieces };
-        self.device.submit(*self.lock.0, request).await.map(drop)
+        self.transfer(request, data.len()).await.map(drop)
     }
 
     async fn flush(&self) -> Result<(), DiskError> {

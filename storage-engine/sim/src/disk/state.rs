@@ -43,6 +43,8 @@ pub(super) struct State {
     pub(super) flushes: u64,
     /// Whether space reservations on a sparse device fail.
     pub(super) full: bool,
+    /// Additional latency of reads and of writes, in nanoseconds.
+    pub(super) slowdown_ns: (u64, u64),
     pub(super) random: Random,
 }
 
@@ -150,7 +152,12 @@ impl State {
             Request::Flush { .. } => settings.flush,
             Request::Discard { .. } => settings.discard,
         };
-        latency.sample(&mut self.random).max(1)
+        let slowdown_ns = match request {
+            Request::Read { .. } => self.slowdown_ns.0,
+            Request::Write { .. } => self.slowdown_ns.1,
+            Request::Flush { .. } | Request::Discard { .. } => 0,
+        };
+        slowdown_ns + latency.sample(&mut self.random).max(1)
     }
 
     /// Queues an operation on the earliest free channel and returns its completion time.

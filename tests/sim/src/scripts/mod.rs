@@ -5,6 +5,7 @@ mod cores;
 mod devices;
 mod failover;
 mod flush;
+mod gray;
 mod operations;
 mod paths;
 mod recovery;
@@ -108,6 +109,13 @@ scripts! {
     flush::power_loss_after_flush:
         Setup { nodes: &[TWO_DRIVES; 3], lanes: Some(1), cache: Cache::Volatile, ..TWO_CORES },
     flush::superseded_primary_flushes: PAIR,
+    gray::slow_drive: BUSY_TRIPLE,
+    gray::all_drives_slow: BUSY_PAIR,
+    gray::last_good_drive_slows_down: PAIR,
+    gray::starved_leader: Setup { replicas: 3, ..PAIR },
+    gray::lossy_interface: BUSY_TRIPLE,
+    gray::lossy_link: BUSY_PAIR,
+    gray::full_state_disk: BUSY_TRIPLE,
     resync::crash_during_resync: FIVE_NODES,
     resync::flapping_replica: BUSY_TRIPLE,
     resync::late_addition: PAIR,

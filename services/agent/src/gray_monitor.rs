@@ -1,0 +1,216 @@
+//! Measures this node for gray failure detection (CONTROL C19).
+//!
+//! Each round samples counters, which is all that happens in a healthy cluster. What looks slow in two successive
+//! samples becomes a *suspect* and is probed. It stays one while its probes are poor, and meanwhile all nodes are asked
+//! to run probes for comparison.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use ashlar_control::gray_failure::{BUSY_DEVICE_RATE, BUSY_NODE_RATE, Measurements, Probe, ROUND_INTERVAL};
+use ashlar_control::ids::{DeviceId, NodeId};
+use ashlar_control::report::STALE_AFTER;
+use ashlar_control::state::{Impairment, State};
+use ashlar_io::Bug;
+use ashlar_volume::data_core::CoreActivity;
+use ashlar_volume::{Platform, ProbeResult};
+use futures_util::future::{join, join_all};
+
+use crate::agent::Agent;
+use crate::environment::Environment;
+
+/// Stalls per round that make a session suspicious.
+const STALLS_MIN: u32 = 2;
+
+/// Number of links probed for comparison, so that the traffic grows only linearly with the cluster.
+const REFERENCE_LINKS: usize = 4;
+
+/// Rounds without a new suspect after which probing is reduced, because it may go on for days: three minutes.
+const CONTINUOUS_ROUNDS: u32 = 90;
+
+/// Reduced probing runs for the first of these many seconds out of the second, at the same time on all nodes.
+const REDUCED_DUTY_S: (u64, u64) = (20, 120);
+
+/// Something that can be slow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Subject {
+    /// This node as a whole.
+    Node,
+    Device(DeviceId),
+    Link(NodeId),
+}
+
+/// One round's counters.
+#[derive(Default)]
+struct Sample {
+    measurements: Measurements,
+    /// Blocks per second of each attached device.
+    device_rates: BTreeMap<DeviceId, u64>,
+    suspicious: BTreeSet<Subject>,
+}
+
+fn micros(duration: Duration) -> u64 {
+    duration.as_micros() as u64
+}
+
+impl Sample {
+    fn new(state: &State, cores: &[CoreActivity], elapsed: Duration, threshold: Duration) -> Self {
+        let per_second = |count: u64| count.saturating_mul(1_000_000) / micros(elapsed).max(1);
+        let mut sample = Self::default();
+        let Self { measurements, device_rates, suspicious } = &mut sample;
+        measurements.threshold_us = micros(threshold);
+        if let Some(worst) = cores.iter().max_by_key(|core| core.scheduling_delay) {
+            measurements.scheduling_delay_us = micros(worst.scheduling_delay);
+            measurements.cpu_percent = micros(worst.cpu_time * 100) / micros(elapsed).max(1);
+        }
+        suspicious.extend(measurements.lacks_cpu(micros(threshold)).then_some(Subject::Node));
+        for (device, lane) in cores.iter().flat_map(|core| &core.lanes) {
+            let (subject, rate) =
+                (Subject::Device(DeviceId(*device)), device_rates.entry(DeviceId(*device)).or_default());
+            *rate += per_second(lane.blocks);
+            if *rate >= BUSY_DEVICE_RATE {
+                suspicious.remove(&subject);
+            } else if lane.latency >= threshold / 2 {
+                suspicious.insert(subject);
+            }
+        }
+        for (instance, session) in cores.iter().flat_map(|core| &core.sessions) {
+            measurements.load += per_second(session.blocks);
+            if session.stalls >= STALLS_MIN && per_second(session.blocks) < BUSY_NODE_RATE {
+                let peer = state.nodes.iter().find(|(_, node)| node.instance.0 == *instance);
+                suspicious.extend(peer.map(|(id, _)| Subject::Link(*id)));
+            }
+        }
+        measurements.load = measurements.load.max(device_rates.values().sum());
+        sample
+    }
+}
+
+/// State carried between rounds.
+#[derive(Default)]
+struct Monitor {
+    /// What was suspicious in the previous sample.
+    suspicious: BTreeSet<Subject>,
+    /// The suspects whose latest probe was poor.
+    confirmed: BTreeSet<Subject>,
+    /// All suspects since there last was none.
+    seen: BTreeSet<Subject>,
+    rounds_since_new_suspect: u32,
+}
+
+/// Measures the node forever. Latency below `threshold` is never slow.
+pub(crate) async fn run<E: Environment>(agent: &Agent<E>, threshold: Duration) {
+    let (platform, mut monitor) = (agent.platform(), Monitor::default());
+    let mut sampled_at = platform.now();
+    for round in 1_u64.. {
+        platform.sleep((sampled_at + ROUND_INTERVAL).since(platform.now())).await;
+        let state_disk_error =
+            agent.env.check_state_disk().await.or_else(|| agent.engine.metadata().write_error());
+        let Ok(cores) = agent.engine.on_all_cores(|core| async move { core.take_activity() }).await else {
+            return;
+        };
+        let elapsed = platform.now().since(std::mem::replace(&mut sampled_at, platform.now()));
+        let Some(state) = agent.dispatched.borrow().clone() else { continue };
+        let measured = monitor.measure(agent, &state, Sample::new(&state, &cores, elapsed, threshold)).await;
+        let state_disk_error = state_disk_error.filter(|_| !agent.bug(Bug::AgentHidesFullStateDisk));
+        agent.update_report(|report| {
+            report.summary.measurements = Measurements { round, state_disk_error, ..measured }
+        });
+    }
+}
+
+impl Monitor {
+    /// Returns whether the suspects are due to be compared with their peers.
+    fn is_comparison_due(&mut self, suspects: &BTreeSet<Subject>, unix_time_s: u64) -> bool {
+        self.rounds_since_new_suspect = self.rounds_since_new_suspect.saturating_add(1);
+        if suspects.is_empty() {
+            self.seen.clear();
+        } else if !suspects.is_subset(&self.seen) {
+            self.seen.extend(suspects);
+            self.rounds_since_new_suspect = 0;
+        }
+        self.rounds_since_new_suspect < CONTINUOUS_ROUNDS || unix_time_s % REDUCED_DUTY_S.1 < REDUCED_DUTY_S.0
+    }
+
+    /// Completes a sample with the probes that are due.
+    async fn measure<E: Environment>(
+        &mut self,
+        agent: &Agent<E>,
+        state: &State,
+        mut sample: Sample,
+    ) -> Measurements {
+        let (local, reports) = (agent.local.node, agent.env.reports().await);
+        let reported = |node: NodeId| {
+            reports
+                .latest(node)
+                .filter(|(_, age)| *age < STALE_AFTER)
+                .map(|(report, _)| &report.summary.measurements)
+        };
+        let on_record = on_record(state, local, &sample);
+        let mut suspects = &(&self.suspicious & &sample.suspicious) | &self.confirmed;
+        suspects.extend(&on_record);
+        self.suspicious = std::mem::take(&mut sample.suspicious);
+        let is_due = self.is_comparison_due(&suspects, agent.platform().unix_time_s());
+        // What is on record is probed in every round, to notice its recovery.
+        let mut subjects = if is_due { suspects.clone() } else { on_record.clone() };
+        if subjects.contains(&Subject::Node)
+            || state.nodes.keys().filter_map(|id| reported(*id)).any(|node| node.requests_probes)
+        {
+            subjects.extend(sample.device_rates.keys().copied().map(Subject::Device));
+            let ring = state.nodes.range(local..).chain(state.nodes.range(..local));
+            let peers = ring.filter(|(id, node)| **id != local && !node.is_down).take(REFERENCE_LINKS);
+            subjects.extend(peers.map(|(id, _)| Subject::Link(*id)));
+        }
+        let measured = agent.probe(state, &subjects, sample).await;
+        let threshold_us = measured.threshold_us;
+        suspects.retain(|subject| match subject {
+            Subject::Node => measured.lacks_cpu(threshold_us),
+            Subject::Device(id) => measured.devices.get(id).is_some_and(|probe| probe.is_poor(threshold_us)),
+            Subject::Link(id) => measured.links.get(id).is_some_and(|probe| {
+                probe.is_poor(threshold_us.max(reported(*id).map_or(0, |peer| peer.threshold_us)))
+            }),
+        });
+        self.confirmed = suspects;
+        Measurements {
+            requests_probes: is_due && !(self.confirmed.is_empty() && on_record.is_empty()),
+            ..measured
+        }
+    }
+}
+
+/// Returns what the leader has recorded as slow on this node.
+fn on_record(state: &State, local: NodeId, sample: &Sample) -> BTreeSet<Subject> {
+    let node = state.impairment(local).and_then(|impairment| match impairment {
+        Impairment::CpuStarved | Impairment::Network => Some(Subject::Node),
+        Impairment::Link(peer) => Some(Subject::Link(peer)),
+        Impairment::StateDisk => None,
+    });
+    let devices =
+        sample.device_rates.keys().filter(|id| state.devices.get(*id).is_some_and(|device| device.is_slow));
+    devices.copied().map(Subject::Device).chain(node).collect()
+}
+
+impl<E: Environment> Agent<E> {
+    /// Probes `subjects` concurrently.
+    async fn probe(&self, state: &State, subjects: &BTreeSet<Subject>, sample: Sample) -> Measurements {
+        let convert = |ProbeResult { latency, rate }, load: u64| Probe {
+            latency_us: micros(latency),
+            rate: rate + load,
+        };
+        let devices = sample.device_rates.iter().filter(|(id, _)| subjects.contains(&Subject::Device(**id)));
+        let devices = devices
+            .map(async |(id, load)| Some((*id, convert(self.engine.probe_device(id.0).await?, *load))));
+        let peers =
+            state.nodes.keys().filter(|id| subjects.contains(&Subject::Link(**id)) && !state.is_down(**id));
+        let links = peers.map(async |id| {
+            let address = self.timeout(ROUND_INTERVAL, self.env.resolve(&state.address(*id)?)).await??;
+            Some((*id, convert(self.engine.probe_link(address).await?, 0)))
+        });
+        let (devices, links) = join(join_all(devices), join_all(links)).await;
+        Measurements {
+            devices: devices.into_iter().flatten().collect(),
+            links: links.into_iter().flatten().collect(),
+            ..sample.measurements
+        }
+    }
+}

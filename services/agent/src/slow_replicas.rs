@@ -1,0 +1,126 @@
+//! Takes slow replicas out of the I/O path, as long as their segment has a good one (CONTROL C19).
+//!
+//! This is an ordinary removal from the in-sync set (PROTOCOL R2). Unlike that of a failed replica, it is voluntary, so
+//! it is attempted only right after a good replica has responded, and is not retried on a newer in-sync set.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use ashlar_control::ids::{NodeId, PoolId};
+use ashlar_control::state::{Impairment, Segment, State, Volume};
+use ashlar_io::Bug;
+use ashlar_replication::{MembershipEpoch, RemovalReason, ReplicaId};
+use ashlar_volume::data_core::{MemberChange, MembershipRequest};
+use futures_util::future::join_all;
+use tokio::sync::oneshot;
+
+use crate::agent::Agent;
+use crate::environment::Environment;
+use crate::error::AgentError;
+use crate::takeover::PrimaryVolume;
+
+/// How long a pass waits for its removals.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+const REASON: &str = "the replica's device, node or link is slow";
+
+/// The pools that are slow as seen from one primary.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct SlowPools(BTreeSet<PoolId>);
+
+impl SlowPools {
+    pub(crate) fn new(state: &State, primary: NodeId) -> Self {
+        // Dropping replicas would not make a slow primary faster, and would leave fewer nodes to switch over to.
+        if matches!(state.impairment(primary), Some(Impairment::CpuStarved | Impairment::Network)) {
+            return Self::default();
+        }
+        let mut pools = state.slow_pools();
+        let linked = state
+            .pools
+            .iter()
+            .filter(|(_, pool)| state.impairment(pool.node) == Some(Impairment::Link(primary)));
+        pools.extend(linked.map(|(id, _)| *id));
+        Self(pools)
+    }
+
+    /// Returns the in-sync replicas that are not slow and are expected to stay.
+    fn good(&self, state: &State, segment: &Segment) -> impl Iterator<Item = ReplicaId> {
+        segment.replicas.iter().filter_map(|(id, replica)| {
+            let node = state
+                .node_of(replica.pool)
+                .filter(|node| !state.is_down(*node) && !state.is_draining(*node))?;
+            let is_in_sync = replica.in_sync == Some(state.nodes.get(&node)?.instance);
+            (is_in_sync && !self.0.contains(&replica.pool)).then_some(ReplicaId(id.0))
+        })
+    }
+
+    /// Returns the replicas that must be neither written nor resynced.
+    pub(crate) fn avoided(&self, state: &State, volume: &Volume) -> BTreeSet<ReplicaId> {
+        let segments = volume
+            .segments
+            .iter()
+            .filter(|segment| !self.0.is_empty() && self.good(state, segment).next().is_some());
+        let replicas = segments.flat_map(|segment| &segment.replicas);
+        replicas
+            .filter(|(_, replica)| self.0.contains(&replica.pool))
+            .map(|(id, _)| ReplicaId(id.0))
+            .collect()
+    }
+}
+
+impl<E: Environment> Agent<E> {
+    /// Takes the next step in avoiding a volume's slow replicas, and returns them. The commit of a removal triggers the
+    /// next pass, which stops the writes.
+    pub(crate) async fn avoid_slow_replicas(
+        &self,
+        primary: &PrimaryVolume,
+        state: &State,
+    ) -> Result<BTreeSet<ReplicaId>, AgentError> {
+        let (slow, volume) = (SlowPools::new(state, self.local.node), &*primary.spec);
+        let avoided = slow.avoided(state, volume);
+        if avoided.is_empty() {
+            return Ok(avoided);
+        }
+        let (mut in_sync, mut out_of_sync) = (Vec::new(), Vec::new());
+        for (index, segment) in primary.unwritten.others(volume) {
+            for (id, replica) in segment.replicas.iter().filter(|(id, _)| avoided.contains(&ReplicaId(id.0)))
+            {
+                match replica.in_sync {
+                    Some(_) => in_sync.push((index, segment, ReplicaId(id.0))),
+                    None => out_of_sync.push((index, ReplicaId(id.0))),
+                }
+            }
+        }
+        if !self.bug(Bug::AgentWritesToSlowReplica) {
+            let id = primary.id.0;
+            let suspended = self.engine.on_all_cores(move |core| async move {
+                let Some(volume) = core.volume(id) else { return };
+                out_of_sync
+                    .into_iter()
+                    .for_each(|(segment, replica)| volume.suspend_replica(segment, replica, REASON));
+            });
+            suspended.await?;
+        }
+        if !in_sync.is_empty() {
+            let located = self.locate_replicas(primary.id, volume).await?;
+            in_sync.retain(|(index, segment, _)| {
+                slow.good(state, segment).any(|good| located.shard_count(*index, good) == volume.shards)
+            });
+            let removals = in_sync.into_iter().map(|(index, segment, replica)| {
+                remove(primary, index, MembershipEpoch(segment.membership_epoch), replica)
+            });
+            // The next pass reconsiders a removal that fails.
+            self.timeout(REMOVAL_TIMEOUT, join_all(removals)).await;
+        }
+        Ok(avoided)
+    }
+}
+
+async fn remove(primary: &PrimaryVolume, segment: u32, expected_epoch: MembershipEpoch, replica: ReplicaId) {
+    let ((reply, response), change) =
+        (oneshot::channel(), MemberChange::Remove(RemovalReason::Failed(REASON.to_owned())));
+    let request = MembershipRequest { segment, expected_epoch, replica, change, reply };
+    if primary.proposer.requests.send(request).await.is_ok() {
+        let _ = response.await;
+    }
+}

@@ -1,0 +1,157 @@
+//! Gray failures are named and routed around, and the cluster recovers by itself afterwards (CONTROL C19).
+
+use std::time::Duration;
+
+use ashlar_control::state::Impairment;
+use ashlar_io::World;
+
+use crate::database::StateDisk;
+use crate::faults::shut_down;
+use crate::gray_faults::GrayFault;
+use crate::harness::Harness;
+
+/// Time within which a gray failure must be routed around.
+const DEADLINE: Duration = Duration::from_secs(30);
+
+/// Below the delay of every gray fault, and above the usual jitter.
+const FAST: Duration = Duration::from_millis(60);
+
+impl Harness {
+    /// Runs `body` while `nodes` have a fault.
+    async fn with_fault(&self, fault: GrayFault, nodes: &[usize], body: impl Future<Output = ()>) {
+        nodes.iter().for_each(|node| fault.start(&self.cluster, &self.cluster.machine(*node)));
+        body.await;
+        nodes.iter().for_each(|node| fault.end(&self.cluster, &self.cluster.machine(*node)));
+    }
+
+    /// Checks that `condition` holds within the deadline, and that I/O is fast from then on.
+    async fn ensure_routed_around(&self, what: &str, condition: impl Fn() -> bool) {
+        let (world, mut slow_requests) = (&self.cluster.world, 0);
+        let deadline = world.now() + DEADLINE;
+        self.wait(what, || condition() && self.serving().is_some()).await;
+        self.ensure(world.now() < deadline, &format!("{what} took too long")).await;
+        for _ in 0..20 {
+            self.sleep_ms(130).await;
+            let (primary, start) = (self.primary().await, world.now());
+            self.write(primary, 0).await;
+            self.read(primary, 0).await;
+            slow_requests += u32::from(world.now().since(start) > FAST);
+        }
+        self.ensure(slow_requests <= 3, "I/O is still slow").await;
+    }
+
+    /// Checks that no primary or in-sync set changes for longer than the detection and the hold-down take.
+    async fn ensure_stable(&self) {
+        let epochs = || (self.volume().primary_epoch, self.volume().segments[0].membership_epoch);
+        let before = epochs();
+        self.sleep_ms(35_000).await;
+        self.ensure(epochs() == before, "the volume's configuration is not stable").await;
+    }
+
+    fn impairment(&self, node: usize) -> Option<Impairment> {
+        self.cluster.state().impairment(self.node_id(node))
+    }
+
+    fn has_slow_drive(&self, node: usize) -> bool {
+        self.cluster
+            .state()
+            .devices
+            .iter()
+            .any(|(id, device)| id.0 == self.drive(node, 0).id && device.is_slow)
+    }
+
+    /// Makes the leader the primary, and returns it.
+    async fn leading_primary(&self) -> usize {
+        let leader = self.cluster.leader().expect("the cluster has converged").environment.machine;
+        if self.primary().await != leader {
+            self.switch_over(leader).await;
+        }
+        leader
+    }
+
+    /// Checks that a node with a fault loses all its roles.
+    async fn ensure_relieved(&self, node: usize, cause: Impairment) {
+        let is_avoided =
+            || self.impairment(node) == Some(cause) && self.serving() != Some(node) && !self.is_in_sync(node);
+        self.ensure_routed_around("the node to be avoided", is_avoided).await;
+        self.wait("another leader", || {
+            self.cluster.leader().is_some_and(|leader| leader.environment.machine != node)
+        })
+        .await;
+    }
+}
+
+/// A drive of any node writes slowly. It stays out while it has no load, and returns after its recovery.
+pub(super) async fn slow_drive(h: &Harness) {
+    let node = h.random().index(3);
+    let body = async {
+        h.ensure_routed_around("the eviction", || h.has_slow_drive(node) && !h.is_in_sync(node)).await;
+        h.ensure_stable().await;
+    };
+    h.with_fault(GrayFault::SlowWrites, &[node], body).await;
+    h.wait("the replica's return", || h.is_in_sync(node)).await;
+}
+
+/// All drives are equally slow, although one of them has no load that would show it.
+pub(super) async fn all_drives_slow(h: &Harness) {
+    let body = async {
+        for _ in 0..DEADLINE.as_secs() {
+            h.sleep_ms(1_000).await;
+            h.ensure(h.cluster.state().slow_pools().is_empty(), "a drive is no slower than its peers").await;
+        }
+    };
+    h.with_fault(GrayFault::SlowWrites, &[0, 1, 2], body).await;
+}
+
+/// The last good replica becomes slow too. It stays in sync, and the evicted one returns for redundancy.
+pub(super) async fn last_good_drive_slows_down(h: &Harness) {
+    let [first, last] = h.roles().await;
+    let both_slow = async {
+        h.wait("both replicas", || h.has_slow_drive(last) && h.is_in_sync(first) || !h.is_in_sync(last))
+            .await;
+        h.sleep_ms(5_000).await;
+        h.ensure(h.is_in_sync(first) && h.is_in_sync(last), "a replica was evicted without a good one").await;
+    };
+    let body = async {
+        h.ensure_routed_around("the eviction", || !h.is_in_sync(first)).await;
+        h.with_fault(GrayFault::SlowReads, &[last], both_slow).await;
+    };
+    h.with_fault(GrayFault::SlowReads, &[first], body).await;
+}
+
+/// The node that is both primary and leader gets 5% of a CPU.
+pub(super) async fn starved_leader(h: &Harness) {
+    let node = h.leading_primary().await;
+    h.with_fault(GrayFault::CpuStarvation, &[node], h.ensure_relieved(node, Impairment::CpuStarved)).await;
+}
+
+/// Any node loses packets to all others.
+pub(super) async fn lossy_interface(h: &Harness) {
+    let node = h.random().index(3);
+    h.with_fault(GrayFault::LossyInterface, &[node], h.ensure_relieved(node, Impairment::Network)).await;
+}
+
+/// Only the link between the primary and the other replica loses packets.
+pub(super) async fn lossy_link(h: &Harness) {
+    let [primary, other] = h.roles().await;
+    let is_avoided =
+        |node, peer| h.impairment(node) == Some(Impairment::Link(h.node_id(peer))) && !h.is_in_sync(node);
+    let body = h.ensure_routed_around("the link to be avoided", || {
+        is_avoided(primary, other) || is_avoided(other, primary)
+    });
+    h.with_fault(GrayFault::LossyLink(other), &[primary], body).await;
+}
+
+/// The primary and leader cannot write its metadata, and then the next primary stops.
+pub(super) async fn full_state_disk(h: &Harness) {
+    let full = h.leading_primary().await;
+    let body = async {
+        let is_avoided = || h.impairment(full) == Some(Impairment::StateDisk) && h.serving() != Some(full);
+        h.ensure_routed_around("the switchover", is_avoided).await;
+        let next = h.primary().await;
+        shut_down(&h.cluster, &h.cluster.machine(next)).await;
+        h.kill(next);
+        h.ensure_routed_around("the third node", || h.serving() == Some(3 - full - next)).await;
+    };
+    h.with_fault(GrayFault::StateDisk(StateDisk::Full), &[full], body).await;
+}
