@@ -98,7 +98,8 @@ impl DiscoveryView {
 /// Returns a volume's allowed hosts and its portals on nodes other than `local`.
 fn remote_export(state: &State, id: VolumeId, volume: &Volume, local: MemberId) -> RemoteSubsystem {
     let others = state.advertised_nodes(id, volume).into_iter().filter_map(|id| state.nodes.get(&id));
-    let portals = others.filter(|node| node.member != local).flat_map(portals).collect();
+    // Hosts try each entry only once, so a node that returns must cause a change event.
+    let portals = others.filter(|node| node.member != local && !node.is_down).flat_map(portals).collect();
     RemoteSubsystem { hosts: host_access(&volume.hosts), portals }
 }
 
