@@ -7,6 +7,7 @@ mod device_add;
 mod encryption;
 mod fixture;
 mod linux_failover;
+mod linux_paths;
 mod metrics;
 mod multipath;
 mod quorum_loss;

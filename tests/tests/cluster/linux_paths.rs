@@ -1,0 +1,78 @@
+//! A Linux host keeps its file system through link failures and drains, and follows new paths (CONTROL C17, C18).
+
+use std::error::Error;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use ashlar_tests::cluster::{Cluster, NAMES, configuration};
+use ashlar_tests::command::wait_until;
+use ashlar_tests::guest::{Guest, Kernel};
+use ashlar_tests::node::Node;
+use ashlar_tests::ports::free_ports;
+
+/// A run takes about two minutes, and several times longer on a loaded machine.
+const GUEST_TIMEOUT: Duration = Duration::from_mins(12);
+
+/// Starts a node that advertises the address under which the guest reaches it.
+fn node(index: usize, ports: &[SocketAddr]) -> Node {
+    let (portal, peers) = (ports[index], ports[4 + index]);
+    let listen = format!("listen = \"{portal}\"\n");
+    let advertise = format!("{listen}advertise = \"10.0.2.2:{}\"\n", portal.port());
+    Node::start(&[portal], |directory| {
+        configuration(directory, NAMES[index], portal, peers).replace(&listen, &advertise)
+    })
+    .expect("start node")
+}
+
+/// Handles a request from the guest.
+fn respond(cluster: &mut Cluster, ports: &[SocketAddr], args: &[&str]) -> String {
+    let index = |name: &str| NAMES.iter().position(|other| *other == name).expect("node exists");
+    match args {
+        ["ashlar", args @ ..] => return cluster.run(args).trim().replace('\n', "; "),
+        ["primary"] => return NAMES[cluster.primary("db")].to_owned(),
+        ["port", name] => return ports[index(name)].port().to_string(),
+        ["drain", name] => {
+            cluster.run(&["node", "drain", name, "--no-wait"]);
+            wait_until("the drain is complete", || !cluster.run(&["operation", "list"]).contains("drain-"));
+        }
+        ["stop", name] => _ = cluster.nodes[index(name)].stop().expect("stop node"),
+        ["start", name] => {
+            cluster.nodes[index(name)].restart().expect("start node");
+            cluster.wait_until_healthy("db");
+        }
+        // An emulated host can take longer to connect than one attempt waits.
+        ["move", name] => wait_until("the host has connected to the node", || {
+            cluster.command(&["volume", "move", "db", name]).output().expect("run command").status.success()
+        }),
+        ["add", name] => cluster.add(node(index(name), ports)),
+        ["print", words @ ..] => println!("{}", words.join(" ")),
+        other => panic!("unexpected {other:?}"),
+    }
+    "done".to_owned()
+}
+
+#[test]
+#[ignore = "make test-long: boots a Linux guest"]
+fn linux_host_keeps_its_disk_while_it_has_a_path() -> Result<(), Box<dyn Error>> {
+    let ports = free_ports(8)?;
+    let mut cluster = Cluster::form((0..3).map(|index| node(index, &ports)).collect());
+    cluster.run(&["node", "cordon", "c"]);
+    cluster.run(&["volume", "create", "db", "--size", "16m", "--replicas", "2", "--allow-any-host"]);
+    cluster.run(&["node", "uncordon", "c"]);
+    cluster.wait_until_healthy("db");
+    let mut guest = Guest::builder(Kernel::V6_12, "cluster-paths")
+        // Busybox's version cannot match ports.
+        .program(Path::new("/sbin/ip"))
+        .file("/nvmf-connect.service", &fs::read("/lib/systemd/system/nvmf-connect@.service")?)
+        .script(include_str!("../linux_host/lib.sh"))
+        .script(include_str!("paths.sh"));
+    for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/host"))? {
+        let entry = entry?;
+        guest = guest.file(&format!("/{}", entry.file_name().display()), &fs::read(entry.path())?);
+    }
+    let report = guest.start()?.finish(GUEST_TIMEOUT, |args| respond(&mut cluster, &ports, args))?;
+    assert!(report.passed("the file system is clean"), "{:?}", report.checks);
+    Ok(())
+}
