@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use ashlar_control::backup::Backup;
+use ashlar_control::ids::PoolId;
 use ashlar_control::state::{Node, Pool, State};
 use ashlar_volume::state::State as NodeState;
 use uuid::Uuid;
@@ -46,10 +47,11 @@ impl<E: Environment> Agent<E> {
         state: &State,
         saved: Option<&State>,
     ) -> Result<(), AgentError> {
+        let settings = |(id, pool): (&PoolId, &Pool)| (*id, pool.overcommit_percent);
         let is_saved = saved.is_some_and(|saved| {
             saved.members == state.members
                 && saved.nodes == state.nodes
-                && saved.pools.keys().eq(state.pools.keys())
+                && saved.pools.iter().map(settings).eq(state.pools.iter().map(settings))
         });
         // Until this process is registered, the member may still be replaying old log entries.
         if is_saved

@@ -165,7 +165,10 @@ fn to_proto(event: &state::Event) -> Event {
         | EventKind::Primary { volume, .. }
         | EventKind::Replica { volume, .. } => Some(volume.clone()),
         EventKind::Reconcile { volume, .. } => volume.clone(),
-        EventKind::Device { .. } | EventKind::Node { .. } | EventKind::Cluster { .. } => None,
+        EventKind::Device { .. }
+        | EventKind::Node { .. }
+        | EventKind::Overcommit { .. }
+        | EventKind::Cluster { .. } => None,
     };
     if let Some(volume) = volume {
         (proto.volume, proto.volume_uid) = (volume.name, volume.id.to_string());
@@ -209,6 +212,10 @@ fn to_proto(event: &state::Event) -> Event {
             ClusterChange::Restored => EventType::ClusterRestored,
             ClusterChange::Upgraded => EventType::ClusterUpgraded,
         },
+        EventKind::Overcommit { node, .. } => {
+            proto.node = node.clone();
+            EventType::PoolOvercommitChanged
+        }
         EventKind::Device { device, node, change, .. } => {
             (proto.node, proto.device_uid) = (node.clone(), device.to_string());
             match change {

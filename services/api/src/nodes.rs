@@ -9,7 +9,7 @@ use ashlar_proto::v1::node_service_server::NodeService;
 use ashlar_proto::v1::{
     CordonNodeRequest, CordonNodeResponse, DrainNodeRequest, DrainNodeResponse, ListNodesRequest,
     ListNodesResponse, MarkNodeLostRequest, MarkNodeLostResponse, RemoveNodeRequest, RemoveNodeResponse,
-    UncordonNodeRequest, UncordonNodeResponse,
+    UncordonNodeRequest, UncordonNodeResponse, UpdatePoolRequest, UpdatePoolResponse,
 };
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
@@ -69,6 +69,24 @@ impl NodeService for Api {
         self.check_caller(request.metadata()).await?;
         self.set_scheduling(&request.get_ref().name, SchedulingState::Ready).await?;
         Ok(Response::new(UncordonNodeResponse {}))
+    }
+
+    async fn update_pool(
+        &self,
+        request: Request<UpdatePoolRequest>,
+    ) -> Result<Response<UpdatePoolResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        let UpdatePoolRequest { pool, update_mask } = request.into_inner();
+        if update_mask.unwrap_or_default().paths != ["overcommit_percent"] {
+            return Err(Reason::InvalidField.status("invalid update_mask: expected overcommit_percent"));
+        }
+        let desired = pool.unwrap_or_default();
+        let name = resource_id("pools", &desired.name)?;
+        let pool = self.plane.read(State::clone).await?.find_pool(name);
+        let pool = pool.ok_or_else(|| Reason::NoSuchResource.status(format!("pool {name} not found")))?;
+        self.commit(Command::SetOvercommit { pool, percent: desired.overcommit_percent }).await?;
+        let mut pools = self.plane.nodes(false).await?.into_iter().flat_map(|node| node.pools);
+        Ok(Response::new(UpdatePoolResponse { pool: pools.find(|other| other.uid == pool.to_string()) }))
     }
 
     async fn mark_node_lost(

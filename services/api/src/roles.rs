@@ -37,6 +37,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("NodeService/ListNodes", &[Admin, Viewer, CsiController]),
     ("NodeService/RemoveNode", &[Admin]),
     ("NodeService/UncordonNode", &[Admin]),
+    ("NodeService/UpdatePool", &[Admin]),
     ("OperationService/GetOperation", &[Admin, Viewer]),
     ("OperationService/ListOperations", &[Admin, Viewer]),
     ("OperationService/WatchOperations", &[Admin, Viewer]),

@@ -88,7 +88,7 @@ enum Command {
     /// Manage cluster nodes
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// Show storage pools and their capacity
+    /// Manage storage pools and show their capacity
     #[command(subcommand)]
     Pool(pool::PoolCommand),
     /// List and watch long-running operations

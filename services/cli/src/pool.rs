@@ -5,8 +5,11 @@ use ashlar_proto::max_volume_size;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
-use ashlar_proto::v1::{CheckVolumeRequest, CreateVolumeRequest, ListNodesRequest, Node, Pool, Volume};
+use ashlar_proto::v1::{
+    CheckVolumeRequest, CreateVolumeRequest, ListNodesRequest, Node, Pool, UpdatePoolRequest, Volume,
+};
 use clap::{Args, Subcommand};
+use prost_types::FieldMask;
 use serde_json::json;
 use tonic::Status;
 use uuid::Uuid;
@@ -18,13 +21,15 @@ use crate::units::format_bytes;
 use crate::volume::list::all_volumes;
 use crate::watch::{ListArgs, WatchArgs};
 
-/// Show storage pools and their capacity
+/// Manage storage pools and show their capacity
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum PoolCommand {
     /// List pools
     List(ListArgs),
     /// Show a pool and the replicas in it
     Show(ShowArgs),
+    /// Change a pool's settings
+    Set(SetArgs),
     /// Show the maximum size of a new volume
     QuerySize(QueryArgs),
 }
@@ -46,6 +51,19 @@ pub(crate) struct QueryArgs {
     node: ApiArgs,
 }
 
+/// Options of `ashlar pool set`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct SetArgs {
+    /// Pool name (NODE/POOL) or ID
+    name: String,
+    /// Provisioning limit as a percentage of the capacity. 100 disables overcommit. Writes to unallocated space fail
+    /// when the pool is full
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(100..=10_000))]
+    overcommit: u32,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
 /// Options of `ashlar pool show`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ShowArgs {
@@ -62,6 +80,7 @@ pub(crate) fn run(command: &PoolCommand, format: Format) -> Outcome {
     match command {
         PoolCommand::List(args) => args.watch.show(|| list(&args.node, format)),
         PoolCommand::Show(args) => args.watch.show(|| show(args, format)),
+        PoolCommand::Set(args) => set(args),
         PoolCommand::QuerySize(args) => query_size(args, format),
     }
 }
@@ -93,7 +112,8 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
         Column::Text("class"),
         Column::Number("capacity"),
         Column::Number("provisioned"),
-        Column::Number("free"),
+        Column::Number("available"),
+        Column::Number("used"),
     ]);
     for (node, pool) in pools() {
         rows.add_row([
@@ -101,15 +121,29 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
             pool.class.clone(),
             format_bytes(pool.capacity_bytes),
             format_bytes(pool.provisioned_bytes),
-            // Free capacity on an unreachable node cannot be used.
-            if node.unreachable {
-                "node unreachable".to_owned()
-            } else {
-                format_bytes(pool.capacity_bytes.saturating_sub(pool.provisioned_bytes))
-            },
+            // Capacity on an unreachable node cannot be used.
+            if node.unreachable { "node unreachable".to_owned() } else { format_bytes(pool.available_bytes) },
+            pool.used_bytes.map_or_else(|| "-".to_owned(), format_bytes),
         ]);
     }
     Ok(render_table(&rows))
+}
+
+fn set(args: &SetArgs) -> Outcome {
+    let SetArgs { name, overcommit, node } = args;
+    let request = UpdatePoolRequest {
+        pool: Some(Pool {
+            name: format!("pools/{name}"),
+            overcommit_percent: *overcommit,
+            ..Pool::default()
+        }),
+        update_mask: Some(FieldMask { paths: vec!["overcommit_percent".to_owned()] }),
+    };
+    let response = node.call(&format!("updating pool {name}"), async |channel| {
+        NodeServiceClient::new(channel).update_pool(request).await
+    })?;
+    let summary = format!("pool {name} updated: up to {overcommit}% of its capacity can be provisioned");
+    output::print_updated(&response.into_inner().pool.unwrap_or_default(), &summary)
 }
 
 fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
@@ -145,8 +179,12 @@ fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
         ]);
     }
     let (capacity, provisioned) = (format_bytes(pool.capacity_bytes), format_bytes(pool.provisioned_bytes));
+    let overcommit = match pool.overcommit_percent {
+        ..=100 => String::new(),
+        percent => format!(", overcommit up to {percent}%"),
+    };
     Ok(format!(
-        "pool {pool_name}, {}\nclass {}, {provisioned} of {capacity} provisioned\n\nsegments\n{}",
+        "pool {pool_name}, {}\nclass {}, {provisioned} of {capacity} provisioned{overcommit}\n\nsegments\n{}",
         pool.uid,
         pool.class,
         render_table(&replicas)

@@ -44,6 +44,10 @@ fn nodes(member: &LocalMember) -> Vec<Node> {
         class: pool.class.clone(),
         capacity_bytes: pool.capacity_bytes,
         provisioned_bytes: pool.provisioned_bytes,
+        name: format!("pools/{id}"),
+        overcommit_percent: pool.overcommit_percent.unwrap_or(100),
+        available_bytes: view.available_bytes(*id),
+        used_bytes: view.pool_usage(*id).map(|usage| usage.used_bytes),
     };
     let to_proto = |(id, node): (&NodeId, &state::Node)| Node {
         name: format!("nodes/{id}"),

@@ -209,6 +209,13 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_volatile: bool,
     },
+    /// Sets how much of a pool can be provisioned (CONTROL C23).
+    SetOvercommit {
+        /// The pool.
+        pool: PoolId,
+        /// The limit as a percentage of the pool's capacity. 100 disables overcommit.
+        percent: u32,
+    },
     /// Records that a device was added, failed or recovered.
     SetDevice {
         /// The device.
@@ -510,6 +517,7 @@ impl Command {
             Self::SetAddress { .. }
             | Self::RegisterNode { .. }
             | Self::SetPool { .. }
+            | Self::SetOvercommit { .. }
             | Self::SetDevice { .. }
             | Self::DrainDevice { .. }
             | Self::RemoveDevice { .. }

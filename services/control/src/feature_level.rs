@@ -67,6 +67,7 @@ impl Command {
             | Self::SetAddress { .. }
             | Self::RegisterNode { .. }
             | Self::SetPool { .. }
+            | Self::SetOvercommit { .. }
             | Self::SetDevice { .. }
             | Self::DrainDevice { .. }
             | Self::RemoveDevice { .. }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 use crate::command::Placement;
-use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
-use crate::report::Reports;
+use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
+use crate::report::{DeviceReport, NodeReport, Reports};
 use crate::state::{BlockSize, FailureDomain, SchedulingState};
 use crate::{ClusterView, Command, Entry, State, apply};
 
@@ -69,6 +69,21 @@ pub(crate) fn nodes<const N: usize>(numbers: [u128; N]) -> BTreeSet<NodeId> {
 
 pub(crate) fn set_scheduling(state: &mut State, node: u128, scheduling: SchedulingState) {
     apply_ok(state, Command::SetScheduling { node: NodeId(id(node)), scheduling });
+}
+
+/// Gives a pool a device, and returns a report of its usage.
+pub(crate) fn report_usage(state: &mut State, pool: u128, used_bytes: u64) -> Reports {
+    let (device, pool) = (DeviceId(id(pool)), PoolId(id(pool)));
+    let (node, capacity_bytes) = (state.pools[&pool].node, state.pools[&pool].capacity_bytes);
+    apply_ok(
+        state,
+        Command::SetDevice { device, pool, path: String::new(), is_missing: false, capacity_bytes },
+    );
+    let (mut report, mut reports) = (NodeReport::default(), Reports::default());
+    report.summary.instance = Some(state.nodes[&node].instance);
+    report.summary.devices.insert(device, DeviceReport { used_bytes, ..DeviceReport::default() });
+    reports.insert(node, report);
+    reports
 }
 
 pub(crate) fn add_pool(state: &mut State, pool: u128, node: u128) {

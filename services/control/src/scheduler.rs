@@ -6,9 +6,33 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use crate::ClusterView;
 use crate::ids::{NodeId, PoolId};
 pub use crate::state::FailureDomain;
 use crate::state::{Node, Pool, SchedulingState, Segment, State, Volume};
+
+/// Physical usage at which a pool accepts nothing more beyond its capacity. The rest is left to existing volumes.
+const OVERCOMMIT_USAGE_PERCENT_MAX: u64 = 80;
+
+impl ClusterView<'_> {
+    /// Returns how many more bytes the scheduler provisions in a pool (CONTROL C23).
+    pub fn available_bytes(&self, id: PoolId) -> u64 {
+        match self.state.pools.get(&id) {
+            Some(pool) if pool.overcommit_percent.is_some() && self.usage_headroom(id) > 0 => {
+                pool.free_bytes()
+            }
+            Some(pool) => pool.capacity_bytes.saturating_sub(pool.provisioned_bytes),
+            None => 0,
+        }
+    }
+
+    /// Returns how many bytes can be written to a pool before overcommit is suspended, or 0 if its usage is unknown.
+    pub(crate) fn usage_headroom(&self, id: PoolId) -> u64 {
+        self.state.pools.get(&id).zip(self.pool_usage(id)).map_or(0, |(pool, usage)| {
+            (pool.capacity_bytes / 100 * OVERCOMMIT_USAGE_PERCENT_MAX).saturating_sub(usage.used_bytes)
+        })
+    }
+}
 
 /// Placement requirements for new segments.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -89,17 +113,14 @@ pub struct ReplicaRequest<'a> {
 
 /// Tracks the free capacity of pools on live nodes across a series of placements.
 pub struct CapacityTracker<'a> {
-    state: &'a State,
+    view: ClusterView<'a>,
     candidates: Vec<Candidate<'a>>,
 }
 
 impl<'a> CapacityTracker<'a> {
     /// Creates a tracker for the schedulable pools on live nodes.
-    pub fn new(state: &'a State, is_live: impl Fn(NodeId) -> bool) -> Self {
-        Self {
-            state,
-            candidates: candidates(state).filter(|candidate| is_live(candidate.pool.node)).collect(),
-        }
+    pub fn new(view: ClusterView<'a>, is_live: impl Fn(NodeId) -> bool) -> Self {
+        Self { view, candidates: candidates(view).filter(|candidate| is_live(candidate.pool.node)).collect() }
     }
 
     /// Picks a pool in an unused failure domain and reserves capacity in it.
@@ -108,7 +129,7 @@ impl<'a> CapacityTracker<'a> {
     /// Fails if no such pool has enough capacity.
     pub fn reserve(&mut self, request: &ReplicaRequest<'_>) -> Result<PoolId, InsufficientCapacity> {
         let ReplicaRequest { bytes, class, domain, others, excluded } = *request;
-        let known = others.iter().filter_map(|id| Candidate::new(self.state, *id)?.domain_name(domain));
+        let known = others.iter().filter_map(|id| Candidate::new(self.view, *id)?.domain_name(domain));
         let taken: BTreeSet<String> = known.collect();
         let fits = |candidate: &Candidate<'_>| {
             candidate.pool.class == class
@@ -126,7 +147,7 @@ impl<'a> CapacityTracker<'a> {
             .filter(|candidate| fits(candidate) && is_in_unused_domain(candidate))
             .max_by_key(rank)
         {
-            best.free_bytes -= bytes;
+            best.provision(bytes);
             return Ok(best.id);
         }
         let eligible = self
@@ -181,14 +202,22 @@ struct Candidate<'a> {
     id: PoolId,
     pool: &'a Pool,
     node: &'a Node,
-    /// Unprovisioned bytes, less earlier placements in this run.
+    /// Available bytes, less earlier placements in this run.
     free_bytes: u64,
+    /// Provisioned bytes, including earlier placements in this run.
+    provisioned_bytes: u64,
 }
 
 impl<'a> Candidate<'a> {
-    fn new(state: &'a State, id: PoolId) -> Option<Self> {
-        let pool = state.pools.get(&id)?;
-        Some(Self { id, pool, node: state.nodes.get(&pool.node)?, free_bytes: pool.free_bytes() })
+    fn new(view: ClusterView<'a>, id: PoolId) -> Option<Self> {
+        let pool = view.state.pools.get(&id)?;
+        let (free_bytes, provisioned_bytes) = (view.available_bytes(id), pool.provisioned_bytes);
+        Some(Self { id, pool, node: view.state.nodes.get(&pool.node)?, free_bytes, provisioned_bytes })
+    }
+
+    fn provision(&mut self, bytes: u64) {
+        self.free_bytes -= bytes;
+        self.provisioned_bytes += bytes;
     }
 
     /// Returns the pool's failure domain, or `None` if its node does not have the topology label.
@@ -201,10 +230,10 @@ impl<'a> Candidate<'a> {
     }
 
     /// Returns the free share of the pool after placing `bytes`, in parts per million. Integers keep the ranking
-    /// deterministic.
-    fn free_ppm(&self, bytes: u64) -> u128 {
-        let free = u128::from(self.free_bytes.saturating_sub(bytes));
-        free * 1_000_000 / u128::from(self.pool.capacity_bytes.max(1))
+    /// deterministic. The share is negative beyond the physical capacity, so overcommit is a last resort.
+    fn free_ppm(&self, bytes: u64) -> i128 {
+        let capacity = i128::from(self.pool.capacity_bytes);
+        (capacity - i128::from(self.provisioned_bytes) - i128::from(bytes)) * 1_000_000 / capacity.max(1)
     }
 }
 
@@ -212,13 +241,11 @@ impl<'a> Candidate<'a> {
 ///
 /// # Errors
 /// Fails if too few failure domains have enough capacity.
-pub fn place(state: &State, request: &PlacementRequest) -> Result<Vec<Vec<PoolId>>, InsufficientCapacity> {
-    let mut candidates: Vec<Candidate<'_>> = candidates(state)
-        .filter(|candidate| request.class.as_ref().is_none_or(|class| *class == candidate.pool.class))
-        .collect();
-    for candidate in &mut candidates {
-        candidate.free_bytes += request.offline_pools.get(&candidate.id).unwrap_or(&0);
-    }
+pub fn place(
+    view: ClusterView<'_>,
+    request: &PlacementRequest,
+) -> Result<Vec<Vec<PoolId>>, InsufficientCapacity> {
+    let mut candidates = candidates_for(view, request);
     let mut placed = 0;
     let place = |bytes: &u64| {
         let chosen = place_segment(&mut candidates, request, *bytes);
@@ -229,9 +256,19 @@ pub fn place(state: &State, request: &PlacementRequest) -> Result<Vec<Vec<PoolId
     request.segments.iter().map(place).collect()
 }
 
+fn candidates_for<'a>(view: ClusterView<'a>, request: &PlacementRequest) -> Vec<Candidate<'a>> {
+    let mut candidates: Vec<Candidate<'_>> = candidates(view)
+        .filter(|candidate| request.class.as_ref().is_none_or(|class| *class == candidate.pool.class))
+        .collect();
+    for candidate in &mut candidates {
+        candidate.free_bytes += request.offline_pools.get(&candidate.id).unwrap_or(&0);
+    }
+    candidates
+}
+
 /// Returns the pools on nodes that are neither cordoned nor draining.
-fn candidates(state: &State) -> impl Iterator<Item = Candidate<'_>> {
-    let all = state.pools.keys().filter_map(|id| Candidate::new(state, *id));
+fn candidates(view: ClusterView<'_>) -> impl Iterator<Item = Candidate<'_>> {
+    let all = view.state.pools.keys().filter_map(move |id| Candidate::new(view, *id));
     all.filter(|candidate| candidate.node.scheduling == SchedulingState::Ready)
 }
 
@@ -260,7 +297,7 @@ fn place_segment(
         let Some(best) = candidates.iter_mut().filter(free).max_by_key(rank) else {
             return Err(shortage(candidates, request, bytes, &chosen));
         };
-        best.free_bytes -= bytes;
+        best.provision(bytes);
         taken.extend(best.domain_name(&request.required));
         chosen.push(best.id);
     }
@@ -298,9 +335,18 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
+    use crate::Command;
+    use crate::fixture::{apply_ok, report_usage, view};
     use crate::ids::{Instance, MemberId};
 
     const GIB: u64 = 1 << 30;
+
+    /// The scheduler does not read the view's live nodes.
+    static NO_NODES: BTreeSet<NodeId> = BTreeSet::new();
+
+    fn place(state: &State, request: &PlacementRequest) -> Result<Vec<Vec<PoolId>>, InsufficientCapacity> {
+        super::place(view(state, &NO_NODES), request)
+    }
 
     /// Builds a cluster with one node and pool per `(zone, GiB)` pair, numbered from 1.
     fn cluster(nodes: &[(&str, u64)]) -> State {
@@ -328,6 +374,7 @@ mod tests {
                 name: "fast".to_owned(),
                 class: "nvme".to_owned(),
                 capacity_bytes: gib * GIB,
+                overcommit_percent: None,
                 is_volatile: false,
                 provisioned_bytes: 0,
             };
@@ -416,7 +463,7 @@ mod tests {
         let state = cluster(&[("a", 40), ("b", 80), ("b", 60), ("c", 5)]);
         let pool = |number| PoolId(Uuid::from_u128(number));
         let reserve = |domain: FailureDomain, others: &[PoolId], dead: u128| {
-            let mut tracker = CapacityTracker::new(&state, |node| node.0.as_u128() != dead);
+            let mut tracker = CapacityTracker::new(view(&state, &NO_NODES), |node| node.0.as_u128() != dead);
             let spec =
                 ReplicaRequest { bytes: 10 * GIB, class: "nvme", domain: &domain, others, excluded: &[] };
             tracker.reserve(&spec).map(|pool| pool.0.as_u128())
@@ -434,7 +481,7 @@ mod tests {
     #[test]
     fn reservations_reduce_remaining_capacity() {
         let state = cluster(&[("a", 40), ("b", 20), ("c", 10)]);
-        let mut tracker = CapacityTracker::new(&state, |_| true);
+        let mut tracker = CapacityTracker::new(view(&state, &NO_NODES), |_| true);
         let others = [PoolId(Uuid::from_u128(1))];
         let spec = ReplicaRequest {
             bytes: 10 * GIB,
@@ -459,6 +506,22 @@ mod tests {
             numbers(&placed).concat().into_iter().collect::<BTreeSet<_>>()
         };
         assert_eq!((placed(2), placed(3)), ([2, 3].into(), [1, 2, 3].into()));
+    }
+
+    #[test]
+    fn overcommit_is_a_last_resort_and_requires_known_low_usage() {
+        let (mut state, pool) = (cluster(&[("a", 20), ("b", 20)]), PoolId(Uuid::from_u128(1)));
+        apply_ok(&mut state, Command::SetOvercommit { pool, percent: 200 });
+        assert!(place(&state, &request(1, 5, FailureDomain::Node)).is_err(), "usage is unknown");
+        let mut placed = |used_gib, segments| {
+            let reports = report_usage(&mut state, 1, used_gib * GIB);
+            let view = ClusterView { reports: &reports, ..view(&state, &NO_NODES) };
+            super::place(view, &request(1, segments, FailureDomain::Node))
+                .ok()
+                .map(|all| numbers(&all).concat())
+        };
+        assert_eq!(placed(15, 6), Some(vec![1, 2, 1, 2, 1, 1]));
+        assert_eq!((placed(15, 7), placed(16, 5), placed(16, 4)), (None, None, Some(vec![1, 2, 1, 2])));
     }
 
     #[test]

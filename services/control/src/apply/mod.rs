@@ -131,6 +131,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile } => {
             nodes::set_pool(state, *pool, *node, (name, class), (*capacity_bytes, *is_volatile))?;
         }
+        Command::SetOvercommit { pool, percent } => nodes::set_overcommit(state, *pool, *percent)?,
         Command::SetDevice { device, pool, path, is_missing, capacity_bytes } => {
             devices::set(state, *device, *pool, (path, *is_missing, *capacity_bytes))?;
         }

@@ -4,7 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Rejection, adoption, paths, volumes};
 use crate::ids::{Instance, MemberId, NodeId, PoolId};
-use crate::state::{Impairment, NODES_MAX, Node, NodeChange, Pool, Replica, SchedulingState, State};
+use crate::scheduler::Size;
+use crate::state::{
+    EventKind, Impairment, NODES_MAX, Node, NodeChange, Pool, Replica, SchedulingState, State,
+};
+
+/// Highest overcommit. Without a limit, a mistyped value would disable capacity checks.
+const OVERCOMMIT_PERCENT_MAX: u32 = 10_000;
 
 pub(super) fn register(
     state: &mut State,
@@ -75,7 +81,34 @@ pub(super) fn set_pool(
         None => state.provisioned(id),
     };
     let (name, class) = (name.to_owned(), class.to_owned());
-    state.pools.insert(id, Pool { node, name, class, capacity_bytes, is_volatile, provisioned_bytes });
+    let overcommit_percent = state.pools.get(&id).and_then(|pool| pool.overcommit_percent);
+    let pool = Pool { node, name, class, capacity_bytes, overcommit_percent, is_volatile, provisioned_bytes };
+    state.pools.insert(id, pool);
+    Ok(())
+}
+
+/// Sets a pool's provisioning limit. It cannot be lowered below what is provisioned (CONTROL C23).
+pub(super) fn set_overcommit(state: &mut State, id: PoolId, percent: u32) -> Result<(), Rejection> {
+    if !(100..=OVERCOMMIT_PERCENT_MAX).contains(&percent) {
+        return Err(Rejection::Invalid(format!(
+            "invalid overcommit of {percent}%: must be between 100 and {OVERCOMMIT_PERCENT_MAX}"
+        )));
+    }
+    let before = state.pools.get(&id).ok_or_else(|| Rejection::NotFound(format!("pool {id}")))?;
+    let after = Pool { overcommit_percent: (percent > 100).then_some(percent), ..before.clone() };
+    if after.overcommit_percent < before.overcommit_percent && after.provisioned_bytes > after.limit_bytes() {
+        return Err(Rejection::InUse(format!(
+            "pool {} has {} provisioned, more than the new limit of {}; add devices or delete volumes first",
+            state.pool_name(id),
+            Size(after.provisioned_bytes),
+            Size(after.limit_bytes())
+        )));
+    }
+    if after != *before {
+        let (node, pool) = (state.node_name(after.node), after.name.clone());
+        state.record_event(EventKind::Overcommit { node, pool, percent });
+        state.pools.insert(id, after);
+    }
     Ok(())
 }
 

@@ -6,8 +6,8 @@ use super::error::PlanError;
 use crate::command::Placement;
 use crate::ids::{IdGenerator, ReplicaId, VolumeId};
 use crate::scheduler::{self, PlacementRequest};
-use crate::state::{BlockSize, FailureDomain, SEGMENTS_MAX, State, Volume, round_up_to_extents};
-use crate::{Command, Rejection};
+use crate::state::{BlockSize, FailureDomain, SEGMENTS_MAX, Volume, round_up_to_extents};
+use crate::{ClusterView, Command, Rejection};
 
 /// The specification of a new volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,21 +50,22 @@ pub(super) fn segment_sizes(bytes: u64, segment_bytes: u64) -> Result<impl Itera
 
 /// Chooses pools and IDs for the replicas of new segments.
 pub(super) fn place(
-    state: &State,
+    view: ClusterView<'_>,
     request: &PlacementRequest,
     ids: &mut IdGenerator,
 ) -> Result<Vec<Vec<Placement>>, PlanError> {
     let mut replica = |pool| Placement { replica: ReplicaId(ids.generate()), pool };
-    let segments = scheduler::place(state, request)?;
+    let segments = scheduler::place(view, request)?;
     Ok(segments.into_iter().map(|pools| pools.into_iter().map(&mut replica).collect()).collect())
 }
 
 pub(super) fn plan(
-    state: &State,
+    view: ClusterView<'_>,
     volume: VolumeId,
     spec: &NewVolume,
     ids: &mut IdGenerator,
 ) -> Result<Command, PlanError> {
+    let state = view.state;
     // Check the name first, so that a retry reports the conflict instead of missing capacity.
     if state.volume(&spec.name).is_some() {
         return Err(Rejection::AlreadyExists(format!("volume {}", spec.name)).into());
@@ -87,7 +88,7 @@ pub(super) fn plan(
         segment_bytes: spec.segment_bytes,
         shards: spec.shards,
         replica_count: spec.replica_count,
-        segments: place(state, &request, ids)?,
+        segments: place(view, &request, ids)?,
         domain: request.required,
         class: request.class,
         block_size: spec.block_size,

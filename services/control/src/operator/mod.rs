@@ -96,7 +96,7 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
     let state = view.state;
     let find = |id| state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")));
     Ok(match *request {
-        Request::CreateVolume { volume, ref spec } => create::plan(state, volume, spec, ids)?,
+        Request::CreateVolume { volume, ref spec } => create::plan(view, volume, spec, ids)?,
         Request::UpdateVolume { volume, ref update } => {
             update::plan(view, (volume, find(volume)?), update, ids)?
         }

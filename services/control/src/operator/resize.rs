@@ -2,18 +2,19 @@
 
 use super::create::{place, segment_sizes};
 use super::error::PlanError;
-use crate::Command;
 use crate::ids::{IdGenerator, VolumeId};
 use crate::scheduler::{PlacementRequest, Size};
-use crate::state::{State, Volume};
+use crate::state::Volume;
+use crate::{ClusterView, Command};
 
 /// Validates the new size and places the added segments.
 pub(super) fn plan(
-    state: &State,
+    view: ClusterView<'_>,
     (id, volume): (VolumeId, &Volume),
     bytes: u64,
     ids: &mut IdGenerator,
 ) -> Result<Command, PlanError> {
+    let state = view.state;
     let mut sizes = segment_sizes(bytes, volume.segment_bytes)?;
     if bytes < volume.bytes {
         let (name, current, desired) = (&volume.name, Size(volume.bytes), Size(bytes));
@@ -27,7 +28,8 @@ pub(super) fn plan(
     let (mut reserved, offline_pools) = (state.clone(), state.offline_pools(volume));
     for replica in volume.segments.last().into_iter().flat_map(|segment| segment.replicas.values()) {
         let Some(pool) = reserved.pools.get_mut(&replica.pool) else { continue };
-        let free_bytes = offline_pools.get(&replica.pool).copied().unwrap_or(pool.free_bytes());
+        let free_bytes =
+            offline_pools.get(&replica.pool).copied().unwrap_or(view.available_bytes(replica.pool));
         if growth > free_bytes {
             return Err(PlanError::PoolFull { pool: state.pool_name(replica.pool), free_bytes });
         }
@@ -41,5 +43,9 @@ pub(super) fn plan(
         preferred_topology: volume.preferred_topology.clone(),
         offline_pools: reserved.offline_pools(volume),
     };
-    Ok(Command::GrowVolume { volume: id, bytes, segments: place(&reserved, &request, ids)? })
+    Ok(Command::GrowVolume {
+        volume: id,
+        bytes,
+        segments: place(ClusterView { state: &reserved, ..view }, &request, ids)?,
+    })
 }

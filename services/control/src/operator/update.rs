@@ -63,7 +63,7 @@ pub(super) fn plan(
     let mut commands = update.commands(id, &volume.hosts);
     commands.iter().try_for_each(|command| execute(&mut state, command).map(drop))?;
     if let (Some(bytes), Some(volume)) = (update.bytes, state.volumes.get(&id)) {
-        let grow = resize::plan(&state, (id, volume), bytes, ids)?;
+        let grow = resize::plan(ClusterView { state: &state, ..view }, (id, volume), bytes, ids)?;
         execute(&mut state, &grow)?;
         commands.push(grow);
     }

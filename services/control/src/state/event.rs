@@ -82,6 +82,15 @@ pub enum EventKind {
         /// The type of change.
         change: ClusterChange,
     },
+    /// A pool's provisioning limit changed.
+    Overcommit {
+        /// The pool's node.
+        node: String,
+        /// The pool name.
+        pool: String,
+        /// The new limit as a percentage of the capacity.
+        percent: u32,
+    },
     /// A device changed.
     Device {
         /// The device.
@@ -268,6 +277,9 @@ impl fmt::Display for EventKind {
                 ClusterChange::Restored => "the control plane was restored from a backup",
                 ClusterChange::Upgraded => "the upgrade was finalized; older versions can no longer join",
             }),
+            Self::Overcommit { node, pool, percent } => {
+                write!(f, "pool {node}/{pool} can now be provisioned to {percent}% of its capacity")
+            }
             Self::Device { node, path, change, .. } => {
                 let text = match change {
                     DeviceChange::Added => "was added",

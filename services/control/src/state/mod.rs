@@ -146,6 +146,14 @@ impl State {
             .map(|(id, _)| *id)
     }
 
+    /// Looks up a pool by `NODE/POOL` or ID.
+    pub fn find_pool(&self, name_or_id: &str) -> Option<PoolId> {
+        self.pools
+            .keys()
+            .copied()
+            .find(|id| self.pool_name(*id) == name_or_id || id.to_string() == name_or_id)
+    }
+
     /// Returns the cluster CA, if it has been created.
     pub fn ca(&self) -> Option<&CertificateAuthority> {
         self.certificate_authorities.values().next_back()
@@ -289,7 +297,10 @@ impl State {
             let devices =
                 self.devices.values().filter(|device| device.pool == id && device.draining.is_none());
             let capacities = devices.map(|device| device.is_missing.then_some(device.capacity_bytes));
-            Some((id, capacities.sum::<Option<u64>>()?.saturating_sub(pool.provisioned_bytes)))
+            Some((
+                id,
+                pool.limit_for(capacities.sum::<Option<u64>>()?).saturating_sub(pool.provisioned_bytes),
+            ))
         };
         volume.pools().into_iter().filter_map(free_bytes).collect()
     }
@@ -305,7 +316,7 @@ impl State {
                 .flat_map(BTreeMap::values)
                 .map(|tombstone| tombstone.bytes)
                 .sum();
-            self.pools.get(id).is_some_and(|pool| pool.provisioned_bytes - unfreed > pool.capacity_bytes)
+            self.pools.get(id).is_some_and(|pool| pool.provisioned_bytes - unfreed > pool.limit_bytes())
         };
         let has_device = |id: &PoolId| self.devices.values().any(|device| device.pool == *id);
         let empty = self.pools.keys().copied().filter(|id| !has_device(id));

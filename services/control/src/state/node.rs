@@ -78,12 +78,15 @@ pub struct Pool {
     pub name: String,
     /// The device class, such as `nvme`.
     pub class: String,
-    /// Bytes available for provisioning, as reported by the node (CONTROL C11).
+    /// Bytes that can be written, as reported by the node (CONTROL C11).
     pub capacity_bytes: u64,
+    /// The provisioning limit as a percentage of the capacity, or `None` without overcommit (CONTROL C23).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overcommit_percent: Option<u32>,
     /// The devices have a volatile write cache and may lose unflushed writes on power loss.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_volatile: bool,
-    /// Bytes provisioned to replicas, including those not yet freed. Exceeds the capacity only if the pool has shrunk
+    /// Bytes provisioned to replicas, including those not yet freed. Exceeds the limit only if the pool has shrunk
     /// or is offline.
     pub provisioned_bytes: u64,
 }
@@ -109,8 +112,19 @@ pub struct Device {
 }
 
 impl Pool {
-    /// Returns the unprovisioned capacity in bytes.
+    /// Returns how many bytes could be provisioned in total if the pool had `capacity_bytes`.
+    pub fn limit_for(&self, capacity_bytes: u64) -> u64 {
+        let limit = u128::from(capacity_bytes) * u128::from(self.overcommit_percent.unwrap_or(100)) / 100;
+        u64::try_from(limit).unwrap_or(u64::MAX)
+    }
+
+    /// Returns how many bytes can be provisioned in total.
+    pub fn limit_bytes(&self) -> u64 {
+        self.limit_for(self.capacity_bytes)
+    }
+
+    /// Returns how many more bytes can be provisioned.
     pub fn free_bytes(&self) -> u64 {
-        self.capacity_bytes.saturating_sub(self.provisioned_bytes)
+        self.limit_bytes().saturating_sub(self.provisioned_bytes)
     }
 }

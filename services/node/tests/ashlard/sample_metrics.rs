@@ -144,6 +144,7 @@ fn cluster() -> ClusterStatus {
         class: "any".to_owned(),
         capacity_bytes: 100,
         is_volatile: false,
+        overcommit_percent: None,
         provisioned_bytes: 60,
     };
     ClusterStatus {
