@@ -210,6 +210,10 @@ fn to_proto(event: &state::Event) -> Event {
         EventKind::Cluster { change } => match change {
             ClusterChange::Recovered => EventType::ClusterRecovered,
             ClusterChange::Restored => EventType::ClusterRestored,
+            ClusterChange::RebalanceStarted => EventType::RebalanceStarted,
+            ClusterChange::RebalanceFinished => EventType::RebalanceFinished,
+            ClusterChange::RebalancePaused => EventType::RebalancePaused,
+            ClusterChange::RebalanceResumed => EventType::RebalanceResumed,
             ClusterChange::Upgraded => EventType::ClusterUpgraded,
         },
         EventKind::Overcommit { node, .. } => {

@@ -15,6 +15,12 @@ pub enum Bug {
     RerouteForAnyHost,
     /// Adoption does not wait for a primary that has no replica (CONTROL C13).
     AdoptWithoutPrimary,
+    /// Replica moves start and continue while rebalancing is paused (CONTROL C22).
+    IgnoreRebalancePause,
+    /// A replica moves to an emptier pool even if that makes the difference larger (CONTROL C22).
+    OvershootRebalance,
+    /// A replica moves into the failure domain of another one (CONTROL C22).
+    RebalanceIntoUsedDomain,
     /// Learners never become voters (CONTROL C7).
     SkipLearnerPromotion,
     /// The only voter keeps its vote when it shuts down (CONTROL C7).

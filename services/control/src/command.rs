@@ -12,7 +12,7 @@ use crate::ids::{
 };
 use crate::state::{
     BlockSize, CertificateAuthority, Credential, FailureDomain, FailureKey, Fence, Format, Impairment,
-    PathPolicy, PathState, Primary, SchedulingState, VolumeRecord,
+    PathPolicy, PathState, Primary, RebalanceUpdate, ReplicaMove, SchedulingState, VolumeRecord,
 };
 
 /// The payload of a Raft log entry. An unknown command or field halts the member; it is never skipped (CONTROL C8).
@@ -45,6 +45,8 @@ pub enum PrimaryChangeCause {
     Requested,
     /// The volume had no primary.
     Unassigned,
+    /// Replicas or primaries are being rebalanced.
+    Rebalance,
     /// The previous primary is unreachable or has restarted.
     NodeDown,
     /// The previous primary's node or replicas are being drained.
@@ -215,6 +217,16 @@ pub enum Command {
         pool: PoolId,
         /// The limit as a percentage of the pool's capacity. 100 disables overcommit.
         percent: u32,
+    },
+    /// Pauses, resumes or configures rebalancing (CONTROL C22).
+    UpdateRebalance {
+        /// The settings to change.
+        update: RebalanceUpdate,
+    },
+    /// Replaces the remaining moves of the current rebalance, or starts one.
+    SetReplicaMoves {
+        /// The moves, by the replica that each removes; at most [`ITEMS_MAX`].
+        moves: Vec<(ReplicaId, ReplicaMove)>,
     },
     /// Records that a device was added, failed or recovered.
     SetDevice {
@@ -517,6 +529,8 @@ impl Command {
             Self::SetAddress { .. }
             | Self::RegisterNode { .. }
             | Self::SetPool { .. }
+            | Self::UpdateRebalance { .. }
+            | Self::SetReplicaMoves { .. }
             | Self::SetOvercommit { .. }
             | Self::SetDevice { .. }
             | Self::DrainDevice { .. }

@@ -67,6 +67,8 @@ impl Command {
             | Self::SetAddress { .. }
             | Self::RegisterNode { .. }
             | Self::SetPool { .. }
+            | Self::UpdateRebalance { .. }
+            | Self::SetReplicaMoves { .. }
             | Self::SetOvercommit { .. }
             | Self::SetDevice { .. }
             | Self::DrainDevice { .. }

@@ -6,6 +6,7 @@ use uuid::Uuid;
 
 use crate::command::Placement;
 use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
+use crate::operator::NewVolume;
 use crate::report::{DeviceReport, NodeReport, Reports};
 use crate::state::{BlockSize, FailureDomain, SchedulingState};
 use crate::{ClusterView, Command, Entry, State, apply};
@@ -61,6 +62,21 @@ pub(crate) fn cluster(volumes: u128) -> State {
         apply_ok(&mut state, create);
     }
     state
+}
+
+pub(crate) fn new_volume(number: u128, bytes: u64) -> NewVolume {
+    NewVolume {
+        name: format!("v{number}"),
+        bytes,
+        segment_bytes: SEGMENT_BYTES,
+        shards: 1,
+        replica_count: 2,
+        domain: None,
+        class: None,
+        block_size: BlockSize::default(),
+        preferred_topology: BTreeMap::new(),
+        hosts: BTreeSet::new(),
+    }
 }
 
 pub(crate) fn nodes<const N: usize>(numbers: [u128; N]) -> BTreeSet<NodeId> {

@@ -10,6 +10,7 @@ mod hosts;
 mod join_tokens;
 mod nodes;
 mod paths;
+mod rebalance;
 mod replicas;
 mod unwritten;
 mod volumes;
@@ -132,6 +133,8 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
             nodes::set_pool(state, *pool, *node, (name, class), (*capacity_bytes, *is_volatile))?;
         }
         Command::SetOvercommit { pool, percent } => nodes::set_overcommit(state, *pool, *percent)?,
+        Command::UpdateRebalance { update } => rebalance::update(state, update)?,
+        Command::SetReplicaMoves { moves } => rebalance::set_moves(state, moves)?,
         Command::SetDevice { device, pool, path, is_missing, capacity_bytes } => {
             devices::set(state, *device, *pool, (path, *is_missing, *capacity_bytes))?;
         }
@@ -169,6 +172,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         }
         Command::RemoveReplica { segment, epoch, replica } => {
             replicas::remove(state, *segment, *epoch, *replica)?;
+            rebalance::complete_move(state, *replica);
         }
         Command::AcceptDataLoss { volume, epoch, from, lost } => {
             replicas::accept_data_loss(state, *volume, (*epoch, *from), lost)?;

@@ -1,11 +1,9 @@
 //! Tests of operator request planning.
 
-use std::collections::BTreeMap;
-
 use super::*;
-use crate::fixture::{SEGMENT_BYTES, add_pool, apply_ok, cluster, id, start, view};
+use crate::fixture::{SEGMENT_BYTES, add_pool, apply_ok, cluster, id, new_volume, start, view};
 use crate::ids::{DiskId, MemberId, PoolId};
-use crate::state::{ANY_HOST, BlockSize, ClusterChange, ControlMember, FailureDomain};
+use crate::state::{ANY_HOST, ClusterChange, ControlMember, FailureDomain};
 use crate::{Entry, Outcome, State, apply};
 
 fn try_plan(state: &State, request: &Request) -> Result<Command, PlanError> {
@@ -21,18 +19,7 @@ fn try_update(state: &State, update: VolumeUpdate) -> Result<Vec<Command>, PlanE
 }
 
 fn create(state: &mut State, number: u128, bytes: u64) -> &Volume {
-    let spec = NewVolume {
-        name: format!("v{number}"),
-        bytes,
-        segment_bytes: SEGMENT_BYTES,
-        shards: 1,
-        replica_count: 2,
-        domain: None,
-        class: None,
-        block_size: BlockSize::default(),
-        preferred_topology: BTreeMap::new(),
-        hosts: BTreeSet::new(),
-    };
+    let spec = new_volume(number, bytes);
     let volume = VolumeId(id(number));
     let command = try_plan(state, &Request::CreateVolume { volume, spec }).expect("plan volume");
     apply_ok(state, command);

@@ -7,7 +7,7 @@ use uuid::Uuid;
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::scheduler::{CapacityTracker, InsufficientCapacity, ReplicaRequest, is_separate};
-use crate::state::{Replica, Segment, State, Volume};
+use crate::state::{MoveStage, Replica, Segment, State, Volume};
 
 /// No pool can take an additional replica.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -73,7 +73,7 @@ pub(crate) struct ClassifiedSegment<'a> {
     pub(super) all: &'a Segment,
     /// Replicas in distinct failure domains that can stay, the most valuable first.
     pub(super) keep: Vec<(ReplicaId, Replica)>,
-    /// Replicas that are being drained, are in a pool of the wrong class or violate the failure domain.
+    /// Replicas that are being drained or rebalanced, or that violate the pool class or the failure domain.
     pub(super) evict: Vec<(ReplicaId, Replica)>,
     /// Out-of-sync replicas that are not expected to return.
     pub(super) lost: Vec<(ReplicaId, Replica)>,
@@ -198,15 +198,19 @@ impl<'a> Classifier<'a> {
     fn classify(&self, id: SegmentId, volume: &'a Volume, all: &'a Segment) -> ClassifiedSegment<'a> {
         let state = self.view.state;
         let mut replicas: Vec<_> = all.replicas.iter().map(|(id, replica)| (*id, *replica)).collect();
-        // Of two replicas in one failure domain, the first in this order stays.
-        replicas
-            .sort_by_key(|(_, replica)| (replica.in_sync.is_none(), !state.is_on_primary(volume, replica)));
+        let is_moving = |id| state.move_status(id).is_some_and(|status| status.stage != MoveStage::Planned);
+        // Of two replicas in one failure domain, the first in this order stays. A replica that is being rebalanced
+        // stays only if the segment needs it after all.
+        replicas.sort_by_key(|(id, replica)| {
+            (is_moving(*id), replica.in_sync.is_none(), !state.is_on_primary(volume, replica))
+        });
         let (keep, evict, lost) = Default::default();
         let mut segment = ClassifiedSegment { id, volume, all, keep, evict, lost };
         for (id, replica) in replicas {
             // The device of the last in-sync replica may return, and there is no other source.
             let is_awaited = self.on_missing_devices.contains(&id) && all.in_sync().eq([id]);
             let must_move = self.draining.contains(state, id, &replica)
+                || (is_moving(id) && !segment.needs_replica())
                 || state.is_misplaced(volume, &replica)
                 || !is_separate(
                     state,

@@ -119,7 +119,7 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
 }
 
 /// Returns whether a live node has an in-sync replica to rebuild from.
-fn has_source(view: ClusterView<'_>, segment: &Segment) -> bool {
+pub(super) fn has_source(view: ClusterView<'_>, segment: &Segment) -> bool {
     segment.replicas.values().any(|replica| replica.in_sync.is_some() && view.is_pool_live(replica.pool))
 }
 

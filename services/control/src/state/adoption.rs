@@ -91,6 +91,7 @@ impl State {
         self.members.retain(|_, _| false);
         self.members.insert(id, member);
         self.last_member = self.last_member.max(id);
+        self.replica_moves.retain(|_, _| false);
         self.tokens.retain(|_, _| false);
         self.failures.retain(|_, _| false);
         let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();

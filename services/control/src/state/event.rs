@@ -121,6 +121,14 @@ pub enum ClusterChange {
     Restored,
     /// The feature level was raised.
     Upgraded,
+    /// Replica moves between pools were planned.
+    RebalanceStarted,
+    /// No replica moves remain.
+    RebalanceFinished,
+    /// An operator paused rebalancing.
+    RebalancePaused,
+    /// An operator resumed rebalancing.
+    RebalanceResumed,
 }
 
 /// Volume event types.
@@ -237,6 +245,7 @@ impl fmt::Display for EventKind {
                 }
                 match cause {
                     PrimaryChangeCause::Requested | PrimaryChangeCause::Unassigned => Ok(()),
+                    PrimaryChangeCause::Rebalance => f.write_str(": rebalancing"),
                     PrimaryChangeCause::NodeDown => f.write_str(": previous primary went down"),
                     PrimaryChangeCause::Drain => f.write_str(": previous primary is being drained"),
                     PrimaryChangeCause::HostPath => {
@@ -275,6 +284,10 @@ impl fmt::Display for EventKind {
                     "the control plane was recovered from one member; all other members were removed"
                 }
                 ClusterChange::Restored => "the control plane was restored from a backup",
+                ClusterChange::RebalanceStarted => "a rebalance was planned",
+                ClusterChange::RebalanceFinished => "rebalancing finished",
+                ClusterChange::RebalancePaused => "rebalancing was paused",
+                ClusterChange::RebalanceResumed => "rebalancing was resumed",
                 ClusterChange::Upgraded => "the upgrade was finalized; older versions can no longer join",
             }),
             Self::Overcommit { node, pool, percent } => {

@@ -11,6 +11,7 @@ mod list;
 mod member;
 mod node;
 mod paths;
+mod rebalance;
 mod request_cache;
 mod rows;
 mod table;
@@ -33,6 +34,9 @@ pub use list::List;
 pub use member::{ControlMember, JoinToken};
 pub use node::{Device, NODES_MAX, Node, Pool, SchedulingState};
 pub use paths::{HostPath, PathPolicy, PathState, VolumePaths};
+pub use rebalance::{
+    MoveStage, MoveStatus, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove,
+};
 pub use request_cache::{CachedResult, RequestCache};
 pub use rows::{Changes, Row, RowError};
 pub use table::Table;
@@ -74,6 +78,12 @@ pub struct State {
     pub pools: Table<PoolId, Pool>,
     /// Devices of all pools.
     pub devices: Table<DeviceId, Device>,
+    /// The rebalancing settings.
+    pub rebalance: RebalanceSettings,
+    /// The completed part of the current or last rebalance.
+    pub rebalance_progress: RebalanceProgress,
+    /// The remaining moves of the current rebalance, by the replica that each removes.
+    pub replica_moves: Table<ReplicaId, ReplicaMove>,
     /// Volumes, except those awaiting adoption.
     pub volumes: Table<VolumeId, Volume>,
     /// The host paths of the volumes that have any (CONTROL C17).
@@ -112,6 +122,9 @@ impl State {
             nodes: Table::default(),
             pools: Table::default(),
             devices: Table::default(),
+            rebalance: RebalanceSettings::default(),
+            rebalance_progress: RebalanceProgress::default(),
+            replica_moves: Table::default(),
             volumes: Table::default(),
             paths: Table::default(),
             tombstones: Table::default(),
@@ -309,13 +322,7 @@ impl State {
     pub fn undersized_pools(&self) -> BTreeSet<PoolId> {
         let degraded = self.devices.values().filter(|device| device.is_missing).map(|device| device.pool);
         let is_undersized = |id: &PoolId| {
-            let unfreed: u64 = self
-                .tombstones
-                .get(id)
-                .into_iter()
-                .flat_map(BTreeMap::values)
-                .map(|tombstone| tombstone.bytes)
-                .sum();
+            let unfreed = self.unfreed_bytes(*id);
             self.pools.get(id).is_some_and(|pool| pool.provisioned_bytes - unfreed > pool.limit_bytes())
         };
         let has_device = |id: &PoolId| self.devices.values().any(|device| device.pool == *id);

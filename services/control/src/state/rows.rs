@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{ReportStatus, Segment, State, Table};
+use super::{RebalanceProgress, RebalanceSettings, ReportStatus, Segment, State, Table};
 use crate::feature_level::{FeatureLevel, UnsupportedFeatureLevel};
 use crate::ids::{MemberId, NodeId, SegmentId, VolumeId};
 
@@ -71,6 +71,8 @@ struct Header {
     revision: u64,
     now_ms: u64,
     last_member: MemberId,
+    rebalance: RebalanceSettings,
+    rebalance_progress: RebalanceProgress,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     node_reports: Option<BTreeMap<NodeId, ReportStatus>>,
 }
@@ -93,8 +95,17 @@ impl State {
         let Self { cluster, feature_level: level, revision, now_ms, last_member, ref node_reports, .. } =
             *self;
         let node_reports = node_reports.clone();
-        let value =
-            serde_json::to_vec(&Header { cluster, level, revision, now_ms, last_member, node_reports })?;
+        let header = Header {
+            cluster,
+            level,
+            revision,
+            now_ms,
+            last_member,
+            rebalance: self.rebalance,
+            rebalance_progress: self.rebalance_progress,
+            node_reports,
+        };
+        let value = serde_json::to_vec(&header)?;
         Ok(Row { key: HEADER_KEY.into(), value })
     }
 
@@ -112,6 +123,7 @@ impl State {
         changes.take("credential", &mut self.credentials)?;
         changes.take("node", &mut self.nodes)?;
         changes.take("pool", &mut self.pools)?;
+        changes.take("move", &mut self.replica_moves)?;
         changes.take("device", &mut self.devices)?;
         self.take_volumes(&mut changes)?;
         changes.take("paths", &mut self.paths)?;
@@ -159,6 +171,7 @@ impl State {
         put_all("credential", &self.credentials, &mut rows)?;
         put_all("node", &self.nodes, &mut rows)?;
         put_all("pool", &self.pools, &mut rows)?;
+        put_all("move", &self.replica_moves, &mut rows)?;
         put_all("device", &self.devices, &mut rows)?;
         for (id, volume) in &self.volumes {
             rows.push(row("volume", id, &volume.without_segments())?);
@@ -188,7 +201,7 @@ impl State {
             let decode_error = |source| RowError::Decode { key: row.name(), source };
             if row.key == HEADER_KEY.as_bytes() {
                 let header: Header = serde_json::from_slice(&row.value).map_err(decode_error)?;
-                let Header { cluster, level, revision, now_ms, last_member, node_reports } = header;
+                let Header { cluster, level, revision, now_ms, last_member, node_reports, .. } = header;
                 state = Self {
                     cluster,
                     feature_level: level,
@@ -196,6 +209,8 @@ impl State {
                     now_ms,
                     last_member,
                     node_reports,
+                    rebalance: header.rebalance,
+                    rebalance_progress: header.rebalance_progress,
                     ..state
                 };
                 continue;
@@ -211,6 +226,7 @@ impl State {
                 b"credential" => restore(&mut state.credentials, key, value),
                 b"node" => restore(&mut state.nodes, key, value),
                 b"pool" => restore(&mut state.pools, key, value),
+                b"move" => restore(&mut state.replica_moves, key, value),
                 b"device" => restore(&mut state.devices, key, value),
                 b"volume" => restore(&mut state.volumes, key, value),
                 b"segment" => restore_segment(&mut segments, key, value),

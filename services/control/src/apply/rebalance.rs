@@ -1,0 +1,80 @@
+//! Commands that configure rebalancing and record its plan (CONTROL C22).
+
+use std::collections::BTreeMap;
+
+use super::{Rejection, check_count};
+use crate::ids::ReplicaId;
+use crate::state::{
+    ClusterChange, EventKind, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove, State,
+};
+
+/// Moves count toward the limit of concurrent rebuilds, and must leave half of it for lost replicas.
+const CONCURRENCY_MAX: u32 = 8;
+
+/// One day. For longer periods, rebalancing can be paused.
+const DELAY_S_MAX: u32 = 86_400;
+
+pub(super) fn update(state: &mut State, update: &RebalanceUpdate) -> Result<(), Rejection> {
+    let check = |name: &str, value: Option<u32>, current: u32, max: u32| match value.unwrap_or(current) {
+        value if (1..=max).contains(&value) => Ok(value),
+        value => Err(Rejection::Invalid(format!("invalid {name} {value}: must be between 1 and {max}"))),
+    };
+    let before = state.rebalance;
+    state.rebalance = RebalanceSettings {
+        is_paused: update.is_paused.unwrap_or(before.is_paused),
+        threshold_percent: check("threshold", update.threshold_percent, before.threshold_percent, 100)?,
+        concurrency: check("concurrency", update.concurrency, before.concurrency, CONCURRENCY_MAX)?,
+        delay_s: check("delay in seconds", update.delay_s, before.delay_s, DELAY_S_MAX)?,
+    };
+    match (before.is_paused, state.rebalance.is_paused) {
+        (false, true) => record(state, ClusterChange::RebalancePaused),
+        (true, false) => {
+            let progress = &mut state.rebalance_progress;
+            (progress.resumed_at_ms, progress.resumed_at_bytes) = (state.now_ms, progress.moved_bytes);
+            record(state, ClusterChange::RebalanceResumed);
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+pub(super) fn set_moves(state: &mut State, moves: &[(ReplicaId, ReplicaMove)]) -> Result<(), Rejection> {
+    check_count(moves)?;
+    let was_idle = state.replica_moves.is_empty();
+    // A move may have completed since the command was planned.
+    let mut moves: BTreeMap<_, _> = moves
+        .iter()
+        .copied()
+        .filter(|(replica, plan)| state.replica(plan.segment, *replica).is_some())
+        .collect();
+    state.replica_moves.retain(|replica, _| moves.contains_key(replica));
+    moves.retain(|replica, plan| state.replica_moves.get(replica) != Some(plan));
+    for (replica, plan) in moves {
+        state.replica_moves.insert(replica, plan);
+    }
+    match (was_idle, state.replica_moves.is_empty()) {
+        (true, false) => {
+            state.rebalance_progress =
+                RebalanceProgress { resumed_at_ms: state.now_ms, ..Default::default() };
+            record(state, ClusterChange::RebalanceStarted);
+        }
+        (false, true) => record(state, ClusterChange::RebalanceFinished),
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Ends the move of a replica that has been removed, if one was planned.
+pub(super) fn complete_move(state: &mut State, replica: ReplicaId) {
+    let Some(ReplicaMove { segment, .. }) = state.replica_moves.remove(&replica) else { return };
+    if let Some(volume) = state.volumes.get(&segment.volume) {
+        state.rebalance_progress.moved_bytes += volume.segment_space(segment.index.into());
+    }
+    if state.replica_moves.is_empty() {
+        record(state, ClusterChange::RebalanceFinished);
+    }
+}
+
+fn record(state: &mut State, change: ClusterChange) {
+    state.record_event(EventKind::Cluster { change });
+}

@@ -1,0 +1,120 @@
+//! The conditions for moving a replica. They are checked when a move is planned, and again when it starts.
+
+use std::collections::BTreeMap;
+
+use crate::ids::{PoolId, VolumeId};
+use crate::state::{FailureDomain, MoveStage, Node, Pool, Replica, SchedulingState, Segment, State, Volume};
+use crate::{Bug, ClusterView};
+
+/// A pool and its node.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Location<'a> {
+    pub(super) id: PoolId,
+    pub(super) pool: &'a Pool,
+    node: &'a Node,
+}
+
+impl<'a> Location<'a> {
+    pub(super) fn new(state: &'a State, id: PoolId) -> Option<Self> {
+        let pool = state.pools.get(&id)?;
+        Some(Self { id, pool, node: state.nodes.get(&pool.node)? })
+    }
+}
+
+/// Returns the capacity of each pool that takes part: healthy pools on live nodes that are not cordoned.
+pub(super) fn eligible_pools(view: ClusterView<'_>) -> BTreeMap<PoolId, u64> {
+    let state = view.state;
+    let is_ready = |Location { pool, node, .. }: &Location<'_>| {
+        pool.capacity_bytes > 0 && node.scheduling == SchedulingState::Ready && view.is_live(pool.node)
+    };
+    let ready = state.pools.keys().filter_map(|id| Location::new(state, *id)).filter(is_ready);
+    let mut pools: BTreeMap<_, _> =
+        ready.map(|location| (location.id, location.pool.capacity_bytes)).collect();
+    for device in state.devices.values().filter(|device| device.is_missing || device.draining.is_some()) {
+        pools.remove(&device.pool);
+    }
+    pools
+}
+
+/// Returns how many bytes may move into each pool. Beyond its capacity, replicas are assumed to be fully written, so
+/// that rebalancing never fills an overcommitted pool.
+pub(super) fn headroom(view: ClusterView<'_>) -> BTreeMap<PoolId, u64> {
+    let mut incoming = BTreeMap::<PoolId, u64>::new();
+    for status in view.state.pending_moves().filter(|status| status.stage != MoveStage::Planned) {
+        *incoming.entry(status.plan.to).or_default() += status.bytes;
+    }
+    let headroom = |(id, pool): (&PoolId, &Pool)| {
+        let physical = view.usage_headroom(*id).saturating_sub(incoming.get(id).copied().unwrap_or(0));
+        (*id, pool.free_bytes().min(physical).max(pool.capacity_bytes.saturating_sub(pool.provisioned_bytes)))
+    };
+    view.state.pools.iter().map(headroom).collect()
+}
+
+/// Returns whether a pool is overcommitted and close to full.
+pub(super) fn is_filling(view: ClusterView<'_>, id: PoolId) -> bool {
+    view.state.pools.get(&id).is_some_and(|pool| pool.provisioned_bytes > pool.capacity_bytes)
+        && view.pool_usage(id).is_some()
+        && view.usage_headroom(id) == 0
+}
+
+/// Returns whether a segment is served and has exactly the desired number of replicas, all of them in sync.
+pub(super) fn is_healthy(view: ClusterView<'_>, volume: &Volume, segment: &Segment) -> bool {
+    let is_in_sync = |replica: &Replica| replica.in_sync.is_some() && view.is_pool_live(replica.pool);
+    volume.primary.is_some()
+        && segment.replicas.len() == volume.replica_count as usize
+        && segment.replicas.values().all(is_in_sync)
+}
+
+/// The restrictions on the destination of one replica.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Constraints<'a> {
+    volume: &'a Volume,
+    from: Location<'a>,
+    /// The number of preferred topology labels that the destination must match.
+    affinity_min: usize,
+    /// An operator has chosen the replica's node as the primary.
+    is_pinned: bool,
+    ignores_domain: bool,
+}
+
+impl<'a> Constraints<'a> {
+    pub(super) fn new(
+        state: &'a State,
+        (id, volume): (VolumeId, &'a Volume),
+        segment: &Segment,
+        from: PoolId,
+    ) -> Option<Self> {
+        let from = Location::new(state, from)?;
+        let affinity = |location: &Location<'_>| location.node.affinity(&volume.preferred_topology);
+        // Only one replica has to stay in the preferred location.
+        let locations = segment.replicas.values().filter_map(|replica| Location::new(state, replica.pool));
+        let closest = locations.max_by_key(affinity).filter(|closest| closest.id == from.id);
+        Some(Self {
+            volume,
+            from,
+            affinity_min: closest.as_ref().map_or(0, affinity),
+            is_pinned: state.paths.get(&id).and_then(|paths| paths.requested_primary) == Some(from.pool.node),
+            ignores_domain: state.bug == Some(Bug::RebalanceIntoUsedDomain),
+        })
+    }
+
+    /// Returns whether the replica may move to `to`, given the locations of the segment's other replicas.
+    pub(super) fn allow(&self, to: Location<'a>, mut others: impl Iterator<Item = Location<'a>>) -> bool {
+        let (from, stays_on_node) = (self.from.pool, self.from.pool.node == to.pool.node);
+        let label = |location: Location<'a>| match &self.volume.domain {
+            FailureDomain::Topology(key) => Some(location.node.topology.get(key)),
+            FailureDomain::Device | FailureDomain::Node => None,
+        };
+        // Replicas on different nodes are not brought together, even if the failure domain allows it.
+        let is_separate = |other: Location<'a>| {
+            (other.pool.node != to.pool.node || stays_on_node)
+                && (label(to).is_none() || label(to) != label(other))
+        };
+        to.pool.class == from.class
+            && (from.is_volatile || !to.pool.is_volatile)
+            && (stays_on_node || !self.is_pinned)
+            && to.node.affinity(&self.volume.preferred_topology) >= self.affinity_min
+            && label(to) != Some(None)
+            && others.all(|other| other.id != to.id && (is_separate(other) || self.ignores_domain))
+    }
+}

@@ -1,0 +1,23 @@
+//! Rebalancing of replicas between pools and of primaries between nodes (CONTROL C22).
+//!
+//! The leader plans a whole rebalance at once and commits the list of moves. Planning ahead avoids moving a replica
+//! twice, a new leader continues the same plan, and every member can report what remains.
+//!
+//! A move only adds a blank replica in the destination pool. From there on it is a drain of the old replica: the
+//! primary copies the data, and the rebuild reconciler removes the old replica once the new one is in sync.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `constraints` | which pools take part, and where a replica may go |
+//! | `planner` | the choice of moves |
+//! | `replicas` | when to plan, start and cancel moves |
+
+mod constraints;
+mod planner;
+mod replicas;
+
+pub(super) use replicas::ReplicaBalancer;
+pub use replicas::{Blocker, Progress, progress};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,121 @@
+//! The settings, planned moves and progress of rebalancing (CONTROL C22).
+
+use serde::{Deserialize, Serialize};
+
+use super::{Segment, State, Volume};
+use crate::ids::{PoolId, ReplicaId, SegmentId};
+
+/// The cluster's rebalancing settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RebalanceSettings {
+    /// Stops the rebalancing of replicas, of primaries and between the devices of a pool.
+    pub is_paused: bool,
+    /// Difference in utilization between two pools, in percentage points, above which replicas move.
+    pub threshold_percent: u32,
+    /// Maximum number of replicas that are copied at a time.
+    pub concurrency: u32,
+    /// Seconds for which nodes and pools must be unchanged before anything moves between them.
+    pub delay_s: u32,
+}
+
+impl Default for RebalanceSettings {
+    fn default() -> Self {
+        Self { is_paused: false, threshold_percent: 10, concurrency: 4, delay_s: 20 }
+    }
+}
+
+/// A change to [`RebalanceSettings`]. `None` leaves a setting unchanged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RebalanceUpdate {
+    /// Pauses or resumes rebalancing.
+    pub is_paused: Option<bool>,
+    /// 1 to 100 percentage points.
+    pub threshold_percent: Option<u32>,
+    /// 1 to 8 replicas.
+    pub concurrency: Option<u32>,
+    /// One second to one day.
+    pub delay_s: Option<u32>,
+}
+
+/// The completed part of the current or last rebalance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RebalanceProgress {
+    /// Provisioned size of the replicas that have moved.
+    pub moved_bytes: u64,
+    /// When the rebalance started or was last resumed, in milliseconds since the Unix epoch.
+    pub resumed_at_ms: u64,
+    /// The value of `moved_bytes` at that time.
+    pub resumed_at_bytes: u64,
+}
+
+/// The planned move of one replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReplicaMove {
+    /// The replica's segment.
+    pub segment: SegmentId,
+    /// The destination.
+    pub to: PoolId,
+}
+
+/// How far a move has progressed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MoveStage {
+    /// The destination has no replica yet.
+    Planned,
+    /// This new replica is being built.
+    Copying(ReplicaId),
+    /// The new replica is in sync, and the old one can be removed.
+    Copied,
+}
+
+/// A planned move, with the resources that it refers to.
+#[derive(Debug, Clone, Copy)]
+pub struct MoveStatus<'a> {
+    /// The replica that will be removed.
+    pub replica: ReplicaId,
+    /// Its pool.
+    pub from: PoolId,
+    /// Its segment and destination.
+    pub plan: ReplicaMove,
+    /// Its provisioned size.
+    pub bytes: u64,
+    /// The progress of the move.
+    pub stage: MoveStage,
+    /// The volume.
+    pub volume: &'a Volume,
+    /// The segment.
+    pub segment: &'a Segment,
+}
+
+impl State {
+    /// Returns the status of a replica's move, or `None` if none is planned or the plan no longer applies.
+    pub fn move_status(&self, replica: ReplicaId) -> Option<MoveStatus<'_>> {
+        let plan = *self.replica_moves.get(&replica)?;
+        let volume = self.volumes.get(&plan.segment.volume)?;
+        let segment = volume.segments.get(plan.segment.index as usize)?;
+        let from = segment.replicas.get(&replica)?.pool;
+        let stage = match segment.replicas.iter().find(|(_, other)| other.pool == plan.to) {
+            None => MoveStage::Planned,
+            // The segment now needs both replicas.
+            Some(_) if segment.replicas.len() <= volume.replica_count as usize => return None,
+            Some((id, new)) if new.in_sync.is_none() => MoveStage::Copying(*id),
+            Some(_) => MoveStage::Copied,
+        };
+        let bytes = volume.segment_space(plan.segment.index.into());
+        Some(MoveStatus { replica, from, plan, bytes, stage, volume, segment })
+    }
+
+    /// Returns the moves that remain in the current rebalance.
+    pub fn pending_moves(&self) -> impl Iterator<Item = MoveStatus<'_>> {
+        self.replica_moves.keys().filter_map(|replica| self.move_status(*replica))
+    }
+
+    /// Returns the bytes that are provisioned to removed replicas until the pool's node frees them.
+    pub(crate) fn unfreed_bytes(&self, pool: PoolId) -> u64 {
+        self.tombstones.get(&pool).map_or(0, |tombstones| tombstones.values().map(|item| item.bytes).sum())
+    }
+}
