@@ -139,8 +139,9 @@ impl<'a> CapacityTracker<'a> {
         let is_in_unused_domain = |candidate: &Candidate<'_>| {
             candidate.domain_name(domain).is_some_and(|domain_name| !taken.contains(&domain_name))
         };
-        let rank =
-            |candidate: &&mut Candidate<'_>| (candidate.free_ppm(bytes), std::cmp::Reverse(candidate.id));
+        let rank = |candidate: &&mut Candidate<'_>| {
+            (!candidate.is_impaired, candidate.free_ppm(bytes), std::cmp::Reverse(candidate.id))
+        };
         if let Some(best) = self
             .candidates
             .iter_mut()
@@ -206,13 +207,22 @@ struct Candidate<'a> {
     free_bytes: u64,
     /// Provisioned bytes, including earlier placements in this run.
     provisioned_bytes: u64,
+    /// The pool is slow or its node is impaired, so it is a last resort.
+    is_impaired: bool,
 }
 
 impl<'a> Candidate<'a> {
     fn new(view: ClusterView<'a>, id: PoolId) -> Option<Self> {
         let pool = view.state.pools.get(&id)?;
         let (free_bytes, provisioned_bytes) = (view.available_bytes(id), pool.provisioned_bytes);
-        Some(Self { id, pool, node: view.state.nodes.get(&pool.node)?, free_bytes, provisioned_bytes })
+        Some(Self {
+            id,
+            pool,
+            node: view.state.nodes.get(&pool.node)?,
+            free_bytes,
+            provisioned_bytes,
+            is_impaired: view.state.is_impaired(pool.node),
+        })
     }
 
     fn provision(&mut self, bytes: u64) {
@@ -268,8 +278,11 @@ fn candidates_for<'a>(view: ClusterView<'a>, request: &PlacementRequest) -> Vec<
 
 /// Returns the pools on nodes that are neither cordoned nor draining.
 fn candidates(view: ClusterView<'_>) -> impl Iterator<Item = Candidate<'_>> {
+    let slow = view.state.slow_pools();
     let all = view.state.pools.keys().filter_map(move |id| Candidate::new(view, *id));
-    all.filter(|candidate| candidate.node.scheduling == SchedulingState::Ready)
+    all.filter(|candidate| candidate.node.scheduling == SchedulingState::Ready).map(move |candidate| {
+        Candidate { is_impaired: candidate.is_impaired || slow.contains(&candidate.id), ..candidate }
+    })
 }
 
 fn place_segment(
@@ -292,7 +305,7 @@ fn place_segment(
                 if chosen.is_empty() { candidate.node.affinity(&request.preferred_topology) } else { 0 };
             let (free_ppm, id) = (candidate.free_ppm(bytes), std::cmp::Reverse(candidate.id));
             // Avoid nodes that are down: a replica there would be out of sync from the first write.
-            (is_online(candidate.id), !candidate.node.is_down, affinity, free_ppm, id)
+            (is_online(candidate.id), !candidate.node.is_down, !candidate.is_impaired, affinity, free_ppm, id)
         };
         let Some(best) = candidates.iter_mut().filter(free).max_by_key(rank) else {
             return Err(shortage(candidates, request, bytes, &chosen));
@@ -522,6 +535,17 @@ mod tests {
         };
         assert_eq!(placed(15, 6), Some(vec![1, 2, 1, 2, 1, 1]));
         assert_eq!((placed(15, 7), placed(16, 5), placed(16, 4)), (None, None, Some(vec![1, 2, 1, 2])));
+    }
+
+    #[test]
+    fn impaired_nodes_are_used_only_as_last_resort() {
+        let mut state = cluster(&[("a", 80), ("b", 40)]);
+        let largest = state.nodes.get_mut(&NodeId(Uuid::from_u128(1))).expect("node exists");
+        largest.impairment = Some(crate::state::Impairment::CpuStarved);
+        assert_eq!(
+            numbers(&place(&state, &request(2, 1, FailureDomain::Node)).expect("place replicas")),
+            [[2, 1]]
+        );
     }
 
     #[test]

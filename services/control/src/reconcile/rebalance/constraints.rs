@@ -25,13 +25,17 @@ impl<'a> Location<'a> {
 pub(super) fn eligible_pools(view: ClusterView<'_>) -> BTreeMap<PoolId, u64> {
     let state = view.state;
     let is_ready = |Location { pool, node, .. }: &Location<'_>| {
-        pool.capacity_bytes > 0 && node.scheduling == SchedulingState::Ready && view.is_live(pool.node)
+        pool.capacity_bytes > 0
+            && node.scheduling == SchedulingState::Ready
+            && view.is_live(pool.node)
+            && !state.is_impaired(pool.node)
     };
     let ready = state.pools.keys().filter_map(|id| Location::new(state, *id)).filter(is_ready);
     let mut pools: BTreeMap<_, _> =
         ready.map(|location| (location.id, location.pool.capacity_bytes)).collect();
-    for device in state.devices.values().filter(|device| device.is_missing || device.draining.is_some()) {
-        pools.remove(&device.pool);
+    let unusable = state.devices.values().filter(|device| device.is_missing || device.draining.is_some());
+    for pool in unusable.map(|device| device.pool).chain(state.slow_pools()) {
+        pools.remove(&pool);
     }
     pools
 }
