@@ -119,6 +119,8 @@ impl Cluster {
     pub fn form(nodes: Vec<Node>) -> Self {
         let cluster = Self { nodes };
         cluster.run(&["cluster", "init"]);
+        // Replicas and primaries stay where a test puts them, however long it takes.
+        cluster.run(&["rebalance", "set", "--delay", "1d"]);
         (1..cluster.nodes.len()).for_each(|index| cluster.join(index, &[]));
         cluster.wait_for_pools();
         cluster.wait_for_voters();

@@ -11,6 +11,7 @@
 //! | `member`, `replicas` | the services for other members |
 //! | `volume_requests` | volume lookups and changes through the control plane |
 //! | `volume_status`, `volume_report` | live volume status: fetching it, and producing it on the primary |
+//! | `rebalance` | the settings and progress of rebalancing |
 //! | `revocation` | waiting for a revoked host's I/O to drain |
 //! | `stored_clusters` | the clusters recorded on this node's devices |
 //! | `device_format` | formatting of devices that are being added |
@@ -29,6 +30,7 @@ mod member;
 mod names;
 mod nodes;
 mod operations;
+mod rebalance;
 mod replicas;
 mod request_metrics;
 mod revocation;

@@ -1,12 +1,13 @@
-//! `OperationService`: long-running operations, namely node and device drains, resyncs and rebuilds.
+//! `OperationService`: long-running operations, namely node and device drains, resyncs, rebuilds and rebalancing.
 
 use std::time::Duration;
 
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::operation_service_server::OperationService;
 use ashlar_proto::v1::{
-    GetOperationRequest, GetOperationResponse, ListOperationsRequest, ListOperationsResponse, Operation,
-    OperationType, Volume, WatchOperationsRequest, WatchOperationsResponse,
+    GetOperationRequest, GetOperationResponse, GetRebalanceSettingsRequest, GetRebalanceSettingsResponse,
+    ListOperationsRequest, ListOperationsResponse, Operation, OperationType, UpdateRebalanceSettingsRequest,
+    UpdateRebalanceSettingsResponse, Volume, WatchOperationsRequest, WatchOperationsResponse,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -15,6 +16,7 @@ use tonic::{Request, Response, Status};
 use crate::authorization::WatchPermit;
 use crate::context::Api;
 use crate::convert::resource_id;
+use crate::rebalance;
 
 /// Maximum page size, which keeps a response below the 4 MiB gRPC message limit.
 const PAGE_MAX: usize = 1000;
@@ -82,6 +84,8 @@ impl Api {
         degraded.retain(has_out_of_sync_replicas);
         self.add_live_status(&mut degraded).await;
         all.extend(degraded.iter().filter_map(sync_operation));
+        let rebalance = self.plane.query(|view| rebalance::operation(view, &all)).await?;
+        all.extend(rebalance);
         all.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(all)
     }
@@ -135,6 +139,23 @@ impl OperationService for Api {
             Reason::NoSuchResource.status(format!("operation {id} not found; it may have finished"))
         })?;
         Ok(Response::new(GetOperationResponse { operation: Some(operation) }))
+    }
+
+    async fn get_rebalance_settings(
+        &self,
+        _: Request<GetRebalanceSettingsRequest>,
+    ) -> Result<Response<GetRebalanceSettingsResponse>, Status> {
+        Ok(Response::new(GetRebalanceSettingsResponse { settings: Some(self.rebalance_settings().await?) }))
+    }
+
+    async fn update_rebalance_settings(
+        &self,
+        request: Request<UpdateRebalanceSettingsRequest>,
+    ) -> Result<Response<UpdateRebalanceSettingsResponse>, Status> {
+        self.update_rebalance(request.into_inner()).await?;
+        Ok(Response::new(UpdateRebalanceSettingsResponse {
+            settings: Some(self.rebalance_settings().await?),
+        }))
     }
 
     type WatchOperationsStream = ReceiverStream<Result<WatchOperationsResponse, Status>>;

@@ -18,6 +18,7 @@ mod operation;
 mod output;
 mod perf;
 mod pool;
+mod rebalance;
 mod replica;
 mod shell;
 mod support;
@@ -94,6 +95,9 @@ enum Command {
     /// List and watch long-running operations
     #[command(subcommand)]
     Operation(operation::OperationCommand),
+    /// Show, pause and configure automatic rebalancing
+    #[command(subcommand)]
+    Rebalance(rebalance::RebalanceCommand),
     /// List or follow cluster events
     Events(events::EventsArgs),
     /// Collect state, configuration, metrics and logs into an archive, with secrets redacted
@@ -123,6 +127,7 @@ fn run(cli: &Cli) -> Outcome {
         Command::Node(command) => node::run(command, format),
         Command::Pool(command) => pool::run(command, format),
         Command::Operation(command) => operation::run(command, format),
+        Command::Rebalance(command) => rebalance::run(command, format),
         Command::Events(args) => events::run(args, format),
         Command::SupportBundle(args) => support::run(args, format),
         Command::Completion(args) => shell::completion::<Cli>(args),

@@ -75,7 +75,7 @@ fn get(args: &NamedArgs) -> Outcome<(String, Operation)> {
     Ok((action, response.into_inner().operation.unwrap_or_default()))
 }
 
-fn fetch_all(node: &ApiArgs, action: &str) -> Outcome<Vec<Operation>> {
+pub(crate) fn fetch_all(node: &ApiArgs, action: &str) -> Outcome<Vec<Operation>> {
     node.call(action, async |channel| {
         let mut client = OperationServiceClient::new(channel);
         let (mut operations, mut page_token) = (Vec::new(), String::new());
@@ -118,7 +118,7 @@ pub(crate) fn wait(
 }
 
 /// Renders an operation's description, ID and progress.
-fn render(operation: &Operation) -> String {
+pub(crate) fn render(operation: &Operation) -> String {
     let id = operation.name.trim_start_matches(COLLECTION);
     let mut text = format!("{}\n  {id}  {} left", operation.message, format_bytes(operation.remaining_bytes));
     if let Some(total) = operation.total_bytes {

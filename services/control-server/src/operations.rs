@@ -4,7 +4,7 @@
 use ashlar_control::ClusterView;
 use ashlar_control::ids::DeviceId;
 use ashlar_control::reconcile::drain::{self, DrainSet};
-use ashlar_control::state::Device;
+use ashlar_control::state::{Device, State};
 use ashlar_proto::v1::{Drain, Operation, OperationType};
 use tonic::Status;
 
@@ -13,22 +13,22 @@ use crate::nodes::drain_progress;
 use crate::plane::ControlPlane;
 
 impl ControlPlane {
+    /// Evaluates `query` on a current view of the cluster, outside the Raft thread.
+    ///
+    /// # Errors
+    /// Fails if there is no quorum.
+    pub async fn query<T>(&self, query: impl FnOnce(ClusterView<'_>) -> T) -> Result<T, Status> {
+        let (live_nodes, state) = (&self.live_nodes().await?, &self.read(State::clone).await?);
+        let reports = &self.reports().await;
+        Ok(query(ClusterView { state, live_nodes, reports, now_ms: now_ms() }))
+    }
+
     /// Lists the node and device drains in progress.
     ///
     /// # Errors
     /// Fails if there is no quorum.
     pub async fn drain_operations(&self) -> Result<Vec<Operation>, Status> {
-        let live_nodes = self.live_nodes().await?;
-        let reports = self.reports().await;
-        self.read(move |state| {
-            drain_operations(ClusterView {
-                state,
-                live_nodes: &live_nodes,
-                reports: &reports,
-                now_ms: now_ms(),
-            })
-        })
-        .await
+        self.query(drain_operations).await
     }
 }
 

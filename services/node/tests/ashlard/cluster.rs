@@ -8,10 +8,11 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::local_cluster_service_client::LocalClusterServiceClient;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
+use ashlar_proto::v1::operation_service_client::OperationServiceClient;
 use ashlar_proto::v1::{
     AddMemberRequest, BackupClusterRequest, Cluster, CordonNodeRequest, CreateClusterRequest,
-    CreateJoinTokenRequest, GetClusterRequest, JoinClusterRequest, ListNodesRequest, Node,
-    RemoveMemberRequest, RestoreClusterRequest,
+    CreateJoinTokenRequest, GetClusterRequest, JoinClusterRequest, ListNodesRequest, Node, RebalanceSettings,
+    RemoveMemberRequest, RestoreClusterRequest, UpdateRebalanceSettingsRequest,
 };
 use ashlar_tests::ports::free_port;
 use tonic::transport::Endpoint;
@@ -57,9 +58,15 @@ impl Member {
 
     pub(crate) fn init_cluster(&self) -> Result<Cluster, Status> {
         api(&self.dir, async |channel| {
-            let response = LocalClusterServiceClient::new(channel)
+            let response = LocalClusterServiceClient::new(channel.clone())
                 .create_cluster(CreateClusterRequest::default())
                 .await?;
+            // Replicas and primaries stay where a test puts them, however long it takes.
+            let request = UpdateRebalanceSettingsRequest {
+                settings: Some(RebalanceSettings { delay_seconds: 86_400, ..RebalanceSettings::default() }),
+                update_mask: Some(prost_types::FieldMask { paths: vec!["delay_seconds".to_owned()] }),
+            };
+            OperationServiceClient::new(channel).update_rebalance_settings(request).await?;
             Ok(response.into_inner().cluster.unwrap_or_default())
         })
     }
