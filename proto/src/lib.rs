@@ -1,7 +1,6 @@
 //! The management API (`ashlar.v1`): messages, clients and servers generated from `ashlar/v1/*.proto`, plus error
-//! reasons, client connections, readiness checks, capacity estimation and trace propagation.
+//! reasons, client connections, readiness checks and trace propagation.
 
-mod capacity;
 pub mod credential;
 mod json;
 pub mod readiness;
@@ -9,7 +8,6 @@ pub mod reason;
 pub mod size;
 pub mod trace;
 
-pub use capacity::{VOLUME_BYTES_MAX, max_volume_size};
 pub use credential::{SERVER_NAME, root_cause};
 pub use json::json;
 
@@ -33,6 +31,9 @@ pub const DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("ashlar");
 
 /// Maximum size of a control plane backup: 100 times the size of one with 10,000 volumes.
 pub const BACKUP_BYTES_MAX: usize = 1 << 30;
+
+/// Maximum volume size in bytes.
+pub const VOLUME_BYTES_MAX: u64 = 512 << 40;
 
 /// Maximum number of voters. More would slow every commit, and three simultaneous failures are rare.
 pub const VOTERS_MAX: usize = 5;

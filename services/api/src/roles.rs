@@ -46,6 +46,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("VolumeService/CheckVolume", &[Admin, Viewer]),
     ("VolumeService/CreateVolume", &[Admin, CsiController]),
     ("VolumeService/DeleteVolume", &[Admin, CsiController]),
+    ("VolumeService/GetCapacity", &[Admin, Viewer, CsiController]),
     ("VolumeService/GetVolume", &[Admin, Viewer, CsiController, CsiNode]),
     ("VolumeService/GrantHost", &[Admin, CsiController]),
     ("VolumeService/ListVolumes", &[Admin, Viewer, CsiController]),

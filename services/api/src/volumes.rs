@@ -8,10 +8,11 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::volume_service_server::VolumeService;
 use ashlar_proto::v1::{
     CheckVolumeRequest, CheckVolumeResponse, CreateVolumeRequest, CreateVolumeResponse, DeleteVolumeRequest,
-    DeleteVolumeResponse, GetVolumeRequest, GetVolumeResponse, GrantHostRequest, GrantHostResponse,
-    ListVolumesRequest, ListVolumesResponse, MoveVolumeRequest, MoveVolumeResponse, RecordFormatRequest,
-    RecordFormatResponse, RecoverVolumeRequest, RecoverVolumeResponse, RevokeHostRequest, RevokeHostResponse,
-    UpdateVolumeRequest, UpdateVolumeResponse, Volume,
+    DeleteVolumeResponse, GetCapacityRequest, GetCapacityResponse, GetVolumeRequest, GetVolumeResponse,
+    GrantHostRequest, GrantHostResponse, ListVolumesRequest, ListVolumesResponse, MoveVolumeRequest,
+    MoveVolumeResponse, RecordFormatRequest, RecordFormatResponse, RecoverVolumeRequest,
+    RecoverVolumeResponse, RevokeHostRequest, RevokeHostResponse, UpdateVolumeRequest, UpdateVolumeResponse,
+    Volume,
 };
 use prost::Message as _;
 use tonic::{Request, Response, Status};
@@ -123,6 +124,29 @@ impl VolumeService for Api {
         let (name, uid, subsystem_nqn, reason) = Default::default();
         let volume = find(&state, volume).map(|volume| Volume { name, uid, subsystem_nqn, reason, ..volume });
         Ok(Response::new(CheckVolumeResponse { volume }))
+    }
+
+    async fn get_capacity(
+        &self,
+        request: Request<GetCapacityRequest>,
+    ) -> Result<Response<GetCapacityResponse>, Status> {
+        let GetCapacityRequest { replica_count, failure_domain, class } = request.into_inner();
+        let spec = validate_create(CreateVolumeRequest {
+            display_name: "unused".to_owned(),
+            replica_count,
+            failure_domain,
+            class,
+            ..CreateVolumeRequest::default()
+        })?;
+        Ok(Response::new(match self.plane.query(|view| operator::capacity(view, &spec)).await? {
+            Ok((capacity, domain)) => GetCapacityResponse {
+                max_volume_bytes: capacity.largest_bytes,
+                available_bytes: capacity.total_bytes,
+                failure_domain: domain.to_string(),
+                reason: String::new(),
+            },
+            Err(error) => GetCapacityResponse { reason: error.to_string(), ..GetCapacityResponse::default() },
+        }))
     }
 
     async fn update_volume(

@@ -1,18 +1,16 @@
 //! `ashlar pool`: capacity and contents of storage pools.
 
 use ashlar_proto::credential::Channel;
-use ashlar_proto::max_volume_size;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    CheckVolumeRequest, CreateVolumeRequest, ListNodesRequest, Node, Pool, UpdatePoolRequest, Volume,
+    GetCapacityRequest, GetCapacityResponse, ListNodesRequest, Node, Pool, UpdatePoolRequest, Volume,
 };
 use clap::{Args, Subcommand};
 use prost_types::FieldMask;
 use serde_json::json;
 use tonic::Status;
-use uuid::Uuid;
 
 use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
@@ -191,49 +189,22 @@ fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
     ))
 }
 
-/// Finds the largest size that CheckVolume accepts, by binary search. Also returns the failure domain used.
-async fn find_max_size(channel: Channel, args: &QueryArgs) -> Result<(u64, String), Status> {
-    const MIB: u64 = 1 << 20;
-    let nodes =
-        NodeServiceClient::new(channel.clone()).list_nodes(ListNodesRequest {}).await?.into_inner().nodes;
-    let class = args.class.clone().unwrap_or_default();
-    let mut domain = args.failure_domain.clone().unwrap_or_default();
-    let upper_bound = max_volume_size(&nodes, args.replicas, &domain, &class) / MIB;
-    let mut client = VolumeServiceClient::new(channel);
-    // Try at least 1 MiB, so that the server gives a reason if nothing fits.
-    let (mut low, mut high, mut next) = (0, upper_bound.max(1) + 1, upper_bound.max(1));
-    let mut shortage = None;
-    while low + 1 < high {
-        let request = CreateVolumeRequest {
-            // A random name avoids conflicts with existing volumes.
-            display_name: format!("size-{}", Uuid::new_v4()),
-            size_bytes: next * MIB,
-            replica_count: args.replicas,
-            failure_domain: domain.clone(),
-            class: class.clone(),
-            ..CreateVolumeRequest::default()
-        };
-        match client.check_volume(CheckVolumeRequest { request: Some(request) }).await {
-            Ok(checked) => {
-                (low, domain) = (next, checked.into_inner().volume.unwrap_or_default().failure_domain)
-            }
-            Err(status) if Reason::from_status(&status) == Some(Reason::NoSpace) => {
-                (high, shortage) = (next, Some(status));
-            }
-            Err(status) => return Err(status),
-        }
-        next = low.midpoint(high);
-    }
-    match shortage {
-        Some(status) if low == 0 => Err(status),
-        _ => Ok((low * MIB, domain)),
-    }
-}
-
 fn query_size(args: &QueryArgs, format: Format) -> Outcome {
-    let QueryArgs { replicas, class, node, .. } = args;
-    let (bytes, failure_domain) =
-        node.call("querying the maximum volume size", async |channel| find_max_size(channel, args).await)?;
+    let QueryArgs { replicas, failure_domain, class, node } = args;
+    let request = GetCapacityRequest {
+        replica_count: *replicas,
+        failure_domain: failure_domain.clone().unwrap_or_default(),
+        class: class.clone().unwrap_or_default(),
+    };
+    let GetCapacityResponse { max_volume_bytes: bytes, failure_domain, .. } =
+        node.call("querying the maximum volume size", async |channel| {
+            let response = VolumeServiceClient::new(channel).get_capacity(request).await?.into_inner();
+            if response.max_volume_bytes == 0 {
+                Err(Reason::NoSpace.status(response.reason))
+            } else {
+                Ok(response)
+            }
+        })?;
     match format {
         Format::Table => output::print(&format!("{}: --size {}m\n", format_bytes(bytes), bytes >> 20)),
         Format::Structured => output::print_document(&json!({

@@ -9,7 +9,7 @@ use std::fmt;
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId};
 pub use crate::state::FailureDomain;
-use crate::state::{Node, Pool, SchedulingState, Segment, State, Volume};
+use crate::state::{EXTENT_BYTES, Node, Pool, SchedulingState, Segment, State, Volume};
 
 /// Physical usage at which a pool accepts nothing more beyond its capacity. The rest is left to existing volumes.
 const OVERCOMMIT_USAGE_PERCENT_MAX: u64 = 80;
@@ -264,6 +264,48 @@ pub fn place(
         chosen
     };
     request.segments.iter().map(place).collect()
+}
+
+/// The space for new volumes with given placement requirements, in bytes of volume size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Capacity {
+    /// The size of the largest volume that [`place`] accepts.
+    pub largest_bytes: u64,
+    /// An upper bound on the total size of new volumes. It can be larger, because segments are placed whole.
+    pub total_bytes: u64,
+}
+
+/// Returns the capacity for volumes that consist of a prefix of the request's segments, the last one shortened.
+pub fn capacity(view: ClusterView<'_>, request: &PlacementRequest) -> Capacity {
+    let mut candidates = candidates_for(view, request);
+    // Combines the available bytes of the pools in each failure domain, and sorts the results in descending order.
+    let by_domain = |candidates: &[Candidate<'_>], combine: fn(u64, u64) -> u64| {
+        let mut domains = BTreeMap::<String, u64>::new();
+        for candidate in candidates {
+            if let Some(name) = candidate.domain_name(&request.required) {
+                let bytes = domains.entry(name).or_default();
+                *bytes = combine(*bytes, candidate.free_bytes / EXTENT_BYTES * EXTENT_BYTES);
+            }
+        }
+        let mut sizes = Vec::from_iter(domains.into_values());
+        sizes.sort_by_key(|bytes| std::cmp::Reverse(*bytes));
+        sizes
+    };
+    // The `large` largest domains hold at most one replica each, so the others must hold the rest.
+    let (replicas, sums) =
+        (request.replica_count.max(1) as usize, by_domain(&candidates, u64::saturating_add));
+    let bound = |large: usize| {
+        sums.iter().skip(large).copied().fold(0, u64::saturating_add) / (replicas - large) as u64
+    };
+    let (mut largest_bytes, total_bytes) = (0, (0..replicas).map(bound).min().unwrap_or(0));
+    for &bytes in &request.segments {
+        let fitting = by_domain(&candidates, u64::max).get(replicas - 1).map_or(0, |free| bytes.min(*free));
+        largest_bytes += fitting;
+        if place_segment(&mut candidates, request, bytes).is_err() {
+            break;
+        }
+    }
+    Capacity { largest_bytes, total_bytes }
 }
 
 fn candidates_for<'a>(view: ClusterView<'a>, request: &PlacementRequest) -> Vec<Candidate<'a>> {
@@ -546,6 +588,33 @@ mod tests {
             numbers(&place(&state, &request(2, 1, FailureDomain::Node)).expect("place replicas")),
             [[2, 1]]
         );
+    }
+
+    #[test]
+    fn total_capacity_can_exceed_the_largest_volume() {
+        let gib = |nodes: &[(&str, u64)]| {
+            let found = capacity(view(&cluster(nodes), &NO_NODES), &request(2, 100, FailureDomain::Node));
+            (found.largest_bytes / GIB, found.total_bytes / GIB)
+        };
+        assert_eq!(gib(&[("a", 8); 3]), (8, 12));
+        assert_eq!(gib(&[("a", 100), ("b", 40), ("c", 30)]), (70, 70));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn largest_volume_fits_and_one_more_extent_does_not(
+            sizes in proptest::collection::vec(0..50_u64, 1..7),
+            replicas in 1..=3_u32,
+        ) {
+            let state = cluster(&Vec::from_iter(["a", "b", "c", "d"].into_iter().cycle().zip(sizes)));
+            let request = request(replicas, 100, FailureDomain::Topology("zone".to_owned()));
+            let Capacity { largest_bytes, total_bytes } = capacity(view(&state, &NO_NODES), &request);
+            let fits = |bytes: u64| {
+                let segments = (0..bytes).step_by(10 << 30).map(|start| (bytes - start).min(10 * GIB)).collect();
+                place(&state, &PlacementRequest { segments, ..request.clone() }).is_ok()
+            };
+            assert!(fits(largest_bytes) && !fits(largest_bytes + EXTENT_BYTES) && largest_bytes <= total_bytes);
+        }
     }
 
     #[test]

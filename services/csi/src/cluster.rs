@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use ashlar_proto::credential::{Channel, connect_from};
 use ashlar_proto::reason::Reason;
-use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    CreateVolumeRequest, DeleteVolumeRequest, GetVolumeRequest, GrantHostRequest, ListNodesRequest,
-    ListVolumesRequest, ListVolumesResponse, Node, RecordFormatRequest, RevokeHostRequest,
+    CreateVolumeRequest, DeleteVolumeRequest, GetCapacityRequest, GetCapacityResponse, GetVolumeRequest,
+    GrantHostRequest, ListVolumesRequest, ListVolumesResponse, RecordFormatRequest, RevokeHostRequest,
     UpdateVolumeRequest, Volume,
 };
 use prost_types::FieldMask;
@@ -193,9 +192,8 @@ impl Cluster {
         self.volumes(async |mut client| client.list_volumes(request).await).await
     }
 
-    pub(crate) async fn nodes(&self) -> Result<Vec<Node>, Status> {
-        let list = async |channel| NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await;
-        Ok(self.call(list).await?.nodes)
+    pub(crate) async fn capacity(&self, request: GetCapacityRequest) -> Result<GetCapacityResponse, Status> {
+        self.volumes(async |mut client| client.get_capacity(request).await).await
     }
 }
 

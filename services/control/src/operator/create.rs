@@ -5,8 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::error::PlanError;
 use crate::command::Placement;
 use crate::ids::{IdGenerator, ReplicaId, VolumeId};
-use crate::scheduler::{self, PlacementRequest};
-use crate::state::{BlockSize, FailureDomain, SEGMENTS_MAX, Volume, round_up_to_extents};
+use crate::scheduler::{self, Capacity, PlacementRequest};
+use crate::state::{
+    BlockSize, EXTENT_BYTES, FailureDomain, SEGMENTS_MAX, State, Volume, round_up_to_extents,
+};
 use crate::{ClusterView, Command, Rejection};
 
 /// The specification of a new volume.
@@ -59,6 +61,31 @@ pub(super) fn place(
     Ok(segments.into_iter().map(|pools| pools.into_iter().map(&mut replica).collect()).collect())
 }
 
+fn placement_request(state: &State, spec: &NewVolume, bytes: u64) -> Result<PlacementRequest, PlanError> {
+    // A member that has joined counts even if its node has not registered yet.
+    let is_single_node = state.nodes.len().max(state.members.len()) == 1;
+    let default = if is_single_node { FailureDomain::Device } else { FailureDomain::Node };
+    let request = PlacementRequest {
+        replica_count: spec.replica_count,
+        segments: segment_sizes(bytes, spec.segment_bytes)?.collect(),
+        class: spec.class.clone(),
+        required: spec.domain.clone().unwrap_or(default),
+        preferred_topology: spec.preferred_topology.clone(),
+        offline_pools: BTreeMap::new(),
+    };
+    Ok(request)
+}
+
+/// Returns the capacity for volumes like `spec`, whatever its name and size, and the failure domain that applies.
+///
+/// # Errors
+/// Fails with the unmet constraint if not even the smallest volume fits.
+pub fn capacity(view: ClusterView<'_>, spec: &NewVolume) -> Result<(Capacity, FailureDomain), PlanError> {
+    scheduler::place(view, &placement_request(view.state, spec, EXTENT_BYTES)?)?;
+    let request = placement_request(view.state, spec, SEGMENTS_MAX.saturating_mul(spec.segment_bytes))?;
+    Ok((scheduler::capacity(view, &request), request.required))
+}
+
 pub(super) fn plan(
     view: ClusterView<'_>,
     volume: VolumeId,
@@ -70,17 +97,7 @@ pub(super) fn plan(
     if state.volume(&spec.name).is_some() {
         return Err(Rejection::AlreadyExists(format!("volume {}", spec.name)).into());
     }
-    // A member that has joined counts even if its node has not registered yet.
-    let is_single_node = state.nodes.len().max(state.members.len()) == 1;
-    let default = if is_single_node { FailureDomain::Device } else { FailureDomain::Node };
-    let request = PlacementRequest {
-        replica_count: spec.replica_count,
-        segments: segment_sizes(spec.bytes, spec.segment_bytes)?.collect(),
-        class: spec.class.clone(),
-        required: spec.domain.clone().unwrap_or(default),
-        preferred_topology: spec.preferred_topology.clone(),
-        offline_pools: BTreeMap::new(),
-    };
+    let request = placement_request(state, spec, spec.bytes)?;
     Ok(Command::CreateVolume {
         volume,
         name: spec.name.clone(),

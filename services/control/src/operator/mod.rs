@@ -9,7 +9,7 @@ mod update;
 
 use std::collections::BTreeSet;
 
-pub use create::NewVolume;
+pub use create::{NewVolume, capacity};
 pub use error::PlanError;
 pub use update::VolumeUpdate;
 

@@ -7,7 +7,6 @@ use super::volumes::to_csi_volume;
 use super::{Controller, required};
 use crate::access;
 use crate::attachment::active_attachments;
-use crate::capacity::SIZE_MAX;
 use crate::parameters::VolumeParameters;
 use ashlar_csi::v1::list_volumes_response::Entry;
 use ashlar_csi::v1::volume_capability::access_mode::Mode;
@@ -75,16 +74,16 @@ impl Controller {
         };
         let mut with_mode = request.volume_capabilities.iter().filter(has_mode);
         let is_supported = with_mode.all(|capability| access::sharing(capability).is_ok());
-        let bytes = if is_supported {
-            let VolumeParameters { replicas, failure_domain, class, .. } = &settings;
-            ashlar_proto::max_volume_size(&self.cluster.nodes().await?, *replicas, failure_domain, class)
+        let capacity = if is_supported {
+            let VolumeParameters { replicas: replica_count, failure_domain, class, .. } = settings;
+            self.cluster.capacity(v1::GetCapacityRequest { replica_count, failure_domain, class }).await?
         } else {
-            0
+            v1::GetCapacityResponse::default()
         };
-        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+        let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
         Ok(GetCapacityResponse {
-            available_capacity: bytes,
-            maximum_volume_size: Some(bytes.min(SIZE_MAX as i64)),
+            available_capacity: signed(capacity.available_bytes),
+            maximum_volume_size: Some(signed(capacity.max_volume_bytes)),
             minimum_volume_size: None,
         })
     }
