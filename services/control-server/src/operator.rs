@@ -28,9 +28,10 @@ fn plan(
         let reason = match &error {
             PlanError::Rejected(rejection) => return rejection_status(rejection),
             PlanError::InvalidSize(_) => Reason::InvalidField,
-            PlanError::NoCapacity(_) | PlanError::NoPlacement(_) | PlanError::PoolFull { .. } => {
-                Reason::NoSpace
-            }
+            PlanError::NoCapacity(_)
+            | PlanError::SharedPool(_)
+            | PlanError::NoPlacement(_)
+            | PlanError::PoolFull { .. } => Reason::NoSpace,
             PlanError::NodeDraining(_) => Reason::NodeDraining,
             PlanError::NotInSync(_) => Reason::NotInSync,
             PlanError::NodeDown(_) => Reason::NodeDown,

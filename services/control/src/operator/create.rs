@@ -73,7 +73,21 @@ fn placement_request(state: &State, spec: &NewVolume, bytes: u64) -> Result<Plac
         preferred_topology: spec.preferred_topology.clone(),
         offline_pools: BTreeMap::new(),
     };
+    check_pool_count(state, &request.required, request.replica_count)?;
     Ok(request)
+}
+
+/// Explains a likely mistake: the `device` failure domain separates pools, not the devices of one pool.
+pub(super) fn check_pool_count(
+    state: &State,
+    domain: &FailureDomain,
+    replica_count: u32,
+) -> Result<(), PlanError> {
+    let mut pools = BTreeSet::new();
+    let shared = state.devices.values().map(|device| device.pool).filter(|pool| !pools.insert(*pool)).min();
+    let needs_split = *domain == FailureDomain::Device
+        && (pools.len() + 1..=state.devices.len()).contains(&(replica_count as usize));
+    shared.filter(|_| needs_split).map_or(Ok(()), |pool| Err(PlanError::SharedPool(state.pool_name(pool))))
 }
 
 /// Returns the capacity for volumes like `spec`, whatever its name and size, and the failure domain that applies.

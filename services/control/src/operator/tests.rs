@@ -42,6 +42,19 @@ fn failure_domain_defaults_to_device_only_on_one_node() {
 }
 
 #[test]
+fn mirror_within_one_pool_is_explained() {
+    let mut state = State::new(id(0));
+    start(&mut state, 1, 1);
+    add_pool(&mut state, 1, 1);
+    for device in [1, 2].map(id).map(DeviceId) {
+        let (pool, path) = (PoolId(id(1)), String::new());
+        apply_ok(&mut state, Command::SetDevice { device, pool, path, is_missing: false, capacity_bytes: 1 });
+    }
+    let request = Request::CreateVolume { volume: VolumeId(id(1)), spec: new_volume(1, SEGMENT_BYTES) };
+    assert_eq!(try_plan(&state, &request), Err(PlanError::SharedPool("n1/p1".to_owned())));
+}
+
+#[test]
 fn update_is_rejected_if_any_change_is_invalid() {
     let state = cluster(1);
     let three = VolumeUpdate { replica_count: Some(3), ..VolumeUpdate::default() };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 
 use super::error::PlanError;
-use super::resize;
+use super::{create, resize};
 use crate::apply::execute;
 use crate::ids::{IdGenerator, VolumeId};
 use crate::reconcile::classifier::Classifier;
@@ -70,6 +70,7 @@ pub(super) fn plan(
     if update.moves_replicas()
         && let Some(volume) = state.volumes.get(&id)
     {
+        create::check_pool_count(&state, &volume.domain, volume.replica_count)?;
         let classifier = Classifier::new(ClusterView { state: &state, ..view });
         let mut capacity = classifier.capacity();
         classifier
