@@ -1,6 +1,7 @@
 //! Plans and commits operator requests, on any member (CONTROL C8, C9, C11).
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use ashlar_control::apply::{Rejection, apply};
 use ashlar_control::ids::{IdGenerator, NodeId};
@@ -17,28 +18,35 @@ use crate::plane::{ControlPlane, random_seed};
 /// Maximum number of attempts when a proposal loses a race.
 const ATTEMPTS_MAX: u32 = 10;
 
+/// How long a resize waits for space that is being freed. Shorter than the default timeout of the CLI.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(8);
+
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
 fn plan(
     state: &State,
     live_nodes: &BTreeSet<NodeId>,
     reports: &Reports,
     request: &Request,
-) -> Result<Command, Status> {
+) -> Result<Command, PlanError> {
     let view = ClusterView { state, live_nodes, reports, now_ms: now_ms() };
-    operator::plan(view, request, &mut IdGenerator::new(random_seed())).map_err(|error| {
-        let reason = match &error {
-            PlanError::Rejected(rejection) => return rejection_status(rejection),
-            PlanError::InvalidSize(_) => Reason::InvalidField,
-            PlanError::NoCapacity(_)
-            | PlanError::SharedPool(_)
-            | PlanError::NoPlacement(_)
-            | PlanError::PoolFull { .. } => Reason::NoSpace,
-            PlanError::NodeDraining(_) => Reason::NodeDraining,
-            PlanError::NotInSync(_) => Reason::NotInSync,
-            PlanError::NodeDown(_) => Reason::NodeDown,
-            PlanError::MissingPath(_) => Reason::HostPathMissing,
-        };
-        reason.status(error.to_string())
-    })
+    operator::plan(view, request, &mut IdGenerator::new(random_seed()))
+}
+
+fn plan_status(error: PlanError) -> Status {
+    let reason = match &error {
+        PlanError::Rejected(rejection) => return rejection_status(rejection),
+        PlanError::InvalidSize(_) => Reason::InvalidField,
+        PlanError::NoCapacity(_)
+        | PlanError::SharedPool(_)
+        | PlanError::NoPlacement(_)
+        | PlanError::PoolFull { .. } => Reason::NoSpace,
+        PlanError::NodeDraining(_) => Reason::NodeDraining,
+        PlanError::NotInSync(_) => Reason::NotInSync,
+        PlanError::NodeDown(_) => Reason::NodeDown,
+        PlanError::MissingPath(_) => Reason::HostPathMissing,
+    };
+    reason.status(error.to_string())
 }
 
 fn rejection_status(rejection: &Rejection) -> Status {
@@ -63,12 +71,18 @@ impl ControlPlane {
     /// # Errors
     /// Fails if the request is refused or there is no quorum.
     pub async fn execute(&self, request: Request) -> Result<(), Status> {
-        let mut attempt = 0;
+        let (mut attempt, deadline) = (0, Instant::now() + SPACE_TIMEOUT);
         loop {
             let live_nodes =
                 if request.needs_liveness() { self.live_nodes().await? } else { BTreeSet::new() };
             let command =
-                plan(&self.read(State::clone).await?, &live_nodes, &self.reports().await, &request)?;
+                match plan(&self.read(State::clone).await?, &live_nodes, &self.reports().await, &request) {
+                    Err(PlanError::PoolFull { is_temporary: true, .. }) if Instant::now() < deadline => {
+                        tokio::time::sleep(SPACE_POLL_INTERVAL).await;
+                        continue;
+                    }
+                    planned => planned.map_err(plan_status)?,
+                };
             attempt += 1;
             match self.propose(command).await? {
                 Ok(_) => return Ok(()),
@@ -92,7 +106,7 @@ impl ControlPlane {
     /// Same as [`Self::execute`].
     pub async fn dry_run(&self, request: Request) -> Result<State, Status> {
         let mut state = self.read(State::clone).await?;
-        let command = plan(&state, &BTreeSet::new(), &self.reports().await, &request)?;
+        let command = plan(&state, &BTreeSet::new(), &self.reports().await, &request).map_err(plan_status)?;
         let entry = Entry { now_ms: now_ms(), request: None, command };
         apply(&mut state, &entry).map_err(|rejection| rejection_status(&rejection))?;
         Ok(state)

@@ -12,7 +12,7 @@ use crate::faults::Faults;
 use crate::harness::{self, Cache, Harness};
 use crate::host;
 use crate::multipath::{self, Host};
-use crate::operator::{DRIVE_SETS, NODES_MAX};
+use crate::operator::{DRIVE_SETS, EAGER_REBALANCE, NODES_MAX};
 use crate::rpc::{timeout, wait_until};
 
 /// Time for a host to resume I/O after losing links. It includes the hold-down time of an earlier switchover.

@@ -27,14 +27,18 @@ pub enum PlanError {
     NoPlacement(#[from] PlacementError),
     /// The last segment cannot grow in its pool.
     #[error(
-        "pool {pool} holds a replica of the volume's last segment but has only {} of unprovisioned capacity",
-        Size(*free_bytes)
+        "pool {pool} holds a replica of the volume's last segment but has only {} of \
+         unprovisioned capacity; {}",
+        Size(*free_bytes),
+        if *is_temporary { "try again when more has been freed" } else { "add a device to it or delete volumes" }
     )]
     PoolFull {
         /// The pool's display name.
         pool: String,
         /// The pool's unprovisioned bytes.
         free_bytes: u64,
+        /// Moves and deletions in progress will free enough.
+        is_temporary: bool,
     },
     /// The destination node is being drained.
     #[error("node {0} is being drained; cancel the drain with `ashlar node uncordon`")]

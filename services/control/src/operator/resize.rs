@@ -2,7 +2,7 @@
 
 use super::create::{place, segment_sizes};
 use super::error::PlanError;
-use crate::ids::{IdGenerator, VolumeId};
+use crate::ids::{IdGenerator, SegmentId, VolumeId};
 use crate::scheduler::{PlacementRequest, Size};
 use crate::state::Volume;
 use crate::{ClusterView, Command};
@@ -31,7 +31,19 @@ pub(super) fn plan(
         let free_bytes =
             offline_pools.get(&replica.pool).copied().unwrap_or(view.available_bytes(replica.pool));
         if growth > free_bytes {
-            return Err(PlanError::PoolFull { pool: state.pool_name(replica.pool), free_bytes });
+            let moves = state
+                .pending_moves()
+                .filter(|status| status.from == replica.pool && !state.rebalance.is_paused);
+            // A replica that leaves the pool does not grow in it.
+            let is_last = |segment: SegmentId| (segment.volume, segment.index as usize) == (id, last);
+            let leaving: u64 =
+                moves.map(|status| if is_last(status.plan.segment) { growth } else { status.bytes }).sum();
+            let is_temporary = growth <= free_bytes + leaving + state.unfreed_bytes(replica.pool);
+            return Err(PlanError::PoolFull {
+                pool: state.pool_name(replica.pool),
+                free_bytes,
+                is_temporary,
+            });
         }
         pool.provisioned_bytes += growth;
     }

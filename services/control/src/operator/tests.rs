@@ -55,6 +55,20 @@ fn mirror_within_one_pool_is_explained() {
 }
 
 #[test]
+fn resize_reports_space_that_is_being_freed() {
+    let mut state = cluster(1);
+    for pool in [1, 2].map(id).map(PoolId) {
+        state.pools.get_mut(&pool).expect("pool exists").capacity_bytes = SEGMENT_BYTES * 3 / 2;
+    }
+    create(&mut state, 2, SEGMENT_BYTES / 2);
+    let update = VolumeUpdate { bytes: Some(SEGMENT_BYTES), ..VolumeUpdate::default() };
+    let request = Request::UpdateVolume { volume: VolumeId(id(2)), update };
+    assert!(matches!(try_plan(&state, &request), Err(PlanError::PoolFull { is_temporary: false, .. })));
+    apply_ok(&mut state, Command::DeleteVolume { volume: VolumeId(id(1)) });
+    assert!(matches!(try_plan(&state, &request), Err(PlanError::PoolFull { is_temporary: true, .. })));
+}
+
+#[test]
 fn update_is_rejected_if_any_change_is_invalid() {
     let state = cluster(1);
     let three = VolumeUpdate { replica_count: Some(3), ..VolumeUpdate::default() };
