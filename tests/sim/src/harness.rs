@@ -4,7 +4,9 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::Command;
 use ashlar_control::raft::Settings;
+use ashlar_control::state::RebalanceUpdate;
 use ashlar_io::World;
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::{Random, Simulation};
@@ -87,6 +89,11 @@ impl Harness {
         multipath::heal(cluster);
         cluster.simulation.note("all faults cleared");
         self.converge(Duration::ZERO).await?;
+        // A move that starts after the rebalancing delay would disturb the remaining checks.
+        let update = RebalanceUpdate { is_paused: Some(true), ..RebalanceUpdate::default() };
+        while !self.operator.propose(Command::UpdateRebalance { update }).await {
+            self.converge(CHECK_INTERVAL).await?;
+        }
         // Only I/O reveals a brief outage of an idle drive. The host may then have to retry after a takeover.
         for path in host::optimized_paths(cluster) {
             timeout(&cluster.world, STABLE_TIME, path.verify(&mut self.random()))

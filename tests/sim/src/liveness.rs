@@ -31,6 +31,7 @@ pub(crate) fn check(cluster: &Cluster) -> Result<(), String> {
     for (id, history) in cluster.histories.borrow().iter() {
         ensure!(history.may_be_deleted || state.volumes.contains_key(id), "volume {id} has disappeared");
     }
+    ensure!(state.rebalance.is_paused || state.replica_moves.is_empty(), "the rebalance has not ended");
     for device in state.devices.values() {
         ensure!(!device.is_missing && device.draining.is_none(), "drive is missing or draining: {device:?}");
     }

@@ -14,7 +14,9 @@ use ashlar_control::membership::{RemovalStep, check_removal, next_removal_step};
 use ashlar_control::operator::{self, NewVolume, Request, VolumeUpdate};
 use ashlar_control::raft::MemberChange;
 use ashlar_control::reconcile::drain::{self, DrainSet};
-use ashlar_control::state::{ANY_HOST, EXTENT_BYTES, FailureDomain, PathPolicy, SchedulingState, State};
+use ashlar_control::state::{
+    ANY_HOST, EXTENT_BYTES, FailureDomain, PathPolicy, RebalanceUpdate, SchedulingState, State,
+};
 use ashlar_control::{ClusterView, Command};
 use ashlar_io::World;
 use ashlar_sim::Random;
@@ -27,6 +29,14 @@ pub(crate) const NODES_MAX: usize = 5;
 const VOLUMES_MAX: usize = 3;
 const VOLUME_EXTENTS_MAX: u64 = 6;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Settings under which the small volumes of a run are rebalanced between its faults.
+pub(crate) const EAGER_REBALANCE: RebalanceUpdate = RebalanceUpdate {
+    is_paused: Some(false),
+    threshold_percent: Some(1),
+    concurrency: None,
+    delay_s: Some(1),
+};
 
 /// The possible drives of a new machine, by pool name.
 pub(crate) const DRIVE_SETS: [&[&str]; 4] = [&["a"], &["a", "a"], &["a", "b"], &["a", "a", "b"]];
@@ -126,6 +136,12 @@ impl Operator {
             }),
             9 => self.back_up_or_restore(random),
             10 | 11 => self.move_volume(random),
+            19 => {
+                let update = RebalanceUpdate { is_paused: Some(random.one_in(3)), ..EAGER_REBALANCE };
+                self.spawn(format!("{update:?}"), async move |operator| {
+                    _ = operator.propose(Command::UpdateRebalance { update }).await
+                });
+            }
             _ => self.change_volumes(random),
         }
     }

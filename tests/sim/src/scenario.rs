@@ -3,15 +3,16 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::Command;
 use ashlar_io::World;
 use ashlar_sim::scenario::Scenario;
 use ashlar_sim::{Random, RunError, Simulation};
 use ashlar_volume::task::until;
 
 use crate::faults::Faults;
-use crate::harness::{self, Cache, Harness};
+use crate::harness::{Cache, Harness, self};
 use crate::host;
-use crate::multipath::{self, Host};
+use crate::multipath::{Host, self};
 use crate::operator::{DRIVE_SETS, EAGER_REBALANCE, NODES_MAX};
 use crate::rpc::{timeout, wait_until};
 
@@ -111,6 +112,9 @@ impl Run {
         }
         for _ in 0..random.below(3) {
             Host::attach(cluster).has_discovery.set(random.coin());
+        }
+        if random.coin() {
+            operator.propose(Command::UpdateRebalance { update: EAGER_REBALANCE }).await;
         }
         operator.back_up_or_restore(random);
         harness.converge(Duration::ZERO).await

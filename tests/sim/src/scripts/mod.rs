@@ -1,6 +1,7 @@
 //! Scripted runs. A script drives a cluster with one volume into a specific situation, whatever the seed, which only
 //! varies the timing. Afterwards all faults are cleared, and the final checks of a random run apply.
 
+mod capacity;
 mod cores;
 mod devices;
 mod failover;
@@ -75,6 +76,8 @@ const BUSY_TRIPLE: Setup = Setup { replicas: 3, ..BUSY_PAIR };
 const SPARSE: Setup = Setup { extents: 6, replicas: 3, ..DURABLE_PAIR };
 /// Keeps its quorum when two replicas are down.
 const FIVE_NODES: Setup = Setup { nodes: &[ONE_DRIVE; 5], ..BUSY_TRIPLE };
+/// Each replica is more than one percent of a drive.
+const SIX_SEGMENTS: Setup = Setup { extents: 18, shards: 3, ..BUSY_PAIR };
 const SPARE_POOL: Setup = Setup { nodes: &[&["a", "b"]], replicas: 1, ..PAIR };
 /// One node with a mirror of two drives.
 const MIRROR: Setup = Setup { nodes: &[&["a", "b"]], ..DURABLE_PAIR };
@@ -129,6 +132,9 @@ scripts! {
     devices::resize_races_drive_removal: SPARE_POOL,
     devices::resize_races_failed_drive_removal: SPARE_POOL,
     devices::media_faults: Setup { scrub: Some(devices::SCRUB), ..BUSY_TRIPLE },
+    capacity::rebalance_onto_new_node: SIX_SEGMENTS,
+    capacity::crashes_during_rebalance: SIX_SEGMENTS,
+    capacity::overcommitted_pool_fills: Setup { nodes: &[ONE_DRIVE, TWO_DRIVES], shards: 32, lanes: Some(1), ..PAIR },
     cores::two_drives_use_8_cores: MANY_CORES,
     cores::four_drives_use_16_cores: Setup { nodes: &[&["a", "b", "b", "b"]], ..MANY_CORES },
     cores::eight_drives_use_32_cores: Setup { nodes: &[&["a", "a", "a", "a", "b", "b", "b", "b"]], ..MANY_CORES },

@@ -1,0 +1,114 @@
+//! Rebalancing between nodes, and overcommit (CONTROL C22, C23).
+
+use std::collections::BTreeSet;
+
+use ashlar_control::Command;
+use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::state::{EXTENT_BYTES, EventKind, RebalanceUpdate, ReplicaChange, Segment};
+use ashlar_sim::value::Value;
+use ashlar_store::EXTENT_BLOCKS;
+use ashlar_volume::data_core::IoError;
+use ashlar_volume::task::until;
+
+use crate::harness::Harness;
+use crate::operator::EAGER_REBALANCE;
+
+async fn configure(h: &Harness, update: RebalanceUpdate) {
+    h.ensure(
+        h.operator.propose(Command::UpdateRebalance { update }).await,
+        "failed to configure rebalancing",
+    )
+    .await;
+}
+
+/// Returns the number of replicas that were placed after the volume was created.
+fn copies(h: &Harness) -> usize {
+    let is_copy = |kind: &EventKind| matches!(kind, EventKind::Replica { change: ReplicaChange::Placed, .. });
+    h.cluster.state().events.values().filter(|event| is_copy(&event.kind)).count()
+}
+
+/// Returns whether nothing is moving, and the pools differ by at most one replica.
+fn is_balanced(h: &Harness) -> bool {
+    let state = h.cluster.state();
+    let sizes = || state.pools.values().map(|pool| pool.provisioned_bytes);
+    state.replica_moves.is_empty() && sizes().max() <= sizes().min().map(|min| min + h.volume().segment_bytes)
+}
+
+/// A node with two pools joins three that have four replicas each. Four moves make them even.
+pub(super) async fn rebalance_onto_new_node(h: &Harness) {
+    configure(h, RebalanceUpdate { is_paused: Some(true), ..EAGER_REBALANCE }).await;
+    h.cluster.start(&h.cluster.add_machine(&["a", "b"]));
+    h.wait("a rebalance plan", || !h.cluster.state().replica_moves.is_empty()).await;
+    h.sleep_ms(3000).await;
+    h.ensure(copies(h) == 0, "a replica moved while rebalancing was paused").await;
+    configure(h, EAGER_REBALANCE).await;
+    let check = async {
+        loop {
+            h.cluster.changed.notified().await;
+            let state = h.cluster.state();
+            let is_redundant = |segment: &Segment| {
+                let in_sync = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
+                BTreeSet::from_iter(in_sync.map(|replica| state.node_of(replica.pool))).len() >= 2
+            };
+            h.ensure(h.volume().segments.iter().all(is_redundant), "rebalancing reduced redundancy").await;
+            h.ensure(copies(h) <= 4, "more replicas moved than necessary").await;
+        }
+    };
+    let finish = async {
+        h.wait("even utilization", || is_balanced(h)).await;
+        h.sleep_ms(5000).await;
+    };
+    until(check, finish).await;
+}
+
+/// Sources, destinations, primaries and leaders crash at any stage of a move.
+pub(super) async fn crashes_during_rebalance(h: &Harness) {
+    configure(h, RebalanceUpdate { concurrency: Some(1), ..EAGER_REBALANCE }).await;
+    h.cluster.start(&h.cluster.add_machine(super::ONE_DRIVE));
+    for started in 1..=3 {
+        h.wait("a move", || copies(h) >= started).await;
+        h.sleep_ms(*h.random().pick(&[0, 5, 500])).await;
+        h.burst(300).await;
+        h.crash(h.random().index(4));
+        h.sleep_ms(*h.random().pick(&[0, 2000])).await;
+        h.heal();
+    }
+    h.wait("even utilization", || is_balanced(h)).await;
+}
+
+/// The smaller of two overcommitted pools fills up. Only allocating writes fail, until space is freed.
+pub(super) async fn overcommitted_pool_fills(h: &Harness) {
+    let pools = h.cluster.state().pools;
+    let fitting =
+        pools.values().map(|pool| pool.capacity_bytes / EXTENT_BYTES).min().expect("there are pools");
+    let (extents, block) = (fitting + 16, |extent| extent * u64::from(EXTENT_BLOCKS));
+    let grow = |extents| Request::UpdateVolume {
+        volume: h.volume_id(),
+        update: VolumeUpdate { bytes: Some(extents * EXTENT_BYTES), ..VolumeUpdate::default() },
+    };
+    h.ensure(!h.operator.execute(&grow(extents)).await, "a pool was overcommitted by default").await;
+    for &pool in pools.keys() {
+        h.operator.propose(Command::SetOvercommit { pool, percent: 200 }).await;
+    }
+    h.execute(grow(extents)).await;
+    h.settle().await;
+    let (node, mut extent) = (h.primary().await, 0);
+    let write = async |extent| h.path(node).write(block(extent)..block(extent) + 1, h.value()).await;
+    while extent < extents - 1 && write(extent).await.is_ok() {
+        extent += 1;
+    }
+    let result = write(extent).await;
+    let is_full = extent >= fitting && matches!(result, Err(IoError::NoSpace));
+    h.ensure(is_full, &format!("write to extent {extent} of {fitting} returned {result:?}")).await;
+    h.write(node, 1).await;
+    h.read(node, block(extent)).await;
+    h.sleep_ms(3000).await;
+    h.ensure(!h.operator.execute(&grow(extents + 1)).await, "a full pool was provisioned further").await;
+    let is_in_sync = h.volume().segments.iter().all(|segment| segment.in_sync().count() == 2);
+    h.ensure(is_in_sync, "a full pool cost a replica").await;
+    h.ensure(h.path(node).write(0..block(1), Value::Zero).await.is_ok(), "deallocation failed").await;
+    h.sleep_ms(3000).await;
+    h.write(node, block(extent)).await;
+    h.cluster.history(h.volume_id()).may_be_deleted = true;
+    h.execute(Request::DeleteVolume { volume: h.volume_id() }).await;
+}
