@@ -10,9 +10,9 @@ use ashlar_sim::{Random, RunError, Simulation};
 use ashlar_volume::task::until;
 
 use crate::faults::Faults;
-use crate::harness::{Cache, Harness, self};
+use crate::harness::{self, Cache, Harness};
 use crate::host;
-use crate::multipath::{Host, self};
+use crate::multipath::{self, Host};
 use crate::operator::{DRIVE_SETS, EAGER_REBALANCE, NODES_MAX};
 use crate::rpc::{timeout, wait_until};
 

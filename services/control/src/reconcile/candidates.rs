@@ -115,7 +115,7 @@ impl<'a> Candidates<'a> {
             if reroute.as_ref().is_some_and(|(_, nodes)| !nodes.is_empty()) {
                 return reroute;
             } else if current.is_leaving {
-                (PrimaryChangeCause::Drain, |_| true)
+                (self.departure_cause(primary), |_| true)
             } else if current.is_impaired {
                 (PrimaryChangeCause::Impaired, |rank| !rank.is_impaired)
             } else if current.lacks_data && !self.hosts.is_requested(primary) && !has_replica() {
@@ -131,14 +131,26 @@ impl<'a> Candidates<'a> {
         ))
     }
 
+    fn departure_cause(&self, primary: NodeId) -> PrimaryChangeCause {
+        let state = self.view.state;
+        let mut replicas = self.volume.segments.iter().flat_map(|segment| &segment.replicas);
+        let is_rebalanced = !state.is_draining(primary)
+            && replicas.any(|(id, replica)| {
+                state.replica_moves.contains_key(id) && state.node_of(replica.pool) == Some(primary)
+            });
+        if is_rebalanced { PrimaryChangeCause::Rebalance } else { PrimaryChangeCause::Drain }
+    }
+
     /// Returns the nodes to which the primary may move to even out the load. No other policy would move it back.
-    #[cfg(test)]
     pub(super) fn rebalance_targets(&self) -> Vec<NodeId> {
         let primary = self.volume.primary.map(|primary| primary.node);
         let Some(primary) = primary.filter(|node| !self.hosts.is_requested(*node)) else { return Vec::new() };
         let current = self.rank(primary);
+        // A node with few local segments would send most reads over the network.
+        let most_segments = self.segments.values().copied().max().unwrap_or(0);
         self.select(|node, rank| {
             node != primary
+                && self.segments.get(&node).is_some_and(|count| count * 2 >= most_segments)
                 && rank <= current
                 && !(rank.lacks_data || rank.is_leaving || rank.is_impaired)
                 && self.is_safe(primary, node)

@@ -128,7 +128,10 @@ impl ClassifiedSegment<'_> {
         let is_local = |replica: &Replica| state.node_of(replica.pool) == Some(node);
         let kept = || self.keep.iter().map(|(_, replica)| replica);
         let has_enough = kept().filter(|replica| replica.in_sync.is_some()).count() >= self.desired();
-        self.all.replicas.values().any(is_local)
+        // A move can be canceled until its copy is complete. After that, its destination can become the primary.
+        let is_copying =
+            |id| state.move_status(id).is_some_and(|status| matches!(status.stage, MoveStage::Copying(_)));
+        self.all.replicas.iter().any(|(id, replica)| is_local(replica) && !is_copying(*id))
             && !kept().any(|replica| is_local(replica) && (replica.in_sync.is_some() || !has_enough))
     }
 }

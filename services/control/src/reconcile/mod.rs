@@ -37,7 +37,7 @@ pub use learner_promotion::VOTERS_MAX;
 
 use self::failover::Failover;
 use self::impairments::{Impairments, relieve_leader};
-use self::rebalance::ReplicaBalancer;
+use self::rebalance::{PrimaryBalancer, ReplicaBalancer};
 use self::rebuild::Rebuild;
 use self::runner::Runner;
 #[cfg(doc)]
@@ -62,6 +62,7 @@ struct Leadership {
     impairments: Runner<Impairments>,
     rebuild: Runner<Rebuild>,
     replica_balancer: Runner<ReplicaBalancer>,
+    primary_balancer: Runner<PrimaryBalancer>,
 }
 
 impl Reconcilers {
@@ -79,33 +80,38 @@ impl Reconcilers {
         };
         let term = member.status().term;
         self.leadership.take_if(|leadership| leadership.term != term);
-        let Leadership { elapsed, failover, impairments, rebuild, replica_balancer, .. } =
-            self.leadership.get_or_insert_with(|| Leadership {
-                term,
-                elapsed: Duration::ZERO,
-                failover: Runner::new(Failover::default()),
-                impairments: Runner::new(Impairments::default()),
-                rebuild: Runner::new(Rebuild::new(self.rebuild_after)),
-                replica_balancer: Runner::new(ReplicaBalancer::default()),
-            });
+        let Leadership {
+            elapsed, failover, impairments, rebuild, replica_balancer, primary_balancer, ..
+        } = self.leadership.get_or_insert_with(|| Leadership {
+            term,
+            elapsed: Duration::ZERO,
+            failover: Runner::new(Failover::default()),
+            impairments: Runner::new(Impairments::default()),
+            rebuild: Runner::new(Rebuild::new(self.rebuild_after)),
+            replica_balancer: Runner::new(ReplicaBalancer::default()),
+            primary_balancer: Runner::new(PrimaryBalancer::default()),
+        });
         *elapsed += TICK;
         failover.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
         impairments.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
         rebuild.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
         relieve_leader(member, *elapsed);
         replica_balancer.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
+        primary_balancer.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
         learner_promotion::tick(member);
     }
 
     /// Records the result of a proposal. Tickets of other callers are ignored.
     pub fn on_completion(&mut self, ticket: Ticket, completion: &Completion) {
-        if let Some(Leadership { failover, impairments, rebuild, replica_balancer, .. }) =
-            &mut self.leadership
+        if let Some(Leadership {
+            failover, impairments, rebuild, replica_balancer, primary_balancer, ..
+        }) = &mut self.leadership
         {
             failover.on_completion(ticket, completion);
             impairments.on_completion(ticket, completion);
             rebuild.on_completion(ticket, completion);
             replica_balancer.on_completion(ticket, completion);
+            primary_balancer.on_completion(ticket, completion);
         }
     }
 }

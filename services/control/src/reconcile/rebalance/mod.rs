@@ -11,11 +11,14 @@
 //! | `constraints` | which pools take part, and where a replica may go |
 //! | `planner` | the choice of moves |
 //! | `replicas` | when to plan, start and cancel moves |
+//! | `primaries` | switchovers that even out the number of primaries |
 
 mod constraints;
 mod planner;
+mod primaries;
 mod replicas;
 
+pub(super) use primaries::PrimaryBalancer;
 pub(super) use replicas::ReplicaBalancer;
 pub use replicas::{Blocker, Progress, progress};
 

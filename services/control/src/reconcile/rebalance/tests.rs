@@ -17,7 +17,7 @@ use crate::reconcile::rebuild::Rebuild;
 use crate::reconcile::runner::Reconciler;
 use crate::report::Reports;
 use crate::scheduler::pending_segments;
-use crate::state::{EXTENT_BYTES, FailureDomain, Pool, RebalanceUpdate, SchedulingState};
+use crate::state::{EXTENT_BYTES, FailureDomain, PathPolicy, Pool, RebalanceUpdate, SchedulingState};
 use crate::{ClusterView, Command, State};
 
 /// Nodes with one pool each, numbered from 1.
@@ -28,6 +28,7 @@ struct Model {
     ids: IdGenerator,
     elapsed: Duration,
     replicas: ReplicaBalancer,
+    primaries: PrimaryBalancer,
     /// Size of all replicas that reconcilers have placed.
     copied_bytes: u64,
 }
@@ -35,9 +36,10 @@ struct Model {
 impl Model {
     /// Takes the capacity of each pool, in segments.
     fn new(capacities: &[u64]) -> Self {
-        let (live_nodes, reports, elapsed, replicas) = Default::default();
+        let (live_nodes, reports, elapsed, replicas, primaries) = Default::default();
         let (state, ids) = (State::new(id(0)), IdGenerator::new(1));
-        let mut model = Self { state, live_nodes, reports, ids, elapsed, replicas, copied_bytes: 0 };
+        let mut model =
+            Self { state, live_nodes, reports, ids, elapsed, replicas, primaries, copied_bytes: 0 };
         capacities.iter().for_each(|capacity| _ = model.add_node(*capacity));
         model
     }
@@ -108,6 +110,8 @@ impl Model {
             self.run(Rebuild::new(None));
             let replicas = std::mem::take(&mut self.replicas);
             self.replicas = self.run(replicas);
+            let primaries = std::mem::take(&mut self.primaries);
+            self.primaries = self.run(primaries);
         }
     }
 
@@ -160,6 +164,15 @@ impl Model {
     /// Returns the provisioned size of each pool, in segments.
     fn segments(&self) -> Vec<u64> {
         self.state.pools.values().map(|pool| pool.provisioned_bytes / SEGMENT_BYTES).collect()
+    }
+
+    fn primary_counts(&self) -> Vec<usize> {
+        let primaries = || self.state.volumes.values().filter_map(|volume| volume.primary);
+        self.state
+            .nodes
+            .keys()
+            .map(|node| primaries().filter(|primary| primary.node == *node).count())
+            .collect()
     }
 
     /// Returns the largest difference in utilization, in percentage points.
@@ -251,6 +264,11 @@ fn large_new_node_takes_one_replica_of_every_segment() {
     model.add_node(20);
     model.settle();
     assert_eq!((model.segments(), model.copied_bytes / SEGMENT_BYTES), (vec![2, 2, 2, 6], 6));
+    assert!(
+        model.primary_counts().iter().all(|count| (1..=2).contains(count)),
+        "{:?}",
+        model.primary_counts()
+    );
 }
 
 #[test]
@@ -331,4 +349,37 @@ fn moves_beyond_the_capacity_require_physical_space() {
     }
     let lower = Command::SetOvercommit { pool: PoolId(id(1)), percent: 199 };
     assert!(crate::apply::execute(&mut model.state, &lower).is_err());
+}
+
+#[test]
+fn primaries_return_once_to_a_node_that_was_down() {
+    let mut model = Model::crowded(|_| {});
+    let outage = |model: &mut Model| {
+        model.live_nodes.remove(&NodeId(id(1)));
+        model.reconcile(1);
+        model.live_nodes.insert(NodeId(id(1)));
+        model.reconcile(2);
+        assert_eq!(model.primary_counts()[0], 0, "the delay has not passed");
+        model.settle();
+        model.primary_counts()
+    };
+    model.pause(true);
+    assert_eq!(outage(&mut model)[0], 0);
+    model.pause(false);
+    assert_eq!(outage(&mut model), [2, 2, 2]);
+    let returned: usize = (0..5).map(|_| outage(&mut model)[0]).sum();
+    assert!(returned <= 2, "a flapping node got the same volume twice");
+}
+
+#[test]
+fn requested_primary_keeps_its_role_and_its_replica() {
+    let mut model = Model::new(&[5, 5]);
+    for number in 1..=4 {
+        model.create(|_| {});
+        let (volume, to) = (VolumeId(id(number)), NodeId(id(1)));
+        assert!(model.execute(&Request::MoveVolume { volume, to, paths: PathPolicy::Preserve }));
+    }
+    model.add_node(100);
+    model.settle();
+    assert_eq!((model.segments(), model.primary_counts()), (vec![4, 0, 4], vec![4, 0, 0]));
 }
