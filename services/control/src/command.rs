@@ -228,6 +228,17 @@ pub enum Command {
         /// The moves, by the replica that each removes; at most [`ITEMS_MAX`].
         moves: Vec<(ReplicaId, ReplicaMove)>,
     },
+    /// Transfers a pool, with its replicas, to the node that now has its devices (PROTOCOL R22).
+    MovePool {
+        /// The pool.
+        pool: PoolId,
+        /// The expected owner (compare-and-set).
+        from: NodeId,
+        /// The new owner.
+        to: NodeId,
+        /// The pool's name on the new owner.
+        name: String,
+    },
     /// Records that a device was added, failed or recovered.
     SetDevice {
         /// The device.
@@ -567,6 +578,7 @@ impl Command {
             | Self::MarkNodeLost { .. }
             | Self::AddCredential { .. }
             | Self::RemoveCredential { .. }
+            | Self::MovePool { .. }
             | Self::RemoveNode { .. }
             | Self::CreateVolume { .. }
             | Self::GrowVolume { .. }

@@ -70,6 +70,7 @@ impl Command {
             | Self::UpdateRebalance { .. }
             | Self::SetReplicaMoves { .. }
             | Self::SetOvercommit { .. }
+            | Self::MovePool { .. }
             | Self::SetDevice { .. }
             | Self::DrainDevice { .. }
             | Self::RemoveDevice { .. }

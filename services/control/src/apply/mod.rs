@@ -10,6 +10,7 @@ mod hosts;
 mod join_tokens;
 mod nodes;
 mod paths;
+mod pool_move;
 mod rebalance;
 mod replicas;
 mod unwritten;
@@ -135,6 +136,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::SetOvercommit { pool, percent } => nodes::set_overcommit(state, *pool, *percent)?,
         Command::UpdateRebalance { update } => rebalance::update(state, update)?,
         Command::SetReplicaMoves { moves } => rebalance::set_moves(state, moves)?,
+        Command::MovePool { pool, from, to, name } => pool_move::apply(state, *pool, (*from, *to), name)?,
         Command::SetDevice { device, pool, path, is_missing, capacity_bytes } => {
             devices::set(state, *device, *pool, (path, *is_missing, *capacity_bytes))?;
         }
