@@ -160,7 +160,9 @@ impl<E: Environment> Agent<E> {
         let (mut lost, mut outcome) = (self.stored_on(device)?, Ok(()));
         if !lost.is_empty() {
             let state = self.env.read().await?.state;
-            if lost.iter().any(|(segment, _)| state.may_be_stale(segment.volume, self.local.node)) {
+            if state.node_of(PoolId(record.pool)).is_some_and(|owner| owner != self.local.node)
+                || lost.iter().any(|(segment, _)| state.may_be_stale(segment.volume, self.local.node))
+            {
                 return Err(RebuildBlocker::NotReported.into());
             }
             let replica = |(segment, id): &SegmentReplica| state.replica(*segment, *id);

@@ -9,6 +9,7 @@ use ashlar_volume::state::StateError;
 use ashlar_volume::{CoreStopped, EngineError};
 
 use crate::environment::{ControlError, ExportError};
+use crate::import_plan::ImportError;
 
 /// A failed reconciliation or request.
 #[derive(Debug, thiserror::Error)]
@@ -43,6 +44,9 @@ pub enum AgentError {
     /// A missing device cannot be rebuilt within its pool.
     #[error(transparent)]
     Rebuild(#[from] RebuildBlocker),
+    /// The devices of another node cannot be imported.
+    #[error(transparent)]
+    Import(#[from] ImportError),
     /// A volume record could not be encoded or decoded.
     #[error("invalid volume record: {0}")]
     Record(#[from] serde_json::Error),

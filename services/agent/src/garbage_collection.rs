@@ -58,6 +58,7 @@ impl<E: Environment> Agent<E> {
         let has_garbage = |state: &State| {
             before.cluster == Some(state.cluster)
                 && !state.awaits_report(self.local.node)
+                && pools.iter().all(|pool| state.node_of(*pool).is_none_or(|owner| owner == self.local.node))
                 && (pools.iter().any(|pool| state.tombstones.contains_key(pool))
                     || !orphans(state, &before).is_empty()
                     || !stale_records(state, &before).is_empty())

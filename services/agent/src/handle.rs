@@ -15,6 +15,7 @@ use uuid::Uuid;
 use crate::agent::Agent;
 use crate::environment::Environment;
 use crate::error::AgentError;
+use crate::import_plan::ImportOptions;
 use crate::replicas::OpenScope;
 use crate::roster::StoredCluster;
 
@@ -32,6 +33,7 @@ enum Request {
     DeviceStatuses(Reply<Vec<DeviceStatus>>),
     StoredClusters(Reply<BTreeMap<Uuid, StoredCluster>>),
     AddDevice(PathBuf, String, Reply<Uuid>),
+    ImportDevices(Vec<PathBuf>, ImportOptions, Reply<Vec<Uuid>>),
     RemoveDevice(Uuid, Reply<()>),
 }
 
@@ -104,6 +106,15 @@ impl AgentHandle {
         self.call(|reply| Request::AddDevice(path, pool, reply)).await
     }
 
+    /// See [`Agent::import_devices`].
+    pub async fn import_devices(
+        &self,
+        paths: Vec<PathBuf>,
+        options: ImportOptions,
+    ) -> Result<Vec<Uuid>, AgentError> {
+        self.call(|reply| Request::ImportDevices(paths, options, reply)).await
+    }
+
     /// See [`Agent::remove_device`].
     pub async fn remove_device(&self, device: Uuid) -> Result<(), AgentError> {
         self.call(|reply| Request::RemoveDevice(device, reply)).await
@@ -122,6 +133,9 @@ async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
             drop(reply.send(agent.engine.device_statuses().await.map_err(Into::into)))
         }
         Request::AddDevice(path, pool, reply) => drop(reply.send(agent.add_device(&path, &pool).await)),
+        Request::ImportDevices(paths, options, reply) => {
+            drop(reply.send(agent.import_devices(&paths, options).await))
+        }
         Request::StoredClusters(reply) => drop(reply.send(agent.stored_clusters())),
         Request::RemoveDevice(device, reply) => drop(reply.send(agent.remove_device(device).await)),
     }

@@ -19,6 +19,7 @@
 //! | `gray_monitor`, `slow_replicas` | measuring this node; avoiding slow replicas |
 //! | `missing_devices` | the effect of missing devices on volumes |
 //! | `device_drain` | draining and rebuilding local devices |
+//! | `import_plan`, `pool_import` | taking over the devices of another node |
 //! | `garbage_collection` | freeing obsolete replicas and deleted volumes |
 //! | `volume_records`, `roster` | local records for control plane recovery |
 //! | `report` | volatile observations for the other members |
@@ -38,9 +39,11 @@ mod garbage_collection;
 mod gray_monitor;
 mod handle;
 mod host_paths;
+mod import_plan;
 mod in_sync_set;
 mod lifecycle;
 mod missing_devices;
+mod pool_import;
 mod registration;
 mod replicas;
 mod report;
@@ -58,5 +61,6 @@ pub use ashlar_replication::ReplicaId;
 pub use environment::{ConnectedHosts, ControlError, Environment, Export, ExportError, Snapshot};
 pub use error::{AgentError, RebuildBlocker};
 pub use handle::AgentHandle;
+pub use import_plan::{ImportError, ImportOptions};
 pub use replicas::OpenScope;
 pub use roster::StoredCluster;

@@ -15,6 +15,7 @@ use crate::environment::{ControlError, Environment};
 use crate::error::AgentError;
 use crate::failures::Task;
 use crate::gray_monitor;
+use crate::import_plan::imported_name;
 
 /// Interval for checking the registration when nothing has changed locally.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -42,12 +43,15 @@ impl<E: Environment> Agent<E> {
     /// Returns whether this process and all its pools are registered in `state`.
     pub(crate) fn is_registered(&self, state: &State) -> bool {
         state.nodes.get(&self.local.node).is_some_and(|node| node.instance == self.local.instance)
-            && self.pools().is_ok_and(|pools| pools.iter().all(|pool| state.pools.contains_key(pool)))
+            && self
+                .pools()
+                .is_ok_and(|pools| pools.iter().all(|pool| state.node_of(*pool) == Some(self.local.node)))
     }
 
     pub(crate) async fn register(&self) -> Result<(), AgentError> {
         let info = self.info.lock().await;
         let Some(info) = info.as_ref() else { return Ok(()) };
+        self.reconcile_pool_owners().await?;
         // The local state is enough to see that nothing needs doing, but it can be far behind after a start or join.
         let mut state = self.env.read_local().await?.state;
         if !self.plan_registration(&state, info)?.is_empty() {
@@ -93,19 +97,22 @@ impl<E: Environment> Agent<E> {
     /// Returns the updates to pools and devices. Pools come first: a device is reported missing only after its pool's
     /// capacity excludes it.
     fn plan_storage(&self, state: &State) -> Result<Vec<Command>, AgentError> {
-        let (node, local, pools) = (self.local.node, self.engine.state()?, self.pools()?);
+        let (node, local, mut pools) = (self.local.node, self.engine.state()?, self.pools()?);
+        pools.retain(|pool| state.node_of(*pool).is_none_or(|owner| owner == node));
         let devices = local.devices.iter().map(|(id, device)| (DeviceId(*id), device));
         let devices: BTreeMap<_, _> = devices
             .filter(|(_, device)| !device.presence.is_removed() && pools.contains(&PoolId(device.pool)))
             .collect();
         let mut commands = Vec::new();
-        for (name, id) in self.engine.pools()? {
+        for (name, id) in self.engine.pools()?.into_iter().filter(|(_, id)| pools.contains(&PoolId(*id))) {
             let in_pool = || devices.iter().filter(|(_, device)| device.pool == id);
             let staying = in_pool()
                 .filter(|(id, _)| state.devices.get(*id).is_none_or(|known| known.draining.is_none()));
             let capacity_bytes = staying.filter_map(|(id, _)| self.engine.device_capacity(id.0)).sum();
             let is_volatile = in_pool().next().is_none() || in_pool().any(|(_, device)| device.is_volatile);
-            let (pool, class) = (PoolId(id), self.engine.class(&name).unwrap_or(DEFAULT_CLASS).to_owned());
+            let imported = state.pools.get(&PoolId(id)).filter(|_| name == imported_name(id));
+            let class = self.engine.class(&name).or(imported.map(|pool| pool.class.as_str()));
+            let (pool, class) = (PoolId(id), class.unwrap_or(DEFAULT_CLASS).to_owned());
             let known = state
                 .pools
                 .get(&pool)
@@ -129,6 +136,8 @@ impl<E: Environment> Agent<E> {
             .devices
             .iter()
             .filter(|(id, known)| state.node_of(known.pool) == Some(node) && !devices.contains_key(id));
+        // A pool that is being imported has no local record yet.
+        let removed = removed.filter(|(_, known)| local.pools.values().any(|pool| *pool == known.pool.0));
         commands.extend(removed.map(|(device, _)| Command::RemoveDevice { device: *device }));
         Ok(commands)
     }

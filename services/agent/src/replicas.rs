@@ -106,7 +106,8 @@ impl<E: Environment> Agent<E> {
     }
 
     fn assignment(&self, state: &State, volume: &Volume) -> Result<Assignment, AgentError> {
-        let (pools, local) = (self.pools()?, self.engine.state()?);
+        let (mut pools, local) = (self.pools()?, self.engine.state()?);
+        pools.retain(|pool| state.node_of(*pool) == Some(self.local.node));
         let segments = volume.segments.iter().map(|segment| {
             let replicas = segment.replicas.iter().filter(|(_, replica)| pools.contains(&replica.pool));
             replicas.map(|(id, replica)| (id.0, replica.pool.0)).collect()

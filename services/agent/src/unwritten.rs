@@ -161,7 +161,7 @@ impl<E: Environment> Agent<E> {
             self.platform().run_on(0, move |core| async move { core.fence_node(id.0, epoch, address).await })
         });
         for instance in join_all(calls).await {
-            fenced.extend(instance?.map(Instance));
+            fenced.extend(instance?.ok().map(Instance));
         }
         if self.bug(Bug::ListUnwrittenBeforeFence) {
             return Ok(first);

@@ -1,6 +1,6 @@
 //! Conversions between internal values and their gRPC form.
 
-use ashlar_agent::{AgentError, ControlError, RebuildBlocker};
+use ashlar_agent::{AgentError, ControlError, ImportError, RebuildBlocker};
 use ashlar_proto::reason::Reason;
 use ashlar_volume::EngineError;
 use prost_types::Timestamp;
@@ -11,7 +11,8 @@ pub(crate) fn to_status(error: &AgentError) -> Status {
     let reason = match error {
         AgentError::Engine(EngineError::DeviceInUse(_)) => Reason::DeviceInUse,
         AgentError::Engine(EngineError::UnknownDevice(_)) | AgentError::Rejected(_) => Reason::NoSuchResource,
-        AgentError::Engine(EngineError::Device(_)) => Reason::DeviceUnusable,
+        AgentError::Import(ImportError::InUse(_) | ImportError::NotFenced(_)) => Reason::NotReady,
+        AgentError::Import(_) | AgentError::Engine(EngineError::Device(_)) => Reason::DeviceUnusable,
         AgentError::Rebuild(RebuildBlocker::LastReplica(_)) => Reason::LastCopy,
         AgentError::Rebuild(RebuildBlocker::NoCapacity) => Reason::NoSpace,
         AgentError::Plan(_) => {

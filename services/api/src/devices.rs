@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use ashlar_agent::ImportOptions;
 use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::state::State;
 use ashlar_control_server::ControlPlane;
@@ -13,8 +14,8 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::device_service_server::DeviceService;
 use ashlar_proto::v1::{
-    AddDeviceRequest, AddDeviceResponse, Device, DeviceHealth, ListDevicesRequest, ListDevicesResponse,
-    RemoveDeviceRequest, RemoveDeviceResponse,
+    AddDeviceRequest, AddDeviceResponse, Device, DeviceHealth, ImportDevicesRequest, ImportDevicesResponse,
+    ListDevicesRequest, ListDevicesResponse, RemoveDeviceRequest, RemoveDeviceResponse,
 };
 use ashlar_store::device::{ExistingData, TornBlocks};
 use ashlar_telemetry::grpc::run_to_completion;
@@ -164,6 +165,23 @@ impl DeviceService for Api {
         let local = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;
         let device = local.into_iter().find(|device| device.id == added.to_string()).map(to_proto);
         Ok(Response::new(AddDeviceResponse { device }))
+    }
+
+    async fn import_devices(
+        &self,
+        request: Request<ImportDevicesRequest>,
+    ) -> Result<Response<ImportDevicesResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        let ImportDevicesRequest { paths, accept_missing_devices, discard_obsolete } = request.into_inner();
+        if paths.is_empty() || !paths.iter().all(|path| Path::new(path).is_absolute()) {
+            return Err(Reason::InvalidField.status("invalid paths: expected one or more absolute paths"));
+        }
+        let options = ImportOptions { accept_missing_devices, discard_obsolete };
+        let imported = self.agent.import_devices(paths.into_iter().map(Into::into).collect(), options).await;
+        let ids = Vec::from_iter(imported.map_err(|error| to_status(&error))?.iter().map(Uuid::to_string));
+        let local = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;
+        let devices = local.into_iter().filter(|device| ids.contains(&device.id)).map(to_proto).collect();
+        Ok(Response::new(ImportDevicesResponse { devices }))
     }
 
     async fn remove_device(

@@ -22,6 +22,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("CredentialService/DeleteCredential", &[Admin]),
     ("CredentialService/ListCredentials", &[Admin, Viewer]),
     ("DeviceService/AddDevice", &[Admin]),
+    ("DeviceService/ImportDevices", &[Admin]),
     ("DeviceService/ListDevices", &[Admin, Viewer]),
     ("DeviceService/RemoveDevice", &[Admin]),
     ("EventService/ListEvents", &[Admin, Viewer]),

@@ -202,6 +202,10 @@ bugs! {
     ListUnwrittenBeforeFence = "R21",
     /// An unwritten segment is opened although a change of its in-sync set may still commit.
     OpenUnwrittenInDoubt = "R21",
+    /// An import records its replicas as if the pool had no other devices than the imported ones.
+    ImportIgnoresAbsentDevices = "R22",
+    /// An import trusts the replica IDs in an outdated state backup.
+    ImportTrustsBackup = "R22",
     /// The agent does not report a missing device to the control plane.
     AgentHidesMissingDevice = "R4",
     /// The agent does not remove a drained device from its pool.

@@ -63,8 +63,8 @@ pub enum DeviceError {
     Restore(#[from] ashlar_io::DiskError),
     /// The device belongs to the node with the second ID.
     #[error(
-        "device {0} belongs to node {1}; to recover its volumes after a reinstall, start ashlard with an empty \
-         state directory and --restore-from"
+        "device {0} belongs to node {1}; to use it here with its data, run `ashlar device import`; to restore that \
+         node after a reinstall, start ashlard with an empty state directory and --restore-from"
     )]
     OtherNode(Uuid, Uuid),
     /// The device was retired or marked lost.

@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use uuid::Uuid;
 
 use crate::data_core::{CoreId, CorePlatform as _};
-use crate::device_discovery::ScanScope;
+use crate::device_discovery::{ClaimRules, ScanScope};
 use crate::engine::{Device, Engine};
 use crate::error::EngineError;
 use crate::placement::{DeviceCapacity, PlacementMap};
@@ -148,8 +148,9 @@ impl<P: Platform> Engine<P> {
                 .await
                 .ok_or(EngineError::Busy)?,
         };
-        // A device may have been marked lost since it was opened.
-        let removed = self.claim_rules()?.removed;
+        // A device may have been marked lost, or its pool released, since it was opened.
+        let ClaimRules { pools, removed, .. } = self.claim_rules()?;
+        devices.retain(|device| pools.contains(&device.superblock.pool));
         devices.retain(|device| !removed.contains(&device.id()) && !self.is_attached(device.id()));
         if !devices.is_empty() {
             self.recover_devices(devices, &mut map).await?;

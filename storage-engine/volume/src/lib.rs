@@ -11,6 +11,7 @@
 //! | `device_discovery` | finding, locking and claiming devices |
 //! | `hotplug` | device failure and return |
 //! | `device_admin` | adding, retiring and replacing devices |
+//! | `pool_import` | taking over the pool of another node, and giving one up |
 //! | `core_allocator` | assigning lanes and connections to cores |
 //! | `budgets` | dividing cache memory among lanes |
 //! | `placement` | assigning shards to lanes |
@@ -33,6 +34,7 @@ mod error;
 mod hotplug;
 mod placement;
 mod platform;
+mod pool_import;
 mod probes;
 mod replicas;
 mod scrub_scheduler;
@@ -47,6 +49,8 @@ pub use core_allocator::{ConnectionKey, CoreAllocator, NumaNode};
 pub use engine::Engine;
 pub use error::{DeviceError, EngineError, RecoverError};
 pub use platform::{CoreStopped, DeviceOf, Platform};
+pub use pool_import::ImportedPool;
 pub use probes::ProbeResult;
 pub use replicas::{Assignment, OpenedReplicas, ShardCores};
 pub use settings::{EngineSettings, MissingDevices, PoolSettings, RestoreSettings, ScrubSettings};
+pub use state_backup::DeviceBackup;

@@ -36,15 +36,22 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const REVISION_JUMP: u64 = 1 << 40;
 
 /// A device's owner and the state backup found on it.
-struct DeviceBackup {
-    path: PathBuf,
-    device: Uuid,
-    node: Uuid,
-    state: Option<State>,
+#[derive(Debug)]
+pub struct DeviceBackup {
+    /// The device's path.
+    pub path: PathBuf,
+    /// Device ID.
+    pub device: Uuid,
+    /// The owner according to the superblock.
+    pub node: Uuid,
+    /// The pool according to the superblock.
+    pub pool: Uuid,
+    /// The backup, if it is valid. During an import, it is still that of the previous owner.
+    pub state: Option<State>,
 }
 
 /// Reads the backups on the configured devices and on `added`. Discovery later reports unreadable devices.
-async fn read_all<P: Platform>(
+pub(crate) async fn read_all<P: Platform>(
     platform: &P,
     settings: &EngineSettings,
     added: &[&PathBuf],
@@ -60,7 +67,13 @@ async fn read_all<P: Platform>(
             let catalog = read_catalog(core.world(), &disk, &superblock).await.ok();
             let state = catalog.and_then(|catalog| serde_json::from_slice(&catalog.bytes).ok());
             let state = state.map(|state: State| State { is_restored: true, ..state });
-            Some(DeviceBackup { path, device: superblock.device.0, node: superblock.node, state })
+            Some(DeviceBackup {
+                path,
+                device: superblock.device.0,
+                node: superblock.node,
+                pool: superblock.pool,
+                state,
+            })
         });
         found.extend(read.await.ok().flatten().filter(|backup| !backup.node.is_nil()));
     }
@@ -80,7 +93,8 @@ pub(crate) async fn find_newer<P: Platform>(
 
 fn newest(found: &[DeviceBackup], node: Uuid) -> Option<&State> {
     let states = found.iter().filter(|backup| backup.node == node).filter_map(|backup| backup.state.as_ref());
-    states.max_by_key(|state| state.revision)
+    // A device whose import was interrupted has the backup of another node.
+    states.filter(|state| state.node == node).max_by_key(|state| state.revision)
 }
 
 /// Records the current paths of devices that are not configured, as if they had been added through the API.

@@ -71,6 +71,7 @@ pub(crate) struct Machine {
     pub(crate) index: usize,
     pub(crate) name: String,
     pub(crate) drives: Drives,
+    inserted_drives: Cell<usize>,
     /// Set if the machine stays down when faults are cleared.
     pub(crate) is_retired: Cell<bool>,
     pub(crate) identity: Cell<Option<Identity>>,
@@ -94,6 +95,11 @@ impl Machine {
     /// Returns the machine's node ID, if it is registered in `state`.
     pub(crate) fn node(&self, state: &State) -> Option<NodeId> {
         state.nodes.iter().find(|(_, node)| node.name == self.name).map(|(id, _)| *id)
+    }
+
+    /// Returns a path that no drive has had.
+    pub(crate) fn next_drive_name(&self) -> String {
+        format!("{}/d{}", self.name, self.inserted_drives.replace(self.inserted_drives.get() + 1))
     }
 
     fn as_member(&self, network: &Network) -> ControlMember {
@@ -208,6 +214,7 @@ impl Cluster {
             index,
             name: format!("n{index}"),
             drives: Drives::default(),
+            inserted_drives: Cell::new(0),
             is_retired: Cell::new(false),
             identity: Cell::new(None),
             pools: RefCell::default(),
@@ -235,7 +242,7 @@ impl Cluster {
 
     /// Plugs in a new drive without telling the node.
     pub(crate) fn insert_drive(&self, machine: &Machine, pool: &str) -> Rc<Drive> {
-        let name = format!("{}/d{}", machine.name, machine.drives.borrow().len());
+        let name = machine.next_drive_name();
         let lanes = self.settings.lanes.get().unwrap_or(self.simulation.random().between(1, 3) as u32);
         let drive = Rc::new(Drive::new(&self.world, &name, pool, lanes, self.settings.drive.clone()));
         self.simulation.note(format!("drive {name} for pool {pool} is {}", drive.id));

@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use crate::rpc::new_id;
 
+#[derive(Clone)]
 pub(crate) struct Drive {
     pub(crate) id: Uuid,
     pub(crate) path: PathBuf,

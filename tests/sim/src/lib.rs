@@ -31,6 +31,7 @@ mod cluster;
 mod controller;
 mod database;
 mod drive;
+mod drive_move;
 mod faults;
 mod gray_faults;
 mod harness;

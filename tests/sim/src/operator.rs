@@ -42,25 +42,27 @@ pub(crate) const EAGER_REBALANCE: RebalanceUpdate = RebalanceUpdate {
 pub(crate) const DRIVE_SETS: [&[&str]; 4] = [&["a"], &["a", "a"], &["a", "b"], &["a", "a", "b"]];
 
 pub(crate) struct Operator {
-    cluster: Rc<Cluster>,
+    pub(crate) cluster: Rc<Cluster>,
     /// Descriptions of the unfinished operations.
     pub(crate) pending: RefCell<Vec<String>>,
     /// Set while a node or drive is being removed. Only one is at a time.
     is_removing: Cell<bool>,
+    /// The machine whose pool is being moved. A drive added to that pool would block its import.
+    pub(crate) moving_from: Cell<Option<usize>>,
     backup: RefCell<Option<Snapshot>>,
 }
 
 impl Operator {
     pub(crate) fn new(cluster: &Rc<Cluster>) -> Rc<Self> {
-        let (pending, is_removing, backup) = Default::default();
-        Rc::new(Self { cluster: Rc::clone(cluster), pending, is_removing, backup })
+        let (pending, is_removing, moving_from, backup) = Default::default();
+        Rc::new(Self { cluster: Rc::clone(cluster), pending, is_removing, moving_from, backup })
     }
 
     fn note(&self, message: impl std::fmt::Display) {
         self.cluster.simulation.note(format!("operator: {message}"));
     }
 
-    async fn pause(&self) {
+    pub(crate) async fn pause(&self) {
         self.cluster.world.sleep(POLL_INTERVAL).await;
     }
 
@@ -122,7 +124,7 @@ impl Operator {
             3 => self.spawn_removal(format!("break and remove {name}"), async move |operator| {
                 operator.break_node(&machine).await
             }),
-            4 => {
+            4 if self.moving_from.get() != Some(machine.index) => {
                 let pool = *random.pick(&["a", "b", "c"]);
                 self.spawn(format!("add a drive to {name}/{pool}"), async move |operator| {
                     operator.add_drive(&machine, pool).await
@@ -141,6 +143,14 @@ impl Operator {
                 self.spawn(format!("{update:?}"), async move |operator| {
                     _ = operator.propose(Command::UpdateRebalance { update }).await
                 });
+            }
+            18 if machines.len() > 1 => {
+                let to = Rc::clone(random.pick(&machines));
+                let delay = Duration::from_millis(random.below(8_000));
+                self.spawn_removal(
+                    format!("move the pool of {path} to {}", to.name),
+                    async move |operator| operator.move_pool(&drive, [&machine, &to], delay).await,
+                );
             }
             _ => self.change_volumes(random),
         }
@@ -266,7 +276,7 @@ impl Operator {
     }
 
     /// Calls a node's agent. Returns whether the call is known to have succeeded.
-    async fn on_agent<T: 'static, E: std::fmt::Display + 'static>(
+    pub(crate) async fn on_agent<T: 'static, E: std::fmt::Display + 'static>(
         &self,
         machine: &Machine,
         call: impl AsyncFnOnce(Rc<Agent<SimEnvironment>>) -> Result<T, E> + 'static,

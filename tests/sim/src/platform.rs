@@ -22,7 +22,7 @@ use crate::controller::Controller;
 use crate::drive::Drive;
 use crate::rpc::{new_id, now_ms, run_in};
 
-/// The drives of a machine. Drives are only ever appended.
+/// The drives of a machine. While its process runs, drives are only appended.
 pub(crate) type Drives = Rc<RefCell<Vec<Rc<Drive>>>>;
 
 /// A drive's index and its lock.

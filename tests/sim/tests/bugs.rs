@@ -76,6 +76,8 @@ fn detection(bug: Bug) -> Detection {
         Bug::MissingShardsAreUnwritten => ByScript("segment_on_missing_drive", "(R21)"),
         Bug::ListUnwrittenBeforeFence => ByScript("first_write_races_takeover", "(D1, D2)"),
         Bug::OpenUnwrittenInDoubt => ByScript("first_write_races_addition", "(R21)"),
+        Bug::ImportIgnoresAbsentDevices => ByScript("pool_is_imported_in_parts", "(R22)"),
+        Bug::ImportTrustsBackup => ByScript("import_with_outdated_backup", "(D1, D2)"),
         Bug::AgentHidesMissingDevice => ByScript("drive_fails_during_resync", "reported missing"),
         Bug::AgentNeverRetiresDevice | Bug::AgentLeaksObsoleteReplicas => ByScript("drain_drive", NO_REMOVAL),
         Bug::AgentDropsConnectedExport => ByScript("host_outlives_replicas", "(C17)"),

@@ -4,6 +4,7 @@ mod addresses;
 mod administration;
 mod cli_checks;
 mod device_add;
+mod device_import;
 mod encryption;
 mod fixture;
 mod linux_failover;

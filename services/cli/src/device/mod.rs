@@ -3,10 +3,12 @@
 //! - [`format`]: formats a block device or file
 //! - [`inspect`]: dumps on-disk metadata, or the history of one block
 //! - [`check`]: read-only consistency check
+//! - [`import`]: takes over the devices of another node
 //! - [`online`]: manages the devices of running nodes through the API
 
 mod check;
 mod format;
+mod import;
 mod inspect;
 pub(crate) mod online;
 
@@ -40,6 +42,8 @@ pub(crate) enum DeviceCommand {
     Show(online::ShowArgs),
     /// Add devices to a running node, formatting blank ones
     Add(online::AddArgs),
+    /// Take over devices that were moved here from another node, keeping their data
+    Import(import::ImportArgs),
     /// Drain a device and remove it from its pool, or remove a missing device
     Remove(online::RemoveArgs),
     /// Replace a device with a new one on the same node
@@ -55,6 +59,7 @@ pub(crate) fn run(command: &DeviceCommand, format: Format) -> Outcome {
         DeviceCommand::List(args) => online::list(args, format),
         DeviceCommand::Show(args) => online::show(args, format),
         DeviceCommand::Add(args) => online::add(args, format),
+        DeviceCommand::Import(args) => import::run(args, format),
         DeviceCommand::Remove(args) => online::remove(args),
         DeviceCommand::Replace(args) => online::replace(args),
     }

@@ -146,14 +146,24 @@ impl<C: CorePlatform> DataCore<C> {
     }
 
     /// Fences a volume on another node, or on this one, without looking up any shard. Returns the instance that
-    /// accepted the epoch, or `None` if none did in time.
-    pub async fn fence_node(&self, volume: Uuid, epoch: u32, remote: Option<SocketAddr>) -> Option<Uuid> {
-        let (identity, server) = self.server().ok()?;
+    /// accepted the epoch.
+    ///
+    /// # Errors
+    /// Fails if a newer primary exists or the node does not respond in time.
+    pub async fn fence_node(
+        &self,
+        volume: Uuid,
+        epoch: u32,
+        remote: Option<SocketAddr>,
+    ) -> Result<Uuid, PeerError> {
+        let (identity, server) = self.server().map_err(|_| PeerError::Detached)?;
         let Some(to) = remote else {
-            return server.take_over(volume, epoch).await.ok().map(|()| identity.instance);
+            return server.take_over(volume, epoch).await.map(|()| identity.instance);
         };
         let session = self.session(identity, to);
-        until(self.world().sleep(FENCE_TIMEOUT), remote::fence(&session, volume, epoch)).await?.ok()
+        until(self.world().sleep(FENCE_TIMEOUT), remote::fence(&session, volume, epoch))
+            .await
+            .ok_or(PeerError::TimedOut)?
     }
 
     pub(crate) fn session(&self, identity: Identity, to: SocketAddr) -> Rc<Session<C::World, C::Dialer>> {

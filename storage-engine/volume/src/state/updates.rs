@@ -175,6 +175,28 @@ impl State {
         Some(segments)
     }
 
+    /// Removes all records of a pool that now belongs to another node, and returns its devices.
+    pub(crate) fn forget_pool(&mut self, pool: Uuid) -> Vec<Uuid> {
+        for (volume, mut segments) in self.replicas.clone() {
+            segments.iter_mut().for_each(|replicas| replicas.retain(|replica| replica.pool != pool));
+            match segments.iter().all(Vec::is_empty) {
+                true => self.replicas.remove(&volume),
+                false => self.replicas.insert(volume, segments),
+            };
+        }
+        let devices =
+            Vec::from_iter(self.devices.extract_if(.., |_, device| device.pool == pool).map(|(id, _)| id));
+        for device in &devices {
+            self.stale_segments.remove(device);
+            self.deleted.clone().keys().for_each(|volume| self.mark_freed(*volume, *device));
+        }
+        let name = self.pool_name(pool);
+        self.pools.remove(&name);
+        self.added_pools.remove(&name);
+        self.added_devices.retain(|_, other| *other != name);
+        devices
+    }
+
     /// Removes an empty device from its pool. Returns false if it may still hold data.
     pub(crate) fn retire_device(&mut self, device: Uuid) -> bool {
         let is_empty = !self.devices_with_data().contains(&device);

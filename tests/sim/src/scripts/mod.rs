@@ -7,6 +7,7 @@ mod devices;
 mod failover;
 mod flush;
 mod gray;
+mod import;
 mod operations;
 mod paths;
 mod recovery;
@@ -151,6 +152,12 @@ scripts! {
     unwritten::first_write_races_addition: SPARSE,
     unwritten::superseded_primary_reads_zeroes: SPARSE,
     unwritten::segment_on_missing_drive: Setup { extents: 1, shards: 1, ..SPARE_POOL },
+    import::only_current_replica_is_imported: Setup { nodes: &[TWO_DRIVES; 3], extents: 4, ..PAIR },
+    import::stale_replica_is_imported: Setup { nodes: FIVE_NODES.nodes, ..PAIR },
+    import::pool_is_imported_in_parts: Setup { nodes: &[TWO_DRIVES; 3], replicas: 1, ..DURABLE_PAIR },
+    import::import_with_outdated_backup: Setup { replicas: 1, ..DURABLE_PAIR },
+    import::pool_moves_away_and_back: BUSY_PAIR,
+    import::restore_after_import: Setup { replicas: 1, ..DURABLE_PAIR },
     operations::switchover_and_resize: PAIR,
     operations::delete_while_node_is_down: BUSY_PAIR,
     operations::replace_leader: BUSY_TRIPLE,

@@ -1,0 +1,145 @@
+//! Takes over the pool of another node, and gives up a pool that another node has taken over (PROTOCOL R22). The agent
+//! decides whether that is safe.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use ashlar_store::SegmentId;
+use ashlar_store::device::{open, restore};
+use ashlar_store::format::Superblock;
+use uuid::Uuid;
+
+use crate::data_core::CorePlatform as _;
+use crate::device_discovery::{BUSY_TIMEOUT, lock};
+use crate::engine::Engine;
+use crate::error::{DeviceError, EngineError};
+use crate::platform::Platform;
+use crate::settings::EngineSettings;
+use crate::state::{DeviceState, Presence, ReplicaState, State};
+use crate::state_backup::{DeviceBackup, read_all};
+
+/// The records of a pool, to be merged into the node state.
+#[derive(Debug)]
+pub struct ImportedPool {
+    /// Pool ID.
+    pub id: Uuid,
+    /// The pool's name on this node.
+    pub name: String,
+    /// All devices of the pool, including absent ones.
+    pub devices: BTreeSet<Uuid>,
+    /// The replicas in the pool.
+    pub replicas: BTreeMap<SegmentId, ReplicaState>,
+    /// The previous owner's state, which has the pending deletions.
+    pub previous: State,
+}
+
+impl ImportedPool {
+    fn merge_into(self, state: &mut State, now_s: u64) {
+        let Self { id: pool, name, devices, replicas, previous } = self;
+        state.pools.insert(name.clone(), pool);
+        state.added_pools.insert(name, pool);
+        for id in &devices {
+            let is_volatile = previous.devices.get(id).is_none_or(|device| device.is_volatile);
+            // The previous path may name another device here.
+            let (path, presence) = (PathBuf::new(), Presence::Missing { since_s: now_s });
+            state.devices.insert(*id, DeviceState { pool, path, is_volatile, presence });
+            state.stale_segments.extend(previous.stale_segments.get(id).map(|stale| (*id, stale.clone())));
+            for (volume, _) in previous.deleted.iter().filter(|(_, unfreed)| unfreed.contains(id)) {
+                state.deleted.entry(*volume).or_default().insert(*id);
+            }
+        }
+        for (SegmentId { volume, index }, replica) in replicas {
+            let segments = state.replicas.entry(volume).or_default();
+            segments.resize(segments.len().max(index as usize + 1), Vec::new());
+            segments[index as usize].push(replica);
+            if let Some(cluster) = previous.foreign_volumes.get(&volume) {
+                state.foreign_volumes.insert(volume, *cluster);
+            }
+            if let Some(record) = previous.volume_records.get(&volume) {
+                state.volume_records.entry(volume).or_insert_with(|| record.clone());
+            }
+        }
+    }
+}
+
+impl<P: Platform> Engine<P> {
+    /// Returns the ID of the attached device at `path`.
+    pub fn device_at(&self, path: &Path) -> Option<Uuid> {
+        self.devices.borrow().values().find(|device| device.path == path).map(|device| device.id())
+    }
+
+    /// Reads a device without changing it. Returns `None` if it is in use or unreadable, or has no owner.
+    pub async fn read_backup(&self, path: &Path) -> Option<DeviceBackup> {
+        read_all(&self.platform, &EngineSettings::default(), &[&path.to_owned()]).await.pop()
+    }
+
+    /// Makes this node the owner of a device, after which no other node attaches it.
+    ///
+    /// # Errors
+    /// Fails if the device is in use, has changed since it was read, or cannot be written.
+    pub async fn take_ownership(&self, found: &DeviceBackup) -> Result<(), DeviceError> {
+        let (node, expected) = (self.node, (found.device, found.node));
+        if found.node == node {
+            return Ok(());
+        }
+        let device = lock(&self.platform, &found.path, self.platform.now() + BUSY_TIMEOUT).await?;
+        let written = self.platform.run_on(0, move |core| async move {
+            let disk = core.platform.open_disk(&device)?;
+            let superblock = open(core.world(), &disk).await?.superblock;
+            if (superblock.device.0, superblock.node) != expected {
+                return Err(DeviceError::OtherNode(superblock.device.0, superblock.node));
+            }
+            restore(core.world(), &disk, &Superblock { node, ..superblock }).await?;
+            Ok(())
+        });
+        written.await?
+    }
+
+    /// Records a pool, unless it is already on record, and the paths of its devices. Hotplug then attaches them.
+    ///
+    /// # Errors
+    /// Fails if the node state cannot be written.
+    pub async fn record_import(
+        &self,
+        pool: Option<ImportedPool>,
+        found: &[DeviceBackup],
+    ) -> Result<(), EngineError> {
+        let now_s = self.platform.unix_time_s();
+        let paths = Vec::from_iter(found.iter().map(|device| (device.path.clone(), device.pool)));
+        let record = move |state: &mut State| {
+            if let Some(pool) = pool {
+                pool.merge_into(state, now_s);
+            }
+            for (path, pool) in paths {
+                let name = state.pool_name(pool);
+                state.added_devices.insert(path, name);
+            }
+        };
+        Ok(self.metadata.update(record).await?)
+    }
+
+    /// Forgets a pool without changing its devices. If it is configured, an empty pool takes over its name.
+    ///
+    /// # Errors
+    /// Fails if the node state cannot be written.
+    pub async fn release_pool(&self, pool: Uuid) -> Result<(), EngineError> {
+        let mut map = self.placement.lock().await;
+        let name = self.state()?.pool_name(pool);
+        let successor = self.settings.pools.contains_key(&name).then(|| (name, self.platform.new_id()));
+        let forget = move |state: &mut State| {
+            let devices = state.forget_pool(pool);
+            state.pools.extend(successor);
+            devices
+        };
+        let devices = self.metadata.update(forget).await?;
+        for id in &devices {
+            map.remove_device(*id);
+            self.devices.borrow_mut().remove(id);
+        }
+        drop(map);
+        for id in devices {
+            self.detach_device(id, "its pool was imported by another node".to_owned()).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,92 @@
+//! The operator moves drives from one machine to another (PROTOCOL R22).
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_agent::{AgentError, ImportOptions};
+use ashlar_control::ids::DeviceId;
+use ashlar_io::World;
+use futures_util::future::join;
+
+use crate::cluster::Machine;
+use crate::drive::Drive;
+use crate::operator::Operator;
+
+impl Operator {
+    /// Powers `from` off and plugs its selected drives into `to`.
+    pub(crate) fn move_drives(
+        &self,
+        [from, to]: [&Machine; 2],
+        select: impl Fn(&Drive) -> bool,
+    ) -> Vec<Rc<Drive>> {
+        self.cluster.cut_power(from);
+        let removed = Vec::from_iter(from.drives.borrow_mut().extract_if(.., |drive| select(drive)));
+        // Faults and operations need a drive to pick.
+        self.cluster.insert_drive(from, "unused");
+        let moved = Vec::from_iter(removed.iter().map(|drive| {
+            let pool = format!(
+                "imported-{:.8}",
+                self.cluster.state().devices[&DeviceId(drive.id)].pool.0.to_string()
+            );
+            Rc::new(Drive { path: to.next_drive_name().into(), pool, ..Drive::clone(drive) })
+        }));
+        to.drives.borrow_mut().extend(moved.clone());
+        moved
+    }
+
+    /// Returns whether the import is known to have succeeded.
+    pub(crate) async fn import(
+        &self,
+        machine: &Machine,
+        drives: &[Rc<Drive>],
+        options: ImportOptions,
+    ) -> bool {
+        let paths = Vec::from_iter(drives.iter().map(|drive| drive.path.clone()));
+        self.on_agent(machine, async move |agent| agent.import_devices(&paths, options).await).await
+    }
+
+    /// Moves the pool of `drive`. Its machine restarts after `delay`, and gets a new drive after the import.
+    pub(crate) async fn move_pool(&self, drive: &Drive, [from, to]: [&Rc<Machine>; 2], delay: Duration) {
+        let is_backed_up = self.on_agent(from, async |agent| {
+            agent.engine().wait_for_backup().await;
+            Ok::<_, AgentError>(())
+        });
+        // Another operation may be adding a drive to the pool.
+        if !is_backed_up.await || from.index == to.index || self.pending.borrow().len() > 1 {
+            return;
+        }
+        let state = self.cluster.state();
+        let pool_of = |drive: &Drive| state.devices.get(&DeviceId(drive.id)).map(|device| device.pool);
+        let Some(pool) = pool_of(drive) else { return };
+        // A drive that is leaving the pool may not be importable.
+        if state
+            .devices
+            .values()
+            .any(|device| device.pool == pool && (device.is_missing || device.draining.is_some()))
+        {
+            return;
+        }
+        self.moving_from.set(Some(from.index));
+        let moved = self.move_drives([from, to], |drive| pool_of(drive) == Some(pool));
+        let restart = async {
+            self.cluster.world.sleep(delay).await;
+            self.cluster.start(from);
+        };
+        let import = async {
+            // The old node removes the missing drives of a pool that has no replicas.
+            let registered = || {
+                let state = self.cluster.state();
+                Vec::from_iter(
+                    moved.iter().filter(|drive| state.devices.contains_key(&DeviceId(drive.id))).cloned(),
+                )
+            };
+            let options = ImportOptions { discard_obsolete: true, ..ImportOptions::default() };
+            while !self.import(to, &registered(), options).await {
+                self.pause().await;
+            }
+        };
+        join(restart, import).await;
+        self.add_drive(from, "new").await;
+        self.moving_from.take();
+    }
+}
