@@ -204,6 +204,20 @@ impl Status {
         Status((((sct & 7) as u16) << 8) | sc as u16)
     }
 
+    /// Returns whether the status reports damaged data, as counted in the SMART log. Other statuses of the same type,
+    /// such as Compare Failure, are regular results (NVMe Base 2.0 §5.16.1.3).
+    #[must_use]
+    pub fn is_integrity_error(self) -> bool {
+        [
+            Self::UNRECOVERED_WRITE,
+            Self::UNRECOVERED_READ,
+            Self::GUARD_CHECK,
+            Self::APPLICATION_TAG_CHECK,
+            Self::REFERENCE_TAG_CHECK,
+        ]
+        .contains(&self)
+    }
+
     /// Status code type, 0–7.
     #[must_use]
     pub const fn sct(self) -> u8 {
@@ -324,5 +338,16 @@ impl StatusField {
 impl From<Status> for StatusField {
     fn from(status: Status) -> StatusField {
         StatusField::new(status, status.retry())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn compare_failure_is_not_an_integrity_error() {
+        assert!(Status::UNRECOVERED_READ.is_integrity_error());
+        assert!(!Status::COMPARE_FAILURE.is_integrity_error());
     }
 }

@@ -217,7 +217,7 @@ impl<F: OpenBackend> HealthSource for SubsystemHealth<F> {
             health.bytes_read += reads.1;
             health.writes += writes.0;
             health.bytes_written += writes.1;
-            let media = counts.errors.iter().filter(|(status, _)| status.sct() == 2);
+            let media = counts.errors.iter().filter(|(status, _)| status.is_integrity_error());
             health.media_errors += media.map(|(_, count)| count).sum::<u64>();
         }
         health
