@@ -20,9 +20,12 @@ use ashlar_volume::{Engine, Platform};
 use tokio::sync::{Mutex, RwLock, Semaphore};
 
 use crate::corruption_log::CorruptionLog;
-use crate::environment::{ConnectedHosts, Environment};
+use crate::environment::{ConnectedHosts, ControlError, Environment};
 use crate::error::AgentError;
 use crate::failures::{Failures, Task};
+
+/// How long a status request waits for the local member before it uses the last dispatched state.
+const STATE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Registration fields that are constant for the life of the process.
 #[derive(Debug, Clone)]
@@ -115,7 +118,12 @@ impl<E: Environment> Agent<E> {
     /// # Errors
     /// Fails if the node is not in a cluster.
     pub async fn volume_statuses(&self) -> Result<Vec<VolumeStatus>, AgentError> {
-        let state = &self.env.read_local().await?.state;
+        let state = match self.timeout(STATE_TIMEOUT, self.env.read_local()).await {
+            Some(Ok(snapshot)) => Rc::new(snapshot.state),
+            // Volumes stay open while the member is down or waiting for its disk (design D6).
+            _ => self.dispatched.borrow().clone().ok_or(ControlError::NotInCluster)?,
+        };
+        let state = &*state;
         let spec = |(id, volume): (&VolumeId, &Volume)| {
             let replicas = (0..).zip(&volume.segments).flat_map(|(index, segment)| {
                 segment.replicas.iter().map(move |(id, replica)| ReplicaSpec {
