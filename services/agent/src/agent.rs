@@ -11,8 +11,8 @@ use ashlar_control::command::{PrimaryChange, PrimaryChangeCause};
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::report::NodeReport;
 use ashlar_control::state::{Primary, State, Volume};
-use ashlar_io::Bug;
 use ashlar_io::sync::Notify;
+use ashlar_io::{Bug, Instant};
 use ashlar_replication::{Layout, LayoutError};
 use ashlar_volume::status::{ReplicaSpec, VolumeSpec, VolumeStatus};
 use ashlar_volume::task::until;
@@ -89,6 +89,8 @@ pub struct Agent<E: Environment> {
     pub(crate) device_changes: Mutex<()>,
     pub(crate) report: RefCell<NodeReport>,
     pub(crate) report_due: Notify,
+    /// When the polled part of the report was last refreshed.
+    pub(crate) polled_at: Cell<Option<Instant>>,
     pub(crate) failures: RefCell<Failures>,
     pub(crate) corruption_log: RefCell<CorruptionLog>,
 }

@@ -16,6 +16,7 @@ use crate::environment::{Environment, Snapshot};
 use crate::error::AgentError;
 use crate::failures::Task;
 use crate::missing_devices::MissingStorage;
+use crate::report::merge_symptoms;
 use crate::slow_replicas::SlowPools;
 use crate::volume_reconciler;
 
@@ -53,22 +54,34 @@ fn registered_instances(state: &State) -> Option<BTreeSet<uuid::Uuid>> {
     state.pending_nodes().is_empty().then(|| state.nodes.values().map(|node| node.instance.0).collect())
 }
 
-/// Wakes volumes that have lost their last in-sync device or have been fenced, which the cluster state may not show.
+/// Reports the symptoms of open volumes. Wakes those that have lost their last in-sync device or have been fenced,
+/// which the cluster state may not show.
 pub(crate) async fn watch_cores<E: Environment>(agent: &Rc<Agent<E>>) {
     loop {
         agent.platform().sleep(CORE_CHECK_INTERVAL).await;
         let registered = agent.dispatched.borrow().as_deref().and_then(registered_instances);
+        let open = agent.report.borrow().clone();
         let cores = agent.engine.on_all_cores(|core| async move {
             if let Some(registered) = registered {
                 core.close_stale_sessions(&registered);
             }
-            core.map_volumes(|volume| volume.needs_takeover()).await
+            core.map_volumes(|volume| volume.symptoms()).await
         });
         let Ok(cores) = cores.await else { return };
+        let Some(state) = agent.dispatched.borrow().clone() else { continue };
         for (id, task) in agent.volumes.borrow().iter() {
-            let is_active = cores.iter().all(|failed| failed.get(&id.0) == Some(&false));
-            if matches!(task.phase.get(), Phase::Open(_)) && !is_active {
+            // The cores were inspected too early for a volume that has been opened since.
+            if open.volumes.get(id).and_then(|volume| volume.open_epoch).map(Phase::Open)
+                != Some(task.phase.get())
+            {
+                continue;
+            }
+            let symptoms = merge_symptoms(&state, *id, &cores);
+            if symptoms.is_suspended {
                 task.wake.notify_one();
+            }
+            if open.volumes[id].symptoms != symptoms {
+                agent.update_report(|report| report.update_volume(*id, |volume| volume.symptoms = symptoms));
             }
         }
     }

@@ -59,6 +59,7 @@ impl<E: Environment> Agent<E> {
             device_changes: Default::default(),
             report: Default::default(),
             report_due: Default::default(),
+            polled_at: Default::default(),
             failures: Default::default(),
             corruption_log: Default::default(),
         });

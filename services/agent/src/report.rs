@@ -1,12 +1,17 @@
 //! Maintains this node's report and submits it to the control plane (CONTROL C15).
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::ids::DeviceId;
-use ashlar_control::report::{DeviceReport, NodeReport, REPORT_INTERVAL};
+use ashlar_control::State;
+use ashlar_control::ids::{DeviceId, VolumeId};
+use ashlar_control::report::{DeviceReport, NodeReport, REPORT_INTERVAL, VolumeSymptoms};
+use ashlar_replication::ReplicaId;
 use ashlar_volume::Platform;
+use ashlar_volume::data_core::Symptoms;
 use ashlar_volume::status::DeviceStatus;
+use uuid::Uuid;
 
 use crate::agent::Agent;
 use crate::environment::Environment;
@@ -18,9 +23,17 @@ const SUBMIT_DELAY: Duration = Duration::from_millis(20);
 /// Submits the report whenever it has been updated.
 pub(crate) async fn submit_updates<E: Environment>(agent: &Rc<Agent<E>>) {
     agent.report.borrow_mut().summary.instance = Some(agent.local.instance);
+    agent.report.borrow_mut().summary.version = env!("CARGO_PKG_VERSION").to_owned();
     loop {
         agent.report_due.notified().await;
-        agent.env.submit_report(agent.local.node, agent.report.borrow().clone());
+        // If polling is stuck on a data core, other updates must not make its old results look fresh.
+        if agent
+            .polled_at
+            .get()
+            .is_some_and(|polled_at| agent.platform().now().since(polled_at) < 2 * REPORT_INTERVAL)
+        {
+            agent.env.submit_report(agent.local.node, agent.report.borrow().clone());
+        }
         agent.platform().sleep(SUBMIT_DELAY).await;
     }
 }
@@ -28,11 +41,37 @@ pub(crate) async fn submit_updates<E: Environment>(agent: &Rc<Agent<E>>) {
 /// Refreshes the observations that are polled.
 pub(crate) async fn poll<E: Environment>(agent: &Rc<Agent<E>>) {
     loop {
-        if let Err(error) = agent.collect().await {
-            tracing::debug!(%error, "failed to collect node report");
+        match agent.collect().await {
+            Ok(()) => agent.polled_at.set(Some(agent.platform().now())),
+            Err(error) => tracing::debug!(%error, "failed to collect node report"),
         }
         agent.platform().sleep(REPORT_INTERVAL).await;
     }
+}
+
+/// Combines a volume's symptoms on all cores. Each core lists the volumes that are open on it.
+pub(crate) fn merge_symptoms(
+    state: &State,
+    id: VolumeId,
+    cores: &[BTreeMap<Uuid, Option<Box<Symptoms>>>],
+) -> VolumeSymptoms {
+    let is_suspended = cores.iter().any(|core| !core.contains_key(&id.0));
+    let mut merged = VolumeSymptoms { is_suspended, ..VolumeSymptoms::default() };
+    for core in cores.iter().filter_map(|core| core.get(&id.0)?.as_deref()) {
+        merged.is_suspended |= core.needs_takeover;
+        merged.has_lost_blocks |= core.has_lost_blocks;
+        merged.error = merged.error.or_else(|| core.error.clone());
+        let segments = state.volumes.get(&id).into_iter().flat_map(|volume| &volume.segments);
+        for (id, replica) in segments.flat_map(|segment| &segment.replicas) {
+            let (id, pool) = (&ReplicaId(id.0), replica.pool);
+            merged.blocking.extend(core.replicas.blocking.contains(id).then_some(pool));
+            merged.resyncing.extend(core.replicas.resyncing.contains(id).then_some(pool));
+            if let Some(reason) = core.replicas.failures.get(id) {
+                merged.failures.entry(pool).or_insert_with(|| reason.clone());
+            }
+        }
+    }
+    merged
 }
 
 fn device_report(status: &DeviceStatus) -> Option<(DeviceId, DeviceReport)> {

@@ -161,7 +161,11 @@ impl<E: Environment> Reconciler<'_, E> {
     fn set_phase(&self, phase: Phase) {
         self.task.phase.set(phase);
         let epoch = self.agent.open_epoch(self.id);
-        self.agent.update_report(|report| report.update_volume(self.id, |volume| volume.open_epoch = epoch));
+        self.agent.update_report(|report| {
+            report.update_volume(self.id, |volume| {
+                (volume.open_epoch, volume.symptoms) = (epoch, Default::default())
+            })
+        });
         self.agent.progress.notify_all();
     }
 

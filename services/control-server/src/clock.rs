@@ -47,6 +47,11 @@ pub fn now_ms() -> u64 {
     time_ms.saturating_add(u64::try_from(sampled_at.elapsed().as_millis()).unwrap_or(u64::MAX))
 }
 
+/// Returns how far the system clock was ahead of the cluster time at the last sample, or 0 if that was negligible.
+pub(crate) fn skew_ms() -> i64 {
+    last_sample().map_or(0, |sample| sample.offset_ms)
+}
+
 /// Returns the local clock's offset from the median, given the peers' offsets from the local clock. Uses the lower
 /// median for an even count.
 fn offset_ms(others: impl IntoIterator<Item = i64>) -> i64 {

@@ -19,7 +19,7 @@ use ashlar_control::report::NodeReport;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-use crate::clock::now_ms;
+use crate::clock::{now_ms, skew_ms};
 use crate::dialer::Dialer;
 use crate::metrics::RaftCounters;
 use crate::peers::{self, PeerEvent, Peers};
@@ -217,7 +217,8 @@ impl RaftHandle {
     }
 
     /// Replaces the local node's report. Best effort: the caller repeats it.
-    pub fn submit_report(&self, node: NodeId, report: NodeReport) {
+    pub fn submit_report(&self, node: NodeId, mut report: NodeReport) {
+        report.summary.clock_offset_ms = skew_ms();
         let _ = self.submit(DriverRequest::Report(node, Box::new(report)));
     }
 

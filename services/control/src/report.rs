@@ -3,7 +3,7 @@
 //! Reports are advisory: they can be late or missing, so no safety rule may depend on one. Unknown fields are ignored
 //! and missing ones take their default, so adding a field needs no feature level.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::gray_failure::Measurements;
-use crate::ids::{DeviceId, Instance, NodeId, VolumeId};
+use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, VolumeId};
+use crate::raft::FollowerStatus;
 
 /// Maximum time between two reports of a node.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,6 +37,12 @@ pub struct NodeSummary {
     pub instance: Option<Instance>,
     /// The input to gray failure detection.
     pub measurements: Measurements,
+    /// The version of `ashlard`.
+    pub version: String,
+    /// How far the system clock is ahead of the cluster time, or 0 if the difference is negligible.
+    pub clock_offset_ms: i64,
+    /// The members that are unreachable, lagging or diverged, if this node is the leader.
+    pub followers: BTreeMap<MemberId, FollowerStatus>,
     /// The attached and the missing devices.
     pub devices: BTreeMap<DeviceId, DeviceReport>,
 }
@@ -58,6 +65,33 @@ pub struct DeviceReport {
 pub struct VolumeReport {
     /// The primary epoch in which this node has the volume open.
     pub open_epoch: Option<u32>,
+    /// Problems of the open volume.
+    #[serde(skip_serializing_if = "VolumeSymptoms::is_empty")]
+    pub symptoms: VolumeSymptoms,
+}
+
+/// What a primary observes to be wrong with an open volume.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeSymptoms {
+    /// The volume no longer admits I/O on some core.
+    pub is_suspended: bool,
+    /// Pools whose replicas have been blocking I/O for several seconds.
+    pub blocking: BTreeSet<PoolId>,
+    /// Why a replica in each of these pools failed.
+    pub failures: BTreeMap<PoolId, String>,
+    /// Pools with a running resync or rebuild.
+    pub resyncing: BTreeSet<PoolId>,
+    /// The segment and the cause of a recently failed request.
+    pub error: Option<(u32, String)>,
+    /// Blocks without a valid replica were found recently.
+    pub has_lost_blocks: bool,
+}
+
+impl VolumeSymptoms {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// Physical usage of a pool's attached devices.
@@ -113,6 +147,13 @@ impl Reports {
         });
         self.revision += u64::from(!is_unchanged);
         self.nodes.insert(node, (Arc::new(report), Duration::ZERO));
+    }
+
+    /// Discards what a node has reported about a volume, because it is known to be outdated.
+    pub fn forget_volume(&mut self, node: NodeId, volume: VolumeId) {
+        if let Some((report, _)) = self.nodes.get_mut(&node) {
+            Arc::make_mut(report).set_volume(volume, None);
+        }
     }
 
     /// Returns a number that changes when a [`VolumeReport`] changes, or a report becomes stale or fresh.

@@ -1,7 +1,7 @@
 //! Volume status and counters.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::in_sync_set::ReplicaFailure;
@@ -177,4 +177,15 @@ pub struct VolumeStatus {
     pub counts: Counts,
     /// Scrub progress of this core's shards.
     pub scrub: ScrubStatus,
+}
+
+/// The replicas of a volume that one core has trouble with. Empty, and free of allocations, for a healthy volume.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ReplicaSymptoms {
+    /// Replicas that have been blocking I/O for longer than an eviction takes.
+    pub blocking: BTreeSet<ReplicaId>,
+    /// The reason that each failed replica left, or is leaving, the in-sync set.
+    pub failures: BTreeMap<ReplicaId, String>,
+    /// Replicas that are being resynced or rebuilt.
+    pub resyncing: BTreeSet<ReplicaId>,
 }

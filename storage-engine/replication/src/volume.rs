@@ -28,7 +28,7 @@ use crate::resync::throttle::{RateLimit, Throttle};
 use crate::resync::{self, ResyncError};
 use crate::scrub::{Position, Scrub};
 use crate::shard::{ByteRange, CoreResources, Limits, Shard, ShardError, ShardGroup};
-use crate::status::{Counts, ReplicaState, SegmentStatus, VolumeStatus};
+use crate::status::{Counts, ReplicaState, ReplicaSymptoms, SegmentStatus, VolumeStatus};
 use crate::trace::Traced;
 
 /// Number of shards that open or resync concurrently: enough to keep devices busy without exhausting buffers.
@@ -360,6 +360,23 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         }
         status.counts = self.counts();
         status
+    }
+
+    /// Returns the replicas that have failed, are resyncing, or have blocked I/O for at least `stalled_after`.
+    pub fn symptoms(&self, stalled_after: Duration) -> ReplicaSymptoms {
+        let mut symptoms = ReplicaSymptoms::default();
+        self.group.for_each_late(stalled_after, |_, member| _ = symptoms.blocking.insert(member.replica));
+        for (_, segment) in self.open_segments() {
+            for (replica, failure) in segment.members.failures() {
+                let is_old = self.world.now().since(failure.detected_at) >= stalled_after;
+                if is_old && segment.members.set().contains(replica) {
+                    symptoms.blocking.insert(replica);
+                }
+                symptoms.failures.insert(replica, failure.reason);
+            }
+            symptoms.resyncing.extend(segment.resyncing.borrow().keys());
+        }
+        symptoms
     }
 
     /// Returns the counters accumulated by this core's shards since they opened.

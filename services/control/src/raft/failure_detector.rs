@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft::eraftpb::{Message, MessageType};
+use serde::{Deserialize, Serialize};
 
 use super::member::{Member, Role};
 use super::storage::Storage;
 use crate::ids::{MemberId, NodeId};
 
 /// The leader's view of another member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FollowerStatus {
     /// Number of log entries that the member is behind.
     pub lag_entries: u64,

@@ -101,7 +101,12 @@ impl ReportExchange {
 
 impl<S: Storage> Member<S> {
     /// Replaces the local node's report. It is sent to all members on the next tick.
-    pub fn submit_report(&mut self, node: NodeId, report: NodeReport) {
+    pub fn submit_report(&mut self, node: NodeId, mut report: NodeReport) {
+        report.summary.followers = self.followers();
+        report
+            .summary
+            .followers
+            .retain(|_, status| !status.is_reachable || status.diverged || status.lag_entries > 0);
         self.exchange.reports.insert(node, report.clone());
         self.exchange.submitted = Some((node, report));
     }

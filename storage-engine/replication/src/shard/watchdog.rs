@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use ashlar_io::{Instant, World};
 
+use crate::member::Member;
 use crate::peer::{Peer, PeerError};
 use crate::range_lock::{MemberBits, RangeLock};
-use crate::shard::ShardGroup;
+use crate::shard::{ShardGroup, ShardState};
 
 impl<W: World, P: Peer<W>> ShardGroup<W, P> {
     /// Records that the owner of `lock` is waiting for `members`, until [`RangeLock::clear_pending`].
@@ -49,7 +50,9 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
                 let now = world.now();
                 let waited = now.since(oldest.max(resumed_at));
                 interval = if waited >= timeout {
-                    group.report_timeouts(now, timeout);
+                    group.for_each_late(timeout, |shard, member| {
+                        shard.member_failed(member, PeerError::TimedOut)
+                    });
                     interval_min
                 } else {
                     (timeout - waited).clamp(interval_min, interval_max)
@@ -59,15 +62,20 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
         self.world.spawn(task);
     }
 
-    /// Reports every replica with a request outstanding for at least `timeout`.
-    fn report_timeouts(&self, now: Instant, timeout: Duration) {
+    /// Visits every replica with a request outstanding for at least `timeout`.
+    pub(crate) fn for_each_late(
+        &self,
+        timeout: Duration,
+        mut visit: impl FnMut(&Rc<ShardState<W, P>>, &Rc<Member<P>>),
+    ) {
+        let now = self.world.now();
         let timeout_ns = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);
         let late = self.locks.pending_since(Instant::from_ns(now.as_ns().saturating_sub(timeout_ns)));
         for (slot, late) in late {
             let Some(shard) = self.shard(slot) else { continue };
             let members = shard.members.borrow().clone();
             for member in members.iter().filter(|member| member.bit & late != 0) {
-                shard.member_failed(member, PeerError::TimedOut);
+                visit(&shard, member);
             }
         }
     }

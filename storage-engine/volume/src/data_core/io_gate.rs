@@ -153,6 +153,7 @@ fn is_demoted(error: &VolumeError) -> bool {
 
 /// Fails the volume if its last in-sync replica has stopped. Nothing else reports a brief outage of a remote device.
 fn note_failure<C: CorePlatform>(volume: &OpenVolume<C>, error: &VolumeError) {
+    volume.record_error(error);
     if let VolumeError::Shard(ShardError::Failed { cause: PeerError::Stopped { .. }, .. }) = error {
         volume.has_failed.set(true);
     }

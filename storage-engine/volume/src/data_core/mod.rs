@@ -14,6 +14,7 @@
 //! | `resync` | starting resyncs |
 //! | `io_gate` | admitting, holding, routing and executing host requests |
 //! | `open_volume` | an open volume and its background tasks |
+//! | `symptoms` | stalls and errors of an open volume, for the health model |
 //! | `membership` | requests to change an in-sync set |
 //! | `server_node` | the replica server's access to other cores and persisted primary epochs |
 
@@ -27,6 +28,7 @@ mod platform;
 mod resync;
 mod server_node;
 mod state;
+mod symptoms;
 mod takeover;
 mod unwritten;
 
@@ -37,4 +39,5 @@ pub use open_volume::{Eviction, OpenVolume};
 pub use platform::{BufferOf, CoreAddress, CoreId, CorePlatform, DiskOf, OperationCounts, RequestStage};
 pub(crate) use state::LaneId;
 pub use state::{CoreError, DataCore};
+pub use symptoms::Symptoms;
 pub use takeover::{InSyncSets, ReplicaLocation, ShardPlan};

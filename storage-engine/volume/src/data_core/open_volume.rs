@@ -14,6 +14,7 @@ use futures_util::{StreamExt as _, stream};
 use super::membership::CoreMembership;
 use super::platform::CorePlatform;
 use super::server_node::CoreNode;
+use super::symptoms::RecentErrors;
 use super::unwritten::FirstWrites;
 use crate::task::CancelSignal;
 
@@ -64,6 +65,7 @@ pub struct OpenVolume<C: CorePlatform> {
     pub(super) is_probing: Cell<bool>,
     /// Set once the last in-sync replica of a segment has restarted or lost its device.
     pub(super) has_failed: Cell<bool>,
+    pub(super) errors: RecentErrors,
     /// Cancels the background tasks.
     pub(crate) closed: CancelSignal,
 }

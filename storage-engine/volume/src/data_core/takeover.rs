@@ -231,6 +231,7 @@ impl<C: CorePlatform> DataCore<C> {
             first_writes,
             is_probing,
             has_failed,
+            errors: Default::default(),
             closed,
         };
         self.advance_takeover(id, Takeover::Opened(Rc::new(volume)))

@@ -1,0 +1,71 @@
+//! What one core observes to be wrong with an open volume. Successful requests do no work for this.
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use ashlar_io::{Instant, World};
+use ashlar_replication::status::ReplicaSymptoms;
+use ashlar_replication::{PeerError, ShardError, VolumeError};
+
+use super::open_volume::OpenVolume;
+use super::platform::CorePlatform;
+
+/// The wait after which I/O counts as stalled. Longer than the replica timeout, which ends ordinary waits.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
+
+/// How long a failed request is reported. Covers the time for which the gate holds it for a retry.
+const ERROR_RETENTION: Duration = Duration::from_secs(15);
+
+/// How long lost blocks are reported after a read or a scrub last found one.
+const LOSS_RETENTION: Duration = Duration::from_hours(24);
+
+/// See the [module documentation](self).
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Symptoms {
+    /// The volume has been fenced or has lost its last in-sync replica.
+    pub needs_takeover: bool,
+    /// Problems of individual replicas.
+    pub replicas: ReplicaSymptoms,
+    /// The segment and the cause of a recently failed request.
+    pub error: Option<(u32, String)>,
+    /// Blocks without a valid replica were found recently.
+    pub has_lost_blocks: bool,
+}
+
+/// The latest errors of an open volume on one core.
+#[derive(Debug, Default)]
+pub(super) struct RecentErrors {
+    /// The time, segment and cause of the last failed request.
+    request: RefCell<Option<(Instant, u32, String)>>,
+    /// The lost block counter, and when it was seen to change.
+    lost: Cell<(u64, Instant)>,
+}
+
+impl<C: CorePlatform> OpenVolume<C> {
+    /// Records a failed host request, if the storage is at fault.
+    #[cold]
+    pub(super) fn record_error(&self, error: &VolumeError) {
+        let VolumeError::Shard(error) = error else { return };
+        let (shard, cause) = match error {
+            ShardError::Failed { cause: PeerError::Fenced { .. }, .. } => return,
+            ShardError::Failed { shard, cause } => (shard, cause.to_string()),
+            ShardError::NoSpace { shard, .. } => (shard, "no space left".to_owned()),
+            _ => return,
+        };
+        self.errors.request.replace(Some((self.world.now(), shard.segment.index, cause)));
+    }
+
+    /// Returns the volume's symptoms on this core, if it has any. Must be called periodically.
+    pub fn symptoms(&self) -> Option<Box<Symptoms>> {
+        let (now, lost) = (self.world.now(), self.shards.counts().lost);
+        self.errors.lost.update(|seen| if seen.0 == lost { seen } else { (lost, now) });
+        self.errors.request.borrow_mut().take_if(|(failed_at, ..)| now.since(*failed_at) >= ERROR_RETENTION);
+        let symptoms = Symptoms {
+            needs_takeover: self.needs_takeover(),
+            replicas: self.shards.symptoms(STALLED_AFTER),
+            error: self.errors.request.borrow().clone().map(|(_, segment, cause)| (segment, cause)),
+            has_lost_blocks: lost > 0 && now.since(self.errors.lost.get().1) < LOSS_RETENTION,
+        };
+        (symptoms != Symptoms::default()).then(|| Box::new(symptoms))
+    }
+}
