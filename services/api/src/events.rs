@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::command::PrimaryChangeCause;
+use ashlar_control::health::Object;
 use ashlar_control::state::{
     self, ClusterChange, DeviceChange, EventKind, NodeChange, ReplicaChange, State, VolumeChange,
 };
@@ -164,7 +165,7 @@ fn to_proto(event: &state::Event) -> Event {
         EventKind::Volume { volume, .. }
         | EventKind::Primary { volume, .. }
         | EventKind::Replica { volume, .. } => Some(volume.clone()),
-        EventKind::Reconcile { volume, .. } => volume.clone(),
+        EventKind::Reconcile { volume, .. } | EventKind::Condition { volume, .. } => volume.clone(),
         EventKind::Device { .. }
         | EventKind::Node { .. }
         | EventKind::Overcommit { .. }
@@ -173,7 +174,13 @@ fn to_proto(event: &state::Event) -> Event {
     if let Some(volume) = volume {
         (proto.volume, proto.volume_uid) = (volume.name, volume.id.to_string());
     }
-    let kind = match &event.kind {
+    proto.r#type = add_details(&event.kind, &mut proto).into();
+    proto
+}
+
+/// Sets the fields that depend on the kind of event, and returns its type.
+fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
+    match kind {
         EventKind::Volume { change, .. } => match change {
             VolumeChange::Created => EventType::VolumeCreated,
             VolumeChange::Resized => EventType::VolumeResized,
@@ -206,6 +213,13 @@ fn to_proto(event: &state::Event) -> Event {
         EventKind::Reconcile { node, error, .. } => {
             proto.node = node.clone().unwrap_or_default();
             if error.is_some() { EventType::ReconcileFailed } else { EventType::ReconcileRecovered }
+        }
+        EventKind::Condition { key, node, cause, .. } => {
+            (proto.node, proto.condition_kind) = (node.clone().unwrap_or_default(), key.kind.clone());
+            if let Object::Device(device) = key.object {
+                proto.device_uid = device.to_string();
+            }
+            if cause.is_some() { EventType::ConditionRaised } else { EventType::ConditionCleared }
         }
         EventKind::Cluster { change } => match change {
             ClusterChange::Recovered => EventType::ClusterRecovered,
@@ -244,7 +258,5 @@ fn to_proto(event: &state::Event) -> Event {
                 NodeChange::Removed => EventType::NodeRemoved,
             }
         }
-    };
-    proto.r#type = kind.into();
-    proto
+    }
 }

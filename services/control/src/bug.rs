@@ -37,6 +37,12 @@ pub enum Bug {
     DecideUnderOldEpoch,
     /// Replicas on a node that is down get no tombstone (PROTOCOL R10).
     ForgetTombstone,
+    /// A primary's report is used regardless of its age (CONTROL C16).
+    TrustStaleReport,
+    /// Stalled I/O raises no condition (CONTROL C16).
+    IgnoreStall,
+    /// The condition of an unavailable volume does not name the failed node or device (CONTROL C16).
+    OmitCause,
     /// The log is compacted without syncing the state first (CONTROL C4).
     StateIsNotSynced,
     /// The applied index is not written atomically with the state (CONTROL C4).

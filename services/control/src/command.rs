@@ -7,6 +7,7 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 
 use crate::feature_level::{FeatureLevel, UnsupportedFeatureLevel};
+use crate::health::ConditionKey;
 use crate::ids::{
     DeviceId, DiskId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, StartToken, VolumeId,
 };
@@ -152,6 +153,13 @@ pub enum Command {
         key: FailureKey,
         /// The latest error, or `None` once the task succeeds.
         message: Option<String>,
+    },
+    /// Records changes of health conditions as events (CONTROL C16).
+    RecordConditions {
+        /// New conditions and their causes.
+        raised: Vec<(ConditionKey, String)>,
+        /// Conditions that have ended.
+        cleared: Vec<ConditionKey>,
     },
     /// Registers a join token (CONTROL C13).
     AddToken {
@@ -570,6 +578,7 @@ impl Command {
             | Self::ReportPaths { .. }
             | Self::RequestPrimary { .. }
             | Self::SetFailure { .. }
+            | Self::RecordConditions { .. }
             | Self::SetFailureDomain { .. }
             | Self::ClearTombstones { .. } => true,
             Self::AddToken { .. }

@@ -59,6 +59,7 @@ impl Command {
             }
             Self::SetClass { .. }
             | Self::SetFailure { .. }
+            | Self::RecordConditions { .. }
             | Self::SetFailureDomain { .. }
             | Self::SetResyncLimit { .. }
             | Self::SetFeatureLevel { .. }

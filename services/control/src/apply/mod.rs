@@ -1,6 +1,7 @@
 //! Applies commands to the state. A rejected command has no effect.
 
 mod adoption;
+mod conditions;
 mod credentials;
 mod devices;
 mod failures;
@@ -119,6 +120,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
     match command {
         Command::Batch { commands } => execute_atomically(state, commands)?,
         Command::SetFailure { key, message } => failures::set(state, key, message.as_ref())?,
+        Command::RecordConditions { raised, cleared } => conditions::record(state, raised, cleared),
         Command::AddToken { hash, expires_at_ms } => join_tokens::add(state, hash, *expires_at_ms)?,
         Command::UseToken { hash, disk } => join_tokens::redeem(state, hash, *disk)?,
         Command::SetCa { ca } => credentials::set_ca(state, ca)?,

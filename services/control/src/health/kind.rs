@@ -39,6 +39,51 @@ macro_rules! kinds {
 }
 
 kinds! {
+    /// The contacted node cannot reach a control plane leader. Changes and failovers are blocked, and its other
+    /// conditions are based on the last state that it knows.
+    NoLeader: Critical,
+    /// The contacted node's Raft member has stopped or does not respond, so it knows nothing about the cluster.
+    MemberFailed: Critical,
+    /// A member's state differs from the leader's, so one of them is corrupt.
+    MemberDiverged: Critical,
+    /// A member is more than 100 log entries behind the leader.
+    MemberLagging: Warning,
+    /// A member has no registered node, usually because its node has rejoined as a new member.
+    MemberOrphaned: Warning,
+    /// A voter is unreachable, and losing one more would block all changes.
+    QuorumAtRisk: Warning,
+    /// A restored or recovered control plane is waiting for nodes to report their volumes.
+    RecoveryPending: Warning,
+    /// Nodes run different versions, or an upgrade has not been finalized.
+    UpgradePending: Warning,
+    /// An API credential has expired or expires within 14 days.
+    CredentialExpiring: Warning,
+    /// A node is unreachable from the leader or, if there is no leader, from the contacted node.
+    NodeDown: Warning,
+    /// A node's Raft member is running, but the contacted node has no report from it that is less than 5 s old.
+    NodeStatusUnknown: Warning,
+    /// A node is cordoned, draining or drained.
+    NodeCordoned: Warning,
+    /// A node's clock differs from the cluster time by a second or more.
+    ClockSkew: Warning,
+    /// A background task, such as a rebuild, drain or takeover, keeps failing or is blocked.
+    ReconcileFailing: Warning,
+    /// No reachable primary has the volume open, or a segment has no reachable in-sync replica.
+    VolumeUnavailable: Critical,
+    /// There is no current report from the volume's primary.
+    VolumeStatusUnknown: Critical,
+    /// I/O has been waiting for at least 5 s for a replica that cannot be evicted.
+    VolumeStalled: Critical,
+    /// A request failed in the last 15 s, because a pool is full or the last in-sync replica returned an error.
+    VolumeIoErrors: Critical,
+    /// A read or a scrub found blocks without an intact replica. Clears after 24 hours, or when the primary changes.
+    VolumeDataLost: Critical,
+    /// A replicated volume is down to one in-sync replica, and no resync is about to restore all the others.
+    VolumeNoRedundancy: Warning,
+    /// A volume has fewer in-sync replicas than requested, but more than one.
+    VolumeDegraded: Warning,
+    /// A volume has fewer in-sync replicas than requested, and all the others are being resynced or rebuilt.
+    VolumeResyncing: Warning,
     /// A device is absent, or was detached after I/O errors.
     DeviceMissing: Warning,
     /// Part of an attached device is unusable.

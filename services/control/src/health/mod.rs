@@ -1,23 +1,164 @@
 //! The health model: a pure function from the state and the node reports to a list of conditions (CONTROL C16).
+//!
+//! Nodes report facts, and only the rules here judge them. The API, the CLI, events, metrics and the CSI plugin show
+//! the result without adding logic of their own. Any member can evaluate its own [`Observation`], with or without a
+//! leader. Whatever it cannot observe is a condition too, so an empty list always means a healthy cluster.
 
 mod condition;
+mod control_plane;
 mod impairments;
 mod kind;
+mod nodes;
 mod storage;
+mod volumes;
 
-pub use condition::{Condition, Object, Severity};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+pub use condition::{Condition, ConditionKey, Object, Severity};
 pub use kind::Kind;
+pub use volumes::{VolumeHealth, adoption_condition};
 
-use crate::ClusterView;
+use crate::ids::{MemberId, NodeId, VolumeId};
+use crate::raft::{FollowerStatus, Member, Storage};
+use crate::report::{Reports, STALE_AFTER};
+use crate::state::Volume;
+use crate::{ClusterView, State};
 
-/// Appends the conditions that hold in a view.
+/// Maximum number of conditions of one kind that are listed individually. One failure can affect thousands of volumes.
+pub const LISTED_PER_KIND_MAX: usize = 100;
+
+/// Appends the conditions that hold in a view, except those of volumes.
 type Rule = fn(ClusterView<'_>, &mut Vec<Condition>);
 
-const RULES: &[Rule] = &[impairments::check, storage::check];
+const RULES: &[Rule] = &[impairments::check, nodes::check, storage::check];
 
-/// Returns the conditions that hold in a view.
-pub fn evaluate(view: ClusterView<'_>) -> Vec<Condition> {
-    let mut found = Vec::new();
-    RULES.iter().for_each(|rule| rule(view, &mut found));
+/// Appends the conditions of one volume. Its cost must not depend on the number of volumes.
+type VolumeRule = fn(ClusterView<'_>, VolumeId, &Volume, &mut Vec<Condition>);
+
+const VOLUME_RULES: &[VolumeRule] = &[volumes::check];
+
+/// What one member knows about the cluster at one moment. Cheap to take, so it can be evaluated on another thread.
+#[derive(Debug, Clone)]
+pub struct Observation {
+    /// The member's copy of the state.
+    pub state: State,
+    /// The reports that it has received.
+    pub reports: Reports,
+    /// The nodes that the leader can reach or, without a leader, those that are reporting to this member.
+    pub live_nodes: BTreeSet<NodeId>,
+    local: MemberId,
+    has_leader: bool,
+    voters: BTreeSet<MemberId>,
+    /// The leader's view of the other members. Those without a problem may be omitted.
+    followers: BTreeMap<MemberId, FollowerStatus>,
+    now_ms: u64,
+}
+
+impl Observation {
+    /// Observes the cluster from `member` at cluster time `now_ms`.
+    pub fn new<S: Storage>(member: &Member<S>, now_ms: u64) -> Self {
+        let (state, reports, leader) =
+            (member.state().clone(), member.reports().clone(), member.status().leader);
+        let (local, voters) = (member.identity().id, member.voters());
+        let leader_report = leader.and_then(|leader| reports.latest(state.node_of_member(leader)?.0));
+        let followers = match leader_report {
+            Some((report, age)) if leader != Some(local) && age < STALE_AFTER => {
+                report.summary.followers.clone()
+            }
+            _ => member.followers(),
+        };
+        // The leader's report also reaches a member that can no longer follow the log.
+        let is_reachable = |member| followers.get(member).is_none_or(|follower| follower.is_reachable);
+        let up = state.nodes.iter().filter(|(_, node)| !node.is_down && is_reachable(&node.member));
+        let live_nodes = member.live_nodes().unwrap_or_else(|| up.map(|(id, _)| *id).collect());
+        let observation =
+            Self { state, reports, live_nodes, local, has_leader: true, voters, followers, now_ms };
+        if leader.is_some() { observation } else { observation.without_leader() }
+    }
+
+    /// Returns whether the member knows a leader.
+    pub fn has_leader(&self) -> bool {
+        self.has_leader
+    }
+
+    /// Discards everything that only a working leader keeps up to date.
+    pub fn without_leader(self) -> Self {
+        let is_reporting = |node| self.reports.latest(node).is_some_and(|(_, age)| age < STALE_AFTER);
+        let live =
+            self.state.nodes.iter().filter(|(id, node)| node.member == self.local || is_reporting(**id));
+        Self {
+            live_nodes: live.map(|(id, _)| *id).collect(),
+            has_leader: false,
+            followers: BTreeMap::new(),
+            ..self
+        }
+    }
+
+    fn view(&self) -> ClusterView<'_> {
+        let Self { state, live_nodes, reports, now_ms, .. } = self;
+        ClusterView { state, live_nodes, reports, now_ms: *now_ms }
+    }
+
+    /// Returns all conditions, most severe first and grouped by kind.
+    pub fn conditions(&self) -> Vec<Condition> {
+        let mut found = self.infrastructure_conditions();
+        let volumes = self.state.volumes.keys().chain(self.state.adoptions.keys());
+        found.extend(volumes.flat_map(|id| self.volume_conditions(*id)));
+        sorted(found)
+    }
+
+    /// Returns the conditions of everything but volumes, most severe first.
+    pub fn infrastructure_conditions(&self) -> Vec<Condition> {
+        let mut found = Vec::new();
+        control_plane::check(self, &mut found);
+        RULES.iter().for_each(|rule| rule(self.view(), &mut found));
+        sorted(found)
+    }
+
+    /// Returns the conditions of one volume, most severe first.
+    pub fn volume_conditions(&self, id: VolumeId) -> Vec<Condition> {
+        let mut found = Vec::new();
+        match self.state.volumes.get(&id) {
+            Some(volume) => VOLUME_RULES.iter().for_each(|rule| rule(self.view(), id, volume, &mut found)),
+            None => found.extend(adoption_condition(&self.state, id)),
+        }
+        sorted(found)
+    }
+
+    /// Returns whether the absence of a condition on `object` shows that it has ended.
+    pub(crate) fn is_conclusive(&self, object: &Object) -> bool {
+        match object {
+            Object::Volume(id) => VolumeHealth::from_conditions(&self.volume_conditions(*id)).is_available(),
+            _ => object.node(&self.state).is_none_or(|node| {
+                !self.state.nodes.contains_key(&node) || self.view().report(node).is_some()
+            }),
+        }
+    }
+}
+
+/// Sorts conditions, and keeps one per kind and object.
+fn sorted(mut found: Vec<Condition>) -> Vec<Condition> {
+    found.sort_by_key(|condition| {
+        (Reverse(condition.kind.severity()), condition.kind, condition.object.clone())
+    });
+    found.dedup_by(|a, b| (a.kind, &a.object) == (b.kind, &b.object));
     found
 }
+
+/// Returns up to [`LISTED_PER_KIND_MAX`] conditions of each kind from a sorted list.
+pub fn listed(conditions: &[Condition]) -> impl Iterator<Item = &Condition> {
+    conditions.chunk_by(|a, b| a.kind == b.kind).flat_map(|same| same.iter().take(LISTED_PER_KIND_MAX))
+}
+
+/// Returns the only condition of a node that cannot take an [`Observation`].
+pub fn member_failed(cause: &str) -> Condition {
+    Kind::MemberFailed.on(
+        Object::Cluster,
+        cause,
+        "check this node's log and state directory, and query another node",
+    )
+}
+
+#[cfg(test)]
+mod tests;

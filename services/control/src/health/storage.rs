@@ -15,7 +15,11 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         let report = view.state.node_of(device.pool).and_then(|node| view.report(node));
         let failure = report.and_then(|report| report.summary.devices.get(id)?.failure.as_deref());
         if device.is_missing || failure.is_some() {
-            let kind = if device.is_missing { Kind::DeviceMissing } else { Kind::DeviceDamaged };
+            let is_detached = report
+                .and_then(|report| report.summary.devices.get(id))
+                .is_some_and(|device| device.used_bytes == 0 && device.free_bytes == 0);
+            let kind =
+                if device.is_missing || is_detached { Kind::DeviceMissing } else { Kind::DeviceDamaged };
             let remedy = format!("reattach the device, or add another and run `ashlar device remove {id}`");
             found.push(kind.on(Object::Device(*id), failure.unwrap_or("missing"), remedy));
         }

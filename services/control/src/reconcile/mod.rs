@@ -16,6 +16,7 @@
 //! | `impairments` | gray failures of nodes and devices |
 //! | `learner_promotion` | promotion of Raft learners to voters |
 //! | `candidates` | the ranking of possible primaries |
+//! | `health_events` | events for raised and cleared health conditions |
 //! | `classifier` | which replicas stay, must move or are lost |
 //! | `runner` | scheduling, backoff and failure reports |
 
@@ -25,6 +26,7 @@ pub mod rebalance;
 
 mod candidates;
 pub(crate) mod classifier;
+mod health_events;
 mod impairments;
 mod learner_promotion;
 mod rebuild;
@@ -36,6 +38,7 @@ pub use classifier::PlacementError;
 pub use learner_promotion::VOTERS_MAX;
 
 use self::failover::Failover;
+use self::health_events::HealthEvents;
 use self::impairments::{Impairments, relieve_leader};
 use self::rebalance::{PrimaryBalancer, ReplicaBalancer};
 use self::rebuild::Rebuild;
@@ -58,6 +61,7 @@ pub struct Reconcilers {
 struct Leadership {
     term: u64,
     elapsed: Duration,
+    health_events: HealthEvents,
     failover: Runner<Failover>,
     impairments: Runner<Impairments>,
     rebuild: Runner<Rebuild>,
@@ -81,10 +85,18 @@ impl Reconcilers {
         let term = member.status().term;
         self.leadership.take_if(|leadership| leadership.term != term);
         let Leadership {
-            elapsed, failover, impairments, rebuild, replica_balancer, primary_balancer, ..
+            elapsed,
+            health_events,
+            failover,
+            impairments,
+            rebuild,
+            replica_balancer,
+            primary_balancer,
+            ..
         } = self.leadership.get_or_insert_with(|| Leadership {
             term,
             elapsed: Duration::ZERO,
+            health_events: HealthEvents::default(),
             failover: Runner::new(Failover::default()),
             impairments: Runner::new(Impairments::default()),
             rebuild: Runner::new(Rebuild::new(self.rebuild_after)),
@@ -98,6 +110,7 @@ impl Reconcilers {
         relieve_leader(member, *elapsed);
         replica_balancer.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
         primary_balancer.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
+        health_events.tick(member, now_ms, *elapsed);
         learner_promotion::tick(member);
     }
 

@@ -69,7 +69,7 @@ fn blocked_rebuild_is_reported_once_and_cleared() {
     run(&mut member, &mut reconcilers, 30);
     assert!(member.state().volumes[&volume].primary.is_some() && member.state().is_down(NodeId(id(2))));
     assert!(member.state().failures.is_empty(), "short failures are not reported");
-    run(&mut member, &mut reconcilers, 100);
+    run(&mut member, &mut reconcilers, 150);
     let failures = member.state().volume_failures(volume);
     assert!(matches!(&failures[..], [text] if text.starts_with("rebuild: cannot place")), "{failures:?}");
     let index = member.last_index();
@@ -82,6 +82,16 @@ fn blocked_rebuild_is_reported_once_and_cleared() {
     assert_eq!((state.failures.len(), state.volumes[&volume].pools().len()), (0, 3));
     let events = state.events.values().map(|event| event.kind.to_string());
     assert_eq!(events.filter(|text| text.starts_with("task `rebuild` for volume v1")).count(), 2);
+}
+
+#[test]
+fn events_are_limited_per_kind_and_omit_brief_conditions() {
+    let (mut member, mut reconcilers) = (leader(cluster(150)), Reconcilers::new(None, 1));
+    run(&mut member, &mut reconcilers, 50);
+    assert!(member.state().conditions.is_empty());
+    run(&mut member, &mut reconcilers, 150);
+    let events = member.state().events.values().map(|event| event.kind.to_string());
+    assert_eq!(events.filter(|text| text.starts_with("VolumeStatusUnknown raised")).count(), 100);
 }
 
 #[test]

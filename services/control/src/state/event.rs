@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Device, SchedulingState, State, Volume};
 use crate::command::PrimaryChangeCause;
+use crate::health::ConditionKey;
 use crate::ids::{DeviceId, NodeId, PoolId, VolumeId};
 
 /// Number of events retained (about 2 MB). The oldest are dropped first.
@@ -76,6 +77,19 @@ pub enum EventKind {
         task: String,
         /// The error, or `None` if the task has recovered.
         error: Option<String>,
+    },
+    /// A health condition was raised or cleared.
+    Condition {
+        /// The condition's kind and object.
+        key: ConditionKey,
+        /// The object's type and name.
+        subject: String,
+        /// The object, if it is a volume.
+        volume: Option<VolumeRef>,
+        /// The node that is or contains the object.
+        node: Option<String>,
+        /// The cause, or `None` if the condition was cleared.
+        cause: Option<String>,
     },
     /// The control plane changed.
     Cluster {
@@ -279,6 +293,10 @@ impl fmt::Display for EventKind {
                     None => f.write_str(" is no longer failing"),
                 }
             }
+            Self::Condition { key, subject, cause, .. } => match cause {
+                Some(cause) => write!(f, "{} raised for {subject}: {cause}", key.kind),
+                None => write!(f, "{} cleared for {subject}", key.kind),
+            },
             Self::Cluster { change } => f.write_str(match change {
                 ClusterChange::Recovered => {
                     "the control plane was recovered from one member; all other members were removed"

@@ -33,7 +33,10 @@ impl State {
         failures.map(|(key, message)| format!("{}: {message}", key.task)).collect()
     }
 
-    fn failures_of(&self, volume: Option<VolumeId>) -> impl Iterator<Item = (&FailureKey, &String)> {
+    pub(crate) fn failures_of(
+        &self,
+        volume: Option<VolumeId>,
+    ) -> impl Iterator<Item = (&FailureKey, &String)> {
         let first = FailureKey { volume, node: None, task: String::new() };
         self.failures.range(first..).take_while(move |(key, _)| key.volume == volume)
     }

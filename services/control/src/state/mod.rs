@@ -47,6 +47,7 @@ pub use volume::{
 
 use crate::Bug;
 use crate::feature_level::FeatureLevel;
+use crate::health::ConditionKey;
 use crate::ids::{DeviceId, MemberId, NodeId, PoolId, ReplicaId, SegmentId, StartToken, VolumeId};
 
 /// The state of the control plane's state machine.
@@ -97,6 +98,8 @@ pub struct State {
     pub node_reports: Option<BTreeMap<NodeId, ReportStatus>>,
     /// The latest error of each reconciliation that keeps failing.
     pub failures: Table<FailureKey, String>,
+    /// The health conditions whose start is in the event log, with the time of that event. Never an input to health.
+    pub conditions: Table<ConditionKey, u64>,
     /// Recent events by sequence number.
     pub events: Table<u64, Event>,
     /// Cached results for deduplicating retried requests (CONTROL C9).
@@ -131,6 +134,7 @@ impl State {
             adoptions: Table::default(),
             node_reports: None,
             failures: Table::default(),
+            conditions: Table::default(),
             events: Table::default(),
             requests: RequestCache::default(),
             bug: None,

@@ -130,6 +130,7 @@ impl State {
         changes.take("tombstone", &mut self.tombstones)?;
         changes.take("adoption", &mut self.adoptions)?;
         changes.take("failure", &mut self.failures)?;
+        changes.take("condition", &mut self.conditions)?;
         changes.take("event", &mut self.events)?;
         changes.take("request", &mut self.requests.results)?;
         Ok(changes)
@@ -183,6 +184,7 @@ impl State {
         put_all("tombstone", &self.tombstones, &mut rows)?;
         put_all("adoption", &self.adoptions, &mut rows)?;
         put_all("failure", &self.failures, &mut rows)?;
+        put_all("condition", &self.conditions, &mut rows)?;
         put_all("event", &self.events, &mut rows)?;
         put_all("request", &self.requests.results, &mut rows)?;
         Ok(rows)
@@ -234,6 +236,7 @@ impl State {
                 b"tombstone" => restore(&mut state.tombstones, key, value),
                 b"adoption" => restore(&mut state.adoptions, key, value),
                 b"failure" => restore(&mut state.failures, key, value),
+                b"condition" => restore(&mut state.conditions, key, value),
                 b"event" => restore(&mut state.events, key, value),
                 b"request" => restore(&mut state.requests.results, key, value),
                 _ => return Err(RowError::UnknownTable { key: row.name() }),

@@ -1,0 +1,128 @@
+//! Conditions of the control plane: quorum, members, recovery, upgrades and credentials.
+
+use std::collections::BTreeMap;
+
+use super::{Condition, Kind, Object, Observation};
+use crate::ids::MemberId;
+use crate::{ClusterView, FeatureLevel};
+
+/// Maximum Raft log lag. Some lag is normal while entries are being proposed.
+const LAG_ENTRIES_MAX: u64 = 100;
+
+/// Days before its expiry from which a credential is reported.
+const EXPIRY_WARNING_DAYS: u64 = 14;
+
+const DAY_MS: u64 = 24 * 3600 * 1000;
+
+pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
+    let view = observation.view();
+    check_quorum(observation, found);
+    check_members(observation, found);
+    check_versions(view, found);
+    let pending = Vec::from_iter(view.state.pending_nodes()).join(", ");
+    if !pending.is_empty() {
+        found.push(Kind::RecoveryPending.on(
+            Object::Cluster,
+            format!(
+                "changes to {} volumes are blocked until these nodes report: {pending}",
+                view.state.adoptions.len()
+            ),
+            "rejoin them, or run `ashlar node mark-lost` for any that are permanently lost",
+        ));
+    }
+    for (name, credential) in &view.state.credentials {
+        let cause = match credential.expires_at_ms.saturating_sub(view.now_ms).div_ceil(DAY_MS) {
+            0 => "expired".to_owned(),
+            days @ 1..=EXPIRY_WARNING_DAYS => format!("expires within {days} d"),
+            _ => continue,
+        };
+        let remedy = format!("give its clients a new credential, then run `ashlar credential delete {name}`");
+        found.push(Kind::CredentialExpiring.on(Object::Credential(name.clone()), cause, remedy));
+    }
+    for (key, error) in view.state.failures_of(None).filter(|(key, _)| key.node.is_none()) {
+        let cause = format!("{}: {error}", key.task);
+        found.push(Kind::ReconcileFailing.on(Object::Cluster, cause, "see the leader's log"));
+    }
+}
+
+/// Returns a member's node, or the member itself if it has none.
+fn object(observation: &Observation, member: MemberId) -> Object {
+    observation.state.node_of_member(member).map_or(Object::Member(member), |(node, _)| Object::Node(node))
+}
+
+fn check_quorum(observation: &Observation, found: &mut Vec<Condition>) {
+    let Observation { state, voters, live_nodes, has_leader, local, .. } = observation;
+    let others = voters.iter().filter(|voter| *voter != local).map(|voter| object(observation, *voter));
+    let down: Vec<_> =
+        others.filter(|voter| voter.node(state).is_none_or(|node| !live_nodes.contains(&node))).collect();
+    let reachable = voters.len() - down.len();
+    let mut count = format!("{reachable} of {} voters are reachable", voters.len());
+    if !down.is_empty() {
+        count += &format!(
+            " (missing: {})",
+            Vec::from_iter(down.iter().map(|voter| voter.describe(state))).join(", ")
+        );
+    }
+    if !has_leader {
+        let cause = format!("no leader, so changes and failovers are blocked; {count}");
+        let remedy = "start or reconnect the voters; if most are lost, see `ashlard control recover --help`";
+        found.push(Kind::NoLeader.on(Object::Cluster, cause, remedy).caused_by(down));
+    } else if !down.is_empty() && reachable <= voters.len() / 2 + 1 {
+        let cause = format!("losing one more voter would block all changes; {count}");
+        let remedy = "restore the missing voters before stopping another node";
+        found.push(Kind::QuorumAtRisk.on(Object::Cluster, cause, remedy).caused_by(down));
+    }
+}
+
+fn check_members(observation: &Observation, found: &mut Vec<Condition>) {
+    let Observation { state, followers, local, .. } = observation;
+    let lagging = |member, cause: &str| {
+        Kind::MemberLagging.on(
+            object(observation, member),
+            cause,
+            "check its state disk and its link to the leader",
+        )
+    };
+    if !state.members.contains_key(local) {
+        found.push(lagging(*local, "has not received the cluster state"));
+    }
+    for id in state.members.keys() {
+        if state.node_of_member(*id).is_none() {
+            let remedy = format!("unless it is still joining, run `ashlar cluster remove {id}`");
+            found.push(Kind::MemberOrphaned.on(Object::Member(*id), "has no registered node", remedy));
+        }
+        let Some(follower) = followers.get(id) else { continue };
+        if follower.diverged {
+            let cause = "control plane state has diverged from the leader's";
+            let remedy = "follow docs/runbooks/AshlarMemberFailed.md";
+            found.push(Kind::MemberDiverged.on(object(observation, *id), cause, remedy));
+        }
+        if follower.is_reachable && follower.lag_entries > LAG_ENTRIES_MAX {
+            found.push(lagging(
+                *id,
+                &format!("Raft log is {} entries behind the leader", follower.lag_entries),
+            ));
+        }
+    }
+}
+
+fn check_versions(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    let mut versions = BTreeMap::<&str, Vec<&str>>::new();
+    for (id, node) in &view.state.nodes {
+        if let Some(report) = view.report(*id) {
+            versions.entry(&report.summary.version).or_default().push(&node.name);
+        }
+    }
+    let remedy = "upgrade all nodes, then run `ashlar cluster finalize-upgrade`";
+    if versions.len() > 1 {
+        let each: Vec<_> =
+            versions.iter().map(|(version, nodes)| format!("{version} on {}", nodes.join(", "))).collect();
+        found.push(Kind::UpgradePending.on(
+            Object::Cluster,
+            format!("version mismatch: {}", each.join("; ")),
+            remedy,
+        ));
+    } else if view.state.feature_level < FeatureLevel::NEWEST {
+        found.push(Kind::UpgradePending.on(Object::Cluster, "upgrade is not finalized", remedy));
+    }
+}

@@ -1,0 +1,187 @@
+//! Tests of the rules on three nodes and a volume with replicas on the first two.
+
+use super::*;
+use crate::fixture::{cluster, id, nodes, set_scheduling};
+use crate::ids::{DeviceId, DiskId, Instance, PoolId, ReplicaId};
+use crate::report::{NodeReport, VolumeSymptoms};
+use crate::state::{ControlMember, Credential, CredentialRole, Primary, Replica, SchedulingState};
+
+const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
+
+fn report(seen: &mut Observation, node: u128, update: impl FnOnce(&mut NodeReport)) {
+    let node = NodeId(id(node));
+    let mut report = seen.reports.latest(node).map(|(report, _)| report.clone()).unwrap_or_default();
+    update(&mut report);
+    seen.reports.insert(node, report);
+}
+
+fn symptom(seen: &mut Observation, update: impl FnOnce(&mut VolumeSymptoms)) {
+    report(seen, 1, |report| report.update_volume(VOLUME, |volume| update(&mut volume.symptoms)));
+}
+
+fn volume(seen: &mut Observation) -> &mut Volume {
+    seen.state.volumes.get_mut(&VOLUME).expect("volume exists")
+}
+
+fn healthy() -> Observation {
+    let mut seen = Observation {
+        state: cluster(1),
+        reports: Reports::default(),
+        live_nodes: nodes([1, 2, 3]),
+        local: MemberId(3),
+        has_leader: true,
+        voters: [1, 2, 3].map(MemberId).into(),
+        followers: BTreeMap::new(),
+        now_ms: 0,
+    };
+    for node in 1..=3 {
+        seen.state
+            .members
+            .insert(MemberId(node as u64), ControlMember { disk: DiskId(id(node)), address: String::new() });
+        report(&mut seen, node, |report| report.summary.instance = Some(Instance(id(node))));
+    }
+    volume(&mut seen).primary = Some(Primary { node: NodeId(id(1)), instance: Instance(id(1)) });
+    let epoch = volume(&mut seen).primary_epoch;
+    report(&mut seen, 1, |report| report.update_volume(VOLUME, |volume| volume.open_epoch = Some(epoch)));
+    expect(&seen, VolumeHealth::Healthy, &[]);
+    seen
+}
+
+/// Checks the volume's health, and that each condition contains the respective text.
+#[track_caller]
+fn expect(seen: &Observation, health: VolumeHealth, expected: &[&str]) {
+    let line = |found: &Condition| {
+        format!("{:?} {}: {}", found.kind, found.object.describe(&seen.state), found.cause)
+    };
+    let lines: Vec<_> = seen.conditions().iter().map(line).collect();
+    assert_eq!(lines.len(), expected.len(), "{lines:#?}");
+    assert!(lines.iter().zip(expected).all(|(line, text)| line.contains(text)), "{lines:#?}");
+    assert_eq!(VolumeHealth::from_conditions(&seen.volume_conditions(VOLUME)), health);
+}
+
+#[test]
+fn stale_reports_are_never_healthy() {
+    let mut seen = healthy();
+    seen.reports.advance(STALE_AFTER, |_| true);
+    report(&mut seen, 3, |_| {});
+    expect(&seen, VolumeHealth::Unknown, &["n1 is not reporting", "Unknown node n1", "Unknown node n2"]);
+    assert!(
+        !seen.is_conclusive(&Object::Volume(VOLUME)) && !seen.is_conclusive(&Object::Pool(PoolId(id(2))))
+    );
+    let expected = [
+        "1 of 3 voters are reachable (missing: node n1, node n2)",
+        "n1 is unreachable; node n2 is",
+        "Down node n1",
+        "Down node n2",
+    ];
+    expect(&seen.without_leader(), VolumeHealth::Unavailable, &expected);
+}
+
+#[test]
+fn report_of_an_earlier_epoch_or_another_instance_proves_nothing() {
+    let mut seen = healthy();
+    volume(&mut seen).primary_epoch += 1;
+    expect(&seen, VolumeHealth::Unavailable, &["n1 is opening"]);
+    report(&mut seen, 1, |report| report.summary.instance = Some(Instance(id(9))));
+    expect(&seen, VolumeHealth::Unavailable, &["n1 has restarted", "Unknown node n1"]);
+}
+
+#[test]
+fn redundancy_counts_reachable_replicas_against_the_requested_number() {
+    let (mut seen, pool) = (healthy(), PoolId(id(3)));
+    let replicas = &mut volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas;
+    replicas.insert(ReplicaId(id(13)), Replica { pool, in_sync: None, ..replicas[&ReplicaId(id(11))] });
+    expect(&seen, VolumeHealth::Healthy, &[]);
+    volume(&mut seen).replica_count = 3;
+    expect(&seen, VolumeHealth::Degraded, &["2 of 3 replicas are in sync; pool n3/p3 is out of sync"]);
+    symptom(&mut seen, |symptoms| symptoms.resyncing = [pool].into());
+    expect(&seen, VolumeHealth::Resyncing, &["VolumeResyncing"]);
+    seen.live_nodes = nodes([1, 3]);
+    expect(
+        &seen,
+        VolumeHealth::Degraded,
+        &["QuorumAtRisk", "NodeDown node n2", "NoRedundancy volume v1: 1 of 3"],
+    );
+}
+
+#[test]
+fn failing_and_stalled_io_is_not_healthy() {
+    let mut seen = healthy();
+    symptom(&mut seen, |symptoms| {
+        (symptoms.error, symptoms.has_lost_blocks) = (Some((0, "no space".to_owned())), true)
+    });
+    expect(&seen, VolumeHealth::Degraded, &["no space; pool n1/p1", "VolumeDataLost"]);
+    symptom(&mut seen, |symptoms| symptoms.blocking = [PoolId(id(2))].into());
+    expect(
+        &seen,
+        VolumeHealth::Unavailable,
+        &["pool n2/p2 does not respond", "VolumeIoErrors", "VolumeDataLost"],
+    );
+}
+
+#[test]
+fn pool_is_critical_only_if_writes_can_fail() {
+    let (mut seen, device) = (healthy(), DeviceId(id(1)));
+    let row = serde_json::json!({ "pool": id(1), "path": "/x", "is_missing": false, "capacity_bytes": 0 });
+    seen.state.devices.insert(device, serde_json::from_value(row).expect("valid device"));
+    for (used_mib, free_mib, failure, expected) in [
+        (80, 20, None, &[][..]),
+        (99, 1, None, &["PoolNearFull pool n1/p1: 1 MiB of 100 MiB"]),
+        (49, 1, None, &["PoolFull"]),
+        (1, 1, Some("lane stopped"), &["DeviceDamaged device n1:/x: lane stopped"]),
+        (0, 0, Some("missing"), &["DeviceMissing"]),
+    ] {
+        report(&mut seen, 1, |report| {
+            let device = report.summary.devices.entry(device).or_default();
+            (device.used_bytes, device.free_bytes) = (used_mib << 20, free_mib << 20);
+            device.failure = failure.map(str::to_owned);
+        });
+        expect(&seen, VolumeHealth::Healthy, expected);
+    }
+}
+
+#[test]
+fn member_node_and_credential_problems_are_reported() {
+    let mut seen = healthy();
+    seen.followers
+        .insert(MemberId(2), FollowerStatus { lag_entries: 500, is_reachable: true, diverged: true });
+    seen.state.members.insert(MemberId(4), ControlMember { disk: DiskId(id(4)), address: String::new() });
+    report(&mut seen, 2, |report| {
+        (report.summary.version, report.summary.clock_offset_ms) = ("9".to_owned(), -5000)
+    });
+    set_scheduling(&mut seen.state, 3, SchedulingState::Cordoned);
+    for (name, days) in [("old", 0), ("soon", 3), ("late", 300)] {
+        let (role, expires_at_ms) = (CredentialRole::Viewer, days * 86_400_000);
+        seen.state
+            .credentials
+            .insert(name.to_owned(), Credential { role, certificate: String::new(), expires_at_ms });
+    }
+    let expected = [
+        "Diverged node n2",
+        "500 entries",
+        "Orphaned member 4",
+        "9 on n2",
+        "old: expired",
+        "soon: expires within 3 d",
+        "n3: cordoned",
+        "-5000 ms",
+    ];
+    expect(&seen, VolumeHealth::Healthy, &expected);
+}
+
+/// `ASHLAR_WRITE=1` regenerates the table.
+#[test]
+fn reference_lists_every_kind() {
+    const RULER: &str = "| Kind | Severity | Meaning |\n|---|---|---|\n";
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/health.md");
+    let page = std::fs::read_to_string(path).expect("read reference");
+    let (introduction, table) = page.split_once(RULER).expect("find table");
+    let row = |kind: &Kind| {
+        format!("| `{}` | {} | {} |\n", kind.name(), kind.severity().name(), kind.description())
+    };
+    let rows: String = Kind::ALL.iter().map(row).collect();
+    match std::env::var_os("ASHLAR_WRITE") {
+        Some(_) => std::fs::write(path, [introduction, RULER, &rows].concat()).expect("write reference"),
+        None => assert_eq!(table, rows, "run this test with ASHLAR_WRITE=1"),
+    }
+}

@@ -1,0 +1,233 @@
+//! Conditions of volumes: availability, I/O problems and redundancy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Condition, Kind, Object, Severity};
+use crate::ids::{PoolId, VolumeId};
+use crate::report::{STALE_AFTER, VolumeSymptoms};
+use crate::state::{Replica, Segment, Volume};
+use crate::{Bug, ClusterView, State};
+
+/// A one-word summary of a volume's conditions, ordered from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum VolumeHealth {
+    /// The volume is served with the requested redundancy.
+    Healthy,
+    /// The missing redundancy is being restored.
+    Resyncing,
+    /// Redundancy is missing, or some I/O fails.
+    Degraded,
+    /// There is no current information.
+    Unknown,
+    /// I/O is blocked.
+    Unavailable,
+}
+
+impl VolumeHealth {
+    /// Summarizes the conditions of one volume.
+    pub fn from_conditions(conditions: &[Condition]) -> Self {
+        let health = |condition: &Condition| match condition.kind {
+            Kind::VolumeUnavailable | Kind::VolumeStalled => Self::Unavailable,
+            Kind::VolumeStatusUnknown | Kind::MemberFailed => Self::Unknown,
+            Kind::VolumeDegraded | Kind::VolumeNoRedundancy => Self::Degraded,
+            Kind::VolumeResyncing => Self::Resyncing,
+            kind if kind.severity() == Severity::Critical => Self::Degraded,
+            _ => Self::Healthy,
+        };
+        conditions.iter().map(health).max().unwrap_or(Self::Healthy)
+    }
+
+    /// Returns whether the volume is known to serve I/O.
+    pub fn is_available(self) -> bool {
+        self <= Self::Degraded
+    }
+}
+
+/// Explains why a volume is still pending after a control plane recovery or restore, if it is.
+pub fn adoption_condition(state: &State, id: VolumeId) -> Option<Condition> {
+    let names = Vec::from_iter(state.pending_nodes_for(&state.adoptions.get(&id)?.newest.volume));
+    let (cause, remedy) = match names.is_empty() {
+        true => (
+            "no complete replica was found: the volume was deleted after the backup, or is lost".to_owned(),
+            // Another volume may have taken the name.
+            format!("remove it with `ashlar volume delete {id}`"),
+        ),
+        false => (
+            format!("control plane recovery is waiting for nodes {}", names.join(", ")),
+            "run `ashlar node mark-lost` for any that are permanently lost".to_owned(),
+        ),
+    };
+    let nodes = names.iter().filter_map(|name| state.find_node(name)).map(Object::Node);
+    Some(Kind::VolumeUnavailable.on(Object::Volume(id), cause, remedy).caused_by(nodes))
+}
+
+pub(super) fn check(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {
+    let check = VolumeCheck { view, id, volume };
+    match check.availability() {
+        Ok(symptoms) => {
+            check.io(symptoms, found);
+            found.extend(check.redundancy(symptoms));
+        }
+        Err(condition) => found.push(condition),
+    }
+    let failures = view.state.volume_failures(id);
+    if !failures.is_empty() {
+        let remedy = "fix the cause; the task is retried automatically";
+        found.push(Kind::ReconcileFailing.on(Object::Volume(id), failures.join("; "), remedy));
+    }
+}
+
+fn in_sync_pools(segment: &Segment) -> impl Iterator<Item = PoolId> {
+    segment.replicas.values().filter(|replica| replica.in_sync.is_some()).map(|replica| replica.pool)
+}
+
+/// Responsible objects, each with a predicate such as `is unreachable`.
+type Faults = BTreeMap<Object, String>;
+
+struct VolumeCheck<'a> {
+    view: ClusterView<'a>,
+    id: VolumeId,
+    volume: &'a Volume,
+}
+
+impl<'a> VolumeCheck<'a> {
+    fn condition(&self, kind: Kind, summary: &str, faults: Faults, remedy: &str) -> Condition {
+        let details =
+            faults.iter().map(|(object, fault)| format!("{} {fault}", object.describe(self.view.state)));
+        let cause = Vec::from_iter([summary.to_owned()].into_iter().chain(details)).join("; ");
+        kind.on(Object::Volume(self.id), cause, remedy).caused_by(faults.into_keys())
+    }
+
+    /// Returns the failed node or device behind a pool, if there is one.
+    fn fault(&self, pool: PoolId) -> Option<(Object, String)> {
+        let (view, node) = (self.view, self.view.state.node_of(pool)?);
+        if !view.is_live(node) {
+            return Some((Object::Node(node), "is unreachable".to_owned()));
+        }
+        let (device, _) = view.report(node)?.summary.devices.iter().find(|(id, report)| {
+            report.failure.is_some() && view.state.devices.get(*id).is_some_and(|device| device.pool == pool)
+        })?;
+        Some((Object::Device(*device), "is missing or has failed".to_owned()))
+    }
+
+    /// Explains each pool by its failed node or device, or else by `symptom` and the error that the primary saw.
+    fn faults(&self, pools: &BTreeSet<PoolId>, symptom: &str, symptoms: &VolumeSymptoms) -> Faults {
+        let reported = |pool: &PoolId| match symptoms.failures.get(pool) {
+            Some(reason) => (Object::Pool(*pool), format!("{symptom} ({reason})")),
+            None => (Object::Pool(*pool), symptom.to_owned()),
+        };
+        pools.iter().map(|pool| self.fault(*pool).unwrap_or_else(|| reported(pool))).collect()
+    }
+
+    /// Returns the symptoms of a volume that is being served, or else the reason that it is not.
+    fn availability(&self) -> Result<&'a VolumeSymptoms, Condition> {
+        let Self { view, id, volume } = *self;
+        let primary = volume.primary.ok_or_else(|| self.unavailable("no node can serve the volume"))?;
+        let about_primary =
+            |problem| format!("primary node {} {problem}", view.state.node_name(primary.node));
+        let unavailable =
+            |problem| self.unavailable(&about_primary(problem)).caused_by([Object::Node(primary.node)]);
+        if !view.is_live(primary.node) {
+            return Err(unavailable("is unreachable"));
+        }
+        let is_fresh = |age| age < STALE_AFTER || view.state.bug == Some(Bug::TrustStaleReport);
+        let Some((report, _)) = view.reports.latest(primary.node).filter(|(_, age)| is_fresh(*age)) else {
+            let (cause, remedy) =
+                (about_primary("is not reporting"), "run `ashlar cluster check` on that node");
+            return Err(Kind::VolumeStatusUnknown
+                .on(Object::Volume(id), cause, remedy)
+                .caused_by([Object::Node(primary.node)]));
+        };
+        let is_reachable = |segment| in_sync_pools(segment).any(|pool| view.is_pool_live(pool));
+        match report.volumes.get(&id).filter(|report| report.open_epoch == Some(volume.primary_epoch)) {
+            _ if report.summary.instance != Some(primary.instance) => Err(unavailable("has restarted")),
+            None => Err(unavailable("is opening the volume")),
+            Some(report) if report.symptoms.is_suspended => Err(unavailable("has suspended the volume")),
+            Some(report) if volume.segments.iter().all(is_reachable) => Ok(&report.symptoms),
+            Some(_) => Err(self.unavailable("a segment has no reachable in-sync replica")),
+        }
+    }
+
+    fn unavailable(&self, summary: &str) -> Condition {
+        let state = self.view.state;
+        let pools: BTreeSet<_> = self.volume.segments.iter().flat_map(in_sync_pools).collect();
+        let mut faults: Faults = pools.iter().filter_map(|pool| self.fault(*pool)).collect();
+        // The summary names an unreachable primary.
+        faults.retain(|object, _| {
+            self.volume.primary.is_none_or(|primary| *object != Object::Node(primary.node))
+        });
+        if state.bug == Some(Bug::OmitCause) {
+            faults.clear();
+        }
+        let remedy = "restore these nodes, their devices and their links; if they are lost, see `ashlar volume recover --help`";
+        let mut condition = self.condition(Kind::VolumeUnavailable, summary, faults, remedy);
+        condition.cause +=
+            &format!("; the latest data is on node {}", state.describe_required_nodes(self.volume));
+        condition
+    }
+
+    fn io(&self, symptoms: &VolumeSymptoms, found: &mut Vec<Condition>) {
+        if !symptoms.blocking.is_empty() && self.view.state.bug != Some(Bug::IgnoreStall) {
+            found.push(self.condition(
+                Kind::VolumeStalled,
+                "I/O is waiting for a replica",
+                self.faults(&symptoms.blocking, "does not respond", symptoms),
+                "restore the replica's node, device or link to the primary; evicting it needs a quorum and another replica",
+            ));
+        }
+        if let Some((segment, error)) = &symptoms.error {
+            let pools =
+                self.volume.segments.get(*segment as usize).into_iter().flat_map(in_sync_pools).collect();
+            found.push(self.condition(
+                Kind::VolumeIoErrors,
+                &format!("requests are failing: {error}"),
+                self.faults(&pools, "holds the affected data", symptoms),
+                "check the free space and the devices of these pools, and their links to the primary",
+            ));
+        }
+        if symptoms.has_lost_blocks {
+            found.push(Kind::VolumeDataLost.on(
+                Object::Volume(self.id),
+                "some blocks have no intact replica",
+                "restore the affected data from a backup; the primary's log has the offsets",
+            ));
+        }
+    }
+
+    /// Counts replicas per segment. One that is being built in addition to the requested number is no problem.
+    fn redundancy(&self, symptoms: &VolumeSymptoms) -> Option<Condition> {
+        let (state, desired) = (self.view.state, self.volume.replica_count as usize);
+        // Without a quorum, the in-sync set still lists the replicas of nodes that are down.
+        let is_usable = |replica: &&Replica| {
+            let node = state.node_of(replica.pool).filter(|node| self.view.is_live(*node));
+            node.and_then(|node| state.nodes.get(&node))
+                .is_some_and(|node| replica.in_sync == Some(node.instance))
+        };
+        let is_resyncing = |pool: &PoolId| symptoms.resyncing.contains(pool) && self.fault(*pool).is_none();
+        let (mut fewest, mut is_recovering, mut pools) = (desired, true, BTreeSet::new());
+        for segment in &self.volume.segments {
+            let usable = segment.replicas.values().filter(is_usable).count();
+            if usable < desired {
+                let others = || {
+                    segment
+                        .replicas
+                        .values()
+                        .filter(|replica| !is_usable(replica))
+                        .map(|replica| replica.pool)
+                };
+                fewest = fewest.min(usable);
+                is_recovering &= usable + others().filter(is_resyncing).count() >= desired;
+                pools.extend(others());
+            }
+        }
+        let restore = "restore the replica's node or device, or provide capacity for a rebuild";
+        let (kind, remedy) = match fewest {
+            _ if fewest == desired => return None,
+            _ if is_recovering => (Kind::VolumeResyncing, "wait; `ashlar operation list` shows the progress"),
+            0 | 1 => (Kind::VolumeNoRedundancy, restore),
+            _ => (Kind::VolumeDegraded, restore),
+        };
+        let summary = format!("{fewest} of {desired} replicas are in sync");
+        Some(self.condition(kind, &summary, self.faults(&pools, "is out of sync", symptoms), remedy))
+    }
+}

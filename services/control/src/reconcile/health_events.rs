@@ -1,0 +1,61 @@
+//! Records raised and cleared health conditions, which turns them into events (CONTROL C16).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::health::{ConditionKey, LISTED_PER_KIND_MAX, Observation};
+use crate::raft::{Member, Storage};
+use crate::{Command, Entry};
+
+/// Time between evaluations, each of which visits every volume.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long a change must last. Keeps switchovers and the opening of new volumes out of the event log.
+const RECORD_AFTER: Duration = Duration::from_secs(4);
+
+#[derive(Debug, Default)]
+pub(super) struct HealthEvents {
+    last_pass: Duration,
+    /// Since when each condition has differed from its record.
+    changes: BTreeMap<ConditionKey, Duration>,
+}
+
+impl HealthEvents {
+    pub(super) fn tick<S: Storage>(&mut self, member: &mut Member<S>, now_ms: u64, elapsed: Duration) {
+        if elapsed < self.last_pass + INTERVAL {
+            return;
+        }
+        self.last_pass = elapsed;
+        if let Some(command) = self.plan(&Observation::new(member, now_ms), elapsed) {
+            // A command that is not applied is planned again.
+            drop(member.propose(&Entry { now_ms, request: None, command }));
+        }
+    }
+
+    fn plan(&mut self, observation: &Observation, elapsed: Duration) -> Option<Command> {
+        let (recorded, before) = (&observation.state.conditions, std::mem::take(&mut self.changes));
+        let mut is_due = |key: &ConditionKey| {
+            let since = before.get(key).copied().unwrap_or(elapsed);
+            let is_due = elapsed >= since + RECORD_AFTER;
+            self.changes.extend((!is_due).then(|| (key.clone(), since)));
+            is_due
+        };
+        let current: BTreeMap<_, _> =
+            observation.conditions().into_iter().map(|found| (found.key(), found.cause)).collect();
+        let (mut raised, mut cleared, mut counts) = (Vec::new(), Vec::new(), BTreeMap::<&str, usize>::new());
+        for key in recorded.keys() {
+            *counts.entry(&key.kind).or_default() += 1;
+            if !current.contains_key(key) && observation.is_conclusive(&key.object) && is_due(key) {
+                cleared.push(key.clone());
+            }
+        }
+        for (key, cause) in current.iter().filter(|(key, _)| !recorded.contains_key(*key)) {
+            let count = counts.entry(&key.kind).or_default();
+            *count += 1;
+            if *count <= LISTED_PER_KIND_MAX && is_due(key) {
+                raised.push((key.clone(), cause.clone()));
+            }
+        }
+        (raised.len() + cleared.len() > 0).then_some(Command::RecordConditions { raised, cleared })
+    }
+}
