@@ -11,6 +11,7 @@ const FILES: &[&str] = &[
     "ashlar/v1/credential.proto",
     "ashlar/v1/device.proto",
     "ashlar/v1/event.proto",
+    "ashlar/v1/health.proto",
     "ashlar/v1/node.proto",
     "ashlar/v1/operation.proto",
     "ashlar/v1/volume.proto",

@@ -26,9 +26,9 @@ use ashlar_proto::v1::{
     AddMemberRequest, AddMemberResponse, BackupClusterRequest, BackupClusterResponse, CheckMembersRequest,
     CheckMembersResponse, Cluster, CreateClusterRequest, CreateClusterResponse, CreateJoinTokenRequest,
     CreateJoinTokenResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, GetClusterRequest,
-    GetClusterResponse, JoinClusterRequest, JoinClusterResponse, Member, MemberRole, RecoverClusterRequest,
-    RecoverClusterResponse, RemoveMemberRequest, RemoveMemberResponse, RestoreClusterRequest,
-    RestoreClusterResponse,
+    GetClusterResponse, GetHealthRequest, GetHealthResponse, JoinClusterRequest, JoinClusterResponse, Member,
+    MemberRole, RecoverClusterRequest, RecoverClusterResponse, RemoveMemberRequest, RemoveMemberResponse,
+    RestoreClusterRequest, RestoreClusterResponse,
 };
 use prost_types::Timestamp;
 use tokio::time::Instant;
@@ -110,6 +110,17 @@ impl ClusterService for Api {
             self.probe_reachability(&mut cluster).await?;
         }
         Ok(Response::new(GetClusterResponse { cluster: Some(cluster) }))
+    }
+
+    async fn get_health(
+        &self,
+        request: Request<GetHealthRequest>,
+    ) -> Result<Response<GetHealthResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        match self.plane.member() {
+            Err(status) if self.plane.is_unjoined() => Err(status),
+            _ => Ok(Response::new(GetHealthResponse { health: Some(self.health().await) })),
+        }
     }
 
     async fn create_join_token(

@@ -12,6 +12,7 @@
 //! | `volume_requests` | volume lookups and changes through the control plane |
 //! | `volume_status`, `volume_report` | live volume status: fetching it, and producing it on the primary |
 //! | `rebalance` | the settings and progress of rebalancing |
+//! | `health` | health conditions in API form |
 //! | `revocation` | waiting for a revoked host's I/O to drain |
 //! | `stored_clusters` | the clusters recorded on this node's devices |
 //! | `device_format` | formatting of devices that are being added |
@@ -26,6 +27,7 @@ mod credentials;
 mod device_format;
 mod devices;
 mod events;
+mod health;
 mod member;
 mod names;
 mod nodes;

@@ -38,7 +38,10 @@ impl NodeService for Api {
         request: Request<ListNodesRequest>,
     ) -> Result<Response<ListNodesResponse>, Status> {
         let is_forwarded = self.check_caller(request.metadata()).await?;
-        let nodes = self.plane.nodes(is_forwarded).await?;
+        let mut nodes = self.plane.nodes(is_forwarded).await?;
+        if !is_forwarded {
+            self.add_node_conditions(&mut nodes).await;
+        }
         Ok(Response::new(ListNodesResponse { nodes }))
     }
 

@@ -17,6 +17,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("ClusterService/CreateJoinToken", &[Admin]),
     ("ClusterService/FinalizeUpgrade", &[Admin]),
     ("ClusterService/GetCluster", &[Admin, Viewer]),
+    ("ClusterService/GetHealth", &[Admin, Viewer]),
     ("ClusterService/RemoveMember", &[Admin]),
     ("CredentialService/CreateCredential", &[Admin]),
     ("CredentialService/DeleteCredential", &[Admin]),

@@ -1,10 +1,10 @@
-//! A primary's report on its volumes: health, replicas, scrub, connected hosts and I/O counters.
+//! A primary's report on its volumes: replicas, scrub, connected hosts and I/O counters.
 
 use std::collections::BTreeMap;
 
-use ashlar_proto::v1::{BlockCounts, Replica, Resync, Scrub, ScrubStage, Volume, VolumeHealth, VolumeLoad};
+use ashlar_proto::v1::{BlockCounts, Replica, Resync, Scrub, ScrubStage, Volume, VolumeLoad};
 use ashlar_target::target::NamespaceMetrics;
-use ashlar_volume::status::{self, Health, ReplicaStatus, ScrubProgress, VolumeStatus};
+use ashlar_volume::status::{self, ReplicaStatus, ScrubProgress, VolumeStatus};
 
 use crate::convert::timestamp;
 use crate::target_view::TargetView;
@@ -39,15 +39,8 @@ pub(crate) async fn with_usage(volumes: Vec<VolumeStatus>, target: &dyn TargetVi
 }
 
 fn status_to_proto(volume: VolumeStatus) -> Volume {
-    let health = match volume.health {
-        Health::Healthy => VolumeHealth::Healthy,
-        Health::Resyncing => VolumeHealth::Resyncing,
-        Health::Degraded => VolumeHealth::Degraded,
-        Health::Unavailable => VolumeHealth::Unavailable,
-    };
     Volume {
         uid: volume.id,
-        health: health.into(),
         replicas: volume.replicas.into_iter().map(replica).collect(),
         blocks: Some(BlockCounts {
             corrupted: volume.corrupted_blocks,

@@ -5,10 +5,11 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use ashlar_control::apply::REPLICAS_MAX;
+use ashlar_control::health::{Condition, adoption_condition};
 use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::operator::{NewVolume, Request, VolumeUpdate};
 use ashlar_control::scheduler::{FailureDomain, pending_segments};
-use ashlar_control::state::{self, ANY_HOST, Adoption, BlockSize, State, subsystem};
+use ashlar_control::state::{self, ANY_HOST, BlockSize, State, subsystem};
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{CreateVolumeRequest, Replica, Volume, VolumeHealth};
@@ -58,12 +59,9 @@ impl Api {
     /// Resolves a volume name or ID, failing if the volume is pending control plane recovery.
     pub(crate) async fn resolve_mutable(&self, name_or_id: &str) -> Result<VolumeId, Status> {
         let id = self.resolve(name_or_id).await?;
-        let pending =
-            move |state: &State| state.adoptions.get(&id).map(|adoption| blocked_reason(state, id, adoption));
-        match self.plane.read_local(pending).await? {
-            Some(reason) => {
-                Err(Reason::NotReady.status(format!("volume {name_or_id} cannot be changed yet: {reason}")))
-            }
+        match self.plane.read_local(move |state| adoption_condition(state, id)).await? {
+            Some(Condition { cause, remedy, .. }) => Err(Reason::NotReady
+                .status(format!("volume {name_or_id} cannot be changed yet: {cause}; {remedy}"))),
             None => Ok(id),
         }
     }
@@ -203,31 +201,8 @@ fn parse_hosts(nqns: &[String], any: bool) -> Result<BTreeSet<String>, Status> {
 }
 
 pub(crate) fn find(state: &State, id: VolumeId) -> Option<Volume> {
-    let pending = || {
-        let adoption = state.adoptions.get(&id)?;
-        Some(Volume {
-            reason: blocked_reason(state, id, adoption),
-            ..to_proto(state, id, &adoption.newest.volume)
-        })
-    };
-    state.volumes.get(&id).map(|volume| to_proto(state, id, volume)).or_else(pending)
-}
-
-/// Explains why a volume is still pending after a control plane recovery or restore.
-fn blocked_reason(state: &State, id: VolumeId, adoption: &Adoption) -> String {
-    let pending_nodes = state.pending_nodes_for(adoption);
-    if pending_nodes.is_empty() {
-        // Suggest the ID, because another volume may have taken the name.
-        return format!(
-            "no complete replica was found: the volume was deleted after the backup, or is lost. Remove \
-             it with `ashlar volume delete {id}`"
-        );
-    }
-    let names = Vec::from_iter(pending_nodes).join(", ");
-    format!(
-        "control plane recovery is waiting for nodes {names}. Run `ashlar node mark-lost` for any that \
-         are permanently lost"
-    )
+    let pending = || Some(&state.adoptions.get(&id)?.newest.volume);
+    state.volumes.get(&id).or_else(pending).map(|volume| to_proto(state, id, volume))
 }
 
 /// Parses a failure domain. An empty one selects the default.
@@ -240,7 +215,7 @@ fn parse_failure_domain(text: &str) -> Option<FailureDomain> {
     }
 }
 
-/// Converts a control plane volume to its API form. Health is unavailable until live status is added.
+/// Converts a control plane volume to its API form. Health is unknown until live status is added.
 fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
     let mut replicas = BTreeMap::<PoolId, Replica>::new();
     for replica in volume.segments.iter().flat_map(|segment| segment.replicas.values()) {
@@ -261,7 +236,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         uid: id.to_string(),
         display_name: volume.name.clone(),
         size_bytes: volume.bytes,
-        health: VolumeHealth::Unavailable.into(),
+        health: VolumeHealth::Unknown.into(),
         primary_epoch: volume.primary_epoch,
         replicas: replicas.into_values().collect(),
         subsystem_nqn: subsystem(id),
@@ -277,24 +252,8 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         resync_limit: volume.resync_limit.map_or(0, NonZeroU64::get),
         failure_domain: volume.domain.to_string(),
         pending_segments: pending_segments(state, volume),
-        reconcile_errors: state.volume_failures(id),
         filesystem: volume.format.as_ref().map(|format| format.filesystem.clone()).unwrap_or_default(),
         formatting: volume.format.as_ref().is_some_and(|format| !format.is_done),
-        reason: format!(
-            "the latest data is on node {}{}",
-            state.describe_required_nodes(volume),
-            missing_device_suffix(state, volume)
-        ),
         ..Volume::default()
-    }
-}
-
-/// Returns a message suffix naming the nodes that cannot become primary because a device is missing.
-fn missing_device_suffix(state: &State, volume: &state::Volume) -> String {
-    let nodes: Vec<String> = volume.blocked_nodes.iter().map(|node| state.node_name(*node)).collect();
-    if nodes.is_empty() {
-        String::new()
-    } else {
-        format!("; a required device is missing on {}", nodes.join(", "))
     }
 }

@@ -15,65 +15,59 @@ use uuid::Uuid;
 
 use crate::context::Api;
 use crate::convert::to_status;
+use crate::health::set_conditions;
 use crate::volume_report::with_usage;
+use crate::volume_requests::find;
 
 /// Timeout for querying a primary. After it, the primary's volumes are reported as unavailable.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// If all in-sync replicas of some segment are on nodes that are down, returns the name of one such node.
-fn blocking_node(state: &State, volume: &state::Volume) -> Option<String> {
-    volume.segments.iter().find_map(|segment| {
-        let nodes = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
-        let mut nodes = nodes.filter_map(|replica| state.node_of(replica.pool)).peekable();
-        let first = *nodes.peek()?;
-        nodes.all(|node| state.is_down(node)).then(|| state.node_name(first))
-    })
-}
-
-/// Merges the primary's report into a volume.
-fn merge(state: &State, record: &state::Volume, volume: &mut Volume, reported: Volume) {
-    let blocked = blocking_node(state, record);
-    // The primary reports only existing replicas, so it cannot detect that there are too few.
-    let has_too_few = record.segments.iter().any(|item| item.replicas.len() < record.replica_count as usize);
-    volume.set_health(match reported.health() {
-        VolumeHealth::Healthy if has_too_few || blocked.is_some() => VolumeHealth::Degraded,
-        health => health,
-    });
+/// Merges the primary's details into a volume whose health is set.
+fn merge(volume: &mut Volume, reported: Volume) {
     (volume.blocks, volume.scrub, volume.load) = (reported.blocks, reported.scrub, reported.load);
-    (volume.replicas, volume.connected_host_nqns) = (reported.replicas, reported.connected_host_nqns);
-    volume.reason = match volume.health() {
-        VolumeHealth::Unavailable => format!("node {} is opening the volume", volume.primary_node),
-        _ => blocked.map_or_else(String::new, |node| {
-            format!("the only in-sync replica of a segment is on node {node}, which is unreachable")
-        }),
-    };
+    volume.connected_host_nqns = reported.connected_host_nqns;
+    // The primary's copy of the state may lag, and must not contradict the health.
+    if volume.health() != VolumeHealth::Healthy
+        || volume.replicas.iter().any(|replica| replica.segments_offline > 0)
+    {
+        volume.replicas = reported.replicas;
+    }
 }
 
 impl Api {
-    /// Adds health, replica status and load to volumes. Those that no primary reports stay unavailable.
+    /// Adds health, replica status and load to volumes.
     pub(crate) async fn add_live_status(&self, volumes: &mut [Volume]) {
-        let Ok(state) = &self.plane.read_local(State::clone).await else { return };
-        let mut by_primary = BTreeMap::<Primary, BTreeMap<_, _>>::new();
-        for volume in volumes {
-            let record = Uuid::parse_str(&volume.uid).ok().and_then(|id| state.volumes.get(&VolumeId(id)));
-            if let Some(record @ state::Volume { primary: Some(primary), .. }) = record {
-                by_primary.entry(*primary).or_default().insert(volume.uid.clone(), (record, volume));
+        let Ok(mut observation) = self.plane.observe().await else { return };
+        let state = &observation.state.clone();
+        let id_of = |uid: &str| VolumeId(Uuid::parse_str(uid).unwrap_or_default());
+        let mut by_primary = BTreeMap::<Primary, Vec<_>>::new();
+        for volume in &*volumes {
+            if let Some(primary) = state.volumes.get(&id_of(&volume.uid)).and_then(|volume| volume.primary) {
+                by_primary.entry(primary).or_default().push(volume.uid.clone());
             }
         }
-        let queries = by_primary
-            .iter()
-            .map(|(primary, volumes)| self.query_primary(state, *primary, volumes.keys().cloned().collect()));
+        let queries =
+            by_primary.iter().map(|(primary, uids)| self.query_primary(state, *primary, uids.clone()));
         let responses = join_all(Vec::from_iter(queries)).await;
-        for (mut volumes, response) in by_primary.into_values().zip(responses) {
+        let mut details = BTreeMap::new();
+        // The responses are newer than the observation.
+        for ((primary, uids), response) in by_primary.iter().zip(responses) {
             if response.is_none() {
-                for (_, Volume { reason, primary_node, .. }) in volumes.values_mut() {
-                    *reason = format!("primary node {primary_node} is unreachable; {reason}");
-                }
+                observation.live_nodes.remove(&primary.node);
             }
-            for reported in response.into_iter().flatten() {
-                if let Some((record, volume)) = volumes.remove(&reported.uid) {
-                    merge(state, record, volume, reported);
-                }
+            details.extend(response.into_iter().flatten().map(|volume| (volume.uid.clone(), volume)));
+            for uid in uids.iter().filter(|uid| !details.contains_key(*uid)) {
+                observation.reports.forget_volume(primary.node, id_of(uid));
+            }
+        }
+        for volume in volumes {
+            // All fields must describe the same revision.
+            let id = id_of(&volume.uid);
+            let Some(current) = find(state, id) else { continue };
+            *volume = current;
+            set_conditions(state, volume, &observation.volume_conditions(id));
+            if let Some(reported) = details.remove(&volume.uid) {
+                merge(volume, reported);
             }
         }
     }

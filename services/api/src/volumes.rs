@@ -121,8 +121,8 @@ impl VolumeService for Api {
         let spec = validate_create(request.into_inner().request.unwrap_or_default())?;
         let volume = VolumeId(Uuid::new_v4());
         let state = self.plane.dry_run(operator::Request::CreateVolume { volume, spec }).await?;
-        let (name, uid, subsystem_nqn, reason) = Default::default();
-        let volume = find(&state, volume).map(|volume| Volume { name, uid, subsystem_nqn, reason, ..volume });
+        let (name, uid, subsystem_nqn) = Default::default();
+        let volume = find(&state, volume).map(|volume| Volume { name, uid, subsystem_nqn, ..volume });
         Ok(Response::new(CheckVolumeResponse { volume }))
     }
 

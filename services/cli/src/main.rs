@@ -8,6 +8,7 @@ mod credential;
 mod device;
 mod events;
 mod exit;
+mod health;
 mod host;
 mod identity;
 mod io;

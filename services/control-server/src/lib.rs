@@ -15,6 +15,7 @@
 //! | `operator` | execution of operator requests |
 //! | [`devices`], `operations` | device drain and drain progress |
 //! | `nodes`, `probe` | status of nodes and members |
+//! | `health` | observations for the health model |
 //! | `upgrade` | feature level checks and upgrade finalization |
 //! | `pki` | cluster CA and node certificates |
 //! | [`auth`] | TLS authentication |
@@ -44,6 +45,7 @@ pub mod wire;
 
 mod address;
 mod channels;
+mod health;
 mod member_record;
 mod nodes;
 mod operations;

@@ -57,7 +57,7 @@ fn nodes(member: &LocalMember) -> Vec<Node> {
         topology: node.topology.clone().into_iter().collect(),
         cordoned: node.scheduling != SchedulingState::Ready,
         member_id: node.member.0,
-        reconcile_errors: state.node_failures(*id),
+        conditions: Vec::new(),
         unreachable: node.member != member.identity().id
             && followers.get(&node.member).is_none_or(|follower| !follower.is_reachable),
         pools: state.nonempty_pools(*id).map(pool).collect(),

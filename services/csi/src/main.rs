@@ -8,6 +8,7 @@ mod access;
 mod attachment;
 mod capacity;
 mod cluster;
+mod condition;
 mod controller;
 mod host;
 mod identity;

@@ -1,7 +1,6 @@
 //! `ashlar cluster`: control plane membership, status and upgrades.
 
 mod backup;
-mod check;
 mod wait;
 
 use std::time::Duration;
@@ -18,6 +17,7 @@ use clap::{Args, Subcommand};
 
 use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
+use crate::health;
 use crate::output::{self, Column, Format, render_table, table};
 use crate::units::parse_duration;
 use crate::wait::WaitArgs;
@@ -122,7 +122,7 @@ pub(crate) fn run(command: &ClusterCommand, format: Format) -> Outcome {
         ClusterCommand::Join(args) => join(args),
         ClusterCommand::Wait(args) => wait::run(args),
         ClusterCommand::Status(args) => args.watch.show(|| status(&args.node, format)),
-        ClusterCommand::Check(args) => check::run(args, format),
+        ClusterCommand::Check(args) => health::check(args, format),
         ClusterCommand::FinalizeUpgrade(args) => finalize_upgrade(args),
         ClusterCommand::Remove(args) => remove(args),
         ClusterCommand::Backup(args) => backup::back_up(args),
@@ -173,7 +173,13 @@ fn status(node: &ApiArgs, format: Format) -> Outcome<String> {
     let response = node.call(action, async |channel| {
         ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await
     })?;
-    format.render(&response.into_inner().cluster.unwrap_or_default(), render)
+    let (cluster, health) = (response.into_inner().cluster.unwrap_or_default(), health::fetch(node)?);
+    if format == Format::Table {
+        return Ok(format!("{}\n{}", render(&cluster), health::render_summary(&health)));
+    }
+    let mut document = output::message(&cluster)?;
+    document["health"] = output::message(&health)?;
+    output::document(&document)
 }
 
 fn token(args: &TokenArgs) -> Outcome {
@@ -230,9 +236,7 @@ fn remove(args: &RemoveArgs) -> Outcome {
 
 fn render(cluster: &Cluster) -> String {
     let leadership = match cluster.leader_id {
-        0 => {
-            "no leader: changes are blocked until a majority of voters is reachable; I/O continues".to_owned()
-        }
+        0 => "no leader: changes are blocked until a majority of voters is reachable".to_owned(),
         leader => {
             let failures = match cluster.tolerated_failures {
                 0 => "no failures".to_owned(),

@@ -7,6 +7,7 @@ use serde_json::json;
 use super::{render, state};
 use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
+use crate::health::render_conditions;
 use crate::output::{self, Column, Format, render_table, table};
 use crate::pool::nodes_and_volumes;
 use crate::units::format_bytes;
@@ -67,7 +68,7 @@ fn render_details(node: &Node, volumes: &[&Volume]) -> String {
             summary.push_str(&format!("\nblocked: {}", drain.blocked_reason));
         }
     }
-    node.reconcile_errors.iter().for_each(|error| summary.push_str(&format!("\nfailing {error}")));
+    let conditions = render_conditions(&node.conditions);
     let mut rows = table(&[Column::Text("volume"), Column::Text("replica"), Column::Text("primary")]);
     for volume in volumes {
         let replica_state = match volume.replicas.iter().find(|replica| owns_pool(node, &replica.pool)) {
@@ -78,7 +79,7 @@ fn render_details(node: &Node, volumes: &[&Volume]) -> String {
         let is_primary = if volume.primary_node == node.display_name { "yes" } else { "no" };
         rows.add_row([volume.display_name.as_str(), replica_state, is_primary]);
     }
-    format!("{summary}\n\n{}\n{}", render(std::slice::from_ref(node)), render_table(&rows))
+    format!("{summary}\n{conditions}\n{}\n{}", render(std::slice::from_ref(node)), render_table(&rows))
 }
 
 #[cfg(test)]

@@ -13,8 +13,8 @@ use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
 use ashlar_proto::v1::{
-    CheckMembersRequest, GetClusterRequest, ListDevicesRequest, ListNodesRequest, ListOperationsRequest,
-    ListVolumesResponse,
+    CheckMembersRequest, GetClusterRequest, GetHealthRequest, ListDevicesRequest, ListNodesRequest,
+    ListOperationsRequest, ListVolumesResponse,
 };
 use tonic::Status;
 
@@ -84,6 +84,9 @@ fn api_collectors(args: &SupportArgs) -> Vec<(String, Collector)> {
     vec![
         api_collector(node, "cluster", async |channel| {
             Ok(ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await?.into_inner())
+        }),
+        api_collector(node, "health", async |channel| {
+            Ok(ClusterServiceClient::new(channel).get_health(GetHealthRequest {}).await?.into_inner())
         }),
         api_collector(node, "versions", async |channel| {
             Ok(ClusterServiceClient::new(channel).check_members(CheckMembersRequest {}).await?.into_inner())

@@ -20,6 +20,7 @@ pub(crate) use self::create::fetch_with_paths;
 use crate::api::ApiArgs;
 use crate::device::online::device_table;
 use crate::exit::{Failure, Outcome};
+use crate::health::render_conditions;
 use crate::output::{self, Column, Format, render_table, table};
 use crate::units::format_bytes;
 use crate::watch::{ListArgs, WatchArgs};
@@ -177,18 +178,12 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
             scrubs.add_row(scrub_row(volume));
         }
     }
-    let primary_status = |volume: &Volume| match (volume.reason.as_str(), volume.primary_node.as_str()) {
-        ("", "") => None,
-        ("", node) => Some(format!("{}: primary is {node}\n", volume.display_name)),
-        (reason, node) if volume.health() != VolumeHealth::Unavailable => {
-            Some(format!("{}: primary is {node}; {reason}\n", volume.display_name))
-        }
-        (reason, _) => Some(format!("{} is unavailable: {reason}\n", volume.display_name)),
+    let status = |volume: &Volume| match (volume.primary_node.as_str(), render_conditions(&volume.conditions))
+    {
+        ("", conditions) => conditions,
+        (node, conditions) => format!("{}: primary is {node}\n{conditions}", volume.display_name),
     };
-    let errors = all.iter().flat_map(|volume| {
-        volume.reconcile_errors.iter().map(|error| format!("{}: failing {error}\n", volume.display_name))
-    });
-    let primary_status: String = all.iter().filter_map(primary_status).chain(errors).collect();
+    let primary_status: String = all.iter().map(status).collect();
     let all_replicas =
         all.iter().flat_map(|volume| volume.replicas.iter().map(move |replica| (volume, replica)));
     let (volumes, replicas, scrubs) =
@@ -217,7 +212,7 @@ pub(crate) fn replica_table<'a>(all: impl IntoIterator<Item = (&'a Volume, &'a R
 
 fn health(health: VolumeHealth) -> &'static str {
     match health {
-        VolumeHealth::Unspecified => "?",
+        VolumeHealth::Unspecified | VolumeHealth::Unknown => "unknown",
         VolumeHealth::Healthy => "healthy",
         VolumeHealth::Resyncing => "resyncing",
         VolumeHealth::Degraded => "degraded",

@@ -45,7 +45,7 @@ impl VolumeHealth {
 
 /// Explains why a volume is still pending after a control plane recovery or restore, if it is.
 pub fn adoption_condition(state: &State, id: VolumeId) -> Option<Condition> {
-    let names = Vec::from_iter(state.pending_nodes_for(&state.adoptions.get(&id)?.newest.volume));
+    let names = Vec::from_iter(state.pending_nodes_for(state.adoptions.get(&id)?));
     let (cause, remedy) = match names.is_empty() {
         true => (
             "no complete replica was found: the volume was deleted after the backup, or is lost".to_owned(),

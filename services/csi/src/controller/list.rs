@@ -1,35 +1,20 @@
 //! `ListVolumes`, `ControllerGetVolume` and `GetCapacity`.
 
-use ashlar_proto::v1::{self, Volume, VolumeHealth};
+use ashlar_proto::v1::{self, Volume};
 use tonic::{Code, Status};
 
 use super::volumes::to_csi_volume;
 use super::{Controller, required};
 use crate::access;
 use crate::attachment::active_attachments;
+use crate::condition::condition;
 use crate::parameters::VolumeParameters;
 use ashlar_csi::v1::list_volumes_response::Entry;
 use ashlar_csi::v1::volume_capability::access_mode::Mode;
 use ashlar_csi::v1::{
     ControllerGetVolumeResponse, GetCapacityRequest, GetCapacityResponse, ListVolumesRequest,
-    ListVolumesResponse, VolumeCapability, VolumeCondition, VolumeStatus,
+    ListVolumesResponse, VolumeCapability, VolumeStatus,
 };
-
-/// Converts a volume's health to a CSI volume condition.
-fn condition(volume: &Volume) -> VolumeCondition {
-    let (abnormal, message) = match volume.health() {
-        VolumeHealth::Healthy => (false, "all replicas are in sync".to_owned()),
-        VolumeHealth::Resyncing => (false, "a replica is resyncing".to_owned()),
-        VolumeHealth::Degraded if !volume.reason.is_empty() => (true, volume.reason.clone()),
-        VolumeHealth::Degraded => {
-            (true, "a replica is offline; another failure may make the volume unavailable".to_owned())
-        }
-        VolumeHealth::Unavailable | VolumeHealth::Unspecified => {
-            (true, format!("volume is unavailable: {}", volume.reason))
-        }
-    };
-    VolumeCondition { abnormal, message }
-}
 
 /// Returns the nodes that a volume is published to, and its condition.
 fn status(volume: &Volume) -> VolumeStatus {

@@ -1,19 +1,24 @@
 //! `NodeGetVolumeStats` and `NodeExpandVolume`.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use ashlar_proto::v1::Volume;
 use tonic::Status;
 use uuid::Uuid;
 
 use super::{Cluster, Node, POLL_INTERVAL, SHORT_TIMEOUT, find_mount, io_error, volume_id};
 use crate::attachment::SUBSYSTEM_NQN_PREFIX;
 use crate::capacity::bounds;
+use crate::condition::condition;
 use crate::host::{Disk, FilesystemUsage, Host, Mount};
 use ashlar_csi::v1::volume_usage::Unit;
 use ashlar_csi::v1::{
     NodeExpandVolumeRequest, NodeExpandVolumeResponse, NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse,
     VolumeCondition, VolumeUsage,
 };
+
+/// How long a statistics request waits for the volume's health. Usage is reported even without the cluster.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn usage((total, available): (u64, u64), unit: Unit) -> VolumeUsage {
     let to_i64 = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
@@ -31,6 +36,15 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let mount =
             find_mount(&mounts, &mount_point).filter(|mount| mount.uses_disk(&disk)).ok_or_else(not_found)?;
         Ok((disk, mount.clone()))
+    }
+
+    /// Returns the cluster's description of an attached volume, unless the cluster does not respond.
+    async fn query_volume(&self, id: Uuid) -> Option<Volume> {
+        let (_, attachment) = self.attachments().ok()?.into_keys().find(|(volume, _)| *volume == id)?;
+        tokio::time::timeout(HEALTH_TIMEOUT, self.cluster.attached_volume(id, &attachment.host_nqn()))
+            .await
+            .ok()?
+            .ok()
     }
 
     pub(super) async fn stats(
@@ -56,7 +70,11 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let (abnormal, message) = match () {
             () if live == 0 => (true, "no live path to the volume; I/O is blocked".to_owned()),
             () if mount.is_filesystem_read_only => (true, "the file system is read-only".to_owned()),
-            () => (false, format!("{live} of {} paths are live", paths.len())),
+            () => {
+                let VolumeCondition { abnormal, message } =
+                    condition(&self.query_volume(id).await.unwrap_or_default());
+                (abnormal, format!("{live} of {} paths are live; {message}", paths.len()))
+            }
         };
         Ok(NodeGetVolumeStatsResponse {
             usage,

@@ -207,7 +207,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
     }
 
     /// Returns the controllers of this node's attachments, grouped by volume and attachment.
-    fn attachments(&self) -> Result<BTreeMap<(Uuid, Attachment), Vec<Controller>>, Status> {
+    pub(super) fn attachments(&self) -> Result<BTreeMap<(Uuid, Attachment), Vec<Controller>>, Status> {
         let mut all: BTreeMap<(Uuid, Attachment), Vec<Controller>> = BTreeMap::new();
         for controller in self.controllers()? {
             let id = controller

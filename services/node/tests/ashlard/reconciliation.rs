@@ -10,7 +10,13 @@ use crate::replication::{cluster, cluster_of, create, eventually, use_volume};
 use crate::volumes::temp_dir;
 
 fn reconcile_errors(nodes: &Result<Vec<Node>, Status>) -> Option<String> {
-    Some(nodes.as_ref().ok()?.iter().flat_map(|node| node.reconcile_errors.clone()).collect())
+    let conditions = nodes.as_ref().ok()?.iter().flat_map(|node| &node.conditions);
+    Some(
+        conditions
+            .filter(|found| found.kind == "ReconcileFailing")
+            .map(|found| found.cause.as_str())
+            .collect(),
+    )
 }
 
 fn has_event(member: &Member, kind: EventType) -> bool {

@@ -1,0 +1,76 @@
+//! Converts the results of the health model to their API form (CONTROL C16).
+
+use ashlar_control::State;
+use ashlar_control::health::{Condition, Object, Severity, VolumeHealth, listed};
+use ashlar_proto::v1;
+use uuid::Uuid;
+
+use crate::context::Api;
+use crate::convert::timestamp;
+
+fn to_proto(state: &State, condition: &Condition) -> v1::Condition {
+    let reference = |object: &Object| v1::ObjectReference {
+        r#type: object.type_name().to_owned(),
+        uid: object.id(),
+        display_name: object.name(state),
+    };
+    let severity = match condition.kind.severity() {
+        Severity::Warning => v1::Severity::Warning,
+        Severity::Critical => v1::Severity::Critical,
+    };
+    v1::Condition {
+        kind: condition.kind.name().to_owned(),
+        severity: severity.into(),
+        object: Some(reference(&condition.object)),
+        cause: condition.cause.clone(),
+        remedy: condition.remedy.clone(),
+        caused_by: condition.caused_by.iter().map(reference).collect(),
+        raise_time: state.conditions.get(&condition.key()).map(|time_ms| timestamp(time_ms / 1000)),
+    }
+}
+
+/// Sets the fields of a volume that derive from its conditions.
+pub(crate) fn set_conditions(state: &State, volume: &mut v1::Volume, conditions: &[Condition]) {
+    volume.set_health(match VolumeHealth::from_conditions(conditions) {
+        VolumeHealth::Healthy => v1::VolumeHealth::Healthy,
+        VolumeHealth::Resyncing => v1::VolumeHealth::Resyncing,
+        VolumeHealth::Degraded => v1::VolumeHealth::Degraded,
+        VolumeHealth::Unknown => v1::VolumeHealth::Unknown,
+        VolumeHealth::Unavailable => v1::VolumeHealth::Unavailable,
+    });
+    let critical = conditions.iter().find(|condition| condition.kind.severity() == Severity::Critical);
+    volume.reason = critical.map(|condition| condition.cause.clone()).unwrap_or_default();
+    volume.conditions = conditions.iter().map(|condition| to_proto(state, condition)).collect();
+}
+
+impl Api {
+    pub(crate) async fn health(&self) -> v1::Health {
+        let (all, state) = match self.plane.observe_confirmed().await {
+            Ok(observation) => (observation.conditions(), observation.state),
+            Err(condition) => (vec![condition], State::new(Uuid::nil())),
+        };
+        let conditions: Vec<_> = listed(&all).map(|condition| to_proto(&state, condition)).collect();
+        let kinds = all.chunk_by(|a, b| a.kind == b.kind);
+        v1::Health {
+            status: conditions.first().map_or(v1::Severity::Ok.into(), |worst| worst.severity),
+            counts: kinds.map(|same| (same[0].kind.name().to_owned(), same.len() as u32)).collect(),
+            conditions,
+        }
+    }
+
+    pub(crate) async fn add_node_conditions(&self, nodes: &mut [v1::Node]) {
+        let observation = match self.plane.observe().await {
+            Ok(observation) => observation,
+            Err(condition) => {
+                let condition = to_proto(&State::new(Uuid::nil()), &condition);
+                return nodes.iter_mut().for_each(|node| node.conditions.push(condition.clone()));
+            }
+        };
+        for condition in observation.infrastructure_conditions() {
+            let uid = condition.object.node(&observation.state).map(|node| node.to_string());
+            if let Some(node) = nodes.iter_mut().find(|node| Some(&node.uid) == uid.as_ref()) {
+                node.conditions.push(to_proto(&observation.state, &condition));
+            }
+        }
+    }
+}

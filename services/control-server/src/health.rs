@@ -1,0 +1,37 @@
+//! Takes observations of the local member for the health model (CONTROL C16).
+
+use std::time::Duration;
+
+use ashlar_control::health::{Condition, Observation, member_failed};
+use tokio::time::timeout;
+
+use crate::clock::now_ms;
+use crate::plane::ControlPlane;
+
+/// How long to wait for the Raft driver, and for a quorum. Longer than an election.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+impl ControlPlane {
+    /// Returns what the local member knows.
+    ///
+    /// # Errors
+    /// Returns the condition to report if the member is not running or does not respond.
+    pub async fn observe(&self) -> Result<Observation, Condition> {
+        let raft = self.raft().map_err(|error| member_failed(&error.to_string()))?;
+        match timeout(TIMEOUT, raft.read_local(|member| Observation::new(member, now_ms()))).await {
+            Ok(observation) => observation.map_err(|error| member_failed(&error.to_string())),
+            Err(_) => Err(member_failed("this node's control plane member does not respond")),
+        }
+    }
+
+    /// Like [`Self::observe`], but first confirms with a quorum that the known leader still works.
+    ///
+    /// # Errors
+    /// See [`Self::observe`].
+    pub async fn observe_confirmed(&self) -> Result<Observation, Condition> {
+        let is_confirmed = self.observe().await?.has_leader()
+            && matches!(timeout(TIMEOUT, self.read(|_| ())).await, Ok(Ok(())));
+        let observation = self.observe().await?;
+        Ok(if is_confirmed { observation } else { observation.without_leader() })
+    }
+}
