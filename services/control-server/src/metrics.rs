@@ -106,8 +106,8 @@ pub struct RaftMetrics {
     pub learners: u64,
     /// Number of further voters that can fail without losing quorum. Leader only.
     pub tolerated_failures: Option<u64>,
-    /// Replication lag of each peer, in entries. Leader only.
-    pub lags: BTreeMap<MemberId, u64>,
+    /// Replication lag of each peer in entries, with the name of its node. Leader only.
+    pub lags: BTreeMap<MemberId, (String, u64)>,
     /// Index of the last applied entry.
     pub applied_index: u64,
     /// Number of local log entries not yet applied.
@@ -142,6 +142,12 @@ impl ControlPlane {
 fn collect_metrics(member: &LocalMember) -> RaftMetrics {
     let (raft_status, voters, log) = (member.status(), member.voters().len() as u64, member.log_size());
     let (is_leader, followers) = (raft_status.role == Role::Leader, member.followers());
+    let name = |id| {
+        member
+            .state()
+            .node_of_member(id)
+            .map_or_else(|| format!("member {id}"), |(_, node)| node.name.clone())
+    };
     let applied_index = member.applied().index;
     RaftMetrics {
         is_leader,
@@ -150,7 +156,7 @@ fn collect_metrics(member: &LocalMember) -> RaftMetrics {
         voters,
         learners: (member.state().members.len() as u64).saturating_sub(voters),
         tolerated_failures: is_leader.then(|| tolerated_failures(member).into()),
-        lags: followers.into_iter().map(|(id, follower)| (id, follower.lag_entries)).collect(),
+        lags: followers.into_iter().map(|(id, follower)| (id, (name(id), follower.lag_entries))).collect(),
         applied_index,
         lag_entries: member.last_index().saturating_sub(applied_index),
         log_entries: log.entries,

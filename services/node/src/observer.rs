@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::cluster::status::{ClusterStatus, cluster_status};
 use crate::config_apply::Outcome;
 use crate::metrics::server::Source;
-use crate::metrics::{CoreSnapshot, LastReload, NodeCounts, Snapshot};
+use crate::metrics::{CoreSnapshot, HealthMetrics, LastReload, NodeCounts, Snapshot};
 use crate::storage::Storage;
 use crate::traces;
 
@@ -124,20 +124,24 @@ impl Observer {
         tokio::time::timeout(HEALTH_TIMEOUT, both).await.ok()?
     }
 
-    /// Returns the cluster status, if the node is in a cluster.
-    async fn cluster(&self) -> Option<ClusterStatus> {
+    /// Returns the cluster's health and status, as far as the node is in a cluster and can observe it.
+    async fn cluster(&self) -> (Option<HealthMetrics>, Option<ClusterStatus>) {
+        let Some((plane, agent)) = self.cluster.as_ref().filter(|(plane, _)| !plane.is_unjoined()) else {
+            return (None, None);
+        };
         let after = self.failovers.lock().last_event;
-        let (plane, agent) = self.cluster.as_ref()?;
-        let node = agent.local().node;
-        let (status, last_event) =
-            plane.read_local(move |state| cluster_status(state, node, after)).await.ok()?;
-        let mut reported = self.failovers.lock();
-        // A concurrent scrape may already have counted these failovers.
-        if reported.last_event == after {
-            reported.count += status.failovers;
-            reported.last_event = Some(last_event);
-        }
-        Some(ClusterStatus { failovers: reported.count, ..status })
+        let observed = plane.observe().await;
+        let status = observed.as_ref().ok().map(|observation| {
+            let mut reported = self.failovers.lock();
+            let (status, last_event) = cluster_status(observation, agent.local().node, after);
+            // A concurrent scrape may already have counted these failovers.
+            if reported.last_event == after {
+                reported.count += status.failovers;
+                reported.last_event = Some(last_event);
+            }
+            ClusterStatus { failovers: reported.count, ..status }
+        });
+        (Some(HealthMetrics::new(&observed)), status)
     }
 
     async fn core(&self, core: CoreId) -> CoreSnapshot {
@@ -172,7 +176,7 @@ impl Source for Observer {
         let node = *self.counts.lock();
         // Unresponsive cores are reported by /healthz.
         let (volumes, devices) = self.volumes().await.unwrap_or_default();
-        let cluster = tokio::time::timeout(HEALTH_TIMEOUT, self.cluster()).await.ok().flatten();
+        let (health, cluster) = self.cluster().await;
         let member = match &self.cluster {
             // The Raft thread may be blocked on disk I/O.
             Some((plane, _)) => tokio::time::timeout(HEALTH_TIMEOUT, plane.metrics()).await.ok().flatten(),
@@ -181,7 +185,7 @@ impl Source for Observer {
         let (target, calls) = (self.target.metrics(), self.calls.snapshot());
         let stages = self.cores.stages();
         let exemplars = traces::exemplars();
-        Snapshot { cores, stages, node, target, volumes, devices, cluster, member, calls, exemplars }
+        Snapshot { cores, stages, node, target, volumes, devices, cluster, health, member, calls, exemplars }
     }
 
     async fn health_error(&self) -> Option<String> {

@@ -15,19 +15,6 @@ use crate::error::EngineError;
 use crate::platform::Platform;
 use crate::state::{Presence, ScrubState};
 
-/// Health of a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Health {
-    /// Every replica is in sync.
-    Healthy,
-    /// A replica is resyncing.
-    Resyncing,
-    /// A replica is offline.
-    Degraded,
-    /// The volume is not open.
-    Unavailable,
-}
-
 /// Status of a volume's replicas in one pool, aggregated over all segments.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct ReplicaStatus {
@@ -60,8 +47,6 @@ pub struct VolumeStatus {
     pub name: String,
     /// Volume ID.
     pub id: String,
-    /// Overall health.
-    pub health: Health,
     /// Size in bytes.
     pub provisioned_bytes: u64,
     /// Bytes allocated per replica, counting only segments stored on this node.
@@ -189,7 +174,7 @@ pub struct ReplicaSpec {
 }
 
 impl<P: Platform> Engine<P> {
-    /// Combines `specs` with the live status from all cores. Volumes that are not open on every core are unavailable.
+    /// Combines `specs` with the live status from all cores.
     ///
     /// # Errors
     /// Fails if the node is shutting down.
@@ -315,16 +300,9 @@ impl VolumeSpec {
         }
         let counts = statuses.iter().fold(Counts::default(), |sum, core| sum + core.counts);
         let replicas: Vec<_> = replicas.into_values().collect();
-        let health = match () {
-            () if statuses.is_empty() => Health::Unavailable,
-            () if replicas.iter().any(|replica| replica.offline > 0) => Health::Degraded,
-            () if replicas.iter().any(|replica| replica.resyncing > 0) => Health::Resyncing,
-            () => Health::Healthy,
-        };
         VolumeStatus {
             name: self.name.clone(),
             id: self.id.to_string(),
-            health,
             provisioned_bytes: self.bytes,
             used_bytes: self.extents(cores) * EXTENT_BYTES,
             primary_epoch: self.primary_epoch,

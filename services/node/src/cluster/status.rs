@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use ashlar_control::command::PrimaryChangeCause;
+use ashlar_control::health::{Observation, VolumeHealth};
 use ashlar_control::ids::{NodeId, PoolId};
-use ashlar_control::state::{EventKind, Pool, SchedulingState, State, Volume};
+use ashlar_control::state::{EventKind, Pool, SchedulingState};
 use uuid::Uuid;
 
 /// Summary of the cluster as seen by this node.
@@ -16,10 +17,8 @@ pub struct ClusterStatus {
     pub name: String,
     /// Node counts by state.
     pub nodes: NodeCount,
-    /// Number of volumes with a live primary.
-    pub available: u64,
-    /// Number of volumes without a live primary.
-    pub unavailable: u64,
+    /// The health of every volume, by ID.
+    pub volumes: BTreeMap<String, VolumeHealth>,
     /// Number of primary changes caused by a node failure.
     pub failovers: u64,
     /// Pools of this node.
@@ -42,13 +41,20 @@ pub struct NodeCount {
 }
 
 /// Returns the cluster status and the latest event number. Counts failovers after event `after`, if given.
-pub(crate) fn cluster_status(state: &State, local: NodeId, after: Option<u64>) -> (ClusterStatus, u64) {
-    let last_event = state.events.get_max().map_or(0, |(number, _)| *number);
-    (status(state, local, after.unwrap_or(last_event)), last_event)
+pub(crate) fn cluster_status(
+    observation: &Observation,
+    local: NodeId,
+    after: Option<u64>,
+) -> (ClusterStatus, u64) {
+    let last_event = observation.state.events.get_max().map_or(0, |(number, _)| *number);
+    (status(observation, local, after.unwrap_or(last_event)), last_event)
 }
 
-fn status(state: &State, local: NodeId, after: u64) -> ClusterStatus {
-    let unavailable = state.volumes.values().filter(|volume| !has_live_primary(state, volume)).count();
+fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus {
+    let state = &observation.state;
+    let volumes = state.volumes.keys().chain(state.adoptions.keys());
+    let volumes = volumes
+        .map(|id| (id.to_string(), VolumeHealth::from_conditions(&observation.volume_conditions(*id))));
     let new = state.events.iter().rev().take_while(|(number, _)| **number > after);
     let failovers = new.filter(|(_, event)| {
         matches!(event.kind, EventKind::Primary { to: Some(_), cause: PrimaryChangeCause::NodeDown, .. })
@@ -59,31 +65,23 @@ fn status(state: &State, local: NodeId, after: u64) -> ClusterStatus {
     ClusterStatus {
         node: local.0,
         name: state.node_name(local),
-        nodes: nodes(state),
-        available: (state.volumes.len() - unavailable) as u64,
-        unavailable: unavailable as u64,
+        nodes: nodes(observation),
+        volumes: volumes.collect(),
         failovers: failovers.count() as u64,
         pools: pools.map(|(id, pool)| (*id, pool.clone())).collect(),
         credentials: credentials.collect(),
     }
 }
 
-fn nodes(state: &State) -> NodeCount {
+fn nodes(observation: &Observation) -> NodeCount {
     let mut count = NodeCount::default();
-    for node in state.nodes.values() {
+    for (id, node) in &observation.state.nodes {
         match node.scheduling {
-            _ if node.is_down => count.unreachable += 1,
+            _ if !observation.live_nodes.contains(id) => count.unreachable += 1,
             SchedulingState::Ready => count.ready += 1,
             SchedulingState::Cordoned => count.cordoned += 1,
             SchedulingState::Draining | SchedulingState::ForceDraining => count.draining += 1,
         }
     }
     count
-}
-
-fn has_live_primary(state: &State, volume: &Volume) -> bool {
-    volume.primary.is_some_and(|primary| {
-        let node = state.nodes.get(&primary.node);
-        node.is_some_and(|node| !node.is_down && node.instance == primary.instance)
-    })
 }

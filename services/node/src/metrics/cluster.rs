@@ -24,10 +24,11 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus
     let NodeCount { ready: open, cordoned, draining, unreachable: lost } = status.nodes;
     let nodes = [("ready", open), ("cordoned", cordoned), ("draining", draining), ("unreachable", lost)];
     gauges(encoder, &NODES, nodes.map(by_state))?;
+    let available = status.volumes.values().filter(|health| health.is_available()).count() as u64;
     gauges(
         encoder,
         &VOLUMES,
-        [("available", status.available), ("unavailable", status.unavailable)].map(by_state),
+        [("available", available), ("unavailable", status.volumes.len() as u64 - available)].map(by_state),
     )?;
     counter(encoder, &FAILOVERS, status.failovers)?;
     let expiries = status

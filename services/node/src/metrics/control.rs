@@ -59,11 +59,13 @@ fn encode_membership(encoder: &mut DescriptorEncoder<'_>, metrics: &RaftMetrics)
     if let Some(tolerated) = metrics.tolerated_failures {
         gauge(encoder, &TOLERATED, tolerated)?;
     }
-    let lags: Vec<_> = metrics.lags.iter().map(|(member, lag)| (member.to_string(), *lag)).collect();
+    let lags: Vec<_> = metrics.lags.iter().map(|(member, lag)| (member.to_string(), lag)).collect();
     gauges(
         encoder,
         &MEMBER_LAG,
-        lags.iter().map(|(member, lag)| (Labels([("member", member.as_str())]), *lag)),
+        lags.iter().map(|(member, (name, lag))| {
+            (Labels([("member", member.as_str()), ("name", name.as_str())]), *lag)
+        }),
     )
 }
 

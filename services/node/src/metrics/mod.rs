@@ -12,6 +12,7 @@
 //! | `devices` | `ashlar_device_…` |
 //! | `encoding` | descriptors, labels, counters and gauges |
 //! | `exemplars` | trace exemplars for volume write latency |
+//! | `health` | `ashlar_health_…` |
 //! | `latency` | histogram encoding |
 //! | `node` | process, host connection and API metrics |
 //! | `volumes` | `ashlar_volume_…` |
@@ -38,12 +39,14 @@ mod cores;
 mod devices;
 mod encoding;
 mod exemplars;
+mod health;
 mod latency;
 mod node;
 pub mod server;
 mod volumes;
 
 pub use exemplars::Exemplar;
+pub use health::HealthMetrics;
 pub use node::{LastReload, NodeCounts};
 
 use crate::cluster::status::ClusterStatus;
@@ -70,6 +73,8 @@ pub struct Snapshot {
     pub member: Option<MemberMetrics>,
     /// The cluster, if the node is in one.
     pub cluster: Option<ClusterStatus>,
+    /// Health conditions, if the node is in a cluster.
+    pub health: Option<HealthMetrics>,
     /// Management API call counters.
     pub calls: RequestCounts,
     /// Slow-write exemplars by volume ID. Cleared if the scraper does not support them.
@@ -106,6 +111,10 @@ impl Collector for Snapshot {
         cores::encode_target(&mut encoder, &self.target)?;
         cores::encode_stages(&mut encoder, &self.stages)?;
         volumes::encode(&mut encoder, &self.volumes, &self.target)?;
+        volumes::encode_health(&mut encoder, &self.volumes, self.cluster.as_ref())?;
+        if let Some(health) = &self.health {
+            health::encode(&mut encoder, health)?;
+        }
         devices::encode(&mut encoder, &self.devices)?;
         node::encode_calls(&mut encoder, &self.calls)?;
         if let Some(cluster) = &self.cluster {

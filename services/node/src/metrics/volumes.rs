@@ -5,12 +5,14 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use ashlar_control::health::VolumeHealth;
 use ashlar_target::target::{Metrics, NamespaceMetrics};
-use ashlar_volume::status::{Health, VolumeStatus};
+use ashlar_volume::status::VolumeStatus;
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::encoding::{Descriptor, Labels, counters, gauge, gauges, infos};
 use super::latency;
+use crate::cluster::status::ClusterStatus;
 
 const INFO: Descriptor = Descriptor::count("volume", "ID and name of a volume.");
 const SIZE: Descriptor = Descriptor::bytes("volume_size", "Provisioned size of a volume.");
@@ -127,20 +129,24 @@ fn volume_label(volume: &VolumeStatus) -> Labels<'_, 1> {
     Labels([("volume", volume.id.as_str())])
 }
 
-const fn health(health: Health) -> &'static str {
-    match health {
-        Health::Healthy => "healthy",
-        Health::Resyncing => "resyncing",
-        Health::Degraded => "degraded",
-        Health::Unavailable => "unavailable",
-    }
+pub(super) fn encode_health(
+    encoder: &mut DescriptorEncoder<'_>,
+    volumes: &[VolumeStatus],
+    cluster: Option<&ClusterStatus>,
+) -> Result<(), fmt::Error> {
+    let health = |id: &String| match cluster.and_then(|cluster| cluster.volumes.get(id)) {
+        Some(VolumeHealth::Healthy) => "healthy",
+        Some(VolumeHealth::Resyncing) => "resyncing",
+        Some(VolumeHealth::Degraded) => "degraded",
+        Some(VolumeHealth::Unavailable) => "unavailable",
+        Some(VolumeHealth::Unknown) | None => "unknown",
+    };
+    let labels =
+        volumes.iter().map(|volume| Labels([("volume", volume.id.as_str()), ("health", health(&volume.id))]));
+    gauges(encoder, &HEALTH, labels.map(|labels| (labels, 1_u64)))
 }
 
 fn encode_replicas(encoder: &mut DescriptorEncoder<'_>, volumes: &[VolumeStatus]) -> Result<(), fmt::Error> {
-    let healths = volumes
-        .iter()
-        .map(|volume| (Labels([("volume", volume.id.as_str()), ("health", health(volume.health))]), 1_u64));
-    gauges(encoder, &HEALTH, healths)?;
     gauges(encoder, &USED, volumes.iter().map(|volume| (volume_label(volume), volume.used_bytes)))?;
     let replicas = by_label(volumes, "state", |volume| {
         [("desired", volume.replica_count), ("in_sync", volume.replicas_in_sync)]

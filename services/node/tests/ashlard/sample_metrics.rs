@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use ashlar_api::RequestCounts;
+use ashlar_control::health::{Kind, VolumeHealth};
 use ashlar_control::ids::{MemberId, NodeId, PoolId};
 use ashlar_control::raft::SnapshotCounts;
 use ashlar_control::state::Pool;
 use ashlar_control_server::metrics::{MemberMetrics, RaftMetrics};
 use ashlar_io::DiskOperation;
 use ashlar_node::cluster::status::{ClusterStatus, NodeCount};
-use ashlar_node::metrics::{CoreSnapshot, LastReload, NodeCounts, Snapshot};
+use ashlar_node::metrics::{CoreSnapshot, HealthMetrics, LastReload, NodeCounts, Snapshot};
 use ashlar_nvme::Status;
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_reactor::CoreCounters;
@@ -17,7 +18,7 @@ use ashlar_reactor::latency::{BUCKETS, Histogram};
 use ashlar_reactor::stages::{Direction, Size, Stage, Stages};
 use ashlar_target::target::{CoreMetrics, CoreQueues, Counts, Metrics, NamespaceMetrics};
 use ashlar_volume::data_core::OperationCounts;
-use ashlar_volume::status::{DeviceStatus, Health, ReplicaStatus, ScrubProgress, ScrubStage, VolumeStatus};
+use ashlar_volume::status::{DeviceStatus, ReplicaStatus, ScrubProgress, ScrubStage, VolumeStatus};
 use uuid::Uuid;
 
 /// An NQN that needs escaping in a label.
@@ -75,7 +76,6 @@ pub(crate) fn volume() -> VolumeStatus {
     VolumeStatus {
         name: "db".to_owned(),
         id: VOLUME.to_string(),
-        health: Health::Resyncing,
         provisioned_bytes: 1 << 30,
         used_bytes: 1 << 22,
         primary_epoch: 4,
@@ -151,8 +151,8 @@ fn cluster() -> ClusterStatus {
         node: Uuid::from_u128(8),
         name: "left".to_owned(),
         nodes: NodeCount { ready: 2, unreachable: 1, ..NodeCount::default() },
-        available: 5,
-        unavailable: 1,
+        volumes: [(VOLUME.to_string(), VolumeHealth::Resyncing), ("other".to_owned(), VolumeHealth::Unknown)]
+            .into(),
         failovers: 3,
         pools: BTreeMap::from([(PoolId(POOL), pool)]),
         credentials: BTreeMap::from([("csi".to_owned(), 1_800_000_000)]),
@@ -168,7 +168,7 @@ fn raft_metrics() -> RaftMetrics {
         term: 4,
         voters: 3,
         tolerated_failures: Some(1),
-        lags: BTreeMap::from([(MemberId(2), 5)]),
+        lags: BTreeMap::from([(MemberId(2), ("right".to_owned(), 5))]),
         snapshots: SnapshotCounts { sent: 1, received: 2 },
         commits,
         ..RaftMetrics::default()
@@ -215,6 +215,10 @@ pub(crate) fn snapshot() -> Snapshot {
         volumes: vec![volume()],
         devices: vec![device()],
         cluster: Some(cluster()),
+        health: Some(HealthMetrics {
+            counts: [(Kind::NoLeader, 0), (Kind::NodeDown, 1)].into(),
+            objects: [(Kind::NodeDown, "node right".to_owned())].into(),
+        }),
         member: Some(MemberMetrics::Running(Box::new(raft_metrics()))),
         node: NodeCounts {
             start_s: 1_700_000_000,
