@@ -31,6 +31,7 @@ use ashlar_volume::{Engine, EngineSettings, OpenedReplicas, PoolSettings, ScrubS
 
 use crate::database::{MetadataDatabase, RaftDatabase, Rows, StateDisk};
 use crate::drive::Drive;
+use crate::health::HostLog;
 use crate::history::History;
 use crate::multipath::{Associations, Host};
 use crate::platform::{Drives, SimNode, SimPlatform};
@@ -126,6 +127,7 @@ pub(crate) struct Cluster {
     /// Machines whose control traffic is blocked while replication still works.
     pub(crate) control_blocked: RefCell<BTreeSet<usize>>,
     pub(crate) hosts: RefCell<Vec<Rc<Host>>>,
+    pub(crate) host_log: HostLog,
     pub(crate) histories: RefCell<BTreeMap<VolumeId, History>>,
     /// Notified when a volume's configuration changes.
     pub(crate) changed: Notify,
@@ -154,6 +156,7 @@ impl Cluster {
             network: Network::new(simulation),
             control_blocked: RefCell::default(),
             hosts: RefCell::default(),
+            host_log: HostLog::default(),
             histories: RefCell::default(),
             changed: Notify::new(),
             delay_filter: Cell::new(None),

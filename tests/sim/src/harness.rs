@@ -14,8 +14,8 @@ use ashlar_store::format::layout::MIN_DEVICE_BLOCKS;
 
 use crate::cluster::{Cluster, ClusterSettings};
 use crate::operator::Operator;
-use crate::rpc::timeout;
-use crate::{audit, host, liveness, multipath};
+use crate::rpc::{timeout, wait_until};
+use crate::{audit, health, host, liveness, multipath};
 
 /// Virtual time within which a cluster without faults must converge.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -80,6 +80,7 @@ impl Harness {
         let machines: Vec<_> = nodes.iter().map(|pools| self.cluster.add_machine(pools)).collect();
         self.cluster.bootstrap(&machines[0], None);
         machines.iter().for_each(|machine| self.cluster.start(machine));
+        self.cluster.world.spawn(health::monitor(Rc::clone(&self.cluster)));
         self.converge(2 * CHECK_INTERVAL).await
     }
 
@@ -108,6 +109,9 @@ impl Harness {
                 .ok_or("I/O hangs in a converged cluster")?
                 .map_err(|error| format!("I/O failed in a converged cluster: {error}"))?;
         }
+        let healthy = wait_until(&cluster.world, || health::false_alarm(cluster).is_none());
+        timeout(&cluster.world, CONVERGENCE_TIMEOUT, healthy).await;
+        health::false_alarm(cluster).map_or(Ok(()), Err)?;
         self.converge(Duration::ZERO).await?;
         audit::check(cluster).await.map_err(|error| error.to_string())
     }

@@ -18,6 +18,7 @@ use futures_util::future::{Either, select};
 
 use crate::cluster::{Cluster, Process};
 use crate::controller::Controller;
+use crate::health::PendingRequest;
 use crate::history::BLOCKS;
 use crate::platform::SimCore;
 use crate::rpc::{run_in, timeout, wait_until};
@@ -277,7 +278,9 @@ impl HostPath {
             history.served_epoch = history.served_epoch.max(agent.open_epoch(self.volume).unwrap_or(0));
             (history.served_epoch, history.cache_losses)
         };
-        let response = run_in(&self.process.world, request).await.ok_or(IoError::NotPrimary)??;
+        let pending = PendingRequest::start(&self.cluster, self.volume, agent.local());
+        let response =
+            pending.finish(run_in(&self.process.world, request).await.ok_or(IoError::NotPrimary)?)?;
         let history = self.cluster.history(self.volume);
         let epoch = history.epochs.get(&agent.local().instance).copied().unwrap_or(0);
         if epoch < served_epoch {

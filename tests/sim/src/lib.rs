@@ -15,6 +15,7 @@
 //! | `faults` | crashes, stalls, partitions and drive failures |
 //! | `operator` | random changes to volumes, drives, nodes and the control plane |
 //! | `liveness` | the definition of a converged cluster |
+//! | `health` | outages have a condition that names their cause, and a healthy cluster has none |
 //! | `audit` | offline checks of the drives |
 //! | `host`, `controller` | the I/O workload |
 //! | `multipath` | host connections and links |
@@ -35,6 +36,7 @@ mod drive_move;
 mod faults;
 mod gray_faults;
 mod harness;
+mod health;
 mod history;
 mod host;
 mod liveness;

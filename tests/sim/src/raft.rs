@@ -29,6 +29,8 @@ pub(crate) struct RaftDriver {
     inbox: RefCell<Vec<Envelope>>,
     waiters: RefCell<BTreeMap<Ticket, oneshot::Sender<Completion>>>,
     wakeup: Notify,
+    /// Set on every tick, and cleared by the health monitor.
+    pub(crate) has_ticked: Cell<bool>,
     revision: Cell<Option<Revision>>,
     revision_changed: Notify,
 }
@@ -112,6 +114,7 @@ impl RaftDriver {
             if world.now() >= next_tick {
                 next_tick = world.now() + TICK;
                 member.tick();
+                self.has_ticked.set(true);
                 reconcilers.tick(member, now_ms(world));
             }
             let output = match member.process() {

@@ -174,6 +174,9 @@ fn every_control_plane_bug_is_detected() {
         (ControlBug::KeepRecoveredDeviceSlow, "slow_drive", "waiting for the replica's return"),
         (ControlBug::KeepImpairedLeader, "starved_leader", "waiting for another leader"),
         (ControlBug::DecideUnderOldEpoch, "late_addition", "(R15)"),
+        (ControlBug::IgnoreStall, "blocked_eviction_is_explained", "(C16)"),
+        (ControlBug::OmitCause, "lost_last_drive_is_explained", "(C16)"),
+        (ControlBug::TrustStaleReport, "stuck_agent_is_explained", "(C16)"),
         (ControlBug::ForgetTombstone, "delete_while_node_is_down", "provisioned bytes"),
     ];
     assert!(ControlBug::RECONCILERS.iter().all(|bug| cases.iter().any(|case| case.0 == *bug)));

@@ -7,6 +7,7 @@ mod devices;
 mod failover;
 mod flush;
 mod gray;
+mod health;
 mod import;
 mod operations;
 mod paths;
@@ -158,6 +159,11 @@ scripts! {
     import::import_with_outdated_backup: Setup { replicas: 1, ..DURABLE_PAIR },
     import::pool_moves_away_and_back: BUSY_PAIR,
     import::restore_after_import: Setup { replicas: 1, ..DURABLE_PAIR },
+    health::load_raises_no_condition: BUSY_PAIR,
+    health::blocked_eviction_is_explained: BUSY_PAIR,
+    health::lost_last_drive_is_explained: Setup { replicas: 1, ..DURABLE_PAIR },
+    health::stuck_agent_is_explained: BUSY_PAIR,
+    health::lost_quorum_is_explained: BUSY_PAIR,
     operations::switchover_and_resize: PAIR,
     operations::delete_while_node_is_down: BUSY_PAIR,
     operations::replace_leader: BUSY_TRIPLE,

@@ -1,0 +1,270 @@
+//! The health invariants (CONTROL C16).
+//!
+//! An *outage* of a volume is an unanswered request on its primary, a series of failed requests, or the absence of an
+//! optimized path. After 10 s, every running member must explain it. The check knows which machines, drives and links
+//! are faulty: if the volume depends on one, a critical condition of the volume must name a faulty machine or one of
+//! its pools or devices. A member that is cut off must say so instead.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::health::{Condition, Kind, Object, Observation, Severity};
+use ashlar_control::ids::{DeviceId, NodeId, VolumeId};
+use ashlar_control::state::{Primary, State, Volume};
+use ashlar_io::{Instant, World};
+use ashlar_volume::data_core::IoError;
+
+use crate::cluster::{Cluster, Process, describe};
+use crate::rpc::now_ms;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The age from which outages are checked, and from which a fault must have been detected.
+const CHECK_AFTER: Duration = Duration::from_secs(8);
+
+/// How long a checked outage may go unexplained, since reports lag behind a change of its cause.
+const GRACE: Duration = Duration::from_secs(2);
+
+/// How long after a fault its machine may still be blamed.
+const BLAME_TIME: Duration = Duration::from_secs(20);
+
+/// What the hosts have experienced.
+#[derive(Default)]
+pub(crate) struct HostLog {
+    next_id: Cell<u64>,
+    pending: RefCell<BTreeMap<u64, (VolumeId, Primary, Instant)>>,
+    /// The first and the last failure of an uninterrupted series.
+    failures: RefCell<BTreeMap<VolumeId, (Instant, Instant)>>,
+}
+
+/// A host request in flight.
+pub(crate) struct PendingRequest<'a> {
+    cluster: &'a Cluster,
+    volume: VolumeId,
+    id: u64,
+}
+
+impl<'a> PendingRequest<'a> {
+    pub(crate) fn start(cluster: &'a Cluster, volume: VolumeId, on: Primary) -> Self {
+        let log = &cluster.host_log;
+        let id = log.next_id.replace(log.next_id.get() + 1);
+        log.pending.borrow_mut().insert(id, (volume, on, cluster.world.now()));
+        Self { cluster, volume, id }
+    }
+
+    pub(crate) fn finish<T>(self, result: Result<T, IoError>) -> Result<T, IoError> {
+        let (now, mut failures) = (self.cluster.world.now(), self.cluster.host_log.failures.borrow_mut());
+        match &result {
+            Ok(_) => _ = failures.remove(&self.volume),
+            Err(IoError::Canceled) => {}
+            Err(_) => failures.entry(self.volume).or_insert((now, now)).1 = now,
+        }
+        result
+    }
+}
+
+impl Drop for PendingRequest<'_> {
+    fn drop(&mut self) {
+        self.cluster.host_log.pending.borrow_mut().remove(&self.id);
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fault {
+    Down(NodeId),
+    Drive(NodeId, DeviceId),
+    Link(NodeId, NodeId),
+    /// The process is suspended, or its member is stopped or blocked.
+    Control(NodeId),
+}
+
+impl Fault {
+    fn nodes(self) -> [NodeId; 2] {
+        match self {
+            Self::Down(node) | Self::Drive(node, _) | Self::Control(node) => [node; 2],
+            Self::Link(from, to) => [from, to],
+        }
+    }
+
+    /// Returns whether the fault separates a volume from its primary or from an in-sync replica.
+    fn affects(self, state: &State, volume: &Volume) -> bool {
+        let replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
+        let pools: BTreeSet<_> =
+            replicas.filter_map(|replica| replica.in_sync.map(|_| replica.pool)).collect();
+        let is_primary = |node| volume.primary.is_some_and(|primary| primary.node == node);
+        let has_replica = |node| pools.iter().any(|pool| state.node_of(*pool) == Some(node));
+        match self {
+            Self::Down(node) => is_primary(node) || has_replica(node),
+            Self::Drive(_, id) => state.devices.get(&id).is_some_and(|device| pools.contains(&device.pool)),
+            Self::Link(a, b) => is_primary(a) && has_replica(b) || is_primary(b) && has_replica(a),
+            Self::Control(_) => false,
+        }
+    }
+}
+
+fn active_faults(cluster: &Cluster, state: &State) -> Vec<Fault> {
+    let machines = cluster.machines();
+    let nodes: BTreeMap<_, _> =
+        machines.iter().filter_map(|machine| Some((machine.node(state)?, machine))).collect();
+    let mut faults = Vec::new();
+    for &node in state.nodes.keys() {
+        let Some((machine, process)) =
+            nodes.get(&node).and_then(|machine| Some((machine, machine.process()?)))
+        else {
+            faults.push(Fault::Down(node));
+            continue;
+        };
+        if !process.environment.raft.has_ticked.take()
+            || cluster.control_blocked.borrow().contains(&machine.index)
+        {
+            faults.push(Fault::Control(node));
+        }
+        let drives = machine.drives.borrow();
+        faults.extend(
+            drives
+                .iter()
+                .filter(|drive| !drive.device.is_healthy())
+                .map(|drive| Fault::Drive(node, DeviceId(drive.id))),
+        );
+        let cut = nodes.iter().filter(|(_, to)| !cluster.network.is_open(machine.index, to.index));
+        faults.extend(cut.map(|(to, _)| Fault::Link(node, *to)));
+    }
+    faults
+}
+
+/// Returns the conditions that a process reports, if its member is running.
+pub(crate) fn conditions(process: &Process) -> Option<Vec<Condition>> {
+    Some(Observation::new(&*process.environment.raft.member()?, now_ms(&process.world)).conditions())
+}
+
+/// Returns a condition that is reported or recorded although the cluster has no fault.
+pub(crate) fn false_alarm(cluster: &Cluster) -> Option<String> {
+    let processes = cluster.machines().into_iter().filter_map(|machine| machine.process());
+    let reported = processes
+        .filter_map(|process| conditions(&process))
+        .flatten()
+        .map(|found| (found.key(), found.cause));
+    let state = cluster.state();
+    let mut all = reported.chain(state.conditions.keys().map(|key| (key.clone(), "not cleared".to_owned())));
+    // Hosts may really have filled a pool.
+    let (key, cause) = all.find(|(key, _)| key.kind != Kind::PoolNearFull.name())?;
+    Some(format!("{} on {} in a healthy cluster (C16): {cause}", key.kind, key.object.describe(&state)))
+}
+
+/// Replaces the keys of `since` with `present`, and keeps the start time of those that remain.
+fn track<K: Ord + Copy>(
+    since: &mut BTreeMap<K, Instant>,
+    present: impl IntoIterator<Item = K>,
+    now: Instant,
+) {
+    *since = present.into_iter().map(|key| (key, since.get(&key).copied().unwrap_or(now))).collect();
+}
+
+#[derive(Default)]
+struct Monitor {
+    faults: BTreeMap<Fault, Instant>,
+    last_faulty: BTreeMap<NodeId, Instant>,
+    /// Members that are running. One that was suspended needs time to notice what it has missed.
+    running: BTreeMap<NodeId, Instant>,
+    without_path: BTreeMap<VolumeId, Instant>,
+    unexplained: BTreeMap<(NodeId, VolumeId), Instant>,
+}
+
+/// Checks outages until the run ends.
+pub(crate) async fn monitor(cluster: Rc<Cluster>) {
+    let mut monitor = Monitor::default();
+    loop {
+        cluster.world.sleep(CHECK_INTERVAL).await;
+        monitor.check(&cluster);
+    }
+}
+
+impl Monitor {
+    fn check(&mut self, cluster: &Cluster) {
+        let (state, now) = (cluster.state(), cluster.world.now());
+        let processes: BTreeMap<_, _> = cluster
+            .machines()
+            .iter()
+            .filter_map(|machine| Some((machine.node(&state)?, machine.process()?)))
+            .collect();
+        let ticking = processes.iter().filter(|(_, process)| process.environment.raft.has_ticked.get());
+        track(&mut self.running, ticking.map(|(node, _)| *node), now);
+        track(&mut self.faults, active_faults(cluster, &state), now);
+        self.last_faulty.extend(self.faults.keys().flat_map(|fault| fault.nodes()).map(|node| (node, now)));
+        let has_path = |id: &VolumeId| {
+            let process = state.volumes[id].primary.and_then(|primary| processes.get(&primary.node));
+            process.is_some_and(|process| {
+                process.environment.exports.borrow().get(id).is_some_and(|export| export.is_primary)
+            })
+        };
+        track(&mut self.without_path, state.volumes.keys().copied().filter(|id| !has_path(id)), now);
+        let mut unexplained = BTreeMap::new();
+        for (id, outage) in self.outages(cluster, &state) {
+            for (node, _) in self.running.iter().filter(|(_, since)| now.since(**since) >= CHECK_AFTER) {
+                if let Some(found) = conditions(&processes[node])
+                    && !self.explains(&found, (*node, id), &state, now)
+                {
+                    unexplained.insert((*node, id), (outage, found));
+                }
+            }
+        }
+        track(&mut self.unexplained, unexplained.keys().copied(), now);
+        if let Some((key, _)) = self.unexplained.iter().find(|(_, since)| now.since(**since) >= GRACE) {
+            let (node, volume, (outage, found)) =
+                (state.node_name(key.0), describe(&state, key.1), &unexplained[key]);
+            cluster.simulation.fail(format!(
+                "{node} does not explain {outage} (C16): {volume}; faults: {:?}; {found:?}",
+                self.faults
+            ));
+        }
+    }
+
+    fn outages(&self, cluster: &Cluster, state: &State) -> BTreeMap<VolumeId, &'static str> {
+        let (now, log) = (cluster.world.now(), &cluster.host_log);
+        let (pending, mut failures) = (log.pending.borrow(), log.failures.borrow_mut());
+        failures.retain(|_, (_, last)| now.since(*last) < GRACE / 2);
+        let on_primary = pending
+            .values()
+            .filter(|(id, on, _)| state.volumes.get(id).is_some_and(|volume| volume.primary == Some(*on)));
+        on_primary
+            .map(|(id, _, since)| (*id, *since, "a stalled request"))
+            .chain(failures.iter().map(|(id, (since, _))| (*id, *since, "failing requests")))
+            .chain(self.without_path.iter().map(|(id, since)| (*id, *since, "a missing path")))
+            .filter(|(id, since, _)| state.volumes.contains_key(id) && now.since(*since) >= CHECK_AFTER)
+            .map(|(id, _, outage)| (id, outage))
+            .collect()
+    }
+
+    fn explains(
+        &self,
+        found: &[Condition],
+        (observer, id): (NodeId, VolumeId),
+        state: &State,
+        now: Instant,
+    ) -> bool {
+        let is_faulty = |object: &Object| {
+            let last = object.node(state).and_then(|node| self.last_faulty.get(&node));
+            last.is_some_and(|last| now.since(*last) < BLAME_TIME)
+        };
+        let is_cut_off = |condition: &Condition| match condition.kind {
+            Kind::NoLeader => true,
+            Kind::NodeDown | Kind::MemberLagging => condition.object == Object::Node(observer),
+            _ => false,
+        };
+        let has_lasting_fault = self.faults.iter().any(|(fault, since)| {
+            now.since(*since) >= CHECK_AFTER && fault.affects(state, &state.volumes[&id])
+        });
+        let explains = |condition: &Condition| match condition.kind.severity() {
+            Severity::Critical => !has_lasting_fault || condition.caused_by.iter().any(is_faulty),
+            // A request can wait for several short faults in a row, each of which ends in an eviction.
+            Severity::Warning => {
+                !has_lasting_fault && !self.without_path.contains_key(&id) && !condition.caused_by.is_empty()
+            }
+        };
+        found.iter().any(|condition| {
+            is_cut_off(condition) || condition.object == Object::Volume(id) && explains(condition)
+        })
+    }
+}
