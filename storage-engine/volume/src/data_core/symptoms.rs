@@ -60,10 +60,20 @@ impl<C: CorePlatform> OpenVolume<C> {
         let (now, lost) = (self.world.now(), self.shards.counts().lost);
         self.errors.lost.update(|seen| if seen.0 == lost { seen } else { (lost, now) });
         self.errors.request.borrow_mut().take_if(|(failed_at, ..)| now.since(*failed_at) >= ERROR_RETENTION);
+        let unopened =
+            self.first_writes.oldest_request().filter(|(since, _)| now.since(*since) >= STALLED_AFTER);
+        let unopened = unopened
+            .map(|(_, segment)| (segment, format!("segment {segment} cannot be opened for its first write")));
         let symptoms = Symptoms {
             needs_takeover: self.needs_takeover(),
             replicas: self.shards.symptoms(STALLED_AFTER),
-            error: self.errors.request.borrow().clone().map(|(_, segment, cause)| (segment, cause)),
+            error: self
+                .errors
+                .request
+                .borrow()
+                .clone()
+                .map(|(_, segment, cause)| (segment, cause))
+                .or(unopened),
             has_lost_blocks: lost > 0 && now.since(self.errors.lost.get().1) < LOSS_RETENTION,
         };
         (symptoms != Symptoms::default()).then(|| Box::new(symptoms))

@@ -5,9 +5,9 @@
 //! cores before the next starts, so that no core returns zeroes after another has accepted a write.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_io::{Bug, World as _};
+use ashlar_io::{Bug, Instant, World as _};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
@@ -21,14 +21,21 @@ use super::takeover::InSyncSets;
 pub(super) struct FirstWrites {
     /// The segments that are open on any core.
     open: RefCell<BTreeSet<u32>>,
-    /// Each segment is sent once, which bounds the channel.
-    requested: RefCell<BTreeSet<u32>>,
+    /// When each segment was requested. It is sent only once, which bounds the channel.
+    requested: RefCell<BTreeMap<u32, Instant>>,
     requests: mpsc::UnboundedSender<u32>,
 }
 
 impl FirstWrites {
     pub(super) fn new(open: &InSyncSets, requests: mpsc::UnboundedSender<u32>) -> Self {
         Self { open: RefCell::new(open.keys().copied().collect()), requested: RefCell::default(), requests }
+    }
+
+    /// Returns the time and the segment of the oldest request that has not been fulfilled.
+    pub(super) fn oldest_request(&self) -> Option<(Instant, u32)> {
+        let mut requested = self.requested.borrow_mut();
+        requested.retain(|segment, _| !self.open.borrow().contains(segment));
+        requested.iter().map(|(segment, since)| (*since, *segment)).min()
     }
 }
 
@@ -44,7 +51,8 @@ impl<C: CorePlatform> OpenVolume<C> {
             return Err(IoError::NotReady);
         }
         let has_data = !matches!(request, ShardRequest::Read | ShardRequest::Clear(_));
-        if has_data && requested.borrow_mut().insert(segment) {
+        if has_data && !requested.borrow().contains_key(&segment) {
+            requested.borrow_mut().insert(segment, self.world.now());
             // Fails only if the volume is closing, which also wakes the request.
             let _ = requests.send(segment);
         }
