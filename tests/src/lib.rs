@@ -13,6 +13,7 @@ pub mod nvmet;
 pub mod ports;
 pub mod relay;
 pub mod replicas;
+pub mod statistics;
 pub mod testbed;
 pub mod tidy;
 

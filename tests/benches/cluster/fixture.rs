@@ -43,9 +43,3 @@ pub(crate) fn percentile(times: &[Duration], percent: usize) -> f64 {
     let index = (times.len() * percent).div_ceil(100).clamp(1, times.len().max(1)) - 1;
     times.get(index).map_or(f64::NAN, |time| time.as_secs_f64() * 1e3)
 }
-
-/// Returns the lower median.
-pub(crate) fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values.get(values.len().saturating_sub(1) / 2).copied().unwrap_or(f64::NAN)
-}

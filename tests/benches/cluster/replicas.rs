@@ -9,9 +9,10 @@ use ashlar_tests::cluster::{Cluster, create_mirror};
 use ashlar_tests::command::{ashlar, succeed};
 use ashlar_tests::node::Node;
 use ashlar_tests::ports::free_ports;
+use ashlar_tests::statistics::median;
 
 use crate::Settings;
-use crate::fixture::{form, median};
+use crate::fixture::form;
 
 /// Round trips per round.
 const TRIPS: u32 = 20_000;
@@ -103,9 +104,9 @@ fn round_trip() -> f64 {
         stream.read_exact(&mut [0; 64]).expect("read response");
         start_time.elapsed().as_secs_f64() * 1e6
     });
-    let times = times.collect();
+    let times: Vec<f64> = times.collect();
     server.join().expect("join thread").expect("serve requests");
-    median(times)
+    median(&times, |time| *time)
 }
 
 /// Runs the benchmark and prints its tables.
@@ -126,7 +127,7 @@ pub(crate) fn run(settings: Settings) {
             encrypted / clear
         }));
     }
-    let median_of = |pick: fn(&(f64, f64, f64)) -> f64| median(depth_1.iter().map(pick).collect());
+    let median_of = |pick: fn(&(f64, f64, f64)) -> f64| median(&depth_1, pick);
     println!("| 4 KiB write, depth 1, median of {} rounds | time |\n|---|---|", settings.rounds);
     println!("| two replicas on one node | {:.0} µs |", median_of(|(local, ..)| *local));
     println!("| loopback round trip | {:.0} µs |", median_of(|(_, trip, _)| *trip));
@@ -135,14 +136,14 @@ pub(crate) fn run(settings: Settings) {
         "| two nodes / (one node + round trip) | {:.2} |\n",
         median_of(|(local, trip, two)| two / (local + trip))
     );
-    let median_of = |pick: fn(&(f64, f64)) -> f64| median(depth_128.iter().map(pick).collect());
+    let median_of = |pick: fn(&(f64, f64)) -> f64| median(&depth_128, pick);
     println!("| 4 KiB writes, depth 128 | IOPS |\n|---|---|");
     println!("| two replicas on two nodes | {:.1}k |", median_of(|(two, _)| two / 1e3));
     println!("| three replicas on three nodes | {:.1}k |", median_of(|(_, three)| three / 1e3));
     println!("| three replicas / two replicas | {:.2} |\n", median_of(|(two, three)| three / two));
     println!("| two replicas on two nodes | IOPS, encrypted / plaintext |\n|---|---|");
     for (index, (kib, depth)) in ENCRYPTED.into_iter().enumerate() {
-        let ratio = median(encryption_ratios.iter().map(|ratios| ratios[index]).collect());
+        let ratio = median(&encryption_ratios, |ratios| ratios[index]);
         println!("| {kib} KiB writes, depth {depth} | {ratio:.2} |");
     }
     println!();

@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 use ashlar_tests::cluster::{Cluster, NAMES};
 use ashlar_tests::command::{ashlar, succeed, wait_until};
 use ashlar_tests::metrics;
+use ashlar_tests::statistics::median;
 use serde_json::Value;
 
 use crate::Settings;
-use crate::fixture::{form, median, percentile, timed};
+use crate::fixture::{form, percentile, timed};
 
 /// Sampling period for idle CPU usage.
 const IDLE_PERIOD: Duration = Duration::from_secs(20);
@@ -165,7 +166,10 @@ fn scrape(cluster: &Cluster, portal: SocketAddr, address: SocketAddr, settings: 
     );
     println!("| uncompressed size | {:.2} MB |", bytes as f64 / 1e6);
     for (every, ratios) in SCRAPE_INTERVALS.into_iter().zip(ratios) {
-        println!("| write p99, scraped every {every:?} / not scraped | {:.2} |", median(ratios));
+        println!(
+            "| write p99, scraped every {every:?} / not scraped | {:.2} |",
+            median(&ratios, |ratio| *ratio)
+        );
     }
     println!();
 }

@@ -3,11 +3,12 @@
 use std::rc::Rc;
 
 use ashlar_reactor::now;
+use ashlar_tests::statistics::median;
 
 use crate::Settings;
 use crate::fio::{self, Job};
 use crate::fixture::{self, Fixture, FixtureConfig, Span, Workload};
-use crate::load::{self, Until, median};
+use crate::load::{self, Until};
 use crate::slow_disk::{LATENCY, SlowWorld};
 
 /// Number of extents written in the latency benchmark.

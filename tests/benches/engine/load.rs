@@ -127,10 +127,3 @@ impl Point {
         self.cpu_seconds * 1e6 / self.operations
     }
 }
-
-/// Returns the lower median of `value` over `points`.
-pub(crate) fn median<T>(points: &[T], value: impl Fn(&T) -> f64) -> f64 {
-    let mut values: Vec<f64> = points.iter().map(value).collect();
-    values.sort_by(f64::total_cmp);
-    values.get(values.len().saturating_sub(1) / 2).copied().unwrap_or(f64::NAN)
-}

@@ -2,9 +2,11 @@
 
 use std::rc::Rc;
 
+use ashlar_tests::statistics::median;
+
 use crate::Settings;
 use crate::fixture::{self, Fixture, FixtureConfig, Workload};
-use crate::load::{self, Point, Until, median};
+use crate::load::{self, Point, Until};
 
 /// Runs the benchmark and prints its table.
 pub(crate) async fn run(settings: Settings) -> Result<(), String> {

@@ -4,11 +4,12 @@ use std::rc::Rc;
 
 use ashlar_store::lane::LaneConfig;
 use ashlar_tests::loop_device::RateLimit;
+use ashlar_tests::statistics::median;
 
 use crate::Settings;
 use crate::fio::{self, Job};
 use crate::fixture::{self, Fixture, FixtureConfig, Span, Workload};
-use crate::load::{self, Until, median};
+use crate::load::{self, Until};
 
 /// Device count, and whether checksum pages fit in the cache.
 const POINTS: [(usize, bool); 5] = [(1, true), (2, true), (4, true), (8, true), (2, false)];

@@ -4,11 +4,11 @@ use std::rc::Rc;
 
 use ashlar_reactor::now;
 use ashlar_tests::loop_device::RateLimit;
+use ashlar_tests::statistics::median;
 
 use crate::Settings;
 use crate::fio::{self, Job};
 use crate::fixture::{self, Fixture, FixtureConfig};
-use crate::load::median;
 
 /// Amount of data to resync.
 const MIB: u64 = 256;

@@ -3,11 +3,12 @@
 use std::rc::Rc;
 
 use ashlar_tests::loop_device::RateLimit;
+use ashlar_tests::statistics::median;
 
 use crate::Settings;
 use crate::fio::{self, Job};
 use crate::fixture::{self, Fixture, FixtureConfig, Workload};
-use crate::load::{self, Point, Until, median};
+use crate::load::{self, Point, Until};
 use crate::slow_disk::{LATENCY, PARALLELISM, SlowWorld};
 
 /// Lane counts per device to compare.

@@ -1,5 +1,6 @@
 //! Interleaved measurements. Alternating the candidates (A B A B) exposes them to the same drift in machine speed.
 
+use ashlar_tests::statistics::median;
 use ashlar_tests::testbed::{Endpoint, PerfReport};
 
 use crate::Settings;
@@ -14,9 +15,7 @@ pub(crate) struct Samples(Vec<f64>);
 impl Samples {
     /// Returns the lower median.
     pub(crate) fn median(&self) -> f64 {
-        let mut sorted = self.0.clone();
-        sorted.sort_by(f64::total_cmp);
-        sorted[(sorted.len() - 1) / 2]
+        median(&self.0, |value| *value)
     }
 
     /// Returns the median of the per-round ratios to `base`.
