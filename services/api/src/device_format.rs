@@ -1,12 +1,10 @@
 //! Formats a device that is being added, if it is blank or the request allows overwriting it.
 
-use std::fs::File;
-use std::io::{self, Seek as _, SeekFrom};
-use std::os::unix::fs::FileExt as _;
+use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use ashlar_reactor::world::{AnyDevice, ClaimError, FileDevice, ReactorWorld};
+use ashlar_reactor::world::{AnyDevice, ClaimError, FileDevice, ReactorWorld, is_blank};
 use ashlar_reactor::{CoreId, CoresHandle};
 use ashlar_store::device::{
     ExistingData, FormatError, FormatOptions, Signature, TornBlocks, format, signature,
@@ -16,16 +14,6 @@ use uuid::Uuid;
 
 /// Number of lanes (design §6). `ashlar device format --lanes` selects another.
 const LANES: u32 = 4;
-
-/// Bytes at each end that must be erased for a device to count as blank. Signatures alone would miss data that has
-/// none, such as a plain dm-crypt volume.
-const BLANK_END_BYTES: u64 = 1 << 20;
-
-/// Number of evenly spaced samples that must be erased too. A hard disk reads them in about two seconds.
-const BLANK_SAMPLES: u64 = 256;
-
-/// Size of each sample.
-const BLANK_SAMPLE_BYTES: u64 = 64 << 10;
 
 /// Time allowed for the kernel to release the device after formatting (PROTOCOL S18).
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -121,22 +109,6 @@ pub async fn format_unowned(
 async fn blocking<T: Send + 'static>(path: &Path, work: fn(&Path) -> T) -> io::Result<T> {
     let path = path.to_owned();
     Ok(tokio::task::spawn_blocking(move || work(&path)).await?)
-}
-
-fn is_blank(path: &Path) -> io::Result<bool> {
-    let mut file = File::open(path)?;
-    let size = file.seek(SeekFrom::End(0))?;
-    let ends = [0, size.saturating_sub(BLANK_END_BYTES)].map(|offset| (offset, BLANK_END_BYTES));
-    let samples = (0..BLANK_SAMPLES).map(|index| (size / BLANK_SAMPLES * index, BLANK_SAMPLE_BYTES));
-    for (offset, len) in ends.into_iter().chain(samples) {
-        let mut bytes = vec![0; len.min(size - offset) as usize];
-        file.read_exact_at(&mut bytes, offset)?;
-        // Deallocated NVMe blocks read as all zeros or all ones.
-        if [0x00, 0xFF].iter().all(|erased| bytes != vec![*erased; bytes.len()]) {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }
 
 fn wait_until_released(path: &Path) {

@@ -5,11 +5,10 @@
 use std::error::Error;
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use ashlar_reactor::world::FileDevice;
+use ashlar_reactor::world::{FileDevice, is_blank};
 use ashlar_tests::testbed::{Build, Server, pools};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::thread::{CpuSet, sched_getaffinity};
@@ -19,9 +18,6 @@ use crate::{Settings, fio};
 
 /// Upper limit on the part of each device that is used.
 const SPAN_MIB_MAX: u64 = 8 << 10;
-/// Number and size of the reads that check whether a device is blank.
-const SAMPLES: u64 = 256;
-const SAMPLE_BYTES: usize = 8 << 20;
 const QUEUES_MAX: usize = 64;
 const DIRECTIONS: [&str; 2] = ["read", "write"];
 
@@ -37,7 +33,7 @@ impl BlankDevices {
             if devices.contains(&device) {
                 return Err(format!("{} is listed twice", path.display()));
             }
-            require_blank(&device)
+            check_usable(&device)
                 .map_err(|cause| format!("refusing to overwrite {}: {cause}", path.display()))?;
             devices.push(device);
         }
@@ -55,20 +51,14 @@ impl Drop for BlankDevices {
     }
 }
 
-/// Fails unless the device is unused and all samples of it, including both ends, are zero.
-fn require_blank(device: &Path) -> Result<(), Box<dyn Error>> {
+/// Fails unless the device is unused, large enough and blank.
+fn check_usable(device: &Path) -> Result<(), Box<dyn Error>> {
     let _exclusive = FileDevice::claim(device)?;
-    let (file, bytes) = (File::open(device)?, size(device)?);
-    if bytes < 1 << 30 {
+    if size(device)? < 1 << 30 {
         return Err("it is smaller than 1 GiB".into());
     }
-    let (zeroes, mut sample) = (vec![0; SAMPLE_BYTES], vec![0; SAMPLE_BYTES]);
-    for index in 0..=SAMPLES {
-        let offset = (bytes - SAMPLE_BYTES as u64) * index / SAMPLES;
-        file.read_exact_at(&mut sample, offset)?;
-        if sample != zeroes {
-            return Err(format!("it holds data near byte {offset}; use a blank device").into());
-        }
+    if !is_blank(device)? {
+        return Err("it holds data; use a blank device".into());
     }
     Ok(())
 }

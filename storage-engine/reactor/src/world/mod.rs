@@ -3,6 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `device` | exclusive access to a file or block device |
+//! | `blank` | whether a device holds data |
 //! | `atomicity` | whether a 4 KiB write is atomic on power loss (PROTOCOL S9) |
 //! | `nvme` | querying an NVMe device for its atomic write units |
 //! | `disk` | per-core I/O on a file or block device |
@@ -16,6 +17,7 @@
 
 mod any;
 mod atomicity;
+mod blank;
 #[cfg(target_arch = "x86_64")]
 mod crc;
 mod device;
@@ -36,6 +38,7 @@ use ashlar_io::trace::Step;
 use ashlar_io::{BLOCK_BYTES, Buffer, Data, Instant, World};
 
 pub use any::{AnyDevice, AnyDisk};
+pub use blank::is_blank;
 pub use device::{ClaimError, FileDevice};
 pub use disk::FileDisk;
 pub use link::{TcpDialer, TcpLink};
