@@ -5,7 +5,7 @@ use std::io;
 use ashlar_tests::loop_device::{LoopDevice, RateLimit, Throttle};
 use ashlar_tests::testbed::{Build, Endpoint, Server, pools};
 
-use crate::measure::ONE_CORE;
+use crate::measure::{ONE_CORE, interleave};
 use crate::report::{Goal, iops_ratio};
 use crate::{Settings, fio};
 
@@ -14,7 +14,8 @@ const CAP: u64 = 8000;
 const DEVICE_MIB: u64 = 40 << 10;
 /// The written part of the volume, to which reads are confined.
 const FILLED_MIB: u64 = 512;
-/// The throttle admits I/O in bursts of about 100 ms, so measurements are longer by this factor.
+/// The throttle admits I/O in bursts of about 100 ms, so measurements are longer by this factor. They vary
+/// little, so there are fewer of them.
 const TIME_FACTOR: u64 = 8;
 
 /// A 32 GiB volume, with the daemon and devices in the order in which they must be dropped.
@@ -59,7 +60,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<()> {
     // Depth 128 saturates the device, so one baseline serves both workloads.
     let job =
         format!("--rw=randwrite --iodepth=128 --size=128m --time_based --ramp_time=1 --runtime={seconds}");
-    let [deep, raw, shallow] = settings.interleave(|index| match index {
+    let [deep, raw, shallow] = interleave(settings.rounds.div_ceil(2), |index| match index {
         0 => iops(&two, "--rw write --queues 32"),
         1 => fio::iops(&[raw[0].path().to_owned()], &job),
         _ => iops(&two, "--rw write --queues 1"),
@@ -71,7 +72,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<()> {
     for rw in ["read", "write"] {
         // Both mirrors get four queues per device.
         let load = |queues| format!("--rw {rw} --queues {queues} --length {FILLED_MIB}m");
-        let [two, eight] = settings.interleave(|index| match index {
+        let [two, eight] = interleave(settings.rounds.div_ceil(5), |index| match index {
             0 => 4.0 * iops(&two, &load(8)),
             _ => iops(&eight, &load(32)),
         });

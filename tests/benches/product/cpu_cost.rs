@@ -2,19 +2,17 @@
 
 use ashlar_tests::testbed::{Build, Endpoint, Pair, Server, pools, static_namespace};
 
-use crate::measure::ONE_CORE;
+use crate::measure::{ONE_CORE, interleave};
 use crate::plot::Plot;
 use crate::report::{Goal, iops_ratio, row, time_ratio};
 use crate::{BUILD_NAMES, Settings};
 
 /// The size of every volume, which equals that of a static namespace.
-const VOLUME_MIB: u64 = 256;
+pub(crate) const VOLUME_MIB: u64 = 256;
 /// Device paths must be unique, hence the different sizes.
 const MEMORY_DEVICES: [&str; 2] = ["memory:2048 MiB", "memory:2052 MiB"];
-/// The goal for workloads that must not regress, allowing for measurement noise.
-const NO_SLOWER: f64 = 0.95;
 
-fn filled_mirror(build: &Build, tables: &str) -> (Server, Endpoint) {
+pub(crate) fn filled_mirror(build: &Build, tables: &str) -> (Server, Endpoint) {
     let server = Server::start_cluster(build, ONE_CORE, tables);
     let volume = server.create_mirror("db", &format!("{VOLUME_MIB}m"));
     volume.fill(VOLUME_MIB);
@@ -47,7 +45,10 @@ pub(crate) fn mirror(settings: &Settings) {
         );
         iops_ratio(&format!("memory mirror ÷ plain namespace: {rw}s"), &new_iops, &new_plain, Goal::None);
         iops_ratio(&format!("memory mirror ÷ 0.2: {rw}s"), &new_iops, &old_iops, Goal::None);
-        let shallow = [1, 32].map(|depth| (depth, settings.iops([&old, &new], &load(depth))));
+        // These points are only plotted.
+        let shallow = [1, 32].map(|depth| {
+            (depth, interleave(1, |index| settings.perf([&old, &new][index], &load(depth)).iops()))
+        });
         for (depth, iops) in shallow.into_iter().chain([(128, [old_iops, new_iops])]) {
             for (build, iops) in BUILD_NAMES.iter().zip(iops) {
                 plot.add(format!("{rw}s, {build}"), depth, iops.median() / 1e3);
@@ -63,28 +64,14 @@ pub(crate) fn null(settings: &Settings) {
     for (rw, kib, depth, goal) in [
         ("write", 4, 128, 1.4),
         ("read", 128, 32, 1.6),
-        ("read", 4, 128, NO_SLOWER),
-        ("write", 128, 32, NO_SLOWER),
-        ("read", 4, 1, NO_SLOWER),
-        ("write", 4, 1, NO_SLOWER),
+        ("read", 4, 128, 1.0),
+        ("write", 128, 32, 1.0),
+        ("read", 4, 1, 1.0),
+        ("write", 4, 1, 1.0),
     ] {
         let [old, new] =
             settings.iops(namespaces.each_ref(), &format!("--rw {rw} --size {kib}k --depth {depth}"));
         iops_ratio(&format!("`null` ÷ 0.2: {kib} KiB {rw}s, depth {depth}"), &new, &old, Goal::AtLeast(goal));
-    }
-}
-
-pub(crate) fn files(settings: &Settings) {
-    let mirrors = settings.builds().map(|build| {
-        let (directory, files) = build.create_files(2, "--create 1g");
-        (filled_mirror(&build, &pools(2, &files)), directory)
-    });
-    let volumes = mirrors.each_ref().map(|((_, volume), _)| volume);
-    for (name, load, goal) in
-        [("writes", "--rw write -d 128", 1.6), ("write + flush, depth 1", "--rw commit -d 1", 1.4)]
-    {
-        let [old, new] = settings.iops(volumes, load);
-        iops_ratio(&format!("file mirror ÷ 0.2: {name}"), &new, &old, Goal::AtLeast(goal));
     }
 }
 
@@ -99,19 +86,22 @@ pub(crate) fn remote(settings: &Settings) {
     });
     let per_operation = |pair: &Pair, load: &str, counter: fn(&Pair) -> f64| {
         let before = counter(pair);
-        let report = pair.volume.perf(&format!("{load} --warmup 0s --time {}s", settings.seconds));
+        let report = pair.volume.perf(&format!("{load} --warmup 0s"));
         (counter(pair) - before) / report.operations()
     };
-    // This includes the few background reads of the secondary, hence the tolerance.
+    // The secondary also reads to check its device. Most rounds fall between two checks, so the median ignores them.
     let remote_reads = |pair: &Pair| pair.secondary.device_operations("read");
-    let [old, new] = pairs.each_ref().map(|pair| 100.0 * per_operation(pair, "--rw read -d 1", remote_reads));
+    let [old, new] =
+        interleave(15, |index| 100.0 * per_operation(&pairs[index], "--rw read -d 1 -t 100ms", remote_reads))
+            .map(|percent| percent.median());
     row(
         "two nodes: % of reads sent over the network, depth 1",
         new,
-        Goal::AtMost(0.1),
+        Goal::AtMost(0.0),
         &format!("0.2: {old:.0}"),
     );
     let cpu_us = |pair: &Pair| (pair.primary.cpu_seconds() + pair.secondary.cpu_seconds()) * 1e6;
-    let [old, new] = settings.interleave(|index| per_operation(&pairs[index], "--rw write -d 128", cpu_us));
+    let load = format!("--rw write -d 128 -t {}s", settings.seconds);
+    let [old, new] = settings.interleave(|index| per_operation(&pairs[index], &load, cpu_us));
     time_ratio("two nodes ÷ 0.2: total CPU per encrypted write", &new, &old, Goal::AtMost(0.6));
 }

@@ -5,6 +5,7 @@
 mod capped;
 mod cpu_cost;
 mod devices;
+mod files;
 mod fio;
 mod large;
 mod measure;
@@ -91,7 +92,7 @@ fn main() -> ExitCode {
             Suite::Spread => spread::run(&settings),
             Suite::Mirror => cpu_cost::mirror(&settings),
             Suite::Null => cpu_cost::null(&settings),
-            Suite::Files => cpu_cost::files(&settings),
+            Suite::Files => files::run(&settings),
             Suite::Remote => cpu_cost::remote(&settings),
             Suite::Large => report::or_skipped("4 TiB devices", large::run(&settings)),
             Suite::Amplification => large::amplification(),

@@ -1,4 +1,4 @@
-//! Interleaved measurements. Alternating the candidates (A B A B) exposes them to the same drift in machine speed.
+//! Interleaved measurements. Alternating the candidates (A B B A) exposes them to the same drift in machine speed.
 
 use ashlar_tests::statistics::median;
 use ashlar_tests::testbed::{Endpoint, PerfReport};
@@ -7,6 +7,9 @@ use crate::Settings;
 
 /// The `[cores]` table of a daemon with one data core. [`Settings::perf`] uses the other CPU.
 pub(crate) const ONE_CORE: &str = "cpus = [0]";
+
+/// Number of measurements into which a CPU-bound round is split. A shared machine changes speed within a second.
+const BURSTS_PER_ROUND: u64 = 5;
 
 /// One value per round.
 #[derive(Debug, Default)]
@@ -18,22 +21,37 @@ impl Samples {
         median(&self.0, |value| *value)
     }
 
-    /// Returns the median of the per-round ratios to `base`.
-    pub(crate) fn ratio_to(&self, base: &Self) -> f64 {
-        Self(self.0.iter().zip(&base.0).map(|(value, base)| value / base).collect()).median()
+    /// Returns the 95% confidence interval of the median (sign test), or the range of fewer than six values.
+    pub(crate) fn interval(&self) -> (f64, f64) {
+        let (mut sorted, count) = (self.0.clone(), self.0.len() as f64);
+        sorted.sort_by(f64::total_cmp);
+        let outliers = ((count - 1.0 - 1.96 * count.sqrt()) / 2.0) as usize;
+        (sorted[outliers], sorted[sorted.len() - 1 - outliers])
+    }
+
+    /// Returns the per-round ratios to `base`.
+    pub(crate) fn ratios_to(&self, base: &Self) -> Self {
+        Self(self.0.iter().zip(&base.0).map(|(value, base)| value / base).collect())
     }
 }
 
-impl Settings {
-    /// Measures each of `N` candidates, identified by index, once per round.
-    pub(crate) fn interleave<const N: usize>(&self, mut measure: impl FnMut(usize) -> f64) -> [Samples; N] {
-        let mut samples: [Samples; N] = std::array::from_fn(|_| Samples::default());
-        for _ in 0..self.rounds {
-            for (index, samples) in samples.iter_mut().enumerate() {
-                samples.0.push(measure(index));
-            }
+/// Measures each of `N` candidates, identified by index, once per round.
+pub(crate) fn interleave<const N: usize>(rounds: u64, mut measure: impl FnMut(usize) -> f64) -> [Samples; N] {
+    let mut samples: [Samples; N] = std::array::from_fn(|_| Samples::default());
+    let mut order: [usize; N] = std::array::from_fn(|index| index);
+    for _ in 0..rounds {
+        for index in order {
+            samples[index].0.push(measure(index));
         }
-        samples
+        order.reverse();
+    }
+    samples
+}
+
+impl Settings {
+    /// Calls [`interleave`] with the configured number of rounds.
+    pub(crate) fn interleave<const N: usize>(&self, measure: impl FnMut(usize) -> f64) -> [Samples; N] {
+        interleave(self.rounds, measure)
     }
 
     /// Runs one measurement, with the load generator on CPU 1.
@@ -41,8 +59,10 @@ impl Settings {
         endpoint.perf(&format!("--cpus 1 --warmup 200ms --time {}s {load}", self.seconds))
     }
 
-    /// Measures the IOPS of each endpoint under the same load.
+    /// Measures the IOPS of each endpoint under the same CPU-bound load.
     pub(crate) fn iops<const N: usize>(&self, endpoints: [&Endpoint; N], load: &str) -> [Samples; N] {
-        self.interleave(|index| self.perf(endpoints[index], load).iops())
+        let load =
+            format!("--cpus 1 --warmup 50ms --time {}ms {load}", 1000 * self.seconds / BURSTS_PER_ROUND);
+        interleave(self.rounds * BURSTS_PER_ROUND, |index| endpoints[index].perf(&load).iops())
     }
 }

@@ -18,10 +18,23 @@ pub(crate) fn header() {
 }
 
 pub(crate) fn row(figure: &str, value: f64, goal: Goal, details: &str) {
-    let status = |is_met| if is_met { "met" } else { "**missed**" };
+    print_row(figure, value, (value, value), goal, details);
+}
+
+fn ratio(figure: &str, ratios: &Samples, goal: Goal, details: &str) {
+    let (low, high) = ratios.interval();
+    print_row(figure, ratios.median(), (low, high), goal, &format!("{low:.2}–{high:.2}; {details}"));
+}
+
+fn print_row(figure: &str, value: f64, (low, high): (f64, f64), goal: Goal, details: &str) {
+    let status = |is_met, is_within_noise| match (is_met, is_within_noise) {
+        (true, _) => "met",
+        (false, true) => "missed, within noise",
+        (false, false) => "**missed**",
+    };
     let (goal, status) = match goal {
-        Goal::AtLeast(limit) => (format!("≥ {limit}"), status(value >= limit)),
-        Goal::AtMost(limit) => (format!("≤ {limit}"), status(value <= limit)),
+        Goal::AtLeast(limit) => (format!("≥ {limit}"), status(value >= limit, high >= limit)),
+        Goal::AtMost(limit) => (format!("≤ {limit}"), status(value <= limit, low <= limit)),
         Goal::None => (String::new(), ""),
     };
     println!("| {figure} | {} | {goal} | {status} | {details} |", (value * 1e3).round() / 1e3);
@@ -30,12 +43,12 @@ pub(crate) fn row(figure: &str, value: f64, goal: Goal, details: &str) {
 /// Prints the ratio of two IOPS measurements.
 pub(crate) fn iops_ratio(figure: &str, iops: &Samples, base: &Samples, goal: Goal) {
     let details = format!("{:.1}k ÷ {:.1}k IOPS", iops.median() / 1e3, base.median() / 1e3);
-    row(figure, iops.ratio_to(base), goal, &details);
+    ratio(figure, &iops.ratios_to(base), goal, &details);
 }
 
 /// Prints the ratio of two times given in microseconds.
 pub(crate) fn time_ratio(figure: &str, time: &Samples, base: &Samples, goal: Goal) {
-    row(figure, time.ratio_to(base), goal, &format!("{:.1} ÷ {:.1} µs", time.median(), base.median()));
+    ratio(figure, &time.ratios_to(base), goal, &format!("{:.1} ÷ {:.1} µs", time.median(), base.median()));
 }
 
 /// Prints a row for a suite whose loop devices or cgroup could not be set up.
