@@ -1,7 +1,8 @@
 //! Costs that must not grow with the size of a volume or device. The devices are sparse and live in memory.
 
 use std::io;
-use std::time::Instant;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
 
 use ashlar_sim::write_cost::Workload;
 use ashlar_tests::loop_device::LoopDevice;
@@ -16,6 +17,10 @@ const DEVICE_MIB: u64 = 4600 << 10;
 /// Random writes over the whole volume before the crash. Most of them allocate an extent.
 const WRITES_BEFORE_CRASH: u64 = 200_000;
 const WRITE_RATE: u64 = 20_000;
+
+/// Duration of the full-speed overwrites that the crash interrupts. They lengthen the journals, and leave unflushed
+/// writes that recovery must verify.
+const OVERWRITE_TIME: Duration = Duration::from_secs(20);
 
 pub(crate) fn run(settings: &Settings) -> io::Result<()> {
     let build = Build::current();
@@ -32,11 +37,22 @@ pub(crate) fn run(settings: &Settings) -> io::Result<()> {
     let seconds = WRITES_BEFORE_CRASH / WRITE_RATE;
     let writes =
         volumes[1].perf(&format!("--rw write --rate {WRITE_RATE} --warmup 0s -t {seconds}s")).operations();
+    let before = server.device_operations("write");
+    let mut load = volumes[1].perf_command("--rw write --length 512m --time 600s");
+    let mut load = load.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+    std::thread::sleep(OVERWRITE_TIME);
+    let overwrites = (server.device_operations("write") - before) / 2.0;
     server.node.crash().expect("kill ashlard");
+    load.kill()?;
+    load.wait()?;
     let start = Instant::now();
     server.node.restart().expect("restart ashlard");
     volumes[1].wait_until_readable();
-    let details = format!("two devices, one core, after {:.0}k random writes", writes / 1e3);
+    let details = format!(
+        "two devices, one core; killed under load after {:.0}k scattered and {:.0}k dense writes",
+        writes / 1e3,
+        overwrites / 1e3
+    );
     row(
         "seconds to the first I/O after a crash, 4 TiB",
         start.elapsed().as_secs_f64(),
