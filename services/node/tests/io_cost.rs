@@ -1,7 +1,8 @@
 //! Counts the allocations and device operations of host I/O, through NVMe/TCP on complete nodes.
 //!
-//! The nodes run in this process, so that the allocator can count. Timers and checkpoints add to any count at
-//! unpredictable times, so the tests assert the minimum over several rounds. `make bench` reports the printed values.
+//! The nodes run in this process, so that the allocator can count. Pools grow whenever the load reaches a new
+//! peak, and timers add device operations, so the tests assert the minimum over several rounds. `make bench` reports
+//! the mean allocations.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -41,7 +42,7 @@ const MEMORY: &str = "memory:1 GiB";
 const EXTENTS: u64 = 32;
 const ROUNDS: u64 = 24;
 /// Rounds after which the search for one without allocations fails.
-const ALLOCATION_ROUNDS_MAX: usize = 1000;
+const ALLOCATION_ROUNDS_MAX: usize = 100;
 /// Enough to fill several journal blocks and network records per round.
 const REQUESTS: u64 = 256;
 const DEPTH: usize = 32;
@@ -128,6 +129,8 @@ impl Server {
 enum Command {
     Read,
     Write,
+    /// A write of 128 KiB.
+    LargeWrite,
     Flush,
     /// A write followed by a Flush.
     Commit,
@@ -135,6 +138,17 @@ enum Command {
 
 /// A command, the number of times to send it, and the queue depth.
 type Load = (Command, u64, usize);
+
+/// One round of an allocation test. Each write at depth 1 takes a journal block, and a lane writes 128 blocks
+/// between two checkpoints, so every round includes checkpoints of all four lanes.
+const ALLOCATION_ROUND: [Load; 6] = [
+    (Command::Write, 512, 1),
+    (Command::Write, REQUESTS, DEPTH),
+    (Command::LargeWrite, 4, 1),
+    (Command::Flush, 1, 1),
+    (Command::Commit, 16, 4),
+    (Command::Read, 64, DEPTH),
+];
 
 /// Runs loads on one I/O queue and reports whether each succeeded. Consecutive commands go to different shards.
 async fn host(
@@ -152,6 +166,10 @@ async fn host(
             match command {
                 Command::Read => queue.read(NSID, lba, 1, IoBuf::heap(BLOCK_BYTES)).await.is_ok(),
                 Command::Write => write().await.is_ok(),
+                Command::LargeWrite => queue
+                    .write(NSID, lba, 32, Payload::copy_of(&[1; 32 * BLOCK_BYTES]), Fua::No)
+                    .await
+                    .is_ok(),
                 Command::Flush => queue.flush(NSID).await.is_ok(),
                 Command::Commit => write().await.is_ok() && queue.flush(NSID).await.is_ok(),
             }
@@ -202,46 +220,68 @@ impl Testbed {
         Self { servers, loads, host_core }
     }
 
+    async fn run(&self, load: Load) {
+        let (done, result) = oneshot::channel();
+        self.loads.send((load, done)).await.expect("host is running");
+        assert_eq!(result.await, Ok(true), "{load:?} failed");
+    }
+
     /// Returns by how much `counter` increases in each of several rounds of `load`.
     async fn count(&self, load: Load, counter: impl AsyncFn() -> u64) -> Vec<u64> {
         let mut counts = Vec::new();
         for _ in 0..ROUNDS {
-            let (before, (done, result)) = (counter().await, oneshot::channel());
-            self.loads.send((load, done)).await.expect("host is running");
-            assert_eq!(result.await, Ok(true), "{load:?} failed");
+            let before = counter().await;
+            self.run(load).await;
             counts.push(counter().await - before);
         }
         counts
     }
 
-    /// Returns the number of allocations on the data cores of all nodes.
-    async fn allocations(&self) -> u64 {
-        let mut sum = 0;
+    /// Returns the allocations on the data cores of all nodes: those of management requests, and all others.
+    async fn allocations(&self) -> (u64, u64) {
+        let mut sums = (0, 0);
         for cores in self.servers.iter().map(|server| server.node.cores()) {
             for core in cores.ids() {
-                sum += cores.run_on(core, async || allocations::count()).await.expect("run on core");
+                let counts =
+                    cores.run_on(core, async || (allocations::management_count(), allocations::count()));
+                let (management, all) = counts.await.expect("run on core");
+                sums = (sums.0 + management, sums.1 + all - management);
             }
         }
-        sum
+        sums
+    }
+
+    /// Runs [`ALLOCATION_ROUND`] several times and returns the increase of [`Self::allocations`].
+    async fn count_allocations(&self, rounds: u64) -> (u64, u64) {
+        let before = self.allocations().await;
+        for load in (0..rounds).flat_map(|_| ALLOCATION_ROUND) {
+            self.run(load).await;
+        }
+        let after = self.allocations().await;
+        (after.0 - before.0, after.1 - before.1)
     }
 
     async fn assert_allocation_free(&self, case: &str) {
-        for (command, name) in [(Command::Write, "write"), (Command::Read, "read"), (Command::Flush, "flush")]
-        {
-            // On a slow machine, most rounds overlap with a checkpoint or a timer.
-            let mut counts = Vec::new();
-            while !counts.contains(&0) && counts.len() < ALLOCATION_ROUNDS_MAX {
-                counts
-                    .extend(self.count((command, REQUESTS, DEPTH), async || self.allocations().await).await);
-            }
-            // The first rounds fill the pools.
-            let mut steady = counts[counts.len() / 2..].to_vec();
-            steady.sort_unstable();
-            let median = steady[steady.len() / 2] as f64 / REQUESTS as f64;
-            let mean = steady.iter().sum::<u64>() as f64 / (steady.len() as u64 * REQUESTS) as f64;
-            println!("allocations per {case} {name}: {median:.3}");
-            println!("  mean, including checkpoints and timers: {mean:.3}");
-            assert!(counts.contains(&0), "every round of {REQUESTS} {case} {name}s allocated: {counts:?}");
+        let mut counts = Vec::new();
+        while counts.last() != Some(&0) {
+            assert!(counts.len() < ALLOCATION_ROUNDS_MAX, "every round of {case} I/O allocated: {counts:?}");
+            counts.push(self.count_allocations(1).await.1);
+        }
+        println!("allocations in the first rounds: {counts:?}");
+        if std::env::var_os("ASHLAR_BENCH").is_some() {
+            self.count_allocations(ROUNDS).await;
+            let start = Instant::now();
+            let (management, io) = self.count_allocations(ROUNDS).await;
+            let writes =
+                ALLOCATION_ROUND.iter().filter(|load| !matches!(load.0, Command::Read | Command::Flush));
+            let writes: u64 = writes.map(|(_, count, _)| ROUNDS * count).sum();
+            let mean = (1e3 * io as f64 / writes as f64).round() / 1e3;
+            println!(
+                "| allocations per {case} write | {mean} | 0 | {} | {io} in {writes} writes with checkpoints; \
+                 management requests add {:.0} per second |",
+                if mean == 0.0 { "met" } else { "**missed**" },
+                management as f64 / start.elapsed().as_secs_f64(),
+            );
         }
     }
 
@@ -270,7 +310,7 @@ fn cross_core_io_does_not_allocate() {
         testbed.assert_allocation_free("cross-core").await;
         let stages = testbed.servers[0].node.cores().stages();
         let crossings: u64 = stages.get(Stage::CrossCore, Direction::Write, Size::Block).buckets.iter().sum();
-        assert!(crossings > ROUNDS * REQUESTS / 2, "only {crossings} writes crossed cores");
+        assert!(crossings > 4 * REQUESTS, "only {crossings} writes crossed cores");
         testbed.stop().await;
     });
 }
@@ -307,6 +347,14 @@ fn commit_flushes_each_device_once_and_a_clean_flush_none() {
             let counts = testbed.count((command, 4, 1), flushes).await;
             assert_eq!(counts.iter().min(), Some(&(4 * expected)), "{command:?}: {counts:?}");
         }
+        let flush_all_shards = async || {
+            testbed.run((Command::Write, EXTENTS, DEPTH)).await;
+            let before = testbed.allocations().await.1;
+            testbed.run((Command::Flush, 1, 1)).await;
+            testbed.allocations().await.1 - before
+        };
+        let counts: Vec<_> = stream::iter(0..ROUNDS).then(|_| flush_all_shards()).collect().await;
+        assert!(counts.contains(&0), "every flush of several shards allocated: {counts:?}");
         testbed.stop().await;
     });
 }

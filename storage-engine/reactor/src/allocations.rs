@@ -2,9 +2,12 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::pin;
 
 thread_local! {
     static COUNT: Cell<u64> = const { Cell::new(0) };
+    static MANAGEMENT: Cell<u64> = const { Cell::new(0) };
 }
 
 /// The system allocator with a counter per thread. Install it with `#[global_allocator]`.
@@ -15,6 +18,23 @@ pub struct CountingAllocator;
 /// [`CountingAllocator`] is installed.
 pub fn count() -> u64 {
     COUNT.get()
+}
+
+/// Returns the part of [`count`] that was allocated within [`as_management`].
+pub fn management_count() -> u64 {
+    MANAGEMENT.get()
+}
+
+/// Runs work that does not depend on host I/O, such as a status query, and counts its allocations separately.
+pub async fn as_management<F: Future>(start: impl FnOnce() -> F) -> F::Output {
+    let mut work = pin!(async { start().await });
+    poll_fn(|context| {
+        let others = COUNT.get() - MANAGEMENT.get();
+        let result = work.as_mut().poll(context);
+        MANAGEMENT.set(COUNT.get() - others);
+        result
+    })
+    .await
 }
 
 // SAFETY: every request is passed unchanged to the system allocator, and the counter does not allocate.

@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_io::Instant;
+use ashlar_reactor::allocations::as_management;
 use ashlar_reactor::world::AnyDevice;
 use ashlar_reactor::{BufferCounts, CoreId, CoresHandle, Error as ReactorError};
 use ashlar_store::format::Superblock;
@@ -79,7 +80,8 @@ impl Platform for NodePlatform {
         F: FnOnce(Rc<DataCore<ReactorCore>>) -> Fut + Send + 'static,
         Fut: Future<Output = T> + 'static,
     {
-        let reply = self.cores.run_on(CoreId(core), move || async move { Some(task(current_core()?).await) });
+        let run = move || async move { Some(task(current_core()?).await) };
+        let reply = self.cores.run_on(CoreId(core), move || as_management(run));
         reply.await.ok().flatten().ok_or(CoreStopped(core))
     }
 
