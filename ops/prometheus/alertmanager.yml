@@ -16,6 +16,9 @@ inhibit_rules:
       - >-
         alertname =~ "Ashlar(NoMetrics|NoRedundancy|VolumesDegraded|QuorumAtRisk|Failover)"
     equal: [cluster]
+  - source_matchers: [alertname = AshlarNodeDown]
+    target_matchers: [kind = ReconcileFailing]
+    equal: [cluster]
   - source_matchers: [alertname = AshlarClusterUnreachable]
     target_matchers: [alertname = AshlarNoMetrics]
     equal: [cluster]

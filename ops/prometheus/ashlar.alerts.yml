@@ -5,11 +5,11 @@ groups:
   - name: ashlar-nodes
     rules:
       - alert: AshlarNodeDown
-        expr: max by (cluster) (ashlar_cluster_nodes{state="unreachable"}) > 0
+        expr: max by (cluster, object) (object:ashlar_condition:present{kind="NodeDown"})
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: '{{ $value }} node(s) are unreachable'
+          summary: '{{ $labels.object }} is unreachable'
           runbook_url: docs/runbooks/AshlarNodeDown.md
 
       - alert: AshlarClusterUnreachable
@@ -47,10 +47,7 @@ groups:
           runbook_url: docs/runbooks/AshlarVolumesUnavailable.md
 
       - alert: AshlarNoRedundancy
-        expr: >-
-          count by (cluster) (
-          max by (cluster, volume) (ashlar_volume_replicas{state="in_sync"}) == 1
-          < max by (cluster, volume) (ashlar_volume_replicas{state="desired"}))
+        expr: sum by (cluster) (cluster:ashlar_conditions:count{kind="VolumeNoRedundancy"}) > 0
         for: 10m
         labels: { severity: page }
         annotations:
@@ -58,7 +55,9 @@ groups:
           runbook_url: docs/runbooks/AshlarNoRedundancy.md
 
       - alert: AshlarVolumesDegraded
-        expr: count by (cluster) (ashlar_volume_health{health!="healthy"})
+        expr: >-
+          sum by (cluster) (cluster:ashlar_conditions:count{kind=~"VolumeDegraded|VolumeNoRedundancy|VolumeResyncing"})
+          > 0
         for: 1h
         labels: { severity: ticket }
         annotations:
@@ -84,17 +83,14 @@ groups:
           runbook_url: docs/runbooks/AshlarFailover.md
 
       - alert: AshlarDataLost
-        # The second clause covers a series that starts above zero, for example after a failover.
-        expr: >-
-          sum by (cluster) (increase(ashlar_volume_blocks_total{event="lost"}[1h])) > 0
-          or sum by (cluster) (last_over_time(ashlar_volume_blocks_total{event="lost"}[1h])
-          unless last_over_time(ashlar_volume_blocks_total{event="lost"}[1h] offset 1h)) > 0
+        expr: sum by (cluster) (max_over_time(cluster:ashlar_conditions:count{kind="VolumeDataLost"}[1h])) > 0
         labels: { severity: page }
         annotations:
-          summary: 'Reads failed on blocks that have no intact replica'
+          summary: '{{ $value }} volume(s) have blocks without an intact replica'
           runbook_url: docs/runbooks/AshlarDataLost.md
 
       - alert: AshlarCorruption
+        # The second clause covers a series that starts above zero, for example after a failover.
         expr: >-
           sum by (cluster, instance) (increase(ashlar_volume_blocks_total{event="corrupted"}[1h])) > 0
           or sum by (cluster, instance) (last_over_time(ashlar_volume_blocks_total{event="corrupted"}[1h])
@@ -107,11 +103,11 @@ groups:
   - name: ashlar-devices
     rules:
       - alert: AshlarDeviceFailed
-        expr: ashlar_device_failed == 1
+        expr: max by (cluster, object) (object:ashlar_condition:present{kind=~"DeviceMissing|DeviceDamaged"})
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: 'Device {{ $labels.device }} on {{ $labels.instance }} is missing or has failed'
+          summary: '{{ $labels.object }} is missing or has failed'
           runbook_url: docs/runbooks/AshlarDeviceFailed.md
 
       - alert: AshlarDeviceErrors
@@ -121,16 +117,12 @@ groups:
           summary: 'Device {{ $labels.device }} on {{ $labels.instance }} is returning I/O errors'
           runbook_url: docs/runbooks/AshlarDeviceErrors.md
 
-      # Healthy devices stay well below 10 ms, and writes wait for the slowest replica.
       - alert: AshlarDeviceSlow
-        expr: >-
-          sum by (cluster, instance, device) (rate(ashlar_device_latency_seconds_sum{operation="write"}[10m]))
-          / sum by (cluster, instance, device) (rate(ashlar_device_latency_seconds_count{operation="write"}[10m]))
-          > 0.05
-        for: 10m
+        expr: max by (cluster, object) (object:ashlar_condition:present{kind="DeviceSlow"})
+        for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: 'Writes to device {{ $labels.device }} on {{ $labels.instance }} take {{ $value | humanizeDuration }}'
+          summary: '{{ $labels.object }} is much slower than its peers'
           runbook_url: docs/runbooks/AshlarDeviceSlow.md
 
       # Days until full, extrapolated from the last six hours.
@@ -143,17 +135,17 @@ groups:
           runbook_url: docs/runbooks/AshlarPoolFilling.md
 
       - alert: AshlarPoolFull
-        expr: pool:ashlar_free_space:ratio < 0.05
-        for: 5m
+        expr: max by (cluster, object) (object:ashlar_condition:present{kind="PoolFull"})
+        for: 1m
         labels: { severity: page }
         annotations:
-          summary: 'Pool {{ $labels.pool }} on {{ $labels.instance }} has {{ $value | humanizePercentage }} free'
+          summary: '{{ $labels.object }} is overcommitted and almost full'
           runbook_url: docs/runbooks/AshlarPoolFull.md
 
   - name: ashlar-control
     rules:
       - alert: AshlarNoLeader
-        expr: max by (cluster) (ashlar_control_leader_known) == 0
+        expr: sum by (cluster) (cluster:ashlar_conditions:count{kind="NoLeader"}) > 0
         for: 1m
         labels: { severity: page }
         annotations:
@@ -161,9 +153,7 @@ groups:
           runbook_url: docs/runbooks/AshlarNoLeader.md
 
       - alert: AshlarQuorumAtRisk
-        expr: >-
-          max by (cluster) (ashlar_control_tolerated_failures) == 0
-          and max by (cluster) (ashlar_control_members{role="voter"}) > 1
+        expr: sum by (cluster) (cluster:ashlar_conditions:count{kind="QuorumAtRisk"}) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -171,7 +161,7 @@ groups:
           runbook_url: docs/runbooks/AshlarQuorumAtRisk.md
 
       - alert: AshlarMemberFailed
-        expr: ashlar_control_failed == 1
+        expr: max by (cluster, instance) (ashlar_health_conditions{kind="MemberFailed"}) > 0
         for: 1m
         labels: { severity: ticket }
         annotations:
@@ -179,11 +169,35 @@ groups:
           runbook_url: docs/runbooks/AshlarMemberFailed.md
 
       - alert: AshlarCredentialExpiring
-        expr: min by (cluster, credential) (ashlar_credential_expiry_timestamp_seconds) - time() < 14 * 86400
+        expr: max by (cluster, object) (object:ashlar_condition:present{kind="CredentialExpiring"})
         labels: { severity: ticket }
         annotations:
-          summary: 'Credential {{ $labels.credential }} expires in {{ $value | humanizeDuration }}'
+          summary: '{{ $labels.object }} has expired or expires within 14 days'
           runbook_url: docs/runbooks/AshlarCredentialExpiring.md
+
+  # All kinds of health conditions without an alert of their own. A cordon is deliberate.
+  - name: ashlar-conditions
+    rules:
+      - alert: AshlarHealthCritical
+        expr: >-
+          cluster:ashlar_conditions:count{severity="critical",
+          kind!~"NoLeader|MemberFailed|PoolFull|Volume(Unavailable|StatusUnknown|Stalled|DataLost)"} > 0
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: '{{ $value }} {{ $labels.kind }} condition(s)'
+          runbook_url: docs/runbooks/AshlarHealthCritical.md
+
+      - alert: AshlarHealthWarning
+        expr: >-
+          cluster:ashlar_conditions:count{severity="warning",
+          kind!~"QuorumAtRisk|CredentialExpiring|Node(Down|Cordoned)|Device(Missing|Damaged|Slow)",
+          kind!~"Volume(Degraded|NoRedundancy|Resyncing)"} > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $value }} {{ $labels.kind }} condition(s)'
+          runbook_url: docs/runbooks/AshlarHealthWarning.md
 
   # Multiwindow burn-rate alerts on 30-day error budgets: page on a fast burn, ticket on a slow burn. The short window
   # clears the alert soon after recovery.

@@ -1,18 +1,30 @@
-# Recording rules. Every node exports the same cluster-wide values, so they are aggregated with `max`.
+# Recording rules. Every node exports its own view of the cluster. The leader's view counts, because an isolated node
+# sees all others as down. If no leader is scraped, the worst view counts.
 groups:
   - name: ashlar
     rules:
+      - record: cluster:ashlar_conditions:count
+        expr: >-
+          max by (cluster, kind, severity) (ashlar_health_conditions
+          and on (cluster, instance) ashlar_control_leader == 1)
+          or max by (cluster, kind, severity) (ashlar_health_conditions
+          unless on (cluster) ashlar_control_leader == 1)
+      - record: object:ashlar_condition:present
+        expr: >-
+          max by (cluster, kind, object) (ashlar_health_condition
+          and on (cluster, instance) ashlar_control_leader == 1)
+          or max by (cluster, kind, object) (ashlar_health_condition
+          unless on (cluster) ashlar_control_leader == 1)
+
       - record: cluster:ashlar_volumes:count
         expr: max by (cluster) (sum by (cluster, instance) (ashlar_cluster_volumes))
 
-      # Without a leader, node failures are not detected, so count the volumes that no node reports as available.
       - record: cluster:ashlar_unavailable_volumes:count
         expr: >-
-          max by (cluster) (ashlar_cluster_volumes{state="unavailable"})
-          unless on (cluster) max by (cluster) (ashlar_control_leader_known) == 0
-          or clamp_min(cluster:ashlar_volumes:count
-          - count by (cluster) (count by (cluster, volume) (ashlar_volume_health{health!="unavailable"})), 0)
-          or cluster:ashlar_volumes:count
+          max by (cluster) (ashlar_cluster_volumes{state="unavailable"}
+          and on (cluster, instance) ashlar_control_leader == 1)
+          or max by (cluster) (ashlar_cluster_volumes{state="unavailable"}
+          unless on (cluster) ashlar_control_leader == 1)
 
       # Availability SLO: below 0.1% over 30 days.
       - record: cluster:ashlar_unavailable_volumes:ratio

@@ -2,21 +2,19 @@
 rule_files: [ashlar.rules.yml, ashlar.alerts.yml]
 evaluation_interval: 1m
 tests:
-  - name: AshlarNodeDown (page)
+  - name: AshlarNodeDown
     interval: 1m
     input_series:
-      - series: 'ashlar_cluster_nodes{cluster="main", instance="a", state="unreachable"}'
-        values: '0x10 1x10'
-      - series: 'ashlar_cluster_nodes{cluster="main", instance="b", state="unreachable"}'
-        values: '0x10 1x10'
+      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="NodeDown", object="node b"}'
+        values: '_x11 1x11'
     alert_rule_test:
       - { alertname: AshlarNodeDown, eval_time: 11m }
       - alertname: AshlarNodeDown
-        eval_time: 13m
+        eval_time: 14m
         exp_alerts:
-          - exp_labels: { cluster: main, severity: page }
+          - exp_labels: { cluster: main, object: 'node b', severity: page }
             exp_annotations:
-              summary: '1 node(s) are unreachable'
+              summary: 'node b is unreachable'
               runbook_url: docs/runbooks/AshlarNodeDown.md
 
   - name: AshlarClusterUnreachable (page)
@@ -85,18 +83,22 @@ tests:
               summary: '3 volume(s) are unavailable; host I/O is blocked'
               runbook_url: docs/runbooks/AshlarVolumesUnavailable.md
 
-  - name: AshlarVolumesUnavailable without a leader (page)
+  - name: the view of an isolated node counts only once there is no leader
     interval: 1m
     input_series:
-      - series: 'ashlar_control_leader_known{cluster="main", instance="a"}'
+      - series: 'ashlar_control_leader{cluster="main", instance="a"}'
         values: '1x10 0x10'
-      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="available"}'
-        values: '3x20'
       - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="unavailable"}'
         values: '0x20'
-      - series: 'ashlar_volume_health{cluster="main", instance="a", volume="v", health="degraded"}'
+      - series: 'ashlar_cluster_volumes{cluster="main", instance="b", state="unavailable"}'
+        values: '2x20'
+      - series: 'ashlar_health_conditions{cluster="main", instance="b", kind="NoLeader"}'
+        values: '1x20'
+      - series: 'ashlar_health_condition{cluster="main", instance="b", kind="NodeDown", object="node a"}'
         values: '1x20'
     alert_rule_test:
+      - { alertname: AshlarNoLeader, eval_time: 11m }
+      - { alertname: AshlarNodeDown, eval_time: 11m }
       - { alertname: AshlarVolumesUnavailable, eval_time: 11m }
       - alertname: AshlarVolumesUnavailable
         eval_time: 13m
@@ -106,38 +108,64 @@ tests:
               summary: '2 volume(s) are unavailable; host I/O is blocked'
               runbook_url: docs/runbooks/AshlarVolumesUnavailable.md
 
-  - name: AshlarNoRedundancy (page)
+  - name: AshlarHealthCritical
     interval: 1m
     input_series:
-      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="v", state="desired"}'
-        values: '2x40'
-      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="v", state="in_sync"}'
-        values: '2x10 1x30'
-      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="single", state="desired"}'
-        values: '1x40'
-      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="single", state="in_sync"}'
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="VolumeIoErrors", severity="critical"}'
+        values: '0x10 1x11'
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="NoLeader", severity="critical"}'
         values: '1x40'
     alert_rule_test:
-      - { alertname: AshlarNoRedundancy, eval_time: 19m }
+      - { alertname: AshlarHealthCritical, eval_time: 11m }
+      - alertname: AshlarHealthCritical
+        eval_time: 14m
+        exp_alerts:
+          - exp_labels: { cluster: main, kind: VolumeIoErrors, severity: page }
+            exp_annotations:
+              summary: '1 VolumeIoErrors condition(s)'
+              runbook_url: docs/runbooks/AshlarHealthCritical.md
+
+  - name: AshlarHealthWarning
+    interval: 1m
+    input_series:
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="NodeSlow", severity="warning"}'
+        values: '0x10 1x25'
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="NodeDown", severity="warning"}'
+        values: '1x40'
+    alert_rule_test:
+      - { alertname: AshlarHealthWarning, eval_time: 25m }
+      - alertname: AshlarHealthWarning
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: { cluster: main, kind: NodeSlow, severity: ticket }
+            exp_annotations:
+              summary: '1 NodeSlow condition(s)'
+              runbook_url: docs/runbooks/AshlarHealthWarning.md
+
+  - name: AshlarNoRedundancy
+    interval: 1m
+    input_series:
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="VolumeNoRedundancy"}'
+        values: '0x10 1x20'
+    alert_rule_test:
+      - { alertname: AshlarNoRedundancy, eval_time: 20m }
       - alertname: AshlarNoRedundancy
-        eval_time: 22m
+        eval_time: 23m
         exp_alerts:
           - exp_labels: { cluster: main, severity: page }
             exp_annotations:
               summary: '1 volume(s) have only one in-sync replica'
               runbook_url: docs/runbooks/AshlarNoRedundancy.md
 
-  - name: AshlarVolumesDegraded (ticket)
+  - name: AshlarVolumesDegraded
     interval: 1m
     input_series:
-      - series: 'ashlar_volume_health{cluster="main", instance="a", volume="v", health="healthy"}'
-        values: '1x10 _x90'
-      - series: 'ashlar_volume_health{cluster="main", instance="a", volume="v", health="degraded"}'
-        values: '_x11 1x90'
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="VolumeDegraded"}'
+        values: '0x10 1x70'
     alert_rule_test:
-      - { alertname: AshlarVolumesDegraded, eval_time: 1h }
+      - { alertname: AshlarVolumesDegraded, eval_time: 70m }
       - alertname: AshlarVolumesDegraded
-        eval_time: 1h15m
+        eval_time: 73m
         exp_alerts:
           - exp_labels: { cluster: main, severity: ticket }
             exp_annotations:
@@ -176,36 +204,20 @@ tests:
               summary: 'About 10 volume(s) failed over to a new primary'
               runbook_url: docs/runbooks/AshlarFailover.md
 
-  - name: AshlarDataLost (page)
+  - name: AshlarDataLost
     interval: 1m
     input_series:
-      - series: 'ashlar_volume_blocks_total{cluster="main", instance="a", volume="v", event="lost"}'
-        values: '0x10 1x30'
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="VolumeDataLost"}'
+        values: '0x10 1x10'
     alert_rule_test:
       - { alertname: AshlarDataLost, eval_time: 10m }
       - alertname: AshlarDataLost
-        eval_time: 12m
+        eval_time: 13m
         exp_alerts:
           - exp_labels: { cluster: main, severity: page }
             exp_annotations:
-              summary: 'Reads failed on blocks that have no intact replica'
+              summary: '1 volume(s) have blocks without an intact replica'
               runbook_url: docs/runbooks/AshlarDataLost.md
-
-  - name: AshlarDataLost before the first scrape (page)
-    interval: 1m
-    input_series:
-      - series: 'ashlar_volume_blocks_total{cluster="main", instance="b", volume="v", event="lost"}'
-        values: '_x10 1x120'
-    alert_rule_test:
-      - { alertname: AshlarDataLost, eval_time: 9m }
-      - alertname: AshlarDataLost
-        eval_time: 12m
-        exp_alerts:
-          - exp_labels: { cluster: main, severity: page }
-            exp_annotations:
-              summary: 'Reads failed on blocks that have no intact replica'
-              runbook_url: docs/runbooks/AshlarDataLost.md
-      - { alertname: AshlarDataLost, eval_time: 90m }
 
   - name: AshlarCorruption (ticket)
     interval: 1m
@@ -222,19 +234,19 @@ tests:
               summary: 'Corrupt blocks detected in volumes served by a'
               runbook_url: docs/runbooks/AshlarCorruption.md
 
-  - name: AshlarDeviceFailed (ticket)
+  - name: AshlarDeviceFailed
     interval: 1m
     input_series:
-      - series: 'ashlar_device_failed{cluster="main", instance="a", device="d", pool="p"}'
-        values: '0x10 1x20'
+      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="DeviceMissing", object="device b:/dev/x"}'
+        values: '_x11 1x15'
     alert_rule_test:
-      - { alertname: AshlarDeviceFailed, eval_time: 14m }
+      - { alertname: AshlarDeviceFailed, eval_time: 15m }
       - alertname: AshlarDeviceFailed
-        eval_time: 17m
+        eval_time: 18m
         exp_alerts:
-          - exp_labels: { cluster: main, instance: a, device: d, pool: p, severity: ticket }
+          - exp_labels: { cluster: main, object: 'device b:/dev/x', severity: ticket }
             exp_annotations:
-              summary: 'Device d on a is missing or has failed'
+              summary: 'device b:/dev/x is missing or has failed'
               runbook_url: docs/runbooks/AshlarDeviceFailed.md
 
   - name: AshlarDeviceErrors (ticket)
@@ -252,21 +264,19 @@ tests:
               summary: 'Device d on a is returning I/O errors'
               runbook_url: docs/runbooks/AshlarDeviceErrors.md
 
-  - name: AshlarDeviceSlow (ticket)
+  - name: AshlarDeviceSlow
     interval: 1m
     input_series:
-      - series: 'ashlar_device_latency_seconds_sum{cluster="main", instance="a", device="d", pool="p", operation="write"}'
-        values: '0+0.6x20 12+6x40'
-      - series: 'ashlar_device_latency_seconds_count{cluster="main", instance="a", device="d", pool="p", operation="write"}'
-        values: '0+60x60'
+      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="DeviceSlow", object="device b:/dev/x"}'
+        values: '_x11 1x15'
     alert_rule_test:
-      - { alertname: AshlarDeviceSlow, eval_time: 20m }
+      - { alertname: AshlarDeviceSlow, eval_time: 15m }
       - alertname: AshlarDeviceSlow
-        eval_time: 45m
+        eval_time: 18m
         exp_alerts:
-          - exp_labels: { cluster: main, instance: a, device: d, severity: ticket }
+          - exp_labels: { cluster: main, object: 'device b:/dev/x', severity: ticket }
             exp_annotations:
-              summary: 'Writes to device d on a take 100ms'
+              summary: 'device b:/dev/x is much slower than its peers'
               runbook_url: docs/runbooks/AshlarDeviceSlow.md
 
   - name: AshlarPoolFilling (ticket)
@@ -305,71 +315,55 @@ tests:
     alert_rule_test:
       - { alertname: AshlarPoolFilling, eval_time: 4h }
 
-  - name: AshlarPoolFull (page)
+  - name: AshlarPoolFull
     interval: 1m
     input_series:
-      - series: 'ashlar_device_space_bytes{cluster="main", instance="a", device="d", pool="p", state="free"}'
-        values: '50x10 4x20'
-      - series: 'ashlar_device_space_bytes{cluster="main", instance="a", device="d", pool="p", state="used"}'
-        values: '50x10 96x20'
+      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="PoolFull", object="pool b/fast"}'
+        values: '_x11 1x11'
     alert_rule_test:
-      - { alertname: AshlarPoolFull, eval_time: 14m }
+      - { alertname: AshlarPoolFull, eval_time: 11m }
       - alertname: AshlarPoolFull
-        eval_time: 17m
+        eval_time: 14m
         exp_alerts:
-          - exp_labels: { cluster: main, instance: a, pool: p, severity: page }
+          - exp_labels: { cluster: main, object: 'pool b/fast', severity: page }
             exp_annotations:
-              summary: 'Pool p on a has 4% free'
+              summary: 'pool b/fast is overcommitted and almost full'
               runbook_url: docs/runbooks/AshlarPoolFull.md
 
-  - name: AshlarNoLeader (page)
+  - name: AshlarNoLeader
     interval: 1m
     input_series:
-      - series: 'ashlar_control_leader_known{cluster="main", instance="a"}'
-        values: '1x10 0x10'
-      - series: 'ashlar_control_leader_known{cluster="main", instance="b"}'
-        values: '1x10 0x10'
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="NoLeader"}'
+        values: '0x10 1x11'
     alert_rule_test:
       - { alertname: AshlarNoLeader, eval_time: 11m }
       - alertname: AshlarNoLeader
-        eval_time: 13m
+        eval_time: 14m
         exp_alerts:
           - exp_labels: { cluster: main, severity: page }
             exp_annotations:
               summary: 'The control plane has no leader: no volume can fail over'
               runbook_url: docs/runbooks/AshlarNoLeader.md
 
-  - name: AshlarQuorumAtRisk (ticket)
+  - name: AshlarQuorumAtRisk
     interval: 1m
     input_series:
-      - series: 'ashlar_control_tolerated_failures{cluster="main", instance="a"}'
-        values: '1x10 0x20'
-      - series: 'ashlar_control_members{cluster="main", instance="a", role="voter"}'
-        values: '3x30'
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="QuorumAtRisk"}'
+        values: '0x10 1x15'
     alert_rule_test:
-      - { alertname: AshlarQuorumAtRisk, eval_time: 14m }
+      - { alertname: AshlarQuorumAtRisk, eval_time: 15m }
       - alertname: AshlarQuorumAtRisk
-        eval_time: 17m
+        eval_time: 18m
         exp_alerts:
           - exp_labels: { cluster: main, severity: ticket }
             exp_annotations:
               summary: 'The control plane will lose quorum if one more voter fails'
               runbook_url: docs/runbooks/AshlarQuorumAtRisk.md
 
-  - name: A single node has no quorum to lose
-    interval: 1m
-    input_series:
-      - series: 'ashlar_control_tolerated_failures{cluster="main", instance="a"}'
-        values: '0x30'
-      - series: 'ashlar_control_members{cluster="main", instance="a", role="voter"}'
-        values: '1x30'
-    alert_rule_test:
-      - { alertname: AshlarQuorumAtRisk, eval_time: 20m }
-
   - name: AshlarMemberFailed (ticket)
     interval: 1m
     input_series:
-      - series: 'ashlar_control_failed{cluster="main", instance="a"}'
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="MemberFailed"}'
         values: '0x10 1x10'
     alert_rule_test:
       - { alertname: AshlarMemberFailed, eval_time: 11m }
@@ -381,19 +375,19 @@ tests:
               summary: 'The Raft member on a has failed'
               runbook_url: docs/runbooks/AshlarMemberFailed.md
 
-  - name: AshlarCredentialExpiring (ticket)
-    interval: 1h
+  - name: AshlarCredentialExpiring
+    interval: 1m
     input_series:
-      - series: 'ashlar_credential_expiry_timestamp_seconds{cluster="main", instance="a", credential="csi"}'
-        values: '1296000x40'
+      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="CredentialExpiring", object="credential csi"}'
+        values: '_x11 1x10'
     alert_rule_test:
-      - { alertname: AshlarCredentialExpiring, eval_time: 23h }
+      - { alertname: AshlarCredentialExpiring, eval_time: 10m }
       - alertname: AshlarCredentialExpiring
-        eval_time: 25h
+        eval_time: 13m
         exp_alerts:
-          - exp_labels: { cluster: main, credential: csi, severity: ticket }
+          - exp_labels: { cluster: main, object: 'credential csi', severity: ticket }
             exp_annotations:
-              summary: 'Credential csi expires in 13d 23h 0m 0s'
+              summary: 'credential csi has expired or expires within 14 days'
               runbook_url: docs/runbooks/AshlarCredentialExpiring.md
 
   - name: AshlarAvailabilityBudget (page)

@@ -27,7 +27,14 @@ test('each alert has a runbook, and each runbook an alert', () => {
 
 test('rules use documented metrics according to their types', () => {
   const rules = readFileSync(repoPath('ops/prometheus/ashlar.rules.yml'), 'utf8');
-  assert.deepEqual(lintExpression(`${ALERTS}${rules}`.replace(/(cluster|pool):\w+:\w+/g, '')), []);
+  assert.deepEqual(lintExpression(`${ALERTS}${rules}`.replace(/(cluster|object|pool):\w+:\w+/g, '')), []);
+});
+
+test('alerts select only documented condition kinds', () => {
+  const kinds = readFileSync(repoPath('docs/reference/health.md'), 'utf8');
+  for (const [, selected] of ALERTS.matchAll(/kind=~?"(.+?)"/g)) {
+    for (const kind of selected.split('|')) assert.ok(kinds.includes(`| \`${kind}\` |`), kind);
+  }
 });
 
 test('the example configurations are valid', () => {
