@@ -1,54 +1,122 @@
 // Overview of cluster health, performance and capacity.
 
-import { TO_VOLUME, board, graphPanel, tablePanel, withName, statPanel, quantile, top } from './panels.js';
+import {
+  CRITICAL,
+  TO_VOLUME,
+  UP,
+  WARNING,
+  board,
+  clusterView,
+  conditions,
+  graphPanel,
+  ifKnown,
+  quantile,
+  statPanel,
+  tablePanel,
+  top,
+  withName,
+  withNodeName,
+} from './panels.js';
+
+const STATUS = clusterView('ashlar_health_status');
 
 export default board('cluster', 'Cluster', 'Overview of cluster health, performance and capacity.', ['cluster'], {
   Health: [
     statPanel({
-      title: 'Unavailable volumes',
-      description: 'Host I/O to these volumes is blocked. Run `ashlar volume show` for the cause.',
+      title: 'Health',
+      description: 'The worst health condition. A node that cannot be scraped is a warning.',
       unit: 'short',
-      queries: { volumes: 'max(ashlar_cluster_volumes{state="unavailable"})' },
-      bad: 1,
+      queries: {
+        health: `3 + (max(${UP}) == 0) or ${STATUS} > 0 or ${STATUS} + (1 - min(${UP}))`,
+      },
+      colors: { ...WARNING, 2: 'red' },
+      texts: ['ok', 'warning', 'critical', 'all nodes down'],
+      span: 8,
+    }),
+    statPanel({
+      title: 'Quorum',
+      description: 'Changes and failovers need a quorum. At risk: it would not survive another failure.',
+      unit: 'short',
+      queries: { quorum: `2 * (${conditions('NoLeader')}) > 0 or ${conditions('QuorumAtRisk')}` },
+      colors: { ...WARNING, 2: 'red' },
+      texts: ['ok', 'at risk', 'lost'],
     }),
     statPanel({
       title: 'Unreachable nodes',
-      description: 'Nodes that the leader cannot reach. See `ashlar node list`.',
+      description: 'Nodes that the cluster cannot reach or, if there are none, that Prometheus cannot scrape.',
       unit: 'short',
-      queries: { nodes: 'max(ashlar_cluster_nodes{state="unreachable"})' },
-      bad: 1,
+      queries: { nodes: `(${conditions('NodeDown')}) > 0 or sum(1 - ${UP}) > 0 or ${conditions('NodeDown')}` },
+      colors: CRITICAL,
+    }),
+    statPanel({
+      title: 'Unavailable volumes',
+      description: 'Volumes that are not known to serve I/O. Run `ashlar cluster check` for the cause.',
+      unit: 'short',
+      queries: { volumes: ifKnown(clusterView('ashlar_cluster_volumes{state="unavailable"}')) },
+      colors: CRITICAL,
+    }),
+    statPanel({
+      title: 'Volumes with I/O errors',
+      description: 'Volumes whose requests fail, for example because a pool is full.',
+      unit: 'short',
+      queries: { count: conditions('VolumeIoErrors') },
+      colors: CRITICAL,
+    }),
+    statPanel({
+      title: 'Volumes with data loss',
+      description: 'Volumes with blocks that have no intact replica.',
+      unit: 'short',
+      queries: { count: conditions('VolumeDataLost') },
+      colors: CRITICAL,
     }),
     statPanel({
       title: 'Volumes without redundancy',
-      description: 'Replicated volumes in which a segment has only one in-sync replica.',
+      description: 'Replicated volumes that are down to one in-sync replica and are not resyncing.',
       unit: 'short',
-      queries: {
-        volumes:
-          'count(max by (volume) (ashlar_volume_replicas{state="in_sync"}) <= 1' +
-          ' < max by (volume) (ashlar_volume_replicas{state="desired"}))',
-      },
-      bad: 1,
+      queries: { count: conditions('VolumeNoRedundancy') },
+      colors: CRITICAL,
     }),
     statPanel({
-      title: 'Unhealthy volumes',
-      description: 'Volumes with an offline or resyncing replica. They are listed in the table below.',
+      title: 'Degraded volumes',
+      description: 'Available volumes with a missing, offline or resyncing replica.',
       unit: 'short',
-      queries: { volumes: 'count(ashlar_volume_health{health!="healthy"})' },
-      bad: 1,
+      queries: { count: conditions('VolumeNoRedundancy', 'VolumeDegraded', 'VolumeResyncing') },
+      colors: WARNING,
     }),
     statPanel({
       title: 'Failed devices',
-      description: 'Missing or failed devices. See the "Devices and pools" dashboard.',
+      description: 'Missing or damaged devices. See the "Devices and pools" dashboard.',
       unit: 'short',
-      queries: { devices: 'sum(ashlar_device_failed)' },
-      bad: 1,
+      queries: { count: conditions('DeviceMissing', 'DeviceDamaged') },
+      colors: CRITICAL,
     }),
     statPanel({
-      title: 'Lost blocks (24h)',
-      description: 'Reads of blocks that have no intact replica. Indicates data loss.',
+      title: 'Slow devices and nodes',
+      description: 'Devices, nodes and links that are much slower than their peers.',
       unit: 'short',
-      queries: { blocks: 'sum(increase(ashlar_volume_blocks_total{event="lost"}[1d]))' },
-      bad: 1,
+      queries: { count: conditions('DeviceSlow', 'NodeSlow', 'NetworkSlow') },
+      colors: WARNING,
+    }),
+    statPanel({
+      title: 'Full pools',
+      description: 'Pools with less than 10% of free space.',
+      unit: 'short',
+      queries: { count: conditions('PoolNearFull', 'PoolFull') },
+      colors: CRITICAL,
+    }),
+    tablePanel({
+      title: 'Conditions',
+      description: 'Up to 100 conditions of each kind. `ashlar cluster check` adds causes and remedies.',
+      unit: 'short',
+      queries: { conditions: clusterView('ashlar_health_condition', 'severity, kind, object') },
+      columns: { severity: 'Severity', kind: 'Kind', object: 'Object' },
+    }),
+    tablePanel({
+      title: 'Nodes without metrics',
+      description: 'Nodes that Prometheus cannot scrape. The graphs omit their volumes and devices.',
+      unit: 'short',
+      queries: { nodes: withNodeName(`${UP} == 0`) },
+      columns: { node_name: 'Node', instance: 'Address' },
     }),
     tablePanel({
       title: 'Unhealthy volumes',
@@ -130,7 +198,7 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
     }),
     graphPanel({
       title: 'Provisioned capacity',
-      description: 'Share of pool capacity that is provisioned. At 100%, volumes cannot be created or expanded.',
+      description: 'Share of pool capacity that is provisioned. Only overcommitted pools can exceed 100%.',
       unit: 'percentunit',
       queries: {
         provisioned:

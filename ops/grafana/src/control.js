@@ -1,6 +1,6 @@
 // Raft quorum, replication lag, credentials and management API calls.
 
-import { board, bottom, graphPanel, statPanel, quantile, top } from './panels.js';
+import { CRITICAL, board, bottom, graphPanel, ifKnown, statPanel, quantile, top } from './panels.js';
 
 export default board(
   'control',
@@ -13,15 +13,15 @@ export default board(
         title: 'Leader',
         description: '1 if there is a leader. Configuration changes and failover require one.',
         unit: 'short',
-        queries: { leader: 'max(ashlar_control_leader)' },
-        good: 1,
+        queries: { leader: 'max(ashlar_control_leader_known)' },
+        colors: { 0: 'red', 1: 'green' },
       }),
       statPanel({
         title: 'Tolerated failures',
         description: 'Additional voters that can fail without loss of quorum.',
         unit: 'short',
         queries: { members: 'max(ashlar_control_tolerated_failures)' },
-        good: 1,
+        colors: { 0: 'red', 1: 'green' },
       }),
       statPanel({
         title: 'Voters',
@@ -33,21 +33,21 @@ export default board(
         title: 'Failed members',
         description: 'Members stopped by a fatal error. Run `ashlar cluster status` on the node for the cause.',
         unit: 'short',
-        queries: { members: 'sum(ashlar_control_failed)' },
-        bad: 1,
+        queries: { members: ifKnown('sum(ashlar_control_failed)') },
+        colors: CRITICAL,
       }),
       statPanel({
         title: 'Failovers (24h)',
         description: 'Volumes that failed over to a new primary.',
         unit: 'short',
-        queries: { volumes: 'max(increase(ashlar_cluster_failovers_total[1d]))' },
+        queries: { volumes: 'round(max(increase(ashlar_cluster_failovers_total[1d])))' },
         span: 8,
       }),
       graphPanel({
         title: 'Elections',
         description: 'Leader elections. Frequent elections indicate a slow disk or network.',
         unit: 'short',
-        queries: { elections: 'max(increase(ashlar_control_elections_total[$__rate_interval]))' },
+        queries: { elections: 'round(max(increase(ashlar_control_elections_total[$__rate_interval])))' },
         span: 12,
       }),
       graphPanel({
@@ -69,32 +69,32 @@ export default board(
         title: 'Log fsync latency (p99)',
         description: 'Latency of durable Raft log writes, by node.',
         unit: 's',
-        queries: { '{{instance}}': top(20, quantile(0.99, 'control_fsync', '', 'instance')) },
+        queries: { '{{node_name}}': top(20, quantile(0.99, 'control_fsync', '', 'instance')) },
       }),
       graphPanel({
         title: 'Replication lag',
         description: 'Log entries not yet replicated to each member.',
         unit: 'short',
-        queries: { 'member {{member}}': top(20, 'ashlar_control_member_lag_entries') },
+        queries: { '{{name}}': top(20, 'ashlar_control_member_lag_entries') },
       }),
       graphPanel({
         title: 'Log size',
         description: 'Size of the retained Raft log. Unbounded growth means that compaction is not running.',
         unit: 'bytes',
-        queries: { '{{instance}}': top(20, 'ashlar_control_log_bytes') },
+        queries: { '{{node_name}}': top(20, 'ashlar_control_log_bytes') },
       }),
       graphPanel({
         title: 'Apply lag',
         description: 'Log entries not yet applied to the state machine, by node.',
         unit: 'short',
-        queries: { '{{instance}}': top(20, 'ashlar_control_lag_entries') },
+        queries: { '{{node_name}}': top(20, 'ashlar_control_lag_entries') },
       }),
       graphPanel({
         title: 'Snapshots',
         description: 'Raft snapshots transferred to lagging members.',
         unit: 'short',
         queries: {
-          '{{direction}}': 'sum by (direction) (increase(ashlar_control_snapshots_total[$__rate_interval]))',
+          '{{direction}}': 'round(sum by (direction) (increase(ashlar_control_snapshots_total[$__rate_interval])))',
         },
       }),
     ],

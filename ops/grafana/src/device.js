@@ -1,10 +1,10 @@
 // Device failures, capacity and latency.
 
-import { board, graphPanel, tablePanel, quantile, top } from './panels.js';
+import { board, bottom, graphPanel, tablePanel, quantile, top, withNodeName } from './panels.js';
 
 const withPath = (expression) =>
   `(${expression}) * on (instance, device) group_left (path) max by (instance, device, path) (ashlar_device_info)`;
-const LEGEND = '{{instance}} {{path}}';
+const LEGEND = '{{node_name}} {{path}}';
 const latency = (operation) =>
   withPath(top(20, quantile(0.99, 'device', `operation="${operation}"`, 'instance, device')));
 
@@ -14,8 +14,8 @@ export default board('device', 'Devices and pools', 'Device failures, capacity a
       title: 'Failed devices',
       description: 'Missing or failed devices. Run `ashlar device list` on the node for the cause.',
       unit: 'short',
-      queries: { failed: withPath('ashlar_device_failed == 1') },
-      columns: { instance: 'Node', path: 'Path', device: 'Device' },
+      queries: { failed: withNodeName(withPath('ashlar_device_failed == 1')) },
+      columns: { node_name: 'Node', path: 'Path', device: 'Device' },
     }),
     graphPanel({
       title: 'Errors',
@@ -47,7 +47,7 @@ export default board('device', 'Devices and pools', 'Device failures, capacity a
       description: 'Time until each node is full, extrapolated from the last day. Shown only if usage is growing.',
       unit: 's',
       queries: {
-        '{{instance}}': top(
+        '{{node_name}}': bottom(
           20,
           'sum by (instance) (ashlar_device_space_bytes{state="free"})' +
             ' / (sum by (instance) (deriv(ashlar_device_space_bytes{state="used"}[1d])) > 0)',
@@ -59,7 +59,7 @@ export default board('device', 'Devices and pools', 'Device failures, capacity a
       description: 'Share of each pool that is provisioned to volumes.',
       unit: 'percentunit',
       queries: {
-        '{{instance}} {{name}}':
+        '{{node_name}} {{name}}':
           top(
             20,
             'max by (instance, pool) (ashlar_pool_space_bytes{state="provisioned"})' +

@@ -13,19 +13,19 @@ export default board(
         title: 'Connections',
         description: 'Host TCP connections, by node.',
         unit: 'short',
-        queries: { '{{instance}}': top(20, 'ashlar_connections') },
+        queries: { '{{node_name}}': top(20, 'ashlar_connections') },
       }),
       graphPanel({
         title: 'Controllers',
         description: 'One controller per host and path. A drop without a rise elsewhere indicates a lost path.',
         unit: 'short',
-        queries: { '{{instance}}': top(20, 'ashlar_controllers') },
+        queries: { '{{node_name}}': top(20, 'ashlar_controllers') },
       }),
       graphPanel({
         title: 'Refused connections',
         description: 'Connections refused because a limit was reached.',
         unit: 'cps',
-        queries: { '{{instance}}': top(20, 'rate(ashlar_connections_refused_total[$__rate_interval])') },
+        queries: { '{{node_name}}': top(20, 'rate(ashlar_connections_refused_total[$__rate_interval])') },
       }),
     ],
     Errors: [
@@ -43,7 +43,7 @@ export default board(
         description: 'Failed host commands per second, by node.',
         unit: 'ops',
         queries: {
-          '{{instance}}': top(20, 'sum by (instance) (rate(ashlar_command_errors_total[$__rate_interval]))'),
+          '{{node_name}}': top(20, 'sum by (instance) (rate(ashlar_command_errors_total[$__rate_interval]))'),
         },
         span: 12,
       }),

@@ -1,6 +1,6 @@
 // CPU usage, queues and latency by node, core and stage.
 
-import { board, graphPanel, statPanel, quantile, top } from './panels.js';
+import { CRITICAL, UP, board, graphPanel, statPanel, quantile, top } from './panels.js';
 
 export default board(
   'node',
@@ -10,18 +10,18 @@ export default board(
   {
     Nodes: [
       statPanel({
-        title: 'Nodes up',
-        description: 'Nodes that are exporting metrics.',
+        title: 'Nodes down',
+        description: 'Nodes that Prometheus cannot scrape. The other panels cover only the remaining nodes.',
         unit: 'short',
-        queries: { nodes: 'count(ashlar_build_info)' },
-        good: 1,
+        queries: { nodes: `sum(1 - ${UP})` },
+        colors: CRITICAL,
       }),
       statPanel({
         title: 'Versions',
         description: 'Number of distinct running versions. Should be 1 except during an upgrade.',
         unit: 'short',
         queries: { versions: 'count(count by (version) (ashlar_build_info))' },
-        bad: 2,
+        colors: { 0: 'blue', 2: 'yellow' },
       }),
       statPanel({
         title: 'Shortest uptime',
@@ -33,14 +33,14 @@ export default board(
         title: 'Failed config reloads',
         description: 'Nodes that failed to apply their configuration. See their logs for the cause.',
         unit: 'short',
-        queries: { nodes: 'count(ashlar_config_applied == 0)' },
-        bad: 1,
+        queries: { nodes: 'sum(1 - ashlar_config_applied)' },
+        colors: { 0: 'blue', 1: 'red' },
       }),
       statPanel({
         title: 'Volumes served',
         description: 'Volumes whose primary is one of the selected nodes.',
         unit: 'short',
-        queries: { volumes: 'count(ashlar_volume_info)' },
+        queries: { volumes: 'count(ashlar_volume_info) or 0 * count(ashlar_build_info)' },
         span: 8,
       }),
     ],
@@ -50,7 +50,10 @@ export default board(
         description: 'Top 20 data cores by utilization. Latency rises as a core approaches 100%.',
         unit: 'percentunit',
         queries: {
-          '{{instance}} core {{core}}': top(20, 'rate(ashlar_core_time_seconds_total{state="busy"}[$__rate_interval])'),
+          '{{node_name}} core {{core}}': top(
+            20,
+            'rate(ashlar_core_time_seconds_total{state="busy"}[$__rate_interval])',
+          ),
         },
         span: 12,
       }),
@@ -91,32 +94,32 @@ export default board(
         title: 'Commands in flight',
         description: 'Top 20 cores by host commands in flight.',
         unit: 'short',
-        queries: { '{{instance}} core {{core}}': top(20, 'ashlar_core_commands') },
+        queries: { '{{node_name}} core {{core}}': top(20, 'ashlar_core_commands') },
       }),
       graphPanel({
         title: 'Read latency by node (p99)',
         description: 'Top 20 nodes by read latency.',
         unit: 's',
-        queries: { '{{instance}}': top(20, quantile(0.99, 'core', 'operation="read"', 'instance')) },
+        queries: { '{{node_name}}': top(20, quantile(0.99, 'core', 'operation="read"', 'instance')) },
       }),
       graphPanel({
         title: 'Write latency by node (p99)',
         description: 'Top 20 nodes by write latency.',
         unit: 's',
-        queries: { '{{instance}}': top(20, quantile(0.99, 'core', 'operation="write"', 'instance')) },
+        queries: { '{{node_name}}': top(20, quantile(0.99, 'core', 'operation="write"', 'instance')) },
       }),
       graphPanel({
         title: 'Queues by core',
         description: 'NVMe I/O queues per core. They should be evenly distributed.',
         unit: 'short',
-        queries: { '{{instance}} core {{core}}': top(20, 'ashlar_core_queues{kind="io"}') },
+        queries: { '{{node_name}} core {{core}}': top(20, 'ashlar_core_queues{kind="io"}') },
       }),
       graphPanel({
         title: 'System calls per operation',
         description: 'A measure of batching. The value should fall as load rises.',
         unit: 'short',
         queries: {
-          '{{instance}}': top(
+          '{{node_name}}': top(
             20,
             'sum by (instance) (rate(ashlar_core_syscalls_total[$__rate_interval]))' +
               ' / (sum by (instance) (rate(ashlar_volume_operations_total[$__rate_interval])) > 0)',
@@ -127,7 +130,7 @@ export default board(
         title: 'Tasks',
         description: 'Live tasks per core. Steady growth indicates a backlog or a leak.',
         unit: 'short',
-        queries: { '{{instance}} core {{core}}': top(20, 'ashlar_core_tasks') },
+        queries: { '{{node_name}} core {{core}}': top(20, 'ashlar_core_tasks') },
       }),
     ],
   },

@@ -15,7 +15,7 @@ const LABELS = { cluster: 'cluster', node: 'instance', volume: 'volume' };
 // Adds the dashboard variables as label matchers to every Ashlar metric in an expression.
 function scoped(expression, variables) {
   const matchers = variables.map((name) => `${LABELS[name]}=~"$${name}"`);
-  return expression.replace(/\b(ashlar_\w+)(?:\{(.*?)\})?/g, (_, metric, labels) => {
+  return expression.replace(/\b(ashlar_\w+|up(?=\{))(?:\{(.*?)\})?/g, (_, metric, labels) => {
     return `${metric}{${[...matchers, ...(labels ? [labels] : [])].join(', ')}}`;
   });
 }
@@ -23,6 +23,27 @@ function scoped(expression, variables) {
 // Joins the volume name onto an expression.
 export const withName = (expression) =>
   `(${expression}) * on (volume) group_left (name) max by (volume, name) (ashlar_volume_info)`;
+
+export const UP = 'up{job="ashlar"}';
+
+// Joins `node_name` onto an expression. The name outlasts an outage of a day; the fallback is the scrape address.
+export const withNodeName = (expression) =>
+  `(${expression}) * on (instance) group_left (node_name) topk by (instance) (1,` +
+  ' label_join(max_over_time(ashlar_node_info[1d] @ end()), "node_name", "", "name")' +
+  ` or on (instance) label_join(group by (instance) (${UP}), "node_name", "", "instance"))`;
+
+// Selects the leader's view of a cluster-wide metric, because an isolated node sees all others as down. If no leader is
+// scraped, selects the worst view.
+export const clusterView = (selector, by = '') =>
+  `max by (${by}) (${selector} and on (instance) ashlar_control_leader == 1` +
+  ` or ${selector} unless on () ashlar_control_leader == 1)`;
+
+// Drops a count of zero while there is no leader, since it then covers only a part of the cluster.
+export const ifKnown = (count) => `${count} > 0 or ${count} and on () ashlar_control_leader_known == 1`;
+
+// Counts the health conditions of some kinds.
+export const conditions = (...kinds) =>
+  ifKnown(`sum(${clusterView(`ashlar_health_conditions{kind=~"${kinds.join('|')}"}`, 'kind')})`);
 
 // Builds a latency quantile query, grouped by the labels in `by`.
 export const quantile = (fraction, histogram, labels = '', by = '') => {
@@ -46,7 +67,8 @@ function panel(builder, { title, description, unit, queries, links = [], span, h
   builder.title(title).description(description).unit(unit).datasource(DATASOURCE).span(span).height(height);
   const isGraph = builder instanceof timeseries.PanelBuilder;
   for (const [index, [legend, expression]] of Object.entries(queries).entries()) {
-    const query = new prometheus.DataqueryBuilder().expr(scoped(expression, variables)).legendFormat(legend);
+    const named = legend.includes('{{node_name}}') ? withNodeName(expression) : expression;
+    const query = new prometheus.DataqueryBuilder().expr(scoped(named, variables)).legendFormat(legend);
     query.refId(String.fromCharCode(65 + index));
     // Show exemplars that link to traces of slow writes.
     if (expression.includes('ashlar_volume_latency')) query.exemplar(true);
@@ -57,26 +79,33 @@ function panel(builder, { title, description, unit, queries, links = [], span, h
   return links.length ? builder.dataLinks(links.map(link)) : builder;
 }
 
-// Time series panel.
+// Time series panel. The legend starts with the highest series, or with the lowest if the query selects those.
 export const graphPanel = (options) => (variables) => {
   const legend = new common.VizLegendOptionsBuilder().showLegend(true).displayMode('table').placement('bottom');
   const result = panel(new timeseries.PanelBuilder(), { span: 8, height: 8, ...options }, variables);
+  const isLowWorst = Object.values(options.queries).some((expression) => expression.includes('bottomk'));
+  legend.sortBy(isLowWorst ? 'Min' : 'Max').sortDesc(!isLowWorst);
   return result
     .min(0)
     .fillOpacity(10)
-    .legend(legend.calcs(['lastNotNull', 'max']));
+    .legend(legend.calcs(['last', isLowWorst ? 'min' : 'max']));
 };
 
-// Single-value panel. Red at or above `bad`, or below `good`.
+// Colors of counts that should be zero.
+export const CRITICAL = { 0: 'green', 1: 'red' };
+export const WARNING = { 0: 'green', 1: 'yellow' };
+
+// Single-value panel. `colors` maps lower bounds to colors, and `texts` names the values from 0. Grafana draws missing
+// data in the color of the base threshold, which is therefore reserved for it.
 export const statPanel =
-  ({ bad, good, none = '0', ...options }) =>
+  ({ colors = { 0: 'blue' }, texts, none = 'unknown', ...options }) =>
   (variables) => {
-    const colors = good === undefined ? ['green', 'red'] : ['red', 'green'];
-    const steps = [null, bad ?? good].filter((value) => value !== undefined);
+    const steps = Object.entries(colors).map(([value, color]) => ({ value: Number(value), color }));
     const thresholds = new dashboard.ThresholdsConfigBuilder().mode('absolute');
     const result = panel(new stat.PanelBuilder(), { span: 4, height: 4, ...options }, variables);
+    if (texts) result.mappings([{ type: 'value', options: { ...texts.map((text) => ({ text })) } }]);
     return result
-      .thresholds(thresholds.steps(steps.map((value, index) => ({ value, color: colors[index] }))))
+      .thresholds(thresholds.steps([{ value: null, color: 'orange' }, ...steps]))
       .reduceOptions(new common.ReduceDataOptionsBuilder().calcs(['lastNotNull']))
       .graphMode('none')
       .noValue(none);
@@ -86,20 +115,21 @@ export const statPanel =
 export const tablePanel =
   ({ columns, ...options }) =>
   (variables) => {
-    const result = panel(new table.PanelBuilder(), { span: 12, height: 8, ...options }, variables).noValue('none');
+    const result = panel(new table.PanelBuilder(), { span: 12, height: 8, ...options }, variables);
     return result
+      .noValue('none reported')
       .withTransformation({ id: 'merge', options: {} })
       .withTransformation({ id: 'filterFieldsByName', options: { include: { names: Object.keys(columns) } } })
       .withTransformation({ id: 'organize', options: { renameByName: columns } });
   };
 
 const VARIABLES = {
-  cluster: ['Cluster', 'label_values(ashlar_build_info, cluster)'],
-  node: ['Node', 'label_values(ashlar_build_info{cluster=~"$cluster"}, instance)'],
+  cluster: ['Cluster', 'label_values(up{job="ashlar"}, cluster)'],
+  node: ['Node', 'label_values(up{job="ashlar", cluster=~"$cluster"}, instance)'],
   // Displays the volume name and selects by ID.
   volume: [
     'Volume',
-    'query_result(ashlar_volume_info{cluster=~"$cluster"})',
+    'query_result(max_over_time(ashlar_volume_info{cluster=~"$cluster"}[1d]))',
     '/name="(?<text>[^"]+)|volume="(?<value>[^"]+)/g',
   ],
 };
@@ -109,8 +139,8 @@ function variable(name) {
   const result = new dashboard.QueryVariableBuilder(name).label(label).datasource(DATASOURCE).refresh(2).sort(1);
   result.query({ query, refId: name });
   if (regex) result.regex(regex);
-  // Only one volume can be selected at a time.
-  return name === 'volume' ? result : result.multi(true).includeAll(true).allValue('.*').current(ALL);
+  // Selecting several clusters or volumes would let a healthy one hide one without data.
+  return name !== 'node' ? result : result.multi(true).includeAll(true).allValue('.*').current(ALL);
 }
 
 const ALL = { selected: true, text: ['All'], value: ['$__all'] };

@@ -1,11 +1,18 @@
 // Replication state, I/O, latency and data integrity of one volume.
 
-import { board, graphPanel, statPanel, quantile } from './panels.js';
+import { CRITICAL, WARNING, board, graphPanel, statPanel, quantile } from './panels.js';
 
 const latency = (operation) => ({
   p50: quantile(0.5, 'volume', `operation="${operation}"`),
   p99: quantile(0.99, 'volume', `operation="${operation}"`),
 });
+
+const HEALTHS = ['healthy', 'resyncing', 'degraded', 'unknown', 'unavailable'];
+const RESYNC_RATE = '(max(ashlar_volume_resync_bytes_per_second) > 0)';
+
+// A degraded volume without a running resync has no estimate, rather than one of zero.
+const orZeroIfHealthy = (estimate) => `${estimate} > 0 or 0 * max(ashlar_volume_health{health="healthy"})`;
+const RESYNC = { colors: WARNING, none: 'no resync' };
 
 export default board(
   'volume',
@@ -15,6 +22,18 @@ export default board(
   {
     Status: [
       statPanel({
+        title: 'Health',
+        description: 'Health according to the primary. Run `ashlar cluster check` for the cause.',
+        unit: 'short',
+        queries: {
+          health: `max(${HEALTHS.map((name, n) => `${n} * ashlar_volume_health{health="${name}"}`).join(' or ')})`,
+        },
+        colors: { ...WARNING, 3: 'orange', 4: 'red' },
+        texts: HEALTHS,
+        none: 'no primary is reporting',
+        span: 24,
+      }),
+      statPanel({
         title: 'In-sync replicas',
         description: 'Lowest in-sync replica count of any segment, and the desired count.',
         unit: 'short',
@@ -22,37 +41,36 @@ export default board(
           'in sync': 'max(ashlar_volume_replicas{state="in_sync"})',
           desired: 'max(ashlar_volume_replicas{state="desired"})',
         },
-        good: 2,
       }),
       statPanel({
         title: 'Resync remaining',
         description: 'Estimated data left to resync.',
         unit: 'bytes',
-        queries: { remaining: 'max(ashlar_volume_resync_remaining_bytes)' },
-        bad: 1,
+        queries: { remaining: orZeroIfHealthy('max(ashlar_volume_resync_remaining_bytes)') },
+        ...RESYNC,
       }),
       statPanel({
         title: 'Resync ETA',
         description: 'Estimated time until all running resyncs complete.',
         unit: 's',
-        // Add 1 to the rate so that an idle volume shows 0 instead of NaN.
-        queries: {
-          remaining: 'max(ashlar_volume_resync_remaining_bytes) / (max(ashlar_volume_resync_bytes_per_second) + 1)',
-        },
+        queries: { remaining: orZeroIfHealthy(`ceil(max(ashlar_volume_resync_remaining_bytes) / ${RESYNC_RATE})`) },
+        ...RESYNC,
       }),
       statPanel({
         title: 'Lost blocks (24h)',
         description: 'Reads of blocks that have no intact replica.',
         unit: 'short',
-        queries: { blocks: 'sum(increase(ashlar_volume_blocks_total{event="lost"}[1d]))' },
-        bad: 1,
+        queries: {
+          blocks: 'round(sum(increase(ashlar_volume_blocks_total{event="lost"}[1d]))) and on () ashlar_volume_info',
+        },
+        colors: CRITICAL,
       }),
       statPanel({
         title: 'Last scrub',
         description: 'Time since the last completed scrub.',
         unit: 's',
         queries: { age: 'time() - max(ashlar_volume_last_scrub_timestamp_seconds > 0)' },
-        none: 'never',
+        none: 'never or unknown',
       }),
       statPanel({
         title: 'Usage and size',
@@ -100,7 +118,7 @@ export default board(
         title: 'Block errors',
         description: 'Corrupted, repaired and lost blocks.',
         unit: 'short',
-        queries: { '{{event}}': 'sum by (event) (increase(ashlar_volume_blocks_total[$__rate_interval]))' },
+        queries: { '{{event}}': 'round(sum by (event) (increase(ashlar_volume_blocks_total[$__rate_interval])))' },
         span: 12,
       }),
       graphPanel({

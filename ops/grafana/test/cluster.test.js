@@ -19,6 +19,7 @@ import {
   ashlarJson,
   volume,
 } from './cluster.js';
+import { PANELS, color, substitute } from './display.js';
 import { STEP_S, largeHistory } from './large-cluster.js';
 import { startAlertmanager } from './alertmanager.js';
 import { onCleanup, eventually, tempDir, run, start } from './programs.js';
@@ -37,8 +38,6 @@ let prometheus;
 let idle;
 let dead;
 
-// Substitutes dashboard variables. Variables not in `names` match everything.
-const substitute = (expression, names) => expression.replaceAll(/\$(\w+)/g, (_, name) => names[name] ?? '.+');
 const MAIN = { cluster: 'main', __rate_interval: '10s', __range: '10m', __interval: '5s' };
 
 // Creates a zero-filled file.
@@ -50,8 +49,7 @@ function zeros(path, bytes) {
 
 // Returns the current samples of a panel.
 async function panelSamples(board, title, names) {
-  const { panels } = BOARDS.find(({ uid }) => uid === `ashlar-${board}`);
-  const { targets } = panels.find((panel) => panel.title === title);
+  const { targets } = PANELS[`${board}: ${title}`];
   return (
     await Promise.all(targets.map(({ expr }) => prometheus.query(substitute(expr, { ...MAIN, ...names }))))
   ).flat();
@@ -83,11 +81,11 @@ function expected() {
     'cluster: Volumes without redundancy': [
       served.filter((item) => inSync(item) === 1 && item.replica_count > 1).length,
     ],
-    'cluster: Unhealthy volumes': [served.filter(({ health }) => health !== 'VOLUME_HEALTH_HEALTHY').length],
+    'cluster: Degraded volumes': [served.filter(({ health }) => health !== 'VOLUME_HEALTH_HEALTHY').length],
     'cluster: Failed devices': [devices.length - working.length],
     'cluster: Used capacity': [used(working)],
     'cluster: Provisioned capacity': [sum(pools, 'provisioned_bytes') / sum(pools, 'capacity_bytes')],
-    'node: Nodes up': [nodes.length],
+    'node: Nodes down': [NODES.length - nodes.length],
     'node: Volumes served': [served.length],
     'volume: In-sync replicas': [inSync(db), db.replica_count],
     // No data was written to other volumes.
@@ -108,8 +106,7 @@ const panelsAgree = (required) =>
     const found = {};
     for (const panel of Object.keys(all)) {
       const samples = await panelSamples(...panel.split(': '), names);
-      // A count over no series returns no sample, which the panel shows as 0.
-      found[panel] = samples.length ? samples.map(({ value }) => Number(value[1])).sort() : [0];
+      found[panel] = samples.map(({ value }) => Number(value[1])).sort();
       all[panel].sort();
     }
     assert.deepEqual(found, all);
@@ -135,7 +132,7 @@ function kubernetes(seconds) {
 // Returns pending and firing alerts, except rate-dependent ones: the test machine may be slow, and a write burst
 // extrapolates to a full pool.
 const alerts = async () =>
-  (await prometheus.alerts()).filter(({ labels }) => !/Latency|Slow|Filling/.test(labels.alertname));
+  (await prometheus.alerts()).filter(({ labels }) => !/Latency|Slow|Filling/.test(labels.kind ?? labels.alertname));
 
 before(async () => {
   metrics = await startCluster();
@@ -216,7 +213,7 @@ test('a node failure shows in panels and pages once', async () => {
     'cluster: Unavailable volumes': 1,
     'cluster: Unreachable nodes': 1,
     'cluster: Volumes without redundancy': 1,
-    'cluster: Unhealthy volumes': 1,
+    'cluster: Degraded volumes': 1,
     'cluster: Failed devices': 1,
     'control: Tolerated failures': 0,
   });
@@ -298,6 +295,30 @@ test('with 1,000 volumes, panels show at most 500 series and none has gaps', asy
   }
   assert.equal(lengths['ashlar-cluster, Busiest volumes'], 10);
   assert.equal(lengths['ashlar-cluster, Unhealthy volumes'], 100);
+});
+
+test('no cluster status panel is green without a quorum', async () => {
+  const titles = Object.keys(PANELS).filter((title) => title.startsWith('cluster') && PANELS[title].type === 'stat');
+  const show = (required) =>
+    eventually('the panels show the outage', async () => {
+      for (const title of titles) {
+        const shown = await value(substitute(PANELS[title].targets[0].expr, MAIN));
+        assert.notEqual(color(PANELS[title], shown), 'green', title);
+        if (PANELS[title].title in required) assert.equal(shown, required[PANELS[title].title], title);
+      }
+      return true;
+    });
+  const signal = (nodes, name) => nodes.forEach((node) => process.kill(pidOf(node), name));
+  const replicaNodes = NODES.filter((node) => node !== idle);
+  try {
+    signal(replicaNodes, 'SIGSTOP');
+    await show({ Health: 2, Quorum: 2, 'Unreachable nodes': 2, 'Unavailable volumes': 2 });
+    signal([idle], 'SIGSTOP');
+    await show({ Health: 3, 'Unreachable nodes': 3 });
+  } finally {
+    signal(NODES, 'SIGCONT');
+  }
+  await panelsAgree({ 'cluster: Unavailable volumes': 0, 'cluster: Degraded volumes': 0 });
 });
 
 test('runbook commands work', () => {

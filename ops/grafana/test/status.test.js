@@ -1,0 +1,123 @@
+// Checks the value and the color of every status panel in six situations, using Prometheus's query engine.
+
+import assert from 'node:assert/strict';
+import { readFileSync, writeFileSync } from 'node:fs';
+import { test } from 'node:test';
+
+import { PANELS, color, substitute } from './display.js';
+import { run, tempDir } from './programs.js';
+
+const REFERENCE = readFileSync(new URL('../../../docs/reference/health.md', import.meta.url), 'utf8');
+const KINDS = [...REFERENCE.matchAll(/^\| `(\w+)` \| (warning|critical)/gm)].map((match) => match.slice(1));
+const NODES = ['a', 'b', 'c'];
+
+// Node b is the leader and the primary of a volume with two replicas, which has never been scrubbed.
+const SITUATIONS = {
+  healthy: {},
+  'one node down': { down: ['c'], found: { NodeDown: 1, QuorumAtRisk: 1, VolumeNoRedundancy: 1 } },
+  'quorum lost': { down: ['b', 'c'], found: { NoLeader: 1, NodeDown: 2, VolumeUnavailable: 1 } },
+  'all down': { down: NODES },
+  'slow device': { found: { DeviceSlow: 1, VolumeNoRedundancy: 1 } },
+  'full pool': { found: { PoolFull: 1, VolumeIoErrors: 1 } },
+};
+
+// One cell per situation: the value of each query, or - for no data, and the initial of the color.
+const EXPECTED = `
+cluster: Health                     | 0 g   | 1 y   | 2 r   | 3 r | 1 y   | 2 r
+cluster: Quorum                     | 0 g   | 1 y   | 2 r   | - o | 0 g   | 0 g
+cluster: Unreachable nodes          | 0 g   | 1 r   | 2 r   | 3 r | 0 g   | 0 g
+cluster: Unavailable volumes        | 0 g   | 0 g   | 1 r   | - o | 0 g   | 0 g
+cluster: Volumes with I/O errors    | 0 g   | 0 g   | - o   | - o | 0 g   | 1 r
+cluster: Volumes with data loss     | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g
+cluster: Volumes without redundancy | 0 g   | 1 r   | - o   | - o | 1 r   | 0 g
+cluster: Degraded volumes           | 0 g   | 1 y   | - o   | - o | 1 y   | 0 g
+cluster: Failed devices             | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g
+cluster: Slow devices and nodes     | 0 g   | 0 g   | - o   | - o | 1 y   | 0 g
+cluster: Full pools                 | 0 g   | 0 g   | - o   | - o | 0 g   | 1 r
+node: Nodes down                    | 0 g   | 1 r   | 2 r   | 3 r | 0 g   | 0 g
+node: Versions                      | 1 b   | 1 b   | 1 b   | - o | 1 b   | 1 b
+node: Shortest uptime               | 180 b | 180 b | 180 b | - o | 180 b | 180 b
+node: Failed config reloads         | 0 b   | 0 b   | 0 b   | - o | 0 b   | 0 b
+node: Volumes served                | 1 b   | 1 b   | 0 b   | - o | 1 b   | 1 b
+volume: Health                      | 0 g   | 2 y   | - o   | - o | 2 y   | 2 y
+volume: In-sync replicas            | 2,2 b | 1,2 b | - o   | - o | 1,2 b | 2,2 b
+volume: Resync remaining            | 0 g   | - o   | - o   | - o | - o   | - o
+volume: Resync ETA                  | 0 g   | - o   | - o   | - o | - o   | - o
+volume: Lost blocks (24h)           | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g
+volume: Last scrub                  | - o   | - o   | - o   | - o | - o   | - o
+volume: Usage and size              | 4,8 b | 4,8 b | - o   | - o | 4,8 b | 4,8 b
+control: Leader                     | 1 g   | 1 g   | 0 r   | - o | 1 g   | 1 g
+control: Tolerated failures         | 1 g   | 0 r   | - o   | - o | 1 g   | 1 g
+control: Voters                     | 3 b   | 3 b   | 3 b   | - o | 3 b   | 3 b
+control: Failed members             | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g
+control: Failovers (24h)            | 0 b   | 0 b   | 0 b   | 0 b | 0 b   | 0 b`
+  .trim()
+  .split('\n')
+  .map((line) => line.split(/ +\| /));
+
+// Returns the samples of one scrape, by series.
+function scrape(node, { down = [], found = {} }) {
+  const target = `job="ashlar",cluster="main",instance="${node}:9420"`;
+  if (down.includes(node)) return { [`up{${target}}`]: 0 };
+  const samples = { [`up{${target}}`]: 1 };
+  const add = (name, value, labels = '') => (samples[`ashlar_${name}{${target},${labels}}`] = Number(value));
+  const ranks = KINDS.filter(([kind]) => found[kind]).map(([, severity]) => (severity === 'critical' ? 2 : 1));
+  add('health_status', Math.max(0, ...ranks));
+  for (const [kind] of KINDS) add('health_conditions', found[kind] ?? 0, `kind="${kind}"`);
+  add('cluster_volumes', found.VolumeUnavailable ?? 0, 'state="unavailable"');
+  add('node_info', 1, `name="${node}"`);
+  add('control_leader', node === 'b');
+  add('control_leader_known', !found.NoLeader);
+  add('control_members', 3, 'role="voter"');
+  for (const name of ['build_info', 'config_applied']) add(name, 1);
+  for (const name of ['start_time_seconds', 'control_failed', 'cluster_failovers_total']) add(name, 0);
+  if (node !== 'b') return samples;
+  add('control_tolerated_failures', 1 - down.length);
+  const addVolume = (name, value, labels = '') => add(`volume_${name}`, value, `volume="v",${labels}`);
+  addVolume('health', 1, `health="${ranks.length ? 'degraded' : 'healthy'}"`);
+  addVolume('replicas', 2, 'state="desired"');
+  addVolume('replicas', found.VolumeNoRedundancy ? 1 : 2, 'state="in_sync"');
+  addVolume('blocks_total', 0, 'event="lost"');
+  for (const [name, value] of Object.entries({ info: 1, used_bytes: 4, size_bytes: 8 })) addVolume(name, value);
+  for (const name of ['resync_remaining_bytes', 'resync_bytes_per_second', 'last_scrub_timestamp_seconds']) {
+    addVolume(name, 0);
+  }
+  return samples;
+}
+
+// Returns three healthy scrapes of each node, followed by one in `situation`.
+const history = (situation) =>
+  NODES.flatMap((node) => {
+    const [before, after] = [scrape(node, {}), scrape(node, situation)];
+    return Object.keys({ ...before, ...after }).map((series) => ({
+      series,
+      values: `${before[series] ?? '_'} `.repeat(3) + (after[series] ?? 'stale'),
+    }));
+  });
+
+const query = (expr, exp_samples) => ({ expr: substitute(expr, { cluster: 'main' }), eval_time: '3m', exp_samples });
+
+test('every status panel has expectations', () => {
+  const titles = Object.keys(PANELS).filter((title) => PANELS[title].type === 'stat');
+  assert.deepEqual(EXPECTED.map(([title]) => title).sort(), titles.sort());
+});
+
+for (const [column, [name, situation]] of Object.entries(SITUATIONS).entries()) {
+  test(`status panels: ${name}`, () => {
+    const queries = EXPECTED.flatMap(([title, ...cells]) => {
+      const [values, initial] = cells[column].split(' ');
+      return PANELS[title].targets.map(({ expr }, index) => {
+        const value = values === '-' ? undefined : Number(values.split(',')[index]);
+        assert.equal(color(PANELS[title], value)[0], initial, title);
+        return query(expr, value === undefined ? [] : [{ labels: '{}', value }]);
+      });
+    });
+    const table = PANELS['cluster: Nodes without metrics'].targets[0].expr;
+    const dead = (situation.down ?? []).map((node) => ({ labels: `{node_name="${node}"}`, value: 1 }));
+    queries.push(query(`count by (node_name) (${table})`, dead));
+    const file = `${tempDir()}/test.yml`;
+    const tests = [{ interval: '1m', input_series: history(situation), promql_expr_test: queries }];
+    writeFileSync(file, JSON.stringify({ tests }));
+    run('promtool', 'test', 'rules', file);
+  });
+}
