@@ -5,8 +5,9 @@ use std::rc::Rc;
 
 use ashlar_control::state::Volume;
 use ashlar_io::Bug;
-use ashlar_replication::{InSyncSet, RateLimit, ReplicaId};
+use ashlar_replication::{InSyncSet, ReplicaId};
 use ashlar_store::SegmentId;
+use ashlar_store::qos::TokenBucket;
 use ashlar_volume::Platform;
 use ashlar_volume::data_core::{CoreId, Eviction, ReplicaLocation, ShardRoute};
 use futures_util::future::join_all;
@@ -76,7 +77,8 @@ impl<E: Environment> Agent<E> {
 
     /// Applies the volume's resync rate limit, which all cores share.
     pub(crate) async fn apply_resync_limit(&self, primary: &PrimaryVolume) -> Result<(), AgentError> {
-        let (id, limit) = (primary.id.0, primary.spec.resync_limit.map(|limit| RateLimit::from(limit.get())));
+        let (id, limit) =
+            (primary.id.0, primary.spec.resync_limit.map(|limit| TokenBucket::from(limit.get())));
         self.engine
             .on_all_cores(
                 move |core| async move { core.volume(id).map(|volume| volume.set_resync_limit(limit)) },

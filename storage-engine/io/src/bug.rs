@@ -230,6 +230,14 @@ bugs! {
     AgentHidesFullStateDisk = "C19",
     /// The agent does not free replicas that were deleted or replaced.
     AgentLeaksObsoleteReplicas = "R10",
+    /// A lane serves all volumes in arrival order.
+    FifoDeviceQueue = "Q1",
+    /// A volume serves all host queues in arrival order.
+    FifoHostQueues = "Q1",
+    /// Each core enforces a volume's limits on its own.
+    LimitPerCore = "Q2",
+    /// Background I/O ignores the load on its devices.
+    UnthrottledBackground = "Q3",
     /// The agent does not reopen a resized volume.
     AgentIgnoresResize = "C12",
 }

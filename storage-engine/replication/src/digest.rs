@@ -2,7 +2,7 @@
 
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_store::Blocks;
-use ashlar_store::lane::{BufferSource, ReadData};
+use ashlar_store::lane::ReadData;
 
 use crate::peer::{Peer, PeerError};
 
@@ -22,7 +22,7 @@ where
     const ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
     let mut hasher = blake3::Hasher::new();
     for chunk in chunks(blocks, max_read_blocks::<W>()) {
-        match peer.read(extent, chunk, BufferSource::Spare).await? {
+        match peer.read_internal(extent, chunk).await? {
             ReadData::Zeroes => (0..chunk.count()).for_each(|_| {
                 hasher.update(&ZEROES);
             }),

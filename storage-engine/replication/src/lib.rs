@@ -21,7 +21,6 @@ mod digest;
 mod dirty;
 #[cfg(test)]
 mod fake;
-mod host_load;
 mod in_sync_set;
 pub mod layout;
 mod local;
@@ -51,7 +50,6 @@ pub use membership::{InSyncSet, Membership, MembershipEpoch, MembershipError, Re
 pub use peer::{Location, Peer, PeerError, ReplicaReport, Update};
 pub use recovery::OpenError;
 pub use resync::ResyncError;
-pub use resync::throttle::{RateLimit, Throttle};
 pub use shard::{ByteRange, CoreResources, Limits, Shard, ShardError};
 pub use trace::Traced;
 pub use volume::{OpenSegment, Volume, VolumeError};

@@ -3,11 +3,12 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
-use ashlar_io::World;
 use ashlar_io::trace::Stage;
+use ashlar_io::{Bug, World};
 use ashlar_store::lane::{
     BufferSource, Change, Lane, LaneError, Origin, ReadData, ShardReport, ShardSlot, Write,
 };
+use ashlar_store::qos::{Cost, FlowId, Permit, Reservation};
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentId, ShardId, Version};
 use futures_util::stream::{self, StreamExt};
 
@@ -23,6 +24,10 @@ const BASE_MIN: Version = Version { epoch: 0, sequence: 1 };
 
 /// Number of extents freed concurrently when a shard is deleted, so that their records share journal blocks.
 const CONCURRENT_FREES: usize = 64;
+
+/// Smallest internal request that counts as background I/O. Smaller ones, such as the reads of unaligned host writes,
+/// disturb other requests no more than host I/O does.
+const BACKGROUND_BLOCKS_MIN: u32 = 8;
 
 /// A replica of a shard, stored in a lane that this core owns.
 #[derive(Debug)]
@@ -89,6 +94,27 @@ impl<W: World> LocalPeer<W> {
         extents.into_iter().filter(|extent| extent.suspect).map(|extent| extent.index).collect()
     }
 
+    /// Enqueues a host request in the lane's queue (PROTOCOL Q1).
+    #[inline]
+    fn enqueue(&self, cost: Cost) -> Permit<'_> {
+        let flow =
+            if self.world.bug(Bug::FifoDeviceQueue) { FlowId(0) } else { self.id.segment.volume.into() };
+        self.lane.queue().enter(flow, cost, self.world.now())
+    }
+
+    #[inline]
+    fn complete(&self, permit: &mut Permit<'_>) {
+        let now = self.world.now();
+        permit.complete(now);
+        self.lane.throttle().record_host(permit.started(), now);
+    }
+
+    fn record_internal(&self, blocks: u32) {
+        if blocks >= BACKGROUND_BLOCKS_MIN {
+            self.lane.throttle().record_background(self.world.now());
+        }
+    }
+
     fn extent(&self, index: u32) -> ExtentId {
         ExtentId { segment: self.id.segment, index }
     }
@@ -142,6 +168,12 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         // Repair and resync updates consume no sequence number, so a no-op needs no journal record.
         let nothing_to_do = update.origin == Origin::Copy && !self.lane.contains(extent);
         let traced = Traced::begin(&self.world, self.id, update);
+        let blocks = if let UpdateKind::Write { blocks, .. } = &update.kind { blocks.count() } else { 0 };
+        let mut permit = (update.origin == Origin::Shard).then(|| self.enqueue(Cost::write(blocks)));
+        match &mut permit {
+            Some(permit) => permit.await,
+            None => self.record_internal(blocks),
+        }
         let applied = match &update.kind {
             UpdateKind::Write { blocks, checksums, data } => {
                 let write = Write { change, blocks: *blocks, checksums, data, order: update.order };
@@ -152,6 +184,10 @@ impl<W: World> Peer<W> for LocalPeer<W> {
             UpdateKind::Free => self.lane.free(change).await,
             UpdateKind::Empty => self.lane.empty(self.slot, update.version).await,
         };
+        match &mut permit {
+            Some(permit) => self.complete(permit),
+            None => self.record_internal(blocks),
+        }
         if let Some(traced) = traced {
             traced.end(&self.world, Stage::Store);
         }
@@ -165,7 +201,25 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         blocks: Blocks,
         memory: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
-        self.lane.read_into(self.extent(extent), blocks, memory).await.map_err(error)
+        let mut permit = self.enqueue(Cost::read(blocks.count()));
+        (&mut permit).await;
+        let read = self.lane.read_into(self.extent(extent), blocks, memory).await;
+        self.complete(&mut permit);
+        read.map_err(error)
+    }
+
+    async fn read_internal(&self, extent: u32, blocks: Blocks) -> Result<ReadData<W::Buffer>, PeerError> {
+        self.record_internal(blocks.count());
+        let read = self.lane.read_into(self.extent(extent), blocks, BufferSource::Spare).await;
+        self.record_internal(blocks.count());
+        read.map_err(error)
+    }
+
+    async fn reserve_background(&self, bytes: u32) -> Result<Reservation, PeerError> {
+        if self.world.bug(Bug::UnthrottledBackground) {
+            return Ok(Reservation::IMMEDIATE);
+        }
+        Ok(self.lane.throttle().reserve(bytes, self.world.now()))
     }
 
     async fn read_unverified(

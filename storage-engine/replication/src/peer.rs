@@ -7,6 +7,7 @@ use std::future::Future;
 
 use ashlar_io::{Buffer, Instant, World};
 use ashlar_store::lane::{BufferSource, ExtentReport, Order, Origin, ReadData, TailRecord};
+use ashlar_store::qos::Reservation;
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 
 use smallvec::SmallVec;
@@ -208,13 +209,28 @@ pub trait Peer<W: World>: 'static {
     /// extent needs no space.
     fn apply(&self, update: &Update<DataOf<W>>) -> impl Future<Output = Result<(), PeerError>>;
 
-    /// Reads blocks and verifies their checksums.
+    /// Reads blocks for a host and verifies their checksums.
     fn read(
         &self,
         extent: u32,
         blocks: Blocks,
         memory: BufferSource<W::Buffer>,
     ) -> impl Future<Output = Result<ReadData<W::Buffer>, PeerError>>;
+
+    /// Like [`Peer::read`], for repair, recovery and background work. Waits neither for a buffer nor in the device's
+    /// queue, because the caller holds a range lock, and does not count as host I/O (PROTOCOL Q3).
+    fn read_internal(
+        &self,
+        extent: u32,
+        blocks: Blocks,
+    ) -> impl Future<Output = Result<ReadData<W::Buffer>, PeerError>> {
+        self.read(extent, blocks, BufferSource::Spare)
+    }
+
+    /// Requests time for `bytes` of background I/O on the replica's device (PROTOCOL Q3). Responds immediately.
+    fn reserve_background(&self, _bytes: u32) -> impl Future<Output = Result<Reservation, PeerError>> {
+        async { Ok(Reservation::IMMEDIATE) }
+    }
 
     /// Reads blocks without verifying them, and returns the data with its stored checksums (PROTOCOL S2).
     fn read_unverified(

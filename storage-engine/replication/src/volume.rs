@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::ReadData;
+use ashlar_store::qos::TokenBucket;
 use ashlar_store::{Blocks, SegmentId, ShardId};
 use futures_util::future::select;
 use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
@@ -24,7 +25,6 @@ use crate::membership::{InSyncSet, Membership, MembershipError, RemovalReason, R
 use crate::peer::{DataOf, Peer, PeerError};
 use crate::recovery::{self, OpenError};
 use crate::resync::progress::Progress;
-use crate::resync::throttle::{RateLimit, Throttle};
 use crate::resync::{self, ResyncError};
 use crate::scrub::{Position, Scrub};
 use crate::shard::{ByteRange, CoreResources, Limits, Shard, ShardError, ShardGroup};
@@ -68,7 +68,6 @@ pub struct Volume<W: World, P, M> {
     /// One slot per segment. It is empty if the segment is unwritten or has no shard on this core.
     segments: Box<[OnceCell<Segment<W, P, M>>]>,
     group: Rc<ShardGroup<W, P>>,
-    throttle: Throttle<W>,
     scrub: Scrub<W>,
 }
 
@@ -84,10 +83,9 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         open: Vec<OpenSegment<P>>,
     ) -> Result<Self, OpenError> {
         let group = ShardGroup::new(world.clone(), core, limits);
-        let throttle = Throttle::new(world.clone(), Rc::clone(&group.load));
-        let scrub = Scrub::new(world.clone(), Rc::clone(&group.load));
+        let scrub = Scrub::new(world.clone());
         let segments = (0..layout.segments()).map(|_| OnceCell::new()).collect();
-        let volume = Self { world, layout, segments, group, throttle, scrub };
+        let volume = Self { world, layout, segments, group, scrub };
         stream::iter(open)
             .map(|segment| volume.recover_segment((id, epoch), membership, segment))
             .buffer_unordered(CONCURRENT_SEGMENTS)
@@ -307,9 +305,9 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         }
     }
 
-    /// Returns the resync rate limiter.
-    pub fn throttle(&self) -> &Throttle<W> {
-        &self.throttle
+    /// Limits the resync rate, in bytes per second. With `None`, only the throttles of the devices apply.
+    pub fn set_resync_limit(&self, limit: Option<TokenBucket>) {
+        self.group.resync_limit.replace(limit);
     }
 
     /// Verifies and repairs all in-sync replicas of this core's shards, starting at `from`. Reads at most
@@ -317,14 +315,14 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// resume point. Must not be called concurrently.
     ///
     /// [`ScrubStatus::position`]: crate::scrub::ScrubStatus::position
-    pub async fn scrub(&self, from: Position, limit: impl Into<RateLimit>) {
-        let pass = self.scrub.begin(from, limit.into());
+    pub async fn scrub(&self, from: Position, limit: impl Into<TokenBucket>) {
+        let (pass, limit) = (self.scrub.begin(from), limit.into());
         for (index, segment) in self.open_segments().skip_while(|(index, _)| *index < from.segment) {
             let first = if index == from.segment { from.extent } else { 0 };
             for extent in first..self.layout.extents(index) {
                 pass.advance(Position { segment: index, extent }).await;
                 if let Some(shard) = segment.shards.get(&(extent % self.layout.shards())) {
-                    self.scrub.extent(shard, extent).await;
+                    self.scrub.extent(shard, extent, &limit).await;
                 }
             }
         }
@@ -394,7 +392,6 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         peers: Vec<(u32, Rc<P>)>,
     ) -> Result<(), ResyncError> {
         let Some(segment) = self.segment(segment) else { return Ok(()) };
-        let _background = self.group.load.background();
         let _progress_guard = ProgressGuard(&segment.resyncing, replica);
         let mut backoff = RESYNC_BACKOFF.0;
         segment.members.suspended.borrow_mut().remove(&replica);
@@ -462,14 +459,14 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             let _early = segment.members.add(replica).await;
         }
         let steps = joining.iter().map(|(shard, member)| {
-            let (throttle, progress) = (&self.throttle, &progress);
+            let progress = &progress;
             async move {
                 if member.role.get() == Role::Joining {
                     // This shard finished in an earlier attempt, which failed on another shard.
                     progress.add_shard(0);
                     return Ok(());
                 }
-                let outcome = resync::resync(shard, member, throttle, progress).await;
+                let outcome = resync::resync(shard, member, progress).await;
                 if member.role.get() == Role::Returning {
                     member.role.set(Role::Out);
                 }

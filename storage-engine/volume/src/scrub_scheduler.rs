@@ -5,8 +5,8 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_replication::RateLimit;
 use ashlar_replication::scrub::Position;
+use ashlar_store::qos::TokenBucket;
 use uuid::Uuid;
 
 use crate::engine::Engine;
@@ -84,7 +84,7 @@ impl<P: Platform> Engine<P> {
                 .await?;
         }
         tracing::info!(volume = %id, segment = from.segment, extent = from.extent, "scrub started");
-        let limit = RateLimit::from(settings.bytes_per_s);
+        let limit = TokenBucket::from(settings.bytes_per_s);
         let mut pass = pin!(self.on_all_cores(move |core| async move {
             let volume = core.volume(id)?;
             volume.closed.run(volume.shards.scrub(from, limit)).await

@@ -52,6 +52,10 @@ fn detection(bug: Bug) -> Detection {
         | Bug::OpenBeforeEqual
         | Bug::ReadInFlight
         | Bug::ReadStaleReplica => MIRROR,
+        Bug::FifoDeviceQueue => ByScript("heavy_writer_on_secondary", "(Q1)"),
+        Bug::FifoHostQueues => ByScript("deep_queue", "(Q1)"),
+        Bug::LimitPerCore => ByScript("io_limits", "(Q2)"),
+        Bug::UnthrottledBackground => ByScript("rebuild_beside_busy_volume", "(Q3)"),
         Bug::AcceptOldEpoch => ByScript("superseded_primary_writes", "(D5)"),
         Bug::DropReplicaBeforeCommit | Bug::ReadWithoutLease | Bug::CoverByLocalReplica => {
             ByScript("isolated_primary", "(D5)")

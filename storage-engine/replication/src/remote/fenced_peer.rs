@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use ashlar_io::{Instant, World};
 use ashlar_store::lane::{BufferSource, ReadData};
+use ashlar_store::qos::Reservation;
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
@@ -134,6 +135,14 @@ impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
         memory: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
         query!(self, peer => peer.read(extent, blocks, memory))
+    }
+
+    async fn read_internal(&self, extent: u32, blocks: Blocks) -> Result<ReadData<W::Buffer>, PeerError> {
+        query!(self, peer => peer.read_internal(extent, blocks))
+    }
+
+    async fn reserve_background(&self, bytes: u32) -> Result<Reservation, PeerError> {
+        query!(self, peer => peer.reserve_background(bytes))
     }
 
     async fn read_unverified(

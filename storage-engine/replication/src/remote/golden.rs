@@ -6,6 +6,7 @@
 use std::fmt::Write as _;
 
 use ashlar_store::lane::{ExtentReport, Order, Origin, TailKind, TailRecord, Verdict};
+use ashlar_store::qos::Reservation;
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use smallvec::smallvec;
 use uuid::Uuid;
@@ -61,6 +62,8 @@ fn shard_requests() -> Vec<(&'static str, ShardRequest)> {
         ("set-single", ShardRequest::SetSingle { single: true }),
         ("flush", ShardRequest::Flush),
         ("forget", ShardRequest::Delete),
+        ("read-internal", ShardRequest::ReadInternal { extent: 7, blocks: blocks() }),
+        ("reserve-background", ShardRequest::ReserveBackground { bytes: 9 }),
     ]
 }
 
@@ -96,6 +99,8 @@ fn responses() -> Vec<(&'static str, Response)> {
         ("unverified", Response::Unverified { sums: vec![Checksum(9)] }),
         ("checksums", Response::Checksums { sums: Box::new([Checksum(9); EXTENT_BLOCKS as usize]) }),
         ("digest", Response::Digest { digest: Digest([6; 16]) }),
+        ("granted", Response::Reserved { reservation: Reservation::Granted { delay_us: 9 } }),
+        ("denied", Response::Reserved { reservation: Reservation::Denied }),
     ]
 }
 

@@ -1,6 +1,7 @@
 //! Messages of the replication protocol.
 
 use ashlar_store::lane::{Order, Origin};
+use ashlar_store::qos::Reservation;
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
@@ -72,6 +73,8 @@ pub(crate) enum ShardRequest {
     SetSingle { single: bool },
     Flush,
     Delete,
+    ReadInternal { extent: u32, blocks: Blocks },
+    ReserveBackground { bytes: u32 },
 }
 
 /// Wire form of an update. Write data is sent as the message payload.
@@ -116,6 +119,9 @@ pub(crate) enum Response {
     },
     Digest {
         digest: Digest,
+    },
+    Reserved {
+        reservation: Reservation,
     },
 }
 
@@ -166,8 +172,11 @@ impl_codec!(enum ShardRequest {
     8 => SetSingle { single },
     9 => Flush,
     10 => Delete,
+    20 => ReadInternal { extent, blocks },
+    21 => ReserveBackground { bytes },
 });
 impl_codec!(enum Change { 0 => Write { blocks, checksums }, 1 => Zero { blocks }, 2 => Free, 3 => Empty });
+impl_codec!(enum Reservation { 0 => Granted { delay_us }, 1 => Denied });
 impl_codec!(enum Response {
     0 => Done,
     1 => Failed { error },
@@ -179,6 +188,7 @@ impl_codec!(enum Response {
     7 => Unverified { sums },
     8 => Checksums { sums },
     9 => Digest { digest },
+    20 => Reserved { reservation },
 });
 
 impl<T: Codec> Codec for Envelope<T> {

@@ -2,6 +2,7 @@
 
 use ashlar_io::{Dial, Instant, World};
 use ashlar_store::lane::{BufferSource, ReadData};
+use ashlar_store::qos::Reservation;
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 
 use super::fenced_peer::FencedPeer;
@@ -55,6 +56,14 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
         memory: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
         either!(self, peer => peer.read(extent, blocks, memory).await)
+    }
+
+    async fn read_internal(&self, extent: u32, blocks: Blocks) -> Result<ReadData<W::Buffer>, PeerError> {
+        either!(self, peer => peer.read_internal(extent, blocks).await)
+    }
+
+    async fn reserve_background(&self, bytes: u32) -> Result<Reservation, PeerError> {
+        either!(self, peer => peer.reserve_background(bytes).await)
     }
 
     async fn read_unverified(

@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, Dial, Instant, World};
 use ashlar_store::lane::{BufferSource, ReadData};
+use ashlar_store::qos::Reservation;
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
@@ -110,6 +111,14 @@ pub async fn fence<W: World, D: Dial<Buffer = W::Buffer>>(
     }
 }
 
+fn read_data<W: World>(result: CallResult<W>, blocks: Blocks) -> Result<ReadData<W::Buffer>, PeerError> {
+    match result? {
+        (Response::Zeroes, _) => Ok(ReadData::Zeroes),
+        (Response::Bytes, data) => Ok(ReadData::Buffer(checked_payload(data, blocks)?)),
+        _ => Err(unexpected_response()),
+    }
+}
+
 /// Returns the payload if its length matches `blocks`.
 fn checked_payload<B: std::ops::Deref<Target = [u8]>>(
     data: Option<B>,
@@ -140,9 +149,16 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     ) -> Result<ReadData<W::Buffer>, PeerError> {
         // The response has its own buffer. Holding the caller's buffer limits the number of reads in flight.
         let _reservation = memory;
-        match self.call(ShardRequest::Read { extent, blocks }, None).await? {
-            (Response::Zeroes, _) => Ok(ReadData::Zeroes),
-            (Response::Bytes, data) => Ok(ReadData::Buffer(checked_payload(data, blocks)?)),
+        read_data::<W>(self.call(ShardRequest::Read { extent, blocks }, None).await, blocks)
+    }
+
+    async fn read_internal(&self, extent: u32, blocks: Blocks) -> Result<ReadData<W::Buffer>, PeerError> {
+        read_data::<W>(self.call(ShardRequest::ReadInternal { extent, blocks }, None).await, blocks)
+    }
+
+    async fn reserve_background(&self, bytes: u32) -> Result<Reservation, PeerError> {
+        match self.call(ShardRequest::ReserveBackground { bytes }, None).await? {
+            (Response::Reserved { reservation }, _) => Ok(reservation),
             _ => Err(unexpected_response()),
         }
     }

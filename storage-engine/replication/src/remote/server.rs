@@ -450,6 +450,15 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                     ReadData::Buffer(buffer) => return Ok((Response::Bytes, Some(buffer.freeze()))),
                 }
             }
+            ShardRequest::ReadInternal { extent, blocks } => {
+                match peer.read_internal(extent, blocks).await? {
+                    ReadData::Zeroes => Response::Zeroes,
+                    ReadData::Buffer(buffer) => return Ok((Response::Bytes, Some(buffer.freeze()))),
+                }
+            }
+            ShardRequest::ReserveBackground { bytes } => {
+                Response::Reserved { reservation: peer.reserve_background(bytes).await? }
+            }
             ShardRequest::ReadUnverified { extent, blocks } => {
                 let (buffer, sums) = peer.read_unverified(extent, blocks).await?;
                 return Ok((Response::Unverified { sums }, Some(buffer.freeze())));

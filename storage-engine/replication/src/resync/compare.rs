@@ -12,7 +12,6 @@ use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS};
 use futures_util::future::join;
 
 use super::progress::Progress;
-use super::throttle::Throttle;
 use super::{EXTENT_BYTES, ResyncError, check_attached};
 use crate::digest::{Digest, RUN_BLOCKS, chunks, group_runs, max_read_blocks};
 use crate::member::Member;
@@ -55,6 +54,8 @@ struct ExtentResync<'a, W: World, P> {
     progress: &'a Progress,
     /// Whether any update for this extent was sent to the destination.
     is_modified: Cell<bool>,
+    /// Blocks read or written that the devices' throttles have not been charged for.
+    unpaced_blocks: Cell<u32>,
 }
 
 /// Makes one extent of `member` identical to the source.
@@ -62,12 +63,18 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     member: &Rc<Member<P>>,
     index: u32,
-    throttle: &Throttle<W>,
     progress: &Progress,
 ) -> Result<(), ResyncError> {
-    let extent = ExtentResync { shard, member, index, progress, is_modified: Cell::new(false) };
+    let extent = ExtentResync {
+        shard,
+        member,
+        index,
+        progress,
+        is_modified: Cell::new(false),
+        unpaced_blocks: Cell::new(0),
+    };
     if !shard.is_present(index) {
-        throttle.acquire(BLOCK_BYTES as u64).await;
+        extent.apply_limit(BLOCK_BYTES as u64).await;
         if extent.free().await? {
             progress.compared(EXTENT_BYTES);
             return Ok(());
@@ -75,11 +82,12 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     }
     for blocks in chunks(Blocks::ALL, RUN_BLOCKS) {
         let bytes = u64::from(blocks.count()) * BLOCK_BYTES as u64;
-        throttle.acquire(bytes).await;
+        extent.apply_limit(bytes).await;
         check_attached(member)?;
         let lock = shard.lock(index, blocks, LockMode::Exclusive).await;
         extent.resync_run(lock, blocks).await?;
         progress.compared(bytes);
+        extent.pace().await;
     }
     if let (false, Some(first_block)) = (extent.is_modified.get(), Blocks::new(0, 1)) {
         // The replica may have missed writes that later writes reverted. Copy one block to advance the extent's
@@ -91,6 +99,24 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
 }
 
 impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
+    /// Waits until the volume's resync limit allows another `bytes`.
+    async fn apply_limit(&self, bytes: u64) {
+        let limit = self.shard.group.resync_limit.borrow().clone();
+        if let Some(limit) = limit {
+            limit.acquire(&self.shard.world, bytes).await;
+        }
+    }
+
+    /// Charges the last run to both devices (PROTOCOL Q3). Its cost is not known in advance, because it may be sparse.
+    async fn pace(&self) {
+        // One block stands for the checksum page.
+        let blocks = self.unpaced_blocks.take() + 1;
+        if let Some(source) = self.shard.in_sync().first() {
+            self.shard.pace(source, blocks).await;
+        }
+        self.shard.pace(self.member, blocks).await;
+    }
+
     /// Frees an extent that the source does not have. Returns `false` if a concurrent write has allocated it.
     async fn free(&self) -> Result<bool, ResyncError> {
         let racing = self.shard.world.bug(Bug::FreeRacingWrite);
@@ -146,6 +172,9 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
             }
         };
         for (range, action) in group_runs(blocks, max_read_blocks::<W>(), block_action) {
+            if matches!(action, Action::Copy | Action::CompareDigest) {
+                self.unpaced_blocks.update(|blocks| blocks + range.count());
+            }
             lock = match action {
                 Action::Skip => lock,
                 Action::Zero if self.shard.world.bug(Bug::ForgetDeallocations) => lock,

@@ -16,7 +16,6 @@
 
 mod compare;
 pub(crate) mod progress;
-pub(crate) mod throttle;
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -31,7 +30,6 @@ use crate::peer::{Condition, Peer, PeerError, ReplicaReport};
 use crate::range_lock::LockMode;
 use crate::shard::{ShardError, ShardState};
 use progress::Progress;
-use throttle::Throttle;
 
 /// Extent size in bytes.
 pub(crate) const EXTENT_BYTES: u64 = EXTENT_BLOCKS as u64 * BLOCK_BYTES as u64;
@@ -138,7 +136,6 @@ fn changed_extents<W: World>(
 pub(crate) async fn resync<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     member: &Rc<Member<P>>,
-    throttle: &Throttle<W>,
     progress: &Progress,
 ) -> Result<(), ResyncError> {
     let replica_error = ResyncError::Replica;
@@ -182,7 +179,7 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         let (kept, freed): (Vec<u32>, Vec<u32>) =
             changed.into_iter().partition(|&extent| shard.is_present(extent));
         for extent in freed.into_iter().chain(kept) {
-            compare::resync_extent(shard, member, extent, throttle, progress).await?;
+            compare::resync_extent(shard, member, extent, progress).await?;
         }
     }
     join(shard, member, base).await

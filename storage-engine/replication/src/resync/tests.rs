@@ -485,7 +485,7 @@ fn resync_respects_rate_limit() {
     world.run(async {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
-        volume.throttle().set_limit(Some((1 << 20).into()));
+        volume.set_resync_limit(Some((1 << 20).into()));
         let before = world.now().as_ns();
         mirror.resync(&volume, 1).await;
         assert!(world.now().as_ns() - before > 3_000_000_000, "4 MiB at 1 MiB/s");

@@ -5,15 +5,13 @@
 //! progress, and remains valid if the node restarts with a different core count.
 
 use std::cell::Cell;
-use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_store::Blocks;
+use ashlar_store::qos::TokenBucket;
 
 use crate::digest::{chunks, max_read_blocks};
-use crate::host_load::HostLoad;
 use crate::peer::Peer;
-use crate::resync::throttle::{RateLimit, Throttle};
 use crate::shard::{Shard, ShardError};
 use crate::status::Counter;
 
@@ -48,9 +46,6 @@ pub struct ScrubStatus {
 #[derive(Debug)]
 pub(crate) struct Scrub<W> {
     world: W,
-    load: Rc<HostLoad>,
-    /// Separate from the resync throttle, so that scrubbing never delays a resync.
-    throttle: Throttle<W>,
     position: Cell<Option<Position>>,
     verified: Counter,
     bad: Counter,
@@ -65,11 +60,9 @@ pub(crate) struct Pass<'a, W> {
 }
 
 impl<W: World> Scrub<W> {
-    pub(crate) fn new(world: W, load: Rc<HostLoad>) -> Self {
+    pub(crate) fn new(world: W) -> Self {
         Self {
-            throttle: Throttle::new(world.clone(), Rc::clone(&load)),
             world,
-            load,
             position: Cell::default(),
             verified: Counter::default(),
             bad: Counter::default(),
@@ -88,14 +81,13 @@ impl<W: World> Scrub<W> {
         }
     }
 
-    pub(crate) fn begin(&self, from: Position, limit: RateLimit) -> Pass<'_, W> {
-        self.throttle.set_limit(Some(limit));
+    pub(crate) fn begin(&self, from: Position) -> Pass<'_, W> {
         self.position.set(Some(from));
         Pass { scrub: self, visited: Cell::new(0) }
     }
 
     /// Verifies an extent on all in-sync replicas.
-    pub(crate) async fn extent<P: Peer<W>>(&self, shard: &Shard<W, P>, extent: u32) {
+    pub(crate) async fn extent<P: Peer<W>>(&self, shard: &Shard<W, P>, extent: u32, limit: &TokenBucket) {
         let shard = &shard.0;
         for chunk in chunks(Blocks::ALL, max_read_blocks::<W>()) {
             for member in shard.in_sync() {
@@ -104,9 +96,8 @@ impl<W: World> Scrub<W> {
                     return;
                 }
                 let bytes = u64::from(chunk.count()) * BLOCK_BYTES as u64;
-                self.throttle.acquire(bytes).await;
-                // Exclude the throttle wait, so that host latency during the wait updates the baseline.
-                let _background = self.load.background();
+                limit.acquire(&self.world, bytes).await;
+                shard.pace(&member, chunk.count()).await;
                 let (bad, outcome) = shard.verify_replica(member, extent, chunk).await;
                 self.verified.add(bytes);
                 self.bad.add(bad);

@@ -23,8 +23,6 @@ async fn filled(world: &TestWorld, extents: u32) -> (Mirror, TestVolume) {
     for extent in 0..extents {
         write(world, &shard(&volume), extent, blocks(0, 8), 1).await;
     }
-    // Wait until the throttle considers hosts idle.
-    world.sleep(100 * MS).await;
     (mirror, volume)
 }
 

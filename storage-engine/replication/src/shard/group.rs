@@ -5,12 +5,12 @@ use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 
 use ashlar_io::World;
+use ashlar_store::qos::TokenBucket;
 
 use super::flush::FlushBatch;
 use super::request::RequestPool;
 use super::{Limits, ShardState};
 use crate::dirty::DirtySet;
-use crate::host_load::HostLoad;
 use crate::range_lock::RangeLockTable;
 use crate::read_balance::ReadQueues;
 use crate::status::Counters;
@@ -34,7 +34,8 @@ pub(crate) struct ShardGroup<W: World, P> {
     pub(super) limits: Limits,
     pub(super) shards: RefCell<Vec<Weak<ShardState<W, P>>>>,
     pub(super) locks: Rc<RangeLockTable>,
-    pub(crate) load: Rc<HostLoad>,
+    /// The configured resync rate in bytes per second.
+    pub(crate) resync_limit: RefCell<Option<TokenBucket>>,
     pub(crate) counters: Counters,
     pub(crate) dirty: RefCell<DirtySet>,
     /// Whether any shard has learned that another primary took over.
@@ -52,7 +53,7 @@ impl<W: World, P> ShardGroup<W, P> {
             limits,
             shards: RefCell::default(),
             locks: Rc::default(),
-            load: Rc::default(),
+            resync_limit: RefCell::default(),
             counters: Counters::default(),
             dirty: RefCell::default(),
             is_demoted: Cell::new(false),

@@ -5,9 +5,10 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use ashlar_io::{Bug, World};
+use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::Blocks;
 use ashlar_store::lane::{BufferSource, ReadData};
+use ashlar_store::qos::Reservation;
 
 use crate::member::{Member, Role};
 use crate::peer::{Peer, PeerError};
@@ -83,8 +84,21 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         Poll::Ready(response)
     }
 
-    /// Reads from `member` under `lock`. Uses spare memory to avoid deadlock, because requests queued behind the lock
-    /// may hold all pool buffers.
+    /// Waits until `member`'s device has time for background I/O on `blocks` blocks (PROTOCOL Q3). The caller must hold
+    /// no lock. A failure is left for the I/O to report.
+    pub(crate) async fn pace(self: &Rc<Self>, member: &Member<P>, blocks: u32) {
+        loop {
+            let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
+            let reservation =
+                self.call(member, &lock, member.peer.reserve_background(blocks * BLOCK_BYTES as u32)).await;
+            drop(lock);
+            if reservation.unwrap_or(Reservation::IMMEDIATE).wait(&self.world).await {
+                return;
+            }
+        }
+    }
+
+    /// Reads from `member` under `lock`. See [`Peer::read_internal`].
     pub(crate) async fn read_from(
         self: &Rc<Self>,
         member: &Member<P>,
@@ -92,7 +106,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         extent: u32,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
-        self.call(member, lock, member.peer.read(extent, blocks, BufferSource::Spare)).await
+        self.call(member, lock, member.peer.read_internal(extent, blocks)).await
     }
 
     /// Completes a read under a lock, after an optimistic attempt.
@@ -118,7 +132,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if failed.is_none() {
             let lock = self.lock(extent, blocks, LockMode::Shared).await;
             if let Some(member) = self.select_reader() {
-                match self.read_from(&member, &lock, extent, blocks).await {
+                // Spare memory, because requests queued behind the lock may hold all pool buffers.
+                match self.call(&member, &lock, member.peer.read(extent, blocks, BufferSource::Spare)).await {
                     Ok(data) => return Ok(data),
                     Err(_) => failed = Some(member),
                 }
@@ -134,7 +149,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
     /// Reads up to [`World::MAX_BUFFER_BLOCKS`] whole blocks from one of the shard's extents.
     #[inline]
     pub async fn read(&self, extent: u32, blocks: Blocks) -> Result<ReadData<W::Buffer>, ShardError> {
-        let (shard, started) = (&self.0, self.0.world.now());
+        let shard = &self.0;
         shard.check_size(blocks)?;
         // Everything but the optimistic read is boxed, because this future is part of every host command.
         if shard.suspects.contains(extent, blocks) {
@@ -159,16 +174,12 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
                     Attempt::Overtaken { data, rollbacks }
                 }
                 Ok(data) if !shard.has_leases() => Attempt::Unleased(data),
-                Ok(data) => {
-                    shard.group.load.record_request(started, shard.world.now());
-                    return Ok(data);
-                }
+                Ok(data) => return Ok(data),
                 Err(_) => Attempt::Failed(Rc::clone(&member)),
             }
         };
         let data = Box::pin(shard.read_locked(extent, blocks, attempt)).await;
         shard.ensure_leases().await?;
-        shard.group.load.record_request(started, shard.world.now());
         data
     }
 }

@@ -73,8 +73,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(super) async fn verify(self: &Rc<Self>, extent: u32) -> Result<(), ShardError> {
         let mut outcome = Ok(());
         for chunk in chunks(Blocks::ALL, max_read_blocks::<W>()) {
+            for member in self.in_sync() {
+                self.pace(&member, chunk.count()).await;
+            }
             outcome = self.verify_blocks(extent, chunk).await.and(outcome);
-            self.world.yield_now().await;
         }
         outcome
     }

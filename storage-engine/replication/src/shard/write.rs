@@ -197,14 +197,13 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         data: DataOf<W>,
     ) -> Result<Option<Traced>, ShardError> {
         // Equivalent to `lock` and `replicate`, but without nested futures that would each store the update.
-        let (shard, started, mut traced) = (&self.0, self.0.world.now(), None);
+        let (shard, mut traced) = (&self.0, None);
         let lock = shard.enqueue(extent, blocks, LockMode::Exclusive);
         lock.granted().await;
         shard.check_primary()?;
         let kind = shard.write_update(extent, blocks, data);
         let rollback = match shard.start_update(lock, extent, kind, &mut traced).await {
             (_, Ok(())) => {
-                shard.group.load.record_request(started, shard.world.now());
                 return Ok(traced.inspect(|traced| traced.end(&shard.world, Stage::Shard)));
             }
             (Some(_), Err(error)) => return Err(error),

@@ -8,7 +8,8 @@ use std::time::Duration;
 use ashlar_io::World;
 use ashlar_replication::remote::{FencedPeer, NodePeer};
 use ashlar_replication::status::Counts;
-use ashlar_replication::{InSyncSet, MembershipError, RateLimit, ReplicaId, ResyncError, Volume};
+use ashlar_replication::{InSyncSet, MembershipError, ReplicaId, ResyncError, Volume};
+use ashlar_store::qos::TokenBucket;
 use futures_util::{StreamExt as _, stream};
 
 use super::membership::CoreMembership;
@@ -77,8 +78,8 @@ impl<C: CorePlatform> OpenVolume<C> {
     }
 
     /// Limits the resync rate.
-    pub fn set_resync_limit(&self, limit: Option<RateLimit>) {
-        self.shards.throttle().set_limit(limit);
+    pub fn set_resync_limit(&self, limit: Option<TokenBucket>) {
+        self.shards.set_resync_limit(limit);
     }
 
     /// Stops writing to an out-of-sync replica and resyncing it, until the next resync is started.
