@@ -159,23 +159,15 @@ impl Deref for WriteData {
 }
 
 impl WriteData {
-    /// Copies the payload to the heap and releases its pool buffer. Tasks that hold one pool buffer while waiting for
-    /// another can deadlock.
-    pub(crate) fn into_heap(self) -> IoBuf {
-        let mut copy = IoBuf::heap(self.len());
-        copy.copy_from_slice(&self);
-        copy
-    }
-
-    /// Returns the payload in an aligned buffer, copying it if necessary. Waits if no buffer is free. Returns `None` if
-    /// the payload exceeds the largest buffer size.
-    pub async fn into_buffer(self) -> Option<IoBuf> {
+    /// Returns the payload in an aligned buffer, copying it if necessary.
+    #[inline]
+    pub fn into_buffer(self) -> IoBuf {
         match self {
-            WriteData::Buffer(buffer) => Some(buffer),
+            WriteData::Buffer(buffer) => buffer,
             WriteData::Received(slice) => {
-                let mut buffer = IoBuf::wait(slice.len()).await?;
+                let mut buffer = IoBuf::allocate(slice.len());
                 buffer.copy_from_slice(&slice);
-                Some(buffer)
+                buffer
             }
         }
     }
@@ -189,8 +181,23 @@ impl WriteData {
 /// Writes and clears must check `cancel` before each modification, after the last wait in which a later command could
 /// overtake them (PROTOCOL R9).
 pub trait Backend: 'static {
-    /// Reads a range.
-    fn read(&self, range: ByteRange) -> impl Future<Output = Result<ReadData, BackendError>>;
+    /// Charges a command with `bytes` of data to the backend's rate limits, unless it would have to wait.
+    #[inline]
+    fn try_admit(&self, _bytes: u64) -> bool {
+        true
+    }
+
+    /// Charges a command with `bytes` of data to the backend's rate limits, and waits until it may start.
+    fn admit(&self, _bytes: u64) -> impl Future<Output = ()> {
+        async {}
+    }
+
+    /// Reads a range. `cancel` identifies the queue and need not be checked.
+    fn read(
+        &self,
+        range: ByteRange,
+        cancel: &CancelToken,
+    ) -> impl Future<Output = Result<ReadData, BackendError>>;
 
     /// Writes `data`, which has the range's length.
     fn write(

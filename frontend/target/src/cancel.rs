@@ -6,7 +6,7 @@
 //! teardown has to wait for I/O that has reached a device. Instead, backends check a token after their last wait.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// A one-way cancellation flag that any core can read without locking. Clones share the flag.
 #[derive(Debug, Clone, Default)]
@@ -16,6 +16,7 @@ pub struct CancelToken(Arc<Flag>);
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Flag {
+    id: u64,
     canceled: AtomicBool,
     parent: Option<CancelToken>,
 }
@@ -23,7 +24,15 @@ struct Flag {
 impl CancelToken {
     /// Creates a token that is canceled together with this one, and can also be canceled on its own.
     pub(crate) fn child(&self) -> Self {
-        Self(Arc::new(Flag { canceled: AtomicBool::new(false), parent: Some(self.clone()) }))
+        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        Self(Arc::new(Flag { id, canceled: AtomicBool::new(false), parent: Some(self.clone()) }))
+    }
+
+    /// Identifies the queue that the token belongs to, uniquely within the process.
+    #[inline]
+    pub fn queue_id(&self) -> u64 {
+        self.0.id
     }
 
     /// Cancels this token and its children.

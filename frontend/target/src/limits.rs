@@ -81,6 +81,12 @@ pub const SEND_PROGRESS: Duration = Duration::from_secs(30);
 /// A connection starts no new commands while it has more unsent bytes than this (NVME N14).
 pub const UNSENT_BYTES_MAX: usize = 2 * 1024 * 1024;
 
+/// Heap memory that the hosts of one core may hold on top of its pool. Beyond this, [`OVERDRAFT_PROGRESS`] applies.
+pub const BUFFER_OVERDRAFT_BYTES_MAX: usize = 128 * 1024 * 1024;
+
+/// Replaces [`RECEIVE_PROGRESS`] and [`SEND_PROGRESS`] on a core that is short of memory (NVME N14).
+pub const OVERDRAFT_PROGRESS: Duration = Duration::from_millis(500);
+
 /// A core that stalls for longer than this closes its host connections and discards commands that have not started
 /// (PROTOCOL R9).
 pub const STALL_MAX: Duration = Duration::from_millis(250);

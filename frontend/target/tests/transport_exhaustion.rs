@@ -146,6 +146,52 @@ fn stalled_host_cannot_pin_all_buffers() {
 }
 
 #[test]
+fn frozen_queues_do_not_block_another_controller() {
+    // Each case asks for more than the socket buffers hold: large reads, small reads, and writes without their data.
+    for (opcode, blocks) in [(2, 2048), (2, 32), (1, 2048)] {
+        let fixture = starved(64, 16, 16);
+        let (frozen, host) = (fixture.host(), fixture.host());
+        let mut queues: Vec<Wire> = (1..=4).map(|qid| frozen.io(qid, 1023, 0)).collect();
+        for io in &mut queues {
+            let command = |cid| io.capsule(&rw(opcode, cid, 0, blocks, Sgl::Transport(blocks * 512)), &[]);
+            let commands: Vec<u8> = (0..1000).flat_map(command).collect();
+            io.send(&commands);
+            io.pdu();
+        }
+        let mut io = host.io(1, 127, 0);
+        run_workload(&mut io, 4096, 5);
+        assert_eq!(fixture.target.metrics().connections, 7, "the frozen queues must not have timed out");
+        drop((frozen, host, queues, io));
+        fixture.stop();
+    }
+}
+
+#[test]
+fn backlog_of_in_capsule_writes_does_not_block_r2t_data() {
+    let fixture = starved(4, 2, 2);
+    let host = fixture.host();
+    let mut io = host.io(1, 127, 0);
+    // The first eight writes use up the queue's budget, and their data follows the others.
+    let command = |cid| match cid {
+        0..8 => io.capsule(&rw(1, cid, 0, 32, Sgl::Transport(16384)), &[]),
+        _ => io.capsule(&rw(1, cid, 0, 32, Sgl::Capsule(16384)), &[1; 16384]),
+    };
+    let commands: Vec<u8> = (0..100).flat_map(command).collect();
+    io.send(&commands);
+    for _ in 0..108 {
+        let pdu = io.pdu();
+        if pdu.kind == 9 {
+            let data = io.h2c_data(pdu.cccid(), pdu.ttag(), 0, &[1; 16384], true);
+            io.send(&data);
+        } else {
+            assert_eq!(pdu.status(), 0);
+        }
+    }
+    drop((host, io));
+    fixture.stop();
+}
+
+#[test]
 fn unreferenced_capsule_data_does_not_pin_receive_buffer() {
     let fixture = Fixture::start(1);
     let host = fixture.host();

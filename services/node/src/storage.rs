@@ -137,10 +137,10 @@ pub enum NodeBackend {
 
 impl Backend for NodeBackend {
     #[inline]
-    async fn read(&self, range: ByteRange) -> Result<ReadData, BackendError> {
+    async fn read(&self, range: ByteRange, cancel: &CancelToken) -> Result<ReadData, BackendError> {
         match self {
-            NodeBackend::Plain(backend) => backend.read(range).await,
-            NodeBackend::Volume(backend) => backend.read(range).await,
+            NodeBackend::Plain(backend) => backend.read(range, cancel).await,
+            NodeBackend::Volume(backend) => backend.read(range, cancel).await,
         }
     }
 

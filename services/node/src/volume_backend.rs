@@ -112,13 +112,11 @@ impl VolumeBackend {
         (piece.range.blocks.count() as usize <= ReactorWorld::MAX_BUFFER_BLOCKS).then_some(piece)
     }
 
-    async fn read_pieces(&self, range: ByteRange) -> Result<ReadData, BackendError> {
-        // Copy each piece to the heap as it arrives, because holding a pool buffer while another piece waits for one
-        // could deadlock. The per-queue read limit bounds this memory.
-        let buffer = RefCell::new(IoBuf::heap(range.len as usize));
+    async fn read_pieces(&self, range: ByteRange, cancel: &CancelToken) -> Result<ReadData, BackendError> {
+        let buffer = RefCell::new(IoBuf::allocate(range.len as usize));
         buffer.borrow_mut().fill(0);
         let read = async |piece: Piece| {
-            let result = self.gate.submit(&piece, &ShardRequest::Read, None).await;
+            let result = self.gate.submit(&piece, &ShardRequest::Read, Some(cancel)).await;
             let fault =
                 |error| backend_error(error, range.offset + piece.request_offset, BackendError::ReadFault);
             if let ShardResponse::Blocks(blocks) = result.map_err(fault)? {
@@ -187,9 +185,11 @@ fn trim(mut blocks: IoBuf, piece: &Piece) -> IoBuf {
 
 impl Backend for VolumeBackend {
     #[inline]
-    async fn read(&self, range: ByteRange) -> Result<ReadData, BackendError> {
-        let Some(piece) = self.single_piece(range) else { return Box::pin(self.read_pieces(range)).await };
-        match self.gate.submit(&piece, &ShardRequest::Read, None).await {
+    async fn read(&self, range: ByteRange, cancel: &CancelToken) -> Result<ReadData, BackendError> {
+        let Some(piece) = self.single_piece(range) else {
+            return Box::pin(self.read_pieces(range, cancel)).await;
+        };
+        match self.gate.submit(&piece, &ShardRequest::Read, Some(cancel)).await {
             Ok(ShardResponse::Blocks(blocks)) => Ok(ReadData::Buffer(trim(blocks, &piece))),
             Ok(ShardResponse::Done | ShardResponse::Traced(_)) => Ok(ReadData::Zeroes),
             Err(error) => Err(backend_error(error, range.offset, BackendError::ReadFault)),
@@ -205,7 +205,7 @@ impl Backend for VolumeBackend {
         cancel: &CancelToken,
     ) -> Result<(), BackendError> {
         let (started, durability) = (ashlar_reactor::now(), shard_durability(durability));
-        let data = data.into_buffer().await.ok_or(BackendError::NotReady)?.freeze();
+        let data = data.into_buffer().freeze();
         let Some(piece) = self.single_piece(range) else {
             return Box::pin(self.write_pieces(range, data, durability, cancel)).await;
         };

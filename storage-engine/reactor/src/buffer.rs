@@ -317,6 +317,12 @@ impl IoBuf {
         })
     }
 
+    /// Like [`IoBuf::take`], but falls back to the heap. The caller must bound its own usage.
+    #[inline]
+    pub fn allocate(len: usize) -> IoBuf {
+        IoBuf::take(len).unwrap_or_else(|| IoBuf::heap(len))
+    }
+
     /// Like [`IoBuf::take`], but succeeds only while more than half of the size class is free. For work that can be
     /// deferred.
     pub fn take_spare(len: usize) -> Option<IoBuf> {

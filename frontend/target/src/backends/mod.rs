@@ -233,11 +233,11 @@ pub enum AnyBackend {
 }
 
 impl Backend for AnyBackend {
-    async fn read(&self, range: ByteRange) -> Result<ReadData, BackendError> {
+    async fn read(&self, range: ByteRange, cancel: &CancelToken) -> Result<ReadData, BackendError> {
         match self {
-            AnyBackend::Null(backend) => backend.read(range).await,
-            AnyBackend::Memory(backend) => backend.read(range).await,
-            AnyBackend::Raw(backend) => backend.read(range).await,
+            AnyBackend::Null(backend) => backend.read(range, cancel).await,
+            AnyBackend::Memory(backend) => backend.read(range, cancel).await,
+            AnyBackend::Raw(backend) => backend.read(range, cancel).await,
         }
     }
 

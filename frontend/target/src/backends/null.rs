@@ -42,7 +42,7 @@ impl OpenBackend for NullOpener {
 pub struct Null;
 
 impl Backend for Null {
-    async fn read(&self, _: ByteRange) -> Result<ReadData, BackendError> {
+    async fn read(&self, _: ByteRange, _: &CancelToken) -> Result<ReadData, BackendError> {
         Ok(ReadData::Zeroes)
     }
 

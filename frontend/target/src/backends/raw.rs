@@ -316,9 +316,7 @@ impl Raw {
             return Ok(());
         }
         let chunk_len = (to - from).min(u64::from(SLICE_BYTES));
-        // A slice fits the largest buffer.
-        let buffer = IoBuf::wait(chunk_len as usize).await;
-        let mut buffer = buffer.ok_or(BackendError::NotReady)?;
+        let mut buffer = IoBuf::allocate(chunk_len as usize);
         buffer.fill(0);
         let mut position = from;
         while position < to {
@@ -366,9 +364,9 @@ impl Raw {
 }
 
 impl Backend for Raw {
-    async fn read(&self, range: ByteRange) -> Result<ReadData, BackendError> {
+    async fn read(&self, range: ByteRange, _: &CancelToken) -> Result<ReadData, BackendError> {
         // A slice fits the largest buffer.
-        let buffer = IoBuf::wait(range.len as usize).await.ok_or(BackendError::NotReady)?;
+        let buffer = IoBuf::allocate(range.len as usize);
         let len = buffer.len();
         match self.file.read_at(buffer, range.offset).await {
             (Ok(read), buffer) if read == len => Ok(ReadData::Buffer(buffer)),
@@ -385,7 +383,7 @@ impl Backend for Raw {
         cancel: &CancelToken,
     ) -> Result<(), BackendError> {
         self.check_synced()?;
-        let buffer = data.into_buffer().await.ok_or(BackendError::NotReady)?;
+        let buffer = data.into_buffer();
         self.write_buffer(buffer, range.offset, durability, cancel).await.0
     }
 
@@ -460,7 +458,7 @@ mod tests {
                     let cleared = handle.clear(block, Clear::Zero, durability, &cancel).await;
                     assert!(matches!(cleared, Err(BackendError::WriteFault(_))));
                 }
-                assert!(matches!(handle.read(block).await, Ok(ReadData::Buffer(_))));
+                assert!(matches!(handle.read(block, &CancelToken::default()).await, Ok(ReadData::Buffer(_))));
             }
         });
         result.wait().expect("run test on core");

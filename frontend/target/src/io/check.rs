@@ -7,7 +7,7 @@ use ashlar_nvme::{Nsid, Status, Wire};
 
 use crate::backend::ByteRange;
 use crate::inventory::{AnaState, Namespace};
-use crate::limits::{MAX_TRANSFER_BYTES, NAMESPACES_MAX, SLICE_BYTES, WRITE_ZEROES_BYTES_MAX};
+use crate::limits::{MAX_TRANSFER_BYTES, NAMESPACES_MAX, WRITE_ZEROES_BYTES_MAX};
 
 /// Size of a full Dataset Management list in bytes. Linux always sends this much, regardless of NR.
 const DSM_LIST_BYTES: u32 = (ashlar_nvme::nvm::DSM_RANGES_MAX * DsmRange::SIZE) as u32;
@@ -89,14 +89,13 @@ impl Request {
         }
     }
 
-    /// Returns how many bytes of read buffers the command holds at a time.
-    pub fn read_buffer_bytes(&self) -> u32 {
+    /// Returns the bytes of namespace data that the command reads or writes, or `None` for a Flush.
+    #[inline]
+    pub fn data_bytes(&self) -> Option<u64> {
         match self.action {
-            // The slice size fits in `u32`.
-            Action::Read | Action::Compare | Action::Verify => {
-                self.range.len.min(u64::from(SLICE_BYTES)) as u32
-            }
-            _ => 0,
+            Action::Read | Action::Write | Action::Compare | Action::Verify => Some(self.range.len),
+            Action::WriteZeroes { .. } | Action::DatasetManagement { .. } => Some(0),
+            Action::Flush => None,
         }
     }
 }

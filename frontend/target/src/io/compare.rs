@@ -5,7 +5,7 @@ use ashlar_reactor::yield_now;
 
 use super::execute::{error_status, slices};
 use super::{DataPort, NamespaceCore};
-use crate::backend::{Backend, ByteRange, ReadData};
+use crate::backend::{Backend, ByteRange, CancelToken, ReadData};
 use crate::limits::SLICE_BYTES;
 
 /// Compares the range with the host's data.
@@ -15,8 +15,8 @@ pub(super) async fn compare<B: Backend, P: DataPort>(
     port: &P,
 ) -> Result<(), Status> {
     for (offset, slice) in slices(range, u64::from(SLICE_BYTES)) {
-        let expected = port.fetch(offset as u32, slice.len as u32).await?.into_heap();
-        let stored = namespace.backend().read(slice).await.map_err(error_status)?;
+        let expected = port.fetch(offset as u32, slice.len as u32).await?.into_buffer();
+        let stored = namespace.backend().read(slice, port.cancel_token()).await.map_err(error_status)?;
         if !equal(&stored, &expected) {
             return Err(Status::COMPARE_FAILURE);
         }
@@ -33,9 +33,13 @@ pub(super) fn equal(stored: &ReadData, expected: &[u8]) -> bool {
 }
 
 /// Reads and discards the range so that the backend verifies its checksums, if it has any.
-pub(super) async fn verify<B: Backend>(namespace: &NamespaceCore<B>, range: ByteRange) -> Result<(), Status> {
+pub(super) async fn verify<B: Backend>(
+    namespace: &NamespaceCore<B>,
+    range: ByteRange,
+    cancel: &CancelToken,
+) -> Result<(), Status> {
     for (_, slice) in slices(range, u64::from(SLICE_BYTES)) {
-        drop(namespace.backend().read(slice).await.map_err(error_status)?);
+        drop(namespace.backend().read(slice, cancel).await.map_err(error_status)?);
         // A Verify can cover 256 MiB, and an in-memory backend may never yield.
         yield_now().await;
     }

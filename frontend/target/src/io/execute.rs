@@ -52,7 +52,7 @@ async fn execute_slow_path<B: Backend, P: DataPort>(
         Action::Write => pipeline::write(namespace, range, port, durability).await,
         Action::Flush => namespace.backend().flush().await.map_err(error_status),
         Action::Compare => compare::compare(namespace, range, port).await,
-        Action::Verify => compare::verify(namespace, range).await,
+        Action::Verify => compare::verify(namespace, range, port.cancel_token()).await,
         Action::WriteZeroes { deallocate } => {
             clear::write_zeroes(namespace, range, deallocate, durability, port).await
         }
@@ -87,7 +87,7 @@ async fn read<B: Backend, P: DataPort>(
     port: &P,
 ) -> Result<(), Status> {
     port.backend_started();
-    let data = namespace.backend().read(range).await;
+    let data = namespace.backend().read(range, port.cancel_token()).await;
     port.backend_finished();
     port.deliver(0, range.len as u32, data.map_err(error_status)?).await
 }

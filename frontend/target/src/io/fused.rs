@@ -88,12 +88,12 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
     let len = range.len as u32;
     let halves = (compare_port, write_port);
     let expected = match wait_unless_aborted(halves, compare_port.fetch(0, len)).await {
-        Ok(Ok(data)) => data.into_heap(),
+        Ok(Ok(data)) => data.into_buffer(),
         Ok(Err(status)) => return (status, Status::ABORTED_FAILED_FUSED),
         Err(statuses) => return statuses,
     };
     let new = match wait_unless_aborted(halves, write_port.fetch(0, len)).await {
-        Ok(Ok(data)) => data.into_heap(),
+        Ok(Ok(data)) => data.into_buffer(),
         Ok(Err(status)) => return (Status::ABORTED_FAILED_FUSED, status),
         Err(statuses) => return statuses,
     };
@@ -106,7 +106,7 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
         if flush_first && let Err(error) = backend.flush().await {
             return (error.status(), Status::ABORTED_FAILED_FUSED);
         }
-        match backend.read(range).await {
+        match backend.read(range, &cancel).await {
             Ok(stored) if equal(&stored, &expected) => {}
             Ok(_) => return (Status::COMPARE_FAILURE, Status::ABORTED_FAILED_FUSED),
             Err(error) => return (error.status(), Status::ABORTED_FAILED_FUSED),

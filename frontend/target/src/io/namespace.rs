@@ -103,7 +103,7 @@ impl<B: Backend> NamespaceCore<B> {
         *self.inner.namespace.borrow_mut() = namespace;
     }
 
-    pub(super) fn backend(&self) -> &B {
+    pub(crate) fn backend(&self) -> &B {
         &self.inner.backend
     }
 

@@ -6,20 +6,15 @@
 //! finished, so it modifies no data afterwards. The backend checks for cancellation in every slice (PROTOCOL R9).
 
 use std::cell::Cell;
-use std::time::Duration;
 
 use ashlar_nvme::Status;
-use ashlar_reactor::{IoBuf, Notify, timeout};
+use ashlar_reactor::Notify;
 use futures_util::future::join4;
 
 use super::execute::error_status;
 use super::{DataPort, NamespaceCore};
-use crate::backend::{Backend, BackendError, ByteRange, Durability, ReadData};
+use crate::backend::{Backend, BackendError, ByteRange, Durability};
 use crate::limits::{CONCURRENT_SLICES, SLICE_BYTES};
-
-/// How long a slice keeps its pool buffer while an earlier one is being read. That read may itself be waiting for a
-/// buffer, so the data is then moved to the heap. Longer than a healthy device takes, which makes the copy rare.
-const POOL_BUFFER_HOLD_MAX: Duration = Duration::from_millis(10);
 
 struct Pipeline<'a, P> {
     port: &'a P,
@@ -102,14 +97,9 @@ pub(super) async fn read<B: Backend, P: DataPort>(
 ) -> Result<(), Status> {
     let pipeline = Pipeline::new(port, range);
     let read_slice = async |offset, slice: ByteRange| {
-        let mut data = pipeline.call_backend(async || namespace.backend().read(slice).await).await?;
-        if let ReadData::Buffer(buffer) = &mut data
-            && timeout(POOL_BUFFER_HOLD_MAX, pipeline.wait_for_turn(offset)).await.is_err()
-            && pipeline.in_backend.get() > 0
-        {
-            let pooled = std::mem::replace(buffer, IoBuf::heap(buffer.len()));
-            buffer.copy_from_slice(&pooled);
-        }
+        let data = pipeline
+            .call_backend(async || namespace.backend().read(slice, port.cancel_token()).await)
+            .await?;
         pipeline.wait_for_turn(offset).await?;
         port.deliver(offset, slice.len as u32, data).await?;
         pipeline.end_turn();

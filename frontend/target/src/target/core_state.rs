@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use ashlar_nvme::Status;
 use ashlar_nvme::ids::{Cntlid, Nqn, Nsid};
-use ashlar_reactor::{CoreId, Instant, Notify};
+use ashlar_reactor::{BufferCounts, CoreId, Instant, Notify};
 
 use crate::backend::{Backend, BackendError, OpenBackend};
 use crate::controller::{Access, ControllerKey, ControllerShared, ControllerState};
@@ -20,9 +21,10 @@ use crate::target::metrics::{CoreCounts, NamespaceCounts, Operation};
 use crate::target::shared::TargetShared;
 use crate::transport::accept::Acceptors;
 use crate::transport::batch_limit::BatchLimit;
-use crate::transport::budget::R2tQuota;
+use crate::transport::budget::CoreAccount;
 use crate::transport::gather_pool::GatherPool;
 use crate::transport::queue::{CloseReason, Queue};
+use crate::transport::round_limit::RoundLimit;
 
 thread_local! {
     /// This core's state for each target in the process.
@@ -90,6 +92,11 @@ impl<B: Backend> NamespaceGuard<B> {
         self.0.with_counts(|counts| counts.record(operation, bytes, status, latency));
     }
 
+    /// Records the time that the command waited for a rate limit.
+    pub(crate) fn record_throttled(&self, time: Duration) {
+        self.0.with_counts(|counts| counts.record_throttled(time));
+    }
+
     /// Records the completed operation and releases the namespace.
     pub(crate) fn end(self, operation: Operation, bytes: u32, status: Status, arrived: Instant) {
         self.record(operation, bytes, status, arrived);
@@ -148,8 +155,8 @@ pub(crate) struct CoreState<F: OpenBackend> {
     pub(crate) shared: Arc<TargetShared>,
     pub(crate) gathers: GatherPool,
     pub(crate) batch_limit: Rc<BatchLimit>,
-    /// Limits the buffers reserved for outstanding R2Ts on this core.
-    pub(crate) r2t_quota: R2tQuota,
+    pub(crate) round_limit: RoundLimit,
+    pub(crate) buffers: Rc<CoreAccount>,
     pub(crate) inventory: RefCell<Arc<Inventory>>,
     pub(crate) queues: RefCell<Vec<Rc<Queue<F>>>>,
     pub(crate) associations: RefCell<BTreeMap<ControllerKey, Rc<Association<F>>>>,
@@ -178,7 +185,8 @@ impl<F: OpenBackend> CoreState<F> {
             id,
             gathers: GatherPool::default(),
             batch_limit: Rc::default(),
-            r2t_quota: R2tQuota::for_current_core(),
+            round_limit: RoundLimit::default(),
+            buffers: CoreAccount::new(BufferCounts::current().bytes()),
             inventory: RefCell::default(),
             queues: RefCell::default(),
             associations: RefCell::default(),

@@ -89,6 +89,7 @@ pub(crate) struct CoreCounts {
     write_latency: Latencies,
     errors: [(AtomicU32, AtomicU64); ERROR_SLOTS],
     in_flight: AtomicU64,
+    throttled_us: AtomicU64,
 }
 
 /// Adds to a counter. Only the owning core writes, so a plain load and store suffice.
@@ -99,6 +100,10 @@ fn add(counter: &AtomicU64, delta: u64) {
 impl CoreCounts {
     pub(crate) fn command_started(&self) {
         add(&self.in_flight, 1);
+    }
+
+    pub(crate) fn record_throttled(&self, time: Duration) {
+        add(&self.throttled_us, time.as_micros() as u64);
     }
 
     pub(crate) fn command_finished(&self) {
@@ -153,6 +158,7 @@ impl CoreCounts {
                 })
                 .collect(),
             in_flight: load(&self.in_flight),
+            throttled: Duration::from_micros(load(&self.throttled_us)),
         }
     }
 }
@@ -194,6 +200,8 @@ pub struct Counts {
     pub errors: Vec<(Status, u64)>,
     /// Commands currently running.
     pub in_flight: u64,
+    /// Total time that commands waited for rate limits. It is included in their latency.
+    pub throttled: Duration,
 }
 
 impl AddAssign<&Counts> for Counts {
@@ -209,6 +217,7 @@ impl AddAssign<&Counts> for Counts {
             }
         }
         self.in_flight += other.in_flight;
+        self.throttled += other.throttled;
     }
 }
 

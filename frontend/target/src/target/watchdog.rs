@@ -7,7 +7,7 @@ use std::time::Duration;
 use ashlar_reactor::{Instant, first, sleep_until};
 
 use crate::backend::OpenBackend;
-use crate::limits::Limits;
+use crate::limits::{Limits, OVERDRAFT_PROGRESS};
 use crate::target::core_state::CoreState;
 use crate::transport::queue::CloseReason;
 
@@ -68,6 +68,9 @@ impl<F: OpenBackend> CoreState<F> {
 
     fn check_queue_timeouts(&self, now: Instant) {
         let Limits { receive_progress, send_progress, .. } = self.shared.limits;
+        let limit_max = if self.buffers.is_overdrawn() { OVERDRAFT_PROGRESS } else { Duration::MAX };
+        let (receive_progress, send_progress) =
+            (receive_progress.min(limit_max), send_progress.min(limit_max));
         let queues: Vec<_> = self.queues.borrow().clone();
         for queue in queues.iter().filter(|queue| !queue.is_closed()) {
             let older = |since: Option<Instant>, limit| since.is_some_and(|since| now.since(since) > limit);

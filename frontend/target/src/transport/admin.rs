@@ -93,7 +93,7 @@ async fn execute<F: OpenBackend>(controller: Rc<Controller>, incoming: IncomingC
     let returns_data =
         DataDirection::of(sqe.opcode) == DataDirection::ControllerToHost && !pointer.is_empty();
     let _permit = match returns_data {
-        true => queue.read_budget.acquire(pointer.len().min(SLICE_BYTES)).await.ok(),
+        true => Some(queue.admission.large.acquire(pointer.len().min(SLICE_BYTES) as usize).await),
         false => None,
     };
     let mut reply = match fetch_all(&sqe, pointer, &port).await {

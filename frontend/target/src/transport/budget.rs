@@ -1,157 +1,174 @@
-//! Buffer budgets (NVME N14): a per-queue limit, so that one queue cannot exhaust a core's pool, and a per-core limit
-//! on buffers waiting for R2T data.
+//! Bounds the buffer memory of each host, so that none waits for another (NVME N14).
+//!
+//! A host can hold buffers indefinitely, by not reading responses or not sending requested data. A command therefore
+//! never waits for a buffer: it waits for a permit from its own queue, and then uses the heap if the pool is empty.
+//!
+//! The limits are dynamic thresholds, as in a switch with shared memory. A queue may hold as much as is free on the
+//! core, less what its host already holds. A host thus stops at half of what the others leave, however many connections
+//! it has. Each queue can always use [`RESERVE_BYTES`], so it waits only for its own commands.
 
-use std::cell::Cell;
-use std::rc::Rc;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
 
-use ashlar_nvme::Status;
+use ashlar_nvme::ids::Nqn;
 use ashlar_reactor::buffer::CLASS_BYTES;
-use ashlar_reactor::{BufferCounts, FifoMutex, Notify};
+use ashlar_reactor::{FifoMutex, Notify};
 
-/// Per-queue limit, applied separately to outstanding R2T data and to large reads. It equals 32 slices (a tenth of a
-/// core's pool) or about a thousand small writes. A request is always granted if nothing else is held, so every queue
-/// makes progress.
-const BYTES_MAX: u32 = 4 * 1024 * 1024;
+use crate::limits::{BUFFER_OVERDRAFT_BYTES_MAX, SLICE_BYTES};
 
-/// Returns the index and size of the smallest buffer class that holds `bytes`.
-fn size_class(bytes: u32) -> (usize, u32) {
-    let fits = CLASS_BYTES.iter().position(|size| bytes as usize <= *size);
-    // Requests never exceed one slice, the largest class.
-    let index = fits.unwrap_or(CLASS_BYTES.len() - 1);
-    (index, CLASS_BYTES[index] as u32)
+/// The highest limit of a budget: 32 slices, or a full queue of 4 KiB commands.
+const BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// The lowest limit of a budget.
+const RESERVE_BYTES: usize = SLICE_BYTES as usize;
+
+/// Returns the size of the buffer that holds `bytes`, at most a slice.
+#[inline]
+pub(crate) fn buffer_bytes(bytes: usize) -> usize {
+    CLASS_BYTES.into_iter().find(|size| bytes <= *size).unwrap_or(RESERVE_BYTES)
 }
 
-/// Limits, per size class, the number of buffers waiting for R2T data.
-pub(crate) struct R2tQuota([Rc<Budget>; CLASS_BYTES.len()]);
-
-impl R2tQuota {
-    /// Creates the current core's quota: half of each size class. A dead host pins its buffers until it times out, and
-    /// the other half keeps the remaining hosts running.
-    pub(crate) fn for_current_core() -> Self {
-        let BufferCounts { blocks, capsules, slices } = BufferCounts::current();
-        Self([blocks, capsules, slices].map(|count| Rc::new(Budget::with_limit((count / 2).max(1)))))
-    }
-
-    /// Creates a quota of one buffer of any size.
-    pub(crate) fn single_buffer() -> Self {
-        let budget = Rc::new(Budget::with_limit(1));
-        Self(std::array::from_fn(|_| Rc::clone(&budget)))
-    }
-
-    /// Acquires a permit for a buffer of `bytes` bytes if one is available immediately.
-    pub(crate) fn try_acquire(&self, bytes: usize) -> Option<R2tPermit> {
-        let budget = &self.0[size_class(bytes as u32).0];
-        budget.try_acquire_units(1)?.forget();
-        Some(R2tPermit(Rc::clone(budget)))
-    }
-
-    /// Waits for a permit, in FIFO order.
-    pub(crate) async fn acquire(&self, bytes: usize) -> Result<R2tPermit, Status> {
-        let budget = &self.0[size_class(bytes as u32).0];
-        budget.acquire_units(1).await?.forget();
-        Ok(R2tPermit(Rc::clone(budget)))
-    }
+/// The buffer memory of all hosts on one core.
+pub(crate) struct CoreAccount {
+    pool_bytes: usize,
+    used: Cell<usize>,
+    hosts: RefCell<BTreeMap<(Nqn, Nqn), Weak<HostAccount>>>,
 }
 
-/// Permit for one buffer to wait for R2T data. Released on drop.
-pub(crate) struct R2tPermit(Rc<Budget>);
+impl CoreAccount {
+    pub(crate) fn new(pool_bytes: usize) -> Rc<Self> {
+        Rc::new(Self { pool_bytes, used: Cell::new(0), hosts: RefCell::default() })
+    }
 
-impl Drop for R2tPermit {
-    fn drop(&mut self) {
-        self.0.release_units(1);
+    /// Returns the account of a host. It has one per subsystem, so that a stalled volume does not slow its others.
+    pub(crate) fn host(self: &Rc<Self>, host: &Nqn, subsystem: &Nqn) -> Rc<HostAccount> {
+        let (mut hosts, key) = (self.hosts.borrow_mut(), (host.clone(), subsystem.clone()));
+        hosts.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            hosts.retain(|_, account| account.strong_count() > 0);
+            let account = Rc::new(HostAccount { core: Rc::clone(self), used: Cell::new(0) });
+            hosts.insert(key, Rc::downgrade(&account));
+            account
+        })
+    }
+
+    /// Returns whether usage exceeds the pool by more than [`BUFFER_OVERDRAFT_BYTES_MAX`].
+    pub(crate) fn is_overdrawn(&self) -> bool {
+        self.used.get() > self.pool_bytes + BUFFER_OVERDRAFT_BYTES_MAX
     }
 }
 
-/// A FIFO counting semaphore for buffers.
+/// The buffer memory of one host on one core.
+pub(crate) struct HostAccount {
+    core: Rc<CoreAccount>,
+    used: Cell<usize>,
+}
+
+/// A FIFO semaphore for the bytes that one queue holds for one purpose.
 pub(crate) struct Budget {
-    limit: u32,
-    used: Cell<u32>,
+    host: Rc<HostAccount>,
+    used: Cell<usize>,
     waiters: FifoMutex,
     released: Notify,
-    closed: Cell<bool>,
 }
 
 impl Budget {
-    pub(crate) fn new() -> Self {
-        Self::with_limit(BYTES_MAX)
+    pub(crate) fn new(host: &Rc<HostAccount>) -> Self {
+        Self { host: Rc::clone(host), used: Cell::new(0), waiters: FifoMutex::new(), released: Notify::new() }
     }
 
-    fn with_limit(limit: u32) -> Self {
-        let (used, closed) = (Cell::new(0), Cell::new(false));
-        Self { limit, used, waiters: FifoMutex::new(), released: Notify::new(), closed }
+    /// Returns whether another `bytes` are within the limit.
+    #[inline]
+    pub(crate) fn has_capacity(&self, bytes: usize) -> bool {
+        let HostAccount { core, used } = &*self.host;
+        let limit = core.pool_bytes.saturating_sub(core.used.get() + used.get());
+        self.used.get() + bytes <= limit.clamp(RESERVE_BYTES, BYTES_MAX)
     }
 
-    /// Returns whether any permit is held.
-    pub(crate) fn is_in_use(&self) -> bool {
-        self.used.get() > 0
+    /// Returns a permit even if it exceeds the limit.
+    #[inline]
+    pub(crate) fn charge(&self, bytes: usize) -> BudgetPermit<'_> {
+        self.update(|used| used + bytes);
+        BudgetPermit { budget: self, bytes }
     }
 
-    /// Waits, in FIFO order, for a [`BudgetPermit`] to hold a buffer of `bytes` bytes.
-    pub(crate) async fn acquire(&self, bytes: u32) -> Result<BudgetPermit<'_>, Status> {
-        self.acquire_units(size_class(bytes).1).await
+    /// Returns a permit if one is available immediately.
+    #[inline]
+    pub(crate) fn try_acquire(&self, bytes: usize) -> Option<BudgetPermit<'_>> {
+        (!self.waiters.is_locked() && self.has_capacity(bytes)).then(|| self.charge(bytes))
     }
 
-    async fn acquire_units(&self, units: u32) -> Result<BudgetPermit<'_>, Status> {
+    /// Waits for a permit. `bytes` must not exceed a slice.
+    pub(crate) async fn acquire(&self, bytes: usize) -> BudgetPermit<'_> {
         let _guard = self.waiters.lock().await;
-        loop {
-            if self.closed.get() {
-                return Err(Status::ABORTED_SQ_DELETION);
-            }
-            let used = self.used.get();
-            if used == 0 || used + units <= self.limit {
-                self.used.set(used + units);
-                return Ok(BudgetPermit { budget: self, units });
-            }
+        while !self.has_capacity(bytes) {
             self.released.notified().await;
         }
+        self.charge(bytes)
     }
 
-    /// Acquires a permit if one is available immediately.
-    pub(crate) fn try_acquire(&self, bytes: u32) -> Option<BudgetPermit<'_>> {
-        self.try_acquire_units(size_class(bytes).1)
+    /// Releases the bytes of forgotten permits.
+    #[inline]
+    pub(crate) fn release(&self, bytes: usize) {
+        self.update(|used| used - bytes);
+        self.released.notify_waiter();
     }
 
-    fn try_acquire_units(&self, units: u32) -> Option<BudgetPermit<'_>> {
-        let used = self.used.get();
-        if self.closed.get() || self.waiters.is_locked() || used + units > self.limit {
-            return None;
-        }
-        self.used.set(used + units);
-        Some(BudgetPermit { budget: self, units })
+    #[inline]
+    fn update(&self, change: impl Fn(usize) -> usize) {
+        self.used.update(&change);
+        self.host.used.update(&change);
+        self.host.core.used.update(&change);
     }
+}
 
-    /// Releases the share of a forgotten [`BudgetPermit`] for a buffer of `bytes` bytes.
-    pub(crate) fn release(&self, bytes: u32) {
-        self.release_units(size_class(bytes).1);
-    }
-
-    fn release_units(&self, units: u32) {
-        self.used.set(self.used.get().saturating_sub(units));
-        self.released.notify_one();
-    }
-
-    /// Fails all current and future waiters, because the queue has closed.
-    pub(crate) fn close(&self) {
-        self.closed.set(true);
-        self.released.notify_all();
+impl Drop for Budget {
+    fn drop(&mut self) {
+        self.release(self.used.get());
     }
 }
 
 /// Permit to hold one buffer. Released on drop.
 pub(crate) struct BudgetPermit<'a> {
     budget: &'a Budget,
-    units: u32,
+    bytes: usize,
 }
 
 impl BudgetPermit<'_> {
-    /// Consumes the permit without releasing it. The caller must later call [`Budget::release`].
-    pub(crate) fn forget(self) {
-        std::mem::forget(self);
+    /// Consumes the permit without releasing it. Returns the bytes to pass to [`Budget::release`].
+    #[inline]
+    pub(crate) fn forget(self) -> usize {
+        std::mem::ManuallyDrop::new(self).bytes
     }
 }
 
 impl Drop for BudgetPermit<'_> {
+    #[inline]
     fn drop(&mut self) {
-        self.budget.release_units(self.units);
+        self.budget.release(self.bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_are_bounded_and_every_queue_keeps_its_reserve() {
+        let core = CoreAccount::new(64 << 20);
+        let fill = |host: usize| {
+            let nqn = Nqn::parse(&format!("nqn.2014-08.org.example:{host}")).expect("parse NQN");
+            let budget = Budget::new(&core.host(&nqn, &nqn));
+            while budget.try_acquire(RESERVE_BYTES).map(BudgetPermit::forget).is_some() {}
+            budget
+        };
+        let mut queues = Vec::from([0; 64].map(fill));
+        assert!(core.used.get() <= (32 << 20) + 64 * RESERVE_BYTES);
+        assert_eq!(fill(1).used.get(), BYTES_MAX);
+        queues.extend((1..1200).map(fill));
+        assert!(core.is_overdrawn());
+        assert_eq!(fill(1200).used.get(), RESERVE_BYTES);
+        drop(queues);
+        assert_eq!(core.used.get(), 0);
     }
 }

@@ -10,12 +10,12 @@ use ashlar_reactor::Instant;
 use ashlar_reactor::stages::{self, Direction, Stage};
 
 use crate::backend::OpenBackend;
-use crate::io::{self, Arrival, DataPort, FusedRequest, NamespaceScope, Pairing, Request, Transfer};
+use crate::io::{self, Arrival, FusedRequest, NamespaceScope, Pairing, Request, Transfer};
 use crate::target::core_state::{NamespaceGuard, ServedNamespace};
 use crate::target::metrics::Operation;
+use crate::transport::admission::Blocked;
 use crate::transport::error_reports::CommandLocation;
 use crate::transport::host_data::{CapsuleBytes, CapsuleData, Completion, HostData, data_pointer};
-use crate::transport::outbox::SMALL_BYTES;
 use crate::transport::queue::{FirstHalf, IncomingCommand, Queue, RunningCommand};
 use crate::transport::transfers::DigestCheck;
 
@@ -117,26 +117,6 @@ fn check_pointer(request: &Request, pointer: DataPointer) -> Result<(), Status> 
     }
 }
 
-/// Executes a large read. Its buffers are held until the data is sent, so it first acquires a share of the queue's read
-/// budget.
-async fn execute_large_read<F: OpenBackend>(
-    queue: &Queue<F>,
-    namespace: &NamespaceGuard<F::Backend>,
-    request: &Request,
-    port: &HostData<'_, F>,
-    bytes: u32,
-) -> Status {
-    let _permit = match port.wait(queue.read_budget.acquire(bytes)).await {
-        Ok(Ok(permit)) => permit,
-        Ok(Err(status)) | Err(status) => return status,
-    };
-    // The controller may have ended meanwhile (PROTOCOL R9).
-    match queue.check_active() {
-        Ok(()) => io::execute(namespace.core(), request, port, queue.controller.write_cache()).await,
-        Err(status) => status,
-    }
-}
-
 async fn execute<F: OpenBackend>(
     running: RunningCommand<F>,
     prepared: PreparedCommand<F>,
@@ -151,10 +131,14 @@ async fn execute<F: OpenBackend>(
     let queue = &running.queue;
     queue.core.batch_limit.record_command(to_host as usize);
     let port = HostData::new(queue, running.cid, pointer, capsule, to_host);
-    let read = request.read_buffer_bytes();
-    let status = if read as usize > SMALL_BYTES {
-        execute_large_read(queue, &namespace, &request, &port, read).await
-    } else {
+    let status = 'command: {
+        let _permit = match queue.try_admit(&namespace, &request) {
+            Ok(permit) => permit,
+            Err(blocked) => match Box::pin(queue.admit(&namespace, &request, &port, blocked)).await {
+                Ok(permit) => permit,
+                Err(status) => break 'command status,
+            },
+        };
         io::execute(namespace.core(), &request, &port, queue.controller.write_cache()).await
     };
     port.drain_transfers().await;
@@ -233,14 +217,14 @@ async fn execute_pair<F: OpenBackend>(
         Ok(PreparedPair { namespace, request, pointers }) => {
             let compare = HostData::new(&queue, first.0.cid, pointers.0, first.1, 0);
             let write = HostData::new(&queue, second.0.cid, pointers.1, second.1, 0);
-            let statuses = io::execute_fused(
-                namespace.core(),
-                &request,
-                &compare,
-                &write,
-                queue.controller.write_cache(),
-            )
-            .await;
+            // The pair is admitted as one write.
+            let statuses = match queue.admit(&namespace, request.write(), &write, Blocked::RateLimit).await {
+                Ok(_permit) => {
+                    let cache = queue.controller.write_cache();
+                    io::execute_fused(namespace.core(), &request, &compare, &write, cache).await
+                }
+                Err(status) => (Status::ABORTED_FAILED_FUSED, status),
+            };
             compare.drain_transfers().await;
             write.drain_transfers().await;
             namespace.record(Operation::Compare, pointers.0.len(), statuses.0, arrived_at);

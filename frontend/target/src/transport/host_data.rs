@@ -8,14 +8,14 @@ use ashlar_nvme::opcode::DataDirection;
 use ashlar_nvme::pdu::data::Last;
 use ashlar_nvme::sgl::DataPointer;
 use ashlar_nvme::{CommandId, Sqe, Status};
+use ashlar_reactor::IoBuf;
 use ashlar_reactor::net::ReceivedBuf;
-use ashlar_reactor::{IoBuf, first};
 
 use crate::backend::{CancelToken, OpenBackend, ReadData, WriteData};
 use crate::controller::connect::FlowControl;
 use crate::io::DataPort;
 use crate::limits::{R2TS_PER_COMMAND, SLICE_BYTES};
-use crate::transport::budget::{BudgetPermit, R2tPermit};
+use crate::transport::budget::{BudgetPermit, buffer_bytes};
 use crate::transport::queue::Queue;
 use crate::transport::transfers::{DigestCheck, TransferStatus, Ttag};
 
@@ -178,6 +178,14 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
         Duration::from_nanos(self.backend_ns.get())
     }
 
+    /// Releases the receive buffer before a long wait. Returns the bytes that the in-capsule data then occupies.
+    pub(super) fn copy_capsule(&self) -> usize {
+        let capsule = self.capsule.replace(CapsuleBytes::None).into_owned();
+        let bytes = if let CapsuleBytes::Buffer(buffer) = &capsule { buffer.capacity() } else { 0 };
+        self.capsule.set(capsule);
+        bytes
+    }
+
     /// Forces a response capsule instead of the SUCCESS flag.
     pub(crate) fn require_response(&self) {
         self.success.set(FlowControl::Enabled);
@@ -238,41 +246,15 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
         Ok(WriteData::Buffer(buffer))
     }
 
-    /// Allocates a buffer for R2T data, from the core's pool or else from the queue's reserve.
-    async fn buffer(&self, len: usize) -> Result<(IoBuf, R2tPermit), Status> {
-        let queue = self.queue;
-        let from_pool = async {
-            let r2t_permit = queue.core.r2t_quota.acquire(len).await?;
-            Ok((IoBuf::wait(len).await.ok_or(Status::INTERNAL_ERROR)?, r2t_permit))
-        };
-        // Dead hosts on other queues may be pinning the core's whole quota.
-        let from_reserve = async {
-            let r2t_permit = queue.transfers.reserve.acquire(len).await?;
-            Ok((IoBuf::heap(len), r2t_permit))
-        };
-        match first(first(from_pool, from_reserve), queue.wait_closed()).await {
-            Ok(Ok(buffer) | Err(buffer)) => buffer,
-            Err(()) => Err(Status::ABORTED_SQ_DELETION),
-        }
-    }
-
-    /// Waits for budget, a buffer and outbox space, then sends an R2T for the next slice.
+    /// Waits for outbox space, then sends an R2T for the next slice. The caller's permit covers its buffer.
     async fn request_next(&self, len: u32) -> Result<(), Status> {
-        let queue = self.queue;
-        let resources = async {
-            // Bounded per queue, then fair among the queues of the core (NVME N14).
-            let permit = queue.transfers.budget.acquire(len).await?;
-            let buffer = self.buffer(len as usize).await?;
-            queue.outbox.wait_for_header_space().await.map_err(|_| Status::ABORTED_SQ_DELETION)?;
-            Ok((permit, buffer))
-        };
-        let (permit, buffer) = queue.aborts.wait(self.cid, resources).await??;
-        queue.check_active()?;
-        self.send_r2t(len, buffer, permit)
+        self.wait(self.queue.outbox.wait_for_header_space())
+            .await?
+            .map_err(|_| Status::ABORTED_SQ_DELETION)?;
+        self.send_r2t(len, IoBuf::allocate(len as usize), None)
     }
 
     /// Sends further R2Ts, up to the host's MAXR2T (NVMe-TCP 1.0 §3.5.2), while resources are available immediately.
-    /// Commands that are already waiting take priority.
     fn request_ahead(&self) {
         let queue = self.queue;
         while !self.window.get().is_full() && queue.check_active().is_ok() && queue.outbox.has_header_space()
@@ -286,22 +268,24 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
             if len == 0 || failed || outstanding >= queue.params.r2ts_max {
                 return;
             }
-            let Some(permit) = queue.transfers.budget.try_acquire(len) else { return };
-            let Some(r2t_permit) = queue.core.r2t_quota.try_acquire(len as usize) else { return };
+            let Some(permit) = queue.transfers.prefetch.try_acquire(buffer_bytes(len as usize)) else {
+                return;
+            };
             let Some(buffer) = IoBuf::take_spare(len as usize) else { return };
-            if self.send_r2t(len, (buffer, r2t_permit), permit).is_err() {
+            if self.send_r2t(len, buffer, Some(permit)).is_err() {
                 return;
             }
         }
     }
 
     /// Sends an R2T for the next slice.
-    fn send_r2t(&self, len: u32, buffer: (IoBuf, R2tPermit), permit: BudgetPermit<'_>) -> Result<(), Status> {
+    fn send_r2t(&self, len: u32, buffer: IoBuf, permit: Option<BudgetPermit<'_>>) -> Result<(), Status> {
         let queue = self.queue;
         let mut window = self.window.get();
         let offset = window.next;
         let opened = queue.transfers.open(self.cid, offset, buffer, permit);
         let ttag = opened.ok_or(Status::INTERNAL_ERROR)?;
+        queue.admission.backlog_changed.notify_all();
         window.push(ttag, len);
         self.window.set(window);
         queue.outbox.r2t(self.cid, ttag.0, offset, len).map_err(|_| Status::ABORTED_SQ_DELETION)
@@ -331,8 +315,7 @@ impl<F: OpenBackend> DataPort for HostData<'_, F> {
     }
 
     fn try_reserve_slice(&self) -> Option<impl Sized> {
-        let budget = if self.to_host > 0 { &self.queue.read_budget } else { &self.queue.write_budget };
-        budget.try_acquire(SLICE_BYTES)
+        self.queue.admission.large.try_acquire(SLICE_BYTES as usize)
     }
 
     fn backend_started(&self) {

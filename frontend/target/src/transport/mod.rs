@@ -8,6 +8,7 @@
 mod aborts;
 pub(crate) mod accept;
 mod admin;
+mod admission;
 pub(crate) mod batch_limit;
 pub(crate) mod budget;
 mod cids;
@@ -21,5 +22,6 @@ mod outbox;
 pub(crate) mod placement;
 pub(crate) mod queue;
 mod receive;
+pub(crate) mod round_limit;
 mod tasks;
 mod transfers;

@@ -24,6 +24,7 @@ use ashlar_reactor::{FifoMutex, Instant, Notify};
 use crate::backend::ReadData;
 use crate::limits::UNSENT_BYTES_MAX;
 use crate::transport::batch_limit::BatchLimit;
+use crate::transport::budget::{Budget, HostAccount};
 use crate::transport::gather_pool::GatherPool;
 
 /// Payloads up to this size do not queue behind larger ones.
@@ -51,6 +52,10 @@ pub(crate) struct Outbox {
     gathers: GatherPool,
     batch_limit: Rc<BatchLimit>,
     filling: RefCell<Option<Box<Gather>>>,
+    /// Covers the buffers in both gather lists.
+    budget: Budget,
+    /// The share of `budget` that `filling` holds.
+    charged: Cell<usize>,
     /// Bytes of large payloads in `filling`.
     bulk: Cell<usize>,
     /// Bytes of the gather that is being sent.
@@ -69,12 +74,19 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    pub(crate) fn new(framing: Framing, gathers: GatherPool, batch_limit: Rc<BatchLimit>) -> Self {
+    pub(crate) fn new(
+        framing: Framing,
+        host: &Rc<HostAccount>,
+        gathers: GatherPool,
+        batch_limit: Rc<BatchLimit>,
+    ) -> Self {
         Self {
             framing,
             gathers,
             batch_limit,
             filling: RefCell::new(None),
+            budget: Budget::new(host),
+            charged: Cell::new(0),
             bulk: Cell::new(0),
             sending: Cell::new(0),
             progress: Cell::default(),
@@ -104,6 +116,9 @@ impl Outbox {
     }
 
     fn fits(&self, payload: usize) -> bool {
+        if !self.budget.has_capacity(0) {
+            return false;
+        }
         let filling = self.filling.borrow();
         let Some(gather) = filling.as_ref() else { return self.sending.get() <= UNSENT_BYTES_MAX };
         gather.has_capacity(HEADERS_MAX)
@@ -217,6 +232,9 @@ impl Outbox {
         if bytes > SMALL_BYTES {
             self.bulk.set(self.bulk.get() + bytes);
         }
+        if let ReadData::Buffer(buffer) = &data {
+            self.charged.update(|bytes| bytes + self.budget.charge(buffer.capacity()).forget());
+        }
         let header = C2hData::new(self.framing, cid, offset, len, last);
         let padding = usize::from(self.framing.padding(PduKind::C2hData, len));
         let digest = match (self.framing.data_digest, &data) {
@@ -312,6 +330,7 @@ impl Outbox {
     /// Sends until the outbox is closed, the last PDU is sent, or the peer is gone.
     pub(crate) async fn run(&self, stream: &Stream) {
         while let Some(mut gather) = self.next().await {
+            let charged = self.charged.take();
             self.bulk.set(0);
             self.sending.set(gather.remaining());
             // The next gather fills while this one is sent.
@@ -328,6 +347,7 @@ impl Outbox {
                     return self.close();
                 }
             }
+            self.budget.release(charged);
             self.sending.set(0);
             self.gathers.recycle(gather);
             self.space_freed.notify_all();

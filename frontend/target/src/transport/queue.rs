@@ -23,7 +23,7 @@ use crate::controller::{Aborted, Controller, ControllerShared, ControllerState};
 use crate::io::Pairing;
 use crate::target::core_state::{CoreState, SubsystemCore};
 use crate::transport::aborts::Aborts;
-use crate::transport::budget::Budget;
+use crate::transport::admission::Admission;
 use crate::transport::cids::LiveCids;
 use crate::transport::error_reports::CommandLocation;
 use crate::transport::host_data::CapsuleData;
@@ -97,10 +97,7 @@ pub(crate) struct Queue<F: OpenBackend> {
     pub(crate) aborts: Aborts,
     /// Canceled when the queue closes or its controller ends.
     pub(crate) cancel: CancelToken,
-    /// Buffer budget for large reads.
-    pub(crate) read_budget: Budget,
-    /// Limits the slices that large writes process in addition to their first.
-    pub(crate) write_budget: Budget,
+    pub(crate) admission: Admission,
     /// Number of error reports in transit to the controller.
     pub(crate) pending_reports: Cell<u32>,
     pub(crate) pairing: RefCell<Pairing<IncomingCommand<F>>>,
@@ -109,7 +106,7 @@ pub(crate) struct Queue<F: OpenBackend> {
     pub(crate) partial_since: Cell<Option<Instant>>,
     cids: LiveCids,
     sqhd: Cell<u16>,
-    running: Cell<u32>,
+    pub(super) running: Cell<u32>,
     closed: Cell<Option<CloseReason>>,
     sender: Cell<SenderState>,
     presence: Cell<Presence>,
@@ -152,7 +149,8 @@ impl<F: OpenBackend> Queue<F> {
     pub(crate) fn new(parts: QueueParts<F>) -> Rc<Self> {
         let QueueParts { core, controller, subsystem, role, qid, entries, flow_control, params, stream } =
             parts;
-        let outbox = Outbox::new(params.framing, core.gathers.clone(), Rc::clone(&core.batch_limit));
+        let host = core.buffers.host(&controller.host_nqn, &controller.subsystem);
+        let outbox = Outbox::new(params.framing, &host, core.gathers.clone(), Rc::clone(&core.batch_limit));
         Rc::new(Self {
             cancel: controller.new_queue_token(),
             core,
@@ -165,10 +163,9 @@ impl<F: OpenBackend> Queue<F> {
             params,
             stream,
             outbox,
-            transfers: Transfers::new(),
+            transfers: Transfers::new(&host),
             aborts: Aborts::default(),
-            read_budget: Budget::new(),
-            write_budget: Budget::new(),
+            admission: Admission::new(&host),
             pending_reports: Cell::new(0),
             pairing: RefCell::default(),
             first_half: Cell::new(FirstHalf::None),
@@ -338,7 +335,7 @@ impl<F: OpenBackend> Queue<F> {
     fn cancel_waiters(&self) {
         self.cancel.cancel();
         self.transfers.close();
-        self.read_budget.close();
+        self.admission.backlog_changed.notify_all();
         // A pending first half of a fused pair has not started, so it can be dropped.
         let pending = self.pairing.borrow_mut().take_pending();
         drop(pending);

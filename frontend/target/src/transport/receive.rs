@@ -4,7 +4,7 @@
 //! split in-capsule data are reassembled in separate buffers. R2T data goes into its transfer's buffer, directly from
 //! the kernel if a large amount remains.
 //!
-//! The parser yields to other queues after [`COMMANDS_PER_ROUND`] commands. It stops receiving while the send backlog
+//! The parser yields to other queues after each round (see `round_limit`). It stops receiving while the send backlog
 //! is over its limit (NVME N14).
 
 use std::rc::Rc;
@@ -19,9 +19,6 @@ use crate::backend::OpenBackend;
 use crate::transport::host_data::{CapsuleBytes, CapsuleData};
 use crate::transport::queue::{CloseReason, Queue};
 use crate::transport::transfers::{DataChunk, DigestCheck};
-
-/// Commands started before yielding to other queues on the core; equal to a typical queue depth.
-const COMMANDS_PER_ROUND: u32 = 128;
 
 /// Minimum remaining PDU data to receive directly into the destination buffer. Below this, the extra call costs more
 /// than a copy.
@@ -124,7 +121,7 @@ enum ParsePause {
 /// The buffer being parsed.
 enum Source {
     Shared(ReceivedBuf),
-    /// Bytes left over from the handshake.
+    /// Bytes left over from the handshake, or copied before a long wait.
     Owned(Vec<u8>),
 }
 
@@ -142,16 +139,18 @@ pub(crate) async fn run<F: OpenBackend>(queue: &Rc<Queue<F>>, surplus: Vec<u8>) 
     let mut parser = Parser { queue, state: ParseState::Header(HeaderBuf::EMPTY) };
     let mut source = Source::Owned(surplus);
     loop {
-        if let Err(exit) = parser.process(&source).await {
+        if let Err(exit) = parser.process(source).await {
             return exit;
         }
-        drop(source);
+        while queue.is_backlogged() {
+            queue.admission.backlog_changed.notified().await;
+        }
         if let Err(exit) = parser.receive_directly().await {
             return exit;
         }
         let partial = !matches!(&parser.state, ParseState::Header(head) if head.len == 0);
         queue.partial_since.set(partial.then(ashlar_reactor::now));
-        let limit = if queue.transfers.budget.is_in_use() { R2T_RECEIVE_BYTES_MAX } else { usize::MAX };
+        let limit = if queue.transfers.is_in_use() { R2T_RECEIVE_BYTES_MAX } else { usize::MAX };
         let received = queue.stream.receive_at_most(limit).await;
         queue.partial_since.set(None);
         match received {
@@ -170,17 +169,23 @@ struct Parser<'a, F: OpenBackend> {
 }
 
 impl<F: OpenBackend> Parser<'_, F> {
-    async fn process(&mut self, source: &Source) -> Result<(), ReceiveExit> {
+    async fn process(&mut self, mut source: Source) -> Result<(), ReceiveExit> {
         let mut offset = 0;
         loop {
             // Discard remaining input if the queue is closed, including input delayed by a core stall.
             if let Some(reason) = self.close_reason() {
                 return Err(ReceiveExit::Close(reason));
             }
-            match self.parse(source, &mut offset)? {
+            match self.parse(&source, &mut offset)? {
                 ParsePause::Empty => return Ok(()),
                 ParsePause::Yield => ashlar_reactor::next_iteration().await,
-                ParsePause::Backpressure => self.queue.outbox.below_limit().await,
+                ParsePause::Backpressure => {
+                    // The host may never read again, and the core's connections share the receive buffers.
+                    if let Source::Shared(received) = &source {
+                        (source, offset) = (Source::Owned(received[offset..].to_vec()), 0);
+                    }
+                    self.queue.outbox.below_limit().await;
+                }
             }
         }
     }
@@ -196,12 +201,14 @@ impl<F: OpenBackend> Parser<'_, F> {
 
     fn parse(&mut self, source: &Source, offset: &mut usize) -> Result<ParsePause, ReceiveExit> {
         let bytes = source.bytes();
-        let mut commands = 0;
+        let (id, now) = (self.queue.cancel.queue_id(), ashlar_reactor::now());
+        let (mut commands, round, is_first_round) =
+            (0, self.queue.core.round_limit.pdus(id, now), *offset == 0);
         while let Some(rest) = bytes.get(*offset..).filter(|rest| !rest.is_empty()) {
             if self.queue.outbox.is_over_limit() {
                 return Ok(ParsePause::Backpressure);
             }
-            if commands >= COMMANDS_PER_ROUND {
+            if commands >= round {
                 return Ok(ParsePause::Yield);
             }
             commands += 1;
@@ -216,6 +223,9 @@ impl<F: OpenBackend> Parser<'_, F> {
             if self.queue.is_closed() {
                 return Ok(ParsePause::Yield);
             }
+        }
+        if is_first_round && !self.queue.qid.is_admin() {
+            self.queue.core.round_limit.record_depth(id, commands.max(self.queue.running.get()), now);
         }
         Ok(ParsePause::Empty)
     }
@@ -257,7 +267,7 @@ impl<F: OpenBackend> Parser<'_, F> {
                         received.slice(start..start + len).map_or(CapsuleBytes::None, CapsuleBytes::Received)
                     }
                     Source::Owned(_) => {
-                        let mut buffer = self.capsule_buffer(len);
+                        let mut buffer = IoBuf::allocate(len);
                         buffer.copy_from_slice(data);
                         CapsuleBytes::Buffer(buffer)
                     }
@@ -314,7 +324,7 @@ impl<F: OpenBackend> Parser<'_, F> {
                     let result = self.queue.handle_command(capsule.sqe, CapsuleData::NONE);
                     return result.map_err(|error| fatal(error, &head));
                 }
-                Sink::Capsule(capsule, self.capsule_buffer(len))
+                Sink::Capsule(capsule, IoBuf::allocate(len))
             }
             PduKind::H2cData => {
                 let chunk = self.accept(head.bytes(), &layout).map_err(|error| fatal(error, &head))?;
@@ -388,12 +398,6 @@ impl<F: OpenBackend> Parser<'_, F> {
         self.queue.transfers.identify(header)?;
         header.check(layout)?;
         self.queue.transfers.accept(header)
-    }
-
-    /// Allocates a buffer for reassembling in-capsule data; a connection needs one at a time. Falls back to the heap,
-    /// because waiting for a buffer that only this queue's later input can free would deadlock (NVME N14).
-    fn capsule_buffer(&self, len: usize) -> IoBuf {
-        IoBuf::take(len).unwrap_or_else(|| IoBuf::heap(len))
     }
 
     /// Receives the remainder of a large H2CData PDU directly into its transfer buffer.

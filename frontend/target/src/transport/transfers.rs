@@ -7,6 +7,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use ashlar_nvme::{CommandId, Status};
 use ashlar_reactor::{Instant, IoBuf};
 
 use crate::limits::R2T_TIMEOUT_FACTOR;
-use crate::transport::budget::{Budget, BudgetPermit, R2tPermit, R2tQuota};
+use crate::transport::budget::{Budget, BudgetPermit, HostAccount};
 
 /// Byte offsets of an H2CData header's fields (NVMe-TCP 1.0 §3.6.2.8).
 mod field {
@@ -56,8 +57,8 @@ struct TransferSlot {
     received: u32,
     /// `None` while the kernel is receiving into the buffer, or if the data is being discarded.
     buffer: Option<IoBuf>,
-    /// Held while the buffer is waiting for host data.
-    r2t_permit: Option<R2tPermit>,
+    /// The share of [`Transfers::prefetch`] that the transfer holds.
+    charged_bytes: usize,
     digest_failed: bool,
     requested_at: Instant,
     progress: Instant,
@@ -76,11 +77,6 @@ impl TransferSlot {
         self.received == self.len()
     }
 
-    /// Frees the buffer and its permit; further data is discarded.
-    fn discard_buffer(&mut self) {
-        (self.buffer, self.r2t_permit) = (None, None);
-    }
-
     fn vacant() -> Self {
         Self {
             state: SlotState::Vacant,
@@ -90,7 +86,7 @@ impl TransferSlot {
             end: 0,
             received: 0,
             buffer: None,
-            r2t_permit: None,
+            charged_bytes: 0,
             digest_failed: false,
             requested_at: Instant::default(),
             progress: Instant::default(),
@@ -124,26 +120,29 @@ pub(crate) struct Transfers {
     /// Free tags, in FIFO order to delay reuse.
     free: RefCell<VecDeque<u16>>,
     closed: Cell<bool>,
-    pub(crate) budget: Budget,
-    /// One buffer in addition to the core's quota, so that every queue can make progress.
-    pub(crate) reserve: R2tQuota,
+    /// Budget for slices that are requested before their command is ready to write them.
+    pub(crate) prefetch: Budget,
 }
 
 impl Transfers {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(host: &Rc<HostAccount>) -> Self {
         let (slots, free) = (RefCell::default(), RefCell::default());
-        let (budget, reserve) = (Budget::new(), R2tQuota::single_buffer());
-        Self { slots, free, closed: Cell::new(false), budget, reserve }
+        Self { slots, free, closed: Cell::new(false), prefetch: Budget::new(host) }
     }
 
-    /// Opens a transfer of `buffer.len()` bytes, which `permit` must cover. Returns `None` if no tag is free. The
+    /// Returns whether any transfer is open.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.free.borrow().len() < self.slots.borrow().len()
+    }
+
+    /// Opens a transfer of `buffer.len()` bytes, with a `permit` if prefetched. Returns `None` if no tag is free. The
     /// caller must later call [`Transfers::release`].
     pub(crate) fn open(
         &self,
         cid: CommandId,
         start: u32,
-        (buffer, r2t_permit): (IoBuf, R2tPermit),
-        permit: BudgetPermit<'_>,
+        buffer: IoBuf,
+        permit: Option<BudgetPermit<'_>>,
     ) -> Option<Ttag> {
         let mut slots = self.slots.borrow_mut();
         let tag = match self.free.borrow_mut().pop_front() {
@@ -164,13 +163,11 @@ impl Transfers {
             end: start + buffer.len() as u32,
             received: 0,
             buffer: Some(buffer),
-            r2t_permit: Some(r2t_permit),
+            charged_bytes: permit.map_or(0, BudgetPermit::forget),
             digest_failed: false,
             requested_at: now,
             progress: now,
         };
-        // Returned to the budget by `release`.
-        permit.forget();
         Some(Ttag(tag))
     }
 
@@ -215,7 +212,7 @@ impl Transfers {
             let mut slots = self.slots.borrow_mut();
             match slots.get_mut(usize::from(ttag.0)) {
                 Some(slot) if !self.closed.get() && !slot.is_received() => {
-                    slot.discard_buffer();
+                    slot.buffer = None;
                     slot.state = SlotState::Draining(Some(context.waker().clone()));
                     Poll::Pending
                 }
@@ -232,16 +229,14 @@ impl Transfers {
         if matches!(slot.state, SlotState::Vacant | SlotState::Abandoned) {
             return;
         }
-        let len = slot.len();
+        self.prefetch.release(slot.charged_bytes);
         if slot.is_received() {
             *slot = TransferSlot::vacant();
             self.free.borrow_mut().push_back(ttag.0);
         } else {
             slot.state = SlotState::Abandoned;
-            slot.discard_buffer();
+            slot.buffer = None;
         }
-        drop(slots);
-        self.budget.release(len);
     }
 
     /// Checks that an H2CData header refers to an outstanding transfer and to that transfer's command.
@@ -312,7 +307,6 @@ impl Transfers {
         if !slot.is_received() {
             return;
         }
-        slot.r2t_permit = None;
         match std::mem::replace(&mut slot.state, SlotState::Complete) {
             SlotState::Waiting(waker) | SlotState::Draining(waker) => {
                 if let Some(waker) = waker {
@@ -334,7 +328,7 @@ impl Transfers {
                 let waker = waker.take();
                 if predicate(slot) {
                     slot.state = SlotState::Failed(status);
-                    slot.discard_buffer();
+                    slot.buffer = None;
                     failed += 1;
                     if let Some(waker) = waker {
                         waker.wake();
@@ -363,7 +357,6 @@ impl Transfers {
                 waker.wake();
             }
         }
-        self.budget.close();
     }
 
     /// Returns the oldest progress time among outstanding transfers. Late progress is ignored, so that a transfer times

@@ -101,8 +101,8 @@ impl OpenBackend for SlowOpener {
 }
 
 impl Backend for Slow {
-    async fn read(&self, range: ByteRange) -> Result<ReadData, BackendError> {
-        let data = self.0.read(range).await;
+    async fn read(&self, range: ByteRange, cancel: &CancelToken) -> Result<ReadData, BackendError> {
+        let data = self.0.read(range, cancel).await;
         for _ in 0..20 {
             yield_now().await;
         }

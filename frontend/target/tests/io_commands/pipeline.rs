@@ -49,9 +49,9 @@ impl OpenBackend for Reversed {
 }
 
 impl Backend for Reversed {
-    async fn read(&self, range: ByteRange) -> Result<ReadData, BackendError> {
+    async fn read(&self, range: ByteRange, _: &CancelToken) -> Result<ReadData, BackendError> {
         let index = delay(range).await;
-        let mut buffer = IoBuf::wait(range.len as usize).await.ok_or(BackendError::NotReady)?;
+        let mut buffer = IoBuf::allocate(range.len as usize);
         buffer.fill(index);
         Ok(ReadData::Buffer(buffer))
     }

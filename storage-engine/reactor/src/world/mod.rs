@@ -99,14 +99,12 @@ impl World for ReactorWorld {
     }
 
     async fn buffer(&self, blocks: usize) -> IoBuf {
-        let len = blocks * BLOCK_BYTES;
-        // Sizes above the largest class come from the heap.
-        IoBuf::wait(len).await.unwrap_or_else(|| IoBuf::heap(len))
+        // The target bounds what each host holds, and waiting here would let one host stall the others.
+        self.spare_buffer(blocks)
     }
 
     fn spare_buffer(&self, blocks: usize) -> IoBuf {
-        let len = blocks * BLOCK_BYTES;
-        IoBuf::take(len).unwrap_or_else(|| IoBuf::heap(len))
+        IoBuf::allocate(blocks * BLOCK_BYTES)
     }
 
     #[inline]

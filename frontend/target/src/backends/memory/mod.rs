@@ -213,23 +213,18 @@ impl Drop for Memory {
     }
 }
 
-/// Allocates a buffer for `range`. Requests are at most one slice long, which fits the largest buffer.
-async fn buffer_for(range: ByteRange) -> Result<IoBuf, BackendError> {
-    IoBuf::wait(range.len as usize).await.ok_or(BackendError::NotReady)
-}
-
 impl Backend for Memory {
-    async fn read(&self, range: ByteRange) -> Result<ReadData, BackendError> {
+    async fn read(&self, range: ByteRange, _: &CancelToken) -> Result<ReadData, BackendError> {
         let local = &*self.local;
         if let Some(offset) = local.local_offset(range) {
             if local.shard.borrow().is_unwritten(offset, range.len as usize) {
                 return Ok(ReadData::Zeroes);
             }
-            let mut buffer = buffer_for(range).await?;
+            let mut buffer = IoBuf::allocate(range.len as usize);
             local.shard.borrow().read(offset, &mut buffer);
             return Ok(ReadData::Buffer(buffer));
         }
-        let mut buffer = buffer_for(range).await?;
+        let mut buffer = IoBuf::allocate(range.len as usize);
         let mut unwritten = true;
         for (owner, offset, buffer_offset, len) in local.split_by_stripe(range) {
             let read = async move |owner: &LocalShard| {
@@ -254,7 +249,7 @@ impl Backend for Memory {
             cancel.check()?;
             return local.shard.borrow_mut().write(offset, &data);
         }
-        let mut buffer = data.into_buffer().await.ok_or(BackendError::NotReady)?;
+        let mut buffer = data.into_buffer();
         for (owner, offset, buffer_offset, len) in local.split_by_stripe(range) {
             let cancel = cancel.clone();
             let write = async move |owner: &LocalShard| {
