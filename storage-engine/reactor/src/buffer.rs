@@ -1,8 +1,8 @@
 //! Aligned I/O buffers from one arena that is partitioned among the cores and registered with every ring.
 //!
 //! A buffer can be moved to another core, used with that core's ring, and dropped there; it returns to its owner
-//! through a lock-free queue. Allocation is a `Vec::pop`. When a size class is exhausted, waiters are served in FIFO
-//! order.
+//! through a lock-free queue. Allocation is a `Vec::pop`. Nothing waits for a buffer: when a size class is
+//! exhausted, callers use the heap.
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::cell::{Cell, RefCell};
@@ -11,13 +11,10 @@ use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 use std::slice;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering, fence};
-use std::task::{Context, Poll, ready};
+use std::sync::atomic::AtomicU32;
 
-use ashlar_io::sync::{Ticket, WaitQueue};
 use crossbeam_queue::ArrayQueue;
 
-use crate::remote::Remote;
 use crate::{CoreId, core, sys};
 
 /// Sizes of arena buffers, in bytes: a block, an in-capsule transfer, a slice of a large transfer.
@@ -88,9 +85,6 @@ struct RefCount(AtomicU32);
 /// Queues through which other threads return a core's buffers.
 struct ReturnQueues {
     returned: [ArrayQueue<u32>; CLASS_BYTES.len()],
-    /// Set while a task on the owning core is waiting for a buffer.
-    has_waiters: AtomicBool,
-    remote: Arc<Remote>,
 }
 
 // SAFETY: the arena never dereferences `base`. Memory is accessed through buffers, which own disjoint ranges.
@@ -99,18 +93,11 @@ unsafe impl Send for Arena {}
 unsafe impl Sync for Arena {}
 
 impl Arena {
-    pub(crate) fn new(counts: BufferCounts, remotes: &[Arc<Remote>]) -> std::io::Result<Self> {
-        let base = sys::map_huge_pages((counts.bytes() * remotes.len()).max(ALIGNMENT))?;
+    pub(crate) fn new(counts: BufferCounts, core_count: usize) -> std::io::Result<Self> {
+        let base = sys::map_huge_pages((counts.bytes() * core_count).max(ALIGNMENT))?;
         let queue = |class| ArrayQueue::new(counts.for_class(class).max(1) as usize);
-        let cores = remotes
-            .iter()
-            .map(|remote| ReturnQueues {
-                returned: std::array::from_fn(queue),
-                has_waiters: AtomicBool::new(false),
-                remote: Arc::clone(remote),
-            })
-            .collect();
-        let ref_counts = (0..counts.buffers() * remotes.len()).map(|_| RefCount::default()).collect();
+        let cores = (0..core_count).map(|_| ReturnQueues { returned: std::array::from_fn(queue) }).collect();
+        let ref_counts = (0..counts.buffers() * core_count).map(|_| RefCount::default()).collect();
         Ok(Self { base, counts, cores, ref_counts })
     }
 
@@ -159,60 +146,15 @@ pub(crate) struct Pool {
     arena: Arc<Arena>,
     core: CoreId,
     free: RefCell<[Vec<u32>; CLASS_BYTES.len()]>,
-    waiting: RefCell<[WaitQueue; CLASS_BYTES.len()]>,
-    /// One buffer for each waiter that has been woken but has not run yet.
-    granted: RefCell<[Vec<u32>; CLASS_BYTES.len()]>,
     /// Whether the arena is registered with the ring, which enables fixed reads and writes.
     registered: Cell<bool>,
-}
-
-/// A task's wait for a buffer of one class.
-struct Waiter {
-    class: usize,
-    ticket: Option<Ticket>,
-    /// The ticket is valid only on the current core.
-    not_send: std::marker::PhantomData<*const ()>,
-}
-
-impl Waiter {
-    fn poll(&mut self, pool: &Pool, context: &Context<'_>) -> Poll<Option<IoBuf>> {
-        let ticket = *self.ticket.get_or_insert_with(|| {
-            let ticket = pool.waiting.borrow_mut()[self.class].push(context.waker());
-            // Other threads check this flag after returning a buffer.
-            pool.arena.cores[pool.core.index()].has_waiters.store(true, Ordering::SeqCst);
-            fence(Ordering::SeqCst);
-            pool.serve_waiters();
-            ticket
-        });
-        ready!(pool.waiting.borrow_mut()[self.class].poll(ticket, context.waker()));
-        self.ticket = None;
-        Poll::Ready(pool.take_granted(self.class))
-    }
-}
-
-impl Drop for Waiter {
-    fn drop(&mut self) {
-        let Some(ticket) = self.ticket else { return };
-        core::try_with(|core| {
-            if !core.pool.waiting.borrow_mut()[self.class].cancel(ticket) {
-                drop(core.pool.take_granted(self.class));
-            }
-        });
-    }
 }
 
 impl Pool {
     pub(crate) fn new(arena: Arc<Arena>, core: CoreId) -> Self {
         // Low addresses last, so that they are handed out first and stay in the cache.
         let free = std::array::from_fn(|class| (0..arena.counts.for_class(class)).rev().collect());
-        Self {
-            arena,
-            core,
-            free: RefCell::new(free),
-            waiting: RefCell::default(),
-            granted: RefCell::default(),
-            registered: Cell::new(false),
-        }
+        Self { arena, core, free: RefCell::new(free), registered: Cell::new(false) }
     }
 
     pub(crate) fn set_registered(&self) {
@@ -242,36 +184,6 @@ impl Pool {
             class: class as u8,
             owner: self.core,
             arena: Arc::as_ptr(&self.arena),
-        }
-    }
-
-    fn take_granted(&self, class: usize) -> Option<IoBuf> {
-        Some(self.buffer(class, self.granted.borrow_mut()[class].pop()?))
-    }
-
-    fn release(&self, class: usize, index: u32) {
-        let Some(waker) = self.waiting.borrow_mut()[class].pop() else {
-            return self.free.borrow_mut()[class].push(index);
-        };
-        self.granted.borrow_mut()[class].push(index);
-        waker.wake();
-    }
-
-    /// Gives waiters the buffers that other threads returned. Called once per loop iteration.
-    pub(crate) fn serve_waiters(&self) {
-        let queues = &self.arena.cores[self.core.index()];
-        if !queues.has_waiters.load(Ordering::Relaxed) {
-            return;
-        }
-        for class in 0..CLASS_BYTES.len() {
-            while !self.waiting.borrow()[class].is_empty() {
-                let index = self.free.borrow_mut()[class].pop().or_else(|| queues.returned[class].pop());
-                let Some(index) = index else { break };
-                self.release(class, index);
-            }
-        }
-        if self.waiting.borrow().iter().all(WaitQueue::is_empty) {
-            queues.has_waiters.store(false, Ordering::SeqCst);
         }
     }
 
@@ -329,21 +241,6 @@ impl IoBuf {
         let class = class_for(len)?;
         let mostly_free = core::with(|core| core.pool.is_mostly_free(class));
         if mostly_free { IoBuf::take(len) } else { None }
-    }
-
-    /// Like [`IoBuf::take`], but waits in FIFO order if the pool is exhausted. Returns `None` only if `len` is too
-    /// large.
-    pub async fn wait(len: usize) -> Option<IoBuf> {
-        let class = class_for(len)?;
-        let no_waiters = core::with(|core| core.pool.waiting.borrow()[class].is_empty());
-        if no_waiters && let Some(buffer) = IoBuf::take(len) {
-            return Some(buffer);
-        }
-        let mut waiter = Waiter { class, ticket: None, not_send: std::marker::PhantomData };
-        let mut buffer =
-            std::future::poll_fn(|context| core::with(|core| waiter.poll(&core.pool, context))).await?;
-        buffer.len = len as u32;
-        Some(buffer)
     }
 
     /// Allocates a zeroed, aligned, unregistered buffer on the heap. Works on any thread. `len` is capped at just under
@@ -445,7 +342,7 @@ impl Drop for IoBuf {
         let released_locally = core::try_with(|core| {
             let is_owner = core.id == self.owner && std::ptr::eq(self.arena, Arc::as_ptr(&core.pool.arena));
             if is_owner {
-                core.pool.release(class, self.index);
+                core.pool.free.borrow_mut()[class].push(self.index);
             }
             is_owner
         });
@@ -457,9 +354,5 @@ impl Drop for IoBuf {
         let queues = &arena.cores[self.owner.index()];
         // Cannot fail: the queue has capacity for every buffer of its class.
         let _ = queues.returned[class].push(self.index);
-        fence(Ordering::SeqCst);
-        if queues.has_waiters.load(Ordering::Relaxed) {
-            queues.remote.notify();
-        }
     }
 }

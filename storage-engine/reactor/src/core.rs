@@ -298,7 +298,6 @@ impl Core {
             closure();
         }
         self.calls.deliver(self);
-        self.pool.serve_waiters();
         if self.remote.stopping.load(Ordering::Acquire) {
             self.stop.notify_all();
         }

@@ -161,7 +161,7 @@ impl Cores {
             let numa_node = cpu.and_then(|cpu| topology.cpu_node(cpu));
             remotes.push(Remote::new(id, config.cpus.len(), numa_node, event_fd));
         }
-        let arena = Arena::new(config.buffers, &remotes).map_err(|source| Error::Arena {
+        let arena = Arena::new(config.buffers, remotes.len()).map_err(|source| Error::Arena {
             bytes: remotes.len() * config.buffers.blocks as usize * 4096,
             source,
         })?;

@@ -143,8 +143,7 @@ fn calls_timers_and_waits_do_not_allocate_in_steady_state() {
             let data = data.clone();
             call(CoreId(1), move || async move {
                 RESUME.with(Rc::clone).notified().await;
-                // There is only one buffer of this size.
-                let _buffer = IoBuf::wait(128 * 1024).await;
+                drop(IoBuf::allocate(128 * 1024));
                 let _ = first(Event::new().wait(), timeout(DRAIN, drained())).await;
                 data.len()
             })

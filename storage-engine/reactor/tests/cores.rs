@@ -297,53 +297,20 @@ fn take_spare_leaves_half_of_pool_free() {
 }
 
 #[test]
-fn buffer_waiters_are_served_in_order_after_remote_release() {
+fn exhausted_pool_falls_back_to_the_heap_and_reuses_buffers_released_remotely() {
     let cores = cores(2);
     let handle = cores.handle();
     on_core(&cores, 0, move || async move {
         let first = IoBuf::take(128 * 1024).expect("first");
         let second = IoBuf::take(100 * 1024).expect("second");
         assert!(IoBuf::take(128 * 1024).is_none(), "the pool should be exhausted");
-        let order = Rc::new(std::cell::RefCell::new(Vec::new()));
-        let tasks: Vec<_> = (0..2)
-            .map(|number| {
-                let order = Rc::clone(&order);
-                spawn_join(async move {
-                    let buffer = IoBuf::wait(128 * 1024).await.expect("size fits a buffer class");
-                    order.borrow_mut().push(number);
-                    yield_now().await;
-                    drop(buffer);
-                })
-            })
-            .collect();
-        yield_now().await;
+        assert_eq!(IoBuf::allocate(100 * 1024).len(), 100 * 1024);
         handle
             .run_on(CoreId(1), move || async move { drop(first) })
             .await
             .expect("drop buffer on other core");
-        for task in tasks {
-            task.await.expect("join task");
-        }
-        assert_eq!(*order.borrow(), [0, 1]);
+        assert!(IoBuf::take(128 * 1024).is_some());
         drop(second);
-        assert!(IoBuf::wait(128 * 1024 + 1).await.is_none(), "larger than any buffer");
-    });
-    cores.stop(DRAIN).expect("stop cores without leaks");
-}
-
-#[test]
-fn canceled_buffer_wait_does_not_block_others() {
-    let cores = cores(1);
-    on_core(&cores, 0, || async {
-        let held = [IoBuf::take(128 * 1024).expect("first"), IoBuf::take(128 * 1024).expect("second")];
-        let mut canceled = Box::pin(IoBuf::wait(128 * 1024));
-        assert!(timeout(Duration::from_millis(1), canceled.as_mut()).await.is_err());
-        drop(canceled);
-        let next_waiter = spawn_join(timeout(Duration::from_millis(20), IoBuf::wait(128 * 1024)));
-        yield_now().await;
-        drop(held);
-        assert!(next_waiter.await.expect("join task").is_ok(), "the next waiter should get a buffer");
-        assert!(timeout(DRAIN, IoBuf::wait(128 * 1024)).await.expect("buffers are free").is_some());
     });
     cores.stop(DRAIN).expect("stop cores without leaks");
 }

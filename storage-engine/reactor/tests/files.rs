@@ -40,7 +40,7 @@ fn concurrent_writes_are_read_back() {
             .map(|number| {
                 let file = file.clone();
                 spawn_join(async move {
-                    let mut buffer = IoBuf::wait(4096).await.expect("size fits a buffer class");
+                    let mut buffer = IoBuf::allocate(4096);
                     buffer.fill(number);
                     let durability = if number % 2 == 0 { Durability::Cached } else { Durability::Through };
                     file.write_at(buffer, u64::from(number) * 4096, durability).await.0.expect("write")
