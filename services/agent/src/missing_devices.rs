@@ -186,6 +186,7 @@ mod tests {
             block_size: BlockSize::default(),
             preferred_topology: BTreeMap::new(),
             resync_limit: None,
+            io_limits: Default::default(),
             hosts: BTreeSet::new(),
             revoking_hosts: BTreeSet::new(),
             format: None,

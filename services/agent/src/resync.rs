@@ -8,8 +8,8 @@ use ashlar_io::Bug;
 use ashlar_replication::{InSyncSet, ReplicaId};
 use ashlar_store::SegmentId;
 use ashlar_store::qos::TokenBucket;
-use ashlar_volume::Platform;
 use ashlar_volume::data_core::{CoreId, Eviction, ReplicaLocation, ShardRoute};
+use ashlar_volume::{Platform, RateLimit};
 use futures_util::future::join_all;
 
 use crate::agent::Agent;
@@ -50,6 +50,9 @@ impl<E: Environment> Agent<E> {
             }
         }
         self.evict(primary, sets, evictions).await?;
+        if before.io_limits != volume.io_limits {
+            self.apply_io_limits(primary).await?;
+        }
         if before.resync_limit != volume.resync_limit {
             self.apply_resync_limit(primary).await?;
         }
@@ -73,6 +76,14 @@ impl<E: Environment> Agent<E> {
             started.await?;
         }
         Ok(())
+    }
+
+    /// Applies the volume's limits on host I/O.
+    pub(crate) async fn apply_io_limits(&self, primary: &PrimaryVolume) -> Result<(), AgentError> {
+        let limits = primary.spec.io_limits;
+        let commands = RateLimit { per_s: limits.iops, burst: limits.burst_ios };
+        let bytes = RateLimit { per_s: limits.bytes_per_s, burst: limits.burst_bytes };
+        Ok(self.engine.configure_qos(primary.id.0, commands, bytes).await?)
     }
 
     /// Applies the volume's resync rate limit, which all cores share.

@@ -177,6 +177,7 @@ impl<E: Environment> Agent<E> {
             }
             (restarted, sets) = self.read_members(primary, &reached).await?;
         }
+        self.apply_io_limits(primary).await?;
         let route = primary.route.clone();
         let admitted = self.engine.on_all_cores(move |core| async move { core.admit_io(id, route, &sets) });
         admitted.await?.into_iter().collect::<Result<(), _>>()?;

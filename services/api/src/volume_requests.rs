@@ -12,12 +12,15 @@ use ashlar_control::scheduler::{FailureDomain, pending_segments};
 use ashlar_control::state::{self, ANY_HOST, BlockSize, State, subsystem};
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::reason::Reason;
-use ashlar_proto::v1::{CreateVolumeRequest, Replica, Volume, VolumeHealth};
+use ashlar_proto::v1::{CreateVolumeRequest, IoLimits, Replica, Volume, VolumeHealth};
 use tonic::Status;
 
 use crate::context::Api;
 use crate::names::{Name, check_topology};
 use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
+
+/// Lowest bandwidth limit in bytes per second. The largest command then takes 4 s, well within a host's timeout.
+const BANDWIDTH_LIMIT_MIN: u64 = 256 << 10;
 
 /// How long a read with `allow_stale` waits for a quorum before using local state.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
@@ -105,6 +108,7 @@ impl Api {
         let before = self.get(id).await?;
         let (mut nqns, mut any, mut changes) =
             (&before.host_nqns, before.allow_any_host, VolumeUpdate::default());
+        let limits = || parse_io_limits(desired.io_limits);
         for path in mask {
             match path.as_str() {
                 "size_bytes" if round_size(desired.size_bytes) == before.size_bytes => {}
@@ -116,6 +120,11 @@ impl Api {
                 }
                 "class" => changes.class = Some(parse_class(&desired.class)?),
                 "resync_limit" => changes.resync_limit = Some(NonZeroU64::new(desired.resync_limit)),
+                "io_limits" => changes.io_limits = limits()?.into(),
+                "io_limits.iops" => changes.io_limits.iops = Some(limits()?.iops),
+                "io_limits.burst_ios" => changes.io_limits.burst_ios = Some(limits()?.burst_ios),
+                "io_limits.bytes_per_second" => changes.io_limits.bytes_per_s = Some(limits()?.bytes_per_s),
+                "io_limits.burst_bytes" => changes.io_limits.burst_bytes = Some(limits()?.burst_bytes),
                 "host_nqns" => nqns = &desired.host_nqns,
                 "allow_any_host" => any = desired.allow_any_host,
                 other => return Err(invalid(format!("update_mask: {other} cannot be changed"))),
@@ -156,6 +165,7 @@ pub(crate) fn validate_create(request: CreateVolumeRequest) -> Result<NewVolume,
         class: parse_class(&request.class)?,
         block_size: parse_block_size(request.block_size)?,
         preferred_topology: parse_topology(request.preferred_topology)?,
+        io_limits: parse_io_limits(request.io_limits)?,
         hosts: parse_hosts(&request.host_nqns, request.allow_any_host)?,
     })
 }
@@ -172,6 +182,21 @@ fn parse_class(text: &str) -> Result<Option<String>, Status> {
     }
     let name = Name::parse(text).map_err(|error| invalid(format!("class: {error}")))?;
     Ok(Some(name.to_string()))
+}
+
+fn parse_io_limits(limits: Option<IoLimits>) -> Result<state::IoLimits, Status> {
+    let IoLimits { iops, burst_ios, bytes_per_second, burst_bytes } = limits.unwrap_or_default();
+    if (1..BANDWIDTH_LIMIT_MIN).contains(&bytes_per_second) {
+        return Err(invalid(format!(
+            "invalid io_limits.bytes_per_second {bytes_per_second}: expected 0 or at least {BANDWIDTH_LIMIT_MIN}"
+        )));
+    }
+    Ok(state::IoLimits { iops, burst_ios, bytes_per_s: bytes_per_second, burst_bytes })
+}
+
+fn describe_io_limits(limits: state::IoLimits) -> Option<IoLimits> {
+    let state::IoLimits { iops, burst_ios, bytes_per_s, burst_bytes } = limits;
+    (!limits.is_default()).then_some(IoLimits { iops, burst_ios, bytes_per_second: bytes_per_s, burst_bytes })
 }
 
 fn parse_block_size(bytes: u32) -> Result<BlockSize, Status> {
@@ -250,6 +275,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         block_size: volume.block_size.bytes(),
         preferred_topology: volume.preferred_topology.clone().into_iter().collect(),
         resync_limit: volume.resync_limit.map_or(0, NonZeroU64::get),
+        io_limits: describe_io_limits(volume.io_limits),
         failure_domain: volume.domain.to_string(),
         pending_segments: pending_segments(state, volume),
         filesystem: volume.format.as_ref().map(|format| format.filesystem.clone()).unwrap_or_default(),

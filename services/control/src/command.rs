@@ -13,7 +13,8 @@ use crate::ids::{
 };
 use crate::state::{
     BlockSize, CertificateAuthority, Credential, FailureDomain, FailureKey, Fence, Format, Impairment,
-    PathPolicy, PathState, Primary, RebalanceUpdate, ReplicaMove, SchedulingState, VolumeRecord,
+    IoLimitsUpdate, PathPolicy, PathState, Primary, RebalanceUpdate, ReplicaMove, SchedulingState,
+    VolumeRecord,
 };
 
 /// The payload of a Raft log entry. An unknown command or field halts the member; it is never skipped (CONTROL C8).
@@ -394,6 +395,13 @@ pub enum Command {
         /// The limit. With `None`, resync is throttled only in favor of host I/O.
         bytes_per_s: Option<NonZeroU64>,
     },
+    /// Changes a volume's limits on host I/O.
+    SetIoLimits {
+        /// The volume.
+        volume: VolumeId,
+        /// The fields to change.
+        update: IoLimitsUpdate,
+    },
     /// Raises the cluster's feature level.
     SetFeatureLevel {
         /// The new level, which must not be lower than the current one.
@@ -563,6 +571,7 @@ impl Command {
             | Self::SetReplicaCount { .. }
             | Self::SetClass { .. }
             | Self::SetResyncLimit { .. }
+            | Self::SetIoLimits { .. }
             | Self::SetFeatureLevel { .. }
             | Self::SetHosts { .. }
             | Self::GrantHost { .. }

@@ -62,6 +62,7 @@ impl Command {
             | Self::RecordConditions { .. }
             | Self::SetFailureDomain { .. }
             | Self::SetResyncLimit { .. }
+            | Self::SetIoLimits { .. }
             | Self::SetFeatureLevel { .. }
             | Self::AddToken { .. }
             | Self::UseToken { .. }

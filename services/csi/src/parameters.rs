@@ -3,7 +3,8 @@
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
-use ashlar_proto::v1::Volume;
+use ashlar_proto::size::parse_size;
+use ashlar_proto::v1::{IoLimits, Volume};
 use tonic::Status;
 
 /// Prefix of the informational parameters that the CSI sidecars add. They are ignored.
@@ -23,7 +24,18 @@ const IO_QUEUES: &str = "nr-io-queues";
 const READ_AHEAD: &str = "read_ahead_kb";
 
 /// All supported parameter names.
-const PARAMETERS: [&str; 6] = ["replicas", "failureDomain", "class", "blockSize", IO_QUEUES, READ_AHEAD];
+const PARAMETERS: [&str; 10] = [
+    "replicas",
+    "failureDomain",
+    "class",
+    "blockSize",
+    "iopsLimit",
+    "iopsBurst",
+    "bandwidthLimit",
+    "bandwidthBurst",
+    IO_QUEUES,
+    READ_AHEAD,
+];
 
 impl Default for ConnectionParameters {
     fn default() -> Self {
@@ -77,6 +89,8 @@ pub(crate) struct VolumeParameters {
     pub(crate) class: String,
     /// `blockSize`: the logical block size in bytes, 4096 or 512.
     pub(crate) block_size: u32,
+    /// `iopsLimit`, `iopsBurst`, `bandwidthLimit` and `bandwidthBurst`.
+    pub(crate) io_limits: IoLimits,
     /// Host-side connection settings.
     pub(crate) connection: ConnectionParameters,
 }
@@ -91,6 +105,7 @@ impl Default for VolumeParameters {
             failure_domain: String::new(),
             class: String::new(),
             block_size: DEFAULT_BLOCK_SIZE,
+            io_limits: IoLimits::default(),
             connection: ConnectionParameters::default(),
         }
     }
@@ -101,6 +116,13 @@ impl VolumeParameters {
     pub(crate) fn parse(parameters: &HashMap<String, String>) -> Result<Self, Status> {
         let mut settings = Self::default();
         for (key, value) in parameters.iter().filter(|(key, _)| !key.starts_with(RESERVED_PREFIX)) {
+            let invalid = |allowed| {
+                Status::invalid_argument(format!(
+                    "parameters: invalid {key} {value:?}; allowed are {allowed}"
+                ))
+            };
+            let count = || value.parse::<u64>().map_err(|_| invalid("whole numbers"));
+            let size = || parse_size(value).map_err(|_| invalid("sizes such as 200Mi"));
             match key.as_str() {
                 "replicas" => {
                     let replicas = value.parse().ok().filter(|replicas| (1..=3).contains(replicas));
@@ -121,6 +143,10 @@ impl VolumeParameters {
                         Status::invalid_argument(reason)
                     })?;
                 }
+                "iopsLimit" => settings.io_limits.iops = count()?,
+                "iopsBurst" => settings.io_limits.burst_ios = count()?,
+                "bandwidthLimit" => settings.io_limits.bytes_per_second = size()?,
+                "bandwidthBurst" => settings.io_limits.burst_bytes = size()?,
                 key if settings.connection.apply(key, value)? => {}
                 _ => {
                     return Err(Status::invalid_argument(format!(
@@ -135,10 +161,11 @@ impl VolumeParameters {
 
     /// Returns whether a volume has these parameters. Connection settings are not stored, so they are not compared.
     pub(crate) fn matches(&self, volume: &Volume) -> bool {
-        let Self { replicas, failure_domain, class, block_size, connection: _ } = self;
+        let Self { replicas, failure_domain, class, block_size, io_limits, connection: _ } = self;
         // The default depends on the size of the cluster when the volume was created.
         let is_default = failure_domain.is_empty() && ["node", "device"].contains(&&*volume.failure_domain);
         (is_default || *failure_domain == volume.failure_domain)
+            && *io_limits == volume.io_limits.unwrap_or_default()
             && (replicas, class, *block_size) == (&volume.replica_count, &volume.class, volume.block_size)
     }
 }
@@ -186,6 +213,10 @@ mod tests {
             ..VolumeParameters::default()
         };
         assert_eq!(parse(&[("replicas", "3"), ("failureDomain", "zone")]), Ok(zones));
+        let limits =
+            [("iopsLimit", "1"), ("iopsBurst", "2"), ("bandwidthLimit", "3Mi"), ("bandwidthBurst", "4Gi")];
+        let expected = IoLimits { iops: 1, burst_ios: 2, bytes_per_second: 3 << 20, burst_bytes: 4 << 30 };
+        assert_eq!(parse(&limits).map(|parsed| parsed.io_limits), Ok(expected));
         let connection = ConnectionParameters { io_queues: 8, read_ahead_kib: Some(4096) };
         let parsed = parse(&[(IO_QUEUES, "8"), (READ_AHEAD, "4096")]).expect("parse parameters");
         assert_eq!(parsed.connection, connection);
@@ -200,6 +231,8 @@ mod tests {
             ("Replicas", "2"),
             ("failureDomain", ""),
             ("blockSize", "1024"),
+            ("iopsLimit", "-1"),
+            ("bandwidthLimit", "fast"),
             (IO_QUEUES, "0"),
         ] {
             assert!(parse(&[(key, value)]).is_err_and(|reason| reason.contains("allowed")), "{key}={value}");

@@ -137,6 +137,20 @@ pub enum NodeBackend {
 
 impl Backend for NodeBackend {
     #[inline]
+    fn try_admit(&self, bytes: u64) -> bool {
+        match self {
+            NodeBackend::Plain(_) => true,
+            NodeBackend::Volume(backend) => backend.try_admit(bytes),
+        }
+    }
+
+    async fn admit(&self, bytes: u64) {
+        if let NodeBackend::Volume(backend) = self {
+            backend.admit(bytes).await;
+        }
+    }
+
+    #[inline]
     async fn read(&self, range: ByteRange, cancel: &CancelToken) -> Result<ReadData, BackendError> {
         match self {
             NodeBackend::Plain(backend) => backend.read(range, cancel).await,

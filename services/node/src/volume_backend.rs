@@ -185,6 +185,15 @@ fn trim(mut blocks: IoBuf, piece: &Piece) -> IoBuf {
 
 impl Backend for VolumeBackend {
     #[inline]
+    fn try_admit(&self, bytes: u64) -> bool {
+        self.gate.try_admit(bytes)
+    }
+
+    async fn admit(&self, bytes: u64) {
+        self.gate.admit(bytes).await;
+    }
+
+    #[inline]
     async fn read(&self, range: ByteRange, cancel: &CancelToken) -> Result<ReadData, BackendError> {
         let Some(piece) = self.single_piece(range) else {
             return Box::pin(self.read_pieces(range, cancel)).await;

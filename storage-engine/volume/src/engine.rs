@@ -9,6 +9,7 @@ use std::sync::Arc;
 use ashlar_io::Instant;
 use ashlar_io::sync::Notify;
 use ashlar_store::format::Superblock;
+use ashlar_store::qos::Contention;
 use futures_util::future::join_all;
 use tokio::sync::Mutex;
 use uuid::Uuid;
@@ -52,6 +53,8 @@ pub struct Engine<P: Platform> {
     /// The state revision of the last backup to the devices.
     pub(crate) backup_revision: Cell<u64>,
     pub(crate) backup_finished: Notify,
+    /// Tracks whether several volumes are active on this primary.
+    pub(crate) contention: Arc<Contention>,
     pub(crate) started: Instant,
     pub(crate) stopped: CancelSignal,
 }

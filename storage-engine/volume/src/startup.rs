@@ -68,6 +68,7 @@ impl<P: Platform> Engine<P> {
             node: metadata.state()?.node,
             metadata,
             devices: Default::default(),
+            contention: Default::default(),
             faults: Default::default(),
             placement: Mutex::new(PlacementMap::default()),
             devices_changed: Default::default(),

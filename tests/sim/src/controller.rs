@@ -4,15 +4,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 #[derive(Clone, Default)]
-pub(crate) struct Controller(Arc<AtomicBool>);
+pub(crate) struct Controller {
+    has_ended: Arc<AtomicBool>,
+    /// Identifies the host queue.
+    pub(crate) queue: u64,
+}
 
 impl Controller {
     pub(crate) fn end(self) -> Self {
-        self.0.store(true, Ordering::Relaxed);
+        self.has_ended.store(true, Ordering::Relaxed);
         self
     }
 
     pub(crate) fn has_ended(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+        self.has_ended.load(Ordering::Relaxed)
     }
 }

@@ -173,6 +173,7 @@ impl Operator {
             class: None,
             block_size: Default::default(),
             preferred_topology: BTreeMap::new(),
+            io_limits: Default::default(),
             hosts: [ANY_HOST.to_owned()].into(),
         };
         Request::CreateVolume { volume: VolumeId(new_id(&self.cluster.world)), spec }

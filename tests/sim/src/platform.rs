@@ -53,6 +53,10 @@ impl CorePlatform for SimCore {
     // Simulated devices have no burst allowance.
     const PROBE_OPERATIONS: u32 = 12;
 
+    fn queue_id(controller: &Controller) -> u64 {
+        controller.queue
+    }
+
     fn is_canceled(controller: &Controller) -> bool {
         controller.has_ended()
     }

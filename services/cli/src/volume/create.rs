@@ -9,6 +9,7 @@ use ashlar_proto::v1::{CheckVolumeRequest, CreateVolumeRequest, GetVolumeRequest
 use clap::Args;
 use tonic::Status;
 
+use super::limits::LimitArgs;
 use crate::api::{ApiArgs, EndpointArgs};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format};
@@ -41,6 +42,8 @@ pub(crate) struct CreateArgs {
     /// Prefer a node with this topology label, such as zone=a, for the primary and one replica. Repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     preferred_topology: Vec<(String, String)>,
+    #[command(flatten)]
+    limits: LimitArgs,
     /// NQN of a host to allow. Repeatable
     #[arg(long = "host", value_name = "NQN")]
     hosts: Vec<String>,
@@ -84,6 +87,7 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         allow_any_host: args.allow_any_host,
         class: args.class.clone().unwrap_or_default(),
         block_size: args.block_size,
+        io_limits: Some(args.limits.limits()),
         preferred_topology: args.preferred_topology.iter().cloned().collect(),
     };
     let explain = |status: Status| match Reason::from_status(&status) {

@@ -1,6 +1,7 @@
 //! `ashlar volume`: creates, shows, updates and deletes volumes.
 
 mod create;
+mod limits;
 pub(crate) mod list;
 mod update;
 mod wait;
@@ -183,7 +184,10 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
         ("", conditions) => conditions,
         (node, conditions) => format!("{}: primary is {node}\n{conditions}", volume.display_name),
     };
-    let primary_status: String = all.iter().map(status).collect();
+    let limits = all.iter().filter_map(|volume| {
+        Some(format!("{}: I/O limit is {}\n", volume.display_name, limits::describe(volume.io_limits)?))
+    });
+    let primary_status: String = all.iter().map(status).chain(limits).collect();
     let all_replicas =
         all.iter().flat_map(|volume| volume.replicas.iter().map(move |replica| (volume, replica)));
     let (volumes, replicas, scrubs) =

@@ -8,6 +8,7 @@ use ashlar_proto::v1::{
 use clap::Args;
 use prost_types::FieldMask;
 
+use super::limits::{self, LimitArgs};
 use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
 use crate::output;
@@ -33,12 +34,14 @@ pub(crate) struct SetArgs {
     #[command(flatten)]
     settings: VolumeSettings,
     #[command(flatten)]
+    limits: LimitArgs,
+    #[command(flatten)]
     node: ApiArgs,
 }
 
 /// Settings for `ashlar volume set`. At least one is required.
 #[derive(Debug, Clone, Args)]
-#[group(required = true, multiple = true)]
+#[group(required = true, multiple = true, args = ["iops_limit", "iops_burst", "bandwidth_limit", "bandwidth_burst"])]
 struct VolumeSettings {
     /// Number of replicas
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=3))]
@@ -129,8 +132,8 @@ const ANY_CLASS: &str = "any";
 
 /// Runs `ashlar volume set`.
 pub(super) fn set(args: &SetArgs) -> Outcome {
-    let SetArgs { name, settings: VolumeSettings { replicas, failure_domain, class, resync_limit }, node } =
-        args;
+    let SetArgs { name, settings, limits, node } = args;
+    let VolumeSettings { replicas, failure_domain, class, resync_limit } = settings;
     let action = format!("updating volume {name}");
     let desired = Volume {
         name: format!("volumes/{name}"),
@@ -138,6 +141,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         failure_domain: failure_domain.clone().unwrap_or_default(),
         class: class.clone().filter(|class| class != ANY_CLASS).unwrap_or_default(),
         resync_limit: resync_limit.unwrap_or_default(),
+        io_limits: Some(limits.limits()),
         ..Volume::default()
     };
     let fields = [
@@ -146,7 +150,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         class.as_ref().map(|_| "class"),
         resync_limit.map(|_| "resync_limit"),
     ];
-    let fields: Vec<&str> = fields.into_iter().flatten().collect();
+    let fields: Vec<&str> = fields.into_iter().chain(limits.fields()).flatten().collect();
     let volume = update(node, &action, desired, &fields)?;
     let replicas = if volume.replica_count == 1 {
         "1 replica".to_owned()
@@ -154,10 +158,11 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         format!("{} replicas", volume.replica_count)
     };
     let class = if volume.class.is_empty() { ANY_CLASS } else { &volume.class };
-    let limit = match volume.resync_limit {
+    let mut limit = match volume.resync_limit {
         0 => "no resync limit".to_owned(),
         limit => format!("resync limit {}/s", format_bytes(limit)),
     };
+    limit.extend(limits::describe(volume.io_limits).map(|limits| format!(", I/O limit {limits}")));
     let summary = format!(
         "volume {name} updated: {replicas}, class {class}, {limit}, failure domain {}; run `ashlar replica list \
          {name}` to see progress",

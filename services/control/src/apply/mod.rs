@@ -160,6 +160,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::SetResyncLimit { volume, bytes_per_s } => {
             volumes::set_resync_limit(state, *volume, *bytes_per_s)?;
         }
+        Command::SetIoLimits { volume, update } => volumes::set_io_limits(state, *volume, update)?,
         Command::SetFeatureLevel { level } => feature_level::set(state, *level)?,
         Command::SetHosts { volume, hosts } => hosts::set(state, *volume, hosts)?,
         Command::GrantHost { volume, host, exclusive } => hosts::grant(state, *volume, host, *exclusive)?,

@@ -8,7 +8,8 @@ use crate::Bug;
 use crate::command::{Command, Placement};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
 use crate::state::{
-    EXTENT_BYTES, FailureDomain, List, Replica, SEGMENTS_MAX, Segment, State, Tombstone, Volume, VolumeChange,
+    EXTENT_BYTES, FailureDomain, IoLimitsUpdate, List, Replica, SEGMENTS_MAX, Segment, State, Tombstone,
+    Volume, VolumeChange,
 };
 
 /// The store's block size. Volume sizes must be a multiple of it.
@@ -111,6 +112,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
         block_size: *block_size,
         preferred_topology: preferred_topology.clone(),
         resync_limit: None,
+        io_limits: Default::default(),
         hosts: allowed_hosts.clone(),
         revoking_hosts: BTreeSet::new(),
         format: None,
@@ -166,6 +168,15 @@ pub(super) fn set_class(state: &mut State, id: VolumeId, class: Option<&String>)
         volume.class = class.cloned();
         state.record_volume_event(id, VolumeChange::ClassChanged);
     }
+    Ok(())
+}
+
+pub(super) fn set_io_limits(
+    state: &mut State,
+    id: VolumeId,
+    update: &IoLimitsUpdate,
+) -> Result<(), Rejection> {
+    update.apply(&mut find(state, id)?.io_limits);
     Ok(())
 }
 

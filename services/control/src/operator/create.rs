@@ -7,7 +7,7 @@ use crate::command::Placement;
 use crate::ids::{IdGenerator, ReplicaId, VolumeId};
 use crate::scheduler::{self, Capacity, PlacementRequest};
 use crate::state::{
-    BlockSize, EXTENT_BYTES, FailureDomain, SEGMENTS_MAX, State, Volume, round_up_to_extents,
+    BlockSize, EXTENT_BYTES, FailureDomain, IoLimits, SEGMENTS_MAX, State, Volume, round_up_to_extents,
 };
 use crate::{ClusterView, Command, Rejection};
 
@@ -32,6 +32,8 @@ pub struct NewVolume {
     pub block_size: BlockSize,
     /// Topology labels of the preferred location for the primary.
     pub preferred_topology: BTreeMap<String, String>,
+    /// Limits on host I/O.
+    pub io_limits: IoLimits,
     /// NQNs of the hosts that may connect.
     pub hosts: BTreeSet<String>,
 }
@@ -112,7 +114,7 @@ pub(super) fn plan(
         return Err(Rejection::AlreadyExists(format!("volume {}", spec.name)).into());
     }
     let request = placement_request(state, spec, spec.bytes)?;
-    Ok(Command::CreateVolume {
+    let create = Command::CreateVolume {
         volume,
         name: spec.name.clone(),
         bytes: spec.bytes,
@@ -125,5 +127,7 @@ pub(super) fn plan(
         block_size: spec.block_size,
         preferred_topology: request.preferred_topology,
         hosts: spec.hosts.clone(),
-    })
+    };
+    let limit = Command::SetIoLimits { volume, update: spec.io_limits.into() };
+    Ok(if spec.io_limits.is_default() { create } else { Command::Batch { commands: vec![create, limit] } })
 }

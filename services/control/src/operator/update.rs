@@ -8,7 +8,7 @@ use super::{create, resize};
 use crate::apply::execute;
 use crate::ids::{IdGenerator, VolumeId};
 use crate::reconcile::classifier::Classifier;
-use crate::state::{ANY_HOST, FailureDomain, Volume};
+use crate::state::{ANY_HOST, FailureDomain, IoLimitsUpdate, Volume};
 use crate::{ClusterView, Command};
 
 /// The fields to update. `None` leaves a field unchanged.
@@ -24,6 +24,8 @@ pub struct VolumeUpdate {
     pub class: Option<Option<String>>,
     /// Resync limit in bytes per second. `Some(None)` removes the limit.
     pub resync_limit: Option<Option<NonZeroU64>>,
+    /// Changes to the limits on host I/O.
+    pub io_limits: IoLimitsUpdate,
     /// NQNs of the hosts that may connect.
     pub hosts: Option<BTreeSet<String>>,
 }
@@ -35,12 +37,14 @@ impl VolumeUpdate {
 
     /// Returns the commands for every change except the size.
     fn commands(&self, volume: VolumeId, before: &BTreeSet<String>) -> Vec<Command> {
-        let Self { bytes: _, replica_count, domain, class, resync_limit, hosts } = self.clone();
+        let Self { bytes: _, replica_count, domain, class, resync_limit, io_limits, hosts } = self.clone();
         let replica_count =
             replica_count.map(|replica_count| Command::SetReplicaCount { volume, replica_count });
         let domain = domain.map(|domain| Command::SetFailureDomain { volume, domain });
         let class = class.map(|class| Command::SetClass { volume, class });
         let limit = resync_limit.map(|bytes_per_s| Command::SetResyncLimit { volume, bytes_per_s });
+        let io_limits = (io_limits != IoLimitsUpdate::default())
+            .then_some(Command::SetIoLimits { volume, update: io_limits });
         // Removed hosts may still have I/O in flight, so they go through revocation, unless the new list allows any
         // host.
         let named = hosts.iter().filter(|hosts| !hosts.contains(ANY_HOST));
@@ -48,7 +52,12 @@ impl VolumeUpdate {
         let revoked: Vec<Command> =
             revoked.map(|host| Command::RevokeHost { volume, host: host.clone() }).collect();
         let hosts = hosts.map(|hosts| Command::SetHosts { volume, hosts });
-        [replica_count, domain, class, limit].into_iter().flatten().chain(revoked).chain(hosts).collect()
+        [replica_count, domain, class, limit, io_limits]
+            .into_iter()
+            .flatten()
+            .chain(revoked)
+            .chain(hosts)
+            .collect()
     }
 }
 

@@ -6,6 +6,7 @@ mod diff;
 mod event;
 mod failure;
 mod impairment;
+mod io_limits;
 mod latest_data;
 mod list;
 mod member;
@@ -29,6 +30,7 @@ pub use event::{
 };
 pub use failure::FailureKey;
 pub use impairment::Impairment;
+pub use io_limits::{IoLimits, IoLimitsUpdate};
 pub use latest_data::LatestData;
 pub use list::List;
 pub use member::{ControlMember, JoinToken};

@@ -6,6 +6,7 @@ use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
+use super::IoLimits;
 use super::List;
 use crate::ids::{Instance, NodeId, PoolId, ReplicaId, VolumeId};
 
@@ -109,6 +110,9 @@ pub struct Volume {
     /// Resync bandwidth limit in bytes per second. With `None`, resync is throttled only in favor of host I/O.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resync_limit: Option<NonZeroU64>,
+    /// Limits on host I/O.
+    #[serde(default, skip_serializing_if = "IoLimits::is_default")]
+    pub io_limits: IoLimits,
     /// Host NQNs that may connect.
     pub hosts: BTreeSet<String>,
     /// Revoked hosts that may still have I/O in flight.
@@ -197,6 +201,7 @@ impl Volume {
             block_size: self.block_size,
             preferred_topology: self.preferred_topology.clone(),
             resync_limit: self.resync_limit,
+            io_limits: self.io_limits,
             hosts: self.hosts.clone(),
             revoking_hosts: self.revoking_hosts.clone(),
             primary_epoch: self.primary_epoch,

@@ -68,6 +68,7 @@ impl Controller {
             allow_any_host: false,
             class: settings.class.clone(),
             block_size: settings.block_size,
+            io_limits: Some(settings.io_limits),
             preferred_topology: topology::preferred(request.accessibility_requirements),
         };
         let volume = match self.cluster.create(create_request).await? {

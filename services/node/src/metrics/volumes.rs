@@ -49,6 +49,8 @@ const DATA: Descriptor = Descriptor::bytes("volume_data", "Data transferred by s
 const ERRORS: Descriptor = Descriptor::count("volume_errors", "Failed host commands.");
 const COMMANDS: Descriptor =
     Descriptor::count("volume_commands", "Host commands in flight (current queue depth).");
+const THROTTLED: Descriptor =
+    Descriptor::seconds("volume_throttled", "Time that host commands waited for the volume's I/O limits.");
 const LATENCY: Descriptor =
     Descriptor::seconds("volume_latency", "Host command latency, from arrival to completion.");
 
@@ -206,6 +208,10 @@ fn encode_commands(
     let commands =
         served.iter().map(|(id, namespace)| (Labels([("volume", *id)]), namespace.counts.in_flight));
     gauges(encoder, &COMMANDS, commands)?;
+    let throttled = served
+        .iter()
+        .map(|(id, namespace)| (Labels([("volume", *id)]), namespace.counts.throttled.as_secs_f64()));
+    counters(encoder, &THROTTLED, throttled)?;
     let latencies = served.iter().flat_map(|(id, namespace)| {
         let counts = &namespace.counts;
         [("read", counts.read_latency), ("write", counts.write_latency)]

@@ -46,6 +46,11 @@ impl CorePlatform for ReactorCore {
         stages::record(stage, direction, bytes, elapsed);
     }
 
+    #[inline]
+    fn queue_id(token: &CancelToken) -> u64 {
+        token.queue_id()
+    }
+
     fn world(&self) -> &ReactorWorld {
         &ReactorWorld
     }

@@ -111,6 +111,7 @@ fn volume_metrics_are_exported_only_by_the_primary() {
         ("ashlar_volume_data_bytes_total", vec![("operation", "write")], 220.0),
         ("ashlar_volume_errors_total", vec![], 44.0),
         ("ashlar_volume_commands", vec![], 99.0),
+        ("ashlar_volume_throttled_seconds_total", vec![], 11.0),
         // The fast reads fall between 32 µs and 128 µs.
         ("ashlar_volume_latency_seconds_bucket", vec![("operation", "read"), ("le", "0.000032")], 0.0),
         ("ashlar_volume_latency_seconds_bucket", vec![("operation", "read"), ("le", "0.000128")], 22.0),

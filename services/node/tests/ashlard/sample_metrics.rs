@@ -1,6 +1,7 @@
 //! Sample data for the metrics tests.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use ashlar_api::RequestCounts;
 use ashlar_control::health::{Kind, VolumeHealth};
@@ -38,6 +39,7 @@ fn counts(factor: u64) -> Counts {
         write_latency: Histogram::default(),
         errors: vec![(Status::LBA_OUT_OF_RANGE, 3 * factor), (Status::COMPARE_FAILURE, factor)],
         in_flight: 9 * factor,
+        throttled: Duration::from_secs(factor),
     }
 }
 
@@ -51,6 +53,7 @@ pub(crate) fn busy() -> Counts {
         write_latency: latency,
         errors: Vec::new(),
         in_flight: 128,
+        throttled: Duration::ZERO,
     }
 }
 

@@ -16,12 +16,14 @@ use ashlar_io::{Buffer, Bug, World};
 use ashlar_replication::layout::Piece;
 use ashlar_replication::{DirtyFlag, Layout, PeerError, ShardError, Traced, VolumeError};
 use ashlar_store::lane::ReadData;
+use ashlar_store::qos::{Cost, FairQueue, FlowId, Permit, Scope};
 use smallvec::SmallVec;
 use uuid::Uuid;
 
 use super::open_volume::OpenVolume;
 use super::platform::{BufferOf, CoreId, CorePlatform, RequestStage};
 use super::state::DataCore;
+use crate::qos::RateLimiter;
 use crate::task::until;
 
 /// How long a request waits for a suspended volume. Shorter than the host's 30 s command timeout, so that the host gets
@@ -208,13 +210,28 @@ pub struct IoGate<C: CorePlatform> {
     /// Number of state and route changes.
     generation: Cell<u64>,
     changed: Notify,
+    queue: FairQueue,
+    limiter: RefCell<Option<RateLimiter>>,
 }
 
 impl<C: CorePlatform> IoGate<C> {
     pub(super) fn new(core: &Rc<DataCore<C>>, id: Uuid, route: ShardRoute) -> Self {
         let (world, core_id, core) = (core.world().clone(), core.id(), Rc::downgrade(core));
         let (route, state) = (RefCell::new(route), RefCell::new(GateState::Standby));
-        Self { id, world, core_id, core, route, state, generation: Cell::new(0), changed: Notify::new() }
+        let queue =
+            FairQueue::new(Scope::Volume { id: id.into(), volume: Arc::default(), node: Arc::default() });
+        Self {
+            id,
+            world,
+            core_id,
+            core,
+            route,
+            state,
+            generation: Cell::new(0),
+            changed: Notify::new(),
+            queue,
+            limiter: RefCell::default(),
+        }
     }
 
     /// Returns the volume's geometry.
@@ -243,6 +260,44 @@ impl<C: CorePlatform> IoGate<C> {
         self.route.replace(route);
         self.generation.set(self.generation.get() + 1);
         self.changed.notify_all();
+    }
+
+    pub(crate) fn configure_qos(&self, scope: Scope, limiter: Option<RateLimiter>) {
+        self.queue.set_scope(scope);
+        self.limiter.replace(limiter);
+        self.changed.notify_all();
+    }
+
+    /// Charges a command with `bytes` of data to the volume's limits, unless it would have to wait (PROTOCOL Q2).
+    #[inline]
+    pub fn try_admit(&self, bytes: u64) -> bool {
+        self.limiter.borrow().as_ref().is_none_or(|limiter| limiter.try_reserve(bytes, self.world.now()))
+    }
+
+    /// Charges a command to the volume's limits and waits until it may start. Returns early if this node is not the
+    /// primary, so that the host can use another path.
+    pub async fn admit(&self, bytes: u64) {
+        while !matches!(*self.state.borrow(), GateState::Standby) {
+            let now = self.world.now();
+            let start = self.limiter.borrow().as_ref().map_or(now, |limiter| limiter.reserve(bytes, now));
+            if start == now || until(self.changed.notified(), self.world.sleep(start - now)).await.is_some() {
+                return;
+            }
+        }
+    }
+
+    /// Enqueues a piece in this core's fair queue for the volume (PROTOCOL Q1).
+    #[inline]
+    fn enqueue(&self, piece: &Piece, request: &RequestOf<C>, cancel: Option<&C::CancelToken>) -> Permit<'_> {
+        let cost = match request {
+            ShardRequest::Read => Cost::read(piece.range.blocks.count()),
+            ShardRequest::Write(..) | ShardRequest::PartialWrite(..) => {
+                Cost::write(piece.range.blocks.count())
+            }
+            ShardRequest::Clear(_) => Cost::write(0),
+        };
+        let queue = cancel.filter(|_| !self.world.bug(Bug::FifoHostQueues)).map_or(0, C::queue_id);
+        self.queue.enter(FlowId(queue), cost, self.world.now())
     }
 
     /// Waits until the volume is open in a generation later than `generation`.
@@ -275,6 +330,10 @@ impl<C: CorePlatform> IoGate<C> {
         cancel: Option<&C::CancelToken>,
     ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
         loop {
+            let mut permit = self.enqueue(piece, request, cancel);
+            (&mut permit).await;
+            // A late read is harmless, and need not carry its token to another core.
+            let cancel = cancel.filter(|_| !matches!(request, ShardRequest::Read));
             let generation = self.generation.get();
             let owner = self.route.borrow().owner(piece.segment, piece.shard).ok_or(IoError::NotPrimary)?;
             let result = if owner == self.core_id {
@@ -282,6 +341,7 @@ impl<C: CorePlatform> IoGate<C> {
             } else {
                 self.forward(owner, piece, request, cancel).await
             };
+            permit.complete(self.world.now());
             let Err(IoError::NotReady) = result else { return result };
             Box::pin(self.wait_for_open(generation)).await?;
         }

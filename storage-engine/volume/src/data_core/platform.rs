@@ -70,6 +70,9 @@ pub trait CorePlatform: Sized + 'static {
     /// Returns whether a request must no longer start.
     fn is_canceled(token: &Self::CancelToken) -> bool;
 
+    /// Identifies the host queue of a request, uniquely within the process (PROTOCOL Q1).
+    fn queue_id(token: &Self::CancelToken) -> u64;
+
     /// Records the latency of one piece of a host request, if the platform collects it.
     fn record_latency(_stage: RequestStage, _request: &RequestOf<Self>, _bytes: usize, _elapsed: Duration) {}
 

@@ -1,0 +1,56 @@
+//! The I/O limit options of `ashlar volume create|set`.
+
+use ashlar_proto::v1::IoLimits;
+use clap::Args;
+
+use crate::units::{format_bytes, parse_size};
+
+#[derive(Debug, Clone, Args)]
+pub(super) struct LimitArgs {
+    /// Maximum commands per second, reads and writes combined. 0 means unlimited
+    #[arg(long, value_name = "COUNT")]
+    iops_limit: Option<u64>,
+    /// Number of unused commands that can accumulate and then exceed the IOPS limit
+    #[arg(long, value_name = "COUNT")]
+    iops_burst: Option<u64>,
+    /// Maximum bytes per second, such as 200M, reads and writes combined. 0 means unlimited
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    bandwidth_limit: Option<u64>,
+    /// Number of unused bytes that can accumulate and then exceed the bandwidth limit
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    bandwidth_burst: Option<u64>,
+}
+
+impl LimitArgs {
+    pub(super) fn limits(&self) -> IoLimits {
+        IoLimits {
+            iops: self.iops_limit.unwrap_or_default(),
+            burst_ios: self.iops_burst.unwrap_or_default(),
+            bytes_per_second: self.bandwidth_limit.unwrap_or_default(),
+            burst_bytes: self.bandwidth_burst.unwrap_or_default(),
+        }
+    }
+
+    /// Returns the update mask path of each option that was given.
+    pub(super) fn fields(&self) -> [Option<&'static str>; 4] {
+        [
+            self.iops_limit.map(|_| "io_limits.iops"),
+            self.iops_burst.map(|_| "io_limits.burst_ios"),
+            self.bandwidth_limit.map(|_| "io_limits.bytes_per_second"),
+            self.bandwidth_burst.map(|_| "io_limits.burst_bytes"),
+        ]
+    }
+}
+
+/// Describes the limits that are in effect, if any.
+pub(super) fn describe(limits: Option<IoLimits>) -> Option<String> {
+    let IoLimits { iops, burst_ios, bytes_per_second, burst_bytes } = limits?;
+    let describe = |rate, burst, unit, format: fn(u64) -> String| match (rate, burst) {
+        (0, _) => None,
+        (_, 0) => Some(format!("{}{unit}", format(rate))),
+        _ => Some(format!("{}{unit} (burst {})", format(rate), format(burst))),
+    };
+    let iops = describe(iops, burst_ios, " IOPS", |count| count.to_string());
+    let bandwidth = describe(bytes_per_second, burst_bytes, "/s", format_bytes);
+    iops.into_iter().chain(bandwidth).reduce(|iops, bandwidth| format!("{iops} and {bandwidth}"))
+}
