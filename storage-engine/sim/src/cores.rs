@@ -89,6 +89,7 @@ impl CoreQueues {
     /// Delivers one batch after a random delay.
     async fn deliver(self: Rc<Self>, route: Route) {
         let max_us = match self.world.random() % 1000 {
+            _ if !self.world.simulation().has_latency_spikes() => 20,
             0 => 200_000,
             1..20 => 5_000,
             _ => 20,

@@ -104,6 +104,7 @@ struct Inner {
     steps_max: u64,
     now_ns: Cell<u64>,
     steps: Cell<u64>,
+    has_latency_spikes: Cell<bool>,
     next_id: Cell<u64>,
     current: Cell<ProcessId>,
     random: RefCell<Random>,
@@ -135,6 +136,15 @@ impl Simulation {
         Self::with_limit(seed, bugs, Self::STEPS_MAX)
     }
 
+    /// Stops the rare long delays between cores and on the network, which would dominate a latency measurement.
+    pub fn disable_latency_spikes(&self) {
+        self.inner.has_latency_spikes.set(false);
+    }
+
+    pub(crate) fn has_latency_spikes(&self) -> bool {
+        self.inner.has_latency_spikes.get()
+    }
+
     /// Creates a run that fails after `steps_max` polls.
     pub fn with_limit(seed: u64, bugs: Bugs, steps_max: u64) -> Self {
         let inner = Inner {
@@ -144,6 +154,7 @@ impl Simulation {
             // Start above zero, as a real monotonic clock would.
             now_ns: Cell::new(1_000_000_000),
             steps: Cell::new(0),
+            has_latency_spikes: Cell::new(true),
             next_id: Cell::new(0),
             current: Cell::new(ProcessId::SCENARIO),
             random: RefCell::new(Random::new(seed)),

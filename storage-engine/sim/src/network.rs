@@ -222,7 +222,11 @@ impl Inner {
 
     fn latency_ns(&self) -> u64 {
         let mut random = self.random.borrow_mut();
-        let max_ns = if random.one_in(SLOW_ONE_IN) { LATENCY_NS * 1000 } else { LATENCY_NS };
+        let max_ns = if random.one_in(SLOW_ONE_IN) && self.simulation.has_latency_spikes() {
+            LATENCY_NS * 1000
+        } else {
+            LATENCY_NS
+        };
         random.between(1_000, max_ns)
     }
 }

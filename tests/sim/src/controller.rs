@@ -11,6 +11,10 @@ pub(crate) struct Controller {
 }
 
 impl Controller {
+    pub(crate) fn on_queue(self, queue: u64) -> Self {
+        Self { queue, ..self }
+    }
+
     pub(crate) fn end(self) -> Self {
         self.has_ended.store(true, Ordering::Relaxed);
         self

@@ -26,6 +26,9 @@ use crate::rpc::{run_in, timeout, wait_until};
 /// Maximum number of requests in flight per node, which bounds the backlog of a stalled one.
 const QUEUE_DEPTH: u32 = 24;
 
+/// Number of host queues over which requests are spread.
+const QUEUES: u64 = 3;
+
 /// How long a host waits for a path on which to retry.
 const PATH_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -260,7 +263,9 @@ impl HostPath {
     ) -> Result<ShardResponse<SimBuffer>, IoError> {
         let gate = self.random_gate()?;
         let [start, end] = [blocks.start, blocks.end].map(|block| block * BLOCK_BYTES as u64);
+        let controller = controller.on_queue(self.process.world.random() % QUEUES);
         self.on_node(async move {
+            gate.admit(if matches!(request, ShardRequest::Clear(_)) { 0 } else { end - start }).await;
             let piece = gate.layout().pieces(start, end - start).next().ok_or(IoError::NotReady)?;
             gate.submit(&piece, &request, Some(&controller)).await
         })

@@ -187,6 +187,8 @@ impl Operator {
             return self.spawn_request(self.create_request(replica_count, domain, random));
         };
         let mut update = VolumeUpdate::default();
+        update.io_limits.iops = *random.pick(&[None, Some(0), Some(200)]);
+        update.io_limits.bytes_per_s = *random.pick(&[None, Some(0), Some(4 << 20)]);
         match random.below(6) {
             0 => {
                 self.cluster.history(volume).may_be_deleted = true;

@@ -41,6 +41,8 @@ pub struct DeviceSettings {
     pub read: Latency,
     /// Write latency.
     pub write: Latency,
+    /// Additional latency of a read or write, per block.
+    pub transfer: Duration,
     /// Flush latency.
     pub flush: Latency,
     /// Discard latency.
@@ -66,6 +68,7 @@ impl DeviceSettings {
             write: Latency::micros(10, 20),
             flush: Latency::micros(5, 5),
             discard: Latency::micros(20, 200),
+            transfer: Duration::ZERO,
             channels: 8,
             late_max: Duration::from_secs(8),
         }

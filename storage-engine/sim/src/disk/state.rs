@@ -146,9 +146,13 @@ impl State {
     }
 
     pub(super) fn service_time(&mut self, request: &Request, settings: &DeviceSettings) -> u64 {
-        let latency: Latency = match request {
-            Request::Read { .. } => settings.read,
-            Request::Write { .. } => settings.write,
+        let with_transfer = |latency: Latency| Latency {
+            min: latency.min + settings.transfer * request.blocks().count() as u32,
+            ..latency
+        };
+        let latency = match request {
+            Request::Read { .. } => with_transfer(settings.read),
+            Request::Write { .. } => with_transfer(settings.write),
             Request::Flush { .. } => settings.flush,
             Request::Discard { .. } => settings.discard,
         };

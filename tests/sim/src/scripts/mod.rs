@@ -11,6 +11,7 @@ mod health;
 mod import;
 mod operations;
 mod paths;
+mod qos;
 mod recovery;
 mod resync;
 mod steps;
@@ -54,6 +55,8 @@ struct Setup {
     scrub: Option<ScrubSettings>,
     /// Whether hosts issue random requests in the background.
     is_busy: bool,
+    /// Whether the script measures performance, which needs slow drives with steady latencies.
+    is_timed: bool,
 }
 
 const ONE_DRIVE: &[&str] = &["a"];
@@ -69,6 +72,7 @@ const PAIR: Setup = Setup {
     cache: Cache::Random,
     scrub: None,
     is_busy: false,
+    is_timed: false,
 };
 const DURABLE_PAIR: Setup = Setup { cache: Cache::Durable, ..PAIR };
 const TWO_CORES: Setup = Setup { cores: Some(2), lanes: Some(2), ..PAIR };
@@ -87,6 +91,7 @@ const MIRROR: Setup = Setup { nodes: &[&["a", "b"]], ..DURABLE_PAIR };
 const MANY_CORES: Setup = Setup { extents: 32, shards: 32, cores: Some(32), lanes: Some(4), ..MIRROR };
 /// Connections are served by other cores than the lane's.
 const ONE_LANE: Setup = Setup { cores: Some(4), lanes: Some(1), ..DURABLE_PAIR };
+const TIMED: Setup = Setup { is_timed: true, cores: Some(4), lanes: Some(2), ..MIRROR };
 
 macro_rules! scripts {
     ($($module:ident::$name:ident: $setup:expr,)+) => {
@@ -178,6 +183,10 @@ scripts! {
     operations::all_addresses_change: FIVE_NODES,
     operations::two_nodes_stop_in_turn: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
     operations::crash_during_vote_transfer: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
+    qos::deep_queue: Setup { replicas: 1, nodes: &[ONE_DRIVE], ..TIMED },
+    qos::heavy_writer_on_secondary: Setup { replicas: 3, nodes: PAIR.nodes, ..TIMED },
+    qos::io_limits: Setup { nodes: PAIR.nodes, ..TIMED },
+    qos::rebuild_beside_busy_volume: Setup { nodes: &[ONE_DRIVE; 2], ..TIMED },
     recovery::restore_after_resize: BUSY_PAIR,
     recovery::restore_after_replica_failure: PAIR,
     recovery::restore_after_deletion: PAIR,
@@ -233,6 +242,10 @@ impl Scenario for Script {
         let Setup { cores, lanes, cache, scrub, .. } = self.setup;
         let mut settings = harness::settings(cache, self.control_bug, &mut simulation.random());
         (settings.cores, settings.lanes, settings.scrub) = (cores.into(), lanes.into(), scrub);
+        if self.setup.is_timed {
+            simulation.disable_latency_spikes();
+            settings.drive = qos::slow_drive(settings.drive);
+        }
         simulation.run(self.play(Harness::new(simulation, settings)))?.map_err(RunError::Failed)
     }
 }

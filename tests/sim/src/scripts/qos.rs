@@ -1,0 +1,220 @@
+//! Isolation between host queues, volumes and background work (PROTOCOL Q1–Q3), measured in simulated time.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::ids::VolumeId;
+use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::state::{EXTENT_BYTES, IoLimits};
+use ashlar_io::{BLOCK_BYTES, Buffer, World};
+use ashlar_sim::disk::{DeviceSettings, Latency};
+use ashlar_volume::data_core::{Durability, ShardRequest};
+
+use crate::cluster::Process;
+use crate::controller::Controller;
+use crate::harness::Harness;
+
+/// The part of each extent that loads use, in blocks. The model covers only earlier blocks.
+const FIRST_BLOCK: u64 = 64;
+const LOAD_BLOCKS: u64 = 960;
+
+/// The 4 KiB IOPS of a [`slow_drive`].
+const DRIVE_IOPS: f64 = 1000.0;
+
+/// Returns a drive that few requests saturate, which keeps a run short.
+pub(super) fn slow_drive(drive: DeviceSettings) -> DeviceSettings {
+    let (latency, transfer) = (Latency::micros(3900, 10), Duration::from_micros(100));
+    DeviceSettings { read: latency, write: latency, transfer, channels: 4, ..drive }
+}
+
+/// A host queue that keeps `depth` requests outstanding.
+#[derive(Debug, Clone, Copy)]
+struct Load {
+    depth: u64,
+    blocks: u64,
+    is_write: bool,
+    core: usize,
+}
+
+const READER: Load = Load { depth: 4, blocks: 1, is_write: false, core: 0 };
+const WRITER: Load = Load { is_write: true, ..READER };
+
+/// The latencies of a running load. Dropping them stops it.
+type Latencies = Rc<RefCell<Vec<Duration>>>;
+
+fn primary_of(h: &Harness, volume: VolumeId) -> Rc<Process> {
+    let is_primary = |process: &Rc<Process>| process.platform.cores[0].volume(volume.0).is_some();
+    h.cluster.processes().into_iter().find(is_primary).expect("the volume is open")
+}
+
+fn extents(h: &Harness, volume: VolumeId) -> u64 {
+    h.cluster.state().volumes[&volume].bytes / EXTENT_BYTES
+}
+
+fn start(h: &Harness, volume: VolumeId, load: Load) -> Latencies {
+    let (process, extents, latencies) = (primary_of(h, volume), extents(h, volume), Latencies::default());
+    let controller = Controller::default().on_queue(h.random().bits());
+    let mut data = process.world.spare_buffer(load.blocks as usize);
+    data.fill(1);
+    let request = if load.is_write {
+        ShardRequest::Write(data.freeze(), Durability::Cached)
+    } else {
+        ShardRequest::Read
+    };
+    for first in 0..load.depth {
+        let gate = process.platform.cores[load.core].gate(volume.0).expect("the volume is exported");
+        let (world, latencies) = (process.world.clone(), Rc::downgrade(&latencies));
+        let (controller, request, bytes) =
+            (controller.clone(), request.clone(), load.blocks * BLOCK_BYTES as u64);
+        process.world.spawn(async move {
+            for index in (first..).step_by(load.depth as usize) {
+                let block = FIRST_BLOCK + index / extents * load.blocks % LOAD_BLOCKS;
+                let offset = index % extents * EXTENT_BYTES + block * BLOCK_BYTES as u64;
+                let piece = gate.layout().single_piece(offset, bytes).expect("the range is within an extent");
+                let started = world.now();
+                if !gate.try_admit(bytes) {
+                    gate.admit(bytes).await;
+                }
+                let result = gate.submit(&piece, &request, Some(&controller)).await;
+                let Some(latencies) = latencies.upgrade() else { return };
+                result.expect("I/O succeeds without faults");
+                latencies.borrow_mut().push(world.now().since(started));
+            }
+        });
+    }
+    latencies
+}
+
+/// Writes all blocks that loads use.
+async fn fill(h: &Harness, volume: VolumeId) {
+    let (writer, writes) =
+        (start(h, volume, Load { depth: 1, blocks: 32, ..WRITER }), extents(h, volume) * LOAD_BLOCKS / 32);
+    h.wait("the fill", || writer.borrow().len() as u64 >= writes).await;
+}
+
+/// Creates and fills a volume with one segment.
+async fn create_volume(h: &Harness, replicas: u32, extents: u32) -> VolumeId {
+    let mut request = h.operator.create_request(replicas, None, &mut h.random());
+    let Request::CreateVolume { volume, spec } = &mut request else { unreachable!() };
+    let (volume, bytes) = (*volume, u64::from(extents) * EXTENT_BYTES);
+    (spec.name, spec.bytes, spec.segment_bytes, spec.shards) = ("neighbor".to_owned(), bytes, bytes, extents);
+    h.execute(request).await;
+    h.settle().await;
+    fill(h, volume).await;
+    volume
+}
+
+/// Returns the IOPS of each load over the next second.
+async fn measure(h: &Harness, loads: &[Latencies]) -> Vec<f64> {
+    loads.iter().for_each(|load| load.borrow_mut().clear());
+    h.sleep_ms(1000).await;
+    loads.iter().map(|load| load.borrow().len() as f64).collect()
+}
+
+/// Returns a percentile of the latencies, and clears them.
+fn percentile(latencies: &Latencies, percent: usize) -> Duration {
+    let mut latencies = latencies.take();
+    latencies.sort_unstable();
+    latencies.get(latencies.len() * percent / 100).copied().unwrap_or(Duration::MAX)
+}
+
+async fn check(h: &Harness, is_met: bool, result: String) {
+    h.cluster.simulation.note(format!("measured: {result}"));
+    h.ensure(is_met, &result).await;
+}
+
+/// Six light readers keep 0.4 of their IOPS beside a deep queue of the same or another volume, on any core.
+pub(super) async fn deep_queue(h: &Harness) {
+    let volume = h.volume_id();
+    fill(h, volume).await;
+    let neighbor = create_volume(h, 1, 2).await;
+    let mut loads: Vec<_> =
+        (0..6).map(|queue| start(h, volume, Load { core: queue % 3, ..READER })).collect();
+    let alone = measure(h, &loads).await;
+    for volume in [volume, neighbor] {
+        loads.push(start(h, volume, Load { depth: 256, core: h.random().index(4), ..READER }));
+        h.sleep_ms(3000).await;
+        let iops = measure(h, &loads).await;
+        let is_fair =
+            iops.iter().zip(&alone).all(|(iops, alone)| *iops >= 0.4 * alone) && iops[6] >= DRIVE_IOPS / 8.0;
+        let is_saturated = iops.iter().sum::<f64>() >= 0.9 * DRIVE_IOPS;
+        check(h, is_fair && is_saturated, format!("IOPS {alone:?} alone, {iops:?} with a deep queue (Q1)"))
+            .await;
+        loads.pop();
+    }
+}
+
+/// Two volumes have different primaries, so they meet only in the queues of the drives.
+pub(super) async fn heavy_writer_on_secondary(h: &Harness) {
+    let volume = h.volume_id();
+    fill(h, volume).await;
+    let neighbor = create_volume(h, 3, 2).await;
+    if Rc::ptr_eq(&primary_of(h, volume), &primary_of(h, neighbor)) {
+        h.switch_over((h.primary().await + 1) % 3).await;
+    }
+    let light = start(h, volume, Load { depth: 1, ..WRITER });
+    h.sleep_ms(200).await;
+    let alone = percentile(&light, 50);
+    let loads = [light, start(h, neighbor, Load { depth: 200, blocks: 8, ..WRITER })];
+    h.sleep_ms(1000).await;
+    let (iops, beside) = (measure(h, &loads).await[1], percentile(&loads[0], 50));
+    let result = format!("median {alone:?} alone, {beside:?} beside {iops} heavy writes per second (Q1)");
+    check(h, beside <= 10 * alone && iops >= 0.4 * DRIVE_IOPS, result).await;
+}
+
+/// Limits hold within 5% under an uneven load on three cores, change online, and apply on the next primary.
+pub(super) async fn io_limits(h: &Harness) {
+    let (volume, [_, secondary]) = (h.volume_id(), h.roles().await);
+    fill(h, volume).await;
+    let set = async |limits: IoLimits| {
+        let update = VolumeUpdate { io_limits: limits.into(), ..VolumeUpdate::default() };
+        h.execute(Request::UpdateVolume { volume, update }).await;
+        h.sleep_ms(500).await;
+    };
+    let expect = async |loads: &[Latencies], expected: f64| {
+        let iops: f64 = measure(h, loads).await.iter().sum();
+        check(h, (iops / expected - 1.0).abs() <= 0.05, format!("{iops} IOPS, expected {expected} (Q2)"))
+            .await;
+    };
+    let start_all = || {
+        [Load { depth: 32, ..READER }, Load { core: 1, ..READER }, Load { core: 2, depth: 1, ..READER }]
+            .map(|load| start(h, volume, load))
+    };
+    let (loads, unlimited) = (start_all(), IoLimits::default());
+    // The waits under this limit must not outlast it.
+    set(IoLimits { iops: 1, ..unlimited }).await;
+    set(IoLimits { iops: 300, ..unlimited }).await;
+    expect(&loads, 300.0).await;
+    set(IoLimits { iops: 300, bytes_per_s: 150 * BLOCK_BYTES as u64, ..unlimited }).await;
+    expect(&loads, 150.0).await;
+    drop(loads);
+    set(IoLimits { iops: 100, burst_ios: 200, ..unlimited }).await;
+    h.switch_over(secondary).await;
+    let loads = start_all();
+    expect(&loads, 300.0).await;
+    expect(&loads, 100.0).await;
+}
+
+/// An idle volume is rebuilt on the drives of a busy one.
+pub(super) async fn rebuild_beside_busy_volume(h: &Harness) {
+    let busy = h.volume_id();
+    fill(h, busy).await;
+    let volume = create_volume(h, 1, 8).await;
+    let reader = start(h, busy, Load { depth: 2, ..READER });
+    h.sleep_ms(1000).await;
+    let (alone, started) = (percentile(&reader, 99), h.cluster.world.now());
+    let update = VolumeUpdate { replica_count: Some(2), ..VolumeUpdate::default() };
+    h.execute(Request::UpdateVolume { volume, update }).await;
+    let segment = || h.cluster.state().volumes[&volume].segments[0].clone();
+    h.wait("the new replica", || segment().replicas.len() == 2).await;
+    reader.take();
+    h.wait("the rebuild", || segment().replicas.values().all(|replica| replica.in_sync.is_some())).await;
+    let (during, elapsed) = (percentile(&reader, 99), h.cluster.world.now().since(started));
+    check(
+        h,
+        during <= alone.mul_f64(1.2),
+        format!("p99 {alone:?} alone, {during:?} in a {elapsed:?} rebuild (Q3)"),
+    )
+    .await;
+}
