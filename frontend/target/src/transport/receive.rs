@@ -148,6 +148,8 @@ pub(crate) async fn run<F: OpenBackend>(queue: &Rc<Queue<F>>, surplus: Vec<u8>) 
         if let Err(exit) = parser.receive_directly().await {
             return exit;
         }
+        // Let responses and device I/O be submitted first, so that they do not wait for the next receive's copy.
+        ashlar_reactor::drained().await;
         let partial = !matches!(&parser.state, ParseState::Header(head) if head.len == 0);
         queue.partial_since.set(partial.then(ashlar_reactor::now));
         let limit = if queue.transfers.is_in_use() { R2T_RECEIVE_BYTES_MAX } else { usize::MAX };
