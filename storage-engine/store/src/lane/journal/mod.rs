@@ -34,8 +34,11 @@ pub(super) use self::progress::Ticket;
 /// Maximum concurrent journal writes. More would shrink group commit batches (S10); fewer would underuse the device.
 const BLOCKS_IN_FLIGHT: usize = 4;
 
-/// The device counts as saturated if the last journal write took this many times longer than the fastest.
+/// The device counts as saturated if recent journal writes took this many times longer than the fastest.
 const SATURATION_FACTOR: u32 = 8;
+
+/// Number of journal writes over which the latency is averaged, so that a short burst of speed does not end saturation.
+const LATENCY_SAMPLES: u32 = 8;
 
 /// Minimum number of data writes in flight for which a block waits on a saturated device. Shallow queues never wait.
 const SATURATED_WRITES_MIN: u32 = 4;
@@ -165,6 +168,8 @@ pub(super) struct Journal<W: World> {
     write_scheduled: Cell<bool>,
     /// Lowest latency of a journal write so far.
     min_latency: Cell<Duration>,
+    /// Exponential moving average of that latency.
+    mean_latency: Cell<Duration>,
     saturated: Cell<bool>,
     /// Notified when the tail advances.
     pub(super) freed: Notify,
@@ -216,6 +221,7 @@ impl<W: World> Journal<W> {
             marks: RefCell::new(None),
             write_scheduled: Cell::new(false),
             min_latency: Cell::new(Duration::MAX),
+            mean_latency: Cell::default(),
             saturated: Cell::new(false),
             freed: Notify::new(),
             checkpoint_due: Notify::new(),
@@ -541,7 +547,9 @@ impl<W: World> Journal<W> {
     /// Handles a completed block write. Blocks are acknowledged in sequence order (S5).
     fn block_written(self: &Rc<Self>, sequence: u64, latency: Duration) {
         self.min_latency.update(|min| min.min(latency));
-        self.saturated.set(latency > self.min_latency.get().saturating_mul(SATURATION_FACTOR));
+        self.mean_latency.update(|mean| mean - mean / LATENCY_SAMPLES + latency / LATENCY_SAMPLES);
+        self.saturated
+            .set(self.mean_latency.get() > self.min_latency.get().saturating_mul(SATURATION_FACTOR));
         let mut state = self.state.borrow_mut();
         let index = (sequence - state.written) as usize;
         if let Some(sent) = state.in_flight.get_mut(index) {
