@@ -220,6 +220,10 @@ bugs! {
     ReconnectToOtherCore = "M5",
     /// A takeover fences only the cores through which the new primary enters.
     FenceEntryCoreOnly = "M6",
+    /// A shard move does not copy the blocks that are written meanwhile.
+    MoveMissesWrites = "V1",
+    /// A shard move does not copy the uncommitted records.
+    MoveDropsUncommitted = "V2",
     /// The agent does not resync out-of-sync replicas.
     AgentSkipsResync = "R5",
     /// The agent removes an export along with its last replica, although a host is connected.

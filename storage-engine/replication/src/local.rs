@@ -10,7 +10,6 @@ use ashlar_store::lane::{
 };
 use ashlar_store::qos::{Cost, FlowId, Permit, Reservation};
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentId, ShardId, Version};
-use futures_util::stream::{self, StreamExt};
 
 use crate::digest::{self, Digest};
 use crate::peer::{Condition, DataOf, Location, Peer, PeerError, ReplicaReport, Update, UpdateKind};
@@ -21,9 +20,6 @@ const BASE_UNSET: Version = Version::ZERO;
 /// Stored value for a frozen base below every real version: the smallest value other than [`BASE_UNSET`]. Real epochs
 /// start at 1.
 const BASE_MIN: Version = Version { epoch: 0, sequence: 1 };
-
-/// Number of extents freed concurrently when a shard is deleted, so that their records share journal blocks.
-const CONCURRENT_FREES: usize = 64;
 
 /// Smallest internal request that counts as background I/O. Smaller ones, such as the reads of unaligned host writes,
 /// disturb other requests no more than host I/O does.
@@ -120,9 +116,17 @@ impl<W: World> LocalPeer<W> {
     }
 }
 
+impl From<LaneError> for PeerError {
+    fn from(cause: LaneError) -> Self {
+        error(cause)
+    }
+}
+
 fn error(error: LaneError) -> PeerError {
     match error {
-        LaneError::NoSpace { extent } => PeerError::NoSpace { extent: extent.index },
+        LaneError::NoSpace { extent, is_temporary } => {
+            PeerError::NoSpace { extent: extent.index, is_temporary }
+        }
         LaneError::Full(full) => PeerError::Full { cause: full.to_string() },
         LaneError::TooManyShards { .. } => PeerError::Full { cause: error.to_string() },
         LaneError::Disk(error) => PeerError::Device { cause: error.to_string() },
@@ -268,15 +272,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     }
 
     async fn delete(&self) -> Result<(), PeerError> {
-        let frees = self.lane.extents(self.slot).into_iter().map(|extent| {
-            let (version, extent) = (extent.last, self.extent(extent.index));
-            self.lane.free(Change { shard: self.slot, extent, version, origin: Origin::Copy })
-        });
-        let mut frees = stream::iter(frees).buffer_unordered(CONCURRENT_FREES);
-        while let Some(freed) = frees.next().await {
-            freed.map_err(error)?;
-        }
-        self.lane.remove_shard(self.slot).await.map_err(error)?;
+        self.lane.delete_shard(self.id).await.map_err(error)?;
         *self.recovered.borrow_mut() = None;
         Ok(())
     }

@@ -129,6 +129,8 @@ pub enum PeerError {
     NoSpace {
         /// Index of the extent in the segment.
         extent: u32,
+        /// Whether a shard move is expected to free space (PROTOCOL V6).
+        is_temporary: bool,
     },
     /// The backing file system or the lane is full. The request had no effect.
     #[error("{cause}")]
@@ -267,7 +269,7 @@ pub trait Peer<W: World>: 'static {
     /// Returns whether a power loss can discard accepted but unflushed updates.
     fn volatile(&self) -> bool;
 
-    /// Returns where the replica is stored, which is constant for the lifetime of the peer.
+    /// Returns where the replica is stored. Only a shard move within the node changes that.
     fn location(&self) -> Location;
 
     /// Returns whether the lease granted by this replica is valid at `now` (PROTOCOL R12). A read completes only with a

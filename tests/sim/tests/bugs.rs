@@ -41,6 +41,7 @@ const NO_REMOVAL: &str = "waiting for the drive's removal";
 
 fn detection(bug: Bug) -> Detection {
     match bug {
+        Bug::MoveMissesWrites | Bug::MoveDropsUncommitted => InTestFile("store/tests/lane/transfer.rs"),
         Bug::AcknowledgeBeforeAll
         | Bug::ForgetDeallocations
         | Bug::TrustReturnedInstance

@@ -179,7 +179,7 @@ impl MemoryPeer {
                 if full && !extents.contains_key(&update.extent) {
                     return Err(match self.is_sparse.get() {
                         true => PeerError::Full { cause: "injected fault".to_owned() },
-                        false => PeerError::NoSpace { extent: update.extent },
+                        false => PeerError::NoSpace { extent: update.extent, is_temporary: false },
                     });
                 }
                 let extent = extents.entry(update.extent).or_insert_with(|| Extent {

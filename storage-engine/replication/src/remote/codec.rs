@@ -98,7 +98,7 @@ impl_codec!(enum Verdict { 0 => Valid, 1 => NotLanded, 2 => Corrupt });
 impl_codec!(enum Condition { 0 => Intact, 1 => Incomplete, 2 => Damaged });
 impl_codec!(enum TailKind { 0 => Write { blocks, checksums }, 1 => Zero { blocks }, 2 => Free, 3 => Empty });
 impl_codec!(enum PeerError {
-    0 => NoSpace { extent },
+    0 => NoSpace { extent, is_temporary },
     1 => Full { cause },
     2 => Device { cause },
     3 => Mismatch { extent, blocks, suspect },

@@ -82,7 +82,7 @@ fn responses() -> Vec<(&'static str, Response)> {
     };
     vec![
         ("done", Response::Done),
-        ("no-space", failed(PeerError::NoSpace { extent: 7 })),
+        ("no-space", failed(PeerError::NoSpace { extent: 7, is_temporary: true })),
         ("full", failed(PeerError::Full { cause: cause() })),
         ("device", failed(PeerError::Device { cause: cause() })),
         ("mismatch", failed(PeerError::Mismatch { extent: 7, blocks: vec![1], suspect: false })),

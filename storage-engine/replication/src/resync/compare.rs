@@ -147,8 +147,8 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
                 let recorded = self.member.failure.borrow().clone();
                 Err(ResyncError::Replica(recorded.unwrap_or(cause)))
             }
-            (Err(ShardError::NoSpace { extent, .. }), _) => {
-                Err(ResyncError::Replica(PeerError::NoSpace { extent }))
+            (Err(ShardError::NoSpace { extent, is_temporary, .. }), _) => {
+                Err(ResyncError::Replica(PeerError::NoSpace { extent, is_temporary }))
             }
             _ => Err(ResyncError::Replica(PeerError::Detached)),
         }

@@ -37,7 +37,7 @@ pub(crate) enum Recipients<P> {
 enum RequestState<W: World, P> {
     Waiting(RequestFuture<W, P>),
     Accepted,
-    NoSpace,
+    NoSpace { is_temporary: bool },
     Failed(Box<PeerError>),
     Abandoned,
 }
@@ -109,7 +109,7 @@ impl<W: World, P: Peer<W>> ReplicaRequest<W, P> {
             }
         }
         match &self.state {
-            RequestState::Accepted | RequestState::NoSpace | RequestState::Abandoned => 0,
+            RequestState::Accepted | RequestState::NoSpace { .. } | RequestState::Abandoned => 0,
             _ if self.member.role.get() == Role::Out || shard.demoted_by.get().is_some() => {
                 self.abandon(shard);
                 0
@@ -122,8 +122,10 @@ impl<W: World, P: Peer<W>> ReplicaRequest<W, P> {
     #[cold]
     fn retry_or_fail(&mut self, shard: &ShardState<W, P>, job: &SharedJob<W>, error: PeerError) {
         let (role, backoff) = (self.member.role.get(), RETRY_BACKOFF.get(usize::from(self.retries)));
-        self.state = if matches!(error, PeerError::NoSpace { .. }) && role.is_required() {
-            RequestState::NoSpace
+        self.state = if let PeerError::NoSpace { is_temporary, .. } = error
+            && role.is_required()
+        {
+            RequestState::NoSpace { is_temporary }
         } else if error.is_transient() && backoff.is_some() && role != Role::Out {
             self.retries += 1;
             shard.request(&self.member, job, backoff)
@@ -188,10 +190,12 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
             // serves no reads, so the new primary can resolve the update instead of a rollback here.
             return (Some(lock), Err(demoted));
         }
-        let mut without_space = self.members_with(|state| matches!(state, RequestState::NoSpace));
+        let mut without_space = self.members_with(|state| matches!(state, RequestState::NoSpace { .. }));
         let error = if without_space != 0 {
             let extent = if let Job::Update(update) = &*job { update.extent } else { 0 };
-            ShardError::NoSpace { shard: shard.id, extent }
+            let full =
+                self.members_with(|state| matches!(state, RequestState::NoSpace { is_temporary: false }));
+            ShardError::NoSpace { shard: shard.id, extent, is_temporary: full == 0 }
         } else {
             // Like `NoSpace`, `Full` means that the update had no effect on that replica.
             without_space = self.members_with(|state| matches!(state.error(), Some(PeerError::Full { .. })));
@@ -240,7 +244,7 @@ impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
         for request in this.requests.iter_mut().flatten() {
             pending |= request.poll(shard, job, context);
             is_accepted |= matches!(request.state, RequestState::Accepted);
-            is_rejected |= matches!(request.state, RequestState::NoSpace | RequestState::Failed(_));
+            is_rejected |= matches!(request.state, RequestState::NoSpace { .. } | RequestState::Failed(_));
         }
         if is_accepted && shard.world.bug(Bug::AcknowledgeBeforeAll) {
             let requests = this.requests.iter_mut().flatten();

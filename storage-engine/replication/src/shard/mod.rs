@@ -70,6 +70,8 @@ pub enum ShardError {
         shard: ShardId,
         /// Index of the extent in the segment.
         extent: u32,
+        /// Whether a shard move is expected to free space (PROTOCOL V6).
+        is_temporary: bool,
     },
     /// No replica has valid data for these blocks (design D4).
     #[error("blocks {blocks:?} of extent {extent} of shard {shard} are lost")]

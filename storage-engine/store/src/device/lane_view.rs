@@ -269,6 +269,9 @@ impl Replay<'_> {
                 self.mark(*extent, |allocation| (allocation.open, allocation.suspect) = (false, false));
             }
             Record::Suspect { extent } => self.mark(*extent, |allocation| allocation.suspect = allocation.open),
+            Record::Imported { extent, version } => {
+                self.mark(*extent, |allocation| allocation.last = allocation.last.max(*version));
+            }
             Record::Resolved { extent, block, checksum } => {
                 if self.landed && self.entry(*extent).is_some_and(|entry| entry.allocation.is_some()) {
                     let chains = self.view.chains.entry(*extent).or_default();

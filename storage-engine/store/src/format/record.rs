@@ -5,7 +5,7 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::layout::{Extent, Layout, Slab};
-use super::root::{FLAG_SINGLE, ShardEntry};
+use super::root::ShardEntry;
 use crate::checksum::Checksum;
 use crate::ids::{Blocks, ExtentId, SegmentId, ShardId, Version};
 use crate::lane::{Origin, ShardSlot};
@@ -194,6 +194,13 @@ pub enum Record<'a> {
         /// Device address of the contiguous staged copy.
         address: u64,
     },
+    /// Sets the version of an extent that a shard move has copied (PROTOCOL V2).
+    Imported {
+        /// The extent.
+        extent: Extent,
+        /// Version of its last change in the source lane.
+        version: Version,
+    },
 }
 
 /// Reason a journal record is invalid.
@@ -334,6 +341,13 @@ struct RawResolved {
     checksum: U32,
 }
 
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+struct RawImported {
+    extent: U32,
+    version: RawVersion,
+}
+
 /// On-disk values of the record kinds.
 mod kind {
     pub(super) const WRITE: u8 = 1;
@@ -351,6 +365,7 @@ mod kind {
     pub(super) const EMPTY: u8 = 13;
     pub(super) const STAGED: u8 = 14;
     pub(super) const RESOLVED: u8 = 15;
+    pub(super) const IMPORTED: u8 = 16;
 }
 
 /// Size of a write record in bytes, excluding checksums.
@@ -389,6 +404,7 @@ impl<'a> Record<'a> {
                 Record::SlabAcquired { .. } | Record::SlabReleased { .. } => size_of::<RawSlab>(),
                 Record::Staged { .. } => size_of::<RawStaged>(),
                 Record::Resolved { .. } => size_of::<RawResolved>(),
+                Record::Imported { .. } => size_of::<RawImported>(),
             }
     }
 
@@ -448,6 +464,11 @@ impl<'a> Record<'a> {
                 let raw = RawMark { shard: shard.0.into(), version: (*version).into() };
                 out.copy_from_slice(raw.as_bytes());
             }
+            Record::Imported { extent, version } => {
+                out.copy_from_slice(
+                    RawImported { extent: extent.0.into(), version: (*version).into() }.as_bytes(),
+                );
+            }
             Record::Shard(entry) => out.copy_from_slice(raw_shard(entry).as_bytes()),
             Record::SlabAcquired { slab, generation } | Record::SlabReleased { slab, generation } => {
                 let raw = RawSlab { slab: slab.0.into(), generation: (*generation).into() };
@@ -491,6 +512,7 @@ impl<'a> Record<'a> {
             Record::Empty { .. } => kind::EMPTY,
             Record::Staged { .. } => kind::STAGED,
             Record::Resolved { .. } => kind::RESOLVED,
+            Record::Imported { .. } => kind::IMPORTED,
         }
     }
 
@@ -542,7 +564,7 @@ fn raw_shard(entry: &ShardEntry) -> RawShard {
         volume: entry.shard.segment.volume.into_bytes(),
         segment: entry.shard.segment.index.into(),
         shard: entry.shard.index.into(),
-        flags: if entry.single { FLAG_SINGLE } else { 0 }.into(),
+        flags: entry.flags().into(),
         committed: entry.committed.into(),
         base: entry.base.into(),
     }
@@ -617,6 +639,10 @@ impl<'a> Body<'a, '_> {
                 Blocks::new(block.into(), 1).ok_or(BadRecord::Blocks { first: block, count: 1 })?;
                 Record::Resolved { extent: self.extent(raw.extent)?, block, checksum }
             }
+            kind::IMPORTED => {
+                let raw: &RawImported = self.exact()?;
+                Record::Imported { extent: self.extent(raw.extent)?, version: raw.version.get() }
+            }
             kind => return Err(BadRecord::Kind(kind)),
         })
     }
@@ -679,14 +705,13 @@ impl<'a> Body<'a, '_> {
     fn shard(&self) -> Result<Record<'a>, BadRecord> {
         let raw: &RawShard = self.exact()?;
         let flags = raw.flags.get();
-        if flags & !FLAG_SINGLE != 0 {
-            return Err(BadRecord::Flags(flags as u8));
-        }
+        let (single, stage) = ShardEntry::decode_flags(flags).ok_or(BadRecord::Flags(flags as u8))?;
         let segment = SegmentId { volume: Uuid::from_bytes(raw.volume), index: raw.segment.get() };
         Ok(Record::Shard(ShardEntry {
             slot: ShardSlot(raw.slot.get()),
             shard: ShardId { segment, index: raw.shard.get() },
-            single: flags & FLAG_SINGLE != 0,
+            single,
+            stage,
             committed: raw.committed.get(),
             base: raw.base.get(),
         }))

@@ -9,10 +9,14 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::block::{self, BadBlock, BlockKind, BlockLocation, DeviceId, HEADER_BYTES, PageRef, bad_field};
 use super::layout::{Area, Layout, Slab, Slot};
 use crate::ids::{SegmentId, ShardId, Version};
-use crate::lane::ShardSlot;
+use crate::lane::{ShardSlot, ShardStage};
 
 /// Shard flag: single-replica mode (PROTOCOL S2).
-pub(crate) const FLAG_SINGLE: u32 = 1 << 0;
+const FLAG_SINGLE: u32 = 1 << 0;
+
+/// Shard flags: the stages of a move, which exclude each other (PROTOCOL V4).
+const FLAG_INCOMING: u32 = 1 << 1;
+const FLAG_RETIRED: u32 = 1 << 2;
 
 /// Checkpointed state of a lane.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,6 +64,30 @@ pub struct ShardEntry {
     pub committed: Version,
     /// Base version for resync (PROTOCOL R5).
     pub base: Version,
+    /// Whether this copy is live or part of a move.
+    pub stage: ShardStage,
+}
+
+impl ShardEntry {
+    pub(super) fn flags(&self) -> u32 {
+        let stage = match self.stage {
+            ShardStage::Live => 0,
+            ShardStage::Incoming => FLAG_INCOMING,
+            ShardStage::Retired => FLAG_RETIRED,
+        };
+        stage | if self.single { FLAG_SINGLE } else { 0 }
+    }
+
+    /// Returns the single-replica flag and the stage, or `None` if `flags` is invalid.
+    pub(super) fn decode_flags(flags: u32) -> Option<(bool, ShardStage)> {
+        let stage = match flags & !FLAG_SINGLE {
+            0 => ShardStage::Live,
+            FLAG_INCOMING => ShardStage::Incoming,
+            FLAG_RETIRED => ShardStage::Retired,
+            _ => return None,
+        };
+        Some((flags & FLAG_SINGLE != 0, stage))
+    }
 }
 
 /// An encoded root. Write order: body, flush, first block, flush.
@@ -292,7 +320,7 @@ fn push_shard(body: &mut Vec<u8>, entry: &ShardEntry) {
         segment: entry.shard.segment.index.into(),
         shard: entry.shard.index.into(),
         slot: entry.slot.0.into(),
-        flags: if entry.single { FLAG_SINGLE } else { 0 }.into(),
+        flags: entry.flags().into(),
         committed: entry.committed.into(),
         base: entry.base.into(),
     };
@@ -400,14 +428,13 @@ fn slab_entry(bytes: &[u8], layout: &Layout) -> Result<SlabEntry, BadBlock> {
 fn shard_entry(bytes: &[u8]) -> Result<ShardEntry, BadBlock> {
     let raw: &RawShard = block::fields(bytes, 0)?;
     let flags = raw.flags.get();
-    if flags & !FLAG_SINGLE != 0 {
-        return Err(bad_field("shard flags", flags));
-    }
+    let (single, stage) = ShardEntry::decode_flags(flags).ok_or_else(|| bad_field("shard flags", flags))?;
     let segment = SegmentId { volume: Uuid::from_bytes(raw.volume), index: raw.segment.get() };
     Ok(ShardEntry {
         slot: ShardSlot(raw.slot.get()),
         shard: ShardId { segment, index: raw.shard.get() },
-        single: flags & FLAG_SINGLE != 0,
+        single,
+        stage,
         committed: raw.committed.get(),
         base: raw.base.get(),
     })

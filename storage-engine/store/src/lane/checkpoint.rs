@@ -320,7 +320,7 @@ impl<W: World> Inner<W> {
 }
 
 /// Builds the carried-forward copy of a record.
-fn carried(old: &Uncommitted) -> Record<'_> {
+pub(super) fn carried(old: &Uncommitted) -> Record<'_> {
     let subject = ChangeSubject { carried: true, ..old.subject };
     match &old.kind {
         UncommittedKind::Write { blocks, checksums } => {

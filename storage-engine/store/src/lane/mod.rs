@@ -13,13 +13,16 @@
 //! | `checkpoint` | writes dirty metadata and advances the journal tail |
 //! | `recovery` | crash recovery |
 //! | `staging` | double writes for devices that tear blocks |
+//! | `export`, `import` | copying a shard to another lane |
 //! | `slabs` | slab ownership shared by a device's lanes |
 
 mod checkpoint;
 mod checksum_cache;
 mod checksum_io;
+mod export;
 mod first_writes;
 mod flush;
+mod import;
 mod journal;
 mod read;
 mod recovery;
@@ -53,11 +56,13 @@ use crate::format::{JournalBuilder, Record, Root, Slot};
 use crate::ids::{ShardId, Version};
 use crate::qos::{BackgroundThrottle, FairQueue};
 
+pub use self::export::{BadSectors, Batch, ExportProgress, ShardMetadata, TransferError};
 pub use self::recovery::OpenError;
 pub use self::slabs::SlabMap;
+pub use self::staging::STAGING_EXTENTS;
 pub use self::types::{
-    BufferSource, Change, ExtentReport, LaneConfig, LaneError, LaneLocation, Order, Origin, ReadData,
-    ShardMarks, ShardReport, ShardSlot, Space, TailKind, TailRecord, Verdict, Write,
+    BufferSource, Change, ExtentReport, LaneConfig, LaneError, LaneLocation, Occupancy, Order, Origin,
+    ReadData, ShardMarks, ShardReport, ShardSlot, ShardStage, Space, TailKind, TailRecord, Verdict, Write,
 };
 
 /// Immutable data type of a [`World`].
@@ -127,6 +132,13 @@ struct Inner<W: World> {
     reports: Vec<ShardReport>,
     /// Serializes slab acquisition and release, and space reservation on sparse devices.
     allocation_lock: FifoMutex,
+    export: RefCell<Option<Box<export::Export>>>,
+    /// The shard being imported. An import cannot continue after recovery, which may have lost batches.
+    import: Cell<Option<ShardId>>,
+    /// Serializes imports and shard deletions.
+    import_lock: FifoMutex,
+    /// See [`Lane::set_expects_space`].
+    expects_space: Cell<bool>,
     /// Number of [`TICK`] intervals since the lane was opened. Each extent records its value at the last write.
     ticks: Cell<u64>,
     checkpoints: Cell<u64>,
@@ -263,6 +275,15 @@ impl<W: World> Lane<W> {
     /// # Errors
     /// Fails if the lane has stopped or reached its shard limit.
     pub async fn shard(&self, id: ShardId) -> Result<ShardSlot, LaneError> {
+        self.add_shard(id, ShardStage::Live).await
+    }
+
+    /// Returns the slot of a shard, if the lane has it.
+    pub fn slot(&self, id: ShardId) -> Option<ShardSlot> {
+        self.0.tables.borrow().slot(id)
+    }
+
+    async fn add_shard(&self, id: ShardId, stage: ShardStage) -> Result<ShardSlot, LaneError> {
         let inner = &self.0;
         inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
         let mut tables = inner.tables.borrow_mut();
@@ -275,7 +296,7 @@ impl<W: World> Lane<W> {
             return Err(LaneError::TooManyShards { max });
         }
         let slot = tables.unused_slot();
-        let state = ShardState::new(id);
+        let state = ShardState { stage, ..ShardState::new(id) };
         let entry = state.entry(slot);
         tables.add_shard(slot, state);
         drop(tables);
@@ -396,6 +417,16 @@ impl<W: World> Lane<W> {
         let (used, free) = tables.counts();
         let unowned = self.0.slabs.unowned() * u64::from(tables.layout.extents_per_slab());
         Space { used, free: free + unowned }
+    }
+
+    /// Returns the space that the lane's shards occupy.
+    pub fn occupancy(&self) -> Occupancy {
+        self.0.tables.borrow().occupancy()
+    }
+
+    /// Sets whether [`LaneError::NoSpace`] is reported as temporary. Initially it is not.
+    pub fn set_expects_space(&self, expects_space: bool) {
+        self.0.expects_space.set(expects_space);
     }
 
     /// Changes [`LaneConfig::cache_pages`]. A cache above the new limit shrinks in the background.

@@ -21,7 +21,7 @@ use crate::format::{Extent, Record};
 use crate::ids::{Blocks, EXTENT_BLOCKS};
 
 /// Staging extents per lane: one being filled, one draining and one spare.
-const STAGING_EXTENTS: usize = 3;
+pub const STAGING_EXTENTS: usize = 3;
 
 /// Poll interval while waiting for a staging extent to become reusable.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -105,7 +105,7 @@ impl<W: World> Inner<W> {
         loop {
             self.journal.check()?;
             if self.staging.extents.borrow().len() < 2 {
-                return Err(LaneError::NoSpace { extent: change.extent });
+                return Err(LaneError::NoSpace { extent: change.extent, is_temporary: false });
             }
             if let Some((extent, block)) = self.staging.allocate(count, self.journal.landed_durable()) {
                 return Ok(self.site.layout.extent_block(extent, block));

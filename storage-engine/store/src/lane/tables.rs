@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, VecDeque};
 use rustc_hash::{FxHashMap, FxHashSet};
 use smallvec::SmallVec;
 
-use super::types::{ShardSlot, TailKind, TailRecord, Verdict};
+use super::types::{Occupancy, ShardSlot, ShardStage, TailKind, TailRecord, Verdict};
 use crate::checksum::Checksum;
 use crate::format::{Allocation, ChangeSubject, Entry, Extent, Layout, PageRef, ShardEntry, Slab};
 use crate::ids::{Blocks, ExtentId, ShardId, Version};
@@ -214,6 +214,7 @@ pub(super) struct ShardState {
     pub(super) committed: Version,
     pub(super) base: Version,
     pub(super) single: bool,
+    pub(super) stage: ShardStage,
     pub(super) uncommitted: VecDeque<Uncommitted>,
     /// Whether the shard is queued in [`Tables::pending_marks`].
     pub(super) mark_pending: bool,
@@ -226,6 +227,7 @@ impl ShardState {
             committed: Version::ZERO,
             base: Version::ZERO,
             single: false,
+            stage: ShardStage::Live,
             uncommitted: VecDeque::new(),
             mark_pending: false,
         }
@@ -238,6 +240,7 @@ impl ShardState {
             committed: entry.committed,
             base: entry.base,
             single: entry.single,
+            stage: entry.stage,
             uncommitted: VecDeque::new(),
             mark_pending: false,
         }
@@ -245,7 +248,14 @@ impl ShardState {
 
     /// Returns the shard's on-disk entry.
     pub(super) fn entry(&self, slot: ShardSlot) -> ShardEntry {
-        ShardEntry { shard: self.id, slot, single: self.single, committed: self.committed, base: self.base }
+        ShardEntry {
+            shard: self.id,
+            slot,
+            single: self.single,
+            committed: self.committed,
+            base: self.base,
+            stage: self.stage,
+        }
     }
 
     /// Advances the commit watermark to `version`. Returns whether it moved.
@@ -295,12 +305,17 @@ impl ShardState {
 struct ExtentIndex {
     by_id: FxHashMap<ExtentId, Extent>,
     by_shard: FxHashMap<ShardSlot, FxHashSet<Extent>>,
+    /// Number of extents in each slab that has any.
+    by_slab: FxHashMap<u32, u32>,
+    extents_per_slab: u32,
 }
 
 impl ExtentIndex {
     fn insert(&mut self, id: ExtentId, shard: ShardSlot, extent: Extent) {
         self.by_id.insert(id, extent);
-        self.by_shard.entry(shard).or_default().insert(extent);
+        if self.by_shard.entry(shard).or_default().insert(extent) {
+            *self.by_slab.entry(extent.0 / self.extents_per_slab).or_default() += 1;
+        }
     }
 
     /// Removes the mapping for `id` if it still points to `extent`.
@@ -308,7 +323,12 @@ impl ExtentIndex {
         if self.by_id.get(&id) == Some(&extent) {
             self.by_id.remove(&id);
         }
-        self.by_shard.entry(shard).or_default().remove(&extent);
+        let slab = extent.0 / self.extents_per_slab;
+        if self.by_shard.entry(shard).or_default().remove(&extent)
+            && let Some(count @ 2..) = self.by_slab.remove(&slab)
+        {
+            self.by_slab.insert(slab, count - 1);
+        }
     }
 }
 
@@ -335,7 +355,7 @@ impl Tables {
         Self {
             layout,
             slabs: Slabs::default(),
-            index: ExtentIndex::default(),
+            index: ExtentIndex { extents_per_slab: layout.extents_per_slab(), ..ExtentIndex::default() },
             free: BTreeSet::new(),
             shards: FxHashMap::default(),
             by_shard: FxHashMap::default(),
@@ -538,6 +558,10 @@ impl Tables {
         let all = self.slabs.iter().count() as u64 * u64::from(self.layout.extents_per_slab());
         let free = self.free.len() as u64;
         (all - free - self.staging_extents, free)
+    }
+
+    pub(super) fn occupancy(&self) -> Occupancy {
+        Occupancy { extents: self.index.by_id.len() as u64, slabs: self.index.by_slab.len() as u64 }
     }
 
     /// Returns an empty slab that can be released, with its owner generation. Skips slabs with table writes in flight,

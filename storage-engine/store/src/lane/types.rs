@@ -12,6 +12,17 @@ use crate::ids::{Blocks, ExtentId, ShardId, Version};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardSlot(pub u32);
 
+/// The part that a lane's copy of a shard plays in a shard move (PROTOCOL V4).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ShardStage {
+    /// The authoritative copy, and the only one that may be served.
+    Live,
+    /// The destination of a move. It is complete only if the source is retired.
+    Incoming,
+    /// The source of a committed move. It may be stale.
+    Retired,
+}
+
 /// Origin of a change (PROTOCOL S3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
@@ -87,6 +98,8 @@ pub enum LaneError {
     NoSpace {
         /// The extent that could not be allocated.
         extent: ExtentId,
+        /// Whether a shard move is expected to free space (PROTOCOL V6).
+        is_temporary: bool,
     },
     /// The backing storage of a sparse device is full. The change was not applied.
     #[error(transparent)]
@@ -207,6 +220,15 @@ pub struct Space {
     pub used: u64,
     /// Extents available for allocation, including those in unowned slabs.
     pub free: u64,
+}
+
+/// The space that a lane's shards occupy, excluding what is being freed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Occupancy {
+    /// Allocated extents.
+    pub extents: u64,
+    /// Slabs with at least one of them. Other lanes cannot use the rest of these slabs (PROTOCOL S16).
+    pub slabs: u64,
 }
 
 /// Lane tuning parameters.

@@ -24,12 +24,12 @@ const SLAB_CLAIM_ATTEMPTS: u32 = 4;
 const ZEROES: &[Checksum] = &[Checksum::ZERO; PAGE_CHECKSUMS];
 
 /// An extent that is ready for a write and has the write counted as in flight.
-struct WritableExtent {
-    extent: Extent,
+pub(super) struct WritableExtent {
+    pub(super) extent: Extent,
     /// The write needs the extent's open record, which is not durable yet.
     is_opening: bool,
     /// The allocation record, if the extent is new.
-    allocation: Option<Ticket>,
+    pub(super) allocation: Option<Ticket>,
 }
 
 /// A write whose record has been appended.
@@ -106,6 +106,7 @@ impl<W: World> Lane<W> {
             return self.empty(change.shard, change.version).await;
         };
         inner.tables.borrow_mut().begin_free(extent);
+        inner.track_export(extent, None);
         inner.suspects.borrow_mut().remove(extent);
         let subject = subject(change, extent);
         let ticket = inner.journal.append(&Record::Free { subject });
@@ -275,7 +276,7 @@ impl<W: World> Inner<W> {
     }
 
     #[inline]
-    fn end_write(&self, target: &WritableExtent) {
+    pub(super) fn end_write(&self, target: &WritableExtent) {
         let mut tables = self.tables.borrow_mut();
         if let Some(allocation) = &target.allocation {
             tables.finish_allocation(target.extent);
@@ -321,6 +322,9 @@ impl<W: World> Inner<W> {
         if self.cache.borrow().is_checkpoint_due() {
             self.journal.checkpoint_due.notify_one();
         }
+        if self.export.borrow().is_some() {
+            self.track_export(extent, Some(blocks));
+        }
         let suspect = self.tables.borrow_mut().record_write(extent, version, self.ticks.get());
         if suspect {
             self.mark_verified(extent, blocks);
@@ -356,7 +360,7 @@ impl<W: World> Inner<W> {
     }
 
     /// Like [`Inner::try_begin_write`], but waits for journal space and allocates the extent (design §6).
-    async fn begin_write(
+    pub(super) async fn begin_write(
         self: &Rc<Self>,
         change: Change,
         blocks: Blocks,
@@ -425,6 +429,10 @@ impl<W: World> Inner<W> {
             if self.world.bug(Bug::CapacityBeforeHandover) && self.slabs.unowned() == 0 {
                 break;
             }
+            // Waiting here would hold up the move that frees the space.
+            if self.expects_space.get() && self.is_exporting(change.shard) && self.slabs.unowned() == 0 {
+                break;
+            }
             // Losing a free extent to a concurrent writer does not mean that the device is full, so it is not counted.
             failed_attempts += u32::from(!self.claim_slab().await?);
             if self.tables.borrow().find(change.extent).is_some() {
@@ -432,7 +440,7 @@ impl<W: World> Inner<W> {
             }
         }
         self.slabs.stop_waiting(self.site.lane);
-        Err(LaneError::NoSpace { extent: change.extent })
+        Err(LaneError::NoSpace { extent: change.extent, is_temporary: self.expects_space.get() })
     }
 
     /// Preallocates the next free extent on a sparse device, because running out of space mid-write would leave blocks

@@ -9,7 +9,7 @@ use ashlar_store::format::{
     PageRef, Record, RecordChecksums, Root, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, Superblock,
     checksum_page, table,
 };
-use ashlar_store::lane::{Origin, ShardSlot};
+use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
 use ashlar_store::{Blocks, Checksum, Checksummer, ExtentId, SegmentId, ShardId, Version};
 use uuid::Uuid;
 
@@ -73,6 +73,7 @@ fn shard() -> ShardEntry {
         slot: SHARD,
         shard: ShardId { segment: SEGMENT, index: 0 },
         single: false,
+        stage: ShardStage::Live,
         committed: version(4),
         base: version(4),
     }

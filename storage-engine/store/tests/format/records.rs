@@ -6,7 +6,7 @@ use ashlar_store::format::{
     ChangeSubject, Extent, JournalBlock, JournalBuilder, JournalHeader, Record, RecordChecksums, ShardEntry,
     Slab,
 };
-use ashlar_store::lane::{Origin, ShardSlot};
+use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};
 use proptest::prelude::*;
 use uuid::Uuid;
@@ -74,6 +74,7 @@ fn shard() -> impl Strategy<Value = ShardEntry> {
             slot: ShardSlot(slot),
             shard: ShardId { segment, index },
             single,
+            stage: [ShardStage::Live, ShardStage::Incoming, ShardStage::Retired][index as usize % 3],
             committed,
             base,
         },
@@ -108,6 +109,7 @@ fn record() -> impl Strategy<Value = OwnedRecord> {
         1 => mark().prop_map(move |(shard, version, _)| plain(Record::Committed { shard, version })),
         1 => mark()
             .prop_map(move |(shard, version, carried)| plain(Record::Empty { shard, version, carried })),
+        1 => (extent(), version()).prop_map(move |(extent, version)| plain(Record::Imported { extent, version })),
         1 => shard().prop_map(move |entry| plain(Record::Shard(entry))),
         1 => mark().prop_map(move |(shard, _, _)| plain(Record::ShardRemoved { shard })),
         1 => (slab(), any::<u64>())

@@ -7,7 +7,7 @@ use ashlar_store::format::{
     JournalBlock, JournalBuilder, JournalHeader, Label, Layout, PageRef, Record, RecordChecksums, Root,
     RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, checksum_page, table,
 };
-use ashlar_store::lane::{Origin, ShardSlot};
+use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
 use ashlar_store::{Blocks, Checksum, ExtentId, SegmentId, ShardId, Version};
 use uuid::Uuid;
 
@@ -103,6 +103,7 @@ pub(crate) fn shard_entry(slot: u32) -> ShardEntry {
         slot: ShardSlot(slot),
         shard: ShardId { segment: SEGMENT, index: slot % 32 },
         single: slot.is_multiple_of(2),
+        stage: ShardStage::Live,
         committed: Version { epoch: 4, sequence: 1000 + u64::from(slot) },
         base: Version { epoch: 3, sequence: 900 },
     }

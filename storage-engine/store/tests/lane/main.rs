@@ -4,6 +4,7 @@ mod fixture;
 mod flush;
 mod metadata_cost;
 mod recovery;
+mod transfer;
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -323,7 +324,10 @@ fn freed_space_is_reused() {
             fixture.write(&lane, shard, extent(index), blocks(0, 1), 2).await.expect("write to new extent");
         }
         let full = fixture.write(&lane, shard, extent(capacity as u32), blocks(0, 1), 2).await;
-        assert_eq!(full.err(), Some(LaneError::NoSpace { extent: extent(capacity as u32) }));
+        assert_eq!(
+            full.err(),
+            Some(LaneError::NoSpace { extent: extent(capacity as u32), is_temporary: false })
+        );
         fixture.write(&lane, shard, extent(0), blocks(0, 1), 3).await.expect("overwrite on a full device");
         fixture.free(&lane, shard, extent(0)).await.expect("free extent");
         fixture

@@ -177,6 +177,10 @@ impl<W: World> Lane<W> {
             staging: Staging::default(),
             reports: Vec::new(),
             allocation_lock: FifoMutex::new(),
+            export: RefCell::default(),
+            import: Cell::new(None),
+            import_lock: FifoMutex::new(),
+            expects_space: Cell::new(false),
             ticks: Cell::new(0),
             checkpoints: Cell::new(0),
             checkpoint_ticks: Cell::default(),
@@ -198,12 +202,10 @@ impl<W: World> Lane<W> {
         inner.journal.set_marks(&marks);
         inner.restore_headers(lost_headers).await?;
         inner.begin_incarnation(&result, released).await?;
-        if stage_writes {
-            match inner.reserve_staging_extents().await {
-                // Reads and frees need no staging space.
-                Ok(()) | Err(LaneError::Full(_)) => {}
-                Err(error) => return Err(error.into()),
-            }
+        // Reads and frees need no staging space.
+        match if stage_writes { inner.reserve_staging_extents().await } else { Ok(()) } {
+            Ok(()) | Err(LaneError::Full(_)) => {}
+            Err(error) => return Err(error.into()),
         }
         inner.spawn_background(Rc::clone(&inner).checkpoint_loop());
         inner.spawn_background(Rc::clone(&inner).tick());
@@ -263,7 +265,7 @@ impl<W: World> Inner<W> {
     }
 
     /// Writes a journal block with the current watermarks, and makes it and all earlier blocks durable.
-    async fn sync_journal(&self) -> Result<(), LaneError> {
+    pub(super) async fn sync_journal(&self) -> Result<(), LaneError> {
         self.journal.wait_durable(&self.journal.barrier()).await?;
         self.flush().await
     }

@@ -41,6 +41,10 @@ pub(super) enum PendingRecord {
     Suspect {
         extent: Extent,
     },
+    Imported {
+        extent: Extent,
+        version: Version,
+    },
     Resolved {
         extent: Extent,
         block: u32,
@@ -191,6 +195,10 @@ impl Replay {
                     PendingRecord::Resolved { extent: *extent, block: (*block).into(), checksum: *checksum };
                 self.window.push_back((number, resolved));
             }
+            Record::Imported { extent, version } => {
+                self.window
+                    .push_back((number, PendingRecord::Imported { extent: *extent, version: *version }));
+            }
             Record::Committed { shard, version } => self.mark_committed(*shard, *version),
             Record::Shard(entry) => {
                 let mut state = ShardState::from_entry(entry);
@@ -288,6 +296,7 @@ impl PendingRecord {
             | PendingRecord::Free { subject } => subject.extent,
             PendingRecord::SetOpen { extent, .. }
             | PendingRecord::Suspect { extent }
+            | PendingRecord::Imported { extent, .. }
             | PendingRecord::Resolved { extent, .. }
             | PendingRecord::Staged { extent, .. } => *extent,
         }
@@ -344,6 +353,10 @@ pub(super) fn apply(
             if write_state == WriteState::Landed {
                 cache.set(extent, *block, *checksum);
             }
+        }
+        PendingRecord::Imported { version, .. } => {
+            let info = tables.modify(extent);
+            info.last = info.last.max(*version);
         }
         // The checksums are set by `LandedWrites` or, if in doubt, by the `verify` module.
         PendingRecord::Write { subject, .. } => {

@@ -1,0 +1,298 @@
+//! The source side of a shard move: reads a shard in batches while it keeps changing (PROTOCOL V1).
+//!
+//! All blocks start as pending. A batch takes blocks off the pending set *before* it reads them, and a change adds its
+//! blocks *when it completes*. A block that changes during its read is therefore read again. Once nothing is pending
+//! and no change is in flight, the batches add up to an exact copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Data, World};
+use futures_util::future::try_join_all;
+
+use super::read::Unverified;
+use super::tables::{ExtentInfo, Uncommitted};
+use super::types::{ExtentReport, LaneError, ShardMarks, ShardSlot, TailKind, Verdict};
+use super::{DataOf, Inner, Lane};
+use crate::checksum::{Checksum, Checksummer};
+use crate::format::Extent;
+use crate::ids::{Blocks, ExtentId, ShardId};
+
+/// Blocks per read (128 KiB). Fits the largest buffer of every [`World`].
+const CHUNK_BLOCKS: u32 = 32;
+
+/// A batch ends once it has this many blocks (1 MiB), which bounds its memory and the delay of host I/O.
+const BATCH_BLOCKS: u32 = 256;
+
+/// Maximum number of concurrent reads of a batch.
+const BATCH_READS: usize = 32;
+
+/// Reads of a range before an error or a mismatch counts as permanent.
+const READ_ATTEMPTS: u32 = 3;
+
+/// Failure to copy a shard between lanes.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TransferError {
+    /// A lane operation failed.
+    #[error(transparent)]
+    Lane(#[from] LaneError),
+    /// The shard was deleted, or the move was aborted.
+    #[error("the shard was deleted or its move was aborted")]
+    Canceled,
+    /// The destination lane already stores the shard.
+    #[error("the destination already stores the shard")]
+    Exists,
+    /// Recovery found writes that did not land, and no primary has resolved them yet (PROTOCOL R8).
+    #[error("the shard has in-doubt writes from a crash; its volume must be opened or resynced first")]
+    InDoubt,
+}
+
+/// Handling of blocks that the source device cannot read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BadSectors {
+    /// Fail, because the device may have the only copy.
+    Fail,
+    /// Copy them as lost (PROTOCOL S4), so that they are repaired from another replica.
+    MarkLost,
+}
+
+/// Progress of an export.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ExportProgress {
+    /// Number of reads and frees still to be exported.
+    pub pending: usize,
+    /// Number of completed passes over the shard.
+    pub passes: u32,
+}
+
+/// Consecutive blocks that all hold data or are all zeroed.
+#[derive(Debug)]
+pub(super) struct Run<D> {
+    pub(super) extent: u32,
+    pub(super) blocks: Blocks,
+    pub(super) data: Option<(D, Vec<Checksum>)>,
+}
+
+/// A part of a shard's data, for [`Lane::import`].
+#[derive(Debug)]
+pub struct Batch<D> {
+    /// Extents to free before the runs are applied.
+    pub(super) freed: BTreeSet<u32>,
+    pub(super) runs: Vec<Run<D>>,
+}
+
+impl<D: Data> Batch<D> {
+    /// Returns the size of the data in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.runs.iter().filter_map(|run| run.data.as_ref()).map(|(data, _)| data.len() as u64).sum()
+    }
+}
+
+/// Everything that replication knows about a shard besides its data, for [`Lane::finish_import`].
+#[derive(Debug)]
+pub struct ShardMetadata {
+    pub(super) marks: ShardMarks,
+    pub(super) extents: Vec<ExtentReport>,
+    pub(super) uncommitted: Vec<Uncommitted>,
+}
+
+/// The changes that have not been exported yet.
+#[derive(Debug)]
+pub(super) struct Export {
+    pub(super) slot: ShardSlot,
+    /// First and end block of the pending range, by extent and chunk.
+    pending: BTreeMap<(u32, u32), (u32, u32)>,
+    freed: BTreeSet<u32>,
+    /// The next chunk, so that a hot range does not starve the others.
+    cursor: (u32, u32),
+    passes: u32,
+}
+
+impl Export {
+    fn add(&mut self, extent: u32, blocks: Blocks) {
+        for chunk in blocks.first() / CHUNK_BLOCKS..blocks.end().div_ceil(CHUNK_BLOCKS) {
+            let first = blocks.first().max(chunk * CHUNK_BLOCKS);
+            let end = blocks.end().min((chunk + 1) * CHUNK_BLOCKS);
+            let range = self.pending.entry((extent, chunk)).or_insert((first, end));
+            *range = (range.0.min(first), range.1.max(end));
+        }
+    }
+
+    /// Removes the ranges of the next batch.
+    fn take(&mut self) -> Vec<(u32, Blocks)> {
+        let (mut ranges, mut blocks) = (Vec::new(), 0);
+        while blocks < BATCH_BLOCKS && ranges.len() < BATCH_READS {
+            let Some((&(extent, chunk), &(first, end))) = self.pending.range(self.cursor..).next() else {
+                (self.cursor, self.passes) = ((0, 0), self.passes.saturating_add(1));
+                break;
+            };
+            self.pending.remove(&(extent, chunk));
+            self.cursor = (extent, chunk + 1);
+            blocks += end - first;
+            ranges.extend(Blocks::new(first, end - first).map(|range| (extent, range)));
+        }
+        ranges
+    }
+}
+
+impl<W: World> Inner<W> {
+    pub(super) fn is_exporting(&self, slot: ShardSlot) -> bool {
+        self.export.borrow().as_ref().is_some_and(|export| export.slot == slot)
+    }
+
+    /// Records a change of `blocks`, or with `None` that the extent was freed.
+    #[cold]
+    pub(super) fn track_export(&self, extent: Extent, blocks: Option<Blocks>) {
+        let &ExtentInfo { id, shard, .. } = self.tables.borrow().info(extent);
+        let mut export = self.export.borrow_mut();
+        let Some(export) = export.as_mut().filter(|export| export.slot == shard) else { return };
+        match blocks {
+            Some(_) if self.world.bug(Bug::MoveMissesWrites) => {}
+            Some(blocks) => export.add(id.index, blocks),
+            None => _ = export.freed.insert(id.index),
+        }
+    }
+
+    fn with_export<T>(&self, id: ShardId, access: impl FnOnce(&mut Export) -> T) -> Result<T, TransferError> {
+        self.journal.check()?;
+        let slot = self.tables.borrow().slot(id);
+        let mut export = self.export.borrow_mut();
+        let export = export.as_deref_mut().filter(|export| Some(export.slot) == slot);
+        export.map(access).ok_or(TransferError::Canceled)
+    }
+}
+
+impl<W: World> Lane<W> {
+    /// Starts exporting a shard, which ends any other export of this lane.
+    ///
+    /// # Errors
+    /// Fails if the shard does not exist or has unresolved writes.
+    pub fn begin_export(&self, id: ShardId) -> Result<(), TransferError> {
+        let slot = self.slot(id).ok_or(TransferError::Canceled)?;
+        let committed = self.marks(slot).ok_or(TransferError::Canceled)?.committed;
+        // The destination would report these records as valid.
+        let tail = self.reports().iter().filter(|report| report.shard == id).flat_map(|report| &report.tail);
+        for record in tail.filter(|record| record.version > committed) {
+            if let TailKind::Write { checksums, .. } = &record.kind
+                && checksums.iter().any(|(_, verdict)| *verdict != Verdict::Valid)
+            {
+                return Err(TransferError::InDoubt);
+            }
+        }
+        let (pending, freed) = Default::default();
+        let mut export = Export { slot, pending, freed, cursor: (0, 0), passes: 0 };
+        self.extents(slot).iter().for_each(|extent| export.add(extent.index, Blocks::ALL));
+        self.0.export.replace(Some(Box::new(export)));
+        Ok(())
+    }
+
+    /// Stops tracking changes.
+    pub fn end_export(&self) {
+        self.0.export.take();
+    }
+
+    /// Returns the progress of a shard's export.
+    ///
+    /// # Errors
+    /// Fails if the export has ended or the lane has stopped.
+    pub fn export_progress(&self, id: ShardId) -> Result<ExportProgress, TransferError> {
+        self.0.with_export(id, |export| ExportProgress {
+            pending: export.pending.len() + export.freed.len(),
+            passes: export.passes,
+        })
+    }
+
+    /// Reads the next batch. If this fails or is canceled, or the batch is not imported, the move must be aborted.
+    ///
+    /// # Errors
+    /// Fails if the export has ended or a read fails.
+    pub async fn export(
+        &self,
+        id: ShardId,
+        bad_sectors: BadSectors,
+    ) -> Result<Batch<DataOf<W>>, TransferError> {
+        let (freed, ranges) =
+            self.0.with_export(id, |export| (std::mem::take(&mut export.freed), export.take()))?;
+        let reads = ranges.into_iter().map(|(index, blocks)| async move {
+            let extent = ExtentId { segment: id.segment, index };
+            match self.read_runs(extent, blocks).await {
+                Err(LaneError::Disk(_)) if bad_sectors == BadSectors::MarkLost => {
+                    self.salvage(extent, blocks).await
+                }
+                result => result,
+            }
+        });
+        Ok(Batch { freed, runs: try_join_all(reads).await?.into_iter().flatten().collect() })
+    }
+
+    /// Returns a shard's metadata. No change may be in flight.
+    ///
+    /// # Errors
+    /// Fails if the export has ended or the lane has stopped.
+    pub fn export_metadata(&self, id: ShardId) -> Result<ShardMetadata, TransferError> {
+        let slot = self.0.with_export(id, |export| export.slot)?;
+        let marks = self.marks(slot).ok_or(TransferError::Canceled)?;
+        let uncommitted = self.0.tables.borrow().shards[&slot].uncommitted.iter().cloned().collect();
+        Ok(ShardMetadata { marks, extents: self.extents(slot), uncommitted })
+    }
+
+    /// Reads blocks with their stored checksums. Corrupt blocks are copied as they are, so they stay detectable.
+    async fn read_runs(&self, id: ExtentId, blocks: Blocks) -> Result<Vec<Run<DataOf<W>>>, LaneError> {
+        let (checksummer, mut attempts) = (Checksummer::accelerated::<W>(id), 0);
+        loop {
+            let stored = self.checksums(id).await?;
+            if !stored[blocks.indices()].iter().any(|checksum| checksum.has_data()) {
+                return Ok(split(id.index, blocks, &stored[blocks.indices()], None));
+            }
+            attempts += 1;
+            let Unverified { buffer, checksums } = match self.read_unverified(id, blocks).await {
+                Ok(Some(read)) => read,
+                // The blocks were zeroed meanwhile.
+                Ok(None) => continue,
+                Err(LaneError::Disk(_)) if attempts < READ_ATTEMPTS => continue,
+                Err(error) => return Err(error),
+            };
+            let mut all = (blocks.first()..).zip(buffer.chunks_exact(BLOCK_BYTES)).zip(&checksums);
+            if attempts >= READ_ATTEMPTS
+                || all.all(|((block, bytes), sum)| {
+                    !sum.has_data() || checksummer.checksum(block, bytes) == *sum
+                })
+            {
+                return Ok(split(id.index, blocks, &checksums, Some(&buffer.freeze())));
+            }
+        }
+    }
+
+    /// Reads block by block, and marks the unreadable ones as lost.
+    async fn salvage(&self, id: ExtentId, blocks: Blocks) -> Result<Vec<Run<DataOf<W>>>, LaneError> {
+        let mut runs = Vec::new();
+        for block in (blocks.first()..blocks.end()).filter_map(|block| Blocks::new(block, 1)) {
+            runs.extend(match self.read_runs(id, block).await {
+                Err(LaneError::Disk(error)) => {
+                    tracing::warn!(extent = %id, %error, "moved unreadable block; a read or scrub will repair it");
+                    let mut zeroes = self.0.world.spare_buffer(1);
+                    zeroes.fill(0);
+                    split(id.index, block, &[Checksum::LOST], Some(&zeroes.freeze()))
+                }
+                result => result?,
+            });
+        }
+        Ok(runs)
+    }
+}
+
+/// Splits a range into runs, omitting blocks that were never written (PROTOCOL S14).
+fn split<D: Data>(extent: u32, range: Blocks, checksums: &[Checksum], data: Option<&D>) -> Vec<Run<D>> {
+    let (mut runs, mut start) = (Vec::new(), 0);
+    for sums in checksums.chunk_by(|a, b| a == b || a.has_data() && b.has_data()) {
+        let end = start + sums.len();
+        if sums[0] != Checksum::UNWRITTEN
+            && let Some(blocks) = Blocks::new(range.first() + start as u32, sums.len() as u32)
+        {
+            let data = data.filter(|_| sums[0].has_data());
+            let data = data.map(|data| (data.slice(start * BLOCK_BYTES..end * BLOCK_BYTES), sums.to_vec()));
+            runs.push(Run { extent, blocks, data });
+        }
+        start = end;
+    }
+    runs
+}

@@ -1,0 +1,199 @@
+//! The destination side of a shard move, and the deletion of shards (PROTOCOL V1, V2).
+//!
+//! Data is imported with [`Version::ZERO`], so recovery never reports it as uncommitted. The real versions of the
+//! extents, and the source's uncommitted records, follow at the end. One lock serializes imports and deletions, so an
+//! import cannot allocate an extent for a shard that has been deleted.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use ashlar_io::{Bug, World};
+use futures_util::future::join_all;
+
+use super::checkpoint::carried;
+use super::export::{Batch, Run, ShardMetadata, TransferError};
+use super::journal::SpaceClass;
+use super::tables::{OpenState, Uncommitted};
+use super::types::{Change, ExtentReport, LaneError, Order, Origin, ShardSlot, ShardStage, Write};
+use super::{DataOf, Lane};
+use crate::format::{ChangeSubject, Extent, Record};
+use crate::ids::{Blocks, ExtentId, ShardId, Version};
+
+/// Number of extents freed concurrently when a shard is deleted, so that their records share journal blocks.
+const CONCURRENT_FREES: usize = 64;
+
+/// Poll interval while the writes of other shards hold back the landed watermark.
+const LANDED_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+fn change(id: ShardId, shard: ShardSlot, index: u32) -> Change {
+    Change {
+        shard,
+        extent: ExtentId { segment: id.segment, index },
+        version: Version::ZERO,
+        origin: Origin::Copy,
+    }
+}
+
+impl<W: World> Lane<W> {
+    /// Adds an empty shard in [`ShardStage::Incoming`].
+    ///
+    /// # Errors
+    /// Fails if the lane already has the shard, has reached its shard limit or has stopped.
+    pub async fn begin_import(&self, id: ShardId) -> Result<(), TransferError> {
+        let _guard = self.0.import_lock.lock().await;
+        if self.slot(id).is_some() {
+            return Err(TransferError::Exists);
+        }
+        self.0.import.set(Some(id));
+        Ok(self.add_shard(id, ShardStage::Incoming).await.map(drop)?)
+    }
+
+    fn incoming(&self, id: ShardId) -> Result<ShardSlot, TransferError> {
+        self.slot(id)
+            .filter(|_| self.0.import.get() == Some(id) && self.stage(id) == Some(ShardStage::Incoming))
+            .ok_or(TransferError::Canceled)
+    }
+
+    /// Applies a batch from [`Lane::export`]. Batches must be imported in order.
+    ///
+    /// # Errors
+    /// Fails if the shard was deleted, the device is full or the lane has stopped.
+    pub async fn import(&self, id: ShardId, batch: &Batch<DataOf<W>>) -> Result<(), TransferError> {
+        let _guard = self.0.import_lock.lock().await;
+        let slot = self.incoming(id)?;
+        for &extent in &batch.freed {
+            self.free(change(id, slot, extent)).await?;
+        }
+        for run in &batch.runs {
+            self.ensure_allocated(change(id, slot, run.extent)).await?;
+        }
+        let changes = batch.runs.iter().map(|&Run { extent, blocks, ref data }| async move {
+            let change = change(id, slot, extent);
+            let Some((data, checksums)) = data else { return self.zero(change, blocks).await };
+            self.write(&Write { change, blocks, checksums, data, order: Order::Parallel }).await
+        });
+        Ok(join_all(changes).await.into_iter().collect::<Result<(), _>>()?)
+    }
+
+    async fn ensure_allocated(&self, change: Change) -> Result<Extent, LaneError> {
+        let inner = &self.0;
+        if let Some(extent) = inner.tables.borrow().find(change.extent) {
+            return Ok(extent);
+        }
+        let target = inner.begin_write(change, Blocks::ALL).await?;
+        if let Some(ticket) = &target.allocation {
+            inner.journal.wait_durable(ticket).await?;
+        }
+        inner.end_write(&target);
+        Ok(target.extent)
+    }
+
+    /// Applies the source's metadata and makes the whole copy durable. The shard stays incoming, so more batches and
+    /// another call may follow.
+    ///
+    /// # Errors
+    /// See [`Lane::import`].
+    pub async fn finish_import(&self, id: ShardId, metadata: ShardMetadata) -> Result<(), TransferError> {
+        let (inner, ShardMetadata { marks, extents, uncommitted }) = (&self.0, metadata);
+        let _guard = inner.import_lock.lock().await;
+        let slot = self.incoming(id)?;
+        for extent in extents {
+            self.import_extent(change(id, slot, extent.index), extent).await?;
+        }
+        self.mark_committed(slot, marks.committed);
+        if !inner.world.bug(Bug::MoveDropsUncommitted) {
+            self.import_uncommitted(id, slot, uncommitted).await?;
+        }
+        inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
+        let end = inner.journal.barrier().record;
+        self.update(slot, |state| (state.base, state.single) = (marks.base, marks.single)).await?;
+        // Recovery would take a corrupt block of an in-doubt first write for one that was never written (S12).
+        while inner.journal.landed_durable() < end {
+            inner.world.sleep(LANDED_POLL_INTERVAL).await;
+            inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
+            inner.sync_journal().await?;
+        }
+        Ok(())
+    }
+
+    /// Journals an extent's version and suspect flag.
+    async fn import_extent(&self, change: Change, source: ExtentReport) -> Result<(), LaneError> {
+        let (inner, extent) = (&self.0, self.ensure_allocated(change).await?);
+        inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
+        inner.tables.borrow_mut().modify(extent).last = source.last;
+        inner.journal.append(&Record::Imported { extent, version: source.last }).done();
+        if source.suspect {
+            inner.suspects.borrow_mut().remove(extent);
+            inner.tables.borrow_mut().set_open(extent, OpenState::Open);
+            inner.tables.borrow_mut().modify(extent).suspect = true;
+            inner.journal.append(&Record::Open { extent }).done();
+            inner.journal.append(&Record::Suspect { extent }).done();
+        }
+        Ok(())
+    }
+
+    /// Journals records as carried forward, so that recovery reports them but does not apply them (PROTOCOL S1).
+    async fn import_uncommitted(
+        &self,
+        id: ShardId,
+        slot: ShardSlot,
+        records: Vec<Uncommitted>,
+    ) -> Result<(), LaneError> {
+        let inner = &self.0;
+        let known: BTreeSet<_> = self.uncommitted(slot).iter().map(|record| record.version).collect();
+        for mut record in records.into_iter().filter(|record| !known.contains(&record.subject.version)) {
+            inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
+            // If the extent has been freed since, any other has the same effect: the record counts as superseded.
+            let extent = inner.tables.borrow().find(change(id, slot, record.subject.index).extent);
+            record.subject =
+                ChangeSubject { extent: extent.unwrap_or(Extent(0)), shard: slot, ..record.subject };
+            let ticket = inner.journal.append(&carried(&record));
+            ticket.done();
+            if let Some(shard) = inner.tables.borrow_mut().shards.get_mut(&slot) {
+                shard.track_uncommitted(Uncommitted { record: ticket.record, ..record });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a shard's stage, if the lane has the shard.
+    pub fn stage(&self, id: ShardId) -> Option<ShardStage> {
+        Some(self.0.tables.borrow().shards.get(&self.slot(id)?)?.stage)
+    }
+
+    /// Durably changes a shard's stage, if the lane has the shard.
+    ///
+    /// # Errors
+    /// Fails if the lane has stopped. The change may still have taken effect.
+    pub async fn set_stage(&self, id: ShardId, stage: ShardStage) -> Result<(), LaneError> {
+        let Some(slot) = self.slot(id) else { return Ok(()) };
+        self.update(slot, |state| {
+            // The slot may have been reused while the journal was full.
+            if state.id == id {
+                state.stage = stage;
+            }
+        })
+        .await
+    }
+
+    /// Durably frees a shard's extents and removes it, if the lane has the shard.
+    ///
+    /// # Errors
+    /// Fails if the lane has stopped.
+    pub async fn delete_shard(&self, id: ShardId) -> Result<(), LaneError> {
+        let _guard = self.0.import_lock.lock().await;
+        let Some(slot) = self.slot(id) else { return self.0.journal.check() };
+        if self.0.is_exporting(slot) {
+            self.end_export();
+        }
+        super::try_for_each_concurrent(
+            &self.extents(slot),
+            CONCURRENT_FREES,
+            async |extent: &ExtentReport| {
+                self.free(Change { version: extent.last, ..change(id, slot, extent.index) }).await
+            },
+        )
+        .await?;
+        self.remove_shard(slot).await
+    }
+}
