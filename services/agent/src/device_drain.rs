@@ -1,7 +1,8 @@
 //! Adds, drains and rebuilds local devices.
 //!
-//! A missing device's data is rebuilt within its pool if possible. Otherwise, and for a working device, the device is
-//! drained: the control plane places its replicas elsewhere, and it leaves the pool once it is empty (PROTOCOL R4).
+//! If the rest of its pool has the capacity, a working device is *evacuated* by shard moves, and a missing one is
+//! rebuilt there. Otherwise the control plane places replicas in other pools. An evacuation is recorded as a drain that
+//! lists no replicas. The device leaves the pool once it is empty (PROTOCOL R4).
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -35,6 +36,10 @@ fn replicas_in(state: &State, pool: PoolId) -> impl Iterator<Item = ReplicaId> {
         state.volumes.values().chain(state.adoptions.values().map(|adoption| &adoption.newest.volume));
     let replicas = volumes.flat_map(|volume| &volume.segments).flat_map(|segment| &segment.replicas);
     replicas.filter(move |(_, replica)| replica.pool == pool).map(|(id, _)| *id)
+}
+
+fn has_missing_device(state: &State, pool: PoolId) -> bool {
+    state.devices.values().any(|device| device.pool == pool && device.is_missing)
 }
 
 impl<E: Environment> Agent<E> {
@@ -77,10 +82,37 @@ impl<E: Environment> Agent<E> {
             return self.rebuild_in_pool(device).await;
         }
         let _exclusive = self.device_changes.lock().await;
-        if !self.withdraw_capacity(device).await? {
+        if self.is_capacity_needed(device).await? || !self.withdraw_capacity(device).await? {
             return Err(EngineError::DeviceInUse(device).into());
         }
         Ok(self.engine.retire_device(device).await?)
+    }
+
+    /// Returns a device's pool, and whether its other attached devices can hold what is provisioned and stored in it.
+    async fn fits_without(&self, state: &State, device: Uuid) -> Result<Option<(PoolId, bool)>, AgentError> {
+        let known = state.devices.get(&DeviceId(device)).filter(|_| self.engine.is_attached(device));
+        let Some((id, pool)) = known.and_then(|known| Some((known.pool, state.pools.get(&known.pool)?)))
+        else {
+            return Ok(None);
+        };
+        let staying = state.devices.iter().filter(|(_, other)| other.pool == id && other.draining.is_none());
+        let capacity = self.engine.pool_capacity(staying.map(|(id, _)| id.0).filter(|id| *id != device));
+        let statuses = self.engine.device_statuses().await?.into_iter();
+        let used_bytes: u64 =
+            statuses.filter(|status| status.pool_id == id.0).map(|status| status.used_bytes).sum();
+        let fits = pool.provisioned_bytes <= pool.limit_for(capacity)
+            && used_bytes.min(pool.provisioned_bytes) <= capacity;
+        Ok(Some((id, fits)))
+    }
+
+    /// Returns whether provisioned space depends on a device, which may hold no shard yet.
+    async fn is_capacity_needed(&self, device: Uuid) -> Result<bool, AgentError> {
+        let state = match self.env.read().await {
+            Err(ControlError::NotInCluster) => return Ok(false),
+            snapshot => snapshot?.state,
+        };
+        let fits = self.fits_without(&state, device).await?;
+        Ok(fits.is_some_and(|(pool, fits)| !fits && !has_missing_device(&state, pool)))
     }
 
     /// Returns a device's pool if that has no other attached device.
@@ -127,11 +159,16 @@ impl<E: Environment> Agent<E> {
             .collect())
     }
 
-    /// Returns the current cluster state and the replicas on a device that still exist in it.
+    /// Returns the current cluster state and the replicas that must move to other pools before a device can leave.
     async fn assigned_on(&self, device: Uuid) -> Result<(State, BTreeSet<ReplicaId>), AgentError> {
         let (stored, state) = (self.stored_on(device)?, self.env.read().await?.state);
         let assigned = stored.into_iter().filter(|(segment, id)| state.replica(*segment, *id).is_some());
-        let dependent = self.dependent_pool(device)?.into_iter().flat_map(|pool| replicas_in(&state, pool));
+        let undersized = match self.fits_without(&state, device).await? {
+            Some((_, true)) => return Ok((state, BTreeSet::new())),
+            Some((pool, false)) if !has_missing_device(&state, pool) => Some(pool),
+            _ => self.dependent_pool(device)?,
+        };
+        let dependent = undersized.into_iter().flat_map(|pool| replicas_in(&state, pool));
         let assigned = assigned.map(|(_, id)| id).chain(dependent).collect();
         Ok((state, assigned))
     }
@@ -256,8 +293,8 @@ impl<E: Environment> Agent<E> {
         if state.devices.get(&device).is_none_or(|device| device.draining.is_none()) {
             return Ok(());
         }
-        if !remaining.is_subset(reported) {
-            // Report replicas that were placed before this node learned of the drain.
+        if !remaining.is_subset(reported) || remaining.is_empty() && !reported.is_empty() {
+            // Report replicas that were placed before this node learned of the drain, or switch to an evacuation.
             return self.commit(Command::DrainDevice { device, replicas: Some(remaining) }).await;
         }
         if !remaining.is_empty() || self.bug(Bug::AgentNeverRetiresDevice) {

@@ -6,7 +6,7 @@ use ashlar_control::takeover::TakeoverBlocked;
 use ashlar_replication::LayoutError;
 use ashlar_volume::data_core::CoreError;
 use ashlar_volume::state::StateError;
-use ashlar_volume::{CoreStopped, EngineError};
+use ashlar_volume::{CoreStopped, EngineError, MoveError};
 
 use crate::environment::{ControlError, ExportError};
 use crate::import_plan::ImportError;
@@ -26,6 +26,9 @@ pub enum AgentError {
     /// A device or replica operation failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
+    /// A necessary shard move is blocked.
+    #[error(transparent)]
+    Move(#[from] MoveError),
     /// An operation on a data core failed.
     #[error(transparent)]
     Core(#[from] CoreError),

@@ -28,6 +28,7 @@ pub(crate) enum Task {
     HostPaths,
     Volume(VolumeId),
     Devices,
+    ShardMoves,
     GarbageCollection,
 }
 
@@ -39,6 +40,7 @@ impl Task {
             Task::HostPaths => "report host paths",
             Task::Volume(_) => "reconcile volume",
             Task::Devices => "drain or rebuild device",
+            Task::ShardMoves => "move shards",
             Task::GarbageCollection => "free obsolete replicas",
         }
     }

@@ -20,6 +20,7 @@
 //! | `missing_devices` | the effect of missing devices on volumes |
 //! | `device_drain` | draining and rebuilding local devices |
 //! | `import_plan`, `pool_import` | taking over the devices of another node |
+//! | `shard_moves` | the policy for moving shards between local devices |
 //! | `garbage_collection` | freeing obsolete replicas and deleted volumes |
 //! | `volume_records`, `roster` | local records for control plane recovery |
 //! | `report` | volatile observations for the other members |
@@ -50,6 +51,7 @@ mod report;
 mod resize;
 mod resync;
 mod roster;
+mod shard_moves;
 mod slow_replicas;
 mod takeover;
 mod unwritten;

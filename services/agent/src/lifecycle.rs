@@ -69,6 +69,7 @@ impl<E: Environment> Agent<E> {
         agent.spawn(report::submit_updates);
         agent.spawn(report::poll);
         agent.spawn(async |agent| agent.repeat(Task::Devices, Self::reconcile_devices).await);
+        agent.spawn(async |agent| agent.repeat(Task::ShardMoves, Self::reconcile_moves).await);
         agent.spawn(async |agent| agent.repeat(Task::GarbageCollection, Self::collect_garbage).await);
         agent.spawn(async |agent| {
             loop {

@@ -108,7 +108,7 @@ impl<E: Environment> Agent<E> {
             let in_pool = || devices.iter().filter(|(_, device)| device.pool == id);
             let staying = in_pool()
                 .filter(|(id, _)| state.devices.get(*id).is_none_or(|known| known.draining.is_none()));
-            let capacity_bytes = staying.filter_map(|(id, _)| self.engine.device_capacity(id.0)).sum();
+            let capacity_bytes = self.engine.pool_capacity(staying.map(|(id, _)| id.0));
             let is_volatile = in_pool().next().is_none() || in_pool().any(|(_, device)| device.is_volatile);
             let imported = state.pools.get(&PoolId(id)).filter(|_| name == imported_name(id));
             let class = self.engine.class(&name).or(imported.map(|pool| pool.class.as_str()));
@@ -126,7 +126,10 @@ impl<E: Environment> Agent<E> {
             let is_missing = !self.engine.is_attached(device.0) && !self.bug(Bug::AgentHidesMissingDevice);
             let known = state.devices.get(&device);
             let last_capacity = known.map_or(0, |known| known.capacity_bytes);
-            let capacity_bytes = self.engine.device_capacity(device.0).unwrap_or(last_capacity);
+            let capacity_bytes = match self.engine.is_attached(device.0) {
+                true => self.engine.pool_capacity([device.0].into_iter()),
+                false => last_capacity,
+            };
             let known = known.map(|known| (known.pool, &known.path, known.is_missing, known.capacity_bytes));
             if known != Some((pool, &path, is_missing, capacity_bytes)) {
                 commands.push(Command::SetDevice { device, pool, path, is_missing, capacity_bytes });

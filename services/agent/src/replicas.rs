@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ashlar_control::ids::{Instance, NodeId, PoolId, VolumeId};
+use ashlar_control::ids::{Instance, NodeId, VolumeId};
 use ashlar_control::state::{State, Volume};
 use ashlar_replication::ReplicaId;
 use ashlar_replication::remote::Identity;
@@ -106,30 +106,14 @@ impl<E: Environment> Agent<E> {
     }
 
     fn assignment(&self, state: &State, volume: &Volume) -> Result<Assignment, AgentError> {
-        let (mut pools, local) = (self.pools()?, self.engine.state()?);
+        let mut pools = self.pools()?;
         pools.retain(|pool| state.node_of(*pool) == Some(self.local.node));
         let segments = volume.segments.iter().map(|segment| {
             let replicas = segment.replicas.iter().filter(|(_, replica)| pools.contains(&replica.pool));
             replicas.map(|(id, replica)| (id.0, replica.pool.0)).collect()
         });
-        // If the whole pool is draining, a replica that was placed before the drain must still be created.
-        let has_alternative = |pool| {
-            state
-                .devices
-                .values()
-                .any(|other| other.pool == pool && other.draining.is_none() && !other.is_missing)
-        };
-        let draining = state
-            .devices
-            .iter()
-            .filter(|(_, device)| device.draining.is_some() && has_alternative(device.pool))
-            .map(|(id, _)| id.0);
-        // Until a volatile cache is registered, the control plane would trust the device after a power failure.
-        let unannounced = local.devices.iter().filter(|(_, device)| {
-            device.is_volatile && state.pools.get(&PoolId(device.pool)).is_some_and(|pool| !pool.is_volatile)
-        });
-        let excluded_devices = draining.chain(unannounced.map(|(id, _)| *id)).collect();
-        Ok(Assignment { shards: volume.shards, segments: segments.collect(), excluded_devices })
+        let excluded_devices = self.excluded_devices(state)?;
+        Ok(Assignment { layout: layout(volume)?, segments: segments.collect(), excluded_devices })
     }
 
     /// Returns the other nodes that have replicas of a volume.

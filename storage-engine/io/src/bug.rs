@@ -224,6 +224,18 @@ bugs! {
     MoveMissesWrites = "V1",
     /// A shard move does not copy the uncommitted records.
     MoveDropsUncommitted = "V2",
+    /// Updates are not flushed after a move to a volatile cache that the primary does not know about.
+    MoveHidesVolatileCache = "V3",
+    /// A shard move activates the destination without retiring the source.
+    MoveKeepsSourceLive = "V4",
+    /// An incoming copy is served although its source is missing.
+    ServeIncomingShard = "V4",
+    /// A copy of a moving shard is deleted while the other copy's device is missing.
+    DeleteUndecidedShard = "V4",
+    /// Shards stay on an oversubscribed device.
+    NeverMoveShards = "V5",
+    /// A write fails although a shard move is about to free space.
+    FailWriteBeforeMove = "V6",
     /// The agent does not resync out-of-sync replicas.
     AgentSkipsResync = "R5",
     /// The agent removes an export along with its last replica, although a host is connected.

@@ -56,22 +56,32 @@ impl<W: World> LocalPeer<W> {
     ) -> Result<Self, PeerError> {
         let slot = lane.shard(id).await.map_err(error)?;
         let recovered = lane.reports().iter().find(|report| report.shard == id).cloned();
+        Ok(Self { condition, recovered: RefCell::new(recovered), ..Self::new(world, lane, id, slot) })
+    }
+
+    /// Opens a shard that has just moved to `lane`, even if the lane has stopped.
+    pub fn moved(world: W, lane: Lane<W>, id: ShardId) -> Option<Self> {
+        let slot = lane.slot(id)?;
+        Some(Self::new(world, lane, id, slot))
+    }
+
+    fn new(world: W, lane: Lane<W>, id: ShardId, slot: ShardSlot) -> Self {
         // Use the current values, because the lane may have served I/O since recovery.
         let (committed, base, single) = match lane.marks(slot) {
             Some(marks) => (marks.committed, (marks.base != BASE_UNSET).then_some(marks.base), marks.single),
             None => (Version::ZERO, None, false),
         };
-        Ok(Self {
+        Self {
             world,
             lane,
             id,
             slot,
-            condition,
-            recovered: RefCell::new(recovered),
+            condition: Condition::Intact,
+            recovered: RefCell::default(),
             committed: Cell::new(committed),
             base: Cell::new(base),
             single: Cell::new(single),
-        })
+        }
     }
 
     /// Returns the lane that stores this replica.
@@ -113,12 +123,6 @@ impl<W: World> LocalPeer<W> {
 
     fn extent(&self, index: u32) -> ExtentId {
         ExtentId { segment: self.id.segment, index }
-    }
-}
-
-impl From<LaneError> for PeerError {
-    fn from(cause: LaneError) -> Self {
-        error(cause)
     }
 }
 

@@ -9,7 +9,6 @@ use crate::data_core::LaneId;
 use crate::engine::Engine;
 use crate::placement::PlacementMap;
 use crate::platform::{CoreStopped, Platform};
-use crate::status::EXTENT_BYTES;
 
 /// Smallest cache of a lane, in pages, even if that exceeds the budget.
 const CACHE_PAGES_MIN: u64 = 16;
@@ -34,15 +33,24 @@ impl<P: Platform> Engine<P> {
         (self.platform.cache_bytes() / (BLOCK_BYTES * lanes) as u64).max(CACHE_PAGES_MIN) as usize
     }
 
+    /// Updates the usage of all lanes in `map`, and returns their allocated extents.
+    pub(crate) async fn measure_space(
+        &self,
+        map: &mut PlacementMap,
+    ) -> Result<BTreeMap<LaneId, u64>, CoreStopped> {
+        let lanes = self.on_all_cores(|core| async move { core.occupancy() }).await?.concat();
+        for (lane, used) in &lanes {
+            if let Some(space) = map.lane_space(*lane) {
+                space.used = *used;
+            }
+        }
+        Ok(lanes.into_iter().map(|(lane, used)| (lane, used.extents)).collect())
+    }
+
     /// Measures the usage of all lanes and resizes their caches. Runs when devices change, and periodically.
     pub(crate) async fn update_budgets(&self, map: &mut PlacementMap) -> Result<(), CoreStopped> {
         self.platform.lanes_changed();
-        let used = self.on_all_cores(|core| async move { core.used_extents() }).await?;
-        let used: BTreeMap<_, _> = used.into_iter().flatten().collect();
-        for (&id, device) in &mut map.devices {
-            let used = used.range((id, 0)..=(id, u32::MAX)).map(|(_, used)| used).sum();
-            device.free_extents = (self.device_capacity(id).unwrap_or(0) / EXTENT_BYTES).saturating_sub(used);
-        }
+        let used = self.measure_space(map).await?;
         let pages = Arc::new(divide_cache(self.platform.cache_bytes(), &used));
         self.on_all_cores(|core| async move { core.resize_caches(&pages) }).await.map(drop)
     }

@@ -15,6 +15,7 @@ use tokio::sync::Mutex;
 use uuid::Uuid;
 
 use crate::data_core::DataCore;
+use crate::moves::Mover;
 use crate::placement::PlacementMap;
 use crate::platform::{CoreStopped, DeviceOf, Platform};
 use crate::settings::EngineSettings;
@@ -49,6 +50,7 @@ pub struct Engine<P: Platform> {
     /// The lock also serializes opening and freeing replicas with attaching and detaching devices. It is never held
     /// while waiting for the control plane.
     pub(crate) placement: Mutex<PlacementMap>,
+    pub(crate) mover: Mover,
     pub(crate) devices_changed: Notify,
     /// The state revision of the last backup to the devices.
     pub(crate) backup_revision: Cell<u64>,

@@ -46,6 +46,29 @@ pub enum EngineError {
     Free(Uuid, #[source] PeerError),
 }
 
+/// Failure of a shard move.
+#[derive(Debug, thiserror::Error)]
+pub enum MoveError {
+    /// The shard could not be copied.
+    #[error(transparent)]
+    Transfer(#[from] ashlar_store::lane::TransferError),
+    /// A device failed during the commit.
+    #[error("device {0} failed")]
+    DeviceFailed(Uuid),
+    /// No pause was long enough to complete the copy.
+    #[error("the destination is too slow to catch up with the writes")]
+    TooBusy,
+    /// Shards must move off a device, but none can.
+    #[error("device {0}: {1}")]
+    Blocked(Uuid, String),
+    /// The node state could not be written.
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// The node is shutting down.
+    #[error(transparent)]
+    Stopped(#[from] CoreStopped),
+}
+
 /// Error opening or claiming a device.
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Instant};
-use ashlar_store::lane::{LaneConfig, LaneLocation, SlabMap};
+use ashlar_store::lane::{LaneConfig, LaneLocation, ShardStage, SlabMap};
 use ashlar_store::{SegmentId, ShardId};
 use futures_util::future::join_all;
 use uuid::Uuid;
@@ -21,6 +21,7 @@ use crate::engine::{Device, Engine};
 use crate::error::EngineError;
 use crate::placement::{DeviceCapacity, PlacementMap};
 use crate::platform::{CoreStopped, Platform};
+use crate::space::DeviceSpace;
 use crate::state::{DeviceState, Presence};
 use crate::task::until;
 
@@ -206,9 +207,10 @@ impl<P: Platform> Engine<P> {
                 }
             };
             self.faults.borrow_mut().remove(&id);
-            map.devices.insert(id, DeviceCapacity { pool, lane_cores, free_extents: 0 });
+            self.mover.exhausted.borrow_mut().remove(&id);
+            map.attach(id, DeviceCapacity { pool, lane_cores, space: DeviceSpace::new(&device.superblock) });
             for (lane, shards) in (0..).zip(lanes) {
-                shards.into_iter().for_each(|shard| map.record(shard, (id, lane)));
+                shards.into_iter().for_each(|(shard, stage)| map.record_stage(shard, (id, lane), stage));
             }
             self.devices.borrow_mut().insert(id, device);
             if let Err(error) = self.delete_stale_segments(map, id).await {
@@ -217,6 +219,7 @@ impl<P: Platform> Engine<P> {
                 self.stop_lanes(id, format!("failed to delete stale segments: {error}")).await?;
             }
         }
+        self.recover_moves(map).await?;
         self.update_budgets(map).await
     }
 
@@ -226,7 +229,7 @@ impl<P: Platform> Engine<P> {
         device: &Device<P>,
         cores: &[CoreId],
         cache_pages: usize,
-    ) -> Result<Result<Vec<Vec<ShardId>>, String>, CoreStopped> {
+    ) -> Result<Result<Vec<Vec<(ShardId, ShardStage)>>, String>, CoreStopped> {
         let (superblock, handle) = (&device.superblock, device.handle.clone());
         let (id, layout) = (superblock.device, superblock.layout);
         let slabs = self.platform.run_on(cores.first().copied().unwrap_or(0), move |core| async move {

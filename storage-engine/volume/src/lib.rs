@@ -15,6 +15,8 @@
 //! | `core_allocator` | assigning lanes and connections to cores |
 //! | `budgets` | dividing cache memory among lanes |
 //! | `placement` | assigning shards to lanes |
+//! | `space` | quotas, and the capacity of devices and pools |
+//! | `moves` | moving shards between lanes |
 //! | `replicas` | opening and freeing local replicas |
 //! | `probes` | measuring devices and links |
 //! | `scrub_scheduler` | scheduling and resuming scrubs |
@@ -32,6 +34,7 @@ mod device_discovery;
 mod engine;
 mod error;
 mod hotplug;
+mod moves;
 mod placement;
 mod platform;
 mod pool_import;
@@ -40,6 +43,7 @@ mod qos;
 mod replicas;
 mod scrub_scheduler;
 mod settings;
+mod space;
 mod startup;
 pub mod state;
 mod state_backup;
@@ -48,7 +52,8 @@ pub mod task;
 
 pub use core_allocator::{ConnectionKey, CoreAllocator, NumaNode};
 pub use engine::Engine;
-pub use error::{DeviceError, EngineError, RecoverError};
+pub use error::{DeviceError, EngineError, MoveError, RecoverError};
+pub use moves::{MovePolicy, MoveProgress, MoveReason};
 pub use platform::{CoreStopped, DeviceOf, Platform};
 pub use pool_import::ImportedPool;
 pub use probes::ProbeResult;

@@ -7,11 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{RangeBounds, RangeInclusive};
 
-use ashlar_replication::ReplicaId;
+use ashlar_replication::{Layout, ReplicaId};
+use ashlar_store::lane::ShardStage;
 use ashlar_store::{EXTENT_BLOCKS, SegmentId, ShardId};
 use uuid::Uuid;
 
 use crate::data_core::{CoreId, LaneId};
+use crate::space::{self, DeviceSpace, LaneSpace};
 use crate::state::{ReplicaState, UsableDevices};
 
 /// The properties of a device that placement uses.
@@ -20,8 +22,7 @@ pub(crate) struct DeviceCapacity {
     pub(crate) pool: Uuid,
     /// The core that runs each lane.
     pub(crate) lane_cores: Vec<CoreId>,
-    /// Number of unallocated extents, as of the last measurement.
-    pub(crate) free_extents: u64,
+    pub(crate) space: DeviceSpace,
 }
 
 /// Number of shards in each lane.
@@ -55,6 +56,12 @@ pub(crate) struct PlacementMap {
     /// The lanes that store each shard, at most one per pool.
     lanes: BTreeMap<ShardId, BTreeSet<LaneId>>,
     counts: ShardCounts,
+    /// The copies that are not live (PROTOCOL V4).
+    remnants: BTreeMap<(ShardId, LaneId), ShardStage>,
+    /// Determines the quotas. A shard of an unknown volume has none.
+    layouts: BTreeMap<Uuid, Layout>,
+    /// Devices that get new shards only as a last resort.
+    pub(crate) excluded: BTreeSet<Uuid>,
 }
 
 impl PlacementMap {
@@ -69,6 +76,72 @@ impl PlacementMap {
             .range(ShardId { segment, index: 0 }..=ShardId { segment, index: u32::MAX })
             .next()
             .is_some()
+            || self.remnants.keys().any(|(shard, _)| shard.segment == segment)
+    }
+
+    /// Adds a device. The caller then records the shards that were found on it.
+    pub(crate) fn attach(&mut self, id: Uuid, mut device: DeviceCapacity) {
+        self.remnants.retain(|(_, lane), _| lane.0 != id);
+        for (shard, lanes) in &self.lanes {
+            for (_, lane) in lanes.iter().filter(|lane| lane.0 == id) {
+                device.space.lanes[*lane as usize].quota += self.quota(*shard);
+            }
+        }
+        self.devices.insert(id, device);
+    }
+
+    pub(crate) fn lane_space(&mut self, (device, lane): LaneId) -> Option<&mut LaneSpace> {
+        self.devices.get_mut(&device)?.space.lanes.get_mut(lane as usize)
+    }
+
+    /// Returns the number of extents that a shard can grow to.
+    pub(crate) fn quota(&self, shard: ShardId) -> u64 {
+        self.layouts.get(&shard.segment.volume).map_or(0, |layout| space::quota(layout, shard))
+    }
+
+    fn placements(&self, shards: impl RangeBounds<ShardId>) -> Vec<(ShardId, LaneId)> {
+        self.lanes.range(shards).flat_map(|(shard, lanes)| lanes.iter().map(|lane| (*shard, *lane))).collect()
+    }
+
+    /// Updates the quotas of a volume's shards. Volumes never shrink, so a smaller layout is outdated.
+    pub(crate) fn set_layout(&mut self, volume: Uuid, layout: Layout) {
+        if self.layouts.get(&volume).is_some_and(|known| known.bytes() >= layout.bytes()) {
+            return;
+        }
+        let placements = self.placements(shards_of(volume));
+        placements.iter().for_each(|(shard, lane)| self.forget(*shard, *lane));
+        self.layouts.insert(volume, layout);
+        placements.iter().for_each(|(shard, lane)| self.record(*shard, *lane));
+    }
+
+    /// Drops the layouts of volumes without shards.
+    pub(crate) fn prune_layouts(&mut self) {
+        self.layouts.retain(|volume, _| self.lanes.range(shards_of(*volume)).next().is_some());
+    }
+
+    /// Returns the shard, pool, lane and stage of each remnant on an attached device.
+    pub(crate) fn remnants(&self) -> Vec<(ShardId, Uuid, LaneId, ShardStage)> {
+        let remnants = self.remnants.iter();
+        remnants
+            .filter_map(|(&(shard, lane), &stage)| {
+                Some((shard, self.devices.get(&lane.0)?.pool, lane, stage))
+            })
+            .collect()
+    }
+
+    /// Returns whether a pool's attached devices have a copy of a shard that is not live.
+    pub(crate) fn has_remnants(&self, shard: ShardId, pool: Uuid) -> bool {
+        let in_pool = |device| self.devices.get(device).is_some_and(|device| device.pool == pool);
+        self.remnants.keys().any(|(id, (device, _))| *id == shard && in_pool(device))
+    }
+
+    pub(crate) fn forget_remnant(&mut self, shard: ShardId, lane: LaneId) {
+        self.remnants.remove(&(shard, lane));
+    }
+
+    /// Returns whether a device has any shard or remnant.
+    pub(crate) fn has_shards_on(&self, device: Uuid) -> bool {
+        self.counts.on_device(device) > 0 || self.remnants.keys().any(|(_, lane)| lane.0 == device)
     }
 
     /// Counts the shards of one volume.
@@ -100,6 +173,7 @@ impl PlacementMap {
         for replica in replicas {
             match self.lane_in(shard, replica.pool) {
                 Some(lane) => placed.push((ReplicaId(replica.id), lane)),
+                None if self.has_remnants(shard, replica.pool) => {}
                 // A missing device might already hold the shard, so place it only if all are usable (PROTOCOL R4).
                 None if replica.devices.iter().all(|device| self.is_usable(device)) => new.push(replica),
                 None => {}
@@ -107,7 +181,7 @@ impl PlacementMap {
         }
         for replica in new {
             let cores: Vec<_> = placed.iter().filter_map(|(_, lane)| self.core_of(*lane)).collect();
-            if let Some(lane) = self.select_lane(replica, volume, &cores) {
+            if let Some(lane) = self.select_lane(self.quota(shard), replica, volume, &cores) {
                 self.record(shard, lane);
                 volume.add(lane);
                 placed.push((ReplicaId(replica.id), lane));
@@ -120,19 +194,49 @@ impl PlacementMap {
     pub(crate) fn record(&mut self, shard: ShardId, lane: LaneId) {
         if self.lanes.entry(shard).or_default().insert(lane) {
             self.counts.add(lane);
+            let quota = self.quota(shard);
+            if let Some(space) = self.lane_space(lane) {
+                space.quota += quota;
+            }
+        }
+    }
+
+    /// Records a lane's copy of a shard in its current stage.
+    pub(crate) fn record_stage(&mut self, shard: ShardId, lane: LaneId, stage: ShardStage) {
+        if stage == ShardStage::Live {
+            self.forget_remnant(shard, lane);
+            self.record(shard, lane);
+        } else {
+            self.forget(shard, lane);
+            self.remnants.insert((shard, lane), stage);
+        }
+    }
+
+    /// Reverts [`Self::record`].
+    fn forget(&mut self, shard: ShardId, lane: LaneId) {
+        if !self.lanes.get_mut(&shard).is_some_and(|lanes| lanes.remove(&lane)) {
+            return;
+        }
+        if self.lanes[&shard].is_empty() {
+            self.lanes.remove(&shard);
+        }
+        if let Some(count @ 2..) = self.counts.0.remove(&lane) {
+            self.counts.0.insert(lane, count - 1);
+        }
+        let quota = self.quota(shard);
+        if let Some(space) = self.lane_space(lane) {
+            space.quota -= quota;
         }
     }
 
     /// Removes the placements of `shards` whose segment and device match.
     fn remove(&mut self, shards: impl RangeBounds<ShardId>, matches: impl Fn(SegmentId, Uuid) -> bool) {
-        let emptied = self.lanes.extract_if(shards, |shard, lanes| {
-            for lane in lanes.extract_if(.., |(device, _)| matches(shard.segment, *device)) {
-                self.counts.0.entry(lane).and_modify(|count| *count -= 1);
+        self.remnants.retain(|(shard, lane), _| !(shards.contains(shard) && matches(shard.segment, lane.0)));
+        for (shard, lane) in self.placements(shards) {
+            if matches(shard.segment, lane.0) {
+                self.forget(shard, lane);
             }
-            lanes.is_empty()
-        });
-        emptied.for_each(drop);
-        self.counts.0.retain(|_, count| *count > 0);
+        }
     }
 
     /// Removes a device and all placements on it.
@@ -169,20 +273,29 @@ impl PlacementMap {
 
     /// Selects the replica's device with the most free space per shard, then its lane with the fewest shards of the
     /// volume, then of all volumes. Ties go to the `cores` of the shard's other replicas, which saves a crossing.
-    fn select_lane(&self, replica: &ReplicaState, volume: &ShardCounts, cores: &[CoreId]) -> Option<LaneId> {
+    /// Lanes with room for `quota` come first. If there is none, a shard move makes room later (PROTOCOL V5).
+    fn select_lane(
+        &self,
+        quota: u64,
+        replica: &ReplicaState,
+        volume: &ShardCounts,
+        cores: &[CoreId],
+    ) -> Option<LaneId> {
         let devices = self
             .devices
             .iter()
             .filter(|(id, device)| device.pool == replica.pool && replica.devices.contains(id));
         // In blocks, so that the quotient keeps its precision. Full devices are ranked by shard count alone.
         let (id, device) = devices.max_by_key(|(id, device)| {
-            (device.free_extents + 1) * u64::from(EXTENT_BLOCKS) / (self.counts.on_device(**id) + 1)
+            let free_extents = device.space.extents().saturating_sub(device.space.used());
+            let share = (free_extents + 1) * u64::from(EXTENT_BLOCKS) / (self.counts.on_device(**id) + 1);
+            (!self.excluded.contains(id), device.space.headroom().any(|room| room >= quota), share)
         })?;
-        let lanes = (0..).map(|number| (*id, number)).zip(&device.lane_cores);
-        let best = lanes.min_by_key(|&(lane, core)| {
-            (volume.in_lane(lane), self.counts.in_lane(lane), !cores.contains(core))
+        let lanes = (0..).map(|number| (*id, number)).zip(&device.lane_cores).zip(device.space.headroom());
+        let best = lanes.min_by_key(|&((lane, core), room)| {
+            (room < quota, volume.in_lane(lane), self.counts.in_lane(lane), !cores.contains(core))
         });
-        best.map(|(lane, _)| lane)
+        best.map(|((lane, _), _)| lane)
     }
 }
 
@@ -204,10 +317,9 @@ mod tests {
     fn node(devices: &[(u128, &[CoreId], u64)]) -> (PlacementMap, Vec<ReplicaState>) {
         let mut map = PlacementMap::default();
         for (number, &(pool, cores, free_extents)) in (0..).zip(devices) {
-            map.devices.insert(
-                id(number),
-                DeviceCapacity { pool: id(pool), lane_cores: cores.to_vec(), free_extents },
-            );
+            let lanes = vec![LaneSpace::default(); cores.len()];
+            let space = DeviceSpace { slabs: free_extents, slab_extents: 1, staging: 0, lanes };
+            map.attach(id(number), DeviceCapacity { pool: id(pool), lane_cores: cores.to_vec(), space });
         }
         let pools = map.usable_devices().into_iter();
         (map, pools.map(|(pool, devices)| ReplicaState { id: pool, pool, devices }).collect())

@@ -30,8 +30,8 @@ pub struct OpenedReplicas {
 /// The replicas of a volume that are assigned to this node.
 #[derive(Debug, Clone)]
 pub struct Assignment {
-    /// Number of shards per segment.
-    pub shards: u32,
+    /// The volume's geometry.
+    pub layout: Layout,
     /// (replica ID, pool ID) of the local replicas of each segment.
     pub segments: Vec<Vec<(Uuid, Uuid)>>,
     /// Devices that must not receive new replicas.
@@ -49,8 +49,9 @@ impl<P: Platform> Engine<P> {
         volume: Uuid,
         assignment: Assignment,
     ) -> Result<OpenedReplicas, EngineError> {
-        let Assignment { shards, segments, excluded_devices } = assignment;
+        let Assignment { layout, segments, excluded_devices } = assignment;
         let mut map = self.placement.lock().await;
+        map.excluded.clone_from(&excluded_devices);
         let mut usable = map.usable_devices();
         usable.values_mut().for_each(|devices| devices.retain(|device| !excluded_devices.contains(device)));
         let stored =
@@ -65,7 +66,7 @@ impl<P: Platform> Engine<P> {
         };
         let unwritten = empty.iter().flat_map(|(_, replicas)| replicas).filter(is_complete);
         let unwritten = unwritten.map(|replica| ReplicaId(replica.id)).collect();
-        Ok(OpenedReplicas { shards: self.open_shards(&mut map, (volume, shards), &used).await?, unwritten })
+        Ok(OpenedReplicas { shards: self.open_shards(&mut map, (volume, layout), &used).await?, unwritten })
     }
 
     /// Opens replicas, given with their segment indices, that [`Engine::open_replicas`] has recorded, and creates their
@@ -85,20 +86,21 @@ impl<P: Platform> Engine<P> {
             stored.retain(|replica| replicas.contains_key(&ReplicaId(replica.id)));
             Some((index, stored))
         });
-        self.open_shards(&mut map, (volume, layout.shards()), &Vec::from_iter(segments)).await
+        self.open_shards(&mut map, (volume, layout), &Vec::from_iter(segments)).await
     }
 
     /// Places and opens all shards of the given replicas of each segment.
     async fn open_shards(
         &self,
         map: &mut PlacementMap,
-        (volume, shards): (Uuid, u32),
+        (volume, layout): (Uuid, Layout),
         segments: &[(u32, Vec<ReplicaState>)],
     ) -> Result<ShardCores, EngineError> {
         let (mut cores, mut by_core) = (ShardCores::new(), BTreeMap::<CoreId, Vec<_>>::new());
+        map.set_layout(volume, layout);
         let mut counts = map.volume_counts(volume);
         for &(index, ref replicas) in segments {
-            for shard in 0..shards {
+            for shard in 0..layout.shards() {
                 let shard = ShardId { segment: SegmentId { volume, index }, index: shard };
                 for (replica, lane) in map.place(shard, replicas, &mut counts) {
                     let Some(core) = map.core_of(lane) else { continue };
@@ -155,7 +157,7 @@ impl<P: Platform> Engine<P> {
     /// # Errors
     /// Fails if the node state cannot be written.
     pub async fn delete_volumes(&self, volumes: BTreeSet<Uuid>) -> Result<(), EngineError> {
-        // The lock keeps `create_shards` from reopening a replica before its record is removed.
+        // The lock keeps `create_shards` and shard moves from using a replica before its record is removed.
         let _map = self.placement.lock().await;
         let ids = volumes.clone();
         self.on_all_cores(|core| async move { ids.into_iter().for_each(|id| core.close_replicas(id, None)) })

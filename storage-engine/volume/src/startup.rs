@@ -11,7 +11,7 @@ use crate::placement::PlacementMap;
 use crate::platform::Platform;
 use crate::settings::EngineSettings;
 use crate::state::{self, KeyValueStore, MetadataStore, State};
-use crate::{hotplug, scrub_scheduler, state_backup};
+use crate::{hotplug, moves, scrub_scheduler, state_backup};
 
 impl<P: Platform> Engine<P> {
     /// Loads the node state, attaches the devices and starts the background tasks. Unusable devices are logged and
@@ -71,6 +71,7 @@ impl<P: Platform> Engine<P> {
             contention: Default::default(),
             faults: Default::default(),
             placement: Mutex::new(PlacementMap::default()),
+            mover: Default::default(),
             devices_changed: Default::default(),
             backup_revision: Default::default(),
             backup_finished: Default::default(),
@@ -87,6 +88,7 @@ impl<P: Platform> Engine<P> {
             engine.spawn(scrub_scheduler::run(Rc::clone(&engine), settings));
         }
         engine.spawn(state_backup::run(Rc::clone(&engine)));
+        engine.spawn(moves::run(Rc::clone(&engine)));
         engine.spawn(hotplug::run(Rc::clone(&engine)));
         Ok(engine)
     }

@@ -12,6 +12,7 @@ use uuid::Uuid;
 use crate::data_core::{CorePlatform as _, OperationCounts};
 use crate::engine::Engine;
 use crate::error::EngineError;
+use crate::moves::MoveProgress;
 use crate::platform::Platform;
 use crate::state::{Presence, ScrubState};
 
@@ -120,6 +121,12 @@ pub struct DeviceStatus {
     pub used_bytes: u64,
     /// Bytes of extents that are free.
     pub free_bytes: u64,
+    /// Number of lanes, or 0 if the device is missing.
+    pub lanes: u32,
+    /// Progress of the shard moves off this device, if any are due.
+    pub moves: Option<MoveProgress>,
+    /// Bytes that shard moves have copied off this device since start.
+    pub moved_bytes: u64,
     /// Journal blocks written since start.
     pub journal_writes: u64,
     /// Reads and writes of other metadata since start.
@@ -213,6 +220,8 @@ impl<P: Platform> Engine<P> {
                 path: device.path.display().to_string(),
                 pool: state.pool_name(device.pool),
                 pool_id: device.pool,
+                moves: self.mover.progress.borrow().get(&id).cloned(),
+                moved_bytes: self.mover.copied_bytes.borrow().get(&id).copied().unwrap_or(0),
                 failure: self.faults.borrow().get(&id).cloned(),
                 ..DeviceStatus::default()
             };
@@ -243,6 +252,7 @@ impl<P: Platform> Engine<P> {
         });
         for (space, counters, operations, failure) in lanes.await?.into_iter().flatten() {
             status.used_bytes += space.used * EXTENT_BYTES;
+            status.lanes += 1;
             status.journal_writes += counters.journal_writes;
             status.metadata_writes += counters.metadata_writes;
             status.failure = failure.or(status.failure.take());

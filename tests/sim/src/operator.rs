@@ -130,7 +130,11 @@ impl Operator {
                     operator.add_drive(&machine, pool).await
                 });
             }
-            5 | 6 => self.spawn_removal(format!("remove {path}"), async move |operator| {
+            6 => self.spawn_removal(format!("replace {path} while it works"), async move |operator| {
+                operator.add_drive(&machine, &drive.pool).await;
+                operator.remove_drive(&machine, &drive).await
+            }),
+            5 | 12 => self.spawn_removal(format!("remove {path}"), async move |operator| {
                 operator.remove_drive(&machine, &drive).await
             }),
             7 | 8 => self.spawn_removal(format!("break and replace {path}"), async move |operator| {

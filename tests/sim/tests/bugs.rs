@@ -41,6 +41,11 @@ const NO_REMOVAL: &str = "waiting for the drive's removal";
 
 fn detection(bug: Bug) -> Detection {
     match bug {
+        Bug::MoveHidesVolatileCache => ByScript("move_to_volatile_cache", "(V3)"),
+        Bug::MoveKeepsSourceLive => ByScript("move_crashes_and_loses_destination", "(V4)"),
+        Bug::DeleteUndecidedShard => ByScript("move_crashes_and_loses_source", "(D1, D2)"),
+        Bug::ServeIncomingShard => ByScript("move_crashes_and_loses_source", "(V4)"),
+        Bug::NeverMoveShards | Bug::FailWriteBeforeMove => ByScript("grow_after_adding_a_drive", "NoSpace"),
         Bug::MoveMissesWrites | Bug::MoveDropsUncommitted => InTestFile("store/tests/lane/transfer.rs"),
         Bug::AcknowledgeBeforeAll
         | Bug::ForgetDeallocations

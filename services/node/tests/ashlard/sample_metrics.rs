@@ -107,6 +107,9 @@ fn device() -> DeviceStatus {
     let mut latency = Histogram::default();
     latency.buckets[0] = 5;
     DeviceStatus {
+        lanes: 4,
+        moves: None,
+        moved_bytes: 0,
         missing_since_s: None,
         id: "d".to_owned(),
         path: "/dev/x".to_owned(),

@@ -235,12 +235,12 @@ fn delayed_call_neither_holds_a_failed_device_nor_reaches_it_after_reopening() {
 }
 
 #[test]
-fn shard_is_not_found_on_a_wrong_or_nonexistent_core() {
+fn shard_is_found_despite_an_outdated_location_but_not_an_invalid_one() {
     simulate(Bugs::NONE, async |world: SimWorld| {
         let Fixture { servers, .. } = fixture(&world).await;
         let peers = servers[0]
             .open_routes((VOLUME, 1), &[1, 2, 3].map(|core| ShardLocation { core, ..LOCATION }))
             .await;
-        assert_eq!(Vec::from_iter(peers.iter().map(Result::is_ok)), [false, true, false]);
+        assert_eq!(Vec::from_iter(peers.iter().map(Result::is_ok)), [true, true, false]);
     });
 }

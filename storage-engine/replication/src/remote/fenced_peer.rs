@@ -1,5 +1,7 @@
 //! Epoch checks for requests to a replica on this node, on the core where they enter (PROTOCOL R6, M6).
 
+#![allow(clippy::await_holding_refcell_ref, reason = "the borrow of a route counts a request as in flight")]
+
 use std::rc::Rc;
 
 use ashlar_io::{Instant, World};
@@ -8,48 +10,34 @@ use ashlar_store::qos::Reservation;
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
-use super::cross_core::CrossCorePeer;
 use super::fencing::Fence;
+use super::route::{LaneRoute, Route};
 use super::server::ServerNode;
 use crate::digest::Digest;
-use crate::local::LocalPeer;
 use crate::peer::{DataOf, Location, Peer, PeerError, ReplicaReport, Update};
-
-/// How a core reaches the lane of a shard replica.
-#[derive(Clone)]
-pub(super) enum LaneRoute<W: World, N> {
-    SameCore(Rc<LocalPeer<W>>),
-    CrossCore(Rc<CrossCorePeer<W, N>>),
-}
-
-impl<W: World, N> LaneRoute<W, N> {
-    pub(super) fn device(&self) -> Uuid {
-        match self {
-            Self::SameCore(peer) => peer.lane().device().0,
-            Self::CrossCore(peer) => peer.registration.device,
-        }
-    }
-
-    /// Reports to the route's users that its shard is no longer registered.
-    pub(super) fn close(&self) {
-        if let Self::CrossCore(peer) = self {
-            peer.stopped.set();
-        }
-    }
-}
 
 /// A replica on any core of this node, bound to one primary epoch. Requests fail once a newer primary has taken over.
 pub struct FencedPeer<W: World, N> {
-    route: LaneRoute<W, N>,
+    route: Rc<Route<W, N>>,
     fence: Rc<Fence>,
     epoch: u32,
+}
+
+/// Waits for the end of a pause and checks the epoch. The request must borrow the lane before its next await.
+macro_rules! admit {
+    ($self:ident) => {{
+        if $self.route.is_paused.get() {
+            Box::pin($self.route.wait_until_resumed()).await;
+        }
+        $self.fence.admit($self.epoch)?
+    }};
 }
 
 /// Runs a read-only request on the lane's core. Its result counts only if the epoch is still current afterwards.
 macro_rules! query {
     ($self:ident, $peer:ident => $request:expr) => {{
-        let _permit = $self.fence.admit($self.epoch)?;
-        let response = match &$self.route {
+        let _permit = admit!($self);
+        let response = match &*$self.route.lane() {
             LaneRoute::SameCore($peer) => $request.await,
             LaneRoute::CrossCore(peer) => peer.call(move |$peer| async move { $request.await }).await,
         }?;
@@ -60,8 +48,8 @@ macro_rules! query {
 /// Runs a modification on the lane's core.
 macro_rules! modify {
     ($self:ident, $peer:ident => $request:expr) => {{
-        let permit = $self.fence.admit($self.epoch)?;
-        match &$self.route {
+        let permit = admit!($self);
+        match &*$self.route.lane() {
             LaneRoute::SameCore($peer) => $request.await,
             LaneRoute::CrossCore(peer) => {
                 peer.modify(permit, move |$peer| async move { $request.await }).await
@@ -71,19 +59,19 @@ macro_rules! modify {
 }
 
 impl<W: World, N: ServerNode<W>> FencedPeer<W, N> {
-    pub(super) fn new(route: LaneRoute<W, N>, fence: Rc<Fence>, epoch: u32) -> Self {
+    pub(super) fn new(route: Rc<Route<W, N>>, fence: Rc<Fence>, epoch: u32) -> Self {
         Self { route, fence, epoch }
     }
 
     /// Returns the ID of the device that stores the replica.
     pub fn device(&self) -> Uuid {
-        self.route.device()
+        self.route.registration.get().device
     }
 
     /// Returns whether the lane is known to have stopped. For a lane on another core, that is the case from
     /// [`super::ReplicaServer::remove_device`] on.
     pub fn is_stopped(&self) -> bool {
-        match &self.route {
+        match &*self.route.lane() {
             LaneRoute::SameCore(peer) => peer.lane().stopped().is_some(),
             LaneRoute::CrossCore(peer) => peer.stopped.is_set(),
         }
@@ -91,13 +79,10 @@ impl<W: World, N: ServerNode<W>> FencedPeer<W, N> {
 
     /// Waits until [`Self::is_stopped`] holds.
     pub async fn stopped(&self) {
-        match &self.route {
-            LaneRoute::SameCore(peer) => drop(peer.lane().failure().await),
-            LaneRoute::CrossCore(peer) => peer.stopped.wait().await,
-        }
+        self.route.stopped().await;
     }
 
-    /// See [`LocalPeer::suspects`].
+    /// See [`crate::LocalPeer::suspects`].
     ///
     /// # Errors
     /// Fails if the primary was fenced or the replica was closed.
@@ -108,7 +93,7 @@ impl<W: World, N: ServerNode<W>> FencedPeer<W, N> {
 
 impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
     async fn report(&self) -> Result<ReplicaReport, PeerError> {
-        if let LaneRoute::CrossCore(peer) = &self.route {
+        if let Some(peer) = self.route.cross_core() {
             // An abandoned request could otherwise invalidate the report (PROTOCOL R6).
             peer.drain().await;
         }
@@ -117,14 +102,15 @@ impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
 
     #[inline]
     async fn apply(&self, update: &Update<DataOf<W>>) -> Result<(), PeerError> {
-        let permit = self.fence.admit(self.epoch)?;
-        match &self.route {
+        let permit = admit!(self);
+        match &*self.route.lane() {
             LaneRoute::SameCore(peer) => peer.apply(update).await,
             LaneRoute::CrossCore(peer) => {
                 let update = update.clone();
                 peer.modify(permit, move |peer| async move { peer.apply(&update).await }).await
             }
-        }
+        }?;
+        if self.route.is_write_through.get() { Box::pin(self.flush()).await } else { Ok(()) }
     }
 
     #[inline]
@@ -163,10 +149,8 @@ impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
 
     #[inline]
     fn set_committed(&self, version: Version) {
-        match &self.route {
-            _ if self.fence.epoch() != self.epoch => {}
-            LaneRoute::SameCore(peer) => peer.set_committed(version),
-            LaneRoute::CrossCore(peer) => peer.set_committed(version),
+        if self.fence.epoch() == self.epoch {
+            self.route.set_committed(version);
         }
     }
 
@@ -187,7 +171,7 @@ impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
     }
 
     fn location(&self) -> Location {
-        match &self.route {
+        match &*self.route.lane() {
             LaneRoute::SameCore(peer) => peer.location(),
             LaneRoute::CrossCore(peer) => Location::Node { device: peer.registration.device },
         }
@@ -195,10 +179,7 @@ impl<W: World, N: ServerNode<W>> Peer<W> for FencedPeer<W, N> {
 
     #[inline]
     fn volatile(&self) -> bool {
-        match &self.route {
-            LaneRoute::SameCore(peer) => peer.volatile(),
-            LaneRoute::CrossCore(peer) => peer.registration.is_volatile,
-        }
+        self.route.is_volatile()
     }
 
     #[inline]

@@ -6,6 +6,7 @@
 //! | `connection` | the server's handshake and its request and response loop |
 //! | `fencing` | epoch checks and lease grants on the replica side |
 //! | `fenced_peer` | a local replica behind an epoch check |
+//! | `route` | a core's way to a lane, which a shard move redirects |
 //! | `cross_core` | forwards requests to a lane on another core |
 //! | `session` | the primary's connection to a replica server, and lease renewal |
 //! | `calls` | a session's outstanding requests and unsent commit watermarks |
@@ -22,6 +23,7 @@ mod fencing;
 mod message;
 mod node_peer;
 mod peer;
+mod route;
 mod server;
 mod session;
 

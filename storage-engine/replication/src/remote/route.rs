@@ -19,7 +19,7 @@ use crate::local::LocalPeer;
 use crate::peer::Peer as _;
 
 /// Interval for checking whether the requests of a paused route have finished.
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_micros(200);
+pub(super) const DRAIN_POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 /// How a core reaches a lane.
 #[derive(Clone)]

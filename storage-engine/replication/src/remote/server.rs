@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeBounds;
 use std::rc::Rc;
 
-use ashlar_io::sync::FifoMutex;
+use ashlar_io::sync::{FifoMutex, Notify};
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Instant, World};
 use ashlar_store::lane::{BufferSource, ReadData};
 use ashlar_store::{ShardId, Version};
@@ -20,9 +20,10 @@ use futures_util::future::{join_all, try_join_all};
 use uuid::Uuid;
 
 use super::cross_core::{CrossCorePeer, Registration};
-use super::fenced_peer::{FencedPeer, LaneRoute};
+use super::fenced_peer::FencedPeer;
 use super::fencing::{Fence, LeaseHolder, TakeoverLedger, TakeoverRecord};
 use super::message::{Address, Change, Request, Response, ShardRequest};
+use super::route::{DRAIN_POLL_INTERVAL, LaneRoute, Route};
 use crate::local::LocalPeer;
 use crate::membership::ReplicaId;
 use crate::peer::{DataOf, Peer, PeerError, Update, UpdateKind};
@@ -87,6 +88,9 @@ pub struct ReplicaServer<W: World, N> {
     next_registration: Cell<u64>,
     /// Number of calls to [`Self::remove_device`].
     removed_devices: Cell<u64>,
+    /// The volume and shard that a move has paused.
+    paused: Cell<Option<(Uuid, ShardKey)>>,
+    resumed: Notify,
     volumes: RefCell<BTreeMap<Uuid, Rc<ServedVolume<W, N>>>>,
     /// Keyed by node and instance, so that a late handshake from a dead process cannot displace the running one's
     /// lease.
@@ -99,7 +103,9 @@ struct ServedVolume<W: World, N> {
     /// The shards in this core's lanes.
     registrations: RefCell<BTreeMap<ShardKey, Registration>>,
     /// The shards whose requests enter on this core.
-    routes: RefCell<BTreeMap<ShardKey, LaneRoute<W, N>>>,
+    routes: RefCell<BTreeMap<ShardKey, Rc<Route<W, N>>>>,
+    /// Cloned by each call that is opening routes.
+    lookups: Rc<()>,
     /// Held by the coordinator during a takeover.
     takeover: FifoMutex,
     /// On the coordinator, the last epoch for which all cores were fenced.
@@ -118,6 +124,8 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             identity,
             registered: RefCell::default(),
             removed_devices: Cell::default(),
+            paused: Cell::default(),
+            resumed: Notify::new(),
             volumes: RefCell::default(),
             lease_holders: RefCell::default(),
         })
@@ -169,7 +177,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         }
         let mut routes = volume.routes.borrow_mut();
         routes
-            .extract_if(.., |(replica, _), route| matches(*replica, route.device()))
+            .extract_if(.., |(replica, _), route| matches(*replica, route.registration.get().device))
             .for_each(|(_, route)| route.close());
     }
 
@@ -196,8 +204,8 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     fn volume(&self, id: Uuid) -> Rc<ServedVolume<W, N>> {
         let new = || {
             let fence = Fence::new(id, self.node.last(id), self.started, self.world.bug(Bug::AcceptOldEpoch));
-            let (registrations, routes, takeover, completed_epoch) = Default::default();
-            Rc::new(ServedVolume { fence, registrations, routes, takeover, completed_epoch })
+            let (registrations, routes, lookups, takeover, completed_epoch) = Default::default();
+            Rc::new(ServedVolume { fence, registrations, routes, lookups, takeover, completed_epoch })
         };
         Rc::clone(self.volumes.borrow_mut().entry(id).or_insert_with(new))
     }
@@ -299,22 +307,23 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     pub async fn drain(&self, volumes: impl RangeBounds<Uuid>) {
         let mut peers = Vec::new();
         for (_, volume) in self.volumes.borrow().range(volumes) {
-            peers.extend(volume.routes.borrow().values().filter_map(|route| match route {
-                LaneRoute::SameCore(_) => None,
-                LaneRoute::CrossCore(peer) => Some(Rc::clone(peer)),
-            }));
+            peers.extend(volume.routes.borrow().values().filter_map(|route| route.cross_core()));
         }
         join_all(peers.iter().map(|peer| peer.drain())).await;
     }
 
     /// Routes this core's requests for `shards` to their lanes, and returns a peer for the primary of `epoch` for each.
-    /// A shard yields an error unless it is registered in a working lane at its location.
+    /// A shard yields an error unless it is registered in a working lane.
     pub async fn open_routes(
         &self,
         (id, epoch): (Uuid, u32),
         shards: &[ShardLocation],
     ) -> Vec<Result<FencedPeer<W, N>, PeerError>> {
-        let look_up = async |&ShardLocation { replica, shard, core }: &ShardLocation| {
+        while self.paused.get().is_some_and(|(volume, _)| volume == id) {
+            self.resumed.notified().await;
+        }
+        let _lookup = Rc::clone(&self.volume(id).lookups);
+        let look_up_on = async |core: u16, (replica, shard): ShardKey| {
             // The location may come from the network.
             let core = (core < self.node.core_count()).then_some(core)?;
             let call = self.node.call(core, move |server| async move {
@@ -322,6 +331,14 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 server.registered(registration.id)?.lane().stopped().is_none().then_some(registration)
             });
             call.await?
+        };
+        let look_up = async |&ShardLocation { replica, shard, core }: &ShardLocation| {
+            if let Some(found) = look_up_on(core, (replica, shard)).await {
+                return Some(found);
+            }
+            // The shard may have moved since it was located.
+            let cores = (0..self.node.core_count()).filter(|_| core < self.node.core_count());
+            join_all(cores.map(|core| look_up_on(core, (replica, shard)))).await.into_iter().flatten().next()
         };
         let registrations = loop {
             let removed_devices = self.removed_devices.get();
@@ -336,7 +353,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             let route =
                 found.and_then(|registration| self.add_route(&volume, (replica, shard), registration));
             Ok(FencedPeer::new(
-                route.ok_or_else(|| shard_not_found(replica, shard))?,
+                route.inspect(|route| route.open(epoch)).ok_or_else(|| shard_not_found(replica, shard))?,
                 Rc::clone(&volume.fence),
                 epoch,
             ))
@@ -349,22 +366,77 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         volume: &ServedVolume<W, N>,
         key: ShardKey,
         registration: Registration,
-    ) -> Option<LaneRoute<W, N>> {
+    ) -> Option<Rc<Route<W, N>>> {
         let mut routes = volume.routes.borrow_mut();
-        let route = match routes.get(&key) {
-            // Keep the peer, which tracks the requests of its earlier users.
-            Some(route @ LaneRoute::CrossCore(peer)) if peer.registration == registration => {
-                return Some(route.clone());
-            }
-            _ if registration.core == self.node.core() => {
-                LaneRoute::SameCore(self.registered(registration.id)?)
-            }
-            _ => {
+        // Keep the route, which tracks the requests of its earlier users.
+        if let Some(route) = routes.get(&key).filter(|route| route.registration.get() == registration) {
+            return Some(Rc::clone(route));
+        }
+        let route = Route::new(self.lane_route(registration)?, registration);
+        routes.insert(key, Rc::clone(&route)).inspect(|replaced| replaced.close());
+        Some(route)
+    }
+
+    fn lane_route(&self, registration: Registration) -> Option<LaneRoute<W, N>> {
+        Some(match registration.core == self.node.core() {
+            true => LaneRoute::SameCore(self.registered(registration.id)?),
+            false => {
                 LaneRoute::CrossCore(CrossCorePeer::new(self.world.clone(), self.node.clone(), registration))
             }
+        })
+    }
+
+    fn paused_route(&self) -> Option<Rc<Route<W, N>>> {
+        let (volume, key) = self.paused.get()?;
+        self.volumes.borrow().get(&volume)?.routes.borrow().get(&key).cloned()
+    }
+
+    /// Holds this core's requests to a shard until [`Self::resume`], and waits for those in flight (PROTOCOL V3). Only
+    /// one shard can be paused at a time.
+    pub async fn pause(&self, replica: ReplicaId, shard: ShardId) {
+        let paused = Some((shard.segment.volume, (replica, shard.index)));
+        self.paused.set(paused);
+        // A route that is being opened would escape the pause.
+        let volume = self.volumes.borrow().get(&shard.segment.volume).cloned();
+        while volume.as_ref().is_some_and(|volume| Rc::strong_count(&volume.lookups) > 1) {
+            self.world.sleep(DRAIN_POLL_INTERVAL).await;
+        }
+        if let Some(route) = self.paused_route().filter(|_| self.paused.get() == paused) {
+            route.is_paused.set(true);
+            route.drain(&self.world).await;
+        }
+    }
+
+    /// Ends a pause.
+    pub fn resume(&self) {
+        self.paused_route().inspect(|route| route.resume());
+        self.paused.set(None);
+        self.resumed.notify_all();
+    }
+
+    /// Removes the registration of a paused shard, but keeps its routes. Returns whether it was registered.
+    pub fn unregister(&self, replica: ReplicaId, shard: ShardId) -> bool {
+        let volume = self.volumes.borrow().get(&shard.segment.volume).cloned();
+        let removed =
+            volume.and_then(|volume| volume.registrations.borrow_mut().remove(&(replica, shard.index)));
+        removed.and_then(|removed| self.registered.borrow_mut().remove(&removed.id)).is_some()
+    }
+
+    /// Redirects the routes of all cores to a shard that is now registered on this one. The shard must be paused
+    /// everywhere. Returns `None` if a server is not running.
+    pub async fn redirect(&self, replica: ReplicaId, shard: ShardId) -> Option<()> {
+        let registration = self.registration(shard.segment.volume, (replica, shard.index))?;
+        let redirect = move |server: Rc<Self>| async move {
+            if let Some(route) = server.paused_route() {
+                route.redirect(server.lane_route(registration)?, registration);
+                if server.world.bug(Bug::MoveHidesVolatileCache) {
+                    route.is_write_through.set(false);
+                }
+            }
+            Some(())
         };
-        routes.insert(key, route.clone()).inspect(LaneRoute::close);
-        Some(route)
+        let calls = (0..self.node.core_count()).map(|core| self.node.call(core, redirect));
+        join_all(calls).await.into_iter().try_for_each(Option::flatten)
     }
 
     fn peer(

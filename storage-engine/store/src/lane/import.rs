@@ -19,9 +19,6 @@ use super::{DataOf, Lane};
 use crate::format::{ChangeSubject, Extent, Record};
 use crate::ids::{Blocks, ExtentId, ShardId, Version};
 
-/// Number of extents freed concurrently when a shard is deleted, so that their records share journal blocks.
-const CONCURRENT_FREES: usize = 64;
-
 /// Poll interval while the writes of other shards hold back the landed watermark.
 const LANDED_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -182,17 +179,26 @@ impl<W: World> Lane<W> {
     /// Fails if the lane has stopped.
     pub async fn delete_shard(&self, id: ShardId) -> Result<(), LaneError> {
         let _guard = self.0.import_lock.lock().await;
+        self.delete_locked(id).await
+    }
+
+    /// Like [`Lane::delete_shard`], but keeps a live shard.
+    ///
+    /// # Errors
+    /// Fails if the lane has stopped.
+    pub async fn delete_remnant(&self, id: ShardId) -> Result<(), LaneError> {
+        let _guard = self.0.import_lock.lock().await;
+        if self.stage(id) == Some(ShardStage::Live) { Ok(()) } else { self.delete_locked(id).await }
+    }
+
+    async fn delete_locked(&self, id: ShardId) -> Result<(), LaneError> {
         let Some(slot) = self.slot(id) else { return self.0.journal.check() };
         if self.0.is_exporting(slot) {
             self.end_export();
         }
-        super::try_for_each_concurrent(
-            &self.extents(slot),
-            CONCURRENT_FREES,
-            async |extent: &ExtentReport| {
-                self.free(Change { version: extent.last, ..change(id, slot, extent.index) }).await
-            },
-        )
+        super::try_for_each_concurrent(self.extents(slot), async |extent: ExtentReport| {
+            self.free(Change { version: extent.last, ..change(id, slot, extent.index) }).await
+        })
         .await?;
         self.remove_shard(slot).await
     }

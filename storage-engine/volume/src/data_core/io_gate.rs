@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Buffer, Bug, World};
+use ashlar_io::{Buffer, Bug, Instant, World};
 use ashlar_replication::layout::Piece;
 use ashlar_replication::{DirtyFlag, Layout, PeerError, ShardError, Traced, VolumeError};
 use ashlar_store::lane::ReadData;
@@ -29,6 +29,10 @@ use crate::task::until;
 /// How long a request waits for a suspended volume. Shorter than the host's 30 s command timeout, so that the host gets
 /// a retryable error first.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a write is retried while shard moves free space. Also shorter than the host's timeout.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(20);
+const SPACE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Number of other cores that a Flush calls without allocating: all owners of a mirror of two devices.
 const INLINE_FLUSH_CALLS: usize = 8;
@@ -136,6 +140,9 @@ pub enum IoError {
     /// A device is full.
     #[error("no space left")]
     NoSpace,
+    /// A device is full, but a shard move is freeing space. The host should retry on this path.
+    #[error("waiting for a shard move to free space")]
+    AwaitingSpace,
     /// No replica has valid data.
     #[error("unrecovered read error")]
     Unrecovered,
@@ -175,6 +182,7 @@ impl From<VolumeError> for IoError {
     fn from(error: VolumeError) -> Self {
         match error {
             error if is_demoted(&error) => Self::NotPrimary,
+            VolumeError::Shard(ShardError::NoSpace { is_temporary: true, .. }) => Self::AwaitingSpace,
             VolumeError::Shard(
                 ShardError::NoSpace { .. } | ShardError::Failed { cause: PeerError::Full { .. }, .. },
             ) => Self::NoSpace,
@@ -317,6 +325,18 @@ impl<C: CorePlatform> IoGate<C> {
         until(self.world.sleep(OPEN_TIMEOUT), wait).await.unwrap_or(Err(IoError::NotReady))
     }
 
+    /// Delays the retry of a write that found no space (PROTOCOL V6).
+    async fn wait_for_space(&self, deadline: &mut Option<Instant>) -> Result<(), IoError> {
+        if self.world.bug(Bug::FailWriteBeforeMove) {
+            return Err(IoError::NoSpace);
+        }
+        if self.world.now() >= *deadline.get_or_insert(self.world.now() + SPACE_TIMEOUT) {
+            return Err(IoError::AwaitingSpace);
+        }
+        self.world.sleep(SPACE_RETRY_DELAY).await;
+        Ok(())
+    }
+
     /// Executes one piece of a request on the core that owns its shard, retrying if the volume is reopened. `cancel` is
     /// checked on that core, after the last wait before the shard orders the request (PROTOCOL R9).
     ///
@@ -329,6 +349,7 @@ impl<C: CorePlatform> IoGate<C> {
         request: &RequestOf<C>,
         cancel: Option<&C::CancelToken>,
     ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
+        let mut space_deadline = None;
         loop {
             let mut permit = self.enqueue(piece, request, cancel);
             (&mut permit).await;
@@ -342,8 +363,16 @@ impl<C: CorePlatform> IoGate<C> {
                 self.forward(owner, piece, request, cancel).await
             };
             permit.complete(self.world.now());
-            let Err(IoError::NotReady) = result else { return result };
-            Box::pin(self.wait_for_open(generation)).await?;
+            let is_full = match result {
+                Err(IoError::NotReady) => false,
+                Err(IoError::AwaitingSpace) => true,
+                result => return result,
+            };
+            if is_full {
+                Box::pin(self.wait_for_space(&mut space_deadline)).await?;
+            } else {
+                Box::pin(self.wait_for_open(generation)).await?;
+            }
         }
     }
 

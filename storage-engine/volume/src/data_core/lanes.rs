@@ -1,15 +1,15 @@
 //! A data core's lanes and the shard replicas stored in them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::{DiskError, DiskOperation, World};
-use ashlar_replication::{LocalPeer, MembershipError, Peer as _, PeerError, ReplicaId};
+use ashlar_replication::{LocalPeer, MembershipError, PeerError, ReplicaId};
 use ashlar_store::ShardId;
-use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, OpenError, SlabMap};
+use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, Occupancy, OpenError, ShardStage, SlabMap};
 use uuid::Uuid;
 
 use super::io_gate::GateState;
@@ -36,12 +36,13 @@ impl<C: CorePlatform> DataCore<C> {
         location: LaneLocation,
         slabs: Arc<SlabMap>,
         config: LaneConfig,
-    ) -> Result<Vec<ShardId>, OpenError> {
+    ) -> Result<Vec<(ShardId, ShardStage)>, OpenError> {
         let disk = self.platform.open_disk(&device).map_err(|error| {
             OpenError::Disk(DiskError { operation: DiskOperation::Read, block: 0, cause: error.to_string() })
         })?;
         let lane = Lane::open(self.world().clone(), disk, location, slabs, config).await?;
-        let shards = lane.shards().into_values().collect();
+        let shards = lane.shards().into_values().filter_map(|id| Some((id, lane.stage(id)?))).collect();
+        lane.set_expects_space(true);
         self.lanes.borrow_mut().insert((location.device.0, location.lane), lane);
         if self.stopped.is_canceled() {
             self.close_lanes().await;
@@ -61,8 +62,32 @@ impl<C: CorePlatform> DataCore<C> {
         self.lanes.borrow().range((device, 0)..=(device, u32::MAX)).map(|(_, lane)| lane.clone()).collect()
     }
 
-    pub(crate) fn used_extents(&self) -> Vec<(LaneId, u64)> {
-        self.lanes.borrow().iter().map(|(id, lane)| (*id, lane.space().used)).collect()
+    pub(crate) fn occupancy(&self) -> Vec<(LaneId, Occupancy)> {
+        self.lanes.borrow().iter().map(|(id, lane)| (*id, lane.occupancy())).collect()
+    }
+
+    /// Returns the lane and the number of extents of each shard.
+    pub(crate) async fn shard_sizes(&self) -> Vec<(ShardId, LaneId, u64)> {
+        let (lanes, mut sizes) = (self.lanes.borrow().clone(), Vec::new());
+        for (id, lane) in lanes {
+            sizes.extend(lane.shards().into_iter().map(|(slot, shard)| (shard, id, lane.extent_count(slot))));
+            self.world().yield_now().await;
+        }
+        sizes
+    }
+
+    /// Returns the device and the stage of each copy of a shard in this core's lanes.
+    pub fn shard_stages(&self, shard: ShardId) -> Vec<(Uuid, ShardStage)> {
+        self.lanes
+            .borrow()
+            .iter()
+            .filter_map(|((device, _), lane)| Some((*device, lane.stage(shard)?)))
+            .collect()
+    }
+
+    /// Sets the devices on which no move will free space (PROTOCOL V6).
+    pub(crate) fn set_exhausted(&self, devices: &BTreeSet<Uuid>) {
+        self.lanes.borrow().iter().for_each(|((id, _), lane)| lane.set_expects_space(!devices.contains(id)));
     }
 
     pub(crate) fn resize_caches(&self, pages: &BTreeMap<LaneId, usize>) {
@@ -160,7 +185,9 @@ impl<C: CorePlatform> DataCore<C> {
         };
         for lane in self.lanes_of(device) {
             for shard in lane.shards().into_values().filter(matches) {
-                LocalPeer::open(self.world().clone(), lane.clone(), shard).await?.delete().await?;
+                lane.delete_shard(shard)
+                    .await
+                    .map_err(|error| PeerError::Stopped { cause: error.to_string() })?;
             }
         }
         // Shutdown removes the lanes, which must not be mistaken for success.

@@ -12,6 +12,7 @@
 //! | `lease_expiry` | evicting replicas whose lease has expired |
 //! | `activity` | samples of latency, load and scheduling delay |
 //! | `resync` | starting resyncs |
+//! | `shard_move` | copying a shard and switching to the copy |
 //! | `io_gate` | admitting, holding, routing and executing host requests |
 //! | `open_volume` | an open volume and its background tasks |
 //! | `symptoms` | stalls and errors of an open volume, for the health model |
@@ -27,6 +28,7 @@ mod open_volume;
 mod platform;
 mod resync;
 mod server_node;
+mod shard_move;
 mod state;
 mod symptoms;
 mod takeover;
@@ -37,6 +39,7 @@ pub use io_gate::{Durability, IoError, IoGate, RequestOf, ShardRequest, ShardRes
 pub use membership::{MemberChange, MembershipRequest};
 pub use open_volume::{Eviction, OpenVolume};
 pub use platform::{BufferOf, CoreAddress, CoreId, CorePlatform, DiskOf, OperationCounts, RequestStage};
+pub(crate) use shard_move::{Cutover, ShardMove};
 pub(crate) use state::LaneId;
 pub use state::{CoreError, DataCore};
 pub use symptoms::Symptoms;

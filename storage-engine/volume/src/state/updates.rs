@@ -197,6 +197,24 @@ impl State {
         devices
     }
 
+    pub(crate) fn replica_mut(&mut self, segment: SegmentId, id: Uuid) -> Option<&mut ReplicaState> {
+        self.replicas
+            .get_mut(&segment.volume)?
+            .get_mut(segment.index as usize)?
+            .iter_mut()
+            .find(|replica| replica.id == id)
+    }
+
+    /// Replaces a device that has no shards with the `staying` devices of its pool, in all replicas.
+    pub(crate) fn release_device(&mut self, device: Uuid, staying: &BTreeSet<Uuid>) {
+        for (segment, id) in self.replicas_on(device) {
+            if let Some(replica) = self.replica_mut(segment, id) {
+                replica.devices.remove(&device);
+                replica.devices.extend(staying);
+            }
+        }
+    }
+
     /// Removes an empty device from its pool. Returns false if it may still hold data.
     pub(crate) fn retire_device(&mut self, device: Uuid) -> bool {
         let is_empty = !self.devices_with_data().contains(&device);

@@ -9,6 +9,7 @@ mod flush;
 mod gray;
 mod health;
 mod import;
+mod moves;
 mod operations;
 mod paths;
 mod qos;
@@ -45,8 +46,10 @@ struct Setup {
     replicas: u32,
     /// The size of the volume.
     extents: u64,
-    /// Shards, and also extents, per segment.
+    /// Shards per segment.
     shards: u32,
+    /// Extents per shard.
+    shard_extents: u64,
     /// Cores per node, or `None` for a random number.
     cores: Option<u16>,
     /// Lanes per drive, or `None` for a random number.
@@ -67,6 +70,7 @@ const PAIR: Setup = Setup {
     replicas: 2,
     extents: 2,
     shards: 2,
+    shard_extents: 1,
     cores: None,
     lanes: None,
     cache: Cache::Random,
@@ -92,6 +96,8 @@ const MANY_CORES: Setup = Setup { extents: 32, shards: 32, cores: Some(32), lane
 /// Connections are served by other cores than the lane's.
 const ONE_LANE: Setup = Setup { cores: Some(4), lanes: Some(1), ..DURABLE_PAIR };
 const TIMED: Setup = Setup { is_timed: true, cores: Some(4), lanes: Some(2), ..MIRROR };
+/// One node, one drive and one shard.
+const ONE_SHARD: Setup = Setup { nodes: &[ONE_DRIVE], replicas: 1, shards: 1, shard_extents: 2, ..PAIR };
 
 macro_rules! scripts {
     ($($module:ident::$name:ident: $setup:expr,)+) => {
@@ -142,6 +148,14 @@ scripts! {
     capacity::rebalance_onto_new_node: SIX_SEGMENTS,
     capacity::crashes_during_rebalance: SIX_SEGMENTS,
     capacity::overcommitted_pool_fills: Setup { nodes: &[ONE_DRIVE, TWO_DRIVES], shards: 32, lanes: Some(1), ..PAIR },
+    moves::move_crashes_and_loses_source: Setup { is_busy: true, ..ONE_SHARD },
+    moves::move_crashes_and_loses_destination: Setup { is_busy: true, ..ONE_SHARD },
+    moves::drive_fails_during_move: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
+    moves::replace_working_drives: BUSY_TRIPLE,
+    moves::move_to_volatile_cache: Setup { cache: Cache::Durable, ..ONE_SHARD },
+    moves::grow_after_adding_a_drive:
+        Setup { nodes: &[ONE_DRIVE; 2], extents: 42, shards: 32, shard_extents: 4, ..PAIR },
+    moves::rebalance_onto_new_drive: Setup { extents: 16, shards: 8, ..ONE_SHARD },
     cores::two_drives_use_8_cores: MANY_CORES,
     cores::four_drives_use_16_cores: Setup { nodes: &[&["a", "b", "b", "b"]], ..MANY_CORES },
     cores::eight_drives_use_32_cores: Setup { nodes: &[&["a", "a", "a", "a", "b", "b", "b", "b"]], ..MANY_CORES },
@@ -212,7 +226,7 @@ impl Script {
         let mut request = operator.create_request(setup.replicas, None, &mut harness.random());
         if let Request::CreateVolume { spec, .. } = &mut request {
             (spec.bytes, spec.shards) = (setup.extents * EXTENT_BYTES, setup.shards);
-            spec.segment_bytes = u64::from(setup.shards) * EXTENT_BYTES;
+            spec.segment_bytes = u64::from(setup.shards) * setup.shard_extents * EXTENT_BYTES;
         }
         harness.execute(request).await;
         harness.converge(Duration::ZERO).await?;

@@ -1,0 +1,64 @@
+//! Derives the engine's policy for shard moves from the cluster state (PROTOCOL V5–V7).
+
+use std::collections::BTreeSet;
+
+use ashlar_control::ids::{PoolId, VolumeId};
+use ashlar_control::state::State;
+use ashlar_volume::MovePolicy;
+use uuid::Uuid;
+
+use crate::agent::{Agent, layout};
+use crate::environment::Environment;
+use crate::error::AgentError;
+
+impl<E: Environment> Agent<E> {
+    /// Returns the local devices that must not receive shards.
+    pub(crate) fn excluded_devices(&self, state: &State) -> Result<BTreeSet<Uuid>, AgentError> {
+        // If the whole pool is draining, a replica that was placed before the drain must still be created.
+        let has_alternative = |pool| {
+            state
+                .devices
+                .values()
+                .any(|other| other.pool == pool && other.draining.is_none() && !other.is_missing)
+        };
+        let draining = state
+            .devices
+            .iter()
+            .filter(|(_, device)| device.draining.is_some() && has_alternative(device.pool));
+        // Until a volatile cache is registered, the control plane would trust the device after a power failure.
+        let local = self.engine.state()?;
+        let unannounced = local.devices.iter().filter(|(_, device)| {
+            device.is_volatile && state.pools.get(&PoolId(device.pool)).is_some_and(|pool| !pool.is_volatile)
+        });
+        Ok(draining.map(|(id, _)| id.0).chain(unannounced.map(|(id, _)| *id)).collect())
+    }
+
+    pub(crate) async fn reconcile_moves(&self) -> Result<(), AgentError> {
+        let (state, local) = (self.env.read_local().await?.state, self.engine.state()?);
+        // Until then, the member may still be replaying old log entries.
+        if !self.is_registered(&state) {
+            return Ok(());
+        }
+        let (mut policy, excluded) = (MovePolicy::default(), self.excluded_devices(&state)?);
+        for (id, device) in state.devices.iter().filter(|(id, _)| self.engine.is_attached(id.0)) {
+            match &device.draining {
+                None if !excluded.contains(&id.0) => _ = policy.destinations.insert(id.0),
+                Some(replicas) if replicas.is_empty() => _ = policy.evacuating.insert(id.0),
+                _ => {}
+            }
+            policy.slow.extend(device.is_slow.then_some(id.0));
+        }
+        let volume = |id: &Uuid| state.volumes.get(&VolumeId(*id));
+        policy.layouts =
+            local.replicas.keys().filter_map(|id| Some((*id, layout(volume(id)?).ok()?))).collect();
+        for (segment, replica) in policy.evacuating.iter().flat_map(|device| local.replicas_on(*device)) {
+            let segment =
+                volume(&segment.volume).and_then(|volume| volume.segments.get(segment.index as usize));
+            if segment.is_some_and(|segment| segment.in_sync().any(|other| other.0 != replica)) {
+                policy.redundant.insert(replica);
+            }
+        }
+        policy.is_rebalance_paused = state.rebalance.is_paused;
+        Ok(self.engine.reconcile_moves(policy).await?)
+    }
+}

@@ -1,0 +1,188 @@
+//! The steps of a shard move that run on data cores (PROTOCOL V1–V4). The source lane's core drives them, so a pause
+//! never depends on the control thread.
+
+use std::cell::Cell;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{Bug, World};
+use ashlar_replication::{LocalPeer, ReplicaId};
+use ashlar_store::ShardId;
+use ashlar_store::lane::{BadSectors, ExportProgress, Lane, LaneError, ShardStage, TransferError};
+use futures_util::future::{Either, join_all, select};
+use uuid::Uuid;
+
+use super::platform::{CoreId, CorePlatform};
+use super::state::{DataCore, LaneId};
+use crate::task::until;
+
+/// Seconds after which a lane that has not completed a step is stopped. They are slept one by one, so that a stall of
+/// the process counts only once.
+const STEP_TIMEOUT_S: u32 = 60;
+
+/// A lane and the core that runs it.
+pub(crate) type LaneAddress = (CoreId, LaneId);
+
+/// One shard move.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ShardMove {
+    pub(crate) shard: ShardId,
+    pub(crate) replica: ReplicaId,
+    pub(crate) from: LaneAddress,
+    pub(crate) to: LaneAddress,
+    pub(crate) bad_sectors: BadSectors,
+}
+
+/// Result of an attempt to switch a shard to its destination.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cutover {
+    /// The pause was too short. The source is still live, and the move can continue.
+    TimedOut,
+    Committed,
+    /// The source has stopped, and may or may not be retired.
+    SourceFailed,
+    /// The source is retired. The destination has stopped, and may or may not be live.
+    DestinationFailed,
+}
+
+fn detached((device, _): (Uuid, u32)) -> TransferError {
+    LaneError::Stopped(format!("device {device} was detached")).into()
+}
+
+impl<C: CorePlatform> DataCore<C> {
+    /// Runs a step on a lane of any core. The step is canceled only if the lane stops.
+    pub(crate) async fn on_lane<T, F, Fut>(
+        &self,
+        (core, id): LaneAddress,
+        step: F,
+    ) -> Result<T, TransferError>
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<Self>, Lane<C::World>) -> Fut + Send + 'static,
+        Fut: Future<Output = Result<T, TransferError>> + 'static,
+    {
+        let call = self.call(core, move |core| async move {
+            let lane = core.lanes.borrow().get(&id).cloned().ok_or_else(|| detached(id))?;
+            let mut step = select(Box::pin(step(Rc::clone(&core), lane.clone())), Box::pin(lane.failure()));
+            for _ in 0..STEP_TIMEOUT_S {
+                match until(core.world().sleep(Duration::from_secs(1)), &mut step).await {
+                    Some(Either::Left((result, _))) => return result,
+                    Some(Either::Right((error, _))) => return Err(error.into()),
+                    None => {}
+                }
+            }
+            lane.stop("timed out during a shard move");
+            Err(detached(id))
+        });
+        call.await.unwrap_or_else(|| Err(detached(id)))
+    }
+
+    /// Durably changes a shard's stage. After a failure the stage is unknown, so the lane is stopped.
+    pub(crate) async fn set_stage(
+        &self,
+        lane: LaneAddress,
+        shard: ShardId,
+        stage: ShardStage,
+    ) -> Result<(), TransferError> {
+        self.on_lane(lane, move |_, lane| async move {
+            Ok(lane.set_stage(shard, stage).await.inspect_err(|error| lane.stop(&error.to_string()))?)
+        })
+        .await
+    }
+
+    pub(crate) async fn begin_move(
+        &self,
+        ShardMove { shard, from, to, .. }: ShardMove,
+    ) -> Result<(), TransferError> {
+        self.on_lane(from, move |_, lane| async move { lane.begin_export(shard) }).await?;
+        self.on_lane(to, move |_, lane| async move { lane.begin_import(shard).await }).await
+    }
+
+    /// Copies one batch. Returns its size in bytes and the progress afterwards.
+    pub(crate) async fn copy_batch(&self, plan: ShardMove) -> Result<(u64, ExportProgress), TransferError> {
+        let ShardMove { shard, from, to, bad_sectors, .. } = plan;
+        let batch =
+            self.on_lane(from, move |_, lane| async move { lane.export(shard, bad_sectors).await }).await?;
+        let bytes = batch.bytes();
+        self.on_lane(to, move |_, lane| async move { lane.import(shard, &batch).await }).await?;
+        Ok((bytes, self.source_lane(plan)?.export_progress(shard)?))
+    }
+
+    fn source_lane(&self, plan: ShardMove) -> Result<Lane<C::World>, TransferError> {
+        self.lanes.borrow().get(&plan.from.1).cloned().ok_or_else(|| detached(plan.from.1))
+    }
+
+    /// Pauses the shard, completes the copy and commits the move. If the commit cannot start within `limit`, the shard
+    /// resumes on its source, as it does after an error. The caller must hold the placement lock.
+    pub(crate) async fn cut_over(&self, plan: ShardMove, limit: Duration) -> Result<Cutover, TransferError> {
+        let ShardMove { shard, replica, to, .. } = plan;
+        let (mut expired, is_paused) = (pin!(self.world().sleep(limit)), Cell::new(true));
+        let pause = move |core: Rc<Self>| async move {
+            if let Ok((_, server)) = core.server() {
+                server.pause(replica, shard).await;
+            }
+        };
+        let paused = join_all((0..self.platform.core_count()).map(|core| self.call(core, pause)));
+        if until(&mut expired, paused).await.is_none() {
+            self.resume().await;
+            return Ok(Cutover::TimedOut);
+        }
+        let mut catch_up = pin!(async {
+            while is_paused.get() {
+                if self.source_lane(plan)?.export_progress(shard)?.pending == 0 {
+                    let metadata = self.source_lane(plan)?.export_metadata(shard)?;
+                    return self
+                        .on_lane(to, move |_, lane| async move { lane.finish_import(shard, metadata).await })
+                        .await;
+                }
+                self.copy_batch(plan).await?;
+            }
+            Ok(())
+        });
+        let result = match until(&mut expired, &mut catch_up).await {
+            Some(Ok(())) => Ok(self.commit_move(plan).await),
+            Some(Err(error)) => Err(error),
+            None => {
+                is_paused.set(false);
+                self.resume().await;
+                // The batch in flight is no longer pending, so it must not be dropped.
+                return catch_up.await.map(|()| Cutover::TimedOut);
+            }
+        };
+        self.resume().await;
+        result
+    }
+
+    /// After a failure, the routes lead to the lane that has stopped, so neither copy is served.
+    async fn commit_move(&self, ShardMove { shard, replica, from, to, .. }: ShardMove) -> Cutover {
+        if !self.world().bug(Bug::MoveKeepsSourceLive)
+            && self.set_stage(from, shard, ShardStage::Retired).await.is_err()
+        {
+            return Cutover::SourceFailed;
+        }
+        let is_live = self.set_stage(to, shard, ShardStage::Live).await.is_ok();
+        if self.server().is_ok_and(|(_, server)| server.unregister(replica, shard)) {
+            let registered = self.call(to.0, move |core| async move {
+                let lane = core.lanes.borrow().get(&to.1).cloned()?;
+                let (_, server) = core.server().ok()?;
+                server.register(
+                    replica,
+                    shard,
+                    Rc::new(LocalPeer::moved(core.world().clone(), lane, shard)?),
+                );
+                server.redirect(replica, shard).await
+            });
+            if registered.await.flatten().is_none() {
+                // Only at shutdown. Some routes may still lead to the retired copy.
+                self.lanes_of(from.1.0).iter().for_each(|lane| lane.stop("a shard move was interrupted"));
+            }
+        }
+        if is_live { Cutover::Committed } else { Cutover::DestinationFailed }
+    }
+
+    async fn resume(&self) {
+        let resume = |core: Rc<Self>| async move { _ = core.server().map(|(_, server)| server.resume()) };
+        join_all((0..self.platform.core_count()).map(|core| self.call(core, resume))).await;
+    }
+}

@@ -1,0 +1,358 @@
+//! Moves shards between the lanes of a pool: to keep provisioned space writable, to evacuate devices and to even out
+//! utilization (PROTOCOL V1–V7).
+//!
+//! Moves are local to the node. The replica stays in sync, and its primary sees only a short delay. One task measures
+//! the lanes, asks the `planner` for moves and executes them one at a time (`transfer`). Plans are never persisted.
+
+mod planner;
+mod transfer;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::sync::Notify;
+use ashlar_io::{Bug, Instant};
+use ashlar_replication::Layout;
+use ashlar_store::ShardId;
+use ashlar_store::lane::TransferError;
+use uuid::Uuid;
+
+use self::planner::{Candidate, LOW_SPACE_PERCENT, PlannedMove, Planner, Rebalancing};
+use self::transfer::complete_replica;
+use crate::engine::Engine;
+use crate::error::MoveError;
+use crate::placement::PlacementMap;
+use crate::platform::Platform;
+use crate::space::{DeviceSpace, pool_capacity};
+use crate::status::EXTENT_BYTES;
+
+/// Time after which the rest of a plan is discarded.
+const PLAN_LIFETIME: Duration = Duration::from_secs(2);
+
+/// Initial and maximum delay before a shard's failed move is retried.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
+
+/// Writes stop waiting for a move whose backoff has grown to this.
+const BACKOFF_AWAITED_MAX: Duration = Duration::from_secs(16);
+
+/// After a plan without moves, wait this multiple of its duration, so that a large node does not plan all the time.
+const IDLE_FACTOR: u32 = 20;
+
+/// Why shards move off a device, most urgent first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MoveReason {
+    /// The device cannot hold what its shards may grow to.
+    Capacity,
+    /// The device is being removed.
+    Evacuation,
+    /// The device is fuller than others in its pool.
+    Rebalance,
+}
+
+/// The control plane's input to shard moves.
+#[derive(Debug, Clone, Default)]
+pub struct MovePolicy {
+    /// The layout of each volume with local replicas.
+    pub layouts: BTreeMap<Uuid, Layout>,
+    /// The devices that may receive shards.
+    pub destinations: BTreeSet<Uuid>,
+    /// Other devices, whose shards must move to the rest of their pool.
+    pub evacuating: BTreeSet<Uuid>,
+    /// Replicas on those devices whose segment has another in-sync replica.
+    pub redundant: BTreeSet<Uuid>,
+    /// Slow devices. Their pools are not rebalanced.
+    pub slow: BTreeSet<Uuid>,
+    /// Suspends moves for [`MoveReason::Rebalance`].
+    pub is_rebalance_paused: bool,
+}
+
+impl MovePolicy {
+    fn allows(&self, planned: &PlannedMove) -> bool {
+        match planned.reason {
+            MoveReason::Capacity => true,
+            MoveReason::Evacuation => self.evacuating.contains(&planned.shard.lane.0),
+            MoveReason::Rebalance => !self.is_rebalance_paused,
+        }
+    }
+}
+
+/// Progress of the moves off one device. Sizes count allocated extents.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MoveProgress {
+    /// The most urgent reason.
+    pub reason: MoveReason,
+    /// When the moves started.
+    pub started: Instant,
+    /// Bytes moved since then.
+    pub done_bytes: u64,
+    /// Estimate of the bytes that have yet to move.
+    pub remaining_bytes: u64,
+    /// Why no move is possible at present.
+    pub blocked: Option<String>,
+}
+
+struct Failure {
+    at: Instant,
+    backoff: Duration,
+    message: String,
+}
+
+/// The state of the node's moves.
+#[derive(Default)]
+pub(crate) struct Mover {
+    policy: RefCell<Rc<MovePolicy>>,
+    policy_changed: Notify,
+    /// An oversubscribed device is nearly full, so moves are not throttled.
+    is_urgent: Cell<bool>,
+    /// By source device.
+    pub(crate) progress: RefCell<BTreeMap<Uuid, MoveProgress>>,
+    /// Bytes of data copied off each device since the start.
+    pub(crate) copied_bytes: RefCell<BTreeMap<Uuid, u64>>,
+    /// The last failed move, by source device and shard.
+    failures: RefCell<BTreeMap<(Uuid, ShardId), Failure>>,
+    /// The devices whose lanes report a lack of space as permanent.
+    pub(crate) exhausted: RefCell<BTreeSet<Uuid>>,
+}
+
+impl Mover {
+    fn policy(&self) -> Rc<MovePolicy> {
+        Rc::clone(&self.policy.borrow())
+    }
+
+    fn record_copied(&self, device: Uuid, bytes: u64) {
+        *self.copied_bytes.borrow_mut().entry(device).or_default() += bytes;
+    }
+
+    fn record_result(&self, shard: &Candidate, result: Result<(), MoveError>, at: Instant) {
+        let (device, mut failures) = (shard.lane.0, self.failures.borrow_mut());
+        let previous = failures.remove(&(device, shard.id));
+        if let Err(error) = result {
+            let backoff = if matches!(error, MoveError::Transfer(TransferError::Canceled)) {
+                BACKOFF.0
+            } else {
+                tracing::warn!(shard = %shard.id, %device, %error, "failed to move shard");
+                previous.map_or(BACKOFF.0, |previous| (previous.backoff * 2).min(BACKOFF.1))
+            };
+            let message = format!("failed to move shard {}: {error}", shard.id);
+            failures.insert((device, shard.id), Failure { at, backoff, message });
+        } else if let Some(progress) = self.progress.borrow_mut().get_mut(&device) {
+            progress.done_bytes += shard.used * EXTENT_BYTES;
+            progress.remaining_bytes = progress.remaining_bytes.saturating_sub(shard.used * EXTENT_BYTES);
+        }
+    }
+
+    fn blocked_reason(&self, device: Uuid) -> String {
+        let failures = self.failures.borrow();
+        let latest =
+            failures.iter().filter(|((id, _), _)| *id == device).max_by_key(|(_, failure)| failure.at);
+        let no_destination =
+            "the pool has a missing device or no room for the shards; reattach or add a device";
+        latest.map_or(no_destination, |(_, failure)| &failure.message).to_owned()
+    }
+}
+
+pub(crate) async fn run<P: Platform>(engine: Rc<Engine<P>>) {
+    loop {
+        engine.mover.policy_changed.notified().await;
+        // Fails only at shutdown or if the metadata store cannot write, which it logs.
+        while let Ok(1..) = engine.run_moves().await {}
+    }
+}
+
+impl<P: Platform> Engine<P> {
+    /// Returns the bytes that can be provisioned, and then written, on the attached ones of `devices` (PROTOCOL V5).
+    pub fn pool_capacity(&self, devices: impl Iterator<Item = Uuid>) -> u64 {
+        let attached = self.devices.borrow();
+        let writable =
+            devices.filter_map(|id| Some(DeviceSpace::new(&attached.get(&id)?.superblock).writable()));
+        pool_capacity(&Vec::from_iter(writable)) * EXTENT_BYTES
+    }
+
+    /// Returns the progress of each device from which shards are moving or need to move.
+    pub fn move_progress(&self) -> BTreeMap<Uuid, MoveProgress> {
+        self.mover.progress.borrow().clone()
+    }
+
+    /// Applies a policy and starts any moves that are due. Must be called every few seconds.
+    ///
+    /// # Errors
+    /// Fails if a necessary move is blocked, or the node is shutting down.
+    pub async fn reconcile_moves(&self, policy: MovePolicy) -> Result<(), MoveError> {
+        let mut map = self.placement.lock().await;
+        policy.layouts.iter().for_each(|(volume, layout)| map.set_layout(*volume, *layout));
+        map.prune_layouts();
+        self.mover.policy.replace(Rc::new(policy));
+        if !self.mover.progress.borrow().is_empty() {
+            // A throttled move can take long enough for a device to fill up.
+            self.measure_urgency(&mut map).await?;
+        }
+        self.mover.policy_changed.notify_one();
+        let blocked =
+            self.move_progress().into_iter().find_map(|(id, progress)| Some((id, progress.blocked?)));
+        blocked.map_or(Ok(()), |(device, cause)| Err(MoveError::Blocked(device, cause)))
+    }
+
+    async fn measure_urgency(&self, map: &mut PlacementMap) -> Result<(), MoveError> {
+        self.measure_space(map).await?;
+        let mut devices = map.devices.values().map(|device| &device.space);
+        self.mover
+            .is_urgent
+            .set(devices.any(|space| space.is_oversubscribed() && space.is_nearly_full(LOW_SPACE_PERCENT)));
+        Ok(())
+    }
+
+    /// Makes one plan and executes it for a while. Returns the number of planned moves.
+    async fn run_moves(&self) -> Result<usize, MoveError> {
+        self.delete_remnants().await?;
+        let mut map = self.placement.lock().await;
+        let started = self.platform.now();
+        self.measure_urgency(&mut map).await?;
+        let moves = self.plan_moves(&map).await?;
+        self.update_exhausted(&map, &moves).await?;
+        self.update_replica_devices(&map, &moves).await?;
+        drop(map);
+        if moves.is_empty() {
+            self.platform
+                .sleep((self.platform.now().since(started) * IDLE_FACTOR).min(PLAN_LIFETIME * 2))
+                .await;
+        } else {
+            // A state restored from the devices must know where to look for the shards (PROTOCOL R4).
+            self.wait_for_backup().await;
+        }
+        let deadline = self.platform.now() + PLAN_LIFETIME;
+        for planned in moves.iter().take_while(|_| self.platform.now() < deadline) {
+            let result = self.move_shard(planned).await;
+            self.mover.record_result(&planned.shard, result, self.platform.now());
+            self.delete_remnants().await?;
+        }
+        Ok(moves.len())
+    }
+
+    /// Plans the moves of all pools and updates the progress.
+    async fn plan_moves(&self, map: &PlacementMap) -> Result<Vec<PlannedMove>, MoveError> {
+        let (now, previous) = (self.platform.now(), self.move_progress());
+        self.mover
+            .failures
+            .borrow_mut()
+            .retain(|_, failure| now.since(failure.at) < BACKOFF.1 + failure.backoff);
+        let MovePolicy { destinations, evacuating, slow, is_rebalance_paused, .. } = &*self.mover.policy();
+        let (mut moves, mut progress) = (Vec::new(), BTreeMap::new());
+        for (pool, mut devices) in map.usable_devices() {
+            devices.retain(|id| evacuating.contains(id) || destinations.contains(id));
+            let mut reasons =
+                devices.iter().filter_map(|id| previous.get(id)).map(|progress| progress.reason);
+            let rebalancing = match reasons.any(|reason| reason == MoveReason::Rebalance) {
+                _ if *is_rebalance_paused || !slow.is_disjoint(&devices) => Rebalancing::Paused,
+                true => Rebalancing::Running,
+                false => Rebalancing::Idle,
+            };
+            let spaces = devices.iter().map(|id| (*id, map.devices[id].space.clone())).collect();
+            let planner = Planner::new(spaces, evacuating, rebalancing);
+            if !planner.has_work() || self.platform.bug(Bug::NeverMoveShards) {
+                continue;
+            }
+            let planned = planner.clone().plan(self.candidates(map, pool).await?);
+            for id in devices {
+                let own = || planned.iter().filter(move |planned| planned.shard.lane.0 == id);
+                let (reason, remaining) = match own().map(|planned| planned.reason).min() {
+                    _ if evacuating.contains(&id) => (MoveReason::Evacuation, map.devices[&id].space.used()),
+                    Some(MoveReason::Rebalance) => (MoveReason::Rebalance, planner.excess(id)),
+                    Some(reason) => (reason, own().map(|planned| planned.shard.used).sum()),
+                    None if planner.oversubscribed().any(|other| other == id) => (MoveReason::Capacity, 0),
+                    None if previous.contains_key(&id) && !planned.is_empty() => (previous[&id].reason, 0),
+                    None => continue,
+                };
+                let (started, done_bytes) =
+                    previous.get(&id).map_or((now, 0), |old| (old.started, old.done_bytes));
+                let blocked =
+                    (planned.is_empty() && map.has_shards_on(id)).then(|| self.mover.blocked_reason(id));
+                progress.insert(
+                    id,
+                    MoveProgress {
+                        reason,
+                        started,
+                        done_bytes,
+                        remaining_bytes: remaining * EXTENT_BYTES,
+                        blocked,
+                    },
+                );
+            }
+            moves.extend(planned);
+        }
+        for (device, ended) in previous.iter().filter(|(id, _)| !progress.contains_key(*id)) {
+            tracing::info!(%device, reason = ?ended.reason, bytes = ended.done_bytes, "stopped moving shards off device");
+        }
+        self.mover.progress.replace(progress);
+        moves.sort_by_key(|planned| planned.reason);
+        Ok(moves)
+    }
+
+    /// Returns the shards of a pool that can move now.
+    async fn candidates(&self, map: &PlacementMap, pool: Uuid) -> Result<Vec<Candidate>, MoveError> {
+        let stored = self.on_all_cores(|core| async move { core.shard_sizes().await }).await?;
+        let (state, failures, now) = (self.state()?, self.mover.failures.borrow(), self.platform.now());
+        let movable = stored.into_iter().flatten().filter(|&(id, lane, _)| {
+            map.lane_in(id, pool) == Some(lane)
+                && !map.has_remnants(id, pool)
+                && complete_replica(map, &state, id, pool).is_some()
+                && failures.get(&(lane.0, id)).is_none_or(|failure| now.since(failure.at) >= failure.backoff)
+        });
+        Ok(movable.map(|(id, lane, used)| Candidate { id, lane, used, quota: map.quota(id) }).collect())
+    }
+
+    /// Tells the lanes whether a write that finds no space should wait for a move (PROTOCOL V6).
+    async fn update_exhausted(&self, map: &PlacementMap, moves: &[PlannedMove]) -> Result<(), MoveError> {
+        let mut relieved: BTreeSet<_> = moves.iter().map(|planned| planned.shard.lane.0).collect();
+        for ((device, _), failure) in self.mover.failures.borrow().iter() {
+            let age = self.platform.now().since(failure.at);
+            relieved.extend((failure.backoff.max(age) < BACKOFF_AWAITED_MAX).then_some(*device));
+        }
+        // The volumes of other clusters use space without a quota.
+        let has_foreign = !self.state()?.foreign_volumes.is_empty();
+        let exhausted = map.devices.iter().filter(|(id, device)| {
+            (has_foreign || device.space.is_oversubscribed())
+                && device.space.is_nearly_full(1)
+                && !relieved.contains(*id)
+        });
+        let exhausted: BTreeSet<_> = exhausted.map(|(id, _)| *id).collect();
+        if self.mover.exhausted.replace(exhausted.clone()) != exhausted {
+            self.on_all_cores(|core| async move { core.set_exhausted(&exhausted) }).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the destinations of `moves` to the devices of their replicas (PROTOCOL R4), and removes the devices that
+    /// have been evacuated.
+    async fn update_replica_devices(
+        &self,
+        map: &PlacementMap,
+        moves: &[PlannedMove],
+    ) -> Result<(), MoveError> {
+        let (state, evacuating) = (self.state()?, self.mover.policy().evacuating.clone());
+        for device in evacuating.into_iter().filter(|id| map.is_usable(id) && !map.has_shards_on(*id)) {
+            let pool = map.usable_devices().remove(&map.devices[&device].pool).unwrap_or_default();
+            let staying = &pool & &self.mover.policy().destinations;
+            if !staying.is_empty() && !state.replicas_on(device).is_empty() {
+                self.metadata.update(move |state| state.release_device(device, &staying)).await?;
+            }
+        }
+        let added = moves.iter().filter_map(|&PlannedMove { shard, to: (device, _), .. }| {
+            let replica = complete_replica(map, &state, shard.id, map.devices[&device].pool)?;
+            (!replica.devices.contains(&device)).then_some((shard.id.segment, replica.id, device))
+        });
+        let added: BTreeSet<_> = added.collect();
+        if added.is_empty() {
+            return Ok(());
+        }
+        let update = self.metadata.update(move |state| {
+            for (segment, id, device) in added {
+                if let Some(replica) = state.replica_mut(segment, id) {
+                    replica.devices.insert(device);
+                }
+            }
+        });
+        Ok(update.await?)
+    }
+}

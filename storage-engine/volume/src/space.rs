@@ -1,0 +1,133 @@
+//! Space accounting for devices and pools (PROTOCOL V5). All sizes are in extents.
+//!
+//! A shard lives in one lane, and a lane allocates whole slabs. A shard's *quota* is its size once fully written. A
+//! device is *oversubscribed* if its slabs cannot hold the quotas of its lanes. A pool offers slightly less than the
+//! sum of its devices, so that whenever one device is oversubscribed, some lane has room for one of its shards.
+
+use ashlar_replication::Layout;
+use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
+use ashlar_store::ShardId;
+use ashlar_store::format::Superblock;
+use ashlar_store::lane::{Occupancy, STAGING_EXTENTS};
+
+use crate::status::EXTENT_BYTES;
+
+/// The largest quota (1 GiB).
+const QUOTA_MAX: u64 = SEGMENT_BYTES / EXTENT_BYTES / SHARDS_PER_SEGMENT as u64;
+
+/// A lane's reserve is limited to this fraction of its device. Matters only for devices below 128 GiB.
+const LANE_RESERVE_DIVISOR: u64 = 128;
+
+/// Returns the number of extents that a shard has when its volume is fully written.
+pub(crate) fn quota(layout: &Layout, shard: ShardId) -> u64 {
+    layout.extents(shard.segment.index).saturating_sub(shard.index).div_ceil(layout.shards()).into()
+}
+
+/// The space of one lane.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct LaneSpace {
+    /// As of the last measurement.
+    pub(crate) used: Occupancy,
+    /// Sum of the quotas of the lane's shards.
+    pub(crate) quota: u64,
+}
+
+/// The space of one device.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct DeviceSpace {
+    pub(crate) slabs: u64,
+    pub(crate) slab_extents: u64,
+    /// Extents that each lane sets aside for staged writes (PROTOCOL S9).
+    pub(crate) staging: u64,
+    pub(crate) lanes: Vec<LaneSpace>,
+}
+
+impl DeviceSpace {
+    /// Returns the space of an empty device.
+    pub(crate) fn new(Superblock { layout, non_atomic_writes, .. }: &Superblock) -> Self {
+        Self {
+            slabs: layout.slabs().into(),
+            slab_extents: layout.extents_per_slab().into(),
+            staging: if *non_atomic_writes { STAGING_EXTENTS as u64 } else { 0 },
+            lanes: vec![LaneSpace::default(); layout.lanes() as usize],
+        }
+    }
+
+    pub(crate) fn extents(&self) -> u64 {
+        self.slabs * self.slab_extents
+    }
+
+    pub(crate) fn used(&self) -> u64 {
+        self.lanes.iter().map(|lane| lane.used.extents).sum()
+    }
+
+    /// Returns the capacity that remains if all lanes but one have free extents that no shard fits into.
+    pub(crate) fn writable(&self) -> u64 {
+        let stranded = match self.slab_extents {
+            1 => 0,
+            slab => (self.extents() / LANE_RESERVE_DIVISOR).min(QUOTA_MAX - 1).max(slab - 1),
+        };
+        let lanes = self.lanes.len() as u64;
+        self.extents().saturating_sub((lanes - 1) * stranded + lanes * self.staging)
+    }
+
+    /// Returns whether at most `percent` of the slabs are empty.
+    pub(crate) fn is_nearly_full(&self, percent: u64) -> bool {
+        let slabs = |lane: &LaneSpace| {
+            lane.used.slabs.max((lane.used.extents + self.staging).div_ceil(self.slab_extents))
+        };
+        self.slabs.saturating_sub(self.lanes.iter().map(slabs).sum()) * 100 <= self.slabs * percent
+    }
+
+    fn demand(&self, lane: &LaneSpace) -> u64 {
+        lane.quota.max(lane.used.extents) + self.staging
+    }
+
+    /// Returns the number of slabs that a lane has once its shards are fully written.
+    pub(crate) fn slabs_needed(&self, lane: &LaneSpace) -> u64 {
+        self.demand(lane).div_ceil(self.slab_extents).max(lane.used.slabs)
+    }
+
+    fn spare_slabs(&self) -> Option<u64> {
+        self.slabs.checked_sub(self.lanes.iter().map(|lane| self.slabs_needed(lane)).sum())
+    }
+
+    pub(crate) fn is_oversubscribed(&self) -> bool {
+        self.spare_slabs().is_none()
+    }
+
+    /// Returns the largest additional quota that each lane can take.
+    pub(crate) fn headroom(&self) -> impl Iterator<Item = u64> {
+        let spare = self.spare_slabs();
+        self.lanes.iter().map(move |lane| {
+            let slabs = spare.map_or(lane.used.slabs, |spare| self.slabs_needed(lane) + spare);
+            (slabs * self.slab_extents).saturating_sub(self.demand(lane))
+        })
+    }
+}
+
+/// Returns how many extents can be provisioned on devices with the given [`DeviceSpace::writable`] capacities.
+///
+/// If no quota exceeds `q`, all devices but one can be left with `q - 1` unusable extents. A small pool cannot hold a
+/// whole segment, so its `q` is smaller. Adding a device never reduces the result.
+pub(crate) fn pool_capacity(devices: &[u64]) -> u64 {
+    let largest = devices.iter().copied().max().unwrap_or(0);
+    let capacity = |quota: u64| {
+        let usable = devices.iter().map(|device| device.saturating_sub(quota - 1)).sum::<u64>()
+            + largest.min(quota - 1);
+        if quota < QUOTA_MAX { usable.min(quota * u64::from(SHARDS_PER_SEGMENT)) } else { usable }
+    };
+    (1..=QUOTA_MAX).map(capacity).max().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pool_reserves_less_than_one_shard_per_additional_device() {
+        assert_eq!([pool_capacity(&[]), pool_capacity(&[251]), pool_capacity(&[251, 251])], [0, 251, 487]);
+        assert_eq!(pool_capacity(&[1 << 20; 8]), (8 << 20) - 7 * 255);
+        assert_eq!(pool_capacity(&[1 << 20, 251]), 1 << 20, "a full shard does not fit the small device");
+    }
+}

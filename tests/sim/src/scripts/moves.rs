@@ -1,0 +1,217 @@
+//! Shard moves between the drives of a pool (PROTOCOL V1–V7).
+
+use std::rc::Rc;
+
+use ashlar_agent::Agent;
+use ashlar_control::Command;
+use ashlar_control::ids::DeviceId;
+use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::state::EXTENT_BYTES;
+use ashlar_control::state::RebalanceUpdate;
+use ashlar_sim::disk::DeviceSettings;
+use ashlar_store::format::layout::MIN_DEVICE_BLOCKS;
+use ashlar_store::lane::ShardStage;
+use ashlar_store::{EXTENT_BLOCKS, SegmentId, ShardId};
+use futures_util::future::join_all;
+
+use crate::cluster::SimEnvironment;
+use crate::drive::Drive;
+use crate::harness::Harness;
+use crate::rpc::run_in;
+
+/// Indices into a pair of drives.
+const SOURCE: usize = 0;
+const DESTINATION: usize = 1;
+
+/// The points at which a move is interrupted: up to this many polls after a drive's copy has entered a stage, which
+/// happens before the stage is durable.
+const STEPS: [(usize, ShardStage, u64); 4] = [
+    (DESTINATION, ShardStage::Incoming, 60),
+    (SOURCE, ShardStage::Retired, 10),
+    (DESTINATION, ShardStage::Live, 1),
+    (DESTINATION, ShardStage::Live, 60),
+];
+
+async fn on_agent<T: 'static>(
+    h: &Harness,
+    node: usize,
+    call: impl AsyncFnOnce(Rc<Agent<SimEnvironment>>) -> T + 'static,
+) -> T {
+    let process = h.cluster.machine(node).process().expect("the node is running");
+    let agent = Rc::clone(process.agent.get().expect("the node has started"));
+    run_in(&process.world, call(agent)).await.expect("the node keeps running")
+}
+
+/// Adds a drive. Returns the node's previous drive and the new one.
+async fn add_drive(h: &Harness, node: usize) -> [Rc<Drive>; 2] {
+    let count = h.cluster.machine(node).drives.borrow().len();
+    h.operator.add_drive(&h.cluster.machine(node), "a").await;
+    [count - 1, count].map(|index| h.drive(node, index))
+}
+
+async fn start_removal(h: &Harness, node: usize, &Drive { id, .. }: &Drive) {
+    on_agent(h, node, async move |agent| agent.remove_device(id).await).await.expect("start removal");
+}
+
+async fn wait_for_removal(h: &Harness, drive: &Drive) {
+    h.wait("the drive's removal", || !h.cluster.state().devices.contains_key(&DeviceId(drive.id))).await;
+}
+
+async fn set_paused(h: &Harness, is_paused: bool) {
+    let update = RebalanceUpdate { is_paused: Some(is_paused), ..RebalanceUpdate::default() };
+    h.ensure(h.operator.propose(Command::UpdateRebalance { update }).await, "failed to pause or resume")
+        .await;
+}
+
+/// Writes to all extents at once.
+async fn fill(h: &Harness) {
+    let (primary, extents) = (h.primary().await, h.volume().bytes / EXTENT_BYTES);
+    join_all((0..extents).map(|extent| h.write(primary, extent * u64::from(EXTENT_BLOCKS)))).await;
+}
+
+/// Returns the drive and the stage of each copy of the first shard.
+fn copies(h: &Harness, node: usize) -> Vec<(uuid::Uuid, ShardStage)> {
+    let shard = ShardId { segment: SegmentId { volume: h.volume_id().0, index: 0 }, index: 0 };
+    let process = h.cluster.machine(node).process().expect("the node is running");
+    process.platform.cores.iter().flat_map(|core| core.shard_stages(shard)).collect()
+}
+
+/// Starts replacing a node's drive, and returns at one of the [`STEPS`] of the first shard's move.
+async fn move_until(
+    h: &Harness,
+    node: usize,
+    (side, stage, polls): (usize, ShardStage, u64),
+) -> [Rc<Drive>; 2] {
+    let drives = add_drive(h, node).await;
+    fill(h).await;
+    start_removal(h, node, &drives[SOURCE]).await;
+    let mut has_started = false;
+    loop {
+        let copies = copies(h, node);
+        h.ensure(
+            copies.iter().filter(|copy| copy.1 == ShardStage::Live).count() < 2,
+            "two copies are live (V4)",
+        )
+        .await;
+        if copies.len() == 2 && !std::mem::replace(&mut has_started, true) {
+            crate::host::submit(&h.cluster, 12, &mut h.random());
+        }
+        if copies.contains(&(drives[side].id, stage)) {
+            h.burst(polls).await;
+            return drives;
+        }
+        h.cluster.simulation.after_steps(1).await;
+    }
+}
+
+/// The only replica's node crashes at each step of a move, and restarts without one of the drives at first.
+async fn crash_at_each_step(h: &Harness, absent: usize) {
+    for step in STEPS {
+        let drives = move_until(h, 0, step).await;
+        let is_undecided = copies(h, 0).contains(&(drives[DESTINATION].id, ShardStage::Incoming));
+        h.crash(0);
+        drives[absent].device.fail();
+        h.start(0);
+        h.sleep_ms(6_000).await;
+        h.ensure(
+            !is_undecided || absent != SOURCE || h.serving().is_none(),
+            "an incoming copy is served (V4)",
+        )
+        .await;
+        h.burst(100).await;
+        h.heal();
+        wait_for_removal(h, &drives[SOURCE]).await;
+        h.settle().await;
+        h.read(0, 0).await;
+    }
+}
+
+pub(super) async fn move_crashes_and_loses_source(h: &Harness) {
+    crash_at_each_step(h, SOURCE).await;
+}
+
+pub(super) async fn move_crashes_and_loses_destination(h: &Harness) {
+    crash_at_each_step(h, DESTINATION).await;
+}
+
+/// Either drive fails or hangs for a while at each step of a move, on the primary or a secondary.
+pub(super) async fn drive_fails_during_move(h: &Harness) {
+    for step in STEPS {
+        let drives = move_until(h, h.random().index(2), step).await;
+        let device = &drives[h.random().index(2)].device;
+        if h.random().coin() {
+            device.fail()
+        } else {
+            device.hang()
+        }
+        h.sleep_ms(h.random().below(7_000)).await;
+        h.heal();
+        wait_for_removal(h, &drives[SOURCE]).await;
+        h.settle().await;
+    }
+}
+
+/// The drives of the primary and of a secondary are replaced under load. No replica leaves the in-sync set.
+pub(super) async fn replace_working_drives(h: &Harness) {
+    let before = h.volume();
+    for node in h.roles::<2>().await {
+        let [old, _] = move_until(h, node, STEPS[0]).await;
+        for _ in 0..10 {
+            h.burst(100).await;
+        }
+        wait_for_removal(h, &old).await;
+    }
+    let after = h.volume();
+    let is_unchanged = after.segments == before.segments && after.primary_epoch == before.primary_epoch;
+    h.ensure(is_unchanged, "a move changed the volume's configuration").await;
+}
+
+/// A shard moves to a drive with a volatile cache, while its primary assumes that acknowledged writes are durable.
+pub(super) async fn move_to_volatile_cache(h: &Harness) {
+    let drive =
+        Rc::new(Drive::new(&h.cluster.world, "n0/d1", "a", 1, DeviceSettings::volatile(MIN_DEVICE_BLOCKS)));
+    let path = drive.path.clone();
+    h.cluster.machine(0).drives.borrow_mut().push(Rc::clone(&drive));
+    on_agent(h, 0, async move |agent| agent.add_device(&path, "a").await).await.expect("add drive");
+    h.write(0, 0).await;
+    start_removal(h, 0, &h.drive(0, 0)).await;
+    wait_for_removal(h, &h.drive(0, 0)).await;
+    // Unlike a write in single-replica mode, zeroing needs no flush of its own.
+    let flushes = drive.device.flushes();
+    h.path(0).write(0..1, ashlar_sim::value::Value::Zero).await.expect("zero a block");
+    h.ensure(drive.device.flushes() > flushes, "the update was not flushed (V3)").await;
+    h.cut_power(0);
+}
+
+/// Full pools get a second drive each. The volume grows to their whole capacity and is written at once.
+pub(super) async fn grow_after_adding_a_drive(h: &Harness) {
+    set_paused(h, true).await;
+    fill(h).await;
+    for node in 0..2 {
+        add_drive(h, node).await;
+    }
+    let (epoch, bytes) =
+        (h.volume().primary_epoch, h.cluster.state().pools.values().map(|pool| pool.capacity_bytes).min());
+    let update = VolumeUpdate { bytes, ..VolumeUpdate::default() };
+    h.execute(Request::UpdateVolume { volume: h.volume_id(), update }).await;
+    h.wait("the resize", || h.volume().primary_epoch > epoch).await;
+    fill(h).await;
+}
+
+/// A new drive gets half of the data, but only once rebalancing is resumed.
+pub(super) async fn rebalance_onto_new_drive(h: &Harness) {
+    fill(h).await;
+    set_paused(h, true).await;
+    let [_, new] = add_drive(h, 0).await;
+    for expected in [0, h.volume().bytes / 2] {
+        h.sleep_ms(6_000).await;
+        let statuses =
+            on_agent(h, 0, async |agent| agent.engine().device_statuses().await).await.expect("get status");
+        let status =
+            statuses.iter().find(|status| status.id == new.id.to_string()).expect("the drive is listed");
+        let message = format!("the new drive has {} bytes instead of {expected}", status.used_bytes);
+        h.ensure(status.used_bytes == expected, &message).await;
+        h.ensure(status.moved_bytes == 0, "data moved back").await;
+        set_paused(h, false).await;
+    }
+}
