@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_control::State;
 use ashlar_control::ids::{DeviceId, VolumeId};
-use ashlar_control::report::{DeviceReport, NodeReport, REPORT_INTERVAL, VolumeSymptoms};
+use ashlar_control::report::{DeviceReport, MoveReport, NodeReport, REPORT_INTERVAL, VolumeSymptoms};
 use ashlar_replication::ReplicaId;
 use ashlar_volume::Platform;
 use ashlar_volume::data_core::Symptoms;
@@ -79,6 +79,12 @@ fn device_report(status: &DeviceStatus) -> Option<(DeviceId, DeviceReport)> {
         used_bytes: status.used_bytes,
         free_bytes: status.free_bytes,
         failure: status.failure.clone(),
+        moves: status.moves.as_ref().map(|moves| MoveReport {
+            done_bytes: moves.done_bytes,
+            remaining_bytes: moves.remaining_bytes,
+            bytes_per_s: moves.bytes_per_s,
+            blocked: moves.blocked.clone(),
+        }),
     };
     Some((DeviceId(status.id.parse().ok()?), report))
 }

@@ -98,7 +98,9 @@ fn status(node: &ApiArgs, format: Format) -> Outcome<String> {
     })?;
     let settings = response.into_inner().settings.unwrap_or_default();
     let mut operations = operation::fetch_all(node, action)?;
-    operations.retain(|operation| matches!(operation.r#type(), OperationType::Rebalance));
+    operations.retain(|operation| {
+        matches!(operation.r#type(), OperationType::Rebalance | OperationType::RebalanceDevices)
+    });
     if format == Format::Structured {
         let operations = operations.iter().map(output::message).collect::<Outcome<Vec<_>>>()?;
         return output::document(

@@ -54,6 +54,7 @@ mod peer_discovery;
 mod peers;
 mod probe;
 mod rollback_guard;
+mod shard_moves;
 mod upgrade;
 
 pub use dialer::connect_to_join;

@@ -11,6 +11,7 @@ use tonic::Status;
 use crate::clock::now_ms;
 use crate::nodes::drain_progress;
 use crate::plane::ControlPlane;
+use crate::shard_moves;
 
 impl ControlPlane {
     /// Evaluates `query` on a current view of the cluster, outside the Raft thread.
@@ -47,8 +48,10 @@ fn drain_operations(view: ClusterView<'_>) -> Vec<Operation> {
             ..Operation::default()
         })
     });
-    let removed = state.devices.iter().filter_map(|(id, device)| removal(view, *id, device));
-    drained.chain(removed).collect()
+    let removed = state.devices.iter().filter_map(|(id, device)| {
+        Some(shard_moves::with_evacuation(view, *id, removal(view, *id, device)?))
+    });
+    drained.chain(removed).chain(shard_moves::rebalancing(view)).collect()
 }
 
 fn removal(view: ClusterView<'_>, id: DeviceId, device: &Device) -> Option<Operation> {

@@ -57,6 +57,22 @@ pub struct DeviceReport {
     pub free_bytes: u64,
     /// Why the device or one of its lanes is unusable.
     pub failure: Option<String>,
+    /// The shard moves off the device, if any are due.
+    pub moves: Option<MoveReport>,
+}
+
+/// Progress of the shard moves off a device (PROTOCOL V7).
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MoveReport {
+    /// Bytes of the extents that have moved.
+    pub done_bytes: u64,
+    /// Estimate of the bytes that have yet to move.
+    pub remaining_bytes: u64,
+    /// Average rate since the start.
+    pub bytes_per_s: u64,
+    /// Why no move is possible at present.
+    pub blocked: Option<String>,
 }
 
 /// One node's observations about a volume.

@@ -14,6 +14,8 @@ const DEVICE: Descriptor = Descriptor::count("device", "Current or last known pa
 const SPACE: Descriptor = Descriptor::bytes("device_space", "Used and free space on a device.");
 const METADATA: Descriptor =
     Descriptor::count("device_metadata_io", "Journal writes and other metadata I/O operations.");
+const MOVED: Descriptor =
+    Descriptor::bytes("device_moved", "Data that shard moves have copied off a device.");
 const FAILED: Descriptor =
     Descriptor::count("device_failed", "1 if the device is missing or one of its lanes has stopped.");
 const ERRORS: Descriptor = Descriptor::count("device_errors", "Failed device operations.");
@@ -62,6 +64,7 @@ pub(super) fn encode(
         [("journal", device.journal_writes), ("other", device.metadata_writes)]
     });
     counters(encoder, &METADATA, metadata)?;
+    counters(encoder, &MOVED, labeled.iter().map(|(labels, device)| (Labels(*labels), device.moved_bytes)))?;
     let failed =
         labeled.iter().map(|(labels, device)| (Labels(*labels), u64::from(device.failure.is_some())));
     gauges(encoder, &FAILED, failed)?;

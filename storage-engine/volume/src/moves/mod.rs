@@ -89,6 +89,8 @@ pub struct MoveProgress {
     pub done_bytes: u64,
     /// Estimate of the bytes that have yet to move.
     pub remaining_bytes: u64,
+    /// Average rate, as of the last completed move.
+    pub bytes_per_s: u64,
     /// Why no move is possible at present.
     pub blocked: Option<String>,
 }
@@ -139,6 +141,8 @@ impl Mover {
             failures.insert((device, shard.id), Failure { at, backoff, message });
         } else if let Some(progress) = self.progress.borrow_mut().get_mut(&device) {
             progress.done_bytes += shard.used * EXTENT_BYTES;
+            progress.bytes_per_s =
+                progress.done_bytes * 1000 / (at.since(progress.started).as_millis() as u64).max(1);
             progress.remaining_bytes = progress.remaining_bytes.saturating_sub(shard.used * EXTENT_BYTES);
         }
     }
@@ -264,8 +268,9 @@ impl<P: Platform> Engine<P> {
                     None if previous.contains_key(&id) && !planned.is_empty() => (previous[&id].reason, 0),
                     None => continue,
                 };
-                let (started, done_bytes) =
-                    previous.get(&id).map_or((now, 0), |old| (old.started, old.done_bytes));
+                let (started, done_bytes, bytes_per_s) = previous
+                    .get(&id)
+                    .map_or((now, 0, 0), |old| (old.started, old.done_bytes, old.bytes_per_s));
                 let blocked =
                     (planned.is_empty() && map.has_shards_on(id)).then(|| self.mover.blocked_reason(id));
                 progress.insert(
@@ -274,6 +279,7 @@ impl<P: Platform> Engine<P> {
                         reason,
                         started,
                         done_bytes,
+                        bytes_per_s,
                         remaining_bytes: remaining * EXTENT_BYTES,
                         blocked,
                     },
