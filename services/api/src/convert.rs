@@ -17,8 +17,8 @@ pub(crate) fn to_status(error: &AgentError) -> Status {
         AgentError::Rebuild(RebuildBlocker::NoCapacity) => Reason::NoSpace,
         AgentError::Plan(_) => {
             return Reason::NoSpace.status(format!(
-                "{error}. A device drains only to other pools of its class: add capacity with `ashlar device \
-                 add`, then run `ashlar device remove`"
+                "{error}. Neither the rest of the pool nor other pools of its class can take the data: add \
+                 capacity with `ashlar device add`, then run `ashlar device remove`"
             ));
         }
         AgentError::Control(ControlError::NotInCluster) => Reason::NotInCluster,

@@ -94,8 +94,9 @@ fn working_device_is_replaced() {
     cluster.run(&["device", "replace", old, &disk(&cluster, "third", 1)]);
     cluster.run(&["volume", "wait", "db"]);
     verify(&cluster, "0", "check");
-    assert!(cluster.run(&["replica", "list"]).contains("pool-3"));
-    wait_until("the empty pool is gone", || !cluster.run(&["pool", "list"]).contains("pool-1"));
+    assert!(cluster.run(&["replica", "list"]).contains("pool-1"));
+    let devices = cluster.run(&["device", "list"]);
+    assert!(devices.contains("third") && !devices.contains(old) && !devices.contains("pool-3"), "{devices}");
 }
 
 #[test]

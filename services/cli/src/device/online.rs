@@ -151,8 +151,10 @@ async fn add_device(channel: Channel, request: AddDeviceRequest) -> Result<Devic
 
 /// Runs `ashlar device remove`.
 pub(super) fn remove(args: &RemoveArgs) -> Outcome {
+    let all = fetch_all(&args.node, &format!("removing device {}", args.device), false)?.devices;
+    let before = all.iter().find(|device| device.uid == args.device);
     begin_removal(&args.device, &args.node)?;
-    output::print_success(&wait_for_removal(&args.device, args.no_wait, &args.node)?)
+    output::print_success(&wait_for_removal(&args.device, before, args.no_wait, &args.node)?)
 }
 
 /// Runs `ashlar device replace`.
@@ -164,11 +166,7 @@ pub(super) fn replace(args: &ReplaceArgs) -> Outcome {
             .hint("find its node with `ashlar device list` and run the command there")
     })?;
     let action = format!("adding device {}", args.new.display());
-    // A working device drains only to other pools, so if it has a default pool to itself, the new device gets one too.
-    let needs_own_pool = old.health() != DeviceHealth::Missing
-        && old.pool.starts_with(ashlar_proto::DEFAULT_POOL_PREFIX)
-        && local.iter().all(|other| other.uid == old.uid || other.pool != old.pool);
-    let request = args.formatting.request(&action, &args.new, if needs_own_pool { "" } else { &old.pool })?;
+    let request = args.formatting.request(&action, &args.new, &old.pool)?;
     let new = args.node.call(&action, async |channel| add_device(channel, request).await)?;
     if let Err(failure) = begin_removal(&args.old, &args.node) {
         let was_in_pool = local.iter().any(|device| device.uid == new.uid);
@@ -179,7 +177,7 @@ pub(super) fn replace(args: &ReplaceArgs) -> Outcome {
             false => failure.hint("the replacement was rolled back"),
         });
     }
-    let removed = wait_for_removal(&args.old, args.no_wait, &args.node)?;
+    let removed = wait_for_removal(&args.old, Some(old), args.no_wait, &args.node)?;
     output::print_success(&format!("{}\n{removed}", added_message(&new)))
 }
 
@@ -192,16 +190,21 @@ fn begin_removal(device: &str, node: &ApiArgs) -> Outcome {
 }
 
 /// Waits for a device removal to complete, unless `no_wait` is set. Returns the message to print.
-fn wait_for_removal(device: &str, no_wait: bool, node: &ApiArgs) -> Outcome<String> {
+fn wait_for_removal(device: &str, before: Option<&Device>, no_wait: bool, node: &ApiArgs) -> Outcome<String> {
     let action = format!("removing device {device}");
     if no_wait {
         return Ok(format!("removal of device {device} started"));
     }
-    let moved = operation::wait(node, &action, "draining", |operation| operation.device_uid == device)?;
+    operation::wait(node, &action, "draining", |operation| operation.device_uid == device)?;
     if fetch_all(node, &action, false)?.devices.iter().any(|other| other.uid == device) {
         return Err(Failure::new(Exit::Conflict, &action, "the removal was canceled"));
     }
-    Ok(format!("device {device} removed ({} moved)", format_bytes(moved)))
+    let data = match before.filter(|before| before.health() == DeviceHealth::Healthy) {
+        Some(Device { used_bytes: 0, .. }) => "it held no data".to_owned(),
+        Some(before) => format!("{} moved", format_bytes(before.used_bytes)),
+        None => "its data is rebuilt from other replicas; see `ashlar operation list`".to_owned(),
+    };
+    Ok(format!("device {device} removed ({data})"))
 }
 
 /// Returns the device's pool name, as `NODE/POOL` in a cluster.
@@ -228,7 +231,8 @@ fn details(device: &Device) -> Table {
         details.add_row(["missing since", &since.to_string()]);
     }
     if let Some(removal) = &device.removal {
-        details.add_row(["draining", &format!("{} left", format_bytes(removal.replica_bytes))]);
+        let left = if removal.replicas == 0 { device.used_bytes } else { removal.replica_bytes };
+        details.add_row(["draining", &format!("{} left", format_bytes(left))]);
     }
     details.add_row(["used", &format_usage(device, device.used_bytes)]);
     details.add_row(["free", &format_usage(device, device.free_bytes)]);
