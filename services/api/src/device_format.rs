@@ -12,7 +12,7 @@ use ashlar_store::device::{
 use ashlar_store::format::{DeviceId, Label, Superblock};
 use uuid::Uuid;
 
-/// Number of lanes (design §6). `ashlar device format --lanes` selects another.
+/// Default number of lanes (design §6).
 const LANES: u32 = 4;
 
 /// Time allowed for the kernel to release the device after formatting (PROTOCOL S18).
@@ -52,6 +52,7 @@ pub(crate) async fn prepare_device(
     path: &Path,
     existing: ExistingData,
     torn: TornBlocks,
+    lanes: Option<u32>,
 ) -> Result<(), PrepareError> {
     let device = AnyDevice::File(blocking(path, FileDevice::claim).await??);
     let prepare = async move {
@@ -69,7 +70,7 @@ pub(crate) async fn prepare_device(
                 return Err(PrepareError::NotBlank);
             }
         }
-        format_unowned(cores, device, existing, torn).await?;
+        format_unowned(cores, device, existing, torn, lanes).await?;
         tracing::info!(path = %path.display(), "formatted device");
         Ok(())
     };
@@ -87,13 +88,14 @@ pub async fn format_unowned(
     device: AnyDevice,
     existing: ExistingData,
     torn: TornBlocks,
+    lanes: Option<u32>,
 ) -> Result<Superblock, PrepareError> {
     let options = FormatOptions {
         device: DeviceId(Uuid::new_v4()),
         cluster: None,
         node: Uuid::nil(),
         pool: Uuid::nil(),
-        lanes: LANES,
+        lanes: lanes.unwrap_or(LANES),
         label: Label::default(),
         formatted_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
         torn,

@@ -18,6 +18,7 @@ use ashlar_proto::v1::{
     ListDevicesRequest, ListDevicesResponse, RemoveDeviceRequest, RemoveDeviceResponse,
 };
 use ashlar_store::device::{ExistingData, TornBlocks};
+use ashlar_store::format::layout::MAX_LANES;
 use ashlar_telemetry::grpc::run_to_completion;
 use ashlar_volume::status::DeviceStatus;
 use futures_util::future::join_all;
@@ -77,7 +78,12 @@ fn default_pool(devices: &[DeviceStatus], path: &str) -> String {
 
 impl Api {
     async fn format_and_add(&self, request: AddDeviceRequest) -> Result<Uuid, Status> {
-        let AddDeviceRequest { path, pool, force, non_atomic_writes } = request;
+        let AddDeviceRequest { path, pool, force, non_atomic_writes, lanes } = request;
+        if lanes > MAX_LANES {
+            return Err(
+                Reason::InvalidField.status(format!("invalid lanes {lanes}: must be at most {MAX_LANES}"))
+            );
+        }
         if !Path::new(&path).is_absolute() {
             let text = format!("invalid path {path:?}: expected an absolute path");
             return Err(Reason::InvalidField.status(text));
@@ -89,7 +95,9 @@ impl Api {
         if !devices.iter().any(|device| device.path == path && device.missing_since_s.is_none()) {
             let existing = if force { ExistingData::Overwrite } else { ExistingData::Refuse };
             let torn = if non_atomic_writes { TornBlocks::Stage } else { TornBlocks::Refuse };
-            let prepared = prepare_device(&self.cores, Path::new(&path), existing, torn).await;
+            let prepared =
+                prepare_device(&self.cores, Path::new(&path), existing, torn, (lanes > 0).then_some(lanes))
+                    .await;
             prepared.map_err(|error| Reason::DeviceUnusable.status(error.to_string()))?;
         }
         self.agent.add_device(path.into(), pool).await.map_err(|error| to_status(&error))
@@ -241,6 +249,7 @@ fn to_proto(device: DeviceStatus) -> Device {
         missing_since: device.missing_since_s.map(timestamp),
         used_bytes: device.used_bytes,
         free_bytes: device.free_bytes,
+        lanes: device.lanes,
         ..Device::default()
     }
 }

@@ -54,17 +54,21 @@ struct FormattingArgs {
     /// Accept a device without power-fail atomic 4 KiB writes. Every block is then written twice
     #[arg(long)]
     non_atomic_writes: bool,
+    /// Number of lanes if the device is formatted. Each lane has its own journal and is served by one core
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=16))]
+    lanes: u32,
 }
 
 impl FormattingArgs {
     fn request(self, action: &str, path: &Path, pool: &str) -> Outcome<AddDeviceRequest> {
-        let Self { force, non_atomic_writes } = self;
+        let Self { force, non_atomic_writes, lanes } = self;
         let path = std::path::absolute(path).map_err(|error| Failure::file(action, &error))?;
         Ok(AddDeviceRequest {
             path: path.display().to_string(),
             pool: pool.to_owned(),
             force,
             non_atomic_writes,
+            lanes,
         })
     }
 }
@@ -234,9 +238,14 @@ fn details(device: &Device) -> Table {
         let left = if removal.replicas == 0 { device.used_bytes } else { removal.replica_bytes };
         details.add_row(["draining", &format!("{} left", format_bytes(left))]);
     }
+    details.add_row(["lanes", &format_lanes(device)]);
     details.add_row(["used", &format_usage(device, device.used_bytes)]);
     details.add_row(["free", &format_usage(device, device.free_bytes)]);
     details
+}
+
+fn format_lanes(device: &Device) -> String {
+    if device.lanes == 0 { "-".to_owned() } else { device.lanes.to_string() }
 }
 
 /// Formats `bytes`, or returns "-" if the device's usage is unknown.
@@ -255,6 +264,7 @@ pub(crate) fn device_table(devices: &[Device]) -> Table {
         Column::Text("pool"),
         Column::Number("used"),
         Column::Number("free"),
+        Column::Number("lanes"),
         Column::Text("path"),
     ]);
     for device in devices {
@@ -268,6 +278,7 @@ pub(crate) fn device_table(devices: &[Device]) -> Table {
             pool_name(device),
             format_usage(device, device.used_bytes),
             format_usage(device, device.free_bytes),
+            format_lanes(device),
             path,
         ]);
     }

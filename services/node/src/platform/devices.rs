@@ -31,7 +31,7 @@ pub(super) fn current_bytes(device: &AnyDevice) -> io::Result<u64> {
 
 /// Formats a blank device. The first node that opens it claims it.
 pub async fn format_unowned(cores: &CoresHandle, device: AnyDevice) -> io::Result<Superblock> {
-    ashlar_api::format_unowned(cores, device, ExistingData::Refuse, TornBlocks::Refuse)
+    ashlar_api::format_unowned(cores, device, ExistingData::Refuse, TornBlocks::Refuse, None)
         .await
         .map_err(io::Error::other)
 }
