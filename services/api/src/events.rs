@@ -234,7 +234,8 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
             proto.node = node.clone();
             EventType::PoolOvercommitChanged
         }
-        EventKind::Device { device, node, change, .. } => {
+        EventKind::Device { device, node, pool, change, .. } => {
+            proto.pool.clone_from(pool);
             (proto.node, proto.device_uid) = (node.clone(), device.to_string());
             match change {
                 DeviceChange::Added => EventType::DeviceAdded,

@@ -111,6 +111,8 @@ pub enum EventKind {
         device: DeviceId,
         /// The device's node.
         node: String,
+        /// The name of the device's pool on that node.
+        pool: String,
         /// The device's current or last known path.
         path: String,
         /// The type of change.
@@ -195,7 +197,7 @@ pub enum DeviceChange {
     Draining,
     /// The removal was canceled.
     RemovalCanceled,
-    /// The device was removed from its pool.
+    /// The device was removed.
     Removed,
 }
 
@@ -311,16 +313,16 @@ impl fmt::Display for EventKind {
             Self::Overcommit { node, pool, percent } => {
                 write!(f, "pool {node}/{pool} can now be provisioned to {percent}% of its capacity")
             }
-            Self::Device { node, path, change, .. } => {
+            Self::Device { node, pool, path, change, .. } => {
                 let text = match change {
                     DeviceChange::Added => "was added",
                     DeviceChange::Failed => "failed or is missing",
                     DeviceChange::Recovered => "recovered",
                     DeviceChange::Draining => "is being drained",
                     DeviceChange::RemovalCanceled => "is no longer being removed",
-                    DeviceChange::Removed => "was removed from its pool",
+                    DeviceChange::Removed => "was removed",
                 };
-                write!(f, "device {path} on node {node} {text}")
+                write!(f, "device {path} in pool {pool} on node {node} {text}")
             }
             Self::Node { node, change } => {
                 let text = match change {
@@ -410,7 +412,8 @@ impl State {
     pub(crate) fn record_device_event(&mut self, id: DeviceId, change: DeviceChange) {
         let Some(Device { pool, path, .. }) = self.devices.get(&id) else { return };
         let node = self.node_of(*pool).map(|node| self.node_name(node)).unwrap_or_default();
-        self.record_event(EventKind::Device { device: id, node, path: path.clone(), change });
+        let pool = self.pools.get(pool).map(|pool| pool.name.clone()).unwrap_or_default();
+        self.record_event(EventKind::Device { device: id, node, pool, path: path.clone(), change });
     }
 
     pub(crate) fn volume_ref(&self, id: VolumeId) -> Option<VolumeRef> {

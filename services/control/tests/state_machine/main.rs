@@ -646,7 +646,7 @@ fn pool_is_undersized_only_with_missing_device_and_low_capacity() {
     assert_eq!([set(false, 0), set(true, SEGMENT_BYTES), set(true, 0)], [false, false, true]);
     let messages: Vec<String> = state.events.values().map(|event| event.kind.to_string()).collect();
     assert!(
-        messages.ends_with(&["device /dev/x on node n1 failed or is missing".to_owned()]),
+        messages.ends_with(&["device /dev/x in pool fast on node n1 failed or is missing".to_owned()]),
         "{messages:?}"
     );
     let remove = entry(Command::RemoveDevice { device: DeviceId(uuid(6, 0)) });
