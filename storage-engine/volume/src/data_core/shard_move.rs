@@ -109,6 +109,18 @@ impl<C: CorePlatform> DataCore<C> {
         Ok((bytes, self.source_lane(plan)?.export_progress(shard)?))
     }
 
+    /// Charges a batch to the background throttles of both devices, and waits until they allow the next.
+    pub(crate) async fn pace_move(&self, plan: ShardMove, bytes: u64) {
+        let pace = |(core, id): LaneAddress| {
+            self.call(core, move |core| async move {
+                let Some(lane) = core.lanes.borrow().get(&id).cloned() else { return };
+                lane.throttle().record_background(core.world().now());
+                lane.throttle().acquire(core.world(), bytes as u32).await;
+            })
+        };
+        join_all([plan.from, plan.to].map(pace)).await;
+    }
+
     fn source_lane(&self, plan: ShardMove) -> Result<Lane<C::World>, TransferError> {
         self.lanes.borrow().get(&plan.from.1).cloned().ok_or_else(|| detached(plan.from.1))
     }

@@ -106,6 +106,7 @@ impl<P: Platform> Engine<P> {
 
     async fn copy_and_commit(&self, planned: &PlannedMove, plan: ShardMove) -> Result<(), MoveError> {
         let (from, to) = (planned.shard.lane, planned.to);
+        let mut is_first_pass = true;
         loop {
             let copy =
                 self.platform.run_on(plan.from.0, move |core| async move { core.copy_batch(plan).await });
@@ -114,7 +115,13 @@ impl<P: Platform> Engine<P> {
             if !self.mover.policy().allows(planned) {
                 return Err(TransferError::Canceled.into());
             }
-            // THROTTLE
+            // Later passes must outrun the hosts' writes.
+            if bytes > 0 && is_first_pass && !self.mover.is_urgent.get() {
+                self.platform
+                    .run_on(plan.from.0, move |core| async move { core.pace_move(plan, bytes).await })
+                    .await?;
+            }
+            is_first_pass = progress.passes == 0;
             if progress.pending <= CUTOVER_PENDING || progress.passes >= PASSES_MAX {
                 break;
             }
