@@ -20,8 +20,8 @@ use crate::ids::{Blocks, ExtentId, ShardId};
 /// Blocks per read (128 KiB). Fits the largest buffer of every [`World`].
 const CHUNK_BLOCKS: u32 = 32;
 
-/// A batch ends once it has this many blocks (1 MiB), which bounds its memory and the delay of host I/O.
-const BATCH_BLOCKS: u32 = 256;
+/// A batch ends once it has this many blocks with data (256 KiB), which bounds its memory and the delay of host I/O.
+const BATCH_BLOCKS: u32 = 64;
 
 /// Maximum number of concurrent reads of a batch.
 const BATCH_READS: usize = 32;
@@ -118,7 +118,7 @@ impl Export {
     }
 
     /// Removes the ranges of the next batch.
-    fn take(&mut self) -> Vec<(u32, Blocks)> {
+    fn take(&mut self, may_have_data: impl Fn(u32, Blocks) -> bool) -> Vec<(u32, Blocks)> {
         let (mut ranges, mut blocks) = (Vec::new(), 0);
         while blocks < BATCH_BLOCKS && ranges.len() < BATCH_READS {
             let Some((&(extent, chunk), &(first, end))) = self.pending.range(self.cursor..).next() else {
@@ -127,8 +127,10 @@ impl Export {
             };
             self.pending.remove(&(extent, chunk));
             self.cursor = (extent, chunk + 1);
-            blocks += end - first;
-            ranges.extend(Blocks::new(first, end - first).map(|range| (extent, range)));
+            if let Some(range) = Blocks::new(first, end - first) {
+                blocks += if may_have_data(extent, range) { range.count() } else { 0 };
+                ranges.push((extent, range));
+            }
         }
         ranges
     }
@@ -210,8 +212,13 @@ impl<W: World> Lane<W> {
         id: ShardId,
         bad_sectors: BadSectors,
     ) -> Result<Batch<DataOf<W>>, TransferError> {
-        let (freed, ranges) =
-            self.0.with_export(id, |export| (std::mem::take(&mut export.freed), export.take()))?;
+        let may_have_data = |index, blocks| {
+            let extent = self.0.tables.borrow().find(ExtentId { segment: id.segment, index });
+            extent.is_some_and(|extent| self.0.has_data(extent, blocks) != Some(false))
+        };
+        let (freed, ranges) = self
+            .0
+            .with_export(id, |export| (std::mem::take(&mut export.freed), export.take(may_have_data)))?;
         let reads = ranges.into_iter().map(|(index, blocks)| async move {
             let extent = ExtentId { segment: id.segment, index };
             match self.read_runs(extent, blocks).await {

@@ -117,7 +117,7 @@ impl<W: World> Inner<W> {
 
     /// Returns whether any of `blocks` holds data, or `None` if their checksums are not cached.
     #[inline]
-    fn has_data(&self, extent: Extent, blocks: Blocks) -> Option<bool> {
+    pub(super) fn has_data(&self, extent: Extent, blocks: Blocks) -> Option<bool> {
         self.cache.borrow_mut().has_data::<W>(extent, blocks)
     }
 
