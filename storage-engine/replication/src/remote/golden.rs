@@ -117,6 +117,7 @@ fn encoding_matches_golden_file() {
     let address = Address { volume: id(4), replica: ReplicaId(id(5)), shard: 6, epoch: 3 };
     let mut add_request = |name: &str, body| line(&mut text, name, &Envelope { id: CALL, body });
     add_request("renew", Request::Renew);
+    add_request("ping", Request::Ping);
     add_request(
         "take-over",
         Request::TakeOver {
