@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::ClusterView;
 use ashlar_control::ids::{Instance, NodeId, VolumeId};
 use ashlar_control::reconcile::failover::plan_shutdown;
 use ashlar_control::state::Primary;
+use ashlar_control::{ClusterView, Command};
 use ashlar_io::Bug;
 use ashlar_replication::status::Counts;
 use ashlar_volume::{Engine, Platform};
@@ -20,6 +20,7 @@ use crate::error::AgentError;
 use crate::failures::Task;
 use crate::replicas::OpenScope;
 use crate::report;
+use crate::slow_replicas::awaits_removal;
 use crate::{dispatcher, host_paths};
 
 /// Maximum number of volumes without connected hosts that are opened concurrently during failover.
@@ -36,6 +37,9 @@ const FINAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for backing up the node state to the devices at shutdown.
 const FINAL_BACKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long shutdown waits for other primaries to stop using this node's replicas.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long shutdown waits for volumes to switch over to other nodes.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -141,6 +145,8 @@ impl<E: Environment> Agent<E> {
     pub async fn stop(&self) {
         // Errors just returned to hosts must also appear in the log.
         self.timeout(FINAL_CHECK_TIMEOUT, self.log_corruption()).await;
+        // If this fails, the replicas are removed when their leases expire.
+        self.timeout(WITHDRAWAL_TIMEOUT, self.withdraw_replicas()).await;
         match self.timeout(SWITCHOVER_TIMEOUT, self.switch_over()).await {
             Some(Ok(())) => {}
             Some(Err(error)) => tracing::warn!(%error, "switchover failed; remaining volumes will fail over"),
@@ -148,6 +154,20 @@ impl<E: Environment> Agent<E> {
         }
         self.timeout(FINAL_BACKUP_TIMEOUT, self.engine.wait_for_backup()).await;
         self.engine.stop();
+    }
+
+    /// Announces the shutdown, and waits until other primaries no longer depend on this node.
+    async fn withdraw_replicas(&self) -> Result<(), AgentError> {
+        let Primary { node, instance } = self.local;
+        if self.volumes.borrow().is_empty() || self.env.read_local().await?.state.nodes.len() < 2 {
+            return Ok(());
+        }
+        self.commit(Command::AnnounceShutdown { node, instance }).await?;
+        let mut snapshot = self.env.read().await?;
+        while awaits_removal(&snapshot.state, node) {
+            snapshot = self.env.wait_for_change(Some(snapshot.revision)).await;
+        }
+        Ok(())
     }
 
     async fn switch_over(&self) -> Result<(), AgentError> {

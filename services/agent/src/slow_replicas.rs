@@ -1,13 +1,14 @@
-//! Takes slow replicas out of the I/O path, as long as their segment has a good one (CONTROL C19).
+//! Takes slow replicas out of the I/O path, as long as their segment has a good one (CONTROL C19). The replicas of
+//! a node that is shutting down are treated as slow, because writes would wait for its lease to expire.
 //!
 //! This is an ordinary removal from the in-sync set (PROTOCOL R2). Unlike that of a failed replica, it is voluntary, so
 //! it is attempted only right after a good replica has responded, and is not retried on a newer in-sync set.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, PoolId};
-use ashlar_control::state::{Impairment, Segment, State, Volume};
+use ashlar_control::state::{Impairment, Node, Segment, State, Volume};
 use ashlar_io::Bug;
 use ashlar_replication::{MembershipEpoch, RemovalReason, ReplicaId};
 use ashlar_volume::data_core::{MemberChange, MembershipRequest};
@@ -22,7 +23,7 @@ use crate::takeover::PrimaryVolume;
 /// How long a pass waits for its removals.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-const REASON: &str = "the replica's device, node or link is slow";
+const REASON: &str = "the replica's device, node or link is slow, or its node is stopping";
 
 /// The pools that are slow as seen from one primary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -35,11 +36,13 @@ impl SlowPools {
             return Self::default();
         }
         let mut pools = state.slow_pools();
-        let linked = state
-            .pools
-            .iter()
-            .filter(|(_, pool)| state.impairment(pool.node) == Some(Impairment::Link(primary)));
-        pools.extend(linked.map(|(id, _)| *id));
+        let is_avoided = |node: &Node| {
+            node.impairment == Some(Impairment::Link(primary)) || node.is_stopping && !node.is_down
+        };
+        let remote = state.pools.iter().filter(|(_, pool)| pool.node != primary);
+        pools.extend(
+            remote.filter(|(_, pool)| state.nodes.get(&pool.node).is_some_and(is_avoided)).map(|(id, _)| *id),
+        );
         Self(pools)
     }
 
@@ -49,7 +52,8 @@ impl SlowPools {
             let node = state
                 .node_of(replica.pool)
                 .filter(|node| !state.is_down(*node) && !state.is_draining(*node))?;
-            let is_in_sync = replica.in_sync == Some(state.nodes.get(&node)?.instance);
+            let node = state.nodes.get(&node).filter(|node| !node.is_stopping)?;
+            let is_in_sync = replica.in_sync == Some(node.instance);
             (is_in_sync && !self.0.contains(&replica.pool)).then_some(ReplicaId(id.0))
         })
     }
@@ -66,6 +70,19 @@ impl SlowPools {
             .map(|(id, _)| ReplicaId(id.0))
             .collect()
     }
+}
+
+/// Returns whether some primary is about to remove a replica on `node` from an in-sync set. A volume's first segment
+/// stands for all, since it is the only one that is never unwritten.
+pub(crate) fn awaits_removal(state: &State, node: NodeId) -> bool {
+    let mut by_primary = BTreeMap::new();
+    state.volumes.values().any(|volume| {
+        let (Some(primary), Some(segment)) = (volume.primary, volume.segments.get(0)) else { return false };
+        let slow = by_primary.entry(primary.node).or_insert_with(|| SlowPools::new(state, primary.node));
+        let mut local = segment.replicas.values().filter(|replica| state.node_of(replica.pool) == Some(node));
+        local.any(|replica| replica.in_sync.is_some() && slow.0.contains(&replica.pool))
+            && slow.good(state, segment).next().is_some()
+    })
 }
 
 impl<E: Environment> Agent<E> {

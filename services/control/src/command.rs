@@ -292,6 +292,13 @@ pub enum Command {
         /// Whether the node is down.
         is_down: bool,
     },
+    /// Makes primaries stop using the replicas of a node that is about to exit, until it registers a new instance.
+    AnnounceShutdown {
+        /// The node.
+        node: NodeId,
+        /// The process that is stopping.
+        instance: Instance,
+    },
     /// Records the start or end of a node's gray failure (CONTROL C19).
     SetImpairment {
         /// The node.
@@ -565,6 +572,7 @@ impl Command {
             | Self::InvalidateReplicas { .. }
             | Self::SetScheduling { .. }
             | Self::SetNodeDown { .. }
+            | Self::AnnounceShutdown { .. }
             | Self::SetImpairment { .. }
             | Self::SetDeviceSlow { .. }
             | Self::SetCa { .. }

@@ -79,6 +79,7 @@ impl Command {
             | Self::InvalidateReplicas { .. }
             | Self::SetScheduling { .. }
             | Self::SetNodeDown { .. }
+            | Self::AnnounceShutdown { .. }
             | Self::SetImpairment { .. }
             | Self::SetDeviceSlow { .. }
             | Self::RemoveNode { .. }

@@ -420,6 +420,7 @@ mod tests {
                     topology,
                     scheduling: SchedulingState::Ready,
                     is_down: false,
+                    is_stopping: false,
                     impairment: None,
                     controller_slot: 0,
                 },

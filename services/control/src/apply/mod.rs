@@ -147,6 +147,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::InvalidateReplicas { replicas } => devices::invalidate_replicas(state, replicas)?,
         Command::SetScheduling { node, scheduling } => nodes::set_scheduling(state, *node, *scheduling)?,
         Command::SetNodeDown { node, is_down } => nodes::set_down(state, *node, *is_down)?,
+        Command::AnnounceShutdown { node, instance } => nodes::announce_shutdown(state, *node, *instance)?,
         Command::SetImpairment { node, impairment } => nodes::set_impairment(state, *node, *impairment)?,
         Command::SetDeviceSlow { device, is_slow } => devices::set_slow(state, *device, *is_slow)?,
         Command::RemoveNode { node } => nodes::remove(state, *node)?,

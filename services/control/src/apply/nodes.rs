@@ -31,6 +31,7 @@ pub(super) fn register(
     };
     let (scheduling, is_down) =
         before.map_or((SchedulingState::Ready, false), |node| (node.scheduling, node.is_down));
+    let is_stopping = before.is_some_and(|node| node.is_stopping && node.instance == instance);
     let impairment = before.and_then(|node| node.impairment);
     let change = match before {
         None => Some(NodeChange::Added),
@@ -47,6 +48,7 @@ pub(super) fn register(
             topology,
             scheduling,
             is_down,
+            is_stopping,
             impairment,
             controller_slot,
         },
@@ -132,6 +134,12 @@ pub(super) fn set_down(state: &mut State, id: NodeId, is_down: bool) -> Result<(
             state.unblock_volumes(id);
         }
     }
+    Ok(())
+}
+
+pub(super) fn announce_shutdown(state: &mut State, id: NodeId, instance: Instance) -> Result<(), Rejection> {
+    let node = state.nodes.get_mut(&id).filter(|node| node.instance == instance);
+    node.ok_or(Rejection::StaleInstance)?.is_stopping = true;
     Ok(())
 }
 

@@ -48,6 +48,9 @@ pub struct Node {
     pub scheduling: SchedulingState,
     /// Whether the leader last recorded the node as unreachable.
     pub is_down: bool,
+    /// The current instance has begun a graceful shutdown.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stopping: bool,
     /// The node's gray failure, if the leader has found one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub impairment: Option<Impairment>,

@@ -75,6 +75,7 @@ pub(super) async fn all_addresses_change(h: &Harness) {
 pub(super) async fn two_nodes_stop_in_turn(h: &Harness) {
     for node in [0, 0, 1, 1] {
         shut_down(&h.cluster, &h.cluster.machine(node)).await;
+        h.ensure(!h.is_in_sync(node), "writes would wait for the lease of the stopped node").await;
         h.kill(node);
         h.wait("the other node to serve alone", || h.serving() == Some(1 - node) && !h.is_in_sync(node))
             .await;
