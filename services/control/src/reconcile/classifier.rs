@@ -62,7 +62,7 @@ impl DrainSet {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ExpiredOutages {
     pub(super) nodes: BTreeSet<NodeId>,
-    /// Pools that lost a device and no longer have enough capacity.
+    /// Pools that are slow, or that lost a device and no longer have enough capacity.
     pub(super) pools: BTreeSet<PoolId>,
 }
 
@@ -98,12 +98,17 @@ impl ClassifiedSegment<'_> {
             Vec::from_iter(replicas.iter().map(|(_, replica)| replica.pool))
         };
         let current = self.all.replicas.values().find_map(|replica| state.pools.get(&replica.pool));
+        let mut excluded = pools(&self.evict);
+        if !self.lost.is_empty() {
+            // A replacement in a slow pool would not be resynced, and would be replaced in turn.
+            excluded.extend(state.slow_pools());
+        }
         let request = ReplicaRequest {
             bytes: self.volume.segment_space(self.id.index.into()),
             class: self.volume.class.as_ref().or(current.map(|pool| &pool.class)).map_or("", String::as_str),
             domain: &self.volume.domain,
             others: &pools(&self.keep),
-            excluded: &pools(&self.evict),
+            excluded: &excluded,
         };
         capacity
             .reserve(&request)

@@ -29,7 +29,7 @@ const REMOVALS_MAX: usize = 64;
 pub(super) struct Rebuild {
     delay: Duration,
     down_nodes: Timers<NodeId>,
-    undersized_pools: Timers<PoolId>,
+    unusable_pools: Timers<PoolId>,
 }
 
 impl Rebuild {
@@ -37,7 +37,7 @@ impl Rebuild {
         Self {
             delay: delay.unwrap_or(Duration::MAX),
             down_nodes: Timers::new(),
-            undersized_pools: Timers::new(),
+            unusable_pools: Timers::new(),
         }
     }
 }
@@ -48,13 +48,14 @@ impl Reconciler for Rebuild {
 
     fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator) -> Plan {
         let (down, undersized) = (view.down_nodes(), view.state.undersized_pools());
-        let has_outage = !down.is_empty() || !undersized.is_empty();
+        let unusable = &undersized | &view.state.slow_pools();
+        let has_outage = !down.is_empty() || !unusable.is_empty();
         // A pool without devices has nothing that could return, so the delay does not apply.
-        let mut empty = undersized.clone();
+        let mut empty = undersized;
         empty.retain(|pool| view.state.devices.values().all(|device| device.pool != *pool));
         let expired = ExpiredOutages {
             nodes: self.down_nodes.update(down, elapsed, self.delay),
-            pools: &self.undersized_pools.update(undersized, elapsed, self.delay) | &empty,
+            pools: &self.unusable_pools.update(unusable, elapsed, self.delay) | &empty,
         };
         let plan = plan_replicas(view, expired, ids);
         Plan { is_waiting: plan.is_waiting || has_outage, ..plan }

@@ -9,7 +9,7 @@ use crate::ids::{DeviceId, Instance, SegmentId, VolumeId};
 use crate::operator::{self, PlanError, Request, VolumeUpdate};
 use crate::reconcile::drain::{self, DrainSet};
 use crate::reconcile::failover::tests::reconcile_at;
-use crate::state::{FailureDomain, Primary, SchedulingState};
+use crate::state::{FailureDomain, Impairment, Primary, SchedulingState};
 use crate::{Entry, apply};
 
 fn set_primary(state: &mut State, volume: u128, node: u128) {
@@ -95,6 +95,28 @@ fn replicas_of_lost_node_are_rebuilt_with_limited_concurrency() {
     }
     assert_eq!(plan_pass(&state, &live_nodes, &expired), [], "no rebuild starts while at the limit");
     assert_eq!(state.check_invariants(), Ok(()));
+}
+
+#[test]
+fn slow_replica_is_rebuilt_after_the_delay_but_not_on_a_slow_node() {
+    let (mut state, live_nodes, delay) = (cluster(1), nodes([1, 2, 3]), Duration::from_secs(60));
+    let impair =
+        |node| Command::SetImpairment { node: NodeId(id(node)), impairment: Some(Impairment::Network) };
+    let mut rebuild = Rebuild::new(Some(delay));
+    let mut plan = |state: &State, elapsed| {
+        rebuild.plan(view(state, &live_nodes), elapsed, &mut IdGenerator::new(0)).commands
+    };
+    set_primary(&mut state, 1, 1);
+    change(&mut state, 1, ReplicaId(id(12)), None);
+    apply_ok(&mut state, impair(2));
+    assert_eq!(plan(&state, Duration::ZERO), []);
+    let commands = plan(&state, delay);
+    assert!(
+        matches!(&commands[..], [Command::PlaceReplica { new, .. }] if new.pool == PoolId(id(3))),
+        "{commands:?}"
+    );
+    apply_ok(&mut state, impair(3));
+    assert_eq!(plan(&state, delay), []);
 }
 
 #[test]
