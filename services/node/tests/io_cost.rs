@@ -139,8 +139,8 @@ enum Command {
 /// A command, the number of times to send it, and the queue depth.
 type Load = (Command, u64, usize);
 
-/// One round of an allocation test. Each write at depth 1 takes a journal block, and a lane writes 128 blocks
-/// between two checkpoints, so every round includes checkpoints of all four lanes.
+/// One round of an allocation test. Each write at depth 1 takes a journal block, and a lane of a memory device
+/// writes 128 blocks between two checkpoints, so every round includes checkpoints of all four lanes.
 const ALLOCATION_ROUND: [Load; 6] = [
     (Command::Write, 512, 1),
     (Command::Write, REQUESTS, DEPTH),

@@ -68,7 +68,7 @@ pub(crate) async fn stage(settings: Settings, stage: usize) -> Result<(), String
             fixture.close().await
         }
         1 => {
-            let layout = Layout::plan(shape.devices[0].geometry().blocks, LANES)
+            let layout = Layout::plan_for(shape.devices[0].geometry(), LANES)
                 .map_err(error_context("compute the layout"))?;
             let few = Span { blocks: HOT_EXTENTS, ..shape.span };
             let fixture = open(&FixtureConfig { span: few, ..shape }, 2, "after a stop").await?;

@@ -121,7 +121,7 @@ pub async fn format<W: World>(
     {
         return Err(FormatError::NonAtomicWrites);
     }
-    let layout = Layout::plan(geometry.blocks, options.lanes)?;
+    let layout = Layout::plan_for(geometry, options.lanes)?;
     let found = signature::find(world, disk).await.map_err(disk_error("scan for existing signatures"))?;
     if !found.is_empty() && options.existing == ExistingData::Refuse {
         return Err(FormatError::NotEmpty { found });

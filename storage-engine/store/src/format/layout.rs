@@ -26,6 +26,10 @@ pub const SUPERBLOCK_COPIES: u32 = 4;
 const SLAB_DIVISOR: u64 = 256;
 /// The journals together use 1/500 of the device (PROTOCOL S10).
 const JOURNAL_DIVISOR: u64 = 500;
+
+/// Minimum size of all journals together on a device with a volatile cache, in blocks (32 MiB). Each checkpoint flushes
+/// the cache twice, and smaller journals need so many checkpoints that write throughput drops by a third.
+const VOLATILE_JOURNAL_BLOCKS_MIN: u64 = 8192;
 /// A catalog slot uses 1/4096 of the device, clamped to the bounds below.
 const CATALOG_DIVISOR: u64 = 4096;
 const MIN_CATALOG_BLOCKS: u64 = 16;
@@ -193,6 +197,25 @@ impl Layout {
     /// # Errors
     /// Fails if the device size or lane count is out of range.
     pub fn plan(device_blocks: u64, lanes: u32) -> Result<Layout, LayoutError> {
+        Self::plan_with_journals(device_blocks, lanes, device_blocks / JOURNAL_DIVISOR)
+    }
+
+    /// Like [`Layout::plan`], but enlarges the journals of a small disk with a volatile cache (PROTOCOL S10).
+    ///
+    /// # Errors
+    /// Fails if the device size or lane count is out of range.
+    pub fn plan_for(disk: ashlar_io::DiskGeometry, lanes: u32) -> Result<Layout, LayoutError> {
+        if disk.volatile_cache && disk.blocks / JOURNAL_DIVISOR < VOLATILE_JOURNAL_BLOCKS_MIN {
+            return Self::plan_with_journals(disk.blocks, lanes, VOLATILE_JOURNAL_BLOCKS_MIN);
+        }
+        Self::plan(disk.blocks, lanes)
+    }
+
+    fn plan_with_journals(
+        device_blocks: u64,
+        lanes: u32,
+        journal_blocks: u64,
+    ) -> Result<Layout, LayoutError> {
         check_size(device_blocks, lanes)?;
         let extents_per_slab = (device_blocks / SLAB_DIVISOR / u64::from(EXTENT_BLOCKS))
             .clamp(1, u64::from(MAX_EXTENTS_PER_SLAB)) as u32;
@@ -209,8 +232,7 @@ impl Layout {
         };
         let journals = AreaArray {
             first: roots.first + 2 * u64::from(lanes) * roots.blocks,
-            blocks: (device_blocks / JOURNAL_DIVISOR / u64::from(lanes))
-                .clamp(MIN_JOURNAL_BLOCKS, MAX_JOURNAL_BLOCKS),
+            blocks: (journal_blocks / u64::from(lanes)).clamp(MIN_JOURNAL_BLOCKS, MAX_JOURNAL_BLOCKS),
         };
         let slabs_first = journals.first + u64::from(lanes) * journals.blocks;
         let slabs = (device_blocks - END_COPIES).saturating_sub(slabs_first) / slab_blocks;

@@ -66,7 +66,8 @@ fn formatted_disk_opens_with_same_superblock() {
     assert!(!opened.needs_restoring(), "all copies are good: {:?}", opened.copies);
     assert_eq!(opened.grown_by, 0);
     assert_eq!(superblock.label.as_str(), "bay 7");
-    assert_eq!(Layout::plan(BLOCKS, 4), Ok(superblock.layout));
+    assert_eq!(Layout::plan_for(ashlar_io::Disk::geometry(&disk), 4), Ok(superblock.layout));
+    assert_eq!(superblock.layout.journal(0).blocks, 2048, "a volatile cache needs 32 MiB of journals");
     assert_complete(&disk, &superblock);
 }
 
