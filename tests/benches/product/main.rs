@@ -87,8 +87,9 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     report::header();
+    let mut status = ExitCode::SUCCESS;
     for suite in if settings.suites.is_empty() { Suite::value_variants() } else { &settings.suites } {
-        match suite {
+        let run = || match suite {
             Suite::Spread => spread::run(&settings),
             Suite::Mirror => cpu_cost::mirror(&settings),
             Suite::Null => cpu_cost::null(&settings),
@@ -99,7 +100,11 @@ fn main() -> ExitCode {
             Suite::Capped => report::or_skipped("throttled devices", capped::run(&settings)),
             Suite::Fairness => sharing::fairness(&settings),
             Suite::Idle => sharing::idle(),
+        };
+        if std::panic::catch_unwind(run).is_err() {
+            println!("| suite {suite:?} | | | **failed** | see the error above |");
+            status = ExitCode::FAILURE;
         }
     }
-    ExitCode::SUCCESS
+    status
 }
