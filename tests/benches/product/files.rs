@@ -1,6 +1,7 @@
 //! A mirror of two files, compared with version 0.2 and with the limit of the file system and disk.
 //!
-//! The limit is a *bare loop*: only the device I/O that the durability rules require, without a host or an engine.
+//! The limit is a *bare loop*: only the device I/O that the durability rules require, without an engine. At depth 1,
+//! the round trips of the host cannot overlap with it, so their time on a `null` namespace is added.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use ashlar_io::{BLOCK_BYTES, Disk as _, World as _};
 use ashlar_reactor::world::{FileDevice, FileDisk, ReactorWorld};
 use ashlar_reactor::{CoreId, Cores, CoresConfig, FrozenBuf, now, spawn_join};
-use ashlar_tests::testbed::pools;
+use ashlar_tests::testbed::{pools, static_namespace};
 use futures_util::future::try_join_all;
 
 use crate::Settings;
@@ -93,10 +94,13 @@ fn filled_file(path: PathBuf) -> FileDevice {
 pub(crate) fn run(settings: &Settings) {
     let mirrors = settings.builds().map(|build| {
         let (directory, files) = build.create_files(2, "--create 1g");
-        (filled_mirror(&build, &pools(2, &files)), directory)
+        (filled_mirror(&build, &(pools(2, &files) + &static_namespace("null"))), directory)
     });
     let volumes = mirrors.each_ref().map(|((_, volume), _)| volume);
     let files = mirrors.each_ref().map(|(_, directory)| filled_file(directory.path().join("bare")));
+    let [_, ((server, _), _)] = &mirrors;
+    let round_trips =
+        || 1.0 / server.static_namespace().perf("--rw commit -d 1 --cpus 1 --warmup 0s -t 100ms").iops();
     let core = Cores::start(&CoresConfig::unpinned(1)).expect("start core");
     for (name, workload, rw, depth, goal) in [
         ("writes", Workload::Writes, "write", DEPTH, 1.6),
@@ -108,7 +112,8 @@ pub(crate) fn run(settings: &Settings) {
             None => {
                 let files = files.clone();
                 let iops = core.handle().run_on(CoreId(0), move || BareLoop::iops(files, workload, depth));
-                iops.wait().expect("run the bare loop")
+                let iops = iops.wait().expect("run the bare loop");
+                if depth == 1 { 1.0 / (1.0 / iops + round_trips()) } else { iops }
             }
         });
         iops_ratio(&format!("file mirror ÷ 0.2: {name}"), &new, &old, Goal::AtLeast(goal));
