@@ -84,6 +84,8 @@ pub(crate) struct Core {
     pub(crate) pool: Pool,
     pub(crate) receive_buffers: ProvidedBuffers,
     pub(crate) fixed_files: RefCell<Vec<u32>>,
+    /// Each read or write of a regular file holds a reference while it is in flight.
+    pub(crate) file_transfers: Rc<()>,
     /// Notified on every iteration once shutdown has been requested.
     pub(crate) stop: Rc<Notify>,
     /// Tasks to wake after the next batch of completions.
@@ -174,6 +176,7 @@ impl Core {
             pool,
             receive_buffers,
             fixed_files: RefCell::new(fixed_files),
+            file_transfers: Rc::default(),
             stop: Rc::default(),
             next_iteration: RefCell::default(),
             drain_waiters: RefCell::default(),

@@ -16,6 +16,7 @@ use io_uring::{opcode, squeue, types};
 use crate::buffer::IoBuf;
 use crate::core;
 use crate::frozen::{FrozenBuf, StableBytes};
+use crate::limits::INLINE_FILE_TRANSFERS_MAX;
 use crate::ops::{Op, close_descriptor, no_cleanup};
 use crate::sys;
 
@@ -88,7 +89,11 @@ struct FileInner {
     fd: OwnedFd,
     /// Slot in the ring's file table.
     slot: Option<u32>,
+    is_block_device: bool,
 }
+
+/// Keeps a file open during a transfer, and counts the transfer if the file is regular.
+type TransferGuard = (Rc<FileInner>, Option<Rc<()>>);
 
 impl Drop for FileInner {
     fn drop(&mut self) {
@@ -140,7 +145,8 @@ impl File {
             core.fixed_files.borrow_mut().push(slot);
             None
         });
-        File { shared: Rc::new(FileInner { fd, slot }) }
+        let is_block_device = matches!(sys::block_device_number(fd.as_fd()), Ok(Some(_)));
+        File { shared: Rc::new(FileInner { fd, slot, is_block_device }) }
     }
 
     /// Returns the size and alignment. Reads sysfs for a block device, so avoid it on the hot path.
@@ -162,18 +168,34 @@ impl File {
         }
     }
 
+    /// Returns the guard and the submission flags of a new transfer (see [`INLINE_FILE_TRANSFERS_MAX`]).
+    #[inline]
+    fn begin_transfer(&self) -> (TransferGuard, squeue::Flags) {
+        let mut flags = squeue::Flags::empty();
+        let count = |core: &core::Core| {
+            flags.set(
+                squeue::Flags::ASYNC,
+                Rc::strong_count(&core.file_transfers) > INLINE_FILE_TRANSFERS_MAX,
+            );
+            Rc::clone(&core.file_transfers)
+        };
+        let counted = (!self.shared.is_block_device).then(|| core::with(count));
+        ((Rc::clone(&self.shared), counted), flags)
+    }
+
     /// Reads `buffer.len()` bytes at `offset`. A short read occurs only at the end of the file.
     pub fn read_at(&self, buffer: IoBuf, offset: u64) -> Transfer<IoBuf> {
-        let resource = (buffer, Rc::clone(&self.shared));
+        let (guard, submission) = self.begin_transfer();
         // SAFETY: the bytes belong to the buffer, which the operation owns; moving an `IoBuf` does not move
         // them.
         Transfer(unsafe {
-            Op::submit(resource, no_cleanup, |(buffer, _)| {
+            Op::submit((buffer, guard), no_cleanup, |(buffer, _)| {
                 let (pointer, len) = (buffer.pointer(), buffer.len() as u32);
                 self.entry(|fd| match buffer.fixed_index() {
                     Some(index) => opcode::ReadFixed::new(fd, pointer, len, index).offset(offset).build(),
                     None => opcode::Read::new(fd, pointer, len).offset(offset).build(),
                 })
+                .flags(submission)
             })
         })
     }
@@ -199,10 +221,10 @@ impl File {
             Durability::Cached => 0,
             Durability::Through => libc::RWF_DSYNC,
         };
-        let resource = (buffer, Rc::clone(&self.shared));
+        let (guard, submission) = self.begin_transfer();
         // SAFETY: `StableBytes` guarantees that the bytes do not move while the operation owns the buffer.
         Transfer(unsafe {
-            Op::submit(resource, no_cleanup, |(buffer, _)| {
+            Op::submit((buffer, guard), no_cleanup, |(buffer, _)| {
                 let (pointer, len) = buffer.stable_bytes();
                 self.entry(|fd| match buffer.registered_region() {
                     Some(region) => opcode::WriteFixed::new(fd, pointer, len, region)
@@ -211,6 +233,7 @@ impl File {
                         .build(),
                     None => opcode::Write::new(fd, pointer, len).offset(offset).rw_flags(flags).build(),
                 })
+                .flags(submission)
             })
         })
     }
@@ -256,7 +279,7 @@ impl File {
 ///
 /// Implemented by hand to keep request futures small: an `async fn` stores its arguments twice.
 #[must_use = "await the transfer to get the result and the buffer"]
-pub struct Transfer<B: 'static>(Op<(B, Rc<FileInner>)>);
+pub struct Transfer<B: 'static>(Op<(B, TransferGuard)>);
 
 impl<B> fmt::Debug for Transfer<B> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -50,6 +50,11 @@ pub const LOCK_BACKOFF: Duration = Duration::from_millis(50);
 /// Slots in the ring's fixed file table. Additional files use plain descriptors.
 pub const FIXED_FILES: u32 = 1024;
 
+/// Reads and writes of regular files that a core has in flight before it hands further ones to kernel workers. A file
+/// system blocks the submitting thread while the disk's queue is full, which would stall the core. A few transfers
+/// rarely fill the queue, and are faster without the handover.
+pub const INLINE_FILE_TRANSFERS_MAX: usize = 8;
+
 /// Buffers in a core's provided-buffer ring. Must be a power of two.
 pub const PROVIDED_BUFFERS: u16 = 256;
 
