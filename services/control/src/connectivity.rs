@@ -97,10 +97,19 @@ pub(crate) struct Connectivity<'a> {
 
 impl<'a> Connectivity<'a> {
     pub(crate) fn new(view: ClusterView<'a>, id: VolumeId, volume: &'a Volume) -> Self {
+        Self::through(view, id, volume, |node| view.has_usable_paths(node))
+    }
+
+    fn through(
+        view: ClusterView<'a>,
+        id: VolumeId,
+        volume: &'a Volume,
+        is_included: impl Fn(NodeId) -> bool,
+    ) -> Self {
         let state = view.state;
         let hosts = state.host_paths(id, volume).map(|(nqn, paths)| {
             let mut paths = paths.clone();
-            paths.retain(|node, _| view.has_usable_paths(*node) && state.bug != Some(Bug::IgnoreHostPaths));
+            paths.retain(|node, _| is_included(*node) && state.bug != Some(Bug::IgnoreHostPaths));
             Host { nqn, paths, now_ms: view.now_ms }
         });
         Self { view, id, volume, record: state.paths.get(&id), hosts: hosts.collect() }
@@ -205,7 +214,8 @@ impl ClusterView<'_> {
         let Some(volume @ Volume { primary: Some(primary), .. }) = self.state.volumes.get(&id) else {
             return Vec::new();
         };
-        let hosts = Connectivity::new(*self, id, volume);
+        // Include the hosts that a forced drain has cut off.
+        let hosts = Connectivity::through(*self, id, volume, |node| self.is_live(node));
         hosts.stranded(primary.node).map(|host| hosts.describe(host, primary.node)).collect()
     }
 

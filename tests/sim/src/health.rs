@@ -17,6 +17,7 @@ use ashlar_io::{Instant, World};
 use ashlar_volume::data_core::IoError;
 
 use crate::cluster::{Cluster, Process, describe};
+use crate::multipath;
 use crate::rpc::now_ms;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -169,6 +170,8 @@ struct Monitor {
     /// Members that are running. One that was suspended needs time to notice what it has missed.
     running: BTreeMap<NodeId, Instant>,
     without_path: BTreeMap<VolumeId, Instant>,
+    /// Working paths of hosts that cannot reach the primary. Tracked only while all nodes can report them.
+    stranded: BTreeMap<(VolumeId, usize, usize), Instant>,
     unexplained: BTreeMap<(NodeId, VolumeId), Instant>,
 }
 
@@ -200,6 +203,8 @@ impl Monitor {
             })
         };
         track(&mut self.without_path, state.volumes.keys().copied().filter(|id| !has_path(id)), now);
+        let can_report = self.faults.is_empty() && state.adoptions.is_empty();
+        track(&mut self.stranded, multipath::stranded_paths(cluster).into_iter().filter(|_| can_report), now);
         let mut unexplained = BTreeMap::new();
         for (id, outage) in self.outages(cluster, &state) {
             for (node, _) in self.running.iter().filter(|(_, since)| now.since(**since) >= CHECK_AFTER) {
@@ -232,6 +237,7 @@ impl Monitor {
             .map(|(id, _, since)| (*id, *since, "a stalled request"))
             .chain(failures.iter().map(|(id, (since, _))| (*id, *since, "failing requests")))
             .chain(self.without_path.iter().map(|(id, since)| (*id, *since, "a missing path")))
+            .chain(self.stranded.iter().map(|((id, ..), since)| (*id, *since, "a stranded host")))
             .filter(|(id, since, _)| state.volumes.contains_key(id) && now.since(*since) >= CHECK_AFTER)
             .map(|(id, _, outage)| (id, outage))
             .collect()

@@ -117,6 +117,25 @@ pub(crate) fn heal(cluster: &Cluster) {
     }
 }
 
+/// Returns the volume, the host's index and the machine of every working path of a host that cannot reach the primary.
+pub(crate) fn stranded_paths(cluster: &Cluster) -> Vec<(VolumeId, usize, usize)> {
+    let mut paths = Vec::new();
+    for (index, host) in cluster.hosts.borrow().iter().enumerate() {
+        let (mut working, mut served) = (Vec::new(), BTreeSet::new());
+        for process in cluster.machines().iter().filter_map(|machine| machine.process()) {
+            let node = &process.environment;
+            for (&id, export) in node.exports.borrow().iter() {
+                if !export.hosts.is_empty() && host.reaches(id, node.machine) {
+                    working.push((id, index, node.machine));
+                    served.extend(export.is_primary.then_some(id));
+                }
+            }
+        }
+        paths.extend(working.into_iter().filter(|(id, ..)| !served.contains(id)));
+    }
+    paths
+}
+
 /// Checks that every host with a working path reaches a primary, unless serving it would cut off another host.
 pub(crate) fn check_served(cluster: &Cluster) -> Result<(), String> {
     let (state, processes, hosts) = (cluster.state(), cluster.processes(), cluster.hosts.borrow());

@@ -74,6 +74,8 @@ kinds! {
     VolumeStatusUnknown: Critical,
     /// I/O has been waiting for at least 5 s for a replica that cannot be evicted.
     VolumeStalled: Critical,
+    /// A host is connected to a volume, but not to its primary, so its I/O is stalled.
+    HostPathMissing: Critical,
     /// A request failed in the last 15 s, because a pool is full or the last in-sync replica returned an error.
     VolumeIoErrors: Critical,
     /// A read or a scrub found blocks without an intact replica. Clears after 24 hours, or when the primary changes.

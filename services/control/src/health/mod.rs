@@ -6,6 +6,7 @@
 
 mod condition;
 mod control_plane;
+mod hosts;
 mod impairments;
 mod kind;
 mod nodes;
@@ -36,7 +37,7 @@ const RULES: &[Rule] = &[impairments::check, nodes::check, storage::check];
 /// Appends the conditions of one volume. Its cost must not depend on the number of volumes.
 type VolumeRule = fn(ClusterView<'_>, VolumeId, &Volume, &mut Vec<Condition>);
 
-const VOLUME_RULES: &[VolumeRule] = &[volumes::check];
+const VOLUME_RULES: &[VolumeRule] = &[hosts::check, volumes::check];
 
 /// What one member knows about the cluster at one moment. Cheap to take, so it can be evaluated on another thread.
 #[derive(Debug, Clone)]
