@@ -21,6 +21,13 @@ async fn configure(h: &Harness, update: RebalanceUpdate) {
     .await;
 }
 
+/// Unwritten segments move without a copy.
+async fn write_all_extents(h: &Harness) {
+    for extent in 0..h.volume().bytes / EXTENT_BYTES {
+        h.write(h.primary().await, extent * u64::from(EXTENT_BLOCKS)).await;
+    }
+}
+
 /// Returns the number of replicas that were placed after the volume was created.
 fn copies(h: &Harness) -> usize {
     let is_copy = |kind: &EventKind| matches!(kind, EventKind::Replica { change: ReplicaChange::Placed, .. });
@@ -37,6 +44,7 @@ fn is_balanced(h: &Harness) -> bool {
 /// A node with two pools joins three that have four replicas each. Four moves make them even.
 pub(super) async fn rebalance_onto_new_node(h: &Harness) {
     configure(h, RebalanceUpdate { is_paused: Some(true), ..EAGER_REBALANCE }).await;
+    write_all_extents(h).await;
     h.cluster.start(&h.cluster.add_machine(&["a", "b"]));
     h.wait("a rebalance plan", || !h.cluster.state().replica_moves.is_empty()).await;
     h.sleep_ms(3000).await;
@@ -64,6 +72,7 @@ pub(super) async fn rebalance_onto_new_node(h: &Harness) {
 /// Sources, destinations, primaries and leaders crash at any stage of a move.
 pub(super) async fn crashes_during_rebalance(h: &Harness) {
     configure(h, RebalanceUpdate { concurrency: Some(1), ..EAGER_REBALANCE }).await;
+    write_all_extents(h).await;
     h.cluster.start(&h.cluster.add_machine(super::ONE_DRIVE));
     for started in 1..=3 {
         h.wait("a move", || copies(h) >= started).await;

@@ -86,8 +86,8 @@ const BUSY_TRIPLE: Setup = Setup { replicas: 3, ..BUSY_PAIR };
 const SPARSE: Setup = Setup { extents: 6, replicas: 3, ..DURABLE_PAIR };
 /// Keeps its quorum when two replicas are down.
 const FIVE_NODES: Setup = Setup { nodes: &[ONE_DRIVE; 5], ..BUSY_TRIPLE };
-/// Each replica is more than one percent of a drive.
-const SIX_SEGMENTS: Setup = Setup { extents: 18, shards: 3, ..BUSY_PAIR };
+/// A fixed number of lanes gives all drives the same capacity.
+const SIX_SEGMENTS: Setup = Setup { extents: 18, shards: 3, lanes: Some(2), ..BUSY_PAIR };
 const SPARE_POOL: Setup = Setup { nodes: &[&["a", "b"]], replicas: 1, ..PAIR };
 /// One node with a mirror of two drives.
 const MIRROR: Setup = Setup { nodes: &[&["a", "b"]], ..DURABLE_PAIR };
