@@ -1,0 +1,64 @@
+//! Rebalancing and overcommit through the CLI.
+
+use ashlar_tests::cluster::{Cluster, node};
+use ashlar_tests::command::wait_until;
+use ashlar_tests::ports::free_ports;
+use serde_json::Value;
+
+fn query(cluster: &Cluster, args: &[&str]) -> Value {
+    serde_json::from_str(&cluster.run(&[args, &["-o", "json"]].concat())).expect("parse JSON")
+}
+
+#[test]
+fn rebalance_can_be_paused_and_reports_an_eta() {
+    let (mut cluster, volumes) = (Cluster::start(1), ["one", "two"]);
+    let verify = |cluster: &Cluster, phase, name| {
+        let state = cluster.nodes[0].directory().join(name).display().to_string();
+        cluster
+            .run(&["io", "verify", "--phase", phase, "--volume", name, "--state", &state, "--length", "16m"]);
+    };
+    for name in volumes {
+        cluster.run(&["volume", "create", name, "--size", "400m", "--replicas", "1", "--allow-any-host"]);
+        cluster.run(&["volume", "set", name, "--resync-limit", "1m"]);
+        cluster.wait_until_healthy(name);
+        verify(&cluster, "write", name);
+    }
+    cluster.run(&["rebalance", "pause"]);
+    cluster.run(&["rebalance", "set", "--delay", "1s"]);
+    let ports = free_ports(2).expect("reserve ports");
+    cluster.add(node(1, ports[0], ports[1]));
+    let status = || cluster.run(&["rebalance", "status"]);
+    wait_until("a move is planned", || {
+        status().contains("400 MiB left of 400 MiB\n  blocked: rebalancing is paused")
+    });
+
+    cluster.run(&["rebalance", "resume"]);
+    wait_until("there is an ETA", || status().contains("ETA"));
+    for name in volumes {
+        assert_eq!(cluster.volume(name)["health"], "VOLUME_HEALTH_HEALTHY");
+    }
+    for name in volumes {
+        cluster.run(&["volume", "set", name, "--resync-limit", "0"]);
+    }
+    wait_until("the rebalance ends", || status().contains("no moves"));
+    for name in volumes {
+        cluster.wait_until_healthy(name);
+        verify(&cluster, "check", name);
+    }
+    assert!(cluster.replica_nodes("one").is_disjoint(&cluster.replica_nodes("two")));
+    assert_ne!(cluster.primary("one"), cluster.primary("two"));
+}
+
+#[test]
+fn overcommit_is_opt_in() {
+    let cluster = Cluster::start(1);
+    let create = ["volume", "create", "db", "--size", "2g", "--replicas", "1", "--allow-any-host"];
+    let largest = || query(&cluster, &["pool", "query-size", "--replicas", "1"])["size_bytes"].as_u64();
+    let capacity = largest().expect("size is a number");
+    cluster.expect_failure(&create, 5);
+    cluster.run(&["pool", "set", "a/fast", "--overcommit", "300"]);
+    wait_until("the node has reported its usage", || largest() == Some(3 * capacity));
+    cluster.run(&create);
+    let error = cluster.expect_failure(&["pool", "set", "a/fast", "--overcommit", "100"], 5);
+    assert!(error.contains("more than the new limit"), "{error}");
+}
