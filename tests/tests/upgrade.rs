@@ -1,6 +1,4 @@
 //! Rolling upgrade and rollback under verified I/O.
-//!
-//! `ASHLAR_BASELINE` names the Git revision to upgrade from. Without it, this is a rolling restart of one build.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,11 +15,22 @@ use serde_json::Value;
 
 const VOLUME: &str = "db";
 
-/// Returns the daemon to upgrade from.
+/// Returns the Git revision of the last release, which is the commit that recorded its API.
+fn last_release() -> String {
+    let mut git = Command::new("git");
+    git.current_dir(env!("CARGO_MANIFEST_DIR")).args([
+        "log",
+        "-1",
+        "--format=%H",
+        "--",
+        ":/proto/released.binpb",
+    ]);
+    succeed(&mut git).trim().to_owned()
+}
+
+/// Builds the daemon of the revision in `ASHLAR_BASELINE`, or else of the last release.
 fn baseline_binary() -> PathBuf {
-    let Some(revision) = std::env::var_os("ASHLAR_BASELINE") else {
-        return built::binary("ashlard").expect("build ashlard");
-    };
+    let revision = std::env::var("ASHLAR_BASELINE").unwrap_or_else(|_| last_release());
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/scripts/build-baseline");
     PathBuf::from(succeed(Command::new(script).arg(revision)).trim()).join("ashlard")
 }
@@ -88,9 +97,18 @@ impl Drop for StopOnDrop<'_> {
 }
 
 #[test]
+fn rolling_restart_does_not_interrupt_io() {
+    upgrade_from(&built::binary("ashlard").expect("build ashlard"));
+}
+
+#[test]
+#[ignore = "make test-long: builds the last release"]
 fn rolling_upgrade_does_not_interrupt_io() {
-    let (old, new) = (baseline_binary(), built::binary("ashlard").expect("build binary"));
-    let mut cluster = cluster(&old);
+    upgrade_from(&baseline_binary());
+}
+
+fn upgrade_from(old: &Path) {
+    let (mut cluster, new) = (cluster(old), built::binary("ashlard").expect("build ashlard"));
     let directory = tempfile::tempdir().expect("create temp directory");
     let state = directory.path().join("state").display().to_string();
     let verify = ["io", "verify", "--state", &state, "-o", "json", "--order", "random", "--size", "16k"];
@@ -109,7 +127,7 @@ fn rolling_upgrade_does_not_interrupt_io() {
         replace(&mut cluster, 0, &new);
         replace(&mut cluster, 1, &new);
         // Roll one node back, then forward again.
-        replace(&mut cluster, 1, &old);
+        replace(&mut cluster, 1, old);
         replace(&mut cluster, 1, &new);
         replace(&mut cluster, 2, &new);
         cluster.run(&["cluster", "finalize-upgrade"]);
