@@ -76,7 +76,8 @@ kinds! {
     VolumeStalled: Critical,
     /// A host is connected to a volume, but not to its primary, so its I/O is stalled.
     HostPathMissing: Critical,
-    /// A request failed in the last 15 s, because a pool is full or the last in-sync replica returned an error.
+    /// In the last 15 s, a request failed because a pool is full or the last in-sync replica returned an error, or a
+    /// write waited 5 s for space or for its segment to be created.
     VolumeIoErrors: Critical,
     /// A read or a scrub found blocks without an intact replica. Clears after 24 hours, or when the primary changes.
     VolumeDataLost: Critical,

@@ -180,7 +180,7 @@ impl<'a> VolumeCheck<'a> {
                 self.volume.segments.get(*segment as usize).into_iter().flat_map(in_sync_pools).collect();
             found.push(self.condition(
                 Kind::VolumeIoErrors,
-                &format!("requests are failing: {error}"),
+                &format!("requests do not succeed: {error}"),
                 self.faults(&pools, "holds the affected data", symptoms),
                 "check the free space and the devices of these pools, and their links to the primary",
             ));

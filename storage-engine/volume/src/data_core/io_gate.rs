@@ -326,11 +326,15 @@ impl<C: CorePlatform> IoGate<C> {
     }
 
     /// Delays the retry of a write that found no space (PROTOCOL V6).
-    async fn wait_for_space(&self, deadline: &mut Option<Instant>) -> Result<(), IoError> {
+    async fn wait_for_space(&self, segment: u32, since: &mut Option<Instant>) -> Result<(), IoError> {
         if self.world.bug(Bug::FailWriteBeforeMove) {
             return Err(IoError::NoSpace);
         }
-        if self.world.now() >= *deadline.get_or_insert(self.world.now() + SPACE_TIMEOUT) {
+        let waited = self.world.now().since(*since.get_or_insert(self.world.now()));
+        if let Some(volume) = self.volume() {
+            volume.record_space_wait(segment, waited);
+        }
+        if waited >= SPACE_TIMEOUT {
             return Err(IoError::AwaitingSpace);
         }
         self.world.sleep(SPACE_RETRY_DELAY).await;
@@ -349,7 +353,7 @@ impl<C: CorePlatform> IoGate<C> {
         request: &RequestOf<C>,
         cancel: Option<&C::CancelToken>,
     ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
-        let mut space_deadline = None;
+        let mut full_since = None;
         loop {
             let mut permit = self.enqueue(piece, request, cancel);
             (&mut permit).await;
@@ -369,7 +373,7 @@ impl<C: CorePlatform> IoGate<C> {
                 result => return result,
             };
             if is_full {
-                Box::pin(self.wait_for_space(&mut space_deadline)).await?;
+                Box::pin(self.wait_for_space(piece.segment, &mut full_since)).await?;
             } else {
                 Box::pin(self.wait_for_open(generation)).await?;
             }

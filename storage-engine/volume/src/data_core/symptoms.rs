@@ -7,6 +7,7 @@ use ashlar_io::{Instant, World};
 use ashlar_replication::status::ReplicaSymptoms;
 use ashlar_replication::{PeerError, ShardError, VolumeError};
 
+use super::io_gate::IoError;
 use super::open_volume::OpenVolume;
 use super::platform::CorePlatform;
 
@@ -49,10 +50,21 @@ impl<C: CorePlatform> OpenVolume<C> {
         let (shard, cause) = match error {
             ShardError::Failed { cause: PeerError::Fenced { .. }, .. } => return,
             ShardError::Failed { shard, cause } => (shard, cause.to_string()),
-            ShardError::NoSpace { shard, .. } => (shard, "no space left".to_owned()),
+            ShardError::NoSpace { shard, is_temporary: false, .. } => (shard, "no space left".to_owned()),
             _ => return,
         };
         self.errors.request.replace(Some((self.world.now(), shard.segment.index, cause)));
+    }
+
+    /// Records that a write has been waiting for a shard move to free space, unless the wait is still brief.
+    pub(super) fn record_space_wait(&self, segment: u32, waited: Duration) {
+        if waited >= STALLED_AFTER {
+            self.errors.request.replace(Some((
+                self.world.now(),
+                segment,
+                IoError::AwaitingSpace.to_string(),
+            )));
+        }
     }
 
     /// Returns the volume's symptoms on this core, if it has any. Must be called periodically.
