@@ -2,6 +2,7 @@
 
 use super::{Condition, Kind, Object};
 use crate::ClusterView;
+use crate::reconcile::drain::{DrainProgress, node_progress};
 use crate::state::SchedulingState;
 
 pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
@@ -32,10 +33,16 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             ),
         }
         if node.scheduling != SchedulingState::Ready {
-            let cause = if view.state.is_draining(id) { "draining or drained" } else { "cordoned" };
+            let cause = match view.state.is_draining(id).then(|| node_progress(view, id)) {
+                None => "cordoned".to_owned(),
+                Some(DrainProgress { is_done: true, .. }) => "drained".to_owned(),
+                Some(DrainProgress { blocked: Some(error), .. }) => format!("drain is blocked: {error}"),
+                Some(progress) if progress.missing_paths.is_empty() => "draining".to_owned(),
+                Some(_) => format!("drain is waiting for hosts that `ashlar node show {name}` lists"),
+            };
             raise(
                 Kind::NodeCordoned,
-                cause,
+                &cause,
                 &format!("run `ashlar node uncordon {name}` after the maintenance"),
             );
         }

@@ -159,7 +159,8 @@ impl<'a> VolumeCheck<'a> {
         if state.bug == Some(Bug::OmitCause) {
             faults.clear();
         }
-        let remedy = "restore these nodes, their devices and their links; if they are lost, see `ashlar volume recover --help`";
+        let remedy = "restore these nodes, their devices and their links; if a node is lost, move its devices with \
+            `ashlar device import`, or see `ashlar volume recover --help`";
         let mut condition = self.condition(Kind::VolumeUnavailable, summary, faults, remedy);
         condition.cause +=
             &format!("; the latest data is on node {}", state.describe_required_nodes(self.volume));
@@ -172,7 +173,7 @@ impl<'a> VolumeCheck<'a> {
                 Kind::VolumeStalled,
                 "I/O is waiting for a replica",
                 self.faults(&symptoms.blocking, "does not respond", symptoms),
-                "restore the replica's node, device or link to the primary; evicting it needs a quorum and another replica",
+                "restore the replica's node, device or link, or the quorum needed to evict it",
             ));
         }
         if let Some((segment, error)) = &symptoms.error {
