@@ -169,6 +169,17 @@ fn member_node_and_credential_problems_are_reported() {
     expect(&seen, VolumeHealth::Healthy, &expected);
 }
 
+#[test]
+fn ten_thousand_conditions_of_one_kind_hide_no_other() {
+    let mut seen = healthy();
+    let volume = volume(&mut seen).clone();
+    (2..=10_000).for_each(|number| drop(seen.state.volumes.insert(VolumeId(id(number)), volume.clone())));
+    seen.live_nodes = nodes([2, 3]);
+    let all = seen.conditions();
+    assert_eq!((all.len(), listed(&all).count()), (10_002, LISTED_PER_KIND_MAX + 2));
+    assert_eq!(listed(&all).last().map(|found| found.kind), Some(Kind::NodeDown));
+}
+
 /// `ASHLAR_WRITE=1` regenerates the table.
 #[test]
 fn reference_lists_every_kind() {

@@ -86,7 +86,10 @@ fn blocked_rebuild_is_reported_once_and_cleared() {
 
 #[test]
 fn events_are_limited_per_kind_and_omit_brief_conditions() {
-    let (mut member, mut reconcilers) = (leader(cluster(150)), Reconcilers::new(None, 1));
+    let mut state = cluster(1);
+    let volume = state.volumes[&VolumeId(id(1))].clone();
+    (2..=150).for_each(|number| drop(state.volumes.insert(VolumeId(id(number)), volume.clone())));
+    let (mut member, mut reconcilers) = (leader(state), Reconcilers::new(None, 1));
     run(&mut member, &mut reconcilers, 50);
     assert!(member.state().conditions.is_empty());
     run(&mut member, &mut reconcilers, 150);
