@@ -43,15 +43,7 @@ impl Mirror {
 
     /// Returns the number of writes completed since the daemon started.
     pub(crate) fn writes(&self) -> f64 {
-        self.write_count("ashlar_volume_operations_total")
-    }
-
-    /// Returns the host writes that all cores have completed. This is also exported while the control plane is down.
-    pub(crate) fn core_writes(&self) -> f64 {
-        self.write_count("ashlar_core_latency_seconds_count")
-    }
-
-    fn write_count(&self, metric: &str) -> f64 {
+        let metric = "ashlar_volume_operations_total";
         let page = metrics::scrape(self.metrics).expect("scrape metrics");
         let counts =
             page.lines().filter(|line| line.starts_with(metric) && line.contains("operation=\"write\""));

@@ -37,7 +37,7 @@ fn full_state_disk_blocks_writes_only_after_a_replica_fails() {
     let device = mirror.device(POOLS[1]);
     fs::rename(&device, device.with_extension("aside")).expect("unplug device");
     wait_until("the failure is detected", || mirror.node.log().contains("device failed"));
-    let before = mirror.core_writes();
+    let before = mirror.writes();
     assert!(before > 0.0, "earlier writes were not counted");
     let mut writer = mirror.verify(&["--phase", "write", "--order", "random"]).spawn().expect("start writer");
     wait_until("the API explains the problem", || {
@@ -46,10 +46,12 @@ fn full_state_disk_blocks_writes_only_after_a_replica_fails() {
     });
     // Writes must not complete until the replica's removal is durable (PROTOCOL R2).
     wait_until("a restart fails", || mirror.node.log().contains("failed to restart control plane member"));
-    assert_eq!(mirror.core_writes(), before);
+    assert_eq!(mirror.writes(), before);
+    let check = mirror.node.cli(&["cluster", "check"]).output().expect("run command");
+    assert!(String::from_utf8_lossy(&check.stdout).contains("[critical] MemberFailed"), "{check:?}");
     fs::remove_file(&full).expect("free space");
     assert!(writer.wait().expect("wait for writer").success(), "the host saw an error");
-    assert!(mirror.has_health("DEGRADED"));
+    mirror.wait_for("DEGRADED");
     fs::rename(device.with_extension("aside"), &device).expect("plug in device");
     mirror.wait_for("HEALTHY");
     succeed(&mut mirror.verify(&["--phase", "check"]));
