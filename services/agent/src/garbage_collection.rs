@@ -77,7 +77,7 @@ impl<E: Environment> Agent<E> {
         let (local, orphans) = (self.engine.state()?, orphans(state, &before));
         let mut forgotten = &stale_records(state, &before) & &stale_records(state, &local);
         let mut deleted = forgotten.clone();
-        let mut outcome = Ok(());
+        let (mut outcome, mut obsolete) = (Ok(()), Vec::new());
         for (segment, replica) in local.all_replicas() {
             if !has_tombstone(state, replica) && !orphans.contains(&replica.id) {
                 continue;
@@ -87,6 +87,12 @@ impl<E: Environment> Agent<E> {
             } else if !self.is_stale_primary(state, VolumeId(segment.volume))
                 && !self.bug(Bug::AgentLeaksObsoleteReplicas)
             {
+                obsolete.push((segment, replica));
+            }
+        }
+        for (segment, replica) in self.engine.free_unwritten(obsolete).await? {
+            // Freeing takes time, so the volume may have started to open since the check above.
+            if !self.is_stale_primary(state, VolumeId(segment.volume)) {
                 outcome = outcome.and(self.engine.free_replica(segment, replica).await.map(drop));
             }
         }

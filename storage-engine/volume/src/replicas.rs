@@ -126,6 +126,30 @@ impl<P: Platform> Engine<P> {
         })
     }
 
+    /// Frees those of the obsolete `replicas` that are unwritten, in one update of the node state. Returns the others.
+    ///
+    /// # Errors
+    /// Fails if the node state cannot be written.
+    pub async fn free_unwritten<'a>(
+        &self,
+        mut replicas: Vec<(SegmentId, &'a ReplicaState)>,
+    ) -> Result<Vec<(SegmentId, &'a ReplicaState)>, EngineError> {
+        let map = self.placement.lock().await;
+        let unwritten = replicas.extract_if(.., |(segment, replica)| {
+            !map.has_segment(*segment) && replica.devices.iter().all(|device| map.is_usable(device))
+        });
+        let mut by_volume = BTreeMap::<_, BTreeSet<_>>::new();
+        for (segment, replica) in unwritten {
+            by_volume.entry(segment.volume).or_default().insert(replica.id);
+        }
+        self.metadata
+            .update(move |state| {
+                by_volume.iter().for_each(|(volume, ids)| state.remove_replicas(*volume, ids))
+            })
+            .await?;
+        Ok(replicas)
+    }
+
     /// Frees an obsolete replica. Returns false if that must wait for a missing device.
     ///
     /// # Errors
@@ -147,7 +171,7 @@ impl<P: Platform> Engine<P> {
             self.free(*device, volume, Some(segment.index)).await?;
         }
         map.remove_replica(segment, replica.pool);
-        self.metadata.update(move |state| state.remove_replica(volume, id)).await?;
+        self.metadata.update(move |state| state.remove_replicas(volume, &[id].into())).await?;
         tracing::info!(%volume, replica = %id, "freed obsolete replica");
         Ok(true)
     }

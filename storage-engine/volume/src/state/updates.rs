@@ -103,10 +103,10 @@ impl State {
         stored.iter_mut().zip(assigned).map(record).collect()
     }
 
-    /// Removes the record of an obsolete replica whose space has been freed.
-    pub(crate) fn remove_replica(&mut self, volume: Uuid, replica: Uuid) {
+    /// Removes the records of obsolete replicas whose space has been freed.
+    pub(crate) fn remove_replicas(&mut self, volume: Uuid, ids: &BTreeSet<Uuid>) {
         let Some(segments) = self.replicas.get_mut(&volume) else { return };
-        segments.iter_mut().for_each(|replicas| replicas.retain(|stored| stored.id != replica));
+        segments.iter_mut().for_each(|replicas| replicas.retain(|stored| !ids.contains(&stored.id)));
         if segments.iter().all(Vec::is_empty) {
             self.replicas.remove(&volume);
             // Keep the volume record until the volume is deleted. It may be a restored control plane's only evidence of
@@ -309,7 +309,7 @@ mod tests {
     fn new_replica_waits_until_its_predecessor_in_the_pool_is_freed() {
         let (mut state, assigned) = (degraded(), [vec![(id(31), POOL)]]);
         assert!(state.record_replicas(VOLUME, &assigned, &only(DEVICE))[0].is_empty());
-        state.remove_replica(VOLUME, id(21));
+        state.remove_replicas(VOLUME, &[id(21)].into());
         assert_eq!(state.record_replicas(VOLUME, &assigned, &only(DEVICE))[0].len(), 1);
         assert_eq!(state.all_replicas().count(), 2, "a shorter assignment must not drop later segments");
     }
