@@ -13,6 +13,7 @@
 //! All of this runs in the volume's task, so a segment never opens while its set is being changed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use ashlar_control::command::{Command, UnwrittenSet};
@@ -75,6 +76,11 @@ impl UnwrittenSegments {
 
     pub(crate) fn has_waiters(&self) -> bool {
         !self.wanted.is_empty()
+    }
+
+    fn ranges(&self) -> Vec<Range<u32>> {
+        let indices = Vec::from_iter(self.segments.keys().copied());
+        indices.chunk_by(|a, b| a + 1 == *b).map(|run| run[0]..run[0] + run.len() as u32).collect()
     }
 
     fn refresh(&mut self, volume: &Volume) {
@@ -256,6 +262,9 @@ impl<E: Environment> Agent<E> {
         state: &State,
     ) -> Result<bool, AgentError> {
         primary.unwritten.refresh(&primary.spec);
+        self.update_report(|report| {
+            report.update_volume(primary.id, |volume| volume.unwritten = primary.unwritten.ranges())
+        });
         if self.open_wanted(primary, state).await.is_ok() && !primary.unwritten.may_be_outdated(state) {
             return Ok(true);
         }

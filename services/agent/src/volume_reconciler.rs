@@ -163,6 +163,7 @@ impl<E: Environment> Reconciler<'_, E> {
         let epoch = self.agent.open_epoch(self.id);
         self.agent.update_report(|report| {
             report.update_volume(self.id, |volume| {
+                volume.unwritten.clear();
                 (volume.open_epoch, volume.symptoms) = (epoch, Default::default())
             })
         });

@@ -4,6 +4,7 @@
 //! and missing ones take their default, so adding a field needs no feature level.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -84,6 +85,9 @@ pub struct VolumeReport {
     /// Problems of the open volume.
     #[serde(skip_serializing_if = "VolumeSymptoms::is_empty")]
     pub symptoms: VolumeSymptoms,
+    /// The segments that were recently unwritten (PROTOCOL R21), as sorted ranges. Only a hint for scheduling.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unwritten: Vec<Range<u32>>,
 }
 
 /// What a primary observes to be wrong with an open volume.

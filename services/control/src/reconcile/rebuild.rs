@@ -24,6 +24,9 @@ const REBUILDS_MAX: usize = 16;
 /// Maximum number of removals per pass, so that other proposals are not delayed.
 const REMOVALS_MAX: usize = 64;
 
+/// Maximum number of further commands per pass for unwritten segments, whose rebuilds copy nothing (PROTOCOL R21).
+const UNWRITTEN_CHANGES_MAX: usize = 256;
+
 /// The rebuild delay and the outages that it applies to.
 #[derive(Debug)]
 pub(super) struct Rebuild {
@@ -67,6 +70,7 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
     let (state, mut classifier) = (view.state, Classifier::new(view));
     classifier.expired = expired;
     let (mut plan, mut incomplete, mut switchovers) = (Plan::default(), Vec::new(), BTreeMap::new());
+    let mut spare = 0..UNWRITTEN_CHANGES_MAX;
     for segment in classifier.all_unsettled() {
         plan.is_waiting = true;
         if segment.needs_replica() && !has_source(view, segment.all) {
@@ -83,8 +87,8 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
         });
         // A switchover keeps I/O local. A primary that cannot move continues without its replica (CONTROL C18).
         let must_wait = |id| can_switch_over && state.is_needed_by_primary(segment.volume, segment.all, id);
-        if plan.commands.len() < REMOVALS_MAX
-            && let Some(replica) = removable_replica(state, &segment, must_wait)
+        if let Some(replica) = removable_replica(state, &segment, must_wait)
+            && (plan.commands.len() < REMOVALS_MAX || is_unwritten(view, &segment) && spare.next().is_some())
         {
             tracing::info!(segment = %segment.id, %replica, "removing surplus replica");
             plan.commands.push(Command::RemoveReplica {
@@ -97,11 +101,13 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
     if incomplete.is_empty() || state.bug == Some(Bug::SkipRebuild) {
         return plan;
     }
-    incomplete.sort_by_key(|segment| (segment.all.in_sync().count(), segment.id));
+    incomplete.sort_by_cached_key(|segment| {
+        (is_unwritten(view, segment), segment.all.in_sync().count(), segment.id)
+    });
     let (mut capacity, mut active) = (classifier.capacity(), active_rebuilds(&classifier));
     for segment in incomplete {
         match segment.reserve(state, &mut capacity) {
-            Ok(pool) if active < REBUILDS_MAX => {
+            Ok(pool) if active < REBUILDS_MAX || is_unwritten(view, &segment) && spare.next().is_some() => {
                 active += 1;
                 let replica = ReplicaId(ids.generate());
                 // A pool cannot hold two replicas of a segment, so a lost one in the chosen pool goes first.
@@ -117,6 +123,16 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
         }
     }
     plan
+}
+
+/// Returns whether the primary reports a segment as unwritten.
+fn is_unwritten(view: ClusterView<'_>, segment: &ClassifiedSegment<'_>) -> bool {
+    let report =
+        segment.volume.primary.and_then(|primary| view.report(primary.node)?.volumes.get(&segment.id.volume));
+    report.is_some_and(|report| {
+        let position = report.unwritten.partition_point(|range| range.end <= segment.id.index);
+        report.unwritten.get(position).is_some_and(|range| range.start <= segment.id.index)
+    })
 }
 
 /// Returns whether a live node has an in-sync replica to rebuild from.

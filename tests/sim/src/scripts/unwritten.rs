@@ -15,6 +15,9 @@ use crate::rpc::timeout;
 
 const STALL_TIME: Duration = Duration::from_secs(3);
 
+/// Half the time that 200 segments would take under the limits for written ones.
+const REBUILD_TIME_MAX: Duration = Duration::from_secs(15);
+
 /// The capacity that pools appear to have, so that a volume can be much larger than the drives.
 const LARGE_CAPACITY_BYTES: u64 = 1 << 40;
 
@@ -71,6 +74,17 @@ pub(super) async fn cost_is_independent_of_size(h: &Harness) {
     .await;
     let failover = cost(h, fail_over_and_resync(h)).await;
     h.read(h.primary().await, first_block(h, 1)).await;
+    let rebuild = async {
+        for replica_count in [2, 3] {
+            h.operator.propose(Command::SetReplicaCount { volume, replica_count }).await;
+            let is_done = || {
+                h.volume().segments.iter().all(|segment| segment.in_sync().count() == replica_count as usize)
+            };
+            h.wait("the new replica count", is_done).await;
+        }
+    };
+    let is_rebuilt = timeout(&h.cluster.world, REBUILD_TIME_MAX, rebuild).await.is_some();
+    h.ensure(is_rebuilt, "unwritten segments were rebuilt no faster than written ones").await;
     let deletion = cost(h, async {
         h.cluster.history(volume).may_be_deleted = true;
         h.execute(Request::DeleteVolume { volume }).await;
