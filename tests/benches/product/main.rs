@@ -7,6 +7,7 @@ mod cpu_cost;
 mod devices;
 mod files;
 mod fio;
+mod isolation;
 mod large;
 mod measure;
 mod plot;
@@ -40,6 +41,8 @@ enum Suite {
     Capped,
     /// Light readers beside a deep queue
     Fairness,
+    /// A volume beside a deep queue, a heavy writer and a rebuild, and the accuracy of limits
+    Isolation,
     /// CPU usage of an idle node
     Idle,
 }
@@ -99,6 +102,7 @@ fn main() -> ExitCode {
             Suite::Amplification => large::amplification(),
             Suite::Capped => report::or_skipped("throttled devices", capped::run(&settings)),
             Suite::Fairness => sharing::fairness(&settings),
+            Suite::Isolation => isolation::run(&settings),
             Suite::Idle => sharing::idle(),
         };
         if std::panic::catch_unwind(run).is_err() {

@@ -19,6 +19,7 @@ pub(crate) fn fairness(settings: &Settings) {
     let [fairness] = settings.interleave(|_| settings.perf(&volume, load).number("/groups/0/fairness"));
     let details = "depth 4, beside one queue of depth 1023";
     row("slowest ÷ fastest of six readers", fairness.median(), Goal::AtLeast(0.95), details);
+    crate::isolation::deep_queue(settings, "memory", &volume);
 }
 
 pub(crate) fn idle() {

@@ -1,0 +1,102 @@
+//! Isolation on a mirror of two files: between queues, between volumes, from a rebuild, and by limits.
+
+use std::thread;
+
+use ashlar_tests::command::{succeed, wait_until};
+use ashlar_tests::testbed::{Build, Endpoint, Server, json, pools};
+
+use crate::Settings;
+use crate::cpu_cost::filled_mirror;
+use crate::report::{Goal, iops_ratio, row, time_ratio};
+
+/// Size of the second volume. Its rebuild has to outlast a measurement.
+const NEIGHBOR_MIB: u64 = 512;
+
+const READERS: &str = "--group readers:queues=6,depth=4";
+const DEEP: &str = "--group deep:queues=1,depth=1023";
+
+pub(crate) fn run(settings: &Settings) {
+    let build = Build::current();
+    let (_directory, files) = build.create_files(2, "--create 2g");
+    let (server, volume) = filled_mirror(&build, &pools(2, &files));
+    let neighbor = server.create_mirror("neighbor", &format!("{NEIGHBOR_MIB}m"));
+    neighbor.fill(NEIGHBOR_MIB);
+    deep_queue(settings, "file", &volume);
+    heavy_writer(settings, &volume, &neighbor);
+    limits(settings, &server, &neighbor);
+    rebuild(&server, &volume);
+}
+
+/// Measures six readers of depth 4 beside one queue of depth 1023.
+pub(crate) fn deep_queue(settings: &Settings, kind: &str, volume: &Endpoint) {
+    let (read, mut total) = (|groups: &str| settings.perf(volume, &format!("--rw read {groups}")), 0.0);
+    let [alone, maximum, beside, total] = settings.interleave(|index| match index {
+        0 => read(READERS).iops(),
+        1 => read(DEEP).iops(),
+        2 => {
+            let report = read(&format!("{READERS} {DEEP}"));
+            total = report.iops();
+            report.number("/groups/0/total/all/iops")
+        }
+        _ => total,
+    });
+    iops_ratio(
+        &format!("{kind} mirror: six readers beside a deep queue ÷ alone"),
+        &beside,
+        &alone,
+        Goal::AtLeast(0.4),
+    );
+    iops_ratio(
+        &format!("{kind} mirror: their total ÷ the deep queue alone"),
+        &total,
+        &maximum,
+        Goal::AtLeast(0.9),
+    );
+}
+
+fn heavy_writer(settings: &Settings, volume: &Endpoint, neighbor: &Endpoint) {
+    let heavy = format!("--cpus 1 --rw write -s 1m -d 32 -q 8 --warmup 400ms --time {}s", settings.seconds);
+    let [alone, beside] = settings.interleave(|index| {
+        thread::scope(|scope| {
+            if index == 1 {
+                scope.spawn(|| neighbor.perf(&heavy));
+            }
+            settings.perf(volume, "--rw write -d 1 --rate 200").number("/total/all/latency_ns/p50") / 1e3
+        })
+    });
+    time_ratio("median 4 KiB write beside a heavy writer ÷ alone", &beside, &alone, Goal::AtMost(10.0));
+}
+
+fn limits(settings: &Settings, server: &Server, neighbor: &Endpoint) {
+    for (kind, limit, size, iops) in [("iops", "5000", "4k", 5000.0), ("bandwidth", "50m", "256k", 200.0)] {
+        succeed(&mut server.cli(&format!("volume set neighbor --{kind}-limit {limit}")));
+        let measured = settings.perf(neighbor, &format!("--rw read -s {size} -q 4 -d 2")).iops();
+        let error = 100.0 * (measured / iops - 1.0).abs();
+        row(&format!("% error of `--{kind}-limit {limit}`"), error, Goal::AtMost(5.0), "four queues");
+    }
+}
+
+fn rebuild(server: &Server, volume: &Endpoint) {
+    let p99 = || {
+        volume.perf("--cpus 1 --rw read -d 8 --warmup 500ms --time 4s").number("/total/all/latency_ns/p99")
+            / 1e3
+    };
+    succeed(&mut server.cli("volume set neighbor --replicas 1"));
+    wait_until("the replica is removed", || {
+        json(&mut server.cli("volume show neighbor -o json"))["volumes"][0]["replicas"][1].is_null()
+    });
+    let alone = p99();
+    let during = thread::scope(|scope| {
+        // On an idle device the rebuild would finish before the measurement starts.
+        let (reads, during) = (server.device_operations("read"), scope.spawn(p99));
+        wait_until("the host is reading", || server.device_operations("read") > reads + 1000.0);
+        succeed(&mut server.cli("volume set neighbor --replicas 2"));
+        during.join().expect("measure latency")
+    });
+    let rate =
+        server.series("ashlar_volume_resync_bytes_per_second", "").iter().sum::<f64>() / f64::from(1 << 20);
+    let rate =
+        if rate > 0.0 { format!("rebuild at {rate:.0} MiB/s") } else { "rebuild ended early".to_owned() };
+    let details = format!("{during:.0} ÷ {alone:.0} µs at depth 8; {rate}");
+    row("read p99 during another volume's rebuild ÷ before", during / alone, Goal::AtMost(1.2), &details);
+}
