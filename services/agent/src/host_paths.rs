@@ -91,3 +91,33 @@ pub(crate) async fn report<E: Environment>(agent: &Rc<Agent<E>>) {
         reported = inputs.filter(|_| backoff.is_none());
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use ashlar_control::state::HostPath;
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn disconnected_path_expires_unless_the_host_returns() {
+        let (mut state, id, node) = (State::new(Uuid::nil()), VolumeId(Uuid::nil()), NodeId(Uuid::nil()));
+        let volume = r#"{"name": "db", "bytes": 1, "segment_bytes": 1, "shards": 1, "replica_count": 1,
+            "domain": "node", "hosts": ["a"], "primary_epoch": 1, "primary": null, "segments": []}"#;
+        state.volumes.insert(id, serde_json::from_str(volume).expect("parse volume"));
+        let path = HostPath { state: PathState::Disconnected, since_ms: 0 };
+        state.paths.get_or_default(id).hosts.insert("a".to_owned(), [(node, path)].into());
+        let mut deadlines = Deadlines::default();
+        let mut plan = |minutes, host: &str| {
+            let connected = ConnectedHosts::new([(id, [host.to_owned()].into())].into());
+            let changes =
+                deadlines.plan(&state, node, &connected, Instant::default() + Duration::from_mins(minutes));
+            Vec::from_iter(changes.into_iter().map(|change| change.state))
+        };
+        assert_eq!(plan(0, "revoked"), []);
+        assert_eq!(plan(5, "a"), [Some(PathState::Connected)]);
+        assert_eq!(plan(6, "revoked"), []);
+        assert_eq!(plan(15, "revoked"), []);
+        assert_eq!(plan(16, "revoked"), [None]);
+    }
+}
