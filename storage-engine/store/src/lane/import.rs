@@ -18,6 +18,7 @@ use super::types::{Change, ExtentReport, LaneError, Order, Origin, ShardSlot, Sh
 use super::{DataOf, Lane};
 use crate::format::{ChangeSubject, Extent, Record};
 use crate::ids::{Blocks, ExtentId, ShardId, Version};
+use crate::qos::Cost;
 
 /// Poll interval while the writes of other shards hold back the landed watermark.
 const LANDED_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -178,6 +179,8 @@ impl<W: World> Lane<W> {
     /// # Errors
     /// Fails if the lane has stopped.
     pub async fn delete_shard(&self, id: ShardId) -> Result<(), LaneError> {
+        // Writes that are still queued must not start after the shard is gone.
+        self.0.queue.enter(id.segment.volume.into(), Cost::write(0), self.0.world.now()).await;
         let _guard = self.0.import_lock.lock().await;
         self.delete_locked(id).await
     }
