@@ -54,8 +54,8 @@ struct ExtentResync<'a, W: World, P> {
     progress: &'a Progress,
     /// Whether any update for this extent was sent to the destination.
     is_modified: Cell<bool>,
-    /// Blocks read or written that the devices' throttles have not been charged for.
-    unpaced_blocks: Cell<u32>,
+    /// Blocks that the last run read or wrote.
+    run_blocks: Cell<u32>,
 }
 
 /// Makes one extent of `member` identical to the source.
@@ -71,7 +71,7 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
         index,
         progress,
         is_modified: Cell::new(false),
-        unpaced_blocks: Cell::new(0),
+        run_blocks: Cell::new(RUN_BLOCKS),
     };
     if !shard.is_present(index) {
         extent.apply_limit(BLOCK_BYTES as u64).await;
@@ -83,11 +83,11 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     for blocks in chunks(Blocks::ALL, RUN_BLOCKS) {
         let bytes = u64::from(blocks.count()) * BLOCK_BYTES as u64;
         extent.apply_limit(bytes).await;
+        extent.pace().await;
         check_attached(member)?;
         let lock = shard.lock(index, blocks, LockMode::Exclusive).await;
         extent.resync_run(lock, blocks).await?;
         progress.compared(bytes);
-        extent.pace().await;
     }
     if let (false, Some(first_block)) = (extent.is_modified.get(), Blocks::new(0, 1)) {
         // The replica may have missed writes that later writes reverted. Copy one block to advance the extent's
@@ -107,10 +107,10 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         }
     }
 
-    /// Charges the last run to both devices (PROTOCOL Q3). Its cost is not known in advance, because it may be sparse.
+    /// Reserves time for a run on both devices (PROTOCOL Q3). It may be sparse, so the last run is the estimate.
     async fn pace(&self) {
         // One block stands for the checksum page.
-        let blocks = self.unpaced_blocks.take() + 1;
+        let blocks = self.run_blocks.take() + 1;
         if let Some(source) = self.shard.in_sync().first() {
             self.shard.pace(source, blocks).await;
         }
@@ -173,7 +173,7 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         };
         for (range, action) in group_runs(blocks, max_read_blocks::<W>(), block_action) {
             if matches!(action, Action::Copy | Action::CompareDigest) {
-                self.unpaced_blocks.update(|blocks| blocks + range.count());
+                self.run_blocks.update(|blocks| blocks + range.count());
             }
             lock = match action {
                 Action::Skip => lock,
