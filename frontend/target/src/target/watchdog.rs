@@ -8,6 +8,7 @@ use ashlar_reactor::{Instant, first, sleep_until};
 
 use crate::backend::OpenBackend;
 use crate::limits::{Limits, OVERDRAFT_PROGRESS};
+use crate::target::association::Association;
 use crate::target::core_state::CoreState;
 use crate::transport::queue::CloseReason;
 
@@ -71,8 +72,8 @@ impl<F: OpenBackend> CoreState<F> {
         let limit_max = if self.buffers.is_overdrawn() { OVERDRAFT_PROGRESS } else { Duration::MAX };
         let (receive_progress, send_progress) =
             (receive_progress.min(limit_max), send_progress.min(limit_max));
-        let queues: Vec<_> = self.queues.borrow().clone();
-        for queue in queues.iter().filter(|queue| !queue.is_closed()) {
+        // Closing a queue only wakes its tasks, which remove it later.
+        for queue in self.queues.borrow().iter().filter(|queue| !queue.is_closed()) {
             let older = |since: Option<Instant>, limit| since.is_some_and(|since| now.since(since) > limit);
             let received = queue.partial_since.get();
             let r2t_stalled_since = queue.transfers.stalled_since(receive_progress);
@@ -85,11 +86,12 @@ impl<F: OpenBackend> CoreState<F> {
     }
 
     fn check_keep_alive(&self, now: Instant) {
-        let associations: Vec<_> = self.associations.borrow().values().cloned().collect();
-        for association in associations {
-            if association.controller.expires_at().is_some_and(|expiry| expiry <= now) {
-                association.end(CloseReason::KeepAlive);
-            }
+        let is_expired = |association: &&Rc<Association<F>>| {
+            association.controller.expires_at().is_some_and(|expiry| expiry <= now)
+        };
+        let expired: Vec<_> = self.associations.borrow().values().filter(is_expired).cloned().collect();
+        for association in expired {
+            association.end(CloseReason::KeepAlive);
         }
     }
 }
