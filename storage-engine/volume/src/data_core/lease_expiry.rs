@@ -35,19 +35,19 @@ impl<C: CorePlatform> DataCore<C> {
     }
 
     pub(super) async fn monitor_leases(&self) {
-        let mut probed_instances = Vec::new();
+        let (mut instances, mut probed_instances) = (Vec::new(), Vec::new());
         loop {
             self.sleep_and_measure(CHECK_INTERVAL).await;
             let now = self.world().now();
             // A node can restart so quickly that its session never becomes unreachable.
-            let instances: Vec<_> =
-                self.sessions.borrow().values().map(|session| session.instance()).collect();
+            instances.clear();
+            instances.extend(self.sessions.borrow().values().map(|session| session.instance()));
             if instances == probed_instances
                 && !self.sessions.borrow().values().any(|session| session.is_unreachable(now))
             {
                 continue;
             }
-            probed_instances = instances;
+            probed_instances.clone_from(&instances);
             for volume in self.gates.borrow().values().filter_map(|gate| gate.volume()) {
                 if volume.is_probing.replace(true) {
                     // The running probe may predate the restart.
