@@ -115,10 +115,9 @@ impl Faults {
                 .for_each(|host| _ = host.blocked.borrow_mut().remove(&machine.index));
         }
         if random.one_in(8) {
-            let fault = GrayFault::random(cluster, random);
-            fault.start(cluster, &machine);
+            let end = GrayFault::random(cluster, random).start(cluster, machine);
             cluster.world.sleep(if random.one_in(4) { DETECTION_TIME + duration } else { duration }).await;
-            return fault.end(cluster, &machine);
+            return end();
         }
         match random.below(18) {
             0..4 => self.crash(&[machine], duration, random).await,

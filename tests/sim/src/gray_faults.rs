@@ -45,41 +45,35 @@ impl GrayFault {
         ])
     }
 
-    pub(crate) fn start(self, cluster: &Cluster, machine: &Rc<Machine>) {
-        cluster.simulation.note(format!("{self:?} starts on {}", machine.name));
-        match self {
-            Self::SlowReads => slow_down(machine, DRIVE_DELAY, Duration::ZERO),
-            Self::SlowWrites => slow_down(machine, Duration::ZERO, DRIVE_DELAY),
-            Self::CpuStarvation => starve(cluster, Rc::clone(machine)),
-            Self::LossyInterface => set_loss(cluster, machine, LOSS_PERCENT),
-            Self::LossyLink(peer) => cluster.network.set_loss(machine.index, peer, LOSS_PERCENT),
-            // A daemon that fails to start is not simulated.
-            Self::StateDisk(_) if machine.process().is_some_and(|process| process.agent.get().is_none()) => {}
-            Self::StateDisk(level) => machine.state_disk.set(level),
-        }
-    }
-
-    pub(crate) fn end(self, cluster: &Cluster, machine: &Machine) {
-        cluster.simulation.note(format!("{self:?} ends on {}", machine.name));
-        match self {
-            Self::SlowReads | Self::SlowWrites => slow_down(machine, Duration::ZERO, Duration::ZERO),
-            Self::CpuStarvation => machine.is_starved.set(false),
-            Self::LossyInterface => set_loss(cluster, machine, 0),
-            Self::LossyLink(peer) => cluster.network.set_loss(machine.index, peer, 0),
-            Self::StateDisk(_) => machine.state_disk.set(StateDisk::Healthy),
-        }
-    }
-}
-
-fn slow_down(machine: &Machine, read: Duration, write: Duration) {
-    if let Some(drive) = machine.drives.borrow().first() {
-        drive.device.set_slowdown(read, write);
-    }
-}
-
-fn set_loss(cluster: &Cluster, machine: &Machine, percent: u64) {
-    for peer in cluster.machines().iter().filter(|peer| peer.index != machine.index) {
-        cluster.network.set_loss(machine.index, peer.index, percent);
+    /// Starts the fault, and returns a function that ends it even if drives or machines have moved meanwhile.
+    pub(crate) fn start(self, cluster: &Cluster, machine: Rc<Machine>) -> impl FnOnce() {
+        let drive = Rc::clone(&machine.drives.borrow()[0]);
+        let peers = match self {
+            Self::LossyLink(peer) => vec![peer],
+            _ => cluster.machines().iter().map(|peer| peer.index).collect(),
+        };
+        let set = move |is_active: bool| {
+            cluster.simulation.note(format!("{self:?} on {}: {is_active}", machine.name));
+            let (delay, loss) = if is_active { (DRIVE_DELAY, LOSS_PERCENT) } else { (Duration::ZERO, 0) };
+            match self {
+                Self::SlowReads => drive.device.set_slowdown(delay, Duration::ZERO),
+                Self::SlowWrites => drive.device.set_slowdown(Duration::ZERO, delay),
+                Self::CpuStarvation if is_active => starve(cluster, Rc::clone(&machine)),
+                Self::CpuStarvation => machine.is_starved.set(false),
+                Self::LossyInterface | Self::LossyLink(_) => {
+                    for peer in peers.iter().filter(|peer| **peer != machine.index) {
+                        cluster.network.set_loss(machine.index, *peer, loss);
+                    }
+                }
+                Self::StateDisk(_) if !is_active => machine.state_disk.set(StateDisk::Healthy),
+                // A daemon that fails to start is not simulated.
+                Self::StateDisk(_)
+                    if machine.process().is_some_and(|process| process.agent.get().is_none()) => {}
+                Self::StateDisk(level) => machine.state_disk.set(level),
+            }
+        };
+        set(true);
+        move || set(false)
     }
 }
 

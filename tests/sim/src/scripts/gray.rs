@@ -19,9 +19,10 @@ const FAST: Duration = Duration::from_millis(60);
 impl Harness {
     /// Runs `body` while `nodes` have a fault.
     async fn with_fault(&self, fault: GrayFault, nodes: &[usize], body: impl Future<Output = ()>) {
-        nodes.iter().for_each(|node| fault.start(&self.cluster, &self.cluster.machine(*node)));
+        let ends =
+            Vec::from_iter(nodes.iter().map(|node| fault.start(&self.cluster, self.cluster.machine(*node))));
         body.await;
-        nodes.iter().for_each(|node| fault.end(&self.cluster, &self.cluster.machine(*node)));
+        ends.into_iter().for_each(|end| end());
     }
 
     /// Checks that `condition` holds within the deadline, and that I/O is fast from then on.
