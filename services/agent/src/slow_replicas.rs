@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, PoolId};
-use ashlar_control::state::{Impairment, Node, Segment, State, Volume};
+use ashlar_control::state::{Impairment, Segment, State, Volume};
 use ashlar_io::Bug;
 use ashlar_replication::{MembershipEpoch, RemovalReason, ReplicaId};
 use ashlar_volume::data_core::{MemberChange, MembershipRequest};
@@ -36,13 +36,12 @@ impl SlowPools {
             return Self::default();
         }
         let mut pools = state.slow_pools();
-        let is_avoided = |node: &Node| {
-            node.impairment == Some(Impairment::Link(primary)) || node.is_stopping && !node.is_down
-        };
-        let remote = state.pools.iter().filter(|(_, pool)| pool.node != primary);
-        pools.extend(
-            remote.filter(|(_, pool)| state.nodes.get(&pool.node).is_some_and(is_avoided)).map(|(id, _)| *id),
-        );
+        let has_slow_link = |from, to| state.impairment(from) == Some(Impairment::Link(to));
+        let is_stopping = |node| state.nodes.get(&node).is_some_and(|node| node.is_stopping && !node.is_down);
+        let is_avoided =
+            |node| has_slow_link(node, primary) || has_slow_link(primary, node) || is_stopping(node);
+        let remote = state.pools.iter().filter(|(_, pool)| pool.node != primary && is_avoided(pool.node));
+        pools.extend(remote.map(|(id, _)| *id));
         Self(pools)
     }
 

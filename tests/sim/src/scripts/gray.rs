@@ -135,8 +135,11 @@ pub(super) async fn lossy_interface(h: &Harness) {
 /// Only the link between the primary and the other replica loses packets.
 pub(super) async fn lossy_link(h: &Harness) {
     let [primary, other] = h.roles().await;
-    let is_avoided =
-        |node, peer| h.impairment(node) == Some(Impairment::Link(h.node_id(peer))) && !h.is_in_sync(node);
+    let is_avoided = |node, peer| {
+        h.impairment(node) == Some(Impairment::Link(h.node_id(peer)))
+            && h.is_in_sync(node) != h.is_in_sync(peer)
+            && h.serving().is_some_and(|primary| h.is_in_sync(primary))
+    };
     let body = h.ensure_routed_around("the link to be avoided", || {
         is_avoided(primary, other) || is_avoided(other, primary)
     });
