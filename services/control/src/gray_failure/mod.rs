@@ -76,6 +76,13 @@ pub struct Measurements {
 }
 
 impl Measurements {
+    /// Returns whether the node suspects its own CPU or all of its links, before any comparison with peers.
+    pub(crate) fn suggests_slow_node(&self) -> bool {
+        let has_poor_links =
+            self.links.len() > 1 && self.links.values().all(|link| link.is_poor(self.threshold_us));
+        self.requests_probes && (has_poor_links || self.lacks_cpu(self.threshold_us))
+    }
+
     /// Returns whether a data core runs late although it uses little CPU time.
     pub fn lacks_cpu(&self, threshold_us: u64) -> bool {
         self.scheduling_delay_us / 2 >= threshold_us && self.cpu_percent < BUSY_CPU_PERCENT

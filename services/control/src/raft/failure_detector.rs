@@ -10,6 +10,9 @@ use super::member::{Member, Role};
 use super::storage::Storage;
 use crate::ids::{MemberId, NodeId};
 
+/// Multiplies the failure timeout of a leader that is itself slow.
+const SLOW_LEADER_FACTOR: usize = 3;
+
 /// The leader's view of another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FollowerStatus {
@@ -61,6 +64,13 @@ impl<S: Storage> Member<S> {
         member == self.identity.id || self.idle_ticks(member) < self.settings.election_ticks * 4
     }
 
+    /// Returns whether this node's own measurements suggest that it delays or loses the messages of healthy peers.
+    fn is_locally_slow(&self) -> bool {
+        let local =
+            self.state.node_of_member(self.identity.id).and_then(|(node, _)| self.reports().latest(node));
+        local.is_some_and(|(report, _)| report.summary.measurements.suggests_slow_node())
+    }
+
     /// Returns the reachable nodes, or `None` if this member is not the leader.
     pub fn live_nodes(&self) -> Option<BTreeSet<NodeId>> {
         self.check_leader().ok()?;
@@ -76,11 +86,18 @@ impl<S: Storage> Member<S> {
             return BTreeMap::new();
         }
         let last = self.last_index();
+        let is_locally_slow = self.is_locally_slow();
+        let timeout_ticks = |id| {
+            // A longer timeout must not bring back a node that is already down.
+            let is_extended = is_locally_slow
+                && self.state.node_of_member(id).is_some_and(|(node, _)| !self.state.is_down(node));
+            self.settings.election_ticks * if is_extended { SLOW_LEADER_FACTOR } else { 1 }
+        };
         let others = self.node.raft.prs().iter().filter(|(id, _)| **id != self.identity.id.0);
         let follower = |(id, progress): (&u64, &raft::Progress)| {
             let follower = FollowerStatus {
                 lag_entries: last.saturating_sub(progress.matched),
-                is_reachable: self.idle_ticks(MemberId(*id)) < self.settings.election_ticks,
+                is_reachable: self.idle_ticks(MemberId(*id)) < timeout_ticks(MemberId(*id)),
                 diverged: self.digest.diverged.contains(&MemberId(*id)),
             };
             (MemberId(*id), follower)

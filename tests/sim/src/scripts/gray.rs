@@ -126,6 +126,27 @@ pub(super) async fn starved_leader(h: &Harness) {
     h.with_fault(GrayFault::CpuStarvation, &[node], h.ensure_relieved(node, Impairment::CpuStarved)).await;
 }
 
+/// A starved leader does not take a short silence of a healthy node for a failure (CONTROL C1).
+pub(super) async fn starved_leader_waits_longer(h: &Harness) {
+    let leader = h.leading_primary().await;
+    let body = async {
+        let (peer, process) = ((leader + 1) % 3, h.cluster.leader().expect("the cluster has converged"));
+        let is_aware = || {
+            let member = process.environment.raft.member().expect("the leader is running");
+            member
+                .reports()
+                .latest(h.node_id(leader))
+                .is_some_and(|(report, _)| report.summary.measurements.requests_probes)
+        };
+        h.wait("the leader's suspicion", is_aware).await;
+        h.cluster.control_blocked.borrow_mut().insert(peer);
+        // The starved leader ticks at half the normal rate.
+        h.sleep_ms(3_500).await;
+        h.ensure(!h.cluster.state().is_down(h.node_id(peer)), "a healthy node was declared down").await;
+    };
+    h.with_fault(GrayFault::CpuStarvation, &[leader], body).await;
+}
+
 /// Any node loses packets to all others.
 pub(super) async fn lossy_interface(h: &Harness) {
     let node = h.random().index(3);

@@ -129,6 +129,7 @@ scripts! {
     gray::all_drives_slow: BUSY_PAIR,
     gray::last_good_drive_slows_down: PAIR,
     gray::starved_leader: Setup { replicas: 3, ..PAIR },
+    gray::starved_leader_waits_longer: Setup { replicas: 3, ..PAIR },
     gray::lossy_interface: BUSY_TRIPLE,
     gray::lossy_link: BUSY_PAIR,
     gray::full_state_disk: BUSY_TRIPLE,
