@@ -100,8 +100,11 @@ impl<E: Environment> Agent<E> {
         let statuses = self.engine.device_statuses().await?.into_iter();
         let used_bytes: u64 =
             statuses.filter(|status| status.pool_id == id.0).map(|status| status.used_bytes).sum();
-        let fits = pool.provisioned_bytes <= pool.limit_for(capacity)
-            && used_bytes.min(pool.provisioned_bytes) <= capacity;
+        // Replicas that are about to be freed need no room.
+        let unfreed: u64 =
+            state.tombstones.get(&id).into_iter().flatten().map(|(_, tombstone)| tombstone.bytes).sum();
+        let provisioned = pool.provisioned_bytes.saturating_sub(unfreed);
+        let fits = provisioned <= pool.limit_for(capacity) && used_bytes.min(provisioned) <= capacity;
         Ok(Some((id, fits)))
     }
 

@@ -163,13 +163,25 @@ fn cli_replaces_a_device() {
     let new = fixture.node(0).directory().join("new");
     let new = new.to_str().expect("valid UTF-8");
     assert!(fixture.expect_failure(&["device", "replace", &old, new], 5).contains("new"));
-    succeed(ashlar().args(["device", "format", "--create", "1g", new]));
-    // With a replica on every node, there is nowhere to drain the old device to.
-    fixture.run(&["volume", "create", "everywhere", "--size", "64m", "--replicas", "3", "--host", HOST]);
+    // Staging takes 192 MiB of this device.
+    succeed(ashlar().args([
+        "device",
+        "format",
+        "--create",
+        "1g",
+        "--lanes",
+        "16",
+        "--non-atomic-writes",
+        new,
+    ]));
+    // With a replica on every node, the data must stay in the pool, and the new device is too small for it.
+    fixture.run(&["volume", "create", "everywhere", "--size", "800m", "--replicas", "3", "--host", HOST]);
     wait_until("all replicas are in sync", || fixture.is_healthy("everywhere"));
     assert!(fixture.expect_failure(&["device", "replace", &old, new], 5).contains("rolled back"));
     assert_eq!(devices(&fixture, NAMES[0]), [old.as_str()]);
     fixture.run(&["volume", "delete", "everywhere", "--yes"]);
+    fixture.run(&["volume", "create", "small", "--size", "64m", "--replicas", "3", "--host", HOST]);
+    wait_until("all replicas are in sync", || fixture.is_healthy("small"));
     let response = fixture.run(&["device", "replace", &old, new]);
     assert!(response.contains("added to pool fast") && response.contains("removed ("), "{response}");
     fixture.wait_until_healthy();
