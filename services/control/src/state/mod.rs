@@ -316,10 +316,11 @@ impl State {
             let devices =
                 self.devices.values().filter(|device| device.pool == id && device.draining.is_none());
             let capacities = devices.map(|device| device.is_missing.then_some(device.capacity_bytes));
-            Some((
-                id,
-                pool.limit_for(capacities.sum::<Option<u64>>()?).saturating_sub(pool.provisioned_bytes),
-            ))
+            let capacities = capacities.collect::<Option<Vec<u64>>>()?;
+            // Each further device reserves at most one shard (PROTOCOL V5).
+            let total: u64 = capacities.iter().sum();
+            let reserve = (total / 32).min(1 << 30) * capacities.len().saturating_sub(1) as u64;
+            Some((id, pool.limit_for(total.saturating_sub(reserve)).saturating_sub(pool.provisioned_bytes)))
         };
         volume.pools().into_iter().filter_map(free_bytes).collect()
     }
