@@ -247,7 +247,8 @@ impl Cluster {
     pub(crate) fn insert_drive(&self, machine: &Machine, pool: &str) -> Rc<Drive> {
         let name = machine.next_drive_name();
         let lanes = self.settings.lanes.get().unwrap_or(self.simulation.random().between(1, 3) as u32);
-        let drive = Rc::new(Drive::new(&self.world, &name, pool, lanes, self.settings.drive.clone()));
+        let drive =
+            Rc::new(Drive::new(&self.world, &name, pool, (lanes, Drive::SLABS), self.settings.drive.clone()));
         self.simulation.note(format!("drive {name} for pool {pool} is {}", drive.id));
         machine.drives.borrow_mut().push(Rc::clone(&drive));
         drive

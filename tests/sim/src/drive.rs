@@ -26,15 +26,18 @@ pub(crate) struct Drive {
 }
 
 impl Drive {
+    /// Default number of slabs, which have four extents each.
+    pub(crate) const SLABS: u64 = 12;
+
     /// Creates a drive that no node has claimed yet.
     pub(crate) fn new(
         world: &SimWorld,
         name: &str,
         pool: &str,
-        lanes: u32,
+        (lanes, slabs): (u32, u64),
         settings: DeviceSettings,
     ) -> Self {
-        let (id, layout) = (DeviceId(new_id(world)), layout(lanes));
+        let (id, layout) = (DeviceId(new_id(world)), layout(lanes, slabs));
         let device =
             Device::new(world.simulation(), name, settings, Rc::new(move |block| zone(&layout, block)));
         for lane in 0..lanes {
@@ -79,12 +82,12 @@ impl Drive {
     }
 }
 
-fn layout(lanes: u32) -> Layout {
+fn layout(lanes: u32, slabs: u64) -> Layout {
     let catalog = AreaArray { first: 2, blocks: 16 };
     let roots = AreaArray { first: catalog.first + 2 * catalog.blocks, blocks: 3 };
     let journals = AreaArray { first: roots.first + 2 * u64::from(lanes) * roots.blocks, blocks: 64 };
     let slabs_first = journals.first + u64::from(lanes) * journals.blocks;
-    let (device_blocks, slabs, extents_per_slab) = (MIN_DEVICE_BLOCKS, 12, 4);
+    let (device_blocks, extents_per_slab) = (MIN_DEVICE_BLOCKS, 4);
     Layout::check(Geometry {
         device_blocks,
         extents_per_slab,

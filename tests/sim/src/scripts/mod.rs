@@ -156,6 +156,7 @@ scripts! {
     moves::move_to_volatile_cache: Setup { cache: Cache::Durable, ..ONE_SHARD },
     moves::grow_after_adding_a_drive:
         Setup { nodes: &[ONE_DRIVE; 2], extents: 42, shards: 32, shard_extents: 4, ..PAIR },
+    moves::grow_over_mixed_drives: Setup { extents: 42, shards: 32, shard_extents: 4, is_busy: true, ..ONE_SHARD },
     moves::rebalance_onto_new_drive: Setup { extents: 16, shards: 8, ..ONE_SHARD },
     cores::two_drives_use_8_cores: MANY_CORES,
     cores::four_drives_use_16_cores: Setup { nodes: &[&["a", "b", "b", "b"]], ..MANY_CORES },

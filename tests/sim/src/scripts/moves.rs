@@ -49,6 +49,16 @@ async fn add_drive(h: &Harness, node: usize) -> [Rc<Drive>; 2] {
     [count - 1, count].map(|index| h.drive(node, index))
 }
 
+/// Adds a drive with one to three lanes to the first node.
+async fn add_custom_drive(h: &Harness, slabs: u64, settings: DeviceSettings) -> Rc<Drive> {
+    let (machine, lanes) = (h.cluster.machine(0), h.random().between(1, 3) as u32);
+    let name = format!("n0/d{}", machine.drives.borrow().len());
+    let drive = Rc::new(Drive::new(&h.cluster.world, &name, "a", (lanes, slabs), settings));
+    machine.drives.borrow_mut().push(Rc::clone(&drive));
+    on_agent(h, 0, async move |agent| agent.add_device(name.as_ref(), "a").await).await.expect("add drive");
+    drive
+}
+
 async fn start_removal(h: &Harness, node: usize, &Drive { id, .. }: &Drive) {
     on_agent(h, node, async move |agent| agent.remove_device(id).await).await.expect("start removal");
 }
@@ -168,11 +178,7 @@ pub(super) async fn replace_working_drives(h: &Harness) {
 
 /// A shard moves to a drive with a volatile cache, while its primary assumes that acknowledged writes are durable.
 pub(super) async fn move_to_volatile_cache(h: &Harness) {
-    let drive =
-        Rc::new(Drive::new(&h.cluster.world, "n0/d1", "a", 1, DeviceSettings::volatile(MIN_DEVICE_BLOCKS)));
-    let path = drive.path.clone();
-    h.cluster.machine(0).drives.borrow_mut().push(Rc::clone(&drive));
-    on_agent(h, 0, async move |agent| agent.add_device(&path, "a").await).await.expect("add drive");
+    let drive = add_custom_drive(h, Drive::SLABS, DeviceSettings::volatile(MIN_DEVICE_BLOCKS)).await;
     h.write(0, 0).await;
     start_removal(h, 0, &h.drive(0, 0)).await;
     wait_for_removal(h, &h.drive(0, 0)).await;
@@ -190,12 +196,30 @@ pub(super) async fn grow_after_adding_a_drive(h: &Harness) {
     for node in 0..2 {
         add_drive(h, node).await;
     }
+    grow_to_capacity(h).await;
+    fill(h).await;
+}
+
+/// Drives of random sizes are added one by one, and the volume takes all the capacity that each brings (V5).
+pub(super) async fn grow_over_mixed_drives(h: &Harness) {
+    for _ in 0..3 {
+        set_paused(h, h.random().coin()).await;
+        if !h.random().one_in(3) {
+            fill(h).await;
+        }
+        add_custom_drive(h, h.random().between(3, 7), h.cluster.settings.drive.clone()).await;
+        h.sleep_ms(h.random().below(4_000)).await;
+        grow_to_capacity(h).await;
+    }
+    fill(h).await;
+}
+
+async fn grow_to_capacity(h: &Harness) {
     let (epoch, bytes) =
         (h.volume().primary_epoch, h.cluster.state().pools.values().map(|pool| pool.capacity_bytes).min());
     let update = VolumeUpdate { bytes, ..VolumeUpdate::default() };
     h.execute(Request::UpdateVolume { volume: h.volume_id(), update }).await;
     h.wait("the resize", || h.volume().primary_epoch > epoch).await;
-    fill(h).await;
 }
 
 /// A new drive gets half of the data, but only once rebalancing is resumed.
