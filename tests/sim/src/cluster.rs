@@ -57,6 +57,8 @@ pub(crate) struct ClusterSettings {
     pub(crate) drive: DeviceSettings,
     pub(crate) rebuild_after: Option<Duration>,
     pub(crate) raft: Settings,
+    /// Journal size of each lane.
+    pub(crate) journal_blocks: u64,
     /// Data cores per process, or `None` to vary them with every start.
     pub(crate) cores: Cell<Option<u16>>,
     /// Lanes per drive, or `None` to vary them by machine.
@@ -247,8 +249,13 @@ impl Cluster {
     pub(crate) fn insert_drive(&self, machine: &Machine, pool: &str) -> Rc<Drive> {
         let name = machine.next_drive_name();
         let lanes = self.settings.lanes.get().unwrap_or(self.simulation.random().between(1, 3) as u32);
-        let drive =
-            Rc::new(Drive::new(&self.world, &name, pool, (lanes, Drive::SLABS), self.settings.drive.clone()));
+        let drive = Rc::new(Drive::new(
+            &self.world,
+            &name,
+            pool,
+            (lanes, Drive::SLABS, self.settings.journal_blocks),
+            self.settings.drive.clone(),
+        ));
         self.simulation.note(format!("drive {name} for pool {pool} is {}", drive.id));
         machine.drives.borrow_mut().push(Rc::clone(&drive));
         drive

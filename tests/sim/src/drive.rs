@@ -34,10 +34,10 @@ impl Drive {
         world: &SimWorld,
         name: &str,
         pool: &str,
-        (lanes, slabs): (u32, u64),
+        (lanes, slabs, journal_blocks): (u32, u64, u64),
         settings: DeviceSettings,
     ) -> Self {
-        let (id, layout) = (DeviceId(new_id(world)), layout(lanes, slabs));
+        let (id, layout) = (DeviceId(new_id(world)), layout(lanes, slabs, journal_blocks));
         let device =
             Device::new(world.simulation(), name, settings, Rc::new(move |block| zone(&layout, block)));
         for lane in 0..lanes {
@@ -82,10 +82,11 @@ impl Drive {
     }
 }
 
-fn layout(lanes: u32, slabs: u64) -> Layout {
+fn layout(lanes: u32, slabs: u64, journal_blocks: u64) -> Layout {
     let catalog = AreaArray { first: 2, blocks: 16 };
     let roots = AreaArray { first: catalog.first + 2 * catalog.blocks, blocks: 3 };
-    let journals = AreaArray { first: roots.first + 2 * u64::from(lanes) * roots.blocks, blocks: 64 };
+    let journals =
+        AreaArray { first: roots.first + 2 * u64::from(lanes) * roots.blocks, blocks: journal_blocks };
     let slabs_first = journals.first + u64::from(lanes) * journals.blocks;
     let (device_blocks, extents_per_slab) = (MIN_DEVICE_BLOCKS, 4);
     Layout::check(Geometry {

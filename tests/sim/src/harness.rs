@@ -52,6 +52,7 @@ pub(crate) fn settings(
             bug,
             ..Settings::default()
         },
+        journal_blocks: 64,
         cores: Cell::new(None),
         lanes: Cell::new(None),
         scrub: None,

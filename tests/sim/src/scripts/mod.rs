@@ -261,6 +261,8 @@ impl Scenario for Script {
         if self.setup.is_timed {
             simulation.disable_latency_spikes();
             settings.drive = qos::slow_drive(settings.drive);
+            // With tiny journals, checkpoints would determine the p99.
+            settings.journal_blocks = 1024;
         }
         simulation.run(self.play(Harness::new(simulation, settings)))?.map_err(RunError::Failed)
     }

@@ -53,7 +53,13 @@ async fn add_drive(h: &Harness, node: usize) -> [Rc<Drive>; 2] {
 async fn add_custom_drive(h: &Harness, slabs: u64, settings: DeviceSettings) -> Rc<Drive> {
     let (machine, lanes) = (h.cluster.machine(0), h.random().between(1, 3) as u32);
     let name = format!("n0/d{}", machine.drives.borrow().len());
-    let drive = Rc::new(Drive::new(&h.cluster.world, &name, "a", (lanes, slabs), settings));
+    let drive = Rc::new(Drive::new(
+        &h.cluster.world,
+        &name,
+        "a",
+        (lanes, slabs, h.cluster.settings.journal_blocks),
+        settings,
+    ));
     machine.drives.borrow_mut().push(Rc::clone(&drive));
     on_agent(h, 0, async move |agent| agent.add_device(name.as_ref(), "a").await).await.expect("add drive");
     drive

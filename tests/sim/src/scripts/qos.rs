@@ -200,7 +200,7 @@ pub(super) async fn io_limits(h: &Harness) {
 pub(super) async fn rebuild_beside_busy_volume(h: &Harness) {
     let busy = h.volume_id();
     fill(h, busy).await;
-    let volume = create_volume(h, 1, 8).await;
+    let volume = create_volume(h, 1, 16).await;
     let reader = start(h, busy, Load { depth: 2, ..READER });
     h.sleep_ms(1000).await;
     let (alone, started) = (percentile(&reader, 99), h.cluster.world.now());
