@@ -4,6 +4,7 @@ mod crashes;
 mod disruptions;
 mod fixture;
 mod growth;
+mod limits;
 mod linux;
 mod scaling;
 mod state_disk;

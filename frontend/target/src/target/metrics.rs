@@ -200,7 +200,7 @@ pub struct Counts {
     pub errors: Vec<(Status, u64)>,
     /// Commands currently running.
     pub in_flight: u64,
-    /// Total time that commands waited for rate limits. It is included in their latency.
+    /// Total time that commands waited for rate limits. It is not part of their latency.
     pub throttled: Duration,
 }
 

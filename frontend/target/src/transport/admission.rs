@@ -2,6 +2,7 @@
 //! queue may hold another buffer (NVME N14). A waiting command holds nothing that other queues need.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_nvme::Status;
 use ashlar_reactor::{FifoMutex, Notify, first};
@@ -63,17 +64,19 @@ impl<F: OpenBackend> Queue<F> {
         self.admission.budget(bytes).try_acquire(bytes).ok_or(Blocked::Budget)
     }
 
-    /// Continues after [`Self::try_admit`]. Fails if the command is aborted or its controller ends (PROTOCOL R9).
+    /// Continues after [`Self::try_admit`], and also returns the time spent waiting for rate limits.
+    /// Fails if the command is aborted or its controller ends (PROTOCOL R9).
     pub(super) async fn admit(
         &self,
         namespace: &NamespaceGuard<F::Backend>,
         request: &Request,
         port: &HostData<'_, F>,
         blocked: Blocked,
-    ) -> Result<BudgetPermit<'_>, Status> {
+    ) -> Result<(BudgetPermit<'_>, Duration), Status> {
         let (admission, bytes) = (&self.admission, request.data_bytes().unwrap_or(0));
         let _capsule = admission.backlog.charge(port.copy_capsule());
         let acquire = async {
+            let mut throttled = Duration::ZERO;
             if blocked == Blocked::RateLimit {
                 let started = ashlar_reactor::now();
                 let _turn = admission.throttled.lock().await;
@@ -81,10 +84,11 @@ impl<F: OpenBackend> Queue<F> {
                 self.check_active()?;
                 let admitted = first(namespace.core().backend().admit(bytes), self.wait_closed()).await;
                 admitted.map_err(|()| Status::ABORTED_SQ_DELETION)?;
-                namespace.record_throttled(ashlar_reactor::now().since(started));
+                throttled = ashlar_reactor::now().since(started);
+                namespace.record_throttled(throttled);
             }
             let bytes = buffer_bytes(bytes as usize);
-            Ok(admission.budget(bytes).acquire(bytes).await)
+            Ok((admission.budget(bytes).acquire(bytes).await, throttled))
         };
         let permit = port.wait(acquire).await;
         admission.backlog_changed.notify_all();

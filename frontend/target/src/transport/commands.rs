@@ -122,7 +122,7 @@ async fn execute<F: OpenBackend>(
     prepared: PreparedCommand<F>,
     capsule: CapsuleBytes,
 ) {
-    let PreparedCommand { namespace, request, pointer, operation, location, arrived_at } = prepared;
+    let PreparedCommand { namespace, request, pointer, operation, location, mut arrived_at } = prepared;
     let (to_host, bytes) = match request.transfer() {
         Transfer::None => (0, 0),
         Transfer::ToHost(bytes) => (bytes, bytes),
@@ -135,7 +135,11 @@ async fn execute<F: OpenBackend>(
         let _permit = match queue.try_admit(&namespace, &request) {
             Ok(permit) => permit,
             Err(blocked) => match Box::pin(queue.admit(&namespace, &request, &port, blocked)).await {
-                Ok(permit) => permit,
+                Ok((permit, throttled)) => {
+                    // A volume at its configured limit must not use up the latency budget of the cluster.
+                    arrived_at = arrived_at + throttled;
+                    permit
+                }
                 Err(status) => break 'command status,
             },
         };

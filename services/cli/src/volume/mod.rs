@@ -39,7 +39,7 @@ pub(crate) enum VolumeCommand {
     Wait(wait::VolumeWaitArgs),
     /// Print the `nvme connect` commands for all paths to a volume
     Connect(create::ConnectArgs),
-    /// Change a volume's replica count, pool class or resync limit
+    /// Change a volume's replica count, pool class or limits
     Set(update::SetArgs),
     /// Expand a volume online
     Resize(update::ResizeArgs),
