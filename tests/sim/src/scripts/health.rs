@@ -60,6 +60,8 @@ pub(super) async fn stuck_agent_is_explained(h: &Harness) {
     process.agent.get().expect("the primary has an agent").engine().stop();
     drop(process);
     h.drive(primary, 0).device.hang();
+    // Some reads succeed until the eviction has failed on every core.
+    h.sleep_ms(OUTAGE_MS).await;
     expect(h, observer, Kind::VolumeStatusUnknown, Object::Node(h.node_id(primary))).await;
     h.kill(primary);
 }
