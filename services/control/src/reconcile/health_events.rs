@@ -4,10 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::health::{ConditionKey, LISTED_PER_KIND_MAX, Observation};
+use crate::ids::VolumeId;
 use crate::raft::{Member, Storage};
 use crate::{Command, Entry};
 
-/// Time between evaluations, each of which visits every volume.
+/// Volumes evaluated per tick, so that a large cluster does not delay heartbeats.
+const VOLUMES_PER_TICK: usize = 128;
+
+/// Minimum time between passes over all volumes.
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a change must last. Keeps switchovers and the opening of new volumes out of the event log.
@@ -16,17 +20,31 @@ const RECORD_AFTER: Duration = Duration::from_secs(4);
 #[derive(Debug, Default)]
 pub(super) struct HealthEvents {
     last_pass: Duration,
+    /// The volumes that the current pass has yet to visit, and the causes that it has found.
+    remaining: Vec<VolumeId>,
+    found: BTreeMap<ConditionKey, String>,
     /// Since when each condition has differed from its record.
     changes: BTreeMap<ConditionKey, Duration>,
 }
 
 impl HealthEvents {
     pub(super) fn tick<S: Storage>(&mut self, member: &mut Member<S>, now_ms: u64, elapsed: Duration) {
-        if elapsed < self.last_pass + INTERVAL {
-            return;
+        if self.remaining.is_empty() {
+            if elapsed < self.last_pass + INTERVAL {
+                return;
+            }
+            self.last_pass = elapsed;
+            self.remaining.extend(member.state().volumes.keys().chain(member.state().adoptions.keys()));
         }
-        self.last_pass = elapsed;
-        if let Some(command) = self.plan(&Observation::new(member, now_ms), elapsed) {
+        let observation = Observation::new(member, now_ms);
+        for id in self.remaining.split_off(self.remaining.len().saturating_sub(VOLUMES_PER_TICK)) {
+            self.found.extend(
+                observation.volume_conditions(id).into_iter().map(|found| (found.key(), found.cause)),
+            );
+        }
+        if self.remaining.is_empty()
+            && let Some(command) = self.plan(&observation, elapsed)
+        {
             // A command that is not applied is planned again.
             drop(member.propose(&Entry { now_ms, request: None, command }));
         }
@@ -40,8 +58,10 @@ impl HealthEvents {
             self.changes.extend((!is_due).then(|| (key.clone(), since)));
             is_due
         };
-        let current: BTreeMap<_, _> =
-            observation.conditions().into_iter().map(|found| (found.key(), found.cause)).collect();
+        let mut current = std::mem::take(&mut self.found);
+        current.extend(
+            observation.infrastructure_conditions().into_iter().map(|found| (found.key(), found.cause)),
+        );
         let (mut raised, mut cleared, mut counts) = (Vec::new(), Vec::new(), BTreeMap::<&str, usize>::new());
         for key in recorded.keys() {
             *counts.entry(&key.kind).or_default() += 1;
