@@ -43,10 +43,13 @@ impl Mirror {
 
     /// Returns the number of writes completed since the daemon started.
     pub(crate) fn writes(&self) -> f64 {
-        let metric = "ashlar_volume_operations_total";
+        self.metric("ashlar_volume_operations_total", "operation=\"write\"")
+    }
+
+    /// Sums the series of a metric that have `label`.
+    pub(crate) fn metric(&self, metric: &str, label: &str) -> f64 {
         let page = metrics::scrape(self.metrics).expect("scrape metrics");
-        let counts =
-            page.lines().filter(|line| line.starts_with(metric) && line.contains("operation=\"write\""));
+        let counts = page.lines().filter(|line| line.starts_with(metric) && line.contains(label));
         counts.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
     }
 

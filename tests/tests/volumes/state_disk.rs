@@ -33,7 +33,8 @@ fn full_state_disk_blocks_writes_only_after_a_replica_fails() {
     let (mut mirror, full) = start();
     fs::write(&full, "").expect("fill state disk");
     succeed(&mut mirror.verify(&["--phase", "write"]));
-    assert!(mirror.has_health("HEALTHY"));
+    // The API may be down already, because recording the host's connection halts the member.
+    assert_eq!(mirror.metric("ashlar_volume_replicas", "in_sync"), 2.0);
     let device = mirror.device(POOLS[1]);
     fs::rename(&device, device.with_extension("aside")).expect("unplug device");
     wait_until("the failure is detected", || mirror.node.log().contains("device failed"));
