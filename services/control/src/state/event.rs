@@ -233,6 +233,21 @@ impl From<SchedulingState> for NodeChange {
     }
 }
 
+impl NodeChange {
+    fn description(self) -> &'static str {
+        match self {
+            Self::Added => "was added",
+            Self::Started => "restarted",
+            Self::Down => "is down",
+            Self::Up => "is up",
+            Self::Uncordoned => "was uncordoned",
+            Self::Cordoned => "was cordoned",
+            Self::Draining => "is being drained",
+            Self::Removed => "was removed",
+        }
+    }
+}
+
 impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -324,19 +339,7 @@ impl fmt::Display for EventKind {
                 };
                 write!(f, "device {path} in pool {pool} on node {node} {text}")
             }
-            Self::Node { node, change } => {
-                let text = match change {
-                    NodeChange::Added => "was added",
-                    NodeChange::Started => "restarted",
-                    NodeChange::Down => "is down",
-                    NodeChange::Up => "is up",
-                    NodeChange::Uncordoned => "was uncordoned",
-                    NodeChange::Cordoned => "was cordoned",
-                    NodeChange::Draining => "is being drained",
-                    NodeChange::Removed => "was removed",
-                };
-                write!(f, "node {node} {text}")
-            }
+            Self::Node { node, change } => write!(f, "node {node} {}", change.description()),
         }
     }
 }
