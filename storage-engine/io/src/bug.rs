@@ -194,6 +194,8 @@ bugs! {
     AgentKeepsFailedEpoch = "R1",
     /// A replica is added to the in-sync set as soon as one core has resynced it.
     AddReplicaOnFirstVote = "R3",
+    /// A node creates the shards of all segments when a volume opens.
+    OpenAllSegments = "R21",
     /// An unwritten segment is read without checking any lease.
     ReadUnwrittenWithoutLease = "R21",
     /// A replica counts as unwritten although one of its devices is missing.

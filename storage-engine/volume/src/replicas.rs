@@ -56,9 +56,11 @@ impl<P: Platform> Engine<P> {
         usable.values_mut().for_each(|devices| devices.retain(|device| !excluded_devices.contains(device)));
         let stored =
             self.metadata.update(move |state| state.record_replicas(volume, &segments, &usable)).await?;
-        let (used, empty): (Vec<_>, Vec<_>) = (0..)
-            .zip(stored)
-            .partition(|&(index, _)| index == 0 || map.has_segment(SegmentId { volume, index }));
+        let (used, empty): (Vec<_>, Vec<_>) = (0..).zip(stored).partition(|&(index, _)| {
+            index == 0
+                || map.has_segment(SegmentId { volume, index })
+                || self.platform.bug(Bug::OpenAllSegments)
+        });
         // A missing device may hold shards (PROTOCOL R4).
         let is_complete = |replica: &&ReplicaState| {
             !replica.devices.is_empty() && replica.devices.iter().all(|device| map.is_usable(device))

@@ -82,6 +82,7 @@ fn detection(bug: Bug) -> Detection {
         Bug::AgentWritesToSlowReplica => ByScript("slow_drive", "I/O is still slow"),
         Bug::AgentHidesFullStateDisk => ByScript("full_state_disk", "waiting for the switchover"),
         Bug::AgentSkipsResync => ByScript("source_dies_after_addition", "waiting for the addition"),
+        Bug::OpenAllSegments => ByScript("cost_is_independent_of_size", "the baseline is"),
         Bug::ReadUnwrittenWithoutLease => ByScript("superseded_primary_reads_zeroes", "(D5)"),
         Bug::MissingShardsAreUnwritten => ByScript("segment_on_missing_drive", "(R21)"),
         Bug::ListUnwrittenBeforeFence => ByScript("first_write_races_takeover", "(D1, D2)"),

@@ -167,7 +167,8 @@ scripts! {
     cores::power_fails_after_resync: Setup { nodes: MIRROR.nodes, ..ONE_LANE },
     cores::forwarded_write_outlives_connection: ONE_LANE,
     cores::forwarded_write_outlives_primary: ONE_LANE,
-    unwritten::cost_is_independent_of_size: Setup { extents: 6, replicas: 3, cache: Cache::Durable, ..TWO_CORES },
+    // Enough lanes to hold the shards of all segments, should they be created.
+    unwritten::cost_is_independent_of_size: Setup { cores: Some(2), lanes: Some(8), ..SPARSE },
     unwritten::first_write_without_quorum: SPARSE,
     unwritten::first_write_with_unreachable_replica: SPARSE,
     unwritten::first_write_races_takeover: SPARSE,

@@ -59,6 +59,13 @@ pub(super) async fn cost_is_independent_of_size(h: &Harness) {
     let volume = h.volume_id();
     h.write(h.primary().await, first_block(h, 1)).await;
     let small = cost(h, fail_over_and_resync(h)).await;
+    let check = async |what: &str, large: [u64; 3]| {
+        let text =
+            format!("{what} took {large:?} messages, journal writes and commands; the baseline is {small:?}");
+        h.cluster.simulation.note(&text);
+        // The margin covers lease renewals and elections, which depend on the timing.
+        h.ensure(large.iter().zip(small).all(|(large, small)| *large <= 3 * small), &text).await;
+    };
     h.delay(|command| matches!(command, Command::SetPool { capacity_bytes: ..LARGE_CAPACITY_BYTES, .. }));
     for (&pool, record) in &h.cluster.state().pools {
         let (Pool { node, name, class, is_volatile, .. }, capacity_bytes) =
@@ -72,7 +79,8 @@ pub(super) async fn cost_is_independent_of_size(h: &Harness) {
         h.wait("the reopening", || h.volume().primary_epoch > epoch && h.serving().is_some()).await;
     })
     .await;
-    let failover = cost(h, fail_over_and_resync(h)).await;
+    check("opening", opening).await;
+    check("failover", cost(h, fail_over_and_resync(h)).await).await;
     h.read(h.primary().await, first_block(h, 1)).await;
     let rebuild = async {
         for replica_count in [2, 3] {
@@ -91,13 +99,7 @@ pub(super) async fn cost_is_independent_of_size(h: &Harness) {
         h.wait("the deletion", || h.cluster.state().tombstones.is_empty()).await;
     })
     .await;
-    for (what, large) in [("opening", opening), ("failover", failover), ("deletion", deletion)] {
-        let text =
-            format!("{what} took {large:?} messages, journal writes and commands; the baseline is {small:?}");
-        h.cluster.simulation.note(&text);
-        // The margin covers lease renewals and elections, which depend on the timing.
-        h.ensure(large.iter().zip(small).all(|(large, small)| *large <= 3 * small), &text).await;
-    }
+    check("deletion", deletion).await;
 }
 
 /// The first write to a segment needs no command.
