@@ -141,7 +141,7 @@ fn busy_cores_share_the_rate_and_one_burst() {
     }
 }
 
-/// Runs one host request per millisecond for 20 s beside `tasks` that copy 128 KiB at a time. Returns the hosts' p99
+/// Runs one host request per millisecond for 40 s beside `tasks` that copy 128 KiB at a time. Returns the hosts' p99
 /// latency and the background rate in MiB/s.
 fn run_background(model: (usize, u64), tasks: u64) -> (f64, f64) {
     #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -155,9 +155,9 @@ fn run_background(model: (usize, u64), tasks: u64) -> (f64, f64) {
     let (throttle, mut device) = (BackgroundThrottle::default(), Device::new(model));
     let mut events: BinaryHeap<_> =
         (0..tasks).map(|_| Reverse((100 * MILLISECOND_NS, Step::Reserve))).collect();
-    events.extend((0..20_000).map(|ms| Reverse((ms * MILLISECOND_NS, Step::Arrive))));
+    events.extend((0..40_000).map(|ms| Reverse((ms * MILLISECOND_NS, Step::Arrive))));
     let (mut latencies, mut copies) = (Vec::new(), 0.0);
-    while let Some(Reverse((now_ns, step))) = events.pop().filter(|event| event.0.0 < 20 * SECOND_NS) {
+    while let Some(Reverse((now_ns, step))) = events.pop().filter(|event| event.0.0 < 40 * SECOND_NS) {
         let now = Instant::from_ns(now_ns);
         events.push(Reverse(match step {
             Step::Arrive => (device.submit(1, now_ns).0, Step::Complete(now)),
@@ -179,7 +179,7 @@ fn run_background(model: (usize, u64), tasks: u64) -> (f64, f64) {
         }));
     }
     latencies.sort_unstable();
-    (latencies[latencies.len() * 99 / 100].as_secs_f64(), copies / 8.0 / 20.0)
+    (latencies[latencies.len() * 99 / 100].as_secs_f64(), copies / 8.0 / 40.0)
 }
 
 #[test]

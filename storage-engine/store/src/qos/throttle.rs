@@ -40,8 +40,8 @@ const SAMPLES_MIN: u64 = 100;
 const BASELINE_SAMPLES: u64 = 2000;
 /// The fraction of requests that background I/O may make slow. Well below the 1% that would move the p99.
 const SLOW_FRACTION_MAX: f64 = 0.0025;
-/// Factor by which the rate rises if no request was made slow.
-const GROWTH: f64 = 1.25;
+/// Factor by which the rate rises if no request was made slow. Small, because latency rises steeply at saturation.
+const GROWTH: f64 = 1.1;
 /// Beyond this multiple of [`SLOW_FRACTION_MAX`], the rate is halved and held until the average has recovered.
 const OVERLOAD: f64 = 4.0;
 const HOLD_MAX_NS: u64 = 10 * SECOND_NS;
@@ -215,14 +215,16 @@ impl BackgroundThrottle {
         let slow = self.baseline.p99_bucket() + 2;
         let excess =
             (self.recent.fraction_from(slow) - self.baseline.fraction_from(slow)) / SLOW_FRACTION_MAX;
-        let factor = if excess > OVERLOAD {
+        // Take smaller steps if there are too few requests for even one to be allowed to be slow.
+        let weight = (self.recent.count_from(0) as f64 * SLOW_FRACTION_MAX).min(1.0);
+        let factor = if weight * excess > OVERLOAD {
             let hold_ns = ((excess - OVERLOAD) * ADJUST_NS as f64) as u64;
             self.held_until_ns.store(now_ns + hold_ns.min(HOLD_MAX_NS), Relaxed);
             0.5
         } else if now_ns < self.held_until_ns.load(Relaxed) {
             1.0
         } else {
-            GROWTH.powf(1.0 - excess.max(-1.0))
+            GROWTH.powf(weight - (weight * excess).max(-1.0))
         };
         let rate = self.rate.load(Relaxed) as f64 * factor;
         // A rate that was not used has not been shown to be harmless.
