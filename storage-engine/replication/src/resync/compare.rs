@@ -54,8 +54,6 @@ struct ExtentResync<'a, W: World, P> {
     progress: &'a Progress,
     /// Whether any update for this extent was sent to the destination.
     is_modified: Cell<bool>,
-    /// Blocks that the last run read or wrote.
-    run_blocks: Cell<u32>,
 }
 
 /// Makes one extent of `member` identical to the source.
@@ -65,14 +63,7 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     index: u32,
     progress: &Progress,
 ) -> Result<(), ResyncError> {
-    let extent = ExtentResync {
-        shard,
-        member,
-        index,
-        progress,
-        is_modified: Cell::new(false),
-        run_blocks: Cell::new(RUN_BLOCKS),
-    };
+    let extent = ExtentResync { shard, member, index, progress, is_modified: Cell::new(false) };
     if !shard.is_present(index) {
         extent.apply_limit(BLOCK_BYTES as u64).await;
         if extent.free().await? {
@@ -80,10 +71,12 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
             return Ok(());
         }
     }
+    let checksums =
+        extent.source_checksums(&shard.lock(index, Blocks::ALL, LockMode::Optimistic).await).await;
     for blocks in chunks(Blocks::ALL, RUN_BLOCKS) {
         let bytes = u64::from(blocks.count()) * BLOCK_BYTES as u64;
         extent.apply_limit(bytes).await;
-        extent.pace().await;
+        extent.pace(blocks, checksums.as_deref()).await;
         check_attached(member)?;
         let lock = shard.lock(index, blocks, LockMode::Exclusive).await;
         extent.resync_run(lock, blocks).await?;
@@ -107,10 +100,11 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         }
     }
 
-    /// Reserves time for a run on both devices (PROTOCOL Q3). It may be sparse, so the last run is the estimate.
-    async fn pace(&self) {
+    /// Reserves time for a run on both devices (PROTOCOL Q3). The source's `checksums` show how sparse it is.
+    async fn pace(&self, run: Blocks, checksums: Option<&[Checksum; EXTENT_BLOCKS as usize]>) {
+        let has_data = |block: &usize| checksums.is_none_or(|checksums| checksums[*block].has_data());
         // One block stands for the checksum page.
-        let blocks = self.run_blocks.take() + 1;
+        let blocks = run.indices().filter(has_data).count() as u32 + 1;
         if let Some(source) = self.shard.in_sync().first() {
             self.shard.pace(source, blocks).await;
         }
@@ -172,9 +166,6 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
             }
         };
         for (range, action) in group_runs(blocks, max_read_blocks::<W>(), block_action) {
-            if matches!(action, Action::Copy | Action::CompareDigest) {
-                self.run_blocks.update(|blocks| blocks + range.count());
-            }
             lock = match action {
                 Action::Skip => lock,
                 Action::Zero if self.shard.world.bug(Bug::ForgetDeallocations) => lock,
