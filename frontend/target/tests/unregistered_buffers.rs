@@ -36,7 +36,7 @@ async fn write_and_read(storage: ClaimedStorage) {
         raw.write(range, WriteData::Buffer(buffer), Durability::Durable, &CancelToken::default())
             .await
             .expect("write");
-        match raw.read(range).await.expect("read") {
+        match raw.read(range, &CancelToken::default()).await.expect("read") {
             ReadData::Buffer(buffer) => assert!(buffer.iter().all(|byte| *byte == index as u8 + 1)),
             ReadData::Zeroes => panic!("read zeroes after writing {len} bytes"),
         }
