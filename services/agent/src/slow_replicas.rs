@@ -76,7 +76,7 @@ impl SlowPools {
 pub(crate) fn awaits_removal(state: &State, node: NodeId) -> bool {
     let mut by_primary = BTreeMap::new();
     state.volumes.values().any(|volume| {
-        let (Some(primary), Some(segment)) = (volume.primary, volume.segments.get(0)) else { return false };
+        let (Some(primary), Some(segment)) = (volume.primary, volume.segments.first()) else { return false };
         let slow = by_primary.entry(primary.node).or_insert_with(|| SlowPools::new(state, primary.node));
         let mut local = segment.replicas.values().filter(|replica| state.node_of(replica.pool) == Some(node));
         local.any(|replica| replica.in_sync.is_some() && slow.0.contains(&replica.pool))

@@ -39,7 +39,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 
 enum Role {
     Standby,
-    Primary(PrimaryVolume),
+    Primary(Box<PrimaryVolume>),
     /// The volume failed in this primary epoch.
     Failed(u32),
 }
@@ -203,7 +203,7 @@ impl<E: Environment> Reconciler<'_, E> {
         drop(permit);
         match opened {
             Ok(primary) => {
-                self.role = Role::Primary(primary);
+                self.role = Role::Primary(Box::new(primary));
                 self.set_phase(Phase::Open(volume.primary_epoch));
                 self.update_export(volume).await
             }
@@ -237,7 +237,7 @@ impl<E: Environment> Reconciler<'_, E> {
             self.apply(Export { is_primary: false, ..export }).await?;
         }
         if let Role::Primary(primary) = std::mem::replace(&mut self.role, next) {
-            self.agent.close(primary).await?;
+            self.agent.close(*primary).await?;
             self.set_phase(Phase::Standby);
         }
         Ok(())

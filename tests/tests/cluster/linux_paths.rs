@@ -37,7 +37,7 @@ fn respond(cluster: &mut Cluster, ports: &[SocketAddr], args: &[&str]) -> String
             cluster.run(&["node", "drain", name, "--no-wait"]);
             wait_until("the drain is complete", || !cluster.run(&["operation", "list"]).contains("drain-"));
         }
-        ["stop", name] => _ = cluster.nodes[index(name)].stop().expect("stop node"),
+        ["stop", name] => cluster.nodes[index(name)].stop().expect("stop node"),
         ["start", name] => {
             cluster.nodes[index(name)].restart().expect("start node");
             cluster.wait_until_healthy("db");
