@@ -30,6 +30,12 @@ const LANE_COST_MAX: u32 = 1024 * SMALL;
 /// Maximum cost in flight that has bypassed the window, so that many light flows do not add up to a heavy one.
 const BYPASS_COST_MAX: u32 = 32 * SMALL;
 
+/// Gain of a window whose probes already add latency, because of their floor or because every lane has one.
+const GAIN: f64 = 1.6;
+
+/// Gain of a volume's window beside a light reader. At 2.5, that reader would keep only 0.4 of its IOPS.
+const READER_GAIN: f64 = 2.1;
+
 /// Highest demand of a light reader.
 const READER_DEMAND_MAX: u32 = 32 * SMALL;
 
@@ -176,9 +182,9 @@ impl FairQueue {
     /// Creates an empty queue.
     pub fn new(scope: Scope) -> Self {
         // A lane sees only a part of each volume's requests. A volume is bounded by the buffer budgets of its hosts.
-        let (limit_max, batching_floor, light_demand_max) = match scope {
-            Scope::Lane { .. } => (LANE_COST_MAX, 16 * SMALL, 4 * SMALL),
-            Scope::Volume { .. } => (u32::MAX, 32 * SMALL, 8 * SMALL),
+        let (limit_max, batching_floor, light_demand_max, reader_gain) = match scope {
+            Scope::Lane { .. } => (LANE_COST_MAX, 16 * SMALL, 4 * SMALL, GAIN),
+            Scope::Volume { .. } => (u32::MAX, 32 * SMALL, 8 * SMALL, READER_GAIN),
         };
         Self(RefCell::new(State {
             in_flight: 0,
@@ -194,7 +200,7 @@ impl FairQueue {
             next_tick_ns: 0,
             next_period_ns: 0,
             measurement: Measurement::default(),
-            windows: [Window::new(batching_floor), Window::new(SMALL)],
+            windows: [Window::new(batching_floor, GAIN), Window::new(SMALL, reader_gain)],
             limit_max,
             light_demand_max,
             scope,

@@ -1,7 +1,7 @@
 //! Adapts the cost that a contended queue keeps in flight, like delay-based congestion control.
 //!
 //! Once the bottleneck is saturated, a larger window only adds latency. The window is therefore scaled until the mean
-//! latency is [`GAIN`] times the *base latency*. This needs no model of the bottleneck, which may be a device, a CPU or
+//! latency is a multiple of the *base latency*. This needs no model of the bottleneck, which may be a device, a CPU or
 //! a network link.
 //!
 //! A *probe* measures the base latency by briefly shrinking the window to its floor. Probes start at whole seconds of
@@ -9,9 +9,8 @@
 
 use super::SECOND_NS;
 
-/// Target latency as a multiple of the base latency: enough to saturate a device, and well below the 2.5 at which a
-/// reader with a fixed queue depth keeps only 0.4 of its IOPS.
-const GAIN: f64 = 1.6;
+/// Added to the target latency. It stands for the host's network round trip, which queuing here does not multiply.
+const TARGET_OFFSET_NS: f64 = 100_000.0;
 
 /// Lowest target latency. An SSD needs about this much queued work to keep all of its dies busy.
 const TARGET_MIN_NS: f64 = 250_000.0;
@@ -52,6 +51,8 @@ impl Measurement {
 #[derive(Debug)]
 pub(super) struct Window {
     floor: f64,
+    /// Target latency as a multiple of the base latency.
+    gain: f64,
     size: f64,
     base_ns: f64,
     /// The measurements that the running probe may still take, or 0 if there is none.
@@ -60,8 +61,8 @@ pub(super) struct Window {
 }
 
 impl Window {
-    pub(super) fn new(floor: u32) -> Self {
-        Self { floor: floor.into(), size: floor.into(), base_ns: 0.0, probes_left: 0, next_probe_ns: 0 }
+    pub(super) fn new(floor: u32, gain: f64) -> Self {
+        Self { floor: floor.into(), gain, size: floor.into(), base_ns: 0.0, probes_left: 0, next_probe_ns: 0 }
     }
 
     pub(super) fn size(&self) -> u32 {
@@ -84,7 +85,7 @@ impl Window {
             let interval_ns = spacing_ns.div_ceil(SECOND_NS).next_power_of_two() * SECOND_NS;
             self.next_probe_ns = (now_ns + 1).next_multiple_of(interval_ns);
         } else {
-            let target_ns = (GAIN * self.base_ns).max(TARGET_MIN_NS);
+            let target_ns = (self.gain * self.base_ns + TARGET_OFFSET_NS).max(TARGET_MIN_NS);
             let factor = (target_ns / latency_ns).clamp(0.5, 2.0);
             // The latency says nothing about the part of the window that was not used.
             let scaled = self.size.min(measurement.peak.into()) * factor + INCREMENT * self.floor;
