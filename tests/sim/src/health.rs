@@ -172,6 +172,8 @@ struct Monitor {
     without_path: BTreeMap<VolumeId, Instant>,
     /// Working paths of hosts that cannot reach the primary. Tracked only while all nodes can report them.
     stranded: BTreeMap<(VolumeId, usize, usize), Instant>,
+    /// The broken links of each host at the last check.
+    host_links: Vec<BTreeSet<usize>>,
     unexplained: BTreeMap<(NodeId, VolumeId), Instant>,
 }
 
@@ -203,6 +205,10 @@ impl Monitor {
             })
         };
         track(&mut self.without_path, state.volumes.keys().copied().filter(|id| !has_path(id)), now);
+        // A host can be served and lose another link between two checks, which starts a new outage.
+        let links: Vec<_> = cluster.hosts.borrow().iter().map(|host| host.blocked.borrow().clone()).collect();
+        self.stranded.retain(|(_, host, _), _| links.get(*host) == self.host_links.get(*host));
+        self.host_links = links;
         let can_report = self.faults.is_empty() && state.adoptions.is_empty();
         track(&mut self.stranded, multipath::stranded_paths(cluster).into_iter().filter(|_| can_report), now);
         let mut unexplained = BTreeMap::new();
