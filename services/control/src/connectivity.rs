@@ -86,7 +86,7 @@ impl Host<'_> {
     }
 }
 
-/// The paths of one volume's allowed hosts. Paths through nodes that are down or drained by force do not count.
+/// The paths of one volume's allowed hosts. Nodes that are down, stopping or drained by force do not count.
 pub(crate) struct Connectivity<'a> {
     view: ClusterView<'a>,
     id: VolumeId,
@@ -206,7 +206,11 @@ impl<'a> Connectivity<'a> {
 impl ClusterView<'_> {
     fn has_usable_paths(&self, id: NodeId) -> bool {
         self.is_live(id)
-            && self.state.nodes.get(&id).is_some_and(|node| node.scheduling != SchedulingState::ForceDraining)
+            && self
+                .state
+                .nodes
+                .get(&id)
+                .is_some_and(|node| !node.is_stopping && node.scheduling != SchedulingState::ForceDraining)
     }
 
     /// Returns the missing path of each host that is connected to a volume, but not to its primary.

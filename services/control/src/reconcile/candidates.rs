@@ -88,8 +88,16 @@ impl<'a> Candidates<'a> {
         }
     }
 
+    /// Selects destinations for a switchover, which never goes to a node that is shutting down.
     fn select(&self, is_selected: impl Fn(NodeId, Rank) -> bool) -> Vec<NodeId> {
-        self.segments.keys().copied().filter(|node| is_selected(*node, self.rank(*node))).collect()
+        let is_running =
+            |node: &NodeId| self.view.state.nodes.get(node).is_some_and(|node| !node.is_stopping);
+        self.segments
+            .keys()
+            .copied()
+            .filter(is_running)
+            .filter(|node| is_selected(*node, self.rank(*node)))
+            .collect()
     }
 
     /// Sorts nodes, best first. Ties go to the most local segments, and then to the fewest primaries in `load`.

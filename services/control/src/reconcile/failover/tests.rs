@@ -159,6 +159,16 @@ fn flapping_path_is_avoided_until_it_is_stable() {
 }
 
 #[test]
+fn switchover_avoids_a_node_that_is_shutting_down() {
+    for mut state in [connected(&[]), connected(&[("a", 2)])] {
+        set_scheduling(&mut state, 1, SchedulingState::Draining);
+        assert_eq!(reconcile_at(&mut state.clone(), 60_000, &[]), [2]);
+        apply_ok(&mut state, Command::AnnounceShutdown { node: NodeId(id(2)), instance: Instance(id(2)) });
+        assert_eq!(reconcile_at(&mut state, 60_000, &[]), [0; 0]);
+    }
+}
+
+#[test]
 fn flapping_host_rarely_pauses_the_others() {
     let mut state = connected(&[("a", 1), ("a", 2), ("b", 2)]);
     assert_moves_at(&mut state, 3_000, 2);
