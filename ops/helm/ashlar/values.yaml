@@ -1,4 +1,4 @@
-# Required. The ashlar-csi image (see ops/container), such as registry.example/ashlar-csi:0.3.0-a1.
+# Required. The ashlar-csi image (see ops/container), such as registry.example/ashlar-csi:0.3.0.
 image: ''
 # Names of image pull Secrets in the release's namespace.
 imagePullSecrets: []

@@ -15,7 +15,7 @@ app.kubernetes.io/component: {{ . }}
 {{- end }}
 
 {{- define "ashlar.image" -}}
-{{ required "image is required: set it to your ashlar-csi image, such as registry.example/ashlar-csi:0.3.0-a1" .Values.image }}
+{{ required "image is required: set it to your ashlar-csi image, such as registry.example/ashlar-csi:0.3.0" .Values.image }}
 {{- end }}
 
 {{- /* Restricted security context for all containers except the node plugin */}}

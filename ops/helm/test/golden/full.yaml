@@ -11,8 +11,8 @@ metadata:
     app.kubernetes.io/component: node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 ---
 # Source: ashlar/templates/rbac.yaml
 apiVersion: v1
@@ -25,8 +25,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 ---
 # Source: ashlar/templates/storageclasses.yaml
 apiVersion: storage.k8s.io/v1
@@ -38,8 +38,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
   annotations:
     storageclass.kubernetes.io/is-default-class: "true"
 provisioner: csi.ashlar.io
@@ -66,8 +66,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
   annotations:
     storageclass.kubernetes.io/is-default-class: "false"
 provisioner: csi.ashlar.io
@@ -88,8 +88,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
   annotations:
     storageclass.kubernetes.io/is-default-class: "false"
 provisioner: csi.ashlar.io
@@ -108,8 +108,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 rules:
   # The provisioner creates and deletes PersistentVolumes; the attacher and resizer patch them.
   - apiGroups: ['']
@@ -151,8 +151,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ashlar-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: ashlar }
@@ -168,8 +168,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 rules:
   # Leader election.
   - apiGroups: [coordination.k8s.io]
@@ -197,8 +197,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: ashlar-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: ashlar }
@@ -215,8 +215,8 @@ metadata:
     app.kubernetes.io/component: node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 spec:
   selector:
     matchLabels:
@@ -248,7 +248,7 @@ spec:
         storage: "true"
       containers:
         - name: ashlar-csi
-          image: registry.example/ashlar-csi:0.3.0-a1@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar-csi:0.3.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --node=$(NODE_NAME), '--topology=topology.kubernetes.io/region=$(REGION)', '--topology=topology.kubernetes.io/zone=$(ZONE)']
           env:
             - name: NODE_NAME
@@ -341,8 +341,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 spec:
   replicas: 3
   selector:
@@ -381,7 +381,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: ashlar-csi
-          image: registry.example/ashlar-csi:0.3.0-a1@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar-csi:0.3.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --preferred-topology]
           readinessProbe:
             httpGet: { path: /healthz, port: 9808 }
@@ -535,8 +535,8 @@ metadata:
     app.kubernetes.io/component: driver
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 spec:
   # Attaching grants a node access to the volume; detaching fences the node.
   attachRequired: true
@@ -558,8 +558,8 @@ metadata:
     app.kubernetes.io/component: monitoring
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
     release: kube-prometheus-stack
 spec:
   selector:
@@ -583,8 +583,8 @@ metadata:
     app.kubernetes.io/component: monitoring
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
     release: kube-prometheus-stack
 spec:
   jobName: ashlar

@@ -11,8 +11,8 @@ metadata:
     app.kubernetes.io/component: node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 ---
 # Source: ashlar/templates/rbac.yaml
 apiVersion: v1
@@ -25,8 +25,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 ---
 # Source: ashlar/templates/storageclasses.yaml
 apiVersion: storage.k8s.io/v1
@@ -38,8 +38,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
   annotations:
     storageclass.kubernetes.io/is-default-class: "false"
 provisioner: csi.ashlar.io
@@ -61,8 +61,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 rules:
   # The provisioner creates and deletes PersistentVolumes; the attacher and resizer patch them.
   - apiGroups: ['']
@@ -101,8 +101,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ashlar-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: ashlar }
@@ -118,8 +118,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 rules:
   # Leader election.
   - apiGroups: [coordination.k8s.io]
@@ -147,8 +147,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: ashlar-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: ashlar }
@@ -165,8 +165,8 @@ metadata:
     app.kubernetes.io/component: node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 spec:
   selector:
     matchLabels:
@@ -196,7 +196,7 @@ spec:
         - operator: Exists
       containers:
         - name: ashlar-csi
-          image: registry.example/ashlar-csi:0.3.0-a1
+          image: registry.example/ashlar-csi:0.3.0
           args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --node=$(NODE_NAME)]
           env:
             - name: NODE_NAME
@@ -285,8 +285,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 spec:
   replicas: 2
   selector:
@@ -318,7 +318,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: ashlar-csi
-          image: registry.example/ashlar-csi:0.3.0-a1
+          image: registry.example/ashlar-csi:0.3.0
           args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json]
           readinessProbe:
             httpGet: { path: /healthz, port: 9808 }
@@ -446,8 +446,8 @@ metadata:
     app.kubernetes.io/component: driver
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.3.0-a1"
-    helm.sh/chart: ashlar-0.3.0-a1
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
 spec:
   # Attaching grants a node access to the volume; detaching fences the node.
   attachRequired: true

@@ -1,5 +1,5 @@
 # Enables the optional resources and overrides most defaults.
-image: registry.example/ashlar-csi:0.3.0-a1@sha256:0000000000000000000000000000000000000000000000000000000000000000
+image: registry.example/ashlar-csi:0.3.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
 imagePullSecrets: [registry]
 controller:
   replicas: 3
