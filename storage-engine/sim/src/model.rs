@@ -341,9 +341,12 @@ impl Model {
         }
         let stays = |candidate: &Candidate| candidate.value == read || candidate.since > invoked;
         // Find in-doubt values that this read rules out. A value written after they became in doubt proves nothing
-        // about them.
-        let seen = register.current.iter().filter(|candidate| candidate.value == read);
-        let started = seen.map(|candidate| candidate.invoked).min().unwrap_or(now);
+        // about them, and zeroes may stem from the newest of several writes.
+        let current = register.current.iter().map(|candidate| (candidate.value, candidate.invoked));
+        let sources =
+            current.chain(register.pending.values().map(|pending| (pending.value, pending.invoked)));
+        let started =
+            sources.filter(|(value, _)| *value == read).map(|(_, invoked)| invoked).max().unwrap_or(now);
         let refuted = register
             .current
             .iter()
@@ -579,6 +582,19 @@ mod tests {
         model.power_loss();
         assert!(read(&mut model, Value::Write(2)).is_err());
         assert_eq!(read(&mut model, Value::Write(1)), Ok(()));
+    }
+
+    #[test]
+    fn reading_unflushed_zeroes_does_not_resolve_an_earlier_write() {
+        for is_zeroing in [false, true] {
+            let mut model = Model::new(Durability::Flushed);
+            let _interrupted = write(&mut model, 1);
+            model.power_loss();
+            let _zeroing = is_zeroing.then(|| model.write([(BLOCK, Value::Zero)]));
+            assert_eq!(read(&mut model, Value::Zero), Ok(()));
+            model.power_loss();
+            assert_eq!(read(&mut model, Value::Write(1)).is_ok(), is_zeroing);
+        }
     }
 
     #[test]
