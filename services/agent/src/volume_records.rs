@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use ashlar_control::Command;
 use ashlar_control::command::VolumeReport;
-use ashlar_control::ids::{NodeId, ReplicaId, VolumeId};
+use ashlar_control::ids::{NodeId, PoolId, ReplicaId, VolumeId};
 use ashlar_control::state::{self as control, Revision, Volume};
 use ashlar_io::Bug;
 use ashlar_volume::state::{State as NodeState, VolumeRecord};
@@ -48,7 +48,7 @@ fn report(local: &NodeState, id: Uuid) -> Result<VolumeReport, AgentError> {
             .get(&id)
             .map(|takeover| control::Fence { epoch: takeover.epoch, node: NodeId(takeover.node) }),
         record,
-        stored_replicas: stored.map(|replica| ReplicaId(replica.id)).collect(),
+        stored_replicas: stored.map(|replica| (ReplicaId(replica.id), PoolId(replica.pool))).collect(),
     })
 }
 

@@ -123,8 +123,8 @@ pub struct VolumeReport {
     pub fence: Option<Fence>,
     /// The latest volume configuration the node has persisted.
     pub record: Option<VolumeRecord>,
-    /// The replicas stored on the node.
-    pub stored_replicas: BTreeSet<ReplicaId>,
+    /// The replicas stored on the node, with their pools.
+    pub stored_replicas: BTreeMap<ReplicaId, PoolId>,
 }
 
 /// A change to a host's path through the reporting node (CONTROL C17).

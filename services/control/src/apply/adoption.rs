@@ -25,8 +25,13 @@ pub(super) fn report_volumes(
         return Err(Rejection::Invalid(format!("no volume report is expected from node {node}")));
     }
     let deleted = state.unfreed_volumes();
-    for report in reports.iter().filter(|report| !deleted.contains(&report.volume)) {
-        merge_report(state, report);
+    for report in reports {
+        // The state of an already adopted or deleted volume takes precedence over reports.
+        if state.volumes.contains_key(&report.volume) || deleted.contains(&report.volume) {
+            discard_unlisted(state, report.volume, &report.stored_replicas);
+        } else {
+            merge_report(state, report);
+        }
     }
     if is_last {
         set_report_status(state, node, ReportStatus::Reported);
@@ -76,30 +81,40 @@ pub(super) fn delete_pending(state: &mut State, id: VolumeId) -> Result<(), Reje
     state.paths.remove(&id);
     for (index, segment) in (0..).zip(&volume.segments) {
         for (replica, info) in
-            segment.replicas.iter().filter(|(replica, _)| stored_replicas.contains(replica))
+            segment.replicas.iter().filter(|(replica, _)| stored_replicas.contains_key(replica))
         {
             add_tombstone(state, id, info.pool, *replica, volume.segment_space(index));
         }
     }
+    discard_unlisted(state, id, &stored_replicas);
     state.recompute_provisioned();
     let volume = VolumeRef { id, name: volume.name };
     state.record_event(EventKind::Volume { volume, change: VolumeChange::Deleted });
     Ok(())
 }
 
+/// Recreates the tombstones of `stored` replicas that were removed from their volume after the backup. Without them,
+/// deleting the volume would leak these replicas. They are no longer counted as provisioned.
+fn discard_unlisted(state: &mut State, id: VolumeId, stored: &BTreeMap<ReplicaId, PoolId>) {
+    let segments = state.volumes.get(&id).into_iter().flat_map(|volume| &volume.segments);
+    let listed: BTreeSet<ReplicaId> = segments.flat_map(|segment| segment.replicas.keys().copied()).collect();
+    for (replica, pool) in stored {
+        let has_tombstone = state.tombstones.get(pool).is_some_and(|pool| pool.contains_key(replica));
+        if !listed.contains(replica) && !has_tombstone {
+            add_tombstone(state, id, *pool, *replica, 0);
+        }
+    }
+}
+
 fn merge_report(state: &mut State, report: &VolumeReport) {
     let VolumeReport { volume, epoch, fence, record, stored_replicas } = report;
-    // The state of an already adopted volume takes precedence over reports.
-    if state.volumes.contains_key(volume) {
-        return;
-    }
     let known = state.adoptions.get(volume).cloned();
     let adoption = match (known, record) {
         (None, None) => return,
         (None, Some(record)) => {
             // Keep the report even if the node has no replica left: it may be the only record of where the replica
             // moved, without which a stale replica would be taken for the newest.
-            Adoption { newest: record.clone(), epoch: 0, fence: None, stored_replicas: BTreeSet::new() }
+            Adoption { newest: record.clone(), epoch: 0, fence: None, stored_replicas: BTreeMap::new() }
         }
         (Some(known), Some(record)) if record.as_of > known.newest.as_of => {
             Adoption { newest: record.clone(), ..known }
@@ -107,7 +122,7 @@ fn merge_report(state: &mut State, report: &VolumeReport) {
         (Some(known), _) => known,
     };
     let epoch = adoption.epoch.max(*epoch).max(adoption.newest.volume.primary_epoch);
-    let stored_replicas = adoption.stored_replicas.union(stored_replicas).copied().collect();
+    let stored_replicas = adoption.stored_replicas.into_iter().chain(stored_replicas.clone()).collect();
     state
         .adoptions
         .insert(*volume, Adoption { epoch, fence: adoption.fence.max(*fence), stored_replicas, ..adoption });
@@ -123,8 +138,10 @@ pub(super) fn adopt_ready(state: &mut State) {
     let volumes: Vec<VolumeId> = state.adoptions.keys().copied().collect();
     for id in volumes {
         if let Some(resolved) = state.adoptions.get(&id).and_then(|adoption| resolve(state, adoption)) {
+            let stored = state.adoptions.get(&id).map(|adoption| adoption.stored_replicas.clone());
             state.adoptions.remove(&id);
             adopt(state, id, resolved);
+            discard_unlisted(state, id, &stored.unwrap_or_default());
         }
     }
 }
@@ -151,7 +168,7 @@ fn resolve(state: &State, adoption: &Adoption) -> Option<ResolvedVolume> {
     resolved.volume.blocked_nodes.clear();
     for (index, segment) in (0..).zip(&volume.segments) {
         let is_lost = |pool: &PoolId| status_by_pool.get(pool) == Some(&ReportStatus::Lost);
-        let has_in_sync = segment.in_sync().any(|id| stored_replicas.contains(&id));
+        let has_in_sync = segment.in_sync().any(|id| stored_replicas.contains_key(&id));
         // A segment that was added by a resize and never served has no data, so its replicas need not exist yet.
         let is_unwritten = segment
             .replicas
@@ -161,7 +178,7 @@ fn resolve(state: &State, adoption: &Adoption) -> Option<ResolvedVolume> {
         // An unreported replica was never created or is already freed. If no in-sync replica was reported, keep those
         // on lost nodes in case the nodes return (PROTOCOL R15).
         retained.retain(|id, replica| {
-            stored_replicas.contains(id) || (!has_in_sync && (is_unwritten || is_lost(&replica.pool)))
+            stored_replicas.contains_key(id) || (!has_in_sync && (is_unwritten || is_lost(&replica.pool)))
         });
         if !retained.values().any(|replica| replica.in_sync.is_some()) {
             return None;

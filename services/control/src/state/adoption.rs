@@ -55,8 +55,8 @@ pub struct Adoption {
     /// The newest takeover reported by any node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence: Option<Fence>,
-    /// The replicas that nodes have reported.
-    pub stored_replicas: BTreeSet<ReplicaId>,
+    /// The replicas that nodes have reported, with their pools.
+    pub stored_replicas: BTreeMap<ReplicaId, PoolId>,
 }
 
 impl Adoption {
@@ -106,7 +106,7 @@ impl State {
             self.volumes.remove(&id);
             let (epoch, newest) = (volume.primary_epoch, VolumeRecord { as_of, volume });
             self.adoptions
-                .insert(id, Adoption { newest, epoch, fence: None, stored_replicas: BTreeSet::new() });
+                .insert(id, Adoption { newest, epoch, fence: None, stored_replicas: BTreeMap::new() });
         }
         self.node_reports = Some(BTreeMap::new());
         self.record_event(EventKind::Cluster { change });

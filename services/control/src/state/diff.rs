@@ -67,7 +67,7 @@ mod tests {
         let newest = VolumeRecord { as_of: Revision::default(), volume: volume.clone() };
         after
             .adoptions
-            .insert(id(50), Adoption { newest, epoch: 1, fence: None, stored_replicas: BTreeSet::new() });
+            .insert(id(50), Adoption { newest, epoch: 1, fence: None, stored_replicas: [].into() });
         after.volumes.insert(id(200), volume);
         assert_eq!(after.changed_volumes(&before), BTreeSet::from([7, 30, 50, 200].map(id)));
         assert_eq!(after.changed_volumes(&after.clone()), BTreeSet::new());

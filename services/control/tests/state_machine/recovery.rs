@@ -16,7 +16,7 @@ use super::*;
 #[derive(Debug, Default)]
 struct NodeModel {
     records: BTreeMap<(NodeId, VolumeId), VolumeRecord>,
-    stored_replicas: BTreeMap<(NodeId, VolumeId), BTreeSet<ReplicaId>>,
+    stored_replicas: BTreeMap<(NodeId, VolumeId), BTreeMap<ReplicaId, PoolId>>,
     /// IDs of deleted volumes. Unlike a real cluster, the command generator reuses them.
     deleted: BTreeSet<VolumeId>,
 }
@@ -38,14 +38,14 @@ impl NodeModel {
             let freed = |id: &ReplicaId| replicas.contains(id) && tombstones.contains_key(id);
             self.stored_replicas
                 .values_mut()
-                .for_each(|stored_replicas| stored_replicas.retain(|id| !freed(id)));
+                .for_each(|stored_replicas| stored_replicas.retain(|id, _| !freed(id)));
         }
         self.deleted.extend(before.volumes.keys().filter(|id| !state.volumes.contains_key(*id)));
         let as_of = Revision { incarnation: 1, revision: state.revision };
         for (id, volume) in &state.volumes {
             for (replica, info) in volume.segments.iter().flat_map(|segment| &segment.replicas) {
                 let node = state.node_of(info.pool).expect("pool exists");
-                self.stored_replicas.entry((node, *id)).or_default().insert(*replica);
+                self.stored_replicas.entry((node, *id)).or_default().insert(*replica, info.pool);
             }
             let affected = self
                 .stored_replicas
@@ -60,7 +60,7 @@ impl NodeModel {
 
     fn reports(&self, node: NodeId, bug: Bug) -> Vec<VolumeReport> {
         let own = self.stored_replicas.iter().filter(|((owner, _), _)| *owner == node);
-        let report = |((_, volume), stored_replicas): (&(NodeId, VolumeId), &BTreeSet<ReplicaId>)| {
+        let report = |((_, volume), stored_replicas): (&(NodeId, VolumeId), &BTreeMap<ReplicaId, PoolId>)| {
             let record = self.records.get(&(node, *volume)).filter(|_| bug == Bug::None).cloned();
             let epoch = record.as_ref().map_or(0, |record| record.volume.primary_epoch);
             VolumeReport {
@@ -177,6 +177,16 @@ fn stale_backup() -> (State, State, NodeModel, VolumeId) {
 }
 
 #[test]
+fn replica_removed_after_the_backup_gets_a_tombstone() {
+    let (backup, last, mut nodes, volume) = stale_backup();
+    let (removed, (&pool, info)) = (ReplicaId(uuid(5, 99)), last.pools.iter().next().expect("a pool exists"));
+    nodes.stored_replicas.entry((info.node, volume)).or_default().insert(removed, pool);
+    let state = restored(&backup, &last, &nodes, Bug::None);
+    let tombstones: Vec<_> = state.tombstones.values().flat_map(BTreeMap::keys).collect();
+    assert_eq!(tombstones, [&removed]);
+}
+
+#[test]
 fn ignoring_node_records_is_detected() {
     let (backup, last, nodes, _) = stale_backup();
     let none = BTreeSet::new();
@@ -247,7 +257,9 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
     let report =
         |state: &mut State, node, (revision, known): (u64, &Volume), stored_replicas: Option<ReplicaId>| {
             let record = VolumeRecord { as_of: Revision { incarnation: 0, revision }, volume: known.clone() };
-            let (epoch, stored_replicas) = (known.primary_epoch, stored_replicas.into_iter().collect());
+            let with_pool = |id| (id, known.segments[0].replicas[&id].pool);
+            let (epoch, stored_replicas) =
+                (known.primary_epoch, stored_replicas.into_iter().map(with_pool).collect());
             let volumes =
                 vec![VolumeReport { volume, epoch, fence: None, record: Some(record), stored_replicas }];
             assert_eq!(
