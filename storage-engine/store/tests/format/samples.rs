@@ -254,6 +254,9 @@ pub(crate) fn records() -> Vec<Record<'static>> {
         Record::SlabReleased { slab: Slab(9), generation: 3 },
         Record::Empty { shard, version, carried: false },
         Record::Empty { shard, version, carried: true },
+        Record::Imported { extent, version },
+        Record::Shard(ShardEntry { stage: ShardStage::Incoming, ..shard_entry(3) }),
+        Record::Shard(ShardEntry { stage: ShardStage::Retired, ..shard_entry(3) }),
     ]
 }
 
