@@ -1,7 +1,7 @@
 //! Cross-core cancellation of commands whose queue has closed or whose controller has ended (PROTOCOL R9).
 //!
 //! A host that loses its controller reconnects, resends its outstanding writes and then issues newer ones. An original
-//! that is still waiting inside a backend, for a buffer or for a suspended volume, must not run afterwards and
+//! that is still waiting inside a backend, for another core or a suspended volume, must not run afterwards and
 //! overwrite the newer data. Dropping its future is not enough: the request may already be on another core, and
 //! teardown has to wait for I/O that has reached a device. Instead, backends check a token after their last wait.
 

@@ -10,7 +10,7 @@ use ashlar_nvme::opcode::NvmOpcode;
 use ashlar_nvme::sgl::DataPointer;
 use ashlar_reactor::{spawn_join, yield_now};
 use ashlar_target::WriteCache;
-use ashlar_target::backends::BackendSource;
+use ashlar_target::backends::{BackendSource, PageCache};
 use ashlar_target::inventory::LbaSize;
 use ashlar_target::io::{check, execute, execute_fused};
 
@@ -180,8 +180,20 @@ fn the_future_of_a_command_stays_small() {
 }
 
 #[test]
-fn canceled_commands_leave_data_unchanged_on_any_core() {
-    let fixture = Fixture::start(2, &memory(1 << 20), LbaSize::B4096);
+fn canceled_commands_leave_memory_unchanged_on_any_core() {
+    assert_canceled_commands_change_nothing(&memory(1 << 20));
+}
+
+#[test]
+fn canceled_commands_leave_file_unchanged_on_any_core() {
+    let file = tempfile::NamedTempFile::new().expect("create temp file");
+    let (path, create_bytes) = (file.path().to_owned(), Some(1 << 20));
+    let source = BackendSource::Raw { path, create_bytes, page_cache: PageCache::Used };
+    assert_canceled_commands_change_nothing(&source);
+}
+
+fn assert_canceled_commands_change_nothing(source: &BackendSource) {
+    let fixture = Fixture::start(2, source, LbaSize::B4096);
     assert_eq!(fixture.status(0, ranged(NvmOpcode::Write, 0, 1, BLOCK), filled(9, 1)), Status::SUCCESS);
     for core in [0, 1] {
         let statuses = fixture.run(core, |namespace| async move {
