@@ -104,10 +104,14 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
     incomplete.sort_by_cached_key(|segment| {
         (is_unwritten(view, segment), segment.all.in_sync().count(), segment.id)
     });
-    let (mut capacity, mut active) = (classifier.capacity(), active_rebuilds(&classifier));
+    // Rebuilds in slow pools are suspended (CONTROL C19), so they hold up only further ones in such pools.
+    let (slow, rebuilds) = (state.slow_pools(), active_rebuilds(&classifier));
+    let suspended = rebuilds.iter().filter(|pool| slow.contains(*pool)).count();
+    let limit = |pool: PoolId| REBUILDS_MAX.saturating_sub(if slow.contains(&pool) { suspended } else { 0 });
+    let (mut capacity, mut active) = (classifier.capacity(), rebuilds.len() - suspended);
     for segment in incomplete {
         match segment.reserve(state, &mut capacity) {
-            Ok(pool) if active < REBUILDS_MAX || is_unwritten(view, &segment) && spare.next().is_some() => {
+            Ok(pool) if active < limit(pool) || is_unwritten(view, &segment) && spare.next().is_some() => {
                 active += 1;
                 let replica = ReplicaId(ids.generate());
                 // A pool cannot hold two replicas of a segment, so a lost one in the chosen pool goes first.
@@ -140,8 +144,8 @@ pub(super) fn has_source(view: ClusterView<'_>, segment: &Segment) -> bool {
     segment.replicas.values().any(|replica| replica.in_sync.is_some() && view.is_pool_live(replica.pool))
 }
 
-/// Counts the rebuilds that can make progress. Stalled ones must not hold up the others.
-fn active_rebuilds(classifier: &Classifier<'_>) -> usize {
+/// Returns the pool of each rebuild that has a source and a destination. Stalled ones must not hold up the others.
+fn active_rebuilds(classifier: &Classifier<'_>) -> Vec<PoolId> {
     let view = classifier.view;
     let undersized = view.state.undersized_pools();
     let volumes = view.state.volumes.values().filter(|volume| volume.primary.is_some());
@@ -152,7 +156,8 @@ fn active_rebuilds(classifier: &Classifier<'_>) -> usize {
             replica.is_blank && replica.in_sync.is_none() && !classifier.is_lost(**id, replica)
         })
         .filter(|(_, replica)| view.is_pool_live(replica.pool) && !undersized.contains(&replica.pool))
-        .count()
+        .map(|(_, replica)| replica.pool)
+        .collect()
 }
 
 /// Picks a replica to remove. Hosts keep their paths to its node (CONTROL C17).

@@ -120,6 +120,29 @@ fn slow_replica_is_rebuilt_after_the_delay_but_not_on_a_slow_node() {
 }
 
 #[test]
+fn rebuilds_in_a_slow_pool_do_not_block_others() {
+    let (mut state, volumes) = (cluster(REBUILDS_MAX as u128 + 1), 1..=REBUILDS_MAX as u128 + 1);
+    for volume in volumes {
+        set_primary(&mut state, volume, 1);
+        change(&mut state, volume, ReplicaId(id(volume * 10 + 2)), None);
+    }
+    let expired = ExpiredOutages { nodes: nodes([2]), ..ExpiredOutages::default() };
+    for command in plan_pass(&state, &nodes([1, 3]), &expired) {
+        apply_ok(&mut state, command);
+    }
+    start(&mut state, 4, 4);
+    add_pool(&mut state, 4, 4);
+    assert_eq!(plan_pass(&state, &nodes([1, 3, 4]), &expired), []);
+    let impairment = Some(Impairment::Network);
+    apply_ok(&mut state, Command::SetImpairment { node: NodeId(id(3)), impairment });
+    let commands = plan_pass(&state, &nodes([1, 3, 4]), &expired);
+    assert!(
+        matches!(&commands[..], [Command::PlaceReplica { new, .. }] if new.pool == PoolId(id(4))),
+        "{commands:?}"
+    );
+}
+
+#[test]
 fn rebuilds_without_source_do_not_block_others() {
     let mut state = cluster(REBUILDS_MAX as u128 + 1);
     for volume in 1..=REBUILDS_MAX as u128 + 1 {
