@@ -26,12 +26,17 @@ const RECOVERED_BYTES: u64 = BALLAST_BYTES + 4 * FULL_BYTES;
 pub(crate) fn maintain(directory: &Path) -> io::Result<()> {
     let usage = statvfs(directory)?;
     // Some file systems report no block or inode counts.
-    let free_bytes = match (usage.f_blocks, usage.f_files, usage.f_favail) {
-        (0, ..) => u64::MAX,
-        (_, 1.., 0) => 0,
-        _ => usage.f_bavail.saturating_mul(usage.f_frsize),
+    let free_bytes = match (usage.f_blocks, usage.f_files) {
+        (0, _) => u64::MAX,
+        (_, 0) => usage.f_bavail.saturating_mul(usage.f_frsize),
+        _ => usable_bytes(usage.f_bavail.saturating_mul(usage.f_frsize), usage.f_favail),
     };
     adjust(directory, free_bytes)
+}
+
+/// Limits the free space by the free inodes, so that the file's own inode does not count as a recovery.
+fn usable_bytes(free_bytes: u64, free_inodes: u64) -> u64 {
+    free_bytes.min(free_inodes.saturating_mul(FULL_BYTES))
 }
 
 fn adjust(directory: &Path, free_bytes: u64) -> io::Result<()> {
@@ -48,7 +53,8 @@ fn adjust(directory: &Path, free_bytes: u64) -> io::Result<()> {
         }
         return Ok(());
     }
-    Err(io::Error::other(format!("{} has less than {} MiB free", directory.display(), RECOVERED_BYTES >> 20)))
+    let (path, mib) = (directory.display(), RECOVERED_BYTES >> 20);
+    Err(io::Error::other(format!("{path} has less than {mib} MiB free, or too few free inodes")))
 }
 
 #[cfg(test)]
@@ -63,6 +69,15 @@ mod tests {
         {
             assert_eq!(adjust(temp.path(), free_mib << 20).is_ok(), is_reserved, "{free_mib} MiB");
             assert_eq!(temp.path().join(FILE).exists(), is_reserved, "{free_mib} MiB");
+        }
+    }
+
+    #[test]
+    fn released_inode_does_not_count_as_recovery() {
+        let temp = tempfile::tempdir().expect("create temp directory");
+        for (inodes, is_reserved) in [(100, true), (1, true), (0, false), (1, false), (12, true)] {
+            let result = adjust(temp.path(), usable_bytes(1 << 40, inodes));
+            assert_eq!(result.is_ok(), is_reserved, "{inodes} inodes");
         }
     }
 }
