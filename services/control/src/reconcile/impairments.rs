@@ -135,6 +135,8 @@ pub(super) fn relieve_leader<S: Storage>(member: &mut Member<S>, elapsed: Durati
         && member.is_impaired(member.identity().id)
         && member.state().bug != Some(Bug::KeepImpairedLeader)
         && let Some(next) = member.transfer_candidate().filter(|next| !member.is_impaired(*next))
+        // A member that exits during the transfer of the only vote would take the quorum with it.
+        && member.state().node_of_member(next).is_none_or(|(_, node)| !node.is_stopping)
     {
         tracing::info!(to = %next, "transferring leadership away from this impaired node");
         member.transfer_leadership(next);
