@@ -87,6 +87,8 @@ kinds! {
     VolumeDegraded: Warning,
     /// A volume has fewer in-sync replicas than requested, and all the others are being resynced or rebuilt.
     VolumeResyncing: Warning,
+    /// An in-sync replica is on a slow device or node, so writes are slow. It stays until a good replica is in sync.
+    VolumeSlow: Warning,
     /// A device is absent, or was detached after I/O errors.
     DeviceMissing: Warning,
     /// Part of an attached device is unusable.

@@ -4,7 +4,9 @@ use super::*;
 use crate::fixture::{cluster, id, nodes, set_scheduling};
 use crate::ids::{DeviceId, DiskId, Instance, PoolId, ReplicaId};
 use crate::report::{NodeReport, VolumeSymptoms};
-use crate::state::{ControlMember, Credential, CredentialRole, Primary, Replica, SchedulingState};
+use crate::state::{
+    ControlMember, Credential, CredentialRole, Impairment, Primary, Replica, SchedulingState,
+};
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
 
@@ -102,6 +104,19 @@ fn redundancy_counts_reachable_replicas_against_the_requested_number() {
         VolumeHealth::Degraded,
         &["QuorumAtRisk", "NodeDown node n2", "NoRedundancy volume v1: 1 of 3"],
     );
+}
+
+#[test]
+fn volume_with_a_slow_in_sync_replica_is_not_healthy() {
+    let slow_node = |node| {
+        let mut seen = healthy();
+        seen.state.nodes.get_mut(&NodeId(id(node))).expect("node exists").impairment =
+            Some(Impairment::CpuStarved);
+        seen
+    };
+    expect(&slow_node(3), VolumeHealth::Healthy, &["NodeSlow node n3"]);
+    let expected = ["VolumeSlow volume v1: writes wait for a slow replica; pool n2/p2", "NodeSlow node n2"];
+    expect(&slow_node(2), VolumeHealth::Degraded, &expected);
 }
 
 #[test]

@@ -15,7 +15,7 @@ pub enum VolumeHealth {
     Healthy,
     /// The missing redundancy is being restored.
     Resyncing,
-    /// Redundancy is missing, or some I/O fails.
+    /// Redundancy is missing, or some I/O fails or is slow.
     Degraded,
     /// There is no current information.
     Unknown,
@@ -29,7 +29,7 @@ impl VolumeHealth {
         let health = |condition: &Condition| match condition.kind {
             Kind::VolumeUnavailable | Kind::VolumeStalled => Self::Unavailable,
             Kind::VolumeStatusUnknown | Kind::MemberFailed => Self::Unknown,
-            Kind::VolumeDegraded | Kind::VolumeNoRedundancy => Self::Degraded,
+            Kind::VolumeDegraded | Kind::VolumeNoRedundancy | Kind::VolumeSlow => Self::Degraded,
             Kind::VolumeResyncing => Self::Resyncing,
             kind if kind.severity() == Severity::Critical => Self::Degraded,
             _ => Self::Healthy,
@@ -67,6 +67,7 @@ pub(super) fn check(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found:
         Ok(symptoms) => {
             check.io(symptoms, found);
             found.extend(check.redundancy(symptoms));
+            found.extend(check.slow_replicas());
         }
         Err(condition) => found.push(condition),
     }
@@ -193,6 +194,15 @@ impl<'a> VolumeCheck<'a> {
                 "restore the affected data from a backup; the primary's log has the offsets",
             ));
         }
+    }
+
+    fn slow_replicas(&self) -> Option<Condition> {
+        let slow = self.view.state.slow_pools();
+        let pools = self.volume.segments.iter().flat_map(in_sync_pools).filter(|pool| slow.contains(pool));
+        let faults: Faults = pools.map(|pool| (Object::Pool(pool), "is slow".to_owned())).collect();
+        let remedy = "repair the slow device or node, or add a replica with `ashlar volume set --replicas`";
+        (!faults.is_empty())
+            .then(|| self.condition(Kind::VolumeSlow, "writes wait for a slow replica", faults, remedy))
     }
 
     /// Counts replicas per segment. One that is being built in addition to the requested number is no problem.
