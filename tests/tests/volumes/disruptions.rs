@@ -45,8 +45,8 @@ fn truncated_device_fails_and_recovers_when_its_size_is_restored() {
     let device = File::options().write(true).open(mirror.device(POOLS[1])).expect("open device");
     let bytes = device.metadata().expect("stat device").len();
     succeed(&mut mirror.verify(&["--phase", "write"]));
-    // This also destroys some of the volume's data.
-    device.set_len(24 << 20).expect("truncate device");
+    // This keeps the 32 MiB of journals, but destroys some of the volume's data.
+    device.set_len(52 << 20).expect("truncate device");
     mirror.wait_for("DEGRADED");
     succeed(&mut mirror.verify(&["--phase", "write", "--order", "random"]));
     device.set_len(bytes).expect("restore device size");
