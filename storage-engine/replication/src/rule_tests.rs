@@ -35,6 +35,21 @@ fn unused_sequence_numbers_are_filled() {
 }
 
 #[test]
+fn commit_watermark_stays_below_a_write_that_the_last_replica_missed() {
+    assert_detects(Bug::CommitWithoutLastReplica, async |world| {
+        let mirror = Mirror::new(world, 2);
+        let volume = mirror.open().await;
+        let shard = shard(&volume);
+        write(world, &shard, 0, blocks(0, 1), 5).await;
+        let committed = shard.committed();
+        mirror.peers.iter().for_each(|peer| peer.set_behavior(Behavior::Stopped));
+        shard.write(0, blocks(0, 1), data(world, 1, 6).await).await.expect_err("all replicas have stopped");
+        shard.quiesce().await;
+        shard.committed() == committed
+    });
+}
+
+#[test]
 fn incomplete_replica_is_removed_on_open() {
     assert_detects(Bug::ServeIncomplete, async |world| {
         let mirror = Mirror::new(world, 2);

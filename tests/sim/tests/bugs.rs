@@ -73,7 +73,6 @@ fn detection(bug: Bug) -> Detection {
         Bug::FlushOneCore | Bug::CleanBeforeFlushed => ByScript("power_loss_after_flush", "(D1, D2)"),
         Bug::FlushWithoutLease => ByScript("superseded_primary_flushes", "(D5)"),
         Bug::ReadAfterLastReplicaFails => ByScript("source_fails_before_addition", "(D1, D2)"),
-        Bug::CommitWithoutLastReplica => ByScript("source_fails_before_addition", "is not in sync"),
         Bug::LowerEpochAtRestore => ByScript("restore_after_replica_failure", "(R10)"),
         Bug::ForgetDeletedVolumeEarly => ByScript("restore_after_deletion", "(R10)"),
         Bug::RestartSequence => ByScript("switchover_and_resize", "(R15)"),
@@ -109,6 +108,7 @@ fn detection(bug: Bug) -> Detection {
         Bug::SkipHashProof | Bug::FreeRacingWrite => RESYNC,
         Bug::CommitBeforeEqual | Bug::ReconcileWritesOnly => InTestFile("replication/src/recovery/tests.rs"),
         Bug::AdoptWithoutVersion
+        | Bug::CommitWithoutLastReplica
         | Bug::LeaveSequenceUnfilled
         | Bug::RepairWithoutReread
         | Bug::ReadSuspectFromOneReplica
