@@ -17,6 +17,8 @@ mod replicas;
 mod unwritten;
 mod volumes;
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Command, Entry};
@@ -195,7 +197,14 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
             return apply_batch(moves, |item| replicas::change_primary(state, item).map(u64::from));
         }
         Command::ChangeInSyncSets { primary, changes } => {
-            return apply_batch(changes, |item| replicas::change_in_sync(state, *primary, item));
+            // A segment's changes build on each other. After a rejection, the epoch that the next one expects may be
+            // the result of an unrelated change (PROTOCOL R15).
+            let mut rejected = BTreeMap::<_, Rejection>::new();
+            return apply_batch(changes, |item| match rejected.get(&item.segment) {
+                Some(rejection) => Err(rejection.clone()),
+                None => replicas::change_in_sync(state, *primary, item)
+                    .inspect_err(|rejection| _ = rejected.insert(item.segment, rejection.clone())),
+            });
         }
     }
     Ok(Outcome::Done)

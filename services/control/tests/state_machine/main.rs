@@ -403,6 +403,22 @@ fn change(
     }
 }
 
+/// A takeover confirms both replicas while one of them is being removed.
+#[test]
+fn batch_does_not_undo_a_concurrent_removal() {
+    let (mut state, volume, [first, second], primary) = fixture();
+    let (segment, primary_epoch) = (SegmentId { volume, index: 0 }, state.volumes[&volume].primary_epoch);
+    let confirm = |(epoch, replica)| {
+        let joins = state.volumes[&volume].segments[0].replicas[&replica].in_sync;
+        InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false }
+    };
+    let changes = [(1, first), (2, second)].map(confirm).into();
+    assert_eq!(change(&mut state, primary, (volume, 1), second, None), Ok(2));
+    let outcome = apply(&mut state, &entry(Command::ChangeInSyncSets { primary, changes }));
+    assert_eq!(outcome, Ok(Outcome::Items(vec![Err(Rejection::StaleEpoch { epoch: 2 }); 2])));
+    assert!(state.volumes[&volume].segments[0].in_sync().eq([first]));
+}
+
 #[test]
 fn last_in_sync_replica_cannot_be_removed() {
     let (mut state, volume, [first, second], primary) = fixture();
