@@ -17,7 +17,8 @@ use crate::agent::{Agent, Phase};
 use crate::environment::Environment;
 use crate::error::AgentError;
 
-fn exists(state: &State, volume: Uuid) -> bool {
+/// Returns whether a volume is in the state or awaits adoption.
+pub(crate) fn exists(state: &State, volume: Uuid) -> bool {
     state.volumes.contains_key(&VolumeId(volume)) || state.adoptions.contains_key(&VolumeId(volume))
 }
 

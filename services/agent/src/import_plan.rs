@@ -14,6 +14,8 @@ use ashlar_volume::state::{Presence, ReplicaState, State as NodeState};
 use ashlar_volume::{DeviceBackup, ImportedPool};
 use uuid::Uuid;
 
+use crate::garbage_collection::exists;
+
 /// The consequences of an import that the operator accepts.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ImportOptions {
@@ -75,7 +77,10 @@ pub(crate) fn imported_name(pool: Uuid) -> String {
 
 /// The devices that were given for one pool, which this node does not have.
 pub(crate) struct ImportRequest<'a> {
+    /// A linearizable read from after the devices were read.
     pub(crate) state: &'a State,
+    /// The control plane incarnation of `state`.
+    pub(crate) incarnation: u64,
     pub(crate) local: NodeId,
     pub(crate) live_nodes: &'a BTreeSet<NodeId>,
     pub(crate) pool: PoolId,
@@ -90,12 +95,38 @@ impl ImportRequest<'_> {
         let mut previous = self.newest_backup()?.clone();
         self.check_owner()?;
         let devices = self.devices(&previous)?;
-        let replicas = self.replicas(&previous, &devices)?;
+        let mut replicas = self.replicas(&previous, &devices)?;
         // A restored control plane can revive a volume, whose data must then not be freed.
         let deleted = std::mem::take(&mut previous.deleted).into_iter();
         previous.deleted =
             deleted.filter(|(id, _)| !self.state.volumes.contains_key(&VolumeId(*id))).collect();
+        let unfreed = self.unfreed_volumes(&previous, &replicas);
+        replicas.retain(|segment, _| !unfreed.contains(&segment.volume));
+        previous.deleted.extend(unfreed.into_iter().map(|volume| (volume, devices.clone())));
         Ok(ImportedPool { id: self.pool.0, name: imported_name(self.pool.0), devices, replicas, previous })
+    }
+
+    /// Returns the deleted volumes that may have data in the pool, but that garbage collection would not free because
+    /// it needs both a replica record and its tombstone.
+    fn unfreed_volumes(
+        &self,
+        backup: &NodeState,
+        replicas: &BTreeMap<SegmentId, ReplicaState>,
+    ) -> BTreeSet<Uuid> {
+        let tombstones = self.state.tombstones.get(&self.pool).into_iter().flatten();
+        let tombstoned: BTreeSet<_> = tombstones.map(|(_, tombstone)| tombstone.volume.0).collect();
+        let recorded: BTreeSet<_> = replicas.keys().map(|segment| segment.volume).collect();
+        // The previous owner clears tombstones even while the devices are missing. Without one, the absence of a
+        // volume proves its deletion only if the control plane has not been restored since (PROTOCOL R10).
+        let is_from_this_incarnation = |volume: &Uuid| {
+            !backup.foreign_volumes.contains_key(volume)
+                && backup.volume_records.get(volume).is_some_and(|record| record.as_of.0 == self.incarnation)
+        };
+        let unmatched = recorded.symmetric_difference(&tombstoned).copied();
+        unmatched
+            .filter(|volume| !exists(self.state, *volume))
+            .filter(|volume| tombstoned.contains(volume) || is_from_this_incarnation(volume))
+            .collect()
     }
 
     fn name(&self) -> String {

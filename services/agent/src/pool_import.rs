@@ -65,10 +65,12 @@ impl<E: Environment> Agent<E> {
             ids.push(found.device);
             pools.entry(PoolId(found.pool)).or_default().push(found);
         }
-        let (live_nodes, state) = (&self.env.live_nodes().await?, &self.env.read().await?.state);
+        let (live_nodes, snapshot) = (&self.env.live_nodes().await?, self.env.read().await?);
+        let (state, incarnation) = (&snapshot.state, snapshot.revision.incarnation);
         let (mut plans, local, bug) = (Vec::new(), self.local.node, |bug| self.bug(bug));
         for (&pool, found) in &pools {
-            let request = ImportRequest { state, local, live_nodes, pool, found, options, bug: &bug };
+            let request =
+                ImportRequest { state, incarnation, local, live_nodes, pool, found, options, bug: &bug };
             plans.push(if self.has_pool_of(found)? { None } else { Some(request.plan()?) });
         }
         for (found, plan) in pools.values().zip(plans) {

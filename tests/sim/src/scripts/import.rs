@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use ashlar_agent::ImportOptions;
 use ashlar_control::Command;
+use ashlar_control::operator::Request;
 use ashlar_control::state::SchedulingState;
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::scenarios::zone;
@@ -84,6 +85,21 @@ pub(super) async fn import_with_outdated_backup(h: &Harness) {
     catalog.into_iter().for_each(|(block, content)| drive.device.poke(block, content));
     import(h, to, &drives).await;
     h.read(h.primary().await, 0).await;
+}
+
+/// A volume is deleted while its drives are in transit, and their old node clears its tombstones (PROTOCOL R10).
+pub(super) async fn deleted_volume_is_freed_after_import(h: &Harness) {
+    let [_, from, to] = h.roles().await;
+    h.write(h.primary().await, 0).await;
+    h.sleep_ms(1_000).await;
+    let drives = move_drives(h, from, to).await;
+    h.start(from);
+    h.cluster.history(h.volume_id()).may_be_deleted = true;
+    h.execute(Request::DeleteVolume { volume: h.volume_id() }).await;
+    h.wait("the tombstones to be cleared", || h.cluster.state().tombstones.is_empty()).await;
+    h.kill(from);
+    h.wait("the node to be down", || h.cluster.state().is_down(h.node_id(from))).await;
+    import(h, to, &drives).await;
 }
 
 /// A pool moves under load while its old node is running again, and then returns.

@@ -179,6 +179,7 @@ scripts! {
     import::stale_replica_is_imported: Setup { nodes: FIVE_NODES.nodes, ..PAIR },
     import::pool_is_imported_in_parts: Setup { nodes: &[TWO_DRIVES; 3], replicas: 1, ..DURABLE_PAIR },
     import::import_with_outdated_backup: Setup { replicas: 1, ..DURABLE_PAIR },
+    import::deleted_volume_is_freed_after_import: DURABLE_PAIR,
     import::pool_moves_away_and_back: BUSY_PAIR,
     import::restore_after_import: Setup { replicas: 1, ..DURABLE_PAIR },
     health::load_raises_no_condition: BUSY_PAIR,
