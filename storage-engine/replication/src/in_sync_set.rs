@@ -146,6 +146,10 @@ impl<W: World, M: Membership> InSyncTracker<W, M> {
                     self.removals.set(self.removals.get() + 1);
                     record_failure(reason);
                     self.apply_set(set);
+                    // The response may arrive after the replica has been resynced and added again.
+                    if self.set.borrow().contains(replica) {
+                        self.failures.borrow_mut().remove(&replica);
+                    }
                     return Ok(());
                 }
                 Err(MembershipError::Stale(set)) if set.epoch > expected_epoch => {
@@ -205,5 +209,31 @@ impl<W: World, M: Membership> FailureSink for InSyncTracker<W, M> {
 
     fn set(&self) -> InSyncSet {
         self.set.borrow().clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join;
+
+    use super::*;
+    use crate::fake::{Mirror, TestWorld};
+    use crate::membership::MembershipEpoch;
+
+    #[test]
+    fn late_response_to_a_removal_leaves_no_failure_on_a_returned_replica() {
+        let world = TestWorld::default();
+        world.run(async {
+            let membership = Mirror::new(&world, 2).membership;
+            let (segment, set) =
+                (SegmentId { volume: uuid::Uuid::nil(), index: 0 }, membership.set.borrow().clone());
+            membership.delay.set(RETRY_DELAY);
+            let tracker = InSyncTracker::new(world.clone(), segment, membership, set.clone());
+            let removal = tracker.remove(set.members[1], RemovalReason::Failed("timed out".to_owned()));
+            let returned = InSyncSet { epoch: MembershipEpoch(set.epoch.0 + 2), ..set.clone() };
+            let (removed, ()) = join(removal, async { tracker.apply_set(returned) }).await;
+            removed.expect("remove replica");
+            assert!(tracker.failures().is_empty());
+        });
     }
 }
