@@ -60,7 +60,8 @@ pub(super) struct CrossCorePeer<W, N> {
     pub(super) stopped: Event,
 }
 
-fn lane_closed() -> PeerError {
+#[cold]
+pub(super) fn lane_closed() -> PeerError {
     PeerError::Stopped { cause: "the replica or its device was closed".to_owned() }
 }
 

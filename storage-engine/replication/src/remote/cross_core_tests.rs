@@ -136,6 +136,21 @@ fn watermark_is_applied_before_the_next_call() {
 }
 
 #[test]
+fn removed_replica_rejects_requests_on_every_core() {
+    simulate(Bugs::NONE, async |world: SimWorld| {
+        let Fixture { lane, peer: cross_core, servers, .. } = fixture(&world).await;
+        let same_core = servers[2].open_routes((VOLUME, 1), &[LOCATION]).await.remove(0).expect("open route");
+        servers.iter().for_each(|server| server.remove_replica(VOLUME, LOCATION.replica));
+        for peer in [cross_core, same_core] {
+            peer.set_committed(VERSION);
+            assert!(matches!(peer.set_single(true).await, Err(PeerError::Stopped { .. })));
+        }
+        let report = lane.report().await.expect("report");
+        assert_eq!((report.committed, report.single), (Version::ZERO, false));
+    });
+}
+
+#[test]
 fn watermark_of_an_idle_shard_reaches_the_lane() {
     simulate(Bugs::NONE, async |world: SimWorld| {
         let Fixture { lane, peer, servers, .. } = fixture(&world).await;

@@ -10,6 +10,7 @@ use ashlar_store::qos::Reservation;
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
 use uuid::Uuid;
 
+use super::cross_core::lane_closed;
 use super::fencing::Fence;
 use super::route::{LaneRoute, Route};
 use super::server::ServerNode;
@@ -23,13 +24,18 @@ pub struct FencedPeer<W: World, N> {
     epoch: u32,
 }
 
-/// Waits for the end of a pause and checks the epoch. The request must borrow the lane before its next await.
+/// Waits for the end of a pause, and checks the epoch and the route. The request must borrow the lane before its next
+/// await.
 macro_rules! admit {
     ($self:ident) => {{
         if $self.route.is_paused.get() {
             Box::pin($self.route.wait_until_resumed()).await;
         }
-        $self.fence.admit($self.epoch)?
+        let permit = $self.fence.admit($self.epoch)?;
+        if $self.route.is_closed.get() {
+            return Err(lane_closed());
+        }
+        permit
     }};
 }
 

@@ -33,6 +33,8 @@ pub(super) struct Route<W: World, N> {
     lane: RefCell<LaneRoute<W, N>>,
     pub(super) registration: Cell<Registration>,
     pub(super) is_paused: Cell<bool>,
+    /// The shard is no longer registered. It may have been deleted, and its slot in the lane reused.
+    pub(super) is_closed: Cell<bool>,
     /// The shard has moved to a volatile cache that its primary does not know about, so every update is flushed.
     pub(super) is_write_through: Cell<bool>,
     /// The newest primary epoch that has opened the route.
@@ -44,9 +46,18 @@ pub(super) struct Route<W: World, N> {
 
 impl<W: World, N: ServerNode<W>> Route<W, N> {
     pub(super) fn new(lane: LaneRoute<W, N>, registration: Registration) -> Rc<Self> {
-        let (is_paused, is_write_through, epoch, committed, resumed) = Default::default();
+        let (is_paused, is_closed, is_write_through, epoch, committed, resumed) = Default::default();
         let (lane, registration) = (RefCell::new(lane), Cell::new(registration));
-        Rc::new(Self { lane, registration, is_paused, is_write_through, epoch, committed, resumed })
+        Rc::new(Self {
+            lane,
+            registration,
+            is_paused,
+            is_closed,
+            is_write_through,
+            epoch,
+            committed,
+            resumed,
+        })
     }
 
     /// Records that the primary of `epoch` uses the route. A new primary learns the current type of write cache.
@@ -74,6 +85,9 @@ impl<W: World, N: ServerNode<W>> Route<W, N> {
 
     #[inline]
     pub(super) fn set_committed(&self, version: Version) {
+        if self.is_closed.get() {
+            return;
+        }
         if self.is_paused.get() {
             self.committed.set(version.max(self.committed.get()));
         }
@@ -116,6 +130,7 @@ impl<W: World, N: ServerNode<W>> Route<W, N> {
 
     /// Reports to the route's users that its shard is no longer registered.
     pub(super) fn close(&self) {
+        self.is_closed.set(true);
         if let Some(peer) = self.cross_core() {
             peer.stopped.set();
         }
