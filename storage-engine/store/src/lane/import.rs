@@ -20,8 +20,8 @@ use crate::format::{ChangeSubject, Extent, Record};
 use crate::ids::{Blocks, ExtentId, ShardId, Version};
 use crate::qos::Cost;
 
-/// Poll interval while the writes of other shards hold back the landed watermark.
-const LANDED_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Poll interval while writes in flight hold up an import or a deletion.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 fn change(id: ShardId, shard: ShardSlot, index: u32) -> Change {
     Change {
@@ -107,7 +107,7 @@ impl<W: World> Lane<W> {
         self.update(slot, |state| (state.base, state.single) = (marks.base, marks.single)).await?;
         // Recovery would take a corrupt block of an in-doubt first write for one that was never written (S12).
         while inner.journal.landed_durable() < end {
-            inner.world.sleep(LANDED_POLL_INTERVAL).await;
+            inner.world.sleep(POLL_INTERVAL).await;
             inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
             inner.sync_journal().await?;
         }
@@ -198,6 +198,11 @@ impl<W: World> Lane<W> {
         let Some(slot) = self.slot(id) else { return self.0.journal.check() };
         if self.0.is_exporting(slot) {
             self.end_export();
+        }
+        // An extent that is allocated after the listing below would outlive its shard.
+        while self.0.preparing.borrow().contains(&slot) {
+            self.0.journal.check()?;
+            self.0.world.sleep(POLL_INTERVAL).await;
         }
         super::try_for_each_concurrent(self.extents(slot), async |extent: ExtentReport| {
             self.free(Change { version: extent.last, ..change(id, slot, extent.index) }).await

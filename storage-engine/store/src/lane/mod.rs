@@ -137,6 +137,8 @@ struct Inner<W: World> {
     import: Cell<Option<ShardId>>,
     /// Serializes imports and shard deletions.
     import_lock: FifoMutex,
+    /// The shard of each write that is waiting to append its record, and may yet allocate an extent.
+    preparing: RefCell<Vec<ShardSlot>>,
     /// See [`Lane::set_expects_space`].
     expects_space: Cell<bool>,
     /// Number of [`TICK`] intervals since the lane was opened. Each extent records its value at the last write.

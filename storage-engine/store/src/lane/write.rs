@@ -3,6 +3,7 @@
 //! The future of [`Lane::write`] is part of every write command, so it contains only the waits of an overwrite. The
 //! bookkeeping before and after them is synchronous, and allocation, staging and retries are boxed.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 
 use ashlar_io::{Bug, Disk, DiskError, World};
@@ -40,6 +41,18 @@ struct JournaledWrite {
     order: Order,
     /// The record of the staged copy (PROTOCOL S9).
     staged: Option<Ticket>,
+}
+
+/// Lists a write in [`Inner::preparing`] until dropped.
+struct PreparingGuard<'a>(&'a RefCell<Vec<ShardSlot>>, ShardSlot);
+
+impl Drop for PreparingGuard<'_> {
+    fn drop(&mut self) {
+        let mut shards = self.0.borrow_mut();
+        if let Some(index) = shards.iter().position(|shard| *shard == self.1) {
+            shards.swap_remove(index);
+        }
+    }
 }
 
 impl<W: World> Lane<W> {
@@ -201,6 +214,8 @@ impl<W: World> Inner<W> {
         self: &Rc<Self>,
         write: &Write<'_, DataOf<W>>,
     ) -> Result<JournaledWrite, LaneError> {
+        self.preparing.borrow_mut().push(write.change.shard);
+        let _guard = PreparingGuard(&self.preparing, write.change.shard);
         if self.stage_writes && !self.staging.is_reserved.get() {
             self.reserve_staging_extents().await?;
         }

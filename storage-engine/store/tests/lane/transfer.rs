@@ -44,6 +44,18 @@ async fn observe(lane: &Lane<SimWorld>) -> String {
     text
 }
 
+#[test]
+fn deletion_frees_the_extent_of_a_write_that_waits_for_a_slab() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.open().await;
+        let shard = fixture.shard(&lane).await;
+        let write = fixture.write(&lane, shard, extent(0), blocks(0, 1), 1);
+        let (written, deleted) = futures_util::future::join(write, lane.delete_shard(id())).await;
+        written.and(deleted).expect("write and delete");
+        assert!(!lane.contains(extent(0)));
+    });
+}
+
 /// Copies a changing shard and cuts the power. Returns what the source had and what the destination recovers.
 fn copy_and_crash(bugs: Bugs) -> [String; 2] {
     run_in(&Simulation::new(1, bugs), DeviceSettings::volatile(DEVICE_BLOCKS), 2, async |fixture: Fixture| {

@@ -180,6 +180,7 @@ impl<W: World> Lane<W> {
             export: RefCell::default(),
             import: Cell::new(None),
             import_lock: FifoMutex::new(),
+            preparing: RefCell::default(),
             expects_space: Cell::new(false),
             ticks: Cell::new(0),
             checkpoints: Cell::new(0),
