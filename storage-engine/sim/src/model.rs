@@ -113,6 +113,15 @@ impl Default for Register {
 }
 
 impl Register {
+    fn lose_cache(&mut self, now: u64) {
+        // With several candidates, it is unknown which one survived.
+        let certain = self.after_power_loss.len() == 1;
+        for candidate in &mut self.after_power_loss {
+            (candidate.certain, candidate.since) = (certain, now);
+        }
+        self.current.clone_from(&self.after_power_loss);
+    }
+
     fn possible(&self) -> impl Iterator<Item = Value> + '_ {
         let pending = self.pending.values().filter(|pending| !pending.seen).map(|pending| pending.value);
         self.current.iter().map(|candidate| candidate.value).chain(pending)
@@ -389,14 +398,17 @@ impl Model {
         let unflushed = self.blocks.iter().filter(|(_, register)| register.after_power_loss.len() > 1);
         let unflushed: Vec<u64> = unflushed.map(|(block, _)| *block).collect();
         self.mark_interrupted(unflushed);
-        for register in self.blocks.values_mut() {
-            // With several candidates, it is unknown which one survived.
-            let certain = register.after_power_loss.len() == 1;
-            for candidate in &mut register.after_power_loss {
-                (candidate.certain, candidate.since) = (certain, now);
-            }
-            register.current.clone_from(&register.after_power_loss);
-        }
+        self.blocks.values_mut().for_each(|register| register.lose_cache(now));
+    }
+
+    /// Like [`Self::lose_cache`], but only for blocks with a write that is in flight or in doubt. Unjournaled data from
+    /// that write may have replaced the last surviving copy of an unflushed one (PROTOCOL R19).
+    pub fn lose_overwritten_cache(&mut self) {
+        let now = self.tick();
+        let is_overwritten = |register: &&mut Register| {
+            !register.pending.is_empty() || register.current.iter().any(|candidate| !candidate.certain)
+        };
+        self.blocks.values_mut().filter(is_overwritten).for_each(|register| register.lose_cache(now));
     }
 
     /// Marks all registers of the blocks that contain `registers` as interrupted by a crash.

@@ -32,7 +32,7 @@ use ashlar_volume::{Engine, EngineSettings, OpenedReplicas, PoolSettings, ScrubS
 use crate::database::{MetadataDatabase, RaftDatabase, Rows, StateDisk};
 use crate::drive::Drive;
 use crate::health::HostLog;
-use crate::history::History;
+use crate::history::{Ending, History};
 use crate::multipath::{Associations, Host};
 use crate::platform::{Drives, SimNode, SimPlatform};
 use crate::raft::RaftDriver;
@@ -144,8 +144,8 @@ pub(crate) struct Cluster {
     machines: RefCell<Vec<Rc<Machine>>>,
     /// The newest state that any member has applied.
     latest: RefCell<Snapshot>,
-    /// Instances whose volatile drive caches have lost power.
-    lost_caches: RefCell<BTreeSet<Instance>>,
+    /// The instances that are no longer running.
+    ended: RefCell<BTreeMap<Instance, Ending>>,
 }
 
 impl Cluster {
@@ -168,7 +168,7 @@ impl Cluster {
             settings,
             machines: RefCell::default(),
             latest: RefCell::new(latest),
-            lost_caches: RefCell::default(),
+            ended: RefCell::default(),
         })
     }
 
@@ -426,7 +426,13 @@ impl Cluster {
             self.simulation.kill(process.world.process());
             self.network.process_ended();
             process.environment.raft.stop();
+            self.record_ending(machine.instances.borrow().clone(), Ending::Killed);
         }
+    }
+
+    fn record_ending(&self, instances: Vec<Instance>, ending: Ending) {
+        self.ended.borrow_mut().extend(instances.into_iter().map(|instance| (instance, ending)));
+        self.update_histories();
     }
 
     pub(crate) fn cut_power(&self, machine: &Machine) {
@@ -434,8 +440,7 @@ impl Cluster {
         machine.drives.borrow().iter().for_each(|drive| drive.device.lose_power());
         machine.raft.borrow().lose_power(&mut self.simulation.random());
         if self.is_volatile() {
-            self.lost_caches.borrow_mut().extend(machine.instances.take());
-            self.update_histories();
+            self.record_ending(machine.instances.take(), Ending::LostCache);
         }
     }
 
@@ -458,7 +463,7 @@ impl Cluster {
 
     fn update_histories(&self) {
         for (id, volume) in &self.state().volumes {
-            self.history(*id).observe(volume, &self.lost_caches.borrow());
+            self.history(*id).observe(volume, &self.ended.borrow());
         }
     }
 

@@ -1,13 +1,21 @@
 //! Everything that hosts have observed of one volume.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use ashlar_control::ids::Instance;
-use ashlar_control::state::{Segment, Volume};
+use ashlar_control::state::Volume;
 use ashlar_sim::model::{Durability, Model};
 
 /// Blocks used at the start of each extent. Kept small so that requests often overlap.
 pub(crate) const BLOCKS: u64 = 4;
+
+/// What happened to the writes of a process that is no longer running.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ending {
+    Killed,
+    /// Its machine has also lost power with a volatile write cache.
+    LostCache,
+}
 
 #[derive(Clone)]
 pub(crate) struct History {
@@ -38,19 +46,19 @@ impl History {
     }
 
     /// Records a committed configuration. Unflushed writes may be lost only if every in-sync replica of a segment has
-    /// lost its cache (PROTOCOL R19).
-    pub(crate) fn observe(&mut self, volume: &Volume, lost_caches: &BTreeSet<Instance>) {
+    /// lost its cache, or if some have and the others were killed while overwriting them (PROTOCOL R19).
+    pub(crate) fn observe(&mut self, volume: &Volume, ended: &BTreeMap<Instance, Ending>) {
         self.epochs.extend(volume.primary.map(|primary| (primary.instance, volume.primary_epoch)));
-        let is_exposed = |segment: &Segment| {
-            segment
-                .replicas
-                .values()
-                .filter_map(|replica| replica.in_sync)
-                .all(|instance| lost_caches.contains(&instance))
-        };
-        if volume.segments.iter().any(is_exposed) {
-            self.cache_losses += 1;
-            self.model.lose_cache();
+        for segment in &volume.segments {
+            let members = || segment.replicas.values().filter_map(|replica| replica.in_sync);
+            let has_lost_cache = |instance| ended.get(&instance) == Some(&Ending::LostCache);
+            if members().all(has_lost_cache) {
+                self.cache_losses += 1;
+                self.model.lose_cache();
+            } else if members().any(has_lost_cache) && members().all(|instance| ended.contains_key(&instance))
+            {
+                self.model.lose_overwritten_cache();
+            }
         }
     }
 }
