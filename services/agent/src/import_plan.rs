@@ -106,27 +106,21 @@ impl ImportRequest<'_> {
         Ok(ImportedPool { id: self.pool.0, name: imported_name(self.pool.0), devices, replicas, previous })
     }
 
-    /// Returns the deleted volumes that may have data in the pool, but that garbage collection would not free because
-    /// it needs both a replica record and its tombstone.
+    /// Returns the deleted volumes that may have data in the pool. Garbage collection cannot be relied on for them,
+    /// because the previous owner clears their tombstones even while the devices are missing.
     fn unfreed_volumes(
         &self,
         backup: &NodeState,
         replicas: &BTreeMap<SegmentId, ReplicaState>,
     ) -> BTreeSet<Uuid> {
         let tombstones = self.state.tombstones.get(&self.pool).into_iter().flatten();
-        let tombstoned: BTreeSet<_> = tombstones.map(|(_, tombstone)| tombstone.volume.0).collect();
-        let recorded: BTreeSet<_> = replicas.keys().map(|segment| segment.volume).collect();
-        // The previous owner clears tombstones even while the devices are missing. Without one, the absence of a
-        // volume proves its deletion only if the control plane has not been restored since (PROTOCOL R10).
-        let is_from_this_incarnation = |volume: &Uuid| {
+        // The absence of a volume proves its deletion only if the control plane has not been restored (PROTOCOL R10).
+        let recorded = replicas.keys().map(|segment| segment.volume).filter(|volume| {
             !backup.foreign_volumes.contains_key(volume)
                 && backup.volume_records.get(volume).is_some_and(|record| record.as_of.0 == self.incarnation)
-        };
-        let unmatched = recorded.symmetric_difference(&tombstoned).copied();
-        unmatched
-            .filter(|volume| !exists(self.state, *volume))
-            .filter(|volume| tombstoned.contains(volume) || is_from_this_incarnation(volume))
-            .collect()
+        });
+        let candidates = tombstones.map(|(_, tombstone)| tombstone.volume.0).chain(recorded);
+        candidates.filter(|volume| !exists(self.state, *volume)).collect()
     }
 
     fn name(&self) -> String {

@@ -48,15 +48,18 @@ impl ImportedPool {
                 state.deleted.entry(*volume).or_default().insert(*id);
             }
         }
+        // The record of a deleted volume may be the only evidence that another replica is stale (PROTOCOL R10).
+        for volume in replicas.keys().map(|segment| &segment.volume).chain(previous.deleted.keys()) {
+            if let Some(record) = previous.volume_records.get(volume) {
+                state.volume_records.entry(*volume).or_insert_with(|| record.clone());
+            }
+        }
         for (SegmentId { volume, index }, replica) in replicas {
             let segments = state.replicas.entry(volume).or_default();
             segments.resize(segments.len().max(index as usize + 1), Vec::new());
             segments[index as usize].push(replica);
             if let Some(cluster) = previous.foreign_volumes.get(&volume) {
                 state.foreign_volumes.insert(volume, *cluster);
-            }
-            if let Some(record) = previous.volume_records.get(&volume) {
-                state.volume_records.entry(volume).or_insert_with(|| record.clone());
             }
         }
     }
