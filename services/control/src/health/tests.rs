@@ -89,6 +89,13 @@ fn report_of_an_earlier_epoch_or_another_instance_proves_nothing() {
 }
 
 #[test]
+fn report_from_before_a_restart_proves_nothing() {
+    let mut seen = healthy();
+    seen.state.nodes.get_mut(&NodeId(id(1))).expect("node exists").instance = Instance(id(9));
+    expect(&seen, VolumeHealth::Unavailable, &["n1 has restarted", "Unknown node n1"]);
+}
+
+#[test]
 fn redundancy_counts_reachable_replicas_against_the_requested_number() {
     let (mut seen, pool) = (healthy(), PoolId(id(3)));
     let replicas = &mut volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas;

@@ -139,9 +139,12 @@ impl<'a> VolumeCheck<'a> {
                 .on(Object::Volume(id), cause, remedy)
                 .caused_by([Object::Node(primary.node)]));
         };
+        // Either the new instance's report or its registration may arrive first.
+        let instances =
+            [report.summary.instance, view.state.nodes.get(&primary.node).map(|node| node.instance)];
         let is_reachable = |segment| in_sync_pools(segment).any(|pool| view.is_pool_live(pool));
         match report.volumes.get(&id).filter(|report| report.open_epoch == Some(volume.primary_epoch)) {
-            _ if report.summary.instance != Some(primary.instance) => Err(unavailable("has restarted")),
+            _ if instances != [Some(primary.instance); 2] => Err(unavailable("has restarted")),
             None => Err(unavailable("is opening the volume")),
             Some(report) if report.symptoms.is_suspended => Err(unavailable("has suspended the volume")),
             Some(report) if volume.segments.iter().all(is_reachable) => Ok(&report.symptoms),
