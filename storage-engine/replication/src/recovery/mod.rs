@@ -18,7 +18,7 @@ use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, EXTENT_BLOCKS, ShardId, Version};
 
 use crate::digest::{group_runs, max_read_blocks};
-use crate::in_sync_set::{FailureSink, InSyncTracker, SetListener};
+use crate::in_sync_set::{FailureSink, InSyncTracker, RETRY_DELAY, SetListener};
 use crate::member::{Member, Role};
 use crate::membership::{Membership, RemovalReason, ReplicaId};
 use crate::peer::{Condition, Peer, PeerError, ReplicaReport, UpdateKind};
@@ -321,7 +321,7 @@ async fn equalize_range<W: World, P: Peer<W>>(
     let lock = shard.lock_exclusive(extent, chunk).await;
     let order = in_doubt::rank_replicas(versions, chunk.first());
     if let Some(entry) = order.first().and_then(|&index| reports.get(index))
-        && let Ok(data) = shard.read_from(&entry.member, &lock, extent, chunk).await
+        && let Some(data) = read_source(shard, &entry.member, &lock, (extent, chunk)).await?
     {
         return write_to_all(shard, lock, extent, data).await;
     }
@@ -333,7 +333,7 @@ async fn equalize_range<W: World, P: Peer<W>>(
         for entry in
             in_doubt::rank_replicas(versions, block).into_iter().filter_map(|index| reports.get(index))
         {
-            data = shard.read_from(&entry.member, &lock, extent, range).await.ok();
+            data = read_source(shard, &entry.member, &lock, (extent, range)).await?;
             if data.is_some() {
                 break;
             }
@@ -348,6 +348,34 @@ async fn equalize_range<W: World, P: Peer<W>>(
         }
     }
     Ok(())
+}
+
+/// Reads in-doubt blocks. Returns `None` if they are corrupt or the replica has left the in-sync set.
+///
+/// A replica that has failed but cannot be removed may have the only copy of an acknowledged write (PROTOCOL R3). Older
+/// data from another replica must not replace it, so the recovery fails.
+async fn read_source<W: World, P: Peer<W>>(
+    shard: &Rc<ShardState<W, P>>,
+    member: &Member<P>,
+    lock: &RangeLock,
+    (extent, blocks): (u32, Blocks),
+) -> Result<Option<ReadData<W::Buffer>>, ShardError> {
+    while member.role.get() == Role::InSync {
+        match shard.read_from(member, lock, extent, blocks).await {
+            Ok(data) => return Ok(Some(data)),
+            Err(error) if error.bad_blocks(blocks).is_some() => break,
+            Err(_) if member.role.get() != Role::InSync => break,
+            Err(cause) if member.is_unremovable.get() => {
+                return Err(ShardError::Failed { shard: shard.id, cause });
+            }
+            Err(error) => {
+                shard.member_failed(member, error);
+                shard.check_primary()?;
+                shard.world.sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+    Ok(None)
 }
 
 /// Writes data read from one replica to all replicas.

@@ -56,6 +56,29 @@ fn partially_replicated_writes_are_equalized_on_open() {
 }
 
 #[test]
+fn older_data_does_not_replace_that_of_a_failed_replica_that_must_stay() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 2);
+        write(&world, &shard(&mirror.open().await), 0, blocks(0, 1), 1).await;
+        // Replica 0 has lost this write in a power failure.
+        apply_to_one(&mirror, 1, 2, write_update(&world, blocks(0, 1), 2).await).await;
+        mirror.peers[1].delay.set(10 * MS);
+        let fail_after_report = async {
+            world.sleep(15 * MS).await;
+            mirror.membership.set.borrow_mut().members = vec![replica(1)];
+            mirror.peers[1].set_behavior(Behavior::Stopped);
+        };
+        let (opened, ()) = futures_util::future::join(mirror.open_with(&[0, 1]), fail_after_report).await;
+        assert!(opened.is_err());
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.membership.set.borrow_mut().members = vec![replica(0), replica(1)];
+        drop(mirror.open().await);
+        assert_eq!(mirror.agreed_byte(0, 0), 2);
+    });
+}
+
+#[test]
 fn clean_shard_opens_without_writing() {
     let world = TestWorld::default();
     world.run(async {

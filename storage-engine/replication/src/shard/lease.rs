@@ -27,7 +27,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Fails if another primary has taken over.
-    pub(super) fn check_primary(&self) -> Result<(), ShardError> {
+    pub(crate) fn check_primary(&self) -> Result<(), ShardError> {
         match self.demoted_by.get() {
             Some(epoch) => Err(ShardError::Demoted { shard: self.id, epoch }),
             None => Ok(()),
