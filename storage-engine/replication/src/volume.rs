@@ -263,6 +263,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         reason: &str,
     ) -> Result<(), MembershipError> {
         let Some(segment) = self.segment(segment) else { return Ok(()) };
+        // A resync that kept retrying would attach the replica again.
+        segment.members.suspended.borrow_mut().insert(replica);
         let affected_shards = || shards.iter().filter_map(|shard| segment.shards.get(shard));
         let is_required = |shard: &Shard<W, P>| {
             shard.0.member(replica).is_some_and(|member| member.role.get().is_required())

@@ -188,6 +188,22 @@ fn detached_replica_is_released_and_can_be_replaced() {
 }
 
 #[test]
+fn detaching_a_replica_ends_its_resync() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.peers[1].delay.set(5 * MS);
+        let detach = async {
+            world.sleep(12 * MS).await;
+            volume.detach(0, replica(1), &[0], "a test").await.expect("another replica is in sync");
+        };
+        futures_util::future::join(mirror.resync(&volume, 1), detach).await;
+        assert_eq!(mirror.members(), [replica(0)]);
+    });
+}
+
+#[test]
 fn resync_racing_with_removal_does_not_diverge() {
     let world = TestWorld::default();
     world.run(async {
