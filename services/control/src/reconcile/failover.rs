@@ -25,21 +25,34 @@ const SWITCHOVERS_MAX: usize = 32;
 #[derive(Debug, Default)]
 struct Attempts {
     /// The instance that was promoted last, unless it has resigned.
-    promoted: Option<Primary>,
-    /// The instances that resigned, with the time of their promotion.
-    failed: BTreeMap<Primary, Duration>,
+    promoted: Option<(Primary, PrimaryChangeCause)>,
+    /// The instances that resigned, with the time and the cause of their promotion.
+    failed: BTreeMap<Primary, (Duration, PrimaryChangeCause)>,
     count: u32,
     last: Duration,
+}
+
+fn is_failover(cause: PrimaryChangeCause) -> bool {
+    matches!(cause, PrimaryChangeCause::Unassigned | PrimaryChangeCause::NodeDown)
 }
 
 impl Attempts {
     /// Picks the best instance that has not failed, since it may reach replicas that the others could not. If all have
     /// failed, they take turns with a backoff.
-    fn pick(&self, candidates: impl Iterator<Item = Primary>, elapsed: Duration) -> Option<Primary> {
+    ///
+    /// A switchover ignores failed failovers. They usually fail on every node, for a reason that has since ended.
+    fn pick(
+        &self,
+        candidates: impl Iterator<Item = Primary>,
+        cause: PrimaryChangeCause,
+        elapsed: Duration,
+    ) -> Option<Primary> {
         let is_due = elapsed >= self.last + backoff(Failover::INTERVAL, self.count);
-        candidates
-            .min_by_key(|primary| self.failed.get(primary))
-            .filter(|primary| is_due || !self.failed.contains_key(primary))
+        let failed_at = |primary: &Primary| {
+            let &(at, earlier) = self.failed.get(primary)?;
+            (is_failover(cause) || !is_failover(earlier)).then_some(at)
+        };
+        candidates.min_by_key(failed_at).filter(|primary| is_due || failed_at(primary).is_none())
     }
 }
 
@@ -57,7 +70,9 @@ impl Reconciler for Failover {
         self.attempts.retain(|_, attempts| elapsed < attempts.last + BACKOFF_RESET_AFTER);
         for (id, attempts) in &mut self.attempts {
             if view.state.volumes.get(id).is_some_and(|volume| volume.primary.is_none()) {
-                attempts.failed.extend(attempts.promoted.take().map(|primary| (primary, attempts.last)));
+                attempts.failed.extend(
+                    attempts.promoted.take().map(|(primary, cause)| (primary, (attempts.last, cause))),
+                );
             }
         }
         let (mut moves, mut plan) = self.plan_primaries(view, elapsed, |_| true);
@@ -68,7 +83,7 @@ impl Reconciler for Failover {
         moves.truncate(ITEMS_MAX);
         for change in &moves {
             let attempts = self.attempts.entry(change.volume).or_default();
-            attempts.promoted = change.primary;
+            attempts.promoted = change.primary.map(|primary| (primary, change.cause));
             attempts.failed.retain(|primary, _| Some(*primary) != change.primary);
             (attempts.count, attempts.last) = (attempts.count.saturating_add(1), elapsed);
         }
@@ -114,12 +129,11 @@ impl Failover {
                 },
             };
             plan.is_waiting = true;
-            let is_failover = matches!(cause, PrimaryChangeCause::Unassigned | PrimaryChangeCause::NodeDown);
-            let is_limited = !is_failover && cause != PrimaryChangeCause::HostPath;
+            let is_limited = !is_failover(cause) && cause != PrimaryChangeCause::HostPath;
             if is_limited && switchovers >= SWITCHOVERS_MAX {
                 continue;
             }
-            if is_failover && nodes.is_empty() {
+            if is_failover(cause) && nodes.is_empty() {
                 let nodes = state.describe_required_nodes(volume);
                 plan.blocked
                     .insert(id, format!("no node can serve the volume; its latest data is on {nodes}"));
@@ -128,7 +142,7 @@ impl Failover {
             let mut instances = nodes.into_iter().filter_map(instance_on);
             let primary = match self.attempts.get(&id) {
                 None => instances.next(),
-                Some(attempts) => attempts.pick(instances, elapsed),
+                Some(attempts) => attempts.pick(instances, cause, elapsed),
             };
             if let Some(Primary { node, .. }) = primary {
                 *load.entry(node).or_default() += 1;

@@ -210,6 +210,22 @@ fn failed_switchover_returns_to_the_previous_primary_at_once() {
 }
 
 #[test]
+fn failed_failover_does_not_delay_a_later_switchover() {
+    let primary = Primary { node: NodeId(id(1)), instance: Instance(id(1)) };
+    let pick = |earlier, cause| {
+        let failed = [(primary, (Duration::ZERO, earlier))].into();
+        Attempts { failed, count: 9, ..Attempts::default() }.pick(
+            [primary].into_iter(),
+            cause,
+            Duration::ZERO,
+        )
+    };
+    assert_eq!(pick(PrimaryChangeCause::Unassigned, PrimaryChangeCause::HostPath), Some(primary));
+    assert_eq!(pick(PrimaryChangeCause::Unassigned, PrimaryChangeCause::Unassigned), None);
+    assert_eq!(pick(PrimaryChangeCause::HostPath, PrimaryChangeCause::HostPath), None);
+}
+
+#[test]
 fn restarted_node_is_promoted_only_as_last_resort() {
     let mut state = cluster(1);
     assert_eq!(reconcile(&mut state, &[]), [1]);
@@ -234,7 +250,7 @@ fn backoff_does_not_apply_to_new_instance() {
     let volume = VolumeId(id(1));
     let primaries = [1, 2].map(|item| Primary { node: NodeId(id(item)), instance: Instance(id(item)) });
     let attempts = Attempts {
-        failed: primaries.map(|primary| (primary, Duration::ZERO)).into(),
+        failed: primaries.map(|primary| (primary, (Duration::ZERO, PrimaryChangeCause::Unassigned))).into(),
         count: 2,
         ..Attempts::default()
     };
