@@ -50,17 +50,15 @@ impl<C: CorePlatform> DataCore<C> {
         let previous = volume.resyncs.borrow_mut().insert(replica, Resync::Running);
         volume.spawn(async move |volume| {
             let result = volume.shards.resync(segment, replica, peers).await;
-            // A retry may have reattached a device that was detached meanwhile, which would keep it locked.
+            // An attempt may have reattached a device that was detached meanwhile, which would keep it locked.
             let mut shards = Vec::new();
             volume.for_each_local(|(_, id, shard), peer| {
                 shards.extend((id == replica && peer.is_stopped()).then_some(shard))
             });
-            if let Err(error) = &result
-                && !shards.is_empty()
-            {
-                volume
-                    .evict_stopped(vec![Eviction { segment, replica, shards, reason: error.to_string() }])
-                    .await;
+            if !shards.is_empty() {
+                let reason =
+                    result.as_ref().map_or_else(ToString::to_string, |()| "replica stopped".to_owned());
+                volume.evict_stopped(vec![Eviction { segment, replica, shards, reason }]).await;
             }
             // Without host I/O, nothing else notices that the source's device was reopened (PROTOCOL R3).
             if let Err(ResyncError::Source(ShardError::Failed { cause: PeerError::Stopped { .. }, .. })) =
