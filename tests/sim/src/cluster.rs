@@ -371,7 +371,7 @@ impl Cluster {
     /// Makes one attempt to add a machine to the Raft group, with a new join token.
     async fn join(self: &Rc<Self>, machine: &Machine, node: NodeId) -> Option<()> {
         let (new, hash) = (machine.as_member(&self.network), self.world.random().to_string());
-        let disk = new.disk;
+        let (disk, cluster, index) = (new.disk, Rc::clone(self), machine.index);
         let request =
             JoinRequest { token_hash: hash.clone(), disk, node: Some(node), name: machine.name.clone() };
         let handler = async move |leader: Rc<Process>| {
@@ -384,6 +384,10 @@ impl Cluster {
                 .ok()?;
             let command = plan_join(&environment.read().await.ok()?.state, request, now_ms).ok()?;
             environment.propose(command).await.ok()?.ok()?;
+            // A request from before a restore would add an orphaned member, which only an operator removes.
+            if cluster.machine(index).disk.get() != disk {
+                return None;
+            }
             environment.raft.submit(|member| member.change_members(&MemberChange::Add(vec![new])).ok()).await;
             let state = environment.raft.snapshot()?.state;
             let (&id, _) = state.members.iter().find(|(_, member)| member.disk == disk)?;
