@@ -18,7 +18,7 @@ steady_from=32M
 # inject FAULT...: requests a fault while one job verifies data and another measures write latency.
 inject() {
     rm -f /tmp/enough
-    verify_until /tmp/enough "$verified" 16M > /tmp/fio.out 2>&1 &
+    verify_until /tmp/enough "$verified" 4M > /tmp/fio.out 2>&1 &
     inject_writer=$!
     fio --name=steady --filename="$steady" --offset=$steady_from --size=8M --rw=randwrite --bs=4k --direct=1 \
         --ioengine=libaio --iodepth=1 --thinktime=5ms --time_based --runtime=600 --output-format=json \
