@@ -7,8 +7,8 @@ use rustix::thread::{CapabilitySet, capabilities};
 
 use crate::config::CoreSettings;
 
-/// Time allowed for in-flight host commands to complete at shutdown. Shorter than the default host I/O timeout (30 s,
-/// nvme_core.io_timeout) and systemd's stop timeout (90 s).
+/// Time allowed for in-flight host commands to complete at shutdown. Even after the longest switchover, it ends
+/// before the default host I/O timeout (30 s, nvme_core.io_timeout) and the stop timeout of the systemd unit (30 s).
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Recommended file descriptor limit, covering connections, files and rings.

@@ -184,11 +184,12 @@ impl Node {
     /// # Errors
     /// Fails if commands or core tasks do not finish within the timeout.
     pub async fn stop(self) -> Result<(), NodeError> {
-        let start = Instant::now();
         self.observer.set_stopping();
         if let Some(cluster) = &self.cluster {
             cluster.stop().await;
         }
+        // The switchovers have their own timeouts, which all expire if the other nodes are stopping too.
+        let start = Instant::now();
         let drained = tokio::time::timeout(DRAIN_TIMEOUT, self.target.stop()).await;
         drop((self.applier, self.target, self.observer));
         let cores = self.cores;
