@@ -15,6 +15,10 @@ use crate::ports::free_ports;
 /// Node names, by index.
 pub const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
+/// A line of the `[cluster]` table that disables gray failure detection, which the simulator tests. On a loaded test
+/// machine, it would run probes and move primaries at random times.
+pub const NO_GRAY_FAILURE_DETECTION: &str = "slow_threshold_ms = 60000\n";
+
 /// Per-node request timeout, so that a suspended node is skipped.
 const REQUEST_TIMEOUT: &str = "5s";
 
@@ -57,8 +61,8 @@ pub fn configuration_with(
         text,
         "[cores]\ncount = 1\npin = false\n[buffers]\nblocks = 256\n[metrics]\nenabled = false\n\
          [[portal]]\nlisten = \"{portal}\"\n[cluster]\nlisten = \"{cluster}\"\ninsecure = {insecure}\nname \
-         = \"{name}\"\n[[pool]]\nname = \"fast\"\n[[device]]\npath = \"{}\"\npool = \"fast\"\n",
-        device
+         = \"{name}\"\n{NO_GRAY_FAILURE_DETECTION}\
+         [[pool]]\nname = \"fast\"\n[[device]]\npath = \"{device}\"\npool = \"fast\"\n"
     );
     text
 }

@@ -29,19 +29,21 @@ pub struct Spread {
 }
 
 impl Spread {
-    /// Measures one node that mirrors a volume on two pools of four devices.
+    /// Measures one node that mirrors a volume on two pools of four devices. `cluster_keys` is added to its
+    /// `[cluster]` table.
     #[must_use]
-    pub fn of_mirror(build: &Build, counter: WorkCounter) -> Self {
+    pub fn of_mirror(build: &Build, cluster_keys: &str, counter: WorkCounter) -> Self {
         let (_directory, files) = build.create_files(DEVICES, DEVICE_OPTIONS);
-        let server = Server::start_cluster(build, CORES, &pools(2, &files));
+        let server = Server::start_cluster(build, CORES, &(cluster_keys.to_owned() + &pools(2, &files)));
         Self { work: measure(&server, &server.create_mirror("db", VOLUME_SIZE), counter), host_cores: 1 }
     }
 
     /// Measures a node that only stores a replica for a primary on another node.
     #[must_use]
-    pub fn of_secondary(build: &Build, counter: WorkCounter) -> Self {
+    pub fn of_secondary(build: &Build, cluster_keys: &str, counter: WorkCounter) -> Self {
         let (_directory, files) = build.create_files(2 * DEVICES, DEVICE_OPTIONS);
-        let tables = [pools(1, &files[..DEVICES]), pools(1, &files[DEVICES..])];
+        let tables =
+            [&files[..DEVICES], &files[DEVICES..]].map(|files| cluster_keys.to_owned() + &pools(1, files));
         let pair = Pair::start(build, CORES, tables, VOLUME_SIZE);
         Self { work: measure(&pair.secondary, &pair.volume, counter), host_cores: 0 }
     }

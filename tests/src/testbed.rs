@@ -90,7 +90,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a daemon. `cores` is the body of its `[cores]` table, and `tables` is appended to its configuration.
+    /// Starts a daemon. `cores` is the body of its `[cores]` table. `tables` is appended to its configuration, which
+    /// ends in the `[cluster]` table.
     #[must_use]
     pub fn start(build: &Build, cores: &str, tables: &str) -> Self {
         let ports = free_ports(3).expect("reserve ports");
@@ -99,8 +100,8 @@ impl Server {
         let node = Node::start_binary(build.0.join("ashlard"), &[portal, metrics], |directory| {
             format!(
                 "[state]\ndirectory = {:?}\n[metrics]\nlisten = \"{metrics}\"\n[[portal]]\nlisten = \"{portal}\"\n\
-                 [cluster]\nname = \"{name}\"\nlisten = \"{peers}\"\ninsecure = false\n[scrub]\nenabled = false\n\
-                 [cores]\n{cores}\n{tables}",
+                 [scrub]\nenabled = false\n[cores]\n{cores}\n\
+                 [cluster]\nname = \"{name}\"\nlisten = \"{peers}\"\ninsecure = false\n{tables}",
                 directory.join("state")
             )
         });

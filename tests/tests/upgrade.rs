@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use ashlar_tests::built;
-use ashlar_tests::cluster::{Cluster, NAMES, configuration};
+use ashlar_tests::cluster::{Cluster, NAMES, NO_GRAY_FAILURE_DETECTION, configuration};
 use ashlar_tests::command::succeed;
 use ashlar_tests::node::{Node, NodeError};
 use ashlar_tests::ports::free_ports;
@@ -40,7 +40,10 @@ fn cluster(program: &Path) -> Cluster {
     let ports = free_ports(6).expect("reserve ports");
     let node = |index: usize| {
         let (portal, peers) = (ports[index], ports[3 + index]);
-        let configuration = |directory: &Path| configuration(directory, NAMES[index], portal, peers);
+        // Older versions may not know the key.
+        let configuration = |directory: &Path| {
+            configuration(directory, NAMES[index], portal, peers).replace(NO_GRAY_FAILURE_DETECTION, "")
+        };
         Node::start_binary(program.to_owned(), &[portal], configuration).expect("start process")
     };
     let cluster = Cluster::form((0..3).map(node).collect());

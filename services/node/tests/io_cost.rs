@@ -27,6 +27,7 @@ use ashlar_reactor::stages::{Direction, Size, Stage};
 use ashlar_reactor::world::{AnyDevice, FileDevice};
 use ashlar_reactor::{CoreId, Cores, CoresConfig, IoBuf};
 use ashlar_store::EXTENT_BLOCKS;
+use ashlar_tests::cluster::NO_GRAY_FAILURE_DETECTION;
 use ashlar_tests::command::TIMEOUT;
 use ashlar_tests::ports::free_port;
 use futures_util::{StreamExt as _, stream};
@@ -80,7 +81,7 @@ impl Server {
             "[cores]\ncount = {cores}\npin = false\n[buffers]\nblocks = 512\ncapsules = 32\nslices = 32\n\
              [log]\nlevel = 'error'\n[metrics]\nenabled = false\n[scrub]\nenabled = false\n\
              [state]\ndirectory = {state:?}\n[[portal]]\nlisten = '127.0.0.1:0'\n\
-             [cluster]\nname = '{name}'\nlisten = '{port}'\ninsecure = false\n"
+             [cluster]\nname = '{name}'\nlisten = '{port}'\ninsecure = false\n{NO_GRAY_FAILURE_DETECTION}"
         );
         for (pool, path) in devices.iter().map(AsRef::as_ref).enumerate() {
             text += &format!("[[pool]]\nname = 'p{pool}'\n[[device]]\npath = {path:?}\npool = 'p{pool}'\n");

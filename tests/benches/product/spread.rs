@@ -27,8 +27,8 @@ fn cpu_us(server: &Server) -> Vec<f64> {
 pub(crate) fn run(settings: &Settings) {
     let mut plot =
         Plot::new("Writes to 8 devices on 32 data cores", "core, busiest first", "share of CPU time (%)");
-    let mirror = settings.builds().map(|build| Spread::of_mirror(&build, cpu_us));
-    let secondary = settings.builds().map(|build| Spread::of_secondary(&build, cpu_us));
+    let mirror = settings.builds().map(|build| Spread::of_mirror(&build, "", cpu_us));
+    let secondary = settings.builds().map(|build| Spread::of_secondary(&build, "", cpu_us));
     for (node, spreads) in [("local mirror", mirror), ("secondary", secondary)] {
         let [old, new] = spreads.each_ref().map(Spread::working_cores);
         row(

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use ashlar_tests::cluster::create_mirror;
+use ashlar_tests::cluster::{NO_GRAY_FAILURE_DETECTION, create_mirror};
 pub(crate) use ashlar_tests::command::{ashlar, succeed, wait_until};
 use ashlar_tests::metrics;
 use ashlar_tests::node::Node;
@@ -109,5 +109,6 @@ fn configuration(directory: &Path, portal: SocketAddr, metrics: SocketAddr) -> S
         let _ =
             write!(text, "[[pool]]\nname = \"{pool}\"\n[[device]]\npath = \"{path}\"\npool = \"{pool}\"\n");
     }
-    text + &format!("[cluster]\nlisten = \"{}\"\nname = \"a\"\n", free_port().expect("reserve port"))
+    let port = free_port().expect("reserve port");
+    text + &format!("[cluster]\nlisten = \"{port}\"\nname = \"a\"\n{NO_GRAY_FAILURE_DETECTION}")
 }

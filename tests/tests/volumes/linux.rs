@@ -5,6 +5,7 @@ use std::fs::File;
 use std::time::Duration;
 
 use ashlar_tests::built;
+use ashlar_tests::cluster::NO_GRAY_FAILURE_DETECTION;
 use ashlar_tests::guest::{Guest, Kernel};
 use ashlar_tests::replicas::EXTENT_BYTES;
 
@@ -56,7 +57,7 @@ fn configuration_in_guest(devices: [&str; 2], state: &str) -> String {
     for (pool, device) in POOLS.iter().zip(devices) {
         text += &format!("[[pool]]\nname = \"{pool}\"\n[[device]]\npath = \"{device}\"\npool = \"{pool}\"\n");
     }
-    text + "[cluster]\nlisten = \"127.0.0.1\"\nname = \"guest\"\n"
+    text + "[cluster]\nlisten = \"127.0.0.1\"\nname = \"guest\"\n" + NO_GRAY_FAILURE_DETECTION
 }
 
 #[test]

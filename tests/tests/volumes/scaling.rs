@@ -1,9 +1,10 @@
 //! Counts the work that daemons do under load. Nothing here depends on speed.
 
+use ashlar_tests::cluster::NO_GRAY_FAILURE_DETECTION;
 use ashlar_tests::core_spread::Spread;
 use ashlar_tests::testbed::{Build, Server, pools};
 
-/// Device I/O, network I/O and wakeups of other cores are all io_uring submissions.
+/// Device I/O, network I/O and wakeups of other cores are all io_uring submissions. So are device probes.
 fn submissions(server: &Server) -> Vec<f64> {
     server.series("ashlar_core_submissions_total", "")
 }
@@ -15,12 +16,12 @@ fn assert_even(spread: &Spread) {
 
 #[test]
 fn mirror_on_eight_devices_uses_most_of_32_cores() {
-    assert_even(&Spread::of_mirror(&Build::current(), submissions));
+    assert_even(&Spread::of_mirror(&Build::current(), NO_GRAY_FAILURE_DETECTION, submissions));
 }
 
 #[test]
 fn secondary_with_eight_devices_uses_most_of_32_cores() {
-    assert_even(&Spread::of_secondary(&Build::current(), submissions));
+    assert_even(&Spread::of_secondary(&Build::current(), NO_GRAY_FAILURE_DETECTION, submissions));
 }
 
 #[test]

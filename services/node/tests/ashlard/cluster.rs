@@ -14,6 +14,7 @@ use ashlar_proto::v1::{
     CreateJoinTokenRequest, GetClusterRequest, JoinClusterRequest, ListNodesRequest, Node, RebalanceSettings,
     RemoveMemberRequest, RestoreClusterRequest, UpdateRebalanceSettingsRequest,
 };
+use ashlar_tests::cluster::NO_GRAY_FAILURE_DETECTION;
 use ashlar_tests::ports::free_port;
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
@@ -40,7 +41,7 @@ impl Member {
         let port = free_port().expect("reserve port");
         let config = format!(
             "{SETTINGS}[state]\ndirectory = \"{}\"\n[cluster]\nlisten = \"{port}\"\ninsecure = false\n\
-             name = \"{name}\"\n{extra}",
+             name = \"{name}\"\n{NO_GRAY_FAILURE_DETECTION}{extra}",
             dir.join("state").display(),
         );
         let daemon = Some(Daemon::start(&config));
