@@ -33,20 +33,24 @@ fn rebalance_can_be_paused_and_reports_an_eta() {
     });
 
     cluster.run(&["rebalance", "resume"]);
-    wait_until("there is an ETA", || status().contains("ETA"));
-    for name in volumes {
-        assert_eq!(cluster.volume(name)["health"], "VOLUME_HEALTH_HEALTHY");
-    }
+    let is_healthy = |name| cluster.volume(name)["health"] == "VOLUME_HEALTH_HEALTHY";
+    wait_until("the volumes are healthy during a move that has an ETA", || {
+        volumes.into_iter().all(is_healthy) && status().contains("ETA")
+    });
     for name in volumes {
         cluster.run(&["volume", "set", name, "--resync-limit", "0"]);
     }
     wait_until("the rebalance ends", || status().contains("no moves"));
+    wait_until("each node stores and serves one volume", || {
+        let [one, two] = volumes.map(|name| cluster.primary(name));
+        one != two
+            && cluster.replica_nodes("one") == [one].into()
+            && cluster.replica_nodes("two") == [two].into()
+    });
     for name in volumes {
         cluster.wait_until_healthy(name);
         verify(&cluster, "check", name);
     }
-    assert!(cluster.replica_nodes("one").is_disjoint(&cluster.replica_nodes("two")));
-    assert_ne!(cluster.primary("one"), cluster.primary("two"));
 }
 
 #[test]
