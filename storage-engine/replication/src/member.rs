@@ -54,6 +54,9 @@ pub(crate) struct Member<P> {
     pub(crate) is_unremovable: Cell<bool>,
     /// Set once a resync has compared all changed extents. Valid for as long as the replica receives every write.
     pub(crate) is_compared: Cell<bool>,
+    /// Set if the replica was joining and accepted an update that the last in-sync replica rejected. It serves no reads
+    /// while a replica without that update is in sync, because a takeover could undo the update (PROTOCOL R5).
+    pub(crate) is_ahead: Cell<bool>,
     /// Reads in flight on the replica's device or node.
     pub(crate) read_queue: RefCell<Rc<ReadQueue>>,
     /// Updates in flight, including those that the shard no longer waits for.
@@ -79,6 +82,7 @@ impl<P> Member<P> {
             role: Cell::new(role),
             is_unremovable: Cell::new(false),
             is_compared: Cell::new(false),
+            is_ahead: Cell::new(false),
             read_queue: RefCell::default(),
             updates_in_flight: Cell::new(0),
             drained: Notify::new(),

@@ -143,6 +143,7 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         // Drain only a detached replica. One that stayed attached has no stale requests and may never be idle.
         member.drained().await;
         member.is_compared.set(false);
+        member.is_ahead.set(false);
         member.role.set(Role::Returning);
     }
     *member.failure.borrow_mut() = None;

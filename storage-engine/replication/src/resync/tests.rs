@@ -7,9 +7,10 @@ use ashlar_io::{Bug, World};
 use ashlar_store::Blocks;
 
 use crate::fake::{
-    Behavior, MemoryPeer, Mirror, TestVolume, TestWorld, assert_detects, blocks, data, replica, segment,
-    shard, write,
+    Behavior, MemoryPeer, Mirror, TestVolume, TestWorld, assert_detects, blocks, data, first_byte, replica,
+    segment, shard, write,
 };
+use crate::member::Role;
 use crate::membership::{InSyncSet, MembershipEpoch, MembershipError};
 use crate::resync::ResyncError;
 use crate::status::ReplicaState;
@@ -411,6 +412,36 @@ fn write_rejected_by_last_replica_is_rolled_back_on_resyncing_replica() {
         futures_util::future::join(mirror.resync(&volume, 1), rejected_write).await;
         assert_eq!(mirror.members().len(), 2);
         assert_replicas_equal(&mirror);
+    });
+}
+
+#[test]
+fn write_that_only_a_joining_replica_accepted_is_hidden_until_the_other_is_removed() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        let shard = shard(&volume);
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        let read = async || shard.read(0, blocks(0, 1)).await.map(first_byte).ok();
+        let host = async {
+            while shard.0.member(replica(1)).is_none_or(|member| member.role.get() != Role::Joining) {
+                world.sleep(MS / 10).await;
+            }
+            // The addition is retried only after the write has failed.
+            mirror.membership.outages.set(1);
+            mirror.peers[0].set_behavior(Behavior::Stopped);
+            shard
+                .write(0, blocks(0, 1), data(&world, 1, 9).await)
+                .await
+                .expect_err("last replica has stopped");
+            assert_eq!((mirror.peers[1].first_byte(0, 0), mirror.members()), (9, vec![replica(0)]));
+            assert_eq!(read().await, None);
+            mirror.peers[0].set_behavior(Behavior::Healthy);
+            assert_eq!(read().await, Some(2));
+        };
+        futures_util::future::join(mirror.resync(&volume, 1), host).await;
+        world.sleep(10 * MS).await;
+        assert_eq!((mirror.members(), read().await), (vec![replica(1)], Some(9)));
     });
 }
 

@@ -205,11 +205,15 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
         let Some(update) = job.replicated() else { return (Some(lock), Err(error)) };
         if without_space == 0 {
             // Resyncing replicas may have accepted an update that the last in-sync replica rejected. Restart their
-            // resync before the watermark passes the update. Joining replicas are kept, because they may be needed
-            // soon.
+            // resync before the watermark passes the update. Joining replicas are kept, because they may be about
+            // to replace the failed one.
             for ReplicaRequest { member, state, .. } in self.requests.iter().flatten() {
-                if matches!(state, RequestState::Accepted) && member.role.get() == Role::Attached {
-                    shard.member_failed(member, PeerError::Detached);
+                match (state, member.role.get()) {
+                    (RequestState::Accepted, Role::Attached) => {
+                        shard.member_failed(member, PeerError::Detached)
+                    }
+                    (RequestState::Accepted, Role::Joining) => member.is_ahead.set(true),
+                    _ => {}
                 }
             }
         }

@@ -317,6 +317,19 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
     }
 
+    /// Once a replica that is ahead (see [`Member::is_ahead`]) is in sync, requests the removal of those that are not.
+    fn remove_replicas_behind(&self) {
+        let (ahead, behind): (Vec<_>, Vec<_>) =
+            self.in_sync().into_iter().partition(|member| member.is_ahead.get());
+        if behind.is_empty() {
+            ahead.iter().for_each(|member| member.is_ahead.set(false));
+        } else if !ahead.is_empty() {
+            for member in behind {
+                self.failures.report_failure(member.replica, "replica has missed an update".to_owned());
+            }
+        }
+    }
+
     /// Marks `version` as complete or permanently abandoned.
     pub(crate) fn finish(self: &Rc<Self>, version: Version) {
         let advanced = self.sequence.borrow_mut().finish(version);
@@ -415,6 +428,7 @@ impl<W: World, P: Peer<W>> SetListener for Listener<W, P> {
             };
             member.role.set(role);
         }
+        shard.remove_replicas_behind();
         shard.wake_requests();
         shard.update_mode();
     }

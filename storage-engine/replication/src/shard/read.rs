@@ -39,7 +39,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let stale = self.world.bug(Bug::ReadStaleReplica);
         let rotated = members[start..].iter().chain(&members[..start]);
         rotated
-            .filter(|member| stale || member.role.get() == Role::InSync)
+            .filter(|member| stale || member.role.get() == Role::InSync && !member.is_ahead.get())
             .min_by_key(|member| member.read_cost())
             .cloned()
     }

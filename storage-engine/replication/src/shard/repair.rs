@@ -84,6 +84,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         // Try joining replicas last. Their addition may have committed without this core knowing (PROTOCOL R2), in
         // which case the others may already have been removed.
         members.extend(self.joining());
+        members.retain(|member| !member.is_ahead.get());
         let mut failed_reads = Vec::new();
         let mut cause = PeerError::Detached;
         for member in &members {
