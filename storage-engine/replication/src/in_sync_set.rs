@@ -217,7 +217,7 @@ mod tests {
     use futures_util::future::join;
 
     use super::*;
-    use crate::fake::{Mirror, TestWorld};
+    use crate::fake::{Mirror, TestWorld, segment};
     use crate::membership::MembershipEpoch;
 
     #[test]
@@ -225,10 +225,9 @@ mod tests {
         let world = TestWorld::default();
         world.run(async {
             let membership = Mirror::new(&world, 2).membership;
-            let (segment, set) =
-                (SegmentId { volume: uuid::Uuid::nil(), index: 0 }, membership.set.borrow().clone());
+            let set = membership.set.borrow().clone();
             membership.delay.set(RETRY_DELAY);
-            let tracker = InSyncTracker::new(world.clone(), segment, membership, set.clone());
+            let tracker = InSyncTracker::new(world.clone(), segment(), membership, set.clone());
             let removal = tracker.remove(set.members[1], RemovalReason::Failed("timed out".to_owned()));
             let returned = InSyncSet { epoch: MembershipEpoch(set.epoch.0 + 2), ..set.clone() };
             let (removed, ()) = join(removal, async { tracker.apply_set(returned) }).await;

@@ -18,7 +18,7 @@ use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, EXTENT_BLOCKS, ShardId, Version};
 
 use crate::digest::{group_runs, max_read_blocks};
-use crate::in_sync_set::{FailureSink, InSyncTracker, RETRY_DELAY, SetListener};
+use crate::in_sync_set::{FailureSink, InSyncTracker, SetListener};
 use crate::member::{Member, Role};
 use crate::membership::{Membership, RemovalReason, ReplicaId};
 use crate::peer::{Condition, Peer, PeerError, ReplicaReport, UpdateKind};
@@ -365,14 +365,7 @@ async fn read_source<W: World, P: Peer<W>>(
             Ok(data) => return Ok(Some(data)),
             Err(error) if error.bad_blocks(blocks).is_some() => break,
             Err(_) if member.role.get() != Role::InSync => break,
-            Err(cause) if member.is_unremovable.get() => {
-                return Err(ShardError::Failed { shard: shard.id, cause });
-            }
-            Err(error) => {
-                shard.member_failed(member, error);
-                shard.check_primary()?;
-                shard.world.sleep(RETRY_DELAY).await;
-            }
+            Err(error) => shard.report_and_back_off(member, error).await?,
         }
     }
     Ok(None)

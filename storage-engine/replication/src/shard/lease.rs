@@ -8,7 +8,6 @@ use std::rc::Rc;
 use ashlar_io::{Bug, World};
 use ashlar_store::Blocks;
 
-use crate::in_sync_set::RETRY_DELAY;
 use crate::member::Member;
 use crate::peer::Peer;
 use crate::range_lock::LockMode;
@@ -66,15 +65,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
             match self.call(&member, &lock, member.peer.renew_lease()).await {
                 Ok(()) => self.world.yield_now().await,
-                // The last replica has failed. Only a new takeover can admit its restarted instance.
-                Err(cause) if member.is_unremovable.get() => {
-                    return Err(ShardError::Failed { shard: self.id, cause });
-                }
-                Err(error) => {
-                    self.member_failed(&member, error);
-                    self.check_primary()?;
-                    self.world.sleep(RETRY_DELAY).await;
-                }
+                Err(error) => self.report_and_back_off(&member, error).await?,
             }
         }
     }

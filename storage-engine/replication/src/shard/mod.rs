@@ -37,7 +37,7 @@ pub(crate) use group::ShardGroup;
 pub(crate) use request::Job;
 pub use write::ByteRange;
 
-use crate::in_sync_set::{FailureSink, SetListener};
+use crate::in_sync_set::{FailureSink, RETRY_DELAY, SetListener};
 use crate::member::{Member, Role};
 use crate::membership::{InSyncSet, ReplicaId};
 use crate::peer::{Peer, PeerError};
@@ -315,6 +315,24 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             }
             Role::Out => {}
         }
+    }
+
+    /// Reports the error of a request that must be retried until it succeeds or the replica is removed.
+    ///
+    /// # Errors
+    /// Fails if the shard is demoted or the replica is the last one. Only a takeover can admit its restarted instance.
+    pub(crate) async fn report_and_back_off(
+        &self,
+        member: &Member<P>,
+        cause: PeerError,
+    ) -> Result<(), ShardError> {
+        if member.is_unremovable.get() {
+            return Err(ShardError::Failed { shard: self.id, cause });
+        }
+        self.member_failed(member, cause);
+        self.check_primary()?;
+        self.world.sleep(RETRY_DELAY).await;
+        Ok(())
     }
 
     /// Once a replica that is ahead (see [`Member::is_ahead`]) is in sync, requests the removal of those that are not.
