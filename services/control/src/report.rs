@@ -184,9 +184,23 @@ impl Reports {
     /// Ages all reports, and drops those of removed nodes.
     pub(crate) fn advance(&mut self, elapsed: Duration, exists: impl Fn(NodeId) -> bool) {
         self.nodes.retain(|node, (_, age)| {
-            self.revision += u64::from(*age < STALE_AFTER && *age + elapsed >= STALE_AFTER);
-            *age += elapsed;
+            self.revision += u64::from(add_age(age, elapsed));
             *age < STALE_AFTER || exists(*node)
         });
     }
+
+    /// Ages a report whose successor has arrived but cannot be applied. Ticks alone would keep it fresh for too long on
+    /// a member that is short of CPU time and skips them.
+    pub(crate) fn record_missed_update(&mut self, node: NodeId) {
+        if let Some((_, age)) = self.nodes.get_mut(&node) {
+            self.revision += u64::from(add_age(age, REPORT_INTERVAL));
+        }
+    }
+}
+
+/// Returns whether the report has just become stale.
+fn add_age(age: &mut Duration, elapsed: Duration) -> bool {
+    let was_fresh = *age < STALE_AFTER;
+    *age += elapsed;
+    was_fresh && *age >= STALE_AFTER
 }

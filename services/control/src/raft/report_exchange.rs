@@ -1,7 +1,7 @@
 //! Delivers each node's report to all members (CONTROL C15).
 //!
 //! An update carries the node's summary and the volumes that changed since the previous update. A receiver that has
-//! missed a change requests a full update, and its copy keeps aging until that arrives. Updates are sent only when the
+//! missed a change requests a full update, and its copy ages faster until that arrives. Updates are sent only when the
 //! agent submits a report, so the report of a node whose agent is stuck becomes stale although its member is running.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,7 +89,10 @@ impl ReportExchange {
         let volumes = match self.reports.latest(update.node) {
             _ if update.base.is_none() => Default::default(),
             Some((report, _)) if applied >= update.base => report.volumes.clone(),
-            _ => return false,
+            _ => {
+                self.reports.record_missed_update(update.node);
+                return false;
+            }
         };
         let mut report = NodeReport { summary: update.summary, volumes };
         update.volumes.into_iter().for_each(|(id, volume)| report.set_volume(id, volume));
@@ -157,6 +160,7 @@ mod tests {
 
     use super::*;
     use crate::fixture::id;
+    use crate::report::REPORT_INTERVAL;
 
     const NODE: NodeId = NodeId(Uuid::nil());
     const SENDER: MemberId = MemberId(1);
@@ -192,7 +196,7 @@ mod tests {
         let latest = open(&mut sender, 0..1, None);
         receiver.reports.advance(TICK, |_| true);
         assert!(!receiver.apply(SENDER, latest.clone()));
-        assert_eq!(receiver.reports.latest(NODE).map(|(_, age)| age), Some(TICK));
+        assert_eq!(receiver.reports.latest(NODE).map(|(_, age)| age), Some(TICK + REPORT_INTERVAL));
         assert!(receiver.apply(SENDER, sender.full_update(&latest)) && receiver.apply(SENDER, delayed));
         assert_eq!(receiver.reports.latest(NODE), Some((&sender.sent, Default::default())));
     }
