@@ -212,7 +212,9 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
                     (RequestState::Accepted, Role::Attached) => {
                         shard.member_failed(member, PeerError::Detached)
                     }
-                    (RequestState::Accepted, Role::Joining) => member.is_ahead.set(true),
+                    (RequestState::Accepted, Role::Joining) => {
+                        member.is_ahead.set(!shard.world.bug(Bug::ReadAfterLastReplicaFails))
+                    }
                     _ => {}
                 }
             }

@@ -432,11 +432,6 @@ impl<C: CorePlatform> IoGate<C> {
                 record_latency();
                 return match read {
                     Err(error) => Err(request_failed(&volume, error)),
-                    // The data may come from a joining replica, and include a write that the last in-sync replica lacks
-                    // (D2).
-                    Ok(_) if volume.has_failed.get() && !self.world.bug(Bug::ReadAfterLastReplicaFails) => {
-                        Err(IoError::NotReady)
-                    }
                     Ok(ReadData::Zeroes) => Ok(ShardResponse::Done),
                     Ok(ReadData::Buffer(buffer)) => Ok(ShardResponse::Blocks(buffer)),
                 };
