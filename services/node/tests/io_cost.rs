@@ -8,13 +8,13 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use ashlar_initiator::{Controller, Fua, HostConfig, IoQueue, Payload};
+use ashlar_initiator::{Fua, HostConfig, Payload, Session};
 use ashlar_io::{BLOCK_BYTES, DiskOperation};
 use ashlar_node::config::ConfigSource;
 use ashlar_node::metrics::server::Source as _;
 use ashlar_node::node::Node;
 use ashlar_node::platform::devices;
-use ashlar_nvme::ids::{HostId, Lba, Nqn, Nsid, Qid};
+use ashlar_nvme::ids::{HostId, Lba, Nqn, Nsid};
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::local_cluster_service_client::LocalClusterServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
@@ -25,7 +25,7 @@ use ashlar_proto::v1::{
 use ashlar_reactor::allocations::{self, CountingAllocator};
 use ashlar_reactor::stages::{Direction, Size, Stage};
 use ashlar_reactor::world::{AnyDevice, FileDevice};
-use ashlar_reactor::{CoreId, Cores, CoresConfig, IoBuf};
+use ashlar_reactor::{CoreId, Cores, CoresConfig};
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_tests::cluster::NO_GRAY_FAILURE_DETECTION;
 use ashlar_tests::command::TIMEOUT;
@@ -152,34 +152,35 @@ const ALLOCATION_ROUND: [Load; 6] = [
 ];
 
 /// Runs loads on one I/O queue and reports whether each succeeded. Consecutive commands go to different shards.
+///
+/// The host reconnects like Linux, because a core that stalls for 250 ms closes its connections (PROTOCOL R9). That can
+/// only increase the counts of one round.
 async fn host(
     portal: SocketAddr,
     subsystem: Nqn,
     mut loads: mpsc::Receiver<(Load, oneshot::Sender<bool>)>,
 ) -> Option<()> {
     let config = HostConfig::new(Nqn::parse("nqn.2026-01.io.x:host").ok()?, HostId([7; 16]));
-    let controller = Controller::connect(portal, &subsystem, &config).await.ok()?;
-    let queue = IoQueue::connect(&controller.connector(), Qid(1)).await.ok()?;
+    let session = Session::open(&[portal], subsystem, NSID, config, TIMEOUT).await.ok()?;
     while let Some(((command, count, depth), done)) = loads.recv().await {
         let send = async |index: u64| {
             let lba = Lba(index % EXTENTS * u64::from(EXTENT_BLOCKS) + index / EXTENTS);
-            let write = || queue.write(NSID, lba, 1, Payload::copy_of(&[1; BLOCK_BYTES]), Fua::No);
-            match command {
-                Command::Read => queue.read(NSID, lba, 1, IoBuf::heap(BLOCK_BYTES)).await.is_ok(),
-                Command::Write => write().await.is_ok(),
-                Command::LargeWrite => queue
-                    .write(NSID, lba, 32, Payload::copy_of(&[1; 32 * BLOCK_BYTES]), Fua::No)
-                    .await
-                    .is_ok(),
-                Command::Flush => queue.flush(NSID).await.is_ok(),
-                Command::Commit => write().await.is_ok() && queue.flush(NSID).await.is_ok(),
-            }
+            let write = || session.write(lba, Payload::copy_of(&[1; BLOCK_BYTES]), Fua::No);
+            let result = match command {
+                Command::Read => session.read(lba, BLOCK_BYTES as u32).await.map(drop),
+                Command::Write => write().await,
+                Command::LargeWrite => {
+                    session.write(lba, Payload::copy_of(&[1; 32 * BLOCK_BYTES]), Fua::No).await
+                }
+                Command::Flush => session.flush().await,
+                Command::Commit => write().await.and(session.flush().await),
+            };
+            result.inspect_err(|error| eprintln!("{command:?} failed: {error}")).is_ok()
         };
         let results = stream::iter(0..count).map(send).buffer_unordered(depth);
         done.send(results.fold(true, async |all, is_ok| all && is_ok).await).ok()?;
     }
-    queue.close();
-    controller.shut_down().await.ok()
+    session.close().await.ok()
 }
 
 /// A cluster with a mirrored volume and a connected host.
