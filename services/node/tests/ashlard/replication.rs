@@ -313,9 +313,16 @@ fn recovery_from_a_stale_replica_requires_accepting_data_loss() {
             VolumeServiceClient::new(channel).recover_volume(request).await.map(drop)
         })
     };
-    let is_unreachable =
-        |nodes: &Result<Vec<Node>, Status>| nodes.iter().flatten().any(|node| node.unreachable);
-    eventually("the node with the newest data is unreachable", || members[third].nodes(), is_unreachable);
+    // The leader may not have heard from the restarted node yet.
+    let is_unreachable = |nodes: &Result<Vec<Node>, Status>| {
+        let unreachable = nodes.iter().flatten().filter(|node| node.unreachable);
+        unreachable.map(|node| node.display_name.as_str()).eq([["a", "b", "c"][newest]])
+    };
+    eventually(
+        "only the node with the newest data is unreachable",
+        || members[third].nodes(),
+        is_unreachable,
+    );
     assert_eq!(recover(older, false).expect_err("data loss was not accepted").code(), Code::InvalidArgument);
     assert_eq!(recover(third, true).expect_err("the node has no replica").code(), Code::InvalidArgument);
     recover(older, true).expect("recover from the stale replica");
@@ -405,7 +412,11 @@ fn a_volume_grows_moves_and_is_rebuilt_elsewhere() {
 }
 
 pub(crate) fn drain(member: &Member, node: usize) -> Result<(), Status> {
-    let request = DrainNodeRequest { force: false, name: format!("nodes/{}", ["a", "b", "c"][node]) };
+    drain_with(member, node, false)
+}
+
+fn drain_with(member: &Member, node: usize, force: bool) -> Result<(), Status> {
+    let request = DrainNodeRequest { force, name: format!("nodes/{}", ["a", "b", "c"][node]) };
     api(&member.dir, async |channel| NodeServiceClient::new(channel).drain_node(request).await.map(drop))
 }
 
@@ -439,7 +450,8 @@ fn drain_completes_under_io_and_across_leader_changes() {
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| write_steadily(subsystem, portal, Arc::clone(&written)));
         eventually("a host writes", || written.load(Ordering::Relaxed), |count| *count > 100);
-        drain(&members[2], primary).expect("drain node");
+        // The writer has no path to another node, which blocks an unforced switchover (CONTROL C18).
+        drain_with(&members[2], primary, true).expect("drain node");
         writer.join().expect("the writer stops at the switchover");
     });
     wait_until_drained(&members[primary], primary);

@@ -53,9 +53,8 @@ pub(crate) fn as_host_of<T: Send + 'static, F: Future<Output = T> + 'static>(
     on_core(move || async move {
         let config = HostConfig::new(nqn(HOST), HostId([7; 16]));
         let controller = Controller::connect(portal, &volume, &config).await.ok()?;
-        let queue = std::rc::Rc::new(
-            IoQueue::connect(&controller.connector(), Qid(1)).await.expect("connect I/O queue"),
-        );
+        // The node may remove the subsystem between the two Connect commands.
+        let queue = std::rc::Rc::new(IoQueue::connect(&controller.connector(), Qid(1)).await.ok()?);
         let result = work(std::rc::Rc::clone(&queue)).await;
         queue.close();
         drop(queue);
