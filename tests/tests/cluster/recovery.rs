@@ -132,7 +132,7 @@ fn cluster_recovers_from_one_of_three_members() {
     let stderr = fixture.expect_failure(&["cluster", "remove", "2"], 3);
     assert!(stderr.contains("no longer members: b, c"), "{stderr}");
     assert!(fixture.run(&["pool", "list"]).contains("node unreachable"));
-    assert_eq!(fixture.primary(), 0);
+    wait_until("the surviving node is the primary", || fixture.primary() == 0);
     fixture.run(&[&verify[..], &["check", "--length", "16m"]].concat());
     assert!(fixture.run(&["events", "-n", "1000"]).contains("recovered from one member"));
     // The lost nodes return. Their old membership is void, so they must join as new members.

@@ -10,8 +10,11 @@ const CHANGED_BYTES: u64 = 16 << 20;
 /// CLI options for the overwritten range and for the rest of the volume.
 const RANGES: [[&str; 4]; 2] = [["--offset", "0", "--length", "16m"], ["--offset", "16m", "--length", "48m"]];
 
-fn copied_bytes(fixture: &Fixture) -> u64 {
-    fixture.volume()["blocks"]["copied"].as_u64().expect("counter is a number") * BLOCK_BYTES
+/// Queries the primary itself, because other nodes omit the counter if the primary is slow to respond.
+fn copied_bytes(fixture: &Fixture, primary: usize) -> u64 {
+    let response = fixture.run_on(primary, &["volume", "show", "db", "-o", "json"]);
+    let response: serde_json::Value = serde_json::from_str(&response).expect("parse JSON");
+    response["volumes"][0]["blocks"]["copied"].as_u64().expect("counter is a number") * BLOCK_BYTES
 }
 
 #[test]
@@ -30,13 +33,13 @@ fn resync_copies_only_changed_blocks() {
         .into_iter()
         .find(|node| *node != primary)
         .expect("find the other replica node");
-    let before = copied_bytes(&fixture);
+    let before = copied_bytes(&fixture, primary);
     fixture.node(secondary).crash().expect("kill node");
     verify(&fixture, 0, "write");
     fixture.node(secondary).restart().expect("start process");
     fixture.wait_until_healthy();
     assert_eq!(fixture.primary(), primary, "the counter is only valid on the same primary");
-    let copied = copied_bytes(&fixture) - before;
+    let copied = copied_bytes(&fixture, primary) - before;
     println!("resync copied {copied} bytes; {CHANGED_BYTES} had changed");
     assert!(copied >= CHANGED_BYTES, "resync copied too little: {copied}");
     // Allow 10% for writes that were in doubt at the time of the kill.

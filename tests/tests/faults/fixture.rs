@@ -93,6 +93,8 @@ impl Fixture {
 
     /// Stops the nodes and asserts that all replicas are intact and identical.
     pub(crate) fn stop_and_check(&mut self) {
+        // A replica can be evicted after an earlier health check, as long as hosts are writing.
+        self.wait_until_healthy();
         let volumes = VOLUMES.map(|(name, _)| {
             let uid = self.cluster.volume(name)["uid"].as_str().expect("volume has a UID").to_owned();
             (uid, self.cluster.replica_nodes(name))

@@ -29,7 +29,8 @@ fn process_stall_evicts_no_replica() {
     let writer = writer(&mirror, "2");
     mirror.node.suspend_for(STALL).expect("suspend node");
     assert_writer_succeeds(writer);
-    assert!(mirror.has_health("HEALTHY"));
+    // The first report after the stall can list the writes that were in flight as blocked.
+    mirror.wait_for("HEALTHY");
     let events = succeed(&mut mirror.node.cli(&["events", "-n", "1000", "-o", "json"]));
     assert!(
         !events.contains(EventType::ReplicaOutOfSync.as_str_name()),
@@ -66,7 +67,7 @@ fn duplicate_device_does_not_evict_the_displaced_replica() {
     fs::copy(&one, &other).expect("copy device");
     // Neither of two devices with the same ID can be trusted.
     mirror.node.restart().expect("restart node");
-    assert!(mirror.has_health("UNAVAILABLE"));
+    mirror.wait_for("UNAVAILABLE");
     // The first device is lost. The displaced one is up to date and must still count as in sync.
     // The node is suspended so that it cannot attach the duplicate between the two steps.
     mirror.node.suspend().expect("suspend node");
