@@ -31,6 +31,12 @@ async fn degraded(world: &TestWorld) -> (Mirror, TestVolume) {
     (mirror, volume)
 }
 
+async fn wait_until_joining(world: &TestWorld, volume: &TestVolume) {
+    while shard(volume).0.member(replica(1)).is_none_or(|member| member.role.get() != Role::Joining) {
+        world.sleep(MS / 10).await;
+    }
+}
+
 fn assert_replicas_equal(mirror: &Mirror) {
     for extent in 0..6 {
         for block in 0..16 {
@@ -424,9 +430,7 @@ fn write_that_only_a_joining_replica_accepted_is_hidden_until_the_other_is_remov
         mirror.peers[1].set_behavior(Behavior::Healthy);
         let read = async || shard.read(0, blocks(0, 1)).await.map(first_byte).ok();
         let host = async {
-            while shard.0.member(replica(1)).is_none_or(|member| member.role.get() != Role::Joining) {
-                world.sleep(MS / 10).await;
-            }
+            wait_until_joining(&world, &volume).await;
             // The addition is retried only after the write has failed.
             mirror.membership.outages.set(1);
             mirror.peers[0].set_behavior(Behavior::Stopped);
@@ -442,6 +446,26 @@ fn write_that_only_a_joining_replica_accepted_is_hidden_until_the_other_is_remov
         futures_util::future::join(mirror.resync(&volume, 1), host).await;
         world.sleep(10 * MS).await;
         assert_eq!((mirror.members(), read().await), (vec![replica(1)], Some(9)));
+    });
+}
+
+#[test]
+fn write_that_only_a_joining_replica_accepted_is_undone_if_the_other_recovers() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        let host = async {
+            wait_until_joining(&world, &volume).await;
+            // The addition fails until the write has used up its retries.
+            mirror.membership.outages.set(3);
+            mirror.peers[0].set_behavior(Behavior::TransientErrors(3));
+            let bytes = data(&world, 1, 9).await;
+            shard(&volume).write(0, blocks(0, 1), bytes).await.expect_err("last replica has failed");
+        };
+        futures_util::future::join(mirror.resync(&volume, 1), host).await;
+        world.sleep(100 * MS).await;
+        assert_eq!((mirror.members().len(), mirror.agreed_byte(0, 0)), (2, 2));
     });
 }
 

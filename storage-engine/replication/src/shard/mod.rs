@@ -372,7 +372,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             member.is_unremovable.get()
                 && matches!(*member.failure.borrow(), Some(PeerError::Stopped { .. } | PeerError::Detached))
         };
-        if self.members.borrow().iter().any(has_stopped) && !self.world.bug(Bug::CommitWithoutLastReplica) {
+        let has_diverged = |member: &Rc<Member<P>>| {
+            has_stopped(member) || member.is_ahead.get() && member.role.get().receives_writes()
+        };
+        if self.members.borrow().iter().any(has_diverged) && !self.world.bug(Bug::CommitWithoutLastReplica) {
             return;
         }
         self.committed.set(version);

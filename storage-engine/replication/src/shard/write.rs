@@ -146,6 +146,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 _ => return,
             }
         };
+        // The in-sync replica works again, so those that are ahead of it can be resynced, which releases the watermark.
+        let members = self.members.borrow().clone();
+        for member in members.iter().filter(|member| member.is_ahead.get()) {
+            self.member_failed(member, PeerError::Detached);
+        }
         let UpdateKind::Write { blocks, .. } = &update.kind else { return };
         // `replicate` handles its own failures.
         if without_space != 0 && self.replicate(lock, extent, UpdateKind::Zero(*blocks)).await.is_ok() {
