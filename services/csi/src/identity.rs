@@ -24,23 +24,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(crate) struct Plugin {
     cluster: Arc<Cluster>,
-    mode: PluginMode,
     /// Whether the node plugins report topology labels.
     has_topology: bool,
 }
 
-/// The role of a plugin process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum PluginMode {
-    /// Provisions volumes and controls host access.
-    Controller,
-    /// Connects and mounts volumes on a host.
-    Node,
-}
-
 impl Plugin {
-    pub(crate) fn new(cluster: Arc<Cluster>, mode: PluginMode, has_topology: bool) -> Self {
-        Self { cluster, mode, has_topology }
+    pub(crate) fn new(cluster: Arc<Cluster>, has_topology: bool) -> Self {
+        Self { cluster, has_topology }
     }
 }
 
@@ -60,8 +50,8 @@ impl Identity for Plugin {
     ) -> Result<Response<GetPluginCapabilitiesResponse>, Status> {
         let service = |service_type: service::Type| Type::Service(Service { r#type: service_type.into() });
         let expansion = VolumeExpansion { r#type: volume_expansion::Type::Online.into() };
-        let controller =
-            (self.mode == PluginMode::Controller).then_some(service(service::Type::ControllerService));
+        // All processes must report the same capabilities, whichever services they run (CSI, GetPluginCapabilities).
+        let controller = [service(service::Type::ControllerService)];
         // Without this capability, CreateVolume receives no topology preference.
         let topology = self.has_topology.then_some(service(service::Type::VolumeAccessibilityConstraints));
         let all = controller.into_iter().chain(topology).chain([Type::VolumeExpansion(expansion)]);

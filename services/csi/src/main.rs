@@ -39,7 +39,7 @@ use tracing_subscriber::prelude::*;
 use self::cluster::Cluster;
 use self::controller::Controller;
 use self::host::Linux;
-use self::identity::{Plugin, PluginMode};
+use self::identity::Plugin;
 use self::node::{MultipathPolicy, Node};
 
 /// Container Storage Interface (CSI) plugin for Ashlar. Runs as the controller plugin, or as a node plugin with
@@ -83,8 +83,7 @@ async fn serve(arguments: Arguments) -> Result<(), String> {
     let cluster = Arc::new(Cluster::new(arguments.api));
     let services = match arguments.node {
         None => {
-            let plugin =
-                Plugin::new(Arc::clone(&cluster), PluginMode::Controller, arguments.preferred_topology);
+            let plugin = Plugin::new(Arc::clone(&cluster), arguments.preferred_topology);
             let identity = IdentityServer::new(plugin);
             let mut services = Routes::builder();
             services.add_service(identity).add_service(ControllerServer::new(Controller::new(cluster)));
@@ -99,8 +98,7 @@ async fn serve(arguments: Arguments) -> Result<(), String> {
             };
             let has_topology = !arguments.topology.is_empty();
             let topology = arguments.topology.into_iter().collect();
-            let identity =
-                IdentityServer::new(Plugin::new(Arc::clone(&cluster), PluginMode::Node, has_topology));
+            let identity = IdentityServer::new(Plugin::new(Arc::clone(&cluster), has_topology));
             let node = Arc::new(Node::new((name, topology), Linux::new()?, cluster, multipath_policy));
             tokio::spawn(Arc::clone(&node).run_path_reconciler());
             let mut services = Routes::builder();
