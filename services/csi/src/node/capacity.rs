@@ -6,7 +6,7 @@ use ashlar_proto::v1::Volume;
 use tonic::Status;
 use uuid::Uuid;
 
-use super::{Cluster, Node, POLL_INTERVAL, SHORT_TIMEOUT, find_mount, io_error, volume_id};
+use super::{Cluster, Node, POLL_INTERVAL, SHORT_TIMEOUT, check_required, find_mount, io_error, volume_id};
 use crate::attachment::SUBSYSTEM_NQN_PREFIX;
 use crate::capacity::bounds;
 use crate::condition::condition;
@@ -29,8 +29,8 @@ fn usage((total, available): (u64, u64), unit: Unit) -> VolumeUsage {
 impl<M: Host, C: Cluster> Node<M, C> {
     /// Returns the disk and mount of the volume mounted at `path`.
     fn mounted_volume(&self, id: Uuid, path: &str) -> Result<(Disk, Mount), Status> {
-        let mount_point = self.resolve_path("volume_path", path)?;
         let not_found = || Status::not_found(format!("volume {id} is not mounted at {path}"));
+        let mount_point = self.resolve_path("volume_path", path).map_err(|_| not_found())?;
         let disk = self.disk(id)?.ok_or_else(not_found)?;
         let mounts = self.mounts()?;
         let mount =
@@ -51,6 +51,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
         &self,
         request: NodeGetVolumeStatsRequest,
     ) -> Result<NodeGetVolumeStatsResponse, Status> {
+        check_required(&[("volume_path", !request.volume_path.is_empty())])?;
         let id = volume_id(&request.volume_id)?;
         let (disk, mount) = self.mounted_volume(id, &request.volume_path)?;
         let usage = if mount.is_raw(&disk) {
@@ -86,6 +87,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
         &self,
         request: NodeExpandVolumeRequest,
     ) -> Result<NodeExpandVolumeResponse, Status> {
+        check_required(&[("volume_path", !request.volume_path.is_empty())])?;
         let id = volume_id(&request.volume_id)?;
         let (min, _) = bounds(request.capacity_range)?;
         let _guard = self.locks.try_acquire(&id.to_string())?;

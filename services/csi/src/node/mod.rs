@@ -101,11 +101,15 @@ fn invalid(field: &str, reason: &str) -> Status {
     Status::invalid_argument(format!("{field}: {reason}"))
 }
 
+/// Fails if a field is missing. Call this first, because a missing field takes precedence over an unknown volume.
+fn check_required(fields: &[(&str, bool)]) -> Result<(), Status> {
+    let missing = fields.iter().find(|(_, is_present)| !is_present);
+    missing.map_or(Ok(()), |(field, _)| Err(invalid(field, "required field is missing")))
+}
+
 /// Parses a volume ID. All IDs are UUIDs, so any other value is `NOT_FOUND`.
 fn volume_id(text: &str) -> Result<Uuid, Status> {
-    if text.is_empty() {
-        return Err(invalid("volume_id", "required field is missing"));
-    }
+    check_required(&[("volume_id", !text.is_empty())])?;
     Uuid::parse_str(text).map_err(|_| Status::not_found(format!("volume {text} not found")))
 }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use tonic::Status;
 
-use super::{Cluster, Node, SHORT_TIMEOUT, find_mount, invalid, io_error, volume_id};
+use super::{Cluster, Node, SHORT_TIMEOUT, check_required, find_mount, io_error, volume_id};
 use crate::access;
 use crate::attachment::Attachment;
 use crate::host::{Host, Mount, MountPointKind};
@@ -24,12 +24,19 @@ fn is_kubelet_mount(mount_point: &Path) -> bool {
 
 impl<M: Host, C: Cluster> Node<M, C> {
     pub(super) async fn publish(&self, request: NodePublishVolumeRequest) -> Result<(), Status> {
+        check_required(&[
+            ("target_path", !request.target_path.is_empty()),
+            ("volume_capability", request.volume_capability.is_some()),
+        ])?;
         let id = volume_id(&request.volume_id)?;
+        if request.staging_target_path.is_empty() {
+            return Err(Status::failed_precondition(
+                "staging_target_path: not set; call NodeStageVolume first",
+            ));
+        }
         let staged = self.resolve_path("staging_target_path", &request.staging_target_path)?;
         let target = self.resolve_path("target_path", &request.target_path)?;
-        let Some(capability) = request.volume_capability else {
-            return Err(invalid("volume_capability", "required field is missing"));
-        };
+        let capability = request.volume_capability.unwrap_or_default();
         access::sharing(&capability)?;
         let mode = capability.access_mode.map(|mode| mode.mode());
         let is_read_only = request.readonly || mode == Some(Mode::SingleNodeReaderOnly);

@@ -8,7 +8,8 @@ use tonic::Status;
 use uuid::Uuid;
 
 use super::{
-    Cluster, MultipathPolicy, Node, POLL_INTERVAL, SHORT_TIMEOUT, find_mount, invalid, io_error, volume_id,
+    Cluster, MultipathPolicy, Node, POLL_INTERVAL, SHORT_TIMEOUT, check_required, find_mount, io_error,
+    volume_id,
 };
 use crate::access;
 use crate::attachment::{Attachment, SUBSYSTEM_NQN_PREFIX};
@@ -26,6 +27,10 @@ const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<M: Host, C: Cluster> Node<M, C> {
     pub(super) async fn stage(&self, request: NodeStageVolumeRequest) -> Result<(), Status> {
+        check_required(&[
+            ("staging_target_path", !request.staging_target_path.is_empty()),
+            ("volume_capability", request.volume_capability.is_some()),
+        ])?;
         let id = volume_id(&request.volume_id)?;
         let _guard = self.locks.try_acquire(&id.to_string())?;
         self.stage_locked(id, request).await
@@ -34,9 +39,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
     /// Stages a volume. The caller must hold the volume's operation lock.
     pub(super) async fn stage_locked(&self, id: Uuid, request: NodeStageVolumeRequest) -> Result<(), Status> {
         let mount_point = self.resolve_path("staging_target_path", &request.staging_target_path)?;
-        let Some(capability) = request.volume_capability else {
-            return Err(invalid("volume_capability", "required field is missing"));
-        };
+        let capability = request.volume_capability.unwrap_or_default();
         access::sharing(&capability)?;
         let attachment = Attachment::from_context(&request.publish_context)?;
         let connection = ConnectionParameters::from_context(&request.volume_context)?;

@@ -436,3 +436,55 @@ async fn node_info_reports_configured_topology() {
         reported_topology(&[("topology.kubernetes.io/zone", "a")]).await.expect("topology is reported");
     assert_eq!(zone.segments["topology.kubernetes.io/zone"], "a");
 }
+
+#[tokio::test]
+async fn missing_field_takes_precedence_over_unknown_volume() {
+    let node = node(&FakeHost::new(ID));
+    let (id, path) = (|| "unknown".to_owned(), || TARGET.to_owned());
+    let mut results = Vec::new();
+    for (path, volume_capability) in [(String::new(), capability(EXT4)), (path(), None)] {
+        let stage = NodeStageVolumeRequest {
+            volume_id: id(),
+            staging_target_path: path.clone(),
+            volume_capability: volume_capability.clone(),
+            ..Default::default()
+        };
+        let publish = NodePublishVolumeRequest {
+            volume_id: id(),
+            target_path: path,
+            volume_capability,
+            ..Default::default()
+        };
+        results.extend([node.stage(stage).await, node.publish(publish).await]);
+    }
+    results.extend([
+        node.unstage(NodeUnstageVolumeRequest { volume_id: id(), ..Default::default() }).await,
+        node.unpublish(NodeUnpublishVolumeRequest { volume_id: id(), ..Default::default() }).await,
+        node.stats(NodeGetVolumeStatsRequest { volume_id: id(), ..Default::default() }).await.map(drop),
+        node.expand(NodeExpandVolumeRequest { volume_id: id(), ..Default::default() }).await.map(drop),
+    ]);
+    let codes: Vec<_> = results.into_iter().map(|result| result.map_err(|status| status.code())).collect();
+    assert_eq!(codes, [Err(Code::InvalidArgument); 8]);
+
+    let unstaged = NodePublishVolumeRequest {
+        volume_id: ID.to_string(),
+        target_path: path(),
+        volume_capability: capability(EXT4),
+        ..Default::default()
+    };
+    assert_eq!(node.publish(unstaged).await.map_err(|status| status.code()), Err(Code::FailedPrecondition));
+}
+
+#[tokio::test]
+async fn volume_is_not_found_at_a_path_where_it_is_not_mounted() {
+    let fake = FakeHost::new(ID);
+    for method in ["NodeStageVolume", "NodePublishVolume"] {
+        call(&fake, method, ID, EXT4).await.expect("mount volume");
+    }
+    for method in ["NodeGetVolumeStats", "NodeExpandVolume"] {
+        for path in ["/kubelet/other", "some/path"] {
+            let result = call_on(&node(&fake), method, ID, EXT4, path).await;
+            assert_eq!(result.map_err(|status| status.code()), Err(Code::NotFound), "{method} at {path}");
+        }
+    }
+}
