@@ -42,6 +42,7 @@ node:
 
 # Topology keys for placing a volume near its first pod: [zone] or [region, zone]. Requires Kubernetes 1.35 or newer,
 # the topology.kubernetes.io/* labels on every Kubernetes node, and matching labels on the storage nodes.
+# Also enables storage capacity tracking.
 topology: []
 
 # StorageClasses to create. See docs/reference/csi.md for `parameters`. Optional keys and their defaults:

@@ -45,6 +45,14 @@ test('packaged chart contains the rules, alerts and dashboards from ops', () => 
   assert.deepEqual(Object.fromEntries(maps.flatMap(({ data }) => Object.entries(data))), Object.fromEntries(expected));
 });
 
+test('capacity is tracked only with topology keys', () => {
+  for (const [values, isTracked] of [['image=x', false], ['image=x,topology={zone}', true]]) {
+    const text = render('--set', values);
+    assert.equal(objects(text).find(({ kind }) => kind === 'CSIDriver').spec.storageCapacity, isTracked);
+    assert.equal(text.includes('--enable-capacity'), isTracked);
+  }
+});
+
 test('unknown values are rejected', () => {
   // Every object that lists properties must forbid others. Objects without a list are passed through to Kubernetes.
   const open = [];

@@ -59,12 +59,12 @@ spec:
             # Cap the backoff so that provisioning resumes soon after an outage.
             - --retry-interval-max=30s
             - --default-fstype=ext4
-            - --enable-capacity
-            # Make this Deployment the owner of the CSIStorageCapacity objects.
-            - --capacity-ownerref-level=2
             # Volumes have no mutable parameters.
             - --feature-gates=VolumeAttributesClass=false
             {{- if .Values.topology }}
+            - --enable-capacity
+            # Make this Deployment the owner of the CSIStorageCapacity objects.
+            - --capacity-ownerref-level=2
             # With immediate binding there is no pod yet, so pass no topology preference.
             - --immediate-topology=false
             {{- end }}

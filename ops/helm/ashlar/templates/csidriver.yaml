@@ -8,6 +8,6 @@ spec:
   attachRequired: true
   podInfoOnMount: false
   fsGroupPolicy: File
-  # Let the scheduler use the capacity that the provisioner reports.
-  storageCapacity: true
+  # Without topology keys, the provisioner deletes its own CSIStorageCapacity objects, which delays scheduling.
+  storageCapacity: {{ not (empty .Values.topology) }}
   volumeLifecycleModes: [Persistent]

@@ -71,6 +71,7 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [get, create, update]
+  {{- if .Values.topology }}
   # Capacity tracking, including looking up the owner of the capacity objects.
   - apiGroups: [storage.k8s.io]
     resources: [csistoragecapacities]
@@ -81,6 +82,7 @@ rules:
   - apiGroups: [apps]
     resources: [replicasets]
     verbs: [get]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

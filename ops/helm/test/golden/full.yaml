@@ -423,11 +423,11 @@ spec:
             # Cap the backoff so that provisioning resumes soon after an outage.
             - --retry-interval-max=30s
             - --default-fstype=ext4
+            # Volumes have no mutable parameters.
+            - --feature-gates=VolumeAttributesClass=false
             - --enable-capacity
             # Make this Deployment the owner of the CSIStorageCapacity objects.
             - --capacity-ownerref-level=2
-            # Volumes have no mutable parameters.
-            - --feature-gates=VolumeAttributesClass=false
             # With immediate binding there is no pod yet, so pass no topology preference.
             - --immediate-topology=false
           env:
@@ -542,7 +542,7 @@ spec:
   attachRequired: true
   podInfoOnMount: false
   fsGroupPolicy: File
-  # Let the scheduler use the capacity that the provisioner reports.
+  # Without topology keys, the provisioner deletes its own CSIStorageCapacity objects, which delays scheduling.
   storageCapacity: true
   volumeLifecycleModes: [Persistent]
 

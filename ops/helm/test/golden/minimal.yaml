@@ -125,16 +125,6 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [get, create, update]
-  # Capacity tracking, including looking up the owner of the capacity objects.
-  - apiGroups: [storage.k8s.io]
-    resources: [csistoragecapacities]
-    verbs: [get, list, watch, create, update, delete]
-  - apiGroups: ['']
-    resources: [pods]
-    verbs: [get]
-  - apiGroups: [apps]
-    resources: [replicasets]
-    verbs: [get]
 ---
 # Source: ashlar/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -358,9 +348,6 @@ spec:
             # Cap the backoff so that provisioning resumes soon after an outage.
             - --retry-interval-max=30s
             - --default-fstype=ext4
-            - --enable-capacity
-            # Make this Deployment the owner of the CSIStorageCapacity objects.
-            - --capacity-ownerref-level=2
             # Volumes have no mutable parameters.
             - --feature-gates=VolumeAttributesClass=false
           env:
@@ -453,6 +440,6 @@ spec:
   attachRequired: true
   podInfoOnMount: false
   fsGroupPolicy: File
-  # Let the scheduler use the capacity that the provisioner reports.
-  storageCapacity: true
+  # Without topology keys, the provisioner deletes its own CSIStorageCapacity objects, which delays scheduling.
+  storageCapacity: false
   volumeLifecycleModes: [Persistent]
