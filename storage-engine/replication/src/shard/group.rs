@@ -9,6 +9,7 @@ use ashlar_store::qos::TokenBucket;
 
 use super::flush::FlushBatch;
 use super::request::RequestPool;
+use super::watchdog::WatchdogClock;
 use super::{Limits, ShardState};
 use crate::dirty::DirtySet;
 use crate::range_lock::RangeLockTable;
@@ -41,6 +42,7 @@ pub(crate) struct ShardGroup<W: World, P> {
     /// Whether any shard has learned that another primary took over.
     pub(crate) is_demoted: Cell<bool>,
     pub(super) watchdog_running: Cell<bool>,
+    pub(super) watchdog_clock: Cell<WatchdogClock>,
     pub(super) flush_timer_running: Cell<bool>,
     pub(super) spare_flush_batches: RefCell<Vec<Rc<FlushBatch>>>,
 }
@@ -58,6 +60,7 @@ impl<W: World, P> ShardGroup<W, P> {
             dirty: RefCell::default(),
             is_demoted: Cell::new(false),
             watchdog_running: Cell::new(false),
+            watchdog_clock: Cell::default(),
             flush_timer_running: Cell::new(false),
             spare_flush_batches: RefCell::default(),
         })

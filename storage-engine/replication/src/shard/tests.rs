@@ -187,6 +187,7 @@ fn process_stall_does_not_time_out_replicas() {
         world.sleep(500 * MS).await;
         world.stall(60_000 * MS);
         while done.get().is_none() {
+            assert!(volume.symptoms(Duration::from_secs(5)).blocking.is_empty());
             world.sleep(100 * MS).await;
         }
         assert_eq!(mirror.members().len(), 2);

@@ -14,6 +14,21 @@ use crate::peer::{Peer, PeerError};
 use crate::range_lock::{MemberBits, RangeLock};
 use crate::shard::{ShardGroup, ShardState};
 
+/// Detects that this core was stalled (process stopped, machine suspended). That time does not count against replicas.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct WatchdogClock {
+    /// The latest time at which the sleeping watchdog wakes up unless the core stalls.
+    deadline: Option<Instant>,
+    /// The end of the last stall.
+    resumed_at: Instant,
+}
+
+impl WatchdogClock {
+    fn resumed_at(self, now: Instant) -> Instant {
+        if self.deadline.is_some_and(|deadline| now > deadline) { now } else { self.resumed_at }
+    }
+}
+
 impl<W: World, P: Peer<W>> ShardGroup<W, P> {
     /// Records that the owner of `lock` is waiting for `members`, until [`RangeLock::clear_pending`].
     #[inline]
@@ -33,16 +48,15 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
         let (interval_min, interval_max) = (timeout / 8, timeout / 4);
         let task = async move {
             let mut interval = interval_max;
-            // Time during which this core was stalled (process stopped, machine suspended) does not count toward the
-            // timeout.
-            let mut resumed_at = Instant::from_ns(0);
             loop {
-                let due = world.now() + interval;
-                world.sleep(interval).await;
-                if world.now().since(due) > interval_min {
-                    resumed_at = world.now();
+                if let Some(group) = weak.upgrade() {
+                    let deadline = Some(world.now() + interval + interval_min);
+                    group.watchdog_clock.update(|clock| WatchdogClock { deadline, ..clock });
                 }
+                world.sleep(interval).await;
                 let Some(group) = weak.upgrade() else { return };
+                let resumed_at = group.watchdog_clock.get().resumed_at(world.now());
+                group.watchdog_clock.set(WatchdogClock { deadline: None, resumed_at });
                 let Some(oldest) = group.locks.oldest_wait() else {
                     group.watchdog_running.set(false);
                     return;
@@ -69,6 +83,9 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
         mut visit: impl FnMut(&Rc<ShardState<W, P>>, &Rc<Member<P>>),
     ) {
         let now = self.world.now();
+        if now.since(self.watchdog_clock.get().resumed_at(now)) < self.limits.replica_timeout {
+            return;
+        }
         let timeout_ns = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);
         let late = self.locks.pending_since(Instant::from_ns(now.as_ns().saturating_sub(timeout_ns)));
         for (slot, late) in late {
