@@ -124,7 +124,8 @@ impl<P: Platform> Engine<P> {
         let segments =
             self.metadata.update(move |state| state.reassign_replicas(device, &lost, &usable)).await?;
         let segments = segments.ok_or(EngineError::DeviceInUse(device))?;
-        // An import must know that the device is stale before its shards are created elsewhere (PROTOCOL R22).
+        // An import must know that the device is stale before its shards are created elsewhere (PROTOCOL R22). The
+        // updated state already allows that, so the lock must be held. Backup writes time out, which bounds the wait.
         self.wait_for_backup().await;
         if self.claim_rules()?.removed.contains(&device) {
             tracing::warn!(%device, "marked missing device as lost; rebuilding its data within its pool");
