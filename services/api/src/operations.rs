@@ -84,8 +84,11 @@ impl Api {
         degraded.retain(has_out_of_sync_replicas);
         self.add_live_status(&mut degraded).await;
         all.extend(degraded.iter().filter_map(sync_operation));
-        let rebalance = self.plane.query(|view| rebalance::operation(view, &all)).await?;
-        all.extend(rebalance);
+        let rebalance = self
+            .plane
+            .query(|view| [rebalance::operation(view, &all), rebalance::primary_operation(view)])
+            .await?;
+        all.extend(rebalance.into_iter().flatten());
         all.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(all)
     }

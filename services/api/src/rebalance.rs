@@ -1,8 +1,8 @@
-//! The settings and the operation of automatic rebalancing (CONTROL C22).
+//! The settings and the operations of automatic rebalancing (CONTROL C22).
 
 use std::collections::BTreeSet;
 
-use ashlar_control::reconcile::rebalance::{self, Progress};
+use ashlar_control::reconcile::rebalance::{self, PrimaryProgress, Progress};
 use ashlar_control::state::{MoveStage, RebalanceUpdate};
 use ashlar_control::{ClusterView, Command};
 use ashlar_proto::reason::Reason;
@@ -35,6 +35,19 @@ pub(crate) fn operation(view: ClusterView<'_>, others: &[Operation]) -> Option<O
         bytes_per_second,
         remaining: seconds.map(|seconds| prost_types::Duration { seconds, nanos: 0 }),
         blocked_reason: blocked.map(|blocker| blocker.to_string()).unwrap_or_default(),
+        ..Operation::default()
+    })
+}
+
+/// Returns the operation for the primaries that are due to move, if there are any.
+pub(crate) fn primary_operation(view: ClusterView<'_>) -> Option<Operation> {
+    let PrimaryProgress { switchovers, remaining } = rebalance::primary_progress(view)?;
+    Some(Operation {
+        name: "operations/rebalance-primaries".to_owned(),
+        r#type: OperationType::RebalancePrimaries.into(),
+        message: format!("rebalancing primaries; volumes to switch over: {switchovers}"),
+        remaining: remaining.ok().and_then(|remaining| remaining.try_into().ok()),
+        blocked_reason: remaining.err().map(|blocker| blocker.to_string()).unwrap_or_default(),
         ..Operation::default()
     })
 }

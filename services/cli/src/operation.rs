@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
-use ashlar_proto::v1::{GetOperationRequest, ListOperationsRequest, ListOperationsResponse, Operation};
+use ashlar_proto::v1::{
+    GetOperationRequest, ListOperationsRequest, ListOperationsResponse, Operation, OperationType,
+};
 use clap::{Args, Subcommand};
 
 use crate::api::ApiArgs;
@@ -120,7 +122,10 @@ pub(crate) fn wait(
 /// Renders an operation's description, ID and progress.
 pub(crate) fn render(operation: &Operation) -> String {
     let id = operation.name.trim_start_matches(COLLECTION);
-    let mut text = format!("{}\n  {id}  {} left", operation.message, format_bytes(operation.remaining_bytes));
+    let mut text = format!("{}\n  {id}", operation.message);
+    if operation.r#type() != OperationType::RebalancePrimaries {
+        text.push_str(&format!("  {} left", format_bytes(operation.remaining_bytes)));
+    }
     if let Some(total) = operation.total_bytes {
         text.push_str(&format!(" of {}", format_bytes(total)));
     }

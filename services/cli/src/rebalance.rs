@@ -99,7 +99,10 @@ fn status(node: &ApiArgs, format: Format) -> Outcome<String> {
     let settings = response.into_inner().settings.unwrap_or_default();
     let mut operations = operation::fetch_all(node, action)?;
     operations.retain(|operation| {
-        matches!(operation.r#type(), OperationType::Rebalance | OperationType::RebalanceDevices)
+        matches!(
+            operation.r#type(),
+            OperationType::Rebalance | OperationType::RebalanceDevices | OperationType::RebalancePrimaries
+        )
     });
     if format == Format::Structured {
         let operations = operations.iter().map(output::message).collect::<Outcome<Vec<_>>>()?;

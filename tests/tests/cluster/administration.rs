@@ -189,6 +189,6 @@ fn cli_replaces_a_device() {
     assert!(remaining.len() == 1 && remaining[0] != old, "{remaining:?}");
     assert!(fixture.run(&["device", "show", &remaining[0]]).contains("healthy"));
     fixture.expect_failure(&["device", "show", &old], 3);
-    assert_eq!(fixture.run(&["operation", "list"]), "");
+    assert!(!fixture.run(&["operation", "list"]).contains("remove-"));
     fixture.expect_failure(&["operation", "watch", &format!("remove-{old}")], 3);
 }

@@ -19,6 +19,7 @@ mod primaries;
 mod replicas;
 
 pub(super) use primaries::PrimaryBalancer;
+pub use primaries::{PrimaryProgress, primary_progress};
 pub(super) use replicas::ReplicaBalancer;
 pub use replicas::{Blocker, Progress, progress};
 

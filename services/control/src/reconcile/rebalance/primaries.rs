@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::Blocker;
 use super::constraints::is_healthy;
 use crate::command::{PrimaryChange, PrimaryChangeCause};
 use crate::ids::{IdGenerator, NodeId, VolumeId};
 use crate::reconcile::candidates::Candidates;
 use crate::reconcile::classifier::Classifier;
 use crate::reconcile::runner::{Plan, Reconciler};
-use crate::state::{Primary, SchedulingState};
+use crate::state::{EventKind, Primary, SchedulingState};
 use crate::{ClusterView, Command};
 
 /// Maximum number of switchovers per pass. Each pauses a volume's I/O briefly, and none is urgent.
@@ -36,12 +37,7 @@ impl Reconciler for PrimaryBalancer {
     const INTERVAL: Duration = Duration::from_secs(3);
 
     fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, _: &mut IdGenerator) -> Plan {
-        let state = view.state;
-        let ready = state
-            .nodes
-            .iter()
-            .filter(|(id, node)| view.is_live(**id) && node.scheduling == SchedulingState::Ready);
-        let nodes = ready.map(|(&node, known)| (node, Primary { node, instance: known.instance })).collect();
+        let (state, nodes) = (view.state, ready_nodes(view));
         if self.nodes != nodes {
             (self.nodes, self.last_change) = (nodes, elapsed);
         }
@@ -50,14 +46,11 @@ impl Reconciler for PrimaryBalancer {
         if state.rebalance.is_paused || !state.replica_moves.is_empty() {
             return Plan::default();
         }
-        let mut load: BTreeMap<NodeId, u32> = self.nodes.keys().map(|node| (*node, 0)).collect();
-        for primary in state.volumes.values().filter_map(|volume| volume.primary) {
-            load.entry(primary.node).and_modify(|count| *count += 1);
-        }
-        let is_uneven = load.values().max().zip(load.values().min()).is_some_and(|(max, min)| max - min >= 2);
-        let mut plan = Plan { is_waiting: is_uneven, ..Plan::default() };
-        if is_uneven && elapsed >= self.last_change + Duration::from_secs(state.rebalance.delay_s.into()) {
-            let moves = self.plan_moves(view, load);
+        let Some(load) = uneven_load(view, &self.nodes) else { return Plan::default() };
+        let mut plan = Plan { is_waiting: true, ..Plan::default() };
+        if elapsed >= self.last_change + Duration::from_secs(state.rebalance.delay_s.into()) {
+            let was_tried = |volume, to| self.attempts.contains_key(&(volume, to));
+            let moves = Vec::from_iter(plan_moves(view, &self.nodes, load, was_tried).take(SWITCHOVERS_MAX));
             self.attempts
                 .extend(moves.iter().filter_map(|change| Some(((change.volume, change.primary?), elapsed))));
             if !moves.is_empty() {
@@ -69,38 +62,96 @@ impl Reconciler for PrimaryBalancer {
     }
 }
 
-impl PrimaryBalancer {
-    /// Plans switchovers, each time between the two nodes whose loads differ most.
-    fn plan_moves(&self, view: ClusterView<'_>, mut load: BTreeMap<NodeId, u32>) -> Vec<PrimaryChange> {
-        let (state, classifier) = (view.state, Classifier::new(view));
-        let gain = |load: &BTreeMap<NodeId, u32>, from, to| {
-            load.get(&from)?.checked_sub(*load.get(&to)?).filter(|difference| *difference >= 2)
-        };
-        let mut options = Vec::new();
-        for (&id, volume) in &state.volumes {
-            let Some(Primary { node: from, .. }) = volume.primary else { continue };
-            let nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool));
-            let lighter: BTreeSet<_> = nodes.filter(|to| gain(&load, from, *to).is_some()).collect();
-            if lighter.is_empty() || !volume.segments.iter().all(|segment| is_healthy(view, volume, segment))
-            {
-                continue;
+/// The remaining work of rebalancing primaries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PrimaryProgress {
+    /// Number of primaries that have yet to move.
+    pub switchovers: usize,
+    /// Estimated time until they have moved, including the rest of the delay, or the reason that none moves.
+    pub remaining: Result<Duration, Blocker>,
+}
+
+/// Returns the progress of rebalancing primaries, if any can move. Only the leader has the reconciler's timers, so they
+/// are estimated from the event log.
+pub fn primary_progress(view: ClusterView<'_>) -> Option<PrimaryProgress> {
+    let (state, nodes) = (view.state, ready_nodes(view));
+    let load = uneven_load(view, &nodes).filter(|_| state.replica_moves.is_empty())?;
+    let (mut delay, mut tried) = (Duration::ZERO, BTreeSet::new());
+    for event in state.events.values() {
+        let age = Duration::from_millis(view.now_ms.saturating_sub(event.timestamp_ms));
+        match &event.kind {
+            EventKind::Node { .. } => {
+                delay = Duration::from_secs(state.rebalance.delay_s.into()).saturating_sub(age);
             }
-            let targets = Candidates::new(&classifier, id, volume).rebalance_targets();
-            let targets =
-                targets.iter().filter(|to| lighter.contains(to)).filter_map(|to| self.nodes.get(to));
-            let untried = targets.filter(|to| !self.attempts.contains_key(&(id, **to)));
-            options.extend(untried.map(|to| (id, volume.primary_epoch, from, *to)));
+            EventKind::Primary { volume, to: Some(to), cause: PrimaryChangeCause::Rebalance, .. }
+                if age < RETRY_AFTER =>
+            {
+                tried.insert((volume.id, to.clone()));
+            }
+            _ => {}
         }
-        let next = || {
-            let useful = options
-                .iter()
-                .filter_map(|option @ (_, _, from, to)| Some((gain(&load, *from, to.node)?, *option)));
-            let (_, (volume, epoch, from, to)) = useful.max()?;
-            options.retain(|(other, ..)| *other != volume);
-            *load.get_mut(&from)? -= 1;
-            *load.get_mut(&to.node)? += 1;
-            Some(PrimaryChange { volume, epoch, primary: Some(to), cause: PrimaryChangeCause::Rebalance })
-        };
-        std::iter::from_fn(next).take(SWITCHOVERS_MAX).collect()
     }
+    let was_tried = |volume, to: Primary| tried.contains(&(volume, state.node_name(to.node)));
+    let switchovers = plan_moves(view, &nodes, load, was_tried).count();
+    let passes = u32::try_from(switchovers.div_ceil(SWITCHOVERS_MAX)).unwrap_or(u32::MAX);
+    let remaining = match state.rebalance.is_paused {
+        true => Err(Blocker::Paused),
+        false => Ok(delay + PrimaryBalancer::INTERVAL * passes),
+    };
+    (switchovers > 0).then_some(PrimaryProgress { switchovers, remaining })
+}
+
+/// Returns the live, uncordoned nodes with their current processes.
+fn ready_nodes(view: ClusterView<'_>) -> BTreeMap<NodeId, Primary> {
+    let nodes = view.state.nodes.iter();
+    let ready = nodes.filter(|(id, node)| view.is_live(**id) && node.scheduling == SchedulingState::Ready);
+    ready.map(|(&node, known)| (node, Primary { node, instance: known.instance })).collect()
+}
+
+/// Returns the number of primaries on each of `nodes`, unless no two differ by more than one.
+fn uneven_load(view: ClusterView<'_>, nodes: &BTreeMap<NodeId, Primary>) -> Option<BTreeMap<NodeId, u32>> {
+    let mut load: BTreeMap<NodeId, u32> = nodes.keys().map(|node| (*node, 0)).collect();
+    for primary in view.state.volumes.values().filter_map(|volume| volume.primary) {
+        load.entry(primary.node).and_modify(|count| *count += 1);
+    }
+    (load.values().max()? - load.values().min()? >= 2).then_some(load)
+}
+
+/// Plans switchovers, each time between the two nodes whose loads differ most.
+fn plan_moves(
+    view: ClusterView<'_>,
+    nodes: &BTreeMap<NodeId, Primary>,
+    mut load: BTreeMap<NodeId, u32>,
+    was_tried: impl Fn(VolumeId, Primary) -> bool,
+) -> impl Iterator<Item = PrimaryChange> {
+    let (state, classifier) = (view.state, Classifier::new(view));
+    let gain = |load: &BTreeMap<NodeId, u32>, from, to| {
+        load.get(&from)?.checked_sub(*load.get(&to)?).filter(|difference| *difference >= 2)
+    };
+    // Grouped by source and destination, so that the cost of a step does not depend on the number of volumes.
+    let mut options = BTreeMap::<(NodeId, Primary), BTreeMap<VolumeId, u32>>::new();
+    for (&id, volume) in &state.volumes {
+        let Some(Primary { node: from, .. }) = volume.primary else { continue };
+        let replica_nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool));
+        let lighter: BTreeSet<_> = replica_nodes.filter(|to| gain(&load, from, *to).is_some()).collect();
+        if lighter.is_empty() || !volume.segments.iter().all(|segment| is_healthy(view, volume, segment)) {
+            continue;
+        }
+        let targets = Candidates::new(&classifier, id, volume).rebalance_targets();
+        let targets = targets.iter().filter(|to| lighter.contains(to)).filter_map(|to| nodes.get(to));
+        for to in targets.filter(|to| !was_tried(id, **to)) {
+            options.entry((from, *to)).or_default().insert(id, volume.primary_epoch);
+        }
+    }
+    std::iter::from_fn(move || {
+        let useful = options.iter().filter_map(|(&(from, to), volumes)| {
+            let (&volume, &epoch) = volumes.last_key_value()?;
+            Some((gain(&load, from, to.node)?, volume, epoch, from, to))
+        });
+        let (_, volume, epoch, from, to) = useful.max()?;
+        options.values_mut().for_each(|volumes| _ = volumes.remove(&volume));
+        *load.get_mut(&from)? -= 1;
+        *load.get_mut(&to.node)? += 1;
+        Some(PrimaryChange { volume, epoch, primary: Some(to), cause: PrimaryChangeCause::Rebalance })
+    })
 }

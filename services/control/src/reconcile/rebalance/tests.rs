@@ -365,10 +365,16 @@ fn primaries_return_once_to_a_node_that_was_down() {
     };
     model.pause(true);
     assert_eq!(outage(&mut model)[0], 0);
+    let progress = |model: &Model| super::primary_progress(model.view());
+    let paused = progress(&model).expect("primaries can move");
+    assert_eq!((paused.switchovers, paused.remaining), (2, Err(super::Blocker::Paused)));
     model.pause(false);
+    assert!(progress(&model).is_some_and(|progress| progress.remaining.is_ok_and(|eta| !eta.is_zero())));
     assert_eq!(outage(&mut model), [2, 2, 2]);
+    assert_eq!(progress(&model), None);
     let returned: usize = (0..5).map(|_| outage(&mut model)[0]).sum();
     assert!(returned <= 2, "a flapping node got the same volume twice");
+    assert_eq!((model.primary_counts()[0], progress(&model)), (0, None), "no switchover is due");
 }
 
 #[test]
