@@ -35,6 +35,12 @@ pub const BACKUP_BYTES_MAX: usize = 1 << 30;
 /// Maximum volume size in bytes.
 pub const VOLUME_BYTES_MAX: u64 = 512 << 40;
 
+/// The volume label that holds the name of a Kubernetes PersistentVolumeClaim.
+pub const PVC_NAME_LABEL: &str = "pvc-name";
+
+/// The volume label that holds the namespace of that claim.
+pub const PVC_NAMESPACE_LABEL: &str = "pvc-namespace";
+
 /// Maximum number of voters. More would slow every commit, and three simultaneous failures are rare.
 pub const VOTERS_MAX: usize = 5;
 

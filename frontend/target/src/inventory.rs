@@ -1,6 +1,6 @@
 //! Immutable description of the exported subsystems and portals, shared by all cores and replaced as a whole.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -68,11 +68,20 @@ pub struct Namespace {
     pub ana_state: AnaState,
 }
 
+/// What a host may do with the namespaces of a subsystem.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Permission {
+    /// All commands.
+    ReadWrite,
+    /// The namespaces are write protected for this host (NVME N6).
+    ReadOnly,
+}
+
 /// The hosts allowed to connect to a subsystem. The default denies all hosts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostAccess {
     /// Only the listed host NQNs.
-    Listed(BTreeSet<Nqn>),
+    Listed(BTreeMap<Nqn, Permission>),
     /// Any host: only by explicit configuration (`allow_any_host`).
     Any,
 }
@@ -80,16 +89,21 @@ pub enum HostAccess {
 impl HostAccess {
     /// Returns whether `host` may connect.
     pub fn allows(&self, host: &Nqn) -> bool {
+        self.permission(host).is_some()
+    }
+
+    /// Returns the permission of `host`, or `None` if it may not connect.
+    pub fn permission(&self, host: &Nqn) -> Option<Permission> {
         match self {
-            HostAccess::Listed(hosts) => hosts.contains(host),
-            HostAccess::Any => true,
+            HostAccess::Listed(hosts) => hosts.get(host).copied(),
+            HostAccess::Any => Some(Permission::ReadWrite),
         }
     }
 }
 
 impl Default for HostAccess {
     fn default() -> Self {
-        HostAccess::Listed(BTreeSet::new())
+        HostAccess::Listed(BTreeMap::new())
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_nvme::ids::{DISCOVERY_NQN, Nguid, Nsid};
 use ashlar_reactor::CoreId;
-use ashlar_target::inventory::{AnaState, HostAccess};
+use ashlar_target::inventory::{AnaState, HostAccess, Permission};
 use ashlar_target::limits::Limits;
 use ashlar_target::target::{ChangeError, NewNamespace, NewSubsystem};
 use fixture::backend::{Disk, DiskOpener};
@@ -136,6 +136,45 @@ fn hosts_that_are_not_allowed_are_denied() {
     assert_eq!(response.status(), CONNECT_INVALID_HOST);
     admin.expect_closed();
     connected.admin.drain();
+    fixture.stop();
+}
+
+#[test]
+fn read_only_host_cannot_modify_the_namespace() {
+    const WRITE_PROTECTED: u16 = 0x020;
+    const FAILED_FUSED: u16 = 0x009;
+    let (fixture, writer, mut old_io) = Fixture::with_io(1);
+    fixture.block_on(|target| async move {
+        let host = ashlar_nvme::ids::Nqn::parse(HOST).expect("parse NQN");
+        let hosts = HostAccess::Listed([(host, Permission::ReadOnly)].into());
+        target.set_hosts(&nqn(), hosts).await.expect("update target")
+    });
+    // The association that could write has ended.
+    old_io.drain();
+    let mut host = fixture.host();
+    let mut io = host.io(1, 31, 0);
+    let write = rw(1, 1, 0, 1, Sgl::Capsule(512));
+    assert_eq!(io.command(&write, &[1; 512]).status(), WRITE_PROTECTED);
+    assert_eq!(io.command(&rw(8, 1, 0, 1, Sgl::Transport(0)), &[]).status(), WRITE_PROTECTED, "Write Zeroes");
+    let deallocate = rw(9, 1, 4 << 32, 1, Sgl::Capsule(16));
+    assert_eq!(io.command(&deallocate, &[0; 16]).status(), WRITE_PROTECTED);
+    for (mut half, fuse) in [(rw(5, 2, 0, 1, Sgl::Capsule(512)), 1), (write, 2)] {
+        half[1] |= fuse;
+        let capsule = io.capsule(&half, &[0; 512]);
+        io.send(&capsule);
+    }
+    assert_eq!([io.pdu().status(), io.pdu().status()], [FAILED_FUSED, WRITE_PROTECTED]);
+    assert_eq!(io.command(&flush(1), &[]).status(), 0);
+    let capsule = io.capsule(&read(3, 0, 1), &[]);
+    io.send(&capsule);
+    assert_eq!(io.collect(3).0.len(), 512);
+    // Identify with CNS 00h and 08h, and the offset of NSATTR in each structure.
+    for (cns, offset) in [(0, 99), (8, 8)] {
+        let capsule = host.admin.capsule(&rw(6, 9, cns, 1, Sgl::Transport(4096)), &[]);
+        host.admin.send(&capsule);
+        assert_eq!(host.admin.collect(9).0[offset], 1, "CNS {cns}");
+    }
+    drop((writer, old_io, host, io));
     fixture.stop();
 }
 

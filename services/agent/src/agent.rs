@@ -23,6 +23,7 @@ use crate::corruption_log::CorruptionLog;
 use crate::environment::{ConnectedHosts, ControlError, Environment};
 use crate::error::AgentError;
 use crate::failures::{Failures, Task};
+use crate::slow_replicas::SlowPools;
 
 /// How long a status request waits for the local member before it uses the last dispatched state.
 const STATE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -73,6 +74,8 @@ pub struct Agent<E: Environment> {
     pub(crate) registration_due: Notify,
     /// The state that was last dispatched to the volume tasks.
     pub(crate) dispatched: RefCell<Option<Rc<State>>>,
+    /// The slow pools in `dispatched`.
+    pub(crate) slow_pools: RefCell<Rc<SlowPools>>,
     /// Volumes with a running task. They must not be garbage collected.
     pub(crate) volumes: RefCell<BTreeMap<VolumeId, Rc<VolumeTask>>>,
     /// Notified when `dispatched`, `volumes` or a volume's phase changes.

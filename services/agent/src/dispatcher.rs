@@ -28,7 +28,7 @@ struct Dispatcher {
     /// Baseline for finding changed volumes, with the local pools at that time. `None` forces a full scan.
     baseline: Option<(Rc<State>, BTreeSet<PoolId>)>,
     missing: MissingStorage,
-    slow: SlowPools,
+    slow: Rc<SlowPools>,
     /// Volumes that stay exported only for a connection that the cluster state does not show yet.
     unreported: BTreeSet<VolumeId>,
     /// The instances of all nodes, and all missing devices. No I/O reveals their effect on unwritten segments.
@@ -156,9 +156,10 @@ impl Dispatcher {
         // Dispatch even if this fails: closing a volume or revoking a host must not depend on the state directory.
         let saved = agent.save_records(snapshot.revision, records).await;
         agent.dispatched.replace(Some(Rc::clone(&state)));
+        let slow = Rc::new(SlowPools::new(&state, node));
+        agent.slow_pools.replace(Rc::clone(&slow));
         self.dispatch(agent, &state, changed).await;
         let missing = MissingStorage::from_state(&state, node);
-        let slow = SlowPools::new(&state, node);
         let availability = (
             state.nodes.values().map(|node| node.instance).collect(),
             state.devices.iter().filter(|(_, device)| device.is_missing).map(|(id, _)| *id).collect(),

@@ -49,6 +49,8 @@ pub struct Export {
     pub block_size: BlockSize,
     /// The allow list.
     pub hosts: BTreeSet<String>,
+    /// The entries of `hosts` that cannot write.
+    pub read_only_hosts: BTreeSet<String>,
     /// Whether this node is the ANA optimized path. Otherwise the path is inaccessible.
     pub is_primary: bool,
 }

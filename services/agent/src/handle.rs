@@ -29,6 +29,7 @@ enum Request {
     OpenReplicas(VolumeId, OpenScope, Reply<OpenedReplicas>),
     OpenEpoch(VolumeId, Reply<Option<u32>>),
     BackUpRecord(VolumeId, Reply<()>),
+    ReportHostPaths(Reply<()>),
     VolumeStatuses(Reply<Vec<VolumeStatus>>),
     DeviceStatuses(Reply<Vec<DeviceStatus>>),
     StoredClusters(Reply<BTreeMap<Uuid, StoredCluster>>),
@@ -86,6 +87,11 @@ impl AgentHandle {
         self.call(|reply| Request::BackUpRecord(volume, reply)).await
     }
 
+    /// See [`Agent::report_host_paths`].
+    pub async fn report_host_paths(&self) -> Result<(), AgentError> {
+        self.call(Request::ReportHostPaths).await
+    }
+
     /// See [`Agent::volume_statuses`].
     pub async fn volume_statuses(&self) -> Result<Vec<VolumeStatus>, AgentError> {
         self.call(Request::VolumeStatuses).await
@@ -128,6 +134,7 @@ async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
         }
         Request::OpenEpoch(volume, reply) => drop(reply.send(Ok(agent.open_epoch(volume)))),
         Request::BackUpRecord(volume, reply) => drop(reply.send(agent.back_up_record(volume).await)),
+        Request::ReportHostPaths(reply) => drop(reply.send(agent.report_host_paths().await)),
         Request::VolumeStatuses(reply) => drop(reply.send(agent.volume_statuses().await)),
         Request::DeviceStatuses(reply) => {
             drop(reply.send(agent.engine.device_statuses().await.map_err(Into::into)))

@@ -12,7 +12,8 @@ use ashlar_io::Instant;
 use ashlar_volume::Platform;
 
 use crate::agent::Agent;
-use crate::environment::{ConnectedHosts, Environment};
+use crate::environment::{ConnectedHosts, ControlError, Environment};
+use crate::error::AgentError;
 use crate::failures::Task;
 
 /// Interval for checking the connections. It adds to the stall of a host that has lost its path to the primary.
@@ -81,14 +82,28 @@ pub(crate) async fn report<E: Environment>(agent: &Rc<Agent<E>>) {
             continue;
         }
         let changes = deadlines.plan(&state, node, &connected, now);
-        let commit = async {
-            for changes in changes.chunks(ITEMS_MAX) {
-                agent.commit(Command::ReportPaths { node, changes: changes.to_vec() }).await?;
-            }
-            Ok(())
-        };
-        backoff = agent.record(Task::HostPaths, commit.await);
+        backoff = agent.record(Task::HostPaths, agent.commit_paths(&changes).await);
         reported = inputs.filter(|_| backoff.is_none());
+    }
+}
+
+impl<E: Environment> Agent<E> {
+    /// Commits the paths of the hosts that are connected now, without waiting for the next check.
+    ///
+    /// # Errors
+    /// Fails if the node is not in a cluster, or there is no quorum.
+    pub async fn report_host_paths(&self) -> Result<(), AgentError> {
+        let connected = self.env.connected_hosts().await;
+        let state = self.dispatched.borrow().clone().ok_or(ControlError::NotInCluster)?;
+        let changes = Deadlines::default().plan(&state, self.local.node, &connected, self.platform().now());
+        self.commit_paths(&changes).await
+    }
+
+    async fn commit_paths(&self, changes: &[PathChange]) -> Result<(), AgentError> {
+        for changes in changes.chunks(ITEMS_MAX) {
+            self.commit(Command::ReportPaths { node: self.local.node, changes: changes.to_vec() }).await?;
+        }
+        Ok(())
     }
 }
 

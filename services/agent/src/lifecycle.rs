@@ -54,6 +54,7 @@ impl<E: Environment> Agent<E> {
             info: Default::default(),
             registration_due: Default::default(),
             dispatched: Default::default(),
+            slow_pools: Default::default(),
             volumes: Default::default(),
             progress: Default::default(),
             connected: Default::default(),

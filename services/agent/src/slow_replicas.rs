@@ -91,8 +91,9 @@ impl<E: Environment> Agent<E> {
         &self,
         primary: &PrimaryVolume,
         state: &State,
+        slow: &SlowPools,
     ) -> Result<BTreeSet<ReplicaId>, AgentError> {
-        let (slow, volume) = (SlowPools::new(state, self.local.node), &*primary.spec);
+        let volume = &*primary.spec;
         let avoided = slow.avoided(state, volume);
         if avoided.is_empty() {
             return Ok(avoided);

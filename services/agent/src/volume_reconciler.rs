@@ -138,6 +138,7 @@ impl<E: Environment> Reconciler<'_, E> {
         let (Role::Primary(primary), Some(state)) = (&mut self.role, state) else {
             return Ok(Progress::Pending);
         };
+        let slow = Rc::clone(&agent.slow_pools.borrow());
         if agent.request_resize(primary, volume).await? {
             return Ok(Progress::Pending);
         }
@@ -146,7 +147,7 @@ impl<E: Environment> Reconciler<'_, E> {
         let are_sets_current = agent.reconcile_unwritten(primary, &state).await;
         let missing = MissingStorage::from_state(&state, agent.local.node);
         let all_checked = agent.evict_incomplete(primary, &state, &missing).await?;
-        let avoided = agent.avoid_slow_replicas(primary, &state).await?;
+        let avoided = agent.avoid_slow_replicas(primary, &state, &slow).await?;
         let can_resync = missing.can_resync(volume, &avoided);
         if can_resync {
             agent.start_resyncs(primary, &avoided).await?;
@@ -178,7 +179,8 @@ impl<E: Environment> Reconciler<'_, E> {
             _ => self.agent.resize_gates(self.id, volume).await.map(|()| volume.bytes)?,
         };
         let is_primary = matches!(self.role, Role::Primary(_));
-        self.apply(Export { bytes, block_size: volume.block_size, hosts: volume.hosts.clone(), is_primary })
+        let (hosts, read_only_hosts) = (volume.hosts.clone(), volume.read_only_hosts.clone());
+        self.apply(Export { bytes, block_size: volume.block_size, hosts, read_only_hosts, is_primary })
             .await?;
         if self.task.phase.get() == Phase::Unexported {
             self.set_phase(Phase::Standby);

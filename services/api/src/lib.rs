@@ -14,6 +14,8 @@
 //! | `rebalance` | the settings and progress of rebalancing |
 //! | `health` | health conditions in API form |
 //! | `revocation` | waiting for a revoked host's I/O to drain |
+//! | `host_paths` | refreshing a node's host paths before a drain or switchover |
+//! | `host_registry` | registration of the hosts that run a CSI node plugin |
 //! | `stored_clusters` | the clusters recorded on this node's devices |
 //! | `device_format` | formatting of devices that are being added |
 //! | `request_metrics` | request counts and latency |
@@ -28,6 +30,8 @@ mod device_format;
 mod devices;
 mod events;
 mod health;
+mod host_paths;
+mod host_registry;
 mod member;
 mod names;
 mod nodes;

@@ -66,6 +66,20 @@ impl fmt::Display for Name {
     }
 }
 
+/// Maximum length of a label value: that of a Kubernetes object name.
+pub(crate) const LABEL_VALUE_BYTES_MAX: usize = 253;
+
+/// Checks a label key or value, or a host name. No allowed character needs escaping in a metric or a terminal.
+pub(crate) fn check_label(text: &str, bytes_max: usize) -> Result<(), String> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte);
+    if (1..=bytes_max).contains(&text.len()) && text.bytes().all(is_allowed) {
+        return Ok(());
+    }
+    Err(format!(
+        "invalid text {text:?}: expected 1 to {bytes_max} ASCII letters, digits, '-', '_', '.' and '/'"
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -77,6 +91,14 @@ mod tests {
         }
         for bad in ["", "-a", ".", "A", "a b", "a/b", "ä", &"a".repeat(64)] {
             assert!(Name::parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn labels_need_no_escaping() {
+        assert!(check_label("a.io/B_7-", 9).is_ok());
+        for bad in ["", "a\"", "a\n", "a b", "0123456789"] {
+            assert!(check_label(bad, 9).is_err(), "{bad}");
         }
     }
 }

@@ -61,6 +61,9 @@ impl NodeService for Api {
         self.check_caller(request.metadata()).await?;
         let node = self.resolve_node(&request.get_ref().name).await?;
         let paths = if request.get_ref().force { PathPolicy::Force } else { PathPolicy::Preserve };
+        if paths == PathPolicy::Preserve {
+            self.refresh_host_paths(node).await?;
+        }
         self.plane.execute(operator::Request::DrainNode { node, paths }).await?;
         Ok(Response::new(DrainNodeResponse {}))
     }

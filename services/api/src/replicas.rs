@@ -1,4 +1,4 @@
-//! `ReplicaService`: requests from other nodes to open replicas, report volume status and confirm revocations.
+//! `ReplicaService`: requests from other nodes to open replicas, report status and paths, and confirm revocations.
 
 use ashlar_agent::{OpenScope, ReplicaId};
 use ashlar_control::ids::VolumeId;
@@ -7,7 +7,7 @@ use ashlar_nvme::ids::Nqn;
 use ashlar_proto::control::v1::replica_service_server::ReplicaService;
 use ashlar_proto::control::v1::{
     ConfirmRevokedRequest, ConfirmRevokedResponse, DescribeRequest, DescribeResponse, OpenReplicasRequest,
-    OpenReplicasResponse, ShardLocation,
+    OpenReplicasResponse, ReportHostPathsRequest, ReportHostPathsResponse, ShardLocation,
 };
 use ashlar_proto::reason::Reason;
 use tonic::{Request, Response, Status};
@@ -93,5 +93,14 @@ impl ReplicaService for Api {
         // Otherwise a recovery from the devices could admit the host again (CONTROL C13).
         self.agent.back_up_record(volume).await.map_err(|error| to_status(&error))?;
         Ok(Response::new(ConfirmRevokedResponse {}))
+    }
+
+    async fn report_host_paths(
+        &self,
+        request: Request<ReportHostPathsRequest>,
+    ) -> Result<Response<ReportHostPathsResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        self.agent.report_host_paths().await.map_err(|error| to_status(&error))?;
+        Ok(Response::new(ReportHostPathsResponse {}))
     }
 }

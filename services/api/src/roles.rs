@@ -7,7 +7,7 @@ use ashlar_control::state::CredentialRole::{Admin, CsiController, CsiNode, Viewe
 const PACKAGE: &str = "/ashlar.v1.";
 
 /// Every API method and the roles that may call it. The handlers add two restrictions: `CsiController` may update only
-/// a volume's size, and `CsiNode` must name a host that the volume is attached to.
+/// a volume's size, replica count and I/O limits, and `CsiNode` must name a host that the volume is attached to.
 pub const METHODS: &[(&str, &[CredentialRole])] = &[
     // Authorized by a join token instead.
     ("ClusterService/AddMember", &[]),
@@ -45,6 +45,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("OperationService/ListOperations", &[Admin, Viewer]),
     ("OperationService/UpdateRebalanceSettings", &[Admin]),
     ("OperationService/WatchOperations", &[Admin, Viewer]),
+    ("VolumeService/CheckHost", &[Admin, Viewer, CsiController]),
     ("VolumeService/CheckVolume", &[Admin, Viewer]),
     ("VolumeService/CreateVolume", &[Admin, CsiController]),
     ("VolumeService/DeleteVolume", &[Admin, CsiController]),
@@ -55,6 +56,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("VolumeService/MoveVolume", &[Admin]),
     ("VolumeService/RecordFormat", &[Admin, CsiNode]),
     ("VolumeService/RecoverVolume", &[Admin]),
+    ("VolumeService/RegisterHost", &[Admin, CsiNode]),
     ("VolumeService/RevokeHost", &[Admin, CsiController]),
     ("VolumeService/UpdateVolume", &[Admin, CsiController]),
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", &[Admin, Viewer]),

@@ -24,6 +24,12 @@ impl Api {
         to: NodeId,
         paths: PathPolicy,
     ) -> Result<(), Status> {
+        if paths == PathPolicy::Preserve
+            && let Some(primary) =
+                self.plane.read_local(move |state| state.volumes.get(&volume)?.primary).await?
+        {
+            self.refresh_host_paths(primary.node).await?;
+        }
         let attempt = || self.plane.execute(Request::MoveVolume { volume, to, paths });
         let lacks_path = |status: &Status| Reason::from_status(status) == Some(Reason::HostPathMissing);
         let (start, mut result) = (Instant::now(), attempt().await);

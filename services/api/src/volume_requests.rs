@@ -16,7 +16,7 @@ use ashlar_proto::v1::{CreateVolumeRequest, IoLimits, Replica, Volume, VolumeHea
 use tonic::Status;
 
 use crate::context::Api;
-use crate::names::{Name, check_topology};
+use crate::names::{LABEL_VALUE_BYTES_MAX, Name, check_label, check_topology};
 use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 
 /// Lowest bandwidth limit in bytes per second. The largest command then takes 4 s, well within a host's timeout.
@@ -24,6 +24,10 @@ const BANDWIDTH_LIMIT_MIN: u64 = 256 << 10;
 
 /// How long a read with `allow_stale` waits for a quorum before using local state.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Limits on a volume's labels, which every node stores.
+const LABELS_MAX: usize = 16;
+const LABEL_KEY_BYTES_MAX: usize = 63;
 
 /// Replica count used when the request specifies none.
 const DEFAULT_REPLICA_COUNT: u32 = 2;
@@ -157,6 +161,7 @@ pub(crate) fn validate_create(request: CreateVolumeRequest) -> Result<NewVolume,
     }
     Ok(NewVolume {
         name: name.to_string(),
+        labels: parse_labels(request.labels)?,
         bytes: round_size(request.size_bytes),
         segment_bytes: SEGMENT_BYTES,
         shards: SHARDS_PER_SEGMENT,
@@ -209,6 +214,18 @@ fn parse_topology(labels: HashMap<String, String>) -> Result<BTreeMap<String, St
     for (key, value) in &labels {
         check_topology(labels.len(), [key, value])
             .map_err(|reason| invalid(format!("preferred_topology: {reason}")))?;
+    }
+    Ok(labels.into_iter().collect())
+}
+
+fn parse_labels(labels: HashMap<String, String>) -> Result<BTreeMap<String, String>, Status> {
+    if labels.len() > LABELS_MAX {
+        return Err(invalid(format!("labels: {} labels exceed the limit of {LABELS_MAX}", labels.len())));
+    }
+    for (key, value) in &labels {
+        check_label(key, LABEL_KEY_BYTES_MAX)
+            .and_then(|()| check_label(value, LABEL_VALUE_BYTES_MAX))
+            .map_err(|reason| invalid(format!("labels: {reason}")))?;
     }
     Ok(labels.into_iter().collect())
 }
@@ -268,6 +285,8 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         primary_node: primary.map(|node| node.name.clone()).unwrap_or_default(),
         addresses: addresses.into_iter().collect(),
         host_nqns: volume.hosts.iter().filter(|host| *host != ANY_HOST).cloned().collect(),
+        labels: volume.labels.clone().into_iter().collect(),
+        read_only_host_nqns: volume.read_only_hosts.iter().cloned().collect(),
         revoking_host_nqns: volume.revoking_hosts.iter().cloned().collect(),
         allow_any_host: volume.hosts.contains(ANY_HOST),
         replica_count: volume.replica_count,

@@ -60,12 +60,13 @@ impl Api {
                 observation.reports.forget_volume(primary.node, id_of(uid));
             }
         }
+        let conditions = observation.volume_checker();
         for volume in volumes {
             // All fields must describe the same revision.
             let id = id_of(&volume.uid);
             let Some(current) = find(state, id) else { continue };
             *volume = current;
-            set_conditions(state, volume, &observation.volume_conditions(id));
+            set_conditions(state, volume, &conditions(id));
             if let Some(reported) = details.remove(&volume.uid) {
                 merge(volume, reported);
             }

@@ -7,12 +7,12 @@ use ashlar_nvme::{Nqn, redact_host_nqn};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::volume_service_server::VolumeService;
 use ashlar_proto::v1::{
-    CheckVolumeRequest, CheckVolumeResponse, CreateVolumeRequest, CreateVolumeResponse, DeleteVolumeRequest,
-    DeleteVolumeResponse, GetCapacityRequest, GetCapacityResponse, GetVolumeRequest, GetVolumeResponse,
-    GrantHostRequest, GrantHostResponse, ListVolumesRequest, ListVolumesResponse, MoveVolumeRequest,
-    MoveVolumeResponse, RecordFormatRequest, RecordFormatResponse, RecoverVolumeRequest,
-    RecoverVolumeResponse, RevokeHostRequest, RevokeHostResponse, UpdateVolumeRequest, UpdateVolumeResponse,
-    Volume,
+    CheckHostRequest, CheckHostResponse, CheckVolumeRequest, CheckVolumeResponse, CreateVolumeRequest,
+    CreateVolumeResponse, DeleteVolumeRequest, DeleteVolumeResponse, GetCapacityRequest, GetCapacityResponse,
+    GetVolumeRequest, GetVolumeResponse, GrantHostRequest, GrantHostResponse, ListVolumesRequest,
+    ListVolumesResponse, MoveVolumeRequest, MoveVolumeResponse, RecordFormatRequest, RecordFormatResponse,
+    RecoverVolumeRequest, RecoverVolumeResponse, RegisterHostRequest, RegisterHostResponse,
+    RevokeHostRequest, RevokeHostResponse, UpdateVolumeRequest, UpdateVolumeResponse, Volume,
 };
 use prost::Message as _;
 use tonic::{Request, Response, Status};
@@ -26,6 +26,9 @@ use crate::volume_requests::{find, validate_create, volume_not_found};
 /// added.
 const PAGE_MAX: usize = 1000;
 const PAGE_BYTES_MAX: usize = 2 << 20;
+
+/// The fields, with their subfields, that the CSI controller plugin may update.
+const CSI_FIELDS: [&str; 3] = ["size_bytes", "replica_count", "io_limits"];
 
 /// Returns the listing order key. It includes the ID because names can collide during control plane recovery.
 fn sort_key(volume: &Volume) -> (&str, &str) {
@@ -93,6 +96,7 @@ impl VolumeService for Api {
         if !host_nqn.is_empty() {
             volume.revoking_host_nqns.clear();
             volume.host_nqns.retain(|host| host == host_nqn);
+            volume.read_only_host_nqns.retain(|host| host == host_nqn);
             volume.connected_host_nqns.retain(|host| host == host_nqn);
             if volume.host_nqns.is_empty() {
                 // A restored control plane may have lost the grant, so report "not ready" until recovery completes.
@@ -156,8 +160,11 @@ impl VolumeService for Api {
         let role = request.extensions().get().copied();
         let UpdateVolumeRequest { volume, update_mask } = request.into_inner();
         let (volume, mask) = (volume.unwrap_or_default(), update_mask.unwrap_or_default());
-        if role == Some(CredentialRole::CsiController) && mask.paths.iter().any(|path| path != "size_bytes") {
-            return Err(Reason::NotAllowed.status("this credential's role can only update size_bytes"));
+        let is_csi_field =
+            |path: &String| path.split('.').next().is_some_and(|field| CSI_FIELDS.contains(&field));
+        if role == Some(CredentialRole::CsiController) && !mask.paths.iter().all(is_csi_field) {
+            let fields = CSI_FIELDS.join(", ");
+            return Err(Reason::NotAllowed.status(format!("this credential's role can only update {fields}")));
         }
         let volume = self.update(resource_id("volumes", &volume.name)?, &volume, &mask.paths).await?;
         Ok(Response::new(UpdateVolumeResponse { volume: Some(volume) }))
@@ -167,9 +174,13 @@ impl VolumeService for Api {
         &self,
         request: Request<GrantHostRequest>,
     ) -> Result<Response<GrantHostResponse>, Status> {
-        let GrantHostRequest { name, host_nqn: host, exclusive } = request.into_inner();
+        let GrantHostRequest { name, host_nqn: host, exclusive, read_only } = request.into_inner();
         let volume = self.resolve_for_host(&name, &host).await?;
-        self.plane.submit(Command::GrantHost { volume, host, exclusive }).await?;
+        let command = match read_only {
+            true => Command::GrantReadOnlyHost { volume, host, exclusive },
+            false => Command::GrantHost { volume, host, exclusive },
+        };
+        self.plane.submit(command).await?;
         Ok(Response::new(GrantHostResponse { volume: Some(self.get(volume).await?) }))
     }
 
@@ -186,6 +197,22 @@ impl VolumeService for Api {
         });
         revoked.await??;
         Ok(Response::new(RevokeHostResponse { volume: Some(self.get(volume).await?) }))
+    }
+
+    async fn register_host(
+        &self,
+        request: Request<RegisterHostRequest>,
+    ) -> Result<Response<RegisterHostResponse>, Status> {
+        self.renew_host(request.into_inner().host).await?;
+        Ok(Response::new(RegisterHostResponse {}))
+    }
+
+    async fn check_host(
+        &self,
+        request: Request<CheckHostRequest>,
+    ) -> Result<Response<CheckHostResponse>, Status> {
+        self.check_host_is_registered(request.into_inner().host).await?;
+        Ok(Response::new(CheckHostResponse {}))
     }
 
     async fn record_format(
@@ -257,8 +284,10 @@ fn redact_host_nqns<T>(request: &Request<T>, volume: &mut Volume) {
     if request.extensions().get() != Some(&CredentialRole::Viewer) {
         return;
     }
-    let Volume { host_nqns, revoking_host_nqns, connected_host_nqns, .. } = volume;
-    for name in [host_nqns, revoking_host_nqns, connected_host_nqns].into_iter().flatten() {
+    let Volume { host_nqns, read_only_host_nqns, revoking_host_nqns, connected_host_nqns, .. } = volume;
+    for name in
+        [host_nqns, read_only_host_nqns, revoking_host_nqns, connected_host_nqns].into_iter().flatten()
+    {
         *name = redact_host_nqn(name);
     }
 }

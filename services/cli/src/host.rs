@@ -32,6 +32,8 @@ pub(crate) fn run(command: &HostCommand, format: Format) -> Outcome {
 enum Access {
     /// The host is in the volume's allowed list.
     Granted,
+    /// The host is in the volume's allowed list, and cannot write.
+    ReadOnly,
     /// The volume allows any host.
     AnyHost,
     /// Access was revoked, but the host may still have writes in flight.
@@ -53,6 +55,7 @@ fn attachments(volume: &Volume) -> BTreeSet<Attachment> {
         host_nqn: host.clone(),
         volume: volume.display_name.clone(),
         access: match () {
+            () if volume.read_only_host_nqns.contains(host) => Access::ReadOnly,
             () if volume.host_nqns.contains(host) => Access::Granted,
             () if volume.allow_any_host => Access::AnyHost,
             () => Access::Revoking,
@@ -82,6 +85,7 @@ fn render(attachments: &BTreeSet<Attachment>) -> String {
     for attachment in attachments {
         let access = match attachment.access {
             Access::Granted => "granted",
+            Access::ReadOnly => "read-only",
             Access::AnyHost => "any host",
             Access::Revoking => "revoking",
         };
@@ -101,6 +105,7 @@ mod tests {
         let volume = |allow_any_host| Volume {
             display_name: "db".to_owned(),
             host_nqns: names(&["one", "two"]),
+            read_only_host_nqns: names(&["one"]),
             connected_host_nqns: names(&["two", "stranger"]),
             allow_any_host,
             ..Volume::default()
@@ -112,7 +117,7 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         let (one, two) =
-            (("one".to_owned(), Access::Granted, false), ("two".to_owned(), Access::Granted, true));
+            (("one".to_owned(), Access::ReadOnly, false), ("two".to_owned(), Access::Granted, true));
         let stranger = |access| ("stranger".to_owned(), access, true);
         assert_eq!(summary(true), [one.clone(), stranger(Access::AnyHost), two.clone()]);
         assert_eq!(summary(false), [one, stranger(Access::Revoking), two]);

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use ashlar_nvme::ids::{Nqn, Nsid};
-use ashlar_target::inventory::{HostAccess, LbaSize};
+use ashlar_target::inventory::{HostAccess, LbaSize, Permission};
 use ashlar_target::limits::NAMESPACES_MAX;
 use toml::Spanned;
 use uuid::Uuid;
@@ -160,7 +160,7 @@ fn hosts(
             }
             HostAccess::Any
         }
-        _ => HostAccess::Listed(hosts),
+        _ => HostAccess::Listed(hosts.into_iter().map(|host| (host, Permission::ReadWrite)).collect()),
     }
 }
 

@@ -431,6 +431,27 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         exclusive: bool,
     },
+    /// Like [`Self::GrantHost`], but the host cannot write.
+    GrantReadOnlyHost {
+        /// The volume.
+        volume: VolumeId,
+        /// The host's NQN.
+        host: String,
+        /// Reject the grant if another host has access or is still being revoked.
+        exclusive: bool,
+    },
+    /// Adds or renews a host's registration, and removes those that have expired.
+    RegisterHost {
+        /// The host's CSI node ID.
+        name: String,
+    },
+    /// Replaces a volume's labels.
+    SetLabels {
+        /// The volume.
+        volume: VolumeId,
+        /// The labels.
+        labels: BTreeMap<String, String>,
+    },
     /// Starts revoking a host's access to a volume.
     RevokeHost {
         /// The volume.
@@ -583,6 +604,9 @@ impl Command {
             | Self::SetFeatureLevel { .. }
             | Self::SetHosts { .. }
             | Self::GrantHost { .. }
+            | Self::GrantReadOnlyHost { .. }
+            | Self::RegisterHost { .. }
+            | Self::SetLabels { .. }
             | Self::RevokeHost { .. }
             | Self::CompleteRevocation { .. }
             | Self::RecordFormat { .. }

@@ -7,6 +7,7 @@
 //! | level | version | adds |
 //! |---|---|---|
 //! | 3 | 0.3 | baseline; lower levels are not supported |
+//! | 4 | 0.3 | volume labels, read-only hosts and host registration |
 
 use serde::{Deserialize, Serialize};
 
@@ -21,8 +22,11 @@ impl FeatureLevel {
     /// Lowest level that this version supports.
     pub const FIRST: Self = Self(3);
 
+    /// The level that adds volume labels, read-only hosts and host registration.
+    pub const CSI_METADATA: Self = Self(4);
+
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self(3);
+    pub const NEWEST: Self = Self::CSI_METADATA;
 }
 
 impl std::fmt::Display for FeatureLevel {
@@ -56,6 +60,9 @@ impl Command {
         match self {
             Self::Batch { commands } => {
                 commands.iter().map(Self::required_level).max().unwrap_or(FeatureLevel::FIRST)
+            }
+            Self::SetLabels { .. } | Self::GrantReadOnlyHost { .. } | Self::RegisterHost { .. } => {
+                FeatureLevel::CSI_METADATA
             }
             Self::SetClass { .. }
             | Self::SetFailure { .. }

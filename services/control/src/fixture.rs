@@ -75,6 +75,7 @@ pub(crate) fn new_volume(number: u128, bytes: u64) -> NewVolume {
         class: None,
         block_size: BlockSize::default(),
         preferred_topology: BTreeMap::new(),
+        labels: BTreeMap::new(),
         io_limits: Default::default(),
         hosts: BTreeSet::new(),
     }

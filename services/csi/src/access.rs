@@ -57,6 +57,12 @@ pub(crate) fn sharing(capability: &VolumeCapability) -> Result<Sharing, Status> 
     }
 }
 
+/// Returns whether a capability's access mode forbids writing.
+pub(crate) fn is_read_only(capability: &VolumeCapability) -> bool {
+    let mode = capability.access_mode.map(|mode| mode.mode());
+    matches!(mode, Some(Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly))
+}
+
 /// Validates all capabilities and returns the minimum volume size that they require, in bytes.
 pub(crate) fn check(capabilities: &[VolumeCapability]) -> Result<u64, Status> {
     if capabilities.is_empty() {

@@ -1,5 +1,6 @@
 //! The plugin's client for the cluster management API.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,9 +10,9 @@ use ashlar_proto::credential::{Channel, connect_from};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    CreateVolumeRequest, DeleteVolumeRequest, GetCapacityRequest, GetCapacityResponse, GetVolumeRequest,
-    GrantHostRequest, ListVolumesRequest, ListVolumesResponse, RecordFormatRequest, RevokeHostRequest,
-    UpdateVolumeRequest, Volume,
+    CheckHostRequest, CreateVolumeRequest, DeleteVolumeRequest, GetCapacityRequest, GetCapacityResponse,
+    GetVolumeRequest, GrantHostRequest, ListVolumesRequest, ListVolumesResponse, RecordFormatRequest,
+    RegisterHostRequest, RevokeHostRequest, UpdateVolumeRequest, Volume,
 };
 use prost_types::FieldMask;
 use tokio::sync::Mutex;
@@ -64,8 +65,11 @@ fn is_request_error(status: &Status) -> bool {
     Reason::from_status(status).is_some_and(|reason| !connection_codes.contains(&reason.code()))
 }
 
-/// Converts an API error to a CSI error, keeping the message and dropping the details.
+/// Converts an API error to a CSI error, keeping the message and dropping the details that the plugin does not need.
 fn to_csi_status(status: &Status) -> Status {
+    if is_not_upgraded(status) {
+        return Reason::NotUpgraded.status(status.message());
+    }
     let code = match status.code() {
         // The connection failed, so the outcome is unknown and the caller should retry.
         Code::Unknown | Code::Cancelled => Code::Unavailable,
@@ -77,6 +81,11 @@ fn to_csi_status(status: &Status) -> Status {
 /// Returns whether the error is `NOT_FOUND`.
 pub(crate) fn is_not_found(status: &Status) -> bool {
     status.code() == Code::NotFound
+}
+
+/// Returns whether a request failed because an upgrade of the cluster has not been finalized.
+pub(crate) fn is_not_upgraded(status: &Status) -> bool {
+    Reason::from_status(status) == Some(Reason::NotUpgraded)
 }
 
 impl Cluster {
@@ -153,7 +162,17 @@ impl Cluster {
 
     /// Creates a volume. Returns `None` if the name is taken.
     pub(crate) async fn create(&self, request: CreateVolumeRequest) -> Result<Option<Volume>, Status> {
-        match self.volumes(async |mut client| client.create_volume(request).await).await {
+        let labeled = request.clone();
+        let mut created = self.volumes(async |mut client| client.create_volume(labeled).await).await;
+        if created.as_ref().is_err_and(is_not_upgraded) {
+            tracing::warn!(
+                volume = request.display_name,
+                "upgrade is not finalized; omitting the volume's labels"
+            );
+            let request = CreateVolumeRequest { labels: HashMap::new(), ..request };
+            created = self.volumes(async |mut client| client.create_volume(request).await).await;
+        }
+        match created {
             Err(status) if status.code() == Code::AlreadyExists => Ok(None),
             created => Ok(Some(created?.volume.unwrap_or_default())),
         }
@@ -164,18 +183,29 @@ impl Cluster {
         self.volumes(async |mut client| client.delete_volume(request).await).await.map(drop)
     }
 
-    pub(crate) async fn resize(&self, id: &str, size_bytes: u64) -> Result<Volume, Status> {
-        let volume = Volume { name: format!("volumes/{id}"), size_bytes, ..Volume::default() };
-        let update_mask = Some(FieldMask { paths: vec!["size_bytes".to_owned()] });
+    /// Atomically sets a volume's `fields` to their values in `desired`.
+    pub(crate) async fn update(&self, id: &str, desired: Volume, fields: &[&str]) -> Result<Volume, Status> {
+        let volume = Volume { name: format!("volumes/{id}"), ..desired };
+        let update_mask = Some(FieldMask { paths: fields.iter().map(|field| (*field).to_owned()).collect() });
         let request = UpdateVolumeRequest { volume: Some(volume), update_mask };
         let response = self.volumes(async |mut client| client.update_volume(request).await).await?;
         Ok(response.volume.unwrap_or_default())
     }
 
-    /// Grants a host access. With `exclusive`, fails if another host has access or is still being revoked.
-    pub(crate) async fn grant(&self, id: &str, host_nqn: String, exclusive: bool) -> Result<(), Status> {
-        let request = GrantHostRequest { name: format!("volumes/{id}"), host_nqn, exclusive };
-        self.volumes(async |mut client| client.grant_host(request).await).await.map(drop)
+    /// Fails with `NOT_FOUND` unless a node plugin has registered this node ID. Until an upgrade is finalized, none
+    /// can, and every ID is accepted.
+    pub(crate) async fn check_node(&self, node: &str) -> Result<(), Status> {
+        let request = CheckHostRequest { host: node.to_owned() };
+        match self.volumes(async |mut client| client.check_host(request).await).await {
+            Err(status) if is_not_upgraded(&status) => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    /// Grants a host access, and returns the updated volume.
+    pub(crate) async fn grant(&self, request: GrantHostRequest) -> Result<Volume, Status> {
+        let response = self.volumes(async |mut client| client.grant_host(request).await).await?;
+        Ok(response.volume.unwrap_or_default())
     }
 
     /// Revokes a host's access and returns once the host is fenced.
@@ -200,6 +230,11 @@ impl Cluster {
 impl node::Cluster for Arc<Cluster> {
     async fn attached_volume(&self, id: Uuid, host: &str) -> Result<Volume, Status> {
         self.get(&id.to_string(), host.to_owned()).await
+    }
+
+    async fn register(&self, node: &str) -> Result<(), Status> {
+        let request = RegisterHostRequest { host: node.to_owned() };
+        self.volumes(async |mut client| client.register_host(request).await).await.map(drop)
     }
 
     async fn record_format(&self, id: Uuid, host: &str, filesystem: &str, done: bool) -> Result<(), Status> {

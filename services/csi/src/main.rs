@@ -10,6 +10,7 @@ mod capacity;
 mod cluster;
 mod condition;
 mod controller;
+mod fields;
 mod host;
 mod identity;
 mod listener;
@@ -101,6 +102,7 @@ async fn serve(arguments: Arguments) -> Result<(), String> {
             let identity = IdentityServer::new(Plugin::new(Arc::clone(&cluster), has_topology));
             let node = Arc::new(Node::new((name, topology), Linux::new()?, cluster, multipath_policy));
             tokio::spawn(Arc::clone(&node).run_path_reconciler());
+            tokio::spawn(Arc::clone(&node).run_registration());
             let mut services = Routes::builder();
             services.add_service(identity).add_service(NodeServer::new(node::Service(node)));
             services

@@ -1,14 +1,30 @@
-//! StorageClass parameters.
+//! StorageClass and VolumeAttributesClass parameters.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
 use ashlar_proto::size::parse_size;
 use ashlar_proto::v1::{IoLimits, Volume};
+use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL};
 use tonic::Status;
 
-/// Prefix of the informational parameters that the CSI sidecars add. They are ignored.
+/// Prefix of the informational parameters that the CSI sidecars add.
 const RESERVED_PREFIX: &str = "csi.storage.k8s.io/";
+
+/// The parameters that a VolumeAttributesClass may set.
+const MUTABLE_PARAMETERS: [&str; 5] =
+    ["replicas", "iopsLimit", "iopsBurst", "bandwidthLimit", "bandwidthBurst"];
+
+/// Returns the volume labels for the claim that the provisioner names with `--extra-create-metadata`.
+pub(crate) fn labels(parameters: &HashMap<String, String>) -> HashMap<String, String> {
+    let label = |(key, label): (&str, &str)| {
+        Some((label.to_owned(), parameters.get(&format!("{RESERVED_PREFIX}{key}"))?.clone()))
+    };
+    [("pvc/name", PVC_NAME_LABEL), ("pvc/namespace", PVC_NAMESPACE_LABEL)]
+        .into_iter()
+        .filter_map(label)
+        .collect()
+}
 
 /// Host-side connection settings. They reach the node plugin through the volume context and are not stored in the
 /// cluster.
@@ -114,7 +130,35 @@ impl Default for VolumeParameters {
 impl VolumeParameters {
     /// Parses and validates the parameters of a StorageClass.
     pub(crate) fn parse(parameters: &HashMap<String, String>) -> Result<Self, Status> {
-        let mut settings = Self::default();
+        Self::default().with(parameters)
+    }
+
+    /// Returns the parameters of an existing volume, with the default connection settings.
+    pub(crate) fn of(volume: &Volume) -> Self {
+        Self {
+            replicas: volume.replica_count,
+            failure_domain: volume.failure_domain.clone(),
+            class: volume.class.clone(),
+            block_size: volume.block_size,
+            io_limits: volume.io_limits.unwrap_or_default(),
+            connection: ConnectionParameters::default(),
+        }
+    }
+
+    /// Applies the parameters of a VolumeAttributesClass. Those that it omits keep their values.
+    pub(crate) fn modified(self, parameters: &HashMap<String, String>) -> Result<Self, Status> {
+        let is_allowed = |key: &str| key.starts_with(RESERVED_PREFIX) || MUTABLE_PARAMETERS.contains(&key);
+        if let Some(key) = parameters.keys().find(|key| !is_allowed(key)) {
+            return Err(Status::invalid_argument(format!(
+                "mutable_parameters: {key} is unknown or cannot be modified; allowed parameters are {}",
+                MUTABLE_PARAMETERS.join(", ")
+            )));
+        }
+        self.with(parameters)
+    }
+
+    fn with(self, parameters: &HashMap<String, String>) -> Result<Self, Status> {
+        let mut settings = self;
         for (key, value) in parameters.iter().filter(|(key, _)| !key.starts_with(RESERVED_PREFIX)) {
             let invalid = |allowed| {
                 Status::invalid_argument(format!(
@@ -201,6 +245,18 @@ mod tests {
         );
         volume.class = "disks".to_owned();
         assert!(!settings.matches(&volume) && !VolumeParameters::default().matches(&volume));
+    }
+
+    #[test]
+    fn mutable_parameters_override_only_what_they_name() {
+        let class = parse(&[("replicas", "3"), ("iopsLimit", "100")]).expect("parse parameters");
+        let modified = |key: &str, value: &str| {
+            class.clone().modified(&[(key.to_owned(), value.to_owned())].into()).ok()
+        };
+        assert_eq!(modified("replicas", "1"), Some(VolumeParameters { replicas: 1, ..class.clone() }));
+        assert_eq!(modified("iopsLimit", "0"), parse(&[("replicas", "3")]).ok());
+        assert_eq!(modified("csi.storage.k8s.io/pv/name", "a"), Some(class.clone()));
+        assert_eq!([modified("blockSize", "512"), modified("replicas", "4")], [None, None]);
     }
 
     #[test]

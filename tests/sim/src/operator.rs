@@ -177,6 +177,7 @@ impl Operator {
             class: None,
             block_size: Default::default(),
             preferred_topology: BTreeMap::new(),
+            labels: BTreeMap::new(),
             io_limits: Default::default(),
             hosts: [ANY_HOST.to_owned()].into(),
         };

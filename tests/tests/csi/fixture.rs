@@ -17,6 +17,8 @@ use ashlar_csi::v1::{
 };
 use ashlar_proto::credential::Channel;
 use ashlar_proto::credential::connect;
+use ashlar_proto::v1::RegisterHostRequest;
+use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_tests::built;
 use ashlar_tests::command::wait_until;
 use tokio::runtime::Runtime;
@@ -31,6 +33,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct Plugin {
     process: Child,
     socket: PathBuf,
+    api: PathBuf,
     runtime: Runtime,
     _directory: tempfile::TempDir,
 }
@@ -64,10 +67,28 @@ impl Plugin {
             .args(options);
         let process = command.stderr(Stdio::inherit()).spawn().expect("start process");
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let plugin =
-            Self { process, socket, runtime: runtime.expect("create runtime"), _directory: directory };
+        let plugin = Self {
+            process,
+            socket,
+            api: api.to_owned(),
+            runtime: runtime.expect("create runtime"),
+            _directory: directory,
+        };
         wait_until("the plugin listens", || UnixStream::connect(&plugin.socket).is_ok());
         plugin
+    }
+
+    /// Registers CSI nodes as their node plugins would. The plugin must use an API socket.
+    pub(crate) fn register(&self, nodes: &[&str]) {
+        for node in nodes {
+            retry("the node is registered", || {
+                self.runtime.block_on(async {
+                    let channel = connect(&self.api, REQUEST_TIMEOUT).await.expect("connect");
+                    let request = RegisterHostRequest { host: (*node).to_owned() };
+                    VolumeServiceClient::new(channel).register_host(request).await
+                })
+            });
+        }
     }
 
     /// Calls the Controller service.

@@ -11,7 +11,10 @@ mod worker;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use ashlar_csi::v1::{CapacityRange, GetCapacityRequest, ListVolumesRequest, VolumeCapability};
+use ashlar_csi::v1::{
+    CapacityRange, ControllerModifyVolumeRequest, ControllerPublishVolumeRequest, GetCapacityRequest,
+    ListVolumesRequest, VolumeCapability,
+};
 use ashlar_tests::cluster::Cluster;
 use ashlar_tests::command::{ashlar, succeed, wait_until};
 use tonic::Code;
@@ -28,6 +31,7 @@ fn api(cluster: &Cluster) -> PathBuf {
 fn republishing_assigns_a_new_host_nqn() {
     let cluster = Cluster::start(1);
     let plugin = Plugin::start(&api(&cluster));
+    plugin.register(&["one", "two"]);
     assert!(plugin.is_ready());
     let volume = plugin.create("pvc-1");
     let publish = |plugin: &Plugin, node: &str| {
@@ -49,6 +53,7 @@ fn republishing_assigns_a_new_host_nqn() {
 fn volume_uses_the_storage_class_block_size() {
     let cluster = Cluster::start(1);
     let plugin = Plugin::start(&api(&cluster));
+    plugin.register(&["one", "two"]);
     let mut request = create_request("pvc-1");
     request.parameters.insert("blockSize".to_owned(), "512".to_owned());
     let id = plugin.volume(&request).volume_id;
@@ -67,11 +72,87 @@ fn volume_uses_the_storage_class_block_size() {
     assert_eq!((&seen[0]["block_bytes"], &seen[0]["bytes"]), (&512.into(), &(16 << 20).into()));
 }
 
+#[test]
+fn volume_is_published_only_to_a_registered_node() {
+    let cluster = Cluster::start(1);
+    let plugin = Plugin::start(&api(&cluster));
+    let request = publish_request(&plugin.create("pvc-1"), "one", mounted());
+    let publish = || plugin.code(async |mut client| client.controller_publish_volume(request.clone()).await);
+    assert_eq!(publish(), Code::NotFound);
+    plugin.register(&["one"]);
+    assert_eq!(publish(), Code::Ok);
+}
+
+#[test]
+fn target_rejects_writes_through_a_read_only_attachment() {
+    let cluster = Cluster::start(1);
+    let plugin = Plugin::start(&api(&cluster));
+    plugin.register(&["reader", "writer"]);
+    let id = plugin.create("pvc-1");
+    let publish = |node, readonly| {
+        let request = ControllerPublishVolumeRequest { readonly, ..publish_request(&id, node, shared()) };
+        let response = plugin.call(async |mut client| client.controller_publish_volume(request).await);
+        response.map(|response| response.publish_context["hostNqn"].clone()).map_err(|status| status.code())
+    };
+    let reader = publish("reader", true).expect("publish read-only");
+    let writer = publish("writer", false).expect("publish read-write");
+    assert_eq!(publish("reader", false), Err(Code::AlreadyExists));
+    let data = tempfile::NamedTempFile::new().expect("create file");
+    std::fs::write(&data, [b'x'; 4096]).expect("write file");
+    let write =
+        ["io", "write", "--volume", &id, "--from", data.path().to_str().expect("valid UTF-8"), "--host-nqn"];
+    let output = |host: &str| cluster.command(&[&write[..], &[host]].concat()).output().expect("run command");
+    // The writer was granted last, so the node then knows both hosts.
+    wait_until("the writer can write", || output(&writer).status.success());
+    let error = String::from_utf8_lossy(&output(&reader).stderr).to_lowercase();
+    assert!(error.contains("write protected"), "{error}");
+    let read = cluster.run(&["io", "read", "--volume", &id, "--length", "4k", "--host-nqn", &reader]);
+    assert_eq!(read, "x".repeat(4096));
+}
+
+#[test]
+fn volume_has_the_labels_of_its_claim_and_can_be_modified() {
+    let cluster = Cluster::start(2);
+    let directory = tempfile::tempdir().expect("create temp directory");
+    let file = directory.path().join("csi.json");
+    cluster.run(&[
+        "credential",
+        "create",
+        "csi",
+        file.to_str().expect("valid UTF-8"),
+        "--role",
+        "csi-controller",
+    ]);
+    let plugin = Plugin::start(&file);
+    let pair = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
+    let mut request = create_request("pvc-1");
+    let claim = [("csi.storage.k8s.io/pvc/name", "data"), ("csi.storage.k8s.io/pvc/namespace", "shop")];
+    request.parameters.extend(claim.map(pair));
+    request.mutable_parameters.extend([pair(("iopsLimit", "100"))]);
+    let id = plugin.volume(&request).volume_id;
+    assert!(cluster.run(&["volume", "list"]).contains("shop/data"));
+    let modify = |parameters: [(&str, &str); 2]| {
+        let request = ControllerModifyVolumeRequest {
+            volume_id: id.clone(),
+            mutable_parameters: parameters.map(pair).into(),
+        };
+        plugin.code(async |mut client| client.controller_modify_volume(request).await)
+    };
+    assert_eq!(modify([("replicas", "2"), ("bandwidthLimit", "1Mi")]), Code::Ok);
+    assert_eq!(modify([("replicas", "3"), ("iopsLimit", "5")]), Code::ResourceExhausted);
+    assert_eq!(modify([("replicas", "1"), ("blockSize", "512")]), Code::InvalidArgument);
+    let volume = cluster.volume(&id);
+    let seen =
+        [&volume["replica_count"], &volume["io_limits"]["iops"], &volume["io_limits"]["bytes_per_second"]];
+    assert_eq!(seen.map(|value| value.to_string().replace('"', "")), ["2", "100", "1048576"]);
+}
+
 /// A call can arrive after the orchestrator has timed out and moved on.
 #[test]
 fn delayed_calls_do_not_detach_the_current_node() {
     let cluster = Cluster::start(1);
     let plugin = Plugin::start(&api(&cluster));
+    plugin.register(&["one", "two"]);
     let volume = plugin.create("pvc-1");
     let publish = |node: &str| {
         let request = publish_request(&volume, node, mounted());
@@ -90,6 +171,7 @@ fn delayed_calls_do_not_detach_the_current_node() {
 fn list_volumes_and_get_capacity_are_accurate() {
     let cluster = Cluster::start(2);
     let plugin = Plugin::start(&api(&cluster));
+    plugin.register(&["one", "two"]);
     let ids: BTreeSet<String> = (0..3).map(|number| plugin.create(&format!("pvc-{number}"))).collect();
     let raw = ids.first().expect("volumes exist");
     for node in ["one", "two"] {

@@ -188,6 +188,7 @@ fn check_force_detach(plugin: &Plugin, worker: &mut Worker, claim: &Claim) {
     worker.run(&format!("echo first > {path}/note; sync; sysctl -w vm.dirty_writeback_centisecs=0"));
     worker.run(&format!("echo second > {path}/note"));
     detach(plugin, claim);
+    plugin.register(&["worker-2"]);
     let elsewhere = publish_request(&claim.volume, "worker-2", claim.capability.clone());
     plugin
         .call(async |mut client| client.controller_publish_volume(elsewhere).await)
@@ -218,6 +219,7 @@ fn check_partitioned_worker_is_fenced(cluster: &Cluster, plugin: &Plugin, worker
     worker.run("ip link set eth0 down");
     detach(plugin, &claim);
 
+    plugin.register(&["worker-2"]);
     let elsewhere = publish_request(&claim.volume, "worker-2", claim.capability.clone());
     let published = plugin.call(async |mut client| client.controller_publish_volume(elsewhere).await);
     let host = published.expect("publish volume").publish_context["hostNqn"].clone();

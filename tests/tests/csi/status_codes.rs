@@ -6,8 +6,8 @@ use std::thread;
 use std::time::Duration;
 
 use ashlar_csi::v1::{
-    CapacityRange, ControllerExpandVolumeRequest, ControllerGetVolumeRequest, DeleteVolumeRequest,
-    ValidateVolumeCapabilitiesRequest,
+    CapacityRange, ControllerExpandVolumeRequest, ControllerGetVolumeRequest, ControllerModifyVolumeRequest,
+    DeleteVolumeRequest, ValidateVolumeCapabilitiesRequest,
 };
 use ashlar_tests::cluster::Cluster;
 use tonic::Code;
@@ -67,6 +67,11 @@ fn call(plugin: &Plugin, method: &str, name: &str, volume: &str, size: i64) -> C
                     ControllerExpandVolumeRequest { volume_id, capacity_range, volume_capability: None };
                 client.controller_expand_volume(request).await.map(drop)
             }
+            "ControllerModifyVolume" => {
+                let mutable_parameters = [("iopsLimit".to_owned(), "100".to_owned())].into();
+                let request = ControllerModifyVolumeRequest { volume_id, mutable_parameters };
+                client.controller_modify_volume(request).await.map(drop)
+            }
             "ControllerGetVolume" => {
                 client.controller_get_volume(ControllerGetVolumeRequest { volume_id }).await.map(drop)
             }
@@ -92,7 +97,8 @@ fn status_codes_match_the_documented_table() {
     let cluster = Cluster::start(1);
     let plugin = Plugin::start(&api(&cluster));
     let rows = rows();
-    assert_eq!(rows.len(), 7);
+    assert_eq!(rows.len(), 8);
+    plugin.register(&["here", "there"]);
     plugin.create(UNKNOWN);
     for (number, (method, codes)) in rows.into_iter().enumerate() {
         let [repeated, other, unknown, in_use, _] = codes[..] else { panic!("{method}: {codes:?}") };
@@ -130,7 +136,7 @@ fn concurrent_calls_for_one_volume_are_aborted() {
     let _listener = UnixListener::bind(&unresponsive).expect("bind socket");
     let plugin = Plugin::start(&unresponsive);
     let exclusive: Vec<_> = rows().into_iter().filter(|(_, codes)| codes[4] == "ABORTED").collect();
-    assert_eq!(exclusive.len(), 5);
+    assert_eq!(exclusive.len(), 6);
     let (sender, receiver) = mpsc::channel();
     thread::scope(|scope| {
         for (method, _) in &exclusive {

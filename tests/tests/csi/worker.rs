@@ -10,6 +10,9 @@ use ashlar_csi::v1::{
     CapacityRange, NodeExpandVolumeRequest, NodePublishVolumeRequest, NodeStageVolumeRequest,
     NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, ProbeRequest, VolumeCapability,
 };
+use ashlar_proto::credential::connect;
+use ashlar_proto::v1::CheckHostRequest;
+use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_tests::built;
 use ashlar_tests::cluster::{self, Cluster, NAMES};
 use ashlar_tests::command::wait_until;
@@ -134,6 +137,11 @@ impl Worker {
         // In an emulated guest, the first TLS handshake can take longer than one probe allows.
         wait_until("the plugin authenticates with its credential", || {
             reports_ready(worker.runtime.block_on(identity.probe(ProbeRequest {})))
+        });
+        let api = worker.runtime.block_on(connect(&crate::api(cluster), GUEST_TIMEOUT)).expect("connect");
+        let mut volumes = VolumeServiceClient::new(api);
+        wait_until("the plugin has registered its node", || {
+            worker.runtime.block_on(volumes.check_host(CheckHostRequest { host: NAME.to_owned() })).is_ok()
         });
         worker
     }

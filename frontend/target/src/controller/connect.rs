@@ -6,7 +6,7 @@ use ashlar_nvme::ids::{Cntlid, HostId, Nqn, Qid};
 use ashlar_nvme::status::Retry;
 
 use super::{Access, Controller, ControllerKind, ControllerState};
-use crate::inventory::{Inventory, Portal};
+use crate::inventory::{Inventory, Permission, Portal};
 use crate::limits;
 
 /// The response to a rejected Connect.
@@ -66,6 +66,8 @@ pub struct AdminAdmission {
     pub host_nqn: Nqn,
     /// Host identifier.
     pub host_id: HostId,
+    /// The host's permission.
+    pub permission: Permission,
     /// Subsystem NQN.
     pub subsystem: Nqn,
     /// Requested KATO in milliseconds; 0 disables keep-alive.
@@ -133,9 +135,9 @@ pub fn check_admin(
         return Err(ConnectRejection::invalid(InvalidParameter::QID));
     }
     let identity = ConnectIdentity::parse(data)?;
-    let kind = if identity.subsystem.is_discovery() {
+    let (kind, permission) = if identity.subsystem.is_discovery() {
         // Any host may use discovery; the log lists only subsystems that it can access.
-        ControllerKind::Discovery
+        (ControllerKind::Discovery, Permission::ReadOnly)
     } else {
         let unknown = match inventory.is_incomplete && !portal.discovery_only {
             true => ConnectRejection::BUSY,
@@ -146,10 +148,8 @@ pub fn check_admin(
             .get(&identity.subsystem)
             .filter(|_| !portal.discovery_only)
             .ok_or(unknown)?;
-        if !subsystem.hosts.allows(&identity.host) {
-            return Err(ConnectRejection::status(Status::CONNECT_INVALID_HOST));
-        }
-        ControllerKind::Io
+        let permission = subsystem.hosts.permission(&identity.host);
+        (ControllerKind::Io, permission.ok_or(ConnectRejection::status(Status::CONNECT_INVALID_HOST))?)
     };
     // Controllers are dynamic (FCATT, NVME N2).
     if data.controller() != Cntlid::DYNAMIC {
@@ -160,6 +160,7 @@ pub fn check_admin(
         entries: entries(command, limits::ADMIN_QUEUE_ENTRIES_MAX)?,
         host_nqn: identity.host,
         host_id: identity.host_id,
+        permission,
         subsystem: identity.subsystem,
         kato_ms: command.kato.get(),
         flow_control: FlowControl::from_command(command),

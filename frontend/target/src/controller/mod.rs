@@ -209,9 +209,11 @@ impl Controller {
         self.inventory.borrow().subsystems.get(&self.shared.subsystem).cloned()
     }
 
-    /// Returns whether the host currently has access to the subsystem.
+    /// Returns whether the host still has the access to the subsystem that it connected with.
     pub fn access(&self) -> Access {
-        let allowed = |subsystem: Arc<Subsystem>| subsystem.hosts.allows(&self.shared.host_nqn);
+        let allowed = |subsystem: Arc<Subsystem>| {
+            subsystem.hosts.permission(&self.shared.host_nqn) == Some(self.shared.permission)
+        };
         if self.is_discovery() || self.subsystem().is_some_and(allowed) {
             Access::Granted
         } else {

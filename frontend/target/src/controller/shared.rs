@@ -7,6 +7,7 @@ use ashlar_reactor::{CoreId, Instant};
 
 use crate::WriteCache;
 use crate::cancel::CancelToken;
+use crate::inventory::Permission;
 
 /// Discovery or I/O controller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,6 +62,8 @@ pub struct ControllerShared {
     pub host_nqn: Nqn,
     /// Host identifier given at Connect.
     pub host_id: HostId,
+    /// The host's permission at Connect. The association ends if it changes.
+    pub permission: Permission,
     /// Subsystem NQN given at Connect.
     pub subsystem: Nqn,
     /// The core that runs the admin queue and the controller state machine.
@@ -76,17 +79,29 @@ impl ControllerShared {
     pub fn new(
         cntlid: Cntlid,
         kind: ControllerKind,
-        host: (Nqn, HostId),
+        host: (Nqn, HostId, Permission),
         subsystem: Nqn,
         owner: CoreId,
         cores: usize,
     ) -> Self {
         let traffic = (0..cores).map(|_| Traffic::default()).collect();
-        let (host_nqn, host_id) = host;
+        let (host_nqn, host_id, permission) = host;
         let state = AtomicU8::new(ControllerState::Disabled as u8);
         let write_cache = AtomicBool::new(true);
         let cancel = CancelToken::default();
-        Self { cntlid, kind, host_nqn, host_id, subsystem, owner, state, cancel, write_cache, traffic }
+        Self {
+            cntlid,
+            kind,
+            host_nqn,
+            host_id,
+            permission,
+            subsystem,
+            owner,
+            state,
+            cancel,
+            write_cache,
+            traffic,
+        }
     }
 
     /// Returns the key that identifies the controller within the target.

@@ -6,7 +6,7 @@ use ashlar_nvme::opcode::NvmOpcode;
 use ashlar_nvme::{Nsid, Status, Wire};
 
 use crate::backend::ByteRange;
-use crate::inventory::{AnaState, Namespace};
+use crate::inventory::{AnaState, Namespace, Permission};
 use crate::limits::{MAX_TRANSFER_BYTES, NAMESPACES_MAX, WRITE_ZEROES_BYTES_MAX};
 
 /// Size of a full Dataset Management list in bytes. Linux always sends this much, regardless of NR.
@@ -86,6 +86,16 @@ impl Request {
             Action::Write | Action::Compare => Transfer::FromHost(bytes),
             Action::DatasetManagement { list_bytes, .. } => Transfer::FromHost(u32::from(list_bytes)),
             Action::Flush | Action::Verify | Action::WriteZeroes { .. } => Transfer::None,
+        }
+    }
+
+    /// Fails if the command would modify a namespace that is write protected for the host.
+    #[inline]
+    pub fn check_permission(&self, permission: Permission) -> Result<(), Status> {
+        match (permission, self.action) {
+            (Permission::ReadWrite, _)
+            | (_, Action::Read | Action::Flush | Action::Compare | Action::Verify) => Ok(()),
+            _ => Err(Status::NAMESPACE_WRITE_PROTECTED),
         }
     }
 

@@ -52,6 +52,7 @@ impl<F: OpenBackend> Queue<F> {
         let served = self.find_namespace(nsid)?;
         let request = served.core.with_namespace(|namespace| io::check(sqe, namespace, pointer.len()))?;
         check_pointer(&request, pointer)?;
+        request.check_permission(self.controller.permission)?;
         Ok(PreparedCommand {
             namespace: NamespaceGuard::begin(served),
             request,
@@ -200,6 +201,7 @@ fn check_pair<F: OpenBackend>(
     let request = served.core.with_namespace(|namespace| io::check_fused(halves.0, halves.1, namespace))?;
     check_pointer(request.compare(), pointers.0).map_err(fail_first)?;
     check_pointer(request.write(), pointers.1).map_err(fail_second)?;
+    request.write().check_permission(queue.controller.permission).map_err(fail_second)?;
     Ok(PreparedPair { namespace: NamespaceGuard::begin(served), request, pointers })
 }
 

@@ -142,7 +142,8 @@ fn open_admin<F: OpenBackend>(
 ) -> Result<(), Option<RejectedConnection>> {
     let Handoff { fd, params, connect, surplus, local } = handoff;
     let busy = |fd| Err(Some(RejectedConnection { fd, rejection: ConnectRejection::BUSY }));
-    let AdminAdmission { kind, host_nqn, host_id, subsystem, kato_ms, entries, flow_control } = admission;
+    let AdminAdmission { kind, host_nqn, host_id, permission, subsystem, kato_ms, entries, flow_control } =
+        admission;
     if state.lifecycle.get() == Lifecycle::Stopping {
         return busy(fd);
     }
@@ -150,7 +151,7 @@ fn open_admin<F: OpenBackend>(
     let Some(namespaces) = state.subsystem(&subsystem) else { return busy(fd) };
     let cores = state.shared.cores.count();
     let health = SubsystemHealth { state: Rc::downgrade(state), subsystem: subsystem.clone() };
-    let host = (host_nqn, host_id);
+    let host = (host_nqn, host_id, permission);
     let shared = Arc::new(ControllerShared::new(cntlid, kind, host, subsystem, state.id, cores));
     let queue_cores = Rc::new(IoQueueCores::default());
     let queues = RemoteQueues::<F> {

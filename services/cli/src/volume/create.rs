@@ -42,6 +42,9 @@ pub(crate) struct CreateArgs {
     /// Prefer a node with this topology label, such as zone=a, for the primary and one replica. Repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     preferred_topology: Vec<(String, String)>,
+    /// Informational label. Repeatable
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_key_value)]
+    labels: Vec<(String, String)>,
     #[command(flatten)]
     limits: LimitArgs,
     /// NQN of a host to allow. Repeatable
@@ -88,6 +91,7 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         class: args.class.clone().unwrap_or_default(),
         block_size: args.block_size,
         io_limits: Some(args.limits.limits()),
+        labels: args.labels.iter().cloned().collect(),
         preferred_topology: args.preferred_topology.iter().cloned().collect(),
     };
     let explain = |status: Status| match Reason::from_status(&status) {

@@ -3,6 +3,7 @@
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{ListVolumesRequest, ListVolumesResponse, Volume};
+use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL};
 use tonic::Status;
 
 use super::health;
@@ -34,22 +35,31 @@ pub(super) fn run(args: &ListArgs, format: Format) -> Outcome {
     })
 }
 
+/// Returns a volume's Kubernetes claim as `NAMESPACE/NAME`.
+fn claim(volume: &Volume) -> Option<String> {
+    Some(format!("{}/{}", volume.labels.get(PVC_NAMESPACE_LABEL)?, volume.labels.get(PVC_NAME_LABEL)?))
+}
+
 fn render(volumes: &[Volume]) -> String {
-    let mut rows = table(&[
+    let has_claims = volumes.iter().any(|volume| claim(volume).is_some());
+    let mut columns = vec![
         Column::Text("volume"),
         Column::Number("size"),
         Column::Text("health"),
         Column::Number("replicas"),
         Column::Text("primary"),
-    ]);
+    ];
+    columns.extend(has_claims.then_some(Column::Text("claim")));
+    let mut rows = table(&columns);
     for volume in volumes {
-        rows.add_row([
+        let cells = [
             volume.display_name.clone(),
             format_bytes(volume.size_bytes),
             health(volume.health()).to_owned(),
             volume.replica_count.to_string(),
             volume.primary_node.clone(),
-        ]);
+        ];
+        rows.add_row(cells.into_iter().chain(has_claims.then(|| claim(volume).unwrap_or_default())));
     }
     render_table(&rows)
 }
@@ -90,5 +100,13 @@ mod tests {
         for expected in ["db", "1 GiB", "degraded", " 2 ", "node-c"] {
             assert!(text.contains(expected), "{expected} in {text}");
         }
+    }
+
+    #[test]
+    fn claim_column_appears_only_if_a_volume_has_a_claim() {
+        let labels = [(PVC_NAMESPACE_LABEL, "shop"), (PVC_NAME_LABEL, "data")];
+        let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+        assert!(render(&[Volume::default(), Volume { labels, ..Volume::default() }]).contains("shop/data"));
+        assert!(!render(&[Volume::default()]).to_lowercase().contains("claim"));
     }
 }

@@ -187,7 +187,12 @@ fn tables(all: &[Volume], devices: &[Device]) -> String {
     let limits = all.iter().filter_map(|volume| {
         Some(format!("{}: I/O limit is {}\n", volume.display_name, limits::describe(volume.io_limits)?))
     });
-    let primary_status: String = all.iter().map(status).chain(limits).collect();
+    let labels = all.iter().filter(|volume| !volume.labels.is_empty()).map(|volume| {
+        let mut labels = Vec::from_iter(volume.labels.iter().map(|(key, value)| format!("{key}={value}")));
+        labels.sort();
+        format!("{}: labels are {}\n", volume.display_name, labels.join(", "))
+    });
+    let primary_status: String = all.iter().map(status).chain(limits).chain(labels).collect();
     let all_replicas =
         all.iter().flat_map(|volume| volume.replicas.iter().map(move |replica| (volume, replica)));
     let (volumes, replicas, scrubs) =

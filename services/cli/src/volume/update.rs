@@ -65,6 +65,9 @@ pub(crate) struct GrantArgs {
     /// Revoke access from all other hosts and turn off --allow-any-host
     #[arg(long)]
     only: bool,
+    /// Make the volume write protected for the host
+    #[arg(long, conflicts_with = "only")]
+    read_only: bool,
 }
 
 /// Options of `ashlar volume revoke`.
@@ -179,7 +182,7 @@ fn print_allowed_hosts(name: &str, volume: &Volume) -> Outcome {
 
 /// Runs `ashlar volume grant`. Concurrent access changes are preserved unless `--only` is set.
 pub(super) fn grant(args: &GrantArgs) -> Outcome {
-    let GrantArgs { access: HostArgs { name, host, node }, only } = args;
+    let GrantArgs { access: HostArgs { name, host, node }, only, read_only } = args;
     let action = format!("granting {host} access to volume {name}");
     let (resource, host_nqn) = (format!("volumes/{name}"), host.clone());
     if *only {
@@ -188,10 +191,20 @@ pub(super) fn grant(args: &GrantArgs) -> Outcome {
         return print_allowed_hosts(name, &volume);
     }
     let volume = node.call(&action, async |channel| {
-        let request = GrantHostRequest { name: resource, host_nqn, exclusive: false };
-        Ok(VolumeServiceClient::new(channel).grant_host(request).await?.into_inner().volume)
+        let request = GrantHostRequest { name: resource, host_nqn, exclusive: false, read_only: *read_only };
+        Ok(VolumeServiceClient::new(channel)
+            .grant_host(request)
+            .await?
+            .into_inner()
+            .volume
+            .unwrap_or_default())
     })?;
-    print_allowed_hosts(name, &volume.unwrap_or_default())
+    // An older node ignores the field.
+    if *read_only && !volume.read_only_host_nqns.contains(host) {
+        return Err(Failure::new(Exit::Precondition, action, "the node granted read-write access instead")
+            .hint("run `ashlar volume revoke`, and upgrade the cluster"));
+    }
+    print_allowed_hosts(name, &volume)
 }
 
 /// Runs `ashlar volume revoke`. Fails if the host had no access, so that a mistyped NQN does not look like success.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{Rejection, volumes};
 use crate::ids::VolumeId;
-use crate::state::{State, VolumeChange};
+use crate::state::{ANY_HOST, State, VolumeChange};
 
 /// Maximum number of hosts per volume. Nodes keep the NQNs in memory and check them on every connect.
 const HOSTS_MAX: usize = 1024;
@@ -31,6 +31,7 @@ fn change(
         volume.revoking_hosts = revoking;
     }
     if volume.hosts != hosts {
+        volume.read_only_hosts.retain(|host| hosts.contains(host) && !hosts.contains(ANY_HOST));
         volume.hosts = hosts;
         state.record_volume_event(id, VolumeChange::HostsChanged);
     }
@@ -46,6 +47,9 @@ pub(super) fn set(state: &mut State, id: VolumeId, hosts: &BTreeSet<String>) -> 
 
 pub(super) fn grant(state: &mut State, id: VolumeId, host: &str, exclusive: bool) -> Result<(), Rejection> {
     let volume = volumes::find(state, id)?;
+    if volume.read_only_hosts.contains(host) {
+        return Err(different_access(host, &volume.name));
+    }
     let other = volume.hosts.iter().chain(&volume.revoking_hosts).find(|other| *other != host);
     if let (true, Some(other)) = (exclusive, other) {
         return Err(Rejection::InUse(format!("host {other} still has access to volume {}", volume.name)));
@@ -54,6 +58,29 @@ pub(super) fn grant(state: &mut State, id: VolumeId, host: &str, exclusive: bool
         revoking.remove(host);
         hosts.insert(host.to_owned());
     })
+}
+
+/// Only a revocation fences a host's writes, so its access cannot change without one.
+fn different_access(host: &str, volume: &str) -> Rejection {
+    Rejection::InUse(format!("host {host} already has different access to volume {volume}; revoke it first"))
+}
+
+pub(super) fn grant_read_only(
+    state: &mut State,
+    id: VolumeId,
+    host: &str,
+    exclusive: bool,
+) -> Result<(), Rejection> {
+    let volume = volumes::find(state, id)?;
+    if volume.read_only_hosts.contains(host) {
+        return Ok(());
+    }
+    if volume.allows(host) || volume.revoking_hosts.contains(host) {
+        return Err(different_access(host, &volume.name));
+    }
+    grant(state, id, host, exclusive)?;
+    volumes::find(state, id)?.read_only_hosts.insert(host.to_owned());
+    Ok(())
 }
 
 pub(super) fn revoke(state: &mut State, id: VolumeId, host: &str) -> Result<(), Rejection> {
@@ -68,4 +95,32 @@ pub(super) fn complete_revocation(state: &mut State, id: VolumeId, host: &str) -
     change(state, id, |_, revoking| {
         revoking.remove(host);
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{cluster, id};
+
+    #[test]
+    fn access_changes_only_through_a_revocation() {
+        let (mut state, volume) = (cluster(1), VolumeId(id(1)));
+        let read_only = |state: &State| Vec::from_iter(state.volumes[&volume].read_only_hosts.clone());
+        grant(&mut state, volume, "writer", false).expect("grant writer");
+        assert!(grant_read_only(&mut state, volume, "reader", true).is_err(), "the writer has access");
+        for _ in 0..2 {
+            grant_read_only(&mut state, volume, "reader", false).expect("grant reader");
+        }
+        assert!(grant(&mut state, volume, "reader", false).is_err());
+        assert!(grant_read_only(&mut state, volume, "writer", false).is_err());
+        revoke(&mut state, volume, "writer").expect("revoke writer");
+        assert!(grant_read_only(&mut state, volume, "writer", false).is_err(), "writes may be in flight");
+        complete_revocation(&mut state, volume, "writer").expect("complete revocation");
+        grant_read_only(&mut state, volume, "writer", false).expect("grant former writer");
+        assert_eq!(read_only(&state), ["reader", "writer"]);
+        revoke(&mut state, volume, "reader").expect("revoke reader");
+        assert_eq!(read_only(&state), ["writer"]);
+        set(&mut state, volume, &["writer", ANY_HOST].map(str::to_owned).into()).expect("allow any host");
+        assert!(read_only(&state).is_empty());
+    }
 }

@@ -7,6 +7,7 @@ mod devices;
 mod failures;
 mod feature_level;
 mod filesystems;
+mod host_registry;
 mod hosts;
 mod join_tokens;
 mod nodes;
@@ -25,6 +26,7 @@ use crate::command::{Command, Entry};
 use crate::ids::{PoolId, VolumeId};
 use crate::state::State;
 
+pub use self::host_registry::HOST_RENEWAL_MS;
 pub use self::volumes::REPLICAS_MAX;
 
 /// The result of an accepted command.
@@ -167,6 +169,11 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::SetFeatureLevel { level } => feature_level::set(state, *level)?,
         Command::SetHosts { volume, hosts } => hosts::set(state, *volume, hosts)?,
         Command::GrantHost { volume, host, exclusive } => hosts::grant(state, *volume, host, *exclusive)?,
+        Command::GrantReadOnlyHost { volume, host, exclusive } => {
+            hosts::grant_read_only(state, *volume, host, *exclusive)?
+        }
+        Command::RegisterHost { name } => host_registry::register(state, name)?,
+        Command::SetLabels { volume, labels } => volumes::find(state, *volume)?.labels.clone_from(labels),
         Command::RevokeHost { volume, host } => hosts::revoke(state, *volume, host)?,
         Command::CompleteRevocation { volume, host } => hosts::complete_revocation(state, *volume, host)?,
         Command::RecordFormat { volume, host, format } => filesystems::record(state, *volume, host, format)?,

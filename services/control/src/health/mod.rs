@@ -23,7 +23,6 @@ pub use volumes::{VolumeHealth, adoption_condition};
 use crate::ids::{MemberId, NodeId, VolumeId};
 use crate::raft::{FollowerStatus, Member, Storage};
 use crate::report::{Reports, STALE_AFTER};
-use crate::state::Volume;
 use crate::{ClusterView, State};
 
 /// Maximum number of conditions of one kind that are listed individually. One failure can affect thousands of volumes.
@@ -33,11 +32,6 @@ pub const LISTED_PER_KIND_MAX: usize = 100;
 type Rule = fn(ClusterView<'_>, &mut Vec<Condition>);
 
 const RULES: &[Rule] = &[impairments::check, nodes::check, storage::check];
-
-/// Appends the conditions of one volume. Its cost must not depend on the number of volumes.
-type VolumeRule = fn(ClusterView<'_>, VolumeId, &Volume, &mut Vec<Condition>);
-
-const VOLUME_RULES: &[VolumeRule] = &[hosts::check, volumes::check];
 
 /// What one member knows about the cluster at one moment. Cheap to take, so it can be evaluated on another thread.
 #[derive(Debug, Clone)]
@@ -105,7 +99,7 @@ impl Observation {
     pub fn conditions(&self) -> Vec<Condition> {
         let mut found = self.infrastructure_conditions();
         let volumes = self.state.volumes.keys().chain(self.state.adoptions.keys());
-        found.extend(volumes.flat_map(|id| self.volume_conditions(*id)));
+        found.extend(volumes.copied().flat_map(self.volume_checker()));
         sorted(found)
     }
 
@@ -117,20 +111,27 @@ impl Observation {
         sorted(found)
     }
 
-    /// Returns the conditions of one volume, most severe first.
-    pub fn volume_conditions(&self, id: VolumeId) -> Vec<Condition> {
-        let mut found = Vec::new();
-        match self.state.volumes.get(&id) {
-            Some(volume) => VOLUME_RULES.iter().for_each(|rule| rule(self.view(), id, volume, &mut found)),
-            None => found.extend(adoption_condition(&self.state, id)),
+    /// Returns a function that lists the conditions of one volume, most severe first. The cost of a call does not
+    /// depend on the size of the cluster.
+    pub fn volume_checker(&self) -> impl Fn(VolumeId) -> Vec<Condition> {
+        let slow_pools = self.state.slow_pools();
+        move |id| {
+            let mut found = Vec::new();
+            match self.state.volumes.get(&id) {
+                Some(volume) => {
+                    hosts::check(self.view(), id, volume, &mut found);
+                    volumes::check(self.view(), (id, volume), &slow_pools, &mut found);
+                }
+                None => found.extend(adoption_condition(&self.state, id)),
+            }
+            sorted(found)
         }
-        sorted(found)
     }
 
     /// Returns whether the absence of a condition on `object` shows that it has ended.
     pub(crate) fn is_conclusive(&self, object: &Object) -> bool {
         match object {
-            Object::Volume(id) => VolumeHealth::from_conditions(&self.volume_conditions(*id)).is_available(),
+            Object::Volume(id) => VolumeHealth::from_conditions(&self.volume_checker()(*id)).is_available(),
             _ => object.node(&self.state).is_none_or(|node| {
                 !self.state.nodes.contains_key(&node) || self.view().report(node).is_some()
             }),

@@ -5,7 +5,7 @@ use crate::fixture::{cluster, id, nodes, set_scheduling};
 use crate::ids::{DeviceId, DiskId, Instance, PoolId, ReplicaId};
 use crate::report::{NodeReport, VolumeSymptoms};
 use crate::state::{
-    ControlMember, Credential, CredentialRole, Impairment, Primary, Replica, SchedulingState,
+    ControlMember, Credential, CredentialRole, Impairment, Primary, Replica, SchedulingState, Volume,
 };
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
@@ -58,7 +58,7 @@ fn expect(seen: &Observation, health: VolumeHealth, expected: &[&str]) {
     let lines: Vec<_> = seen.conditions().iter().map(line).collect();
     assert_eq!(lines.len(), expected.len(), "{lines:#?}");
     assert!(lines.iter().zip(expected).all(|(line, text)| line.contains(text)), "{lines:#?}");
-    assert_eq!(VolumeHealth::from_conditions(&seen.volume_conditions(VOLUME)), health);
+    assert_eq!(VolumeHealth::from_conditions(&seen.volume_checker()(VOLUME)), health);
 }
 
 #[test]

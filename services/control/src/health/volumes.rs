@@ -61,13 +61,18 @@ pub fn adoption_condition(state: &State, id: VolumeId) -> Option<Condition> {
     Some(Kind::VolumeUnavailable.on(Object::Volume(id), cause, remedy).caused_by(nodes))
 }
 
-pub(super) fn check(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {
+pub(super) fn check(
+    view: ClusterView<'_>,
+    (id, volume): (VolumeId, &Volume),
+    slow_pools: &BTreeSet<PoolId>,
+    found: &mut Vec<Condition>,
+) {
     let check = VolumeCheck { view, id, volume };
     match check.availability() {
         Ok(symptoms) => {
             check.io(symptoms, found);
             found.extend(check.redundancy(symptoms));
-            found.extend(check.slow_replicas());
+            found.extend(check.slow_replicas(slow_pools));
         }
         Err(condition) => found.push(condition),
     }
@@ -199,8 +204,7 @@ impl<'a> VolumeCheck<'a> {
         }
     }
 
-    fn slow_replicas(&self) -> Option<Condition> {
-        let slow = self.view.state.slow_pools();
+    fn slow_replicas(&self, slow: &BTreeSet<PoolId>) -> Option<Condition> {
         let pools = self.volume.segments.iter().flat_map(in_sync_pools).filter(|pool| slow.contains(pool));
         let faults: Faults = pools.map(|pool| (Object::Pool(pool), "is slow".to_owned())).collect();
         let remedy = "repair the slow device or node, or add a replica with `ashlar volume set --replicas`";

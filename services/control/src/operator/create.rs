@@ -16,6 +16,8 @@ use crate::{ClusterView, Command, Rejection};
 pub struct NewVolume {
     /// The volume name, unique in the cluster.
     pub name: String,
+    /// Informational labels.
+    pub labels: BTreeMap<String, String>,
     /// Size in bytes.
     pub bytes: u64,
     /// Segment size in bytes. The last segment may be shorter.
@@ -128,6 +130,14 @@ pub(super) fn plan(
         preferred_topology: request.preferred_topology,
         hosts: spec.hosts.clone(),
     };
-    let limit = Command::SetIoLimits { volume, update: spec.io_limits.into() };
-    Ok(if spec.io_limits.is_default() { create } else { Command::Batch { commands: vec![create, limit] } })
+    let limit = (!spec.io_limits.is_default())
+        .then(|| Command::SetIoLimits { volume, update: spec.io_limits.into() });
+    let labels =
+        (!spec.labels.is_empty()).then(|| Command::SetLabels { volume, labels: spec.labels.clone() });
+    Ok(match (limit, labels) {
+        (None, None) => create,
+        (limit, labels) => {
+            Command::Batch { commands: [create].into_iter().chain(limit).chain(labels).collect() }
+        }
+    })
 }

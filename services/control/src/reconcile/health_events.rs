@@ -37,10 +37,9 @@ impl HealthEvents {
             self.remaining.extend(member.state().volumes.keys().chain(member.state().adoptions.keys()));
         }
         let observation = Observation::new(member, now_ms);
+        let conditions = observation.volume_checker();
         for id in self.remaining.split_off(self.remaining.len().saturating_sub(VOLUMES_PER_TICK)) {
-            self.found.extend(
-                observation.volume_conditions(id).into_iter().map(|found| (found.key(), found.cause)),
-            );
+            self.found.extend(conditions(id).into_iter().map(|found| (found.key(), found.cause)));
         }
         if self.remaining.is_empty()
             && let Some(command) = self.plan(&observation, elapsed)

@@ -75,6 +75,8 @@ pub struct State {
     pub certificate_authorities: Table<u32, CertificateAuthority>,
     /// Management API credentials by name.
     pub credentials: Table<String, Credential>,
+    /// When each host with a CSI node plugin last renewed its registration, by CSI node ID.
+    pub registered_hosts: Table<String, u64>,
     /// Registered nodes.
     pub nodes: Table<NodeId, Node>,
     /// Storage pools of all nodes.
@@ -124,6 +126,7 @@ impl State {
             tokens: Table::default(),
             certificate_authorities: Table::default(),
             credentials: Table::default(),
+            registered_hosts: Table::default(),
             nodes: Table::default(),
             pools: Table::default(),
             devices: Table::default(),

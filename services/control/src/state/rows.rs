@@ -121,6 +121,7 @@ impl State {
         changes.take("token", &mut self.tokens)?;
         changes.take("ca", &mut self.certificate_authorities)?;
         changes.take("credential", &mut self.credentials)?;
+        changes.take("host", &mut self.registered_hosts)?;
         changes.take("node", &mut self.nodes)?;
         changes.take("pool", &mut self.pools)?;
         changes.take("move", &mut self.replica_moves)?;
@@ -170,6 +171,7 @@ impl State {
         put_all("token", &self.tokens, &mut rows)?;
         put_all("ca", &self.certificate_authorities, &mut rows)?;
         put_all("credential", &self.credentials, &mut rows)?;
+        put_all("host", &self.registered_hosts, &mut rows)?;
         put_all("node", &self.nodes, &mut rows)?;
         put_all("pool", &self.pools, &mut rows)?;
         put_all("move", &self.replica_moves, &mut rows)?;
@@ -226,6 +228,7 @@ impl State {
                 b"token" => restore(&mut state.tokens, key, value),
                 b"ca" => restore(&mut state.certificate_authorities, key, value),
                 b"credential" => restore(&mut state.credentials, key, value),
+                b"host" => restore(&mut state.registered_hosts, key, value),
                 b"node" => restore(&mut state.nodes, key, value),
                 b"pool" => restore(&mut state.pools, key, value),
                 b"move" => restore(&mut state.replica_moves, key, value),

@@ -88,6 +88,9 @@ impl BlockSize {
 pub struct Volume {
     /// The volume name, unique in the cluster.
     pub name: String,
+    /// Informational labels.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
     /// Size in bytes; it only grows.
     pub bytes: u64,
     /// Segment size in bytes. The last segment may be shorter.
@@ -115,6 +118,9 @@ pub struct Volume {
     pub io_limits: IoLimits,
     /// Host NQNs that may connect.
     pub hosts: BTreeSet<String>,
+    /// The entries of `hosts` that cannot write.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub read_only_hosts: BTreeSet<String>,
     /// Revoked hosts that may still have I/O in flight.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub revoking_hosts: BTreeSet<String>,
@@ -192,6 +198,7 @@ impl Volume {
     pub(super) fn without_segments(&self) -> Self {
         Self {
             name: self.name.clone(),
+            labels: self.labels.clone(),
             bytes: self.bytes,
             segment_bytes: self.segment_bytes,
             shards: self.shards,
@@ -203,6 +210,7 @@ impl Volume {
             resync_limit: self.resync_limit,
             io_limits: self.io_limits,
             hosts: self.hosts.clone(),
+            read_only_hosts: self.read_only_hosts.clone(),
             revoking_hosts: self.revoking_hosts.clone(),
             primary_epoch: self.primary_epoch,
             primary: self.primary,

@@ -3,11 +3,12 @@
 use ashlar_proto::v1::{self, Volume};
 use tonic::{Code, Status};
 
+use super::Controller;
 use super::volumes::to_csi_volume;
-use super::{Controller, required};
 use crate::access;
 use crate::attachment::active_attachments;
 use crate::condition::condition;
+use crate::fields::required;
 use crate::parameters::VolumeParameters;
 use ashlar_csi::v1::list_volumes_response::Entry;
 use ashlar_csi::v1::volume_capability::access_mode::Mode;

@@ -16,20 +16,22 @@ use ashlar_csi::v1::controller_service_capability::{Rpc, Type};
 use ashlar_csi::v1::{
     ControllerExpandVolumeRequest, ControllerExpandVolumeResponse, ControllerGetCapabilitiesRequest,
     ControllerGetCapabilitiesResponse, ControllerGetVolumeRequest, ControllerGetVolumeResponse,
-    ControllerPublishVolumeRequest, ControllerPublishVolumeResponse, ControllerServiceCapability,
-    ControllerUnpublishVolumeRequest, ControllerUnpublishVolumeResponse, CreateVolumeRequest,
-    CreateVolumeResponse, DeleteVolumeRequest, DeleteVolumeResponse, GetCapacityRequest, GetCapacityResponse,
-    ListVolumesRequest, ListVolumesResponse, ValidateVolumeCapabilitiesRequest,
-    ValidateVolumeCapabilitiesResponse,
+    ControllerModifyVolumeRequest, ControllerModifyVolumeResponse, ControllerPublishVolumeRequest,
+    ControllerPublishVolumeResponse, ControllerServiceCapability, ControllerUnpublishVolumeRequest,
+    ControllerUnpublishVolumeResponse, CreateVolumeRequest, CreateVolumeResponse, DeleteVolumeRequest,
+    DeleteVolumeResponse, GetCapacityRequest, GetCapacityResponse, ListVolumesRequest, ListVolumesResponse,
+    ValidateVolumeCapabilitiesRequest, ValidateVolumeCapabilitiesResponse,
 };
 
 /// Supported controller capabilities.
-const CAPABILITIES: [RpcType; 9] = [
+const CAPABILITIES: [RpcType; 11] = [
     RpcType::CreateDeleteVolume,
     RpcType::PublishUnpublishVolume,
     RpcType::ListVolumes,
     RpcType::GetCapacity,
+    RpcType::PublishReadonly,
     RpcType::ExpandVolume,
+    RpcType::ModifyVolume,
     RpcType::ListVolumesPublishedNodes,
     RpcType::VolumeCondition,
     RpcType::GetVolume,
@@ -46,15 +48,6 @@ pub(crate) struct Controller {
 impl Controller {
     pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
         Self { cluster, locks: OperationLocks::default() }
-    }
-}
-
-/// Returns `value`, or an error if the required field is empty.
-fn required<'a>(field: &str, value: &'a str) -> Result<&'a str, Status> {
-    if value.is_empty() {
-        Err(Status::invalid_argument(format!("{field}: required field is missing")))
-    } else {
-        Ok(value)
     }
 }
 
@@ -127,6 +120,14 @@ impl controller_server::Controller for Controller {
         request: Request<ControllerExpandVolumeRequest>,
     ) -> Result<Response<ControllerExpandVolumeResponse>, Status> {
         Ok(Response::new(self.expand(request.into_inner()).await?))
+    }
+
+    async fn controller_modify_volume(
+        &self,
+        request: Request<ControllerModifyVolumeRequest>,
+    ) -> Result<Response<ControllerModifyVolumeResponse>, Status> {
+        self.modify(request.into_inner()).await?;
+        Ok(Response::new(ControllerModifyVolumeResponse {}))
     }
 
     async fn controller_get_volume(

@@ -1,4 +1,4 @@
-//! `CreateVolume`, `DeleteVolume`, `ControllerExpandVolume` and `ValidateVolumeCapabilities`.
+//! `CreateVolume`, `DeleteVolume`, `ControllerExpandVolume`, `ControllerModifyVolume` and `ValidateVolumeCapabilities`.
 
 use std::collections::HashMap;
 
@@ -6,17 +6,19 @@ use ashlar_proto::v1::{self, Volume};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::{Controller, required};
+use super::Controller;
 use crate::access;
 use crate::attachment::Attachment;
 use crate::capacity::{self, bounds};
 use crate::cluster::is_not_found;
-use crate::parameters::VolumeParameters;
+use crate::fields::required;
+use crate::parameters::{self, VolumeParameters};
 use crate::topology;
 use ashlar_csi::v1::volume_capability::AccessType;
 use ashlar_csi::v1::{
-    self as csi, ControllerExpandVolumeRequest, ControllerExpandVolumeResponse, CreateVolumeRequest,
-    CreateVolumeResponse, ValidateVolumeCapabilitiesRequest, ValidateVolumeCapabilitiesResponse,
+    self as csi, ControllerExpandVolumeRequest, ControllerExpandVolumeResponse,
+    ControllerModifyVolumeRequest, CreateVolumeRequest, CreateVolumeResponse,
+    ValidateVolumeCapabilitiesRequest, ValidateVolumeCapabilitiesResponse,
     validate_volume_capabilities_response::Confirmed,
 };
 
@@ -52,10 +54,7 @@ impl Controller {
                 "volume_content_source: snapshots and clones are not supported",
             ));
         }
-        if !request.mutable_parameters.is_empty() {
-            return Err(Status::invalid_argument("mutable_parameters: not supported"));
-        }
-        let settings = VolumeParameters::parse(&request.parameters)?;
+        let settings = VolumeParameters::parse(&request.parameters)?.modified(&request.mutable_parameters)?;
         let size_bytes = capacity::size(request.capacity_range, min_bytes)?;
         let _guard = self.locks.try_acquire(name)?;
         let display_name = display_name(name);
@@ -69,6 +68,7 @@ impl Controller {
             class: settings.class.clone(),
             block_size: settings.block_size,
             io_limits: Some(settings.io_limits),
+            labels: parameters::labels(&request.parameters),
             preferred_topology: topology::preferred(request.accessibility_requirements),
         };
         let volume = match self.cluster.create(create_request).await? {
@@ -118,10 +118,9 @@ impl Controller {
         request: ControllerExpandVolumeRequest,
     ) -> Result<ControllerExpandVolumeResponse, Status> {
         let id = required("volume_id", &request.volume_id)?;
-        if request.capacity_range.is_none() {
-            return Err(Status::invalid_argument("capacity_range: required field is missing"));
-        }
-        let (min, max) = bounds(request.capacity_range)?;
+        let range = request.capacity_range.filter(|range| *range != csi::CapacityRange::default());
+        let (min, max) = bounds(Some(required("capacity_range", range)?))?;
+        request.volume_capability.as_ref().map(access::sharing).transpose()?;
         let _guard = self.locks.try_acquire(id)?;
         let mut volume = self.cluster.volume(id).await?;
         if max.is_some_and(|max| volume.size_bytes > max) {
@@ -132,7 +131,8 @@ impl Controller {
             return Err(Status::out_of_range(reason));
         }
         if min.is_some_and(|min| volume.size_bytes < min) {
-            volume = self.cluster.resize(id, capacity::size(request.capacity_range, 0)?).await?;
+            let desired = Volume { size_bytes: capacity::size(range, 0)?, ..Volume::default() };
+            volume = self.cluster.update(id, desired, &["size_bytes"]).await?;
         }
         let kind = request.volume_capability.and_then(|capability| capability.access_type);
         Ok(ControllerExpandVolumeResponse {
@@ -142,27 +142,58 @@ impl Controller {
         })
     }
 
+    /// Changes the parameters that the request names. The cluster adds or removes replicas in the background.
+    pub(super) async fn modify(&self, request: ControllerModifyVolumeRequest) -> Result<(), Status> {
+        let id = required("volume_id", &request.volume_id)?;
+        let _guard = self.locks.try_acquire(id)?;
+        let current = VolumeParameters::of(&self.cluster.volume(id).await?);
+        let desired = current.clone().modified(&request.mutable_parameters)?;
+        // An unchanged replica count is omitted, because the cluster rejects it while a replica cannot be placed.
+        let fields = [
+            (desired.replicas != current.replicas).then_some("replica_count"),
+            (desired.io_limits != current.io_limits).then_some("io_limits"),
+        ];
+        let fields = Vec::from_iter(fields.into_iter().flatten());
+        if !fields.is_empty() {
+            let (replica_count, io_limits) = (desired.replicas, Some(desired.io_limits));
+            self.cluster
+                .update(id, Volume { replica_count, io_limits, ..Volume::default() }, &fields)
+                .await?;
+        }
+        Ok(())
+    }
+
     pub(super) async fn validate(
         &self,
         request: ValidateVolumeCapabilitiesRequest,
     ) -> Result<ValidateVolumeCapabilitiesResponse, Status> {
-        let ValidateVolumeCapabilitiesRequest { volume_id, volume_context, volume_capabilities, parameters } =
-            request;
+        let ValidateVolumeCapabilitiesRequest {
+            volume_id,
+            volume_context,
+            volume_capabilities,
+            parameters,
+            mutable_parameters,
+        } = request;
         if volume_capabilities.is_empty() {
             access::check(&volume_capabilities)?;
         }
         let volume = self.cluster.volume(required("volume_id", &volume_id)?).await?;
-        let validation = access::check(&volume_capabilities).and_then(|_| {
-            let settings =
-                if parameters.is_empty() { None } else { Some(VolumeParameters::parse(&parameters)?) };
-            let is_match = settings.is_none_or(|settings| settings.matches(&volume));
-            if is_match {
+        let validation = access::check(&volume_capabilities).and_then(|min_bytes| {
+            if volume.size_bytes < min_bytes {
+                return Err(Status::invalid_argument(format!("the file system requires {min_bytes} bytes")));
+            }
+            let settings = if parameters.is_empty() {
+                VolumeParameters::of(&volume)
+            } else {
+                VolumeParameters::parse(&parameters)?
+            };
+            if settings.modified(&mutable_parameters)?.matches(&volume) {
                 Ok(())
             } else {
                 Err(Status::invalid_argument("parameters: do not match the volume"))
             }
         });
-        let confirmed = Confirmed { volume_context, volume_capabilities, parameters };
+        let confirmed = Confirmed { volume_context, volume_capabilities, parameters, mutable_parameters };
         Ok(match validation {
             Ok(()) => {
                 ValidateVolumeCapabilitiesResponse { confirmed: Some(confirmed), message: String::new() }

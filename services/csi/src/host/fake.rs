@@ -21,6 +21,8 @@ use crate::node::Cluster;
 pub(crate) struct FakeState {
     /// The cluster's record of the volume.
     pub(crate) volume: Volume,
+    /// The node IDs that the cluster knows.
+    pub(crate) registered: BTreeSet<String>,
     pub(crate) controllers: Vec<Controller>,
     pub(crate) mounts: Vec<Mount>,
     pub(crate) mount_points: BTreeSet<PathBuf>,
@@ -75,6 +77,7 @@ impl FakeHost {
         };
         Self::from(FakeState {
             volume,
+            registered: BTreeSet::new(),
             controllers: Vec::new(),
             mounts: Vec::new(),
             mount_points: BTreeSet::new(),
@@ -117,14 +120,20 @@ impl FakeHost {
             is_filesystem_read_only: false,
         };
         match arguments {
-            ["-t", filesystem, "-o", _, _, target] => self.apply_effect(|state| {
+            ["-t", filesystem, "-o", options, _, target] => self.apply_effect(|state| {
                 assert_eq!(
                     state.content,
                     Some(((*filesystem).to_owned(), true)),
                     "mounted an incomplete file system"
                 );
                 state.has_files = true;
-                state.mounts.push(Mount { filesystem: (*filesystem).to_owned(), ..mount_at(target) });
+                let is_read_only = options.ends_with(",ro");
+                state.mounts.push(Mount {
+                    filesystem: (*filesystem).to_owned(),
+                    is_read_only,
+                    is_filesystem_read_only: is_read_only,
+                    ..mount_at(target)
+                });
             }),
             ["-o", "bind", from, target] if *from == disk.path() => self.apply_effect(|state| {
                 let (device, root) = ("0:5".to_owned(), format!("/{}", disk.name));
@@ -253,6 +262,11 @@ impl Host for FakeHost {
 
     async fn run(&self, program: &str, arguments: &[&str], limit: Duration) -> io::Result<CommandOutput> {
         let mut output = CommandOutput::default();
+        let writes = ["mkfs.ext4", "mkfs.xfs", "e2fsck", "resize2fs", "xfs_growfs"].contains(&program);
+        assert!(
+            !writes || self.state().volume.read_only_host_nqns.is_empty(),
+            "{program} on a read-only disk"
+        );
         match program {
             "blkid" => match &self.state().content {
                 Some((name, _)) if name != UNKNOWN => {
@@ -310,6 +324,11 @@ impl Cluster for FakeHost {
             return Ok(volume);
         }
         Err(Status::not_found("volume not found or not published to this host"))
+    }
+
+    async fn register(&self, node: &str) -> Result<(), Status> {
+        let registered = self.apply_effect(|state| _ = state.registered.insert(node.to_owned()));
+        registered.map_err(|error| Status::unavailable(error.to_string()))
     }
 
     async fn record_format(&self, _: Uuid, _: &str, filesystem: &str, is_done: bool) -> Result<(), Status> {

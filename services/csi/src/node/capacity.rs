@@ -6,10 +6,11 @@ use ashlar_proto::v1::Volume;
 use tonic::Status;
 use uuid::Uuid;
 
-use super::{Cluster, Node, POLL_INTERVAL, SHORT_TIMEOUT, check_required, find_mount, io_error, volume_id};
+use super::{Cluster, Node, POLL_INTERVAL, SHORT_TIMEOUT, find_mount, io_error, volume_id};
 use crate::attachment::SUBSYSTEM_NQN_PREFIX;
 use crate::capacity::bounds;
 use crate::condition::condition;
+use crate::fields::required;
 use crate::host::{Disk, FilesystemUsage, Host, Mount};
 use ashlar_csi::v1::volume_usage::Unit;
 use ashlar_csi::v1::{
@@ -51,7 +52,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
         &self,
         request: NodeGetVolumeStatsRequest,
     ) -> Result<NodeGetVolumeStatsResponse, Status> {
-        check_required(&[("volume_path", !request.volume_path.is_empty())])?;
+        required("volume_path", &request.volume_path)?;
         let id = volume_id(&request.volume_id)?;
         let (disk, mount) = self.mounted_volume(id, &request.volume_path)?;
         let usage = if mount.is_raw(&disk) {
@@ -70,12 +71,16 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let live = paths.iter().filter(|controller| controller.is_live).count();
         let (abnormal, message) = match () {
             () if live == 0 => (true, "no live path to the volume; I/O is blocked".to_owned()),
-            () if mount.is_filesystem_read_only => (true, "the file system is read-only".to_owned()),
-            () => {
-                let VolumeCondition { abnormal, message } =
-                    condition(&self.query_volume(id).await.unwrap_or_default());
-                (abnormal, format!("{live} of {} paths are live; {message}", paths.len()))
-            }
+            () => match self.query_volume(id).await.unwrap_or_default() {
+                // The cluster lists only this host.
+                volume if mount.is_filesystem_read_only && volume.read_only_host_nqns.is_empty() => {
+                    (true, "the file system is read-only".to_owned())
+                }
+                volume => {
+                    let VolumeCondition { abnormal, message } = condition(&volume);
+                    (abnormal, format!("{live} of {} paths are live; {message}", paths.len()))
+                }
+            },
         };
         Ok(NodeGetVolumeStatsResponse {
             usage,
@@ -87,11 +92,21 @@ impl<M: Host, C: Cluster> Node<M, C> {
         &self,
         request: NodeExpandVolumeRequest,
     ) -> Result<NodeExpandVolumeResponse, Status> {
-        check_required(&[("volume_path", !request.volume_path.is_empty())])?;
+        required("volume_path", &request.volume_path)?;
         let id = volume_id(&request.volume_id)?;
-        let (min, _) = bounds(request.capacity_range)?;
+        let (min, max) = bounds(request.capacity_range)?;
         let _guard = self.locks.try_acquire(&id.to_string())?;
         let (mut disk, mount) = self.mounted_volume(id, &request.volume_path)?;
+        if max.is_some_and(|max| disk.bytes > max) {
+            let reason =
+                format!("capacity_range: the volume already has {} bytes and cannot shrink", disk.bytes);
+            return Err(Status::out_of_range(reason));
+        }
+        if mount.is_filesystem_read_only && !mount.is_raw(&disk) {
+            let reason =
+                format!("cannot expand the read-only file system of volume {id}; stage it read-write");
+            return Err(Status::failed_precondition(reason));
+        }
         let start = Instant::now();
         // The kernel picks up the new size from an asynchronous event.
         while disk.bytes < min.unwrap_or(0) {

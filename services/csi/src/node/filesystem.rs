@@ -81,6 +81,33 @@ impl<M: Host, C: Cluster> Node<M, C> {
         Ok(known.or_else(|| (!is_blank).then(|| "data in an unknown format".to_owned())))
     }
 
+    async fn format_action(
+        &self,
+        volume: &Volume,
+        disk: &Disk,
+        requested: &str,
+    ) -> Result<FormatAction, Status> {
+        let recorded =
+            Some((volume.filesystem.as_str(), volume.formatting)).filter(|(name, _)| !name.is_empty());
+        decide(requested, recorded, self.probe_content(disk).await?.as_deref())
+    }
+
+    /// Checks that a write-protected disk, which can be neither formatted nor repaired, has the requested file system.
+    pub(super) async fn require_filesystem(
+        &self,
+        volume: &Volume,
+        disk: &Disk,
+        requested: &str,
+    ) -> Result<(), Status> {
+        match self.format_action(volume, disk, requested).await? {
+            FormatAction::UseExisting => Ok(()),
+            FormatAction::Format => Err(Status::failed_precondition(format!(
+                "volume {} is attached read-only and has no file system; attach it read-write once to format it",
+                volume.uid
+            ))),
+        }
+    }
+
     /// Formats a blank disk, or checks its existing file system.
     pub(super) async fn prepare_filesystem(
         &self,
@@ -89,10 +116,8 @@ impl<M: Host, C: Cluster> Node<M, C> {
         disk: &Disk,
         requested: &str,
     ) -> Result<(), Status> {
-        let recorded =
-            Some((volume.filesystem.as_str(), volume.formatting)).filter(|(name, _)| !name.is_empty());
         let path = disk.path();
-        if decide(requested, recorded, self.probe_content(disk).await?.as_deref())? == FormatAction::Format {
+        if self.format_action(volume, disk, requested).await? == FormatAction::Format {
             self.cluster.record_format(id, host_nqn, requested, false).await?;
             // Debian 12's default features are supported by Linux 6.1. A new volume needs no discard and no blocks
             // reserved for root.

@@ -7,6 +7,7 @@ mod capacity;
 mod filesystem;
 mod multipath;
 mod publish;
+mod registration;
 mod stage;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ use ashlar_proto::v1::Volume;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
+use crate::fields::required;
 use crate::host::{Host, Mount};
 use crate::locks::OperationLocks;
 use ashlar_csi::v1::node_server;
@@ -60,6 +62,9 @@ pub(crate) trait Cluster: std::fmt::Debug + Send + Sync + 'static {
         id: Uuid,
         host_nqn: &str,
     ) -> impl Future<Output = Result<Volume, Status>> + Send;
+
+    /// Registers a node ID, or renews its registration.
+    fn register(&self, node: &str) -> impl Future<Output = Result<(), Status>> + Send;
 
     /// Records that the host has started or finished formatting the volume.
     fn record_format(
@@ -101,16 +106,10 @@ fn invalid(field: &str, reason: &str) -> Status {
     Status::invalid_argument(format!("{field}: {reason}"))
 }
 
-/// Fails if a field is missing. Call this first, because a missing field takes precedence over an unknown volume.
-fn check_required(fields: &[(&str, bool)]) -> Result<(), Status> {
-    let missing = fields.iter().find(|(_, is_present)| !is_present);
-    missing.map_or(Ok(()), |(field, _)| Err(invalid(field, "required field is missing")))
-}
-
 /// Parses a volume ID. All IDs are UUIDs, so any other value is `NOT_FOUND`.
 fn volume_id(text: &str) -> Result<Uuid, Status> {
-    check_required(&[("volume_id", !text.is_empty())])?;
-    Uuid::parse_str(text).map_err(|_| Status::not_found(format!("volume {text} not found")))
+    Uuid::parse_str(required("volume_id", text)?)
+        .map_err(|_| Status::not_found(format!("volume {text} not found")))
 }
 
 /// Returns a function that converts a host I/O error to a retryable `INTERNAL` status.
@@ -135,7 +134,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
     }
 
     fn resolve_path(&self, field: &str, path: &str) -> Result<PathBuf, Status> {
-        let mount_point = Path::new(path);
+        let mount_point = Path::new(required(field, path)?);
         let has_no_parent_dir =
             mount_point.components().all(|component| component != std::path::Component::ParentDir);
         if !mount_point.is_absolute() || !has_no_parent_dir {
@@ -258,6 +257,8 @@ impl<M: Host, C: Cluster> node_server::Node for Service<M, C> {
         &self,
         _: Request<NodeGetInfoRequest>,
     ) -> Result<Response<NodeGetInfoResponse>, Status> {
+        // The caller may publish to the ID at once. The plugin must also start while the cluster is unavailable.
+        self.0.try_register().await;
         let segments = self.0.topology.clone();
         Ok(Response::new(NodeGetInfoResponse {
             node_id: self.0.name.clone(),

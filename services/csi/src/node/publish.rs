@@ -4,9 +4,10 @@ use std::path::Path;
 
 use tonic::Status;
 
-use super::{Cluster, Node, SHORT_TIMEOUT, check_required, find_mount, io_error, volume_id};
+use super::{Cluster, Node, SHORT_TIMEOUT, find_mount, io_error, volume_id};
 use crate::access;
 use crate::attachment::Attachment;
+use crate::fields::required;
 use crate::host::{Host, Mount, MountPointKind};
 use ashlar_csi::v1::volume_capability::AccessType;
 use ashlar_csi::v1::volume_capability::access_mode::Mode;
@@ -24,10 +25,8 @@ fn is_kubelet_mount(mount_point: &Path) -> bool {
 
 impl<M: Host, C: Cluster> Node<M, C> {
     pub(super) async fn publish(&self, request: NodePublishVolumeRequest) -> Result<(), Status> {
-        check_required(&[
-            ("target_path", !request.target_path.is_empty()),
-            ("volume_capability", request.volume_capability.is_some()),
-        ])?;
+        let target = self.resolve_path("target_path", &request.target_path)?;
+        let capability = required("volume_capability", request.volume_capability)?;
         let id = volume_id(&request.volume_id)?;
         if request.staging_target_path.is_empty() {
             return Err(Status::failed_precondition(
@@ -35,11 +34,9 @@ impl<M: Host, C: Cluster> Node<M, C> {
             ));
         }
         let staged = self.resolve_path("staging_target_path", &request.staging_target_path)?;
-        let target = self.resolve_path("target_path", &request.target_path)?;
-        let capability = request.volume_capability.unwrap_or_default();
         access::sharing(&capability)?;
         let mode = capability.access_mode.map(|mode| mode.mode());
-        let is_read_only = request.readonly || mode == Some(Mode::SingleNodeReaderOnly);
+        let mut is_read_only = request.readonly || access::is_read_only(&capability);
         let _guard = self.locks.try_acquire(&id.to_string())?;
         if let Ok(attachment) = Attachment::from_context(&request.publish_context)
             && !self.has_path(id, &attachment)?
@@ -54,7 +51,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 volume_capability: Some(capability.clone()),
                 volume_context: request.volume_context.clone(),
             };
-            self.stage_locked(id, stage).await?;
+            self.stage_locked(id, &stage, &capability).await?;
         }
         let not_staged = || Status::failed_precondition(format!("volume {id} is not staged"));
         let disk = self.disk(id)?.ok_or_else(not_staged)?;
@@ -65,7 +62,8 @@ impl<M: Host, C: Cluster> Node<M, C> {
             disk.path()
         } else {
             let mount = find_mount(&mounts, &staged).filter(|mount| mount.device == disk.number);
-            mount.ok_or_else(not_staged)?;
+            // A bind mount inherits this.
+            is_read_only |= mount.ok_or_else(not_staged)?.is_read_only;
             staged.to_string_lossy().into_owned()
         };
         let is_this_volume =

@@ -7,16 +7,14 @@ use std::time::{Duration, Instant};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::{
-    Cluster, MultipathPolicy, Node, POLL_INTERVAL, SHORT_TIMEOUT, check_required, find_mount, io_error,
-    volume_id,
-};
+use super::{Cluster, MultipathPolicy, Node, POLL_INTERVAL, SHORT_TIMEOUT, find_mount, io_error, volume_id};
 use crate::access;
 use crate::attachment::{Attachment, SUBSYSTEM_NQN_PREFIX};
+use crate::fields::required;
 use crate::host::{Controller, Host, MountPointKind};
 use crate::parameters::ConnectionParameters;
 use ashlar_csi::v1::volume_capability::AccessType;
-use ashlar_csi::v1::{NodeStageVolumeRequest, NodeUnstageVolumeRequest};
+use ashlar_csi::v1::{NodeStageVolumeRequest, NodeUnstageVolumeRequest, VolumeCapability};
 
 /// Timeout for flushing dirty data before unmounting. Together with up to 10 s for disconnecting and
 /// [`UNMOUNT_TIMEOUT`], this bounds unstaging an unreachable volume to 30 s.
@@ -25,22 +23,28 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(14);
 /// Timeout for unmounting a file system whose disk has been removed.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
+fn already_staged(filesystem: &str) -> Status {
+    Status::already_exists(format!("volume is already staged with file system {filesystem}"))
+}
+
 impl<M: Host, C: Cluster> Node<M, C> {
     pub(super) async fn stage(&self, request: NodeStageVolumeRequest) -> Result<(), Status> {
-        check_required(&[
-            ("staging_target_path", !request.staging_target_path.is_empty()),
-            ("volume_capability", request.volume_capability.is_some()),
-        ])?;
+        required("staging_target_path", &request.staging_target_path)?;
+        let capability = required("volume_capability", request.volume_capability.as_ref())?;
         let id = volume_id(&request.volume_id)?;
         let _guard = self.locks.try_acquire(&id.to_string())?;
-        self.stage_locked(id, request).await
+        self.stage_locked(id, &request, capability).await
     }
 
     /// Stages a volume. The caller must hold the volume's operation lock.
-    pub(super) async fn stage_locked(&self, id: Uuid, request: NodeStageVolumeRequest) -> Result<(), Status> {
+    pub(super) async fn stage_locked(
+        &self,
+        id: Uuid,
+        request: &NodeStageVolumeRequest,
+        capability: &VolumeCapability,
+    ) -> Result<(), Status> {
         let mount_point = self.resolve_path("staging_target_path", &request.staging_target_path)?;
-        let capability = request.volume_capability.unwrap_or_default();
-        access::sharing(&capability)?;
+        access::sharing(capability)?;
         let attachment = Attachment::from_context(&request.publish_context)?;
         let connection = ConnectionParameters::from_context(&request.volume_context)?;
         let volume = self.cluster.attached_volume(id, &attachment.host_nqn()).await?;
@@ -60,31 +64,47 @@ impl<M: Host, C: Cluster> Node<M, C> {
             // Sectors of 512 bytes.
             self.run("blockdev", &["--setra", &(kib * 2).to_string(), &disk.path()], SHORT_TIMEOUT).await?;
         }
-        let Some(AccessType::Mount(mount)) = capability.access_type else {
+        let Some(AccessType::Mount(mount)) = &capability.access_type else {
             // A raw block volume needs no staging mount.
-            return Ok(());
+            return match find_mount(&self.mounts()?, &mount_point).filter(|mount| mount.device == disk.number)
+            {
+                Some(mount) => Err(already_staged(&mount.filesystem)),
+                None => Ok(()),
+            };
         };
-        let (filesystem, _) = access::filesystem(&mount)?;
+        let (filesystem, _) = access::filesystem(mount)?;
+        let is_read_only = volume.read_only_host_nqns.contains(&attachment.host_nqn());
         self.remove_stale_mount(&mount_point).await?;
         match find_mount(&self.mounts()?, &mount_point) {
             Some(mount) if mount.device != disk.number => {
                 let reason = format!("a different device is already mounted at {}", mount_point.display());
                 return Err(Status::failed_precondition(reason));
             }
-            Some(mount) if mount.filesystem != filesystem => {
-                let reason = format!("volume is already staged with file system {}", mount.filesystem);
-                return Err(Status::already_exists(reason));
-            }
+            Some(mount) if mount.filesystem != filesystem => return Err(already_staged(&mount.filesystem)),
             Some(_) => {}
             None => {
-                self.prepare_filesystem((id, &attachment.host_nqn()), &volume, &disk, filesystem).await?;
+                if is_read_only {
+                    self.require_filesystem(&volume, &disk, filesystem).await?;
+                } else {
+                    self.prepare_filesystem((id, &attachment.host_nqn()), &volume, &disk, filesystem).await?;
+                }
                 let created = self.host.create_mount_point(&mount_point, MountPointKind::Directory);
                 created.map_err(io_error(format!("create mount point {}", mount_point.display())))?;
                 let (path, target) = (disk.path(), mount_point.to_string_lossy());
-                let options = [&["defaults".to_owned()], &mount.mount_flags[..]].concat().join(",");
+                let flags = mount.mount_flags.iter().map(String::as_str);
+                let options = ["defaults"].into_iter().chain(flags).chain(is_read_only.then_some("ro"));
+                let options = Vec::from_iter(options).join(",");
+                // The specification treats mount flags as sensitive.
+                let redact = |status: Status| {
+                    Status::new(status.code(), status.message().replace(&options, "OPTIONS"))
+                };
                 self.run("mount", &["-t", filesystem, "-o", &options, &path, &target], SHORT_TIMEOUT * 6)
-                    .await?;
+                    .await
+                    .map_err(redact)?;
             }
+        }
+        if is_read_only {
+            return Ok(());
         }
         self.grow_filesystem(&disk, &mount_point, filesystem).await
     }

@@ -488,3 +488,73 @@ async fn volume_is_not_found_at_a_path_where_it_is_not_mounted() {
         }
     }
 }
+
+#[tokio::test]
+async fn node_info_registers_the_node_but_does_not_depend_on_the_cluster() {
+    let fake = FakeHost::new(ID);
+    for (effects_left, is_registered) in [(0, false), (1, true)] {
+        fake.state().effects_left = effects_left;
+        Service(node(&fake)).node_get_info(Request::new(NodeGetInfoRequest {})).await.expect("get node info");
+        assert_eq!(fake.state().registered.contains("here"), is_registered);
+    }
+}
+
+#[tokio::test]
+async fn read_only_attachment_is_mounted_without_writing() {
+    let fake = FakeHost::new(ID);
+    let code = async |method| call(&fake, method, ID, EXT4).await.map_err(|status| status.code());
+    fake.state().volume.read_only_host_nqns = vec![HOST_NQN.to_owned()];
+    fake.state().volume.set_health(ashlar_proto::v1::VolumeHealth::Healthy);
+    assert_eq!(code("NodeStageVolume").await, Err(Code::FailedPrecondition), "the volume is blank");
+    fake.state().content = Some(("ext4".to_owned(), true));
+    for method in ["NodeStageVolume", "NodeStageVolume", "NodePublishVolume", "NodePublishVolume"] {
+        assert_eq!(code(method).await, Ok(()), "{method}");
+    }
+    assert!(fake.state().mounts.iter().all(|mount| mount.is_read_only));
+    assert_eq!(code("NodeExpandVolume").await, Err(Code::FailedPrecondition));
+    let is_abnormal = async || {
+        let request = NodeGetVolumeStatsRequest {
+            volume_id: ID.to_string(),
+            volume_path: TARGET.to_owned(),
+            ..Default::default()
+        };
+        node(&fake)
+            .stats(request)
+            .await
+            .expect("get statistics")
+            .volume_condition
+            .expect("field is set")
+            .abnormal
+    };
+    assert!(!is_abnormal().await);
+    fake.state().volume.read_only_host_nqns.clear();
+    assert!(is_abnormal().await, "a writable attachment has a read-only file system");
+}
+
+#[tokio::test]
+async fn staged_file_system_conflicts_with_raw_access() {
+    let fake = FakeHost::new(ID);
+    call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
+    let result = call(&fake, "NodeStageVolume", ID, Access { filesystem: None, ..EXT4 }).await;
+    assert_eq!(code_name(&result), "ALREADY_EXISTS");
+}
+
+#[tokio::test]
+async fn failed_mount_does_not_reveal_its_flags() {
+    let fake = FakeHost::new(ID);
+    call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
+    fake.state().mounts.clear();
+    // The check of the file system and the creation of the mount point succeed.
+    fake.state().effects_left = 2;
+    let mount = MountVolume { mount_flags: vec!["secret".to_owned()], ..MountVolume::default() };
+    let request = NodeStageVolumeRequest {
+        volume_id: ID.to_string(),
+        publish_context: [("hostNqn".to_owned(), HOST_NQN.to_owned())].into(),
+        staging_target_path: STAGED.to_owned(),
+        volume_capability: capability(EXT4)
+            .map(|capability| VolumeCapability { access_type: Some(AccessType::Mount(mount)), ..capability }),
+        ..Default::default()
+    };
+    let error = node(&fake).stage(request).await.expect_err("the mount fails");
+    assert!(error.message().contains("run mount") && !error.message().contains("secret"), "{error}");
+}

@@ -100,7 +100,7 @@ fn remote_export(state: &State, id: VolumeId, volume: &Volume, local: MemberId) 
     let others = state.advertised_nodes(id, volume).into_iter().filter_map(|id| state.nodes.get(&id));
     // Hosts try each entry only once, so a node that returns must cause a change event.
     let portals = others.filter(|node| node.member != local && !node.is_down).flat_map(portals).collect();
-    RemoteSubsystem { hosts: host_access(&volume.hosts), portals }
+    RemoteSubsystem { hosts: host_access(&volume.hosts, &volume.read_only_hosts), portals }
 }
 
 /// Returns a node's portal addresses with the same PORTIDs that the node assigns itself.

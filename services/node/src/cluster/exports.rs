@@ -12,7 +12,7 @@ use ashlar_control::state::BlockSize;
 use ashlar_control::state::{ANY_HOST, subsystem};
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_target::Target;
-use ashlar_target::inventory::{AnaState, HostAccess, LbaSize};
+use ashlar_target::inventory::{AnaState, HostAccess, LbaSize, Permission};
 use ashlar_target::target::{ChangeError, NewNamespace, NewSubsystem};
 
 use crate::config::identity;
@@ -47,10 +47,14 @@ fn lba(size: BlockSize) -> LbaSize {
     }
 }
 
-pub(super) fn host_access(hosts: &BTreeSet<String>) -> HostAccess {
+pub(super) fn host_access(hosts: &BTreeSet<String>, read_only: &BTreeSet<String>) -> HostAccess {
+    let entry = |host: &String| {
+        let permission = if read_only.contains(host) { Permission::ReadOnly } else { Permission::ReadWrite };
+        Some((Nqn::parse(host).ok()?, permission))
+    };
     match hosts.contains(ANY_HOST) {
         true => HostAccess::Any,
-        false => HostAccess::Listed(hosts.iter().filter_map(|host| Nqn::parse(host).ok()).collect()),
+        false => HostAccess::Listed(hosts.iter().filter_map(entry).collect()),
     }
 }
 
@@ -59,8 +63,8 @@ impl Exports {
         let nqn = nqn(id)?;
         let current = self.exported.borrow().get(&nqn).cloned();
         let Some((_, storage, current)) = current else { return self.create(id, nqn, export).await };
-        if current.hosts != export.hosts {
-            self.target.set_hosts(&nqn, host_access(&export.hosts)).await?;
+        if current.hosts != export.hosts || current.read_only_hosts != export.read_only_hosts {
+            self.target.set_hosts(&nqn, host_access(&export.hosts, &export.read_only_hosts)).await?;
         }
         if current.bytes != export.bytes {
             storage.set_bytes(export.bytes);
@@ -74,7 +78,8 @@ impl Exports {
     }
 
     async fn create(&self, id: VolumeId, nqn: Nqn, export: &Export) -> Result<(), ChangeError> {
-        let (serial, model, hosts) = (identity::serial(&nqn), MODEL.to_owned(), host_access(&export.hosts));
+        let (serial, model, hosts) =
+            (identity::serial(&nqn), MODEL.to_owned(), host_access(&export.hosts, &export.read_only_hosts));
         self.target.add_subsystem(NewSubsystem { nqn: nqn.clone(), serial, model, hosts }).await?;
         let (nguid, lba, ana_state) = (identity::nguid(id.0), lba(export.block_size), ana_state(export));
         let namespace = NewNamespace { nsid: NSID, uuid: id.0, nguid, lba, blocks: None, ana_state };

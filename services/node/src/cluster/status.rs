@@ -6,6 +6,7 @@ use ashlar_control::command::PrimaryChangeCause;
 use ashlar_control::health::{Observation, VolumeHealth};
 use ashlar_control::ids::{NodeId, PoolId};
 use ashlar_control::state::{EventKind, Pool, SchedulingState};
+use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL};
 use uuid::Uuid;
 
 /// Summary of the cluster as seen by this node.
@@ -19,6 +20,8 @@ pub struct ClusterStatus {
     pub nodes: NodeCount,
     /// The health of every volume, by ID.
     pub volumes: BTreeMap<String, VolumeHealth>,
+    /// The namespace and name of the Kubernetes claim of each volume whose primary is this node, by volume ID.
+    pub claims: BTreeMap<String, (String, String)>,
     /// Number of primary changes caused by a node failure.
     pub failovers: u64,
     /// Pools of this node.
@@ -53,8 +56,13 @@ pub(crate) fn cluster_status(
 fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus {
     let state = &observation.state;
     let volumes = state.volumes.keys().chain(state.adoptions.keys());
-    let volumes = volumes
-        .map(|id| (id.to_string(), VolumeHealth::from_conditions(&observation.volume_conditions(*id))));
+    let conditions = observation.volume_checker();
+    let volumes = volumes.map(|id| (id.to_string(), VolumeHealth::from_conditions(&conditions(*id))));
+    let claims = state.volumes.iter().filter_map(|(id, volume)| {
+        volume.primary.filter(|primary| primary.node == local)?;
+        let label = |key| volume.labels.get(key).cloned();
+        Some((id.to_string(), (label(PVC_NAMESPACE_LABEL)?, label(PVC_NAME_LABEL)?)))
+    });
     let new = state.events.iter().rev().take_while(|(number, _)| **number > after);
     let failovers = new.filter(|(_, event)| {
         matches!(event.kind, EventKind::Primary { to: Some(_), cause: PrimaryChangeCause::NodeDown, .. })
@@ -67,6 +75,7 @@ fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus
         name: state.node_name(local),
         nodes: nodes(observation),
         volumes: volumes.collect(),
+        claims: claims.collect(),
         failovers: failovers.count() as u64,
         pools: pools.map(|(id, pool)| (*id, pool.clone())).collect(),
         credentials: credentials.collect(),

@@ -11,6 +11,7 @@ const NODE: Descriptor = Descriptor::count("node", "ID and name of this node.");
 const NODES: Descriptor = Descriptor::count("cluster_nodes", "Number of cluster nodes, by state.");
 const VOLUMES: Descriptor =
     Descriptor::count("cluster_volumes", "Number of cluster volumes, by availability.");
+const CLAIM: Descriptor = Descriptor::count("volume_claim", "Kubernetes claim of a volume.");
 const FAILOVERS: Descriptor =
     Descriptor::count("cluster_failovers", "Volume failovers caused by the loss of a primary.");
 const CREDENTIAL: Descriptor =
@@ -30,6 +31,10 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus
         &VOLUMES,
         [("available", available), ("unavailable", status.volumes.len() as u64 - available)].map(by_state),
     )?;
+    let claims = status.claims.iter().map(|(id, (namespace, name))| {
+        [("volume", id.clone()), ("pvc_namespace", namespace.clone()), ("pvc_name", name.clone())]
+    });
+    infos(encoder, &CLAIM, claims)?;
     counter(encoder, &FAILOVERS, status.failovers)?;
     let expiries = status
         .credentials

@@ -123,7 +123,7 @@ fn authorization_matches_the_role_table() {
                 let is_denied =
                     rejection.as_ref().is_some_and(|status| status.code() == Code::PermissionDenied);
                 assert_eq!(is_denied, !roles.contains(&role), "{role} calls {method}: {rejection:?}");
-                if role == Role::CsiNode {
+                if role == Role::CsiNode && *method != "VolumeService/RegisterHost" {
                     let rejection = call(&channel, &path, "").await.expect_err("the request has no host NQN");
                     assert_eq!(
                         Reason::from_status(&rejection),
@@ -187,7 +187,7 @@ fn host_nqns_are_hidden_from_read_only_roles() {
 }
 
 #[test]
-fn csi_controller_can_update_only_the_size() {
+fn csi_controller_cannot_update_access() {
     let dir = temp_dir();
     let member = single_node(dir.path());
     create_db(&member, Vec::new());
@@ -198,13 +198,16 @@ fn csi_controller_can_update_only_the_size() {
             let volume = Volume {
                 name: "volumes/db".to_owned(),
                 size_bytes: 128 << 20,
+                replica_count: 1,
                 allow_any_host: true,
                 ..Volume::default()
             };
             let update_mask = Some(FieldMask { paths: vec![path.to_owned()] });
             volumes.update_volume(UpdateVolumeRequest { volume: Some(volume), update_mask }).await
         };
-        update("size_bytes").await.expect("resize volume");
+        for path in ["size_bytes", "replica_count", "io_limits.iops"] {
+            update(path).await.expect(path);
+        }
         let rejection = update("allow_any_host").await.expect_err("the role may not change access");
         assert_eq!(Reason::from_status(&rejection), Some(Reason::NotAllowed), "{rejection}");
     });

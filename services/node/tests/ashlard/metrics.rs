@@ -98,6 +98,7 @@ fn volume_metrics_are_exported_only_by_the_primary() {
         |name, labels: &[(&str, &str)]| value(&page, name, &[&[("volume", id.as_str())], labels].concat());
     for (name, labels, expected) in [
         ("ashlar_volume_info", vec![("name", "db")], 1.0),
+        ("ashlar_volume_claim_info", vec![("pvc_namespace", "shop"), ("pvc_name", "data")], 1.0),
         ("ashlar_volume_size_bytes", vec![], 1_073_741_824.0),
         ("ashlar_volume_used_bytes", vec![], 4_194_304.0),
         ("ashlar_volume_health", vec![("health", "resyncing")], 1.0),

@@ -449,8 +449,12 @@ fn drain_completes_under_io_and_across_leader_changes() {
     let written = Arc::<AtomicU64>::default();
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| write_steadily(subsystem, portal, Arc::clone(&written)));
-        eventually("a host writes", || written.load(Ordering::Relaxed), |count| *count > 100);
-        // The writer has no path to another node, which blocks an unforced switchover (CONTROL C18).
+        eventually("a host writes", || written.load(Ordering::Relaxed), |count| *count > 0);
+        // The writer has no path to another node. That blocks the drain even before the periodic report (CONTROL C17).
+        drain(&members[(primary + 1) % 3], primary).expect("drain node");
+        let nodes = members[2].nodes().expect("list nodes");
+        let progress = nodes.into_iter().find_map(|node| node.drain).expect("a node is draining");
+        assert!(progress.primary_volumes == 1 && progress.blocked_reason.contains("steady"), "{progress:?}");
         drain_with(&members[2], primary, true).expect("drain node");
         writer.join().expect("the writer stops at the switchover");
     });

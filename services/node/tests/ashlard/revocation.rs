@@ -13,8 +13,12 @@ use crate::volumes::{HOST, can_connect, temp_dir};
 
 /// Grants a host exclusive access.
 fn grant_exclusive(member: &Member, host: &str) -> Result<(), Status> {
-    let request =
-        GrantHostRequest { name: "volumes/db".to_owned(), host_nqn: host.to_owned(), exclusive: true };
+    let request = GrantHostRequest {
+        name: "volumes/db".to_owned(),
+        host_nqn: host.to_owned(),
+        exclusive: true,
+        read_only: false,
+    };
     api(&member.dir, async |channel| VolumeServiceClient::new(channel).grant_host(request).await.map(drop))
 }
 

@@ -159,6 +159,7 @@ fn cluster() -> ClusterStatus {
         nodes: NodeCount { ready: 2, unreachable: 1, ..NodeCount::default() },
         volumes: [(VOLUME.to_string(), VolumeHealth::Resyncing), ("other".to_owned(), VolumeHealth::Unknown)]
             .into(),
+        claims: [(VOLUME.to_string(), ("shop".to_owned(), "data".to_owned()))].into(),
         failovers: 3,
         pools: BTreeMap::from([(PoolId(POOL), pool)]),
         credentials: BTreeMap::from([("csi".to_owned(), 1_800_000_000)]),

@@ -1,7 +1,7 @@
 //! Identify Namespace (CNS 00h, 03h, 05h, 08h); NVME N3, N8–N10.
 
 use ashlar_nvme::identify::independent::NSTAT_NRDY;
-use ashlar_nvme::identify::namespace::{NMIC_SHARED, dlfeat, nsfeat};
+use ashlar_nvme::identify::namespace::{NMIC_SHARED, NSATTR_WRITE_PROTECTED, dlfeat, nsfeat};
 use ashlar_nvme::identify::{
     IdentifyIndependentNamespace, IdentifyNamespace, IdentifyNvmNamespace, LbaFormat, NsIdDescriptor,
     NsIdWriter,
@@ -14,7 +14,7 @@ use ashlar_nvme::{Status, Wire};
 use super::super::Controller;
 use super::is_within_nn;
 use crate::backend::Deallocated;
-use crate::inventory::{LbaSize, Namespace};
+use crate::inventory::{LbaSize, Namespace, Permission};
 use crate::io::ATOMIC_BYTES;
 use crate::limits;
 
@@ -60,7 +60,18 @@ fn describe(namespace: &Namespace) -> IdentifyNamespace {
 impl Controller {
     /// CNS 00h: all zeroes for an inactive NSID. FFFFFFFFh is invalid without Namespace Management.
     pub(super) fn identify_namespace(&self, nsid: Nsid) -> Result<Vec<u8>, Status> {
-        self.namespace_structure(nsid, describe)
+        self.namespace_structure(nsid, |namespace| {
+            let mut id = describe(namespace);
+            id.nsattr = self.nsattr();
+            id
+        })
+    }
+
+    fn nsattr(&self) -> u8 {
+        match self.shared.permission {
+            Permission::ReadWrite => 0,
+            Permission::ReadOnly => NSATTR_WRITE_PROTECTED,
+        }
     }
 
     /// CNS 05h: no protection information, no extended formats.
@@ -75,6 +86,7 @@ impl Controller {
             id.nsfeat = if namespace.backend.volatile_cache { 0 } else { NSFEAT_NO_WRITE_CACHE };
             id.nmic = NMIC_SHARED;
             id.anagrpid = U32::new(namespace.ana_group);
+            id.nsattr = self.nsattr();
             id.nstat = NSTAT_NRDY;
             id
         })

@@ -8,6 +8,7 @@ use super::*;
 use crate::controller::connect::{
     AdminAdmission, ConnectRejection, FlowControl, IoQueueAdmission, check_admin,
 };
+use crate::inventory::Permission;
 use crate::limits;
 
 fn admin_connect() -> (ConnectCommand, ConnectData) {
@@ -48,6 +49,7 @@ fn valid_admin_connect_is_admitted() {
         kind: ControllerKind::Io,
         host_nqn: nqn(HOST),
         host_id: HOST_ID,
+        permission: Permission::ReadWrite,
         subsystem: nqn(SUBSYSTEM),
         kato_ms: 5000,
         entries: 32,

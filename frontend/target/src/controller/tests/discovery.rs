@@ -7,6 +7,7 @@ use ashlar_nvme::log::discovery::{DiscoveryEntry, DiscoveryHeader};
 
 use super::*;
 use crate::controller::discovery::entries as entries_for;
+use crate::inventory::Permission;
 use crate::inventory::RemoteSubsystem;
 
 const TWO: &str = "nqn.2026-01.example:two";
@@ -72,7 +73,8 @@ fn log_lists_accessible_subsystems_on_every_portal() {
 #[test]
 fn log_lists_accessible_remote_subsystems() {
     let portals = vec![("198.51.100.2:4420".parse().expect("parse address"), 1)];
-    let allowed = RemoteSubsystem { hosts: HostAccess::Listed([nqn(HOST)].into()), portals };
+    let allowed =
+        RemoteSubsystem { hosts: HostAccess::Listed([(nqn(HOST), Permission::ReadWrite)].into()), portals };
     let denied = RemoteSubsystem { hosts: HostAccess::default(), ..allowed.clone() };
     let with_remote = |remote: Vec<(&str, &RemoteSubsystem)>, revision| {
         let remote = remote.into_iter().map(|(name, entry)| (nqn(name), entry.clone())).collect();

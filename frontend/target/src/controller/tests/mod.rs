@@ -35,7 +35,7 @@ use uuid::Uuid;
 use super::*;
 use crate::backend::{BackendInfo, Deallocated};
 use crate::controller::connect::{ConnectRejection, IoQueueAdmission};
-use crate::inventory::{AnaState, HostAccess, Inventory, LbaSize, Namespace, Portal, Subsystem};
+use crate::inventory::{AnaState, HostAccess, Inventory, LbaSize, Namespace, Permission, Portal, Subsystem};
 
 pub(super) const SUBSYSTEM: &str = "nqn.2026-01.example:one";
 pub(super) const HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:11111111-2222-3333-4444-555555555555";
@@ -85,7 +85,7 @@ pub(super) fn subsystem(name: &str, namespaces: impl IntoIterator<Item = Namespa
         nqn: nqn(name),
         serial: "SN-1".to_owned(),
         model: "Ashlar".to_owned(),
-        hosts: HostAccess::Listed([nqn(HOST)].into()),
+        hosts: HostAccess::Listed([(nqn(HOST), Permission::ReadWrite)].into()),
         namespaces: namespaces.into_iter().map(|n| (n.nsid, Arc::new(n))).collect(),
     }
 }
@@ -148,7 +148,14 @@ impl Fixture {
             ControllerKind::Io => nqn(SUBSYSTEM),
             ControllerKind::Discovery => Nqn::discovery(),
         };
-        let shared = ControllerShared::new(CNTLID, kind, (nqn(HOST), HOST_ID), subsystem, CoreId(0), 2);
+        let shared = ControllerShared::new(
+            CNTLID,
+            kind,
+            (nqn(HOST), HOST_ID, Permission::ReadWrite),
+            subsystem,
+            CoreId(0),
+            2,
+        );
         let local: SocketAddr = "192.0.2.7:4420".parse().expect("parse address");
         let controller = Controller::new(
             Arc::new(shared),

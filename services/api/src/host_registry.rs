@@ -1,0 +1,40 @@
+//! Registers and looks up the hosts that run a CSI node plugin.
+
+use ashlar_control::apply::HOST_RENEWAL_MS;
+use ashlar_control::{Command, FeatureLevel};
+use ashlar_control_server::clock::now_ms;
+use ashlar_proto::reason::Reason;
+use tonic::Status;
+
+use crate::context::Api;
+use crate::names::{LABEL_VALUE_BYTES_MAX, check_label};
+
+impl Api {
+    /// Registers a host. Plugins call this often, so it commits only if the registration is missing or old.
+    pub(crate) async fn renew_host(&self, name: String) -> Result<(), Status> {
+        check_label(&name, LABEL_VALUE_BYTES_MAX)
+            .map_err(|reason| Reason::InvalidField.status(format!("host: {reason}")))?;
+        let key = name.clone();
+        let age_ms = self.plane.read_local(move |state| {
+            Some(now_ms().max(state.now_ms).saturating_sub(*state.registered_hosts.get(&key)?))
+        });
+        if age_ms.await?.is_some_and(|age_ms| age_ms < HOST_RENEWAL_MS) {
+            return Ok(());
+        }
+        self.plane.submit(Command::RegisterHost { name }).await
+    }
+
+    pub(crate) async fn check_host_is_registered(&self, name: String) -> Result<(), Status> {
+        let key = name.clone();
+        let found =
+            self.plane.read(move |state| (state.feature_level, state.registered_hosts.contains_key(&key)));
+        match found.await? {
+            (_, true) => Ok(()),
+            (level, false) if level < FeatureLevel::CSI_METADATA => Err(Reason::NotUpgraded
+                .status("hosts cannot register during an upgrade; run `ashlar cluster finalize-upgrade`")),
+            (_, false) => Err(Reason::NoSuchResource.status(format!(
+                "host {name} is not registered; check that the CSI node plugin runs there and can reach the cluster"
+            ))),
+        }
+    }
+}
