@@ -43,6 +43,22 @@ export default board(
         queries: { '{{method_name}}': `histogram_quantile(0.99, ${csiRate('bucket', 'le, method_name')})` },
       }),
     ],
+    Claims: [
+      graphPanel({
+        title: 'Busiest claims',
+        description: 'Top 20 claims by host commands per second, as measured by the storage nodes.',
+        unit: 'iops',
+        queries: {
+          '{{pvc_namespace}}/{{pvc_name}}': top(
+            20,
+            'sum by (volume) (rate(ashlar_volume_operations_total[$__rate_interval]))' +
+              ' * on (volume) group_left (pvc_namespace, pvc_name)' +
+              ' max by (volume, pvc_namespace, pvc_name) (ashlar_volume_claim_info)',
+          ),
+        },
+        span: 24,
+      }),
+    ],
     'File systems': [
       graphPanel({
         title: 'Fullest file systems',

@@ -1,6 +1,6 @@
 // Replication state, I/O, latency and data integrity of one volume.
 
-import { CRITICAL, WARNING, board, graphPanel, statPanel, quantile } from './panels.js';
+import { CRITICAL, WARNING, board, graphPanel, statPanel, quantile, tablePanel } from './panels.js';
 
 const latency = (operation) => ({
   p50: quantile(0.5, 'volume', `operation="${operation}"`),
@@ -77,6 +77,15 @@ export default board(
         description: 'Space used by one replica, and the provisioned size.',
         unit: 'bytes',
         queries: { used: 'max(ashlar_volume_used_bytes)', size: 'max(ashlar_volume_size_bytes)' },
+      }),
+      tablePanel({
+        title: 'Kubernetes claim',
+        description: 'The PersistentVolumeClaim that the volume was created for.',
+        unit: 'short',
+        queries: { claim: 'max by (pvc_namespace, pvc_name) (max_over_time(ashlar_volume_claim_info[1d]))' },
+        columns: { pvc_namespace: 'Namespace', pvc_name: 'Claim' },
+        span: 24,
+        height: 3,
       }),
     ],
     Workload: [

@@ -137,7 +137,8 @@ const alerts = async () =>
 before(async () => {
   metrics = await startCluster();
   ashlar('credential', 'create', 'viewer', `${home}/viewer.json`);
-  ashlar('volume', 'create', 'db', '--size', '256m', '--replicas', '2', '--allow-any-host');
+  const claim = ['--label', 'pvc-namespace=default', '--label', 'pvc-name=notes'];
+  ashlar('volume', 'create', 'db', '--size', '256m', '--replicas', '2', '--allow-any-host', ...claim);
   await eventually('the volume is healthy', isHealthy);
 
   const kubelet = createServer((_, response) => {
