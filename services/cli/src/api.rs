@@ -52,6 +52,11 @@ impl ApiArgs {
         Self { timeout: NO_TIMEOUT, ..self.clone() }
     }
 
+    /// Returns a copy that uses the socket or credential file at `path`.
+    pub(crate) fn with_path(&self, path: PathBuf) -> Self {
+        Self { endpoint: EndpointArgs { api: Some(path), context: None }, timeout: self.timeout }
+    }
+
     /// Connects to the API and runs `work`. `action` labels errors and the trace span; see [`Failure::new`].
     pub(crate) fn call<T>(
         &self,

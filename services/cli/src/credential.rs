@@ -34,7 +34,7 @@ pub(crate) enum CredentialCommand {
 
 /// Set of permissions granted to a credential.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Role {
+pub(crate) enum Role {
     /// Full access to the remote API.
     Admin,
     /// Read-only access.
@@ -128,7 +128,7 @@ fn create(args: &CreateArgs) -> Outcome {
     // Create the file first, without overwriting, so that an unusable path fails before the credential is registered.
     let file = fs::File::options().write(true).create_new(true).mode(0o600).open(&args.file);
     let mut file = file.map_err(|error| Failure::file(&writing, &error))?;
-    let created = register(args, &action).and_then(|(credential, contents)| {
+    let created = register(&args.node, &args.name, args.role, args.ttl).and_then(|(credential, contents)| {
         let text = serde_json::to_vec_pretty(&contents);
         let text = text.map_err(|error| Failure::new(Exit::Failed, &action, error))?;
         let written = file.write_all(&text).and_then(|()| file.sync_all());
@@ -148,23 +148,28 @@ fn create(args: &CreateArgs) -> Outcome {
 }
 
 /// Generates a key and registers its certificate. Returns the credential and the contents of its file.
-fn register(args: &CreateArgs, action: &str) -> Outcome<(Credential, CredentialFile)> {
-    let (key, certificate) =
-        generate_key(&args.name).map_err(|error| Failure::new(Exit::Failed, action, error))?;
-    let role = match args.role {
+pub(crate) fn register(
+    node: &ApiArgs,
+    name: &str,
+    role: Role,
+    ttl: Duration,
+) -> Outcome<(Credential, CredentialFile)> {
+    let action = &format!("creating credential {name}");
+    let (key, certificate) = generate_key(name).map_err(|error| Failure::new(Exit::Failed, action, error))?;
+    let role = match role {
         Role::Admin => CredentialRole::Admin,
         Role::Viewer => CredentialRole::Viewer,
         Role::CsiController => CredentialRole::CsiController,
         Role::CsiNode => CredentialRole::CsiNode,
     };
-    let seconds = i64::try_from(args.ttl.as_secs()).unwrap_or(i64::MAX);
+    let seconds = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
     let request = CreateCredentialRequest {
-        display_name: args.name.clone(),
+        display_name: name.to_owned(),
         role: role.into(),
         certificate: certificate.der().to_vec(),
         ttl: Some(prost_types::Duration { seconds, nanos: 0 }),
     };
-    let response = args.node.call(action, async |channel| {
+    let response = node.call(action, async |channel| {
         Ok(CredentialServiceClient::new(channel).create_credential(request).await?.into_inner())
     })?;
     let contents = CredentialFile {
@@ -176,10 +181,15 @@ fn register(args: &CreateArgs, action: &str) -> Outcome<(Credential, CredentialF
     Ok((response.credential.unwrap_or_default(), contents))
 }
 
+/// Deletes a credential.
+pub(crate) fn revoke(node: &ApiArgs, name: &str) -> Outcome {
+    let request = DeleteCredentialRequest { name: format!("credentials/{name}") };
+    node.call(&format!("deleting credential {name}"), async |channel| {
+        CredentialServiceClient::new(channel).delete_credential(request).await.map(drop)
+    })
+}
+
 fn delete(args: &DeleteArgs) -> Outcome {
-    let request = DeleteCredentialRequest { name: format!("credentials/{}", args.name) };
-    args.node.call(&format!("deleting credential {}", args.name), async |channel| {
-        CredentialServiceClient::new(channel).delete_credential(request).await
-    })?;
+    revoke(&args.node, &args.name)?;
     output::print_success(&format!("credential {} deleted", args.name))
 }

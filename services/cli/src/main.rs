@@ -12,6 +12,7 @@ mod health;
 mod host;
 mod identity;
 mod io;
+mod kubernetes;
 mod layout;
 mod node;
 mod nvme;
@@ -108,6 +109,9 @@ enum Command {
     /// Generate man pages
     #[command(hide = true)]
     Man(shell::ManArgs),
+    /// Bootstrap the storage node of a pod. Run by the Helm chart
+    #[command(hide = true)]
+    KubernetesBootstrap(Box<kubernetes::BootstrapArgs>),
 }
 
 fn run(cli: &Cli) -> Outcome {
@@ -133,6 +137,7 @@ fn run(cli: &Cli) -> Outcome {
         Command::SupportBundle(args) => support::run(args, format),
         Command::Completion(args) => shell::completion::<Cli>(args),
         Command::Man(args) => shell::man::<Cli>(args),
+        Command::KubernetesBootstrap(args) => kubernetes::run(args),
     }
 }
 

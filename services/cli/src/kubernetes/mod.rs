@@ -1,0 +1,315 @@
+//! `ashlar kubernetes-bootstrap`: runs beside `ashlard` in each storage pod of the Helm chart (design decision 41).
+//!
+//! It creates or joins the cluster, adds the node's devices, maintains the credential Secrets and reports the pod's
+//! readiness. Each pass starts from a fresh observation, so the process can be killed at any point.
+
+mod client;
+mod membership;
+mod readiness;
+mod secrets;
+
+use std::fs;
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use ashlar_proto::readiness::{Readiness, node_readiness};
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
+use ashlar_proto::v1::device_service_client::DeviceServiceClient;
+use ashlar_proto::v1::local_cluster_service_client::LocalClusterServiceClient;
+use ashlar_proto::v1::{
+    AddDeviceRequest, Cluster, CreateClusterRequest, CreateJoinTokenRequest, GetClusterRequest,
+    JoinClusterRequest, ListDevicesRequest, RemoveMemberRequest,
+};
+use clap::Args;
+use tokio::signal::unix::{SignalKind, signal};
+
+use self::client::{Client, Kind};
+use self::membership::{CONFIG_MAP, Local, ObservedState, Record, Step};
+use self::readiness::Stability;
+use self::secrets::CredentialSecret;
+use crate::api::ApiArgs;
+use crate::credential::Role;
+use crate::exit::{Exit, Failure, Outcome};
+use crate::health;
+
+/// Interval between passes while the pod is not ready.
+const STARTUP_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Interval between passes once the pod is ready.
+const STEADY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Lifetime of a join token. Each attempt creates a new one.
+const TOKEN_TTL: prost_types::Duration = prost_types::Duration { seconds: 60, nanos: 0 };
+
+/// Contents of the status file of a ready pod.
+const READY: &str = "ready";
+
+/// Options of `ashlar kubernetes-bootstrap`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct BootstrapArgs {
+    /// Name of the Kubernetes node
+    #[arg(long)]
+    node: String,
+    /// Label that selects the storage nodes (repeatable)
+    #[arg(long = "label", value_name = "KEY=VALUE", required = true)]
+    labels: Vec<String>,
+    /// Device to add, and to format if it is blank
+    #[arg(value_name = "PATH")]
+    devices: Vec<String>,
+    /// Pool to add the devices to
+    #[arg(long)]
+    pool: String,
+    /// Accept devices without power-fail atomic 4 KiB writes
+    #[arg(long)]
+    non_atomic_writes: bool,
+    /// Secret for the credential with which nodes join
+    #[arg(long, value_name = "NAME")]
+    admin_secret: String,
+    /// Secret for the credential of the CSI controller plugin
+    #[arg(long, value_name = "NAME")]
+    controller_secret: String,
+    /// Secret for the credential of the CSI node plugin
+    #[arg(long, value_name = "NAME")]
+    node_secret: String,
+    /// File for the readiness probe. Contains `ready`, or the reason why the pod is not
+    #[arg(long, value_name = "PATH")]
+    status_file: PathBuf,
+    #[command(flatten)]
+    kubernetes: Client,
+    #[command(flatten)]
+    api: ApiArgs,
+}
+
+fn log(message: &str) {
+    // Ignore write errors: stderr may be closed.
+    let _ = writeln!(std::io::stderr(), "ashlar: {message}");
+}
+
+/// Runs until SIGTERM.
+pub(crate) fn run(args: &BootstrapArgs) -> Outcome {
+    let action = "installing the SIGTERM handler";
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| Failure::new(Exit::Failed, action, error))?;
+    // The first process of a container ignores signals that it has no handler for.
+    let terminate = runtime.block_on(async { signal(SignalKind::terminate()) });
+    let mut terminate = terminate.map_err(|error| Failure::new(Exit::Failed, action, error))?;
+    let (mut stability, mut logged) = (Stability::default(), String::new());
+    loop {
+        let blocker = args.reconcile().unwrap_or_else(|failure| Some(failure.to_string()));
+        // The `ashlard` container deletes the file when it starts.
+        let was_ready = fs::read_to_string(&args.status_file).is_ok_and(|status| status == READY);
+        let blocker = if was_ready {
+            stability = Stability::default();
+            blocker
+        } else {
+            stability.update(blocker, Instant::now())
+        };
+        let status = blocker.as_deref().unwrap_or(READY);
+        if !was_ready {
+            let written = fs::write(&args.status_file, status);
+            written
+                .map_err(|error| Failure::file(format!("writing {}", args.status_file.display()), &error))?;
+        }
+        if status != logged {
+            log(status);
+            status.clone_into(&mut logged);
+        }
+        let interval = if was_ready { STEADY_INTERVAL } else { STARTUP_INTERVAL };
+        if runtime.block_on(async { tokio::time::timeout(interval, terminate.recv()).await }).is_ok() {
+            return Ok(());
+        }
+    }
+}
+
+impl BootstrapArgs {
+    fn admin_secret(&self) -> CredentialSecret<'_> {
+        CredentialSecret { name: &self.admin_secret, role: Role::Admin }
+    }
+
+    fn secrets(&self) -> [CredentialSecret<'_>; 3] {
+        [
+            self.admin_secret(),
+            CredentialSecret { name: &self.controller_secret, role: Role::CsiController },
+            CredentialSecret { name: &self.node_secret, role: Role::CsiNode },
+        ]
+    }
+
+    /// Runs one pass. Returns why the pod is not ready, if it is not.
+    fn reconcile(&self) -> Outcome<Option<String>> {
+        // The order matters. A report is valid only if the node was observed after the version of the ConfigMap that it
+        // replaces.
+        let mut config_map = self.kubernetes.get(Kind::ConfigMap, CONFIG_MAP)?.unwrap_or_default();
+        let cluster = fetch_cluster(&self.api)?;
+        let progress = match membership::plan(&self.observe(&config_map["data"], cluster.as_ref())?) {
+            Step::Done => return self.reconcile_member(&cluster.unwrap_or_default()),
+            Step::Wait(reason) => reason,
+            Step::Save(record) => {
+                config_map["data"] = record.to_data();
+                self.kubernetes.save(Kind::ConfigMap, CONFIG_MAP, config_map)?;
+                format!("updated ConfigMap {CONFIG_MAP}: {}", record.to_data())
+            }
+            Step::Create => {
+                self.api.call("creating the cluster", async |channel| {
+                    let request = CreateClusterRequest { force: false };
+                    LocalClusterServiceClient::new(channel).create_cluster(request).await
+                })?;
+                "created the cluster".to_owned()
+            }
+            Step::Join(uid) => self.join(&uid).map(|()| format!("joined cluster {uid}"))?,
+        };
+        Ok(Some(progress))
+    }
+
+    fn observe(&self, data: &serde_json::Value, cluster: Option<&Cluster>) -> Outcome<ObservedState> {
+        let local = match cluster {
+            Some(cluster) => Local::Member(cluster.uid.clone()),
+            None if self.device_paths()?.is_empty() => Local::Blank,
+            None => Local::HasDevices,
+        };
+        let (record, mut labeled_nodes, mut secrets) = (Record::from_data(data), Vec::new(), Vec::new());
+        if record.cluster.is_none() {
+            labeled_nodes = self.kubernetes.node_names(&self.labels)?;
+            for CredentialSecret { name, .. } in self.secrets() {
+                secrets.extend(self.kubernetes.get(Kind::Secret, name)?.map(|_| name.to_owned()));
+            }
+        }
+        Ok(ObservedState { node: self.node.clone(), local, record, labeled_nodes, secrets })
+    }
+
+    /// Returns the paths of the node's devices, including missing ones.
+    fn device_paths(&self) -> Outcome<Vec<String>> {
+        let response = self.api.call("listing devices", async |channel| {
+            DeviceServiceClient::new(channel).list_devices(ListDevicesRequest { local_only: true }).await
+        })?;
+        Ok(response.into_inner().devices.into_iter().map(|device| device.path).collect())
+    }
+
+    /// Joins with a token that it requests with the admin credential.
+    fn join(&self, uid: &str) -> Outcome {
+        let action = format!("joining cluster {uid}");
+        let remedy = "a running member is required; if all members are lost, see \"Recover the storage cluster\" in \
+                      docs/how-to/kubernetes.md";
+        let secret = self.kubernetes.get(Kind::Secret, &self.admin_secret)?;
+        let credential = secret.and_then(|secret| self.admin_secret().file(&secret)).ok_or_else(|| {
+            Failure::new(
+                Exit::NotFound,
+                &action,
+                format!("Secret {} has no credential yet", self.admin_secret),
+            )
+            .hint(remedy)
+        })?;
+        let path = self.status_file.with_file_name("admin.json");
+        let written = fs::File::create(&path).and_then(|file| Ok(serde_json::to_writer(file, &credential)?));
+        written.map_err(|error| Failure::file(format!("writing {}", path.display()), &error))?;
+        let token = request_token(&self.api.with_path(path.clone()), uid);
+        let _ = fs::remove_file(path);
+        let token =
+            token.map_err(|failure| Failure::new(failure.exit(), &action, failure.reason()).hint(remedy))?;
+        self.api.call(&action, async |channel| {
+            let request = JoinClusterRequest { token, leave_current: false };
+            LocalClusterServiceClient::new(channel).join_cluster(request).await.map(drop)
+        })
+    }
+
+    fn reconcile_member(&self, cluster: &Cluster) -> Outcome<Option<String>> {
+        // Only the leader maintains the Secrets, to avoid conflicts.
+        let secrets = self.secrets().into_iter().filter(|_| cluster.leader_id == cluster.contacted_id);
+        let mut outcomes =
+            Vec::from_iter(secrets.map(|secret| secret.reconcile(&self.kubernetes, &self.api, cluster)));
+        for member_id in former_members(cluster) {
+            outcomes.push(self.api.call(&format!("removing former member {member_id}"), async |channel| {
+                ClusterServiceClient::new(channel)
+                    .remove_member(RemoveMemberRequest { member_id })
+                    .await
+                    .map(drop)
+            }));
+        }
+        let known = self.device_paths()?;
+        outcomes.extend(
+            self.devices.iter().filter(|path| !known.contains(path)).map(|path| self.add_device(path)),
+        );
+        // One failure does not prevent the other changes.
+        outcomes.into_iter().collect::<Outcome>()?;
+        match self.api.call("checking the node", node_readiness)? {
+            Readiness::Pending(reason) => Ok(Some(reason)),
+            Readiness::Ready(_) => Ok(readiness::blocker(&health::fetch(&self.api)?)),
+        }
+    }
+
+    fn add_device(&self, path: &str) -> Outcome {
+        let request = AddDeviceRequest {
+            path: path.to_owned(),
+            pool: self.pool.clone(),
+            // Never overwrite a device that holds anything.
+            force: false,
+            non_atomic_writes: self.non_atomic_writes,
+            lanes: 0,
+        };
+        let added = self.api.call(&format!("adding device {path}"), async |channel| {
+            DeviceServiceClient::new(channel).add_device(request).await
+        });
+        added.map_err(|failure| match failure.exit() {
+            Exit::Precondition => failure.hint("erase the device or correct the chart's `storage` values"),
+            _ => failure,
+        })?;
+        log(&format!("added device {path}"));
+        Ok(())
+    }
+}
+
+/// Returns the cluster of the contacted node, or `None` only if the node says that it has none.
+fn fetch_cluster(api: &ApiArgs) -> Outcome<Option<Cluster>> {
+    api.call("getting cluster status", async |channel| {
+        match ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await {
+            Err(status) if Reason::from_status(&status) == Some(Reason::NotInCluster) => Ok(None),
+            response => Ok(Some(response?.into_inner().cluster.unwrap_or_default())),
+        }
+    })
+}
+
+fn request_token(remote: &ApiArgs, uid: &str) -> Outcome<String> {
+    let action = "creating a join token";
+    if fetch_cluster(remote)?.is_none_or(|cluster| cluster.uid != uid) {
+        return Err(Failure::new(Exit::Conflict, action, "the admin credential is for another cluster"));
+    }
+    let response = remote.call(action, async |channel| {
+        ClusterServiceClient::new(channel)
+            .create_join_token(CreateJoinTokenRequest { ttl: Some(TOKEN_TTL) })
+            .await
+    })?;
+    Ok(response.into_inner().token)
+}
+
+/// Returns the members that the contacted node was before it lost its state directory and joined again.
+fn former_members(cluster: &Cluster) -> Vec<u64> {
+    let own = cluster.members.iter().find(|member| member.id == cluster.contacted_id);
+    // Until the node has registered its new member ID, removing the former member would remove the node.
+    let Some(own) = own.filter(|own| !own.node.is_empty()) else { return Vec::new() };
+    let former = cluster.members.iter().filter(|member| member.id < own.id && member.address == own.address);
+    former.filter(|member| member.node.is_empty()).map(|member| member.id).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_proto::v1::Member;
+
+    use super::*;
+
+    #[test]
+    fn former_member_has_the_same_address_and_no_node() {
+        let former = |members: [(&str, &str); 3]| {
+            let members = members.into_iter().zip(1..).map(|((address, node), id)| Member {
+                id,
+                address: address.to_owned(),
+                node: node.to_owned(),
+                ..Member::default()
+            });
+            former_members(&Cluster { contacted_id: 3, members: members.collect(), ..Cluster::default() })
+        };
+        assert_eq!(former([("a:1", ""), ("b:1", ""), ("a:1", "a")]), [1]);
+        assert!(former([("a:1", ""), ("a:1", "a"), ("a:1", "")]).is_empty());
+        assert!(former([("a:1", "b"), ("c:1", "c"), ("a:1", "a")]).is_empty());
+    }
+}
