@@ -1,6 +1,6 @@
 apiVersion: v2
 name: ashlar
-description: CSI plugin, StorageClasses, alerts and dashboards for Ashlar block storage
+description: Storage nodes, CSI plugin, StorageClasses, alerts and dashboards for Ashlar block storage
 type: application
 # Both must match the version in Cargo.toml.
 version: 0.3.0

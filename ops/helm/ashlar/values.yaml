@@ -1,7 +1,26 @@
-# Required. The ashlar-csi image (see ops/container), such as registry.example/ashlar-csi:0.3.0.
+# Required. The Ashlar image (see ops/container), such as registry.example/ashlar:0.3.0.
 image: ''
 # Names of image pull Secrets in the release's namespace.
 imagePullSecrets: []
+
+# Storage nodes. They run only if `devices` or `nodeDevices` is set; otherwise the plugin uses an external cluster.
+storage:
+  # Paths of the block devices on every storage node, such as [/dev/nvme1n1]. A device is formatted only if it is blank.
+  devices: []
+  # Replaces `devices` on the named nodes, such as { node-1: [/dev/disk/by-id/nvme-EXAMPLE] }.
+  nodeDevices: {}
+  # Labels of the storage nodes. Taints are ignored.
+  nodeSelector: { ashlar.io/storage: 'true' }
+  # Accept devices without power-fail atomic 4 KiB writes. Every block is then written twice.
+  nonAtomicWrites: false
+  # Number of data cores. They are not pinned to CPUs.
+  cores: 2
+  # Directory on each node for its metadata and control plane state. Do not change it after the installation.
+  stateDirectory: /var/lib/ashlar
+  # Additional options for ashlard, such as [--accept-missing-devices].
+  extraArgs: []
+  # Resources for ashlard. Do not set a CPU limit: a throttled data core disconnects its hosts.
+  resources: { requests: { cpu: 500m, memory: 512Mi } }
 
 # Kubernetes CSI sidecar images, pinned by digest. The digests were cross-checked against several public lists; verify
 # them against the registry with `docker buildx imagetools inspect IMAGE:TAG`.
@@ -16,7 +35,7 @@ sidecars:
 # The controller plugin provisions and attaches volumes. Its sidecars use leader election.
 controller:
   replicas: 2
-  # Secret that holds a csi-controller credential under the key csi.json.
+  # Secret that holds a csi-controller credential under the key csi.json. The storage pods create it, if any run.
   secret: ashlar-csi-controller
   # Report degraded volumes as events on their claims. This alpha sidecar watches all pods.
   healthMonitor: false
@@ -27,7 +46,7 @@ controller:
 
 # The node plugin mounts volumes. It must run on every node that uses them.
 node:
-  # Secret that holds a csi-node credential under the key csi.json.
+  # Secret that holds a csi-node credential under the key csi.json. The storage pods create it, if any run.
   secret: ashlar-csi-node
   # The kubelet's --root-dir.
   kubeletDirectory: /var/lib/kubelet
@@ -37,11 +56,12 @@ node:
   allowSinglePath: false
   resources: { requests: { cpu: 10m, memory: 32Mi } }
   nodeSelector: {}
-  # Tolerate all taints, because volumes must also be unmounted on tainted nodes.
-  tolerations: [{ operator: Exists }]
+  # Never evict the plugin, because it must unmount the volumes of evicted pods. It does not start on nodes with a
+  # NoSchedule taint, such as control plane nodes; add a toleration if pods on such nodes use volumes.
+  tolerations: [{ operator: Exists, effect: NoExecute }]
 
 # Topology keys for placing a volume near its first pod: [zone] or [region, zone]. Requires Kubernetes 1.35 or newer,
-# the topology.kubernetes.io/* labels on every Kubernetes node, and matching labels on the storage nodes.
+# the topology.kubernetes.io/* labels on every Kubernetes node, and matching labels on external storage nodes.
 # Also enables storage capacity tracking.
 topology: []
 
@@ -53,6 +73,7 @@ topology: []
 # The parameters of an existing StorageClass are immutable; add a new class instead.
 storageClasses:
   - name: ashlar
+    default: true
     parameters: { replicas: 2, csi.storage.k8s.io/fstype: ext4 }
 
 # Prometheus Operator and Grafana integration. See docs/how-to/monitoring.md.

@@ -53,6 +53,13 @@ test('capacity is tracked only with topology keys', () => {
   }
 });
 
+test('storage values that would break the pods are rejected', () => {
+  const refused = (values, error) => assert.throws(() => render('--set', `image=x,${values}`), error);
+  refused('storage.devices={/dev/a;reboot}', /does not match pattern/);
+  refused('storage.devices={/mnt/not-mounted}', /does not match pattern/);
+  refused('storage.devices={/dev/a},node.secret=ashlar-admin', /must differ/);
+});
+
 test('unknown values are rejected', () => {
   // Every object that lists properties must forbid others. Objects without a list are passed through to Kubernetes.
   const open = [];

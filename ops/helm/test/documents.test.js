@@ -35,7 +35,7 @@ test('documented Secrets match those that the chart mounts', () => {
   const secrets = COMMANDS.filter((command) => /^kubectl .* create secret [^|]*$/.test(command));
   const created = secrets.flatMap((command) => objects(shell(`${command} --dry-run=client --output yaml`)));
 
-  const install = COMMANDS.find((command) => command.startsWith('helm install '));
+  const install = COMMANDS.findLast((command) => command.startsWith('helm install '));
   const all = objects(shell(`cd ${repoPath('')}; ${install.replace('install', 'template')}`));
   const required = all.flatMap(({ spec }) => {
     const { containers, volumes } = spec?.template?.spec ?? { containers: [], volumes: [] };
@@ -47,6 +47,14 @@ test('documented Secrets match those that the chart mounts', () => {
 
   const namespaces = new Set([...created, ...all].map(({ metadata }) => metadata.namespace).filter(Boolean));
   assert.equal(namespaces.size, 1);
+});
+
+test('documented installation runs storage pods on the labeled nodes', () => {
+  const install = COMMANDS.find((command) => command.startsWith('helm install '));
+  const all = objects(shell(`cd ${repoPath('')}; ${install.replace('install', 'template')}`));
+  const storage = all.find(({ kind, metadata }) => kind === 'DaemonSet' && metadata.name === 'ashlar-storage');
+  const label = COMMANDS.find((command) => command.startsWith('kubectl label nodes ')).split(' ').at(-1);
+  assert.deepEqual(Object.entries(storage.spec.template.spec.nodeSelector), [label.split('=')]);
 });
 
 test('example manifests and values are valid', () => {

@@ -10,24 +10,31 @@ function* podProblems({ metadata, spec }, find) {
   if (!find('ServiceAccount', pod.serviceAccountName)) yield `no ServiceAccount ${pod.serviceAccountName}`;
 
   const volumes = pod.volumes.map(({ name }) => name);
-  const mounted = pod.containers.flatMap(({ volumeMounts }) => volumeMounts.map(({ name }) => name));
+  const containers = [...(pod.initContainers ?? []), ...pod.containers];
+  const mounted = containers.flatMap(({ volumeMounts }) => volumeMounts.map(({ name }) => name));
   for (const name of mounted) if (!volumes.includes(name)) yield `no volume ${name}`;
   for (const name of volumes) if (!mounted.includes(name)) yield `volume ${name} is not mounted`;
 
+  for (const { name, args = [], env = [] } of containers) {
+    for (const [, variable] of args.join(' ').matchAll(/\$\((\w+)\)/g)) {
+      if (!env.some((entry) => entry.name === variable)) yield `${name}: no variable ${variable}`;
+    }
+  }
+  if (volumes.includes('socket')) yield* pluginProblems(pod);
+}
+
+function* pluginProblems(pod) {
   // Every declared or probed port must have a sidecar listening on it.
   const allArgs = pod.containers.flatMap(({ args }) => args);
   const listens = (port) => allArgs.some((arg) => arg.startsWith('--http-endpoint=') && arg.endsWith(`:${port}`));
   for (const container of pod.containers) {
-    const { name, args, env = [], ports = [], readinessProbe, livenessProbe } = container;
+    const { name, ports = [], readinessProbe, livenessProbe } = container;
     const usedPorts = [
       ...ports.map(({ containerPort }) => containerPort),
       ...(readinessProbe ? [readinessProbe.httpGet.port] : []),
       ...(livenessProbe ? [/127\.0\.0\.1\/(\d+)/.exec(livenessProbe.exec.command.at(-1))[1]] : []),
     ];
     for (const port of usedPorts) if (!listens(port)) yield `${name}: no container listens on ${port}`;
-    for (const [, variable] of args.join(' ').matchAll(/\$\((\w+)\)/g)) {
-      if (!env.some((entry) => entry.name === variable)) yield `${name}: no variable ${variable}`;
-    }
   }
 
   // The registration path must be the socket's path on the host.
@@ -63,7 +70,7 @@ const PROBLEMS = {
   StorageClass: classProblems,
 };
 
-// Returns all broken references. Secrets are created by the user and are checked in documents.test.js.
+// Returns all broken references. Secrets are not part of the chart and are checked in documents.test.js.
 export function brokenReferences(all) {
   const find = (kind, name) => all.find((object) => object.kind === kind && object.metadata.name === name);
   return all.flatMap((object) => {

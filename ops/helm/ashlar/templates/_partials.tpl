@@ -15,10 +15,20 @@ app.kubernetes.io/component: {{ . }}
 {{- end }}
 
 {{- define "ashlar.image" -}}
-{{ required "image is required: set it to your ashlar-csi image, such as registry.example/ashlar-csi:0.3.0" .Values.image }}
+{{ required "image is required: set it to your Ashlar image, such as registry.example/ashlar:0.3.0" .Values.image }}
 {{- end }}
 
-{{- /* Restricted security context for all containers except the node plugin */}}
+{{- /* Shell code that sets the array `devices` for the node $NODE_NAME. Argument: .Values.storage */}}
+{{- define "ashlar.selectDevices" -}}
+case $NODE_NAME in
+  {{- range $node, $devices := .nodeDevices }}
+  {{ squote $node }}) devices=({{ join " " $devices }}) ;;
+  {{- end }}
+  *) devices=({{ join " " .devices }}) ;;
+esac
+{{- end }}
+
+{{- /* Restricted security context for all containers that need no privileges */}}
 {{- define "ashlar.restrictedSecurityContext" -}}
 allowPrivilegeEscalation: false
 readOnlyRootFilesystem: true

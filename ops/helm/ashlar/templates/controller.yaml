@@ -42,6 +42,7 @@ spec:
       containers:
         - name: ashlar-csi
           image: {{ include "ashlar.image" . }}
+          command: [ashlar-csi]
           args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json{{ if .Values.topology }}, --preferred-topology{{ end }}]
           {{- include "ashlar.probes" (dict "port" 9808) | nindent 10 }}
           securityContext: {{- include "ashlar.restrictedSecurityContext" . | nindent 12 }}

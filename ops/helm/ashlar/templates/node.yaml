@@ -39,9 +39,18 @@ spec:
       {{- with .Values.node.tolerations }}
       tolerations: {{- toYaml . | nindent 8 }}
       {{- end }}
+      initContainers:
+        - name: load-nvme-tcp
+          image: {{ include "ashlar.image" . }}
+          command: [sh, -c, 'test -d /sys/module/nvme_tcp || modprobe nvme-tcp']
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext: { privileged: true }
+          resources: {{- toYaml .Values.node.resources | nindent 12 }}
+          volumeMounts: [{ name: modules, mountPath: /lib/modules, readOnly: true }]
       containers:
         - name: ashlar-csi
           image: {{ include "ashlar.image" . }}
+          command: [ashlar-csi]
           args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --node=$(NODE_NAME){{ if .Values.node.allowSinglePath }}, --allow-single-path{{ end }}{{ range .Values.topology }}, '--topology=topology.kubernetes.io/{{ . }}=$({{ upper . }})'{{ end }}]
           env:
             - name: NODE_NAME
@@ -88,5 +97,7 @@ spec:
           hostPath: { path: /dev }
         - name: sys
           hostPath: { path: /sys }
+        - name: modules
+          hostPath: { path: /lib/modules }
         - name: credential
           secret: { secretName: {{ .Values.node.secret }} }

@@ -28,6 +28,20 @@ metadata:
     app.kubernetes.io/version: "0.3.0"
     helm.sh/chart: ashlar-0.3.0
 ---
+# Source: ashlar/templates/storage.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: ashlar-storage
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: storage-node
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
+---
 # Source: ashlar/templates/storageclasses.yaml
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -141,6 +155,24 @@ rules:
     resources: [events, pods]
     verbs: [get, list, watch]
 ---
+# Source: ashlar/templates/storage.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: ashlar-storage
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: storage-node
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
+rules:
+  # A cluster is created only after all labeled nodes have reported.
+  - apiGroups: ['']
+    resources: [nodes]
+    verbs: [list]
+---
 # Source: ashlar/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -156,6 +188,22 @@ metadata:
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ashlar-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: ashlar }
+---
+# Source: ashlar/templates/storage.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: ashlar-storage
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: storage-node
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ashlar-storage }
+subjects:
+  - { kind: ServiceAccount, name: ashlar-storage, namespace: ashlar }
 ---
 # Source: ashlar/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -186,6 +234,34 @@ rules:
     resources: [replicasets]
     verbs: [get]
 ---
+# Source: ashlar/templates/storage.yaml
+# The pods create the ConfigMap and the Secrets, so that they outlive the release.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: ashlar-storage
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: storage-node
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
+rules:
+  # Kubernetes cannot restrict `create` by name.
+  - apiGroups: ['']
+    resources: [configmaps, secrets]
+    verbs: [create]
+  - apiGroups: ['']
+    resources: [configmaps]
+    resourceNames: [ashlar-cluster]
+    verbs: [get, update]
+  - apiGroups: ['']
+    resources: [secrets]
+    resourceNames: ["ashlar-admin","controller-credential","node-credential"]
+    verbs: [get, update]
+---
 # Source: ashlar/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -202,6 +278,24 @@ metadata:
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: ashlar-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: ashlar }
+
+---
+# Source: ashlar/templates/storage.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: ashlar-storage
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: storage-node
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: ashlar-storage }
+subjects:
+  - { kind: ServiceAccount, name: ashlar-storage, namespace: ashlar }
 
 ---
 # Source: ashlar/templates/node.yaml
@@ -246,9 +340,21 @@ spec:
         - name: registry
       nodeSelector:
         storage: "true"
+      initContainers:
+        - name: load-nvme-tcp
+          image: registry.example/ashlar:0.3.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          command: [sh, -c, 'test -d /sys/module/nvme_tcp || modprobe nvme-tcp']
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext: { privileged: true }
+          resources:
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts: [{ name: modules, mountPath: /lib/modules, readOnly: true }]
       containers:
         - name: ashlar-csi
-          image: registry.example/ashlar-csi:0.3.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar:0.3.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          command: [ashlar-csi]
           args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --node=$(NODE_NAME), '--topology=topology.kubernetes.io/region=$(REGION)', '--topology=topology.kubernetes.io/zone=$(ZONE)']
           env:
             - name: NODE_NAME
@@ -326,9 +432,171 @@ spec:
           hostPath: { path: /dev }
         - name: sys
           hostPath: { path: /sys }
+        - name: modules
+          hostPath: { path: /lib/modules }
         - name: credential
           secret: { secretName: node-credential }
 
+---
+# Source: ashlar/templates/storage.yaml
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: ashlar-storage
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: storage-node
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.3.0"
+    helm.sh/chart: ashlar-0.3.0
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: ashlar
+      app.kubernetes.io/component: storage-node
+  updateStrategy:
+    # A new pod becomes ready once all replicas are in sync.
+    rollingUpdate: { maxUnavailable: 1 }
+  # Give hosts time to reconnect to a restarted node before the next one stops.
+  minReadySeconds: 10
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: ashlar
+        app.kubernetes.io/component: storage-node
+      annotations: { kubectl.kubernetes.io/default-container: ashlard }
+    spec:
+      serviceAccountName: ashlar-storage
+      priorityClassName: system-node-critical
+      # Hosts and other storage nodes need an address that outlives the pod.
+      hostNetwork: true
+      # Covers the switchover of all volumes and the draining of I/O.
+      terminationGracePeriodSeconds: 60
+      securityContext: { runAsUser: 0, runAsGroup: 0 }
+      imagePullSecrets:
+        - name: registry
+      nodeSelector:
+        ashlar.io/storage: "true"
+        disks: nvme
+      # The labels alone select the nodes: the bootstrap waits for every labeled node, and eviction would lose replicas.
+      tolerations: [{ operator: Exists }]
+      containers:
+        - name: ashlard
+          image: registry.example/ashlar:0.3.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          command:
+            - bash
+            - -euc
+            - |
+              case $NODE_NAME in
+                'node-1.example') devices=(/dev/disk/by-path/pci-0000:01:00.0-nvme-1) ;;
+                'witness') devices=() ;;
+                *) devices=(/dev/nvme1n1 /dev/nvme2n1) ;;
+              esac
+              [[ $NODE_IP != *:* ]] || NODE_IP="[$NODE_IP]"
+              mkdir -p /etc/ashlar
+              cat > /etc/ashlar/ashlard.toml << END
+              cores = { count = 4, pin = false }
+              metrics = { listen = "$NODE_IP:9420" }
+              portal = [{ listen = "$NODE_IP:4420" }]
+              [cluster]
+              name = "$NODE_NAME"
+              listen = "$NODE_IP:4421"
+              topology.region = "$REGION"
+              topology.zone = "$ZONE"
+              END
+              # ashlard restores a lost state directory from the configured devices. It never formats them.
+              if [ ${#devices[@]} != 0 ]; then
+                echo '[[pool]]'
+                echo 'name = "default"'
+                printf '[[device]]\npath = "%s"\npool = "default"\n' "${devices[@]}"
+              fi >> /etc/ashlar/ashlard.toml
+              rm -f /run/ashlar/status
+              exec ashlard "$@"
+            - ashlard
+          args: ["--accept-missing-devices"]
+          env:
+            - name: NODE_NAME
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+            - name: NODE_IP
+              valueFrom: { fieldRef: { fieldPath: status.podIP } }
+            - name: REGION
+              valueFrom: { fieldRef: { fieldPath: 'metadata.labels[''topology.kubernetes.io/region'']' } }
+            - name: ZONE
+              valueFrom: { fieldRef: { fieldPath: 'metadata.labels[''topology.kubernetes.io/zone'']' } }
+          # Recovery after a power failure can take seconds per TiB in use.
+          startupProbe:
+            httpGet: { path: /healthz, port: 9420 }
+            periodSeconds: 2
+            failureThreshold: 1800
+          # Restart if a data core is unresponsive for a minute.
+          livenessProbe:
+            httpGet: { path: /healthz, port: 9420 }
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
+          # Required to open block devices, use io_uring and lock memory.
+          securityContext: { privileged: true }
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 500m
+              memory: 512Mi
+          volumeMounts:
+            - { name: state, mountPath: /var/lib/ashlar }
+            - { name: status, mountPath: /run/ashlar }
+            - { name: dev, mountPath: /dev }
+        - name: bootstrap
+          image: registry.example/ashlar:0.3.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          command:
+            - bash
+            - -euc
+            - |
+              case $NODE_NAME in
+                'node-1.example') devices=(/dev/disk/by-path/pci-0000:01:00.0-nvme-1) ;;
+                'witness') devices=() ;;
+                *) devices=(/dev/nvme1n1 /dev/nvme2n1) ;;
+              esac
+              exec ashlar kubernetes-bootstrap "$@" "${devices[@]}"
+            - bootstrap
+          args:
+            - --node=$(NODE_NAME)
+            - --label=ashlar.io/storage=true
+            - --label=disks=nvme
+            - --pool=default
+            - --non-atomic-writes
+            - --namespace=ashlar
+            - --admin-secret=ashlar-admin
+            - --controller-secret=controller-credential
+            - --node-secret=node-credential
+            - --status-file=/run/ashlar/status
+            - --timeout=30s
+          env:
+            - name: NODE_NAME
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+          # The output becomes the message of the pod's event.
+          readinessProbe:
+            exec: { command: [sh, -c, 'cat /run/ashlar/status && grep -qx ready /run/ashlar/status'] }
+            periodSeconds: 5
+            timeoutSeconds: 10
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+            seccompProfile: { type: RuntimeDefault }
+          resources: { requests: { cpu: 10m, memory: 32Mi } }
+          volumeMounts:
+            - { name: state, mountPath: /var/lib/ashlar, readOnly: true }
+            - { name: status, mountPath: /run/ashlar }
+      volumes:
+        - name: state
+          hostPath: { path: /srv/ashlar, type: DirectoryOrCreate }
+        - name: status
+          emptyDir: { medium: Memory }
+        - name: dev
+          hostPath: { path: /dev }
 ---
 # Source: ashlar/templates/controller.yaml
 apiVersion: apps/v1
@@ -381,7 +649,8 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: ashlar-csi
-          image: registry.example/ashlar-csi:0.3.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar:0.3.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          command: [ashlar-csi]
           args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --preferred-topology]
           readinessProbe:
             httpGet: { path: /healthz, port: 9808 }

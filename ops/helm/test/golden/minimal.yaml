@@ -41,7 +41,7 @@ metadata:
     app.kubernetes.io/version: "0.3.0"
     helm.sh/chart: ashlar-0.3.0
   annotations:
-    storageclass.kubernetes.io/is-default-class: "false"
+    storageclass.kubernetes.io/is-default-class: "true"
 provisioner: csi.ashlar.io
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -183,10 +183,23 @@ spec:
         runAsUser: 0
         seccompProfile: { type: RuntimeDefault }
       tolerations:
-        - operator: Exists
+        - effect: NoExecute
+          operator: Exists
+      initContainers:
+        - name: load-nvme-tcp
+          image: registry.example/ashlar:0.3.0
+          command: [sh, -c, 'test -d /sys/module/nvme_tcp || modprobe nvme-tcp']
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext: { privileged: true }
+          resources:
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts: [{ name: modules, mountPath: /lib/modules, readOnly: true }]
       containers:
         - name: ashlar-csi
-          image: registry.example/ashlar-csi:0.3.0
+          image: registry.example/ashlar:0.3.0
+          command: [ashlar-csi]
           args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --node=$(NODE_NAME)]
           env:
             - name: NODE_NAME
@@ -260,6 +273,8 @@ spec:
           hostPath: { path: /dev }
         - name: sys
           hostPath: { path: /sys }
+        - name: modules
+          hostPath: { path: /lib/modules }
         - name: credential
           secret: { secretName: ashlar-csi-node }
 
@@ -308,7 +323,8 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: ashlar-csi
-          image: registry.example/ashlar-csi:0.3.0
+          image: registry.example/ashlar:0.3.0
+          command: [ashlar-csi]
           args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json]
           readinessProbe:
             httpGet: { path: /healthz, port: 9808 }

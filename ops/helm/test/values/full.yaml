@@ -1,6 +1,15 @@
 # Enables the optional resources and overrides most defaults.
-image: registry.example/ashlar-csi:0.3.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+image: registry.example/ashlar:0.3.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
 imagePullSecrets: [registry]
+storage:
+  devices: [/dev/nvme1n1, /dev/nvme2n1]
+  nodeDevices: { node-1.example: ['/dev/disk/by-path/pci-0000:01:00.0-nvme-1'], witness: [] }
+  nodeSelector: { disks: nvme }
+  nonAtomicWrites: true
+  cores: 4
+  stateDirectory: /srv/ashlar
+  extraArgs: [--accept-missing-devices]
+  resources: { limits: { memory: 4Gi } }
 controller:
   replicas: 3
   secret: controller-credential

@@ -1,0 +1,203 @@
+{{- /* The storage nodes. See docs/design/decisions/0041-kubernetes-bootstrap.md. */}}
+{{- if or .Values.storage.devices .Values.storage.nodeDevices }}
+{{- $secrets := list "ashlar-admin" .Values.controller.secret .Values.node.secret }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: ashlar-storage
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "ashlar.labels" (list . "storage-node") | nindent 4 }}
+spec:
+  selector:
+    matchLabels: {{- include "ashlar.selector" "storage-node" | nindent 6 }}
+  updateStrategy:
+    # A new pod becomes ready once all replicas are in sync.
+    rollingUpdate: { maxUnavailable: 1 }
+  # Give hosts time to reconnect to a restarted node before the next one stops.
+  minReadySeconds: 10
+  template:
+    metadata:
+      labels: {{- include "ashlar.selector" "storage-node" | nindent 8 }}
+      annotations: { kubectl.kubernetes.io/default-container: ashlard }
+    spec:
+      serviceAccountName: ashlar-storage
+      priorityClassName: system-node-critical
+      # Hosts and other storage nodes need an address that outlives the pod.
+      hostNetwork: true
+      # Covers the switchover of all volumes and the draining of I/O.
+      terminationGracePeriodSeconds: 60
+      securityContext: { runAsUser: 0, runAsGroup: 0 }
+      {{- with .Values.imagePullSecrets }}
+      imagePullSecrets:
+        {{- range . }}
+        - name: {{ . }}
+        {{- end }}
+      {{- end }}
+      nodeSelector: {{- toYaml .Values.storage.nodeSelector | nindent 8 }}
+      # The labels alone select the nodes: the bootstrap waits for every labeled node, and eviction would lose replicas.
+      tolerations: [{ operator: Exists }]
+      containers:
+        - name: ashlard
+          image: {{ include "ashlar.image" . }}
+          command:
+            - bash
+            - -euc
+            - |
+              {{- include "ashlar.selectDevices" .Values.storage | nindent 14 }}
+              [[ $NODE_IP != *:* ]] || NODE_IP="[$NODE_IP]"
+              mkdir -p /etc/ashlar
+              cat > /etc/ashlar/ashlard.toml << END
+              cores = { count = {{ .Values.storage.cores }}, pin = false }
+              metrics = { listen = "$NODE_IP:9420" }
+              portal = [{ listen = "$NODE_IP:4420" }]
+              [cluster]
+              name = "$NODE_NAME"
+              listen = "$NODE_IP:4421"
+              {{- range .Values.topology }}
+              topology.{{ . }} = "${{ upper . }}"
+              {{- end }}
+              END
+              # ashlard restores a lost state directory from the configured devices. It never formats them.
+              if [ ${#devices[@]} != 0 ]; then
+                echo '[[pool]]'
+                echo 'name = "default"'
+                printf '[[device]]\npath = "%s"\npool = "default"\n' "${devices[@]}"
+              fi >> /etc/ashlar/ashlard.toml
+              rm -f /run/ashlar/status
+              exec ashlard "$@"
+            - ashlard
+          args: {{ toJson .Values.storage.extraArgs }}
+          env:
+            - name: NODE_NAME
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+            - name: NODE_IP
+              valueFrom: { fieldRef: { fieldPath: status.podIP } }
+            {{- range .Values.topology }}
+            - name: {{ upper . }}
+              valueFrom: { fieldRef: { fieldPath: 'metadata.labels[''topology.kubernetes.io/{{ . }}'']' } }
+            {{- end }}
+          # Recovery after a power failure can take seconds per TiB in use.
+          startupProbe:
+            httpGet: { path: /healthz, port: 9420 }
+            periodSeconds: 2
+            failureThreshold: 1800
+          # Restart if a data core is unresponsive for a minute.
+          livenessProbe:
+            httpGet: { path: /healthz, port: 9420 }
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
+          # Required to open block devices, use io_uring and lock memory.
+          securityContext: { privileged: true }
+          resources: {{- toYaml .Values.storage.resources | nindent 12 }}
+          volumeMounts:
+            - { name: state, mountPath: /var/lib/ashlar }
+            - { name: status, mountPath: /run/ashlar }
+            - { name: dev, mountPath: /dev }
+        - name: bootstrap
+          image: {{ include "ashlar.image" . }}
+          command:
+            - bash
+            - -euc
+            - |
+              {{- include "ashlar.selectDevices" .Values.storage | nindent 14 }}
+              exec ashlar kubernetes-bootstrap "$@" "${devices[@]}"
+            - bootstrap
+          args:
+            - --node=$(NODE_NAME)
+            {{- range $key, $value := .Values.storage.nodeSelector }}
+            - --label={{ $key }}={{ $value }}
+            {{- end }}
+            - --pool=default
+            {{- if .Values.storage.nonAtomicWrites }}
+            - --non-atomic-writes
+            {{- end }}
+            - --namespace={{ .Release.Namespace }}
+            - --admin-secret={{ index $secrets 0 }}
+            - --controller-secret={{ index $secrets 1 }}
+            - --node-secret={{ index $secrets 2 }}
+            - --status-file=/run/ashlar/status
+            - --timeout=30s
+          env:
+            - name: NODE_NAME
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+          # The output becomes the message of the pod's event.
+          readinessProbe:
+            exec: { command: [sh, -c, 'cat /run/ashlar/status && grep -qx ready /run/ashlar/status'] }
+            periodSeconds: 5
+            timeoutSeconds: 10
+          securityContext: {{- include "ashlar.restrictedSecurityContext" . | nindent 12 }}
+            seccompProfile: { type: RuntimeDefault }
+          resources: { requests: { cpu: 10m, memory: 32Mi } }
+          volumeMounts:
+            - { name: state, mountPath: /var/lib/ashlar, readOnly: true }
+            - { name: status, mountPath: /run/ashlar }
+      volumes:
+        - name: state
+          hostPath: { path: {{ .Values.storage.stateDirectory }}, type: DirectoryOrCreate }
+        - name: status
+          emptyDir: { medium: Memory }
+        - name: dev
+          hostPath: { path: /dev }
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: ashlar-storage
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "ashlar.labels" (list . "storage-node") | nindent 4 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: ashlar-storage
+  labels: {{- include "ashlar.labels" (list . "storage-node") | nindent 4 }}
+rules:
+  # A cluster is created only after all labeled nodes have reported.
+  - apiGroups: ['']
+    resources: [nodes]
+    verbs: [list]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: ashlar-storage
+  labels: {{- include "ashlar.labels" (list . "storage-node") | nindent 4 }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ashlar-storage }
+subjects:
+  - { kind: ServiceAccount, name: ashlar-storage, namespace: {{ .Release.Namespace }} }
+---
+# The pods create the ConfigMap and the Secrets, so that they outlive the release.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: ashlar-storage
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "ashlar.labels" (list . "storage-node") | nindent 4 }}
+rules:
+  # Kubernetes cannot restrict `create` by name.
+  - apiGroups: ['']
+    resources: [configmaps, secrets]
+    verbs: [create]
+  - apiGroups: ['']
+    resources: [configmaps]
+    resourceNames: [ashlar-cluster]
+    verbs: [get, update]
+  - apiGroups: ['']
+    resources: [secrets]
+    resourceNames: {{ toJson $secrets }}
+    verbs: [get, update]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: ashlar-storage
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "ashlar.labels" (list . "storage-node") | nindent 4 }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: ashlar-storage }
+subjects:
+  - { kind: ServiceAccount, name: ashlar-storage, namespace: {{ .Release.Namespace }} }
+{{- if ne (len (uniq $secrets)) 3 }}
+{{- fail "controller.secret and node.secret must differ from each other and from ashlar-admin" }}
+{{- end }}
+{{- end }}
