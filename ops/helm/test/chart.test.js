@@ -60,6 +60,13 @@ test('storage values that would break the pods are rejected', () => {
   refused('storage.devices={/dev/a},node.secret=ashlar-admin', /must differ/);
 });
 
+test('the sidecars use VolumeAttributesClasses only where Kubernetes serves them', () => {
+  for (const [version, isEnabled] of [['1.33.4', false], ['1.34.0-gke.1', true]]) {
+    const text = render('--values', repoPath('ops/helm/test/values/minimal.yaml'), '--kube-version', version);
+    assert.equal(text.split(`VolumeAttributesClass=${isEnabled}`).length - 1, 2);
+  }
+});
+
 test('unknown values are rejected', () => {
   // Every object that lists properties must forbid others. Objects without a list are passed through to Kubernetes.
   const open = [];

@@ -1,3 +1,4 @@
+{{- $hasAttributesClasses := semverCompare ">= 1.34.0-0" .Capabilities.KubeVersion.Version -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -60,8 +61,9 @@ spec:
             # Cap the backoff so that provisioning resumes soon after an outage.
             - --retry-interval-max=30s
             - --default-fstype=ext4
-            # Volumes have no mutable parameters.
-            - --feature-gates=VolumeAttributesClass=false
+            # Pass the claim's name and namespace, which become volume labels.
+            - --extra-create-metadata
+            - --feature-gates=VolumeAttributesClass={{ $hasAttributesClasses }}
             {{- if .Values.topology }}
             - --enable-capacity
             # Make this Deployment the owner of the CSIStorageCapacity objects.
@@ -100,7 +102,7 @@ spec:
             - --retry-interval-max=30s
             # Expansion is online, so the resizer does not need to watch pods.
             - --handle-volume-inuse-error=false
-            - --feature-gates=VolumeAttributesClass=false
+            - --feature-gates=VolumeAttributesClass={{ $hasAttributesClasses }}
           ports: [{ name: resizer, containerPort: 8082 }]
           securityContext: {{- include "ashlar.restrictedSecurityContext" . | nindent 12 }}
           resources: {{- toYaml .Values.controller.resources | nindent 12 }}

@@ -143,7 +143,7 @@ rules:
     resources: [nodes]
     verbs: [get, list, watch]
   - apiGroups: [storage.k8s.io]
-    resources: [csinodes, storageclasses]
+    resources: [csinodes, storageclasses, volumeattributesclasses]
     verbs: [get, list, watch]
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments]
@@ -692,7 +692,8 @@ spec:
             # Cap the backoff so that provisioning resumes soon after an outage.
             - --retry-interval-max=30s
             - --default-fstype=ext4
-            # Volumes have no mutable parameters.
+            # Pass the claim's name and namespace, which become volume labels.
+            - --extra-create-metadata
             - --feature-gates=VolumeAttributesClass=false
             - --enable-capacity
             # Make this Deployment the owner of the CSIStorageCapacity objects.

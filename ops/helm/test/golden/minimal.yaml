@@ -82,7 +82,7 @@ rules:
     resources: [nodes]
     verbs: [get, list, watch]
   - apiGroups: [storage.k8s.io]
-    resources: [csinodes, storageclasses]
+    resources: [csinodes, storageclasses, volumeattributesclasses]
     verbs: [get, list, watch]
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments]
@@ -364,7 +364,8 @@ spec:
             # Cap the backoff so that provisioning resumes soon after an outage.
             - --retry-interval-max=30s
             - --default-fstype=ext4
-            # Volumes have no mutable parameters.
+            # Pass the claim's name and namespace, which become volume labels.
+            - --extra-create-metadata
             - --feature-gates=VolumeAttributesClass=false
           env:
             - name: NAMESPACE
