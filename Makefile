@@ -13,7 +13,7 @@ SIM ?=
 DEVICES =
 CORES =
 
-.PHONY: help setup toolchain build deb check test test-long lint clippy demo demo-full bench sim fuzz clean
+.PHONY: help setup toolchain build deb image dist check test test-long lint clippy demo demo-full bench sim fuzz clean
 # Prerequisites install packages and share one target directory.
 .NOTPARALLEL:
 
@@ -33,6 +33,13 @@ build: toolchain ## build the release binaries
 deb: build ## build a Debian package
 	@ops/deb/build
 
+image: build ## build the container image with buildah, podman or docker, and name it IMAGE
+	@ops/container/build
+
+dist: build ## build the image archive, Helm chart, Debian package and their checksums
+	@ops/scripts/setup dist
+	@ops/scripts/dist
+
 check: clippy ## before each commit: format, clippy, unit tests and a few simulator seeds
 	@ops/scripts/setup check
 	@ops/scripts/run-tests --profile check
@@ -47,7 +54,7 @@ test: toolchain ## run the test suite, including Linux hosts in QEMU
 	$(CARGO) test --locked --workspace --doc --quiet
 	@ops/scripts/run-tests
 
-test-long: toolchain ## run the slow tests: a second kernel, packaging and long fault injection
+test-long: toolchain ## run the slow tests: a second kernel, packaging, Kubernetes and long fault injection
 	@ops/scripts/setup test long
 	@ops/scripts/run-tests --profile long --run-ignored only
 
