@@ -34,6 +34,8 @@ struct ReadBatch {
     /// The index that must be applied before the reads complete, once known.
     index: Option<u64>,
     ticks_since_sent: u32,
+    /// The term whose leader could answer when the request was sent, if any.
+    sent_in_term: Option<u64>,
     waited_ticks: u32,
 }
 
@@ -73,6 +75,7 @@ impl PendingRequests {
                 context: 0,
                 index: None,
                 ticks_since_sent: 0,
+                sent_in_term: None,
                 waited_ticks: 0,
             }),
         }
@@ -108,13 +111,17 @@ impl PendingRequests {
     }
 
     /// Returns the ReadIndex contexts to send. Unanswered requests may have been dropped and are retried with a new
-    /// context (CONTROL C6).
-    pub(super) fn due_read_contexts(&mut self, retry_ticks: u32) -> Vec<u64> {
+    /// context (CONTROL C6): after `retry_ticks`, or as soon as a new leader can answer, which `serving_term` identifies.
+    pub(super) fn due_read_contexts(&mut self, retry_ticks: u32, serving_term: Option<u64>) -> Vec<u64> {
         let mut due = Vec::new();
         for reads in &mut self.reads {
-            if reads.index.is_none() && (reads.context == 0 || reads.ticks_since_sent >= retry_ticks) {
+            let is_due = reads.context == 0
+                || reads.ticks_since_sent >= retry_ticks
+                || serving_term > reads.sent_in_term;
+            if reads.index.is_none() && is_due {
                 self.contexts += 1;
-                (reads.context, reads.ticks_since_sent) = (self.contexts, 0);
+                (reads.context, reads.ticks_since_sent, reads.sent_in_term) =
+                    (self.contexts, 0, serving_term);
                 due.push(self.contexts);
             }
         }

@@ -78,13 +78,22 @@ impl<S: Storage> Member<S> {
         self.pending.tick(self.settings.request_timeout_ticks, &mut self.completions);
     }
 
-    fn drain_ready(&mut self) -> Result<(), FatalError> {
+    fn send_due_reads(&mut self) {
         let retry_ticks = u32::try_from(self.settings.election_ticks).unwrap_or(u32::MAX);
-        for context in self.pending.due_read_contexts(retry_ticks) {
+        // raft-rs drops a ReadIndex request until there is a leader that has committed an entry in its term.
+        let raft = &self.node.raft;
+        let serving_term =
+            (raft.leader_id != raft::INVALID_ID && raft.commit_to_current_term()).then_some(raft.term);
+        for context in self.pending.due_read_contexts(retry_ticks, serving_term) {
             self.node.read_index(self.read_context(context));
         }
+    }
+
+    fn drain_ready(&mut self) -> Result<(), FatalError> {
+        self.send_due_reads();
         while self.node.has_ready() {
             self.handle_ready()?;
+            self.send_due_reads();
         }
         self.snapshots.received = None;
         self.pending.complete_reads(self.applied.position.index, &mut self.completions);

@@ -294,12 +294,14 @@ fn a_snapshot_survives_a_power_loss_at_every_write() {
 }
 
 #[test]
-fn sole_voter_leads_after_one_tick() {
+fn sole_voter_leads_and_answers_earlier_reads_after_one_tick() {
     let (identity, mut disk) = (identity(1, 1), Disk::new(Bug::None));
     let members = [(identity.id, ControlMember { disk: identity.disk, address: "m1:1".to_owned() })].into();
     bootstrap(&mut disk, identity, &members).expect("bootstrap cluster");
     let mut member = Member::start(identity, disk, Settings::default()).expect("start member");
+    let read = member.read();
+    assert_eq!(member.process().expect("process read").completions, []);
     member.tick();
-    member.process().expect("process tick");
+    assert_eq!(member.process().expect("process tick").completions, [(read, Completion::ReadReady)]);
     assert_eq!(member.status().role, Role::Leader);
 }
