@@ -209,10 +209,7 @@ impl MemoryPeer {
             }
             UpdateKind::Empty => TailKind::Empty,
         };
-        // The no-op of a rollback also reaches the replicas that accepted the failed update.
-        let is_redundant =
-            matches!(kind, TailKind::Empty) && self.sequences.borrow().contains(&update.version.sequence);
-        if update.origin == Origin::Shard && !is_redundant {
+        if update.origin == Origin::Shard {
             assert!(
                 self.sequences.borrow_mut().insert(update.version.sequence),
                 "sequence number applied twice"

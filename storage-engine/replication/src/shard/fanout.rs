@@ -225,7 +225,8 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
             shard.finish(update.version);
             return (Some(lock), Err(error));
         }
-        shard.world.spawn(Rc::clone(shard).roll_back(lock, job, without_space));
+        let accepted = self.members_with(|state| matches!(state, RequestState::Accepted));
+        shard.world.spawn(Rc::clone(shard).roll_back(lock, job, accepted, without_space));
         (None, Err(error))
     }
 

@@ -122,6 +122,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: Rc<Self>,
         lock: RangeLock,
         job: SharedJob<W>,
+        accepted: MemberBits,
         without_space: MemberBits,
     ) {
         let Some(update @ &Update { extent, version, .. }) = job.replicated() else { return };
@@ -136,8 +137,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 order: update.order,
                 kind: UpdateKind::Empty,
             };
-            let recipients =
-                if without_space == 0 { Recipients::All } else { Recipients::Some(without_space) };
+            let recipients = Recipients::Some(if without_space == 0 { !accepted } else { without_space });
             match Fanout::start(&self, lock, Job::Update(empty), recipients).await {
                 (Some(lock), Ok(())) => lock,
                 // The full replica may have been removed. The others still need the rollback.
