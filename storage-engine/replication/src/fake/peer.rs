@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{BLOCK_BYTES, Instant, World};
-use ashlar_store::lane::{BufferSource, ExtentReport, Origin, ReadData, TailKind, TailRecord, Verdict};
+use ashlar_store::lane::{
+    BufferSource, ExtentReport, Order, Origin, ReadData, TailKind, TailRecord, Verdict,
+};
 use ashlar_store::{Blocks, Checksum, Checksummer, EXTENT_BLOCKS, ExtentId, SegmentId, Version};
 use uuid::Uuid;
 
@@ -52,6 +54,8 @@ pub(crate) struct MemoryPeer {
     pub(crate) lease_expired: Cell<bool>,
     pub(crate) flushes: Cell<u32>,
     pub(crate) reads: Cell<u32>,
+    /// Number of writes that had to wait for their record.
+    pub(crate) record_first_writes: Cell<u32>,
     /// Number of upcoming reads that report a spurious checksum mismatch.
     pub(crate) misreads: Cell<u32>,
     /// Notified when the behavior changes.
@@ -71,6 +75,7 @@ impl MemoryPeer {
             committed: Cell::default(),
             base: Cell::default(),
             single: Cell::default(),
+            record_first_writes: Cell::default(),
             condition: Cell::new(Condition::Intact),
             behavior: Cell::new(Behavior::Healthy),
             delay: Cell::default(),
@@ -181,6 +186,10 @@ impl MemoryPeer {
                         true => PeerError::Full { cause: "injected fault".to_owned() },
                         false => PeerError::NoSpace { extent: update.extent, is_temporary: false },
                     });
+                }
+                match update.order {
+                    Order::RecordFirst => self.record_first_writes.update(|count| count + 1),
+                    Order::Parallel => assert!(!self.single.get(), "parallel write in single-replica mode"),
                 }
                 let extent = extents.entry(update.extent).or_insert_with(|| Extent {
                     sums: Box::new([Checksum::UNWRITTEN; EXTENT_BLOCKS as usize]),

@@ -422,6 +422,47 @@ fn write_rejected_by_last_replica_is_rolled_back_on_resyncing_replica() {
 }
 
 #[test]
+fn copies_from_a_single_replica_do_not_wait_for_their_records() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.peers[1].record_first_writes.set(0);
+        mirror.resync(&volume, 1).await;
+        assert_eq!((mirror.agreed_byte(0, 0), mirror.peers[1].record_first_writes.get()), (2, 0));
+    });
+}
+
+#[test]
+fn destination_stays_out_of_single_replica_mode_when_a_source_fails() {
+    let world = TestWorld::default();
+    world.run(async {
+        let mirror = Mirror::new(&world, 3);
+        let volume = mirror.open().await;
+        let shard = shard(&volume);
+        mirror.peers[2].set_behavior(Behavior::Stopped);
+        for extent in 0..6 {
+            write(&world, &shard, extent, blocks(0, 8), 1).await;
+        }
+        mirror.peers[2].set_behavior(Behavior::Healthy);
+        mirror.peers[2].delay.set(10 * MS);
+        let failure = async {
+            while shard.0.member(replica(2)).is_none_or(|member| member.role.get() != Role::Attached) {
+                world.sleep(MS / 10).await;
+            }
+            mirror.peers[1].set_behavior(Behavior::Stopped);
+            write(&world, &shard, 0, blocks(0, 1), 2).await;
+            while !mirror.peers[0].single.get() {
+                world.sleep(MS / 10).await;
+            }
+            world.sleep(20 * MS).await;
+            assert_eq!((mirror.members(), mirror.peers[2].single.get()), (vec![replica(0)], false));
+        };
+        futures_util::future::join(mirror.resync(&volume, 2), failure).await;
+    });
+}
+
+#[test]
 fn write_that_only_a_joining_replica_accepted_is_hidden_until_the_other_is_removed() {
     let world = TestWorld::default();
     world.run(async {

@@ -19,7 +19,7 @@ use crate::shard::{Fanout, Job, Recipients, ShardState};
 /// State of the single-replica marker.
 #[derive(Debug, Default)]
 pub(super) struct ModeState {
-    /// The marker value on all in-sync replicas, or `None` if unknown or mixed.
+    /// The marker value that was last written to all in-sync replicas, or `None` if unknown or mixed.
     marker: Cell<Option<bool>>,
     changing: Cell<bool>,
 }
@@ -67,7 +67,12 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             // Replicas may disagree until the fanout completes.
             self.mode.marker.set(None);
             let lock = self.lock(0, Blocks::ALL, LockMode::Optimistic).await;
-            let (_lock, outcome) = Fanout::start(self, lock, Job::Single(single), Recipients::All).await;
+            // A resync destination must not get the marker, because its copies are written in parallel order.
+            let recipients = match single {
+                true => Recipients::Some(self.in_sync().iter().fold(0, |bits, member| bits | member.bit)),
+                false => Recipients::All,
+            };
+            let (_lock, outcome) = Fanout::start(self, lock, Job::Single(single), recipients).await;
             if outcome.is_err() {
                 // The last replica failed. Keep record-first order and retry on the next in-sync set change.
                 return;

@@ -4,11 +4,11 @@ use std::rc::Rc;
 
 use ashlar_io::trace::Stage;
 use ashlar_io::{BLOCK_BYTES, Bug, World};
-use ashlar_store::lane::{Origin, ReadData};
+use ashlar_store::lane::{Order, Origin, ReadData};
 use ashlar_store::{Blocks, Version};
 
 use super::request::SharedJob;
-use crate::member::Member;
+use crate::member::{Member, Role};
 use crate::peer::{Checksums, DataOf, Peer, PeerError, Update, UpdateKind};
 use crate::range_lock::{LockMode, MemberBits, RangeLock};
 use crate::shard::{Fanout, Job, Recipients, Shard, ShardError, ShardState};
@@ -101,7 +101,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     ) -> (Option<RangeLock>, Result<(), ShardError>) {
         let newest = self.sequence.borrow().newest();
         let version = if self.world.bug(Bug::AdoptWithoutVersion) { Version::ZERO } else { newest };
-        let update = Update { extent, version, origin: Origin::Copy, order: self.order.get(), kind };
+        // A resync destination is never in single-replica mode, which would cost a flush per copy (PROTOCOL S2).
+        let order = if member.role.get() == Role::Attached { Order::Parallel } else { self.order.get() };
+        let update = Update { extent, version, origin: Origin::Copy, order, kind };
         Fanout::start(self, lock, Job::Update(update), Recipients::One(Rc::clone(member))).await
     }
 
