@@ -310,6 +310,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Limits the resync rate, in bytes per second. With `None`, only the throttles of the devices apply.
     pub fn set_resync_limit(&self, limit: Option<TokenBucket>) {
         self.group.resync_limit.replace(limit);
+        self.group.resync_limit_changed.notify_all();
     }
 
     /// Verifies and repairs all in-sync replicas of this core's shards, starting at `from`. Reads at most

@@ -3,13 +3,14 @@
 //! A run stays exclusively locked from the comparison until its copies complete (PROTOCOL R7).
 
 use std::cell::Cell;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS};
-use futures_util::future::join;
+use futures_util::future::{Either, join, select};
 
 use super::progress::Progress;
 use super::{EXTENT_BYTES, ResyncError, check_attached};
@@ -92,11 +93,17 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
 }
 
 impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
-    /// Waits until the volume's resync limit allows another `bytes`.
+    /// Waits until the volume's resync limit allows another `bytes`. A new limit replaces the wait, which can
+    /// take minutes.
     async fn apply_limit(&self, bytes: u64) {
-        let limit = self.shard.group.resync_limit.borrow().clone();
-        if let Some(limit) = limit {
-            limit.acquire(&self.shard.world, bytes).await;
+        let group = &self.shard.group;
+        loop {
+            let Some(limit) = group.resync_limit.borrow().clone() else { return };
+            let (acquired, changed) =
+                (limit.acquire(&group.world, bytes), group.resync_limit_changed.notified());
+            if let Either::Left(_) = select(pin!(acquired), pin!(changed)).await {
+                return;
+            }
         }
     }
 

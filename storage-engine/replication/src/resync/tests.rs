@@ -605,6 +605,23 @@ fn resync_respects_rate_limit() {
 }
 
 #[test]
+fn removing_the_rate_limit_ends_a_wait_for_it() {
+    let world = TestWorld::default();
+    world.run(async {
+        let (mirror, volume) = degraded(&world).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        volume.set_resync_limit(Some(4096.into()));
+        let before = world.now();
+        let operator = async {
+            world.sleep(100 * MS).await;
+            volume.set_resync_limit(None);
+        };
+        futures_util::future::join(mirror.resync(&volume, 1), operator).await;
+        assert!((100 * MS..1000 * MS).contains(&world.now().since(before)));
+    });
+}
+
+#[test]
 fn injected_resync_bugs_cause_divergence() {
     let bugs = [Bug::KeepFreedExtents, Bug::ForgetDeallocations, Bug::TrustReturnedInstance, Bug::HoleInBase];
     for bug in bugs {

@@ -5,6 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 
 use ashlar_io::World;
+use ashlar_io::sync::Notify;
 use ashlar_store::qos::TokenBucket;
 
 use super::flush::FlushBatch;
@@ -37,6 +38,7 @@ pub(crate) struct ShardGroup<W: World, P> {
     pub(super) locks: Rc<RangeLockTable>,
     /// The configured resync rate in bytes per second.
     pub(crate) resync_limit: RefCell<Option<TokenBucket>>,
+    pub(crate) resync_limit_changed: Notify,
     pub(crate) counters: Counters,
     pub(crate) dirty: RefCell<DirtySet>,
     /// Whether any shard has learned that another primary took over.
@@ -56,6 +58,7 @@ impl<W: World, P> ShardGroup<W, P> {
             shards: RefCell::default(),
             locks: Rc::default(),
             resync_limit: RefCell::default(),
+            resync_limit_changed: Notify::new(),
             counters: Counters::default(),
             dirty: RefCell::default(),
             is_demoted: Cell::new(false),
