@@ -186,8 +186,8 @@ mod tests {
         }
         assert_matches_the_library(append);
         if has_wide_multiplier() {
-            // SAFETY: the CPU has the features.
             assert_matches_the_library(|crc, bytes| {
+                // SAFETY: the CPU has the features.
                 unsafe { update_narrow(!crc, bytes) }.map(|state| !state)
             });
         }
