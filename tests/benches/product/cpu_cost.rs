@@ -24,11 +24,15 @@ pub(crate) fn memory_mirror(build: &Build) -> (Server, Endpoint) {
     filled_mirror(build, &(pools(2, &MEMORY_DEVICES) + &static_namespace("memory")))
 }
 
+/// Overwrites a volume until its memory devices have allocated their journals and moved to huge pages.
+fn warm_up(volume: &Endpoint) {
+    volume.perf("--rw write --time 6s");
+}
+
 pub(crate) fn mirror(settings: &Settings) {
     let [(old_server, old), (new_server, new)] = settings.builds().map(|build| memory_mirror(&build));
     let (old_plain, new_plain) = (old_server.static_namespace(), new_server.static_namespace());
-    // Memory devices move to huge pages during the first overwrites.
-    new.perf("--rw write --time 4s");
+    warm_up(&new);
     old_plain.fill(VOLUME_MIB);
     new_plain.fill(VOLUME_MIB);
     let mut plot =
@@ -82,6 +86,7 @@ pub(crate) fn remote(settings: &Settings) {
         let pair =
             Pair::start(&build, "count = 1\npin = false\nspin_us = 0", tables, &format!("{VOLUME_MIB}m"));
         pair.volume.fill(VOLUME_MIB);
+        warm_up(&pair.volume);
         pair
     });
     let per_operation = |pair: &Pair, load: &str, counter: fn(&Pair) -> f64| {
