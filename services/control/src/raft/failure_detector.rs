@@ -80,6 +80,14 @@ impl<S: Storage> Member<S> {
         Some(self.state.nodes.iter().filter(|(_, node)| is_live(node.member)).map(|(id, _)| *id).collect())
     }
 
+    /// Returns whether this member and the reachable followers form a quorum. A leader that has lost its quorum keeps
+    /// its role for up to an election timeout.
+    pub fn reaches_quorum(&self) -> bool {
+        let followers = self.followers().into_iter().filter(|(_, follower)| follower.is_reachable);
+        let reachable = followers.map(|(id, _)| id.0).chain([self.identity.id.0]);
+        self.node.raft.prs().has_quorum(&reachable.collect())
+    }
+
     /// Returns the status of the other members. Empty unless this member is the leader.
     pub fn followers(&self) -> BTreeMap<MemberId, FollowerStatus> {
         if self.status().role != Role::Leader {

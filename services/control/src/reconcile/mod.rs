@@ -82,6 +82,10 @@ impl Reconcilers {
             self.leadership = None;
             return;
         };
+        // A plan could commit only after a node that it takes for down has returned, which would make it wrong.
+        if !member.reaches_quorum() {
+            return;
+        }
         let term = member.status().term;
         self.leadership.take_if(|leadership| leadership.term != term);
         let Leadership {

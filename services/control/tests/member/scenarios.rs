@@ -6,6 +6,7 @@ use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId};
 use ashlar_control::raft::{
     Completion, Envelope, Identity, Member, MemberChange, MessageError, Role, Settings, Ticket, bootstrap,
 };
+use ashlar_control::reconcile::Reconcilers;
 use ashlar_control::state::ControlMember;
 use ashlar_control::{Command, Entry};
 use uuid::Uuid;
@@ -127,6 +128,43 @@ fn leader_removed_by_predecessor_steps_down() {
     assert!(is_elected);
     assert!(!fixture.member(2).state().members.contains_key(&MemberId(2)));
     assert_eq!(fixture.member(2).status().role, Role::Follower);
+}
+
+/// CONTROL C1. Member 3 is down, and member 2 stalls for slightly longer than the failure timeout.
+#[test]
+fn leader_without_a_quorum_marks_no_node_down() {
+    let (timeout_ticks, node) =
+        (Settings::default().election_ticks, |id: u64| NodeId(Uuid::from_u128(id.into())));
+    let mut leaders_without_quorum = 0;
+    // Whether the leader steps down during the stall depends on the phase of its quorum check.
+    for phase in 0..timeout_ticks {
+        let (mut fixture, mut reconcilers) = (Fixture::new(), Reconcilers::new(None, 1));
+        fixture.elect(1, &[1, 2, 3]);
+        for id in 1..=3 {
+            let command = Command::RegisterNode {
+                member: MemberId(id),
+                node: node(id),
+                name: format!("n{id}"),
+                instance: Instance(Uuid::nil()),
+                addresses: Vec::new(),
+                topology: BTreeMap::new(),
+            };
+            fixture.member(1).propose(&Entry { now_ms: 0, request: None, command }).expect("propose command");
+        }
+        let run = |fixture: &mut Fixture, among: &[u64], ticks| {
+            for _ in 0..ticks {
+                among.iter().for_each(|id| fixture.member(*id).tick());
+                fixture.exchange(among);
+            }
+        };
+        run(&mut fixture, &[1, 2], 2 * timeout_ticks + phase);
+        run(&mut fixture, &[1], timeout_ticks);
+        leaders_without_quorum += usize::from(fixture.member(1).status().role == Role::Leader);
+        reconcilers.tick(fixture.member(1), 0);
+        run(&mut fixture, &[1, 2], 4 * timeout_ticks);
+        assert!(!fixture.member(1).state().is_down(node(2)), "phase {phase}");
+    }
+    assert!(leaders_without_quorum > 0);
 }
 
 /// CONTROL C8.
