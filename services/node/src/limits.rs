@@ -1,8 +1,9 @@
-//! Process resource limits and the shutdown timeout.
+//! Process resource limits, the scheduling priority and the shutdown timeout.
 
 use std::time::Duration;
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use ashlar_reactor::limits::CORE_NICE;
+use rustix::process::{Resource, Rlimit, getrlimit, setpriority_process, setrlimit};
 use rustix::thread::{CapabilitySet, capabilities};
 
 use crate::config::CoreSettings;
@@ -38,6 +39,14 @@ pub fn raise(cores: &CoreSettings) {
             needed_bytes = needed,
             "locked-memory limit is too low to register I/O buffers, which may reduce performance; raise LimitMEMLOCK"
         );
+    }
+}
+
+/// Gives the calling thread, and the threads that it starts, the priority of the data cores. Otherwise busy cores could
+/// delay Raft heartbeats until the node counts as down (CONTROL C1).
+pub fn raise_priority() {
+    if let Err(error) = setpriority_process(None, CORE_NICE) {
+        tracing::debug!(%error, "failed to raise scheduling priority");
     }
 }
 

@@ -151,6 +151,7 @@ fn serve(
     restore: RestoreSettings,
 ) -> ExitCode {
     limits::raise(&config.cores);
+    limits::raise_priority();
     // One worker is enough for the control path and leaves the CPUs to the data cores.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = match runtime {
