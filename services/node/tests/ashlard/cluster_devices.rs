@@ -14,7 +14,7 @@ use tonic::Status;
 use crate::cluster::Member;
 use crate::devices::api;
 use crate::replication::{
-    cluster, cluster_of, create, create_named, drain, eventually, is_healthy, move_to, replica_nodes,
+    cluster, cluster_of, create, create_named, drain, eventually, is_healthy, replica_nodes, switch_over,
     use_volume, volume, volume_named, wait_until_moved_off,
 };
 use crate::volumes::{device, temp_dir};
@@ -78,8 +78,7 @@ fn lost_device_is_rebuilt_on_another_node_and_freed_on_return() {
         );
         use_volume(&members, subsystem, (generation + 1, generation + 2));
     }
-    move_to(&members[0], NAMES[other]).expect("switch over");
-    eventually("the primary has moved", || use_volume(&members, subsystem, (5, 6)), |node| *node == other);
+    switch_over(&members, subsystem, other, (5, 6));
 }
 
 #[test]
@@ -99,12 +98,7 @@ fn lost_device_is_rebuilt_within_its_pool() {
             |devices| devices.as_ref().is_ok_and(|all| all.len() == 5 - usize::from(generation > 1)),
         );
         eventually("all replicas are in sync", || volume(&members[lost]), is_healthy);
-        move_to(&members[lost], NAMES[lost]).expect("switch over");
-        eventually(
-            "the rebuilt node is the primary",
-            || use_volume(&members, subsystem, (generation, generation + 1)),
-            |node| *node == lost,
-        );
+        switch_over(&members, subsystem, lost, (generation, generation + 1));
     }
 }
 
@@ -136,12 +130,7 @@ fn single_replica_volume_does_not_block_other_rebuilds() {
     eventually("the single-replica volume recovers", || volume_named(&members[other], "single"), is_healthy);
     use_volume(&members, &single.subsystem_nqn, (1, 2));
     eventually("the three-replica volume is healthy", || volume(&members[other]), is_healthy);
-    move_to(&members[lost], NAMES[lost]).expect("switch over");
-    eventually(
-        "the node serves the rebuilt data",
-        || use_volume(&members, &everywhere.subsystem_nqn, (2, 3)),
-        |node| *node == lost,
-    );
+    switch_over(&members, &everywhere.subsystem_nqn, lost, (2, 3));
 }
 
 /// Stale replicas on a removed node must not prevent it from hosting the same volumes after it rejoins.

@@ -92,11 +92,20 @@ pub(crate) fn update(member: &Member, desired: Volume, field: &str) -> Result<Vo
     })
 }
 
-/// Switches the primary to `node`.
-pub(crate) fn move_to(member: &Member, node: &str) -> Result<(), Status> {
+/// Requests a switchover to `node`.
+fn move_to(member: &Member, node: &str) -> Result<(), Status> {
     let request =
         MoveVolumeRequest { name: "volumes/db".to_owned(), node: format!("nodes/{node}"), force: false };
     api(&member.dir, async |channel| VolumeServiceClient::new(channel).move_volume(request).await).map(drop)
+}
+
+/// Makes node `to` the primary and runs `verify_and_overwrite` on it. Repeats the request, because a failover on a
+/// loaded machine can undo it.
+pub(crate) fn switch_over(members: &[Member], subsystem: &str, to: usize, generations: (u8, u8)) {
+    let attempt =
+        || move_to(&members[to], ["a", "b", "c"][to]).map(|()| use_volume(members, subsystem, generations));
+    // The old primary may briefly keep serving.
+    eventually("the primary has moved", attempt, |node| node.as_ref().is_ok_and(|node| *node == to));
 }
 
 /// Polls until `predicate` accepts the result.
@@ -375,9 +384,7 @@ fn a_volume_grows_moves_and_is_rebuilt_elsewhere() {
     );
 
     eventually("all replicas are in sync", || volume(&members[0]), is_healthy);
-    move_to(&members[0], ["a", "b", "c"][other]).expect("switch over");
-    // The old primary may briefly keep serving.
-    eventually("the primary has moved", || use_volume(&members, subsystem, (1, 2)), |node| *node == other);
+    switch_over(&members, subsystem, other, (1, 2));
 
     let named = "nqn.2026-01.io.x:named";
     let hosts = Volume { host_nqns: vec![named.to_owned()], ..Volume::default() };
@@ -401,8 +408,7 @@ fn a_volume_grows_moves_and_is_rebuilt_elsewhere() {
             && volume.as_ref().is_ok_and(|volume| !self::replica_nodes(volume).contains(&primary))
     };
     eventually("the replica is rebuilt on the third node", || volume(&members[other]), is_rebuilt);
-    move_to(&members[other], ["a", "b", "c"][third]).expect("switch over");
-    eventually("the primary has moved", || use_volume(&members, subsystem, (2, 3)), |node| *node == third);
+    switch_over(&members, subsystem, third, (2, 3));
     members[primary].restart();
     let frees = |nodes: &Result<Vec<Node>, Status>| {
         let pools = nodes.iter().flatten().flat_map(|node| &node.pools);
