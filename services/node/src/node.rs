@@ -87,6 +87,7 @@ impl Node {
         level: LevelHandle,
         restore: RestoreSettings,
     ) -> Result<(Self, Addresses), NodeError> {
+        let cores_started = ashlar_reactor::clock::read();
         let cores = Cores::start(&CoresConfig {
             cpus: config.cores.cpus.clone(),
             buffers: config.cores.buffers,
@@ -107,7 +108,8 @@ impl Node {
             ),
         };
         let services = cluster.as_ref().map(|cluster| (Arc::clone(&cluster.plane), cluster.handle.clone()));
-        let observer = Arc::new(Observer::new(cores.handle(), target.clone(), services, request_metrics));
+        let observer =
+            Arc::new(Observer::new(cores.handle(), cores_started, target.clone(), services, request_metrics));
         let metrics = match config.metrics {
             None => None,
             Some(address) => {

@@ -44,7 +44,7 @@ pub struct Observer {
     /// Unset if the node serves only static namespaces.
     cluster: Option<(Arc<ControlPlane>, AgentHandle)>,
     calls: RequestMetrics,
-    started: Instant,
+    cores_started: Instant,
     counts: Mutex<NodeCounts>,
     phase: Mutex<Phase>,
     /// Last reported busy time per core, used to keep the counter monotonic.
@@ -61,9 +61,11 @@ struct Failovers {
 }
 
 impl Observer {
-    /// Creates an observer. Busy time is measured from now, so the cores must have just started.
+    /// Creates an observer. `cores_started` must precede the start of the cores, because busy time is the time since
+    /// then minus all of a core's idle time.
     pub fn new(
         cores: CoresHandle,
+        cores_started: Instant,
         target: Target<Storage>,
         cluster: Option<(Arc<ControlPlane>, AgentHandle)>,
         calls: RequestMetrics,
@@ -71,9 +73,8 @@ impl Observer {
         let start_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let busy_ns = Mutex::new(vec![0; cores.count()]);
         let counts = Mutex::new(NodeCounts { start_s, ..NodeCounts::default() });
-        let (started, phase) = (ashlar_reactor::clock::read(), Mutex::new(Phase::Starting));
-        let failovers = Mutex::default();
-        Self { cores, target, cluster, calls, started, counts, phase, busy_ns, failovers }
+        let (phase, failovers) = (Mutex::new(Phase::Starting), Mutex::default());
+        Self { cores, target, cluster, calls, cores_started, counts, phase, busy_ns, failovers }
     }
 
     /// Records that the node accepts host connections.
@@ -147,9 +148,9 @@ impl Observer {
     async fn core(&self, core: CoreId) -> CoreSnapshot {
         // A core updates its sleep counter only when it wakes up.
         self.is_responsive(core, CORE_WAKE_TIMEOUT).await;
-        let elapsed_ns =
-            u64::try_from(ashlar_reactor::clock::read().since(self.started).as_nanos()).unwrap_or(u64::MAX);
         let counters = self.cores.counters(core);
+        let elapsed = ashlar_reactor::clock::read().since(self.cores_started);
+        let elapsed_ns = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
         let now = elapsed_ns.saturating_sub(counters.spin_ns).saturating_sub(counters.sleep_ns);
         let mut reported = self.busy_ns.lock();
         let busy_ns = match reported.get_mut(core.index()) {
@@ -211,10 +212,29 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn idle_time_during_startup_does_not_hide_busy_time() {
+        let started = ashlar_reactor::clock::read();
+        let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
+        let (handle, core) = (cores.handle(), CoreId(0));
+        let target = Target::start(cores.handle()).await.expect("start target");
+        while handle.counters(core).sleep_ns < 200_000_000 {
+            let idle = || ashlar_reactor::sleep(Duration::from_millis(50));
+            handle.run_on(core, idle).await.expect("run on core");
+        }
+        let observer = Observer::new(handle, started, target.clone(), None, RequestMetrics::default());
+        assert!(observer.core(core).await.busy_ns > 0);
+        target.stop().await.expect("stop target");
+        drop((observer, target));
+        cores.stop(HEALTH_TIMEOUT).expect("stop cores");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn node_is_healthy_only_while_hosts_can_connect() {
+        let started = ashlar_reactor::clock::read();
         let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
         let target = Target::start(cores.handle()).await.expect("start target");
-        let observer = Observer::new(cores.handle(), target.clone(), None, RequestMetrics::default());
+        let observer =
+            Observer::new(cores.handle(), started, target.clone(), None, RequestMetrics::default());
         assert!(observer.health_error().await.is_some_and(|reason| reason.contains("starting")));
         observer.set_serving();
         assert_eq!(observer.health_error().await, None);
