@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use ashlar_reactor::world::{AnyDevice, ClaimError, FileDevice, ReactorWorld, is_blank};
 use ashlar_reactor::{CoreId, CoresHandle};
 use ashlar_store::device::{
-    ExistingData, FormatError, FormatOptions, Signature, TornBlocks, format, signature,
+    ExistingData, FormatError, FormatOptions, OpenError, Signature, TornBlocks, format, open, signature,
 };
 use ashlar_store::format::{DeviceId, Label, Superblock};
 use uuid::Uuid;
@@ -37,6 +37,20 @@ pub enum PrepareError {
     /// The device has no known signature, but is not blank.
     #[error("disk is not empty: it contains unrecognized data; use --force to overwrite it")]
     NotBlank,
+    /// The superblock of an Ashlar device is unusable.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The device is already formatted with another number of lanes.
+    #[error(
+        "the device is already formatted with a lane count of {found}, not {requested}; omit --lanes, or use \
+         --force while the device is not in use to reformat it and destroy its data"
+    )]
+    LaneMismatch {
+        /// Number of lanes of the device.
+        found: u32,
+        /// Number of lanes in the request.
+        requested: u32,
+    },
     /// Formatting was refused or failed.
     #[error(transparent)]
     Format(#[from] FormatError),
@@ -45,8 +59,16 @@ pub enum PrepareError {
     Core(#[from] ashlar_reactor::Error),
 }
 
-/// Ensures that `path` holds an Ashlar device. With [`ExistingData::Refuse`], an existing Ashlar device is kept and
-/// anything else must be blank. A device that is refused is not modified.
+/// Checks that a formatted device has the requested number of lanes, if any.
+pub(crate) fn check_lanes(found: u32, requested: Option<u32>) -> Result<(), PrepareError> {
+    match requested {
+        Some(requested) if requested != found => Err(PrepareError::LaneMismatch { found, requested }),
+        _ => Ok(()),
+    }
+}
+
+/// Ensures that `path` holds an Ashlar device, with `lanes` if given. With [`ExistingData::Refuse`], an existing Ashlar
+/// device is kept and anything else must be blank. A device that is refused is not modified.
 pub(crate) async fn prepare_device(
     cores: &CoresHandle,
     path: &Path,
@@ -63,7 +85,14 @@ pub(crate) async fn prepare_device(
             };
             let found = cores.run_on(CoreId(0), scan).await??;
             if found.iter().any(|found| matches!(found.signature, Signature::Ashlar(_))) {
-                return Ok(());
+                if lanes.is_none() {
+                    return Ok(());
+                }
+                let check = move || async move {
+                    let opened = open(&ReactorWorld, &device.open()?).await?;
+                    check_lanes(opened.superblock.layout.lanes(), lanes)
+                };
+                return cores.run_on(CoreId(0), check).await?;
             }
             // If there are signatures, formatting refuses the device and names them.
             if found.is_empty() && !blocking(path, is_blank).await?? {

@@ -27,7 +27,7 @@ use uuid::Uuid;
 
 use crate::context::{Api, RequestOrigin};
 use crate::convert::{resource_id, timestamp, to_status};
-use crate::device_format::prepare_device;
+use crate::device_format::{check_lanes, prepare_device};
 use crate::names::Name;
 
 /// Timeout for listing another node's devices.
@@ -92,14 +92,17 @@ impl Api {
         let devices = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;
         let pool = if pool.is_empty() { default_pool(&devices, &path) } else { pool };
         Name::parse(&pool).map_err(|error| Reason::InvalidField.status(format!("pool: {error}")))?;
-        if !devices.iter().any(|device| device.path == path && device.missing_since_s.is_none()) {
-            let existing = if force { ExistingData::Overwrite } else { ExistingData::Refuse };
-            let torn = if non_atomic_writes { TornBlocks::Stage } else { TornBlocks::Refuse };
-            let prepared =
-                prepare_device(&self.cores, Path::new(&path), existing, torn, (lanes > 0).then_some(lanes))
-                    .await;
-            prepared.map_err(|error| Reason::DeviceUnusable.status(error.to_string()))?;
-        }
+        let lanes = (lanes > 0).then_some(lanes);
+        let prepared =
+            match devices.iter().find(|device| device.path == path && device.missing_since_s.is_none()) {
+                Some(attached) => check_lanes(attached.lanes, lanes),
+                None => {
+                    let existing = if force { ExistingData::Overwrite } else { ExistingData::Refuse };
+                    let torn = if non_atomic_writes { TornBlocks::Stage } else { TornBlocks::Refuse };
+                    prepare_device(&self.cores, Path::new(&path), existing, torn, lanes).await
+                }
+            };
+        prepared.map_err(|error| Reason::DeviceUnusable.status(error.to_string()))?;
         self.agent.add_device(path.into(), pool).await.map_err(|error| to_status(&error))
     }
 

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 
 use ashlar_tests::cluster::Cluster;
+use ashlar_tests::command::{ashlar, succeed};
 
 /// Creates a sparse 1 GiB file with `data` at `offset`, and returns it with its path.
 fn disk(cluster: &Cluster, name: &str, offset: u64, data: &[u8]) -> (File, String) {
@@ -56,4 +57,22 @@ fn blank_devices_get_their_own_pools_and_are_never_reformatted_while_in_use() {
     cluster.nodes[0].stop().and_then(|()| cluster.nodes[0].restart()).expect("restart node");
     cluster.run(&["volume", "wait", "db"]);
     cluster.run(&verify("check"));
+}
+
+#[test]
+fn lanes_must_match_a_formatted_device() {
+    let cluster = Cluster::start(1);
+    let (file, path) = disk(&cluster, "formatted", 0, &[]);
+    succeed(ashlar().args(["device", "format", "--lanes", "2", &path]));
+    let expect_mismatch = || {
+        let error = cluster.expect_failure(&["device", "add", &path, "--lanes", "3"], 5);
+        assert!(error.contains("lane count of 2, not 3"), "{error}");
+    };
+    let before = first_mib(&file);
+    expect_mismatch();
+    assert!(first_mib(&file) == before, "a refused device was modified");
+
+    let added = cluster.run(&["device", "add", &path, "--lanes", "2"]);
+    expect_mismatch();
+    assert_eq!(cluster.run(&["device", "add", &path]), added);
 }

@@ -54,9 +54,10 @@ struct FormattingArgs {
     /// Accept a device without power-fail atomic 4 KiB writes. Every block is then written twice
     #[arg(long)]
     non_atomic_writes: bool,
-    /// Number of lanes if the device is formatted. Each lane has its own journal and is served by one core
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=16))]
-    lanes: u32,
+    /// Number of lanes, each with its own journal and served by one core. Defaults to 4 for a blank device. A device
+    /// that is already formatted must match
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]
+    lanes: Option<u32>,
 }
 
 impl FormattingArgs {
@@ -68,7 +69,7 @@ impl FormattingArgs {
             pool: pool.to_owned(),
             force,
             non_atomic_writes,
-            lanes,
+            lanes: lanes.unwrap_or(0),
         })
     }
 }
