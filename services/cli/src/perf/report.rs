@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use serde::Serialize;
 
-use super::plan::{Group, Plan};
+use super::plan::{Group, Plan, Rw};
 use super::stats::{OpStats, OpSummary};
 use crate::output::{self, Column};
 use crate::units::{format_bytes, format_count, format_ns};
@@ -14,7 +14,7 @@ use crate::units::{format_bytes, format_count, format_ns};
 pub(crate) struct QueueStats {
     /// Reads.
     pub(crate) read: OpStats,
-    /// Writes.
+    /// Writes, each including its Flush for [`Rw::Commit`].
     pub(crate) write: OpStats,
 }
 
@@ -52,7 +52,7 @@ pub(crate) struct CoreReport {
     pub(crate) iterations: u64,
 }
 
-/// Results for reads, for writes, and combined.
+/// Results for each type of operation, and combined.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct Breakdown {
     /// Read results, if the workload has reads.
@@ -61,6 +61,9 @@ pub(crate) struct Breakdown {
     /// Write results, if the workload has writes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) write: Option<OpSummary>,
+    /// Results of writes followed by a Flush, if the workload has them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) commit: Option<OpSummary>,
     /// Combined results.
     pub(crate) all: OpSummary,
 }
@@ -123,34 +126,48 @@ pub(crate) struct RunInfo {
     pub(crate) cores: Vec<CoreReport>,
 }
 
-/// Accumulates statistics and byte counts over queues.
+/// Statistics and byte count of one type of operation.
+#[derive(Default)]
+struct OpTotal {
+    stats: OpStats,
+    bytes: u64,
+}
+
+/// Accumulates statistics over queues. A type of operation that no workload has is `None`.
 #[derive(Default)]
 struct Accumulator {
-    read: OpStats,
-    write: OpStats,
-    read_bytes: u64,
-    write_bytes: u64,
-    reads: bool,
-    writes: bool,
+    read: Option<OpTotal>,
+    write: Option<OpTotal>,
+    commit: Option<OpTotal>,
+    all: OpTotal,
 }
 
 impl Accumulator {
     fn add(&mut self, stats: &QueueStats, group: &Group) {
-        self.read.merge(&stats.read);
-        self.write.merge(&stats.write);
-        self.read_bytes += stats.read.ops() * u64::from(group.load.size);
-        self.write_bytes += stats.write.ops() * u64::from(group.load.size);
-        self.reads |= group.load.reads() > 0;
-        self.writes |= group.load.reads() < 100;
+        let load = &group.load;
+        let mut add = |total: &mut Option<OpTotal>, stats: &OpStats| {
+            for total in [total.get_or_insert_default(), &mut self.all] {
+                total.stats.merge(stats);
+                total.bytes += stats.ops() * u64::from(load.size);
+            }
+        };
+        if load.reads() > 0 {
+            add(&mut self.read, &stats.read);
+        }
+        if load.rw == Rw::Commit {
+            add(&mut self.commit, &stats.write);
+        } else if load.reads() < 100 {
+            add(&mut self.write, &stats.write);
+        }
     }
 
     fn breakdown(&self, seconds: f64) -> Breakdown {
-        let mut all = self.read.clone();
-        all.merge(&self.write);
+        let summary = |total: &OpTotal| total.stats.summary(seconds, total.bytes);
         Breakdown {
-            read: self.reads.then(|| self.read.summary(seconds, self.read_bytes)),
-            write: self.writes.then(|| self.write.summary(seconds, self.write_bytes)),
-            all: all.summary(seconds, self.read_bytes + self.write_bytes),
+            read: self.read.as_ref().map(summary),
+            write: self.write.as_ref().map(summary),
+            commit: self.commit.as_ref().map(summary),
+            all: summary(&self.all),
         }
     }
 }
@@ -266,6 +283,7 @@ impl Report {
         for report in &self.groups {
             let load = &report.group.load;
             let ops = match load.reads() {
+                _ if load.rw == Rw::Commit => "commits (write + Flush)".to_owned(),
                 100 => "reads".to_owned(),
                 0 => "writes".to_owned(),
                 percent => format!("{percent}% reads"),
@@ -295,6 +313,7 @@ impl Breakdown {
         let mut rows = Vec::new();
         rows.extend(self.read.as_ref().map(|summary| ("read", summary)));
         rows.extend(self.write.as_ref().map(|summary| ("write", summary)));
+        rows.extend(self.commit.as_ref().map(|summary| ("commit", summary)));
         if rows.len() != 1 {
             rows.push(("all", &self.all));
         }
@@ -331,7 +350,7 @@ fn latency_row(label: String, summary: &OpSummary) -> [String; 8] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::perf::plan::{GroupSpec, Pattern, Rw, Workload};
+    use crate::perf::plan::{GroupSpec, Pattern, Workload};
 
     fn report(specs: &[&str]) -> Report {
         let base = Workload {
@@ -397,6 +416,19 @@ mod tests {
         assert_eq!(json["groups"][0]["depth"], 128);
         assert_eq!(json["total"]["all"]["ops"], 1200);
         assert_eq!(json["total"]["all"]["bytes"], 1200 * 4096);
+    }
+
+    #[test]
+    fn commits_are_not_reported_as_writes() {
+        let text = report(&["log:rw=commit"]).tables();
+        assert!(text.contains("log: random commits") && text.contains("log commit"), "{text}");
+        let json = serde_json::to_value(report(&["log:rw=commit", "data:rw=write,queues=2"]));
+        let json = json.expect("serialize to JSON");
+        assert!(json["groups"][0]["total"].get("write").is_none());
+        let commits = &json["groups"][0]["total"]["commit"]["ops"];
+        assert!(commits.as_u64() > Some(0));
+        assert_eq!(&json["total"]["commit"]["ops"], commits);
+        assert_eq!(json["total"]["write"], json["groups"][1]["total"]["write"]);
     }
 
     #[test]
