@@ -57,10 +57,17 @@ fn cpus(validator: &mut Validator<'_>, cores: &CoresTable, machine: &Machine) ->
     let available = machine.cpus.len();
     // The CPU count is at least 1 and always fits in a `u32`.
     let count_max = u32::try_from(available).unwrap_or(CORES_MAX).clamp(1, CORES_MAX);
-    let count = match pin {
-        true => validator.integer(cores.count.as_ref(), 1..=count_max, count_max),
-        false => validator.integer(cores.count.as_ref(), 1..=CORES_MAX, count_max),
-    };
+    let count = validator.integer(cores.count.as_ref(), 1..=CORES_MAX, count_max);
+    if let Some(value) = cores.count.as_ref().filter(|_| pin && count > count_max) {
+        validator.reject(
+            value.span(),
+            format!(
+                "{count} cores cannot be pinned to the available CPUs ({}); use at most {count_max}, or set \
+                 pin = false",
+                machine.cpu_list()
+            ),
+        );
+    }
     let cpu = |index: usize| machine.cpus.get(index).copied().filter(|_| pin);
     (0..count as usize).map(cpu).collect()
 }

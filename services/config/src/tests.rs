@@ -260,9 +260,13 @@ fn rejects_metrics_port_used_by_portal() {
 #[test]
 fn rejects_invalid_core_settings() {
     for (text, message) in [
-        ("[cores]\ncount = 0\n", "a.toml:4: cores.count: 0 is invalid; expected 1 to 4"),
-        ("[cores]\ncount = 5\n", "a.toml:4: cores.count: 5 is invalid; expected 1 to 4"),
-        ("[cores]\ncount = -1\n", "a.toml:4: cores.count: -1 is invalid; expected 1 to 4"),
+        ("[cores]\ncount = 0\n", "a.toml:4: cores.count: 0 is invalid; expected 1 to 128"),
+        (
+            "[cores]\ncount = 5\n",
+            "a.toml:4: cores.count: 5 cores cannot be pinned to the available CPUs (0-2,6); use at most 4, or set \
+             pin = false",
+        ),
+        ("[cores]\ncount = -1\n", "a.toml:4: cores.count: -1 is invalid; expected 1 to 128"),
         ("[cores]\ncount = 129\npin = false\n", "a.toml:4: cores.count: 129 is invalid; expected 1 to 128"),
         (
             "[cores]\ncpus = []\n",
