@@ -26,6 +26,7 @@ fn to_proto(state: &State, condition: &Condition) -> v1::Condition {
         remedy: condition.remedy.clone(),
         caused_by: condition.caused_by.iter().map(reference).collect(),
         raise_time: state.conditions.get(&condition.key()).map(|time_ms| timestamp(time_ms / 1000)),
+        blocks_rolling_update: condition.kind.blocks_rolling_update(),
     }
 }
 
@@ -72,5 +73,20 @@ impl Api {
                 node.conditions.push(to_proto(&observation.state, &condition));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_control::health::Kind;
+
+    use super::*;
+
+    #[test]
+    fn resync_blocks_a_rolling_update_but_a_pending_upgrade_does_not() {
+        let state = State::new(Uuid::nil());
+        let blocks = |kind: Kind| to_proto(&state, &kind.on(Object::Cluster, "", "")).blocks_rolling_update;
+        assert!(blocks(Kind::VolumeResyncing));
+        assert!(!blocks(Kind::UpgradePending));
     }
 }

@@ -3,25 +3,10 @@
 //! A pod then stays ready until `ashlard` restarts. The DaemonSet controller replaces unready pods without regard to
 //! `maxUnavailable`, so a readiness that followed the cluster's health would restart all nodes at once.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use ashlar_proto::v1::{Health, Severity};
-
-/// Conditions under which stopping another node could make a volume or the control plane unavailable.
-const BLOCKING_KINDS: [&str; 12] = [
-    "MemberFailed",
-    "MemberLagging",
-    "NoLeader",
-    "NodeStatusUnknown",
-    "QuorumAtRisk",
-    "RecoveryPending",
-    "VolumeDegraded",
-    "VolumeNoRedundancy",
-    "VolumeResyncing",
-    "VolumeStalled",
-    "VolumeStatusUnknown",
-    "VolumeUnavailable",
-];
 
 /// Time for which no condition may block. Health is based on reports that can be up to 5 s old.
 const STABLE_TIME: Duration = Duration::from_secs(6);
@@ -31,7 +16,9 @@ pub(super) fn blocker(health: &Health) -> Option<String> {
     if health.status() == Severity::Unspecified {
         return Some("the cluster's health is unknown".to_owned());
     }
-    let kinds = Vec::from_iter(BLOCKING_KINDS.into_iter().filter(|kind| health.counts.contains_key(*kind)));
+    // The list is truncated, but includes every kind that has a condition.
+    let blocking = health.conditions.iter().filter(|condition| condition.blocks_rolling_update);
+    let kinds = Vec::from_iter(BTreeSet::from_iter(blocking.map(|condition| condition.kind.as_str())));
     (!kinds.is_empty())
         .then(|| format!("the cluster reports {}; see `ashlar cluster check`", kinds.join(", ")))
 }
@@ -56,29 +43,27 @@ impl Stability {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_proto::v1::Condition;
+
     use super::*;
 
-    fn health(kind: &str) -> Health {
-        Health {
-            status: Severity::Warning.into(),
-            counts: [(kind.to_owned(), 1)].into(),
-            ..Health::default()
-        }
+    fn health(conditions: &[(&str, bool)]) -> Health {
+        let conditions = conditions.iter().map(|&(kind, blocks_rolling_update)| Condition {
+            kind: kind.to_owned(),
+            blocks_rolling_update,
+            ..Condition::default()
+        });
+        Health { status: Severity::Warning.into(), conditions: conditions.collect(), ..Health::default() }
     }
 
     #[test]
-    fn resync_and_unknown_health_block_but_other_warnings_do_not() {
-        assert!(blocker(&health("VolumeResyncing")).is_some_and(|reason| reason.contains("VolumeResyncing")));
+    fn only_marked_conditions_and_unknown_health_block() {
+        assert_eq!(
+            blocker(&health(&[("Harmless", false), ("NewKind", true), ("NewKind", true)])).as_deref(),
+            Some("the cluster reports NewKind; see `ashlar cluster check`")
+        );
         assert!(blocker(&Health::default()).is_some());
-        assert_eq!(blocker(&health("UpgradePending")), None);
-    }
-
-    #[test]
-    fn blocking_kinds_exist() {
-        let reference = include_str!("../../../../docs/reference/health.md");
-        for kind in BLOCKING_KINDS {
-            assert!(reference.contains(&format!("\n| `{kind}` |")), "{kind}");
-        }
+        assert_eq!(blocker(&health(&[("Harmless", false)])), None);
     }
 
     #[test]

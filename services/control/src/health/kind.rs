@@ -106,3 +106,44 @@ kinds! {
     /// Less than 3% of a pool is physically free, and its volumes can still write more than that.
     PoolFull: Critical,
 }
+
+impl Kind {
+    /// Returns whether stopping another node could make a volume or the control plane unavailable while a condition of
+    /// this kind holds.
+    pub fn blocks_rolling_update(self) -> bool {
+        match self {
+            Self::NoLeader
+            | Self::MemberFailed
+            | Self::MemberLagging
+            | Self::QuorumAtRisk
+            | Self::RecoveryPending
+            | Self::NodeStatusUnknown
+            | Self::VolumeUnavailable
+            | Self::VolumeStatusUnknown
+            | Self::VolumeStalled
+            | Self::VolumeNoRedundancy
+            | Self::VolumeDegraded
+            | Self::VolumeResyncing => true,
+            Self::MemberDiverged
+            | Self::MemberOrphaned
+            | Self::UpgradePending
+            | Self::CredentialExpiring
+            | Self::NodeDown
+            | Self::NodeCordoned
+            | Self::ClockSkew
+            | Self::ReconcileFailing
+            | Self::HostPathMissing
+            | Self::VolumeIoErrors
+            | Self::VolumeDataLost
+            | Self::VolumeSlow
+            | Self::DeviceMissing
+            | Self::DeviceDamaged
+            | Self::DeviceSlow
+            | Self::NodeSlow
+            | Self::NetworkSlow
+            | Self::StateDiskFull
+            | Self::PoolNearFull
+            | Self::PoolFull => false,
+        }
+    }
+}
