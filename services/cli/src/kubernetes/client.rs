@@ -11,6 +11,8 @@ use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::net::TcpStream;
+use tokio::runtime::Runtime;
+use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
@@ -41,7 +43,7 @@ pub(super) enum Kind {
 
 /// The location of the API server, and the namespace of all objects.
 #[derive(Debug, Clone, clap::Args)]
-pub(super) struct Client {
+pub(super) struct KubernetesArgs {
     /// Host of the Kubernetes API server
     #[arg(long = "kubernetes-host", env = "KUBERNETES_SERVICE_HOST")]
     host: String,
@@ -53,13 +55,20 @@ pub(super) struct Client {
     namespace: String,
 }
 
-impl Client {
+/// A blocking client that runs its requests on `runtime`.
+#[derive(Debug)]
+pub(super) struct Client<'a> {
+    pub(super) args: &'a KubernetesArgs,
+    pub(super) runtime: &'a Runtime,
+}
+
+impl Client<'_> {
     fn collection(&self, kind: Kind) -> String {
         let plural = match kind {
             Kind::ConfigMap => "configmaps",
             Kind::Secret => "secrets",
         };
-        format!("/api/v1/namespaces/{}/{plural}", self.namespace)
+        format!("/api/v1/namespaces/{}/{plural}", self.args.namespace)
     }
 
     /// Reads the latest version of an object, if it exists.
@@ -94,14 +103,12 @@ impl Client {
     }
 
     fn call(&self, action: &str, target: (Method, &str), accept: &str, body: String) -> Outcome<Value> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| Failure::new(Exit::Failed, action, error))?;
-        let response = runtime.block_on(async {
+        let response = self.runtime.block_on(async {
             tokio::time::timeout(REQUEST_TIMEOUT, self.send(target, accept, body)).await?
         });
         let (status, object) = response.map_err(|error| {
             Failure::new(Exit::Unavailable, action, error)
-                .hint(format!("check that the Kubernetes API server is reachable at {}", self.host))
+                .hint(format!("check that the Kubernetes API server is reachable at {}", self.args.host))
         })?;
         let exit = match status {
             _ if status.is_success() => return Ok(object),
@@ -135,12 +142,14 @@ impl Client {
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        let stream = TcpStream::connect((self.host.as_str(), self.port)).await?;
+        let stream = TcpStream::connect((self.args.host.as_str(), self.args.port)).await?;
         let host = stream.peer_addr()?.to_string();
-        let name = ServerName::try_from(self.host.clone())?;
+        let name = ServerName::try_from(self.args.host.clone())?;
         let stream = TlsConnector::from(Arc::new(tls)).connect(name, stream).await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        tokio::spawn(connection);
+        // Dropping the set closes the connection, also after a timeout.
+        let mut tasks = JoinSet::new();
+        tasks.spawn(connection);
         let request = Request::builder()
             .method(method)
             .uri(path)

@@ -25,7 +25,7 @@ use ashlar_proto::v1::{
 use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::client::{Client, Kind};
+use self::client::{Client, Kind, KubernetesArgs};
 use self::membership::{CONFIG_MAP, Local, ObservedState, Record, Step};
 use self::readiness::Stability;
 use self::secrets::CredentialSecret;
@@ -77,7 +77,7 @@ pub(crate) struct BootstrapArgs {
     #[arg(long, value_name = "PATH")]
     status_file: PathBuf,
     #[command(flatten)]
-    kubernetes: Client,
+    kubernetes: KubernetesArgs,
     #[command(flatten)]
     api: ApiArgs,
 }
@@ -89,15 +89,16 @@ fn log(message: &str) {
 
 /// Runs until SIGTERM.
 pub(crate) fn run(args: &BootstrapArgs) -> Outcome {
-    let action = "installing the SIGTERM handler";
+    let action = "starting the Kubernetes bootstrap";
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::new(Exit::Failed, action, error))?;
     // The first process of a container ignores signals that it has no handler for.
     let terminate = runtime.block_on(async { signal(SignalKind::terminate()) });
     let mut terminate = terminate.map_err(|error| Failure::new(Exit::Failed, action, error))?;
+    let kubernetes = Client { args: &args.kubernetes, runtime: &runtime };
     let (mut stability, mut logged) = (Stability::default(), String::new());
     loop {
-        let blocker = args.reconcile().unwrap_or_else(|failure| Some(failure.to_string()));
+        let blocker = args.reconcile(&kubernetes).unwrap_or_else(|failure| Some(failure.to_string()));
         // The `ashlard` container deletes the file when it starts.
         let was_ready = fs::read_to_string(&args.status_file).is_ok_and(|status| status == READY);
         let blocker = if was_ready {
@@ -137,32 +138,38 @@ impl BootstrapArgs {
     }
 
     /// Runs one pass. Returns why the pod is not ready, if it is not.
-    fn reconcile(&self) -> Outcome<Option<String>> {
+    fn reconcile(&self, kubernetes: &Client) -> Outcome<Option<String>> {
         // The order matters. A report is valid only if the node was observed after the version of the ConfigMap that it
         // replaces.
-        let mut config_map = self.kubernetes.get(Kind::ConfigMap, CONFIG_MAP)?.unwrap_or_default();
+        let mut config_map = kubernetes.get(Kind::ConfigMap, CONFIG_MAP)?.unwrap_or_default();
         let cluster = fetch_cluster(&self.api)?;
-        let progress = match membership::plan(&self.observe(&config_map["data"], cluster.as_ref())?) {
-            Step::Done => return self.reconcile_member(&cluster.unwrap_or_default()),
-            Step::Wait(reason) => reason,
-            Step::Save(record) => {
-                config_map["data"] = record.to_data();
-                self.kubernetes.save(Kind::ConfigMap, CONFIG_MAP, config_map)?;
-                format!("updated ConfigMap {CONFIG_MAP}: {}", record.to_data())
-            }
-            Step::Create => {
-                self.api.call("creating the cluster", async |channel| {
-                    let request = CreateClusterRequest { force: false };
-                    LocalClusterServiceClient::new(channel).create_cluster(request).await
-                })?;
-                "created the cluster".to_owned()
-            }
-            Step::Join(uid) => self.join(&uid).map(|()| format!("joined cluster {uid}"))?,
-        };
+        let progress =
+            match membership::plan(&self.observe(kubernetes, &config_map["data"], cluster.as_ref())?) {
+                Step::Done => return self.reconcile_member(kubernetes, &cluster.unwrap_or_default()),
+                Step::Wait(reason) => reason,
+                Step::Save(record) => {
+                    config_map["data"] = record.to_data();
+                    kubernetes.save(Kind::ConfigMap, CONFIG_MAP, config_map)?;
+                    format!("updated ConfigMap {CONFIG_MAP}: {}", record.to_data())
+                }
+                Step::Create => {
+                    self.api.call("creating the cluster", async |channel| {
+                        let request = CreateClusterRequest { force: false };
+                        LocalClusterServiceClient::new(channel).create_cluster(request).await
+                    })?;
+                    "created the cluster".to_owned()
+                }
+                Step::Join(uid) => self.join(kubernetes, &uid).map(|()| format!("joined cluster {uid}"))?,
+            };
         Ok(Some(progress))
     }
 
-    fn observe(&self, data: &serde_json::Value, cluster: Option<&Cluster>) -> Outcome<ObservedState> {
+    fn observe(
+        &self,
+        kubernetes: &Client,
+        data: &serde_json::Value,
+        cluster: Option<&Cluster>,
+    ) -> Outcome<ObservedState> {
         let local = match cluster {
             Some(cluster) => Local::Member(cluster.uid.clone()),
             None if self.device_paths()?.is_empty() => Local::Blank,
@@ -170,9 +177,9 @@ impl BootstrapArgs {
         };
         let (record, mut labeled_nodes, mut secrets) = (Record::from_data(data), Vec::new(), Vec::new());
         if record.cluster.is_none() {
-            labeled_nodes = self.kubernetes.node_names(&self.labels)?;
+            labeled_nodes = kubernetes.node_names(&self.labels)?;
             for CredentialSecret { name, .. } in self.secrets() {
-                secrets.extend(self.kubernetes.get(Kind::Secret, name)?.map(|_| name.to_owned()));
+                secrets.extend(kubernetes.get(Kind::Secret, name)?.map(|_| name.to_owned()));
             }
         }
         Ok(ObservedState { node: self.node.clone(), local, record, labeled_nodes, secrets })
@@ -187,11 +194,11 @@ impl BootstrapArgs {
     }
 
     /// Joins with a token that it requests with the admin credential.
-    fn join(&self, uid: &str) -> Outcome {
+    fn join(&self, kubernetes: &Client, uid: &str) -> Outcome {
         let action = format!("joining cluster {uid}");
         let remedy = "a running member is required; if all members are lost, see \"Recover the storage cluster\" in \
                       docs/how-to/kubernetes.md";
-        let secret = self.kubernetes.get(Kind::Secret, &self.admin_secret)?;
+        let secret = kubernetes.get(Kind::Secret, &self.admin_secret)?;
         let credential = secret.and_then(|secret| self.admin_secret().file(&secret)).ok_or_else(|| {
             Failure::new(
                 Exit::NotFound,
@@ -213,11 +220,11 @@ impl BootstrapArgs {
         })
     }
 
-    fn reconcile_member(&self, cluster: &Cluster) -> Outcome<Option<String>> {
+    fn reconcile_member(&self, kubernetes: &Client, cluster: &Cluster) -> Outcome<Option<String>> {
         // Only the leader maintains the Secrets, to avoid conflicts.
         let secrets = self.secrets().into_iter().filter(|_| cluster.leader_id == cluster.contacted_id);
         let mut outcomes =
-            Vec::from_iter(secrets.map(|secret| secret.reconcile(&self.kubernetes, &self.api, cluster)));
+            Vec::from_iter(secrets.map(|secret| secret.reconcile(kubernetes, &self.api, cluster)));
         for member_id in former_members(cluster) {
             outcomes.push(self.api.call(&format!("removing former member {member_id}"), async |channel| {
                 ClusterServiceClient::new(channel)
