@@ -41,6 +41,11 @@ pub const PVC_NAME_LABEL: &str = "pvc-name";
 /// The volume label that holds the namespace of that claim.
 pub const PVC_NAMESPACE_LABEL: &str = "pvc-namespace";
 
+/// Returns the namespace and name of a volume's Kubernetes claim. `label` looks up one of the volume's labels.
+pub fn volume_claim<T>(label: impl Fn(&str) -> Option<T>) -> Option<(T, T)> {
+    label(PVC_NAMESPACE_LABEL).zip(label(PVC_NAME_LABEL))
+}
+
 /// Maximum number of voters. More would slow every commit, and three simultaneous failures are rare.
 pub const VOTERS_MAX: usize = 5;
 

@@ -3,7 +3,7 @@
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{ListVolumesRequest, ListVolumesResponse, Volume};
-use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL};
+use ashlar_proto::volume_claim;
 use tonic::Status;
 
 use super::health;
@@ -37,7 +37,7 @@ pub(super) fn run(args: &ListArgs, format: Format) -> Outcome {
 
 /// Returns a volume's Kubernetes claim as `NAMESPACE/NAME`.
 fn claim(volume: &Volume) -> Option<String> {
-    Some(format!("{}/{}", volume.labels.get(PVC_NAMESPACE_LABEL)?, volume.labels.get(PVC_NAME_LABEL)?))
+    volume_claim(|key| volume.labels.get(key)).map(|(namespace, name)| format!("{namespace}/{name}"))
 }
 
 fn render(volumes: &[Volume]) -> String {
@@ -67,6 +67,7 @@ fn render(volumes: &[Volume]) -> String {
 #[cfg(test)]
 mod tests {
     use ashlar_proto::v1::VolumeHealth;
+    use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL};
 
     use super::*;
     use crate::layout::tests::{assert_fits_with_names, long_name};

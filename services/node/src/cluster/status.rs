@@ -6,7 +6,7 @@ use ashlar_control::command::PrimaryChangeCause;
 use ashlar_control::health::{Observation, VolumeHealth};
 use ashlar_control::ids::{NodeId, PoolId};
 use ashlar_control::state::{EventKind, Pool, SchedulingState};
-use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL};
+use ashlar_proto::volume_claim;
 use uuid::Uuid;
 
 /// Summary of the cluster as seen by this node.
@@ -60,8 +60,8 @@ fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus
     let volumes = volumes.map(|id| (id.to_string(), VolumeHealth::from_conditions(&conditions(*id))));
     let claims = state.volumes.iter().filter_map(|(id, volume)| {
         volume.primary.filter(|primary| primary.node == local)?;
-        let label = |key| volume.labels.get(key).cloned();
-        Some((id.to_string(), (label(PVC_NAMESPACE_LABEL)?, label(PVC_NAME_LABEL)?)))
+        let claim = volume_claim(|key| volume.labels.get(key).cloned())?;
+        Some((id.to_string(), claim))
     });
     let new = state.events.iter().rev().take_while(|(number, _)| **number > after);
     let failovers = new.filter(|(_, event)| {
