@@ -31,7 +31,9 @@ impl RequestedAccess {
 
     /// Returns the attachment of `node`, if it has one. Fails if the request conflicts with it or with another writer.
     fn find_attachment(self, volume: &Volume, node: &str) -> Result<Option<Attachment>, Status> {
-        let own = active_attachments(volume).into_iter().find(|attachment| attachment.node == node);
+        let attachments = active_attachments(volume);
+        let is_shared = attachments.iter().any(|attachment| attachment.node != node);
+        let own = attachments.into_iter().find(|attachment| attachment.node == node);
         let own_nqn = own.as_ref().map(Attachment::host_nqn);
         let is_reader = |host: &String| volume.read_only_host_nqns.contains(host);
         let has_other_writer =
@@ -40,7 +42,6 @@ impl RequestedAccess {
         let Some(own_nqn) = &own_nqn else {
             return if is_contested { Err(published_elsewhere(volume)) } else { Ok(None) };
         };
-        let is_shared = active_attachments(volume).iter().any(|attachment| attachment.node != node);
         let conflict = match is_reader(own_nqn) {
             true if !self.is_read_only => "read-only",
             false if self.is_read_only => "read-write",
