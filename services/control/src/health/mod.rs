@@ -128,10 +128,11 @@ impl Observation {
         }
     }
 
-    /// Returns whether the absence of a condition on `object` shows that it has ended.
-    pub(crate) fn is_conclusive(&self, object: &Object) -> bool {
-        match object {
-            Object::Volume(id) => VolumeHealth::from_conditions(&self.volume_checker()(*id)).is_available(),
+    /// Returns a function that tells whether the absence of a condition on an object shows that it has ended.
+    pub(crate) fn conclusiveness_checker(&self) -> impl Fn(&Object) -> bool {
+        let volume_conditions = self.volume_checker();
+        move |object| match object {
+            Object::Volume(id) => VolumeHealth::from_conditions(&volume_conditions(*id)).is_available(),
             _ => object.node(&self.state).is_none_or(|node| {
                 !self.state.nodes.contains_key(&node) || self.view().report(node).is_some()
             }),

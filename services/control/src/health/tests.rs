@@ -67,9 +67,7 @@ fn stale_reports_are_never_healthy() {
     seen.reports.advance(STALE_AFTER, |_| true);
     report(&mut seen, 3, |_| {});
     expect(&seen, VolumeHealth::Unknown, &["n1 is not reporting", "Unknown node n1", "Unknown node n2"]);
-    assert!(
-        !seen.is_conclusive(&Object::Volume(VOLUME)) && !seen.is_conclusive(&Object::Pool(PoolId(id(2))))
-    );
+    assert!(![Object::Volume(VOLUME), Object::Pool(PoolId(id(2)))].iter().any(seen.conclusiveness_checker()));
     let expected = [
         "1 of 3 voters are reachable (missing: node n1, node n2)",
         "n1 is unreachable; node n2 is",

@@ -62,9 +62,10 @@ impl HealthEvents {
             observation.infrastructure_conditions().into_iter().map(|found| (found.key(), found.cause)),
         );
         let (mut raised, mut cleared, mut counts) = (Vec::new(), Vec::new(), BTreeMap::<&str, usize>::new());
+        let is_conclusive = observation.conclusiveness_checker();
         for key in recorded.keys() {
             *counts.entry(&key.kind).or_default() += 1;
-            if !current.contains_key(key) && observation.is_conclusive(&key.object) && is_due(key) {
+            if !current.contains_key(key) && is_conclusive(&key.object) && is_due(key) {
                 cleared.push(key.clone());
             }
         }
