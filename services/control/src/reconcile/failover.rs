@@ -111,10 +111,7 @@ impl Failover {
                 && (instance_on(primary.node) == Some(*primary)
                     || state.bug == Some(Bug::KeepRestartedPrimary))
         };
-        let mut load: BTreeMap<NodeId, u32> = BTreeMap::new();
-        for primary in state.volumes.values().filter_map(|volume| volume.primary) {
-            *load.entry(primary.node).or_default() += 1;
-        }
+        let mut load = state.primary_counts();
         let (mut moves, mut plan, mut switchovers) = (Vec::new(), Plan::default(), 0);
         for (&id, volume) in state.volumes.iter().filter(|(_, volume)| is_selected(volume)) {
             let candidates = Candidates::new(&classifier, id, volume);

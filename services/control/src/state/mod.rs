@@ -241,6 +241,15 @@ impl State {
         self.nodes.get(&node).is_none_or(|node| node.is_down)
     }
 
+    /// Returns the number of primaries on each node that has any.
+    pub(crate) fn primary_counts(&self) -> BTreeMap<NodeId, u32> {
+        let mut counts = BTreeMap::new();
+        for primary in self.volumes.values().filter_map(|volume| volume.primary) {
+            *counts.entry(primary.node).or_default() += 1;
+        }
+        counts
+    }
+
     /// Returns all volumes, including those awaiting adoption.
     fn known_volumes(&self) -> impl Iterator<Item = &Volume> {
         self.volumes.values().chain(self.adoptions.values().map(|item| &item.newest.volume))

@@ -110,10 +110,8 @@ fn ready_nodes(view: ClusterView<'_>) -> BTreeMap<NodeId, Primary> {
 
 /// Returns the number of primaries on each of `nodes`, unless no two differ by more than one.
 fn uneven_load(view: ClusterView<'_>, nodes: &BTreeMap<NodeId, Primary>) -> Option<BTreeMap<NodeId, u32>> {
-    let mut load: BTreeMap<NodeId, u32> = nodes.keys().map(|node| (*node, 0)).collect();
-    for primary in view.state.volumes.values().filter_map(|volume| volume.primary) {
-        load.entry(primary.node).and_modify(|count| *count += 1);
-    }
+    let counts = view.state.primary_counts();
+    let load = BTreeMap::from_iter(nodes.keys().map(|node| (*node, counts.get(node).copied().unwrap_or(0))));
     (load.values().max()? - load.values().min()? >= 2).then_some(load)
 }
 
