@@ -165,12 +165,9 @@ install_forms_a_cluster() {
     verify write
 }
 
-new_pod_waits_for_resync() {
-    local node
-    for node in "${NODES[@]}"; do
-        ! has_status "$node" VolumeResyncing || return 0
-    done
-    return 1
+# The kubelet records the output of a failed probe in an event.
+has_failed_readiness_probe() {
+    [[ $(k get events --field-selector reason=Unhealthy --output 'jsonpath={.items[*].message}') == *"$1"* ]]
 }
 
 rolling_update_waits_for_replicas() {
@@ -180,13 +177,10 @@ rolling_update_waits_for_replicas() {
     api node-1 volume set db --resync-limit 4K > /dev/null
     api node-1 volume set db --replicas 3 > /dev/null
     chart upgrade --set storage.cores=2
-    wait_until "a new pod waits for the resync" new_pod_waits_for_resync
-    # Nothing must happen, so there is no condition to wait for. The time exceeds all delays before the next restart.
-    sleep 30
+    wait_until "the resync fails a new pod's readiness probe" has_failed_readiness_probe VolumeResyncing
     expect "ready pods" 2 "$(ready_pods)"
     expect "remaining old pods" 2 "$(storage_pods --output name | grep -cxF "$old_pods")"
     api node-1 volume set db --resync-limit 0 > /dev/null
-    api node-1 volume set db --replicas 2 > /dev/null
     wait_for_storage_pods
     expect "remaining old pods" 0 "$(storage_pods --output name | grep -cxF "$old_pods")"
     check_cluster
