@@ -426,7 +426,9 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         replica: ReplicaId,
         peers: &[(u32, Rc<P>)],
     ) -> Result<(), ResyncError> {
-        let progress = Rc::new(Progress::new(self.world.now(), peers.len() as u64));
+        let shards = peers.iter().filter_map(|(index, _)| segment.shards.get(index));
+        let allocated_bytes = shards.map(|shard| shard.0.allocated_bytes()).sum();
+        let progress = Rc::new(Progress::new(self.world.now(), peers.len() as u64, allocated_bytes));
         segment.resyncing.borrow_mut().insert(replica, Rc::clone(&progress));
         let (mut joining, mut has_stale_peer) = (Vec::new(), false);
         for (index, peer) in peers {
@@ -466,7 +468,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             async move {
                 if member.role.get() == Role::Joining {
                     // This shard finished in an earlier attempt, which failed on another shard.
-                    progress.add_shard(0);
+                    progress.skip_shard(shard.allocated_bytes());
                     return Ok(());
                 }
                 let outcome = resync::resync(shard, member, progress).await;

@@ -167,12 +167,12 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
     // Any in-sync set change demotes a joining replica to attached, but it has missed no write. The frozen base shows
     // that the shard has not been replaced by an empty one since.
     if member.is_compared.get() && destination.base.is_some() {
-        progress.add_shard(0);
+        progress.skip_shard(shard.allocated_bytes());
     } else if !shard.world.bug(Bug::TrustReturnedInstance) {
         member.is_compared.set(false);
         let source = source_report(shard).await?;
         let changed = changed_extents(&shard.world, base, &source, &destination);
-        progress.add_shard(changed.len() as u64 * EXTENT_BYTES);
+        progress.add_shard(changed.len() as u64 * EXTENT_BYTES, shard.allocated_bytes());
         tracing::debug!(
             shard = %shard.id, replica = %member.replica, %base, extents = changed.len(), "starting resync"
         );

@@ -11,8 +11,10 @@ use crate::status::ResyncStatus;
 #[derive(Debug)]
 pub(crate) struct Progress {
     started: Instant,
-    /// Total number of shards, and the number that have reported their size.
-    shards: (u64, Cell<u64>),
+    /// Number of shards that have yet to report their size, and the bytes that are allocated to them.
+    pending: Cell<(u64, u64)>,
+    /// Bytes that are allocated to the shards whose size is in `total`. `None` before the first.
+    sampled: Cell<Option<u64>>,
     /// Bytes to compare, summed over the shards that have reported.
     total: Cell<u64>,
     done: Cell<u64>,
@@ -20,15 +22,31 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    pub(crate) fn new(started: Instant, shards: u64) -> Self {
-        let shards = (shards, Cell::new(0));
-        Self { started, shards, total: Cell::new(0), done: Cell::new(0), copied: Cell::new(0) }
+    pub(crate) fn new(started: Instant, shards: u64, allocated_bytes: u64) -> Self {
+        let (pending, sampled) = (Cell::new((shards, allocated_bytes)), Cell::new(None));
+        Self { started, pending, sampled, total: Cell::new(0), done: Cell::new(0), copied: Cell::new(0) }
     }
 
     /// Records the number of bytes that one more shard has to compare.
-    pub(crate) fn add_shard(&self, bytes: u64) {
-        self.shards.1.set(self.shards.1.get() + 1);
+    pub(crate) fn add_shard(&self, bytes: u64, allocated_bytes: u64) {
+        self.skip_shard(allocated_bytes);
+        self.sampled.set(Some(self.sampled.get().unwrap_or(0) + allocated_bytes));
         self.total.set(self.total.get() + bytes);
+    }
+
+    /// Records a shard that an earlier attempt has compared.
+    pub(crate) fn skip_shard(&self, allocated_bytes: u64) {
+        let (shards, bytes) = self.pending.get();
+        self.pending.set((shards.saturating_sub(1), bytes.saturating_sub(allocated_bytes)));
+    }
+
+    /// Estimates the bytes that the remaining shards have to compare: the same share of their data as the others.
+    fn pending_bytes(&self) -> u64 {
+        match (self.pending.get(), self.sampled.get()) {
+            ((0, _), _) | (_, None) => 0,
+            ((_, bytes), Some(sampled)) if self.total.get() >= sampled => bytes,
+            ((_, bytes), Some(sampled)) => (bytes as f64 * self.total.get() as f64 / sampled as f64) as u64,
+        }
     }
 
     pub(crate) fn compared(&self, bytes: u64) {
@@ -40,10 +58,7 @@ impl Progress {
     }
 
     pub(crate) fn status(&self, now: Instant) -> ResyncStatus {
-        let (shards, reported) = (self.shards.0, self.shards.1.get());
-        let done = self.done.get();
-        // Extrapolate to the shards that have not started yet.
-        let total = self.total.get() * shards.max(reported) / reported.max(1);
+        let (done, total) = (self.done.get(), self.total.get() + self.pending_bytes());
         let elapsed = now.since(self.started).as_secs_f64();
         let rate = if elapsed > 0.0 { done as f64 / elapsed } else { 0.0 };
         let remaining = total.saturating_sub(done) as f64;
@@ -65,12 +80,22 @@ mod tests {
 
     #[test]
     fn eta_is_derived_from_rate() {
-        let progress = Progress::new(Instant::from_ns(0), 2);
-        progress.add_shard(500);
+        let progress = Progress::new(Instant::from_ns(0), 2, 4000);
+        progress.add_shard(500, 2000);
         progress.compared(250);
         let status = progress.status(Instant::from_ns(1_000_000_000));
         assert_eq!(status.total_bytes, 1000, "total is extrapolated to the second shard");
         assert_eq!(status.percent(), 25.0);
         assert_eq!(status.eta, Some(Duration::from_secs(3)));
+    }
+
+    #[test]
+    fn total_of_a_rebuild_is_the_allocated_size_however_it_is_spread() {
+        let progress = Progress::new(Instant::from_ns(0), 32, 700);
+        progress.skip_shard(100);
+        for bytes in [400, 0, 200] {
+            progress.add_shard(bytes, bytes);
+            assert_eq!(progress.status(Instant::from_ns(1)).total_bytes, 600);
+        }
     }
 }

@@ -190,6 +190,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(crate) fn is_present(&self, extent: u32) -> bool {
         self.present.borrow().get(self.extent_slot(extent)).copied().unwrap_or(false)
     }
+
+    pub(crate) fn allocated_bytes(&self) -> u64 {
+        self.present.borrow().iter().filter(|is_present| **is_present).count() as u64
+            * crate::resync::EXTENT_BYTES
+    }
 }
 
 impl<W: World, P: Peer<W>> Shard<W, P> {
