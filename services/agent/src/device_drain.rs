@@ -14,7 +14,7 @@ use ashlar_control::state::State;
 use ashlar_control::{ClusterView, Command};
 use ashlar_io::Bug;
 use ashlar_volume::state::LostReplicas;
-use ashlar_volume::{EngineError, Platform};
+use ashlar_volume::{EngineError, OnOtherPool, Platform};
 use uuid::Uuid;
 
 use crate::agent::Agent;
@@ -48,9 +48,14 @@ impl<E: Environment> Agent<E> {
     ///
     /// # Errors
     /// Fails if the device is unusable, or without a quorum.
-    pub async fn add_device(&self, path: &Path, pool: &str) -> Result<Uuid, AgentError> {
+    pub async fn add_device(
+        &self,
+        path: &Path,
+        pool: &str,
+        on_other_pool: OnOtherPool,
+    ) -> Result<Uuid, AgentError> {
         let _exclusive = self.device_changes.lock().await;
-        let device = DeviceId(self.engine.add_device(path, pool).await?);
+        let device = DeviceId(self.engine.add_device(path, pool, on_other_pool).await?);
         let state = match self.env.read().await {
             Err(ControlError::NotInCluster) => return Ok(device.0),
             snapshot => snapshot?.state,

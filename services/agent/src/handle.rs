@@ -6,8 +6,8 @@ use std::rc::Rc;
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::Primary;
-use ashlar_volume::OpenedReplicas;
 use ashlar_volume::status::{DeviceStatus, VolumeStatus};
+use ashlar_volume::{OnOtherPool, OpenedReplicas};
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
@@ -33,7 +33,7 @@ enum Request {
     VolumeStatuses(Reply<Vec<VolumeStatus>>),
     DeviceStatuses(Reply<Vec<DeviceStatus>>),
     StoredClusters(Reply<BTreeMap<Uuid, StoredCluster>>),
-    AddDevice(PathBuf, String, Reply<Uuid>),
+    AddDevice(PathBuf, String, OnOtherPool, Reply<Uuid>),
     ImportDevices(Vec<PathBuf>, ImportOptions, Reply<Vec<Uuid>>),
     RemoveDevice(Uuid, Reply<()>),
 }
@@ -108,8 +108,13 @@ impl AgentHandle {
     }
 
     /// See [`Agent::add_device`].
-    pub async fn add_device(&self, path: PathBuf, pool: String) -> Result<Uuid, AgentError> {
-        self.call(|reply| Request::AddDevice(path, pool, reply)).await
+    pub async fn add_device(
+        &self,
+        path: PathBuf,
+        pool: String,
+        on_other_pool: OnOtherPool,
+    ) -> Result<Uuid, AgentError> {
+        self.call(|reply| Request::AddDevice(path, pool, on_other_pool, reply)).await
     }
 
     /// See [`Agent::import_devices`].
@@ -139,7 +144,9 @@ async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
         Request::DeviceStatuses(reply) => {
             drop(reply.send(agent.engine.device_statuses().await.map_err(Into::into)))
         }
-        Request::AddDevice(path, pool, reply) => drop(reply.send(agent.add_device(&path, &pool).await)),
+        Request::AddDevice(path, pool, on_other_pool, reply) => {
+            drop(reply.send(agent.add_device(&path, &pool, on_other_pool).await))
+        }
         Request::ImportDevices(paths, options, reply) => {
             drop(reply.send(agent.import_devices(&paths, options).await))
         }

@@ -20,6 +20,7 @@ use ashlar_proto::v1::{
 use ashlar_store::device::{ExistingData, TornBlocks};
 use ashlar_store::format::layout::MAX_LANES;
 use ashlar_telemetry::grpc::run_to_completion;
+use ashlar_volume::OnOtherPool;
 use ashlar_volume::status::DeviceStatus;
 use futures_util::future::join_all;
 use tonic::{Request, Response, Status};
@@ -90,6 +91,7 @@ impl Api {
         }
         let _lock = self.add_device_lock.lock().await;
         let devices = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;
+        let on_other_pool = if pool.is_empty() { OnOtherPool::Keep } else { OnOtherPool::Refuse };
         let pool = if pool.is_empty() { default_pool(&devices, &path) } else { pool };
         Name::parse(&pool).map_err(|error| Reason::InvalidField.status(format!("pool: {error}")))?;
         let lanes = (lanes > 0).then_some(lanes);
@@ -103,7 +105,7 @@ impl Api {
                 }
             };
         prepared.map_err(|error| Reason::DeviceUnusable.status(error.to_string()))?;
-        self.agent.add_device(path.into(), pool).await.map_err(|error| to_status(&error))
+        self.agent.add_device(path.into(), pool, on_other_pool).await.map_err(|error| to_status(&error))
     }
 
     /// Waits until the control plane lists a device. The node registers the pool's capacity before the device.

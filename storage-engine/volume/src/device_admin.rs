@@ -12,6 +12,15 @@ use crate::error::{DeviceError, EngineError};
 use crate::platform::Platform;
 use crate::state::{DeviceState, LostReplicas, Presence, State, StateError};
 
+/// What to do with a device that already belongs to another of the node's pools.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OnOtherPool {
+    /// Leave it in that pool.
+    Keep,
+    /// Fail with [`DeviceError::PoolMismatch`].
+    Refuse,
+}
+
 fn is_retired(state: &State, device: &Uuid) -> bool {
     state.devices.get(device).is_some_and(|device| device.presence == Presence::Retired)
 }
@@ -23,12 +32,43 @@ impl<P: Platform> Engine<P> {
         self.metadata.update(move |state| *state.pools.entry(name).or_insert(new)).await
     }
 
-    /// Adds a formatted device to a pool, creating the pool if needed, and returns the device ID. A device that already
-    /// belongs to one of this node's pools stays in it. Idempotent.
+    /// Fails if the device at `path` belongs to a pool of this node other than `requested`.
+    async fn check_pool(&self, path: &Path, requested: &str) -> Result<(), EngineError> {
+        let attached = self
+            .devices
+            .borrow()
+            .values()
+            .find(|device| device.path == path)
+            .map(|device| (device.id(), device.superblock.pool));
+        let owned = match attached {
+            Some(attached) => Some(attached),
+            None => {
+                let superblock = self.platform.peek_superblock(path).await;
+                superblock.filter(|found| found.node == self.node).map(|found| (found.device.0, found.pool))
+            }
+        };
+        let Some((device, pool)) = owned else { return Ok(()) };
+        let pool = self.state()?.pool_name(pool);
+        if pool == requested {
+            return Ok(());
+        }
+        Err(DeviceError::PoolMismatch { device, pool, requested: requested.to_owned() }.into())
+    }
+
+    /// Adds a formatted device to a pool, creating the pool if needed, and returns the device ID. A device never
+    /// changes pools until it is reformatted, even after its removal. Idempotent.
     ///
     /// # Errors
-    /// Fails if the device is unusable or belongs to another node.
-    pub async fn add_device(&self, path: &Path, pool: &str) -> Result<Uuid, EngineError> {
+    /// Fails if the device is unusable or belongs to another node, or as `on_other_pool` specifies.
+    pub async fn add_device(
+        &self,
+        path: &Path,
+        pool: &str,
+        on_other_pool: OnOtherPool,
+    ) -> Result<Uuid, EngineError> {
+        if on_other_pool == OnOtherPool::Refuse {
+            self.check_pool(path, pool).await?;
+        }
         if let Some(device) = self.devices.borrow().values().find(|device| device.path == path) {
             return Ok(device.id());
         }

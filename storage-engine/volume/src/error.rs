@@ -101,6 +101,19 @@ pub enum DeviceError {
         "device {0} belongs to pool {1}, which is not configured; a pool cannot be renamed while it has devices"
     )]
     OtherPool(Uuid, String),
+    /// The device was formatted for another pool than the requested one.
+    #[error(
+        "device {device} belongs to pool {pool}, not {requested}; to change its pool, run `ashlar device remove` if it \
+         is still listed, then reformat it with `ashlar device add --force --pool {requested} PATH`"
+    )]
+    PoolMismatch {
+        /// The device.
+        device: Uuid,
+        /// The pool in its superblock.
+        pool: String,
+        /// The pool in the request.
+        requested: String,
+    },
     /// The device's lanes could not be opened.
     #[error("device {0} cannot be used: {1}")]
     Unusable(Uuid, String),

@@ -51,6 +51,7 @@ pub mod status;
 pub mod task;
 
 pub use core_allocator::{ConnectionKey, CoreAllocator, NumaNode};
+pub use device_admin::OnOtherPool;
 pub use engine::Engine;
 pub use error::{DeviceError, EngineError, MoveError, RecoverError};
 pub use moves::{MovePolicy, MoveProgress, MoveReason};

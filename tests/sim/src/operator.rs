@@ -20,6 +20,7 @@ use ashlar_control::state::{
 use ashlar_control::{ClusterView, Command};
 use ashlar_io::World;
 use ashlar_sim::Random;
+use ashlar_volume::OnOtherPool;
 
 use crate::cluster::{Cluster, Machine, SimEnvironment};
 use crate::drive::Drive;
@@ -391,7 +392,9 @@ impl Operator {
         while !machine.is_retired.get() && !self.has_drive(&drive) {
             let drive = Rc::clone(&drive);
             if self
-                .on_agent(machine, async move |agent| agent.add_device(&drive.path, &drive.pool).await)
+                .on_agent(machine, async move |agent| {
+                    agent.add_device(&drive.path, &drive.pool, OnOtherPool::Keep).await
+                })
                 .await
             {
                 return;

@@ -76,3 +76,20 @@ fn lanes_must_match_a_formatted_device() {
     expect_mismatch();
     assert_eq!(cluster.run(&["device", "add", &path]), added);
 }
+
+#[test]
+fn a_device_changes_pools_only_if_it_is_reformatted() {
+    let cluster = Cluster::start(1);
+    let (_file, path) = disk(&cluster, "moved", 0, &[]);
+    let added = cluster.run(&["device", "add", &path, "--pool", "one"]);
+    let expect_mismatch = || {
+        let error = cluster.expect_failure(&["device", "add", &path, "--pool", "two"], 5);
+        assert!(error.contains("belongs to pool one, not two"), "{error}");
+    };
+    expect_mismatch();
+    let id = added.split_whitespace().find(|word| word.len() == 36).expect("the output has the device ID");
+    cluster.run(&["device", "remove", id]);
+    expect_mismatch();
+    let added = cluster.run(&["device", "add", &path, "--pool", "two", "--force"]);
+    assert!(added.contains("added to pool two"), "{added}");
+}

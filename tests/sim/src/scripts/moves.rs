@@ -12,6 +12,7 @@ use ashlar_sim::disk::DeviceSettings;
 use ashlar_store::format::layout::MIN_DEVICE_BLOCKS;
 use ashlar_store::lane::ShardStage;
 use ashlar_store::{EXTENT_BLOCKS, SegmentId, ShardId};
+use ashlar_volume::OnOtherPool;
 use futures_util::future::join_all;
 
 use crate::cluster::SimEnvironment;
@@ -61,7 +62,9 @@ async fn add_custom_drive(h: &Harness, slabs: u64, settings: DeviceSettings) -> 
         settings,
     ));
     machine.drives.borrow_mut().push(Rc::clone(&drive));
-    on_agent(h, 0, async move |agent| agent.add_device(name.as_ref(), "a").await).await.expect("add drive");
+    on_agent(h, 0, async move |agent| agent.add_device(name.as_ref(), "a", OnOtherPool::Keep).await)
+        .await
+        .expect("add drive");
     drive
 }
 
@@ -242,6 +245,9 @@ pub(super) async fn rebalance_onto_new_drive(h: &Harness) {
         let message = format!("the new drive has {} bytes instead of {expected}", status.used_bytes);
         h.ensure(status.used_bytes == expected, &message).await;
         h.ensure(status.moved_bytes == 0, "data moved back").await;
+        let mut blockers = statuses.iter().filter_map(|status| status.moves.as_ref()?.blocked.as_ref());
+        let is_reported = blockers.any(|reason| reason.contains("paused"));
+        h.ensure(is_reported == (expected == 0), "the status does not match the pause").await;
         set_paused(h, false).await;
     }
 }
