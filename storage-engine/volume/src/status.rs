@@ -123,7 +123,7 @@ pub struct DeviceStatus {
     pub free_bytes: u64,
     /// Number of lanes, or 0 if the device is missing.
     pub lanes: u32,
-    /// Progress of the shard moves off this device, if any are due.
+    /// Progress of the shard moves off this device, if any are due or paused.
     pub moves: Option<MoveProgress>,
     /// Bytes that shard moves have copied off this device since start.
     pub moved_bytes: u64,
@@ -220,7 +220,7 @@ impl<P: Platform> Engine<P> {
                 path: device.path.display().to_string(),
                 pool: state.pool_name(device.pool),
                 pool_id: device.pool,
-                moves: self.mover.progress.borrow().get(&id).cloned(),
+                moves: self.mover.progress.borrow().get(&id).or(self.mover.paused.borrow().get(&id)).cloned(),
                 moved_bytes: self.mover.copied_bytes.borrow().get(&id).copied().unwrap_or(0),
                 failure: self.faults.borrow().get(&id).cloned(),
                 ..DeviceStatus::default()
@@ -235,7 +235,10 @@ impl<P: Platform> Engine<P> {
                 status.missing_since_s = Some(since_s);
                 status.failure = Some(match status.failure {
                     Some(fault) => format!("damaged: {fault}"),
-                    None => format!("missing for {} min", now_s.saturating_sub(since_s) / 60),
+                    None => match now_s.saturating_sub(since_s) / 60 {
+                        0 => "missing".to_owned(),
+                        minutes => format!("missing for {minutes} min"),
+                    },
                 });
             }
             statuses.push(status);

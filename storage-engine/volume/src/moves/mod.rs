@@ -110,6 +110,8 @@ pub(crate) struct Mover {
     is_urgent: Cell<bool>,
     /// By source device.
     pub(crate) progress: RefCell<BTreeMap<Uuid, MoveProgress>>,
+    /// The rebalancing that a pause holds back, by source device. Unlike `progress`, it is not work that is due.
+    pub(crate) paused: RefCell<BTreeMap<Uuid, MoveProgress>>,
     /// Bytes of data copied off each device since the start.
     pub(crate) copied_bytes: RefCell<BTreeMap<Uuid, u64>>,
     /// The last failed move, by source device and shard.
@@ -242,7 +244,7 @@ impl<P: Platform> Engine<P> {
             .borrow_mut()
             .retain(|_, failure| now.since(failure.at) < BACKOFF.1 + failure.backoff);
         let MovePolicy { destinations, evacuating, slow, is_rebalance_paused, .. } = &*self.mover.policy();
-        let (mut moves, mut progress) = (Vec::new(), BTreeMap::new());
+        let (mut moves, mut progress, mut paused) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
         for (pool, mut devices) in map.usable_devices() {
             devices.retain(|id| evacuating.contains(id) || destinations.contains(id));
             let mut reasons =
@@ -255,6 +257,9 @@ impl<P: Platform> Engine<P> {
             let spaces = devices.iter().map(|id| (*id, map.devices[id].space.clone())).collect();
             let planner = Planner::new(spaces, evacuating, rebalancing);
             if !planner.has_work() || self.platform.bug(Bug::NeverMoveShards) {
+                if *is_rebalance_paused && slow.is_disjoint(&devices) {
+                    paused.extend(self.paused_moves(map, pool, planner.resumed()).await?);
+                }
                 continue;
             }
             let planned = planner.clone().plan(self.candidates(map, pool).await?);
@@ -291,8 +296,32 @@ impl<P: Platform> Engine<P> {
             tracing::info!(%device, reason = ?ended.reason, bytes = ended.done_bytes, "stopped moving shards off device");
         }
         self.mover.progress.replace(progress);
+        self.mover.paused.replace(paused);
         moves.sort_by_key(|planned| planned.reason);
         Ok(moves)
+    }
+
+    /// Returns what the `resumed` planner of a paused pool would move off each device.
+    async fn paused_moves(
+        &self,
+        map: &PlacementMap,
+        pool: Uuid,
+        resumed: Planner,
+    ) -> Result<BTreeMap<Uuid, MoveProgress>, MoveError> {
+        if !resumed.has_work() {
+            return Ok(BTreeMap::new());
+        }
+        let planned = resumed.clone().plan(self.candidates(map, pool).await?);
+        let sources: BTreeSet<Uuid> = planned.iter().map(|planned| planned.shard.lane.0).collect();
+        let progress = |device| MoveProgress {
+            reason: MoveReason::Rebalance,
+            started: self.platform.now(),
+            done_bytes: 0,
+            remaining_bytes: resumed.excess(device) * EXTENT_BYTES,
+            bytes_per_s: 0,
+            blocked: Some("rebalancing is paused; run `ashlar rebalance resume`".to_owned()),
+        };
+        Ok(sources.into_iter().map(|device| (device, progress(device))).collect())
     }
 
     /// Returns the shards of a pool that can move now.

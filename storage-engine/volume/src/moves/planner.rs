@@ -87,6 +87,11 @@ impl Planner {
         Self { devices, evacuating, rebalancing, is_overcommitted }
     }
 
+    /// Returns the planner as it will be once a pause has ended.
+    pub(super) fn resumed(self) -> Self {
+        Self { rebalancing: Rebalancing::Idle, ..self }
+    }
+
     fn mean(&self) -> f64 {
         let sum = |size: fn(&DeviceSpace) -> u64| self.devices.values().map(size).sum::<u64>() as f64;
         sum(DeviceSpace::used) / sum(DeviceSpace::extents).max(1.0)
