@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ashlar_control::reconcile::copy_estimate::{CopyProgress, Resyncs};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::operation_service_server::OperationService;
 use ashlar_proto::v1::{
@@ -31,11 +32,43 @@ fn has_out_of_sync_replicas(volume: &Volume) -> bool {
     volume.replicas.iter().any(|replica| replica.segments_offline + replica.segments_resyncing > 0)
 }
 
+/// Returns the resyncs of `volumes` whose size is known.
+fn resyncs(volumes: &[Volume]) -> Resyncs {
+    let mut all = Resyncs::new();
+    for volume in volumes {
+        for replica in &volume.replicas {
+            let Some(resync) = replica.resync.as_ref().filter(|resync| resync.total_bytes > 0) else {
+                continue;
+            };
+            let progress = CopyProgress {
+                remaining_bytes: resync.total_bytes.saturating_sub(resync.done_bytes),
+                total_bytes: resync.total_bytes,
+                bytes_per_s: resync.bytes_per_second,
+            };
+            all.insert(
+                (volume.display_name.clone(), replica.pool.clone()),
+                (replica.segments_resyncing, progress),
+            );
+        }
+    }
+    all
+}
+
 /// Returns the operation for a volume's resyncing or offline replicas, if it has any.
 fn sync_operation(volume: &Volume) -> Option<Operation> {
     let degraded =
         volume.replicas.iter().filter(|replica| replica.segments_offline + replica.segments_resyncing > 0);
-    let pools: Vec<&str> = degraded.clone().map(|replica| replica.pool.as_str()).collect();
+    let pools = |is_running: bool| {
+        let replicas = degraded.clone().filter(|replica| replica.resync.is_some() == is_running);
+        Vec::from_iter(replicas.map(|replica| replica.pool.as_str())).join(", ")
+    };
+    let name = &volume.display_name;
+    let message = match (pools(true).as_str(), pools(false).as_str()) {
+        ("", "") => return None,
+        ("", offline) => format!("waiting to sync offline replicas of volume {name} in {offline}"),
+        (running, "") => format!("syncing replicas of volume {name} in {running}"),
+        (running, offline) => format!("syncing replicas of volume {name} in {running}; offline: {offline}"),
+    };
     let progress: Vec<_> = degraded.clone().filter_map(|replica| replica.resync.as_ref()).collect();
     let total_bytes: u64 = progress.iter().map(|resync| resync.total_bytes).sum();
     let blocked =
@@ -44,10 +77,10 @@ fn sync_operation(volume: &Volume) -> Option<Operation> {
             "" => format!("the replica in pool {} is offline", replica.pool),
             reason => reason.to_owned(),
         });
-    (!pools.is_empty()).then(|| Operation {
+    Some(Operation {
         name: format!("operations/sync-{}", volume.uid),
         r#type: OperationType::SyncReplicas.into(),
-        message: format!("syncing replicas of volume {} in {}", volume.display_name, pools.join(", ")),
+        message,
         volume: volume.display_name.clone(),
         remaining_bytes: total_bytes
             - progress.iter().map(|resync| resync.done_bytes).sum::<u64>().min(total_bytes),
@@ -80,13 +113,15 @@ impl Api {
         if self.plane.is_unjoined() {
             return Ok(Vec::new());
         }
-        let (mut all, mut degraded) = (self.plane.drain_operations().await?, self.all_volumes().await?);
+        let mut degraded = self.all_volumes().await?;
         degraded.retain(has_out_of_sync_replicas);
         self.add_live_status(&mut degraded).await;
+        let resyncs = resyncs(&degraded);
+        let mut all = self.plane.drain_operations(&resyncs).await?;
         all.extend(degraded.iter().filter_map(sync_operation));
         let rebalance = self
             .plane
-            .query(|view| [rebalance::operation(view, &all), rebalance::primary_operation(view)])
+            .query(|view| [rebalance::operation(view, &resyncs), rebalance::primary_operation(view)])
             .await?;
         all.extend(rebalance.into_iter().flatten());
         all.sort_by(|a, b| a.name.cmp(&b.name));
@@ -198,6 +233,8 @@ mod tests {
         );
         let waiting = sync_operation(&volume("1", None)).expect("volume has a sync operation");
         assert_eq!((waiting.total_bytes, waiting.blocked_reason.contains("b/fast")), (None, true));
+        assert!(running.message.starts_with("syncing replicas"), "{}", running.message);
+        assert!(waiting.message.starts_with("waiting to sync offline replicas"), "{}", waiting.message);
     }
 
     #[test]

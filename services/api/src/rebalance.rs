@@ -1,42 +1,41 @@
 //! The settings and the operations of automatic rebalancing (CONTROL C22).
 
-use std::collections::BTreeSet;
-
+use ashlar_control::reconcile::copy_estimate::{self, Resyncs};
+use ashlar_control::reconcile::drain::DrainSet;
 use ashlar_control::reconcile::rebalance::{self, PrimaryProgress, Progress};
-use ashlar_control::state::{MoveStage, RebalanceUpdate};
+use ashlar_control::state::RebalanceUpdate;
 use ashlar_control::{ClusterView, Command};
+use ashlar_control_server::with_progress;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{Operation, OperationType, RebalanceSettings, UpdateRebalanceSettingsRequest};
 use tonic::Status;
 
 use crate::context::Api;
 
-/// Returns the operation of the current rebalance. Until a move has completed, the rate is that of its copies, which
-/// are among the `others`.
-pub(crate) fn operation(view: ClusterView<'_>, others: &[Operation]) -> Option<Operation> {
+/// Returns the operation of the current rebalance.
+pub(crate) fn operation(view: ClusterView<'_>, resyncs: &Resyncs) -> Option<Operation> {
     let Progress { replicas, remaining_bytes, total_bytes, bytes_per_s, blocked } =
         rebalance::progress(view)?;
-    let copying = view.state.pending_moves().filter(|status| matches!(status.stage, MoveStage::Copying(_)));
-    let volumes: BTreeSet<&String> = copying.map(|status| &status.volume.name).collect();
-    let copies = others.iter().filter(|other| volumes.contains(&other.volume));
-    let bytes_per_second = match (blocked, bytes_per_s) {
+    let leaving = DrainSet::replicas(view.state.pending_moves().map(|status| status.replica).collect());
+    let mut copies = copy_estimate::estimate(view, &leaving, resyncs);
+    // Completed moves are recorded in provisioned bytes. Assume that they were as full as the remaining ones.
+    let fill = copies.total_bytes as f64 / remaining_bytes.max(1) as f64;
+    let allocated = |provisioned: u64| (provisioned as f64 * fill).round() as u64;
+    copies.bytes_per_s = match (blocked, copies.bytes_per_s) {
         (Some(_), _) => 0,
-        (None, 0) => copies.map(|copy| copy.bytes_per_second).sum(),
+        // Between two copies, use the average.
+        (None, 0) => allocated(bytes_per_s),
         (None, rate) => rate,
     };
-    let seconds =
-        remaining_bytes.checked_div(bytes_per_second).and_then(|seconds| i64::try_from(seconds).ok());
-    Some(Operation {
+    let operation = Operation {
         name: "operations/rebalance".to_owned(),
         r#type: OperationType::Rebalance.into(),
         message: format!("rebalancing pools; replicas to move: {replicas}"),
-        remaining_bytes,
-        total_bytes: Some(total_bytes),
-        bytes_per_second,
-        remaining: seconds.map(|seconds| prost_types::Duration { seconds, nanos: 0 }),
+        total_bytes: Some(allocated(total_bytes)),
         blocked_reason: blocked.map(|blocker| blocker.to_string()).unwrap_or_default(),
         ..Operation::default()
-    })
+    };
+    Some(with_progress(operation, copies))
 }
 
 /// Returns the operation for the primaries that are due to move, if there are any.

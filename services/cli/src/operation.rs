@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
-use ashlar_proto::v1::{
-    GetOperationRequest, ListOperationsRequest, ListOperationsResponse, Operation, OperationType,
-};
+use ashlar_proto::v1::{GetOperationRequest, ListOperationsRequest, ListOperationsResponse, Operation};
 use clap::{Args, Subcommand};
 
 use crate::api::ApiArgs;
@@ -57,7 +55,10 @@ pub(crate) fn run(command: &OperationCommand, format: Format) -> Outcome {
             let action = "listing operations";
             let operations = fetch_all(&args.node, action)?;
             let all = ListOperationsResponse { operations, ..ListOperationsResponse::default() };
-            format.render(&all, |all| all.operations.iter().map(render).collect())
+            format.render(&all, |all| match all.operations.as_slice() {
+                [] => "no operations are in progress\n".to_owned(),
+                operations => operations.iter().map(render).collect(),
+            })
         }),
         OperationCommand::Show(args) => args.watch.show(|| format.render(&get(&args.named)?.1, render)),
         OperationCommand::Watch(args) => {
@@ -123,7 +124,8 @@ pub(crate) fn wait(
 pub(crate) fn render(operation: &Operation) -> String {
     let id = operation.name.trim_start_matches(COLLECTION);
     let mut text = format!("{}\n  {id}", operation.message);
-    if operation.r#type() != OperationType::RebalancePrimaries {
+    // Otherwise the size is unknown, or the operation copies no data.
+    if operation.remaining_bytes > 0 || operation.total_bytes.is_some() {
         text.push_str(&format!("  {} left", format_bytes(operation.remaining_bytes)));
     }
     if let Some(total) = operation.total_bytes {
@@ -173,5 +175,6 @@ mod tests {
         assert_eq!(render(&operation), expected);
         let blocked = Operation { blocked_reason: "no capacity".to_owned(), ..Operation::default() };
         assert!(render(&blocked).ends_with("\n  blocked: no capacity\n"));
+        assert!(!render(&blocked).contains("left"), "an unknown size is shown");
     }
 }

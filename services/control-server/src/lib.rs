@@ -59,6 +59,7 @@ mod upgrade;
 
 pub use dialer::connect_to_join;
 pub use leader::MEMBER_HEADER;
+pub use operations::with_progress;
 pub use plane::{ControlPlane, ControlPlaneError, DynStorage, Settings};
 pub use raft_driver::RaftError;
 pub use rollback_guard::mark_rolled_back;

@@ -3,6 +3,7 @@
 
 use ashlar_control::ClusterView;
 use ashlar_control::ids::DeviceId;
+use ashlar_control::reconcile::copy_estimate::{self, CopyProgress, Resyncs};
 use ashlar_control::reconcile::drain::{self, DrainSet};
 use ashlar_control::state::{Device, State};
 use ashlar_proto::v1::{Drain, Operation, OperationType};
@@ -28,47 +29,57 @@ impl ControlPlane {
     ///
     /// # Errors
     /// Fails if there is no quorum.
-    pub async fn drain_operations(&self) -> Result<Vec<Operation>, Status> {
-        self.query(drain_operations).await
+    pub async fn drain_operations(&self, resyncs: &Resyncs) -> Result<Vec<Operation>, Status> {
+        self.query(|view| drain_operations(view, resyncs)).await
     }
 }
 
-fn drain_operations(view: ClusterView<'_>) -> Vec<Operation> {
+/// Sets the remaining bytes and the rate of an operation, and its ETA unless it is blocked.
+pub fn with_progress(operation: Operation, progress: CopyProgress) -> Operation {
+    let CopyProgress { remaining_bytes, bytes_per_s, .. } = progress;
+    let seconds = (bytes_per_s > 0 && operation.blocked_reason.is_empty())
+        .then(|| i64::try_from(remaining_bytes.div_ceil(bytes_per_s)).unwrap_or(i64::MAX));
+    let remaining = seconds.map(|seconds| prost_types::Duration { seconds, nanos: 0 });
+    Operation { remaining_bytes, bytes_per_second: bytes_per_s, remaining, ..operation }
+}
+
+fn drain_operations(view: ClusterView<'_>, resyncs: &Resyncs) -> Vec<Operation> {
     let state = view.state;
     let drained = state.nodes.keys().filter(|node| state.is_draining(**node)).filter_map(|node| {
-        let Drain { replica_bytes, blocked_reason, done, .. } = drain_progress(view, *node);
+        let Drain { blocked_reason, done, .. } = drain_progress(view, *node);
         let name = state.node_name(*node);
-        (!done).then(|| Operation {
+        let operation = (!done).then(|| Operation {
             name: format!("operations/drain-{node}"),
             r#type: OperationType::DrainNode.into(),
             message: format!("node {name} is being drained"),
             node: name,
-            remaining_bytes: replica_bytes,
             blocked_reason,
             ..Operation::default()
-        })
+        })?;
+        Some(with_progress(operation, copy_estimate::estimate(view, &DrainSet::node(*node), resyncs)))
     });
-    let removed = state.devices.iter().filter_map(|(id, device)| {
-        Some(shard_moves::with_evacuation(view, *id, removal(view, *id, device)?))
-    });
+    let removed = state.devices.iter().filter_map(|(id, device)| removal(view, *id, device, resyncs));
     drained.chain(removed).chain(shard_moves::rebalancing(view)).collect()
 }
 
-fn removal(view: ClusterView<'_>, id: DeviceId, device: &Device) -> Option<Operation> {
+fn removal(view: ClusterView<'_>, id: DeviceId, device: &Device, resyncs: &Resyncs) -> Option<Operation> {
     let state = view.state;
     let draining = DrainSet::replicas(device.draining.clone()?);
     let node = state.node_of(device.pool).map(|node| state.node_name(node)).unwrap_or_default();
-    Some(Operation {
+    let operation = Operation {
         name: format!("operations/remove-{id}"),
         r#type: OperationType::RemoveDevice.into(),
         message: format!("device {} on node {node} is being drained", device.path),
         node,
         device_uid: id.to_string(),
-        remaining_bytes: draining.remaining(state).1,
         blocked_reason: drain::check_capacity(view, &draining)
             .err()
             .map(|error| error.to_string())
             .unwrap_or_default(),
         ..Operation::default()
+    };
+    Some(match draining.remaining(state) {
+        (0, _) => shard_moves::with_evacuation(view, id, operation),
+        _ => with_progress(operation, copy_estimate::estimate(view, &draining, resyncs)),
     })
 }

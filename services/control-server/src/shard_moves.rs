@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 
 use ashlar_control::ClusterView;
 use ashlar_control::ids::DeviceId;
+use ashlar_control::reconcile::copy_estimate::CopyProgress;
 use ashlar_control::report::{DeviceReport, MoveReport};
 use ashlar_proto::v1::{Operation, OperationType};
+
+use crate::operations::with_progress;
 
 fn report(view: ClusterView<'_>, device: DeviceId) -> Option<&DeviceReport> {
     view.report(view.state.node_of(view.state.devices.get(&device)?.pool)?)?.summary.devices.get(&device)
@@ -13,17 +16,16 @@ fn report(view: ClusterView<'_>, device: DeviceId) -> Option<&DeviceReport> {
 
 /// Adds the moves off one device to an operation.
 fn add(operation: &mut Operation, moves: &MoveReport) {
-    operation.remaining_bytes += moves.remaining_bytes;
     *operation.total_bytes.get_or_insert(0) += moves.done_bytes + moves.remaining_bytes;
-    operation.bytes_per_second += moves.bytes_per_s;
     if let Some(blocked) = &moves.blocked {
         operation.blocked_reason.clone_from(blocked);
     }
-    let is_running = operation.bytes_per_second > 0 && operation.blocked_reason.is_empty();
-    operation.remaining = is_running.then(|| prost_types::Duration {
-        seconds: operation.remaining_bytes.div_ceil(operation.bytes_per_second) as i64,
-        nanos: 0,
-    });
+    let progress = CopyProgress {
+        remaining_bytes: operation.remaining_bytes + moves.remaining_bytes,
+        bytes_per_s: operation.bytes_per_second + moves.bytes_per_s,
+        ..CopyProgress::default()
+    };
+    *operation = with_progress(std::mem::take(operation), progress);
 }
 
 /// Adds the progress of an evacuation to the operation that removes a device.
@@ -32,7 +34,7 @@ pub(crate) fn with_evacuation(
     device: DeviceId,
     mut operation: Operation,
 ) -> Operation {
-    match report(view, device).filter(|_| operation.remaining_bytes == 0) {
+    match report(view, device) {
         Some(DeviceReport { moves: Some(moves), .. }) => add(&mut operation, moves),
         Some(report) => operation.remaining_bytes = report.used_bytes,
         None => {}

@@ -29,7 +29,9 @@ fn rebalance_can_be_paused_and_reports_an_eta() {
     cluster.add(node(1, ports[0], ports[1]));
     let status = || cluster.run(&["rebalance", "status"]);
     wait_until("a move is planned", || {
-        status().contains("400 MiB left of 400 MiB\n  blocked: rebalancing is paused")
+        let status = status();
+        // The size is that of the written data.
+        status.contains(" MiB\n  blocked: rebalancing is paused") && !status.contains("400 MiB")
     });
 
     cluster.run(&["rebalance", "resume"]);
@@ -60,7 +62,8 @@ fn overcommit_is_opt_in() {
     let largest = || query(&cluster, &["pool", "query-size", "--replicas", "1"])["size_bytes"].as_u64();
     let capacity = largest().expect("size is a number");
     cluster.expect_failure(&create, 5);
-    cluster.run(&["pool", "set", "a/fast", "--overcommit", "300"]);
+    cluster.run(&["pool", "set", "a/fast", "--overcommit", "300%"]);
+    assert!(cluster.run(&["pool", "list"]).contains("300%"));
     wait_until("the node has reported its usage", || largest() == Some(3 * capacity));
     cluster.run(&create);
     let error = cluster.expect_failure(&["pool", "set", "a/fast", "--overcommit", "100"], 5);

@@ -42,5 +42,6 @@ pub(super) fn run(args: &DrainArgs) -> Outcome {
     let drain =
         nodes.filter(|node| node.display_name == *name || node.uid == *name).find_map(|node| node.drain);
     drain.ok_or_else(|| Failure::new(Exit::Conflict, &action, "the drain was canceled"))?;
-    output::print_success(&format!("node {name} drained ({} moved)", format_bytes(moved)))
+    let data = if moved == 0 { "no data".to_owned() } else { format!("about {}", format_bytes(moved)) };
+    output::print_success(&format!("node {name} drained ({data} moved)"))
 }

@@ -13,6 +13,7 @@
 //! | `rebuild` | adding and removing replicas |
 //! | [`rebalance`] | evening out pool utilization and the number of primaries |
 //! | [`drain`] | capacity checks and progress of node and device drains |
+//! | [`copy_estimate`] | the data that a drain or a rebalance has yet to copy |
 //! | `impairments` | gray failures of nodes and devices |
 //! | `learner_promotion` | promotion of Raft learners to voters |
 //! | `candidates` | the ranking of possible primaries |
@@ -20,6 +21,7 @@
 //! | `classifier` | which replicas stay, must move or are lost |
 //! | `runner` | scheduling, backoff and failure reports |
 
+pub mod copy_estimate;
 pub mod drain;
 pub mod failover;
 pub mod rebalance;

@@ -43,11 +43,8 @@ fn watch_reports_the_start_and_end_of_a_drain() {
         wait_for(&mut responses, "no operation is running", <[_]>::is_empty).await?;
         let request = DrainNodeRequest { force: false, name: format!("nodes/{node}") };
         NodeServiceClient::new(channel).drain_node(request).await?;
-        let is_drained = |operation: &Operation| {
-            operation.r#type() == OperationType::DrainNode
-                && operation.node == node
-                && operation.remaining_bytes > 0
-        };
+        let is_drained =
+            |operation: &Operation| operation.r#type() == OperationType::DrainNode && operation.node == node;
         wait_for(&mut responses, "the node is being drained", |all| all.iter().any(is_drained)).await?;
         wait_for(&mut responses, "the drain has finished", <[_]>::is_empty).await
     });
