@@ -100,6 +100,9 @@ pub const UNBOUND_CONNECTIONS_PER_PEER: usize = 256;
 /// A peer is considered dead after acknowledging neither data nor TCP keepalive probes for this long.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long a black hole is reported after it was last observed, unless data is delivered again (NVME N18).
+pub const BLACK_HOLE_HOLD_DOWN: Duration = Duration::from_mins(5);
+
 /// Maximum controllers per host NQN. Allows for multiple paths, overlapping reconnects and discovery.
 pub const CONTROLLERS_PER_HOST: usize = 1024;
 

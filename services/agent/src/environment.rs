@@ -9,7 +9,7 @@ use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{Instance, NodeId, VolumeId};
 use ashlar_control::raft::Identity;
-use ashlar_control::report::{NodeReport, Reports};
+use ashlar_control::report::{BlackHole, NodeReport, Reports};
 use ashlar_control::state::{BlockSize, Revision, State};
 use ashlar_volume::{OpenedReplicas, Platform};
 
@@ -116,4 +116,7 @@ pub trait Environment: 'static {
 
     /// Returns the hosts that are connected to this node. Called several times per second.
     fn connected_hosts(&self) -> impl Future<Output = ConnectedHosts>;
+
+    /// Returns the hosts whose path to this node drops data (NVME N18), for each volume that has any.
+    fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>>;
 }

@@ -98,8 +98,15 @@ impl<E: Environment> Agent<E> {
 
     async fn collect(&self) -> Result<(), AgentError> {
         let devices = self.engine.device_statuses().await?;
+        let mut black_holes = self.env.black_holes();
         self.update_report(|report| {
             report.summary.devices = devices.iter().filter_map(device_report).collect();
+            for (id, _) in report.volumes.iter().filter(|(_, volume)| !volume.black_holes.is_empty()) {
+                black_holes.entry(*id).or_default();
+            }
+            for (id, hosts) in black_holes {
+                report.update_volume(id, |volume| volume.black_holes = hosts);
+            }
         });
         Ok(())
     }

@@ -88,6 +88,19 @@ pub struct VolumeReport {
     /// The segments that were recently unwritten (PROTOCOL R21), as sorted ranges. Only a hint for scheduling.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unwritten: Vec<Range<u32>>,
+    /// The hosts whose path to this node drops data (NVME N18), by NQN.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub black_holes: BTreeMap<String, BlackHole>,
+}
+
+/// The direction in which a host path drops large packets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BlackHole {
+    /// Writes stall.
+    FromHost,
+    /// Reads stall.
+    ToHost,
 }
 
 /// What a primary observes to be wrong with an open volume.

@@ -126,6 +126,20 @@ pub(crate) fn tcp_socket(address: &SocketAddr) -> io::Result<Socket> {
     Socket::new(Domain::for_address(*address), Type::STREAM, None)
 }
 
+/// Returns the first `N` bytes of a socket option, padded with zeroes.
+pub(crate) fn socket_option<const N: usize>(
+    fd: BorrowedFd<'_>,
+    level: i32,
+    name: i32,
+) -> io::Result<[u8; N]> {
+    let (mut value, mut len) = ([0u8; N], N as libc::socklen_t);
+    // SAFETY: the kernel writes at most `len` bytes to `value`.
+    match unsafe { libc::getsockopt(fd.as_raw_fd(), level, name, value.as_mut_ptr().cast(), &raw mut len) } {
+        0 => Ok(value),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 /// Converts the address of a TCP socket.
 pub(crate) fn ip_address(address: &SockAddr) -> io::Result<SocketAddr> {
     address.as_socket().ok_or_else(|| io::Error::from_raw_os_error(libc::EAFNOSUPPORT))

@@ -17,7 +17,7 @@ use ashlar_control::raft::{
     Completion, Envelope, Identity, Member, MemberChange, Role, Settings, bootstrap_from_state,
 };
 use ashlar_control::reconcile::Reconcilers;
-use ashlar_control::report::{NodeReport, Reports};
+use ashlar_control::report::{BlackHole, NodeReport, Reports};
 use ashlar_control::state::{ClusterChange, ControlMember, Revision, State};
 use ashlar_control::{Command, Entry};
 use ashlar_io::World;
@@ -705,5 +705,9 @@ impl Environment for SimEnvironment {
 
     async fn connected_hosts(&self) -> ConnectedHosts {
         self.associations.borrow_mut().poll(&self.cluster(), self)
+    }
+
+    fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>> {
+        BTreeMap::new()
     }
 }

@@ -19,6 +19,7 @@ use crate::backend::OpenBackend;
 use crate::inventory::{AnaState, HostAccess, Inventory, Namespace, Portal, RemoteSubsystem};
 use crate::io::SharedNamespace;
 use crate::limits::Limits;
+use crate::target::black_hole::Direction;
 use crate::target::change::{ChangeError, NewNamespace, NewSubsystem, check_size};
 use crate::target::core_state::CoreState;
 use crate::target::metrics::{CoreMetrics, Counts, Metrics, NamespaceCounts, NamespaceMetrics};
@@ -371,6 +372,11 @@ impl<F: OpenBackend> Target<F> {
             connected.append(&mut reply.await?.ok_or(ChangeError::Stopped)?);
         }
         Ok(connected)
+    }
+
+    /// Returns the subsystem, the host and the direction of each path that drops data (NVME N18). Wakes no core.
+    pub fn black_holes(&self) -> Vec<(Nqn, Nqn, Direction)> {
+        self.shared.black_holes.lock().current(ashlar_reactor::clock::read())
     }
 
     /// Returns whether `host` is connected to `subsystem` or still has commands in flight. If its access was revoked

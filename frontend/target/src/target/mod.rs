@@ -8,9 +8,11 @@
 //! | `core_state` | namespaces, queues and controllers of one core | data core |
 //! | `association` | a controller and its queues, from Connect to teardown | owner core |
 //! | `watchdog` | stall detection, keep-alive and progress timeouts | data core |
+//! | `black_hole` | detection of paths that drop large packets | data core |
 //! | `metrics` | per-core counters | written by one core, read by any thread |
 
 pub(crate) mod association;
+pub(crate) mod black_hole;
 mod change;
 pub(crate) mod core_state;
 mod handle;
@@ -18,6 +20,7 @@ pub(crate) mod metrics;
 pub(crate) mod shared;
 mod watchdog;
 
+pub use black_hole::Direction;
 pub use change::{ChangeError, NewNamespace, NewSubsystem};
 pub use handle::Target;
 pub use metrics::{CoreMetrics, CoreQueues, Counts, Metrics, NamespaceMetrics, Operation};

@@ -9,9 +9,11 @@ use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use ashlar_nvme::ids::Cntlid;
 use ashlar_reactor::numa::NumaNode;
 use ashlar_reactor::{CoreId, CoresHandle, Instant, Reply};
+use parking_lot::Mutex;
 
 use crate::backend::OpenBackend;
 use crate::limits::Limits;
+use crate::target::black_hole::BlackHoles;
 use crate::target::core_state::{self, CoreState};
 use crate::target::metrics::CoreQueues;
 
@@ -26,6 +28,8 @@ pub(crate) struct TargetShared {
     pub(crate) connection_counts: ConnectionCounts,
     pub(crate) started: Instant,
     pub(crate) limits: Limits,
+    /// Data cores never wait for this lock. They repeat their findings with the next sample.
+    pub(crate) black_holes: Mutex<BlackHoles>,
     /// Range of controller IDs to allocate: start in the low 16 bits, exclusive end in the high 16 bits.
     cntlids: AtomicU32,
     /// Incremented after an association gains or loses an I/O queue.
@@ -42,6 +46,7 @@ impl TargetShared {
             connection_counts,
             started: ashlar_reactor::clock::read(),
             limits,
+            black_holes: Mutex::default(),
             connection_generation: AtomicU64::new(0),
             cntlids: AtomicU32::new(u32::from(Cntlid::RESERVED_FROM) << 16),
         })

@@ -7,10 +7,12 @@ use std::time::Duration;
 use ashlar_reactor::{Instant, first, sleep_until};
 
 use crate::backend::OpenBackend;
+use crate::inventory::AnaState;
 use crate::limits::{Limits, OVERDRAFT_PROGRESS};
 use crate::target::association::Association;
+use crate::target::black_hole::Sample;
 use crate::target::core_state::CoreState;
-use crate::transport::queue::CloseReason;
+use crate::transport::queue::{CloseReason, Queue};
 
 /// Interval between stall checks. Commands delayed by more than [`Limits::stall_max`] plus this are never executed. 40
 /// wake-ups per second cost an idle core about 0.1%.
@@ -81,7 +83,30 @@ impl<F: OpenBackend> CoreState<F> {
                 queue.close(CloseReason::ReceiveStalled);
             } else if older(queue.outbox.stalled_since(), send_progress) {
                 queue.close(CloseReason::SendStalled);
+            } else if !queue.qid.is_admin() {
+                self.check_black_hole(queue, now, received.or(r2t_stalled_since).is_some());
             }
+        }
+    }
+
+    fn check_black_hole(&self, queue: &Queue<F>, now: Instant, awaits_data: bool) {
+        let (mut detector, controller) = (queue.black_hole.borrow_mut(), &queue.controller);
+        if !detector.is_due(now) {
+            return;
+        }
+        let Ok(tcp) = queue.stream.tcp_status() else { return };
+        detector.update(Sample { at: now, tcp, awaits_data, host_activity: controller.last_activity() });
+        let is_serving =
+            self.inventory.borrow().subsystems.get(&controller.subsystem).is_some_and(|subsystem| {
+                subsystem.namespaces.values().any(|namespace| namespace.ana_state != AnaState::Inaccessible)
+            });
+        if let Some(mut black_holes) = self.shared.black_holes.try_lock() {
+            black_holes.record(&controller.subsystem, &controller.host_nqn, &detector, is_serving);
+        }
+        // An ANA change does not make a host resend its commands. A FIN would wait behind the data that is stuck.
+        if detector.is_blocked() && !is_serving {
+            queue.stream.abort();
+            queue.close(CloseReason::BlackHole);
         }
     }
 

@@ -21,6 +21,7 @@ use crate::backend::{CancelToken, OpenBackend};
 use crate::controller::connect::FlowControl;
 use crate::controller::{Aborted, Controller, ControllerShared, ControllerState};
 use crate::io::Pairing;
+use crate::target::black_hole::Detector;
 use crate::target::core_state::{CoreState, SubsystemCore};
 use crate::transport::aborts::Aborts;
 use crate::transport::admission::Admission;
@@ -56,6 +57,8 @@ pub(crate) enum CloseReason {
     ReceiveStalled,
     /// The host stopped reading.
     SendStalled,
+    /// The path drops data, and the host must resend its commands on another (NVME N18).
+    BlackHole,
     /// The core stalled for too long (PROTOCOL R9).
     CoreStalled,
     /// The controller was disabled or shut down, or its association ended.
@@ -104,6 +107,7 @@ pub(crate) struct Queue<F: OpenBackend> {
     pub(crate) first_half: Cell<FirstHalf>,
     /// When a partially received PDU last made progress; `None` between PDUs.
     pub(crate) partial_since: Cell<Option<Instant>>,
+    pub(crate) black_hole: RefCell<Detector>,
     cids: LiveCids,
     sqhd: Cell<u16>,
     pub(super) running: Cell<u32>,
@@ -170,6 +174,7 @@ impl<F: OpenBackend> Queue<F> {
             pairing: RefCell::default(),
             first_half: Cell::new(FirstHalf::None),
             partial_since: Cell::new(None),
+            black_hole: RefCell::default(),
             cids: LiveCids::new(),
             sqhd: Cell::new(0),
             running: Cell::new(0),

@@ -1,11 +1,16 @@
 //! Conditions of a volume's host paths (CONTROL C17, C18).
 
+use ashlar_nvme::redact_host_nqn;
+
 use super::{Condition, Kind, Object};
 use crate::ids::VolumeId;
-use crate::state::Volume;
+use crate::report::BlackHole;
+use crate::state::{PathState, Volume};
 use crate::{ClusterView, MissingPath};
 
 pub(super) fn check(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {
+    // Of several conditions of one kind, the first is kept.
+    check_black_holes(view, id, volume, found);
     let stranded = view.stranded_hosts(id);
     let Some((MissingPath { host, node, command, .. }, others)) = stranded.split_first() else { return };
     let more = if others.is_empty() { String::new() } else { format!(" (and {} more)", others.len()) };
@@ -13,4 +18,31 @@ pub(super) fn check(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found:
     let remedy = format!("repair the host's link to that node, or run `{command}` on the host");
     let primary = volume.primary.map(|primary| Object::Node(primary.node));
     found.push(Kind::HostPathMissing.on(Object::Volume(id), cause, remedy).caused_by(primary));
+}
+
+fn check_black_holes(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {
+    for (nqn, paths) in view.state.host_paths(id, volume) {
+        if !paths.values().any(|path| path.state == PathState::Connected) {
+            continue;
+        }
+        for &node in paths.keys() {
+            let Some(direction) = view.black_hole(id, nqn, node) else { continue };
+            let (host, name) = (redact_host_nqn(nqn), view.state.node_name(node));
+            let path = match direction {
+                BlackHole::FromHost => format!("from host {host} to node {name}"),
+                BlackHole::ToHost => format!("from node {name} to host {host}"),
+            };
+            let (kind, effect) = match volume.primary.is_some_and(|primary| primary.node == node) {
+                true => (Kind::HostPathMissing, "that node is the primary, so the host's I/O stalls"),
+                false => (Kind::HostPathUnreliable, "that node is avoided as primary"),
+            };
+            let cause = format!(
+                "data {path} was not delivered although keep-alives were, probably because of an MTU mismatch or \
+                 packet loss; {effect}"
+            );
+            let remedy = "check the MTU of every hop between them, for example with `ping -M do -s SIZE`; the \
+                          condition clears within 5 minutes of the repair";
+            found.push(kind.on(Object::Volume(id), cause, remedy).caused_by([Object::Node(node)]));
+        }
+    }
 }

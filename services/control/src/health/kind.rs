@@ -74,7 +74,7 @@ kinds! {
     VolumeStatusUnknown: Critical,
     /// I/O has been waiting for at least 5 s for a replica that cannot be evicted.
     VolumeStalled: Critical,
-    /// A host is connected to a volume, but not to its primary, so its I/O is stalled.
+    /// A host is connected to a volume, but has no working path to its primary, so its I/O is stalled.
     HostPathMissing: Critical,
     /// In the last 15 s, a request failed because a pool is full or the last in-sync replica returned an error, or a
     /// write waited 5 s for space or for its segment to be created.
@@ -89,6 +89,8 @@ kinds! {
     VolumeResyncing: Warning,
     /// An in-sync replica is on a slow device or node, so writes are slow. It stays until a good replica is in sync.
     VolumeSlow: Warning,
+    /// In the last 5 minutes, a host's path to a node other than the primary dropped large packets. It is avoided.
+    HostPathUnreliable: Warning,
     /// A device is absent, or was detached after I/O errors.
     DeviceMissing: Warning,
     /// Part of an attached device is unusable.
@@ -133,6 +135,7 @@ impl Kind {
             | Self::ClockSkew
             | Self::ReconcileFailing
             | Self::HostPathMissing
+            | Self::HostPathUnreliable
             | Self::VolumeIoErrors
             | Self::VolumeDataLost
             | Self::VolumeSlow

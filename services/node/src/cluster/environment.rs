@@ -1,6 +1,6 @@
 //! The production [`Environment`] of the agent: the local control plane member, gRPC and the NVMe-oF target.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{Instance, NodeId, VolumeId};
 use ashlar_control::raft::Identity;
-use ashlar_control::report::{NodeReport, Reports};
+use ashlar_control::report::{BlackHole, NodeReport, Reports};
 use ashlar_control::state::{Revision, State};
 use ashlar_control_server::ControlPlane;
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
@@ -146,5 +146,9 @@ impl Environment for NodeEnvironment {
 
     async fn connected_hosts(&self) -> ConnectedHosts {
         self.exports.connected().await
+    }
+
+    fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>> {
+        self.exports.black_holes()
     }
 }

@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_agent::{ConnectedHosts, Export};
 use ashlar_control::ids::VolumeId;
+use ashlar_control::report::BlackHole;
 use ashlar_control::state::BlockSize;
 use ashlar_control::state::{ANY_HOST, subsystem};
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_target::Target;
 use ashlar_target::inventory::{AnaState, HostAccess, LbaSize, Permission};
-use ashlar_target::target::{ChangeError, NewNamespace, NewSubsystem};
+use ashlar_target::target::{ChangeError, Direction, NewNamespace, NewSubsystem};
 
 use crate::config::identity;
 use crate::storage::Storage;
@@ -101,6 +102,20 @@ impl Exports {
             self.exported.borrow_mut().remove(&nqn);
         }
         Ok(())
+    }
+
+    pub(super) fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>> {
+        let mut volumes = BTreeMap::<_, BTreeMap<_, _>>::new();
+        for (subsystem, host, direction) in self.target.black_holes() {
+            let direction = match direction {
+                Direction::FromHost => BlackHole::FromHost,
+                Direction::ToHost => BlackHole::ToHost,
+            };
+            if let Some((id, ..)) = self.exported.borrow().get(&subsystem) {
+                volumes.entry(*id).or_default().insert(host.as_str().to_owned(), direction);
+            }
+        }
+        volumes
     }
 
     /// Returns the connected hosts. The data cores are queried only after a change.

@@ -4,8 +4,10 @@ mod gather;
 mod listener;
 pub(crate) mod provided;
 mod stream;
+mod tcp_status;
 
 pub use gather::Gather;
 pub use listener::Listener;
 pub use provided::ReceivedBuf;
 pub use stream::{Stream, StreamOptions};
+pub use tcp_status::TcpStatus;

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::{Shutdown, SocketAddr};
 use std::ops::Range;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use socket2::{SockAddr, SockRef, TcpKeepalive};
 
 use crate::buffer::IoBuf;
 use crate::limits::PROVIDED_BUFFER_BYTES;
-use crate::net::Gather;
 use crate::net::provided::{BUFFER_GROUP, ReceivedBuf};
+use crate::net::{Gather, TcpStatus};
 use crate::ops::{Cleanup, Op, no_cleanup};
 use crate::sys;
 
@@ -94,6 +94,11 @@ impl Stream {
     /// Returns the peer's address.
     pub fn peer_address(&self) -> io::Result<SocketAddr> {
         sys::ip_address(&self.socket().peer_addr()?)
+    }
+
+    /// Samples the connection's state, in two or three system calls.
+    pub fn tcp_status(&self) -> io::Result<TcpStatus> {
+        TcpStatus::read(self.fd.as_fd())
     }
 
     /// Shuts down both directions, which completes pending receives and sends.

@@ -6,6 +6,7 @@ use super::*;
 use crate::command::PathChange;
 use crate::fixture::{apply_ok, cluster, id, nodes, set_scheduling, start, view};
 use crate::ids::{DeviceId, Instance, PoolId};
+use crate::report::{BlackHole, NodeReport, Reports};
 use crate::state::PathState::{self, Connected, Disconnected};
 use crate::state::SchedulingState;
 use crate::{Entry, apply};
@@ -136,6 +137,34 @@ fn rebalance_targets(state: &State, now_ms: u64) -> Vec<NodeId> {
 #[test]
 fn new_host_has_time_to_connect_to_the_primary() {
     assert_moves_at(&mut connected(&[("a", 2)]), 3_000, 2);
+}
+
+#[test]
+fn path_that_drops_data_counts_only_if_the_host_has_no_other() {
+    // Returns the new primaries, and the nodes whose drain must wait for the host.
+    let evaluate = |paths: &[(&str, u128)], black_holes: &[u128]| {
+        let (state, live_nodes, mut reports) = (connected(paths), nodes([1, 2, 3]), Reports::default());
+        for node in black_holes.iter().map(|node| NodeId(id(*node))) {
+            let mut report = NodeReport::default();
+            report.summary.instance = Some(state.nodes[&node].instance);
+            report.update_volume(VolumeId(id(1)), |volume| {
+                volume.black_holes.insert("a".to_owned(), BlackHole::FromHost);
+            });
+            reports.insert(node, report);
+        }
+        let view = ClusterView { now_ms: 60_000, reports: &reports, ..view(&state, &live_nodes) };
+        let (moves, _) = Failover::default().plan_primaries(view, Duration::ZERO, |_| true);
+        let primaries = moves.iter().filter_map(|item| Some(item.primary?.node.0.as_u128()));
+        let needed = (1..=3).filter(|node| !view.replacement_paths(NodeId(id(*node))).is_empty());
+        (Vec::from_iter(primaries), Vec::from_iter(needed))
+    };
+    let both = [("a", 1), ("a", 2)];
+    assert_eq!(evaluate(&both, &[]), (vec![], vec![]));
+    assert_eq!(evaluate(&both, &[1]), (vec![2], vec![2]));
+    assert_eq!(evaluate(&both, &[2]), (vec![], vec![1]));
+    assert_eq!(evaluate(&both, &[1, 2]), (vec![], vec![]));
+    assert_eq!(evaluate(&[("a", 1)], &[1]), (vec![], vec![1]));
+    assert_eq!(evaluate(&[("a", 1), ("a", 2), ("b", 1)], &[1]).0, [0; 0], "host b would lose the volume");
 }
 
 #[test]

@@ -1,0 +1,78 @@
+//! The kernel's view of a TCP connection's progress.
+
+use std::io;
+use std::os::fd::BorrowedFd;
+
+use crate::sys;
+
+// Offsets in `struct tcp_info` (linux/tcp.h), which the C libraries declare only in part.
+const TCPI_RETRANSMITS: usize = 2;
+const TCPI_UNACKED: usize = 24;
+const TCPI_BYTES_ACKED: usize = 120;
+const TCPI_BYTES_RECEIVED: usize = 128;
+const TCPI_NOTSENT_BYTES: usize = 144;
+const TCPI_SND_WND: usize = 228;
+const TCP_INFO_BYTES: usize = 232;
+
+/// A sample of a connection's state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct TcpStatus {
+    /// Bytes received in order.
+    pub bytes_received: u64,
+    /// Bytes that the peer has acknowledged.
+    pub bytes_acked: u64,
+    /// Bytes that can be read now.
+    pub readable_bytes: u64,
+    /// Memory of all received segments that have not been read, including those that arrived out of order.
+    pub receive_memory_bytes: u32,
+    /// The peer's receive window.
+    pub peer_window_bytes: u32,
+    /// Consecutive retransmission timeouts.
+    pub retransmits: u8,
+    /// Whether any data is unsent or unacknowledged.
+    pub is_sending: bool,
+}
+
+fn field<const N: usize>(info: &[u8; TCP_INFO_BYTES], offset: usize) -> [u8; N] {
+    std::array::from_fn(|index| info[offset + index])
+}
+
+impl TcpStatus {
+    pub(super) fn read(fd: BorrowedFd<'_>) -> io::Result<Self> {
+        let info = sys::socket_option(fd, libc::IPPROTO_TCP, libc::TCP_INFO)?;
+        let word = |offset| u32::from_ne_bytes(field(&info, offset));
+        // The first entry is SK_MEMINFO_RMEM_ALLOC.
+        let receive_memory_bytes =
+            u32::from_ne_bytes(sys::socket_option(fd, libc::SOL_SOCKET, libc::SO_MEMINFO)?);
+        Ok(Self {
+            bytes_received: u64::from_ne_bytes(field(&info, TCPI_BYTES_RECEIVED)),
+            bytes_acked: u64::from_ne_bytes(field(&info, TCPI_BYTES_ACKED)),
+            readable_bytes: if receive_memory_bytes == 0 { 0 } else { rustix::io::ioctl_fionread(fd)? },
+            receive_memory_bytes,
+            peer_window_bytes: word(TCPI_SND_WND),
+            retransmits: info[TCPI_RETRANSMITS],
+            is_sending: word(TCPI_UNACKED) > 0 || word(TCPI_NOTSENT_BYTES) > 0,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::net::{TcpListener, TcpStream};
+    use std::os::fd::AsFd;
+
+    use super::*;
+
+    #[test]
+    fn status_reflects_unread_data() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
+        let mut client = TcpStream::connect(listener.local_addr().expect("get address")).expect("connect");
+        let (server, _) = listener.accept().expect("accept");
+        client.write_all(&[0; 100]).expect("send");
+        assert_eq!(server.peek(&mut [0; 100]).expect("wait for the data"), 100);
+        let status = TcpStatus::read(server.as_fd()).expect("read status");
+        assert_eq!((status.bytes_received, status.readable_bytes, status.bytes_acked), (100, 100, 0));
+        assert!(status.peer_window_bytes > 0 && status.retransmits == 0 && !status.is_sending, "{status:?}");
+    }
+}
