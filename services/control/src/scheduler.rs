@@ -54,13 +54,15 @@ pub struct PlacementRequest {
 /// Too few failure domains have enough free capacity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "need {needed} {domain}s, but {} {} a pool{} with {} of unprovisioned capacity{}: {}",
+    "need {needed} {domain}s, but {} {} a pool{} with {} of unprovisioned capacity for a segment{}: {}{}; \
+     add capacity, use fewer replicas, or see `ashlar pool set --help` for overcommit",
     eligible.len(),
     if eligible.len() == 1 { "has" } else { "have" },
     class.as_ref().map_or_else(String::new, |class| format!(" of class {class}")),
     Size(*bytes),
     if *placed == 0 { String::new() } else { format!(" after placing the first {}", Size(*placed)) },
-    if eligible.is_empty() { "none".to_owned() } else { eligible.join(", ") }
+    if eligible.is_empty() { "none".to_owned() } else { eligible.join(", ") },
+    obstacles.iter().flat_map(|obstacle| ["; ", obstacle.as_str()]).collect::<String>()
 )]
 pub struct InsufficientCapacity {
     /// Number of failure domains required.
@@ -75,6 +77,42 @@ pub struct InsufficientCapacity {
     pub placed: u64,
     /// The domains that do have enough capacity.
     pub eligible: Vec<String>,
+    /// Why pools that have enough unprovisioned capacity cannot be used.
+    pub obstacles: Vec<String>,
+}
+
+/// Maximum number of obstacles that an error lists.
+const OBSTACLES_MAX: usize = 5;
+
+/// Explains why pools of `class` with `bytes` of unprovisioned capacity are ruled out.
+fn obstacles(
+    view: ClusterView<'_>,
+    class: Option<&str>,
+    bytes: u64,
+    is_down: impl Fn(NodeId) -> bool,
+) -> Vec<String> {
+    let explain = |(id, pool): (&PoolId, &Pool)| {
+        let node = view.state.nodes.get(&pool.node)?;
+        let name = &node.name;
+        if class.is_some_and(|class| class != pool.class) || pool.free_bytes() < bytes {
+            None
+        } else if node.scheduling != SchedulingState::Ready {
+            let state = if view.state.is_draining(pool.node) { "draining or drained" } else { "cordoned" };
+            Some(format!("node {name} is {state} (undo with `ashlar node uncordon {name}`)"))
+        } else if is_down(pool.node) {
+            Some(format!("node {name} is down"))
+        } else if view.available_bytes(*id) < bytes {
+            let reason = match view.pool_usage(*id) {
+                Some(_) => format!("it is at least {OVERCOMMIT_USAGE_PERCENT_MAX}% used"),
+                None => "its usage is unknown".to_owned(),
+            };
+            Some(format!("overcommit of pool {} is suspended because {reason}", view.state.pool_name(*id)))
+        } else {
+            None
+        }
+    };
+    let all: BTreeSet<String> = view.state.pools.iter().filter_map(explain).collect();
+    all.into_iter().take(OBSTACLES_MAX).collect()
 }
 
 /// Displays a byte count in binary units.
@@ -163,6 +201,7 @@ impl<'a> CapacityTracker<'a> {
             bytes,
             placed: 0,
             eligible: eligible.chain(taken.iter().cloned()).collect::<BTreeSet<_>>().into_iter().collect(),
+            obstacles: obstacles(self.view, Some(class), bytes, |node| !self.view.is_live(node)),
         })
     }
 }
@@ -259,7 +298,11 @@ pub fn place(
     let mut placed = 0;
     let place = |bytes: &u64| {
         let chosen = place_segment(&mut candidates, request, *bytes);
-        let chosen = chosen.map_err(|shortage| InsufficientCapacity { placed, ..shortage });
+        let chosen = chosen.map_err(|shortage| {
+            // A new volume can have replicas on nodes that are down.
+            let obstacles = obstacles(view, request.class.as_deref(), *bytes, |_| false);
+            InsufficientCapacity { placed, obstacles, ..shortage }
+        });
         placed += bytes;
         chosen
     };
@@ -380,6 +423,7 @@ fn shortage(
         bytes,
         placed: 0,
         eligible: eligible.into_iter().collect(),
+        obstacles: Vec::new(),
     }
 }
 
@@ -468,8 +512,9 @@ mod tests {
         let rejected = place(&state, &request(2, 9, FailureDomain::Node)).expect_err("cluster is full");
         assert_eq!(
             rejected.to_string(),
-            "need 2 nodes, but 0 have a pool of class nvme with 10 GiB of unprovisioned capacity after \
-             placing the first 80 GiB: none"
+            "need 2 nodes, but 0 have a pool of class nvme with 10 GiB of unprovisioned capacity for a segment after \
+             placing the first 80 GiB: none; add capacity, use fewer replicas, or see `ashlar pool set --help` for \
+             overcommit"
         );
     }
 
@@ -508,10 +553,33 @@ mod tests {
         let state = cluster(&[("a", 40), ("a", 40), ("b", 40), ("c", 5)]);
         let rejected =
             place(&state, &request(3, 1, FailureDomain::Topology("zone".to_owned()))).expect_err("two zones");
-        assert_eq!(
-            rejected.to_string(),
-            "need 3 zones, but 2 have a pool of class nvme with 10 GiB of unprovisioned capacity: a, b"
-        );
+        let expected = "need 3 zones, but 2 have a pool of class nvme with 10 GiB of unprovisioned capacity for a \
+            segment: a, b; add";
+        assert!(rejected.to_string().starts_with(expected), "{rejected}");
+    }
+
+    #[test]
+    fn placement_error_explains_unusable_capacity() {
+        let mut state = cluster(&[("a", 40), ("b", 40), ("c", 5)]);
+        state.nodes.get_mut(&NodeId(Uuid::from_u128(2))).expect("node exists").scheduling =
+            SchedulingState::Cordoned;
+        apply_ok(&mut state, Command::SetOvercommit { pool: PoolId(Uuid::from_u128(3)), percent: 400 });
+        let reports = report_usage(&mut state, 3, 4 * GIB);
+        let view = ClusterView { reports: &reports, ..view(&state, &NO_NODES) };
+        let rejected =
+            super::place(view, &request(2, 1, FailureDomain::Node)).expect_err("only n1 is usable");
+        let expected = ": n1; node n2 is cordoned (undo with `ashlar node uncordon n2`); overcommit of pool n3/fast \
+            is suspended because it is at least 80% used; add";
+        assert!(rejected.to_string().contains(expected), "{rejected}");
+        let spec = ReplicaRequest {
+            bytes: 10 * GIB,
+            class: "nvme",
+            domain: &FailureDomain::Node,
+            others: &[],
+            excluded: &[],
+        };
+        let rejected = CapacityTracker::new(view, |_| false).reserve(&spec).expect_err("all nodes are down");
+        assert!(rejected.to_string().contains("; node n1 is down;"), "{rejected}");
     }
 
     #[test]

@@ -97,7 +97,7 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
     let explain = |status: Status| match Reason::from_status(&status) {
         // The scheduler reports the one segment that it could not place, not the size that was requested.
         Some(Reason::NoSpace) => Reason::NoSpace.status(format!(
-            "cannot place {} × {}: {}",
+            "cannot place {} × {}: {}; `ashlar pool query-size` shows the largest volume that fits",
             args.replicas,
             format_bytes(args.size),
             status.message()

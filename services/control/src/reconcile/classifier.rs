@@ -14,7 +14,7 @@ use crate::state::{MoveStage, Replica, Segment, State, Volume};
 #[error("cannot place another replica of volume {volume}: {shortage}")]
 pub struct PlacementError {
     volume: String,
-    shortage: InsufficientCapacity,
+    shortage: Box<InsufficientCapacity>,
 }
 
 /// Draining nodes, and the replicas on draining devices.
@@ -110,9 +110,10 @@ impl ClassifiedSegment<'_> {
             others: &pools(&self.keep),
             excluded: &excluded,
         };
-        capacity
-            .reserve(&request)
-            .map_err(|shortage| PlacementError { volume: self.volume.name.clone(), shortage })
+        capacity.reserve(&request).map_err(|shortage| PlacementError {
+            volume: self.volume.name.clone(),
+            shortage: Box::new(shortage),
+        })
     }
 
     /// Reserves capacity for all missing replicas.
