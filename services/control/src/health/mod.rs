@@ -31,7 +31,7 @@ pub const LISTED_PER_KIND_MAX: usize = 100;
 /// Appends the conditions that hold in a view, except those of volumes.
 type Rule = fn(ClusterView<'_>, &mut Vec<Condition>);
 
-const RULES: &[Rule] = &[impairments::check, nodes::check, storage::check];
+const RULES: &[Rule] = &[impairments::check, storage::check];
 
 /// What one member knows about the cluster at one moment. Cheap to take, so it can be evaluated on another thread.
 #[derive(Debug, Clone)]
@@ -107,8 +107,14 @@ impl Observation {
     pub fn infrastructure_conditions(&self) -> Vec<Condition> {
         let mut found = Vec::new();
         control_plane::check(self, &mut found);
+        nodes::check(self, &mut found);
         RULES.iter().for_each(|rule| rule(self.view(), &mut found));
         sorted(found)
+    }
+
+    /// Returns the NQNs of the hosts that are connected to a volume, but not to its primary.
+    pub fn stranded_host_nqns(&self, id: VolumeId) -> Vec<String> {
+        self.view().map_stranded_hosts(id, |nqn, _| nqn.to_owned())
     }
 
     /// Returns a function that lists the conditions of one volume, most severe first. The cost of a call does not
@@ -120,7 +126,7 @@ impl Observation {
             match self.state.volumes.get(&id) {
                 Some(volume) => {
                     hosts::check(self.view(), id, volume, &mut found);
-                    volumes::check(self.view(), (id, volume), &slow_pools, &mut found);
+                    volumes::check(self, (id, volume), &slow_pools, &mut found);
                 }
                 None => found.extend(adoption_condition(&self.state, id)),
             }

@@ -1,11 +1,12 @@
 //! Conditions of nodes.
 
-use super::{Condition, Kind, Object};
-use crate::ClusterView;
+use super::{Condition, Kind, Object, Observation};
+use crate::MissingPath;
 use crate::reconcile::drain::{DrainProgress, node_progress};
 use crate::state::SchedulingState;
 
-pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
+    let view = observation.view();
     for (&id, node) in &view.state.nodes {
         let mut raise =
             |kind: Kind, cause: &str, remedy: &str| found.push(kind.on(Object::Node(id), cause, remedy));
@@ -17,9 +18,21 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
                 "no longer a member",
                 &format!("run `ashlar cluster join TOKEN --leave-current` on it; {if_lost}"),
             ),
-            _ if !view.is_live(id) => {
-                raise(Kind::NodeDown, "unreachable", "start ashlard on it, or check its log and its network")
-            }
+            _ if !view.is_live(id) => raise(
+                Kind::NodeDown,
+                &match view.state.address(id).filter(|address| !address.is_empty()) {
+                    Some(address) => format!("unreachable at {address}"),
+                    None => "unreachable".to_owned(),
+                },
+                "start ashlard on it, or check its log and its network; if addresses have changed, set \
+                 `cluster.seeds` on it",
+            ),
+            // Without a leader, a live node is this one or one that is reporting, so its link is not the cause.
+            None if !observation.has_leader => raise(
+                Kind::NodeStatusUnknown,
+                "has restarted, and cannot register without a leader",
+                "resolve NoLeader first",
+            ),
             None => raise(
                 Kind::NodeStatusUnknown,
                 "no current status report",
@@ -33,18 +46,9 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             ),
         }
         if node.scheduling != SchedulingState::Ready {
-            let cause = match view.state.is_draining(id).then(|| node_progress(view, id)) {
-                None => "cordoned".to_owned(),
-                Some(DrainProgress { is_done: true, .. }) => "drained".to_owned(),
-                Some(DrainProgress { blocked: Some(error), .. }) => format!("drain is blocked: {error}"),
-                Some(progress) if progress.missing_paths.is_empty() => "draining".to_owned(),
-                Some(_) => format!("drain is waiting for hosts that `ashlar node show {name}` lists"),
-            };
-            raise(
-                Kind::NodeCordoned,
-                &cause,
-                &format!("run `ashlar node uncordon {name}` after the maintenance"),
-            );
+            let (cause, remedy) =
+                describe_cordon(name, view.state.is_draining(id).then(|| node_progress(view, id)));
+            raise(Kind::NodeCordoned, &cause, &remedy);
         }
         let failures = view.state.node_failures(id);
         if !failures.is_empty() {
@@ -53,6 +57,37 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
                 &failures.join("; "),
                 "fix the cause; the task is retried automatically",
             );
+        }
+    }
+}
+
+/// Returns the cause and the remedy for a node that is cordoned, and possibly draining.
+pub(super) fn describe_cordon(name: &str, drain: Option<DrainProgress>) -> (String, String) {
+    let uncordon = format!("run `ashlar node uncordon {name}`");
+    let after_maintenance = format!("{uncordon} after the maintenance");
+    let Some(drain) = drain else { return ("cordoned".to_owned(), after_maintenance) };
+    match (drain.blocked, drain.missing_paths.split_first()) {
+        _ if drain.is_done => ("drained".to_owned(), after_maintenance),
+        (Some(error), _) => (
+            format!("drain is blocked: {error}"),
+            format!("provide capacity on other nodes, or {uncordon} to cancel the drain"),
+        ),
+        (None, Some((MissingPath { host, volume, node, command }, others))) => {
+            let more = match others.len() {
+                0 => String::new(),
+                count => format!(" (and {count} more paths, which `ashlar node show {name}` lists)"),
+            };
+            (
+                format!(
+                    "drain is waiting for host {host} to connect to volume {volume} on node {node}{more}"
+                ),
+                format!(
+                    "run `{command}` on the host, or `ashlar node drain {name} --force` to stall its I/O"
+                ),
+            )
+        }
+        (None, None) => {
+            ("draining".to_owned(), format!("wait; `ashlar node show {name}` shows the progress"))
         }
     }
 }

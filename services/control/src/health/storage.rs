@@ -1,14 +1,22 @@
 //! Conditions of devices and pools.
 
 use super::{Condition, Kind, Object};
-use crate::ClusterView;
+use crate::ids::PoolId;
 use crate::report::PoolUsage;
+use crate::{ClusterView, State};
 
 /// Free space below which a pool is nearly full. Leaves time to add a device.
 const NEAR_FULL_FREE_PERCENT: u64 = 10;
 
 /// Free space below which writes are about to fail.
 const FULL_FREE_PERCENT: u64 = 3;
+
+/// Describes how to extend a pool. Without `--pool`, the device would form a pool of its own.
+fn add_device(state: &State, pool: PoolId) -> String {
+    let Some(pool) = state.pools.get(&pool) else { return "add a device".to_owned() };
+    let node = state.node_name(pool.node);
+    format!("add a device on node {node} with `ashlar device add --pool {} PATH`", pool.name)
+}
 
 pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     for (id, device) in &view.state.devices {
@@ -20,7 +28,8 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
                 .is_some_and(|device| device.used_bytes == 0 && device.free_bytes == 0);
             let kind =
                 if device.is_missing || is_detached { Kind::DeviceMissing } else { Kind::DeviceDamaged };
-            let remedy = format!("reattach the device, or add another and run `ashlar device remove {id}`");
+            let add = add_device(view.state, device.pool);
+            let remedy = format!("reattach the device, or {add} and run `ashlar device remove {id}`");
             found.push(kind.on(Object::Device(*id), failure.unwrap_or("missing"), remedy));
         }
     }
@@ -33,7 +42,7 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             found.push((if is_full { Kind::PoolFull } else { Kind::PoolNearFull }).on(
                 Object::Pool(*id),
                 format!("{} MiB of {} MiB are free", free_bytes >> 20, total_bytes >> 20),
-                "add a device with `ashlar device add`, delete volumes, or run `fstrim` on their hosts",
+                format!("{}, delete volumes, or run `fstrim` on their hosts", add_device(view.state, *id)),
             ));
         }
     }

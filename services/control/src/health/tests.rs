@@ -1,12 +1,15 @@
 //! Tests of the rules on three nodes and a volume with replicas on the first two.
 
 use super::*;
+use crate::MissingPath;
 use crate::fixture::{cluster, id, nodes, set_scheduling};
 use crate::ids::{DeviceId, DiskId, Instance, PoolId, ReplicaId};
-use crate::report::{BlackHole, NodeReport, VolumeSymptoms};
+use crate::reconcile::drain::DrainProgress;
+use crate::reconcile::failover::NO_CANDIDATE;
+use crate::report::{NodeReport, VolumeSymptoms};
 use crate::state::{
-    ControlMember, Credential, CredentialRole, HostPath, Impairment, PathState, Primary, Replica,
-    SchedulingState, Volume,
+    ControlMember, Credential, CredentialRole, FailureKey, Impairment, Primary, Replica, SchedulingState,
+    Volume,
 };
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
@@ -131,35 +134,17 @@ fn failing_and_stalled_io_is_not_healthy() {
     symptom(&mut seen, |symptoms| {
         (symptoms.error, symptoms.has_lost_blocks) = (Some((0, "no space".to_owned())), true)
     });
-    expect(&seen, VolumeHealth::Degraded, &["no space; pool n1/p1", "VolumeDataLost"]);
+    expect(
+        &seen,
+        VolumeHealth::Degraded,
+        &["data in n1/p1 and n2/p2 do not succeed: no space", "VolumeDataLost"],
+    );
     symptom(&mut seen, |symptoms| symptoms.blocking = [PoolId(id(2))].into());
     expect(
         &seen,
         VolumeHealth::Unavailable,
         &["pool n2/p2 does not respond", "VolumeIoErrors", "VolumeDataLost"],
     );
-}
-
-#[test]
-fn black_hole_names_the_host_and_the_node() {
-    let black_hole = |node, state| {
-        let mut seen = healthy();
-        volume(&mut seen).hosts.insert("a".to_owned());
-        let paths = [1, 2].map(|node| (NodeId(id(node)), HostPath { state, since_ms: 0 }));
-        seen.state.paths.get_or_default(VOLUME).hosts.insert("a".to_owned(), paths.into());
-        seen.now_ms = 10_000;
-        report(&mut seen, node, |report| {
-            report.update_volume(VOLUME, |volume| {
-                volume.black_holes = [("a".into(), BlackHole::ToHost)].into()
-            });
-        });
-        seen
-    };
-    let expected = ["HostPathMissing volume v1: data from node n1 to host a was not delivered"];
-    expect(&black_hole(1, PathState::Connected), VolumeHealth::Degraded, &expected);
-    let expected = ["HostPathUnreliable volume v1: data from node n2 to host a was not delivered"];
-    expect(&black_hole(2, PathState::Connected), VolumeHealth::Healthy, &expected);
-    expect(&black_hole(1, PathState::Disconnected), VolumeHealth::Healthy, &[]);
 }
 
 #[test]
@@ -180,7 +165,56 @@ fn pool_is_critical_only_if_writes_can_fail() {
             device.failure = failure.map(str::to_owned);
         });
         expect(&seen, VolumeHealth::Healthy, expected);
+        for Condition { remedy, .. } in seen.conditions() {
+            assert!(remedy.contains("on node n1 with `ashlar device add --pool p1 PATH`"), "{remedy}");
+        }
     }
+}
+
+#[track_caller]
+fn find(seen: &Observation, kind: Kind) -> Condition {
+    seen.conditions().into_iter().find(|found| found.kind == kind).expect("find condition")
+}
+
+#[test]
+fn missing_leader_is_named_as_the_blocker() {
+    let mut seen = healthy();
+    seen.state.members.get_mut(&MemberId(1)).expect("member exists").address = "10.0.0.1:9420".to_owned();
+    seen.reports.advance(STALE_AFTER, |_| true);
+    report(&mut seen, 2, |_| {});
+    report(&mut seen, 3, |report| report.summary.instance = Some(Instance(id(9))));
+    let seen = seen.without_leader();
+    let Condition { cause, remedy, .. } = find(&seen, Kind::VolumeUnavailable);
+    assert!(cause.ends_with("has no leader") && remedy.contains("quorum"), "{cause}; {remedy}");
+    assert_eq!(find(&seen, Kind::NodeStatusUnknown).remedy, "resolve NoLeader first");
+    assert_eq!(find(&seen, Kind::NodeDown).cause, "unreachable at 10.0.0.1:9420");
+}
+
+#[test]
+fn blocked_failover_is_reported_once() {
+    let mut seen = healthy();
+    volume(&mut seen).primary = None;
+    let key = |task: &str| FailureKey { volume: Some(VOLUME), node: None, task: task.to_owned() };
+    seen.state.failures.insert(key("failover"), NO_CANDIDATE.to_owned());
+    expect(&seen, VolumeHealth::Unavailable, &["VolumeUnavailable"]);
+    seen.state.failures.insert(key("rebuild"), "no capacity".to_owned());
+    expect(&seen, VolumeHealth::Unavailable, &["VolumeUnavailable", "v1: rebuild: no capacity"]);
+}
+
+#[test]
+fn remedy_of_a_waiting_drain_connects_the_host() {
+    let [host, volume, node, command] = ["h", "v1", "n2", "nvme connect"].map(str::to_owned);
+    let progress = DrainProgress {
+        primary_volumes: 1,
+        replicas: 0,
+        replica_bytes: 0,
+        blocked: None,
+        missing_paths: vec![MissingPath { host, volume, node, command }],
+        is_done: false,
+    };
+    let (cause, remedy) = nodes::describe_cordon("n1", Some(progress));
+    assert_eq!(cause, "drain is waiting for host h to connect to volume v1 on node n2");
+    assert!(remedy.contains("`nvme connect`") && remedy.contains("drain n1 --force"), "{remedy}");
 }
 
 #[test]

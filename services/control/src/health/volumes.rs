@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Condition, Kind, Object, Severity};
+use super::{Condition, Kind, Object, Observation, Severity};
 use crate::ids::{PoolId, VolumeId};
+use crate::reconcile::failover::NO_CANDIDATE;
 use crate::report::{STALE_AFTER, VolumeSymptoms};
 use crate::state::{Replica, Segment, Volume};
 use crate::{Bug, ClusterView, State};
@@ -62,21 +63,28 @@ pub fn adoption_condition(state: &State, id: VolumeId) -> Option<Condition> {
 }
 
 pub(super) fn check(
-    view: ClusterView<'_>,
+    observation: &Observation,
     (id, volume): (VolumeId, &Volume),
     slow_pools: &BTreeSet<PoolId>,
     found: &mut Vec<Condition>,
 ) {
-    let check = VolumeCheck { view, id, volume };
+    let view = observation.view();
+    let check = VolumeCheck { view, id, volume, has_leader: observation.has_leader };
+    let mut failures = view.state.volume_failures(id);
     match check.availability() {
         Ok(symptoms) => {
             check.io(symptoms, found);
             found.extend(check.redundancy(symptoms));
             found.extend(check.slow_replicas(slow_pools));
         }
-        Err(condition) => found.push(condition),
+        Err(condition) => {
+            // VolumeUnavailable says the same, with a remedy.
+            failures.retain(|failure| {
+                condition.kind != Kind::VolumeUnavailable || !failure.contains(NO_CANDIDATE)
+            });
+            found.push(condition);
+        }
     }
-    let failures = view.state.volume_failures(id);
     if !failures.is_empty() {
         let remedy = "fix the cause; the task is retried automatically";
         found.push(Kind::ReconcileFailing.on(Object::Volume(id), failures.join("; "), remedy));
@@ -94,6 +102,7 @@ struct VolumeCheck<'a> {
     view: ClusterView<'a>,
     id: VolumeId,
     volume: &'a Volume,
+    has_leader: bool,
 }
 
 impl<'a> VolumeCheck<'a> {
@@ -127,8 +136,8 @@ impl<'a> VolumeCheck<'a> {
 
     /// Returns the symptoms of a volume that is being served, or else the reason that it is not.
     fn availability(&self) -> Result<&'a VolumeSymptoms, Condition> {
-        let Self { view, id, volume } = *self;
-        let primary = volume.primary.ok_or_else(|| self.unavailable("no node can serve the volume"))?;
+        let Self { view, id, volume, .. } = *self;
+        let primary = volume.primary.ok_or_else(|| self.unavailable(NO_CANDIDATE))?;
         let about_primary =
             |problem| format!("primary node {} {problem}", view.state.node_name(primary.node));
         let unavailable =
@@ -168,11 +177,21 @@ impl<'a> VolumeCheck<'a> {
         if state.bug == Some(Bug::OmitCause) {
             faults.clear();
         }
-        let remedy = "restore these nodes, their devices and their links; if a node is lost, move its devices with \
-            `ashlar device import`, or see `ashlar volume recover --help`";
+        let remedy = if self.has_leader {
+            "restore these nodes, their devices and their links; if a node is lost, move its devices with \
+             `ashlar device import`, or see `ashlar volume recover --help`"
+        } else {
+            "restore the quorum first, as described for NoLeader"
+        };
         let mut condition = self.condition(Kind::VolumeUnavailable, summary, faults, remedy);
-        condition.cause +=
-            &format!("; the latest data is on node {}", state.describe_required_nodes(self.volume));
+        if !self.has_leader {
+            condition.cause += "; failover is blocked because the control plane has no leader";
+        }
+        let is_reachable = |segment| state.latest_data(segment).is_available(|node| self.view.is_live(node));
+        if self.has_leader || !self.volume.segments.iter().all(is_reachable) {
+            condition.cause +=
+                &format!("; the latest data is on node {}", state.describe_required_nodes(self.volume));
+        }
         condition
     }
 
@@ -186,14 +205,21 @@ impl<'a> VolumeCheck<'a> {
             ));
         }
         if let Some((segment, error)) = &symptoms.error {
-            let pools =
+            let pools: BTreeSet<_> =
                 self.volume.segments.get(*segment as usize).into_iter().flat_map(in_sync_pools).collect();
-            found.push(self.condition(
+            let has_failed =
+                |pool: &PoolId| self.fault(*pool).is_some() || symptoms.failures.contains_key(pool);
+            let (failed, others): (BTreeSet<PoolId>, BTreeSet<PoolId>) =
+                pools.iter().copied().partition(has_failed);
+            let names =
+                Vec::from_iter(pools.iter().map(|pool| self.view.state.pool_name(*pool))).join(" and ");
+            let condition = self.condition(
                 Kind::VolumeIoErrors,
-                &format!("requests do not succeed: {error}"),
-                self.faults(&pools, "holds the affected data", symptoms),
+                &format!("requests for data in {names} do not succeed: {error}"),
+                self.faults(&failed, "returned an error", symptoms),
                 "check the free space and the devices of these pools, and their links to the primary",
-            ));
+            );
+            found.push(condition.caused_by(others.into_iter().map(Object::Pool)));
         }
         if symptoms.has_lost_blocks {
             found.push(Kind::VolumeDataLost.on(

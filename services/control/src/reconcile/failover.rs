@@ -56,6 +56,9 @@ impl Attempts {
     }
 }
 
+/// Why a volume has no primary.
+pub(crate) const NO_CANDIDATE: &str = "no node can serve the volume";
+
 /// The reconciler for node liveness and primaries.
 #[derive(Debug, Default)]
 pub(super) struct Failover {
@@ -132,8 +135,7 @@ impl Failover {
             }
             if is_failover(cause) && nodes.is_empty() {
                 let nodes = state.describe_required_nodes(volume);
-                plan.blocked
-                    .insert(id, format!("no node can serve the volume; its latest data is on {nodes}"));
+                plan.blocked.insert(id, format!("{NO_CANDIDATE}; its latest data is on {nodes}"));
             }
             candidates.sort(&mut nodes, &load);
             let mut instances = nodes.into_iter().filter_map(instance_on);
