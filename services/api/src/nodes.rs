@@ -89,7 +89,10 @@ impl NodeService for Api {
         let desired = pool.unwrap_or_default();
         let name = resource_id("pools", &desired.name)?;
         let pool = self.plane.read(State::clone).await?.find_pool(name);
-        let pool = pool.ok_or_else(|| Reason::NoSuchResource.status(format!("pool {name} not found")))?;
+        let pool = pool.ok_or_else(|| {
+            Reason::NoSuchResource
+                .status(format!("pool {name} not found; specify NODE/POOL, as in `ashlar pool list`"))
+        })?;
         self.commit(Command::SetOvercommit { pool, percent: desired.overcommit_percent }).await?;
         let mut pools = self.plane.nodes(false).await?.into_iter().flat_map(|node| node.pools);
         Ok(Response::new(UpdatePoolResponse { pool: pools.find(|other| other.uid == pool.to_string()) }))

@@ -70,6 +70,11 @@ impl Api {
             if let Some(reported) = details.remove(&volume.uid) {
                 merge(volume, reported);
             }
+            for host in observation.stranded_host_nqns(id) {
+                if !volume.connected_host_nqns.contains(&host) {
+                    volume.connected_host_nqns.push(host);
+                }
+            }
         }
     }
 

@@ -110,7 +110,7 @@ impl EndpointArgs {
             let unreachable = |reason: String| {
                 Failure::new(Exit::Unavailable, action, format!("{path}: {reason}")).hint(
                     "check that ashlard is running, or set --api or ASHLAR_API to an accessible socket or \
-                     credential file",
+                     credential file, for example that of another node",
                 )
             };
             let connected = connect(&api, timeout).await;

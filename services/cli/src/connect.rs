@@ -226,9 +226,10 @@ fn classify_error(error: &HostError) -> (Exit, Option<&'static str>) {
             (Exit::Unavailable, Some("check the network and the target's load, or increase --timeout"))
         }
         HostError::ConnectionLost { .. } => (Exit::Unavailable, Some("see the target's log for the reason")),
-        HostError::NoPath(_) => {
-            (Exit::Unavailable, Some("check that the volume's nodes are running, or increase --reconnect"))
-        }
+        HostError::NoPath(_) => (
+            Exit::Unavailable,
+            Some("run `ashlar cluster check`, connect to all nodes of the volume, or increase --reconnect"),
+        ),
         HostError::NamespaceMismatch { .. } => {
             (Exit::Conflict, Some("specify only addresses that export the same namespace"))
         }

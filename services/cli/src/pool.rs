@@ -54,9 +54,9 @@ pub(crate) struct QueryArgs {
 pub(crate) struct SetArgs {
     /// Pool name (NODE/POOL) or ID
     name: String,
-    /// Provisioning limit as a percentage of the capacity. 100 disables overcommit. Writes to unallocated space fail
-    /// when the pool is full
-    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(100..=10_000))]
+    /// Total that may be provisioned, as a percentage of the capacity: 100 disables overcommit, 200 allows twice the
+    /// capacity, and 10000 is the maximum. Writes to unallocated space fail when the pool is full
+    #[arg(long, value_name = "PERCENT", value_parser = parse_overcommit)]
     overcommit: u32,
     #[command(flatten)]
     node: ApiArgs,
@@ -71,6 +71,13 @@ pub(crate) struct ShowArgs {
     watch: WatchArgs,
     #[command(flatten)]
     node: ApiArgs,
+}
+
+fn parse_overcommit(text: &str) -> Result<u32, &'static str> {
+    let percent = text.strip_suffix('%').unwrap_or(text).parse::<u32>().ok();
+    percent
+        .filter(|percent| (100..=10_000).contains(percent))
+        .ok_or("expected a percentage from 100 (no overcommit) to 10000")
 }
 
 /// Runs `ashlar pool`.
@@ -118,7 +125,10 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
             qualified_name(node, pool),
             pool.class.clone(),
             format_bytes(pool.capacity_bytes),
-            format_bytes(pool.provisioned_bytes),
+            match pool.overcommit_percent {
+                ..=100 => format_bytes(pool.provisioned_bytes),
+                percent => format!("{} (limit {percent}%)", format_bytes(pool.provisioned_bytes)),
+            },
             // Capacity on an unreachable node cannot be used.
             if node.unreachable { "node unreachable".to_owned() } else { format_bytes(pool.available_bytes) },
             pool.used_bytes.map_or_else(|| "-".to_owned(), format_bytes),
@@ -151,7 +161,7 @@ fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
     let found = pools.find(|(node, pool)| pool.uid == args.name || qualified_name(node, pool) == args.name);
     let (node, pool) = found.ok_or_else(|| {
         Failure::new(Exit::NotFound, &action, "pool not found")
-            .hint("run `ashlar pool list` to see all pools")
+            .hint("specify NODE/POOL, as in `ashlar pool list`")
     })?;
     let pool_name = qualified_name(node, pool);
     let in_pool = volumes.iter().filter_map(|volume| {
@@ -213,5 +223,16 @@ fn query_size(args: &QueryArgs, format: Format) -> Outcome {
             "failure_domain": failure_domain,
             "class": class,
         })),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overcommit_is_a_percentage_with_an_optional_sign() {
+        let parsed = ["100", "200%", "99", "10001", "%"].map(|text| parse_overcommit(text).ok());
+        assert_eq!(parsed, [Some(100), Some(200), None, None, None]);
     }
 }

@@ -18,7 +18,7 @@ fn limits_are_set_and_removed_online() {
     let set = |options: &str| server.cli(&format!("volume set db {options}"));
     succeed(&mut set("--iops-limit 20"));
     let summary = succeed(&mut set("--iops-burst 2"));
-    assert!(summary.contains("I/O limit 20 IOPS (burst 2)"), "{summary}");
+    assert!(summary.contains("I/O limit 20 IOPS (burst 2)") && !summary.contains("progress"), "{summary}");
     wait_until("commands are throttled", || is_throttled() == Some(true));
     assert!(!set("--bandwidth-limit 100").output().expect("run ashlar").status.success());
     succeed(&mut set("--iops-limit 0"));

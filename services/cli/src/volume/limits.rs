@@ -13,7 +13,7 @@ pub(super) struct LimitArgs {
     /// Number of unused commands that can accumulate and then exceed the IOPS limit
     #[arg(long, value_name = "COUNT")]
     iops_burst: Option<u64>,
-    /// Maximum bytes per second, such as 200M, reads and writes combined. 0 means unlimited
+    /// Maximum bytes per second, such as 200M, reads and writes combined. At least 256K, or 0 for unlimited
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     bandwidth_limit: Option<u64>,
     /// Number of unused bytes that can accumulate and then exceed the bandwidth limit
@@ -42,15 +42,31 @@ impl LimitArgs {
     }
 }
 
-/// Describes the limits that are in effect, if any.
+/// Describes the limits and bursts that are set, if any.
 pub(super) fn describe(limits: Option<IoLimits>) -> Option<String> {
     let IoLimits { iops, burst_ios, bytes_per_second, burst_bytes } = limits?;
-    let describe = |rate, burst, unit, format: fn(u64) -> String| match (rate, burst) {
-        (0, _) => None,
+    let describe = |rate, burst, name, unit, format: fn(u64) -> String| match (rate, burst) {
+        (0, 0) => None,
+        (0, _) => Some(format!("none on {name} (burst {} has no effect)", format(burst))),
         (_, 0) => Some(format!("{}{unit}", format(rate))),
         _ => Some(format!("{}{unit} (burst {})", format(rate), format(burst))),
     };
-    let iops = describe(iops, burst_ios, " IOPS", |count| count.to_string());
-    let bandwidth = describe(bytes_per_second, burst_bytes, "/s", format_bytes);
+    let iops = describe(iops, burst_ios, "IOPS", " IOPS", |count| count.to_string());
+    let bandwidth = describe(bytes_per_second, burst_bytes, "bandwidth", "/s", format_bytes);
     iops.into_iter().chain(bandwidth).reduce(|iops, bandwidth| format!("{iops} and {bandwidth}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn burst_without_a_limit_is_shown_as_ineffective() {
+        assert_eq!(describe(Some(IoLimits::default())), None);
+        let limits = IoLimits { burst_ios: 500, bytes_per_second: 1 << 20, ..IoLimits::default() };
+        assert_eq!(
+            describe(Some(limits)).as_deref(),
+            Some("none on IOPS (burst 500 has no effect) and 1 MiB/s")
+        );
+    }
 }

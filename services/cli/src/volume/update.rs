@@ -155,6 +155,11 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
     ];
     let fields: Vec<&str> = fields.into_iter().chain(limits.fields()).flatten().collect();
     let volume = update(node, &action, desired, &fields)?;
+    let progress = if replicas.is_some() || failure_domain.is_some() || class.is_some() {
+        format!("; run `ashlar replica list {name}` to see progress")
+    } else {
+        String::new()
+    };
     let replicas = if volume.replica_count == 1 {
         "1 replica".to_owned()
     } else {
@@ -167,8 +172,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
     };
     limit.extend(limits::describe(volume.io_limits).map(|limits| format!(", I/O limit {limits}")));
     let summary = format!(
-        "volume {name} updated: {replicas}, class {class}, {limit}, failure domain {}; run `ashlar replica list \
-         {name}` to see progress",
+        "volume {name} updated: {replicas}, class {class}, {limit}, failure domain {}{progress}",
         volume.failure_domain
     );
     output::print_updated(&volume, &summary)
@@ -237,7 +241,24 @@ pub(super) fn move_primary(args: &MoveArgs) -> Outcome {
         force: args.force,
     };
     args.node.call(&action, async |channel| VolumeServiceClient::new(channel).move_volume(request).await)?;
-    output::print_success(&format!("node {} is now the primary of volume {}", args.to, args.name))
+    let mut summary = format!("node {} is now the primary of volume {}", args.to, args.name);
+    // The move has succeeded, so a failure to get the conditions is not an error.
+    if args.force
+        && let Ok(volume) = args.node.call(&action, async |channel| {
+            let request =
+                GetVolumeRequest { name: format!("volumes/{}", args.name), ..GetVolumeRequest::default() };
+            Ok(VolumeServiceClient::new(channel)
+                .get_volume(request)
+                .await?
+                .into_inner()
+                .volume
+                .unwrap_or_default())
+        })
+        && let Some(stalled) = volume.conditions.iter().find(|condition| condition.kind == "HostPathMissing")
+    {
+        summary += &format!("\nwarning: I/O is stalled: {}; {}", stalled.cause, stalled.remedy);
+    }
+    output::print_success(&summary)
 }
 
 /// Runs `ashlar volume recover`.
