@@ -7,7 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ashlar_control::gray_failure::{BUSY_DEVICE_RATE, BUSY_NODE_RATE, Measurements, Probe, ROUND_INTERVAL};
+use ashlar_control::gray_failure::{
+    BUSY_DEVICE_RATE, BUSY_NODE_RATE, LinkHistory, Measurements, Probe, ROUND_INTERVAL,
+};
 use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::report::STALE_AFTER;
 use ashlar_control::state::{Impairment, State};
@@ -47,6 +49,8 @@ struct Sample {
     /// Blocks per second of each attached device.
     device_rates: BTreeMap<DeviceId, u64>,
     suspicious: BTreeSet<Subject>,
+    /// Links whose session timed out. They are suspects at once, because the ensuing eviction ends the stalls.
+    timed_out: BTreeSet<Subject>,
 }
 
 fn micros(duration: Duration) -> u64 {
@@ -57,7 +61,7 @@ impl Sample {
     fn new(state: &State, cores: &[CoreActivity], elapsed: Duration, threshold: Duration) -> Self {
         let per_second = |count: u64| count.saturating_mul(1_000_000) / micros(elapsed).max(1);
         let mut sample = Self::default();
-        let Self { measurements, device_rates, suspicious } = &mut sample;
+        let Self { measurements, device_rates, suspicious, timed_out } = &mut sample;
         measurements.threshold_us = micros(threshold);
         if let Some(worst) = cores.iter().max_by_key(|core| core.scheduling_delay) {
             measurements.scheduling_delay_us = micros(worst.scheduling_delay);
@@ -76,9 +80,15 @@ impl Sample {
         }
         for (instance, session) in cores.iter().flat_map(|core| &core.sessions) {
             measurements.load += per_second(session.blocks);
-            if session.stalls >= STALLS_MIN && per_second(session.blocks) < BUSY_NODE_RATE {
+            let link = || {
                 let peer = state.nodes.iter().find(|(_, node)| node.instance.0 == *instance);
-                suspicious.extend(peer.map(|(id, _)| Subject::Link(*id)));
+                peer.map(|(id, _)| Subject::Link(*id))
+            };
+            if session.stalls >= STALLS_MIN && per_second(session.blocks) < BUSY_NODE_RATE {
+                suspicious.extend(link());
+            }
+            if session.has_timed_out {
+                timed_out.extend(link());
             }
         }
         measurements.load = measurements.load.max(device_rates.values().sum());
@@ -96,6 +106,7 @@ struct Monitor {
     /// All suspects since there last was none.
     seen: BTreeSet<Subject>,
     rounds_since_new_suspect: u32,
+    links: LinkHistory,
 }
 
 /// Measures the node forever. Latency below `threshold` is never slow.
@@ -146,9 +157,11 @@ impl Monitor {
                 .filter(|(_, age)| *age < STALE_AFTER)
                 .map(|(report, _)| &report.summary.measurements)
         };
-        let on_record = on_record(state, local, &sample);
+        let mut on_record = on_record(state, local, &sample);
+        on_record.extend(self.links.watched().map(Subject::Link));
+        let timed_out = std::mem::take(&mut sample.timed_out);
         let mut suspects = &(&self.suspicious & &sample.suspicious) | &self.confirmed;
-        suspects.extend(&on_record);
+        suspects.extend(on_record.iter().chain(&timed_out));
         self.suspicious = std::mem::take(&mut sample.suspicious);
         let is_due = self.is_comparison_due(&suspects, agent.platform().unix_time_s());
         // What is on record is probed in every round, to notice its recovery.
@@ -161,13 +174,16 @@ impl Monitor {
             let peers = ring.filter(|(id, node)| **id != local && !node.is_down).take(REFERENCE_LINKS);
             subjects.extend(peers.map(|(id, _)| Subject::Link(*id)));
         }
-        let measured = agent.probe(state, &subjects, sample).await;
+        let mut measured = agent.probe(state, &subjects, sample).await;
+        self.links.update(&mut measured, reported);
         let threshold_us = measured.threshold_us;
         suspects.retain(|subject| match subject {
             Subject::Node => measured.lacks_cpu(threshold_us),
             Subject::Device(id) => measured.devices.get(id).is_some_and(|probe| probe.is_poor(threshold_us)),
             Subject::Link(id) => measured.links.get(id).is_some_and(|probe| {
-                probe.is_poor(threshold_us.max(reported(*id).map_or(0, |peer| peer.threshold_us)))
+                // Only the peer's own probe can show that its large responses are dropped.
+                timed_out.contains(subject)
+                    || probe.is_poor(threshold_us.max(reported(*id).map_or(0, |peer| peer.threshold_us)))
             }),
         });
         self.confirmed = suspects;

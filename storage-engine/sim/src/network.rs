@@ -38,6 +38,8 @@ struct Inner {
     blocked: RefCell<BTreeSet<(Machine, Machine)>>,
     /// The percentage of messages that need a retransmission, by route.
     loss: RefCell<BTreeMap<(Machine, Machine), u64>>,
+    /// Routes that deliver no message with a payload.
+    payload_loss: RefCell<BTreeSet<(Machine, Machine)>>,
     /// The addresses of machines that have moved. Any other machine's address is its index.
     addresses: RefCell<BTreeMap<Machine, usize>>,
     listening: RefCell<BTreeMap<Machine, Rc<Incoming>>>,
@@ -87,6 +89,7 @@ impl Network {
             random: RefCell::new(simulation.random()),
             blocked: RefCell::default(),
             loss: RefCell::default(),
+            payload_loss: RefCell::default(),
             addresses: RefCell::default(),
             listening: RefCell::default(),
             connections: RefCell::default(),
@@ -118,6 +121,17 @@ impl Network {
     pub fn set_loss(&self, from: Machine, to: Machine, percent: u64) {
         self.0.simulation.note(format!("{percent}% loss from machine {from} to {to}"));
         self.0.loss.borrow_mut().insert((from, to), percent);
+    }
+
+    /// Starts or ends an MTU mismatch: a message with a payload from `from` to `to` blocks its connection.
+    pub fn set_payload_loss(&self, from: Machine, to: Machine, is_active: bool) {
+        self.0.simulation.note(format!("payload loss from machine {from} to {to}: {is_active}"));
+        if is_active {
+            self.0.payload_loss.borrow_mut().insert((from, to));
+        } else {
+            self.0.payload_loss.borrow_mut().remove(&(from, to));
+            self.for_each_connection(|_| {});
+        }
     }
 
     /// Draws the delay that packet loss adds to one message.
@@ -328,7 +342,9 @@ impl SimLink {
         if local.closed.get() {
             return Poll::Ready(Err(LinkError("the connection is closed".to_owned())));
         }
-        if network.is_open(remote.machine, local.machine) {
+        let is_too_large = network.payload_loss.borrow().contains(&(remote.machine, local.machine))
+            && local.inbox.borrow().front().is_some_and(|message| message.data.is_some());
+        if network.is_open(remote.machine, local.machine) && !is_too_large {
             let due = local.inbox.borrow().front().map(|message| message.at_ns);
             match due {
                 Some(at) if at <= network.simulation.now_ns() => {

@@ -6,8 +6,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use ashlar_io::{Buffer as _, Disk as _, World};
+use ashlar_replication::remote::drops_large_messages;
 use uuid::Uuid;
 
+use crate::core_allocator::ConnectionKey;
 use crate::data_core::{CoreId, CorePlatform};
 use crate::engine::{Device, Engine};
 use crate::platform::Platform;
@@ -80,15 +82,23 @@ impl<P: Platform> Engine<P> {
     }
 
     /// Probes a replication connection to the node at `address`. Returns `None` if that node does not respond at all,
-    /// which is not a gray failure.
+    /// which is not a gray failure. The rate is 0 if only small messages reach it.
     pub async fn probe_link(&self, address: SocketAddr) -> Option<ProbeResult> {
         let probe = self.platform.run_on(0, move |core| async move {
+            let identity = core.server().ok()?.0;
+            // Checked first, because on such a link the pings below would block a session that carries I/O.
+            let dialer = core.platform.dialer(address, ConnectionKey::new(identity.node, 0));
+            if drops_large_messages(core.world(), dialer, identity).await {
+                return Some(ProbeResult { latency: OPERATION_TIMEOUT, rate: 0 });
+            }
+            // The core may have stopped serving meanwhile.
             let session = core.session(core.server().ok()?.0, address);
             if !session.is_connected() {
                 until(core.world().sleep(OPERATION_TIMEOUT), session.ping()).await?.ok()?;
             }
-            measure::<P::Core>(core.world(), async |_| session.ping().await.ok()).await
+            let result = measure::<P::Core>(core.world(), async |_| session.ping().await.ok()).await;
+            result.filter(|result| result.rate > 0)
         });
-        probe.await.ok()?.filter(|result| result.rate > 0)
+        probe.await.ok()?
     }
 }

@@ -27,6 +27,8 @@ pub(crate) enum GrayFault {
     LossyInterface,
     /// Packets to this machine are lost.
     LossyLink(usize),
+    /// Large packets to all machines are dropped.
+    MtuMismatch,
     StateDisk(StateDisk),
 }
 
@@ -63,6 +65,11 @@ impl GrayFault {
                 Self::LossyInterface | Self::LossyLink(_) => {
                     for peer in peers.iter().filter(|peer| **peer != machine.index) {
                         cluster.network.set_loss(machine.index, *peer, loss);
+                    }
+                }
+                Self::MtuMismatch => {
+                    for peer in peers.iter().filter(|peer| **peer != machine.index) {
+                        cluster.network.set_payload_loss(machine.index, *peer, is_active);
                     }
                 }
                 Self::StateDisk(_) if !is_active => machine.state_disk.set(StateDisk::Healthy),

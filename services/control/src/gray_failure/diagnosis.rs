@@ -29,7 +29,8 @@ pub(crate) enum Verdict<Cause> {
 pub(crate) struct Diagnosis<'a> {
     state: &'a State,
     pub(crate) nodes: BTreeMap<NodeId, &'a Measurements>,
-    /// The better of the two directions of each probed link. Both measure a round trip.
+    /// The better of the two directions of each probed link. Both measure a round trip, but each sends large
+    /// messages only one way, so a blocked direction takes precedence.
     links: BTreeMap<[NodeId; 2], Probe>,
     /// The nodes that account for all poor links, each with its best poor link.
     culprits: BTreeMap<NodeId, (Impairment, Probe)>,
@@ -48,7 +49,7 @@ fn with_hysteresis(limit: u64, is_on_record: bool) -> u64 {
 }
 
 /// Returns the latency from which a probe that involves `node` is poor.
-fn latency_limit_us(node: &Measurements) -> u64 {
+pub(super) fn latency_limit_us(node: &Measurements) -> u64 {
     node.threshold_us.max(node.scheduling_delay_us.saturating_mul(SCHEDULING_FACTOR))
 }
 
@@ -61,7 +62,7 @@ impl<'a> Diagnosis<'a> {
         for (&from, node) in &nodes {
             for (&to, &probe) in node.links.iter().filter(|(to, _)| nodes.contains_key(to)) {
                 let best = links.entry([from.min(to), from.max(to)]).or_insert(probe);
-                if probe.rate > best.rate {
+                if probe.is_blocked() || probe.rate > best.rate && !best.is_blocked() {
                     *best = probe;
                 }
             }
@@ -129,7 +130,7 @@ impl<'a> Diagnosis<'a> {
         let Some(reference) = median(self.links_without(id).map(|link| link.rate)) else {
             return Verdict::Unknown;
         };
-        let is_busy = node.load >= BUSY_NODE_RATE.min(reference / 2);
+        let is_busy = !probe.is_blocked() && node.load >= BUSY_NODE_RATE.min(reference / 2);
         let is_minority = self.culprits.len() * 2 < self.nodes.len();
         if is_minority && !is_busy && self.is_far_below(probe.rate, reference, self.state.is_impaired(id)) {
             Verdict::Slow(cause)

@@ -7,16 +7,19 @@
 //! | step | where |
 //! |---|---|
 //! | sample counters, run probes, report [`Measurements`] | the agent's `gray_monitor` |
+//! | find links that stay poor, whatever their peers do | [`LinkHistory`] |
 //! | compare one round of measurements | `diagnosis` |
 //! | apply hysteresis and commit the result | `reconcile::impairments` |
 //! | move primaries and the leadership | `reconcile::failover`, `reconcile::impairments` |
 //! | take replicas out of the I/O path | the agent's `slow_replicas` |
 
 pub(crate) mod diagnosis;
+mod link_history;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+pub use link_history::LinkHistory;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{DeviceId, NodeId};
@@ -49,6 +52,11 @@ impl Probe {
     pub fn is_poor(self, threshold_us: u64) -> bool {
         self.latency_us >= threshold_us && self.rate < BUSY_DEVICE_RATE
     }
+
+    /// Returns whether a link passes small messages but no large ones. No load explains that.
+    pub(crate) fn is_blocked(self) -> bool {
+        self.rate == 0
+    }
 }
 
 /// What a node has measured in its latest round.
@@ -71,6 +79,9 @@ pub struct Measurements {
     pub devices: BTreeMap<DeviceId, Probe>,
     /// The links that were probed, by remote node.
     pub links: BTreeMap<NodeId, Probe>,
+    /// The remote nodes of the links that have been poor for many rounds, with or without a culprit.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub poor_links: BTreeSet<NodeId>,
     /// Why the state directory cannot be relied on.
     pub state_disk_error: Option<String>,
 }

@@ -1,11 +1,17 @@
 //! Conditions for gray failures (CONTROL C19).
 
+use std::collections::BTreeSet;
+
 use super::{Condition, Kind, Object};
 use crate::ClusterView;
+use crate::ids::NodeId;
 use crate::state::Impairment;
 
-const NETWORK_REMEDY: &str = "check interfaces, cables and switches for errors and drops; if the latency is expected, \
-    raise `cluster.slow_threshold_ms` on the node";
+const NETWORK_REMEDY: &str = "check interfaces, cables and switches for errors and drops, and that their MTUs \
+    match; if the latency is expected, raise `cluster.slow_threshold_ms` on the node";
+
+/// Maximum number of links that one condition names. A faulty switch affects all of them.
+const NAMED_LINKS_MAX: usize = 6;
 
 pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     let state = view.state;
@@ -32,6 +38,7 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             Some(Impairment::StateDisk) | None => {}
         }
     }
+    found.extend(unattributed_links(view));
     // The last report is used even if it is stale, because the error may since have halted the node's member.
     for (&id, node) in &state.nodes {
         if let Some((report, _)) = view.reports.latest(id)
@@ -52,4 +59,33 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             "check the device and its I/O limits, or replace it; put slower models in a pool class of their own",
         ));
     }
+}
+
+/// Returns a condition for the links that stay poor, except those that the impairment of a node accounts for.
+fn unattributed_links(view: ClusterView<'_>) -> Option<Condition> {
+    let state = view.state;
+    let is_explained_by = |node: NodeId, peer: NodeId| {
+        !view.is_live(node)
+            || state.impairment(node).is_some_and(|impairment| match impairment {
+                Impairment::CpuStarved | Impairment::Network => true,
+                Impairment::Link(other) => other == peer,
+                Impairment::StateDisk => false,
+            })
+    };
+    let mut links = BTreeSet::new();
+    for (from, report) in state.nodes.keys().filter_map(|id| Some((*id, view.report(*id)?))) {
+        for &to in &report.summary.measurements.poor_links {
+            if !is_explained_by(from, to) && !is_explained_by(to, from) {
+                links.insert([from.min(to), from.max(to)]);
+            }
+        }
+    }
+    let describe =
+        |[a, b]: &[NodeId; 2]| format!("between {} and {}", state.node_name(*a), state.node_name(*b));
+    let mut names: Vec<_> = links.iter().take(NAMED_LINKS_MAX).map(describe).collect();
+    if links.len() > names.len() {
+        names.push(format!("and {} more", links.len() - names.len()));
+    }
+    let cause = format!("links are slow or lossy, and no single node can be avoided: {}", names.join(", "));
+    (!links.is_empty()).then(|| Kind::NetworkSlow.on(Object::Cluster, cause, NETWORK_REMEDY))
 }

@@ -99,7 +99,8 @@ kinds! {
     DeviceSlow: Warning,
     /// A node is starved of CPU time. It is avoided as primary and as replica.
     NodeSlow: Warning,
-    /// One or more links of a node are much slower than other links, or lose packets. They are avoided.
+    /// Links between nodes are slow, lose packets or drop large packets. They are avoided if other links are much
+    /// faster. Otherwise the condition is on the cluster.
     NetworkSlow: Warning,
     /// A node's state directory is full or cannot be written. The node is avoided as primary.
     StateDiskFull: Warning,

@@ -129,6 +129,22 @@ fn volume_with_a_slow_in_sync_replica_is_not_healthy() {
 }
 
 #[test]
+fn poor_links_without_a_culprit_are_a_warning_on_the_cluster() {
+    let mut seen = healthy();
+    for (node, peer) in [(1, 3), (3, 1), (2, 3)] {
+        report(&mut seen, node, |report| report.summary.measurements.poor_links = nodes([peer]));
+    }
+    expect(&seen, VolumeHealth::Healthy, &["avoided: between n1 and n3, between n2 and n3"]);
+    let mut impair = |impairment| {
+        seen.state.nodes.get_mut(&NodeId(id(3))).expect("node exists").impairment = Some(impairment);
+        seen.clone()
+    };
+    let expected = ["avoided: between n2 and n3", "NetworkSlow node n3"];
+    expect(&impair(Impairment::Link(NodeId(id(1)))), VolumeHealth::Healthy, &expected);
+    expect(&impair(Impairment::Network), VolumeHealth::Healthy, &["NetworkSlow node n3"]);
+}
+
+#[test]
 fn failing_and_stalled_io_is_not_healthy() {
     let mut seen = healthy();
     symptom(&mut seen, |symptoms| {

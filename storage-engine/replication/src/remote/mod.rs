@@ -21,6 +21,7 @@ mod cross_core;
 mod fenced_peer;
 mod fencing;
 mod message;
+mod mtu_check;
 mod node_peer;
 mod peer;
 mod route;
@@ -29,6 +30,7 @@ mod session;
 
 pub use fenced_peer::FencedPeer;
 pub use fencing::{LEASE, TakeoverLedger, TakeoverRecord};
+pub use mtu_check::drops_large_messages;
 pub use node_peer::NodePeer;
 pub use peer::{RemotePeer, fence};
 pub use server::{Identity, ReplicaServer, ServerNode, ShardLocation};

@@ -42,6 +42,8 @@ pub struct SessionActivity {
     pub blocks: u64,
     /// Number of samples that found a call taking 10 ms or more. A session in use takes up to eight per second.
     pub stalls: u32,
+    /// Whether the connection was closed because a lease renewal got no response.
+    pub has_timed_out: bool,
 }
 
 /// A session from one local core to one remote core. Reconnects automatically until closed.
@@ -66,6 +68,7 @@ pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
     payload_bytes: Cell<usize>,
     pings: Cell<usize>,
     stalls: Cell<u32>,
+    has_timed_out: Cell<bool>,
     is_closed: Cell<bool>,
     closed: Notify,
 }
@@ -88,6 +91,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             payload_bytes: Cell::default(),
             pings: Cell::default(),
             stalls: Cell::default(),
+            has_timed_out: Cell::default(),
             is_closed: Cell::default(),
             closed: Notify::new(),
         });
@@ -137,7 +141,11 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     /// Returns the traffic since the previous call.
     pub fn take_activity(&self) -> SessionActivity {
         let blocks = (self.payload_bytes.take() / BLOCK_BYTES).saturating_sub(self.pings.take());
-        SessionActivity { blocks: blocks as u64, stalls: self.stalls.take() }
+        SessionActivity {
+            blocks: blocks as u64,
+            stalls: self.stalls.take(),
+            has_timed_out: self.has_timed_out.take(),
+        }
     }
 
     #[inline]
@@ -316,6 +324,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             let stalled_at = self.world.now() + STALL_TIME;
             if let Either::Right(_) = select(pin!(self.renew()), pin!(self.world.sleep(RENEW_TIMEOUT))).await
             {
+                self.has_timed_out.set(true);
                 link.close();
             }
             self.stalls.update(|stalls| stalls.saturating_add((self.world.now() >= stalled_at).into()));

@@ -182,6 +182,16 @@ fn late_response_does_not_complete_the_next_call_in_its_slot() {
     });
 }
 
+#[test]
+fn unanswered_renewal_is_reported_once() {
+    run(async |Fixture { listener, session, .. }| {
+        assert!(!session.take_activity().has_timed_out);
+        let _reconnected = listener.accept().await;
+        assert!(session.take_activity().has_timed_out);
+        assert!(!session.take_activity().has_timed_out);
+    });
+}
+
 /// Local replicas pay for this size too, because [`super::NodePeer`] has one future for both.
 #[test]
 fn write_future_is_small() {

@@ -106,6 +106,24 @@ fn lease_starts_when_request_is_sent() {
     });
 }
 
+#[test]
+fn mtu_check_tells_dropped_payloads_from_a_partition_and_spares_other_sessions() {
+    simulate(Bugs::NONE, async |local: SimWorld| {
+        let network = Network::new(local.simulation());
+        let accepted = start_server(&local, &network);
+        let session = Session::new(local.clone(), network.dialer(0, &local, 1), (identity(1), 0));
+        session.renew().await.expect("renew lease");
+        let check = || super::drops_large_messages(&local, network.dialer(0, &local, 1), identity(1));
+        assert!(!check().await, "the link is healthy");
+        network.set_payload_loss(0, 1, true);
+        assert!(check().await);
+        session.renew().await.expect("renew lease after the checks");
+        assert_eq!(accepted.get(), 3, "the session has not reconnected");
+        network.partition(0, 1);
+        assert!(!check().await, "small messages are lost too");
+    });
+}
+
 /// Nodes can have different core counts, so several cores may connect to the same remote core.
 #[test]
 fn sessions_from_different_cores_coexist() {

@@ -103,6 +103,8 @@ pub(super) async fn remote_replica_uses_32_cores(h: &Harness) {
     ensure_spread(h, node, 32).await;
     let mut cores = process(h, node).platform.connection_cores.take();
     cores.sort_unstable();
+    // A link probe opens another connection.
+    cores.dedup();
     h.ensure(cores.iter().copied().eq(0..32), &format!("connections are on cores {cores:?} (M5)")).await;
 }
 

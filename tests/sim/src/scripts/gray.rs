@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ashlar_control::health::{Kind, Object};
 use ashlar_control::state::Impairment;
 use ashlar_io::World;
 
@@ -9,6 +10,7 @@ use crate::database::StateDisk;
 use crate::faults::shut_down;
 use crate::gray_faults::GrayFault;
 use crate::harness::Harness;
+use crate::health::conditions;
 
 /// Time within which a gray failure must be routed around.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -165,6 +167,36 @@ pub(super) async fn lossy_link(h: &Harness) {
         is_avoided(primary, other) || is_avoided(other, primary)
     });
     h.with_fault(GrayFault::LossyLink(other), &[primary], body).await;
+}
+
+/// All links lose packets, so there is a warning but no culprit.
+pub(super) async fn all_links_lossy(h: &Harness) {
+    let has_warning = || {
+        let found =
+            h.cluster.machine(0).process().and_then(|process| conditions(&process)).unwrap_or_default();
+        found.iter().any(|found| found.kind == Kind::NetworkSlow && found.object == Object::Cluster)
+    };
+    let body = async {
+        h.wait("the warning", has_warning).await;
+        h.ensure((0..3).all(|node| h.impairment(node).is_none()), "a node is no worse than its peers").await;
+    };
+    h.with_fault(GrayFault::LossyInterface, &[0, 1, 2], body).await;
+}
+
+/// The primary's large packets are dropped. It is named, but keeps the volume, because its data cannot be copied.
+pub(super) async fn primary_drops_large_packets(h: &Harness) {
+    let (primary, world) = (h.primary().await, &h.cluster.world);
+    h.write(primary, 0).await;
+    let body = async {
+        let deadline = world.now() + DEADLINE;
+        h.write(primary, 0).await;
+        h.wait("the impairment", || h.impairment(primary) == Some(Impairment::Network)).await;
+        h.ensure(world.now() < deadline, "the detection took too long").await;
+        h.sleep_ms(5_000).await;
+        h.ensure(h.serving() == Some(primary), "the primary left the only in-sync replica").await;
+        h.read(primary, 0).await;
+    };
+    h.with_fault(GrayFault::MtuMismatch, &[primary], body).await;
 }
 
 /// The primary and leader cannot write its metadata, and then the next primary stops.

@@ -132,6 +132,8 @@ scripts! {
     gray::starved_leader_waits_longer: Setup { replicas: 3, ..PAIR },
     gray::lossy_interface: BUSY_TRIPLE,
     gray::lossy_link: BUSY_PAIR,
+    gray::all_links_lossy: BUSY_TRIPLE,
+    gray::primary_drops_large_packets: Setup { replicas: 3, ..PAIR },
     gray::full_state_disk: BUSY_TRIPLE,
     resync::crash_during_resync: FIVE_NODES,
     resync::flapping_replica: BUSY_TRIPLE,

@@ -76,6 +76,24 @@ fn poor_links_are_attributed_to_their_common_node_unless_it_is_busy() {
 }
 
 #[test]
+fn link_that_is_blocked_in_one_direction_is_poor_whatever_the_load() {
+    let with = |probe: Probe, routes: &[[u128; 2]]| {
+        commands(|number, node| {
+            node.load = 30_000 * u64::from(probe.is_blocked());
+            node.links.extend(
+                routes.iter().filter(|[from, _]| *from == number).map(|[_, to]| (NodeId(id(*to)), probe)),
+            );
+        })
+    };
+    let blocked = Probe { latency_us: 1_000_000, rate: 0 };
+    assert_eq!(with(blocked, &[[2, 1], [2, 3]]), impaired(2, Impairment::Network));
+    assert_eq!(with(blocked, &[[1, 2], [3, 2]]), impaired(2, Impairment::Network));
+    assert_eq!(with(blocked, &[[1, 2]]), impaired(2, Impairment::Link(NodeId(id(1)))));
+    assert_eq!(with(blocked, &[[1, 2], [2, 3], [3, 1]]), []);
+    assert_eq!(with(SLOW, &[[2, 1], [2, 3]]), []);
+}
+
+#[test]
 fn late_node_is_starved_unless_it_is_busy_or_its_peers_stall_too() {
     let with = |late_nodes, cpu_percent, links: &[[u128; 2]]| {
         commands(|number, node| {
