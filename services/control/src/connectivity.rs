@@ -6,6 +6,7 @@ use std::fmt;
 use ashlar_nvme::{connect_command, redact_host_nqn};
 
 use crate::ids::{NodeId, VolumeId};
+use crate::report::BlackHole;
 use crate::state::{HostPath, PathState, SchedulingState, Volume, VolumePaths, subsystem};
 use crate::{Bug, ClusterView};
 
@@ -65,6 +66,14 @@ impl Host<'_> {
         self.connections().next().is_some()
     }
 
+    /// Treats the selected paths as disconnected, unless the host has no other connection.
+    fn avoid(&mut self, is_avoided: impl Fn(NodeId) -> bool) {
+        if self.connections().any(|(node, _)| !is_avoided(node)) {
+            let avoided = self.paths.iter_mut().filter(|(node, _)| is_avoided(**node));
+            avoided.for_each(|(_, path)| path.state = PathState::Disconnected);
+        }
+    }
+
     fn reaches(&self, node: NodeId) -> bool {
         self.reached_within(node, 0)
     }
@@ -110,7 +119,9 @@ impl<'a> Connectivity<'a> {
         let hosts = state.host_paths(id, volume).map(|(nqn, paths)| {
             let mut paths = paths.clone();
             paths.retain(|node, _| is_included(*node) && state.bug != Some(Bug::IgnoreHostPaths));
-            Host { nqn, paths, now_ms: view.now_ms }
+            let mut host = Host { nqn, paths, now_ms: view.now_ms };
+            host.avoid(|node| view.black_hole(id, nqn, node).is_some());
+            host
         });
         Self { view, id, volume, record: state.paths.get(&id), hosts: hosts.collect() }
     }
@@ -211,6 +222,11 @@ impl ClusterView<'_> {
                 .nodes
                 .get(&id)
                 .is_some_and(|node| !node.is_stopping && node.scheduling != SchedulingState::ForceDraining)
+    }
+
+    /// Returns the direction in which `node` reports that a host's path to a volume drops data.
+    pub(crate) fn black_hole(&self, id: VolumeId, host: &str, node: NodeId) -> Option<BlackHole> {
+        self.report(node)?.volumes.get(&id)?.black_holes.get(host).copied()
     }
 
     /// Returns the missing path of each host that is connected to a volume, but not to its primary.

@@ -6,10 +6,10 @@ use crate::fixture::{cluster, id, nodes, set_scheduling};
 use crate::ids::{DeviceId, DiskId, Instance, PoolId, ReplicaId};
 use crate::reconcile::drain::DrainProgress;
 use crate::reconcile::failover::NO_CANDIDATE;
-use crate::report::{NodeReport, VolumeSymptoms};
+use crate::report::{BlackHole, NodeReport, VolumeSymptoms};
 use crate::state::{
-    ControlMember, Credential, CredentialRole, FailureKey, Impairment, Primary, Replica, SchedulingState,
-    Volume,
+    ControlMember, Credential, CredentialRole, FailureKey, HostPath, Impairment, PathState, Primary, Replica,
+    SchedulingState, Volume,
 };
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
@@ -161,6 +161,28 @@ fn failing_and_stalled_io_is_not_healthy() {
         VolumeHealth::Unavailable,
         &["pool n2/p2 does not respond", "VolumeIoErrors", "VolumeDataLost"],
     );
+}
+
+#[test]
+fn black_hole_names_the_host_and_the_node() {
+    let black_hole = |node, state| {
+        let mut seen = healthy();
+        volume(&mut seen).hosts.insert("a".to_owned());
+        let paths = [1, 2].map(|node| (NodeId(id(node)), HostPath { state, since_ms: 0 }));
+        seen.state.paths.get_or_default(VOLUME).hosts.insert("a".to_owned(), paths.into());
+        seen.now_ms = 10_000;
+        report(&mut seen, node, |report| {
+            report.update_volume(VOLUME, |volume| {
+                volume.black_holes = [("a".into(), BlackHole::ToHost)].into()
+            });
+        });
+        seen
+    };
+    let expected = ["HostPathMissing volume v1: data from node n1 to host a was not delivered"];
+    expect(&black_hole(1, PathState::Connected), VolumeHealth::Degraded, &expected);
+    let expected = ["HostPathUnreliable volume v1: data from node n2 to host a was not delivered"];
+    expect(&black_hole(2, PathState::Connected), VolumeHealth::Healthy, &expected);
+    expect(&black_hole(1, PathState::Disconnected), VolumeHealth::Healthy, &[]);
 }
 
 #[test]
