@@ -20,6 +20,22 @@ import {
 
 const STATUS = clusterView('ashlar_health_status');
 
+// Unhealthy volumes according to their primaries.
+const REPORTED = withName(
+  'topk(100, max by (volume, health) (ashlar_volume_health{health!="healthy"})' +
+    ' * on (volume) group_left max by (volume) (ashlar_volume_resync_remaining_bytes))',
+);
+
+// Volumes with a condition that does not depend on a report from the primary. The data left to resync is unknown.
+function unreported(kind, health) {
+  const found = clusterView(`ashlar_health_condition{kind="${kind}"}`, 'object');
+  const named = `label_replace(${found}, "name", "$1", "object", "volume (.+)")`;
+  return `NaN * label_replace(${named}, "health", "${health}", "", "")`;
+}
+
+// Leaves a gap while a node is not scraped, because a sum over the other nodes would look like a change in usage.
+const ifAllScraped = (expression) => `${expression} unless on () ${UP} == 0`;
+
 export default board('cluster', 'Cluster', 'Overview of cluster health, performance and capacity.', ['cluster'], {
   Health: [
     statPanel({
@@ -31,7 +47,6 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
       },
       colors: { ...WARNING, 2: 'red' },
       texts: ['ok', 'warning', 'critical', 'all nodes down'],
-      span: 8,
     }),
     statPanel({
       title: 'Quorum',
@@ -46,7 +61,7 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
       description: 'Nodes that the cluster cannot reach or, if there are none, that Prometheus cannot scrape.',
       unit: 'short',
       queries: { nodes: `(${conditions('NodeDown')}) > 0 or sum(1 - ${UP}) > 0 or ${conditions('NodeDown')}` },
-      colors: CRITICAL,
+      colors: WARNING,
     }),
     statPanel({
       title: 'Unavailable volumes',
@@ -74,7 +89,7 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
       description: 'Replicated volumes that are down to one in-sync replica and are not resyncing.',
       unit: 'short',
       queries: { count: conditions('VolumeNoRedundancy') },
-      colors: CRITICAL,
+      colors: WARNING,
     }),
     statPanel({
       title: 'Degraded volumes',
@@ -88,7 +103,7 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
       description: 'Missing or damaged devices. See the "Devices and pools" dashboard.',
       unit: 'short',
       queries: { count: conditions('DeviceMissing', 'DeviceDamaged') },
-      colors: CRITICAL,
+      colors: WARNING,
     }),
     statPanel({
       title: 'Slow devices and nodes',
@@ -98,10 +113,17 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
       colors: WARNING,
     }),
     statPanel({
-      title: 'Full pools',
-      description: 'Pools with less than 10% of free space.',
+      title: 'Nearly full pools',
+      description: 'Pools with less than 10% of free space, including full ones.',
       unit: 'short',
       queries: { count: conditions('PoolNearFull', 'PoolFull') },
+      colors: WARNING,
+    }),
+    statPanel({
+      title: 'Full pools',
+      description: 'Pools with less than 3% of free space, which their volumes can exhaust.',
+      unit: 'short',
+      queries: { count: conditions('PoolFull') },
       colors: CRITICAL,
     }),
     tablePanel({
@@ -120,13 +142,14 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
     }),
     tablePanel({
       title: 'Unhealthy volumes',
-      description: 'Up to 100 unhealthy volumes with the most data left to resync.',
+      description: 'The 100 unhealthy volumes with the most data left to resync, and up to 100 unavailable ones.',
       unit: 'bytes',
       queries: {
-        remaining: withName(
-          'topk(100, max by (volume, health) (ashlar_volume_health{health!="healthy"})' +
-            ' * on (volume) group_left max by (volume) (ashlar_volume_resync_remaining_bytes))',
-        ),
+        remaining: [
+          REPORTED,
+          unreported('VolumeUnavailable', 'unavailable'),
+          unreported('VolumeStatusUnknown', 'unknown'),
+        ].join(' or on (name) '),
       },
       columns: { name: 'Volume', health: 'Health', Value: 'Resync remaining' },
     }),
@@ -191,18 +214,21 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
   Capacity: [
     graphPanel({
       title: 'Used capacity',
-      description: 'Share of total device space that holds data.',
+      description: 'Share of total device space that holds data. Not shown while a node cannot be scraped.',
       unit: 'percentunit',
-      queries: { used: 'sum(ashlar_device_space_bytes{state="used"}) / sum(ashlar_device_space_bytes)' },
+      queries: { used: ifAllScraped('sum(ashlar_device_space_bytes{state="used"}) / sum(ashlar_device_space_bytes)') },
       span: 12,
     }),
     graphPanel({
       title: 'Provisioned capacity',
-      description: 'Share of pool capacity that is provisioned. Only overcommitted pools can exceed 100%.',
+      description:
+        'Share of pool capacity that is provisioned. Only overcommitted pools can exceed 100%.' +
+        ' Not shown while a node cannot be scraped.',
       unit: 'percentunit',
       queries: {
-        provisioned:
+        provisioned: ifAllScraped(
           'sum(ashlar_pool_space_bytes{state="provisioned"}) / sum(ashlar_pool_space_bytes{state="capacity"})',
+        ),
       },
       span: 12,
     }),

@@ -21,7 +21,9 @@ export default board(
         description: 'Additional voters that can fail without loss of quorum.',
         unit: 'short',
         queries: { members: 'max(ashlar_control_tolerated_failures)' },
-        colors: { 0: 'red', 1: 'green' },
+        colors: { 0: 'yellow', 1: 'green' },
+        // Only the leader exports the metric.
+        scope: ['cluster'],
       }),
       statPanel({
         title: 'Voters',

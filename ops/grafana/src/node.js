@@ -1,6 +1,6 @@
 // CPU usage, queues and latency by node, core and stage.
 
-import { CRITICAL, UP, board, graphPanel, statPanel, quantile, top } from './panels.js';
+import { UP, WARNING, board, graphPanel, statPanel, quantile, top } from './panels.js';
 
 export default board(
   'node',
@@ -14,7 +14,7 @@ export default board(
         description: 'Nodes that Prometheus cannot scrape. The other panels cover only the remaining nodes.',
         unit: 'short',
         queries: { nodes: `sum(1 - ${UP})` },
-        colors: CRITICAL,
+        colors: WARNING,
       }),
       statPanel({
         title: 'Versions',

@@ -63,12 +63,13 @@ const link = ([name, url]) => new dashboard.DashboardLinkBuilder(name).url(url);
 // Data link from a series to its volume dashboard.
 export const TO_VOLUME = ['Volume', '/d/ashlar-volume?${cluster:queryparam}&var-volume=${__field.labels.volume}'];
 
-function panel(builder, { title, description, unit, queries, links = [], span, height }, variables) {
+// `scope` lists the variables that filter the panel, if not all of the dashboard's do.
+function panel(builder, { title, description, unit, queries, links = [], span, height, scope }, variables) {
   builder.title(title).description(description).unit(unit).datasource(DATASOURCE).span(span).height(height);
   const isGraph = builder instanceof timeseries.PanelBuilder;
   for (const [index, [legend, expression]] of Object.entries(queries).entries()) {
     const named = legend.includes('{{node_name}}') ? withNodeName(expression) : expression;
-    const query = new prometheus.DataqueryBuilder().expr(scoped(named, variables)).legendFormat(legend);
+    const query = new prometheus.DataqueryBuilder().expr(scoped(named, scope ?? variables)).legendFormat(legend);
     query.refId(String.fromCharCode(65 + index));
     // Show exemplars that link to traces of slow writes.
     if (expression.includes('ashlar_volume_latency')) query.exemplar(true);
@@ -95,15 +96,17 @@ export const graphPanel = (options) => (variables) => {
 export const CRITICAL = { 0: 'green', 1: 'red' };
 export const WARNING = { 0: 'green', 1: 'yellow' };
 
-// Single-value panel. `colors` maps lower bounds to colors, and `texts` names the values from 0. Grafana draws missing
+// Single-value panel. `colors` maps lower bounds to colors, and `texts` maps values to names. Grafana draws missing
 // data in the color of the base threshold, which is therefore reserved for it.
 export const statPanel =
   ({ colors = { 0: 'blue' }, texts, none = 'unknown', ...options }) =>
   (variables) => {
     const steps = Object.entries(colors).map(([value, color]) => ({ value: Number(value), color }));
+    steps.sort((a, b) => a.value - b.value);
     const thresholds = new dashboard.ThresholdsConfigBuilder().mode('absolute');
     const result = panel(new stat.PanelBuilder(), { span: 4, height: 4, ...options }, variables);
-    if (texts) result.mappings([{ type: 'value', options: { ...texts.map((text) => ({ text })) } }]);
+    const names = Object.entries(texts ?? {}).map(([value, text]) => [value, { text }]);
+    if (texts) result.mappings([{ type: 'value', options: Object.fromEntries(names) }]);
     return result
       .thresholds(thresholds.steps([{ value: null, color: 'orange' }, ...steps]))
       .reduceOptions(new common.ReduceDataOptionsBuilder().calcs(['lastNotNull']))
@@ -118,6 +121,7 @@ export const tablePanel =
     const result = panel(new table.PanelBuilder(), { span: 12, height: 8, ...options }, variables);
     return result
       .noValue('none reported')
+      .mappings([{ type: 'special', options: { match: 'nan', result: { text: 'unknown' } } }])
       .withTransformation({ id: 'merge', options: {} })
       .withTransformation({ id: 'filterFieldsByName', options: { include: { names: Object.keys(columns) } } })
       .withTransformation({ id: 'organize', options: { renameByName: columns } });

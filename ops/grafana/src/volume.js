@@ -10,9 +10,11 @@ const latency = (operation) => ({
 const HEALTHS = ['healthy', 'resyncing', 'degraded', 'unknown', 'unavailable'];
 const RESYNC_RATE = '(max(ashlar_volume_resync_bytes_per_second) > 0)';
 
-// A degraded volume without a running resync has no estimate, rather than one of zero.
-const orZeroIfHealthy = (estimate) => `${estimate} > 0 or 0 * max(ashlar_volume_health{health="healthy"})`;
-const RESYNC = { colors: WARNING, none: 'no resync' };
+// A degraded volume without a running resync has the value -1, which differs from both zero and missing data.
+const orResyncState = (estimate) =>
+  `${estimate} > 0 or 0 * max(ashlar_volume_health{health="healthy"})` +
+  ' or -max(ashlar_volume_health{health=~"degraded|unavailable"})';
+const RESYNC = { colors: { ...WARNING, '-1': 'yellow' }, texts: { '-1': 'no resync' } };
 
 export default board(
   'volume',
@@ -46,14 +48,14 @@ export default board(
         title: 'Resync remaining',
         description: 'Estimated data left to resync.',
         unit: 'bytes',
-        queries: { remaining: orZeroIfHealthy('max(ashlar_volume_resync_remaining_bytes)') },
+        queries: { remaining: orResyncState('max(ashlar_volume_resync_remaining_bytes)') },
         ...RESYNC,
       }),
       statPanel({
         title: 'Resync ETA',
         description: 'Estimated time until all running resyncs complete.',
         unit: 's',
-        queries: { remaining: orZeroIfHealthy(`ceil(max(ashlar_volume_resync_remaining_bytes) / ${RESYNC_RATE})`) },
+        queries: { remaining: orResyncState(`ceil(max(ashlar_volume_resync_remaining_bytes) / ${RESYNC_RATE})`) },
         ...RESYNC,
       }),
       statPanel({

@@ -75,6 +75,7 @@ function expected() {
   const sum = (list, key) => list.reduce((total, item) => total + item[key], 0);
   const used = (list) => sum(list, 'used_bytes') / (sum(list, 'used_bytes') + sum(list, 'free_bytes'));
   const pools = nodes.flatMap(({ pools }) => pools);
+  const ifAllUp = (share) => (nodes.length === NODES.length ? [share] : []);
   return {
     'cluster: Unavailable volumes': [volumes.length - served.length],
     'cluster: Unreachable nodes': [NODES.length - nodes.length],
@@ -83,8 +84,8 @@ function expected() {
     ],
     'cluster: Degraded volumes': [served.filter(({ health }) => health !== 'VOLUME_HEALTH_HEALTHY').length],
     'cluster: Failed devices': [devices.length - working.length],
-    'cluster: Used capacity': [used(working)],
-    'cluster: Provisioned capacity': [sum(pools, 'provisioned_bytes') / sum(pools, 'capacity_bytes')],
+    'cluster: Used capacity': ifAllUp(used(working)),
+    'cluster: Provisioned capacity': ifAllUp(sum(pools, 'provisioned_bytes') / sum(pools, 'capacity_bytes')),
     'node: Nodes down': [NODES.length - nodes.length],
     'node: Volumes served': [served.length],
     'volume: In-sync replicas': [inSync(db), db.replica_count],
@@ -295,7 +296,8 @@ test('with 1,000 volumes, panels show at most 500 series and none has gaps', asy
     }
   }
   assert.equal(lengths['ashlar-cluster, Busiest volumes'], 10);
-  assert.equal(lengths['ashlar-cluster, Unhealthy volumes'], 100);
+  // The volume `scratch` is listed in addition if it was still unavailable.
+  assert.ok([100, 101].includes(lengths['ashlar-cluster, Unhealthy volumes']));
 });
 
 test('no cluster status panel is green without a quorum', async () => {
@@ -314,6 +316,11 @@ test('no cluster status panel is green without a quorum', async () => {
   try {
     signal(replicaNodes, 'SIGSTOP');
     await show({ Health: 2, Quorum: 2, 'Unreachable nodes': 2, 'Unavailable volumes': 2 });
+    await eventually('the unavailable volumes are listed', async () => {
+      const rows = (await panelSamples('cluster', 'Unhealthy volumes')).map(({ metric }) => metric.name);
+      assert.deepEqual(rows.sort(), ['db', 'scratch']);
+      return true;
+    });
     signal([idle], 'SIGSTOP');
     await show({ Health: 3, 'Unreachable nodes': 3 });
   } finally {
@@ -353,6 +360,13 @@ test('runbook commands work', () => {
     // No data is lost in this cluster, so recovery must be rejected.
     if (verbs.trim() === 'volume recover')
       assert.throws(execute, /the latest data is still available on reachable nodes/);
-    else execute();
+    // The check fails if it finds a condition, which depends on the commands before it.
+    else if (verbs.trim() === 'cluster check') {
+      try {
+        execute();
+      } catch (error) {
+        assert.match(error.message, /\d+ problems? found/);
+      }
+    } else execute();
   }
 });

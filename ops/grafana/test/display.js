@@ -2,8 +2,9 @@
 
 import { BOARDS } from '../src/boards.js';
 
-// Substitutes dashboard variables. Variables not in `names` match everything.
-export const substitute = (expression, names) => expression.replaceAll(/\$(\w+)/g, (_, name) => names[name] ?? '.+');
+// Substitutes dashboard variables. Variables not in `names` match everything. `$1` is a capture group.
+export const substitute = (expression, names) =>
+  expression.replaceAll(/\$([a-z_]\w*)/g, (_, name) => names[name] ?? '.+');
 
 // All panels by "dashboard: title".
 export const PANELS = Object.fromEntries(

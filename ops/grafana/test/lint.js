@@ -67,7 +67,7 @@ export function problems(board, uids) {
   const panels = board.panels.filter(({ type }) => type !== 'row');
   if (new Set(board.panels.map(({ id }) => id)).size < board.panels.length)
     found.push(`${board.uid}: duplicate panel ID`);
-  for (const [, name] of JSON.stringify(board).matchAll(/\$\{?(\w+)/g)) {
+  for (const [, name] of JSON.stringify(board).matchAll(/\$\{?([a-zA-Z_]\w*)/g)) {
     if (!variables.includes(name)) found.push(`${board.uid}: unknown variable ${name}`);
   }
   for (const [, uid] of JSON.stringify(board).matchAll(/"\/d\/([\w-]+)/g)) {

@@ -1,4 +1,4 @@
-// Checks the value and the color of every status panel in six situations, using Prometheus's query engine.
+// Checks the value and the color of every status panel in several situations, using Prometheus's query engine.
 
 import assert from 'node:assert/strict';
 import { readFileSync, writeFileSync } from 'node:fs';
@@ -19,38 +19,40 @@ const SITUATIONS = {
   'all down': { down: NODES },
   'slow device': { found: { DeviceSlow: 1, VolumeNoRedundancy: 1 } },
   'full pool': { found: { PoolFull: 1, VolumeIoErrors: 1 } },
+  'missing device and nearly full pool': { found: { DeviceMissing: 1, PoolNearFull: 1 } },
 };
 
 // One cell per situation: the value of each query, or - for no data, and the initial of the color.
 const EXPECTED = `
-cluster: Health                     | 0 g   | 1 y   | 2 r   | 3 r | 1 y   | 2 r
-cluster: Quorum                     | 0 g   | 1 y   | 2 r   | - o | 0 g   | 0 g
-cluster: Unreachable nodes          | 0 g   | 1 r   | 2 r   | 3 r | 0 g   | 0 g
-cluster: Unavailable volumes        | 0 g   | 0 g   | 1 r   | - o | 0 g   | 0 g
-cluster: Volumes with I/O errors    | 0 g   | 0 g   | - o   | - o | 0 g   | 1 r
-cluster: Volumes with data loss     | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g
-cluster: Volumes without redundancy | 0 g   | 1 r   | - o   | - o | 1 r   | 0 g
-cluster: Degraded volumes           | 0 g   | 1 y   | - o   | - o | 1 y   | 0 g
-cluster: Failed devices             | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g
-cluster: Slow devices and nodes     | 0 g   | 0 g   | - o   | - o | 1 y   | 0 g
-cluster: Full pools                 | 0 g   | 0 g   | - o   | - o | 0 g   | 1 r
-node: Nodes down                    | 0 g   | 1 r   | 2 r   | 3 r | 0 g   | 0 g
-node: Versions                      | 1 b   | 1 b   | 1 b   | - o | 1 b   | 1 b
-node: Shortest uptime               | 180 b | 180 b | 180 b | - o | 180 b | 180 b
-node: Failed config reloads         | 0 b   | 0 b   | 0 b   | - o | 0 b   | 0 b
-node: Volumes served                | 1 b   | 1 b   | 0 b   | - o | 1 b   | 1 b
-volume: Health                      | 0 g   | 2 y   | - o   | - o | 2 y   | 2 y
-volume: In-sync replicas            | 2,2 b | 1,2 b | - o   | - o | 1,2 b | 2,2 b
-volume: Resync remaining            | 0 g   | - o   | - o   | - o | - o   | - o
-volume: Resync ETA                  | 0 g   | - o   | - o   | - o | - o   | - o
-volume: Lost blocks (24h)           | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g
-volume: Last scrub                  | - o   | - o   | - o   | - o | - o   | - o
-volume: Usage and size              | 4,8 b | 4,8 b | - o   | - o | 4,8 b | 4,8 b
-control: Leader                     | 1 g   | 1 g   | 0 r   | - o | 1 g   | 1 g
-control: Tolerated failures         | 1 g   | 0 r   | - o   | - o | 1 g   | 1 g
-control: Voters                     | 3 b   | 3 b   | 3 b   | - o | 3 b   | 3 b
-control: Failed members             | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g
-control: Failovers (24h)            | 0 b   | 0 b   | 0 b   | 0 b | 0 b   | 0 b`
+cluster: Health                     | 0 g   | 1 y   | 2 r   | 3 r | 1 y   | 2 r   | 1 y
+cluster: Quorum                     | 0 g   | 1 y   | 2 r   | - o | 0 g   | 0 g   | 0 g
+cluster: Unreachable nodes          | 0 g   | 1 y   | 2 y   | 3 y | 0 g   | 0 g   | 0 g
+cluster: Unavailable volumes        | 0 g   | 0 g   | 1 r   | - o | 0 g   | 0 g   | 0 g
+cluster: Volumes with I/O errors    | 0 g   | 0 g   | - o   | - o | 0 g   | 1 r   | 0 g
+cluster: Volumes with data loss     | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g
+cluster: Volumes without redundancy | 0 g   | 1 y   | - o   | - o | 1 y   | 0 g   | 0 g
+cluster: Degraded volumes           | 0 g   | 1 y   | - o   | - o | 1 y   | 0 g   | 0 g
+cluster: Failed devices             | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 1 y
+cluster: Slow devices and nodes     | 0 g   | 0 g   | - o   | - o | 1 y   | 0 g   | 0 g
+cluster: Nearly full pools          | 0 g   | 0 g   | - o   | - o | 0 g   | 1 y   | 1 y
+cluster: Full pools                 | 0 g   | 0 g   | - o   | - o | 0 g   | 1 r   | 0 g
+node: Nodes down                    | 0 g   | 1 y   | 2 y   | 3 y | 0 g   | 0 g   | 0 g
+node: Versions                      | 1 b   | 1 b   | 1 b   | - o | 1 b   | 1 b   | 1 b
+node: Shortest uptime               | 180 b | 180 b | 180 b | - o | 180 b | 180 b | 180 b
+node: Failed config reloads         | 0 b   | 0 b   | 0 b   | - o | 0 b   | 0 b   | 0 b
+node: Volumes served                | 1 b   | 1 b   | 0 b   | - o | 1 b   | 1 b   | 1 b
+volume: Health                      | 0 g   | 2 y   | - o   | - o | 2 y   | 2 y   | 2 y
+volume: In-sync replicas            | 2,2 b | 1,2 b | - o   | - o | 1,2 b | 2,2 b | 2,2 b
+volume: Resync remaining            | 0 g   | -1 y  | - o   | - o | -1 y  | -1 y  | -1 y
+volume: Resync ETA                  | 0 g   | -1 y  | - o   | - o | -1 y  | -1 y  | -1 y
+volume: Lost blocks (24h)           | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g
+volume: Last scrub                  | - o   | - o   | - o   | - o | - o   | - o   | - o
+volume: Usage and size              | 4,8 b | 4,8 b | - o   | - o | 4,8 b | 4,8 b | 4,8 b
+control: Leader                     | 1 g   | 1 g   | 0 r   | - o | 1 g   | 1 g   | 1 g
+control: Tolerated failures         | 1 g   | 0 y   | - o   | - o | 1 g   | 1 g   | 1 g
+control: Voters                     | 3 b   | 3 b   | 3 b   | - o | 3 b   | 3 b   | 3 b
+control: Failed members             | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g
+control: Failovers (24h)            | 0 b   | 0 b   | 0 b   | 0 b | 0 b   | 0 b   | 0 b`
   .trim()
   .split('\n')
   .map((line) => line.split(/ +\| /));
@@ -65,6 +67,9 @@ function scrape(node, { down = [], found = {} }) {
   add('health_status', Math.max(0, ...ranks));
   for (const [kind] of KINDS) add('health_conditions', found[kind] ?? 0, `kind="${kind}"`);
   add('cluster_volumes', found.VolumeUnavailable ?? 0, 'state="unavailable"');
+  if (found.VolumeUnavailable) add('health_condition', 1, 'kind="VolumeUnavailable",object="volume db"');
+  for (const state of ['used', 'free']) add('device_space_bytes', 1, `state="${state}"`);
+  for (const state of ['provisioned', 'capacity']) add('pool_space_bytes', 1, `state="${state}"`);
   add('node_info', 1, `name="${node}"`);
   add('control_leader', node === 'b');
   add('control_leader_known', !found.NoLeader);
@@ -78,7 +83,8 @@ function scrape(node, { down = [], found = {} }) {
   addVolume('replicas', 2, 'state="desired"');
   addVolume('replicas', found.VolumeNoRedundancy ? 1 : 2, 'state="in_sync"');
   addVolume('blocks_total', 0, 'event="lost"');
-  for (const [name, value] of Object.entries({ info: 1, used_bytes: 4, size_bytes: 8 })) addVolume(name, value);
+  for (const [name, value] of Object.entries({ used_bytes: 4, size_bytes: 8 })) addVolume(name, value);
+  addVolume('info', 1, 'name="db"');
   for (const name of ['resync_remaining_bytes', 'resync_bytes_per_second', 'last_scrub_timestamp_seconds']) {
     addVolume(name, 0);
   }
@@ -115,6 +121,15 @@ for (const [column, [name, situation]] of Object.entries(SITUATIONS).entries()) 
     const table = PANELS['cluster: Nodes without metrics'].targets[0].expr;
     const dead = (situation.down ?? []).map((node) => ({ labels: `{node_name="${node}"}`, value: 1 }));
     queries.push(query(`count by (node_name) (${table})`, dead));
+    const expr = (title) => PANELS[title].targets[0].expr;
+    const health = { healthy: [], 'all down': [], 'quorum lost': ['unavailable'] }[name] ?? ['degraded'];
+    const listed = health.map((state) => ({ labels: `{name="db",health="${state}"}`, value: 1 }));
+    queries.push(query(`count by (name, health) (${expr('cluster: Unhealthy volumes')})`, listed));
+    for (const [title, value] of Object.entries({ Used: 0.5, Provisioned: 1 })) {
+      queries.push(query(expr(`cluster: ${title} capacity`), dead.length ? [] : [{ labels: '{}', value }]));
+    }
+    const onFollower = substitute(expr('control: Tolerated failures'), { cluster: 'main', node: 'a:9420' });
+    queries.push(query(onFollower, dead.length > 1 ? [] : [{ labels: '{}', value: 1 - dead.length }]));
     const file = `${tempDir()}/test.yml`;
     const tests = [{ interval: '1m', input_series: history(situation), promql_expr_test: queries }];
     writeFileSync(file, JSON.stringify({ tests }));
