@@ -140,6 +140,16 @@ fn hosts_that_are_not_allowed_are_denied() {
 }
 
 #[test]
+fn disconnected_host_may_reconnect() {
+    let (fixture, mut host, mut io) = Fixture::with_io(2);
+    fixture.block_on(|target| async move { target.disconnect_hosts(&nqn()).await.expect("update target") });
+    io.expect_closed();
+    host.admin.drain();
+    drop(fixture.host());
+    fixture.stop();
+}
+
+#[test]
 fn read_only_host_cannot_modify_the_namespace() {
     const WRITE_PROTECTED: u16 = 0x020;
     const FAILED_FUSED: u16 = 0x009;

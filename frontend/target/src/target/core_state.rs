@@ -244,6 +244,13 @@ impl<F: OpenBackend> CoreState<F> {
         self.subsystems.borrow().get(nqn).cloned()
     }
 
+    /// Ends this core's associations with a subsystem.
+    pub(crate) fn end_associations(&self, subsystem: &Nqn) {
+        let mut associations: Vec<_> = self.associations.borrow().values().cloned().collect();
+        associations.retain(|association| association.controller.shared().subsystem == *subsystem);
+        associations.iter().for_each(|association| association.end(CloseReason::Withdrawn));
+    }
+
     /// Switches to `inventory`, then waits for running commands on removed namespaces to finish.
     pub(crate) async fn apply(self: Rc<Self>, inventory: Arc<Inventory>) {
         let removed = self.replace_inventory(&inventory);

@@ -182,6 +182,19 @@ impl<F: OpenBackend> Target<F> {
         await_all(replies).await
     }
 
+    /// Ends all controllers of a subsystem. Their hosts may reconnect.
+    pub async fn disconnect_hosts(&self, nqn: &Nqn) -> Result<(), ChangeError> {
+        let disconnect = |core| {
+            let nqn = nqn.clone();
+            self.shared
+                .run_on(core, move |state: Rc<CoreState<F>>| async move { state.end_associations(&nqn) })
+        };
+        for reply in self.shared.cores.ids().map(disconnect).collect::<Vec<_>>() {
+            reply.await?.ok_or(ChangeError::Stopped)?;
+        }
+        Ok(())
+    }
+
     /// Adds a namespace backed by `opener`, and notifies hosts with an asynchronous event.
     pub async fn add_namespace(&self, nqn: &Nqn, new: NewNamespace, opener: F) -> Result<(), ChangeError> {
         let cores = self.shared.cores.count();
