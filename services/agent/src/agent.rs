@@ -61,6 +61,10 @@ pub(crate) struct VolumeTask {
     pub(crate) desired: RefCell<Option<Rc<Volume>>>,
     pub(crate) wake: Notify,
     pub(crate) phase: Cell<Phase>,
+    /// The epoch in which the volume is open, while its I/O waits for another node.
+    pub(crate) blocked_epoch: Cell<Option<u32>>,
+    /// That epoch, while the control plane is unreachable too.
+    pub(crate) isolated_epoch: Cell<Option<u32>>,
 }
 
 /// See the [crate documentation](crate).
@@ -80,6 +84,8 @@ pub struct Agent<E: Environment> {
     pub(crate) volumes: RefCell<BTreeMap<VolumeId, Rc<VolumeTask>>>,
     /// Notified when `dispatched`, `volumes` or a volume's phase changes.
     pub(crate) progress: Notify,
+    /// Notified when a volume's `blocked_epoch` changes.
+    pub(crate) blocked_changed: Notify,
     /// The connected hosts at the last check.
     pub(crate) connected: RefCell<ConnectedHosts>,
     /// Limits concurrent takeovers of volumes without connected hosts.

@@ -15,6 +15,7 @@ use crate::agent::{Agent, Phase, VolumeTask};
 use crate::environment::{Environment, Snapshot};
 use crate::error::AgentError;
 use crate::failures::Task;
+use crate::isolation::is_blocked_by_peer;
 use crate::missing_devices::MissingStorage;
 use crate::report::merge_symptoms;
 use crate::slow_replicas::SlowPools;
@@ -71,9 +72,13 @@ pub(crate) async fn watch_cores<E: Environment>(agent: &Rc<Agent<E>>) {
         let Some(state) = agent.dispatched.borrow().clone() else { continue };
         for (id, task) in agent.volumes.borrow().iter() {
             // The cores were inspected too early for a volume that has been opened since.
-            if open.volumes.get(id).and_then(|volume| volume.open_epoch).map(Phase::Open)
-                != Some(task.phase.get())
-            {
+            let epoch = open.volumes.get(id).and_then(|volume| volume.open_epoch);
+            let epoch = epoch.filter(|epoch| task.phase.get() == Phase::Open(*epoch));
+            let blocked_epoch = epoch.filter(|_| is_blocked_by_peer(&state, (*id, agent.local.node), &cores));
+            if task.blocked_epoch.replace(blocked_epoch) != blocked_epoch {
+                agent.blocked_changed.notify_one();
+            }
+            if epoch.is_none() {
                 continue;
             }
             let symptoms = merge_symptoms(&state, *id, &cores);

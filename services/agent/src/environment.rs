@@ -114,6 +114,9 @@ pub trait Environment: 'static {
     /// Removes a volume's export, if it has one.
     fn unexport(&self, volume: VolumeId) -> impl Future<Output = Result<(), ExportError>>;
 
+    /// Ends the controllers of an exported volume, so that their hosts retry outstanding commands. They may reconnect.
+    fn disconnect_hosts(&self, volume: VolumeId) -> impl Future<Output = Result<(), ExportError>>;
+
     /// Returns the hosts that are connected to this node. Called several times per second.
     fn connected_hosts(&self) -> impl Future<Output = ConnectedHosts>;
 

@@ -17,6 +17,7 @@
 //! | `resync` | starting resyncs and evicting removed replicas |
 //! | `resize` | growing a volume |
 //! | `gray_monitor`, `slow_replicas` | measuring this node; avoiding slow replicas |
+//! | `isolation` | withdrawing the paths of a primary that is cut off from the cluster |
 //! | `missing_devices` | the effect of missing devices on volumes |
 //! | `device_drain` | draining and rebuilding local devices |
 //! | `import_plan`, `pool_import` | taking over the devices of another node |
@@ -42,6 +43,7 @@ mod handle;
 mod host_paths;
 mod import_plan;
 mod in_sync_set;
+mod isolation;
 mod lifecycle;
 mod missing_devices;
 mod pool_import;

@@ -21,7 +21,7 @@ use crate::failures::Task;
 use crate::replicas::OpenScope;
 use crate::report;
 use crate::slow_replicas::awaits_removal;
-use crate::{dispatcher, host_paths};
+use crate::{dispatcher, host_paths, isolation};
 
 /// Maximum number of volumes without connected hosts that are opened concurrently during failover.
 const CONCURRENT_OPENS_MAX: usize = 32;
@@ -57,6 +57,7 @@ impl<E: Environment> Agent<E> {
             slow_pools: Default::default(),
             volumes: Default::default(),
             progress: Default::default(),
+            blocked_changed: Default::default(),
             connected: Default::default(),
             open_permits: Semaphore::new(CONCURRENT_OPENS_MAX),
             unreachable: Default::default(),
@@ -71,6 +72,7 @@ impl<E: Environment> Agent<E> {
         agent.spawn(dispatcher::watch_cluster);
         agent.spawn(dispatcher::watch_cores);
         agent.spawn(host_paths::report);
+        agent.spawn(isolation::watch);
         agent.spawn(report::submit_updates);
         agent.spawn(report::poll);
         agent.spawn(async |agent| agent.repeat(Task::Devices, Self::reconcile_devices).await);

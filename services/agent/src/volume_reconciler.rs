@@ -12,7 +12,7 @@
 //!
 //! An epoch permits only one takeover, so a node never reopens a volume by itself. In `Failed` it resigns, and the
 //! control plane assigns a new epoch, possibly to the same node. The volume is exported in every state, and its path is
-//! accessible only in `Primary`.
+//! accessible only in `Primary`, unless the node is isolated (CONTROL C20).
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -178,10 +178,20 @@ impl<E: Environment> Reconciler<'_, E> {
             (_, Some(export)) if export.bytes == volume.bytes => export.bytes,
             _ => self.agent.resize_gates(self.id, volume).await.map(|()| volume.bytes)?,
         };
-        let is_primary = matches!(self.role, Role::Primary(_));
+        let epoch = if let Role::Primary(primary) = &self.role { Some(primary.epoch) } else { None };
+        let is_isolated = epoch.is_some() && self.task.isolated_epoch.get() == epoch;
+        let is_primary = epoch.is_some() && !is_isolated;
+        let was_primary = self.export.as_ref().is_some_and(|export| export.is_primary);
         let (hosts, read_only_hosts) = (volume.hosts.clone(), volume.read_only_hosts.clone());
         self.apply(Export { bytes, block_size: volume.block_size, hosts, read_only_hosts, is_primary })
             .await?;
+        if was_primary && is_isolated {
+            tracing::warn!(
+                volume = %volume.name,
+                "disconnecting hosts: this primary reaches neither all in-sync replicas nor the control plane"
+            );
+            self.agent.env.disconnect_hosts(self.id).await?;
+        }
         if self.task.phase.get() == Phase::Unexported {
             self.set_phase(Phase::Standby);
         }

@@ -703,6 +703,11 @@ impl Environment for SimEnvironment {
         Ok(())
     }
 
+    async fn disconnect_hosts(&self, volume: VolumeId) -> Result<(), ExportError> {
+        self.associations.borrow_mut().disconnect(volume);
+        Ok(())
+    }
+
     async fn connected_hosts(&self) -> ConnectedHosts {
         self.associations.borrow_mut().poll(&self.cluster(), self)
     }

@@ -79,6 +79,11 @@ impl Associations {
         connected.into()
     }
 
+    /// Ends the associations of a volume. Its hosts reconnect at the next poll.
+    pub(crate) fn disconnect(&mut self, volume: VolumeId) {
+        self.0.retain(|(id, _), _| *id != volume);
+    }
+
     /// Ends the associations of a removed export, and checks that no host loses a path to an existing volume.
     pub(crate) fn close(&mut self, cluster: &Cluster, volume: VolumeId) {
         for ((_, host), (_, polls)) in self.0.extract_if(.., |(id, _), _| *id == volume) {

@@ -144,6 +144,10 @@ impl Environment for NodeEnvironment {
         self.exports.remove(volume).await.map_err(|error| ExportError(error.to_string()))
     }
 
+    async fn disconnect_hosts(&self, volume: VolumeId) -> Result<(), ExportError> {
+        self.exports.disconnect(volume).await.map_err(|error| ExportError(error.to_string()))
+    }
+
     async fn connected_hosts(&self) -> ConnectedHosts {
         self.exports.connected().await
     }

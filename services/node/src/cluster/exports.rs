@@ -104,6 +104,10 @@ impl Exports {
         Ok(())
     }
 
+    pub(super) async fn disconnect(&self, id: VolumeId) -> Result<(), ChangeError> {
+        self.target.disconnect_hosts(&nqn(id)?).await
+    }
+
     pub(super) fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>> {
         let mut volumes = BTreeMap::<_, BTreeMap<_, _>>::new();
         for (subsystem, host, direction) in self.target.black_holes() {

@@ -110,9 +110,9 @@ pub(super) async fn unflushed_writes(h: &Harness) {
 pub(super) async fn isolated_primary(h: &Harness) {
     let old = h.primary().await;
     h.write(old, 0).await;
+    let path = h.path(old);
     h.isolate(old);
     h.write(h.wait_for_failover(old).await, 0).await;
-    let path = h.path(old);
     // One of several concurrent reads goes to the local replica.
     let requests = join(join_all((0..4).map(|_| path.read(0..1))), path.write_unrecorded(1..2, h.value()));
     timeout(&h.cluster.world, STALL_TIME, requests).await;

@@ -31,7 +31,8 @@ pub(super) async fn power_loss_after_flush(h: &Harness) {
 /// A superseded primary has nothing to flush, but must not report that the new primary's writes are durable.
 pub(super) async fn superseded_primary_flushes(h: &Harness) {
     let old = h.primary().await;
+    let path = h.path(old);
     h.isolate(old);
     h.write(h.wait_for_failover(old).await, 0).await;
-    timeout(&h.cluster.world, Duration::from_secs(12), h.path(old).flush()).await;
+    timeout(&h.cluster.world, Duration::from_secs(12), path.flush()).await;
 }

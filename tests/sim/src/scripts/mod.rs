@@ -195,6 +195,8 @@ scripts! {
     operations::drain_drive: BUSY_PAIR,
     operations::address_changes: BUSY_TRIPLE,
     paths::host_loses_link: BUSY_TRIPLE,
+    paths::isolated_primary_withdraws_its_path: BUSY_PAIR,
+    paths::primary_without_quorum_keeps_its_path: Setup { nodes: FIVE_NODES.nodes, ..PAIR },
     paths::hosts_conflict: Setup { replicas: 3, ..PAIR },
     paths::host_outlives_replicas: Setup { replicas: 2, ..FIVE_NODES },
     paths::drain_waits_for_host: Setup { replicas: 1, ..BUSY_PAIR },

@@ -9,10 +9,14 @@ use ashlar_control::reconcile::drain::{DrainProgress, node_progress};
 use ashlar_control::state::{PathPolicy, SchedulingState};
 
 use crate::harness::Harness;
+use crate::host::optimized_paths;
 use crate::multipath::{self, Host};
 
 /// The time within which I/O resumes after the loss of a link.
 const RESUME_LIMIT: Duration = Duration::from_secs(5);
+
+/// The time within which an isolated primary withdraws its path.
+const WITHDRAWAL_LIMIT_MS: u64 = 7_000;
 
 /// Attaches a host without persistent discovery that has no link to the `blocked` nodes.
 async fn attach(h: &Harness, blocked: &[usize]) -> Rc<Host> {
@@ -60,6 +64,33 @@ pub(super) async fn host_loses_link(h: &Harness) {
     }
     host.blocked.take();
     ensure_stays(h, h.primary().await).await;
+}
+
+/// A primary that only hosts can reach withdraws its path, whichever direction of its links has failed (CONTROL C20).
+pub(super) async fn isolated_primary_withdraws_its_path(h: &Harness) {
+    let [old, others @ ..] = h.roles::<3>().await;
+    let directions = h.random().below(3);
+    for other in others {
+        let links = [(old, other), (other, old)].into_iter().zip(0..);
+        let failed = links.filter(|(_, direction)| *direction != directions);
+        failed.for_each(|((from, to), _)| h.cluster.network.partition(from, to));
+    }
+    h.sleep_ms(WITHDRAWAL_LIMIT_MS).await;
+    h.ensure(!is_optimized(h, old), "the isolated primary still attracts host I/O (C20)").await;
+}
+
+/// A primary that has lost the quorum keeps its path while its replicas respond.
+pub(super) async fn primary_without_quorum_keeps_its_path(h: &Harness) {
+    let [primary, _, others @ ..] = h.roles::<5>().await;
+    others.into_iter().for_each(|node| h.kill(node));
+    for _ in 0..WITHDRAWAL_LIMIT_MS / 100 {
+        h.sleep_ms(100).await;
+        h.ensure(is_optimized(h, primary), "the primary withdrew a working path (C20)").await;
+    }
+}
+
+fn is_optimized(h: &Harness, node: usize) -> bool {
+    optimized_paths(&h.cluster).iter().any(|path| path.machine() == node)
 }
 
 /// Two hosts have no node in common, until one link returns.

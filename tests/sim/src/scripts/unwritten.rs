@@ -161,9 +161,10 @@ pub(super) async fn first_write_races_addition(h: &Harness) {
 /// An isolated primary must not return zeroes for a segment that its successor has written.
 pub(super) async fn superseded_primary_reads_zeroes(h: &Harness) {
     let (old, block) = (h.primary().await, first_block(h, 1));
+    let path = h.path(old);
     h.isolate(old);
     h.write(h.wait_for_failover(old).await, block).await;
-    timeout(&h.cluster.world, STALL_TIME, h.path(old).read(block..block + 1)).await;
+    timeout(&h.cluster.world, STALL_TIME, path.read(block..block + 1)).await;
 }
 
 /// A node restarts without the drive that has all shards of a written segment.
