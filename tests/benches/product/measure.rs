@@ -15,6 +15,12 @@ const BURSTS_PER_ROUND: u64 = 5;
 #[derive(Debug, Default)]
 pub(crate) struct Samples(Vec<f64>);
 
+impl From<Vec<f64>> for Samples {
+    fn from(values: Vec<f64>) -> Self {
+        Self(values)
+    }
+}
+
 impl Samples {
     /// Returns the lower median.
     pub(crate) fn median(&self) -> f64 {
