@@ -162,7 +162,12 @@ impl DeviceService for Api {
             devices.iter_mut().for_each(|device| device.removal = draining.get(&device.uid).copied());
             devices.sort_by(|a, b| (&a.node, &a.path).cmp(&(&b.node, &b.path)));
         }
-        Ok(Response::new(ListDevicesResponse { devices }))
+        let mut stored_clusters = Vec::new();
+        if plane.is_unjoined() {
+            let stored = self.agent.stored_clusters().await.map_err(|error| to_status(&error))?;
+            stored_clusters.extend(stored.keys().map(Uuid::to_string));
+        }
+        Ok(Response::new(ListDevicesResponse { devices, stored_clusters }))
     }
 
     async fn add_device(

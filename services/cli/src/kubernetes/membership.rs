@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use ashlar_proto::v1::ListDevicesResponse;
 use serde_json::{Value, json};
 
 /// Name of the ConfigMap that holds the [`Record`].
@@ -46,10 +47,29 @@ impl Record {
 pub(super) enum Local {
     /// Not a member, and without Ashlar devices.
     Blank,
-    /// Not a member, but with Ashlar devices. Devices are added after joining, so the state directory was lost.
-    HasDevices,
+    /// Not a member, and `ashlard` could not read these listed devices when it started. They may hold a cluster.
+    Unreadable(Vec<String>),
+    /// Not a member, but with Ashlar devices that have been in these clusters. Devices are added after joining, so the
+    /// state directory was lost.
+    HasDevices(Vec<String>),
     /// A member of the cluster with this UUID.
     Member(String),
+}
+
+impl Local {
+    /// Classifies a node that is not a member. `readable` are the paths that could be read when `ashlard` started,
+    /// which is the only time that it restores a lost state directory.
+    pub(super) fn unjoined(response: ListDevicesResponse, listed: &[String], readable: &str) -> Self {
+        let unreadable = listed.iter().filter(|path| readable.lines().all(|line| line != path.as_str()));
+        let unreadable = Vec::from_iter(unreadable.cloned());
+        if !response.devices.is_empty() {
+            Self::HasDevices(response.stored_clusters)
+        } else if unreadable.is_empty() {
+            Self::Blank
+        } else {
+            Self::Unreadable(unreadable)
+        }
+    }
 }
 
 /// Everything that the decision depends on.
@@ -89,18 +109,31 @@ pub(super) fn plan(observed: &ObservedState) -> Step {
              and the credential Secrets"
         )),
         (Local::Member(own), None) => Step::Save(Record { cluster: Some(own.clone()), ..Record::default() }),
-        (Local::Blank | Local::HasDevices, Some(recorded)) => Step::Join(recorded.clone()),
-        (Local::HasDevices, None) => {
-            let mut record = observed.record.clone();
-            match record.blank_nodes.remove(&observed.node) {
-                true => Step::Save(record),
-                false => Step::Wait(
-                    "this node has Ashlar devices but no cluster, so no new cluster is created; start a node that \
-                     is still a member or, if there is none, run `ashlar cluster recover` on one node"
-                        .to_owned(),
-                ),
-            }
+        (Local::HasDevices(own), Some(recorded)) if !own.is_empty() && !own.contains(recorded) => {
+            Step::Wait(format!(
+                "this node's devices belong to cluster {}, so it does not join cluster {recorded}; list other \
+                 devices in the chart's `storage` values, then delete the node's state directory and this pod",
+                own.join(", ")
+            ))
         }
+        (Local::Blank | Local::HasDevices(_), Some(recorded)) => Step::Join(recorded.clone()),
+        (Local::Unreadable(_) | Local::HasDevices(_), None)
+            if observed.record.blank_nodes.contains(&observed.node) =>
+        {
+            let mut record = observed.record.clone();
+            record.blank_nodes.remove(&observed.node);
+            Step::Save(record)
+        }
+        (Local::Unreadable(paths), _) => Step::Wait(format!(
+            "these devices were missing or unreadable when ashlard started, and may hold an existing cluster: {}; \
+             correct the chart's `storage` values, or attach the devices and delete this pod",
+            paths.join(", ")
+        )),
+        (Local::HasDevices(_), None) => Step::Wait(
+            "this node has Ashlar devices but no cluster, so no new cluster is created; start a node that is \
+             still a member or, if there is none, run `ashlar cluster recover` on one node"
+                .to_owned(),
+        ),
         (Local::Blank, None) => plan_creation(observed),
     }
 }
@@ -139,6 +172,7 @@ fn plan_creation(ObservedState { node, record, labeled_nodes, secrets, .. }: &Ob
 
 #[cfg(test)]
 mod tests {
+    use ashlar_proto::v1::Device;
     use proptest::prelude::*;
 
     use super::*;
@@ -198,6 +232,14 @@ mod tests {
         }
     }
 
+    fn devices_of(cluster: &str) -> Local {
+        Local::HasDevices(vec![cluster.to_owned()])
+    }
+
+    fn unreadable() -> Local {
+        Local::Unreadable(vec!["/dev/b".to_owned()])
+    }
+
     fn schedule() -> impl Strategy<Value = Vec<Option<usize>>> {
         prop::collection::vec(prop::option::weighted(0.97, 0..NODES.len()), 0..150)
     }
@@ -219,10 +261,12 @@ mod tests {
         }
 
         #[test]
-        fn devices_of_a_lost_cluster_prevent_a_new_one(schedule in schedule()) {
-            let mut model = Model::new(vec![Local::Blank, Local::Blank, Local::HasDevices]);
-            model.run(&schedule);
-            prop_assert_eq!(model.created, 0);
+        fn used_or_unreadable_devices_prevent_a_new_cluster(schedule in schedule()) {
+            for local in [devices_of("old"), unreadable()] {
+                let mut model = Model::new(vec![Local::Blank, Local::Blank, local]);
+                model.run(&schedule);
+                prop_assert_eq!(model.created, 0);
+            }
         }
     }
 
@@ -243,9 +287,22 @@ mod tests {
     }
 
     #[test]
-    fn node_withdraws_its_report_when_devices_appear() {
-        let step = plan(&ObservedState { local: Local::HasDevices, ..about_to_create() });
-        assert!(matches!(step, Step::Save(record) if !record.blank_nodes.contains("a")));
+    fn node_withdraws_its_report_when_it_is_no_longer_blank() {
+        for local in [devices_of("old"), unreadable()] {
+            let step = plan(&ObservedState { local, ..about_to_create() });
+            assert!(matches!(step, Step::Save(record) if !record.blank_nodes.contains("a")));
+        }
+    }
+
+    #[test]
+    fn node_is_blank_only_if_all_listed_devices_were_readable() {
+        let listed = ["/dev/a", "/dev/b"].map(str::to_owned);
+        let local = |readable| Local::unjoined(ListDevicesResponse::default(), &listed, readable);
+        assert_eq!(local("/dev/a\n/dev/b\n"), Local::Blank);
+        assert_eq!(local("/dev/a\n/dev/b1\n"), unreadable());
+        let restored =
+            ListDevicesResponse { devices: vec![Device::default()], stored_clusters: vec!["old".to_owned()] };
+        assert_eq!(Local::unjoined(restored, &listed, "/dev/a\n"), devices_of("old"));
     }
 
     #[test]
@@ -253,7 +310,9 @@ mod tests {
         let record = Record::from_data(&json!({ "cluster": "old" }));
         let step = |local| plan(&ObservedState { local, record: record.clone(), ..about_to_create() });
         assert_eq!(step(Local::Blank), Step::Join("old".to_owned()));
-        assert_eq!(step(Local::HasDevices), Step::Join("old".to_owned()));
+        assert_eq!(step(devices_of("old")), Step::Join("old".to_owned()));
+        assert!(matches!(step(devices_of("other")), Step::Wait(reason) if reason.contains("cluster other")));
+        assert!(matches!(step(unreadable()), Step::Wait(reason) if reason.contains("/dev/b")));
         assert_eq!(step(Local::Member("old".to_owned())), Step::Done);
         assert!(matches!(step(Local::Member("other".to_owned())), Step::Wait(_)));
     }

@@ -20,10 +20,11 @@ use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::local_cluster_service_client::LocalClusterServiceClient;
 use ashlar_proto::v1::{
     AddDeviceRequest, Cluster, CreateClusterRequest, CreateJoinTokenRequest, GetClusterRequest,
-    JoinClusterRequest, ListDevicesRequest, RemoveMemberRequest,
+    JoinClusterRequest, ListDevicesRequest, ListDevicesResponse, RemoveMemberRequest,
 };
 use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
+use tonic::Status;
 
 use self::client::{Client, Kind, KubernetesArgs};
 use self::membership::{CONFIG_MAP, Local, ObservedState, Record, Step};
@@ -45,6 +46,12 @@ const TOKEN_TTL: prost_types::Duration = prost_types::Duration { seconds: 60, na
 
 /// Contents of the status file of a ready pod.
 const READY: &str = "ready";
+
+/// File beside the status file. Before `ashlard` starts, its container lists there the devices that it can read.
+const READABLE_DEVICES: &str = "readable-devices";
+
+/// Where error messages refer to for recovery procedures.
+const RECOVERY_GUIDE: &str = "see \"Recover the storage cluster\" in docs/how-to/kubernetes.md";
 
 /// Options of `ashlar kubernetes-bootstrap`.
 #[derive(Debug, Clone, Args)]
@@ -172,8 +179,11 @@ impl BootstrapArgs {
     ) -> Outcome<ObservedState> {
         let local = match cluster {
             Some(cluster) => Local::Member(cluster.uid.clone()),
-            None if self.device_paths()?.is_empty() => Local::Blank,
-            None => Local::HasDevices,
+            None => {
+                // Read the file first, so that the response is not from an earlier start of `ashlard`.
+                let readable = fs::read_to_string(self.status_file.with_file_name(READABLE_DEVICES));
+                Local::unjoined(self.list_devices()?, &self.devices, &readable.unwrap_or_default())
+            }
         };
         let (record, mut labeled_nodes, mut secrets) = (Record::from_data(data), Vec::new(), Vec::new());
         if record.cluster.is_none() {
@@ -185,19 +195,18 @@ impl BootstrapArgs {
         Ok(ObservedState { node: self.node.clone(), local, record, labeled_nodes, secrets })
     }
 
-    /// Returns the paths of the node's devices, including missing ones.
-    fn device_paths(&self) -> Outcome<Vec<String>> {
+    /// Lists the node's devices, including missing ones.
+    fn list_devices(&self) -> Outcome<ListDevicesResponse> {
         let response = self.api.call("listing devices", async |channel| {
             DeviceServiceClient::new(channel).list_devices(ListDevicesRequest { local_only: true }).await
         })?;
-        Ok(response.into_inner().devices.into_iter().map(|device| device.path).collect())
+        Ok(response.into_inner())
     }
 
     /// Joins with a token that it requests with the admin credential.
     fn join(&self, kubernetes: &Client, uid: &str) -> Outcome {
         let action = format!("joining cluster {uid}");
-        let remedy = "a running member is required; if all members are lost, see \"Recover the storage cluster\" in \
-                      docs/how-to/kubernetes.md";
+        let remedy = &format!("a running member is required; if all members are lost, {RECOVERY_GUIDE}");
         let secret = kubernetes.get(Kind::Secret, &self.admin_secret)?;
         let credential = secret.and_then(|secret| self.admin_secret().file(&secret)).ok_or_else(|| {
             Failure::new(
@@ -216,7 +225,7 @@ impl BootstrapArgs {
             token.map_err(|failure| Failure::new(failure.exit(), &action, failure.reason()).hint(remedy))?;
         self.api.call(&action, async |channel| {
             let request = JoinClusterRequest { token, leave_current: false };
-            LocalClusterServiceClient::new(channel).join_cluster(request).await.map(drop)
+            LocalClusterServiceClient::new(channel).join_cluster(request).await.map(drop).map_err(join_error)
         })
     }
 
@@ -233,7 +242,7 @@ impl BootstrapArgs {
                     .map(drop)
             }));
         }
-        let known = self.device_paths()?;
+        let known = Vec::from_iter(self.list_devices()?.devices.into_iter().map(|device| device.path));
         outcomes.extend(
             self.devices.iter().filter(|path| !known.contains(path)).map(|path| self.add_device(path)),
         );
@@ -254,15 +263,49 @@ impl BootstrapArgs {
             non_atomic_writes: self.non_atomic_writes,
             lanes: 0,
         };
-        let added = self.api.call(&format!("adding device {path}"), async |channel| {
-            DeviceServiceClient::new(channel).add_device(request).await
-        });
+        let action = format!("adding device {path}");
+        let added = self
+            .api
+            .call(&action, async |channel| DeviceServiceClient::new(channel).add_device(request).await);
         added.map_err(|failure| match failure.exit() {
-            Exit::Precondition => failure.hint("erase the device or correct the chart's `storage` values"),
+            Exit::Precondition => Failure::new(Exit::Precondition, &action, device_error(failure.reason())),
             _ => failure,
         })?;
         log(&format!("added device {path}"));
         Ok(())
+    }
+}
+
+/// Replaces the remedy for a refused device with one that applies to the chart.
+fn device_error(reason: &str) -> String {
+    let check_path = "check the path in the chart's `storage` values";
+    match reason.strip_suffix("; use --force to overwrite it") {
+        Some(cause) if cause.contains("Ashlar") => {
+            format!("{cause}; it may hold volume data, so {check_path}")
+        }
+        Some(cause) => format!(
+            "{cause}; {check_path} or, if the contents are not needed, erase them with `blkdiscard --zeroout`"
+        ),
+        None if reason.contains("--non-atomic-writes") => {
+            reason.replace("use --non-atomic-writes", "set `storage.nonAtomicWrites`")
+        }
+        None => format!("{reason}; {check_path}"),
+    }
+}
+
+/// Replaces the remedy for a refused join with one that applies to the chart.
+fn join_error(status: Status) -> Status {
+    match Reason::from_status(&status) {
+        // The node has a membership, although it has reported that it is not in a cluster.
+        Some(reason @ Reason::AlreadyInCluster) => reason.status(format!(
+            "this node's control plane member was removed or has failed; the ashlard log says which. To add a \
+             removed node again, first delete its state directory and erase its devices; {RECOVERY_GUIDE}"
+        )),
+        Some(reason @ Reason::NameTaken) => reason.status(format!(
+            "the cluster already has a node with this name, but with other devices; if this machine replaces it, \
+             remove that node first; {RECOVERY_GUIDE}"
+        )),
+        _ => status,
     }
 }
 
@@ -301,8 +344,27 @@ fn former_members(cluster: &Cluster) -> Vec<u64> {
 #[cfg(test)]
 mod tests {
     use ashlar_proto::v1::Member;
+    use ashlar_store::device::signature::SignatureMatch;
+    use ashlar_store::device::{FormatError, Signature};
 
     use super::*;
+
+    #[test]
+    fn only_devices_with_foreign_data_are_suggested_for_erasure() {
+        let found = |signature| {
+            let found = vec![SignatureMatch { signature, offset: 0 }];
+            device_error(&FormatError::NotEmpty { found }.to_string())
+        };
+        assert!(found(Signature::Xfs).contains("blkdiscard --zeroout"));
+        let non_atomic = device_error(&FormatError::NonAtomicWrites.to_string());
+        assert!(non_atomic.contains("storage.nonAtomicWrites"), "{non_atomic}");
+        let missing = device_error("No such file or directory");
+        for text in
+            [found(Signature::AshlarUnreadable), found(Signature::AshlarObsolete), non_atomic, missing]
+        {
+            assert!(!text.contains("erase") && !text.contains("--"), "{text}");
+        }
+    }
 
     #[test]
     fn former_member_has_the_same_address_and_no_node() {
