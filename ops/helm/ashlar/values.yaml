@@ -5,9 +5,10 @@ imagePullSecrets: []
 
 # Storage nodes. They run only if `devices` or `nodeDevices` is set; otherwise the plugin uses an external cluster.
 storage:
-  # Paths of the block devices on every storage node, such as [/dev/nvme1n1]. A device is formatted only if it is blank.
+  # Paths of the block devices on every storage node, such as [/dev/nvme1n1]. Those that appear blank are formatted.
   devices: []
-  # Replaces `devices` on the named nodes, such as { node-1: [/dev/disk/by-id/nvme-EXAMPLE] }.
+  # Replaces `devices` on the named nodes, such as { node-1: [/dev/disk/by-id/nvme-EXAMPLE] }. If `devices` is empty,
+  # every storage node must be named, with [] if it has no devices.
   nodeDevices: {}
   # Labels of the storage nodes. Taints are ignored.
   nodeSelector: { ashlar.io/storage: 'true' }

@@ -18,7 +18,8 @@ const isEmbeddedFile = (document) => /^kind: (ConfigMap|PrometheusRule)$/m.test(
 
 for (const file of readdirSync(repoPath('ops/helm/test/values'))) {
   test(`${file} renders valid manifests that match the golden file`, () => {
-    const text = render('--values', repoPath(`ops/helm/test/values/${file}`));
+    const version = file === 'full.yaml' ? ['--kube-version', '1.35'] : [];
+    const text = render('--values', repoPath(`ops/helm/test/values/${file}`), ...version);
     const all = objects(text);
     assert.deepEqual(schemaErrors(all), []);
     assert.deepEqual(brokenReferences(all), []);
@@ -47,7 +48,7 @@ test('packaged chart contains the rules, alerts and dashboards from ops', () => 
 
 test('capacity is tracked only with topology keys', () => {
   for (const [values, isTracked] of [['image=x', false], ['image=x,topology={zone}', true]]) {
-    const text = render('--set', values);
+    const text = render('--set', values, '--kube-version', '1.35');
     assert.equal(objects(text).find(({ kind }) => kind === 'CSIDriver').spec.storageCapacity, isTracked);
     assert.equal(text.includes('--enable-capacity'), isTracked);
   }
@@ -58,6 +59,42 @@ test('storage values that would break the pods are rejected', () => {
   refused('storage.devices={/dev/a;reboot}', /does not match pattern/);
   refused('storage.devices={/mnt/not-mounted}', /does not match pattern/);
   refused('storage.devices={/dev/a},node.secret=ashlar-admin', /must differ/);
+});
+
+test('topology is rejected before Kubernetes 1.35', () => {
+  const on = (version) => render('--set', 'image=x,topology={zone}', '--kube-version', version);
+  assert.throws(() => on('1.34.9'), /requires Kubernetes 1.35/);
+  on('1.35.0-gke.1');
+});
+
+// Runs the script of the ashlard container in a temporary directory, with a stub for ashlard.
+function startStorageNode(values, node) {
+  const root = tempDir();
+  const { spec } = objects(render('--set', `image=x,${values}`)).find(
+    ({ kind, metadata }) => kind === 'DaemonSet' && metadata.name === 'ashlar-storage',
+  );
+  const [shell, options, script] = spec.template.spec.containers[0].command;
+  const local = script.replaceAll(/\/(etc|run)\/ashlar/g, root).replace('exec ashlard', 'true');
+  run('env', `NODE_NAME=${node}`, 'NODE_IP=192.0.2.1', shell, options, local);
+  return (name) => readFileSync(`${root}/${name}`, 'utf8');
+}
+
+test('storage pod reports only readable devices', () => {
+  const file = startStorageNode('storage.devices={/dev/missing,/dev/zero}', 'a');
+  assert.equal(file('readable-devices'), '/dev/zero\n');
+});
+
+test('storage pod fails on a node that the values do not cover', () => {
+  assert.throws(() => startStorageNode('storage.nodeDevices.a={/dev/zero}', 'b'), /b is not in storage.nodeDevices/);
+});
+
+test('long node names are shortened and stay distinct', () => {
+  const config = (node) => startStorageNode('storage.devices={/dev/zero}', node)('ashlard.toml');
+  const name = (node) => /^name = "(.*)"/m.exec(config(node))[1];
+  const longest = 'n'.repeat(63);
+  assert.equal(name(longest), longest);
+  assert.equal(name(`${longest}1`).length, 63);
+  assert.notEqual(name(`${longest}1`), name(`${longest}2`));
 });
 
 test('the sidecars use VolumeAttributesClasses only where Kubernetes serves them', () => {

@@ -5,7 +5,7 @@ import { readFileSync, writeFileSync } from 'node:fs';
 import { test } from 'node:test';
 
 import { tempDir, run } from '../../grafana/test/programs.js';
-import { objects, repoPath, render } from './chart.js';
+import { CHART, objects, repoPath, render } from './chart.js';
 import { brokenReferences } from './references.js';
 import { schemaErrors } from './schemas.js';
 
@@ -18,6 +18,7 @@ const COMMANDS = [...TEXT.matchAll(COMMAND)].map(([, indent, command]) => comman
 // Commands run in a directory with placeholders for the files that `ashlar credential create` writes.
 const credentials = tempDir();
 for (const name of ['controller', 'node']) writeFileSync(`${credentials}/${name}.json`, '{}');
+const VALUES = [...TEXT.matchAll(/(?<=```yaml\n)[^]*?(?=```)/g)].map(([values]) => values);
 const shell = (command) => run('bash', '-c', `set -eo pipefail; cd ${credentials}; ${command}`);
 
 test('options and subcommands exist', () => {
@@ -50,8 +51,9 @@ test('documented Secrets match those that the chart mounts', () => {
 });
 
 test('documented installation runs storage pods on the labeled nodes', () => {
-  const install = COMMANDS.find((command) => command.startsWith('helm install '));
-  const all = objects(shell(`cd ${repoPath('')}; ${install.replace('install', 'template')}`));
+  const install = COMMANDS.find((command) => command.startsWith('helm upgrade --install '));
+  writeFileSync(`${credentials}/ashlar.yaml`, VALUES[0]);
+  const all = objects(shell(install.replace('upgrade --install', 'template').replace('ops/helm/ashlar', CHART)));
   const storage = all.find(({ kind, metadata }) => kind === 'DaemonSet' && metadata.name === 'ashlar-storage');
   const label = COMMANDS.find((command) => command.startsWith('kubectl label nodes ')).split(' ').at(-1);
   assert.deepEqual(Object.entries(storage.spec.template.spec.nodeSelector), [label.split('=')]);
@@ -62,8 +64,7 @@ test('example manifests and values are valid', () => {
   const example = objects(pods);
   assert.deepEqual(schemaErrors(example), []);
 
-  const [values] = TEXT.match(/(?<=```yaml\n)[^]*?(?=```)/);
-  writeFileSync(`${credentials}/values.yaml`, values);
+  writeFileSync(`${credentials}/values.yaml`, VALUES.at(-1));
   for (const options of [['--set', 'image=x'], ['--values', `${credentials}/values.yaml`]]) {
     const all = objects(render(...options));
     assert.deepEqual([...schemaErrors(all), ...brokenReferences(all)], []);

@@ -165,6 +165,12 @@ install_forms_a_cluster() {
     verify write
 }
 
+upgrade_without_devices_is_refused() {
+    local output
+    output=$(chart upgrade --set-json 'storage.devices=[]' 2>&1) && fail "an upgrade without devices succeeded"
+    [[ $output == *"would stop all storage nodes"* ]] || fail "an upgrade without devices failed with: $output"
+}
+
 # The kubelet records the output of a failed probe in an event.
 has_failed_readiness_probe() {
     [[ $(k get events --field-selector reason=Unhealthy --output 'jsonpath={.items[*].message}') == *"$1"* ]]
@@ -237,9 +243,9 @@ cluster_without_any_state_is_recovered() {
     verify check
 }
 
-for step in set_up silent_node_prevents_the_bootstrap install_forms_a_cluster rolling_update_waits_for_replicas \
-    lost_secrets_are_replaced reinstall_keeps_the_data node_without_state_rejoins_and_spares_a_used_device \
-    cluster_without_any_state_is_recovered; do
+for step in set_up silent_node_prevents_the_bootstrap install_forms_a_cluster upgrade_without_devices_is_refused \
+    rolling_update_waits_for_replicas lost_secrets_are_replaced reinstall_keeps_the_data \
+    node_without_state_rejoins_and_spares_a_used_device cluster_without_any_state_is_recovered; do
     log "$step"
     "$step"
 done

@@ -24,7 +24,11 @@ case $NODE_NAME in
   {{- range $node, $devices := .nodeDevices }}
   {{ squote $node }}) devices=({{ join " " $devices }}) ;;
   {{- end }}
+  {{- if .devices }}
   *) devices=({{ join " " .devices }}) ;;
+  {{- else }}
+  *) echo "node $NODE_NAME is not in storage.nodeDevices; add it, with [] if it has no devices" >&2; exit 1 ;;
+  {{- end }}
 esac
 {{- end }}
 

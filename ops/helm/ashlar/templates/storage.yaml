@@ -45,6 +45,8 @@ spec:
             - |
               {{- include "ashlar.selectDevices" .Values.storage | nindent 14 }}
               [[ $NODE_IP != *:* ]] || NODE_IP="[$NODE_IP]"
+              # Ashlar's node names are limited to 63 characters.
+              [ ${#NODE_NAME} -le 63 ] || NODE_NAME=${NODE_NAME::54}-$(sha256sum <<< "$NODE_NAME" | head -c 8)
               mkdir -p /etc/ashlar
               cat > /etc/ashlar/ashlard.toml << END
               cores = { count = {{ .Values.storage.cores }}, pin = false }
@@ -64,6 +66,13 @@ spec:
                 printf '[[device]]\npath = "%s"\npool = "default"\n' "${devices[@]}"
               fi >> /etc/ashlar/ashlard.toml
               rm -f /run/ashlar/status
+              # This file keeps ashlard stopped, for `ashlard control recover`.
+              trap exit TERM
+              while [ -e /run/ashlar/pause ]; do sleep 1; done
+              # The bootstrap does not consider a node blank if ashlard could not examine all of its devices.
+              for device in "${devices[@]}"; do
+                if timeout 10 head -c 4096 "$device" > /dev/null; then echo "$device"; fi
+              done > /run/ashlar/readable-devices
               exec ashlard "$@"
             - ashlard
           args: {{ toJson .Values.storage.extraArgs }}
@@ -200,4 +209,7 @@ subjects:
 {{- if ne (len (uniq $secrets)) 3 }}
 {{- fail "controller.secret and node.secret must differ from each other and from ashlar-admin" }}
 {{- end }}
+{{- else if and .Release.IsUpgrade (lookup "apps/v1" "DaemonSet" .Release.Namespace "ashlar-storage") }}
+{{- fail (print "this upgrade would stop all storage nodes, because neither storage.devices nor storage.nodeDevices "
+  "is set; pass the release's values with --values or, to stop the nodes, first delete DaemonSet ashlar-storage") }}
 {{- end }}

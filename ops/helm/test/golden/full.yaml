@@ -495,6 +495,8 @@ spec:
                 *) devices=(/dev/nvme1n1 /dev/nvme2n1) ;;
               esac
               [[ $NODE_IP != *:* ]] || NODE_IP="[$NODE_IP]"
+              # Ashlar's node names are limited to 63 characters.
+              [ ${#NODE_NAME} -le 63 ] || NODE_NAME=${NODE_NAME::54}-$(sha256sum <<< "$NODE_NAME" | head -c 8)
               mkdir -p /etc/ashlar
               cat > /etc/ashlar/ashlard.toml << END
               cores = { count = 4, pin = false }
@@ -513,6 +515,13 @@ spec:
                 printf '[[device]]\npath = "%s"\npool = "default"\n' "${devices[@]}"
               fi >> /etc/ashlar/ashlard.toml
               rm -f /run/ashlar/status
+              # This file keeps ashlard stopped, for `ashlard control recover`.
+              trap exit TERM
+              while [ -e /run/ashlar/pause ]; do sleep 1; done
+              # The bootstrap does not consider a node blank if ashlard could not examine all of its devices.
+              for device in "${devices[@]}"; do
+                if timeout 10 head -c 4096 "$device" > /dev/null; then echo "$device"; fi
+              done > /run/ashlar/readable-devices
               exec ashlard "$@"
             - ashlard
           args: ["--accept-missing-devices"]
@@ -694,7 +703,7 @@ spec:
             - --default-fstype=ext4
             # Pass the claim's name and namespace, which become volume labels.
             - --extra-create-metadata
-            - --feature-gates=VolumeAttributesClass=false
+            - --feature-gates=VolumeAttributesClass=true
             - --enable-capacity
             # Make this Deployment the owner of the CSIStorageCapacity objects.
             - --capacity-ownerref-level=2
@@ -747,7 +756,7 @@ spec:
             - --retry-interval-max=30s
             # Expansion is online, so the resizer does not need to watch pods.
             - --handle-volume-inuse-error=false
-            - --feature-gates=VolumeAttributesClass=false
+            - --feature-gates=VolumeAttributesClass=true
           ports: [{ name: resizer, containerPort: 8082 }]
           securityContext:
             allowPrivilegeEscalation: false
