@@ -25,6 +25,8 @@ pub(crate) fn filesystem(mount: &MountVolume) -> Result<(&'static str, u64), Sta
 pub(crate) enum Sharing {
     /// A single host.
     Exclusive,
+    /// Any number of hosts, of which one may write.
+    SingleWriter,
     /// Any number of hosts, which must coordinate their own writes.
     Shared,
 }
@@ -42,15 +44,14 @@ pub(crate) fn sharing(capability: &VolumeCapability) -> Result<Sharing, Status> 
             | Mode::SingleNodeSingleWriter
             | Mode::SingleNodeMultiWriter,
         ) => Sharing::Exclusive,
-        Some(Mode::MultiNodeReaderOnly | Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter) => {
-            Sharing::Shared
-        }
+        Some(Mode::MultiNodeSingleWriter) => Sharing::SingleWriter,
+        Some(Mode::MultiNodeReaderOnly | Mode::MultiNodeMultiWriter) => Sharing::Shared,
     };
     if let AccessType::Mount(mount) = kind {
         filesystem(mount)?;
     }
     match (kind, sharing) {
-        (AccessType::Mount(_), Sharing::Shared) => {
+        (AccessType::Mount(_), Sharing::SingleWriter | Sharing::Shared) => {
             invalid("multi-node access modes require a raw block volume")
         }
         _ => Ok(sharing),
@@ -96,6 +97,7 @@ pub(crate) mod tests {
         }
         assert_eq!(sharing(&capability(block(), Mode::MultiNodeMultiWriter)).ok(), Some(Sharing::Shared));
         assert!(sharing(&capability(mount(), Mode::MultiNodeMultiWriter)).is_err());
+        assert!(sharing(&capability(mount(), Mode::MultiNodeSingleWriter)).is_err());
         assert!(sharing(&capability(mount(), Mode::Unknown)).is_err());
         assert!(sharing(&VolumeCapability::default()).is_err());
         assert!(check(&[]).is_err());

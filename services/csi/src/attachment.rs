@@ -2,15 +2,16 @@
 //! attachment can never reconnect.
 //!
 //! The NQN has the form `nqn.2026-01.io.ashlar:csi.NODE_ID.UUID`, so a volume's list of allowed hosts also records
-//! where it is attached.
+//! where it is attached. The UUID is random, except for one byte that records the access mode.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use ashlar_proto::v1::Volume;
 use tonic::Status;
 use uuid::Uuid;
 
+use crate::access::Sharing;
 use crate::host::ConnectParams;
 
 /// Prefix of a volume's subsystem NQN, followed by the volume ID.
@@ -24,6 +25,18 @@ const HOST_NQN_KEY: &str = "hostNqn";
 
 /// Maximum node ID length. An NQN is limited to 223 bytes (NVMe Base Specification, section 4.7).
 const NODE_ID_MAX: usize = 150;
+
+/// Index of the UUID byte that holds the [`sharing_tag`].
+const SHARING_BYTE: usize = 6;
+
+/// The high four bits are UUID version 8, which has a custom layout (RFC 9562, section 5.8). The values are persistent.
+fn sharing_tag(sharing: Sharing) -> u8 {
+    match sharing {
+        Sharing::Exclusive => 0x80,
+        Sharing::SingleWriter => 0x81,
+        Sharing::Shared => 0x82,
+    }
+}
 
 /// One attachment of a volume to a host.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,8 +60,17 @@ pub(crate) fn validate_node_id(node: &str) -> Result<(), Status> {
 
 impl Attachment {
     /// Creates an attachment with a random ID.
-    pub(crate) fn new(node: &str) -> Self {
-        Self { node: node.to_owned(), id: Uuid::new_v4() }
+    pub(crate) fn new(node: &str, sharing: Sharing) -> Self {
+        let mut id = Uuid::new_v4().into_bytes();
+        id[SHARING_BYTE] = sharing_tag(sharing);
+        Self { node: node.to_owned(), id: Uuid::from_bytes(id) }
+    }
+
+    /// Returns the access mode, unless the attachment is from a version that did not record it.
+    pub(crate) fn sharing(&self) -> Option<Sharing> {
+        [Sharing::Exclusive, Sharing::SingleWriter, Sharing::Shared]
+            .into_iter()
+            .find(|sharing| sharing_tag(*sharing) == self.id.as_bytes()[SHARING_BYTE])
     }
 
     pub(crate) fn parse(host_nqn: &str) -> Option<Self> {
@@ -93,6 +115,12 @@ pub(crate) fn active_attachments(volume: &Volume) -> Vec<Attachment> {
     volume.host_nqns.iter().filter_map(|host| Attachment::parse(host)).collect()
 }
 
+/// Returns each node with a current attachment once. Concurrent publish calls can give a node several.
+pub(crate) fn attached_nodes(volume: &Volume) -> Vec<String> {
+    let nodes = active_attachments(volume).into_iter().map(|attachment| attachment.node);
+    BTreeSet::from_iter(nodes).into_iter().collect()
+}
+
 /// Returns the attachments that are being revoked and may still have I/O in flight.
 pub(crate) fn revoking_attachments(volume: &Volume) -> Vec<Attachment> {
     volume.revoking_host_nqns.iter().filter_map(|host| Attachment::parse(host)).collect()
@@ -104,15 +132,15 @@ mod tests {
 
     #[test]
     fn attachments_are_parsed_from_host_nqns() {
-        let attachment = Attachment::new("worker-7.example");
+        let attachment = Attachment::new("worker-7.example", Sharing::Shared);
         let volume = Volume {
             host_nqns: vec!["nqn.2014-08.org.example:host".to_owned(), attachment.host_nqn()],
             ..Volume::default()
         };
         assert_eq!(active_attachments(&volume), std::slice::from_ref(&attachment));
         assert_eq!(revoking_attachments(&volume), []);
-        assert_ne!(Attachment::new("worker-7.example"), attachment, "each attachment must be unique");
-        assert!(Attachment::new(&"n".repeat(NODE_ID_MAX)).host_nqn().len() <= 223);
+        assert_ne!(Attachment::new("worker-7.example", Sharing::Shared), attachment, "must be unique");
+        assert!(Attachment::new(&"n".repeat(NODE_ID_MAX), Sharing::Shared).host_nqn().len() <= 223);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use tonic::{Code, Status};
 use super::Controller;
 use super::volumes::to_csi_volume;
 use crate::access;
-use crate::attachment::active_attachments;
+use crate::attachment::attached_nodes;
 use crate::condition::condition;
 use crate::fields::required;
 use crate::parameters::VolumeParameters;
@@ -19,13 +19,7 @@ use ashlar_csi::v1::{
 
 /// Returns the nodes that a volume is published to, and its condition.
 fn status(volume: &Volume) -> VolumeStatus {
-    VolumeStatus {
-        published_node_ids: active_attachments(volume)
-            .into_iter()
-            .map(|attachment| attachment.node)
-            .collect(),
-        volume_condition: Some(condition(volume)),
-    }
+    VolumeStatus { published_node_ids: attached_nodes(volume), volume_condition: Some(condition(volume)) }
 }
 
 impl Controller {

@@ -6,59 +6,75 @@ use tonic::{Code, Status};
 
 use super::Controller;
 use crate::access::{self, Sharing};
-use crate::attachment::{self, Attachment, active_attachments, revoking_attachments};
+use crate::attachment::{self, Attachment, active_attachments, attached_nodes, revoking_attachments};
 use crate::cluster::{is_not_found, is_not_upgraded};
 use crate::fields::required;
-use ashlar_csi::v1::volume_capability::access_mode::Mode;
 use ashlar_csi::v1::{ControllerPublishVolumeRequest, ControllerPublishVolumeResponse, VolumeCapability};
 
-/// The access that `ControllerPublishVolume` requests for one node.
+/// How often a publish call tries again after losing a race with another controller plugin.
+const RETRIES: usize = 2;
+
+/// The access of one host to a volume.
 #[derive(Debug, Clone, Copy)]
-struct RequestedAccess {
+struct Access {
     sharing: Sharing,
     is_read_only: bool,
-    /// Other nodes may read, but not write.
-    is_only_writer: bool,
 }
 
-impl RequestedAccess {
-    fn new(capability: &VolumeCapability, readonly: bool) -> Result<Self, Status> {
+impl Access {
+    fn requested(capability: &VolumeCapability, readonly: bool) -> Result<Self, Status> {
         let is_read_only = readonly || access::is_read_only(capability);
-        let mode = capability.access_mode.map(|mode| mode.mode());
-        let is_only_writer = !is_read_only && mode == Some(Mode::MultiNodeSingleWriter);
-        Ok(Self { sharing: access::sharing(capability)?, is_read_only, is_only_writer })
+        Ok(Self { sharing: access::sharing(capability)?, is_read_only })
     }
 
-    /// Returns the attachment of `node`, if it has one. Fails if the request conflicts with it or with another writer.
+    /// A grant without a recorded access mode, such as a manual one, does not restrict other hosts.
+    fn granted(volume: &Volume, host_nqn: &String) -> Self {
+        let sharing = Attachment::parse(host_nqn).and_then(|attachment| attachment.sharing());
+        let is_read_only = volume.read_only_host_nqns.contains(host_nqn);
+        Self { sharing: sharing.unwrap_or(Sharing::Shared), is_read_only }
+    }
+
+    fn conflicts_with(self, other: Self) -> bool {
+        let modes = [self.sharing, other.sharing];
+        let both_write = !self.is_read_only && !other.is_read_only;
+        modes.contains(&Sharing::Exclusive) || both_write && modes.contains(&Sharing::SingleWriter)
+    }
+
+    /// Returns the attachment of `node`, if it has one. Fails if this access differs from it or conflicts with that of
+    /// another host.
     fn find_attachment(self, volume: &Volume, node: &str) -> Result<Option<Attachment>, Status> {
-        let attachments = active_attachments(volume);
-        let is_shared = attachments.iter().any(|attachment| attachment.node != node);
-        let own = attachments.into_iter().find(|attachment| attachment.node == node);
-        let own_nqn = own.as_ref().map(Attachment::host_nqn);
-        let is_reader = |host: &String| volume.read_only_host_nqns.contains(host);
-        let has_other_writer =
-            volume.host_nqns.iter().any(|host| Some(host) != own_nqn.as_ref() && !is_reader(host));
-        let is_contested = self.is_only_writer && has_other_writer;
-        let Some(own_nqn) = &own_nqn else {
-            return if is_contested { Err(published_elsewhere(volume)) } else { Ok(None) };
-        };
-        let conflict = match is_reader(own_nqn) {
-            true if !self.is_read_only => "read-only",
-            false if self.is_read_only => "read-write",
-            _ if is_contested || is_shared && self.sharing == Sharing::Exclusive => {
-                "with a multi-node access mode"
-            }
-            _ => return Ok(own),
-        };
-        let id = &volume.uid;
-        Err(Status::already_exists(format!(
-            "volume {id} is already published to node {node} {conflict}; unpublish it first"
-        )))
+        let own = Vec::from_iter(active_attachments(volume).into_iter().filter(|found| found.node == node));
+        for attachment in &own {
+            let difference = match volume.read_only_host_nqns.contains(&attachment.host_nqn()) {
+                true if !self.is_read_only => "read-only",
+                false if self.is_read_only => "read-write",
+                _ if attachment.sharing().is_some_and(|sharing| sharing != self.sharing) => {
+                    "with a different access mode"
+                }
+                _ => continue,
+            };
+            let id = &volume.uid;
+            return Err(Status::already_exists(format!(
+                "volume {id} is already published to node {node} {difference}; unpublish it first"
+            )));
+        }
+        // A manual grant can prevent a new attachment, but does not invalidate an existing one.
+        let is_other =
+            |host: &&String| Attachment::parse(host).map_or(own.is_empty(), |found| found.node != node);
+        if volume
+            .host_nqns
+            .iter()
+            .filter(is_other)
+            .any(|host| self.conflicts_with(Self::granted(volume, host)))
+        {
+            return Err(published_elsewhere(volume));
+        }
+        Ok(own.into_iter().next())
     }
 }
 
 fn published_elsewhere(volume: &Volume) -> Status {
-    let nodes = Vec::from_iter(active_attachments(volume).into_iter().map(|attachment| attachment.node));
+    let nodes = attached_nodes(volume);
     let hosts = match nodes.is_empty() {
         true => "a host that was granted access manually or concurrently".to_owned(),
         false => nodes.join(", "),
@@ -74,34 +90,69 @@ impl Controller {
         let id = required("volume_id", &request.volume_id)?;
         let node = required("node_id", &request.node_id)?;
         let capability = required("volume_capability", request.volume_capability.as_ref())?;
-        let requested = RequestedAccess::new(capability, request.readonly)?;
+        let requested = Access::requested(capability, request.readonly)?;
         attachment::validate_node_id(node)?;
         let _guard = self.locks.try_acquire(id)?;
-        let volume = self.cluster.volume(id).await?;
-        if let Some(existing) = requested.find_attachment(&volume, node)? {
-            return Ok(ControllerPublishVolumeResponse { publish_context: existing.context() });
+        let mut attempt = 0;
+        loop {
+            let volume = self.cluster.volume(id).await?;
+            let attachment = match requested.find_attachment(&volume, node)? {
+                Some(existing) => Some(existing),
+                None => {
+                    // The cluster checks an exclusive grant atomically, so only one of several first grants succeeds.
+                    let is_first = attempt == 0 && volume.host_nqns.is_empty();
+                    let exclusive = is_first || requested.sharing == Sharing::Exclusive;
+                    self.attach(&volume, node, requested, exclusive).await?
+                }
+            };
+            match attachment {
+                Some(found) => {
+                    return Ok(ControllerPublishVolumeResponse { publish_context: found.context() });
+                }
+                None if attempt == RETRIES => return Err(published_elsewhere(&volume)),
+                None => attempt += 1,
+            }
         }
+    }
+
+    /// Creates an attachment. Returns `None`, and leaves no grant behind, if a concurrent change prevents it.
+    async fn attach(
+        &self,
+        volume: &Volume,
+        node: &str,
+        requested: Access,
+        exclusive: bool,
+    ) -> Result<Option<Attachment>, Status> {
+        let id = &volume.uid;
         self.cluster.check_node(node).await?;
         // Finish any revocation that an earlier call or an administrator left incomplete.
         for host_nqn in &volume.revoking_host_nqns {
             self.cluster.revoke(id, host_nqn.clone()).await?;
         }
+        let host_nqn = Attachment::new(node, requested.sharing).host_nqn();
         let granted = self.cluster.grant(GrantHostRequest {
             name: format!("volumes/{id}"),
-            host_nqn: Attachment::new(node).host_nqn(),
-            exclusive: requested.sharing == Sharing::Exclusive,
+            host_nqn: host_nqn.clone(),
+            exclusive,
             read_only: requested.is_read_only,
         });
-        let updated = granted.await.map_err(|status| match status.code() {
-            // Replace the cluster's message: it contains the host NQN, which is enough to gain access.
-            Code::FailedPrecondition if !is_not_upgraded(&status) => published_elsewhere(&volume),
-            _ => status,
-        })?;
-        // This also detects an older storage node, which ignores `read_only`.
-        let new = requested.find_attachment(&updated, node)?;
-        let new =
-            new.ok_or_else(|| Status::aborted(format!("volume {id} was detached concurrently; retry")))?;
-        Ok(ControllerPublishVolumeResponse { publish_context: new.context() })
+        let updated = match granted.await {
+            // Drop the cluster's message: it contains a host NQN, which is enough to gain access.
+            Err(status) if status.code() == Code::FailedPrecondition && !is_not_upgraded(&status) => {
+                return Ok(None);
+            }
+            other => other?,
+        };
+        // Of two conflicting grants, at least the later one sees the other here. This also detects an older storage
+        // node, which ignores `read_only`.
+        let found = requested.find_attachment(&updated, node);
+        if found.is_err() {
+            self.cluster.revoke(id, host_nqn).await?;
+        }
+        match found {
+            Err(status) if status.code() == Code::FailedPrecondition => Ok(None),
+            other => other,
+        }
     }
 
     /// Detaches a volume from `node`, or from all nodes if `node` is empty.
@@ -124,37 +175,63 @@ impl Controller {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume};
-
+    use super::Sharing::{Exclusive, Shared, SingleWriter};
     use super::*;
 
+    const NEW: Result<bool, Code> = Ok(false);
+    const FOUND: Result<bool, Code> = Ok(true);
+    const DIFFERENT: Result<bool, Code> = Err(Code::AlreadyExists);
+    const CONFLICT: Result<bool, Code> = Err(Code::FailedPrecondition);
+
+    fn find(volume: &Volume, node: &str, sharing: Sharing, is_read_only: bool) -> Result<bool, Code> {
+        let found = Access { sharing, is_read_only }.find_attachment(volume, node);
+        found.map(|found| found.is_some()).map_err(|status| status.code())
+    }
+
     #[test]
-    fn requested_access_must_fit_the_existing_attachments() {
-        let [reader, writer] = ["reader", "writer"].map(|node| Attachment::new(node).host_nqn());
-        let volume = Volume {
-            host_nqns: vec![reader.clone(), writer],
-            read_only_host_nqns: vec![reader],
-            ..Volume::default()
-        };
-        for (node, mode, readonly, expected) in [
-            ("reader", Mode::MultiNodeReaderOnly, false, Ok(true)),
-            ("reader", Mode::MultiNodeMultiWriter, true, Ok(true)),
-            ("reader", Mode::MultiNodeMultiWriter, false, Err(Code::AlreadyExists)),
-            ("writer", Mode::MultiNodeMultiWriter, true, Err(Code::AlreadyExists)),
-            ("writer", Mode::SingleNodeWriter, false, Err(Code::AlreadyExists)),
-            ("writer", Mode::MultiNodeSingleWriter, false, Ok(true)),
-            ("new", Mode::MultiNodeSingleWriter, false, Err(Code::FailedPrecondition)),
-            ("new", Mode::MultiNodeSingleWriter, true, Ok(false)),
-            ("new", Mode::MultiNodeMultiWriter, false, Ok(false)),
-        ] {
-            let capability = VolumeCapability {
-                access_type: Some(AccessType::Block(BlockVolume {})),
-                access_mode: Some(AccessMode { mode: mode.into() }),
-            };
-            let requested = RequestedAccess::new(&capability, readonly).expect("valid capability");
-            let found = requested.find_attachment(&volume, node);
-            let found = found.map(|found| found.is_some()).map_err(|status| status.code());
-            assert_eq!(found, expected, "{node} {mode:?} {readonly}");
+    fn requested_access_must_fit_the_existing_attachment() {
+        // Each mode with whether it is read-only, and the modes that another node may then use.
+        let modes: [(Sharing, bool, &[usize]); 6] = [
+            (Exclusive, false, &[]),
+            (Exclusive, true, &[]),
+            (SingleWriter, false, &[3, 5]),
+            (SingleWriter, true, &[2, 3, 4, 5]),
+            (Shared, false, &[3, 4, 5]),
+            (Shared, true, &[2, 3, 4, 5]),
+        ];
+        for (first, (sharing, is_read_only, compatible)) in modes.into_iter().enumerate() {
+            let host = Attachment::new("one", sharing).host_nqn();
+            let read_only_host_nqns = Vec::from_iter(is_read_only.then(|| host.clone()));
+            let volume = Volume { host_nqns: vec![host], read_only_host_nqns, ..Volume::default() };
+            for (second, (sharing, is_read_only, _)) in modes.into_iter().enumerate() {
+                let expected = [
+                    if first == second { FOUND } else { DIFFERENT },
+                    if compatible.contains(&second) { NEW } else { CONFLICT },
+                ];
+                let found = ["one", "two"].map(|node| find(&volume, node, sharing, is_read_only));
+                assert_eq!(found, expected, "mode {first}, then mode {second}");
+            }
+        }
+    }
+
+    #[test]
+    fn racing_grants_conflict_only_between_nodes() {
+        for (other, expected, nodes) in [("one", FOUND, 1), ("two", CONFLICT, 2)] {
+            let hosts = ["one", other].map(|node| Attachment::new(node, SingleWriter).host_nqn());
+            let volume = Volume { host_nqns: hosts.into(), ..Volume::default() };
+            assert_eq!(find(&volume, "one", SingleWriter, false), expected);
+            assert_eq!(attached_nodes(&volume).len(), nodes);
+        }
+    }
+
+    #[test]
+    fn grants_without_an_access_mode_stay_valid() {
+        let old = "nqn.2026-01.io.ashlar:csi.one.47c4e13d-648a-4739-83f5-b6323569d949";
+        let hosts = [old, "nqn.2014-08.org.example:manual"].map(str::to_owned);
+        let volume = Volume { host_nqns: hosts.into(), ..Volume::default() };
+        for (sharing, expected) in [(Exclusive, CONFLICT), (SingleWriter, CONFLICT), (Shared, NEW)] {
+            assert_eq!(find(&volume, "one", sharing, false), FOUND);
+            assert_eq!(find(&volume, "two", sharing, false), expected);
         }
     }
 }
