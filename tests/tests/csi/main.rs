@@ -11,15 +11,17 @@ mod worker;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use ashlar_csi::v1::volume_capability::access_mode::Mode;
+use ashlar_csi::v1::volume_capability::{AccessType, BlockVolume};
 use ashlar_csi::v1::{
-    CapacityRange, ControllerModifyVolumeRequest, ControllerPublishVolumeRequest, GetCapacityRequest,
-    ListVolumesRequest, VolumeCapability,
+    CapacityRange, ControllerGetVolumeRequest, ControllerModifyVolumeRequest, ControllerPublishVolumeRequest,
+    GetCapacityRequest, ListVolumesRequest, VolumeCapability,
 };
 use ashlar_tests::cluster::Cluster;
 use ashlar_tests::command::{ashlar, succeed, wait_until};
 use tonic::Code;
 
-use self::fixture::{Plugin, create_request, mounted, publish_request, shared};
+use self::fixture::{Plugin, capability, create_request, mounted, publish_request, shared};
 
 /// Returns the first node's API socket.
 fn api(cluster: &Cluster) -> PathBuf {
@@ -145,6 +147,44 @@ fn volume_has_the_labels_of_its_claim_and_can_be_modified() {
     let seen =
         [&volume["replica_count"], &volume["io_limits"]["iops"], &volume["io_limits"]["bytes_per_second"]];
     assert_eq!(seen.map(|value| value.to_string().replace('"', "")), ["2", "100", "1048576"]);
+}
+
+#[test]
+fn new_volume_is_not_abnormal() {
+    let cluster = Cluster::start(1);
+    let plugin = Plugin::start(&api(&cluster));
+    let request = ControllerGetVolumeRequest { volume_id: plugin.create("pvc-1") };
+    let response = plugin.call(async |mut client| client.controller_get_volume(request).await);
+    let status = response.expect("get volume").status.expect("field is set");
+    let condition = status.volume_condition.expect("field is set");
+    assert!(!condition.abnormal, "{}", condition.message);
+}
+
+#[test]
+fn racing_controllers_leave_at_most_one_writer() {
+    let cluster = Cluster::start(1);
+    let [first, second] = [(); 2].map(|()| Plugin::start(&api(&cluster)));
+    first.register(&["one", "two", "reader"]);
+    let id = first.create("pvc-1");
+    let publish = |plugin: &Plugin, node: &str, mode: Mode| {
+        let request = publish_request(&id, node, capability(AccessType::Block(BlockVolume {}), mode));
+        plugin.code(async |mut client| client.controller_publish_volume(request).await)
+    };
+    for readers in [0, 0, 1, 1] {
+        first.unpublish(&id, "");
+        if readers > 0 {
+            assert_eq!(publish(&first, "reader", Mode::MultiNodeReaderOnly), Code::Ok);
+        }
+        let codes = std::thread::scope(|scope| {
+            let other = scope.spawn(|| publish(&second, "two", Mode::MultiNodeSingleWriter));
+            [publish(&first, "one", Mode::MultiNodeSingleWriter), other.join().expect("join thread")]
+        });
+        let writers = codes.iter().filter(|code| **code == Code::Ok).count();
+        // Next to a reader, both calls may withdraw their grants.
+        assert!(writers == 1 || (writers, readers) == (0, 1), "{codes:?}");
+        let grants = cluster.volume(&id)["host_nqns"].as_array().map_or(0, Vec::len);
+        assert_eq!(grants, readers + writers, "{codes:?}");
+    }
 }
 
 /// A call can arrive after the orchestrator has timed out and moved on.

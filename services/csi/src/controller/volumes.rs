@@ -1,6 +1,7 @@
 //! `CreateVolume`, `DeleteVolume`, `ControllerExpandVolume`, `ControllerModifyVolume` and `ValidateVolumeCapabilities`.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use ashlar_proto::v1::{self, Volume};
 use tonic::Status;
@@ -11,6 +12,7 @@ use crate::access;
 use crate::attachment::Attachment;
 use crate::capacity::{self, bounds};
 use crate::cluster::is_not_found;
+use crate::condition::condition;
 use crate::fields::required;
 use crate::parameters::{self, VolumeParameters};
 use crate::topology;
@@ -24,6 +26,12 @@ use ashlar_csi::v1::{
 
 /// Maximum length of an Ashlar volume name.
 const NAME_MAX: usize = 63;
+
+/// How long `CreateVolume` waits for the primary to open a new volume. Half of the provisioner's default timeout.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Interval between health checks of a new volume.
+const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the CSI name if it is a valid Ashlar volume name, or else a name derived from its hash.
 fn display_name(name: &str) -> String {
@@ -72,7 +80,11 @@ impl Controller {
             preferred_topology: topology::preferred(request.accessibility_requirements),
         };
         let volume = match self.cluster.create(create_request).await? {
-            Some(volume) => volume,
+            Some(volume) => {
+                // The volume exists either way, and its condition reports any lasting problem.
+                let _ = tokio::time::timeout(OPEN_TIMEOUT, self.wait_until_normal(&volume.uid)).await;
+                volume
+            }
             None => {
                 let existing = self.cluster.volume_by_name(&display_name).await?;
                 let (min, max) = bounds(request.capacity_range)?;
@@ -90,6 +102,13 @@ impl Controller {
         };
         let volume_context = settings.connection.context();
         Ok(CreateVolumeResponse { volume: Some(csi::Volume { volume_context, ..to_csi_volume(&volume) }) })
+    }
+
+    /// Returns once the volume's condition is normal or cannot be read.
+    async fn wait_until_normal(&self, id: &str) {
+        while self.cluster.volume(id).await.is_ok_and(|volume| condition(&volume).abnormal) {
+            tokio::time::sleep(OPEN_POLL_INTERVAL).await;
+        }
     }
 
     pub(super) async fn delete(&self, id: &str) -> Result<(), Status> {
