@@ -126,7 +126,14 @@ struct Sessions {
 
 impl Sessions {
     async fn open(portals: &[SocketAddr], subsystem: &Nqn, config: &HostConfig) -> Result<Self, HostError> {
-        let open = |limit| Session::open(portals, subsystem.clone(), Nsid(1), config.clone(), limit);
+        let start = Instant::now();
+        // Opening tries each path once, and can fail because of an early fault or the short timeouts.
+        let open = async |limit| loop {
+            match Session::open(portals, subsystem.clone(), Nsid(1), config.clone(), limit).await {
+                Err(_) if start.elapsed() < RETRY_TIMEOUT => sleep(PATH_TIMEOUT).await,
+                result => return result,
+            }
+        };
         Ok(Self { retrying: open(RETRY_TIMEOUT).await?, single_attempt: open(Duration::ZERO).await? })
     }
 }
