@@ -41,7 +41,9 @@ fn verify_io_without_quorum(outage: Duration) {
     let time = format!("{}s", outage.as_secs() + 5);
     let verify =
         ["io", "verify", "--volume", "db", "--state", state.to_str().expect("valid UTF-8"), "-o", "json"];
-    let write = [&verify[..], &["--order", "random", "--size", "16k", "--time", &time]].concat();
+    // The rate limit leaves CPU time for the tests that run meanwhile.
+    let write =
+        [&verify[..], &["--order", "random", "--size", "64k", "--rate", "100", "--time", &time]].concat();
     let survivor = (0..4).find(|index| !killed.contains(index)).expect("find a surviving node");
     let writer = cluster.command_on(survivor, &write).stdout(Stdio::piped()).spawn().expect("start process");
     wait_until("the host has started writing", || fs::metadata(&state).is_ok_and(|state| state.len() > 4096));
