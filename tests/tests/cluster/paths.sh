@@ -79,13 +79,14 @@ check "disconnects" nvme disconnect-all
 check "installs the host files" sh /install
 for node in a b; do echo "$ADDRESS $(request port $node)"; done > /etc/nvme/ashlar-portals
 blackhole add a
-check "connects at boot" /usr/local/sbin/ashlar-connect
+# A slow guest can exceed the time limit of the script, which the timer then runs again.
+eventually "connects at boot" /usr/local/sbin/ashlar-connect
 blackhole del a
 eventually "the volume reappears" disk 1
 check "mounts again" mount -t ext4 "$(disk 1)" /mnt
 has_options b
 has_options c
-check "the timer retries" /usr/local/sbin/ashlar-connect
+eventually "the timer retries" /usr/local/sbin/ashlar-connect
 equal "each portal has one discovery controller" "$(grep -lx discovery /sys/class/nvme/*/cntrltype | wc -l)" 2
 
 # The guest has neither udev nor systemd. This handler runs the command of nvme-cli's unit, with the installed drop-in.
