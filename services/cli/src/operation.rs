@@ -55,10 +55,11 @@ pub(crate) fn run(command: &OperationCommand, format: Format) -> Outcome {
             let action = "listing operations";
             let operations = fetch_all(&args.node, action)?;
             let all = ListOperationsResponse { operations, ..ListOperationsResponse::default() };
-            format.render(&all, |all| match all.operations.as_slice() {
-                [] => "no operations are in progress\n".to_owned(),
-                operations => operations.iter().map(render).collect(),
-            })
+            if all.operations.is_empty() && format == Format::Table {
+                // Standard output stays empty, so that scripts can test it.
+                eprintln!("no operations are in progress");
+            }
+            format.render(&all, |all| all.operations.iter().map(render).collect())
         }),
         OperationCommand::Show(args) => args.watch.show(|| format.render(&get(&args.named)?.1, render)),
         OperationCommand::Watch(args) => {
