@@ -8,6 +8,7 @@ mod wait;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
@@ -16,6 +17,7 @@ use ashlar_proto::v1::{
 };
 use clap::{Args, Subcommand};
 use serde_json::json;
+use tonic::Status;
 
 pub(crate) use self::create::fetch_with_paths;
 use crate::api::ApiArgs;
@@ -97,6 +99,12 @@ pub(crate) fn run(command: &VolumeCommand, format: Format) -> Outcome {
         VolumeCommand::Recover(args) => update::recover(args),
         VolumeCommand::Delete(args) => delete(args),
     }
+}
+
+/// Fetches the current state of a volume by name or ID.
+async fn fetch(channel: Channel, name: &str) -> Result<Volume, Status> {
+    let request = GetVolumeRequest { name: format!("volumes/{name}"), ..GetVolumeRequest::default() };
+    Ok(VolumeServiceClient::new(channel).get_volume(request).await?.into_inner().volume.unwrap_or_default())
 }
 
 fn delete(args: &DeleteArgs) -> Outcome {

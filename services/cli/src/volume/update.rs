@@ -2,12 +2,12 @@
 
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    GetVolumeRequest, GrantHostRequest, MoveVolumeRequest, RecoverVolumeRequest, RevokeHostRequest,
-    UpdateVolumeRequest, Volume,
+    GrantHostRequest, MoveVolumeRequest, RecoverVolumeRequest, RevokeHostRequest, UpdateVolumeRequest, Volume,
 };
 use clap::Args;
 use prost_types::FieldMask;
 
+use super::fetch;
 use super::limits::{self, LimitArgs};
 use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
@@ -217,12 +217,10 @@ pub(super) fn revoke(args: &HostArgs) -> Outcome {
     let action = format!("revoking {host} access to volume {name}");
     let (resource, host_nqn) = (format!("volumes/{name}"), host.clone());
     let (had_access, volume) = node.call(&action, async |channel| {
-        let mut client = VolumeServiceClient::new(channel);
-        let request = GetVolumeRequest { name: resource.clone(), ..GetVolumeRequest::default() };
-        let before = client.get_volume(request).await?.into_inner().volume.unwrap_or_default();
+        let before = fetch(channel.clone(), name).await?;
         let had_access = before.host_nqns.contains(host) || before.revoking_host_nqns.contains(host);
         let request = RevokeHostRequest { name: resource, host_nqn };
-        let volume = client.revoke_host(request).await?.into_inner().volume;
+        let volume = VolumeServiceClient::new(channel).revoke_host(request).await?.into_inner().volume;
         Ok((had_access, volume.unwrap_or_default()))
     })?;
     if !had_access {
@@ -244,16 +242,7 @@ pub(super) fn move_primary(args: &MoveArgs) -> Outcome {
     let mut summary = format!("node {} is now the primary of volume {}", args.to, args.name);
     // The move has succeeded, so a failure to get the conditions is not an error.
     if args.force
-        && let Ok(volume) = args.node.call(&action, async |channel| {
-            let request =
-                GetVolumeRequest { name: format!("volumes/{}", args.name), ..GetVolumeRequest::default() };
-            Ok(VolumeServiceClient::new(channel)
-                .get_volume(request)
-                .await?
-                .into_inner()
-                .volume
-                .unwrap_or_default())
-        })
+        && let Ok(volume) = args.node.call(&action, async |channel| fetch(channel, &args.name).await)
         && let Some(stalled) = volume.conditions.iter().find(|condition| condition.kind == "HostPathMissing")
     {
         summary += &format!("\nwarning: I/O is stalled: {}; {}", stalled.cause, stalled.remedy);

@@ -1,11 +1,10 @@
 //! `ashlar volume wait`: blocks until a volume reaches a health state.
 
 use ashlar_proto::readiness::Readiness;
-use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
-use ashlar_proto::v1::{GetVolumeRequest, Replica, Volume, VolumeHealth};
+use ashlar_proto::v1::{Replica, Volume, VolumeHealth};
 use clap::{Args, ValueEnum};
 
-use super::health;
+use super::{fetch, health};
 use crate::exit::Outcome;
 use crate::output;
 use crate::wait::WaitArgs;
@@ -68,9 +67,7 @@ fn describe(volume: &Volume) -> String {
 pub(super) fn run(args: &VolumeWaitArgs) -> Outcome {
     let action = format!("waiting for volume {}", args.name);
     let volume = args.wait.start().poll(&action, async |channel| {
-        let request = GetVolumeRequest { name: format!("volumes/{}", args.name), ..Default::default() };
-        let response = VolumeServiceClient::new(channel).get_volume(request).await?;
-        let volume = response.into_inner().volume.unwrap_or_default();
+        let volume = fetch(channel, &args.name).await?;
         Ok(match args.condition.holds(&volume) {
             true => Readiness::Ready(volume),
             false => Readiness::Pending(describe(&volume)),
