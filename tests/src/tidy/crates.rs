@@ -7,6 +7,7 @@ use super::{Finding, Rule};
 /// chosen explicitly.
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-nvme", &[]),
+    ("ashlar-auth", &["ashlar-nvme"]),
     ("ashlar-proto", &[]),
     ("ashlar-io", &[]),
     ("ashlar-reactor", &["ashlar-io"]),
