@@ -8,6 +8,7 @@
 //! |---|---|---|
 //! | 3 | 0.3 | baseline; lower levels are not supported |
 //! | 4 | 0.3 | volume labels, read-only hosts and host registration |
+//! | 5 | 0.4 | host keys, CA rotation and persistent reservations |
 
 use serde::{Deserialize, Serialize};
 
@@ -25,8 +26,11 @@ impl FeatureLevel {
     /// The level that adds volume labels, read-only hosts and host registration.
     pub const CSI_METADATA: Self = Self(4);
 
+    /// The level that adds host keys, CA rotation and persistent reservations.
+    pub const SECURITY: Self = Self(5);
+
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::CSI_METADATA;
+    pub const NEWEST: Self = Self::SECURITY;
 }
 
 impl std::fmt::Display for FeatureLevel {
