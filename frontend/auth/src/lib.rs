@@ -2,9 +2,12 @@
 //!
 //! - [`keys`]: the text formats of DH-HMAC-CHAP secrets and TLS pre-shared keys
 //! - [`policy`]: the keys that a subsystem accepts, and what it requires of hosts
+//! - [`workers`]: threads that keep public-key operations off the data cores
 
 pub mod keys;
 pub mod policy;
+pub mod workers;
 
 pub use keys::{DhchapKey, Hash, KeyError, TlsKey};
-pub use policy::{DhchapKeys, HostKeys, Requirement, SecurityPolicy};
+pub use policy::{Credentials, DhchapKeys, HostKeys, Requirement, SecurityPolicy, Violation};
+pub use workers::{Overloaded, WorkerPool};

@@ -45,3 +45,77 @@ pub struct SecurityPolicy {
     /// Keys by host NQN. A key does not grant access; the host must also be allowed to connect.
     pub hosts: BTreeMap<Nqn, Arc<HostKeys>>,
 }
+
+/// What a host has proved on one connection. The default is nothing.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Credentials {
+    /// The host key of the last successful DH-HMAC-CHAP transaction.
+    pub dhchap: Option<DhchapKey>,
+}
+
+/// The reason why a connection does not satisfy a policy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Violation {
+    /// The connection must use TLS.
+    #[error("TLS is required")]
+    TlsRequired,
+    /// The host must authenticate, but cannot.
+    #[error("authentication is required, but the host has no DH-HMAC-CHAP key")]
+    NoKey,
+    /// The host has not authenticated with any of its present keys.
+    #[error("the host has not authenticated with a valid key")]
+    NotAuthenticated,
+}
+
+impl SecurityPolicy {
+    /// Returns the DH-HMAC-CHAP keys of `host`, the current one first.
+    pub fn dhchap_keys(&self, host: &Nqn) -> &[DhchapKeys] {
+        self.hosts.get(host).map_or(&[], |keys| &keys.dhchap)
+    }
+
+    /// Checks whether a connection of `host` may run commands.
+    ///
+    /// # Errors
+    /// Returns [`Violation::NotAuthenticated`] only if a DH-HMAC-CHAP transaction can satisfy the policy.
+    pub fn check(&self, host: &Nqn, credentials: &Credentials) -> Result<(), Violation> {
+        let has_tls_key = self.hosts.get(host).is_some_and(|keys| !keys.tls.is_empty());
+        if self.tls == Requirement::Required || has_tls_key {
+            return Err(Violation::TlsRequired);
+        }
+        match self.dhchap_keys(host) {
+            [] if self.authentication == Requirement::Required => Err(Violation::NoKey),
+            [] => Ok(()),
+            keys if keys.iter().any(|keys| Some(&keys.host) == credentials.dhchap.as_ref()) => Ok(()),
+            _ => Err(Violation::NotAuthenticated),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn policy_admits_only_connections_that_meet_every_requirement() {
+        let host = Nqn::parse("nqn.2014-08.org.example:host").expect("parse NQN");
+        let [current, previous, other] = [(); 3].map(|()| DhchapKey::generate().expect("generate key"));
+        let check = |policy: &SecurityPolicy, key: Option<&DhchapKey>| {
+            policy.check(&host, &Credentials { dhchap: key.cloned() })
+        };
+        let mut policy = SecurityPolicy::default();
+        assert_eq!(check(&policy, None), Ok(()));
+        policy.authentication = Requirement::Required;
+        assert_eq!(check(&policy, Some(&current)), Err(Violation::NoKey));
+
+        policy.authentication = Requirement::Optional;
+        let dhchap = [&current, &previous].map(|key| DhchapKeys { host: key.clone(), controller: None });
+        policy.hosts.insert(host.clone(), Arc::new(HostKeys { dhchap: dhchap.into(), tls: Vec::new() }));
+        assert_eq!(check(&policy, Some(&current)), Ok(()));
+        assert_eq!(check(&policy, Some(&previous)), Ok(()));
+        assert_eq!(check(&policy, Some(&other)), Err(Violation::NotAuthenticated));
+        assert_eq!(check(&policy, None), Err(Violation::NotAuthenticated));
+
+        policy.tls = Requirement::Required;
+        assert_eq!(check(&policy, Some(&current)), Err(Violation::TlsRequired));
+    }
+}
