@@ -71,7 +71,13 @@ impl TargetFixture {
             let target = Target::start(handle).await.expect("start target");
             let (serial, model, hosts) = ("1".to_owned(), "Ashlar".to_owned(), HostAccess::Any);
             target
-                .add_subsystem(NewSubsystem { nqn: subsystem(), serial, model, hosts })
+                .add_subsystem(NewSubsystem {
+                    nqn: subsystem(),
+                    serial,
+                    model,
+                    hosts,
+                    security: Arc::default(),
+                })
                 .await
                 .expect("add subsystem");
             let opener = memory(BLOCKS * BLOCK as u64).await;

@@ -20,7 +20,15 @@ const BYTES: u64 = 1 << 40;
 async fn serve(cores: CoresHandle, nqn: Nqn, listen: SocketAddr) -> Result<SocketAddr, ChangeError> {
     let target = Target::start(cores).await?;
     let (serial, model) = ("0".to_owned(), "Ashlar".to_owned());
-    target.add_subsystem(NewSubsystem { nqn: nqn.clone(), serial, model, hosts: HostAccess::Any }).await?;
+    target
+        .add_subsystem(NewSubsystem {
+            nqn: nqn.clone(),
+            serial,
+            model,
+            hosts: HostAccess::Any,
+            security: Default::default(),
+        })
+        .await?;
     let new = NewNamespace {
         nsid: Nsid(1),
         uuid: Uuid::from_u128(1),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use ashlar_auth::{Credentials, SecurityPolicy};
 use ashlar_nvme::ids::{Nguid, Nqn, Nsid};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
@@ -118,6 +119,8 @@ pub struct Subsystem {
     pub model: String,
     /// Hosts allowed to connect.
     pub hosts: HostAccess,
+    /// Keys, and the mechanisms that hosts must use.
+    pub security: Arc<SecurityPolicy>,
     /// Namespaces by ID.
     pub namespaces: BTreeMap<Nsid, Arc<Namespace>>,
 }
@@ -149,6 +152,8 @@ pub struct RemoteSubsystem {
 pub struct Inventory {
     /// Subsystems by NQN. Successive inventories share unchanged entries.
     pub subsystems: OrdMap<Nqn, Arc<Subsystem>>,
+    /// The security policy of the discovery subsystem.
+    pub discovery_security: Arc<SecurityPolicy>,
     /// Portals.
     pub portals: Vec<Portal>,
     /// Subsystems exported by other targets.
@@ -162,6 +167,19 @@ pub struct Inventory {
 }
 
 impl Inventory {
+    /// Returns the security policy of an NVM subsystem or of the discovery subsystem.
+    pub fn security(&self, subsystem: &Nqn) -> Option<&Arc<SecurityPolicy>> {
+        if subsystem.is_discovery() {
+            return Some(&self.discovery_security);
+        }
+        self.subsystems.get(subsystem).map(|subsystem| &subsystem.security)
+    }
+
+    /// Returns whether `subsystem` exists and a connection of `host` satisfies its security policy.
+    pub(crate) fn accepts(&self, subsystem: &Nqn, host: &Nqn, credentials: &Credentials) -> bool {
+        self.security(subsystem).is_some_and(|policy| policy.check(host, credentials).is_ok())
+    }
+
     /// Returns the subsystems that were added, updated or removed (`None`) in `next`. Unchanged entries cost almost
     /// nothing, which matters because typically one of thousands changes at a time.
     pub(crate) fn changed<'a>(&'a self, next: &'a Inventory) -> Vec<(&'a Nqn, Option<&'a Arc<Subsystem>>)> {
@@ -188,6 +206,7 @@ mod tests {
                 serial: serial.to_owned(),
                 model: "m".to_owned(),
                 hosts: HostAccess::Any,
+                security: Arc::default(),
                 namespaces: BTreeMap::new(),
             })
         };

@@ -54,7 +54,13 @@ fn each_subsystem_has_its_own_controller_ids() {
     fixture.target.set_controller_ids(&(1..2));
     fixture.block_on(|target| async move {
         let nqn = OTHER.parse().expect("parse NQN");
-        let new = NewSubsystem { nqn, serial: "2".into(), model: "Ashlar".into(), hosts: HostAccess::Any };
+        let new = NewSubsystem {
+            nqn,
+            serial: "2".into(),
+            model: "Ashlar".into(),
+            hosts: HostAccess::Any,
+            security: Default::default(),
+        };
         target.add_subsystem(new).await.expect("add subsystem");
     });
     let others = [DISCOVERY_NQN, DISCOVERY_NQN, OTHER].map(|nqn| connect_admin(&fixture, nqn));

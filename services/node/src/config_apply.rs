@@ -126,7 +126,7 @@ impl ConfigApplier {
         settings: &SubsystemSettings,
     ) -> Result<ChangeResult, ApplyError> {
         let SubsystemSettings { serial, model, hosts, .. } = settings.clone();
-        let new = NewSubsystem { nqn: nqn.clone(), serial, model, hosts };
+        let new = NewSubsystem { nqn: nqn.clone(), serial, model, hosts, security: Default::default() };
         self.target.add_subsystem(new).await?;
         let settings = SubsystemSettings { namespaces: BTreeMap::new(), ..settings.clone() };
         self.config.subsystems.insert(nqn.clone(), settings);

@@ -6,6 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -23,6 +24,21 @@ use crate::target::core_state::CoreState;
 use crate::target::metrics::Operation;
 use crate::target::shared::{ACCEPT_CORE, TargetShared};
 use crate::transport::queue::{CloseReason, Queue};
+
+/// A host's connection to a subsystem: one controller.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Connection {
+    /// Subsystem NQN.
+    pub subsystem: Nqn,
+    /// Host NQN.
+    pub host: Nqn,
+    /// Remote address of the admin queue.
+    pub peer: SocketAddr,
+    /// Whether the host authenticated with DH-HMAC-CHAP.
+    pub is_authenticated: bool,
+    /// Whether the connection uses TLS.
+    pub is_encrypted: bool,
+}
 
 /// A controller and its queues, kept on the owner core.
 pub(crate) struct Association<F: OpenBackend> {
@@ -132,6 +148,20 @@ impl<F: OpenBackend> Association<F> {
 }
 
 impl<F: OpenBackend> CoreState<F> {
+    /// Lists this core's controllers that have not ended.
+    pub(crate) fn connections(&self) -> Vec<Connection> {
+        let associations = self.associations.borrow();
+        let queues = associations.values().map(|association| &association.admin);
+        let describe = |admin: &Rc<Queue<F>>| Connection {
+            subsystem: admin.controller.subsystem.clone(),
+            host: admin.controller.host_nqn.clone(),
+            peer: admin.peer,
+            is_authenticated: admin.credentials.borrow().dhchap.is_some(),
+            is_encrypted: false,
+        };
+        queues.filter(|admin| !admin.is_closed()).map(describe).collect()
+    }
+
     /// Increments a host's controller count, or returns false if it has reached `limit`. Runs on the accepting core.
     pub(crate) fn acquire_host_slot(&self, host: &Nqn, limit: usize) -> bool {
         let mut hosts = self.hosts.borrow_mut();

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use ashlar_auth::SecurityPolicy;
 use ashlar_nvme::ids::{Nguid, Nqn, Nsid};
 use ashlar_reactor::Error as ReactorError;
 use uuid::Uuid;
@@ -27,6 +28,8 @@ pub struct NewSubsystem {
     pub model: String,
     /// Hosts allowed to connect.
     pub hosts: HostAccess,
+    /// Keys, and the mechanisms that hosts must use.
+    pub security: Arc<SecurityPolicy>,
 }
 
 /// Parameters for adding a namespace.
@@ -157,6 +160,9 @@ pub enum ChangeError {
     /// No portal has this address.
     #[error("portal {0} not found")]
     NoPortal(SocketAddr),
+    /// The key exchange threads could not be created.
+    #[error("failed to start the key exchange threads: {0}")]
+    Workers(#[source] std::io::Error),
     /// A core could not be reached.
     #[error("failed to reach a data core: {0}")]
     Core(#[from] ReactorError),
@@ -184,8 +190,8 @@ impl NewSubsystem {
         }
         check_text("serial number", &self.serial, SERIAL_MAX, &self.nqn)?;
         check_text("model number", &self.model, MODEL_MAX, &self.nqn)?;
-        let NewSubsystem { nqn, serial, model, hosts } = self;
-        Ok(Subsystem { nqn, serial, model, hosts, namespaces: BTreeMap::new() })
+        let NewSubsystem { nqn, serial, model, hosts, security } = self;
+        Ok(Subsystem { nqn, serial, model, hosts, security, namespaces: BTreeMap::new() })
     }
 }
 

@@ -260,6 +260,10 @@ impl<F: OpenBackend> CoreState<F> {
                 association.end(CloseReason::Withdrawn);
             }
         }
+        self.close_matching(CloseReason::Withdrawn, |queue| {
+            let ControllerShared { subsystem, host_nqn, .. } = &*queue.controller;
+            !inventory.accepts(subsystem, host_nqn, &queue.credentials.borrow())
+        });
         for served in removed {
             served.idle().await;
         }

@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use ashlar_auth::{SecurityPolicy, WorkerPool};
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_reactor::numa::Topology;
 use ashlar_reactor::{CoresHandle, Reply};
@@ -19,6 +20,7 @@ use crate::backend::OpenBackend;
 use crate::inventory::{AnaState, HostAccess, Inventory, Namespace, Portal, RemoteSubsystem};
 use crate::io::SharedNamespace;
 use crate::limits::Limits;
+use crate::target::association::Connection;
 use crate::target::black_hole::Direction;
 use crate::target::change::{ChangeError, NewNamespace, NewSubsystem, check_size};
 use crate::target::core_state::CoreState;
@@ -41,7 +43,10 @@ impl<F: OpenBackend> Clone for Target<F> {
 
 impl<F: OpenBackend> std::fmt::Debug for Target<F> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Target").field("cores", &self.shared.cores.count()).finish_non_exhaustive()
+        f.debug_struct("Target")
+            .field("cores", &self.shared.cores.count())
+            .field("workers", &self.shared.workers)
+            .finish_non_exhaustive()
     }
 }
 
@@ -94,7 +99,7 @@ impl<F: OpenBackend> Target<F> {
 
     /// Like [`Target::start`], with custom limits.
     pub async fn start_with(cores: CoresHandle, limits: Limits) -> Result<Self, ChangeError> {
-        let shared = TargetShared::new(cores, limits);
+        let shared = TargetShared::new(cores, limits, WorkerPool::start().map_err(ChangeError::Workers)?);
         let control = ControlState {
             inventory: Arc::default(),
             opening: Vec::new(),
@@ -177,6 +182,39 @@ impl<F: OpenBackend> Target<F> {
         let replies = self.publish(|inventory, _| {
             let subsystem = subsystem_mut(inventory, nqn)?;
             subsystem.hosts = hosts;
+            Ok(())
+        })?;
+        await_all(replies).await
+    }
+
+    /// Sets the security policy of a subsystem, or of discovery if `nqn` is the well-known discovery NQN. Closes the
+    /// connections that do not satisfy it (NVME N21).
+    pub async fn set_security(
+        &self,
+        nqn: &Nqn,
+        security: impl Into<Arc<SecurityPolicy>>,
+    ) -> Result<(), ChangeError> {
+        let replies = self.publish(|inventory, _| {
+            match nqn.is_discovery() {
+                true => inventory.discovery_security = security.into(),
+                false => subsystem_mut(inventory, nqn)?.security = security.into(),
+            }
+            Ok(())
+        })?;
+        await_all(replies).await
+    }
+
+    /// Combines [`Self::set_hosts`] and [`Self::set_security`] atomically. Separate calls, in either order, can leave a
+    /// host allowed without its keys in between.
+    pub async fn set_access(
+        &self,
+        nqn: &Nqn,
+        hosts: HostAccess,
+        security: impl Into<Arc<SecurityPolicy>>,
+    ) -> Result<(), ChangeError> {
+        let replies = self.publish(|inventory, _| {
+            let subsystem = subsystem_mut(inventory, nqn)?;
+            (subsystem.hosts, subsystem.security) = (hosts, security.into());
             Ok(())
         })?;
         await_all(replies).await
@@ -385,6 +423,18 @@ impl<F: OpenBackend> Target<F> {
             connected.append(&mut reply.await?.ok_or(ChangeError::Stopped)?);
         }
         Ok(connected)
+    }
+
+    /// Lists all controllers, including discovery controllers, ordered by subsystem and host.
+    pub async fn connections(&self) -> Result<Vec<Connection>, ChangeError> {
+        let query =
+            |core| self.shared.run_on(core, |state: Rc<CoreState<F>>| async move { state.connections() });
+        let mut connections = Vec::new();
+        for reply in self.shared.cores.ids().map(query).collect::<Vec<_>>() {
+            connections.append(&mut reply.await?.ok_or(ChangeError::Stopped)?);
+        }
+        connections.sort();
+        Ok(connections)
     }
 
     /// Returns the subsystem, the host and the direction of each path that drops data (NVME N18). Wakes no core.

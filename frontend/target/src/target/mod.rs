@@ -20,6 +20,7 @@ pub(crate) mod metrics;
 pub(crate) mod shared;
 mod watchdog;
 
+pub use association::Connection;
 pub use black_hole::Direction;
 pub use change::{ChangeError, NewNamespace, NewSubsystem};
 pub use handle::Target;

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
+use ashlar_auth::WorkerPool;
 use ashlar_nvme::ids::Cntlid;
 use ashlar_reactor::numa::NumaNode;
 use ashlar_reactor::{CoreId, CoresHandle, Instant, Reply};
@@ -28,6 +29,8 @@ pub(crate) struct TargetShared {
     pub(crate) connection_counts: ConnectionCounts,
     pub(crate) started: Instant,
     pub(crate) limits: Limits,
+    /// Runs key exchanges.
+    pub(crate) workers: WorkerPool,
     /// Data cores never wait for this lock. They repeat their findings with the next sample.
     pub(crate) black_holes: Mutex<BlackHoles>,
     /// Range of controller IDs to allocate: start in the low 16 bits, exclusive end in the high 16 bits.
@@ -37,7 +40,7 @@ pub(crate) struct TargetShared {
 }
 
 impl TargetShared {
-    pub(crate) fn new(cores: CoresHandle, limits: Limits) -> Arc<Self> {
+    pub(crate) fn new(cores: CoresHandle, limits: Limits, workers: WorkerPool) -> Arc<Self> {
         static NEXT: AtomicU64 = AtomicU64::new(1);
         let connection_counts = ConnectionCounts::new(cores.count());
         Arc::new(Self {
@@ -46,6 +49,7 @@ impl TargetShared {
             connection_counts,
             started: ashlar_reactor::clock::read(),
             limits,
+            workers,
             black_holes: Mutex::default(),
             connection_generation: AtomicU64::new(0),
             cntlids: AtomicU32::new(u32::from(Cntlid::RESERVED_FROM) << 16),

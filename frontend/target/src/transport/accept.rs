@@ -128,7 +128,16 @@ fn handle_connection<F: OpenBackend>(state: &Rc<CoreState<F>>, stream: Stream, p
             Ok(Ok(Handshake { params, connect, surplus })) => {
                 placement::place(
                     &state,
-                    placement::PendingConnection { stream, params, connect, surplus, portal, local, slot },
+                    placement::PendingConnection {
+                        stream,
+                        params,
+                        connect,
+                        surplus,
+                        portal,
+                        local,
+                        peer,
+                        slot,
+                    },
                 )
                 .await;
             }

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use ashlar_auth::Credentials;
 use ashlar_nvme::fabrics::{ConnectResponse, InvalidParameter};
 use ashlar_nvme::status::StatusField;
 use ashlar_nvme::{Cqe, Qid, Status, redact_host_nqn};
@@ -32,6 +33,7 @@ pub(crate) struct PendingConnection<F: OpenBackend> {
     pub(crate) surplus: Vec<u8>,
     pub(crate) portal: Portal,
     pub(crate) local: SocketAddr,
+    pub(crate) peer: SocketAddr,
     pub(crate) slot: ConnectionSlot<F>,
 }
 
@@ -42,6 +44,8 @@ struct Handoff {
     connect: Connect,
     surplus: Vec<u8>,
     local: SocketAddr,
+    peer: SocketAddr,
+    credentials: Credentials,
 }
 
 /// A connection that the destination core rejected and handed back.
@@ -52,7 +56,7 @@ struct RejectedConnection {
 
 /// Turns the connection into a queue, or rejects it.
 pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, pending: PendingConnection<F>) {
-    let PendingConnection { stream, params, connect, surplus, portal, local, slot } = pending;
+    let PendingConnection { stream, params, connect, surplus, portal, local, peer, slot } = pending;
     let cid = connect.cid;
     let rejected = |rejection: ConnectRejection| {
         let field = StatusField::new(rejection.status, rejection.retry());
@@ -66,7 +70,7 @@ pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, pending: Pen
     };
     let admin = Qid(connect.command.qid.get()).is_admin();
     let (host, subsystem) = (connect.data.host(), connect.data.subsystem());
-    let handoff = Handoff { fd, params, connect, surplus, local };
+    let handoff = Handoff { fd, params, connect, surplus, local, peer, credentials: Credentials::default() };
     let outcome = if admin {
         place_admin(state, handoff, &portal).await
     } else if portal.discovery_only {
@@ -140,7 +144,7 @@ fn open_admin<F: OpenBackend>(
     handoff: Handoff,
     admission: AdminAdmission,
 ) -> Result<(), Option<RejectedConnection>> {
-    let Handoff { fd, params, connect, surplus, local } = handoff;
+    let Handoff { fd, params, connect, surplus, local, peer, credentials } = handoff;
     let busy = |fd| Err(Some(RejectedConnection { fd, rejection: ConnectRejection::BUSY }));
     let AdminAdmission { kind, host_nqn, host_id, permission, subsystem, kato_ms, entries, flow_control } =
         admission;
@@ -172,7 +176,8 @@ fn open_admin<F: OpenBackend>(
         },
     );
     // The accepting core may have validated the Connect before the host's access was revoked.
-    if controller.access() == Access::Revoked {
+    let is_secure = state.inventory.borrow().accepts(&shared.subsystem, &shared.host_nqn, &credentials);
+    if controller.access() == Access::Revoked || !is_secure {
         let rejection = ConnectRejection::status(Status::CONNECT_INVALID_HOST);
         return Err(Some(RejectedConnection { fd, rejection }));
     }
@@ -186,6 +191,8 @@ fn open_admin<F: OpenBackend>(
         flow_control,
         params,
         stream: Stream::from_fd(fd),
+        peer,
+        credentials,
     });
     let (host, subsystem) = (redact_host_nqn(shared.host_nqn.as_str()), &shared.subsystem);
     tracing::info!(controller = %cntlid, host, %subsystem, "host connected");
@@ -250,7 +257,7 @@ fn open_io<F: OpenBackend>(
     controller: Arc<ControllerShared>,
     admission: IoQueueAdmission,
 ) -> Result<(), Option<RejectedConnection>> {
-    let Handoff { fd, params, connect, surplus, .. } = handoff;
+    let Handoff { fd, params, connect, surplus, peer, credentials, .. } = handoff;
     let namespaces = state.subsystem(&controller.subsystem);
     // The association may have ended while the connection was being moved.
     let Some(namespaces) = namespaces.filter(|_| {
@@ -258,6 +265,10 @@ fn open_io<F: OpenBackend>(
     }) else {
         return Err(Some(RejectedConnection { fd, rejection: ConnectRejection::UNKNOWN_CONTROLLER }));
     };
+    if !state.inventory.borrow().accepts(&controller.subsystem, &controller.host_nqn, &credentials) {
+        // The controller is about to end for the same reason. The host may retry with a new one.
+        return Err(Some(RejectedConnection { fd, rejection: ConnectRejection::UNKNOWN_CONTROLLER }));
+    }
     let IoQueueAdmission { qid, entries, flow_control } = admission;
     let queue = Queue::new(QueueParts {
         core: Rc::clone(state),
@@ -269,6 +280,8 @@ fn open_io<F: OpenBackend>(
         flow_control,
         params,
         stream: Stream::from_fd(fd),
+        peer,
+        credentials,
     });
     start(state, &queue, &connect, surplus);
     Ok(())

@@ -6,9 +6,11 @@
 //! (NVME N6). Finally it is *removed* from its core and its controller is notified.
 
 use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use ashlar_auth::Credentials;
 use ashlar_nvme::command::FusedOperation;
 use ashlar_nvme::opcode::{AdminOpcode, DataDirection, FABRICS};
 use ashlar_nvme::pdu::header::Framing;
@@ -95,6 +97,9 @@ pub(crate) struct Queue<F: OpenBackend> {
     pub(crate) flow_control: FlowControl,
     pub(crate) params: ConnectionParams,
     pub(crate) stream: Stream,
+    pub(crate) peer: SocketAddr,
+    /// Checked against the security policy whenever the inventory changes (NVME N21).
+    pub(crate) credentials: RefCell<Credentials>,
     pub(crate) outbox: Outbox,
     pub(crate) transfers: Transfers,
     pub(crate) aborts: Aborts,
@@ -147,12 +152,25 @@ pub(crate) struct QueueParts<F: OpenBackend> {
     pub(crate) flow_control: FlowControl,
     pub(crate) params: ConnectionParams,
     pub(crate) stream: Stream,
+    pub(crate) peer: SocketAddr,
+    pub(crate) credentials: Credentials,
 }
 
 impl<F: OpenBackend> Queue<F> {
     pub(crate) fn new(parts: QueueParts<F>) -> Rc<Self> {
-        let QueueParts { core, controller, subsystem, role, qid, entries, flow_control, params, stream } =
-            parts;
+        let QueueParts {
+            core,
+            controller,
+            subsystem,
+            role,
+            qid,
+            entries,
+            flow_control,
+            params,
+            stream,
+            peer,
+            credentials,
+        } = parts;
         let host = core.buffers.host(&controller.host_nqn, &controller.subsystem);
         let outbox = Outbox::new(params.framing, &host, core.gathers.clone(), Rc::clone(&core.batch_limit));
         Rc::new(Self {
@@ -166,6 +184,8 @@ impl<F: OpenBackend> Queue<F> {
             flow_control,
             params,
             stream,
+            peer,
+            credentials: RefCell::new(credentials),
             outbox,
             transfers: Transfers::new(&host),
             aborts: Aborts::default(),

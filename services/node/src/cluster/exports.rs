@@ -81,7 +81,15 @@ impl Exports {
     async fn create(&self, id: VolumeId, nqn: Nqn, export: &Export) -> Result<(), ChangeError> {
         let (serial, model, hosts) =
             (identity::serial(&nqn), MODEL.to_owned(), host_access(&export.hosts, &export.read_only_hosts));
-        self.target.add_subsystem(NewSubsystem { nqn: nqn.clone(), serial, model, hosts }).await?;
+        self.target
+            .add_subsystem(NewSubsystem {
+                nqn: nqn.clone(),
+                serial,
+                model,
+                hosts,
+                security: Default::default(),
+            })
+            .await?;
         let (nguid, lba, ana_state) = (identity::nguid(id.0), lba(export.block_size), ana_state(export));
         let namespace = NewNamespace { nsid: NSID, uuid: id.0, nguid, lba, blocks: None, ana_state };
         let storage = Storage::from_volume(id.0, export.bytes);

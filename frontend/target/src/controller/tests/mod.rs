@@ -86,6 +86,7 @@ pub(super) fn subsystem(name: &str, namespaces: impl IntoIterator<Item = Namespa
         serial: "SN-1".to_owned(),
         model: "Ashlar".to_owned(),
         hosts: HostAccess::Listed([(nqn(HOST), Permission::ReadWrite)].into()),
+        security: Arc::default(),
         namespaces: namespaces.into_iter().map(|n| (n.nsid, Arc::new(n))).collect(),
     }
 }
