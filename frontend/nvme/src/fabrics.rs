@@ -1,4 +1,4 @@
-//! Fabrics commands: Connect, Property Get and Set, Disconnect (NVMe Base 2.0 §6).
+//! Fabrics commands: Connect, Property Get and Set, Authentication Send and Receive, Disconnect (NVMe Base 2.0 §6).
 
 use crate::command::{Cqe, Psdt, Sqe};
 use crate::ids::{Cntlid, CommandId, HostId, NQN_FIELD, Nqn, NqnError, Qid};
@@ -309,6 +309,74 @@ impl DisconnectCommand {
     }
 }
 
+/// Authentication Send or Authentication Receive, laid over the 64 bytes of [`Sqe`] (NVMe Base 2.0 §6.1, §6.2).
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(C)]
+pub struct AuthenticationCommand {
+    /// 7Fh.
+    pub opcode: u8,
+    /// PSDT in bits 7:6.
+    pub flags: u8,
+    /// Command identifier.
+    pub cid: U16,
+    /// 05h Send, 06h Receive.
+    pub fctype: u8,
+    _rsvd5: [u8; 19],
+    /// Data pointer.
+    pub sgl1: SglDescriptor,
+    _rsvd40: u8,
+    /// SPSP0, SPSP1 and SECP; see [`Self::IN_BAND_PROTOCOL`].
+    pub protocol: [u8; 3],
+    /// Transfer length (TL) or allocation length (AL), in bytes.
+    pub length: U32,
+    _rsvd48: [u8; 16],
+}
+
+impl AuthenticationCommand {
+    /// Selects NVMe in-band authentication (NVMe Base 2.0 §8.13).
+    pub const IN_BAND_PROTOCOL: [u8; 3] = [0x01, 0x01, 0xE9];
+
+    /// Builds Authentication Send for `length` bytes in the capsule.
+    #[must_use]
+    pub fn send(cid: CommandId, length: u32) -> AuthenticationCommand {
+        AuthenticationCommand::new(cid, FabricsType::AuthenticationSend, SglDescriptor::in_capsule(0, length))
+    }
+
+    /// Builds Authentication Receive for a buffer of `length` bytes.
+    #[must_use]
+    pub fn receive(cid: CommandId, length: u32) -> AuthenticationCommand {
+        AuthenticationCommand::new(cid, FabricsType::AuthenticationReceive, SglDescriptor::transport(length))
+    }
+
+    fn new(cid: CommandId, fctype: FabricsType, sgl1: SglDescriptor) -> AuthenticationCommand {
+        let mut c = AuthenticationCommand::zeroed();
+        c.opcode = FABRICS;
+        c.flags = Psdt::SglMptrAddress.code() << 6;
+        c.cid = U16::new(cid.0);
+        c.fctype = fctype.code();
+        c.sgl1 = sgl1;
+        c.protocol = AuthenticationCommand::IN_BAND_PROTOCOL;
+        c.length = sgl1.length;
+        c
+    }
+
+    /// Validates the command, whose capsule has `capsule_data` bytes of data, and returns its length: a multiple of 4
+    /// from 4 to `length_max` that equals the length in the data pointer.
+    pub fn length(&self, capsule_data: u32, length_max: u32) -> Result<u32, Status> {
+        let length = self.length.get();
+        if self.protocol != AuthenticationCommand::IN_BAND_PROTOCOL || length == 0 || length > length_max {
+            return Err(Status::INVALID_FIELD);
+        }
+        match DataPointer::parse(self.as_sqe(), capsule_data)? {
+            DataPointer::InCapsule { .. } if self.fctype == FabricsType::AuthenticationReceive.code() => {
+                Err(Status::SGL_DESCRIPTOR_TYPE_INVALID)
+            }
+            pointer if pointer.len() == length && length.is_multiple_of(4) => Ok(length),
+            _ => Err(Status::DATA_SGL_LENGTH_INVALID),
+        }
+    }
+}
+
 macro_rules! over_sqe {
     ($($ty:ty),+) => {
         $(
@@ -328,7 +396,7 @@ macro_rules! over_sqe {
         )+
     };
 }
-over_sqe!(ConnectCommand, PropertyCommand, DisconnectCommand);
+over_sqe!(ConnectCommand, PropertyCommand, DisconnectCommand, AuthenticationCommand);
 
 /// Parses Connect's data pointer. Any length other than 1024 bytes is Data SGL Length Invalid.
 pub fn connect_data_pointer(sqe: &Sqe, capsule_data: u32) -> Result<DataPointer, Status> {
@@ -341,4 +409,5 @@ wire! {
     ConnectData = 1024, "Connect data";
     PropertyCommand = 64, "Property command";
     DisconnectCommand = 64, "Disconnect command";
+    AuthenticationCommand = 64, "Authentication command";
 }
