@@ -4,6 +4,8 @@
 //! CRC-32. Neither `Debug` output nor an error contains any part of a secret.
 
 use std::fmt;
+use std::io::{self, Read};
+use std::path::Path;
 use std::str::FromStr;
 
 use base64::Engine;
@@ -24,6 +26,15 @@ pub enum Hash {
 impl Hash {
     /// All hash functions, weakest first.
     pub const ALL: [Self; 3] = [Self::Sha256, Self::Sha384, Self::Sha512];
+
+    /// Returns the name used in configuration files.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Sha256 => "sha256",
+            Self::Sha384 => "sha384",
+            Self::Sha512 => "sha512",
+        }
+    }
 
     /// Returns the length of a digest in bytes.
     pub const fn length(self) -> usize {
@@ -51,6 +62,19 @@ pub enum KeyError {
     /// OpenSSL's random number generator failed.
     #[error("failed to generate a key: {0}")]
     Random(String),
+}
+
+/// Bytes read from a key file. The longest key has 103.
+const FILE_BYTES_MAX: usize = 1024;
+
+/// Reads a file that contains one key.
+///
+/// # Errors
+/// Fails if the file is unreadable, or with [`io::ErrorKind::InvalidData`] if it contains no valid key.
+pub fn read_file<K: FromStr<Err = KeyError>>(path: &Path) -> io::Result<K> {
+    let mut text = Zeroizing::new(String::with_capacity(FILE_BYTES_MAX));
+    std::fs::File::open(path)?.take(FILE_BYTES_MAX as u64).read_to_string(&mut text)?;
+    text.parse().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// One of the two text formats.

@@ -53,6 +53,13 @@ pub struct Credentials {
     pub dhchap: Option<DhchapKey>,
 }
 
+impl Credentials {
+    /// Returns whether the host has proved nothing, so that its NQN may belong to someone else.
+    pub fn is_anonymous(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// The reason why a connection does not satisfy a policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
