@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use ashlar_auth::dhchap::Algorithms;
 use ashlar_auth::{Credentials, SecurityPolicy};
 use ashlar_nvme::ids::{Nguid, Nqn, Nsid};
 use imbl::OrdMap;
@@ -154,6 +155,8 @@ pub struct Inventory {
     pub subsystems: OrdMap<Nqn, Arc<Subsystem>>,
     /// The security policy of the discovery subsystem.
     pub discovery_security: Arc<SecurityPolicy>,
+    /// The hash functions and groups with which hosts may authenticate.
+    pub dhchap_algorithms: Arc<Algorithms>,
     /// Portals.
     pub portals: Vec<Portal>,
     /// Subsystems exported by other targets.

@@ -64,6 +64,12 @@ pub const DISABLED_ASSOCIATION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time for a new connection to finish ICReq and Connect.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Time for a host to authenticate after Connect. Allows for ffdhe8192 on a slow host (NVME N20).
+pub const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Maximum commands on a connection that has not authenticated. Connect and one transaction take six.
+pub const UNAUTHENTICATED_COMMANDS_MAX: u16 = 16;
+
 /// Grace period before a Connect is rejected. A host that was just granted access may connect before the grant reaches
 /// this node, and Linux does not retry a rejected Connect.
 pub const CONNECT_GRACE_PERIOD: Duration = Duration::from_millis(300);
@@ -94,7 +100,7 @@ pub const STALL_MAX: Duration = Duration::from_millis(250);
 /// Maximum connections to the target.
 pub const CONNECTIONS_MAX: usize = 16_384;
 
-/// Maximum connections per peer address that have not yet completed Connect.
+/// Maximum connections per peer address that have not yet completed Connect and authentication.
 pub const UNBOUND_CONNECTIONS_PER_PEER: usize = 256;
 
 /// A peer is considered dead after acknowledging neither data nor TCP keepalive probes for this long.
@@ -103,7 +109,8 @@ pub const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a black hole is reported after it was last observed, unless data is delivered again (NVME N18).
 pub const BLACK_HOLE_HOLD_DOWN: Duration = Duration::from_mins(5);
 
-/// Maximum controllers per host NQN. Allows for multiple paths, overlapping reconnects and discovery.
+/// Maximum controllers per host NQN. Allows for multiple paths, overlapping reconnects and discovery. Controllers
+/// that did not authenticate are counted separately (NVME N20).
 pub const CONTROLLERS_PER_HOST: usize = 1024;
 
 /// Limits that can be overridden, mainly so that tests can reach them quickly.
@@ -111,6 +118,8 @@ pub const CONTROLLERS_PER_HOST: usize = 1024;
 pub struct Limits {
     /// [`CONNECT_TIMEOUT`]
     pub connect_timeout: Duration,
+    /// [`AUTHENTICATION_TIMEOUT`]
+    pub authentication_timeout: Duration,
     /// [`RECEIVE_PROGRESS`]
     pub receive_progress: Duration,
     /// [`SEND_PROGRESS`]
@@ -131,6 +140,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             connect_timeout: CONNECT_TIMEOUT,
+            authentication_timeout: AUTHENTICATION_TIMEOUT,
             receive_progress: RECEIVE_PROGRESS,
             send_progress: SEND_PROGRESS,
             peer_timeout: PEER_TIMEOUT,

@@ -27,6 +27,22 @@ export default board(
         unit: 'cps',
         queries: { '{{node_name}}': top(20, 'rate(ashlar_connections_refused_total[$__rate_interval])') },
       }),
+      graphPanel({
+        title: 'Authentications',
+        description: 'Successful DH-HMAC-CHAP transactions, by node. Each queue of a host authenticates separately.',
+        unit: 'ops',
+        queries: { '{{node_name}}': top(20, 'rate(ashlar_host_authentications_total[$__rate_interval])') },
+        span: 12,
+      }),
+      graphPanel({
+        title: 'Authentication failures',
+        description: 'Hosts refused or disconnected for their credentials, by reason. The node log names the hosts.',
+        unit: 'ops',
+        queries: {
+          '{{reason}}': top(20, 'sum by (reason) (rate(ashlar_host_authentication_failures_total[$__rate_interval]))'),
+        },
+        span: 12,
+      }),
     ],
     Errors: [
       graphPanel({

@@ -48,6 +48,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "ashlar-config",
         &[
             "ashlar-api",
+            "ashlar-auth",
             "ashlar-control-server",
             "ashlar-nvme",
             "ashlar-proto",
@@ -61,6 +62,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &[
             "ashlar-config",
             "ashlar-api",
+            "ashlar-auth",
             "ashlar-nvme",
             "ashlar-proto",
             "ashlar-io",
@@ -81,6 +83,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "ashlar-cli",
         &[
+            "ashlar-auth",
             "ashlar-nvme",
             "ashlar-proto",
             "ashlar-io",

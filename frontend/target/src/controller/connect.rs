@@ -174,6 +174,17 @@ impl Controller {
         command: &ConnectCommand,
         data: &ConnectData,
     ) -> Result<IoQueueAdmission, ConnectRejection> {
+        let admission = self.check_io_queue(command, data)?;
+        self.io_queues.borrow_mut().insert(admission.qid);
+        Ok(admission)
+    }
+
+    /// Like [`Self::admit_io_queue`], but does not take the queue ID.
+    pub fn check_io_queue(
+        &self,
+        command: &ConnectCommand,
+        data: &ConnectData,
+    ) -> Result<IoQueueAdmission, ConnectRejection> {
         check_format(command)?;
         // If the admin queue is being torn down, treat the controller as nonexistent (NVME N6).
         if self.shared.state() == ControllerState::Ended || data.controller() != self.shared.cntlid {
@@ -193,7 +204,7 @@ impl Controller {
             return Err(ConnectRejection::invalid(InvalidParameter::QID));
         }
         let entries = entries(command, limits::QUEUE_ENTRIES_MAX)?;
-        if !self.io_queues.borrow_mut().insert(qid) {
+        if self.io_queues.borrow().contains(&qid) {
             return Err(ConnectRejection::status(Status::COMMAND_SEQUENCE_ERROR));
         }
         Ok(IoQueueAdmission { qid, entries, flow_control: FlowControl::from_command(command) })

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use ashlar_auth::Credentials;
 use ashlar_nvme::Qid;
 use ashlar_nvme::fabrics::{ConnectCommand, ConnectData};
 use ashlar_nvme::ids::{CommandId, Nqn};
@@ -48,6 +49,21 @@ pub(crate) struct Association<F: OpenBackend> {
     /// Number of I/O queues that are admitted but not yet running on their core.
     pending_placements: Cell<u32>,
     placement_finished: Notify,
+}
+
+/// The account against which a controller is counted. Anyone can claim a host's NQN for discovery, which must not use
+/// up the controllers of the real host (NVME N20).
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct HostSlot {
+    host: Nqn,
+    is_anonymous: bool,
+}
+
+impl HostSlot {
+    /// The result is constant for a queue, because an anonymous queue cannot authenticate later.
+    pub(crate) fn new(host: &Nqn, credentials: &Credentials) -> Self {
+        Self { host: host.clone(), is_anonymous: credentials.is_anonymous() }
+    }
 }
 
 /// Maps each I/O queue to the core that runs it.
@@ -140,7 +156,7 @@ impl<F: OpenBackend> Association<F> {
         let removed = state.associations.borrow_mut().remove(&shared.key());
         drop(removed);
         state.shared.record_connection_change();
-        let host = shared.host_nqn.clone();
+        let host = HostSlot::new(&shared.host_nqn, &self.admin.credentials.borrow());
         let release =
             move |remote_state: Rc<CoreState<F>>| async move { remote_state.release_host_slot(&host) };
         let _stopped = state.shared.run_on(ACCEPT_CORE, release).await;
@@ -163,7 +179,7 @@ impl<F: OpenBackend> CoreState<F> {
     }
 
     /// Increments a host's controller count, or returns false if it has reached `limit`. Runs on the accepting core.
-    pub(crate) fn acquire_host_slot(&self, host: &Nqn, limit: usize) -> bool {
+    pub(crate) fn acquire_host_slot(&self, host: &HostSlot, limit: usize) -> bool {
         let mut hosts = self.hosts.borrow_mut();
         let count = hosts.entry(host.clone()).or_default();
         if *count >= limit {
@@ -174,7 +190,7 @@ impl<F: OpenBackend> CoreState<F> {
     }
 
     /// Decrements a host's controller count. Runs on the accepting core.
-    pub(crate) fn release_host_slot(&self, host: &Nqn) {
+    pub(crate) fn release_host_slot(&self, host: &HostSlot) {
         let mut hosts = self.hosts.borrow_mut();
         if let Some(count) = hosts.get_mut(host) {
             *count -= 1;

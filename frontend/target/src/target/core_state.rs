@@ -16,7 +16,7 @@ use crate::backend::{Backend, BackendError, OpenBackend};
 use crate::controller::{Access, ControllerKey, ControllerShared, ControllerState};
 use crate::inventory::{Inventory, Namespace};
 use crate::io::{NamespaceCore, SharedNamespace};
-use crate::target::association::Association;
+use crate::target::association::{Association, HostSlot};
 use crate::target::metrics::{CoreCounts, NamespaceCounts, Operation};
 use crate::target::shared::TargetShared;
 use crate::transport::accept::Acceptors;
@@ -161,7 +161,7 @@ pub(crate) struct CoreState<F: OpenBackend> {
     pub(crate) queues: RefCell<Vec<Rc<Queue<F>>>>,
     pub(crate) associations: RefCell<BTreeMap<ControllerKey, Rc<Association<F>>>>,
     /// Controllers per host; kept on the accepting core.
-    pub(crate) hosts: RefCell<HashMap<Nqn, usize>>,
+    pub(crate) hosts: RefCell<HashMap<HostSlot, usize>>,
     pub(crate) acceptors: Acceptors,
     pub(crate) lifecycle: Cell<Lifecycle>,
     /// Notified when a queue or association is added or removed.
@@ -260,10 +260,8 @@ impl<F: OpenBackend> CoreState<F> {
                 association.end(CloseReason::Withdrawn);
             }
         }
-        self.close_matching(CloseReason::Withdrawn, |queue| {
-            let ControllerShared { subsystem, host_nqn, .. } = &*queue.controller;
-            !inventory.accepts(subsystem, host_nqn, &queue.credentials.borrow())
-        });
+        // Closing a queue only wakes its tasks, which remove it later.
+        self.queues.borrow().iter().for_each(|queue| queue.enforce_policy());
         for served in removed {
             served.idle().await;
         }

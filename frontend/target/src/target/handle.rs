@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use ashlar_auth::dhchap::Algorithms;
 use ashlar_auth::{SecurityPolicy, WorkerPool};
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_reactor::numa::Topology;
@@ -43,10 +44,7 @@ impl<F: OpenBackend> Clone for Target<F> {
 
 impl<F: OpenBackend> std::fmt::Debug for Target<F> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Target")
-            .field("cores", &self.shared.cores.count())
-            .field("workers", &self.shared.workers)
-            .finish_non_exhaustive()
+        f.debug_struct("Target").field("cores", &self.shared.cores.count()).finish_non_exhaustive()
     }
 }
 
@@ -215,6 +213,15 @@ impl<F: OpenBackend> Target<F> {
         let replies = self.publish(|inventory, _| {
             let subsystem = subsystem_mut(inventory, nqn)?;
             (subsystem.hosts, subsystem.security) = (hosts, security.into());
+            Ok(())
+        })?;
+        await_all(replies).await
+    }
+
+    /// Sets the algorithms for future DH-HMAC-CHAP transactions on all subsystems.
+    pub async fn set_dhchap_algorithms(&self, algorithms: Algorithms) -> Result<(), ChangeError> {
+        let replies = self.publish(|inventory, _| {
+            inventory.dhchap_algorithms = Arc::new(algorithms);
             Ok(())
         })?;
         await_all(replies).await
@@ -488,6 +495,7 @@ impl<F: OpenBackend> Target<F> {
             cores: cores.map(|(queues, counts)| CoreMetrics { queues, counts }).collect(),
             connections: connection_counts.connections.load(std::sync::atomic::Ordering::Acquire),
             refused: connection_counts.refused.load(std::sync::atomic::Ordering::Relaxed),
+            authentication: self.shared.authentication.snapshot(),
         }
     }
 

@@ -15,6 +15,8 @@ use ashlar_reactor::CoreId;
 use ashlar_reactor::latency::{Histogram, Latencies};
 use uuid::Uuid;
 
+use crate::target::AuthenticationMetrics;
+
 /// Operation types distinguished in metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
@@ -267,6 +269,8 @@ pub struct Metrics {
     pub connections: usize,
     /// Connections refused because a limit was reached.
     pub refused: u64,
+    /// Results of host authentication.
+    pub authentication: AuthenticationMetrics,
 }
 
 #[cfg(test)]

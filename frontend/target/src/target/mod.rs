@@ -7,11 +7,13 @@
 //! | `shared` | cross-core calls and connection counts | any thread |
 //! | `core_state` | namespaces, queues and controllers of one core | data core |
 //! | `association` | a controller and its queues, from Connect to teardown | owner core |
+//! | `authentication` | authentication metrics and policy enforcement | data core |
 //! | `watchdog` | stall detection, keep-alive and progress timeouts | data core |
 //! | `black_hole` | detection of paths that drop large packets | data core |
 //! | `metrics` | per-core counters | written by one core, read by any thread |
 
 pub(crate) mod association;
+mod authentication;
 pub(crate) mod black_hole;
 mod change;
 pub(crate) mod core_state;
@@ -21,6 +23,7 @@ pub(crate) mod shared;
 mod watchdog;
 
 pub use association::Connection;
+pub use authentication::AuthenticationMetrics;
 pub use black_hole::Direction;
 pub use change::{ChangeError, NewNamespace, NewSubsystem};
 pub use handle::Target;

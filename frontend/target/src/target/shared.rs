@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use crate::backend::OpenBackend;
 use crate::limits::Limits;
+use crate::target::authentication::AuthenticationCounts;
 use crate::target::black_hole::BlackHoles;
 use crate::target::core_state::{self, CoreState};
 use crate::target::metrics::CoreQueues;
@@ -31,6 +32,7 @@ pub(crate) struct TargetShared {
     pub(crate) limits: Limits,
     /// Runs key exchanges.
     pub(crate) workers: WorkerPool,
+    pub(crate) authentication: AuthenticationCounts,
     /// Data cores never wait for this lock. They repeat their findings with the next sample.
     pub(crate) black_holes: Mutex<BlackHoles>,
     /// Range of controller IDs to allocate: start in the low 16 bits, exclusive end in the high 16 bits.
@@ -50,6 +52,7 @@ impl TargetShared {
             started: ashlar_reactor::clock::read(),
             limits,
             workers,
+            authentication: AuthenticationCounts::default(),
             black_holes: Mutex::default(),
             connection_generation: AtomicU64::new(0),
             cntlids: AtomicU32::new(u32::from(Cntlid::RESERVED_FROM) << 16),
@@ -166,6 +169,13 @@ impl ConnectionCounts {
         let Some((index, count)) = fewest else { return ACCEPT_CORE };
         count.fetch_add(1, Ordering::AcqRel);
         CoreId(index as u16)
+    }
+
+    /// Assigns a queue to a core that was chosen earlier.
+    pub(crate) fn assign_admin_to(&self, core: CoreId) {
+        if let Some(count) = self.admin(core) {
+            count.fetch_add(1, Ordering::AcqRel);
+        }
     }
 
     /// Reverts an assignment after placement has failed.

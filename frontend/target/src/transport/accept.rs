@@ -32,6 +32,8 @@ pub(crate) struct Acceptors {
     failure_log: LogLimiter,
     /// Rate-limits log messages about rejected connections and Connect commands.
     pub(super) rejection_log: LogLimiter,
+    /// Rate-limits log messages about failed authentication.
+    pub(crate) authentication_log: LogLimiter,
 }
 
 impl Acceptors {

@@ -25,6 +25,9 @@ impl<F: OpenBackend> Queue<F> {
     }
 
     fn start_fabrics_admin(self: &Rc<Self>, controller: &Rc<Controller>, incoming: IncomingCommand<F>) {
+        if is_authentication(&incoming.sqe) {
+            return self.start_authentication(incoming);
+        }
         let IncomingCommand { running, sqe, .. } = incoming;
         match fabrics::fctype(&sqe) {
             Ok(FabricsType::PropertyGet) => {
@@ -52,14 +55,15 @@ impl<F: OpenBackend> Queue<F> {
             // The queue is already connected (NVMe Base 2.0 §6.3).
             Ok(FabricsType::Connect) => running.complete(Status::COMMAND_SEQUENCE_ERROR),
             Ok(FabricsType::Disconnect) => running.complete(Status::DISCONNECT_INVALID_QUEUE_TYPE),
-            Ok(FabricsType::AuthenticationSend | FabricsType::AuthenticationReceive) | Err(_) => {
-                running.complete(Status::INVALID_FIELD);
-            }
+            Ok(_) | Err(_) => running.complete(Status::INVALID_FIELD),
         }
     }
 
-    /// Handles a Fabrics command on an I/O queue, where only Disconnect is valid.
+    /// Handles a Fabrics command on an I/O queue, where only Disconnect and authentication are valid.
     pub(super) fn start_fabrics_io(self: &Rc<Self>, incoming: IncomingCommand<F>) {
+        if is_authentication(&incoming.sqe) {
+            return self.start_authentication(incoming);
+        }
         let IncomingCommand { running, sqe, .. } = incoming;
         match fabrics::fctype(&sqe) {
             Ok(FabricsType::Disconnect) if fabrics::DisconnectCommand::of(&sqe).recfmt.get() != 0 => {
@@ -76,6 +80,10 @@ impl<F: OpenBackend> Queue<F> {
             Ok(_) | Err(_) => running.complete(Status::INVALID_FIELD),
         }
     }
+}
+
+fn is_authentication(sqe: &Sqe) -> bool {
+    matches!(fabrics::fctype(sqe), Ok(FabricsType::AuthenticationSend | FabricsType::AuthenticationReceive))
 }
 
 async fn execute<F: OpenBackend>(controller: Rc<Controller>, incoming: IncomingCommand<F>) {
@@ -136,7 +144,7 @@ async fn fetch_all<F: OpenBackend>(
     port.fetch(0, pointer.len()).await.map(|data| data.to_vec())
 }
 
-async fn deliver_all<F: OpenBackend>(
+pub(super) async fn deliver_all<F: OpenBackend>(
     queue: &Queue<F>,
     cid: ashlar_nvme::CommandId,
     pointer: DataPointer,

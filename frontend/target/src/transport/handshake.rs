@@ -6,10 +6,11 @@ use std::time::Duration;
 use ashlar_nvme::digest::{crc32c, matches};
 use ashlar_nvme::fabrics::{self, ConnectCommand, ConnectData};
 use ashlar_nvme::opcode::{FABRICS, FabricsType};
+use ashlar_nvme::pdu::data::Last;
 use ashlar_nvme::pdu::header::Framing;
 use ashlar_nvme::pdu::{
-    CapsuleCmd, CapsuleResp, CommonHeader, Direction, HeaderError, HeaderRules, IcReq, IcResp, Pda, PduKind,
-    PduLayout, Phase, TermReq,
+    C2hData, CapsuleCmd, CapsuleResp, CommonHeader, DigestUse, Direction, HeaderError, HeaderRules, IcReq,
+    IcResp, Pda, PduKind, PduLayout, Phase, TermReq,
 };
 use ashlar_nvme::sgl::DataPointer;
 use ashlar_nvme::{CommandId, Cqe, Sqe, Status, Wire};
@@ -18,6 +19,7 @@ use ashlar_reactor::timeout;
 
 use crate::limits::{ADMIN_IN_CAPSULE_BYTES, IN_CAPSULE_BYTES, R2TS_PER_COMMAND, SLICE_BYTES};
 use crate::transport::queue::ConnectionParams;
+use crate::transport::transfers::DigestCheck;
 
 /// Time allowed for the peer to read the final PDU before the connection is closed.
 pub(crate) const LINGER: Duration = Duration::from_secs(1);
@@ -46,16 +48,44 @@ pub(crate) enum HandshakeError {
     Violation(HeaderError, Vec<u8>),
     /// The command is rejected with this completion.
     Rejected(Framing, Cqe),
+    /// The host has been sent a response that says why the connection ends.
+    Answered,
 }
 
 /// Received bytes that have not been consumed yet.
-struct Input<'a> {
-    stream: &'a Stream,
-    bytes: Vec<u8>,
+pub(super) struct Input<'a> {
+    pub(super) stream: &'a Stream,
+    pub(super) bytes: Vec<u8>,
+}
+
+/// A command that was received before the connection became a queue.
+pub(super) struct Capsule {
+    pub(super) sqe: Sqe,
+    data: Vec<u8>,
+    digest: DigestCheck,
+}
+
+impl Capsule {
+    pub(super) fn data_len(&self) -> u32 {
+        self.data.len() as u32
+    }
+
+    /// Returns the data that the command's pointer selects, which must be in the capsule (NVMe-TCP 1.0 §3.5).
+    pub(super) fn in_capsule_data(&self) -> Result<&[u8], Status> {
+        if self.digest == DigestCheck::Failed {
+            return Err(Status::TRANSIENT_TRANSPORT_ERROR);
+        }
+        match DataPointer::parse(&self.sqe, self.data_len())? {
+            DataPointer::InCapsule { offset, len } => {
+                self.data.get(offset as usize..(offset + len) as usize).ok_or(Status::DATA_SGL_LENGTH_INVALID)
+            }
+            DataPointer::None | DataPointer::Transport { .. } => Err(Status::SGL_DESCRIPTOR_TYPE_INVALID),
+        }
+    }
 }
 
 impl Input<'_> {
-    /// Receives until at least `len` bytes are buffered. `len` never exceeds the size of an admin capsule.
+    /// Receives until at least `len` bytes are buffered. `len` never exceeds the size of a capsule.
     async fn fill(&mut self, len: usize) -> Result<(), HandshakeError> {
         while self.bytes.len() < len {
             match self.stream.receive().await {
@@ -80,6 +110,31 @@ impl Input<'_> {
             .map_err(|error| self.violation(error, None))?;
         self.fill(layout.plen() as usize).await?;
         Ok(layout)
+    }
+
+    /// Waits for a command capsule and consumes it.
+    pub(super) async fn capsule(&mut self, rules: &HeaderRules) -> Result<Capsule, HandshakeError> {
+        let layout = self.pdu(rules).await?;
+        let (bytes, hlen) = (&self.bytes, layout.hlen as usize);
+        if layout.header_digest.is_on() {
+            let received = digest_at(bytes, hlen);
+            if crc32c(&bytes[..hlen]) != received {
+                return Err(self.violation(HeaderError::header_digest(received), Some(&layout)));
+            }
+        }
+        match layout.kind {
+            PduKind::CapsuleCmd => {}
+            PduKind::H2cTermReq => return Err(HandshakeError::Disconnected),
+            // H2CData is out of sequence, because no R2T has been sent.
+            _ => return Err(self.violation(HeaderError::sequence(), Some(&layout))),
+        }
+        let sqe = CapsuleCmd::ref_from(bytes).map_err(|_| self.violation(HeaderError::invalid(0), None))?.sqe;
+        let (from, len) = (layout.data_offset as usize, layout.data_len as usize);
+        let data = bytes[from..from + len].to_vec();
+        let is_intact =
+            !layout.data_digest.is_on() || matches(&data, digest_at(bytes, from + len).to_le_bytes());
+        self.bytes.drain(..layout.plen() as usize);
+        Ok(Capsule { sqe, data, digest: if is_intact { DigestCheck::Passed } else { DigestCheck::Failed } })
     }
 }
 
@@ -111,9 +166,9 @@ pub(crate) async fn negotiate(stream: &Stream) -> Result<Handshake, HandshakeErr
         data_digest: requested.digests.data,
         alignment: requested.hpda,
     };
-    let layout = input.pdu(&rules).await?;
-    let connect = connect(&input, &layout, framing)?;
-    input.bytes.drain(..layout.plen() as usize);
+    let capsule = input.capsule(&rules).await?;
+    let connect = connect(&capsule)
+        .map_err(|status| HandshakeError::Rejected(framing, Cqe::new(capsule.sqe.command_id(), 0, status)))?;
     let in_capsule_max = match connect.command.qid.get() {
         0 => ADMIN_IN_CAPSULE_BYTES,
         _ => IN_CAPSULE_BYTES,
@@ -123,44 +178,16 @@ pub(crate) async fn negotiate(stream: &Stream) -> Result<Handshake, HandshakeErr
     Ok(Handshake { params, connect, surplus: input.bytes })
 }
 
-fn connect(input: &Input<'_>, layout: &PduLayout, framing: Framing) -> Result<Connect, HandshakeError> {
-    let bytes = &input.bytes;
-    let hlen = layout.hlen as usize;
-    if layout.header_digest.is_on() {
-        let received = digest_at(bytes, hlen);
-        if crc32c(&bytes[..hlen]) != received {
-            return Err(input.violation(HeaderError::header_digest(received), Some(layout)));
-        }
-    }
-    match layout.kind {
-        PduKind::CapsuleCmd => {}
-        PduKind::H2cTermReq => return Err(HandshakeError::Disconnected),
-        // H2CData is out of sequence before the first command.
-        _ => return Err(input.violation(HeaderError::sequence(), Some(layout))),
-    }
-    let capsule = CapsuleCmd::ref_from(bytes).map_err(|_| input.violation(HeaderError::invalid(0), None))?;
-    let sqe: Sqe = capsule.sqe;
-    let cid = sqe.command_id();
-    let rejected = |status| HandshakeError::Rejected(framing, Cqe::new(cid, 0, status));
+fn connect(capsule: &Capsule) -> Result<Connect, Status> {
+    let sqe = &capsule.sqe;
     // The first command of a queue is Connect (NVMe Base 2.0 §6.3).
-    if sqe.opcode != FABRICS || fabrics::fctype(&sqe) != Ok(FabricsType::Connect) {
-        return Err(rejected(Status::COMMAND_SEQUENCE_ERROR));
+    if sqe.opcode != FABRICS || fabrics::fctype(sqe) != Ok(FabricsType::Connect) {
+        return Err(Status::COMMAND_SEQUENCE_ERROR);
     }
-    let (from, len) = (layout.data_offset as usize, layout.data_len as usize);
-    let data = &bytes[from..from + len];
-    if layout.data_digest.is_on() && !matches(data, digest_at(bytes, from + len).to_le_bytes()) {
-        return Err(rejected(Status::TRANSIENT_TRANSPORT_ERROR));
-    }
-    // Connect's data comes in the capsule (NVMe-TCP 1.0 §3.5).
-    let offset = match fabrics::connect_data_pointer(&sqe, layout.data_len).map_err(rejected)? {
-        DataPointer::InCapsule { offset, .. } => offset as usize,
-        DataPointer::None | DataPointer::Transport { .. } => {
-            return Err(rejected(Status::SGL_DESCRIPTOR_TYPE_INVALID));
-        }
-    };
-    let data = ConnectData::read_from(data.get(offset..).unwrap_or_default())
-        .map_err(|_| rejected(Status::DATA_SGL_LENGTH_INVALID))?;
-    Ok(Connect { cid, command: *ConnectCommand::of(&sqe), data: Box::new(data) })
+    fabrics::connect_data_pointer(sqe, capsule.data_len())?;
+    let data =
+        ConnectData::read_from(capsule.in_capsule_data()?).map_err(|_| Status::DATA_SGL_LENGTH_INVALID)?;
+    Ok(Connect { cid: sqe.command_id(), command: *ConnectCommand::of(sqe), data: Box::new(data) })
 }
 
 fn digest_at(bytes: &[u8], offset: usize) -> u32 {
@@ -184,31 +211,46 @@ async fn send(stream: &Stream, bytes: &[u8]) -> Result<(), HandshakeError> {
     Ok(())
 }
 
+/// Sends a command's data, if any, and its completion.
+pub(super) async fn respond(
+    stream: &Stream,
+    framing: Framing,
+    data: &[u8],
+    cqe: Cqe,
+) -> Result<(), HandshakeError> {
+    let mut pdus = Vec::new();
+    let mut append = |bytes: &[u8], digest: DigestUse, padding: u8| {
+        pdus.extend_from_slice(bytes);
+        pdus.extend(digest.is_on().then(|| crc32c(bytes).to_le_bytes()).into_iter().flatten());
+        pdus.resize(pdus.len() + usize::from(padding), 0);
+    };
+    if !data.is_empty() {
+        let len = data.len() as u32;
+        let header = C2hData::new(framing, cqe.command_id(), 0, len, Last::Yes);
+        append(header.bytes(), framing.header_digest, framing.padding(PduKind::C2hData, len));
+        append(data, framing.data_digest, 0);
+    }
+    append(CapsuleResp::new(framing, cqe).bytes(), framing.header_digest, 0);
+    send(stream, &pdus).await
+}
+
 /// Sends the termination request or error completion, if any, and closes the connection.
 pub(crate) async fn reject(stream: &Stream, failure: HandshakeError) {
-    let mut pdu = [0; TermReq::PLEN_MAX];
-    let len = match failure {
-        HandshakeError::Disconnected => 0,
-        HandshakeError::Violation(error, offending) => {
-            tracing::debug!(%error, "protocol violation before Connect");
-            TermReq::put_with(Direction::ControllerToHost, error, &offending, &mut pdu).unwrap_or(0)
-        }
-        HandshakeError::Rejected(framing, cqe) => {
-            let response = CapsuleResp::new(framing, cqe);
-            let mut len = response.put(&mut pdu).unwrap_or(0);
-            if framing.header_digest.is_on() {
-                let digest = crc32c(&pdu[..len]).to_le_bytes();
-                pdu[len..len + digest.len()].copy_from_slice(&digest);
-                len += digest.len();
-            }
-            len
-        }
-    };
     let send_and_linger = async {
-        if len == 0 || send(stream, &pdu[..len]).await.is_err() {
-            return;
+        let sent = match failure {
+            HandshakeError::Disconnected => return,
+            HandshakeError::Violation(error, offending) => {
+                tracing::debug!(%error, "protocol violation during the handshake");
+                let mut pdu = [0; TermReq::PLEN_MAX];
+                let len = TermReq::put_with(Direction::ControllerToHost, error, &offending, &mut pdu);
+                send(stream, &pdu[..len.unwrap_or(0)]).await
+            }
+            HandshakeError::Rejected(framing, cqe) => respond(stream, framing, &[], cqe).await,
+            HandshakeError::Answered => Ok(()),
+        };
+        if sent.is_ok() {
+            linger(stream).await;
         }
-        linger(stream).await;
     };
     // Best effort: close even if the host has not read the PDU in time.
     let _ = timeout(LINGER, send_and_linger).await;

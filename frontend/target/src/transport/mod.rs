@@ -1,14 +1,16 @@
 //! The NVMe/TCP transport, running on the data cores.
 //!
 //! [`accept`] accepts a connection on the accepting core, where [`handshake`] exchanges ICReq and ICResp and reads
-//! Connect. [`placement`] validates the Connect and moves the connection to the core with the fewest queues. There it
-//! becomes a [`queue`], driven by [`tasks`]: [`receive`] parses PDUs, [`commands`] and [`admin`] start commands,
-//! [`host_data`] and [`transfers`] move their data, and [`outbox`] sends the responses.
+//! Connect. [`placement`] validates the Connect, runs [`authentication`] if the host has a key, and moves the
+//! connection to the core with the fewest queues. There it becomes a [`queue`], driven by [`tasks`]: [`receive`] parses
+//! PDUs, [`commands`], [`admin`] and [`reauthentication`] start commands, [`host_data`] and [`transfers`] move their
+//! data, and [`outbox`] sends the responses.
 
 mod aborts;
 pub(crate) mod accept;
 mod admin;
 mod admission;
+mod authentication;
 pub(crate) mod batch_limit;
 pub(crate) mod budget;
 mod cids;
@@ -17,10 +19,11 @@ mod error_reports;
 pub(crate) mod gather_pool;
 pub(crate) mod handshake;
 mod host_data;
-mod log_limiter;
+pub(crate) mod log_limiter;
 mod outbox;
 pub(crate) mod placement;
 pub(crate) mod queue;
+mod reauthentication;
 mod receive;
 pub(crate) mod round_limit;
 mod tasks;

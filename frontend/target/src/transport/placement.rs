@@ -1,15 +1,16 @@
-//! Queue placement: validates a Connect and moves the connection, with any bytes already received, to the core with the
-//! fewest queues (NVME N6, N14).
+//! Queue placement: validates a Connect, authenticates the host, and moves the connection, with any bytes already
+//! received, to the core with the fewest queues (NVME N6, N14, N20).
 
 use std::marker::PhantomData;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_auth::Credentials;
+use ashlar_auth::dhchap::Parties;
+use ashlar_auth::{Credentials, Violation};
 use ashlar_nvme::fabrics::{ConnectResponse, InvalidParameter};
 use ashlar_nvme::status::StatusField;
-use ashlar_nvme::{Cqe, Qid, Status, redact_host_nqn};
+use ashlar_nvme::{Cntlid, Cqe, Nqn, Qid, Status, redact_host_nqn};
 use ashlar_reactor::net::Stream;
 
 use crate::backend::OpenBackend;
@@ -17,10 +18,11 @@ use crate::controller::connect::{self, AdminAdmission, ConnectRejection, IoQueue
 use crate::controller::{Access, Controller, ControllerSettings, ControllerShared, ControllerState};
 use crate::inventory::Portal;
 use crate::limits::CONNECT_GRACE_PERIOD;
-use crate::target::association::{Association, IoQueueCores, RemoteQueues, SubsystemHealth};
+use crate::target::association::{Association, HostSlot, IoQueueCores, RemoteQueues, SubsystemHealth};
 use crate::target::core_state::{CoreState, Lifecycle};
 use crate::target::shared::QueueKind;
 use crate::transport::accept::ConnectionSlot;
+use crate::transport::authentication;
 use crate::transport::handshake::{self, Connect, HandshakeError};
 use crate::transport::queue::{ConnectionParams, Queue, QueueParts, QueueRole};
 use crate::transport::tasks;
@@ -46,6 +48,23 @@ struct Handoff {
     local: SocketAddr,
     peer: SocketAddr,
     credentials: Credentials,
+    answered: Option<Answered>,
+}
+
+/// The state of a connection whose Connect was answered before placement, so that the host could authenticate.
+#[derive(Clone, Copy)]
+struct Answered {
+    cntlid: Cntlid,
+    /// Commands completed so far, including Connect.
+    commands: u16,
+}
+
+/// A Connect that passed the checks that need no controller.
+struct Screened {
+    /// `None` for an I/O queue.
+    admin: Option<AdminAdmission>,
+    /// If the host must authenticate: its names, and the controller ID with which to answer.
+    challenge: Option<(Parties, Cntlid)>,
 }
 
 /// A connection that the destination core rejected and handed back.
@@ -55,43 +74,120 @@ struct RejectedConnection {
 }
 
 /// Turns the connection into a queue, or rejects it.
-pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, pending: PendingConnection<F>) {
-    let PendingConnection { stream, params, connect, surplus, portal, local, peer, slot } = pending;
-    let cid = connect.cid;
+pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, mut pending: PendingConnection<F>) {
+    let (connect, framing) = (pending.connect.clone(), pending.params.framing);
     let rejected = |rejection: ConnectRejection| {
+        let (host, subsystem) = (connect.data.host(), connect.data.subsystem());
+        let host = host.map_or_else(|_| "?".to_owned(), |host| redact_host_nqn(host.as_str()));
+        let subsystem = subsystem.map_or_else(|_| "?".to_owned(), |subsystem| subsystem.to_string());
+        let reason = rejection.status.fabrics_name().unwrap_or("unknown status");
+        if let Some(suppressed) = state.acceptors.rejection_log.allow(ashlar_reactor::now()) {
+            tracing::info!(host, subsystem, reason, suppressed, "host connect rejected");
+        }
         let field = StatusField::new(rejection.status, rejection.retry());
-        let cqe = Cqe::with_field(cid, 0, field).with_dw0(rejection.dw0);
-        HandshakeError::Rejected(params.framing, cqe)
+        HandshakeError::Rejected(framing, Cqe::with_field(connect.cid, 0, field).with_dw0(rejection.dw0))
     };
-    let fd = match stream.into_fd() {
-        Ok(fd) => fd,
+    let mut credentials = Credentials::default();
+    let Screened { admin, challenge } = match screen(state, &pending, &credentials).await {
+        Ok(screened) => screened,
+        Err(rejection) => return handshake::reject(&pending.stream, rejected(rejection)).await,
+    };
+    let mut answered = None;
+    if let Some((parties, cntlid)) = challenge {
+        let authenticated = authentication::authenticate(state, &mut pending, parties, cntlid).await;
+        let Some((authenticated, commands)) = authenticated else { return };
+        credentials.dhchap = Some(authenticated.key);
+        answered = Some(Answered { cntlid, commands });
+    }
+    let PendingConnection { stream, params, connect, surplus, local, peer, slot, .. } = pending;
+    let outcome = match stream.into_fd() {
+        Ok(fd) => {
+            let handoff = Handoff { fd, params, connect, surplus, local, peer, credentials, answered };
+            let placed = match admin {
+                Some(admission) => place_admin(state, handoff, admission).await,
+                None => place_io(state, handoff).await,
+            };
+            placed.map_err(|(fd, rejection)| (fd.map(Stream::from_fd), rejection))
+        }
         // Not expected: this fails only if the stream has I/O in flight.
-        Err(stream) => return handshake::reject(&stream, rejected(ConnectRejection::BUSY)).await,
+        Err(stream) => Err((Some(stream), ConnectRejection::BUSY)),
     };
-    let admin = Qid(connect.command.qid.get()).is_admin();
-    let (host, subsystem) = (connect.data.host(), connect.data.subsystem());
-    let handoff = Handoff { fd, params, connect, surplus, local, peer, credentials: Credentials::default() };
-    let outcome = if admin {
-        place_admin(state, handoff, &portal).await
-    } else if portal.discovery_only {
-        Err((Some(handoff.fd), ConnectRejection::UNKNOWN_CONTROLLER))
-    } else {
-        place_io(state, handoff).await
+    let Err((stream, rejection)) = outcome else { return slot.keep() };
+    let error = rejected(rejection);
+    if let Some(stream) = stream {
+        // Once Connect has been answered, only closing the connection can make the host retry.
+        handshake::reject(&stream, if answered.is_some() { HandshakeError::Disconnected } else { error })
+            .await;
+    }
+}
+
+/// Validates a Connect against the inventory and the security policy. Takes no controller ID and no queue ID.
+async fn screen<F: OpenBackend>(
+    state: &Rc<CoreState<F>>,
+    pending: &PendingConnection<F>,
+    credentials: &Credentials,
+) -> Result<Screened, ConnectRejection> {
+    let PendingConnection { connect: Connect { command, data, .. }, portal, .. } = pending;
+    let is_admin = Qid(command.qid.get()).is_admin();
+    if !is_admin && portal.discovery_only {
+        return Err(ConnectRejection::UNKNOWN_CONTROLLER);
+    }
+    let check = || {
+        let inventory = Arc::clone(&state.inventory.borrow());
+        let admin = is_admin.then(|| connect::check_admin(command, data, &inventory, portal)).transpose()?;
+        // Placement rejects an I/O Connect with invalid or unknown names.
+        let violation = data.host().ok().zip(data.subsystem().ok()).and_then(|(host, subsystem)| {
+            let violation = inventory.security(&subsystem)?.check(&host, credentials).err()?;
+            Some((Parties { host, subsystem }, violation))
+        });
+        Ok::<_, ConnectRejection>((admin, violation))
     };
-    match outcome {
-        Ok(()) => slot.keep(),
-        Err((fd, rejection)) => {
-            let host = host.map_or_else(|_| "?".to_owned(), |host| redact_host_nqn(host.as_str()));
-            let subsystem = subsystem.map_or_else(|_| "?".to_owned(), |subsystem| subsystem.to_string());
-            let reason = rejection.status.fabrics_name().unwrap_or("unknown status");
-            if let Some(suppressed) = state.acceptors.rejection_log.allow(ashlar_reactor::now()) {
-                tracing::info!(host, subsystem, reason, suppressed, "host connect rejected");
-            }
-            if let Some(fd) = fd {
-                handshake::reject(&Stream::from_fd(fd), rejected(rejection)).await;
-            }
+    let mut checked = check();
+    let unknown = [Status::CONNECT_INVALID_HOST, Status::CONNECT_INVALID_PARAMETERS];
+    if matches!(&checked, Err(rejection) if unknown.contains(&rejection.status))
+        || matches!(checked, Ok((_, Some((_, Violation::NoKey)))))
+    {
+        ashlar_reactor::sleep(CONNECT_GRACE_PERIOD).await;
+        checked = check();
+    }
+    match checked? {
+        (admin, None) => Ok(Screened { admin, challenge: None }),
+        (admin, Some((parties, Violation::NotAuthenticated))) => {
+            let cntlid = propose_cntlid(state, pending, parties.subsystem.clone()).await?;
+            Ok(Screened { admin, challenge: Some((parties, cntlid)) })
+        }
+        (_, Some((parties, violation))) => {
+            state.record_authentication_failure(&parties, pending.peer, violation.into());
+            // An I/O queue's controller has ended for the same reason. The host learns why when it reconnects.
+            let invalid_host = ConnectRejection::status(Status::CONNECT_INVALID_HOST);
+            Err(if is_admin { invalid_host } else { ConnectRejection::UNKNOWN_CONTROLLER })
         }
     }
+}
+
+/// Returns the controller ID for a host that has yet to authenticate: that of the existing controller for an I/O
+/// queue, or one that is unused now. It is not reserved, so that unauthenticated hosts cannot exhaust the IDs.
+async fn propose_cntlid<F: OpenBackend>(
+    state: &Rc<CoreState<F>>,
+    pending: &PendingConnection<F>,
+    subsystem: Nqn,
+) -> Result<Cntlid, ConnectRejection> {
+    let Connect { command, data, .. } = pending.connect.clone();
+    let proposed = if Qid(command.qid.get()).is_admin() {
+        let core = state.shared.assign_core(QueueKind::Admin, state.acceptors.nic_node(pending.local));
+        state.shared.connection_counts.unassign(QueueKind::Admin, core);
+        state.shared.run_on(core, move |remote_state: Rc<CoreState<F>>| async move {
+            remote_state.next_cntlid(&subsystem).ok_or(ConnectRejection::BUSY)
+        })
+    } else {
+        let cntlid = data.controller();
+        state.shared.run_on(state.shared.owner_of(cntlid), move |remote_state: Rc<CoreState<F>>| async move {
+            let association = remote_state.association(&(subsystem, cntlid));
+            let association = association.ok_or(ConnectRejection::UNKNOWN_CONTROLLER)?;
+            association.controller.check_io_queue(&command, &data).map(|_| cntlid)
+        })
+    };
+    proposed.await.ok().flatten().unwrap_or(Err(ConnectRejection::BUSY))
 }
 
 /// Result of placement. The error has no descriptor if the connection was lost on the way to another core.
@@ -100,28 +196,21 @@ type PlacementResult = Result<(), (Option<std::os::fd::OwnedFd>, ConnectRejectio
 async fn place_admin<F: OpenBackend>(
     state: &Rc<CoreState<F>>,
     handoff: Handoff,
-    portal: &Portal,
+    admission: AdminAdmission,
 ) -> PlacementResult {
-    let check = || {
-        let inventory = Arc::clone(&state.inventory.borrow());
-        connect::check_admin(&handoff.connect.command, &handoff.connect.data, &inventory, portal)
-    };
-    let mut checked = check();
-    let unknown = [Status::CONNECT_INVALID_HOST, Status::CONNECT_INVALID_PARAMETERS];
-    if checked.as_ref().is_err_and(|rejection| unknown.contains(&rejection.status)) {
-        ashlar_reactor::sleep(CONNECT_GRACE_PERIOD).await;
-        checked = check();
-    }
-    let admission = match checked {
-        Ok(admission) => admission,
-        Err(rejection) => return Err((Some(handoff.fd), rejection)),
-    };
-    let host = admission.host_nqn.clone();
+    let host = HostSlot::new(&admission.host_nqn, &handoff.credentials);
     if !state.acquire_host_slot(&host, state.shared.limits.controllers_per_host) {
         return Err((Some(handoff.fd), ConnectRejection::BUSY));
     }
     let counts = &state.shared.connection_counts;
-    let core = state.shared.assign_core(QueueKind::Admin, state.acceptors.nic_node(handoff.local));
+    let core = match handoff.answered {
+        Some(answered) => {
+            let owner = state.shared.owner_of(answered.cntlid);
+            counts.assign_admin_to(owner);
+            owner
+        }
+        None => state.shared.assign_core(QueueKind::Admin, state.acceptors.nic_node(handoff.local)),
+    };
     let open =
         move |remote_state: Rc<CoreState<F>>| async move { open_admin(&remote_state, handoff, admission) };
     let outcome = match state.shared.run_on(core, open).await {
@@ -144,14 +233,21 @@ fn open_admin<F: OpenBackend>(
     handoff: Handoff,
     admission: AdminAdmission,
 ) -> Result<(), Option<RejectedConnection>> {
-    let Handoff { fd, params, connect, surplus, local, peer, credentials } = handoff;
+    let Handoff { fd, params, connect, surplus, local, peer, credentials, answered } = handoff;
     let busy = |fd| Err(Some(RejectedConnection { fd, rejection: ConnectRejection::BUSY }));
     let AdminAdmission { kind, host_nqn, host_id, permission, subsystem, kato_ms, entries, flow_control } =
         admission;
     if state.lifecycle.get() == Lifecycle::Stopping {
         return busy(fd);
     }
-    let Some(cntlid) = state.next_cntlid(&subsystem) else { return busy(fd) };
+    // The policy may have changed since the accepting core checked it. The host's next attempt meets the new one.
+    if !state.inventory.borrow().accepts(&subsystem, &host_nqn, &credentials) {
+        return busy(fd);
+    }
+    let cntlid = answered.map(|answered| answered.cntlid).or_else(|| state.next_cntlid(&subsystem));
+    // Another host may have taken the proposed ID while this one authenticated.
+    let is_free = |cntlid: &Cntlid| state.association(&(subsystem.clone(), *cntlid)).is_none();
+    let Some(cntlid) = cntlid.filter(is_free) else { return busy(fd) };
     let Some(namespaces) = state.subsystem(&subsystem) else { return busy(fd) };
     let cores = state.shared.cores.count();
     let health = SubsystemHealth { state: Rc::downgrade(state), subsystem: subsystem.clone() };
@@ -176,8 +272,7 @@ fn open_admin<F: OpenBackend>(
         },
     );
     // The accepting core may have validated the Connect before the host's access was revoked.
-    let is_secure = state.inventory.borrow().accepts(&shared.subsystem, &shared.host_nqn, &credentials);
-    if controller.access() == Access::Revoked || !is_secure {
+    if controller.access() == Access::Revoked {
         let rejection = ConnectRejection::status(Status::CONNECT_INVALID_HOST);
         return Err(Some(RejectedConnection { fd, rejection }));
     }
@@ -195,10 +290,10 @@ fn open_admin<F: OpenBackend>(
         credentials,
     });
     let (host, subsystem) = (redact_host_nqn(shared.host_nqn.as_str()), &shared.subsystem);
-    tracing::info!(controller = %cntlid, host, %subsystem, "host connected");
+    tracing::info!(controller = %cntlid, host, %subsystem, authenticated = answered.is_some(), "host connected");
     let association = Association::new(controller, Rc::clone(&queue), queue_cores);
     state.associations.borrow_mut().insert(shared.key(), Rc::clone(&association));
-    start(state, &queue, &connect, surplus);
+    start(state, &queue, &connect, answered, surplus);
     Ok(())
 }
 
@@ -257,7 +352,7 @@ fn open_io<F: OpenBackend>(
     controller: Arc<ControllerShared>,
     admission: IoQueueAdmission,
 ) -> Result<(), Option<RejectedConnection>> {
-    let Handoff { fd, params, connect, surplus, peer, credentials, .. } = handoff;
+    let Handoff { fd, params, connect, surplus, peer, credentials, answered, .. } = handoff;
     let namespaces = state.subsystem(&controller.subsystem);
     // The association may have ended while the connection was being moved.
     let Some(namespaces) = namespaces.filter(|_| {
@@ -283,7 +378,7 @@ fn open_io<F: OpenBackend>(
         peer,
         credentials,
     });
-    start(state, &queue, &connect, surplus);
+    start(state, &queue, &connect, answered, surplus);
     Ok(())
 }
 
@@ -291,13 +386,20 @@ fn start<F: OpenBackend>(
     state: &Rc<CoreState<F>>,
     queue: &Rc<Queue<F>>,
     connect: &Connect,
+    answered: Option<Answered>,
     surplus: Vec<u8>,
 ) {
     state.add_queue(queue);
     queue.record_traffic();
-    let granted = ConnectResponse::default().with_cntlid(queue.controller.cntlid.0);
-    let sqhd = queue.advance_sqhd();
-    // Cannot fail: the outbox is new and empty.
-    let _ = queue.outbox.response(Cqe::new(connect.cid, sqhd, Status::SUCCESS).with_dw0(granted.0));
+    if let Some(answered) = answered {
+        for _ in 0..answered.commands {
+            queue.advance_sqhd();
+        }
+    } else {
+        let granted = ConnectResponse::default().with_cntlid(queue.controller.cntlid.0);
+        let sqhd = queue.advance_sqhd();
+        // Cannot fail: the outbox is new and empty.
+        let _ = queue.outbox.response(Cqe::new(connect.cid, sqhd, Status::SUCCESS).with_dw0(granted.0));
+    }
     tasks::start(queue, surplus);
 }

@@ -31,6 +31,7 @@ use crate::transport::cids::LiveCids;
 use crate::transport::error_reports::CommandLocation;
 use crate::transport::host_data::CapsuleData;
 use crate::transport::outbox::Outbox;
+use crate::transport::reauthentication::Reauthentication;
 use crate::transport::transfers::Transfers;
 
 /// Connection parameters negotiated by ICReq, ICResp and Connect.
@@ -53,7 +54,7 @@ pub(crate) enum CloseReason {
     HostTerminated,
     /// The host violated the transport protocol.
     Violation(HeaderError),
-    /// The host sent Disconnect.
+    /// The host sent Disconnect, or fetched the result of a failed re-authentication.
     Disconnected,
     /// A partially received PDU or an R2T transfer timed out.
     ReceiveStalled,
@@ -100,6 +101,7 @@ pub(crate) struct Queue<F: OpenBackend> {
     pub(crate) peer: SocketAddr,
     /// Checked against the security policy whenever the inventory changes (NVME N21).
     pub(crate) credentials: RefCell<Credentials>,
+    pub(super) reauthentication: Cell<Reauthentication>,
     pub(crate) outbox: Outbox,
     pub(crate) transfers: Transfers,
     pub(crate) aborts: Aborts,
@@ -186,6 +188,7 @@ impl<F: OpenBackend> Queue<F> {
             stream,
             peer,
             credentials: RefCell::new(credentials),
+            reauthentication: Cell::default(),
             outbox,
             transfers: Transfers::new(&host),
             aborts: Aborts::default(),

@@ -25,6 +25,12 @@ const CONNECTIONS: Descriptor = Descriptor::count(
 );
 const REFUSED: Descriptor =
     Descriptor::count("connections_refused", "Connections that were refused because a limit was reached.");
+const AUTHENTICATIONS: Descriptor =
+    Descriptor::count("host_authentications", "Successful DH-HMAC-CHAP transactions, one or more per queue.");
+const AUTHENTICATION_FAILURES: Descriptor = Descriptor::count(
+    "host_authentication_failures",
+    "Hosts that were refused or disconnected for their credentials, by reason.",
+);
 const CONTROLLERS: Descriptor = Descriptor::count("controllers", "NVMe controllers, one per host and path.");
 const ERRORS: Descriptor = Descriptor::count("command_errors", "Failed host commands, by NVMe status.");
 const CALLS: Descriptor =
@@ -81,6 +87,10 @@ pub(super) fn encode_connections(
 ) -> Result<(), fmt::Error> {
     gauge(encoder, &CONNECTIONS, target.connections as u64)?;
     counter(encoder, &REFUSED, target.refused)?;
+    counter(encoder, &AUTHENTICATIONS, target.authentication.succeeded)?;
+    let failures = target.authentication.failed.iter();
+    let failures = failures.map(|(reason, count)| (Labels([("reason", reason.name())]), *count));
+    counters(encoder, &AUTHENTICATION_FAILURES, failures)?;
     let controllers: usize = target.cores.iter().map(|core| core.queues.admin).sum();
     gauge(encoder, &CONTROLLERS, controllers as u64)?;
     let mut errors: BTreeMap<String, u64> = BTreeMap::new();

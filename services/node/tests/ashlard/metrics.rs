@@ -49,6 +49,8 @@ fn node_metrics_have_the_expected_values() {
         ),
         ("ashlar_connections", vec![], 11.0),
         ("ashlar_connections_refused_total", vec![], 5.0),
+        ("ashlar_host_authentications_total", vec![], 6.0),
+        ("ashlar_host_authentication_failures_total", vec![("reason", "wrong_key")], 7.0),
         ("ashlar_controllers", vec![], 3.0),
         ("ashlar_start_time_seconds", vec![], 1_700_000_000.0),
         ("ashlar_config_reloads_total", vec![("result", "applied")], 2.0),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_api::RequestCounts;
+use ashlar_auth::dhchap::Failure;
 use ashlar_control::health::{Kind, VolumeHealth};
 use ashlar_control::ids::{MemberId, NodeId, PoolId};
 use ashlar_control::raft::SnapshotCounts;
@@ -17,7 +18,9 @@ use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_reactor::CoreCounters;
 use ashlar_reactor::latency::{BUCKETS, Histogram};
 use ashlar_reactor::stages::{Direction, Size, Stage, Stages};
-use ashlar_target::target::{CoreMetrics, CoreQueues, Counts, Metrics, NamespaceMetrics};
+use ashlar_target::target::{
+    AuthenticationMetrics, CoreMetrics, CoreQueues, Counts, Metrics, NamespaceMetrics,
+};
 use ashlar_volume::data_core::OperationCounts;
 use ashlar_volume::status::{DeviceStatus, ReplicaStatus, ScrubProgress, ScrubStage, VolumeStatus};
 use uuid::Uuid;
@@ -218,6 +221,7 @@ pub(crate) fn snapshot() -> Snapshot {
             ],
             connections: 11,
             refused: 5,
+            authentication: AuthenticationMetrics { succeeded: 6, failed: [(Failure::WrongKey, 7)].into() },
         },
         volumes: vec![volume()],
         devices: vec![device()],

@@ -1,0 +1,167 @@
+//! The first DH-HMAC-CHAP transaction of a connection (NVME N19, N20).
+//!
+//! It runs on the accepting core, after Connect has been answered and before the connection becomes a queue. Until it
+//! succeeds there is no controller, no queue ID is taken, and no code that executes other commands is reachable.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use ashlar_auth::dhchap::{Authenticated, Authenticator, Event, Failure, Parties};
+use ashlar_nvme::fabrics::{self, AuthenticationCommand, ConnectResponse};
+use ashlar_nvme::opcode::{FABRICS, FabricsType};
+use ashlar_nvme::{Cntlid, Cqe, Status};
+use ashlar_reactor::{first, timeout};
+
+use crate::backend::OpenBackend;
+use crate::limits::{ADMIN_IN_CAPSULE_BYTES, UNAUTHENTICATED_COMMANDS_MAX};
+use crate::target::core_state::CoreState;
+use crate::transport::handshake::{self, Capsule, Connect, HandshakeError, Input};
+use crate::transport::placement::PendingConnection;
+use crate::transport::queue::ConnectionParams;
+
+/// Answers Connect with `cntlid` and a request to authenticate, and runs the transaction. Returns its result and the
+/// number of commands completed, including Connect. On failure, records the reason and closes the connection.
+pub(crate) async fn authenticate<F: OpenBackend>(
+    state: &CoreState<F>,
+    pending: &mut PendingConnection<F>,
+    parties: Parties,
+    cntlid: Cntlid,
+) -> Option<(Authenticated, u16)> {
+    let PendingConnection { stream, params, connect, surplus, peer, .. } = pending;
+    let mut exchange = Exchange {
+        state,
+        input: Input { stream, bytes: std::mem::take(surplus) },
+        params: *params,
+        connect,
+        peer: *peer,
+        commands: 0,
+        failure: None,
+    };
+    let transaction =
+        timeout(state.shared.limits.authentication_timeout, exchange.run(parties.clone(), cntlid));
+    // An idle peer must not prevent the core from stopping.
+    let (failure, error) = match first(transaction, ashlar_reactor::stop_requested()).await {
+        Ok(Ok(Ok(authenticated))) => {
+            state.shared.authentication.record_success();
+            *surplus = exchange.input.bytes;
+            return Some((authenticated, exchange.commands));
+        }
+        Ok(Ok(Err(error @ HandshakeError::Violation(..)))) => (Failure::InvalidMessage, error),
+        Ok(Ok(Err(error))) => (Failure::Abandoned, error),
+        Ok(Err(_)) => (Failure::Timeout, HandshakeError::Disconnected),
+        Err(()) => {
+            stream.shut_down();
+            return None;
+        }
+    };
+    state.record_authentication_failure(&parties, *peer, exchange.failure.unwrap_or(failure));
+    handshake::reject(stream, error).await;
+    None
+}
+
+struct Exchange<'a, F: OpenBackend> {
+    state: &'a CoreState<F>,
+    input: Input<'a>,
+    params: ConnectionParams,
+    connect: &'a Connect,
+    peer: SocketAddr,
+    commands: u16,
+    /// Set as soon as the failure is known, because the host need not stay to fetch Failure1.
+    failure: Option<Failure>,
+}
+
+impl<F: OpenBackend> Exchange<'_, F> {
+    async fn run(&mut self, parties: Parties, cntlid: Cntlid) -> Result<Authenticated, HandshakeError> {
+        let granted = ConnectResponse::default().with_cntlid(cntlid.0).with_atr(true);
+        let cqe = Cqe::new(self.connect.cid, self.advance_sqhd(), Status::SUCCESS).with_dw0(granted.0);
+        handshake::respond(self.input.stream, self.params.framing, &[], cqe).await?;
+        let mut authenticator = Authenticator::new(parties);
+        loop {
+            let capsule = self.input.capsule(&self.params.rules).await?;
+            let (mut status, mut data, mut event) = (Status::SUCCESS, Vec::new(), None);
+            match Request::parse(&capsule) {
+                Ok(Request::Send(message)) => {
+                    let sent = self.state.process_message(self.peer, authenticator, message.to_vec()).await;
+                    (authenticator, event) = sent.map_err(|failure| {
+                        self.failure = Some(failure);
+                        HandshakeError::Disconnected
+                    })?;
+                }
+                Ok(Request::Receive(length)) => (data, event) = next_message(&mut authenticator, length),
+                Err(invalid) => status = invalid,
+            }
+            if let Some(Event::Failed(failure)) = event {
+                self.failure = Some(failure);
+            }
+            let cqe = Cqe::new(capsule.sqe.command_id(), self.advance_sqhd(), status);
+            handshake::respond(self.input.stream, self.params.framing, &data, cqe).await?;
+            if let Some(Event::Authenticated(authenticated)) = event {
+                return Ok(authenticated);
+            }
+            let has_ended = authenticator.is_closed() || self.failure == Some(Failure::RejectedByHost);
+            if has_ended || self.commands >= UNAUTHENTICATED_COMMANDS_MAX {
+                return Err(HandshakeError::Answered);
+            }
+        }
+    }
+
+    /// Consumes a submission queue entry and returns the new SQHD (NVME N1).
+    fn advance_sqhd(&mut self) -> u16 {
+        self.commands += 1;
+        let command = &self.connect.command;
+        match command.attributes().disable_flow_control() {
+            true => Cqe::SQHD_DISABLED,
+            false => self.commands % command.sqsize.get().saturating_add(1),
+        }
+    }
+}
+
+/// A command that is allowed before authentication.
+enum Request<'a> {
+    Send(&'a [u8]),
+    /// The allocation length.
+    Receive(u32),
+}
+
+impl<'a> Request<'a> {
+    fn parse(capsule: &'a Capsule) -> Result<Self, Status> {
+        let length =
+            || AuthenticationCommand::of(&capsule.sqe).length(capsule.data_len(), ADMIN_IN_CAPSULE_BYTES);
+        match (capsule.sqe.opcode, fabrics::fctype(&capsule.sqe)) {
+            (FABRICS, Ok(FabricsType::AuthenticationSend)) => {
+                length().and_then(|_| capsule.in_capsule_data()).map(Self::Send)
+            }
+            (FABRICS, Ok(FabricsType::AuthenticationReceive)) => length().map(Self::Receive),
+            _ => Err(Status::AUTHENTICATION_REQUIRED),
+        }
+    }
+}
+
+/// Returns the data for an Authentication Receive, padded to the allocation length as Linux's target does.
+pub(super) fn next_message(authenticator: &mut Authenticator, length: u32) -> (Vec<u8>, Option<Event>) {
+    let (mut message, event) = authenticator.receive(length as usize);
+    message.resize(length as usize, 0);
+    (message, event)
+}
+
+impl<F: OpenBackend> CoreState<F> {
+    /// Processes the data of an Authentication Send on a worker thread, with the keys that are valid now.
+    pub(super) async fn process_message(
+        &self,
+        peer: SocketAddr,
+        mut authenticator: Authenticator,
+        message: Vec<u8>,
+    ) -> Result<(Authenticator, Option<Event>), Failure> {
+        let (policy, algorithms) = {
+            let inventory = self.inventory.borrow();
+            let policy = inventory.security(&authenticator.parties().subsystem).cloned().unwrap_or_default();
+            (policy, Arc::clone(&inventory.dhchap_algorithms))
+        };
+        let job = move || {
+            let keys = policy.dhchap_keys(&authenticator.parties().host);
+            let event = authenticator.send(&message, keys, &algorithms);
+            (authenticator, event)
+        };
+        self.shared.workers.run(peer.ip(), job).await.map_err(|_| Failure::Overloaded)
+    }
+}
