@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::Poll;
 
+use ashlar_auth::DhchapKeys;
 use ashlar_nvme::Nqn;
 
 use crate::config::HostConfig;
@@ -34,6 +35,19 @@ impl Association {
         let controller = Controller::connect(address, subsystem, config).await?;
         let queues = controller.connect_queues().await?;
         Ok(Self { controller, queues })
+    }
+
+    /// Authenticates again on every queue, for example with a new key. Other commands keep running.
+    ///
+    /// # Errors
+    /// If a transaction fails. The controller may then close the association.
+    pub async fn reauthenticate(&self, keys: &DhchapKeys) -> Result<(), HostError> {
+        self.controller.reauthenticate(keys).await?;
+        let connector = self.controller.connector();
+        for queue in &self.queues {
+            connector.authenticate(queue.connection(), keys).await?;
+        }
+        Ok(())
     }
 
     /// Returns whether any connection is lost, which ends the whole association.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ashlar_auth::DhchapKeys;
 use ashlar_nvme::pdu::DigestUse;
 use ashlar_nvme::{HostId, Nqn};
 use ashlar_reactor::net::StreamOptions;
@@ -67,6 +68,9 @@ pub struct HostConfig {
     pub host_nqn: Nqn,
     /// Host identifier; never zero over Fabrics.
     pub host_id: HostId,
+    /// Keys for DH-HMAC-CHAP, used if the controller requests authentication. With a controller key, a controller that
+    /// does not request it is rejected.
+    pub dhchap: Option<DhchapKeys>,
     /// Whether to use header digests. The controller must grant exactly this setting.
     pub header_digest: DigestUse,
     /// Whether to use data digests. The controller must grant exactly this setting.
@@ -104,6 +108,7 @@ impl HostConfig {
         Self {
             host_nqn,
             host_id,
+            dhchap: None,
             header_digest: DigestUse::Off,
             data_digest: DigestUse::Off,
             queue_entries: QUEUE_ENTRIES_DEFAULT,

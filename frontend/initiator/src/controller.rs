@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_auth::DhchapKeys;
+use ashlar_auth::dhchap::Parties;
 use ashlar_nvme::event::AsyncEvent;
 use ashlar_nvme::fabrics::{ConnectAttributes, ConnectCommand, ConnectData, ConnectResponse};
 use ashlar_nvme::feature::{AsyncEventConfig, FeatureId, NumberOfQueues};
@@ -15,6 +17,7 @@ use ashlar_nvme::wire::Wire;
 use ashlar_nvme::{Cntlid, CommandId, Nqn, Nsid, Qid, Sqe};
 use ashlar_reactor::{now, sleep, spawn, timeout};
 
+use crate::authentication;
 use crate::command::PendingCommand;
 use crate::config::{FlowControl, HostConfig, QUEUE_ENTRIES_MAX, QUEUE_ENTRIES_MIN};
 use crate::connection::{ADMIN_IN_CAPSULE, Connection, ConnectionGuard, run_watchdog, with_timeout};
@@ -93,6 +96,15 @@ impl QueueConnector {
         self.io_queues
     }
 
+    pub(crate) async fn authenticate(
+        &self,
+        connection: &Rc<Connection>,
+        keys: &DhchapKeys,
+    ) -> Result<(), HostError> {
+        let parties = Parties { host: self.config.host_nqn.clone(), subsystem: self.subsystem.clone() };
+        authentication::authenticate(connection, &parties, keys, self.config.admin_timeout).await.map(drop)
+    }
+
     pub(crate) async fn connect_queue(&self, qid: Qid) -> Result<ConnectionGuard, HostError> {
         if qid.is_admin() || qid.0 > self.io_queues {
             let (value, max) = (u64::from(qid.0), u64::from(self.io_queues));
@@ -109,7 +121,8 @@ impl QueueConnector {
     }
 }
 
-/// Sends Connect on a new connection, records whether flow control was disabled, and returns the controller ID.
+/// Sends Connect on a new connection, records whether flow control was disabled, authenticates if the controller
+/// requests it, and returns the controller ID.
 async fn connect_command(
     connection: &Rc<Connection>,
     connector: &QueueConnector,
@@ -125,8 +138,8 @@ async fn connect_command(
     let pending = connection.submit(*command.as_sqe(), Data::Out(Payload::copy_of(data.bytes()))).await?;
     let completion = with_timeout(connection, config.admin_timeout, "Connect", pending).await?;
     let response = ConnectResponse(completion.result as u32);
-    if response.atr() || response.ascr() {
-        return Err(HostError::AuthenticationRequired);
+    if response.ascr() {
+        return Err(HostError::ConcatenationRequired);
     }
     let cntlid = Cntlid(response.cntlid());
     if (!qid.is_admin() && cntlid != connector.cntlid) || cntlid.0 >= Cntlid::RESERVED_FROM {
@@ -141,6 +154,15 @@ async fn connect_command(
             SqhdMode::Within(entries)
         };
     });
+    match &config.dhchap {
+        Some(keys) if response.atr() => connector.authenticate(connection, keys).await?,
+        None if response.atr() => return Err(HostError::AuthenticationRequired),
+        // Controllers may authenticate the admin queue only.
+        Some(keys) if keys.controller.is_some() && qid.is_admin() => {
+            return Err(HostError::ControllerNotAuthenticated);
+        }
+        _ => {}
+    }
     Ok(cntlid)
 }
 
@@ -326,6 +348,11 @@ impl Controller {
             queues.push(IoQueue::connect(&self.connector, Qid(qid)).await?);
         }
         Ok(queues)
+    }
+
+    /// Authenticates again on the admin queue.
+    pub(crate) async fn reauthenticate(&self, keys: &DhchapKeys) -> Result<(), HostError> {
+        self.connector.authenticate(&self.link.0, keys).await
     }
 
     /// Runs an arbitrary admin command, filling in its command identifier and data pointer.

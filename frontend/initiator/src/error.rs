@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use ashlar_auth::dhchap::HostFailure;
 use ashlar_nvme::fabrics::InvalidParameter;
 use ashlar_nvme::pdu::FatalErrorStatus;
 use ashlar_nvme::status::StatusField;
@@ -241,9 +242,18 @@ pub enum HostError {
     /// The namespace does not exist or is inactive.
     #[error("namespace {0} is not active")]
     NoNamespace(Nsid),
-    /// The controller requires in-band authentication, which is not implemented.
-    #[error("the controller requires authentication, which is not supported")]
+    /// The controller requires authentication, but the host has no key.
+    #[error("the controller requires authentication, but this host has no DH-HMAC-CHAP key")]
     AuthenticationRequired,
+    /// The controller requires secure channel concatenation, which is not implemented.
+    #[error("the controller requires secure channel concatenation, which is not supported")]
+    ConcatenationRequired,
+    /// The host has a controller key, but the controller does not use authentication and so cannot be verified.
+    #[error("failed to verify the controller: it does not use authentication for this host")]
+    ControllerNotAuthenticated,
+    /// A DH-HMAC-CHAP transaction failed.
+    #[error("authentication failed: {0}")]
+    Authentication(#[from] HostFailure),
     /// A path leads to a different namespace than the session's other paths.
     #[error("namespace {nsid} at {address} does not match the namespace on the other paths")]
     NamespaceMismatch {

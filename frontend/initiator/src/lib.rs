@@ -17,6 +17,7 @@
 
 mod admin;
 pub mod association;
+mod authentication;
 mod command;
 pub mod config;
 mod connection;

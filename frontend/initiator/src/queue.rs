@@ -65,7 +65,7 @@ impl IoQueue {
         Ok(Self { link: Rc::new(link), qid, transfer_max: connector.transfer_max() })
     }
 
-    fn connection(&self) -> &Rc<Connection> {
+    pub(crate) fn connection(&self) -> &Rc<Connection> {
         &self.link.0
     }
 

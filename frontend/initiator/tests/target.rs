@@ -6,6 +6,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_auth::dhchap::HostFailure;
+use ashlar_auth::{DhchapKey, DhchapKeys, HostKeys, SecurityPolicy};
 use ashlar_initiator::{
     Aborted, Association, CompletedCommand, Controller, Data, Deac, DisconnectReason, FlowControl, Fua,
     Handler, HostConfig, HostError, IoQueue, Payload, ReconnectPolicy, Session, Sink, SubmitError, Submitter,
@@ -430,6 +432,47 @@ fn abort_finds_a_command_by_its_identifier() {
                 (_, Err(error)) => Err(error),
                 (Aborted::Yes, Ok(_)) => panic!("an aborted command succeeded"),
             }
+        })
+        .await;
+    });
+}
+
+#[test]
+fn host_authenticates_and_verifies_the_controller() {
+    TargetFixture::start().with_host(|address, target| async move {
+        let [old, new, wrong] = [(); 3].map(|()| {
+            let [host, controller] = [(); 2].map(|()| DhchapKey::generate().expect("generate key"));
+            DhchapKeys { host, controller: Some(controller) }
+        });
+        let connect = async |keys: Option<&DhchapKeys>| {
+            let config = HostConfig { dhchap: keys.cloned(), io_queues: 2, ..config() };
+            Association::connect(address, &subsystem(), &config).await
+        };
+        let accept = async |dhchap: Vec<DhchapKeys>| {
+            let hosts = [(config().host_nqn, Arc::new(HostKeys { dhchap, ..HostKeys::default() }))].into();
+            let policy = SecurityPolicy { hosts, ..SecurityPolicy::default() };
+            target.set_security(&subsystem(), policy).await.expect("set policy");
+        };
+        assert!(matches!(connect(Some(&old)).await, Err(HostError::ControllerNotAuthenticated)));
+
+        accept(vec![old.clone()]).await;
+        assert!(matches!(connect(None).await, Err(HostError::AuthenticationRequired)));
+        let refused = connect(Some(&wrong)).await;
+        assert!(matches!(refused, Err(HostError::Authentication(HostFailure::Refused(_)))), "{refused:?}");
+        let rejected = connect(Some(&DhchapKeys { host: old.host.clone(), ..wrong })).await;
+        assert!(matches!(rejected, Err(HostError::Authentication(HostFailure::Rejected(_)))), "{rejected:?}");
+
+        retry_on_disconnect(async || {
+            accept(vec![new.clone(), old.clone()]).await;
+            let association = connect(Some(&old)).await?;
+            association.reauthenticate(&new).await?;
+            accept(vec![new.clone()]).await;
+            for queue in &association.queues {
+                let data = pattern(queue.qid().0.into(), BLOCK);
+                queue.write(NSID, Lba(0), 1, payload(&data), Fua::No).await?;
+                assert_eq!(read(queue, 0, 1).await?, data);
+            }
+            Ok(())
         })
         .await;
     });

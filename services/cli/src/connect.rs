@@ -3,8 +3,10 @@
 use std::fmt;
 use std::future::Future;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ashlar_auth::{DhchapKey, DhchapKeys};
 use ashlar_initiator::{FlowControl, HostConfig, HostError};
 use ashlar_nvme::pdu::DigestUse;
 use ashlar_nvme::{Nqn, Status};
@@ -49,6 +51,17 @@ pub(crate) struct ConnectionArgs {
     /// Host identifier. Defaults to /etc/nvme/hostid, or is derived from the host NQN
     #[arg(long, value_name = "UUID", env = "ASHLAR_HOST_ID")]
     host_id: Option<String>,
+    /// File with the host's DH-HMAC-CHAP key, as printed by `nvme gen-dhchap-key`
+    #[arg(long, value_name = "PATH", env = "ASHLAR_DHCHAP_KEY_FILE")]
+    dhchap_key_file: Option<PathBuf>,
+    /// File with the controller's DH-HMAC-CHAP key, for bidirectional authentication
+    #[arg(
+        long,
+        value_name = "PATH",
+        env = "ASHLAR_DHCHAP_CONTROLLER_KEY_FILE",
+        requires = "dhchap_key_file"
+    )]
+    dhchap_controller_key_file: Option<PathBuf>,
     /// Enable header digests
     #[arg(long)]
     header_digest: bool,
@@ -100,12 +113,22 @@ pub(crate) fn parse_subsystem(text: &str) -> Outcome<Nqn> {
     Nqn::parse(text).map_err(|error| Failure::usage("parsing --subsystem", error))
 }
 
+fn read_key(path: &Path) -> Outcome<DhchapKey> {
+    // The path is not quoted, in case a key was given in its place.
+    ashlar_auth::keys::read_file(path)
+        .map_err(|error| Failure::usage("reading a DH-HMAC-CHAP key file", error))
+}
+
 impl ConnectionArgs {
     /// Builds the initiator configuration. The caller sets the queue parameters.
     pub(crate) fn config(&self) -> Outcome<HostConfig> {
         let identity = IdentityFiles::read().identity(self.host_nqn.as_deref(), self.host_id.as_deref())?;
         let digest = |on| if on { DigestUse::On } else { DigestUse::Off };
         let mut config = HostConfig::new(identity.nqn, identity.id);
+        if let Some(path) = &self.dhchap_key_file {
+            let controller = self.dhchap_controller_key_file.as_deref().map(read_key).transpose()?;
+            config.dhchap = Some(DhchapKeys { host: read_key(path)?, controller });
+        }
         config.header_digest = digest(self.header_digest);
         config.data_digest = digest(self.data_digest);
         config.flow_control = FlowControl::Disabled;
@@ -234,7 +257,11 @@ fn classify_error(error: &HostError) -> (Exit, Option<&'static str>) {
             (Exit::Conflict, Some("specify only addresses that export the same namespace"))
         }
         HostError::NoNamespace(_) => (Exit::NotFound, Some("run `ashlar nvme list` to see the namespaces")),
-        HostError::AuthenticationRequired | HostError::Limit { .. } => (Exit::Precondition, None),
+        HostError::AuthenticationRequired => (Exit::Precondition, Some("set --dhchap-key-file")),
+        HostError::Authentication(_) | HostError::ControllerNotAuthenticated => {
+            (Exit::Precondition, Some("check that the host and the target have the same keys"))
+        }
+        HostError::ConcatenationRequired | HostError::Limit { .. } => (Exit::Precondition, None),
         HostError::Command(error) => classify_status(error.status()),
         _ => (Exit::Failed, None),
     }
