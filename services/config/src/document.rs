@@ -25,6 +25,9 @@ pub(super) struct Document {
     pub(super) scrub: ScrubTable,
     #[serde(default)]
     pub(super) rebuild: RebuildTable,
+    #[serde(default)]
+    pub(super) dhchap: DhchapTable,
+    pub(super) discovery: Option<Spanned<DiscoveryTable>>,
     pub(super) cluster: Option<Spanned<ClusterTable>>,
     #[serde(default)]
     pub(super) pool: Vec<Spanned<PoolTable>>,
@@ -123,7 +126,35 @@ pub(super) struct SubsystemTable {
     pub(super) hosts: Vec<Spanned<String>>,
     pub(super) allow_any_host: Option<Spanned<bool>>,
     #[serde(default)]
+    pub(super) require_authentication: bool,
+    #[serde(default)]
+    pub(super) key: Vec<KeyTable>,
+    #[serde(default)]
     pub(super) namespace: Vec<Spanned<NamespaceTable>>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(super) struct DhchapTable {
+    pub(super) hashes: Option<Spanned<Vec<Spanned<String>>>>,
+    pub(super) dh_groups: Option<Spanned<Vec<Spanned<String>>>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(super) struct DiscoveryTable {
+    #[serde(default)]
+    pub(super) require_authentication: bool,
+    #[serde(default)]
+    pub(super) key: Vec<KeyTable>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(super) struct KeyTable {
+    pub(super) host: Spanned<String>,
+    pub(super) dhchap_key_file: Spanned<String>,
+    pub(super) dhchap_controller_key_file: Option<Spanned<String>>,
 }
 
 #[derive(Deserialize)]

@@ -6,7 +6,7 @@
 //! | `source` | from a place in the text to its line and key |
 //! | `error` | what is wrong with a file |
 //! | `check` | the rules |
-//! | `cores`, `portals`, `subsystems`, `backend`, `pools`, `scrub`, `cluster` | those of one table each |
+//! | `cores`, `portals`, `subsystems`, `backend`, `pools`, `scrub`, `cluster`, `security` | those of one table each |
 //! | [`identity`] | what follows from an NQN when the file does not say it |
 //!
 //! `docs/configuration.md` describes every key.
@@ -16,8 +16,11 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_auth::SecurityPolicy;
+use ashlar_auth::dhchap::Algorithms;
 use ashlar_control_server::data_links::LinkSecurity;
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_reactor::BufferCounts;
@@ -36,6 +39,7 @@ mod pools;
 mod pools_tests;
 mod portals;
 mod scrub;
+mod security;
 mod source;
 mod source_map;
 mod subsystems;
@@ -87,6 +91,10 @@ pub struct Config {
     pub portals: Vec<PortalSettings>,
     /// Static subsystems by NQN.
     pub subsystems: BTreeMap<Nqn, SubsystemSettings>,
+    /// Keys and requirements of the discovery subsystem.
+    pub discovery_security: Arc<SecurityPolicy>,
+    /// The algorithms with which hosts may authenticate.
+    pub dhchap: Algorithms,
     /// Directory for persistent node state.
     pub state_directory: PathBuf,
     /// Cluster settings, or `None` if the node serves only static namespaces.
@@ -181,6 +189,8 @@ pub struct SubsystemSettings {
     pub model: String,
     /// Hosts allowed to connect.
     pub hosts: HostAccess,
+    /// Keys, as read from their files, and requirements.
+    pub security: Arc<SecurityPolicy>,
     /// Namespaces.
     pub namespaces: BTreeMap<Nsid, NamespaceSettings>,
 }
@@ -254,7 +264,8 @@ impl Config {
         Config::parse(path, &text, &Machine::detect())
     }
 
-    /// Parses and validates configuration text. `path` is used only in error messages.
+    /// Parses and validates configuration text, and reads the key files that it names. `path` is used only in
+    /// error messages.
     ///
     /// # Errors
     /// Fails if the configuration is invalid.

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::document::{NamespaceTable, SubsystemTable};
 use super::validation::Validator;
-use super::{BackendSettings, NamespaceSettings, SubsystemSettings, backend, identity};
+use super::{BackendSettings, NamespaceSettings, SubsystemSettings, backend, identity, security};
 
 /// Default model number.
 const DEFAULT_MODEL: &str = "Ashlar";
@@ -88,6 +88,7 @@ fn subsystem(
 ) -> SubsystemSettings {
     let (serial, model) = identification(validator, nqn, table.serial.as_ref(), table.model.as_ref());
     let hosts = hosts(validator, &table.hosts, table.allow_any_host.as_ref());
+    let security = security::subsystem(validator, table, &hosts);
     let mut spans: BTreeMap<Nsid, Range<usize>> = BTreeMap::new();
     let mut namespaces = BTreeMap::new();
     for table in &table.namespace {
@@ -102,7 +103,7 @@ fn subsystem(
         let namespace = namespace(validator, nqn.zip(nsid), table, seen);
         namespaces.extend(nsid.zip(namespace));
     }
-    SubsystemSettings { serial, model, hosts, namespaces }
+    SubsystemSettings { serial, model, hosts, security, namespaces }
 }
 
 /// Returns a subsystem's serial and model number, applying defaults.

@@ -8,14 +8,25 @@ use toml::Spanned;
 use super::document::{Document, PortalTable};
 use super::source_map::SourceMap;
 use super::{
-    Config, LogSettings, METRICS_LISTEN, Machine, Problem, cluster, cores, pools, portals, scrub, subsystems,
+    Config, LogSettings, METRICS_LISTEN, Machine, Problem, cluster, cores, pools, portals, scrub, security,
+    subsystems,
 };
 
 /// Parses and validates configuration text.
 pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Problem>> {
     let source = SourceMap::new(text);
     if let Some(problem) = source.repeated_table(&[
-        "cores", "buffers", "log", "metrics", "traces", "state", "scrub", "rebuild", "cluster",
+        "cores",
+        "buffers",
+        "log",
+        "metrics",
+        "traces",
+        "state",
+        "scrub",
+        "rebuild",
+        "cluster",
+        "dhchap",
+        "discovery",
     ]) {
         return Err(vec![problem]);
     }
@@ -29,6 +40,8 @@ pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Prob
         traces: super::traces::settings(&mut validator, &document.traces),
         portals: portals::settings(&mut validator, &document.portal),
         subsystems: subsystems::settings(&mut validator, &document.subsystem),
+        discovery_security: security::discovery(&mut validator, &document),
+        dhchap: security::algorithms(&mut validator, &document.dhchap),
         state_directory: pools::state_directory(&mut validator, &document.state),
         cluster: cluster::settings(&mut validator, &document),
         pools,

@@ -3,6 +3,7 @@
 //! The applied state is itself tracked as a [`Config`], so a change that fails is retried on the next reload.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_reactor::CoresHandle;
@@ -48,9 +49,15 @@ pub struct ConfigApplier {
 }
 
 impl ConfigApplier {
-    /// Creates an applier with no subsystems. All other settings are taken from `config`.
+    /// Creates an applier with no subsystems and the target's default security settings. All other
+    /// settings are taken from `config`.
     pub fn new(target: Target<Storage>, cores: CoresHandle, config: &Config) -> Self {
-        let config = Config { subsystems: BTreeMap::new(), ..config.clone() };
+        let config = Config {
+            subsystems: BTreeMap::new(),
+            discovery_security: Arc::default(),
+            dhchap: Default::default(),
+            ..config.clone()
+        };
         Self { target, cores, config, storage: BTreeMap::new() }
     }
 
@@ -99,12 +106,24 @@ impl ConfigApplier {
             },
             Change::SetHosts(nqn) => match new.subsystems.get(nqn) {
                 Some(settings) => {
-                    self.target.set_hosts(nqn, settings.hosts.clone()).await?;
-                    self.subsystem_mut(nqn)?.hosts = settings.hosts.clone();
+                    let SubsystemSettings { hosts, security, .. } = settings.clone();
+                    self.target.set_access(nqn, hosts.clone(), Arc::clone(&security)).await?;
+                    let applied = self.subsystem_mut(nqn)?;
+                    (applied.hosts, applied.security) = (hosts, security);
                     Ok(ChangeResult::Applied)
                 }
                 None => Ok(ChangeResult::Unchanged),
             },
+            Change::SetDiscoverySecurity => {
+                self.target.set_security(&Nqn::discovery(), Arc::clone(&new.discovery_security)).await?;
+                self.config.discovery_security = Arc::clone(&new.discovery_security);
+                Ok(ChangeResult::Applied)
+            }
+            Change::SetDhchapAlgorithms => {
+                self.target.set_dhchap_algorithms(new.dhchap.clone()).await?;
+                self.config.dhchap = new.dhchap.clone();
+                Ok(ChangeResult::Applied)
+            }
             Change::Resize(nqn, nsid) => match namespace_of(new, nqn, *nsid) {
                 Some(settings) => self.resize(nqn, *nsid, settings).await,
                 None => Ok(ChangeResult::Unchanged),
@@ -125,8 +144,8 @@ impl ConfigApplier {
         nqn: &Nqn,
         settings: &SubsystemSettings,
     ) -> Result<ChangeResult, ApplyError> {
-        let SubsystemSettings { serial, model, hosts, .. } = settings.clone();
-        let new = NewSubsystem { nqn: nqn.clone(), serial, model, hosts, security: Default::default() };
+        let SubsystemSettings { serial, model, hosts, security, .. } = settings.clone();
+        let new = NewSubsystem { nqn: nqn.clone(), serial, model, hosts, security };
         self.target.add_subsystem(new).await?;
         let settings = SubsystemSettings { namespaces: BTreeMap::new(), ..settings.clone() };
         self.config.subsystems.insert(nqn.clone(), settings);

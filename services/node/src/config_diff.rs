@@ -17,8 +17,12 @@ pub enum Change {
     RemoveSubsystem(Nqn),
     /// Add a subsystem with no namespaces.
     AddSubsystem(Nqn),
-    /// Replace a subsystem's allowed hosts.
+    /// Replace a subsystem's allowed hosts and its security policy.
     SetHosts(Nqn),
+    /// Replace the security policy of the discovery subsystem.
+    SetDiscoverySecurity,
+    /// Replace the DH-HMAC-CHAP algorithms.
+    SetDhchapAlgorithms,
     /// Resize a namespace if its size has changed.
     Resize(Nqn, Nsid),
     /// Add a namespace.
@@ -32,6 +36,8 @@ impl fmt::Display for Change {
             Change::RemoveSubsystem(nqn) => write!(f, "remove subsystem {nqn}"),
             Change::AddSubsystem(nqn) => write!(f, "add subsystem {nqn}"),
             Change::SetHosts(nqn) => write!(f, "change the hosts of {nqn}"),
+            Change::SetDiscoverySecurity => f.write_str("change the keys and requirements of discovery"),
+            Change::SetDhchapAlgorithms => f.write_str("change the DH-HMAC-CHAP algorithms"),
             Change::Resize(nqn, nsid) => write!(f, "resize namespace {nsid} of {nqn}"),
             Change::AddNamespace(nqn, nsid) => write!(f, "add namespace {nsid} to {nqn}"),
         }
@@ -53,6 +59,12 @@ pub fn difference(old: &Config, new: &Config) -> ConfigDiff {
     let mut updated = Vec::new();
     let mut added = Vec::new();
     let mut requires_restart = keys_requiring_restart(old, new);
+    if old.dhchap != new.dhchap {
+        updated.push(Change::SetDhchapAlgorithms);
+    }
+    if old.discovery_security != new.discovery_security {
+        updated.push(Change::SetDiscoverySecurity);
+    }
     for (nqn, before) in &old.subsystems {
         match new.subsystems.get(nqn) {
             None => removed.push(Change::RemoveSubsystem(nqn.clone())),
@@ -60,7 +72,7 @@ pub fn difference(old: &Config, new: &Config) -> ConfigDiff {
                 if (&before.serial, &before.model) != (&after.serial, &after.model) {
                     requires_restart.push(format!("serial and model of {nqn}"));
                 }
-                if before.hosts != after.hosts {
+                if (&before.hosts, &before.security) != (&after.hosts, &after.security) {
                     updated.push(Change::SetHosts(nqn.clone()));
                 }
                 diff_namespaces(nqn, before, after, (&mut removed, &mut updated, &mut added));
