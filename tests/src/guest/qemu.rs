@@ -432,7 +432,8 @@ fn send_lines(stream: impl Read, prefix: &str, mut log: File, to: &mpsc::Sender<
 
 fn kernel_command_line() -> String {
     // Without tsc=reliable, Linux 6.1 falls back to the HPET and runs several times slower.
-    let options = "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable";
+    // Under emulation, the self-tests of the large DH groups time out.
+    let options = "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable cryptomgr.notests";
     // The guest reads the host's TSC. On a busy host, its own calibration can be off by a factor of ten.
     host_tsc_khz().map_or_else(|| options.to_owned(), |khz| format!("{options} tsc_early_khz={khz:.0}"))
 }

@@ -1,0 +1,141 @@
+//! DH-HMAC-CHAP between a Linux host and `ashlard`, and between `ashlar` and Linux's target (NVME N19 to N21).
+
+use std::error::Error;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use ashlar_tests::guest::{Guest, Kernel};
+use ashlar_tests::node::Node;
+use ashlar_tests::ports::free_ports;
+use ashlar_tests::{built, metrics};
+
+/// A run takes up to a few minutes, and several times longer on a loaded machine.
+const TIMEOUT: Duration = Duration::from_mins(15);
+
+const NQN: &str = "nqn.2014-08.io.ashlar:main";
+/// As in `linux_host/lib.sh`.
+const HOST_NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:a5b1a1d0-0000-4000-8000-000000000001";
+/// The port of Linux's target inside the guest.
+const NVMET_PORT: u16 = 4420;
+
+type Outcome<T> = Result<T, Box<dyn Error>>;
+
+/// Executes the guest's requests. Keys are stored in the node's directory, as `NAME.host` and `NAME.controller`.
+struct Fixture {
+    node: Node,
+    /// The configuration, without keys.
+    base: String,
+    metrics: SocketAddr,
+    nvmet: SocketAddr,
+    ashlar: PathBuf,
+}
+
+impl Fixture {
+    fn handle_request(&mut self, words: &[&str]) -> Outcome<String> {
+        match words {
+            ["store", name, key] => std::fs::write(self.node.directory().join(name), key)?,
+            ["configure", hash, group, keys @ ..] => self.configure(hash, group, keys)?,
+            ["initiator", host, controller @ ..] => self.run_initiator(host, controller.first().copied())?,
+            ["count", "successes"] => return self.metric("ashlar_host_authentications_total"),
+            ["count", reason] => {
+                return self
+                    .metric(&format!("ashlar_host_authentication_failures_total{{reason=\"{reason}\"}}"));
+            }
+            other => return Err(format!("unknown request {other:?}").into()),
+        }
+        Ok("done".to_owned())
+    }
+
+    fn key_file(&self, name: &str, role: &str) -> PathBuf {
+        self.node.directory().join(format!("{name}.{role}"))
+    }
+
+    fn metric(&self, series: &str) -> Outcome<String> {
+        let page = metrics::scrape(self.metrics)?;
+        let value = page.lines().find_map(|line| line.strip_prefix(series));
+        Ok(value.ok_or_else(|| format!("no metric {series}"))?.trim().to_owned())
+    }
+
+    fn configure(&mut self, hash: &str, group: &str, keys: &[&str]) -> Outcome<()> {
+        let mut text = self.base.clone();
+        for (table, name) in keys.iter().flat_map(|name| [("subsystem", name), ("discovery", name)]) {
+            let (host, controller) = (self.key_file(name, "host"), self.key_file(name, "controller"));
+            text += &format!(
+                "[[{table}.key]]\nhost = {HOST_NQN:?}\ndhchap_key_file = {host:?}\n\
+                 dhchap_controller_key_file = {controller:?}\n"
+            );
+        }
+        text += &format!("[dhchap]\nhashes = [{hash:?}]\ndh_groups = [{group:?}]\n");
+        let reloads = "ashlar_config_reloads_total{result=\"applied\"}";
+        let (before, deadline) = (self.metric(reloads)?, Instant::now() + Duration::from_mins(1));
+        self.node.reload(&text)?;
+        while self.metric(reloads)? == before {
+            if Instant::now() > deadline {
+                return Err(format!("the configuration was not applied: {}", self.node.log()).into());
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        Ok(())
+    }
+
+    fn run_initiator(&self, host: &str, controller: Option<&str>) -> Outcome<()> {
+        let mut command = Command::new(&self.ashlar);
+        command.args(["io", "verify", "--length", "256k", "--yes", "--timeout", "2m"]);
+        command.args(["--address", &self.nvmet.to_string(), "--subsystem", NQN, "--host-nqn", HOST_NQN]);
+        command.arg("--dhchap-key-file").arg(self.key_file(host, "host"));
+        if let Some(controller) = controller {
+            command.arg("--dhchap-controller-key-file").arg(self.key_file(controller, "controller"));
+        }
+        let output = command.output()?;
+        if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into()) }
+    }
+}
+
+/// Runs the script with the given pairs of hash function and DH group. Successive pairs use different key transforms.
+fn run(name: &str, algorithms: &[(&str, &str)]) -> Outcome<()> {
+    let [portal, metrics] = free_ports(2)?[..] else { return Err("expected two ports".into()) };
+    let base = format!(
+        "[metrics]\nlisten = \"{metrics}\"\n[cores]\ncount = 2\npin = false\n[[portal]]\nlisten = \"{portal}\"\n\
+         [[subsystem]]\nnqn = {NQN:?}\nhosts = [{HOST_NQN:?}]\nrequire_authentication = true\n\
+         [[subsystem.namespace]]\nnsid = 1\nbackend = {{ kind = \"memory\", size = \"8 MiB\" }}\n"
+    );
+    let node = Node::start(&[portal], |_| base.clone())?;
+    let cases = algorithms.iter().zip((0..4).cycle());
+    let cases: Vec<_> =
+        cases.map(|((hash, group), transform)| format!("{hash}:{group}:{transform}")).collect();
+    let guest = Guest::builder(Kernel::V6_12, name)
+        .variable("PORT_A", portal.port())
+        .variable("NVMET_PORT", NVMET_PORT)
+        .variable("NQN", NQN)
+        .variable("CASES", cases.join(" "))
+        .script(include_str!("linux_host/lib.sh"))
+        .script(include_str!("linux_host/authentication.sh"))
+        .forward(NVMET_PORT)
+        .start()?;
+    let nvmet = guest.address_of(NVMET_PORT).ok_or("the port is not forwarded")?;
+    let mut fixture = Fixture { node, base, metrics, nvmet, ashlar: built::binary("ashlar")? };
+    let report = guest.finish(TIMEOUT, |words| {
+        fixture.handle_request(words).unwrap_or_else(|error| error.to_string().replace('\n', " | "))
+    })?;
+    assert!(report.passed("initiator notices a wrong controller key"), "{:?}", report.checks);
+    let log = fixture.node.log();
+    assert!(log.contains("host authentication failed") && !log.contains("DHHC-1"), "{log}");
+    Ok(fixture.node.stop()?)
+}
+
+#[test]
+fn authentication_interoperates_with_linux() -> Outcome<()> {
+    let algorithms =
+        [("sha512", "ffdhe3072"), ("sha384", "null"), ("sha512", "null"), ("sha256", "ffdhe2048")];
+    run("authentication", &algorithms)
+}
+
+#[test]
+#[ignore = "make test-long: the large groups are slow under emulation"]
+fn every_hash_and_group_interoperates_with_linux() -> Outcome<()> {
+    let groups = ["ffdhe8192", "ffdhe6144", "ffdhe4096", "ffdhe3072", "ffdhe2048", "null"];
+    let pairs = groups.map(|group| ["sha256", "sha384", "sha512"].map(|hash| (hash, group)));
+    run("authentication-all", pairs.as_flattened())
+}
