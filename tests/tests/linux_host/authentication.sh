@@ -18,8 +18,13 @@ attach_with() {
     attach "$PORT_A" --dhchap-secret="$(cat /tmp/"$1".host)" ${2:+--dhchap-ctrl-secret="$(cat /tmp/"$2".controller)"}
 }
 
+# discover [,OPTION]: prints the discovery log. nvme-cli would not pass a secret for the well-known NQN to the kernel.
 discover() {
-    nvme discover -t tcp -a $ADDRESS -s "$PORT_A" --hostnqn=$HOST_NQN --hostid=$HOST_ID "$@"
+    options=transport=tcp,traddr=$ADDRESS,trsvcid=$PORT_A,hostnqn=$HOST_NQN,hostid=$HOST_ID${1:-}
+    echo "nqn=nqn.2014-08.org.nvmexpress.discovery,$options" > /dev/nvme-fabrics || return 1
+    discovery=$(basename /sys/class/nvme/nvme*)
+    nvme get-log /dev/"$discovery" --log-id=0x70 --namespace-id=0 --log-len=3072 --raw-binary | strings
+    nvme disconnect -d "$discovery"
 }
 
 # counted WHAT COUNT: the node has counted that many successes, or failures of one reason.
@@ -60,7 +65,7 @@ refused "wrong controller key is noticed" attach_with 1 2
 eventually "wrong controller key is counted" counted rejected_by_host 1
 refused "missing key is refused" attach "$PORT_A"
 eventually "missing key is counted" counted abandoned 1
-check "discovers with a key" output_matches "$NQN" discover --dhchap-secret="$(cat /tmp/1.host)"
+check "discovers with a key" output_matches "$NQN" discover ,dhchap_secret="$(cat /tmp/1.host)"
 refused "discovery without a key is refused" discover
 
 check "connects before the rotation" attach_with 1 1
